@@ -27,14 +27,15 @@ fn named(path: &Path) -> impl Fn(io::Error) -> Failure {
 /// if a writer holds the lock. Returns `true` if the lock file cannot be opened, as in a copy on a read-only disk,
 /// where no other process can write either.
 pub(crate) fn share_lock(path: &Path) -> bool {
-    static HELD: Mutex<Vec<File>> = Mutex::new(Vec::new());
+    static OPEN_LOCKS: Mutex<Vec<File>> = Mutex::new(Vec::new());
     let Ok(file) = File::open(path) else {
         return true;
     };
     if matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)) {
         return false;
     }
-    HELD.lock()
+    OPEN_LOCKS
+        .lock()
         .unwrap_or_else(PoisonError::into_inner)
         .push(file);
     true
@@ -75,8 +76,8 @@ pub(crate) fn create_output(
     let target = target_of(path)?;
     let (partial, file) = Partial::create(&target)?;
     if let Some(existing) = existing {
-        let kept = file.set_permissions(existing.permissions());
-        kept.map_err(named(&partial.0))?;
+        let copied_permissions = file.set_permissions(existing.permissions());
+        copied_permissions.map_err(named(&partial.0))?;
     }
     let mut out = io::BufWriter::with_capacity(BUFFER, file);
     write(&mut out)?;
@@ -88,7 +89,7 @@ pub(crate) fn create_output(
 }
 
 /// The first and the last `len` bytes of a regular file. `None` if the path is missing or something else.
-pub(crate) fn both_ends(path: &Path, len: u64) -> Result<Option<[Vec<u8>; 2]>> {
+pub(crate) fn read_head_and_tail(path: &Path, len: u64) -> Result<Option<[Vec<u8>; 2]>> {
     use std::os::unix::fs::FileExt as _;
     let Some(size) = std::fs::metadata(path)
         .ok()
@@ -131,20 +132,20 @@ fn target_of(path: &Path) -> Result<PathBuf> {
 /// ignored at startup (under `nohup`, or in a background job) stays ignored. If a handler cannot be installed, that
 /// signal ends the process without calling `each`.
 pub(crate) fn on_signal(each: impl FnOnce() + Send + 'static) -> Result<()> {
-    at_signals(each, None::<fn()>)
+    install_signal_handler(each, None::<fn()>)
 }
 
-/// Like [`on_signal`], but a second signal calls `again` and exits even if `each` is still running.
+/// Like [`on_signal`], but a second signal calls `on_second` and exits even if `each` is still running.
 pub(crate) fn on_signal_or_second(
     each: impl FnOnce() + Send + 'static,
-    again: impl FnOnce() + Send + 'static,
+    on_second: impl FnOnce() + Send + 'static,
 ) -> Result<()> {
-    at_signals(each, Some(again))
+    install_signal_handler(each, Some(on_second))
 }
 
-fn at_signals(
+fn install_signal_handler(
     each: impl FnOnce() + Send + 'static,
-    again: Option<impl FnOnce() + Send + 'static>,
+    on_second: Option<impl FnOnce() + Send + 'static>,
 ) -> Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
     let path = Path::new("signals");
@@ -187,11 +188,11 @@ fn at_signals(
     let thread = || std::thread::Builder::new().name("firn-signals".into());
     let wait = move || {
         let code = next();
-        if let Some(again) = again {
+        if let Some(on_second) = on_second {
             // If the thread cannot be spawned, the process exits when `each` returns.
             let _ = thread().spawn(move || {
                 let code = next();
-                again();
+                on_second();
                 std::process::exit(code);
             });
         }
@@ -221,8 +222,8 @@ impl Partial {
             return Err(Failure::usage(message));
         };
         // Locked during file creation, so that the signal handler knows the path of any file that exists.
-        let made = Arc::new(Mutex::new(None::<PathBuf>));
-        let ours = Arc::clone(&made);
+        let created = Arc::new(Mutex::new(None::<PathBuf>));
+        let ours = Arc::clone(&created);
         on_signal(move || {
             if let Some(path) = &*ours.lock().unwrap_or_else(PoisonError::into_inner) {
                 let _ = std::fs::remove_file(path);
@@ -233,10 +234,10 @@ impl Partial {
             let mut partial = name.to_os_string();
             partial.push(format!(".{process}-{attempt}.partial"));
             let path = target.with_file_name(partial);
-            let mut made = made.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut created = created.lock().unwrap_or_else(PoisonError::into_inner);
             match OpenOptions::new().write(true).create_new(true).open(&path) {
                 Ok(file) => {
-                    *made = Some(path.clone());
+                    *created = Some(path.clone());
                     return Ok((Self(path), file));
                 }
                 Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}

@@ -19,8 +19,8 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// Starts a progress bar labelled `what`. `total` is in bytes, if known.
-    pub(crate) fn new(what: &'static str, total: Option<u64>) -> Self {
+    /// Starts a progress bar labelled `label`. `total` is in bytes, if known.
+    pub(crate) fn new(label: &'static str, total: Option<u64>) -> Self {
         let bar = match total {
             Some(total) => ProgressBar::new(total),
             None => ProgressBar::no_length(),
@@ -40,7 +40,7 @@ impl Progress {
         if let Ok(style) = ProgressStyle::with_template(template) {
             bar.set_style(style.progress_chars("=> "));
         }
-        bar.set_prefix(what);
+        bar.set_prefix(label);
         let started = host::now();
         Self {
             bar,

@@ -421,7 +421,7 @@ impl Store {
                     ..Default::default()
                 });
                 if range.snapshot {
-                    scan = scan.one_instant();
+                    scan = scan.snapshot();
                 }
                 while left > 0 {
                     let Some(entry) = scan.next().transpose()? else {
@@ -608,7 +608,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_without_a_port_has_the_usual_one() {
+    fn an_address_without_a_port_uses_the_default() {
         for (named, is) in [
             ("db", "db:8080"),
             ("http", "http:8080"),

@@ -20,9 +20,9 @@ pub(crate) enum KeyEncoding {
 impl KeyEncoding {
     /// Decodes a command-line argument.
     pub(crate) fn decode(self, argument: &[u8]) -> Result<Vec<u8>> {
-        let wrong = |what: &str| {
+        let invalid = |detail: &str| {
             Failure::usage(format!(
-                "{} is not {what}",
+                "{} is not {detail}",
                 String::from_utf8_lossy(argument)
             ))
         };
@@ -30,14 +30,14 @@ impl KeyEncoding {
             Self::Text => Ok(argument.to_vec()),
             Self::Hex => {
                 if !argument.len().is_multiple_of(2) {
-                    return Err(wrong("an even number of hexadecimal digits"));
+                    return Err(invalid("an even number of hexadecimal digits"));
                 }
-                hex_decode(argument).ok_or_else(|| wrong("hexadecimal"))
+                hex_decode(argument).ok_or_else(|| invalid("hexadecimal"))
             }
             Self::Base64 => std::str::from_utf8(argument)
                 .ok()
                 .and_then(|text| base64_decode(text).or_else(|_| base64url_decode(text)).ok())
-                .ok_or_else(|| wrong("base64")),
+                .ok_or_else(|| invalid("base64")),
         }
     }
 }

@@ -111,7 +111,7 @@ const ORDERED: &[&str] = &[
 
 /// Folders whose modules need not be adjacent in the module order, because their policy and state come before the code
 /// that uses them.
-const SPREAD: &[&str] = &[
+const SCATTERED_FOLDERS: &[&str] = &[
     "crates/engine/src/compaction",
     "crates/engine/src/state_machine",
     "crates/server/src/cluster",
@@ -119,7 +119,7 @@ const SPREAD: &[&str] = &[
 ];
 
 /// Crates whose import cycles are limited in size.
-const UNTANGLED: &[&str] = &["crates/server", "crates/service"];
+const CYCLE_LIMITED_CRATES: &[&str] = &["crates/server", "crates/service"];
 /// Maximum number of files in an import cycle.
 const MAX_CYCLE_FILES: usize = 3;
 
@@ -227,7 +227,7 @@ fn manifests() -> BTreeMap<String, (PathBuf, String)> {
 }
 
 #[test]
-fn crates_use_only_what_they_may() {
+fn crates_use_only_allowed_dependencies() {
     let mut problems = Vec::new();
     for (name, (path, manifest)) in manifests() {
         let Some((_, allowed)) = CRATES.iter().find(|row| row.0 == name) else {
@@ -333,10 +333,10 @@ impl Order {
         self.0.iter().any(is_listed).then(|| self.rank(module))?
     }
 
-    /// Folders whose modules are not adjacent in the order, except those that `may` allows.
-    fn scattered(&self, may: impl Fn(&str) -> bool) -> Vec<&str> {
+    /// Folders whose modules are not adjacent in the order, except those that `is_exempt` allows.
+    fn scattered(&self, is_exempt: impl Fn(&str) -> bool) -> Vec<&str> {
         let folders = self.0.iter().filter_map(|path| path.split("::").next());
-        let mut folders: Vec<&str> = folders.filter(|folder| !may(folder)).collect();
+        let mut folders: Vec<&str> = folders.filter(|folder| !is_exempt(folder)).collect();
         folders.dedup();
         let mut seen = BTreeSet::new();
         folders.retain(|folder| !seen.insert(*folder));
@@ -380,7 +380,7 @@ fn modules_follow_the_module_order() {
             if module == "lib" || module.ends_with("tests") || module.contains("::tests::") {
                 continue;
             }
-            let Some(own) = order.position(&module) else {
+            let Some(position) = order.position(&module) else {
                 let list = format!("the module order of {dir}/src/lib.rs");
                 problems.push(format!("{}: {module} is not in {list}", shown(&path)));
                 continue;
@@ -395,7 +395,7 @@ fn modules_follow_the_module_order() {
                         None => problems.push(format!(
                             "{location}: crate::{named} is no module: name things by their full path"
                         )),
-                        Some(other) if other > own => {
+                        Some(other) if other > position => {
                             problems.push(format!("{location}: {module} may not use {named}"));
                         }
                         Some(_) => {}
@@ -408,8 +408,9 @@ fn modules_follow_the_module_order() {
             !file.is_dir() && !file.with_extension("rs").exists()
         });
         problems.extend(gone.map(|listed| format!("{dir}/src/lib.rs: there is no {listed}")));
-        let may = |folder: &str| SPREAD.contains(&format!("{dir}/src/{folder}").as_str());
-        let scattered = order.scattered(may).into_iter();
+        let is_exempt =
+            |folder: &str| SCATTERED_FOLDERS.contains(&format!("{dir}/src/{folder}").as_str());
+        let scattered = order.scattered(is_exempt).into_iter();
         problems.extend(scattered.map(|folder| {
             format!(
                 "{dir}/src/lib.rs: the modules of {folder} must be adjacent in the module order"
@@ -451,7 +452,7 @@ fn named_items(code: &str) -> Vec<String> {
 }
 
 /// Whether `code` refers to its submodule `name` by a relative path, `name::x`.
-fn names_own(code: &str, name: &str) -> bool {
+fn refers_to_submodule(code: &str, name: &str) -> bool {
     code.match_indices(&format!("{name}::")).any(|(at, _)| {
         let before = code[..at].chars().next_back();
         !before.is_some_and(|c| c.is_alphanumeric() || c == '_' || c == ':')
@@ -474,11 +475,11 @@ fn imports(sources: &BTreeMap<String, String>) -> BTreeMap<&str, BTreeSet<&str>>
         let items = named_items(code);
         let mut named: BTreeSet<&str> = items.iter().filter_map(|path| file_of(path)).collect();
         let below = format!("{module}::");
-        let own = sources.keys().filter(|other| {
+        let position = sources.keys().filter(|other| {
             let name = other.strip_prefix(&below);
-            name.is_some_and(|name| names_own(code, name))
+            name.is_some_and(|name| refers_to_submodule(code, name))
         });
-        named.extend(own.map(String::as_str));
+        named.extend(position.map(String::as_str));
         named.remove(module.as_str());
         all.insert(module.as_str(), named);
     }
@@ -508,7 +509,7 @@ fn cycles<'a>(imports: &BTreeMap<&'a str, BTreeSet<&'a str>>) -> BTreeSet<BTreeS
 #[test]
 fn import_cycles_are_small() {
     let mut problems = Vec::new();
-    for dir in UNTANGLED {
+    for dir in CYCLE_LIMITED_CRATES {
         let src = root().join(dir).join("src");
         let mut sources = BTreeMap::new();
         for path in files(&src, ".rs") {
@@ -759,8 +760,8 @@ fn no_source_is_left_out() {
             stem => (stem, dir),
         };
         let parents = ["mod.rs", "lib.rs", "main.rs"].map(|file| above.join(file));
-        let beside = above.with_extension("rs");
-        let declared = parents.iter().chain([&beside]).any(|parent| {
+        let sibling_file = above.with_extension("rs");
+        let declared = parents.iter().chain([&sibling_file]).any(|parent| {
             fs::read_to_string(parent)
                 .is_ok_and(|text| text.lines().any(|line| declares(line, name)))
         });
@@ -808,7 +809,7 @@ fn the_checks_detect_violations() {
         items,
         ["a::b", "a::c::self", "a::c::D", "a::E", "g", "h::i"]
     );
-    assert!(names_own("c::f()", "c") && !names_own("crate::c::f()", "c"));
+    assert!(refers_to_submodule("c::f()", "c") && !refers_to_submodule("crate::c::f()", "c"));
     let sources = [
         ("a", "use crate::b::{T};"),
         ("b", "c::f()"),

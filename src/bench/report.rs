@@ -140,8 +140,8 @@ fn print_json(
 
 fn print_table(machine: &[(&'static str, String)], outcomes: &[Outcome]) -> Result<()> {
     let mut out = output::stdout();
-    for (what, value) in machine {
-        writeln!(out, "{what:<11} {value}")?;
+    for (label, value) in machine {
+        writeln!(out, "{label:<11} {value}")?;
     }
     writeln!(out, "\nlatency in microseconds")?;
     let mut head = vec!["mix", "ops", "ops/s", "MB/s"];

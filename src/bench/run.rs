@@ -36,7 +36,7 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
     if let Some(dir) = temporary.as_ref().map(|dir| dir.path().to_owned()) {
         host::on_signal(move || host::remove_all(&dir))?;
     }
-    let mut own = None;
+    let mut temp_namespace = None;
     let dir = args
         .data_dir
         .as_deref()
@@ -56,18 +56,18 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
                 None if args.no_load => store::DEFAULT_NAMESPACE.into(),
                 None => TempNamespace::name(),
             };
-            let is_own = args.ns.is_none() && !args.no_load;
-            if is_own {
+            let uses_temp_namespace = args.ns.is_none() && !args.no_load;
+            if uses_temp_namespace {
                 // Use a short deadline for cleanup after a signal, so that an unresponsive server does not delay the
                 // exit.
                 let cleanup_client = args.tls.builder(&store::server(server.as_ref()))?;
                 let cleanup_client =
                     Client::build(cleanup_client.deadline(Duration::from_secs(2)).retries(0))?;
-                own = Some(TempNamespace::of(client.clone(), cleanup_client, &ns)?);
+                temp_namespace = Some(TempNamespace::of(client.clone(), cleanup_client, &ns)?);
             }
             if ns != store::DEFAULT_NAMESPACE {
-                let made = client.create_namespace(&ns).map_err(Failure::from);
-                made.map_err(|failure| match is_own {
+                let created = client.create_namespace(&ns).map_err(Failure::from);
+                created.map_err(|failure| match uses_temp_namespace {
                     true => failure.advise_if_unset(|| {
                         "without --ns, the benchmark creates a namespace, which requires the permission admin".into()
                     }),
@@ -109,7 +109,7 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
         }
     }
     report::print(args, dir, &outcomes)?;
-    drop(own);
+    drop(temp_namespace);
     if let (Some(name), Store::Embedded { db, .. }) = (scratch, &target.0) {
         db.drop_namespace(&name)?;
     }
@@ -462,7 +462,7 @@ struct Worker<'r, 'a> {
 }
 
 /// The operation chosen for one step of a workload.
-enum Act {
+enum Step {
     Get,
     Put,
     Insert,
@@ -480,35 +480,35 @@ impl Worker<'_, '_> {
                 rare
             }
         };
-        let act = match mix {
+        let operation = match mix {
             Mix::Fillseq | Mix::Fillrandom => return self.fill(index, tally),
             Mix::Readmissing => return self.miss(tally),
             Mix::Deleterandom => return self.delete(),
-            Mix::Overwrite => Act::Put,
-            Mix::Readrandom | Mix::YcsbC | Mix::Readseq | Mix::Readreverse => Act::Get,
-            Mix::Seek => Act::Scan(args.scan_length),
-            Mix::Mixed | Mix::YcsbA => share(&mut self.random, 50, Act::Get, Act::Put),
-            Mix::YcsbB => share(&mut self.random, 95, Act::Get, Act::Put),
-            Mix::YcsbD => share(&mut self.random, 95, Act::Get, Act::Insert),
+            Mix::Overwrite => Step::Put,
+            Mix::Readrandom | Mix::YcsbC | Mix::Readseq | Mix::Readreverse => Step::Get,
+            Mix::Seek => Step::Scan(args.scan_length),
+            Mix::Mixed | Mix::YcsbA => share(&mut self.random, 50, Step::Get, Step::Put),
+            Mix::YcsbB => share(&mut self.random, 95, Step::Get, Step::Put),
+            Mix::YcsbD => share(&mut self.random, 95, Step::Get, Step::Insert),
             Mix::YcsbE => {
                 let entries = 1 + self.random.below(100);
-                share(&mut self.random, 95, Act::Scan(entries), Act::Insert)
+                share(&mut self.random, 95, Step::Scan(entries), Step::Insert)
             }
-            Mix::YcsbF => share(&mut self.random, 50, Act::Get, Act::Modify),
+            Mix::YcsbF => share(&mut self.random, 50, Step::Get, Step::Modify),
         };
-        let keys = match act {
-            Act::Insert => self.run.keys.fetch_add(1, Ordering::Relaxed),
+        let keys = match operation {
+            Step::Insert => self.run.keys.fetch_add(1, Ordering::Relaxed),
             _ => {
                 let keys = self.run.keys.load(Ordering::Relaxed);
                 self.run.chooser.next(&mut self.random, keys)
             }
         };
         write_key(&mut self.key, keys);
-        match act {
-            Act::Get => self.get(tally),
-            Act::Put | Act::Insert => self.put(tally),
-            Act::Scan(entries) => self.scan(entries, tally),
-            Act::Modify => {
+        match operation {
+            Step::Get => self.get(tally),
+            Step::Put | Step::Insert => self.put(tally),
+            Step::Scan(entries) => self.scan(entries, tally),
+            Step::Modify => {
                 self.get(tally)?;
                 self.put(tally)
             }

@@ -194,8 +194,8 @@ impl Values {
     }
 
     pub(crate) fn next(&self, random: &mut Random) -> &[u8] {
-        let room = (self.pool.len() - self.len) as u64;
-        let at = random.below(room + 1) as usize;
+        let max_offset = (self.pool.len() - self.len) as u64;
+        let at = random.below(max_offset + 1) as usize;
         &self.pool[at..at + self.len]
     }
 }

@@ -162,8 +162,8 @@ impl BackupLocationArgs {
 pub(crate) struct ByteProgress(RefCell<Progress>);
 
 impl ByteProgress {
-    pub(crate) fn new(what: &'static str) -> Self {
-        Self(RefCell::new(Progress::new(what, Some(0))))
+    pub(crate) fn new(label: &'static str) -> Self {
+        Self(RefCell::new(Progress::new(label, Some(0))))
     }
 
     pub(crate) fn update(&self, now: Sent) {
@@ -238,12 +238,12 @@ pub(crate) fn run(args: &BackupArgs) -> Result<()> {
             };
             let repository = place.open(&env, false)?;
             let gone = prune(&repository, &keep, env.clock.unix_ms(), *dry_run)?;
-            let what = if *dry_run { "would remove" } else { "removed" };
+            let label = if *dry_run { "would remove" } else { "removed" };
             let bytes = text::size(gone.bytes);
             let mut out = output::stdout();
             writeln!(
                 out,
-                "{what} {} backups, {} log objects and {} chunks, {bytes}",
+                "{label} {} backups, {} log objects and {} chunks, {bytes}",
                 gone.bases, gone.logs, gone.chunks
             )?;
             Ok(out.flush()?)
@@ -374,13 +374,13 @@ fn check(env: &Env, place: &BackupLocationArgs) -> Result<()> {
     })?;
     line.finish();
     let mut out = output::stdout();
-    let verdict = match report.problems.is_empty() {
+    let summary = match report.problems.is_empty() {
         true => "clean",
         false => "DAMAGED",
     };
     writeln!(
         out,
-        "{verdict}: {} backups, {} chunks, {} log objects, {}",
+        "{summary}: {} backups, {} chunks, {} log objects, {}",
         report.bases,
         report.chunks,
         report.logs,
@@ -389,7 +389,7 @@ fn check(env: &Env, place: &BackupLocationArgs) -> Result<()> {
     for problem in &report.problems {
         writeln!(out, "{problem}")?;
     }
-    if report.problems.iter().any(|what| what.contains("data/")) {
+    if report.problems.iter().any(|label| label.contains("data/")) {
         let advice = "remove the damaged objects under data/: the next backup uploads those that the store still has";
         writeln!(out, "{advice}")?;
     }

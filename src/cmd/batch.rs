@@ -157,7 +157,7 @@ fn parse(op: BatchOp) -> std::result::Result<Parsed, String> {
         }
         "delete" => Some(Op::Delete { key }),
         "check requires a condition" if require.is_none() => {
-            return Err("check wants a condition".into());
+            return Err("check requires a condition".into());
         }
         "check requires a condition" => None,
         other => {

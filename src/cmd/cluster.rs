@@ -176,9 +176,9 @@ pub(crate) fn run(args: ClusterArgs) -> Result<()> {
             Ok(())
         }
         ClusterAction::Upgrade { yes, member } => {
-            let what = "this raises the format version: older builds will be rejected, and the only way back is to \
+            let warning = "this raises the format version: older builds will be rejected, and the only way back is to \
                 restore a copy";
-            super::confirm(yes, what)?;
+            super::confirm(yes, warning)?;
             let level = at_leader(&member, Client::upgrade)?;
             note(format_args!("the cluster is at format version {level}"));
             Ok(())
@@ -187,14 +187,14 @@ pub(crate) fn run(args: ClusterArgs) -> Result<()> {
     }
 }
 
-fn prepare(config: &firn_server::config::Config, what: &str) -> Result<()> {
+fn prepare(config: &firn_server::config::Config, warning: &str) -> Result<()> {
     let identity = firn_server::serve::prepare_node(config)?;
     let mut out = output::stdout();
     writeln!(out, "cluster {} node {}", identity.cluster, identity.node)?;
     out.flush()?;
     let dir = config.data_dir.display();
     note(format_args!(
-        "{dir} is {what}; start it with `firn serve` and the same flags"
+        "{dir} is {warning}; start it with `firn serve` and the same flags"
     ));
     Ok(())
 }
@@ -210,22 +210,22 @@ fn with_scheme_of(named: &str, http: &str) -> String {
 /// Sends a request to the selected server and follows redirects to the leader.
 fn at_leader<T>(
     member: &MemberArgs,
-    ask: impl Fn(&Client) -> std::result::Result<T, firn_client::Error>,
+    request: impl Fn(&Client) -> std::result::Result<T, firn_client::Error>,
 ) -> Result<T> {
     let named = store::server(member.server.as_ref());
     let mut address = named.clone();
     for _ in 0..MAX_HOPS {
-        let error = match ask(&member.tls.connect(&address)?) {
+        let error = match request(&member.tls.connect(&address)?) {
             Ok(answer) => return Ok(answer),
             Err(error) => error,
         };
         match error.problem().and_then(|problem| problem.leader.clone()) {
             Some(leader) => address = with_scheme_of(&named, &leader),
             None if error.code() == Some(Code::RouteNotFound) => {
-                let what =
+                let warning =
                     format!("{address} runs an older build that does not support this request");
                 return Err(
-                    Failure::usage(what).advise("restart all nodes with the new build first")
+                    Failure::usage(warning).advise("restart all nodes with the new build first")
                 );
             }
             None => return Err(error.into()),
@@ -344,12 +344,12 @@ fn members(member: &MemberArgs, format: ReportFormat) -> Result<()> {
 }
 
 fn recover(dir: &Path, yes: bool) -> Result<()> {
-    let what = format!(
+    let warning = format!(
         "this turns {} into a single-node cluster; writes that only other nodes had are lost, and those nodes must \
          never be restarted with their old data",
         dir.display()
     );
-    super::confirm(yes, &what)?;
+    super::confirm(yes, &warning)?;
     let recovered = firn_server::cluster::recover(&Env::os(2), dir, &Options::default());
     let (identity, found) = recovered.map_err(firn_server::serve::ServeError::from)?;
     let mut out = output::stdout();

@@ -91,11 +91,11 @@ fn delete_range(args: &DelArgs) -> Result<()> {
     let to = range.end.as_deref().map_or("the last key".into(), |end| {
         format!("before {}", escape(end))
     });
-    let what = format!(
+    let warning = format!(
         "this deletes every key from \"{}\" to {to}",
         escape(&range.start)
     );
-    super::confirm(args.yes, &what)?;
+    super::confirm(args.yes, &warning)?;
     let store = Store::open(&args.store, Access::Write)?;
     if let Some(end) = store.end_of(&range)? {
         let ops = vec![Op::DeleteRange {

@@ -218,7 +218,7 @@ pub(crate) fn run(args: &DemoArgs) -> Result<()> {
         processes.iter().for_each(end);
         host::remove_all(&left);
     })?;
-    let report = play(args, dir.path())?;
+    let report = run_demo(args, dir.path())?;
     drop(dir);
     print(args, &report)?;
     if report.lost > 0 {
@@ -228,7 +228,7 @@ pub(crate) fn run(args: &DemoArgs) -> Result<()> {
     Ok(())
 }
 
-fn play(args: &DemoArgs, dir: &Path) -> Result<Report> {
+fn run_demo(args: &DemoArgs, dir: &Path) -> Result<Report> {
     let clock = SystemClock::new();
     let endpoints = (0..NODES)
         .map(|_| {
@@ -287,10 +287,10 @@ fn play(args: &DemoArgs, dir: &Path) -> Result<Report> {
     let mut times: Vec<u64> = acknowledged.iter().filter_map(|(_, at)| *at).collect();
     times.sort_unstable();
     // The longest gap between acknowledgements around the time of the kill.
-    let around = times
+    let nearby = times
         .windows(2)
         .filter(|w| w[1] >= killed_at_ms && w[0] < killed_at_ms + 2_000);
-    let gap_ms = around.map(|w| w[1] - w[0]).max().unwrap_or(0);
+    let gap_ms = nearby.map(|w| w[1] - w[0]).max().unwrap_or(0);
     let last = times.last().copied().unwrap_or(0);
     let mut timeline = vec![0; (last / STEP_MS + 1) as usize];
     for at in &times {
@@ -363,8 +363,8 @@ fn print(args: &DemoArgs, report: &Report) -> Result<()> {
     for (step, count) in report.timeline.iter().enumerate() {
         let from = step as u64 * STEP_MS;
         let bar = "#".repeat((count * 50).div_ceil(peak) as usize);
-        let is_here = (from..from + STEP_MS).contains(&report.killed_at_ms);
-        let mark = if is_here {
+        let contains_kill = (from..from + STEP_MS).contains(&report.killed_at_ms);
+        let mark = if contains_kill {
             format!("  <- node {} killed", report.leader)
         } else {
             String::new()

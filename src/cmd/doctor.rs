@@ -176,9 +176,9 @@ fn open_files() -> Option<Finding> {
         .find(|line| line.starts_with("Max open files"))?;
     // `main` has already raised the soft limit as far as possible.
     let soft = line.split_whitespace().nth(3)?;
-    let few = soft.parse::<u64>().is_ok_and(|soft| soft < MIN_OPEN_FILES);
+    let is_low = soft.parse::<u64>().is_ok_and(|soft| soft < MIN_OPEN_FILES);
     Some(Finding::new("open files (ulimit -Hn)", soft).advise(
-        few,
+        is_low,
         format!(
             "raise the limit to at least {MIN_OPEN_FILES}: `ulimit -Hn {MIN_OPEN_FILES}`, \
              or LimitNOFILE= in the systemd unit"
@@ -197,17 +197,17 @@ fn clock(env: &Env) -> Finding {
     let (wall_later, mono_later) = (env.clock.unix_ms(), env.clock.monotonic());
     let elapsed = Duration::from_millis(wall_later.saturating_sub(wall));
     let drift = elapsed.abs_diff(mono_later.saturating_sub(mono));
-    let sane = (TOO_EARLY_MS..TOO_LATE_MS).contains(&wall);
+    let is_plausible = (TOO_EARLY_MS..TOO_LATE_MS).contains(&wall);
     let source =
         host::read_kernel_file("/sys/devices/system/clocksource/clocksource0/current_clocksource");
     let source = source.unwrap_or_else(|| "unknown".into());
     let found = format!("Unix time {}, source {source}", wall / 1000);
-    let advice = if sane {
+    let advice = if is_plausible {
         "the wall clock drifted from the monotonic clock within 0.1 s: check time synchronization (NTP)"
     } else {
         "the wall clock is wrong, and key expiry (TTL) depends on it: enable time synchronization (NTP)"
     };
-    Finding::new("clock", found).advise(!sane || drift > DRIFT, advice)
+    Finding::new("clock", found).advise(!is_plausible || drift > DRIFT, advice)
 }
 
 fn memory_limit(budget: u64) -> Finding {

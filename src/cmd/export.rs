@@ -41,7 +41,7 @@ pub(crate) fn run(args: &ExportArgs) -> Result<()> {
 
 /// Refuses to replace a file that is neither empty nor an earlier export.
 fn check_replaceable(path: &Path) -> Result<()> {
-    let Some([head, tail]) = host::both_ends(path, 64)? else {
+    let Some([head, tail]) = host::read_head_and_tail(path, 64)? else {
         return Ok(());
     };
     let last_line = tail.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();

@@ -91,8 +91,8 @@ pub(crate) fn run(args: &ImportArgs) -> Result<()> {
         Some(kind) => kind,
         None => detect::detect_format(&args.path)?,
     };
-    let of_directory = kind == ImportFormat::Dir || kind.system().is_some();
-    let refused = if of_directory && args.path == Path::new("-") {
+    let reads_directory = kind == ImportFormat::Dir || kind.system().is_some();
+    let refused = if reads_directory && args.path == Path::new("-") {
         "this format cannot be read from stdin: pass a directory"
     } else if args.repeat.is_some() && kind != ImportFormat::Dir {
         "--repeat requires --format dir"
@@ -120,7 +120,7 @@ struct ResumePoint {
 }
 
 impl ResumePoint {
-    fn note(&self) {
+    fn print_note(&self) {
         let done = self.done.load(Ordering::Acquire);
         note(format_args!(
             "{} entries are stored; to resume, pass --skip {done}",
@@ -168,7 +168,7 @@ impl<'a> Importer<'a> {
             let (shown, reached) = (progress.bar(), Arc::clone(&reached));
             host::on_signal(move || {
                 shown.finish_and_clear();
-                reached.note();
+                reached.print_note();
             })?;
         }
         Ok(Self {
@@ -311,17 +311,18 @@ impl<'a> Importer<'a> {
 
     /// Writes operations as one batch, or one by one if the server rejects the batch as too large.
     fn write(&mut self, numbers: Vec<u64>, ops: Vec<Op>) -> Result<()> {
-        let mut alone = ops;
-        if alone.len() > 1 {
+        let mut individual_ops = ops;
+        if individual_ops.len() > 1 {
             // Only a server can reject a batch of this size, so only then keep a copy for the retry.
-            let again = matches!(self.store, Some(Store::Remote(_))).then(|| alone.clone());
-            match (self.write_at_once(alone), again) {
+            let retry_ops =
+                matches!(self.store, Some(Store::Remote(_))).then(|| individual_ops.clone());
+            match (self.write_at_once(individual_ops), retry_ops) {
                 (Ok(()), _) => return Ok(()),
-                (Err(failure), Some(ops)) if failure.is_too_large() => alone = ops,
+                (Err(failure), Some(ops)) if failure.is_too_large() => individual_ops = ops,
                 (Err(failure), _) => return Err(failure),
             }
         }
-        for (number, op) in numbers.into_iter().zip(alone) {
+        for (number, op) in numbers.into_iter().zip(individual_ops) {
             let (Op::Put { key, .. }
             | Op::Delete { key }
             | Op::DeleteRange { start: key, .. }
@@ -384,7 +385,7 @@ impl<'a> Importer<'a> {
         match self.store {
             Some(store) => {
                 if self.processed > 0 {
-                    self.reached.note();
+                    self.reached.print_note();
                 }
                 if let Err(second) = store.close() {
                     failure.report();
@@ -433,10 +434,10 @@ impl<'a> Importer<'a> {
     }
 
     fn dir(&mut self, root: &Path, prefix: &[u8], repeat: u64) -> Result<()> {
-        for turn in 0..repeat {
+        for round in 0..repeat {
             let prefix = match repeat {
                 1 => prefix.to_vec(),
-                _ => [prefix, format!("{turn:04}/").as_bytes()].concat(),
+                _ => [prefix, format!("{round:04}/").as_bytes()].concat(),
             };
             let left = files::walk(root, &mut |found| {
                 let relative = found.path.strip_prefix(root).unwrap_or(&found.path);
@@ -452,8 +453,8 @@ impl<'a> Importer<'a> {
                 let entry = value.map(|value| Entry::of(key, value, found.len));
                 Ok(self.take(None, entry)?)
             })?;
-            if turn == 0 {
-                left.note();
+            if round == 0 {
+                left.print_note();
             }
         }
         Ok(())
@@ -462,9 +463,9 @@ impl<'a> Importer<'a> {
 
 /// Checks the store's size limits in advance, so that the error can name the key.
 fn within_limits(entry: Entry) -> Result<Entry> {
-    let refuse = |what: &str, len: usize, max: usize| {
+    let refuse = |label: &str, len: usize, max: usize| {
         let key = escape(entry.key.get(..64).unwrap_or(&entry.key));
-        let message = format!("{key}: limit {what} exceeded: at most {max}, got {len}");
+        let message = format!("{key}: limit {label} exceeded: at most {max}, got {len}");
         Err(Failure::new(Exit::Refused, message))
     };
     if entry.key.len() > MAX_KEY_BYTES {

@@ -106,13 +106,13 @@ fn range_of(args: &RangeArgs, keys: KeyArgs) -> Result<Range> {
 
 /// Confirms a destructive operation, with `--yes` or an interactive prompt. Fails if there is neither `--yes` nor a
 /// terminal.
-fn confirm(yes: bool, what: &str) -> Result<()> {
+fn confirm(yes: bool, warning: &str) -> Result<()> {
     if yes {
         return Ok(());
     }
     if io::stdin().is_terminal() && io::stderr().is_terminal() {
         let mut err = io::stderr().lock();
-        write!(err, "{what}. Type yes to continue: ")?;
+        write!(err, "{warning}. Type yes to continue: ")?;
         err.flush()?;
         let mut answer = String::new();
         io::stdin().lock().read_line(&mut answer)?;
@@ -121,5 +121,5 @@ fn confirm(yes: bool, what: &str) -> Result<()> {
         }
         return Err(Failure::usage("cancelled; nothing was done"));
     }
-    Err(Failure::usage(format!("{what}: pass --yes to confirm")))
+    Err(Failure::usage(format!("{warning}: pass --yes to confirm")))
 }

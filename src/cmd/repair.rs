@@ -42,11 +42,11 @@ pub(crate) fn run(args: &RepairArgs) -> Result<()> {
         return Err(Failure::usage(format!("{} does not exist", dir.display())));
     }
     if firn_engine::directory::is_node(&*env.fs, &dir)? {
-        let what = format!(
+        let warning = format!(
             "cannot repair {}: it belongs to a node of a cluster",
             dir.display()
         );
-        return Err(Failure::usage(what).advise(
+        return Err(Failure::usage(warning).advise(
             "a running node repairs damaged tables from its peers. If it does not start, empty the directory and \
              start it with --join to add it as a new node (`firn verify` shows the damage)",
         ));
@@ -60,11 +60,11 @@ pub(crate) fn run(args: &RepairArgs) -> Result<()> {
             Err(Failure::silent(Exit::Corruption))
         };
     }
-    let what = format!(
+    let warning = format!(
         "this rewrites the state of {} (copy it first)",
         dir.display()
     );
-    super::confirm(args.yes, &what)?;
+    super::confirm(args.yes, &warning)?;
     let mut progress = Progress::new("repair", Some(0));
     let report = repair_dir(&env, &dir, &Options::default(), &mut |now| {
         progress.set(0, now.bytes_done, now.bytes_total);

@@ -211,9 +211,9 @@ fn make(
     );
     line.finish();
     let done = done?;
-    for what in &done.skipped {
+    for skipped in &done.skipped {
         output::note(format_args!(
-            "a newer backup is damaged, so an older backup and more of the log were used: {what}"
+            "a newer backup is damaged, so an older backup and more of the log were used: {skipped}"
         ));
     }
     if had_users && !args.with_users && args.target.is_some() {

@@ -74,9 +74,9 @@ pub(crate) fn verify_files(dir: &Path) -> Result<VerifyReport> {
     let (env, dir) = (firn_io::Env::os(1), host::absolute(dir));
     let mut progress = Progress::new("verify", Some(0));
     let mut on_progress = |now: &VerifyProgress| progress.set(0, now.bytes_done, now.bytes_total);
-    let of_node = firn_replica::check::verify_dir(&env, &dir, &mut on_progress);
-    let of_node = of_node.map_err(firn_server::serve::ServeError::from)?;
-    let report = match of_node {
+    let node_report = firn_replica::check::verify_dir(&env, &dir, &mut on_progress);
+    let node_report = node_report.map_err(firn_server::serve::ServeError::from)?;
+    let report = match node_report {
         Some(report) => report,
         None => verify_dir(&env, &store::existing_dir(&dir)?, &mut on_progress)?,
     };
@@ -98,14 +98,14 @@ pub(crate) fn print(report: &VerifyReport, format: ReportFormat) -> Result<()> {
         }));
     }
     let mut out = output::stdout();
-    let verdict = if report.is_clean() {
+    let summary = if report.is_clean() {
         "clean"
     } else {
         "DAMAGED"
     };
     writeln!(
         out,
-        "{verdict}: {} files, {}, {} entries, {} operations in the log, {} problems",
+        "{summary}: {} files, {}, {} entries, {} operations in the log, {} problems",
         text::count(report.files),
         text::size(report.bytes),
         text::count(report.entries),

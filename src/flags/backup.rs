@@ -9,8 +9,8 @@ use crate::flags::parse::{parse_size, path};
 /// Flags for the backup location, encryption key and rate limit.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct BackupLocationArgs {
-    /// Backup location: a directory, s3://bucket/path, gs://bucket/path or az://container/path [env: FIRN_BACKUP_TO]
-    #[arg(value_name = "PLACE")]
+    /// Backup destination: a directory, s3://bucket/path, gs://bucket/path or az://container/path [env: FIRN_BACKUP_TO]
+    #[arg(value_name = "DESTINATION")]
     pub(crate) place: Option<String>,
     /// File with the backup encryption key [env: FIRN_BACKUP_KEY_FILE]
     #[arg(long, value_name = "FILE", value_parser = path())]

@@ -21,7 +21,7 @@ fn the_command_creates_users_and_logs_in() {
         "--password-file",
         secret.to_str().unwrap(),
     ];
-    let run = |args: &[&str], who: &[&str]| test_dir.run(&[args, &at, who].concat());
+    let run = |args: &[&str], login: &[&str]| test_dir.run(&[args, &at, login].concat());
     let refused = run(&["put", "a", "1"], &[]).fails(2);
     assert!(refused.stderr.contains("--user NAME"), "{refused:?}");
     let make = [
@@ -90,14 +90,14 @@ fn nodes_join_by_a_token_and_know_the_same_users() {
     two.start();
     two.wait_until_ready();
     let secret = |node: &Node| node.dir.join("admin-secret").to_str().unwrap().to_owned();
-    let of_one = secret(&one);
+    let first_secret = secret(&one);
     let admin = [
         "--server",
         &one.http,
         "--user",
         "admin",
         "--password-file",
-        &of_one,
+        &first_secret,
     ];
     std::fs::write(test_dir.path("pw"), "x").unwrap();
     let make = [

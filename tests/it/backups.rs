@@ -16,7 +16,7 @@ fn command(test_dir: &TestDir, server: &Server, words: &[&str]) -> String {
 }
 
 #[test]
-fn a_store_is_backed_up_by_hand_and_restored() {
+fn a_manual_backup_is_restored() {
     let test_dir = TestDir::new();
     let server = Server::start(&test_dir.path("data"), &[]);
     let at = ["--server", &*server.address];

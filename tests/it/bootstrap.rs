@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::nodes::{Node, wait_until_whole};
+use crate::nodes::{Node, wait_until_all_ready};
 use crate::process::TestDir;
 
 /// Three nodes with identical flags, so each node's `--join` list includes itself.
@@ -45,7 +45,7 @@ fn nodes_that_are_started_together_are_one_cluster() {
     let asked = nodes[0].ask("POST", "/v1/cluster/members", b"{\"peer\":\"127.0.0.1:1\"}");
     assert_eq!(asked.status, 409);
     nodes[2].start();
-    wait_until_whole(&nodes, 3);
+    wait_until_all_ready(&nodes, 3);
     assert_eq!(clusters(&nodes).len(), 1);
     nodes[1].put("a", b"kept");
 
@@ -60,7 +60,7 @@ fn nodes_that_are_started_together_are_one_cluster() {
     assert_eq!(nodes[0].ask("PUT", "/v1/keys/b", b"lost").status, 503);
     nodes[1].start();
     nodes[2].start();
-    wait_until_whole(&nodes, 3);
+    wait_until_all_ready(&nodes, 3);
     assert_eq!(clusters(&nodes).len(), 1);
     assert!(nodes[0].json("/v1/cluster")["node"].as_u64().unwrap() > before);
     for node in &nodes {
@@ -113,7 +113,7 @@ fn a_removed_node_reports_its_removal() {
     nodes[2].kill();
     std::fs::remove_dir_all(&nodes[2].dir).unwrap();
     nodes[2].start();
-    wait_until_whole(&nodes, 3);
+    wait_until_all_ready(&nodes, 3);
     // A running node also learns of its removal.
     let id = nodes[2].json("/v1/cluster")["node"].to_string();
     let remove = [

@@ -128,7 +128,7 @@ fn wrong_command_lines_are_exit_code_two() {
 }
 
 #[test]
-fn reading_makes_no_store() {
+fn read_commands_do_not_create_a_store() {
     let test_dir = TestDir::new();
     assert_ne!(test_dir.run(&["get", "--data-dir", "d", "k"]).code, 0);
     assert_ne!(test_dir.run(&["scan", "--data-dir", "d"]).code, 0);
@@ -181,7 +181,7 @@ fn scans() {
 }
 
 #[test]
-fn a_closed_pipe_is_no_failure() {
+fn a_closed_pipe_is_not_an_error() {
     let test_dir = TestDir::new();
     let lines: String = (0..20_000).map(|i| format!("key{i:06}\tvalue\n")).collect();
     test_dir
@@ -302,8 +302,8 @@ fn exports_follow_links_and_special_files() {
     let expected = test_dir.run(&["export", "--data-dir", "d"]).ok();
 
     let pipe = test_dir.path("pipe");
-    let made = std::process::Command::new("mkfifo").arg(&pipe).status();
-    assert!(made.unwrap().success());
+    let created = std::process::Command::new("mkfifo").arg(&pipe).status();
+    assert!(created.unwrap().success());
     let reader = std::thread::spawn({
         let pipe = pipe.clone();
         move || fs::read(pipe).unwrap()
@@ -449,10 +449,10 @@ fn links_are_imported_and_other_files_are_reported() {
     symlink("../elsewhere", test_dir.path("tree/link")).unwrap();
     symlink("nowhere", test_dir.path("tree/broken")).unwrap();
     symlink("sub", test_dir.path("tree/to-sub")).unwrap();
-    let made = std::process::Command::new("mkfifo")
+    let created = std::process::Command::new("mkfifo")
         .arg(test_dir.path("tree/pipe"))
         .status();
-    assert!(made.unwrap().success());
+    assert!(created.unwrap().success());
     let ended = test_dir.run(&["import", "--data-dir", "d", "--from", "dir", "tree"]);
     assert!(
         ended.stderr.contains("3 paths") && ended.stderr.contains("tree/broken"),
@@ -576,7 +576,7 @@ fn a_failed_import_explains_how_to_resume() {
         let all = [&["import", "--data-dir", dir, "--from", kind], args].concat();
         test_dir.run_with(&all, input)
     };
-    let message = |ended: crate::process::Ended, stored: u64, skip: u64| {
+    let message = |ended: crate::process::ProcessOutput, stored: u64, skip: u64| {
         let message = format!("{stored} entries are stored; to resume, pass --skip {skip}\n");
         assert!(ended.stderr.contains(&message), "{}", ended.stderr);
     };
@@ -1002,7 +1002,7 @@ fn a_zero_ttl_is_refused() {
 }
 
 #[test]
-fn broken_json_is_named_by_the_line_of_the_file_alone() {
+fn json_errors_report_only_the_line_in_the_file() {
     let test_dir = TestDir::new();
     let input = b"{\"op\":\"put\",\"key\":\"a\",\"value\":\"1\"}\n{\"op\":\n";
     let ended = test_dir

@@ -49,35 +49,35 @@ fn run(program: &str, args: &[&str]) {
 
 /// Network namespaces for three nodes, with a link between each pair and from the test process to each node. There is
 /// no bridge, because the host's firewall may drop bridged traffic.
-struct Wires {
+struct TestNetwork {
     tag: String,
     net: u32,
 }
 
-impl Wires {
+impl TestNetwork {
     fn new() -> Self {
         // Each instance gets new names, because the kernel removes the old ones asynchronously.
-        static MADE: AtomicU64 = AtomicU64::new(0);
-        let number = MADE.fetch_add(1, Ordering::Relaxed) as u32;
+        static NEXT_ID: AtomicU64 = AtomicU64::new(0);
+        let number = NEXT_ID.fetch_add(1, Ordering::Relaxed) as u32;
         let id = std::process::id() % 10_000;
-        let wires = Self {
+        let network = Self {
             tag: format!("firn{id}{number}"),
             net: (id + number) % 250,
         };
         for at in 0..3 {
-            let ns = wires.ns(at);
+            let ns = network.ns(at);
             run("ip", &["netns", "add", &ns]);
             run("ip", &["-n", &ns, "link", "set", "lo", "up"]);
-            let own = format!("{}/32", wires.host(at));
-            run("ip", &["-n", &ns, "addr", "add", &own, "dev", "lo"]);
+            let own_address = format!("{}/32", network.host(at));
+            run("ip", &["-n", &ns, "addr", "add", &own_address, "dev", "lo"]);
         }
         // Index 3 is the namespace of the test process.
         for one in 0..3 {
             for other in one + 1..4 {
-                wires.connect(one, other);
+                network.connect(one, other);
             }
         }
-        wires
+        network
     }
 
     fn connect(&self, one: usize, other: usize) {
@@ -89,20 +89,23 @@ impl Wires {
         run("ip", &add);
         for (link, at, to) in [(&near, one, other), (&far, other, one)] {
             let ns = self.ns(at);
-            let here: &[&str] = if at < 3 { &["-n", &ns] } else { &[] };
+            let namespace_args: &[&str] = if at < 3 { &["-n", &ns] } else { &[] };
             if at < 3 {
                 run("ip", &["link", "set", link, "netns", &ns]);
             } else {
-                let own = format!("{}/32", self.host(at));
-                run("ip", &["addr", "add", &own, "dev", link]);
+                let own_address = format!("{}/32", self.host(at));
+                run("ip", &["addr", "add", &own_address, "dev", link]);
             }
-            run("ip", &[here, &["link", "set", link, "up"]].concat());
+            run(
+                "ip",
+                &[namespace_args, &["link", "set", link, "up"]].concat(),
+            );
             let (from, to) = (self.host(at), self.host(to));
             // The high metric lets a blackhole route take precedence.
             let route = [
                 "route", "add", &to, "dev", link, "src", &from, "metric", "100",
             ];
-            run("ip", &[here, &route].concat());
+            run("ip", &[namespace_args, &route].concat());
         }
     }
 
@@ -115,7 +118,7 @@ impl Wires {
     }
 
     /// Blocks or unblocks traffic from `from` to `to`, in that direction only.
-    fn way(&self, from: usize, to: usize, open: bool) {
+    fn set_direction(&self, from: usize, to: usize, open: bool) {
         let (verb, host) = (if open { "del" } else { "add" }, self.host(to));
         run(
             "ip",
@@ -124,12 +127,12 @@ impl Wires {
     }
 
     fn cut(&self, one: usize, other: usize, open: bool) {
-        self.way(one, other, open);
-        self.way(other, one, open);
+        self.set_direction(one, other, open);
+        self.set_direction(other, one, open);
     }
 }
 
-impl Drop for Wires {
+impl Drop for TestNetwork {
     fn drop(&mut self) {
         for at in 0..3 {
             child::output(Command::new("ip").args(["netns", "del", &self.ns(at)]));
@@ -143,7 +146,7 @@ pub(crate) struct Cluster {
     pub(crate) peer: Vec<String>,
     resp: Vec<String>,
     pub(crate) servers: Vec<Option<Server>>,
-    wires: Option<Wires>,
+    network: Option<TestNetwork>,
     /// Mount points of the nodes' separate file systems.
     mounts: Vec<PathBuf>,
     /// The binary of each node. `None` is this build.
@@ -151,7 +154,7 @@ pub(crate) struct Cluster {
 }
 
 /// Fetches a server's `/v1/cluster` status.
-fn known_at(http: &str) -> Option<Value> {
+fn fetch_status(http: &str) -> Option<Value> {
     let mut connection = Connection::open(http).ok()?;
     let reply = connection.request("GET", "/v1/cluster", b"").ok()?;
     serde_json::from_slice(&reply.body).ok()
@@ -162,9 +165,9 @@ impl Cluster {
         Self::new(None)
     }
 
-    fn new(wires: Option<Wires>) -> Self {
-        let address = |at: usize, port: u16| match &wires {
-            Some(wires) => format!("{}:{port}", wires.host(at)),
+    fn new(network: Option<TestNetwork>) -> Self {
+        let address = |at: usize, port: u16| match &network {
+            Some(network) => format!("{}:{port}", network.host(at)),
             None => free_address(),
         };
         Self {
@@ -173,7 +176,7 @@ impl Cluster {
             peer: (0..3).map(|at| address(at, 7000)).collect(),
             resp: (0..3).map(|at| address(at, 6379)).collect(),
             servers: (0..3).map(|_| None).collect(),
-            wires,
+            network,
             mounts: Vec::new(),
             builds: Default::default(),
         }
@@ -185,7 +188,7 @@ impl Cluster {
         for at in 1..3 {
             self.start(at, &["--join", &first]);
         }
-        self.wait_until_whole();
+        self.wait_until_all_ready();
     }
 
     pub(crate) fn dir(&self, at: usize) -> PathBuf {
@@ -194,10 +197,10 @@ impl Cluster {
 
     pub(crate) fn start(&mut self, at: usize, extra: &[&str]) {
         let program = command_of(self.builds[at].as_deref());
-        let mut command = match &self.wires {
-            Some(wires) => {
+        let mut command = match &self.network {
+            Some(network) => {
                 let mut command = Command::new("ip");
-                let ns = wires.ns(at);
+                let ns = network.ns(at);
                 command
                     .args(["netns", "exec", &ns])
                     .arg(program.get_program());
@@ -215,7 +218,7 @@ impl Cluster {
         command.args(["--cluster-request-timeout", "5s"]);
         // A small log fits on small disks, and makes lagging nodes need snapshots.
         command.args(["--cluster-log-bytes", "16MiB"]);
-        if self.wires.is_some() {
+        if self.network.is_some() {
             command.arg("--insecure");
         }
         command.args(extra);
@@ -243,24 +246,27 @@ impl Cluster {
         self.stop(at);
         self.builds[at] = build;
         self.start(at, &[]);
-        self.wait_until_whole();
+        self.wait_until_all_ready();
     }
 
     /// Transfers leadership to a node.
-    pub(crate) fn lead(&self, at: usize) {
-        let begun = Instant::now();
+    pub(crate) fn transfer_lead_to(&self, at: usize) {
+        let started_at = Instant::now();
         while self.leader() != at {
             let node = self.ask(at).unwrap()["node"].to_string();
             let server = &self.http[self.leader()];
             // Leadership may have moved in the meantime, so a failure is retried.
             let args = ["cluster", "transfer", &node, "--server", server];
             self.test_dir.run(&args);
-            assert!(begun.elapsed() < CLUSTER_TIMEOUT, "node {at} does not lead");
+            assert!(
+                started_at.elapsed() < CLUSTER_TIMEOUT,
+                "node {at} is not the leader"
+            );
         }
     }
 
     pub(crate) fn ask(&self, at: usize) -> Option<Value> {
-        known_at(&self.http[at])
+        fetch_status(&self.http[at])
     }
 
     fn running(&self) -> Vec<usize> {
@@ -268,9 +274,9 @@ impl Cluster {
     }
 
     /// Waits until all running nodes are ready and see three voters.
-    pub(crate) fn wait_until_whole(&self) {
+    pub(crate) fn wait_until_all_ready(&self) {
         for at in self.running() {
-            let begun = Instant::now();
+            let started_at = Instant::now();
             loop {
                 let known = self.ask(at).unwrap_or_default();
                 let members = known["members"].as_array().cloned().unwrap_or_default();
@@ -279,7 +285,7 @@ impl Cluster {
                     break;
                 }
                 assert!(
-                    begun.elapsed() < CLUSTER_TIMEOUT,
+                    started_at.elapsed() < CLUSTER_TIMEOUT,
                     "node {at} is not ready: {known}"
                 );
                 std::thread::sleep(Duration::from_millis(50));
@@ -288,12 +294,12 @@ impl Cluster {
     }
 
     pub(crate) fn leader(&self) -> usize {
-        self.leader_but(usize::MAX)
+        self.leader_other_than(usize::MAX)
     }
 
     /// Waits for a leader other than node `not`, which may be a stale leader.
-    fn leader_but(&self, not: usize) -> usize {
-        let begun = Instant::now();
+    fn leader_other_than(&self, not: usize) -> usize {
+        let started_at = Instant::now();
         loop {
             for at in self.running().into_iter().filter(|&at| at != not) {
                 let known = self.ask(at).unwrap_or_default();
@@ -301,7 +307,7 @@ impl Cluster {
                     return at;
                 }
             }
-            assert!(begun.elapsed() < CLUSTER_TIMEOUT, "nobody leads");
+            assert!(started_at.elapsed() < CLUSTER_TIMEOUT, "nobody leads");
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -392,14 +398,14 @@ impl Load {
         self.violations.lock().unwrap().push(text);
     }
 
-    fn is_over(&self) -> bool {
+    fn is_stopped(&self) -> bool {
         self.stop.load(Ordering::Relaxed)
     }
 
     /// Connects to the next server that accepts. Returns `None` once the test is over.
     fn connect(&self, at: &mut usize) -> Option<Connection> {
         loop {
-            if self.is_over() {
+            if self.is_stopped() {
                 return None;
             }
             *at += 1;
@@ -417,7 +423,7 @@ impl Load {
     /// Reads a register. Returns `None` if the server did not answer.
     fn read(&self, connection: &mut Connection, register: usize) -> Option<Reply> {
         let it = &self.registers[register];
-        let least = it
+        let min_value = it
             .acked
             .load(Ordering::SeqCst)
             .max(it.seen.load(Ordering::SeqCst));
@@ -426,9 +432,9 @@ impl Load {
             return None;
         }
         let (found, max) = (number(&reply), it.attempted.load(Ordering::SeqCst));
-        if found < least || found > max || it.refused.lock().unwrap().contains(&found) {
+        if found < min_value || found > max || it.refused.lock().unwrap().contains(&found) {
             self.violation(format!(
-                "r{register} answered {found} where {least} to {max} may be, without those refused"
+                "r{register} answered {found} where {min_value} to {max} may be, without those refused"
             ));
         }
         it.seen.fetch_max(found, Ordering::SeqCst);
@@ -441,7 +447,7 @@ impl Load {
         let mut at = seed as usize;
         while let Some(mut connection) = self.connect(&mut at) {
             for _ in 0..20 {
-                if self.is_over() {
+                if self.is_stopped() {
                     return;
                 }
                 let register = random.index(self.registers.len());
@@ -455,27 +461,27 @@ impl Load {
     fn writer(&self, id: usize) {
         let mut at = id;
         let mut versions: Vec<Option<String>> = vec![None; REGISTERS];
-        let mut doubtful = [true; REGISTERS];
+        let mut in_doubt = [true; REGISTERS];
         let mut next = 0;
         while let Some(mut connection) = self.connect(&mut at) {
             // Switch servers periodically.
             for _ in 0..50 {
-                if self.is_over() {
+                if self.is_stopped() {
                     return;
                 }
                 next = (next + 1) % REGISTERS;
                 let register = id * REGISTERS + next;
-                if doubtful[next] {
+                if in_doubt[next] {
                     let Some(reply) = self.read(&mut connection, register) else {
                         break;
                     };
-                    (versions[next], doubtful[next]) = (version(&reply), false);
+                    (versions[next], in_doubt[next]) = (version(&reply), false);
                 }
                 if !self.write(
                     &mut connection,
                     register,
                     &mut versions[next],
-                    &mut doubtful[next],
+                    &mut in_doubt[next],
                 ) {
                     break;
                 }
@@ -489,7 +495,7 @@ impl Load {
         connection: &mut Connection,
         register: usize,
         known: &mut Option<String>,
-        doubtful: &mut bool,
+        in_doubt: &mut bool,
     ) -> bool {
         let it = &self.registers[register];
         let value = it.attempted.fetch_add(1, Ordering::SeqCst) + 1;
@@ -514,7 +520,7 @@ impl Load {
             }
             Ok(reply) if reply.status == 412 => {
                 refuse();
-                *doubtful = true;
+                *in_doubt = true;
                 true
             }
             Ok(reply) if reply.status == 503 => {
@@ -524,7 +530,7 @@ impl Load {
             }
             _ => {
                 self.unknown.fetch_add(1, Ordering::Relaxed);
-                *doubtful = true;
+                *in_doubt = true;
                 false
             }
         }
@@ -533,7 +539,7 @@ impl Load {
     /// Increments the shared counter with `INCR` until the test is over.
     fn counter(&self, at: usize) {
         use std::io::{BufRead, BufReader, Write};
-        while !self.is_over() {
+        while !self.is_stopped() {
             let address = self.resp[at].parse().unwrap();
             let max_wait = Duration::from_millis(300);
             let Ok(stream) = std::net::TcpStream::connect_timeout(&address, max_wait) else {
@@ -545,7 +551,7 @@ impl Load {
                 .set_read_timeout(Some(Duration::from_secs(8)))
                 .unwrap();
             let mut stream = BufReader::new(stream);
-            while !self.is_over() {
+            while !self.is_stopped() {
                 let mut line = String::new();
                 let sent = stream.get_mut().write_all(b"INCR count\r\n");
                 let read = sent.and_then(|()| stream.read_line(&mut line));
@@ -574,10 +580,10 @@ impl Load {
 
     /// Fails unless ten more writes are acknowledged before the timeout.
     fn must_progress(&self, what: &str) {
-        let (before, begun) = (self.acks.load(Ordering::Relaxed), Instant::now());
+        let (before, started_at) = (self.acks.load(Ordering::Relaxed), Instant::now());
         while self.acks.load(Ordering::Relaxed) < before + 10 {
-            if begun.elapsed() > CLUSTER_TIMEOUT / 2 {
-                let known = self.http.iter().map(|http| known_at(http));
+            if started_at.elapsed() > CLUSTER_TIMEOUT / 2 {
+                let known = self.http.iter().map(|http| fetch_status(http));
                 let known: Vec<_> = known.map(Option::unwrap_or_default).collect();
                 panic!("no progress: {what}: {known:#?}");
             }
@@ -614,7 +620,7 @@ impl Load {
 }
 
 /// Runs a scenario under load and checks the results that clients observed.
-fn play(
+fn run_scenario(
     name: &str,
     cluster: &mut Cluster,
     scenario: impl FnOnce(&mut Cluster, &Load, Duration),
@@ -637,7 +643,7 @@ fn play(
         let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             load.must_progress("at the beginning");
             scenario(cluster, &load, phase);
-            cluster.wait_until_whole();
+            cluster.wait_until_all_ready();
             load.must_progress("at the end");
         }));
         load.stop.store(true, Ordering::Relaxed);
@@ -670,16 +676,16 @@ fn kill_leader(cluster: &mut Cluster, load: &Load, phase: Duration) {
     load.must_progress("the leader is dead");
     std::thread::sleep(phase);
     cluster.start(leader, &[]);
-    cluster.wait_until_whole();
+    cluster.wait_until_all_ready();
 }
 
-fn hand_over(cluster: &mut Cluster, load: &Load, phase: Duration) {
+fn transfer_leadership(cluster: &mut Cluster, load: &Load, phase: Duration) {
     let failed = || {
         let (refused, unknown) = (&load.refused, &load.unknown);
         refused.load(Ordering::Relaxed) + unknown.load(Ordering::Relaxed)
     };
-    let (before, begun) = (failed(), Instant::now());
-    while begun.elapsed() < phase {
+    let (before, started_at) = (failed(), Instant::now());
+    while started_at.elapsed() < phase {
         let server = cluster.http[cluster.leader()].clone();
         let args = ["cluster", "transfer", "--server", &server];
         cluster.test_dir.run(&args).ok();
@@ -695,7 +701,7 @@ fn stop_leader(cluster: &mut Cluster, load: &Load, phase: Duration) {
     load.must_progress("the leader has handed over");
     std::thread::sleep(phase);
     cluster.start(leader, &[]);
-    cluster.wait_until_whole();
+    cluster.wait_until_all_ready();
 }
 
 /// Restarts the nodes one by one with each of `builds` in turn (`None` is this build). After each restart, leadership
@@ -706,7 +712,7 @@ fn change_builds(cluster: &mut Cluster, load: &Load, phase: Duration, builds: &[
             cluster.change_build(at, build.clone());
             load.must_progress("a node runs another build");
             for leader in [at, (at + 1) % 3] {
-                cluster.lead(leader);
+                cluster.transfer_lead_to(leader);
                 load.must_progress("the lead went to another build");
                 std::thread::sleep(phase / 6);
             }
@@ -744,9 +750,9 @@ fn lose_disk(cluster: &mut Cluster, load: &Load, phase: Duration) {
     let args = ["cluster", "remove", &node, "--yes", "--server", &server];
     cluster.test_dir.run(&args).ok();
     cluster.start(lost, &["--join", &server]);
-    cluster.wait_until_whole();
-    let again = cluster.ask(lost).unwrap()["node"].to_string();
-    assert_ne!(again, node);
+    cluster.wait_until_all_ready();
+    let new_id = cluster.ask(lost).unwrap()["node"].to_string();
+    assert_ne!(new_id, node);
 }
 
 /// Fills a follower's disk with an unrelated file, then the leader's.
@@ -760,9 +766,13 @@ fn fill_disk(cluster: &mut Cluster, load: &Load, phase: Duration) {
         drop(file);
         load.must_progress("a disk is full");
         std::thread::sleep(phase);
-        assert_ne!(cluster.leader(), full, "another one has room");
+        assert_ne!(
+            cluster.leader(),
+            full,
+            "a node with free disk space must lead"
+        );
         std::fs::remove_file(&ballast).unwrap();
-        cluster.wait_until_whole();
+        cluster.wait_until_all_ready();
     }
 }
 
@@ -770,9 +780,9 @@ fn isolate(cluster: &mut Cluster, load: &Load, phase: Duration, leader: bool) {
     let at = (cluster.leader() + usize::from(!leader)) % 3;
     let others = [(at + 1) % 3, (at + 2) % 3];
     for other in others {
-        cluster.wires.as_ref().unwrap().cut(at, other, false);
+        cluster.network.as_ref().unwrap().cut(at, other, false);
     }
-    cluster.leader_but(at);
+    cluster.leader_other_than(at);
     load.must_progress("one is cut off");
     std::thread::sleep(phase);
     // The isolated node refuses reads, because its data may be stale.
@@ -780,7 +790,7 @@ fn isolate(cluster: &mut Cluster, load: &Load, phase: Duration, leader: bool) {
     let reply = connection.request("GET", "/v1/keys/r0", b"").unwrap();
     assert_eq!(reply.status, 503, "{reply:?}");
     for other in others {
-        cluster.wires.as_ref().unwrap().cut(at, other, true);
+        cluster.network.as_ref().unwrap().cut(at, other, true);
     }
 }
 
@@ -789,24 +799,32 @@ fn one_way(cluster: &mut Cluster, load: &Load, phase: Duration) {
     let others = [(at + 1) % 3, (at + 2) % 3];
     // One-way partition: the node receives but cannot send.
     for other in others {
-        cluster.wires.as_ref().unwrap().way(at, other, false);
+        cluster
+            .network
+            .as_ref()
+            .unwrap()
+            .set_direction(at, other, false);
     }
     load.must_progress("one is not heard");
     std::thread::sleep(phase);
     for other in others {
-        cluster.wires.as_ref().unwrap().way(at, other, true);
+        cluster
+            .network
+            .as_ref()
+            .unwrap()
+            .set_direction(at, other, true);
     }
 }
 
 fn flap(cluster: &mut Cluster, load: &Load, phase: Duration) {
     let at = cluster.leader();
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let mut other = 1;
-    while begun.elapsed() < phase {
+    while started_at.elapsed() < phase {
         let to = (at + other) % 3;
-        cluster.wires.as_ref().unwrap().cut(at, to, false);
+        cluster.network.as_ref().unwrap().cut(at, to, false);
         std::thread::sleep(Duration::from_millis(300));
-        cluster.wires.as_ref().unwrap().cut(at, to, true);
+        cluster.network.as_ref().unwrap().cut(at, to, true);
         std::thread::sleep(Duration::from_millis(100));
         other = 3 - other;
     }
@@ -818,7 +836,7 @@ fn the_leader_is_killed() {
     let _alone = run_alone();
     let mut cluster = Cluster::new(None);
     cluster.start_all();
-    play(
+    run_scenario(
         "kill -9 of the leader",
         &mut cluster,
         kill_leader,
@@ -831,7 +849,7 @@ fn a_rolling_restart_loses_nothing() {
     let _alone = run_alone();
     let mut cluster = Cluster::new(None);
     cluster.start_all();
-    play(
+    run_scenario(
         "rolling restart",
         &mut cluster,
         |cluster, load, phase| change_builds(cluster, load, phase, &[None]),
@@ -859,7 +877,7 @@ fn a_surviving_node_recovers_the_cluster() {
     assert!(done.stderr.contains("no longer members"), "{done:?}");
     done.ok();
     cluster.start(2, &[]);
-    let begun = Instant::now();
+    let started_at = Instant::now();
     loop {
         let mut connection = Connection::open(&cluster.http[2]).unwrap();
         let got = connection.request("GET", "/v1/keys/kept", b"").unwrap();
@@ -867,7 +885,7 @@ fn a_surviving_node_recovers_the_cluster() {
             assert_eq!(got.body, b"yes");
             break;
         }
-        assert!(begun.elapsed() < CLUSTER_TIMEOUT, "{got:?}");
+        assert!(started_at.elapsed() < CLUSTER_TIMEOUT, "{got:?}");
     }
     std::fs::remove_dir_all(cluster.dir(1)).unwrap();
     let first = cluster.http[2].clone();
@@ -895,10 +913,13 @@ fn a_watch_resumes_on_another_node() {
     let put = |at: usize, from: u64| {
         let mut connection = Connection::open(&cluster.http[at]).unwrap();
         for n in from..from + 10 {
-            let begun = Instant::now();
+            let started_at = Instant::now();
             let path = format!("/v1/keys/k{n}");
             while connection.request("PUT", &path, b"v").unwrap().status != 204 {
-                assert!(begun.elapsed() < CLUSTER_TIMEOUT, "nobody takes a write");
+                assert!(
+                    started_at.elapsed() < CLUSTER_TIMEOUT,
+                    "no node accepts writes"
+                );
             }
         }
     };
@@ -974,7 +995,11 @@ fn cluster_commands_report_errors() {
         text.starts_with("cluster ") && text.ends_with(" node 1\n"),
         "{text}"
     );
-    assert_eq!(test_dir.run(&init).ok(), first, "once is enough");
+    assert_eq!(
+        test_dir.run(&init).ok(),
+        first,
+        "a repeated init must return the same cluster"
+    );
     let other = [&init[..], &["--cluster-id", "00000000000000ab"]].concat();
     let ended = test_dir.run(&other).fails(2);
     assert!(ended.stderr.contains("belongs to cluster"), "{ended:?}");
@@ -1004,14 +1029,14 @@ fn phase() -> Duration {
 }
 
 /// Starts the cluster and runs one scenario on it.
-fn start_and_play(
+fn start_and_run(
     name: &str,
     mut cluster: Cluster,
     scenario: impl FnOnce(&mut Cluster, &Load, Duration),
 ) {
     let _alone = run_alone();
     cluster.start_all();
-    play(name, &mut cluster, scenario, phase());
+    run_scenario(name, &mut cluster, scenario, phase());
 }
 
 mod faults {
@@ -1020,37 +1045,37 @@ mod faults {
     #[test]
     #[ignore = "slow: cargo xtask cluster"]
     fn leadership_transfer() {
-        start_and_play("leadership transfer", Cluster::alone(), hand_over);
+        start_and_run("leadership transfer", Cluster::alone(), transfer_leadership);
     }
 
     #[test]
     #[ignore = "slow: cargo xtask cluster"]
     fn sigkill_of_the_leader() {
-        start_and_play("SIGKILL of the leader", Cluster::alone(), kill_leader);
+        start_and_run("SIGKILL of the leader", Cluster::alone(), kill_leader);
     }
 
     #[test]
     #[ignore = "slow: cargo xtask cluster"]
     fn sigterm_of_the_leader() {
-        start_and_play("SIGTERM of the leader", Cluster::alone(), stop_leader);
+        start_and_run("SIGTERM of the leader", Cluster::alone(), stop_leader);
     }
 
     #[test]
     #[ignore = "slow: cargo xtask cluster"]
     fn sigstop_of_the_leader() {
-        start_and_play("SIGSTOP of the leader", Cluster::alone(), freeze_leader);
+        start_and_run("SIGSTOP of the leader", Cluster::alone(), freeze_leader);
     }
 
     #[test]
     #[ignore = "slow: cargo xtask cluster"]
     fn sigkill_of_all_nodes() {
-        start_and_play("SIGKILL of all nodes", Cluster::alone(), cut_power);
+        start_and_run("SIGKILL of all nodes", Cluster::alone(), cut_power);
     }
 
     #[test]
     #[ignore = "slow: cargo xtask cluster"]
     fn loss_of_a_disk() {
-        start_and_play("loss of a disk", Cluster::alone(), lose_disk);
+        start_and_run("loss of a disk", Cluster::alone(), lose_disk);
     }
 
     /// Heartbeats continue while large values are copied, logged and sent, whichever node receives them.
@@ -1082,7 +1107,7 @@ mod privileged {
     use super::*;
 
     fn in_namespaces() -> Cluster {
-        Cluster::new(Some(Wires::new()))
+        Cluster::new(Some(TestNetwork::new()))
     }
 
     #[test]
@@ -1096,13 +1121,13 @@ mod privileged {
             run("mount", &["-t", "tmpfs", "-o", "size=256m", "tmpfs", &path]);
             cluster.mounts.push(dir);
         }
-        start_and_play("full disk", cluster, fill_disk);
+        start_and_run("full disk", cluster, fill_disk);
     }
 
     #[test]
     #[ignore = "needs root: cargo xtask cluster --privileged"]
     fn isolated_leader() {
-        start_and_play("isolated leader", in_namespaces(), |c, l, p| {
+        start_and_run("isolated leader", in_namespaces(), |c, l, p| {
             isolate(c, l, p, true)
         });
     }
@@ -1110,7 +1135,7 @@ mod privileged {
     #[test]
     #[ignore = "needs root: cargo xtask cluster --privileged"]
     fn isolated_follower() {
-        start_and_play("isolated follower", in_namespaces(), |c, l, p| {
+        start_and_run("isolated follower", in_namespaces(), |c, l, p| {
             isolate(c, l, p, false)
         });
     }
@@ -1118,13 +1143,13 @@ mod privileged {
     #[test]
     #[ignore = "needs root: cargo xtask cluster --privileged"]
     fn one_way_partition() {
-        start_and_play("one-way partition", in_namespaces(), one_way);
+        start_and_run("one-way partition", in_namespaces(), one_way);
     }
 
     #[test]
     #[ignore = "needs root: cargo xtask cluster --privileged"]
     fn flapping_links() {
-        start_and_play("flapping links", in_namespaces(), flap);
+        start_and_run("flapping links", in_namespaces(), flap);
     }
 }
 
@@ -1139,7 +1164,7 @@ mod compat {
         let old = Some(release.binary());
         let mut cluster = Cluster::alone();
         cluster.builds = [old.clone(), old.clone(), old.clone()];
-        start_and_play("rolling upgrade", cluster, |cluster, load, phase| {
+        start_and_run("rolling upgrade", cluster, |cluster, load, phase| {
             change_builds(cluster, load, phase, &[None, old, None]);
         });
     }
@@ -1166,8 +1191,8 @@ mod compat {
         cluster.start_all();
         let mut count = 0;
         for leader in [0, 1] {
-            cluster.lead(leader);
-            cluster.wait_until_whole();
+            cluster.transfer_lead_to(leader);
+            cluster.wait_until_all_ready();
             for http in &cluster.http {
                 let mut connection = Connection::open(http).unwrap();
                 let mut run = |command: Value| -> Value {

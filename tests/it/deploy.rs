@@ -117,7 +117,7 @@ fn dashboards_and_alerts_name_metrics_that_exist() {
 
 /// Grafana shows nothing for a panel without a data source or with a duplicate ID.
 #[test]
-fn the_dashboard_is_whole() {
+fn the_dashboard_is_well_formed() {
     let dashboard: Value = serde_json::from_str(&deploy("grafana/dashboards/firn.json")).unwrap();
     let sources = deploy("grafana/provisioning/datasources/firn.yml");
     let mut numbers = BTreeSet::new();
@@ -141,7 +141,7 @@ fn the_dashboard_is_whole() {
 fn settings_that_are_named_exist() {
     let printed = child::output(command().args(["serve", "--help"]));
     let help = String::from_utf8(printed.stdout).unwrap();
-    let of_compose = ["FIRN_IMAGE", "FIRN_MEMORY"];
+    let compose_variables = ["FIRN_IMAGE", "FIRN_MEMORY"];
     for file in [
         "docker/Dockerfile",
         "compose/compose.yaml",
@@ -150,7 +150,7 @@ fn settings_that_are_named_exist() {
         let text = deploy(file);
         let word = |c: char| !(c.is_ascii_uppercase() || c == '_');
         let names = text.split(word).filter(|w| w.starts_with("FIRN_"));
-        for name in names.filter(|name| !of_compose.contains(name)) {
+        for name in names.filter(|name| !compose_variables.contains(name)) {
             let flag = name.trim_start_matches("FIRN_").to_lowercase();
             let flag = format!("--{}", flag.replace('_', "-"));
             assert!(help.contains(&flag), "{file}: {name}: there is no {flag}");

@@ -4,10 +4,10 @@ use std::net::TcpStream;
 use std::process::Command;
 
 use crate::http::Connection;
-use crate::process::{Server, TestDir, command, spawn_by};
+use crate::process::{Server, TestDir, command, spawn_through};
 
 /// Starts a server under these limits of `ulimit`.
-fn start_under(limits: &str, test_dir: &TestDir) -> Server {
+fn start_with_limits(limits: &str, test_dir: &TestDir) -> Server {
     let firn = command();
     let mut shell = Command::new("sh");
     for (name, value) in firn.get_envs() {
@@ -18,7 +18,7 @@ fn start_under(limits: &str, test_dir: &TestDir) -> Server {
     }
     let script = format!("{limits}; exec \"$0\" \"$@\"");
     shell.args(["-c", &script]).arg(firn.get_program());
-    Server::of(spawn_by(shell, &test_dir.path("d"), &[])).unwrap()
+    Server::of(spawn_through(shell, &test_dir.path("d"), &[])).unwrap()
 }
 
 #[test]
@@ -45,7 +45,7 @@ fn a_server_runs_with_a_low_file_limit() {
 
     // The server raises a low soft limit, and stays within a hard limit.
     for limits in ["ulimit -Sn 64", "ulimit -n 128"] {
-        let mut server = start_under(limits, &test_dir);
+        let mut server = start_with_limits(limits, &test_dir);
         // Idle clients use up all available connections.
         let idle: Vec<TcpStream> = (0..200)
             .filter_map(|_| TcpStream::connect(&server.address).ok())

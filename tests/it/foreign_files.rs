@@ -8,8 +8,9 @@ use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use crate::bucket::Bucket;
+use crate::child;
 use crate::nodes::{Node, until};
-use crate::process::{Ended, Server, TestDir, command, spawn_by};
+use crate::process::{ProcessOutput, Server, TestDir, command, spawn_through};
 
 /// File contents by relative path.
 pub(crate) type Files = BTreeMap<String, Vec<u8>>;
@@ -85,7 +86,7 @@ fn assert_unchanged(root: &Path, planted: &Files) {
 }
 
 /// Runs a command line whose words have no spaces.
-pub(crate) fn run(test_dir: &TestDir, line: &str) -> Ended {
+pub(crate) fn run(test_dir: &TestDir, line: &str) -> ProcessOutput {
     test_dir.run(&line.split(' ').collect::<Vec<_>>())
 }
 
@@ -122,11 +123,11 @@ impl Destination {
     }
 
     /// Runs a command line in which `DEST` stands for the destination.
-    fn run(&self, line: &str) -> Ended {
+    fn run(&self, line: &str) -> ProcessOutput {
         let words = line.split(' ');
         let words = words.map(|word| word.replace("DEST", &self.address()));
-        let output = self.command().args(words).output().unwrap();
-        Ended {
+        let output = child::output(self.command().args(words));
+        ProcessOutput {
             code: output.status.code().unwrap_or(-1),
             stdout: output.stdout,
             stderr: String::from_utf8(output.stderr).unwrap(),
@@ -227,9 +228,9 @@ fn check_destination(dest: &Destination, key: &str) {
     ));
     planted.extend(destination_files());
     // A copy of one of FirnDB's objects, which is not authentic under another name.
-    let piece = first.iter().find(|(name, _)| name.starts_with("data/"));
+    let chunk = first.iter().find(|(name, _)| name.starts_with("data/"));
     let copy = format!("data/ef/{}", "ef".repeat(32));
-    planted.insert(copy, piece.unwrap().1.clone());
+    planted.insert(copy, chunk.unwrap().1.clone());
     dest.plant(&planted);
     dest.run("put a 2 --data-dir data").ok();
     run("backup DEST --data-dir data").ok();
@@ -251,7 +252,7 @@ fn check_destination(dest: &Destination, key: &str) {
     if !key.is_empty() {
         flags.extend(["--backup-key-file", "key"]);
     }
-    let child = spawn_by(dest.command(), &dest.test_dir.path("data"), &flags);
+    let child = spawn_through(dest.command(), &dest.test_dir.path("data"), &flags);
     let mut server = Server::of(child).ok().unwrap();
     until("the server makes no backup", || {
         (run("backup list DEST").text().lines().count() == 3).then_some(())

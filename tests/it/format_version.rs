@@ -12,23 +12,26 @@ use crate::child;
 use crate::cluster::Cluster;
 use crate::http::Connection;
 use crate::nodes::until;
-use crate::process::{Ended, Server, TIMEOUT, TestDir, command_of};
+use crate::process::{ProcessOutput, Server, TIMEOUT, TestDir, command_of};
 use crate::releases::Release;
 
 fn put_and_get(cluster: &Cluster, key: &str) {
     let path = format!("/v1/keys/{key}");
     for at in 0..3 {
         let mut connection = Connection::open(&cluster.http[at]).unwrap();
-        let begun = Instant::now();
+        let started_at = Instant::now();
         // A node that just restarted may not know the leader yet.
         while connection.request("PUT", &path, b"v").unwrap().status != 204 {
-            assert!(begun.elapsed() < TIMEOUT, "node {at} takes no write");
+            assert!(
+                started_at.elapsed() < TIMEOUT,
+                "node {at} accepts no writes"
+            );
         }
         assert_eq!(connection.request("GET", &path, b"").unwrap().body, b"v");
     }
 }
 
-fn upgrade(cluster: &Cluster, at: usize) -> Ended {
+fn upgrade(cluster: &Cluster, at: usize) -> ProcessOutput {
     let server = &cluster.http[at];
     cluster
         .test_dir
@@ -36,7 +39,7 @@ fn upgrade(cluster: &Cluster, at: usize) -> Ended {
 }
 
 /// Starts a server of another build that must refuse to run, and returns its result.
-fn refused(build: &Path, dir: &Path, flags: &[&str]) -> Ended {
+fn refused(build: &Path, dir: &Path, flags: &[&str]) -> ProcessOutput {
     let mut command = command_of(Some(build));
     command.arg("serve").arg("--data-dir").arg(dir);
     command
@@ -48,7 +51,7 @@ fn refused(build: &Path, dir: &Path, flags: &[&str]) -> Ended {
         .stderr(Stdio::piped());
     match Server::of(pipes.spawn().unwrap()) {
         Err(ended) => ended,
-        Ok(server) => panic!("it started: {}", server.ready_line),
+        Ok(server) => panic!("the server unexpectedly started: {}", server.ready_line),
     }
 }
 
@@ -59,16 +62,19 @@ fn raise(cluster: &Cluster) {
     raised.ok();
     upgrade(cluster, 0).ok();
     for at in 0..3 {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         while cluster.ask(at).unwrap()["level"] != 4 {
-            assert!(begun.elapsed() < TIMEOUT, "node {at} stays behind");
+            assert!(
+                started_at.elapsed() < TIMEOUT,
+                "node {at} keeps the old format version"
+            );
             std::thread::sleep(Duration::from_millis(10));
         }
     }
 }
 
 /// A cluster stays at format version 1 if its first node restarts before the others join.
-fn cluster_at_level_one() -> Cluster {
+fn cluster_at_format_version_1() -> Cluster {
     let mut cluster = Cluster::alone();
     cluster.start(0, &["--init-cluster"]);
     cluster.stop(0);
@@ -77,15 +83,15 @@ fn cluster_at_level_one() -> Cluster {
     for at in 1..3 {
         cluster.start(at, &["--join", &first]);
     }
-    cluster.wait_until_whole();
+    cluster.wait_until_all_ready();
     cluster
 }
 
 #[test]
 fn a_cluster_is_raised_when_all_nodes_support_the_next_version() {
-    let mut cluster = cluster_at_level_one();
+    let mut cluster = cluster_at_format_version_1();
     put_and_get(&cluster, "a");
-    cluster.lead(1);
+    cluster.transfer_lead_to(1);
     assert_eq!(cluster.ask(1).unwrap()["level"], 1);
     raise(&cluster);
     cluster.stop(2);
@@ -97,8 +103,8 @@ fn a_cluster_is_raised_when_all_nodes_support_the_next_version() {
 /// An existing cluster keeps its format version, so that it can be rolled back to an older build.
 #[test]
 fn only_a_new_cluster_is_raised_automatically() {
-    let existing = cluster_at_level_one();
-    existing.lead(0);
+    let existing = cluster_at_format_version_1();
+    existing.transfer_lead_to(0);
     // This cluster becomes complete later, so the other one has had at least as long to raise itself.
     let mut new = Cluster::alone();
     new.start_all();
@@ -163,7 +169,7 @@ mod compat {
         cluster.builds = [Some(old.clone()), None, Some(old.clone())];
         cluster.start_all();
         put_and_get(&cluster, "a");
-        cluster.lead(1);
+        cluster.transfer_lead_to(1);
         put_and_get(&cluster, "b");
         let ended = upgrade(&cluster, 1).fails(2);
         for part in [
@@ -184,12 +190,15 @@ mod compat {
 
         // The old build now refuses the node's directory and leaves it unchanged.
         cluster.stop(2);
-        let home = std::fs::read(cluster.dir(2).join("HOME")).unwrap();
+        let home_file = std::fs::read(cluster.dir(2).join("HOME")).unwrap();
         let peer = cluster.peer[2].clone();
         let ended = refused(&old, &cluster.dir(2), &["--peer-addr", &peer]);
         let reason = "HOME at offset 0: its format is not known to this build";
         assert!(ended.stderr.contains(reason), "{ended:?}");
-        assert_eq!(std::fs::read(cluster.dir(2).join("HOME")).unwrap(), home);
+        assert_eq!(
+            std::fs::read(cluster.dir(2).join("HOME")).unwrap(),
+            home_file
+        );
         // It cannot join as a new node either.
         let flags = ["--peer-addr", &peer, "--join", &cluster.http[0]];
         let ended = refused(&old, &cluster.test_dir.path("new"), &flags);

@@ -5,10 +5,10 @@ use std::io::Write as _;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
-use crate::process::{Ended, TestDir};
+use crate::process::{ProcessOutput, TestDir};
 
 /// Imports into a new store. Returns the command's result and the output of `firn scan`.
-fn import(kind: &str, more: &[&str], input: &[u8]) -> (Ended, String) {
+fn import(kind: &str, more: &[&str], input: &[u8]) -> (ProcessOutput, String) {
     let test_dir = TestDir::new();
     let args = [&["import", "--format", kind, "--data-dir", "d"], more].concat();
     let ended = test_dir.run_with(&args, input);
@@ -95,7 +95,7 @@ fn compressed_files_are_decompressed() {
 }
 
 #[test]
-fn lines_mean_what_they_mean_to_a_batch() {
+fn import_parses_lines_like_batch() {
     let test_dir = TestDir::new();
     test_dir
         .run(&["put", "--data-dir", "d", "old", "secret"])
@@ -111,8 +111,8 @@ fn lines_mean_what_they_mean_to_a_batch() {
         scan.contains("expires_at_ms") && !scan.contains("old"),
         "{scan}"
     );
-    let of_others = b"{\"op\":\"put\",\"ns\":\"shop\",\"key\":\"a\",\"value\":\"1\"}\n";
-    refuses("ndjson", &[], of_others, "--ns");
+    let other_namespace_line = b"{\"op\":\"put\",\"ns\":\"shop\",\"key\":\"a\",\"value\":\"1\"}\n";
+    refuses("ndjson", &[], other_namespace_line, "--ns");
     let row = b"[\"Ada\",null,\"London\"]\n";
     refuses("ndjson", &[], row, "JSON document");
 }
@@ -173,7 +173,7 @@ fn documents_of_other_stores_are_read() {
 }
 
 #[test]
-fn tables_have_a_column_that_is_the_key() {
+fn csv_files_have_a_key_column() {
     let want = "user/1\tAda\nuser/2\tHopper, Grace\nuser/3\ttwo\\nlines\n";
     let table =
         "key,value\r\nuser/1,Ada\r\n,\r\nuser/2,\"Hopper, Grace\"\r\nuser/3,\"two\nlines\"\r\n";
@@ -210,7 +210,7 @@ fn tables_have_a_column_that_is_the_key() {
 
 /// A file of Redis 7 with two strings, one of which expires, a list, and a string of database 1.
 #[test]
-fn values_of_redis_are_read() {
+fn redis_values_are_imported() {
     let mut file = b"REDIS0010\xfa\x09redis-ver\x057.0.0\xfe\0\xfb\x03\x01".to_vec();
     file.extend(b"\0\x01a\xc0\x07\xfc\0\0\0\0\0\x02\0\0\0\x01b\x05hello");
     file.extend(b"\x01\x01l\x02\x01x\x01y\xfe\x01\0\x01c\x011\xff");

@@ -93,8 +93,8 @@ struct Counts {
     flushes: AtomicU64,
     compactions: AtomicU64,
     checkpoints: AtomicU64,
-    unanswered_there: u64,
-    unanswered_not_there: u64,
+    unanswered_applied: u64,
+    unanswered_not_applied: u64,
     kills: u64,
     kills_in_recovery: u64,
     stops: u64,
@@ -350,11 +350,11 @@ fn read_all(address: &str) -> Result<Vec<State>, String> {
         if reply.status != 200 {
             return Err(format!("{target}: {} {text}", reply.status));
         }
-        let (mut count, mut whole) = (0, false);
+        let (mut count, mut is_complete) = (0, false);
         for line in text.lines() {
             let line: Value = serde_json::from_str(line).map_err(|e| format!("{target}: {e}"))?;
             if line["end"] == true {
-                whole = line["count"] == count;
+                is_complete = line["count"] == count;
                 continue;
             }
             count += 1;
@@ -370,7 +370,7 @@ fn read_all(address: &str) -> Result<Vec<State>, String> {
             };
             state.insert((ns, number), value.to_owned());
         }
-        if !whole {
+        if !is_complete {
             return Err(format!(
                 "{target}: the stream has no end, or another count than {count}"
             ));
@@ -381,7 +381,7 @@ fn read_all(address: &str) -> Result<Vec<State>, String> {
 
 /// Flushes, compacts, makes checkpoints, looks at the counters, until the server is gone. Returns
 /// the directories of the checkpoints that were acknowledged.
-fn tend(address: &str, random: &mut Rng, counts: &Counts) -> Vec<String> {
+fn run_admin_requests(address: &str, random: &mut Rng, counts: &Counts) -> Vec<String> {
     let mut checkpoints = Vec::new();
     let Ok(mut http) = Connection::open(address) else {
         return checkpoints;
@@ -412,7 +412,7 @@ fn tend(address: &str, random: &mut Rng, counts: &Counts) -> Vec<String> {
 }
 
 /// State shared by all rounds.
-struct Trial {
+struct KillTest {
     test_dir: TestDir,
     random: Rng,
     writers: Vec<Writer>,
@@ -421,7 +421,7 @@ struct Trial {
     start_took: Duration,
 }
 
-impl Trial {
+impl KillTest {
     fn new(seed: u64) -> Self {
         let writer = |id: usize| Writer {
             id,
@@ -455,14 +455,14 @@ impl Trial {
     fn round(&mut self, number: u64, last: bool) -> Result<(), String> {
         let mut server = self.start()?;
         let mut http = Connection::open(&server.address).map_err(|e| e.to_string())?;
-        let made = http.request("PUT", "/v1/ns/other", b"");
-        made.map_err(|e| format!("the namespace: {e}"))?;
+        let created = http.request("PUT", "/v1/ns/other", b"");
+        created.map_err(|e| format!("the namespace: {e}"))?;
 
         let killed = AtomicBool::new(false);
         let longest = Duration::from_millis(self.random.between(20, 900));
         let idle_time = Duration::from_micros(self.random.below(longest.as_micros() as u64));
-        let polite = self.random.one_in(10);
-        let mut tender = Rng::new(self.random.next_u64());
+        let is_graceful = self.random.one_in(10);
+        let mut admin_rng = Rng::new(self.random.next_u64());
         let (writers, counts) = (&mut self.writers, &self.counts);
         let address = server.address.clone();
         let (address, killed_ref) = (&address, &killed);
@@ -473,8 +473,8 @@ impl Trial {
                     scope.spawn(move || {
                         let ended = writer.session(address, counts);
                         // A server that exits before the kill also fails the test.
-                        let alone = !killed_ref.load(Ordering::SeqCst);
-                        ended.and(if alone {
+                        let exited_by_itself = !killed_ref.load(Ordering::SeqCst);
+                        ended.and(if exited_by_itself {
                             Err("the server went away".into())
                         } else {
                             Ok(())
@@ -482,10 +482,11 @@ impl Trial {
                     })
                 })
                 .collect();
-            let tending = scope.spawn(move || tend(address, &mut tender, counts));
+            let admin_thread =
+                scope.spawn(move || run_admin_requests(address, &mut admin_rng, counts));
             std::thread::sleep(idle_time);
             killed.store(true, Ordering::SeqCst);
-            if polite {
+            if is_graceful {
                 server.signal("TERM");
             } else {
                 let _ = server.child.kill();
@@ -494,10 +495,10 @@ impl Trial {
                 .into_iter()
                 .map(|session| session.join().unwrap())
                 .collect();
-            (ended, tending.join().unwrap())
+            (ended, admin_thread.join().unwrap())
         });
         let code = server.wait();
-        if polite {
+        if is_graceful {
             self.counts.stops += 1;
             if code != 0 {
                 return Err(format!("asked to stop, it ended with code {code}"));
@@ -519,8 +520,8 @@ impl Trial {
         let seen = read_all(&server.address)?;
         for (writer, seen) in self.writers.iter_mut().zip(seen) {
             match writer.settle(seen)? {
-                Some(true) => self.counts.unanswered_there += 1,
-                Some(false) => self.counts.unanswered_not_there += 1,
+                Some(true) => self.counts.unanswered_applied += 1,
+                Some(false) => self.counts.unanswered_not_applied += 1,
                 None => {}
             }
         }
@@ -558,7 +559,7 @@ fn no_acknowledged_write_is_lost_and_nothing_else_appears() {
     let rounds = setting("FIRN_KILL_ROUNDS", 8);
     let seed = setting("FIRN_KILL_SEED", 1);
     let started = Instant::now();
-    let mut trial = Trial::new(seed);
+    let mut trial = KillTest::new(seed);
     for number in 0..rounds {
         if let Err(problem) = trial.round(number, number + 1 == rounds) {
             let dir = trial.test_dir.dir.keep();

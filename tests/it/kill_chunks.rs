@@ -16,7 +16,7 @@ fn run(http: &mut Connection, command: &Value) -> std::io::Result<Value> {
 }
 
 #[test]
-fn an_interrupted_copy_leaves_the_destination_whole() {
+fn an_interrupted_copy_leaves_the_destination_intact() {
     let dir = TestDir::new();
     let fill = "for i = 1, ARGV[1] do redis.call('RPUSH', KEYS[1], KEYS[1]:rep(1e4)) end";
     let count = "local all, n = redis.call('LRANGE', 'copy', 0, -1), 0 \

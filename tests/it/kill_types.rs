@@ -44,7 +44,7 @@ fn moves(mut http: Connection, random: &mut Rng) -> u64 {
     }
 }
 
-fn check(address: &str, least: u64) -> u64 {
+fn check(address: &str, min_count: u64) -> u64 {
     let mut http = Connection::open(address).unwrap();
     let state = r#"[["LRANGE","a",0,-1],["LRANGE","b",0,-1],["HGETALL","where"],["GET","tries"],
                     ["ZRANGE","moved",0,-1],["SCARD","all"]]"#;
@@ -60,25 +60,28 @@ fn check(address: &str, least: u64) -> u64 {
     all.sort();
     let mut wanted: Vec<String> = (0..ELEMENTS).map(|n| n.to_string()).collect();
     wanted.sort();
-    assert_eq!(all, wanted, "an element is gone, or there twice");
-    let places = state["replies"][2].as_object().unwrap();
-    for (element, test_dir) in places {
-        let is_there = if test_dir == "a" { &a } else { &b };
-        assert!(is_there.contains(element), "{element} is not in {test_dir}");
+    assert_eq!(all, wanted, "an element is missing or duplicated");
+    let locations = state["replies"][2].as_object().unwrap();
+    for (element, test_dir) in locations {
+        let members = if test_dir == "a" { &a } else { &b };
+        assert!(members.contains(element), "{element} is not in {test_dir}");
     }
-    assert_eq!(list(4).len(), places.len());
+    assert_eq!(list(4).len(), locations.len());
     assert_eq!(state["replies"][5], ELEMENTS);
-    let tries = state["replies"][3]
+    let attempts = state["replies"][3]
         .as_str()
         .map_or(0, |text| text.parse().unwrap());
     // The last move may have been applied without an acknowledgement.
-    assert!(tries == least || tries == least + 1, "{tries} of {least}");
-    tries
+    assert!(
+        attempts == min_count || attempts == min_count + 1,
+        "{attempts} of {min_count}"
+    );
+    attempts
 }
 
 #[test]
 fn elements_are_neither_lost_nor_doubled() {
-    let (test_dir, mut random, mut tries) = (TestDir::new(), Rng::new(7), 0);
+    let (test_dir, mut random, mut attempts) = (TestDir::new(), Rng::new(7), 0);
     for round in 0..6 {
         let server = Server::try_start(&test_dir.path("d"), &SETTINGS).unwrap();
         if round == 0 {
@@ -89,17 +92,17 @@ fn elements_are_neither_lost_nor_doubled() {
                 run(&mut http, &Value::from(words).to_string()).unwrap();
             }
         } else {
-            tries = check(&server.address, tries);
+            attempts = check(&server.address, attempts);
         }
         // Connect first: the kill may come before the thread runs.
         let http = Connection::open(&server.address).unwrap();
-        let mut chance = Rng::new(random.next_u64());
-        let mover = std::thread::spawn(move || moves(http, &mut chance));
+        let mut rng = Rng::new(random.next_u64());
+        let mover = std::thread::spawn(move || moves(http, &mut rng));
         std::thread::sleep(Duration::from_millis(random.between(50, 400)));
         server.kill();
-        tries += mover.join().unwrap();
+        attempts += mover.join().unwrap();
     }
     let server = Server::try_start(&test_dir.path("d"), &SETTINGS).unwrap();
-    check(&server.address, tries);
+    check(&server.address, attempts);
     server.kill();
 }

@@ -6,7 +6,7 @@ use firn_io::checksum;
 
 use crate::address::free_address;
 use crate::child;
-use crate::nodes::{Node, three, until, wait_until_whole};
+use crate::nodes::{Node, three, until, wait_until_all_ready};
 use crate::process::TestDir;
 
 /// Waits until the membership on `at` has the current addresses of all nodes.
@@ -16,10 +16,10 @@ fn wait_until_known(at: &Node, nodes: &[Node]) {
         until("the membership has an old address", || {
             let known = at.json("/v1/cluster");
             let mut members = known["members"].as_array()?.iter();
-            let is_there = |member: &&serde_json::Value| {
+            let is_listed = |member: &&serde_json::Value| {
                 member["peer"] == node.peer.as_str() && member["http"] == node.http.as_str()
             };
-            members.find(is_there).map(drop)
+            members.find(is_listed).map(drop)
         });
     }
 }
@@ -54,7 +54,7 @@ fn a_node_that_moved_is_found_again() {
     for node in &mut nodes {
         node.start();
     }
-    wait_until_whole(&nodes, 3);
+    wait_until_all_ready(&nodes, 3);
     nodes[1].put("b", b"new");
     for node in &nodes {
         assert_eq!((node.get("a"), node.get("b")), (vec![0], b"new".to_vec()));
@@ -74,14 +74,14 @@ fn another_node_cannot_take_over_a_node_id() {
             .arg("-r")
             .args([&nodes[2].dir, &other.dir]),
     );
-    let home = other.dir.join("HOME");
-    let mut bytes = std::fs::read(&home).unwrap();
+    let home_file = other.dir.join("HOME");
+    let mut bytes = std::fs::read(&home_file).unwrap();
     // Change the incarnation, which follows the magic, version and node ID. Then fix the trailing checksum.
     bytes[20] ^= 1;
     let end = bytes.len() - 4;
     let crc = checksum::mask(checksum::crc32c(&bytes[..end]));
     bytes[end..].copy_from_slice(&crc.to_le_bytes());
-    std::fs::write(&home, bytes).unwrap();
+    std::fs::write(&home_file, bytes).unwrap();
     let first = nodes[0].http.clone();
     other.flags(&["--join", &first]);
     other.start();
@@ -103,6 +103,6 @@ fn another_node_cannot_take_over_a_node_id() {
     }
     other.kill();
     nodes[2].start();
-    wait_until_whole(&nodes, 3);
+    wait_until_all_ready(&nodes, 3);
     assert_eq!(nodes[2].get("a"), b"1");
 }

@@ -1,6 +1,6 @@
 //! Commands that are given a cluster node's directory as if it were a standalone database.
 
-use crate::nodes::{Node, three, wait_until_whole};
+use crate::nodes::{Node, three, wait_until_all_ready};
 use crate::process::TestDir;
 
 /// Every command that opens a data directory.
@@ -40,8 +40,8 @@ fn only_the_node_opens_its_directory() {
     nodes[0].put("a", b"1");
     let copy = test_dir.path("copy").to_str().unwrap().to_owned();
     let checkpoint = ["checkpoint", "monday", "--server", &nodes[0].http];
-    let made = String::from_utf8(test_dir.run(&checkpoint).ok()).unwrap();
-    std::fs::rename(made.trim(), &copy).unwrap();
+    let created = String::from_utf8(test_dir.run(&checkpoint).ok()).unwrap();
+    std::fs::rename(created.trim(), &copy).unwrap();
     let clean = test_dir.run(&["verify", "--server", &nodes[0].http]);
     assert!(clean.text().starts_with("clean"), "{clean:?}");
     let running = test_dir.run(&["verify", "--data-dir", "n1"]).fails(4);
@@ -91,7 +91,7 @@ fn only_the_node_opens_its_directory() {
 
     // None of these commands damaged the nodes.
     nodes.iter_mut().for_each(Node::start);
-    wait_until_whole(&nodes, 3);
+    wait_until_all_ready(&nodes, 3);
     for node in &nodes {
         assert_eq!(
             (node.get("old"), node.get("a")),

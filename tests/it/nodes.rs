@@ -12,15 +12,15 @@ use crate::child::{self, ChildExt};
 use crate::http::{Connection, Reply};
 use crate::process::{TIMEOUT, TestDir, command};
 
-/// Polls `look` until it returns a value. Fails with `what` after a timeout.
+/// Polls `poll` until it returns a value. Fails with `what` after a timeout.
 #[track_caller]
-pub(crate) fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let begun = Instant::now();
+pub(crate) fn until<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+    let started_at = Instant::now();
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = poll() {
             return found;
         }
-        assert!(begun.elapsed() < TIMEOUT, "{what}");
+        assert!(started_at.elapsed() < TIMEOUT, "{what}");
         std::thread::sleep(Duration::from_millis(50));
     }
 }
@@ -160,13 +160,13 @@ pub(crate) fn three(test_dir: &TestDir) -> Vec<Node> {
     for node in &mut nodes {
         node.start();
     }
-    wait_until_whole(&nodes, 3);
+    wait_until_all_ready(&nodes, 3);
     nodes
 }
 
 /// Waits until all nodes are ready and see `voters` voters.
 #[track_caller]
-pub(crate) fn wait_until_whole(nodes: &[Node], voters: usize) {
+pub(crate) fn wait_until_all_ready(nodes: &[Node], voters: usize) {
     for node in nodes {
         node.wait_until_ready();
         until("a node is not a voter", || {

@@ -20,7 +20,7 @@ use crate::address::free_address;
 use crate::child;
 use crate::http::{Connection, Reply};
 use crate::nodes::until;
-use crate::process::{Server, TestDir, command_of, spawn_by};
+use crate::process::{Server, TestDir, command_of, spawn_through};
 use crate::releases::Release;
 
 /// The start of the year 2100, in Unix seconds.
@@ -264,7 +264,7 @@ fn start(binary: Option<&Path>, dir: &Path, flags: &[&str]) -> Server {
     if dir.ends_with("node") {
         flags.extend(["--peer-addr", &peer]);
     }
-    let started = Server::of(spawn_by(command_of(binary), dir, &flags));
+    let started = Server::of(spawn_through(command_of(binary), dir, &flags));
     started.unwrap_or_else(|ended| panic!("{}: {ended:?}", dir.display()))
 }
 
@@ -306,9 +306,13 @@ fn generate(release: Release, archive: &Path) {
         FLUSHED.write(&mut client, release);
         client.ok("POST", "/v1/admin/flush", b"");
         if name == "single" {
-            let made = client.ok("POST", "/v1/admin/checkpoint", b"{}");
-            let made: Value = serde_json::from_slice(&made).unwrap();
-            fs::rename(made["path"].as_str().unwrap(), test_dir.path("checkpoint")).unwrap();
+            let created = client.ok("POST", "/v1/admin/checkpoint", b"{}");
+            let created: Value = serde_json::from_slice(&created).unwrap();
+            fs::rename(
+                created["path"].as_str().unwrap(),
+                test_dir.path("checkpoint"),
+            )
+            .unwrap();
             let mut export = command_of(Some(&binary));
             export.args(["export", "--format", "dump", "--server", &server.address]);
             child::succeed(export.arg("--output").arg(test_dir.path("dump")));

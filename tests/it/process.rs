@@ -12,13 +12,13 @@ use crate::child::{self, ChildExt};
 
 /// How a run of the command ended.
 #[derive(Debug)]
-pub(crate) struct Ended {
+pub(crate) struct ProcessOutput {
     pub(crate) code: i32,
     pub(crate) stdout: Vec<u8>,
     pub(crate) stderr: String,
 }
 
-impl Ended {
+impl ProcessOutput {
     pub(crate) fn text(&self) -> &str {
         std::str::from_utf8(&self.stdout).expect("text on stdout")
     }
@@ -70,12 +70,16 @@ impl TestDir {
         self.dir.path().join(name)
     }
 
-    pub(crate) fn run<S: AsRef<std::ffi::OsStr>>(&self, args: &[S]) -> Ended {
+    pub(crate) fn run<S: AsRef<std::ffi::OsStr>>(&self, args: &[S]) -> ProcessOutput {
         self.run_with(args, b"")
     }
 
     /// Runs the command in this directory with `input` on stdin.
-    pub(crate) fn run_with<S: AsRef<std::ffi::OsStr>>(&self, args: &[S], input: &[u8]) -> Ended {
+    pub(crate) fn run_with<S: AsRef<std::ffi::OsStr>>(
+        &self,
+        args: &[S],
+        input: &[u8],
+    ) -> ProcessOutput {
         let mut child = command()
             .args(args)
             .current_dir(self.dir.path())
@@ -92,7 +96,7 @@ impl TestDir {
         });
         let output = child.output_or_kill();
         writer.join().unwrap();
-        Ended {
+        ProcessOutput {
             code: output.status.code().unwrap_or(-1),
             stdout: output.stdout,
             stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
@@ -119,12 +123,12 @@ impl Server {
     }
 
     /// Starts a server on a free port and waits for its ready line. Fails if the server exits first.
-    pub(crate) fn try_start(dir: &Path, extra: &[&str]) -> Result<Self, Ended> {
+    pub(crate) fn try_start(dir: &Path, extra: &[&str]) -> Result<Self, ProcessOutput> {
         Self::of(spawn(dir, extra))
     }
 
     /// Waits for the ready line of a server with piped output. Fails if the server exits first.
-    pub(crate) fn of(mut child: Child) -> Result<Self, Ended> {
+    pub(crate) fn of(mut child: Child) -> Result<Self, ProcessOutput> {
         let mut stdout = BufReader::new(child.stdout.take().unwrap());
         let (send, receive) = mpsc::channel();
         std::thread::spawn(move || {
@@ -147,7 +151,7 @@ impl Server {
             if let Some(mut pipe) = child.stderr.take() {
                 let _ = pipe.read_to_string(&mut stderr);
             }
-            return Err(Ended {
+            return Err(ProcessOutput {
                 code,
                 stdout: line.into_bytes(),
                 stderr,
@@ -194,11 +198,11 @@ impl Drop for Server {
 
 /// Spawns a server with piped output.
 pub(crate) fn spawn(dir: &Path, extra: &[&str]) -> Child {
-    spawn_by(command(), dir, extra)
+    spawn_through(command(), dir, extra)
 }
 
 /// Like [`spawn`], but through `command`, which must pass the appended arguments to `firn`.
-pub(crate) fn spawn_by(mut command: Command, dir: &Path, extra: &[&str]) -> Child {
+pub(crate) fn spawn_through(mut command: Command, dir: &Path, extra: &[&str]) -> Child {
     command
         .arg("serve")
         .arg("--data-dir")

@@ -19,7 +19,7 @@ fn blocks(language: &str) -> impl Iterator<Item = &'static str> {
 }
 
 #[test]
-fn the_commands_print_what_is_written() {
+fn the_commands_print_the_documented_output() {
     // The README's examples need curl.
     child::succeed(Command::new("curl").arg("--version"));
     let test_dir = TestDir::new();

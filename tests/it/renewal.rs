@@ -20,7 +20,7 @@ struct Node {
 }
 
 /// A node whose certificates are in its directory.
-fn start(dir: &Path, peer: &str, how: &[&str]) -> Node {
+fn start(dir: &Path, peer: &str, extra_args: &[&str]) -> Node {
     let file = |name: &str| dir.join(name).to_str().unwrap().to_owned();
     let mut child = command()
         .args(["serve", "--data-dir", &file("data"), "--memory", "32MiB"])
@@ -28,7 +28,7 @@ fn start(dir: &Path, peer: &str, how: &[&str]) -> Node {
         .args(["--peer-addr", peer, "--peer-ca", &file("ca.crt")])
         .args(["--peer-cert", &file("node.crt")])
         .args(["--peer-key", &file("node.key")])
-        .args(how)
+        .args(extra_args)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -71,7 +71,7 @@ impl Node {
 
     /// Waits until this node is healthy and sees `wanted` voters.
     fn wait_for_voters(&self, wanted: usize) {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         loop {
             let known = self.ask().unwrap_or_default();
             let members = known["members"].as_array().cloned().unwrap_or_default();
@@ -79,7 +79,7 @@ impl Node {
             if known["trouble"].is_null() && voters == wanted {
                 return;
             }
-            assert!(begun.elapsed() < TIMEOUT, "not ready: {known}");
+            assert!(started_at.elapsed() < TIMEOUT, "not ready: {known}");
             std::thread::sleep(Duration::from_millis(20));
         }
     }

@@ -250,7 +250,7 @@ fn an_export_is_a_consistent_snapshot() {
 
 /// A stream without a valid trailer is truncated, so the export fails.
 #[test]
-fn a_cut_stream_is_no_export() {
+fn a_truncated_stream_fails_the_export() {
     let test_dir = TestDir::new();
     let line = "{\"key\":\"a\",\"value\":\"1\",\"version\":1}\n";
     for end in ["", "{\"end\":true,\"count\":2,\"next_cursor\":null}\n"] {
@@ -282,7 +282,7 @@ fn a_cut_stream_is_no_export() {
 
 /// A server's size limits may be lower than those of the storage engine.
 #[test]
-fn what_a_server_refuses_for_its_size_can_be_left_out() {
+fn oversized_entries_can_be_skipped() {
     let test_dir = TestDir::new();
     let server = Server::start(&test_dir.path("d"), &["--limits-value-bytes", "1KiB"]);
     let with = |args: &[&str]| {
@@ -332,7 +332,7 @@ fn a_server_takes_its_settings_from_the_environment() {
 }
 
 #[test]
-fn a_time_to_live_begins_by_the_clock_of_the_server() {
+fn a_ttl_uses_the_server_clock() {
     let test_dir = TestDir::new();
     let batch = br#"{"op":"put","key":"k","value":"v","ttl":"30s"}"#;
     for (args, input) in [
@@ -372,7 +372,7 @@ fn idle_connections() -> usize {
 }
 
 #[test]
-fn idle_connections_and_slow_heads_disturb_nobody() {
+fn idle_connections_and_slow_headers_block_no_client() {
     let test_dir = TestDir::new();
     let server = Server::start(&test_dir.path("d"), &[]);
     let idle: Vec<TcpStream> = (0..idle_connections())
@@ -401,7 +401,7 @@ fn idle_connections_and_slow_heads_disturb_nobody() {
     };
     assert!(
         connections(&mut http) > idle.len() / 2,
-        "they were let go of too early"
+        "idle connections were closed too early"
     );
     drop(idle);
     // The server releases all closed connections.
@@ -450,7 +450,7 @@ fn changes_are_watched_from_a_version_on() {
 
 /// When a watch is refused, the server accepts the start version that the error suggests.
 #[test]
-fn a_refused_watch_names_a_version_that_is_taken() {
+fn a_refused_watch_suggests_a_valid_version() {
     let test_dir = TestDir::new();
     let dir = test_dir.path("d");
     let peer = free_address();

@@ -5,11 +5,11 @@ use std::process::Command;
 
 use crate::child::{self, ChildExt};
 use crate::nodes::until;
-use crate::process::{Ended, Server, TestDir, command};
+use crate::process::{ProcessOutput, Server, TestDir, command};
 
-fn run(mut command: Command) -> Ended {
+fn run(mut command: Command) -> ProcessOutput {
     let output = child::output(&mut command);
-    Ended {
+    ProcessOutput {
         code: output.status.code().unwrap_or(-1),
         stdout: output.stdout,
         stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
@@ -55,7 +55,7 @@ fn one_variable_names_the_server_for_all_verbs() {
 }
 
 #[test]
-fn names_do_not_reach_the_terminal_as_they_are() {
+fn names_are_escaped_for_the_terminal() {
     let name = "no\u{1b}[31mne";
     let ended = TestDir::new().run(&["verify", name]).fails(2);
     assert!(ended.stderr.contains("no\\u{1b}[31mne"), "{ended:?}");
@@ -71,26 +71,28 @@ fn an_address_without_a_host_is_refused() {
 }
 
 #[test]
-fn health_asks_where_the_server_listens() {
+fn health_probes_the_listen_address() {
     let test_dir = TestDir::new();
     let server = Server::start(&test_dir.path("data"), &[]);
     let port = server.address.rsplit_once(':').unwrap().1;
-    let mut of_container = command();
-    of_container
+    let mut container_command = command();
+    container_command
         .arg("health")
         .env("FIRN_HTTP", format!("0.0.0.0:{port}"));
-    run(of_container).ok();
+    run(container_command).ok();
     let file = test_dir.path("firn.toml");
     fs::write(&file, format!("http = \"{}\"\n", server.address)).unwrap();
-    let mut of_service = command();
-    of_service.arg("health").env("FIRN_CONFIG", &file);
-    run(of_service).ok();
+    let mut service_command = command();
+    service_command.arg("health").env("FIRN_CONFIG", &file);
+    run(service_command).ok();
     let dialect = ["--http-dialect", "kv-json"];
     let server = Server::start(&test_dir.path("old"), &dialect);
-    let mut of_dialect = command();
-    of_dialect.arg("health").env("FIRN_HTTP", &server.address);
-    of_dialect.env("FIRN_HTTP_DIALECT", "kv-json");
-    run(of_dialect).ok();
+    let mut dialect_command = command();
+    dialect_command
+        .arg("health")
+        .env("FIRN_HTTP", &server.address);
+    dialect_command.env("FIRN_HTTP_DIALECT", "kv-json");
+    run(dialect_command).ok();
 }
 
 #[test]
@@ -137,7 +139,7 @@ fn import_detects_the_file_format() {
 
 /// However a benchmark ends, it leaves nothing on the server or in the temporary directory.
 #[test]
-fn a_measurement_leaves_nothing() {
+fn a_benchmark_cleans_up() {
     let test_dir = TestDir::new();
     let server = Server::start(&test_dir.path("data"), &[]);
     fs::create_dir(test_dir.path("tmp")).unwrap();
@@ -171,7 +173,7 @@ fn a_measurement_leaves_nothing() {
 
 /// The first Ctrl-C starts a cleanup that waits for the stopped server. The second exits without it.
 #[test]
-fn a_second_signal_ends_a_measurement_at_once() {
+fn a_second_signal_ends_a_benchmark_at_once() {
     child::stop_ignoring_signals();
     let test_dir = TestDir::new();
     let server = Server::start(&test_dir.path("data"), &[]);

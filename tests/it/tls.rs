@@ -59,11 +59,11 @@ fn nodes_join_each_other_under_tls() {
         issue(dir, &ca, &[&ca], "127.0.0.1");
     }
     let authorities = dirs.clone().map(|dir| dir.join("ca.crt"));
-    let [of_first, of_second] = authorities.each_ref().map(|path| path.to_str().unwrap());
+    let [first_ca, second_ca] = authorities.each_ref().map(|path| path.to_str().unwrap());
     let (first_peer, second_peer) = (free_address(), free_address());
-    let first = ["--peer-addr", &first_peer, "--tls-ca", of_first];
+    let first = ["--peer-addr", &first_peer, "--tls-ca", first_ca];
     let first = start(&dirs[0], &[&first[..], &["--init-cluster"]].concat());
-    let second = ["--peer-addr", &second_peer, "--tls-ca", of_second];
+    let second = ["--peer-addr", &second_peer, "--tls-ca", second_ca];
     let second = start(
         &dirs[1],
         &[&second[..], &["--join", &first.address]].concat(),
@@ -72,13 +72,13 @@ fn nodes_join_each_other_under_tls() {
     let at = |server: &Server| format!("https://{}", server.address);
     let (first_at, second_at) = (at(&first), at(&second));
     test_dir
-        .run(&["put", "a", "1", "--server", &first_at, "--ca", of_first])
+        .run(&["put", "a", "1", "--server", &first_at, "--ca", first_ca])
         .ok();
-    let got = test_dir.run(&["get", "a", "--server", &second_at, "--ca", of_first]);
+    let got = test_dir.run(&["get", "a", "--server", &second_at, "--ca", first_ca]);
     assert_eq!(got.ok(), b"1");
     // The second node refers the command to the leader.
     let promote = ["cluster", "promote", "2", "--server", &second_at];
     test_dir
-        .run(&[&promote[..], &["--ca", of_first]].concat())
+        .run(&[&promote[..], &["--ca", first_ca]].concat())
         .ok();
 }

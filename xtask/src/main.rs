@@ -165,8 +165,8 @@ fn build_like_tests(binary: &str) -> Result<PathBuf> {
 }
 
 /// Runs cargo as one step, with the user's arguments `rest` at the end.
-fn cargo(what: &str, args: &[&str], rest: &[String]) -> Result {
-    run(what, cargo_command("").args(args).args(rest))
+fn cargo(step_name: &str, args: &[&str], rest: &[String]) -> Result {
+    run(step_name, cargo_command("").args(args).args(rest))
 }
 
 /// A cargo command with the space-separated `args`. Runs the rustup proxy, so `+nightly` works.
@@ -184,17 +184,17 @@ fn cargo_command(args: &str) -> Command {
 }
 
 /// Runs one step in the root of the repository, and prints how long it took.
-fn run(what: &str, command: &mut Command) -> Result {
-    println!("== {what}");
+fn run(step_name: &str, command: &mut Command) -> Result {
+    println!("== {step_name}");
     let started = Instant::now();
     let status = command
         .current_dir(root())
         .status()
-        .map_err(|error| format!("{what}: {error}"))?;
+        .map_err(|error| format!("{step_name}: {error}"))?;
     if !status.success() {
-        return Err(format!("{what} failed ({status})"));
+        return Err(format!("{step_name} failed ({status})"));
     }
-    println!("== {what}: {:.0} s", started.elapsed().as_secs_f64());
+    println!("== {step_name}: {:.0} s", started.elapsed().as_secs_f64());
     Ok(())
 }
 

@@ -229,7 +229,7 @@ pub fn errors_page() -> String {
     let mut page = String::from(
         "# Error codes\n\n\
          Generated from `crates/api/src/code.rs`. To regenerate this page, run `UPDATE=1 cargo \
-         test -p firn-api`.\n\n\
+         test --lib code::`.\n\n\
          An HTTP error is `application/problem+json` (RFC 9457) with the fields `type`, `title`, \
          `status`, `detail`, `instance`, and `code` from the table below. Where they apply, it \
          also has `limit` and `actual` (the limit and the value that exceeded it), `version` (the \

@@ -76,10 +76,10 @@ pub fn decode(query: &Query<'_>, token: &str) -> Result<Vec<u8>, &'static str> {
     if u32::from_le_bytes(*sum) != crc32c::crc32c(after) {
         return Err("the cursor is damaged");
     }
-    let Some((made_for, _)) = tail.split_first_chunk::<4>() else {
+    let Some((query_checksum, _)) = tail.split_first_chunk::<4>() else {
         return Err("the cursor is truncated");
     };
-    if u32::from_le_bytes(*made_for) != query.fingerprint() {
+    if u32::from_le_bytes(*query_checksum) != query.fingerprint() {
         return Err("the cursor was created for a different range, direction or namespace");
     }
     bytes.drain(..9);
@@ -162,7 +162,7 @@ mod tests {
         }
 
         #[test]
-        fn no_text_makes_it_panic(token in ".{0,60}") {
+        fn arbitrary_text_does_not_panic(token in ".{0,60}") {
             let _ = decode(&QUERY, &token);
         }
     }

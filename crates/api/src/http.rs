@@ -131,7 +131,7 @@ pub struct ClusterReply {
     /// The reason why the node is not ready or has stopped.
     pub trouble: Option<String>,
     /// The cluster's format version, which limits what members may store and send.
-    #[serde(default = "first_level")]
+    #[serde(default = "default_format_version")]
     pub level: u16,
     /// All members, sorted by id.
     pub members: Vec<MemberReply>,
@@ -161,7 +161,7 @@ pub struct ClaimReply {
 }
 
 /// The format version of servers that do not report one.
-fn first_level() -> u16 {
+fn default_format_version() -> u16 {
     1
 }
 
@@ -807,7 +807,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_are_written_as_they_are_read() {
+    fn entries_round_trip() {
         let mut out = Vec::new();
         push_entry(&mut out, b"k\xff", Some(b"v"), 7, Some(9), Enc::Auto).unwrap();
         let entry: EntryBody = serde_json::from_slice(&out).unwrap();
@@ -818,7 +818,7 @@ mod tests {
     }
 
     #[test]
-    fn problems_leave_out_what_does_not_apply() {
+    fn problems_omit_unset_fields() {
         let text = serde_json::to_string(&Problem::new(Code::NotFound, "no such key")).unwrap();
         assert_eq!(
             text,

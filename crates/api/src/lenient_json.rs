@@ -414,9 +414,9 @@ mod tests {
         );
         assert_eq!(one(cut, Utf8::Longest).unwrap(), "\u{fffd}x");
         assert_eq!(one(cut, Utf8::Refuse).unwrap_err().at, 1);
-        let lone = br#""\ud800\u0041""#;
-        assert_eq!(one(lone, Utf8::EachByte).unwrap(), "\u{fffd}A");
-        assert!(one(lone, Utf8::Refuse).is_err());
+        let lone_surrogate = br#""\ud800\u0041""#;
+        assert_eq!(one(lone_surrogate, Utf8::EachByte).unwrap(), "\u{fffd}A");
+        assert!(one(lone_surrogate, Utf8::Refuse).is_err());
         for bad in [
             &b"\"\x00\""[..],
             b"\"\\x\"",
@@ -442,18 +442,18 @@ mod tests {
     fn deep_nesting_is_refused() {
         let deep = vec![b'['; 100_000];
         assert!(Json::new(&deep, Utf8::Longest).skip().is_err());
-        let fine = [vec![b'['; 200], vec![b']'; 200]].concat();
-        assert!(Json::new(&fine, Utf8::Longest).skip().is_ok());
+        let within_limit = [vec![b'['; 200], vec![b']'; 200]].concat();
+        assert!(Json::new(&within_limit, Utf8::Longest).skip().is_ok());
     }
 
     proptest! {
         #[test]
-        fn it_agrees_with_a_library_on_what_is_json(text in "[\\[\\]{}:,\"a0-9.eE+\\- \\\\tfnulrs]{0,12}") {
+        fn validity_matches_serde_json(text in "[\\[\\]{}:,\"a0-9.eE+\\- \\\\tfnulrs]{0,12}") {
             let mut json = Json::new(text.as_bytes(), Utf8::Refuse);
             let ours = json.skip().and_then(|()| json.end()).is_ok();
             // The library refuses numbers that a double cannot hold.
-            let theirs = serde_json::from_str::<serde::de::IgnoredAny>(&text).is_ok();
-            prop_assert_eq!(ours, theirs, "{}", text);
+            let serde_accepts = serde_json::from_str::<serde::de::IgnoredAny>(&text).is_ok();
+            prop_assert_eq!(ours, serde_accepts, "{}", text);
         }
 
         #[test]

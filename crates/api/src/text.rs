@@ -56,15 +56,17 @@ pub fn is_utf16(text: &[u8]) -> bool {
 /// # Errors
 /// A message that describes the encoding problem and how to fix it.
 pub fn decode_saved(text: &[u8]) -> Result<String, String> {
-    let wrong = |what: &str| Err(format!("{what}: save it as UTF-8"));
+    let encoding_error = |what: &str| Err(format!("{what}: save it as UTF-8"));
     let Some(number) = utf16_order(text) else {
         return match std::str::from_utf8(without_mark(text)) {
             Ok(text) => Ok(text.into()),
-            Err(_) if is_utf16(text) => wrong("the text is UTF-16 without a byte order mark"),
+            Err(_) if is_utf16(text) => {
+                encoding_error("the text is UTF-16 without a byte order mark")
+            }
             Err(error) => {
                 let before = &without_mark(text)[..error.valid_up_to()];
                 let line = before.iter().filter(|&&byte| byte == b'\n').count() + 1;
-                wrong(&format!("line {line} is not UTF-8"))
+                encoding_error(&format!("line {line} is not UTF-8"))
             }
         };
     };
@@ -72,7 +74,7 @@ pub fn decode_saved(text: &[u8]) -> Result<String, String> {
     let numbers = pairs[1..].iter().map(|&pair| number(pair));
     match char::decode_utf16(numbers).collect::<Result<String, _>>() {
         Ok(text) if rest.is_empty() => Ok(text),
-        _ => wrong("the text is invalid UTF-16"),
+        _ => encoding_error("the text is invalid UTF-16"),
     }
 }
 
@@ -236,16 +238,16 @@ mod tests {
             let numbers = std::iter::once(0xfeff).chain(text.encode_utf16());
             numbers.flat_map(order).collect::<Vec<u8>>()
         };
-        let little = utf16(|n| [n as u8, (n >> 8) as u8]);
+        let little_endian = utf16(|n| [n as u8, (n >> 8) as u8]);
         let big = utf16(|n| [(n >> 8) as u8, n as u8]);
         let marked = [BOM, text.as_bytes()].concat();
-        for saved in [text.as_bytes(), &marked, &little, &big] {
+        for saved in [text.as_bytes(), &marked, &little_endian, &big] {
             assert_eq!(decode_saved(saved).as_deref(), Ok(text));
         }
         for (saved, part) in [
             (&b"a\nb = \"Z\xfcrich\"\n"[..], "line 2 is not UTF-8"),
-            (&little[2..], "UTF-16 without a byte order mark"),
-            (&little[..5], "invalid UTF-16"),
+            (&little_endian[2..], "UTF-16 without a byte order mark"),
+            (&little_endian[..5], "invalid UTF-16"),
         ] {
             let error = decode_saved(saved).unwrap_err();
             assert!(error.contains(part) && error.contains("UTF-8"), "{error}");
@@ -253,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn broken_escapes_are_named_by_offset() {
+    fn invalid_escapes_report_their_offset() {
         assert_eq!(percent_decode("a%2Fb/+%00"), Ok(b"a/b/+\0".to_vec()));
         for (text, at) in [("a%", 1), ("%4", 0), ("ab%zz", 2), ("%+1", 0), ("%%", 0)] {
             let error = percent_decode(text).unwrap_err();
@@ -302,7 +304,7 @@ mod tests {
         }
 
         #[test]
-        fn json_strings_are_what_serde_reads(text in ".*", number in any::<u64>()) {
+        fn json_strings_round_trip_through_serde(text in ".*", number in any::<u64>()) {
             let mut out = Vec::new();
             push_json_string(&mut out, &text);
             prop_assert_eq!(serde_json::from_slice::<String>(&out).unwrap(), text);

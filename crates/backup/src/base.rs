@@ -68,15 +68,15 @@ impl Base {
         put_varint_u64(&mut out, self.files.len() as u64);
         for File {
             file,
-            chunks: pieces,
+            chunks: chunk_ids,
         } in &self.files
         {
             put_bytes(&mut out, file.name.as_bytes());
             put_varint_u64(&mut out, file.len);
             put_u64(&mut out, file.modified_ns);
-            pieces
+            chunk_ids
                 .iter()
-                .for_each(|piece| out.extend_from_slice(&piece.0));
+                .for_each(|chunk_id| out.extend_from_slice(&chunk_id.0));
         }
         out
     }
@@ -100,7 +100,7 @@ impl Base {
             format_version: u16::try_from(r.varint_u64()?).ok()?,
             files: Vec::new(),
         };
-        let piece_bytes = r.varint_u64()?.max(1);
+        let chunk_bytes = r.varint_u64()?.max(1);
         for _ in 0..r.varint_u64()? {
             let name = std::str::from_utf8(r.bytes()?).ok()?.to_owned();
             // A restore creates a file with this name, so the name must not escape the target directory.
@@ -108,10 +108,10 @@ impl Base {
                 return None;
             }
             let (len, modified_ns) = (r.varint_u64()?, r.u64()?);
-            let count = len.div_ceil(piece_bytes);
-            let mut pieces = Vec::new();
+            let count = len.div_ceil(chunk_bytes);
+            let mut chunk_ids = Vec::new();
             for _ in 0..count {
-                pieces.push(ChunkId(r.array()?));
+                chunk_ids.push(ChunkId(r.array()?));
             }
             let file = FileId {
                 name,
@@ -120,7 +120,7 @@ impl Base {
             };
             base.files.push(File {
                 file,
-                chunks: pieces,
+                chunks: chunk_ids,
             });
         }
         r.is_empty().then_some(base)
@@ -136,10 +136,10 @@ impl Base {
 ///
 /// # Errors
 /// The chunk is missing or damaged, or the destination failed.
-pub fn read_chunk(repository: &Repository, piece: ChunkId) -> Result<Vec<u8>> {
-    let name = names::chunk(piece);
+pub fn read_chunk(repository: &Repository, chunk_id: ChunkId) -> Result<Vec<u8>> {
+    let name = names::chunk(chunk_id);
     let content = repository.get_required(&name)?;
-    if repository.chunk_id(&content) != piece {
+    if repository.chunk_id(&content) != chunk_id {
         let detail = format!("{name}: the content does not match the chunk's hash");
         return Err(Error::Damaged(detail));
     }
@@ -150,7 +150,7 @@ pub fn read_chunk(repository: &Repository, piece: ChunkId) -> Result<Vec<u8>> {
 #[derive(Debug, Default)]
 pub struct Uploaded {
     files: HashMap<FileId, Vec<ChunkId>>,
-    pieces: HashSet<ChunkId>,
+    chunk_ids: HashSet<ChunkId>,
     /// Lengths of objects that have a chunk's name but are in none of the added file lists.
     unlisted: HashMap<ChunkId, u64>,
 }
@@ -160,29 +160,33 @@ impl Uploaded {
     pub fn add(&mut self, base: &Base) {
         for File {
             file,
-            chunks: pieces,
+            chunks: chunk_ids,
         } in &base.files
         {
-            self.pieces.extend(pieces);
+            self.chunk_ids.extend(chunk_ids);
             if file.modified_ns != 0 {
-                self.files.insert(file.clone(), pieces.clone());
+                self.files.insert(file.clone(), chunk_ids.clone());
             }
         }
     }
 
-    /// Forgets the chunks that are not in `there`, and the files that need them. `there` has the length of each object
-    /// in the destination that has a chunk's name.
-    pub fn keep_only(&mut self, mut there: HashMap<ChunkId, u64>) {
-        self.pieces.retain(|piece| there.contains_key(piece));
-        self.files
-            .retain(|_, pieces| pieces.iter().all(|piece| there.contains_key(piece)));
-        there.retain(|piece, _| !self.pieces.contains(piece));
-        self.unlisted = there;
+    /// Forgets the chunks that are not in `stored_chunks`, and the files that need them. `stored_chunks` has the length
+    /// of each object in the destination that has a chunk's name.
+    pub fn keep_only(&mut self, mut stored_chunks: HashMap<ChunkId, u64>) {
+        self.chunk_ids
+            .retain(|chunk_id| stored_chunks.contains_key(chunk_id));
+        self.files.retain(|_, chunk_ids| {
+            chunk_ids
+                .iter()
+                .all(|chunk_id| stored_chunks.contains_key(chunk_id))
+        });
+        stored_chunks.retain(|chunk_id, _| !self.chunk_ids.contains(chunk_id));
+        self.unlisted = stored_chunks;
     }
 
     /// Length of the existing object that an upload of this chunk would replace.
-    pub fn replaced_len(&self, piece: ChunkId) -> Option<u64> {
-        self.unlisted.get(&piece).copied()
+    pub fn replaced_len(&self, chunk_id: ChunkId) -> Option<u64> {
+        self.unlisted.get(&chunk_id).copied()
     }
 
     /// The chunks of an already uploaded file, which need not be read again.
@@ -191,8 +195,8 @@ impl Uploaded {
     }
 
     /// Records a chunk. Returns whether it is new.
-    pub fn insert_chunk(&mut self, piece: ChunkId) -> bool {
-        self.pieces.insert(piece)
+    pub fn insert_chunk(&mut self, chunk_id: ChunkId) -> bool {
+        self.chunk_ids.insert(chunk_id)
     }
 }
 
@@ -201,13 +205,13 @@ mod tests {
     use super::*;
 
     fn base() -> Base {
-        let file = |name: &str, len, modified_ns, pieces: &[u8]| File {
+        let file = |name: &str, len, modified_ns, chunk_ids: &[u8]| File {
             file: FileId {
                 name: name.into(),
                 len,
                 modified_ns,
             },
-            chunks: pieces.iter().map(|&byte| ChunkId([byte; 32])).collect(),
+            chunks: chunk_ids.iter().map(|&byte| ChunkId([byte; 32])).collect(),
         };
         Base {
             version: SeqNo(300),

@@ -192,19 +192,19 @@ pub fn choose(
 ) -> Result<Vec<BaseName>> {
     let all = chains(repository)?;
     let mut coverages = Vec::new();
-    for own in &all {
-        let is_wanted = chain.is_none_or(|name| own.name.ends_with(name));
-        let (Some(last), true) = (own.bases.last(), is_wanted) else {
+    for candidate in &all {
+        let is_wanted = chain.is_none_or(|name| candidate.name.ends_with(name));
+        let (Some(last), true) = (candidate.bases.last(), is_wanted) else {
             continue;
         };
         let log = log_size(repository, last)?;
         coverages.push(Coverage {
-            bases: &own.bases,
-            begun_ms: own.bases[0].time_ms,
+            bases: &candidate.bases,
+            begun_ms: candidate.bases[0].time_ms,
             until_ms: last.time_ms.max(log.until_ms),
             last: last.version.max(log.last),
             // A manual backup is a chain without a log.
-            has_log: log.objects > 0 || own.bases.len() > 1,
+            has_log: log.objects > 0 || candidate.bases.len() > 1,
         });
     }
     let Some(first_ms) = coverages.iter().map(|coverage| coverage.begun_ms).min() else {

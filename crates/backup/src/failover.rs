@@ -34,9 +34,9 @@ pub enum BackupRole {
 pub(crate) struct Handover {
     is_open: bool,
     /// The last attempt reached the destination, but this node lacked the next changes.
-    has_lacked: bool,
+    lacks_next_changes: bool,
     /// Monotonic time of the last attempt that lacked the next changes.
-    lacked_at: Option<Duration>,
+    last_lacking_at: Option<Duration>,
     waited: Duration,
 }
 
@@ -48,12 +48,12 @@ impl Handover {
             by_role,
             BackupRole::Helper | BackupRole::Uploader { is_new: true }
         );
-        let has_lacked = std::mem::take(&mut self.has_lacked);
+        let lacks_next_changes = std::mem::take(&mut self.lacks_next_changes);
         match by_role {
             BackupRole::Uploader { .. } => BackupRole::Uploader {
                 is_new: self.is_open && self.waited < HANDOVER_PERIOD,
             },
-            BackupRole::Idle if !self.is_open || has_lacked => {
+            BackupRole::Idle if !self.is_open || lacks_next_changes => {
                 self.end();
                 BackupRole::Idle
             }
@@ -63,9 +63,9 @@ impl Handover {
 
     /// Records that the node reached the destination but lacks the next changes.
     pub(crate) fn record_gap(&mut self, now: Duration) {
-        let before = self.lacked_at.replace(now).unwrap_or(now);
+        let before = self.last_lacking_at.replace(now).unwrap_or(now);
         self.waited += now.saturating_sub(before).min(MAX_COUNTED_GAP);
-        self.has_lacked = true;
+        self.lacks_next_changes = true;
     }
 
     /// Ends the handover.

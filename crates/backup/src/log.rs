@@ -229,17 +229,19 @@ impl<'a> Segment<'a> {
     /// # Errors
     /// The segment is damaged or from a newer build.
     pub fn read_object(name: &str, bytes: &'a [u8]) -> Result<Self> {
-        Self::decode(bytes).map_err(|what| Error::Damaged(format!("{name}: {what}")))
+        Self::decode(bytes).map_err(|detail| Error::Damaged(format!("{name}: {detail}")))
     }
 
     /// Whether this segment contains `record`, which comes from a running store. `None` if the segment ends before
     /// the record's version.
     pub fn has(&self, record: &Committed) -> Option<bool> {
-        let at = self.records.partition_point(|own| own.last < record.last);
-        let own = self.records.get(at)?;
-        let is_same = own.last == record.last
-            && own.kind == record.kind
-            && (own.kind == DROP || *own.payload == *record.payload);
+        let at = self
+            .records
+            .partition_point(|existing| existing.last < record.last);
+        let existing = self.records.get(at)?;
+        let is_same = existing.last == record.last
+            && existing.kind == record.kind
+            && (existing.kind == DROP || *existing.payload == *record.payload);
         Some(is_same)
     }
 
@@ -322,7 +324,7 @@ impl<'a> Segment<'a> {
             }
             if record.kind == DROP {
                 let dropped = DropRecord::decode(record.payload);
-                let dropped = dropped.map_err(|what| Error::Damaged(what.into()))?;
+                let dropped = dropped.map_err(|detail| Error::Damaged(detail.into()))?;
                 applied.dropped.insert(dropped.namespace);
                 match db.drop_namespace(dropped.name) {
                     // The namespace was created and dropped without a write.
@@ -358,7 +360,7 @@ impl<'a> Segment<'a> {
     }
 
     fn fill(&self, db: &Db, batch: &mut WriteBatch, payload: &[u8]) -> Result<()> {
-        let damaged = |what: &'static str| Error::Damaged(what.into());
+        let damaged = |detail: &'static str| Error::Damaged(detail.into());
         batch.clear();
         let mut known = None;
         for operation in BatchReader::new(payload).map_err(damaged)?.operations() {

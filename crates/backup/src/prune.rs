@@ -106,7 +106,7 @@ fn expired_bases(
         .collect())
 }
 
-fn pieces_of(list: Base) -> impl Iterator<Item = ChunkId> {
+fn chunks_of(list: Base) -> impl Iterator<Item = ChunkId> {
     list.files.into_iter().flat_map(|file| file.chunks)
 }
 
@@ -133,27 +133,27 @@ fn own_chains(repository: &Repository) -> Result<Vec<Chain>> {
 /// Removes objects in batches, or only counts them.
 struct Remover<'a> {
     repository: &'a Repository,
-    dry: bool,
+    dry_run: bool,
     pruned: Pruned,
 }
 
 impl Remover<'_> {
     fn remove(&self, names: &[String]) -> Result<()> {
-        match self.dry || names.is_empty() {
+        match self.dry_run || names.is_empty() {
             true => Ok(()),
             false => self.repository.storage().remove(names),
         }
     }
 
-    /// Removes the `objects` that have FirnDB's header and satisfy `is_proven`. Returns their number.
+    /// Removes the `objects` that have FirnDB's header and satisfy `is_verified_ours`. Returns their number.
     fn remove_own(
         &mut self,
         objects: Vec<ObjectInfo>,
-        is_proven: &mut dyn FnMut(&str) -> Result<bool>,
+        is_verified_ours: &mut dyn FnMut(&str) -> Result<bool>,
     ) -> Result<u64> {
         let mut names = Vec::new();
         for listed in self.repository.retain_own(objects)? {
-            if is_proven(&listed.name)? {
+            if is_verified_ours(&listed.name)? {
                 self.pruned.bytes += listed.len;
                 names.push(listed.name);
             }
@@ -171,7 +171,7 @@ impl Remover<'_> {
         mut is_own: bool,
     ) -> Result<()> {
         let repository = self.repository;
-        let mut is_proven = |name: &str| {
+        let mut is_verified_ours = |name: &str| {
             is_own = is_own || repository.get_authentic(name)?.is_some();
             Ok(is_own)
         };
@@ -187,25 +187,25 @@ impl Remover<'_> {
                 before = (!is_needed).then_some(listed);
                 if batch.len() >= DELETE_BATCH_SIZE {
                     self.pruned.logs +=
-                        self.remove_own(std::mem::take(&mut batch), &mut is_proven)?;
+                        self.remove_own(std::mem::take(&mut batch), &mut is_verified_ours)?;
                 }
                 Ok(!is_needed)
             })?;
         // Keep the last segment before `needed_from`: a restarted server may need it to recognize its chain.
         batch.extend(before.filter(|_| needed_from.is_none()));
-        self.pruned.logs += self.remove_own(batch, &mut is_proven)?;
+        self.pruned.logs += self.remove_own(batch, &mut is_verified_ours)?;
         Ok(())
     }
 
     /// Removes old chunks that are not `needed`. `listed` has the chunks that an authentic file list references.
-    fn remove_pieces(
+    fn remove_chunks(
         &mut self,
         needed: &HashSet<ChunkId>,
         listed: &HashSet<ChunkId>,
         now_ms: u64,
     ) -> Result<()> {
         let repository = self.repository;
-        let mut is_proven = |name: &str| {
+        let mut is_verified_ours = |name: &str| {
             let is_listed = names::parse_chunk(name).is_some_and(|id| listed.contains(&id));
             Ok(is_listed || repository.get_authentic(name)?.is_some())
         };
@@ -220,26 +220,31 @@ impl Remover<'_> {
                 }
                 if batch.len() >= DELETE_BATCH_SIZE {
                     self.pruned.chunks +=
-                        self.remove_own(std::mem::take(&mut batch), &mut is_proven)?;
+                        self.remove_own(std::mem::take(&mut batch), &mut is_verified_ours)?;
                 }
                 Ok(true)
             })?;
-        self.pruned.chunks += self.remove_own(batch, &mut is_proven)?;
+        self.pruned.chunks += self.remove_own(batch, &mut is_verified_ours)?;
         Ok(())
     }
 }
 
-/// Removes the backups that `keep` does not retain. With `dry`, only counts them.
+/// Removes the backups that `keep` does not retain. With `dry_run`, only counts them.
 ///
 /// # Errors
 /// A retained file list is damaged, in which case nothing is removed. The destination failed.
-pub fn prune(repository: &Repository, keep: &Retention, now_ms: u64, dry: bool) -> Result<Pruned> {
+pub fn prune(
+    repository: &Repository,
+    keep: &Retention,
+    now_ms: u64,
+    dry_run: bool,
+) -> Result<Pruned> {
     // Chunks uploaded after this listing are protected by the grace period.
     let chains = own_chains(repository)?;
     let expired = expired_bases(repository, &chains, keep, now_ms)?;
     let mut remover = Remover {
         repository,
-        dry,
+        dry_run,
         pruned: Pruned::default(),
     };
     let (mut needed, mut released) = (HashSet::new(), HashSet::new());
@@ -255,12 +260,12 @@ pub fn prune(repository: &Repository, keep: &Retention, now_ms: u64, dry: bool) 
         let mut is_own = !kept.is_empty();
         for name in kept.iter().map(|base| base.object()) {
             let list = Base::decode(&repository.get_required(&name)?);
-            let list = list.map_err(|what| Error::Damaged(format!("{name}: {what}")))?;
-            needed.extend(pieces_of(list));
+            let list = list.map_err(|detail| Error::Damaged(format!("{name}: {detail}")))?;
+            needed.extend(chunks_of(list));
         }
         for name in old.iter().map(|base| base.object()) {
             if let Some(list) = read(&name)? {
-                released.extend(pieces_of(list));
+                released.extend(chunks_of(list));
                 remover.pruned.bases += 1;
                 old_lists.push(name);
                 is_own = true;
@@ -270,16 +275,16 @@ pub fn prune(repository: &Repository, keep: &Retention, now_ms: u64, dry: bool) 
         if let Some(list) = read(&names::part(&chain.name))? {
             is_sending = list.time_ms + GRACE_MS >= now_ms;
             if is_sending {
-                needed.extend(pieces_of(list));
+                needed.extend(chunks_of(list));
             } else {
-                released.extend(pieces_of(list));
+                released.extend(chunks_of(list));
                 old_lists.push(names::part(&chain.name));
             }
         }
         // The chain's first base may still be uploading.
-        let is_begun = at + 1 == chains.len()
+        let is_in_progress = at + 1 == chains.len()
             || names::started_ms(&chain.name) > Some(now_ms.saturating_sub(GRACE_MS));
-        if !kept.is_empty() || !(is_begun || is_sending) {
+        if !kept.is_empty() || !(is_in_progress || is_sending) {
             old_logs.push((&chain.name, kept.first().map(|base| base.log_from), is_own));
         }
     }
@@ -289,6 +294,6 @@ pub fn prune(repository: &Repository, keep: &Retention, now_ms: u64, dry: bool) 
     for (chain, needed_from, is_own) in old_logs {
         remover.remove_log(chain, needed_from, is_own)?;
     }
-    remover.remove_pieces(&needed, &released, now_ms)?;
+    remover.remove_chunks(&needed, &released, now_ms)?;
     Ok(remover.pruned)
 }

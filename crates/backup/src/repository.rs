@@ -131,8 +131,8 @@ impl fmt::Debug for Repository {
     }
 }
 
-fn damaged(name: &str, what: &str) -> Error {
-    Error::Damaged(format!("{name}: {what}"))
+fn damaged(name: &str, detail: &str) -> Error {
+    Error::Damaged(format!("{name}: {detail}"))
 }
 
 /// Parses [`HEADER`]. Returns the salt and key check if the backups are encrypted.
@@ -242,7 +242,7 @@ fn find_sample(
 }
 
 /// The name of an object that prevents claiming the destination.
-fn first_foreign(storage: &dyn Storage) -> Result<Option<String>> {
+fn first_foreign_object(storage: &dyn Storage) -> Result<Option<String>> {
     let mut found = None;
     storage.list("", None, &mut |listed| {
         let is_leftover = dir::is_temporary(&listed.name) && listed.len <= MAX_HEADER_BYTES;
@@ -285,7 +285,7 @@ impl Repository {
                 return Err(Error::Usage(detail));
             }
             (None, None) => {
-                if let Some(name) = first_foreign(&*storage)? {
+                if let Some(name) = first_foreign_object(&*storage)? {
                     // Another node may have claimed it meanwhile.
                     return match storage.get(HEADER)? {
                         Some(bytes) => Self::from_header(storage, &bytes, secret),
@@ -489,7 +489,7 @@ impl Repository {
 
     /// Verifies, decrypts and decompresses an object. Returns its body.
     fn unseal(&self, name: &str, mut object: Vec<u8>) -> Result<Vec<u8>> {
-        let wrong = |what: &str| damaged(name, what);
+        let wrong = |detail: &str| damaged(name, detail);
         if object.len() < OBJECT_HEADER_BYTES + CRC_BYTES || !object.starts_with(MAGIC) {
             return Err(wrong("not a backup object"));
         }

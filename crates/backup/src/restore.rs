@@ -82,7 +82,7 @@ fn fetch(
 ) -> Result<Base> {
     let object = name.object();
     let base = Base::decode(&repository.get_required(&object)?)
-        .map_err(|what| Error::Damaged(format!("{object}: {what}")))?;
+        .map_err(|reason| Error::Damaged(format!("{object}: {reason}")))?;
     let fs = &env.fs;
     let mark = dir.join(MARK);
     let is_same = io(fs.exists(&mark))? && {
@@ -104,7 +104,7 @@ fn fetch(
     };
     for File {
         file,
-        chunks: pieces,
+        chunks: chunk_ids,
     } in &base.files
     {
         let path = dir.join(&file.name);
@@ -112,12 +112,12 @@ fn fetch(
             progress.done += file.len;
             continue;
         }
-        let aside = dir.join(format!("{}.fetched", file.name));
-        let out = io(fs.open(&aside, OpenMode::Create))?;
+        let temp_path = dir.join(format!("{}.fetched", file.name));
+        let out = io(fs.open(&temp_path, OpenMode::Create))?;
         let mut offset = 0;
-        for &piece in pieces {
+        for &chunk_id in chunk_ids {
             limiter.acquire(CHUNK_BYTES.min(file.len.saturating_sub(offset)))?;
-            let content = read_chunk(repository, piece)?;
+            let content = read_chunk(repository, chunk_id)?;
             if limiter.is_limited() {
                 // A rate limit suggests a live store on the same disk, as in a test restore.
                 io(out.write_gently(&content, offset))?;
@@ -139,7 +139,7 @@ fn fetch(
             return Err(Error::Damaged(detail));
         }
         io(out.sync_data())?;
-        io(fs.rename(&aside, &path))?;
+        io(fs.rename(&temp_path, &path))?;
     }
     io(fs.sync_dir(dir))?;
     on_progress(progress);
@@ -180,7 +180,7 @@ fn replay_log(
 }
 
 /// Links or copies the downloaded `files` into a new database directory, leaving the originals unchanged.
-fn lay_out(env: &Env, list: &Base, files: &Path, store: &Path) -> Result<()> {
+fn assemble_database(env: &Env, list: &Base, files: &Path, store: &Path) -> Result<()> {
     let fs = &env.fs;
     if io(fs.exists(store))? {
         io(fs.remove_dir_all(store))?;
@@ -266,13 +266,13 @@ pub fn restore(
         return Err(Error::Usage(detail));
     }
     let scratch = io(ScratchDir::resume(fs, &sibling(target, ".restoring")))?;
-    let aside = scratch.path();
-    let (files, store) = (aside.join("files"), aside.join("store"));
+    let temp_path = scratch.path();
+    let (files, store) = (temp_path.join("files"), temp_path.join("store"));
     let mut skipped = Vec::new();
     let mut found = None;
     for (at, base) in bases.iter().enumerate() {
         match fetch(repository, env, (base, &files), limiter, on_progress) {
-            Err(Error::Damaged(what)) if at + 1 < bases.len() => skipped.push(what),
+            Err(Error::Damaged(reason)) if at + 1 < bases.len() => skipped.push(reason),
             list => {
                 found = Some((base, list?));
                 break;
@@ -282,10 +282,10 @@ pub fn restore(
     let Some((base, list)) = found else {
         return Err(Error::Usage("no complete backup exists yet".into()));
     };
-    if let Some(what) = firn_engine::formats::unknown(list.format_version) {
-        return Err(Error::Damaged(format!("{}: {what}", base.object())));
+    if let Some(reason) = firn_engine::formats::unknown(list.format_version) {
+        return Err(Error::Damaged(format!("{}: {reason}", base.object())));
     }
-    lay_out(env, &list, &files, &store)?;
+    assemble_database(env, &list, &files, &store)?;
     let now_ms = env.clock.unix_ms();
     let until_ms = at_ms.unwrap_or(u64::MAX);
     let at_ms = match at_ms {

@@ -56,7 +56,7 @@ pub trait Store: Send + Sync {
     ///
     /// # Errors
     /// The write failed.
-    fn set_chain_marker(&self, note: &[u8]) -> Result<()>;
+    fn set_chain_marker(&self, marker: &[u8]) -> Result<()>;
 }
 
 /// Settings of continuous backups.
@@ -104,7 +104,7 @@ pub struct Status {
 struct LogCursor {
     chain: String,
     /// First version in the chain's log.
-    begun: SeqNo,
+    first_version: SeqNo,
     watch: Watch,
     builder: SegmentBuilder,
     /// Monotonic time since which `builder` has held records.
@@ -204,10 +204,10 @@ impl Shipper {
 
     /// The chain that the store has recorded for this destination.
     fn own_chain(&self) -> Result<Option<String>> {
-        let note = self.store.chain_marker()?;
-        let note = note.and_then(|note| String::from_utf8(note).ok());
-        Ok(note.and_then(|note| {
-            let (destination, chain) = note.rsplit_once('\n')?;
+        let marker = self.store.chain_marker()?;
+        let marker = marker.and_then(|marker| String::from_utf8(marker).ok());
+        Ok(marker.and_then(|marker| {
+            let (destination, chain) = marker.rsplit_once('\n')?;
             (destination == self.settings.destination).then(|| chain.to_owned())
         }))
     }
@@ -281,7 +281,7 @@ impl Shipper {
             *cursor = None;
             return Ok(());
         }
-        if self.times.went_back() {
+        if self.times.clock_went_back() {
             // The uploaded records now have timestamps in the future.
             self.needs_new_chain.store(true, Ordering::Relaxed);
             *cursor = None;
@@ -311,13 +311,13 @@ impl Shipper {
     /// node may upload them.
     fn find_cursor(&self, repository: &Repository, role: BackupRole) -> Result<Option<LogCursor>> {
         let db = self.store.db();
-        let own = match self.needs_new_chain.load(Ordering::Relaxed) {
+        let own_chain = match self.needs_new_chain.load(Ordering::Relaxed) {
             false => self.own_chain()?,
             true => None,
         };
         // No node can resume a chain that has no log.
         let mut has_log = false;
-        if let Some(chain) = own {
+        if let Some(chain) = own_chain {
             let bases = catalog::bases(repository, &chain)?;
             let newest = bases.last().map_or(SeqNo(0), |base| base.log_from);
             let mut last = catalog::log(repository, &chain, newest)?.pop();
@@ -337,8 +337,8 @@ impl Shipper {
             if let Some(watch) = watch {
                 self.status.lock().base_ms = bases.last().map_or(0, |base| base.time_ms);
                 let first = catalog::log_start(repository, &chain)?;
-                let begun = first.unwrap_or_else(|| watch.next_version());
-                return Ok(Some(LogCursor::new(chain, watch, begun)));
+                let first_version = first.unwrap_or_else(|| watch.next_version());
+                return Ok(Some(LogCursor::new(chain, watch, first_version)));
             }
         }
         if role == BackupRole::Helper || role == (BackupRole::Uploader { is_new: true }) && has_log
@@ -353,14 +353,14 @@ impl Shipper {
             }
             _ => WatchOptions::default(),
         })?;
-        let note = format!("{}\n{chain}", self.settings.destination);
-        self.store.set_chain_marker(note.as_bytes())?;
+        let marker = format!("{}\n{chain}", self.settings.destination);
+        self.store.set_chain_marker(marker.as_bytes())?;
         self.needs_new_chain.store(false, Ordering::Relaxed);
         let mut status = self.status.lock();
         status.base_ms = 0;
         status.broken_chains += u64::from(has_log);
-        let begun = watch.next_version();
-        Ok(Some(LogCursor::new(chain, watch, begun)))
+        let first_version = watch.next_version();
+        Ok(Some(LogCursor::new(chain, watch, first_version)))
     }
 
     /// Collects new records and uploads the segments that are due. Returns whether the chain is still this store's.
@@ -368,7 +368,11 @@ impl Shipper {
         let begun_ms = self.store.time_ms();
         loop {
             // Another node started a new chain while this one could not reach the destination.
-            if cursor.ready.is_none() && self.own_chain()?.is_some_and(|own| own != cursor.chain) {
+            if cursor.ready.is_none()
+                && self
+                    .own_chain()?
+                    .is_some_and(|own_chain| own_chain != cursor.chain)
+            {
                 return Ok(false);
             }
             let mut is_caught_up = false;
@@ -376,9 +380,9 @@ impl Shipper {
                 match cursor.watch.step()? {
                     Step::Batch(batch) => {
                         let record = batch.record();
-                        let noted = || self.times.written_at(record.last);
+                        let recorded_time = || self.times.written_at(record.last);
                         let time_ms = match record.time_ms {
-                            0 => noted().unwrap_or_else(|| self.store.time_ms()),
+                            0 => recorded_time().unwrap_or_else(|| self.store.time_ms()),
                             time_ms => time_ms,
                         };
                         cursor.builder.push(record, time_ms);
@@ -399,14 +403,14 @@ impl Shipper {
                 return Ok(true);
             }
             let since = *cursor.since.get_or_insert(now);
-            let is_time = now.saturating_sub(since) >= self.settings.lag / 2;
-            if is_caught_up && !is_time && !all {
+            let is_upload_due = now.saturating_sub(since) >= self.settings.lag / 2;
+            if is_caught_up && !is_upload_due && !all {
                 return Ok(true);
             }
             match self.send_segment(cursor)? {
                 None => return Ok(false),
                 // If the segment already existed, the records after it must be collected again.
-                Some(was_there) => is_caught_up &= !was_there,
+                Some(already_existed) => is_caught_up &= !already_existed,
             }
             if is_caught_up {
                 self.update_safe_time(cursor.next(), begun_ms);
@@ -488,7 +492,7 @@ impl Shipper {
         let base_ms = self.status.lock().base_ms;
         // The first base of a chain may be older than the last uploaded segment.
         let end = |cursor: &LogCursor| match base_ms {
-            0 => (cursor.chain.clone(), cursor.begun),
+            0 => (cursor.chain.clone(), cursor.first_version),
             _ => (cursor.chain.clone(), cursor.next()),
         };
         let cursor = self.cursor.lock().as_ref().map(end);
@@ -540,8 +544,8 @@ impl Shipper {
         log_from: SeqNo,
     ) -> Result<u64> {
         let db = self.store.db();
-        let (version, known_ms) = db.checkpoint_since(dir, log_from)?;
-        let mut time_ms = known_ms.or_else(|| self.times.last_seen_at(version));
+        let (version, checkpoint_ms) = db.checkpoint_since(dir, log_from)?;
+        let mut time_ms = checkpoint_ms.or_else(|| self.times.last_seen_at(version));
         for _ in 0..MAX_TIME_POLLS {
             if time_ms.is_some() {
                 break;
@@ -584,10 +588,10 @@ impl Shipper {
 }
 
 impl LogCursor {
-    fn new(chain: String, watch: Watch, begun: SeqNo) -> Self {
+    fn new(chain: String, watch: Watch, first_version: SeqNo) -> Self {
         Self {
             chain,
-            begun,
+            first_version,
             watch,
             builder: SegmentBuilder::default(),
             since: None,

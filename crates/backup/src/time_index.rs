@@ -65,13 +65,13 @@ impl Sample {
 
 #[derive(Debug, Default)]
 struct Inner {
-    notes: VecDeque<Sample>,
+    samples: VecDeque<Sample>,
     /// The file and its number of records.
     file: Option<(Arc<dyn File>, usize)>,
     boot_ms: u64,
     /// Time of the latest sample, even if that sample has been dropped.
     latest_ms: u64,
-    went_back: bool,
+    clock_went_back: bool,
 }
 
 fn head(boot_ms: u64) -> Vec<u8> {
@@ -83,7 +83,7 @@ fn head(boot_ms: u64) -> Vec<u8> {
 }
 
 /// Whether the file at `path` has a valid header, or only the zeros that a power loss leaves of one.
-fn is_own(fs: &dyn Fs, path: &Path) -> firn_io::error::Result<bool> {
+fn is_index_file(fs: &dyn Fs, path: &Path) -> firn_io::error::Result<bool> {
     let bytes = read_prefix(fs, path, HEAD_BYTES)?;
     let is_valid = get_u64(&bytes, 0).is_some_and(|boot_ms| head(boot_ms) == bytes);
     Ok(is_valid || has_magic_or_is_torn(fs, path, &[0; 512])?)
@@ -91,7 +91,7 @@ fn is_own(fs: &dyn Fs, path: &Path) -> firn_io::error::Result<bool> {
 
 /// Removes the file of samples, which becomes stale once the store is written without sampling. A foreign file stays.
 pub fn remove(fs: &dyn Fs, path: &Path) {
-    if matches!(is_own(fs, path), Ok(true)) {
+    if matches!(is_index_file(fs, path), Ok(true)) {
         // Stale samples only make the times in a later backup less accurate.
         let _ = fs.remove_file(path);
     }
@@ -111,9 +111,9 @@ impl Inner {
         *count += usize::from(is_new);
         let at = (HEAD_BYTES + count.saturating_sub(1) * RECORD_BYTES) as u64;
         let written = self
-            .notes
+            .samples
             .back()
-            .map(|note| file.write_at(&note.encode(), at));
+            .map(|sample| file.write_at(&sample.encode(), at));
         if written.is_some_and(|written| written.is_err()) {
             self.file = None;
         }
@@ -124,8 +124,8 @@ impl Inner {
             return;
         };
         let mut all = head(self.boot_ms);
-        all.extend(self.notes.iter().flat_map(|note| note.encode()));
-        *count = self.notes.len();
+        all.extend(self.samples.iter().flat_map(|sample| sample.encode()));
+        *count = self.samples.len();
         if file.set_len(0).is_err() || file.write_at(&all, 0).is_err() {
             self.file = None;
         }
@@ -140,7 +140,7 @@ impl TimeIndex {
     /// Loads the samples from `path`, and creates the file if it is missing. `newest` is the store's newest version,
     /// `boot_ms` the machine's boot time and `now_ms` the current time.
     pub fn open(fs: &dyn Fs, path: &Path, newest: SeqNo, (boot_ms, now_ms): (u64, u64)) -> Self {
-        if matches!(is_own(fs, path), Ok(false)) {
+        if matches!(is_index_file(fs, path), Ok(false)) {
             // Do not overwrite a foreign file. Keep the samples in memory only.
             return Self::default();
         }
@@ -161,36 +161,36 @@ impl TimeIndex {
         let (before, records) = bytes.split_at(bytes.len().min(HEAD_BYTES));
         let before_ms = get_u64(before, 0).filter(|&boot_ms| head(boot_ms) == before);
         let is_same_boot = before_ms.is_some_and(|ms| ms.abs_diff(boot_ms) < SAME_BOOT_MS);
-        let mut notes: VecDeque<_> = records
+        let mut samples: VecDeque<_> = records
             .chunks(RECORD_BYTES)
             .map_while(Sample::decode)
             .collect();
-        let went_back = notes
+        let clock_went_back = samples
             .back()
             .is_some_and(|last| last.last_ms > now_ms + MAX_CLOCK_STEP_MS);
         // Versions that were lost in a power loss will be assigned again.
-        notes.truncate(notes.partition_point(|note| note.version <= newest));
-        if went_back {
-            notes.clear();
+        samples.truncate(samples.partition_point(|sample| sample.version <= newest));
+        if clock_went_back {
+            samples.clear();
         }
-        if let Some(&last) = notes.back()
+        if let Some(&last) = samples.back()
             && last.version < newest
             && is_same_boot
         {
             // The process died before it sampled these versions. After a reboot, samples may be missing instead.
             let at_ms = last.last_ms + SAMPLE_INTERVAL_MS;
-            notes.push_back(Sample {
+            samples.push_back(Sample {
                 version: newest,
                 first_ms: at_ms,
                 last_ms: at_ms,
             });
         }
         let mut inner = Inner {
-            notes,
+            samples,
             file: Some((file, 0)),
             boot_ms,
             latest_ms: 0,
-            went_back,
+            clock_went_back,
         };
         inner.save_all();
         Self(Mutex::new(inner))
@@ -200,13 +200,13 @@ impl TimeIndex {
     pub fn record(&self, version: SeqNo, ms: u64) {
         let inner = &mut *self.0.lock();
         if inner.latest_ms > ms + MAX_CLOCK_STEP_MS {
-            inner.notes.clear();
+            inner.samples.clear();
             inner.save_all();
-            inner.went_back = true;
+            inner.clock_went_back = true;
         }
         inner.latest_ms = ms;
         let mut first_ms = ms;
-        if let Some(last) = inner.notes.back_mut() {
+        if let Some(last) = inner.samples.back_mut() {
             if version <= last.version {
                 last.last_ms = last.last_ms.max(ms);
                 inner.save(false);
@@ -215,14 +215,14 @@ impl TimeIndex {
             // Keep times monotonic even if the clock went back.
             first_ms = ms.max(last.last_ms);
         }
-        inner.notes.push_back(Sample {
+        inner.samples.push_back(Sample {
             version,
             first_ms,
             last_ms: first_ms,
         });
-        if inner.notes.len() > MAX_SAMPLES {
+        if inner.samples.len() > MAX_SAMPLES {
             let mut at = 0;
-            inner.notes.retain(|_| {
+            inner.samples.retain(|_| {
                 at += 1;
                 at > MAX_SAMPLES / 2 || at % 2 == 0
             });
@@ -231,33 +231,33 @@ impl TimeIndex {
     }
 
     /// Whether the clock was set back, which leaves uploaded records with future timestamps. Clears the flag.
-    pub fn went_back(&self) -> bool {
-        std::mem::take(&mut self.0.lock().went_back)
+    pub fn clock_went_back(&self) -> bool {
+        std::mem::take(&mut self.0.lock().clock_went_back)
     }
 
     /// The last time at which `version` was seen as the newest, or else the time when it was written.
     pub fn last_seen_at(&self, version: SeqNo) -> Option<u64> {
-        let notes = &self.0.lock().notes;
-        let at = notes.partition_point(|note| note.version < version);
-        let note = notes.get(at)?;
-        Some(match note.version == version {
-            true => note.last_ms,
-            false => note.first_ms,
+        let samples = &self.0.lock().samples;
+        let at = samples.partition_point(|sample| sample.version < version);
+        let sample = samples.get(at)?;
+        Some(match sample.version == version {
+            true => sample.last_ms,
+            false => sample.first_ms,
         })
     }
 
     /// The time when `version` was written, or `None` if it is newer than the last sample.
     pub fn written_at(&self, version: SeqNo) -> Option<u64> {
-        let notes = &self.0.lock().notes;
-        let at = notes.partition_point(|note| note.version < version);
-        notes.get(at).map(|note| note.first_ms)
+        let samples = &self.0.lock().samples;
+        let at = samples.partition_point(|sample| sample.version < version);
+        samples.get(at).map(|sample| sample.first_ms)
     }
 
     /// Drops the samples before `version`, which has been uploaded.
     pub fn forget_before(&self, version: SeqNo) {
-        let notes = &mut self.0.lock().notes;
-        let keep = notes.partition_point(|note| note.version < version);
-        notes.drain(..keep);
+        let samples = &mut self.0.lock().samples;
+        let keep = samples.partition_point(|sample| sample.version < version);
+        samples.drain(..keep);
     }
 }
 
@@ -267,8 +267,8 @@ mod tests {
 
     use super::*;
 
-    fn record(times: &TimeIndex, notes: &[(u64, u64)]) {
-        for &(version, ms) in notes {
+    fn record(times: &TimeIndex, samples: &[(u64, u64)]) {
+        for &(version, ms) in samples {
             times.record(SeqNo(version), ms);
         }
     }
@@ -279,7 +279,7 @@ mod tests {
         record(&times, &[(5, 100), (5, 200), (9, 300), (12, 250)]);
         let of = |version| times.written_at(SeqNo(version));
         assert_eq!([of(1), of(5), of(6), of(9)], [100, 100, 300, 300].map(Some));
-        assert_eq!(of(12), Some(300), "history does not go back");
+        assert_eq!(of(12), Some(300), "recorded times must not decrease");
         assert_eq!(of(13), None);
         times.forget_before(SeqNo(9));
         assert_eq!(times.written_at(SeqNo(1)), Some(300));
@@ -291,16 +291,16 @@ mod tests {
         let open = |ms| TimeIndex::open(&disk, Path::new("/times"), SeqNo(5), (500, ms));
         let times = open(900_000_000);
         record(&times, &[(3, 900_000_000), (5, 900_000_500)]);
-        assert!(!times.went_back());
+        assert!(!times.clock_went_back());
         record(&times, &[(6, 1_000_000)]);
-        assert!(times.went_back() && !times.went_back());
+        assert!(times.clock_went_back() && !times.clock_went_back());
         assert_eq!(
             (times.written_at(SeqNo(3)), times.last_seen_at(SeqNo(6))),
             (Some(1_000_000), Some(1_000_000))
         );
         record(&times, &[(5, 900_000_500)]);
         assert!(
-            open(1_000_000).went_back(),
+            open(1_000_000).clock_went_back(),
             "the clock was corrected while the server was down"
         );
     }
@@ -311,7 +311,7 @@ mod tests {
         for version in 0..4 * MAX_SAMPLES as u64 {
             times.record(SeqNo(version), version);
         }
-        assert!(times.0.lock().notes.len() <= MAX_SAMPLES);
+        assert!(times.0.lock().samples.len() <= MAX_SAMPLES);
         assert!(times.written_at(SeqNo(1_000)).is_some_and(|ms| ms >= 1_000));
     }
 

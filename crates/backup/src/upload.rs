@@ -97,8 +97,8 @@ pub fn find_uploaded(repository: &Repository, chain: &str, now_ms: u64) -> Resul
     let mut known = Uploaded::default();
     let chains = catalog::chains(repository)?;
     let newest = chains.iter().rev().take(MAX_REUSED_CHAINS);
-    let own = chains.iter().filter(|own| own.name == chain);
-    for chain in own.chain(newest) {
+    let same_chain = chains.iter().filter(|listed| listed.name == chain);
+    for chain in same_chain.chain(newest) {
         let newest = chain.bases.last().map(BaseName::object);
         for name in newest.into_iter().chain([names::part(&chain.name)]) {
             let is_part = name.ends_with("/part");
@@ -114,14 +114,15 @@ pub fn find_uploaded(repository: &Repository, chain: &str, now_ms: u64) -> Resul
             }
         }
     }
-    let mut there = HashMap::new();
+    let mut stored_chunks = HashMap::new();
     repository
         .storage()
         .list(names::DATA, None, &mut |listed| {
-            there.extend(names::parse_chunk(&listed.name).map(|piece| (piece, listed.len)));
+            stored_chunks
+                .extend(names::parse_chunk(&listed.name).map(|chunk_id| (chunk_id, listed.len)));
             Ok(true)
         })?;
-    known.keep_only(there);
+    known.keep_only(stored_chunks);
     Ok(known)
 }
 
@@ -183,43 +184,43 @@ pub fn upload_base(
         .partition(|file| known.file(file).is_none());
     for file in old {
         progress.done += file.len;
-        let pieces = known.file(&file).cloned().unwrap_or_default();
+        let chunk_ids = known.file(&file).cloned().unwrap_or_default();
         base.files.push(File {
             file,
-            chunks: pieces,
+            chunks: chunk_ids,
         });
     }
     // The partial file list protects the reused chunks from pruning.
     save_part(&base)?;
     on_progress(progress);
     let mut send_file = |file: &FileId| -> Result<Vec<_>> {
-        let mut pieces = Vec::new();
+        let mut chunk_ids = Vec::new();
         let mut offset = 0;
         while offset < file.len {
             let len = CHUNK_BYTES.min(file.len - offset);
             let mut object = Vec::with_capacity(OBJECT_HEADER_BYTES + len as usize + 16);
             object.resize(OBJECT_HEADER_BYTES, 0);
             files.read(file, offset, len as usize, &mut object)?;
-            let piece = repository.chunk_id(&object[OBJECT_HEADER_BYTES..]);
-            if known.insert_chunk(piece) {
-                if let Some(len) = known.replaced_len(piece) {
-                    check_replaceable(repository, names::chunk(piece), len)?;
+            let chunk_id = repository.chunk_id(&object[OBJECT_HEADER_BYTES..]);
+            if known.insert_chunk(chunk_id) {
+                if let Some(len) = known.replaced_len(chunk_id) {
+                    check_replaceable(repository, names::chunk(chunk_id), len)?;
                 }
                 limiter.acquire(len)?;
-                progress.sent += repository.put_raw(&names::chunk(piece), object)?;
+                progress.sent += repository.put_raw(&names::chunk(chunk_id), object)?;
             } else {
                 limiter.check()?;
             }
-            pieces.push(piece);
+            chunk_ids.push(chunk_id);
             offset += len;
             progress.done += len;
             on_progress(progress);
         }
-        Ok(pieces)
+        Ok(chunk_ids)
     };
     let mut saved_at = env.clock.monotonic();
     for file in fresh {
-        let pieces = send_file(&file).inspect_err(|error| {
+        let chunk_ids = send_file(&file).inspect_err(|error| {
             // Save progress, except at shutdown. If that fails too, the retry uses the previous partial list.
             if !matches!(error, Error::Cancelled) {
                 let _ = save_part(&base);
@@ -227,7 +228,7 @@ pub fn upload_base(
         })?;
         base.files.push(File {
             file,
-            chunks: pieces,
+            chunks: chunk_ids,
         });
         if env.clock.monotonic().saturating_sub(saved_at) > PART_INTERVAL {
             save_part(&base)?;

@@ -29,8 +29,8 @@ pub struct Report {
 /// Adds damage to the report. Any other error aborts the verification.
 fn record_damage<T>(report: &mut Report, result: Result<T>) -> Result<Option<T>> {
     match result {
-        Err(Error::Damaged(what)) => {
-            report.problems.push(what);
+        Err(Error::Damaged(detail)) => {
+            report.problems.push(detail);
             Ok(None)
         }
         result => result.map(Some),
@@ -100,19 +100,19 @@ impl Check<'_> {
         self.report.bases += 1;
         let name = base.object();
         let read = self.repository.get_required(&name).and_then(|bytes| {
-            Base::decode(&bytes).map_err(|what| Error::Damaged(format!("{name}: {what}")))
+            Base::decode(&bytes).map_err(|detail| Error::Damaged(format!("{name}: {detail}")))
         });
         let Some(list) = record_damage(&mut self.report, read)? else {
             return Ok(());
         };
         self.progress.total = self.progress.total.max(list.bytes());
-        for &piece in list.files.iter().flat_map(|file| &file.chunks) {
-            if !self.seen.insert(piece) {
+        for &chunk_id in list.files.iter().flat_map(|file| &file.chunks) {
+            if !self.seen.insert(chunk_id) {
                 continue;
             }
             self.limiter.check()?;
             let Some(content) =
-                record_damage(&mut self.report, read_chunk(self.repository, piece))?
+                record_damage(&mut self.report, read_chunk(self.repository, chunk_id))?
             else {
                 continue;
             };

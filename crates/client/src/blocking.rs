@@ -220,13 +220,20 @@ pub struct Scan {
 }
 
 impl Scan {
-    /// Reads the whole range from one snapshot, like [`scan::Scan::one_instant`].
+    /// Reads the whole range from one snapshot, like [`scan::Scan::snapshot`].
     #[must_use]
-    pub fn one_instant(self) -> Self {
+    pub fn snapshot(self) -> Self {
         Self {
-            inner: self.inner.one_instant(),
+            inner: self.inner.snapshot(),
             ..self
         }
+    }
+
+    /// Former name of [`Scan::snapshot`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn one_instant(self) -> Self {
+        self.snapshot()
     }
 
     /// Returns the data type of the last entry, like [`scan::Scan::kind`].

@@ -651,8 +651,8 @@ impl Client {
             .await
     }
 
-    async fn change_cluster(&self, what: &str, body: NodeBody) -> Result<ApiResponse> {
-        let mut call = ApiRequest::new(Method::POST, format!("/v1/cluster/{what}"));
+    async fn change_cluster(&self, action: &str, body: NodeBody) -> Result<ApiResponse> {
+        let mut call = ApiRequest::new(Method::POST, format!("/v1/cluster/{action}"));
         call.body = encode(&body)?;
         self.transport.call(call).await
     }
@@ -716,11 +716,11 @@ impl Client {
         Ok(reply.level)
     }
 
-    pub(crate) fn target(&self, what: &str) -> String {
+    pub(crate) fn target(&self, action: &str) -> String {
         if self.namespace == "default" {
-            return format!("/v1/{what}");
+            return format!("/v1/{action}");
         }
-        format!("{}/{what}", namespace_target(&self.namespace))
+        format!("{}/{action}", namespace_target(&self.namespace))
     }
 
     /// Returns the URL path and initial query for a key, or `None` if the key is too long for a URL.

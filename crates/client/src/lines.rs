@@ -34,15 +34,15 @@ impl Lines {
     ///
     /// # Errors
     /// [`ErrorKind::Protocol`] if a line is too long. [`ErrorKind::Unknown`] if the connection broke or no data arrived
-    /// for the duration `silence`.
-    pub(crate) async fn next(&mut self, silence: Duration) -> Result<Option<Bytes>> {
+    /// for the duration `idle_timeout`.
+    pub(crate) async fn next(&mut self, idle_timeout: Duration) -> Result<Option<Bytes>> {
         loop {
             while let Some(line) = self.take_line() {
                 if !line.iter().all(u8::is_ascii_whitespace) {
                     return Ok(Some(line));
                 }
             }
-            let frame = match tokio::time::timeout(silence, self.body.frame()).await {
+            let frame = match tokio::time::timeout(idle_timeout, self.body.frame()).await {
                 Err(_) => {
                     let detail = "no data or heartbeat from the server";
                     return Err(Error::new(ErrorKind::Unknown, detail));

@@ -1,7 +1,7 @@
 //! Range scans, paginated or streamed.
 //!
 //! In a paginated scan each page comes from its own snapshot and can be requested again after a broken connection. A
-//! streamed scan ([`Scan::one_instant`]) reads the whole range from one snapshot and cannot resume after a broken
+//! streamed scan ([`Scan::snapshot`]) reads the whole range from one snapshot and cannot resume after a broken
 //! connection.
 
 use bytes::Bytes;
@@ -82,7 +82,7 @@ pub struct ScanEntry {
     pub expires_at_ms: Option<u64>,
 }
 
-/// A scan in progress. Each page comes from a newer snapshot, unless [`Scan::one_instant`] is used.
+/// A scan in progress. Each page comes from a newer snapshot, unless [`Scan::snapshot`] is used.
 #[derive(Debug)]
 pub struct Scan {
     client: Client,
@@ -119,11 +119,18 @@ impl Scan {
     /// snapshot; entries already returned remain valid. Call this before reading the first entry. The page size is
     /// ignored.
     #[must_use]
-    pub fn one_instant(self) -> Self {
+    pub fn snapshot(self) -> Self {
         Self {
             snapshot: true,
             ..self
         }
+    }
+
+    /// Former name of [`Scan::snapshot`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn one_instant(self) -> Self {
+        self.snapshot()
     }
 
     /// Returns the data type of the last entry unless it is a string: `hash`, `list`, `set`, `zset` or `stream`. The
@@ -135,7 +142,7 @@ impl Scan {
     /// Returns the next entry, or `None` at the end.
     ///
     /// # Errors
-    /// The server returned an error or could not be reached. The call can be retried, except in a [`Scan::one_instant`]
+    /// The server returned an error or could not be reached. The call can be retried, except in a [`Scan::snapshot`]
     /// scan that has started.
     pub async fn next(&mut self) -> Result<Option<ScanEntry>> {
         if self.snapshot {
@@ -166,11 +173,11 @@ impl Scan {
             let body = self.client.transport().open_with_retries(&call).await?;
             self.stream = Some(Lines::new(body));
         }
-        let silence = self.client.transport().idle_timeout();
+        let idle_timeout = self.client.transport().idle_timeout();
         let Some(stream) = &mut self.stream else {
             return Ok(None);
         };
-        let Some(line) = stream.next(silence).await? else {
+        let Some(line) = stream.next(idle_timeout).await? else {
             // A complete stream ends with a trailer line, so EOF here means truncation.
             return Err(Error::new(
                 ErrorKind::Unknown,

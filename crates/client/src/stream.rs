@@ -16,7 +16,7 @@ type Next<S, T> = Pin<Box<dyn Future<Output = (S, Option<Result<T>>)> + Send>>;
 pub struct Items<S, T> {
     source: Option<S>,
     next: Option<Next<S, T>>,
-    ask: fn(S) -> Next<S, T>,
+    fetch_next: fn(S) -> Next<S, T>,
 }
 
 impl<S, T> std::fmt::Debug for Items<S, T> {
@@ -31,7 +31,7 @@ impl<S: Unpin, T> Stream for Items<S, T> {
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<T>>> {
         let this = &mut *self;
         if this.next.is_none() {
-            this.next = this.source.take().map(this.ask);
+            this.next = this.source.take().map(this.fetch_next);
         }
         let Some(next) = &mut this.next else {
             return Poll::Ready(None);
@@ -52,7 +52,7 @@ impl Scan {
         Items {
             source: Some(self),
             next: None,
-            ask: |mut scan| {
+            fetch_next: |mut scan| {
                 Box::pin(async move {
                     let item = scan.next().await.transpose();
                     (scan, item)
@@ -69,7 +69,7 @@ impl Watch {
         Items {
             source: Some(self),
             next: None,
-            ask: |mut watch| {
+            fetch_next: |mut watch| {
                 Box::pin(async move {
                     let item = watch.next().await;
                     (watch, Some(item))

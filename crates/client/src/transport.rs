@@ -176,28 +176,28 @@ impl Transport {
         // The error of an earlier attempt whose write may have been applied.
         let mut in_doubt: Option<Error> = None;
         for left in (0..=self.retries).rev() {
-            let begun = tokio::time::Instant::now();
+            let started_at = tokio::time::Instant::now();
             let failed = match self.call_once(call).await {
                 Ok(answer) => return Ok(answer),
                 Err(failed) => failed,
             };
             // The server has already waited for a leader, so a retry is unlikely to help.
-            let is_in_vain = failed.error.code() == Some(Code::NoLeader)
-                && begun.elapsed() >= NO_LEADER_RETRY_LIMIT;
-            let left = if is_in_vain { 0 } else { left };
+            let is_no_leader_timeout = failed.error.code() == Some(Code::NoLeader)
+                && started_at.elapsed() >= NO_LEADER_RETRY_LIMIT;
+            let left = if is_no_leader_timeout { 0 } else { left };
             let is_in_doubt = !call.idempotent && failed.is_outcome_unknown();
-            let doubt = is_in_doubt.then(|| failed.error.clone());
+            let in_doubt_error = is_in_doubt.then(|| failed.error.clone());
             if let Err(error) = self.back_off(call, failed, left, &mut pause).await {
                 // A rejection of this attempt does not prove that earlier attempts were not applied.
                 return Err(match in_doubt {
-                    Some(doubt) if !is_in_doubt => Error {
-                        detail: format!("{}; the retry failed: {error}", doubt.detail),
-                        ..doubt
+                    Some(in_doubt_error) if !is_in_doubt => Error {
+                        detail: format!("{}; the retry failed: {error}", in_doubt_error.detail),
+                        ..in_doubt_error
                     },
                     _ => error,
                 });
             }
-            in_doubt = doubt.or(in_doubt);
+            in_doubt = in_doubt_error.or(in_doubt);
         }
         // Unreachable: the last iteration always returns.
         Err(Error::new(ErrorKind::Usage, "no attempt was allowed"))
@@ -231,26 +231,28 @@ impl Transport {
         left: u32,
         pause: &mut Duration,
     ) -> Result<()> {
-        let (again, wait) = match &failed.error.kind {
+        let (should_retry, wait) = match &failed.error.kind {
             ErrorKind::Unreachable => (true, *pause),
             ErrorKind::Unknown => {
-                let again = call.idempotent || call.unconditional_write && self.repeat_writes;
-                (again, failed.retry_after.unwrap_or(*pause))
+                let should_retry =
+                    call.idempotent || call.unconditional_write && self.repeat_writes;
+                (should_retry, failed.retry_after.unwrap_or(*pause))
             }
             ErrorKind::Api(_) if failed.error.code() == Some(Code::OutcomeUnknown) => {
-                let again = call.idempotent || call.unconditional_write && self.repeat_writes;
-                (again, *pause)
+                let should_retry =
+                    call.idempotent || call.unconditional_write && self.repeat_writes;
+                (should_retry, *pause)
             }
             // A server error with a retry delay means that nothing was written, so writes can be retried too. A
             // poisoned log is permanent. A proxy's error has no code and gives no such guarantee.
             ErrorKind::Api(_) if failed.error.code() != Some(Code::LogPoisoned) => {
                 let is_safe = call.idempotent || failed.error.code().is_some();
-                let again = is_safe && failed.retry_after.is_some();
-                (again, failed.retry_after.unwrap_or(*pause))
+                let should_retry = is_safe && failed.retry_after.is_some();
+                (should_retry, failed.retry_after.unwrap_or(*pause))
             }
             _ => (false, *pause),
         };
-        if !again || left == 0 {
+        if !should_retry || left == 0 {
             return Err(failed.error);
         }
         tokio::time::sleep(with_jitter(wait)).await;
@@ -301,10 +303,10 @@ impl Transport {
                 Some(cause) => format!("{}: {}", self.base, chain(cause)),
                 None => format!("{}: {}", self.base, chain(&e)),
             };
-            let of_http = e.source().and_then(|e| e.downcast_ref::<hyper::Error>());
+            let hyper_error = e.source().and_then(|e| e.downcast_ref::<hyper::Error>());
             AttemptError::from(if e.is_connect() {
                 Error::new(ErrorKind::Unreachable, detail)
-            } else if of_http.is_some_and(hyper::Error::is_parse) {
+            } else if hyper_error.is_some_and(hyper::Error::is_parse) {
                 let detail = format!("the port may belong to another protocol: {detail}");
                 Error::new(ErrorKind::Protocol, detail)
             } else {
@@ -434,7 +436,7 @@ fn non_problem_error(parts: &http::response::Parts, body: &[u8]) -> Error {
     };
     let mut detail = status.to_string();
     if let Some(name) = header(SERVER) {
-        detail.push_str(&format!(", says {name}"));
+        detail.push_str(&format!(" (server: {name})"));
     }
     // An HTML error page only repeats the status.
     let is_page = header(CONTENT_TYPE).is_some_and(|kind| kind.starts_with("text/html"));

@@ -315,11 +315,11 @@ impl Watch {
                 Ok(())
             }
             Err(failed) => {
-                let again = match &failed.error.kind {
+                let should_retry = match &failed.error.kind {
                     ErrorKind::Unreachable | ErrorKind::Unknown | ErrorKind::Deadline => true,
                     _ => failed.retry_after.is_some(),
                 };
-                Err(if again {
+                Err(if should_retry {
                     WatchFailure::Retry(failed)
                 } else {
                     WatchFailure::Fatal(failed.error)

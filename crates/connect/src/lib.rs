@@ -88,7 +88,7 @@ impl Service<Uri> for Connector {
     }
 }
 
-fn timed_out(what: &str, limit: Duration) -> io::Error {
-    let detail = format!("{what} {} s", limit.as_secs_f32());
+fn timed_out(operation: &str, limit: Duration) -> io::Error {
+    let detail = format!("{operation} {} s", limit.as_secs_f32());
     io::Error::new(io::ErrorKind::TimedOut, detail)
 }

@@ -163,14 +163,14 @@ mod tests {
     use super::*;
 
     /// Accepts `capacity` bytes, then fails writes. Only after that does it yield the response, followed by EOF.
-    struct Breaking {
+    struct FailingStream {
         capacity: usize,
         broken: bool,
         response: &'static [u8],
         reader: Option<Waker>,
     }
 
-    impl AsyncRead for Breaking {
+    impl AsyncRead for FailingStream {
         fn poll_read(
             mut self: Pin<&mut Self>,
             cx: &mut Context<'_>,
@@ -188,7 +188,7 @@ mod tests {
         }
     }
 
-    impl AsyncWrite for Breaking {
+    impl AsyncWrite for FailingStream {
         fn poll_write(
             mut self: Pin<&mut Self>,
             _: &mut Context<'_>,
@@ -214,13 +214,13 @@ mod tests {
     }
 
     async fn exchange(response: &'static [u8]) -> hyper::Result<(u16, Bytes)> {
-        let breaking = Breaking {
+        let failing = FailingStream {
             capacity: 5000,
             broken: false,
             response,
             reader: None,
         };
-        let io = TokioIo::new(Stream::new(breaking, None));
+        let io = TokioIo::new(Stream::new(failing, None));
         let (mut sender, connection) = hyper::client::conn::http1::handshake(io).await?;
         tokio::spawn(connection);
         let body = Full::new(Bytes::from(vec![b'x'; 1 << 20]));

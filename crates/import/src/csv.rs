@@ -140,8 +140,10 @@ impl Row {
         self.len = 0;
         loop {
             let bytes = input.fill_buf()?;
-            let (bytes_left, ends_left) = (&mut self.bytes[filled..], &mut self.ends[self.len..]);
-            let (result, taken, written, ended) = reader.read_record(bytes, bytes_left, ends_left);
+            let (bytes_left, free_field_ends) =
+                (&mut self.bytes[filled..], &mut self.ends[self.len..]);
+            let (result, taken, written, ended) =
+                reader.read_record(bytes, bytes_left, free_field_ends);
             input.consume(taken);
             filled += written;
             self.len += ended;
@@ -149,9 +151,9 @@ impl Row {
                 ReadRecordResult::InputEmpty => {}
                 ReadRecordResult::OutputFull if filled > MAX_LINE_BYTES => {
                     let line = reader.line();
-                    let what =
+                    let detail =
                         "the row exceeds the maximum entry size: check for an unclosed quote";
-                    return Err(Failure::usage(format!("line {line}: {what}")));
+                    return Err(Failure::usage(format!("line {line}: {detail}")));
                 }
                 ReadRecordResult::OutputFull => self.bytes.resize(2 * self.bytes.len(), 0),
                 ReadRecordResult::OutputEndsFull => self.ends.resize(2 * self.ends.len(), 0),
@@ -162,7 +164,7 @@ impl Row {
     }
 }
 
-pub(crate) fn read(mut input: Input, key: Option<&str>, give: &mut OnEntry<'_>) -> Result<()> {
+pub(crate) fn read(mut input: Input, key: Option<&str>, on_entry: &mut OnEntry<'_>) -> Result<()> {
     let head = input.fill_buf()?;
     // Excel's `sep=` line declares the separator.
     let declared = head.strip_prefix(b"sep=").and_then(<[u8]>::first).copied();
@@ -186,7 +188,7 @@ pub(crate) fn read(mut input: Input, key: Option<&str>, give: &mut OnEntry<'_>) 
         // Skip the blank rows that spreadsheets export.
         if row.cells().any(|cell| !cell.trim_ascii().is_empty()) {
             let entry = columns.entry(&row);
-            give(entry.map_err(|detail| Failure::usage(format!("line {line}: {detail}"))))?;
+            on_entry(entry.map_err(|detail| Failure::usage(format!("line {line}: {detail}"))))?;
         }
         line = reader.line();
     }

@@ -11,7 +11,7 @@ const MAX_STANZA_BYTES: usize = MAX_VALUE_BYTES + (1 << 20);
 
 /// Reads stanzas of `Field: value` lines separated by blank lines. The value is the unmodified stanza, with its last
 /// newline but without the blank line.
-pub(crate) fn deb822(mut input: Input, field: &str, give: &mut OnEntry<'_>) -> Result<()> {
+pub(crate) fn deb822(mut input: Input, field: &str, on_entry: &mut OnEntry<'_>) -> Result<()> {
     let (mut line, mut number) = (Vec::new(), 0);
     let mut stanza = Vec::new();
     let mut key: Option<Vec<u8>> = None;
@@ -39,7 +39,7 @@ pub(crate) fn deb822(mut input: Input, field: &str, give: &mut OnEntry<'_>) -> R
             let value = std::mem::take(&mut stanza);
             let read = value.len() as u64 + std::mem::take(&mut blank_bytes);
             let entry = key.take().filter(|key| !key.is_empty());
-            give(match entry {
+            on_entry(match entry {
                 Some(key) => Ok(Entry::of(key, value, read)),
                 None => Err(Failure::usage(format!(
                     "line {first_line}: a stanza without {field}: select the key field with --key NAME"

@@ -96,7 +96,9 @@ enum Detected {
 impl Detected {
     fn text(self) -> String {
         match self {
-            Self::Kind(kind, what) => format!("{what}: pass --format {}", kind.name()),
+            Self::Kind(kind, description) => {
+                format!("{description}: pass --format {}", kind.name())
+            }
             Self::Other(text) => text,
         }
     }
@@ -104,7 +106,7 @@ impl Detected {
 
 /// Detects the format of a file when `--format` is not given.
 pub fn detect_format(path: &Path) -> Result<ImportFormat> {
-    let unknown = |why: &str| Failure::usage(format!("{}: {why}", path.display()));
+    let unknown = |reason: &str| Failure::usage(format!("{}: {reason}", path.display()));
     if path == Path::new("-") {
         return Err(Failure::usage(
             "--format is required when reading from stdin",
@@ -140,14 +142,14 @@ pub fn detect_format(path: &Path) -> Result<ImportFormat> {
     }
 }
 
-/// Replaces `failure` with a format hint if `head` does not look like the format `asked`. `head` is `None` once an
+/// Replaces `failure` with a format hint if `head` does not look like the format `requested`. `head` is `None` once an
 /// entry has been parsed.
 pub(crate) fn with_format_hint(
     head: Option<Vec<u8>>,
-    asked: ImportFormat,
+    requested: ImportFormat,
     failure: Failure,
 ) -> Failure {
-    match head.and_then(|head| at(&head, Some(asked))) {
+    match head.and_then(|head| at(&head, Some(requested))) {
         Some(detected) => Failure::usage(detected.text()),
         None => failure,
     }
@@ -155,25 +157,27 @@ pub(crate) fn with_format_hint(
 
 /// Detects a format by its magic bytes.
 fn known(head: &[u8]) -> Option<Detected> {
-    if let Some((_, kind, what)) = SUPPORTED.iter().find(|(magic, ..)| head.starts_with(magic)) {
-        return Some(Detected::Kind(*kind, what));
+    if let Some((_, kind, description)) =
+        SUPPORTED.iter().find(|(magic, ..)| head.starts_with(magic))
+    {
+        return Some(Detected::Kind(*kind, description));
     }
-    if let Some((_, what, next)) = UNSUPPORTED
+    if let Some((_, description, next)) = UNSUPPORTED
         .iter()
         .find(|(magic, ..)| head.starts_with(magic))
     {
-        return Some(Detected::Other(format!("this is {what}: {next}")));
+        return Some(Detected::Other(format!("this is {description}: {next}")));
     }
     let is_tar = head.get(257..262) == Some(b"ustar");
     let text = "this is a tar archive: unpack it, and import the directory with --format dir";
     is_tar.then(|| Detected::Other(text.into()))
 }
 
-/// Detects a format by magic bytes or text heuristics. Returns `None` if the format is unknown or matches `asked`.
-fn at(head: &[u8], asked: Option<ImportFormat>) -> Option<Detected> {
-    let is_asked = |kind: ImportFormat| asked == Some(kind);
+/// Detects a format by magic bytes or text heuristics. Returns `None` if the format is unknown or matches `requested`.
+fn at(head: &[u8], requested: Option<ImportFormat>) -> Option<Detected> {
+    let is_requested = |kind: ImportFormat| requested == Some(kind);
     if let Some(detected) = known(head) {
-        let is_new = !matches!(&detected, Detected::Kind(kind, _) if is_asked(*kind));
+        let is_new = !matches!(&detected, Detected::Kind(kind, _) if is_requested(*kind));
         return is_new.then_some(detected);
     }
     let chunk = head.utf8_chunks().next()?;
@@ -181,36 +185,36 @@ fn at(head: &[u8], asked: Option<ImportFormat>) -> Option<Detected> {
     if chunk.valid().len() + chunk.invalid().len() < head.len() {
         let is_text = !head.iter().any(|byte| matches!(byte, 0..=8 | 14..=31));
         let detected = "this text is not UTF-8: save the file as UTF-8";
-        return (asked.is_none() && is_text).then(|| Detected::Other(detected.into()));
+        return (requested.is_none() && is_text).then(|| Detected::Other(detected.into()));
     }
     let text = chunk.valid().trim_start();
     let line = text.lines().find(|line| !line.starts_with('#'))?;
     if text.starts_with(['{', '[']) {
         // The output of `firn export` and `firn scan` starts like this.
-        if asked.is_none()
+        if requested.is_none()
             && ["{\"key", "{\"end\""]
                 .iter()
-                .any(|own| text.starts_with(own))
+                .any(|prefix| text.starts_with(prefix))
         {
             return Some(Detected::Kind(
                 ImportFormat::Ndjson,
                 "this is NDJSON (one JSON object per line)",
             ));
         }
-        if asked.is_none() && head.len() >= input::HEAD_BYTES && !text.contains('\n') {
+        if requested.is_none() && head.len() >= input::HEAD_BYTES && !text.contains('\n') {
             // A first line this long could be either NDJSON or a JSON document.
             return None;
         }
-        let is_cut = serde_json::from_str::<Object<IgnoredAny>>(line).is_err();
+        let is_truncated = serde_json::from_str::<Object<IgnoredAny>>(line).is_err();
         // A single object without a `key` field is a map of keys to values.
-        let is_alone = asked.is_none() && text.lines().count() == 1;
-        return match is_cut || is_alone {
-            _ if is_asked(ImportFormat::Json) => None,
+        let is_single_line = requested.is_none() && text.lines().count() == 1;
+        return match is_truncated || is_single_line {
+            _ if is_requested(ImportFormat::Json) => None,
             true => Some(Detected::Kind(
                 ImportFormat::Json,
                 "this is one JSON document",
             )),
-            false if is_asked(ImportFormat::Ndjson) => None,
+            false if is_requested(ImportFormat::Ndjson) => None,
             false => Some(Detected::Kind(
                 ImportFormat::Ndjson,
                 "this is NDJSON (one JSON object per line)",
@@ -218,13 +222,13 @@ fn at(head: &[u8], asked: Option<ImportFormat>) -> Option<Detected> {
         };
     }
     let separator = csv::separator(line.as_bytes());
-    let is_csv = separator.is_some() && is_asked(ImportFormat::Csv);
-    if is_csv || is_field(line) && is_asked(ImportFormat::Deb822) {
+    let is_csv = separator.is_some() && is_requested(ImportFormat::Csv);
+    if is_csv || is_field(line) && is_requested(ImportFormat::Deb822) {
         return None;
     }
     let names_key = |name: &str| name.trim_matches('"').eq_ignore_ascii_case("key");
     let has_names = separator == Some(b'\t') && line.split('\t').any(names_key);
-    if matches!(separator, Some(b',' | b';')) || asked.is_none() && has_names {
+    if matches!(separator, Some(b',' | b';')) || requested.is_none() && has_names {
         return Some(Detected::Kind(ImportFormat::Csv, "this is CSV"));
     }
     let (between, script) = SEPARATORS
@@ -232,8 +236,8 @@ fn at(head: &[u8], asked: Option<ImportFormat>) -> Option<Detected> {
         .find(|(between, _)| line.contains(between))?;
     if between == "\t" {
         let detected = "this is tab-separated text: pass --format lines, or --format csv if the first line is a header";
-        let is_either = is_asked(ImportFormat::Lines) || is_asked(ImportFormat::Csv);
-        return (!is_either).then(|| Detected::Other(detected.into()));
+        let is_lines_or_csv = is_requested(ImportFormat::Lines) || is_requested(ImportFormat::Csv);
+        return (!is_lines_or_csv).then(|| Detected::Other(detected.into()));
     }
     Some(Detected::Other(format!(
         "this is text with {between:?} between key and value: convert the separator to a tab, as in `sed \
@@ -300,7 +304,7 @@ mod tests {
             let detected = at(head, Some(ImportFormat::Deb822)).unwrap().text();
             assert!(detected.contains(part), "{detected}");
         }
-        for (head, asked) in [
+        for (head, requested) in [
             (&b""[..], ImportFormat::Ndjson),
             (b"\xff\x00\x01", ImportFormat::Ndjson),
             (b"word\nword\n", ImportFormat::Lines),
@@ -312,7 +316,7 @@ mod tests {
             (b"Package: foo\n", ImportFormat::Deb822),
             (b"FIRNDMP", ImportFormat::Dump),
         ] {
-            assert!(at(head, Some(asked)).is_none(), "{asked:?}");
+            assert!(at(head, Some(requested)).is_none(), "{requested:?}");
         }
     }
 }

@@ -51,25 +51,25 @@ pub(crate) fn read(
     mut input: Input,
     key: Option<&str>,
     lines: &mut EntryParser<'_>,
-    give: &mut OnEntry<'_>,
+    on_entry: &mut OnEntry<'_>,
 ) -> Result<()> {
     let list = list_of(input.fill_buf()?);
     let mut number = 0;
-    let mut give = |entry: std::result::Result<Entry, String>| {
+    let mut on_entry = |entry: std::result::Result<Entry, String>| {
         number += 1;
-        give(entry.map_err(|detail| Failure::usage(format!("entry {number}: {detail}"))))
+        on_entry(entry.map_err(|detail| Failure::usage(format!("entry {number}: {detail}"))))
     };
     let mut text = Text { input, line: 1 };
     match (text.next()?, list) {
         (b'[', _) => text.each(b']', &mut |_, element| {
-            give(entry(&element, key, false, lines))
+            on_entry(entry(&element, key, false, lines))
         })?,
         (b'{', Some(list)) => {
             let is_etcd = list == b"\"kvs\"";
-            let is_whole = text.each_of(list, &mut |element| {
-                give(entry(&element, key, is_etcd, lines))
+            let is_last_page = text.for_each_element(list, &mut |element| {
+                on_entry(entry(&element, key, is_etcd, lines))
             })?;
-            if !is_whole {
+            if !is_last_page {
                 note(format_args!(
                     "the document is only one page of several: the other pages are not imported"
                 ));
@@ -91,22 +91,24 @@ pub(crate) fn read(
                 held.push(pair.map(|(key, value)| Entry::of(key, value, read)));
                 bytes += read;
                 match bytes > LINE_BYTES {
-                    true => held.drain(..).try_for_each(&mut give),
+                    true => held.drain(..).try_for_each(&mut on_entry),
                     false => Ok(()),
                 }
             })?;
             if bytes <= LINE_BYTES && text.first()? == Some(b'{') {
-                return Err(text.wrong("found a second object: pass --format ndjson"));
+                return Err(text.syntax_error("found a second object: pass --format ndjson"));
             }
-            held.into_iter().try_for_each(&mut give)?;
+            held.into_iter().try_for_each(&mut on_entry)?;
         }
         _ => {
-            return Err(text.wrong("expected an object of keys and values, or an array of entries"));
+            return Err(
+                text.syntax_error("expected an object of keys and values, or an array of entries")
+            );
         }
     }
     match text.first()? {
         None => Ok(()),
-        Some(_) => Err(text.wrong("unexpected data after the document")),
+        Some(_) => Err(text.syntax_error("unexpected data after the document")),
     }
 }
 
@@ -117,9 +119,9 @@ struct Text {
 }
 
 impl Text {
-    fn wrong(&self, what: &str) -> Failure {
+    fn syntax_error(&self, detail: &str) -> Failure {
         let line = self.line;
-        Failure::usage(format!("the JSON document, line {line}: {what}"))
+        Failure::usage(format!("the JSON document, line {line}: {detail}"))
     }
 
     /// Skips whitespace and returns the next byte without consuming it. Returns `None` at the end of the input.
@@ -138,7 +140,7 @@ impl Text {
 
     fn peek(&mut self) -> Result<u8> {
         self.first()?
-            .ok_or_else(|| self.wrong("unexpected end of input"))
+            .ok_or_else(|| self.syntax_error("unexpected end of input"))
     }
 
     /// Consumes and returns the next non-whitespace byte.
@@ -165,7 +167,7 @@ impl Text {
             };
             let value = self.value()?;
             take(name, value)?;
-            if self.is_over(end)? {
+            if self.consume_separator(end)? {
                 return Ok(());
             }
         }
@@ -173,17 +175,17 @@ impl Text {
 
     /// Calls `take` with each element of the object's array field `list`. Returns `false` if the object indicates
     /// further pages.
-    fn each_of(
+    fn for_each_element(
         &mut self,
         list: &[u8],
         take: &mut dyn FnMut(Vec<u8>) -> Result<()>,
     ) -> Result<bool> {
-        let mut is_whole = true;
+        let mut is_last_page = true;
         loop {
             let name = self.name()?;
             if name != list {
                 let value = self.value()?;
-                is_whole &= match &name[..] {
+                is_last_page &= match &name[..] {
                     b"\"next_cursor\"" => value == b"null",
                     b"\"more\"" => value == b"false",
                     _ => true,
@@ -191,10 +193,10 @@ impl Text {
             } else if self.next()? == b'[' {
                 self.each(b']', &mut |_, element| take(element))?;
             } else {
-                return Err(self.wrong("expected an array"));
+                return Err(self.syntax_error("expected an array"));
             }
-            if self.is_over(b'}')? {
-                return Ok(is_whole);
+            if self.consume_separator(b'}')? {
+                return Ok(is_last_page);
             }
         }
     }
@@ -204,16 +206,16 @@ impl Text {
         let name = self.value()?;
         match self.next()? {
             b':' => Ok(name),
-            _ => Err(self.wrong("expected a colon after the field name")),
+            _ => Err(self.syntax_error("expected a colon after the field name")),
         }
     }
 
     /// Consumes a comma or the closing byte `end`. Returns `true` for `end`.
-    fn is_over(&mut self, end: u8) -> Result<bool> {
+    fn consume_separator(&mut self, end: u8) -> Result<bool> {
         match self.next()? {
             b',' => Ok(false),
             byte if byte == end => Ok(true),
-            _ => Err(self.wrong("expected a comma or a closing bracket")),
+            _ => Err(self.syntax_error("expected a comma or a closing bracket")),
         }
     }
 
@@ -224,7 +226,7 @@ impl Text {
         let (mut depth, mut quoted, mut escaped) = (0_u64, false, false);
         loop {
             if self.input.fill_buf()?.is_empty() {
-                return Err(self.wrong("unexpected end of input"));
+                return Err(self.syntax_error("unexpected end of input"));
             }
             let bytes = self.input.buffer();
             let mut end = None;
@@ -244,13 +246,13 @@ impl Text {
                     break;
                 }
             }
-            let piece = &bytes[..end.unwrap_or(bytes.len())];
-            self.line += piece.iter().filter(|&&byte| byte == b'\n').count() as u64;
-            value.extend_from_slice(piece);
-            let taken = piece.len();
+            let fragment = &bytes[..end.unwrap_or(bytes.len())];
+            self.line += fragment.iter().filter(|&&byte| byte == b'\n').count() as u64;
+            value.extend_from_slice(fragment);
+            let taken = fragment.len();
             self.input.consume(taken);
             if value.len() > MAX_BYTES {
-                return Err(self.wrong(&format!("a value is longer than {MAX_BYTES} bytes")));
+                return Err(self.syntax_error(&format!("a value is longer than {MAX_BYTES} bytes")));
             }
             if end.is_some() {
                 let len = value.trim_ascii_end().len();

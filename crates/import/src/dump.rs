@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn every_cut_and_every_flipped_bit_is_found() {
+    fn truncation_and_bit_flips_are_detected() {
         let bytes = sample();
         for len in 0..bytes.len() {
             assert!(read_all(&bytes[..len]).is_err(), "cut at {len}");

@@ -54,7 +54,7 @@ pub struct SkippedPaths {
 
 impl SkippedPaths {
     /// Reports the skipped entries, if there are any.
-    pub fn note(&self) {
+    pub fn print_note(&self) {
         if self.number > 0 {
             let number = crate::text::count(self.number);
             let first = self.first.display();

@@ -27,11 +27,11 @@ pub fn open(path: &Path) -> Result<Input> {
     let mut input = files::open_input(path)?;
     let first = first_bytes(&mut input)?;
     let compression = compression(&first);
-    let whole = BufReader::new(Cursor::new(first.clone()).chain(input));
+    let rejoined = BufReader::new(Cursor::new(first.clone()).chain(input));
     Ok(boxed(match compression {
-        Some("gzip") => decompressor("gzip", MultiGzDecoder::new(whole)),
-        Some(name) => decompressor(name, Frames::new(whole)),
-        None => Box::new(whole),
+        Some("gzip") => decompressor("gzip", MultiGzDecoder::new(rejoined)),
+        Some(name) => decompressor(name, Frames::new(rejoined)),
+        None => Box::new(rejoined),
     }))
 }
 
@@ -50,8 +50,8 @@ pub(crate) fn peek_head(mut input: Input) -> Result<(Vec<u8>, Input)> {
         .by_ref()
         .take(HEAD_BYTES as u64)
         .read_to_end(&mut head)?;
-    let whole = Cursor::new(head.clone()).chain(input);
-    Ok((head, boxed(Box::new(whole))))
+    let rejoined = Cursor::new(head.clone()).chain(input);
+    Ok((head, boxed(Box::new(rejoined))))
 }
 
 /// The length of a regular file, for progress reports; `None` for a pipe or a compressed file.
@@ -68,8 +68,8 @@ fn text(mut input: Input) -> Result<Input> {
         return Ok(boxed(Box::new(Utf16::new(rest, order))));
     }
     if let [1..=127, 0, 1..=127, 0] | [0, 1..=127, 0, 1..=127] = first[..] {
-        let what = "cannot read UTF-16 without a byte order mark: save the file as UTF-8";
-        return Err(Failure::usage(what));
+        let detail = "cannot read UTF-16 without a byte order mark: save the file as UTF-8";
+        return Err(Failure::usage(detail));
     }
     let rest = without_mark(&first).to_vec();
     Ok(boxed(Box::new(Cursor::new(rest).chain(input))))
@@ -109,11 +109,14 @@ struct Decompressor<R> {
 impl<R: Read> Read for Decompressor<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.from.read(buffer).map_err(|error| {
-            let what = match error.kind() {
+            let detail = match error.kind() {
                 io::ErrorKind::UnexpectedEof => "the file is cut short".into(),
                 _ => error.to_string(),
             };
-            io::Error::new(io::ErrorKind::InvalidData, format!("{}: {what}", self.name))
+            io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!("{}: {detail}", self.name),
+            )
         })
     }
 }
@@ -156,8 +159,8 @@ impl<R: BufRead> Frames<R> {
 fn decode_error(error: Error) -> io::Error {
     let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(&error);
     while let Some(this) = cause {
-        let of_file = this.downcast_ref::<io::Error>();
-        if of_file.is_some_and(|error| error.kind() == io::ErrorKind::UnexpectedEof) {
+        let io_error = this.downcast_ref::<io::Error>();
+        if io_error.is_some_and(|error| error.kind() == io::ErrorKind::UnexpectedEof) {
             return io::ErrorKind::UnexpectedEof.into();
         }
         cause = this.source();
@@ -213,8 +216,8 @@ impl<R: Read> Utf16<R> {
     /// Decodes the next chunk. Returns `false` at the end of the input.
     fn decode(&mut self) -> io::Result<bool> {
         let wrong = || {
-            let what = "invalid UTF-16: save the file as UTF-8";
-            io::Error::new(io::ErrorKind::InvalidData, what)
+            let detail = "invalid UTF-16: save the file as UTF-8";
+            io::Error::new(io::ErrorKind::InvalidData, detail)
         };
         let mut bytes = Vec::from_iter(self.half.take());
         let read = self.from.by_ref().take(64 << 10).read_to_end(&mut bytes)?;

@@ -73,7 +73,7 @@ pub fn read(system: LegacyFormat, root: &Path, emit: &mut OnChange<'_>) -> Resul
             paths.push(found.path);
             Ok(())
         })?;
-        left.note();
+        left.print_note();
     }
     match system {
         LegacyFormat::KvJson => kv_json(&paths, root, emit),
@@ -190,8 +190,8 @@ fn lines(
                 warn_torn(path, at);
                 return Ok(());
             }
-            Err(why) => {
-                let message = format!("line {number}: {why}");
+            Err(reason) => {
+                let message = format!("line {number}: {reason}");
                 emit(path, Err(Failure::new(Cause::Corruption, message)))?;
             }
         }
@@ -369,7 +369,7 @@ struct Window {
 }
 
 /// The result of parsing a record in a [`Window`].
-enum Front {
+enum ParsedRecord {
     Record(usize, Option<Change>),
     /// The file ends before the record does.
     Cut,
@@ -420,17 +420,17 @@ impl Window {
         parse: &ParseRecord<'_>,
         max_len: usize,
         strict: bool,
-    ) -> Result<Front> {
+    ) -> Result<ParsedRecord> {
         loop {
             match parse(self.rest().get(from..).unwrap_or_default(), strict) {
-                Parsed::Record(len, change) => return Ok(Front::Record(len, change)),
-                Parsed::More(len) if len > max_len => return Ok(Front::Nothing),
+                Parsed::Record(len, change) => return Ok(ParsedRecord::Record(len, change)),
+                Parsed::More(len) if len > max_len => return Ok(ParsedRecord::Nothing),
                 Parsed::More(len) => {
                     if !self.fill(from + len)? {
-                        return Ok(Front::Cut);
+                        return Ok(ParsedRecord::Cut);
                     }
                 }
-                Parsed::Nothing => return Ok(Front::Nothing),
+                Parsed::Nothing => return Ok(ParsedRecord::Nothing),
             }
         }
     }
@@ -449,7 +449,7 @@ impl Window {
             if after.is_some_and(|byte| byte != passed) {
                 continue;
             }
-            if let Front::Record(..) = self.front(0, parse, MAX_RESYNC_RECORD_BYTES, true)? {
+            if let ParsedRecord::Record(..) = self.front(0, parse, MAX_RESYNC_RECORD_BYTES, true)? {
                 return Ok((true, zeros));
             }
         }
@@ -466,7 +466,7 @@ impl Window {
             if after.is_some_and(|byte| self.rest().get(from - 1) != Some(&byte)) {
                 continue;
             }
-            if let Front::Record(found, _) =
+            if let ParsedRecord::Record(found, _) =
                 self.front(from, parse, MAX_RESYNC_RECORD_BYTES, true)?
                 && from + found > len
             {
@@ -496,26 +496,27 @@ fn records(
         let advice = "pass --skip-bad to skip them and continue";
         Err(Failure::new(Cause::Corruption, message).advise(advice))
     };
-    let pass_on = |window: &mut Window, held: (usize, Option<Change>), emit: &mut OnChange<'_>| {
-        let (len, change) = held;
-        window.pass(len);
-        let read = len as u64;
-        match change {
-            Some(change) => emit(path, Ok(Change { read, ..change })),
-            None => Ok(()),
-        }
-    };
+    let emit_held =
+        |window: &mut Window, held: (usize, Option<Change>), emit: &mut OnChange<'_>| {
+            let (len, change) = held;
+            window.pass(len);
+            let read = len as u64;
+            match change {
+                Some(change) => emit(path, Ok(Change { read, ..change })),
+                None => Ok(()),
+            }
+        };
     let mut window = Window::open(path)?;
     let mut held = None;
     loop {
         let len = held.as_ref().map_or(0, |(len, _)| *len);
         if !window.fill(len + 1).map_err(named)? {
-            return held.map_or(Ok(()), |held| pass_on(&mut window, held, emit));
+            return held.map_or(Ok(()), |held| emit_held(&mut window, held, emit));
         }
         let front = window.front(len, parse, MAX_RECORD_BYTES, false);
         let front = front.map_err(named)?;
         let torn = match &held {
-            Some(_) if !matches!(front, Front::Record(..)) => {
+            Some(_) if !matches!(front, ParsedRecord::Record(..)) => {
                 window.overlap(len, parse, after).map_err(named)?
             }
             _ => None,
@@ -528,15 +529,15 @@ fn records(
             continue;
         }
         if let Some(held) = held.take() {
-            pass_on(&mut window, held, emit)?;
+            emit_held(&mut window, held, emit)?;
         }
         let cut = match front {
-            Front::Record(len, change) => {
+            ParsedRecord::Record(len, change) => {
                 held = Some((len, change));
                 continue;
             }
-            Front::Cut => true,
-            Front::Nothing => false,
+            ParsedRecord::Cut => true,
+            ParsedRecord::Nothing => false,
         };
         let from = window.at;
         let (found, zeros) = window.seek(parse, after).map_err(named)?;
@@ -830,7 +831,7 @@ mod tests {
     }
 
     #[test]
-    fn tables_and_logs_of_kv_json() {
+    fn kv_json_tables_and_logs_are_read() {
         let table =
             b"{\"key\":\"a:b\",\"value\":\"1\\n2\"}\n{\"key\":\"a\",\"value\":\"<\"}\n{\"ke";
         let log = b"a:1\nb:2:3\n";
@@ -845,7 +846,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_of_put_read_go_by_their_lengths() {
+    fn put_read_lines_are_split_by_their_lengths() {
         let one = b"1700000000;3;5;a;b;v;\n;1\n1700000001;1;0;x;\n";
         let files: &[(&str, &[u8])] = &[
             (
@@ -872,7 +873,7 @@ mod tests {
     }
 
     #[test]
-    fn snapshots_and_logs_of_v1_raw() {
+    fn v1_raw_snapshots_and_logs_are_read() {
         let put = |id: u8, key: &[u8], value: &[u8]| {
             message(&[(8, &[id]), (16, &[2]), (0x1a, key), (0x22, value)])
         };
@@ -912,7 +913,7 @@ mod tests {
     }
 
     #[test]
-    fn segments_of_query_are_checked() {
+    fn query_segments_are_validated() {
         let first = [record(b"a", b"1", false), record(b"b", b"2", false)].concat();
         let mut second = [record(b"a", b"", true), record(b"c", b"3", false)].concat();
         let files: &[(&str, &[u8])] = &[("seg_10.dat", &second), ("seg_9.dat", &first)];
@@ -937,7 +938,7 @@ mod tests {
         let tables = [entry(b"a"), entry(b"b"), entry(b"c")];
         let lines = [line("a"), line("b"), line("c")];
         let blobs = ["a", "b", "c"].map(|key| record(key.as_bytes(), b"value", false));
-        let whole = [pair("a", "value"), pair("b", "value"), pair("c", "value")];
+        let all_pairs = [pair("a", "value"), pair("b", "value"), pair("c", "value")];
         for (system, name, records) in [
             (LegacyFormat::V1Raw, "kv.log", logs),
             (LegacyFormat::V1Raw, "snapshot.1.0.dat", tables),
@@ -947,25 +948,25 @@ mod tests {
             let [first, middle, last] = &records;
             assert_eq!(
                 changes(system, &[(name, &records.concat())]).unwrap(),
-                whole
+                all_pairs
             );
             // A torn record, followed by records written after a restart. For `put-read`, cut after the timestamp: a
             // partial timestamp would merge with the next one into a valid number.
-            let least = if system == LegacyFormat::PutRead {
+            let min_expected = if system == LegacyFormat::PutRead {
                 11
             } else {
                 1
             };
-            for len in least..middle.len() {
+            for len in min_expected..middle.len() {
                 let bytes = [first, &middle[..len], last].concat();
                 let (found, errors) = salvaged(system, &[(name, &bytes)]);
                 assert_eq!(errors.len(), 1, "{system:?} {len}");
                 let exit = format!("{:?}", errors[0]);
                 assert!(exit.contains("Corruption") && exit.contains(name), "{exit}");
-                assert_eq!(found[0], whole[0], "{system:?} {len}");
+                assert_eq!(found[0], all_pairs[0], "{system:?} {len}");
                 // For `put-read`, the next record is lost because it does not follow a newline.
                 if system != LegacyFormat::PutRead {
-                    assert_eq!(found.last(), whole.last(), "{system:?} {len}");
+                    assert_eq!(found.last(), all_pairs.last(), "{system:?} {len}");
                 }
             }
             // A length that points past the end of the file.
@@ -983,19 +984,23 @@ mod tests {
             };
             let (found, errors) = salvaged(system, &[(name, &bytes)]);
             assert_eq!(errors.len(), 1, "{system:?}");
-            assert_eq!(found, [whole[0].clone(), whole[2].clone()], "{system:?}");
+            assert_eq!(
+                found,
+                [all_pairs[0].clone(), all_pairs[2].clone()],
+                "{system:?}"
+            );
             // A truncated or zero-filled tail is not corruption.
             let cut = [first, &middle[..middle.len() - 1]].concat();
-            assert_eq!(changes(system, &[(name, &cut)]).unwrap(), whole[..1]);
+            assert_eq!(changes(system, &[(name, &cut)]).unwrap(), all_pairs[..1]);
             let zeros = [first.clone(), vec![0; 300]].concat();
-            assert_eq!(changes(system, &[(name, &zeros)]).unwrap(), whole[..1]);
+            assert_eq!(changes(system, &[(name, &zeros)]).unwrap(), all_pairs[..1]);
             let garbage = [first.clone(), vec![0x5a; 300]].concat();
             assert_eq!(salvaged(system, &[(name, &garbage)]).1.len(), 1);
         }
     }
 
     #[test]
-    fn lines_of_put_read_may_end_as_texts_do() {
+    fn put_read_accepts_common_line_endings() {
         let file = b"1700000000;1;2;a;hi\r\n1700000001;1;3;b;hi\r\n1700000002;1;1;c;x\r\n";
         let found = changes(LegacyFormat::PutRead, &[("1.dat", file)]).unwrap();
         assert_eq!(found[0], pair("a", "hi"));
@@ -1005,7 +1010,7 @@ mod tests {
     }
 
     #[test]
-    fn lengths_of_put_read_may_be_any_number() {
+    fn put_read_handles_extreme_lengths() {
         for less in 0..40 {
             let number = usize::MAX - less;
             for line in [format!("1;{number};0;a;\n"), format!("1;1;{number};a;\n")] {
@@ -1016,7 +1021,7 @@ mod tests {
     }
 
     #[test]
-    fn json_of_kv_verbs_is_taken_as_the_dialect_takes_it() {
+    fn kv_verbs_json_is_parsed_like_the_dialect() {
         let deep = [vec![b'['; 190], vec![b']'; 190]].concat();
         let deep = String::from_utf8(deep).unwrap();
         let log = format!(
@@ -1036,13 +1041,13 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_line_of_a_log_is_not_taken() {
+    fn a_torn_log_line_is_not_imported() {
         let found = changes(LegacyFormat::KvJson, &[("wal_1.log", b"a:1\nb:23")]).unwrap();
         assert_eq!(found, [pair("a", "1")]);
     }
 
     #[test]
-    fn an_empty_table_gives_way_to_the_logs() {
+    fn an_empty_table_falls_back_to_the_logs() {
         let files: &[(&str, &[u8])] = &[("sstable.db", b"\n"), ("wal/wal_1.log", b"a:1\n")];
         assert_eq!(
             changes(LegacyFormat::KvJson, files).unwrap(),
@@ -1053,7 +1058,7 @@ mod tests {
     }
 
     #[test]
-    fn logs_of_kv_verbs() {
+    fn kv_verbs_logs_are_read() {
         let log = b"{\"op\":\"put\",\"k\":\"a\",\"v\":\"1\",\"ts\":1}\n{\"op\":\"put\",\"k\":\"n\",\"v\":{\"x\":5}}\n\
 {\"op\":\"del\",\"k\":\"a\",\"ts\":2}\n{\"recs\":[{\"op\":\"put\",\"k\":\"b\",\"v\":\"2\"},{\"op\":\"del\",\"k\":\"c\"}]}\n{\"op\":";
         let found = changes(LegacyFormat::KvVerbs, &[("wal/wal-1.wal", log)]).unwrap();
@@ -1075,7 +1080,7 @@ mod tests {
     }
 
     /// Generates input that reaches deeper into the parsers than random bytes: small numbers, digits and separators.
-    fn likely_bytes() -> impl Strategy<Value = Vec<u8>> {
+    fn plausible_bytes() -> impl Strategy<Value = Vec<u8>> {
         let byte = prop_oneof![
             0..12_u8,
             proptest::sample::select(&b"0123;\n\r\x10\x1a\x22"[..]),
@@ -1087,7 +1092,7 @@ mod tests {
     proptest! {
         /// A record fits in its input, and `More` asks for more than the input holds, so reading always terminates.
         #[test]
-        fn records_go_forward(bytes in likely_bytes(), strict: bool) {
+        fn record_parsers_always_advance(bytes in plausible_bytes(), strict: bool) {
             let log = |bytes: &[u8], strict| log_entry(bytes, strict, 1);
             let all: [&ParseRecord<'_>; 4] = [&semicolon_record, &blob, &snapshot_entry, &log];
             for parse in all {
@@ -1100,7 +1105,7 @@ mod tests {
         }
 
         #[test]
-        fn parsing_json_lines_terminates(bytes in likely_bytes()) {
+        fn parsing_json_lines_terminates(bytes in plausible_bytes()) {
             let _ = (ops(&bytes), table_line(&bytes), colon_line(&bytes));
         }
     }

@@ -36,7 +36,7 @@ struct Line {
     _more: IgnoredAny,
 }
 
-const KNOWN: [&str; 15] = [
+const KNOWN_FIELDS: [&str; 15] = [
     "op",
     "ns",
     "key",
@@ -127,7 +127,7 @@ impl<'a> EntryParser<'a> {
             );
         }
         members.retain(|name, _| {
-            let is_known = KNOWN.contains(&name.as_str());
+            let is_known = KNOWN_FIELDS.contains(&name.as_str());
             if !is_known
                 && (self.unknown_fields.len() < 8 || self.unknown_fields.contains_key(name))
             {
@@ -139,7 +139,7 @@ impl<'a> EntryParser<'a> {
     }
 
     /// Reports the unknown fields that were ignored.
-    pub(crate) fn note(&self) {
+    pub(crate) fn print_note(&self) {
         if self.unknown_fields.is_empty() {
             return;
         }

@@ -15,20 +15,20 @@ use crate::error::{Cause, Failure, Result};
 use crate::input::{Input, next_line};
 use crate::text::hex_decode;
 
-pub(crate) fn read(mut input: Input, give: &mut OnEntry<'_>) -> Result<()> {
+pub(crate) fn read(mut input: Input, on_entry: &mut OnEntry<'_>) -> Result<()> {
     let (mut line, mut number) = (Vec::new(), 0);
     let (mut is_print, mut is_head, mut databases) = (false, true, 0);
     let mut key = None;
     while next_line(&mut input, &mut line, &mut number)? > 0 {
         let text = line.strip_suffix(b"\n").unwrap_or(&line);
         let text = text.strip_suffix(b"\r").unwrap_or(text);
-        let wrong = |what: &str| Failure::usage(format!("line {number}: {what}"));
+        let line_error = |detail: &str| Failure::usage(format!("line {number}: {detail}"));
         match text {
             b"" => {}
             b"HEADER=END" => is_head = false,
             b"DATA=END" => {
                 if key.is_some() {
-                    return Err(wrong("a key without a value"));
+                    return Err(line_error("a key without a value"));
                 }
                 is_head = true;
             }
@@ -37,7 +37,7 @@ pub(crate) fn read(mut input: Input, give: &mut OnEntry<'_>) -> Result<()> {
             _ if is_head => {
                 databases += u32::from(text.starts_with(b"VERSION="));
                 if databases > 1 {
-                    return Err(wrong(
+                    return Err(line_error(
                         "found a second database: dump each one separately with -s NAME",
                     ));
                 }
@@ -45,16 +45,17 @@ pub(crate) fn read(mut input: Input, give: &mut OnEntry<'_>) -> Result<()> {
             _ => {
                 let digits = text
                     .strip_prefix(b" ")
-                    .ok_or_else(|| wrong("expected a space before the data"))?;
+                    .ok_or_else(|| line_error("expected a space before the data"))?;
                 let bytes = match is_print {
                     true => printed(digits),
                     false => hex_decode(digits),
                 };
-                let bytes = bytes
-                    .ok_or_else(|| wrong("the data does not match the format in the header"))?;
+                let bytes = bytes.ok_or_else(|| {
+                    line_error("the data does not match the format in the header")
+                })?;
                 match key.take() {
                     None => key = Some(bytes),
-                    Some(key) => give(Ok(Entry::of(key, bytes, 2 * line.len() as u64)))?,
+                    Some(key) => on_entry(Ok(Entry::of(key, bytes, 2 * line.len() as u64)))?,
                 }
             }
         }

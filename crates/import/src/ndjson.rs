@@ -15,7 +15,7 @@ pub(crate) fn ndjson(
     mut input: Input,
     key: Option<&str>,
     lines: &mut EntryParser<'_>,
-    give: &mut OnEntry<'_>,
+    on_entry: &mut OnEntry<'_>,
 ) -> Result<()> {
     let (mut line, mut number) = (Vec::new(), 0);
     let mut entries = 0;
@@ -35,9 +35,9 @@ pub(crate) fn ndjson(
         }
         if let Some(trailer) = trailer(&line) {
             if trailer.count != entries {
-                let promised = trailer.count;
+                let declared_count = trailer.count;
                 let message = format!(
-                    "line {number}: the trailer expects {promised} entries, but {entries} were found"
+                    "line {number}: the trailer expects {declared_count} entries, but {entries} were found"
                 );
                 return Err(Failure::new(Cause::Corruption, message));
             }
@@ -54,7 +54,7 @@ pub(crate) fn ndjson(
             Some(name) => document::keyed(&line, name),
             None => lines.entry(&line),
         };
-        give(entry.map_err(|detail| Failure::usage(format!("line {number}: {detail}"))))?;
+        on_entry(entry.map_err(|detail| Failure::usage(format!("line {number}: {detail}"))))?;
     }
     if !ended && key.is_none() {
         note(format_args!(

@@ -23,15 +23,15 @@ pub(crate) const AOF_ADVICE: &str =
     "save a snapshot with `redis-cli BGSAVE` and import dump.rdb instead";
 
 /// Reads the keys of database `wanted`: all types except module types, with their expiry times.
-pub(crate) fn read(input: Input, wanted: u64, give: &mut OnEntry<'_>) -> Result<()> {
+pub(crate) fn read(input: Input, wanted: u64, on_entry: &mut OnEntry<'_>) -> Result<()> {
     let mut file = File {
         from: input,
         crc: 0,
         offset: 0,
-        kept: None,
+        captured: None,
     };
     let mut skipped = BTreeMap::new();
-    let read = entries(&mut file, wanted, &mut skipped, give);
+    let read = entries(&mut file, wanted, &mut skipped, on_entry);
     for ((database, kind), number) in skipped {
         let number = count(number);
         match database == wanted {
@@ -48,7 +48,12 @@ pub(crate) fn read(input: Input, wanted: u64, give: &mut OnEntry<'_>) -> Result<
 
 type Skipped = BTreeMap<(u64, &'static str), u64>;
 
-fn entries(file: &mut File, wanted: u64, left: &mut Skipped, give: &mut OnEntry<'_>) -> Result<()> {
+fn entries(
+    file: &mut File,
+    wanted: u64,
+    left: &mut Skipped,
+    on_entry: &mut OnEntry<'_>,
+) -> Result<()> {
     let magic: [u8; 9] = file.array()?;
     if !magic.starts_with(b"REDIS") {
         return Err(Failure::usage(
@@ -77,7 +82,7 @@ fn entries(file: &mut File, wanted: u64, left: &mut Skipped, give: &mut OnEntry<
                     *left.entry((database, "string")).or_default() += 1;
                 } else {
                     let entry = Entry::of(key, value, file.offset - start);
-                    give(Ok(Entry {
+                    on_entry(Ok(Entry {
                         expiry: expiry.map(Expiry::AtMs),
                         ..entry
                     }))?;
@@ -88,10 +93,10 @@ fn entries(file: &mut File, wanted: u64, left: &mut Skipped, give: &mut OnEntry<
                 let key = file.string()?;
                 let is_wanted = database == wanted && kind != 7;
                 // Capture the serialized value, which is the body of a `DUMP` payload.
-                file.kept = is_wanted.then(|| vec![kind]);
+                file.captured = is_wanted.then(|| vec![kind]);
                 let name = file.skip_value(kind)?;
-                match file.kept.take() {
-                    Some(value) => give(Ok(Entry {
+                match file.captured.take() {
+                    Some(value) => on_entry(Ok(Entry {
                         is_typed: true,
                         expiry: expiry.map(Expiry::AtMs),
                         ..Entry::of(key, append_footer(value), file.offset - start)
@@ -117,15 +122,15 @@ struct File {
     crc: u64,
     offset: u64,
     /// If set, receives a copy of every byte read.
-    kept: Option<Vec<u8>>,
+    captured: Option<Vec<u8>>,
 }
 
 impl File {
-    fn damaged(&self, what: &str) -> Failure {
+    fn damaged(&self, detail: &str) -> Failure {
         let offset = self.offset;
         Failure::new(
             Cause::Corruption,
-            format!("{what} at offset {offset} of the RDB file"),
+            format!("{detail} at offset {offset} of the RDB file"),
         )
     }
 
@@ -134,15 +139,15 @@ impl File {
         self.from
             .read_exact(&mut bytes)
             .map_err(|e| self.broken(e))?;
-        self.note(&bytes);
+        self.record_bytes(&bytes);
         self.offset += N as u64;
         Ok(bytes)
     }
 
-    fn note(&mut self, bytes: &[u8]) {
+    fn record_bytes(&mut self, bytes: &[u8]) {
         self.crc = crc64(self.crc, bytes);
-        if let Some(kept) = &mut self.kept {
-            kept.extend_from_slice(bytes);
+        if let Some(captured) = &mut self.captured {
+            captured.extend_from_slice(bytes);
         }
     }
 
@@ -162,7 +167,7 @@ impl File {
         let mut bytes = Vec::new();
         let read = self.from.by_ref().take(len).read_to_end(&mut bytes);
         read.map_err(|e| self.broken(e))?;
-        self.note(&bytes);
+        self.record_bytes(&bytes);
         self.offset += bytes.len() as u64;
         match bytes.len() as u64 == len {
             true => Ok(bytes),
@@ -172,9 +177,9 @@ impl File {
 
     fn skip(&mut self, mut len: u64) -> Result<()> {
         while len > 0 {
-            let piece = len.min(1 << 20);
-            self.bytes(piece)?;
-            len -= piece;
+            let chunk_len = len.min(1 << 20);
+            self.bytes(chunk_len)?;
+            len -= chunk_len;
         }
         Ok(())
     }
@@ -308,10 +313,10 @@ impl File {
                 "hash"
             }
             _ => {
-                let what = format!("unknown value type {kind}");
+                let detail = format!("unknown value type {kind}");
                 let advice =
                     "delete keys of this type on the source server and save the file again";
-                return Err(self.damaged(&what).advise(advice));
+                return Err(self.damaged(&detail).advise(advice));
             }
         })
     }

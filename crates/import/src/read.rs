@@ -52,7 +52,7 @@ pub fn entries(
     // Keep the file's first bytes until an entry parses: an earlier error may mean that the format is
     // wrong.
     let mut first = Some(head);
-    let mut give = |entry: Result<Entry>| {
+    let mut on_entry = |entry: Result<Entry>| {
         let entry = match entry {
             Ok(entry) => {
                 first = None;
@@ -64,23 +64,23 @@ pub fn entries(
     };
     let key = options.key_field;
     let read = match kind {
-        ImportFormat::Deb822 => deb822(input, key.unwrap_or(KEY_FIELD), &mut give),
-        ImportFormat::Ndjson => ndjson(input, key, &mut lines, &mut give),
-        ImportFormat::Dump => dumped(input, &mut give),
-        ImportFormat::Json => document::read(input, key, &mut lines, &mut give),
-        ImportFormat::Csv => csv::read(input, key, &mut give),
-        ImportFormat::MdbDump => mdb_dump::read(input, &mut give),
-        ImportFormat::Rdb => rdb::read(input, options.db, &mut give),
-        _ => tsv::lines(input, &mut give),
+        ImportFormat::Deb822 => deb822(input, key.unwrap_or(KEY_FIELD), &mut on_entry),
+        ImportFormat::Ndjson => ndjson(input, key, &mut lines, &mut on_entry),
+        ImportFormat::Dump => dumped(input, &mut on_entry),
+        ImportFormat::Json => document::read(input, key, &mut lines, &mut on_entry),
+        ImportFormat::Csv => csv::read(input, key, &mut on_entry),
+        ImportFormat::MdbDump => mdb_dump::read(input, &mut on_entry),
+        ImportFormat::Rdb => rdb::read(input, options.db, &mut on_entry),
+        _ => tsv::lines(input, &mut on_entry),
     };
     if read.is_ok() {
-        lines.note();
+        lines.print_note();
     }
     read.map_err(|failure| detect::with_format_hint(first.take(), kind, failure))
 }
 
 /// Reads a `firn` dump, verifying its checksums and end marker.
-fn dumped(input: Input, give: &mut OnEntry<'_>) -> Result<()> {
+fn dumped(input: Input, on_entry: &mut OnEntry<'_>) -> Result<()> {
     let mut reader = dump::Reader::new(input)?;
     while let Some(dump::Entry {
         key,
@@ -90,7 +90,7 @@ fn dumped(input: Input, give: &mut OnEntry<'_>) -> Result<()> {
     }) = reader.next()?
     {
         let read = (key.len() + value.len() + 20) as u64;
-        give(Ok(Entry {
+        on_entry(Ok(Entry {
             key,
             value,
             is_typed,
@@ -121,12 +121,12 @@ mod tests {
         Ok(all)
     }
 
-    fn ndjson(input: Input, give: &mut OnEntry<'_>) -> Result<()> {
-        super::ndjson(input, None, &mut EntryParser::of("default"), give)
+    fn ndjson(input: Input, on_entry: &mut OnEntry<'_>) -> Result<()> {
+        super::ndjson(input, None, &mut EntryParser::of("default"), on_entry)
     }
 
-    fn packages(input: Input, give: &mut OnEntry<'_>) -> Result<()> {
-        deb822(input, "Package", give)
+    fn packages(input: Input, on_entry: &mut OnEntry<'_>) -> Result<()> {
+        deb822(input, "Package", on_entry)
     }
 
     #[test]
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_is_no_trailer() {
+    fn an_entry_is_not_mistaken_for_a_trailer() {
         let text = b"{\"key\":\"a\",\"value\":\"1\",\"end\":true,\"count\":7}\n{\"end\":true,\"count\":1}\n";
         let all = entries(ndjson, text).unwrap();
         assert_eq!(all, [(b"a".to_vec(), b"1".to_vec())]);

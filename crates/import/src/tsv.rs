@@ -7,7 +7,7 @@ use crate::messages::note;
 
 /// Reads lines of key, tab and value. The value may contain tabs. If the first line ends in CRLF, CRLF is stripped from
 /// all lines.
-pub(crate) fn lines(mut input: Input, give: &mut OnEntry<'_>) -> Result<()> {
+pub(crate) fn lines(mut input: Input, on_entry: &mut OnEntry<'_>) -> Result<()> {
     let (mut line, mut number) = (Vec::new(), 0);
     let mut end: &[u8] = b"\n";
     loop {
@@ -30,7 +30,7 @@ pub(crate) fn lines(mut input: Input, give: &mut OnEntry<'_>) -> Result<()> {
             check_first_line(text)?;
         }
         let tab = text.iter().position(|&byte| byte == b'\t');
-        give(match tab {
+        on_entry(match tab {
             Some(at) => {
                 let (key, value) = (text[..at].to_vec(), text[at + 1..].to_vec());
                 Ok(Entry::of(key, value, read))
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_first_line_that_is_all_lines_is_refused() {
+    fn a_file_with_unrecognized_line_endings_is_refused() {
         assert!(check_first_line(b"a\t1\rb\t2").is_err());
         assert!(check_first_line(b"a\t1\r2").is_ok());
         assert!(check_first_line(b"\"a\"\t1").is_ok());

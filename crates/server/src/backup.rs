@@ -82,8 +82,8 @@ impl Store for ServerStore {
         self.core.backup_note().map_err(failed)
     }
 
-    fn set_chain_marker(&self, note: &[u8]) -> Result<(), Error> {
-        self.core.set_backup_note(note).map_err(failed)
+    fn set_chain_marker(&self, marker: &[u8]) -> Result<(), Error> {
+        self.core.set_backup_note(marker).map_err(failed)
     }
 }
 
@@ -129,7 +129,7 @@ pub struct Backups {
     /// Runs base uploads and test restores at low priority.
     threads: ThreadPool,
     /// Monotonic time of the server's start.
-    begun: Duration,
+    started_at: Duration,
     core: Core,
     restore_test_failed: AtomicBool,
     last_test_restore: Mutex<Option<Duration>>,
@@ -205,7 +205,7 @@ impl Backups {
             config: config.clone(),
             stopped,
             threads: ThreadPool::new(2),
-            begun: env.clock.monotonic(),
+            started_at: env.clock.monotonic(),
             core: core.clone(),
             restore_test_failed: AtomicBool::new(false),
             last_test_restore: Mutex::default(),
@@ -217,7 +217,7 @@ impl Backups {
         let (sent, now_ms) = (self.sender.status(), self.core.time_ms());
         let since = |ms: u64| Duration::from_millis(now_ms.saturating_sub(ms));
         // Until the lag is known, report the uptime instead.
-        let up = self.env.clock.monotonic().saturating_sub(self.begun);
+        let up = self.env.clock.monotonic().saturating_sub(self.started_at);
         let lag = match sent.safe_ms {
             0 => up,
             safe_ms => since(safe_ms),
@@ -239,17 +239,17 @@ impl Backups {
 
     /// Starts the background tasks, which run until the server shuts down.
     pub(crate) fn start(self: &Arc<Self>, phase: &watch::Receiver<Phase>) {
-        tokio::spawn(Arc::clone(self).note_times(phase.clone()));
+        tokio::spawn(Arc::clone(self).record_times(phase.clone()));
         tokio::spawn(Arc::clone(self).send_log(phase.clone()));
         tokio::spawn(Arc::clone(self).send_files(phase.clone()));
     }
 
-    async fn note_times(self: Arc<Self>, mut phase: watch::Receiver<Phase>) {
-        let mut turn = tokio::time::interval(firn_backup::time_index::SAMPLE_INTERVAL);
+    async fn record_times(self: Arc<Self>, mut phase: watch::Receiver<Phase>) {
+        let mut ticker = tokio::time::interval(firn_backup::time_index::SAMPLE_INTERVAL);
         loop {
             tokio::select! {
                 () = reached(&mut phase, Phase::Aborting) => return,
-                _ = turn.tick() => self.sender.sample_time(),
+                _ = ticker.tick() => self.sender.sample_time(),
             }
         }
     }
@@ -264,8 +264,8 @@ impl Backups {
                 () = reached(&mut phase, Phase::Draining) => return,
                 () = tokio::time::sleep(pause) => {}
             }
-            let own = Arc::clone(&self);
-            let sent = tokio::task::spawn_blocking(move || own.sender.send_log(false)).await;
+            let this = Arc::clone(&self);
+            let sent = tokio::task::spawn_blocking(move || this.sender.send_log(false)).await;
             backoff.record(sent.unwrap_or(Err(Error::Cancelled)));
             let before = std::mem::replace(&mut broken_chains, self.sender.status().broken_chains);
             if broken_chains > before {
@@ -289,13 +289,13 @@ impl Backups {
                 }
                 () = tokio::time::sleep(pause) => {}
             }
-            let (own, (done, mut ended)) = (Arc::clone(&self), oneshot::channel());
+            let (this, (done, mut ended)) = (Arc::clone(&self), oneshot::channel());
             let job = move || {
-                let sent = own.sender.send_base(false);
+                let sent = this.sender.send_base(false);
                 if let Ok(true) = sent {
                     tracing::info!("backup complete");
                 }
-                let outcome = sent.and_then(|_| own.rehearse());
+                let outcome = sent.and_then(|_| this.test_restore_if_due());
                 let _ = done.send(outcome);
             };
             self.threads.submit(Priority::Low, Box::new(job));
@@ -312,7 +312,7 @@ impl Backups {
     }
 
     /// Runs a test restore of the newest backup if one is due.
-    fn rehearse(&self) -> Result<(), Error> {
+    fn test_restore_if_due(&self) -> Result<(), Error> {
         let every = self.config.backup.rehearse;
         let now = self.env.clock.monotonic();
         let is_due =
@@ -333,7 +333,7 @@ impl Backups {
         self.restore_test_failed
             .store(result.is_err(), Ordering::Relaxed);
         match &result {
-            Ok(what) => tracing::info!("test restore of the newest backup succeeded: {what}"),
+            Ok(summary) => tracing::info!("test restore of the newest backup succeeded: {summary}"),
             Err(error) => tracing::error!(%error, "test restore of the newest backup failed"),
         }
         Ok(())
@@ -368,13 +368,16 @@ impl Backups {
 
 /// Exponential backoff that logs the first failure and the recovery.
 struct Backoff {
-    what: &'static str,
+    summary: &'static str,
     pause: Option<Duration>,
 }
 
 impl Backoff {
-    fn new(what: &'static str) -> Self {
-        Self { what, pause: None }
+    fn new(summary: &'static str) -> Self {
+        Self {
+            summary,
+            pause: None,
+        }
     }
 
     /// How long to wait before the next attempt, if the last one failed.
@@ -383,13 +386,13 @@ impl Backoff {
     }
 
     fn record<T>(&mut self, result: Result<T, Error>) {
-        let what = self.what;
+        let summary = self.summary;
         match result {
             Err(Error::Cancelled) => {}
             Err(error) => {
                 match self.pause {
-                    None => tracing::warn!(%error, "{what}; retrying"),
-                    Some(_) => tracing::debug!(%error, "{what}"),
+                    None => tracing::warn!(%error, "{summary}; retrying"),
+                    Some(_) => tracing::debug!(%error, "{summary}"),
                 }
                 let next = self.pause.map_or(BACKOFF_RANGE.0, |pause| pause * 2);
                 self.pause = Some(next.min(BACKOFF_RANGE.1));

@@ -16,7 +16,7 @@ use firn_replica::{Member, Timing};
 
 use crate::config::backup::Backup;
 use crate::config::listen::{DialectLimits, Listener, ListenerApi};
-use crate::config::typed::or_forever;
+use crate::config::typed::zero_as_unlimited;
 
 pub mod backup;
 mod error;
@@ -238,15 +238,15 @@ impl Config {
     /// Returns the timeouts of an HTTP connection.
     pub(crate) fn timeouts(&self) -> Timeouts {
         Timeouts {
-            idle: or_forever(self.idle_timeout),
-            header: or_forever(self.header_timeout),
-            write: or_forever(self.write_timeout),
+            idle: zero_as_unlimited(self.idle_timeout),
+            header: zero_as_unlimited(self.header_timeout),
+            write: zero_as_unlimited(self.write_timeout),
         }
     }
 
     /// Returns the maximum time that a request body may make no progress.
     pub(crate) fn effective_body_timeout(&self) -> Duration {
-        or_forever(self.body_timeout)
+        zero_as_unlimited(self.body_timeout)
     }
 
     /// Returns the directory for checkpoints.

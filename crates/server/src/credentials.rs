@@ -89,7 +89,7 @@ pub fn load_users(path: &Path) -> Result<UserSet, ConfigError> {
     let bytes =
         fs::read(path).map_err(|error| refuse("users_file", format!("{origin}: {error}")))?;
     let text = firn_api::text::decode_saved(&bytes).map_err(|error| refuse(&origin, error))?;
-    let book: UserSet = toml::from_str(&text).map_err(|error| {
+    let user_set: UserSet = toml::from_str(&text).map_err(|error| {
         // The full error quotes the line, which may hold a password.
         let before = error.span().and_then(|span| text.get(..span.start));
         let line = before.unwrap_or_default().matches('\n').count() + 1;
@@ -98,8 +98,8 @@ pub fn load_users(path: &Path) -> Result<UserSet, ConfigError> {
             format!("line {line}: {}", without_value(error.message())),
         )
     })?;
-    book.check().map_err(|what| refuse(&origin, what))?;
-    Ok(book)
+    user_set.check().map_err(|detail| refuse(&origin, detail))?;
+    Ok(user_set)
 }
 
 /// Reads the join token, if one is configured.
@@ -114,7 +114,7 @@ fn secret(setting: &str, path: Option<&Path>) -> Result<Option<String>, ConfigEr
     let Some(path) = path else {
         return Ok(None);
     };
-    let secret = read(path).map_err(|what| refuse(setting, what))?;
+    let secret = read(path).map_err(|detail| refuse(setting, detail))?;
     let missing = || refuse(setting, format!("{}: no such file", path.display()));
     secret.ok_or_else(missing).map(Some)
 }
@@ -136,8 +136,8 @@ pub(crate) fn settings(config: &Config, is_required: bool) -> Result<Settings, C
     let join = join_token(config)?.map(|token| Digest::of(token.as_bytes()));
     let has_secret = config.data_dir.join(ADMIN_SECRET).exists();
     let admin = if is_required || file.is_some() || has_secret {
-        let made = administrator(&config.data_dir);
-        Some(made.map_err(|what| refuse("data_dir", what))?)
+        let created = administrator(&config.data_dir);
+        Some(created.map_err(|detail| refuse("data_dir", detail))?)
     } else {
         None
     };
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn the_secret_is_made_once_and_for_the_owner_only() {
+    fn the_secret_is_created_once_with_owner_only_access() {
         let dir = tempfile::tempdir().unwrap();
         let config = config(dir.path());
         assert!(settings(&config, false).unwrap().admin.is_none());
@@ -186,13 +186,13 @@ mod tests {
     }
 
     #[test]
-    fn the_users_file_may_come_from_any_editor() {
+    fn the_users_file_accepts_common_text_encodings() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("users.toml");
         let text = "\u{feff}[role.app]\r\ngrants = [\"read:default/app:\"]\r\n[user.ada]\r\nroles = [\"app\"]\r\n";
         fs::write(&path, text).unwrap();
-        let book = super::load_users(&path).unwrap();
-        assert_eq!(book.user["ada"].roles, ["app"]);
+        let user_set = super::load_users(&path).unwrap();
+        assert_eq!(user_set.user["ada"].roles, ["app"]);
         for (text, named) in [
             ("[user.ada]\nroles = [\"ap\"]", "no role \"ap\""),
             (

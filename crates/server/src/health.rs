@@ -55,7 +55,7 @@ pub fn page(name: &str, checks: &[Check], verbose: bool) -> String {
     for check in checks {
         match &check.failure {
             None => page.push_str(&format!("[+]{} ok\n", check.name)),
-            Some(why) => page.push_str(&format!("[-]{} failed: {why}\n", check.name)),
+            Some(reason) => page.push_str(&format!("[-]{} failed: {reason}\n", check.name)),
         }
     }
     page.push_str(&format!(
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_names_what_failed() {
+    fn the_page_lists_failed_checks() {
         let good = Check {
             name: "log",
             failure: None,

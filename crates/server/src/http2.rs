@@ -54,16 +54,16 @@ const PING_INTERVAL: Duration = Duration::from_secs(30);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum streams that a client may open and reset before the server accepts them. It is high enough that a client can
 /// cancel hundreds of calls at once without losing its connection.
-const RESETS_PENDING: usize = 1_000;
+const MAX_PENDING_RESETS: usize = 1_000;
 /// Maximum streams reset for client errors before the connection is closed.
-const RESETS_OF_ERRORS: usize = 256;
+const MAX_ERROR_RESETS: usize = 256;
 
 type Stream = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Executor that collects the request futures that hyper spawns.
 #[derive(Clone, Default)]
 pub(crate) struct Streams {
-    begun: Arc<Mutex<Vec<Stream>>>,
+    started_streams: Arc<Mutex<Vec<Stream>>>,
 }
 
 impl std::fmt::Debug for Streams {
@@ -76,7 +76,7 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Streams {
     fn execute(&self, stream: F) {
         // A panic drops the reply and ends only this stream.
         let stream = AssertUnwindSafe(stream).catch_unwind();
-        lock(&self.begun).push(Box::pin(stream.map(drop)));
+        lock(&self.started_streams).push(Box::pin(stream.map(drop)));
     }
 }
 
@@ -102,7 +102,8 @@ impl Running {
             // Poll the connection for input first, then the streams. hyper wakes the task when a stream has output.
             let ended = connection.as_mut().poll(cx);
             if ended.is_pending() {
-                self.streams.extend(lock(&self.executor.begun).drain(..));
+                self.streams
+                    .extend(lock(&self.executor.started_streams).drain(..));
                 while let Poll::Ready(Some(())) = self.streams.poll_next_unpin(cx) {}
             }
             ended
@@ -122,8 +123,8 @@ pub(crate) fn builder(config: &Config, streams: Streams) -> http2::Builder<Strea
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_send_buf_size(SEND_BUFFER_BYTES)
-        .max_pending_accept_reset_streams(RESETS_PENDING)
-        .max_local_error_reset_streams(RESETS_OF_ERRORS)
+        .max_pending_accept_reset_streams(MAX_PENDING_RESETS)
+        .max_local_error_reset_streams(MAX_ERROR_RESETS)
         .keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT);
     builder
@@ -301,9 +302,9 @@ impl Body for StallCheckedBody {
                 None => return Poll::Ready(None),
             }
         }
-        let piece = rest.split_to(rest.len().min(CHUNK_BYTES));
+        let chunk = rest.split_to(rest.len().min(CHUNK_BYTES));
         turn.fetch_add(1, Ordering::Release);
-        Poll::Ready(Some(Ok(Frame::data(piece))))
+        Poll::Ready(Some(Ok(Frame::data(chunk))))
     }
 
     fn is_end_stream(&self) -> bool {

@@ -47,8 +47,8 @@ static LOG: OnceLock<Arc<Lines>> = OnceLock::new();
 
 /// Returns the counter of dropped log lines.
 pub(crate) fn dropped_lines() -> Counter {
-    static LOST: OnceLock<Counter> = OnceLock::new();
-    LOST.get_or_init(Counter::default).clone()
+    static DROPPED_LINES: OnceLock<Counter> = OnceLock::new();
+    DROPPED_LINES.get_or_init(Counter::default).clone()
 }
 
 /// The queue of lines for the writer thread.
@@ -186,8 +186,8 @@ impl<W: Write> Output<W> {
         while !rest.is_empty() {
             match self.to.write(rest) {
                 Ok(0) => return false,
-                Ok(wrote) => {
-                    rest = &rest[wrote..];
+                Ok(written) => {
+                    rest = &rest[written..];
                     self.torn = !rest.is_empty();
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -351,13 +351,13 @@ fn log_panic(info: &PanicHookInfo<'_>) {
     let thread = thread.name().unwrap_or("unnamed");
     let location = info.location().map(ToString::to_string);
     let location = location.unwrap_or_default();
-    let why = info.payload_as_str().unwrap_or("no message");
+    let reason = info.payload_as_str().unwrap_or("no message");
     let trace = Backtrace::capture();
     match trace.status() {
         BacktraceStatus::Captured => {
-            tracing::error!(thread, %trace, "panicked at {location}: {why}");
+            tracing::error!(thread, %trace, "panicked at {location}: {reason}");
         }
-        _ => tracing::error!(thread, "panicked at {location}: {why}"),
+        _ => tracing::error!(thread, "panicked at {location}: {reason}"),
     }
     flush_within(PANIC_FLUSH_TIMEOUT);
 }
@@ -422,20 +422,20 @@ impl EventListener for LogEvents {
 mod tests {
     use super::*;
 
-    /// Accepts `room` bytes, then fails as a full disk does.
+    /// Accepts `capacity` bytes, then fails as a full disk does.
     #[derive(Debug, Default)]
     struct Disk {
         written: Vec<u8>,
-        room: usize,
+        capacity: usize,
     }
 
     impl Write for Disk {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            let taken = bytes.len().min(self.room);
+            let taken = bytes.len().min(self.capacity);
             if taken == 0 {
                 return Err(io::ErrorKind::StorageFull.into());
             }
-            self.room -= taken;
+            self.capacity -= taken;
             self.written.extend_from_slice(&bytes[..taken]);
             Ok(taken)
         }
@@ -456,14 +456,14 @@ mod tests {
             to: Disk::default(),
             torn: false,
         };
-        out.to.room = 6;
+        out.to.capacity = 6;
         for line in ["one\n", "two\n", "three\n"] {
             lines.push(line.as_bytes());
         }
         let unreported = lines.write_to(&mut out, 0, &notice);
         assert_eq!((unreported, lines.dropped_lines.get()), (2, 2));
         assert_eq!(out.to.written, b"one\ntw");
-        out.to.room = usize::MAX;
+        out.to.capacity = usize::MAX;
         lines.push(b"four\n");
         assert_eq!(lines.write_to(&mut out, unreported, &notice), 0);
         assert_eq!(out.to.written, b"one\ntw\n2 missing\nfour\n");
@@ -485,7 +485,7 @@ mod tests {
             to: Disk::default(),
             torn: false,
         };
-        out.to.room = usize::MAX;
+        out.to.capacity = usize::MAX;
         assert_eq!(lines.write_to(&mut out, 0, &notice), 0);
         assert!(out.to.written.ends_with(b"x4 missing\n"));
         assert_eq!(out.to.written.len(), MAX_WAITING_BYTES + 10);
@@ -546,7 +546,7 @@ mod tests {
     }
 
     #[test]
-    fn the_notice_looks_as_other_lines_do() {
+    fn the_notice_has_the_standard_line_format() {
         let mut style = Style {
             format: LogFormat::Text,
             level: tracing::Level::INFO,

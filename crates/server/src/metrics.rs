@@ -138,12 +138,12 @@ impl Metrics {
         proto: &'static str,
         op: &'static str,
         code: &'static str,
-        took: Duration,
+        elapsed: Duration,
     ) {
         let is_ok = code == "ok";
-        self.history.record(is_ok.into(), (!is_ok).into(), took);
+        self.history.record(is_ok.into(), (!is_ok).into(), elapsed);
         let labels = RequestLabels { proto, op, code };
-        let seconds = took.as_secs_f64();
+        let seconds = elapsed.as_secs_f64();
         {
             let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
             if let Some((_, count, duration)) = known.iter().find(|row| row.0 == labels) {
@@ -290,9 +290,9 @@ struct EngineCollector {
     cluster: Option<Arc<Cluster>>,
 }
 
-type Reading = fn(&Stats) -> u64;
+type StatGetter = fn(&Stats) -> u64;
 
-const COUNTERS: &[(&str, &str, Reading)] = &[
+const COUNTERS: &[(&str, &str, StatGetter)] = &[
     ("writes", "Batches written", |s| s.counters.writes),
     ("write_ops", "Operations written", |s| s.counters.write_ops),
     ("write_bytes", "Bytes of keys and values written", |s| {
@@ -404,7 +404,7 @@ const COUNTERS: &[(&str, &str, Reading)] = &[
     ),
 ];
 
-const GAUGES: &[(&str, &str, Reading)] = &[
+const GAUGES: &[(&str, &str, StatGetter)] = &[
     ("wal_segments", "Number of WAL segments", |s| s.log.segments),
     ("wal_size_bytes", "Size of the WAL", |s| s.log.disk_bytes),
     (
@@ -520,8 +520,8 @@ fn encode_raft(to: &mut DescriptorEncoder<'_>, cluster: &Cluster) -> fmt::Result
         "ID of the leader, or 0 if none is known",
         leader,
     )?;
-    let leads = u64::from(known.leader == Some(known.node));
-    gauge("raft_is_leader", "1 on the leader", leads)?;
+    let is_leader = u64::from(known.leader == Some(known.node));
+    gauge("raft_is_leader", "1 on the leader", is_leader)?;
     let help = "1 while the node can serve reads: it has a leader with a quorum and is up to date";
     gauge("raft_ready", help, u64::from(known.trouble.is_none()))?;
     gauge(
@@ -601,7 +601,7 @@ fn encode_raft(to: &mut DescriptorEncoder<'_>, cluster: &Cluster) -> fmt::Result
         let is = u64::from(known.role == role);
         metric.encode_family(&[("role", role)])?.encode_gauge(&is)?;
     }
-    if leads == 1 {
+    if is_leader == 1 {
         let help = "Log entries by which a node lags behind the leader";
         let mut metric = to.encode_descriptor("raft_lag_entries", help, None, MetricType::Gauge)?;
         for member in &known.members {

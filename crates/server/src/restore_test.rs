@@ -80,8 +80,8 @@ fn restore_in(
         &|_| {},
         &mut |_, _| Ok(()),
     )?;
-    if let Some(what) = restored.skipped.first() {
-        return Err(Error::Damaged(what.clone()));
+    if let Some(skipped) = restored.skipped.first() {
+        return Err(Error::Damaged(skipped.clone()));
     }
     let report = verify_dir(env, &target, &mut |_| {})?;
     match report.problems.first() {

@@ -30,7 +30,7 @@ use crate::logging;
 use crate::net::listen::ConnectionLimiter;
 use crate::resp;
 use crate::serve::accept::{
-    Builders, Site, accept, connection_runtime, move_to, serve_connection, too_many,
+    Builders, HttpListener, accept, connection_runtime, move_to, serve_connection, too_many,
 };
 use crate::serve::node::node_failed;
 use crate::serve::signals::reload_on_sighup;
@@ -52,7 +52,7 @@ pub use crate::serve::start::check_addresses;
 const BACKGROUND_THREADS: usize = 2;
 
 /// Time for connections to close after they are aborted.
-const CUT_TIMEOUT: Duration = Duration::from_millis(500);
+const ABORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A server that listens but does not accept yet.
 #[derive(Debug)]
@@ -62,29 +62,32 @@ pub struct Server {
     cluster: Option<Arc<Cluster>>,
     frontend: Arc<HttpFrontend>,
     /// The `http` listener, followed by the `dialect` listeners.
-    sites: Vec<Site>,
+    listeners: Vec<HttpListener>,
     resp: Option<resp::RespFrontend>,
     tls: Option<Arc<Tls>>,
     backups: Option<Arc<Backups>>,
-    home: ConnectionThreads,
+    connection_threads: ConnectionThreads,
 }
 
 impl Server {
     /// Overrides which threads serve connections. Not exposed as a setting, because the default suits the machine.
     #[must_use]
-    pub fn with_connection_threads(mut self, home: ConnectionThreads) -> Self {
-        self.home = home;
+    pub fn with_connection_threads(mut self, connection_threads: ConnectionThreads) -> Self {
+        self.connection_threads = connection_threads;
         self
     }
 
     /// Returns the HTTP listen address, with the actual port.
     pub fn http_addr(&self) -> SocketAddr {
-        self.sites[0].address
+        self.listeners[0].address
     }
 
     /// Returns the addresses of the `dialect` listeners, in configuration order.
     pub fn dialect_addrs(&self) -> Vec<SocketAddr> {
-        self.sites[1..].iter().map(|site| site.address).collect()
+        self.listeners[1..]
+            .iter()
+            .map(|listener| listener.address)
+            .collect()
     }
 
     /// Returns the RESP listen address, if RESP is enabled.
@@ -134,7 +137,7 @@ impl Server {
             config: Arc::new(self.config.clone()),
             grpc: Arc::new(GrpcFrontend::new()),
         };
-        let home = connection_runtime(self.cluster.as_deref(), self.home);
+        let runtime = connection_runtime(self.cluster.as_deref(), self.connection_threads);
         let mut gate = ConnectionLimiter::new(
             &self.frontend.metrics,
             self.config.connections,
@@ -153,25 +156,25 @@ impl Server {
         let failed = node_failed(self.cluster.clone());
         tokio::pin!(failed);
         let mut failure = None;
-        let mut turn = 0;
+        let mut first_listener = 0;
         loop {
-            turn += 1;
-            let (accepted, site) = tokio::select! {
+            first_listener += 1;
+            let (accepted, listener) = tokio::select! {
                 biased;
                 () = &mut shutdown => break,
-                why = &mut failed => {
+                reason = &mut failed => {
                     // Exit, because only a restart by the supervisor can recover the node.
-                    tracing::error!("this node has failed and is shutting down: {why}");
-                    failure = Some(why);
+                    tracing::error!("this node has failed and is shutting down: {reason}");
+                    failure = Some(reason);
                     break;
                 }
-                accepted = accept(&self.sites, turn) => accepted,
+                accepted = accept(&self.listeners, first_listener) => accepted,
             };
-            let admitted = gate.admit(accepted, &site.handshake).await;
+            let admitted = gate.admit(accepted, &listener.handshake).await;
             let Some((stream, peer, slot)) = admitted else {
                 continue;
             };
-            let stream = match move_to(&home, stream) {
+            let stream = match move_to(&runtime, stream) {
                 Ok(stream) => stream,
                 Err(error) => {
                     tracing::warn!(%error, "cannot serve a connection");
@@ -179,10 +182,14 @@ impl Server {
                 }
             };
             let frontend = Arc::clone(&self.frontend);
-            home.spawn(serve_connection(
+            runtime.spawn(serve_connection(
                 builders.clone(),
                 (stream, peer, slot),
-                (frontend, site.speaker.clone(), Arc::clone(&site.handshake)),
+                (
+                    frontend,
+                    listener.dialect_handler.clone(),
+                    Arc::clone(&listener.handshake),
+                ),
                 timeouts,
                 stopping.clone(),
                 alive.clone(),
@@ -192,7 +199,7 @@ impl Server {
             config,
             core,
             cluster,
-            sites,
+            listeners,
             backups,
             ..
         } = self;
@@ -210,7 +217,7 @@ impl Server {
                 Err(error) => tracing::warn!(%error, "cannot transfer leadership"),
             }
         }
-        drop(sites);
+        drop(listeners);
         let _ = stop.send(Phase::Draining);
         drop((alive, stopping));
         let draining = tokio::time::Instant::now();
@@ -226,7 +233,7 @@ impl Server {
             tracing::warn!("aborting requests that are still running after drain_timeout");
             core.scripts().disable();
             let _ = stop.send(Phase::Aborting);
-            if tokio::time::timeout(CUT_TIMEOUT, all_gone.recv())
+            if tokio::time::timeout(ABORT_TIMEOUT, all_gone.recv())
                 .await
                 .is_err()
             {
@@ -240,8 +247,8 @@ impl Server {
         let remaining = config.drain_timeout.saturating_sub(draining.elapsed());
         if let Some(cluster) = cluster {
             let closed = cluster.close(remaining).await;
-            if let Some(why) = failure {
-                return Err(ServeError::NodeFailed(why));
+            if let Some(reason) = failure {
+                return Err(ServeError::NodeFailed(reason));
             }
             closed?;
         } else {
@@ -320,8 +327,8 @@ pub async fn run(
         tokio::spawn(reload_on_sighup(hangups, protocols, nodes, users));
     }
     let mut line = format!("ready http={}", server.http_addr());
-    for (site, listen) in server.sites[1..].iter().zip(&config.dialect) {
-        let (name, address) = (&listen.api, site.address);
+    for (listener, listen) in server.listeners[1..].iter().zip(&config.dialect) {
+        let (name, address) = (&listen.api, listener.address);
         tracing::info!("listening on {scheme}://{address} with dialect {name}");
         line.push_str(&format!(" {name}={address}"));
     }
@@ -345,7 +352,7 @@ pub fn main(config: Config) -> Result<(), ServeError> {
         .build()?;
     let ended = runtime.block_on(run(config, termination()));
     // Tasks that are still running have already had `drain_timeout`.
-    runtime.shutdown_timeout(CUT_TIMEOUT);
+    runtime.shutdown_timeout(ABORT_TIMEOUT);
     logging::flush();
     ended
 }

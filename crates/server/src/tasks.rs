@@ -38,7 +38,7 @@ async fn remember(frontend: Arc<HttpFrontend>, mut phase: watch::Receiver<Phase>
                 .members
                 .iter()
                 .find(|member| Some(member.node) == leader);
-            let leads = match (leader, member) {
+            let is_leader = match (leader, member) {
                 (Some(node), Some(member)) => {
                     format!("the leader is node {node} at {}", member.peer)
                 }
@@ -47,7 +47,7 @@ async fn remember(frontend: Arc<HttpFrontend>, mut phase: watch::Receiver<Phase>
             };
             let severity = if leader.is_some() { "info" } else { "warning" };
             let text = format!(
-                "{leads}, term {}; {members} members, {voters} voters",
+                "{is_leader}, term {}; {members} members, {voters} voters",
                 now.term
             );
             history.record_event(severity, text);
@@ -84,12 +84,12 @@ async fn collect_garbage(core: Core, mut phase: watch::Receiver<Phase>) {
             () = reached(&mut phase, Phase::Draining) => return,
             () = tokio::time::sleep(INTERVAL) => {}
         }
-        let sweeper = core.clone();
-        if let Err(error) = core.blocking(move || sweeper.collect_garbage()).await {
+        let gc_core = core.clone();
+        if let Err(error) = core.blocking(move || gc_core.collect_garbage()).await {
             tracing::debug!(%error, "garbage collection of collections failed");
         }
-        let keeper = core.clone();
-        let forget = move || keeper.forget_copies(false);
+        let task_core = core.clone();
+        let forget = move || task_core.forget_copies(false);
         if let Err(error) = core.blocking(forget).await {
             tracing::debug!(%error, "cannot remove a stale checkpoint copy");
         }

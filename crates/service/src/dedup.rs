@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slot_says_of_each_call_whether_it_was_done() {
+    fn a_slot_records_which_requests_were_applied() {
         let slots = Slots::default();
         let (first, second) = (slots.take(), slots.take());
         let (one, other) = (first.call(|| 7), second.call(|| 8));

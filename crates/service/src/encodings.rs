@@ -63,8 +63,8 @@ impl Encodings {
 
     /// Sets a parameter. Unknown names are ignored.
     pub fn set(&self, name: &str, value: i64) {
-        let is_it = |(new, old, _): &(&str, &str, i64)| *new == name || *old == name;
-        if let Some(at) = PARAMETERS.iter().position(is_it) {
+        let is_match = |(new, old, _): &(&str, &str, i64)| *new == name || *old == name;
+        if let Some(at) = PARAMETERS.iter().position(is_match) {
             self.0[at].store(value, Ordering::Relaxed);
         }
     }

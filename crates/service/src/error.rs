@@ -81,12 +81,12 @@ impl Error {
     }
 
     /// Logs errors that concern the operator: denied permissions, and internal, I/O and corruption errors.
-    pub fn log(&self, what: &str) {
+    pub fn log(&self, context: &str) {
         if self.code == Code::PermissionDenied {
             tracing::warn!(target: "audit", detail = self.detail, "refused");
         }
         if matches!(self.code, Code::Internal | Code::IoError | Code::Corruption) {
-            tracing::error!(code = self.code.name(), detail = self.detail, "{what}");
+            tracing::error!(code = self.code.name(), detail = self.detail, "{context}");
         }
     }
 

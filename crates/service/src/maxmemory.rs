@@ -48,8 +48,9 @@ impl MaxMemory {
     pub(crate) fn wants_flush(&self, now: Duration) -> bool {
         let now = now.as_millis() as u64 + 1;
         let last = self.flushed_ms.load(Ordering::Relaxed);
-        let is_time = last == 0 || now.saturating_sub(last) >= FLUSH_INTERVAL.as_millis() as u64;
-        is_time
+        let is_flush_due =
+            last == 0 || now.saturating_sub(last) >= FLUSH_INTERVAL.as_millis() as u64;
+        is_flush_due
             && self
                 .flushed_ms
                 .compare_exchange(last, now, Ordering::Relaxed, Ordering::Relaxed)
@@ -77,7 +78,7 @@ mod tests {
 
     #[test]
     fn usage_is_sampled_periodically() {
-        let ceiling = MaxMemory::default();
+        let max_memory = MaxMemory::default();
         let at = Duration::from_millis;
         let of = |disk_bytes| {
             move || Stats {
@@ -85,17 +86,20 @@ mod tests {
                 ..Stats::default()
             }
         };
-        assert!(!ceiling.is_reached(at(0), of(1_000)), "no limit is set");
-        ceiling.set(100);
-        assert!(ceiling.is_reached(at(1), of(101)));
-        assert!(ceiling.is_reached(at(50), of(99)), "the result is cached");
-        assert!(!ceiling.is_reached(at(200), of(100)));
-        ceiling.set(99);
+        assert!(!max_memory.is_reached(at(0), of(1_000)), "no limit is set");
+        max_memory.set(100);
+        assert!(max_memory.is_reached(at(1), of(101)));
         assert!(
-            ceiling.is_reached(at(201), of(100)),
+            max_memory.is_reached(at(50), of(99)),
+            "the result is cached"
+        );
+        assert!(!max_memory.is_reached(at(200), of(100)));
+        max_memory.set(99);
+        assert!(
+            max_memory.is_reached(at(201), of(100)),
             "the limit has changed"
         );
-        ceiling.set(0);
-        assert!(!ceiling.is_reached(at(400), of(1_000)));
+        max_memory.set(0);
+        assert!(!max_memory.is_reached(at(400), of(1_000)));
     }
 }

@@ -111,21 +111,25 @@ pub(crate) struct RangeIter<'w> {
     reverse: bool,
     keys_only: bool,
     /// The remaining uncommitted writes, with the next one at the end.
-    own: Vec<PendingEntry<'w>>,
+    pending: Vec<PendingEntry<'w>>,
 }
 
 impl<'w> RangeIter<'w> {
-    /// An iterator over uncommitted writes alone. `own` must be sorted by key.
-    pub(crate) fn of_own(mut own: Vec<PendingEntry<'w>>, reverse: bool, keys_only: bool) -> Self {
+    /// An iterator over uncommitted writes alone. `pending` must be sorted by key.
+    pub(crate) fn of_own(
+        mut pending: Vec<PendingEntry<'w>>,
+        reverse: bool,
+        keys_only: bool,
+    ) -> Self {
         if !reverse {
-            own.reverse();
+            pending.reverse();
         }
         Self {
             scan: None,
             position: Position::End,
             reverse,
             keys_only,
-            own,
+            pending,
         }
     }
 
@@ -165,12 +169,12 @@ impl<'w> RangeIter<'w> {
                 Position::Consumed | Position::End => None,
             };
             // An uncommitted write goes first if its key comes first, and replaces a stored entry with the same key.
-            let order = match (stored, self.own.last()) {
+            let order = match (stored, self.pending.last()) {
                 (None, None) => return Ok(None),
                 (None, Some(_)) => Ordering::Less,
                 (Some(_), None) => Ordering::Greater,
-                (Some(stored), Some((own, _))) if self.reverse => stored.cmp(own),
-                (Some(stored), Some((own, _))) => (*own).cmp(stored),
+                (Some(stored), Some((pending, _))) if self.reverse => stored.cmp(pending),
+                (Some(stored), Some((pending, _))) => (*pending).cmp(stored),
             };
             if order.is_ge() {
                 self.position = Position::Consumed;
@@ -185,9 +189,9 @@ impl<'w> RangeIter<'w> {
                     expires_at_ms: scan.expires_at_ms(),
                 }));
             }
-            if let Some((_, Some(own))) = self.own.pop() {
-                let value = own.value.filter(|_| !self.keys_only);
-                return Ok(Some(EntryRef { value, ..own }));
+            if let Some((_, Some(pending))) = self.pending.pop() {
+                let value = pending.value.filter(|_| !self.keys_only);
+                return Ok(Some(EntryRef { value, ..pending }));
             }
         }
     }

@@ -117,7 +117,7 @@ pub(crate) struct Inner {
     /// The number of this server's clients that wait in a blocking command.
     pub(crate) blocked_clients: AtomicUsize,
     encodings: Encodings,
-    ceiling: MaxMemory,
+    max_memory: MaxMemory,
     scripts: Scripts,
     pub(crate) forwarding: Forwarding,
     /// Receives the messages that clients of other nodes publish.
@@ -173,7 +173,7 @@ impl Core {
             key_counts: KeyCounts::default(),
             blocked_clients: AtomicUsize::new(0),
             encodings: Encodings::default(),
-            ceiling: MaxMemory::default(),
+            max_memory: MaxMemory::default(),
             scripts: Scripts::default(),
             forwarding: Forwarding::default(),
             listener: OnceLock::new(),
@@ -281,20 +281,20 @@ impl Core {
 
     /// The `maxmemory` limit.
     pub fn maxmemory(&self) -> &MaxMemory {
-        &self.inner.ceiling
+        &self.inner.max_memory
     }
 
     /// Whether the store exceeds `maxmemory`.
     #[inline]
     pub fn is_full(&self) -> bool {
-        self.inner.ceiling.bytes().is_some() && self.is_at_ceiling()
+        self.inner.max_memory.bytes().is_some() && self.is_at_maxmemory()
     }
 
     #[cold]
-    fn is_at_ceiling(&self) -> bool {
-        let (ceiling, now) = (&self.inner.ceiling, self.clock().monotonic());
-        let is_reached = ceiling.is_reached(now, || self.engine_stats());
-        if is_reached && ceiling.wants_flush(now) {
+    fn is_at_maxmemory(&self) -> bool {
+        let (max_memory, now) = (&self.inner.max_memory, self.clock().monotonic());
+        let is_reached = max_memory.is_reached(now, || self.engine_stats());
+        if is_reached && max_memory.wants_flush(now) {
             let core = self.clone();
             let flush = move || {
                 if let Err(error) = core.engine().flush() {
@@ -425,8 +425,8 @@ impl Core {
     }
 
     /// Records the duration of a read, which determines where the next reads run.
-    pub fn note_read(&self, took: Duration) {
-        self.inner.read_cost.note(took);
+    pub fn note_read(&self, elapsed: Duration) {
+        self.inner.read_cost.record(elapsed);
     }
 
     /// Runs `work` inline if it handles at most [`INLINE_WRITE_BYTES`], and on the blocking pool otherwise.
@@ -512,8 +512,8 @@ impl Service {
         self.check_name(name)?;
         let scope = self.caller.scope(name);
         if scope.is_empty() {
-            let who = self.caller.name();
-            let detail = format!("{who} has no permissions in the namespace {name:?}");
+            let user_name = self.caller.name();
+            let detail = format!("{user_name} has no permissions in the namespace {name:?}");
             return Err(Error::denied(detail));
         }
         Ok(scope)
@@ -548,7 +548,7 @@ impl ReadCost {
     }
 
     /// Records a sample. Samples are capped, so that one descheduled thread is not mistaken for a slow disk.
-    fn note(&self, elapsed: Duration) {
+    fn record(&self, elapsed: Duration) {
         let ns = elapsed.min(INLINE_READ * 12).as_nanos() as u64;
         let old = self.average_ns.load(Ordering::Relaxed);
         self.average_ns
@@ -561,20 +561,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_leave_the_worker_when_they_get_slow_and_come_back() {
+    fn reads_use_the_blocking_pool_only_while_they_are_slow() {
         let cost = ReadCost::default();
         for _ in 0..100 {
-            cost.note(Duration::from_micros(1));
+            cost.record(Duration::from_micros(1));
         }
         assert!(cost.is_low());
-        cost.note(Duration::from_secs(1));
+        cost.record(Duration::from_secs(1));
         assert!(cost.is_low(), "a single slow read is ignored");
         for _ in 0..16 {
-            cost.note(Duration::from_micros(100));
+            cost.record(Duration::from_micros(100));
         }
         assert!(!cost.is_low());
         for _ in 0..100 {
-            cost.note(Duration::from_micros(1));
+            cost.record(Duration::from_micros(1));
         }
         assert!(cost.is_low());
     }

@@ -97,7 +97,7 @@ impl Directory {
     }
 
     /// Writes `bytes` to a new temporary file, syncs it and returns its path.
-    fn write_aside(&self, bytes: &[u8]) -> Result<PathBuf> {
+    fn write_temp_file(&self, bytes: &[u8]) -> Result<PathBuf> {
         let tmp = self.root.join(TMP);
         self.fs().create_dir_all(&tmp).map_err(failed)?;
         // Leftovers cost only space.
@@ -149,8 +149,8 @@ impl Directory {
 impl Storage for Directory {
     fn put(&self, name: &str, bytes: Vec<u8>) -> Result<()> {
         let path = self.target(name)?;
-        let aside = self.write_aside(&bytes)?;
-        self.fs().rename(&aside, &path).map_err(failed)?;
+        let temp_path = self.write_temp_file(&bytes)?;
+        self.fs().rename(&temp_path, &path).map_err(failed)?;
         self.sync_parent(&path)
     }
 
@@ -159,20 +159,20 @@ impl Storage for Directory {
         if self.fs().exists(&path).map_err(failed)? {
             return Ok(false);
         }
-        let aside = self.write_aside(&bytes)?;
-        let linked = self.fs().hard_link(&aside, &path);
+        let temp_path = self.write_temp_file(&bytes)?;
+        let linked = self.fs().hard_link(&temp_path, &path);
         let is_new = match linked {
             Ok(()) => {
-                self.fs().remove_file(&aside).map_err(failed)?;
+                self.fs().remove_file(&temp_path).map_err(failed)?;
                 true
             }
             Err(error) if error.source.kind() == std::io::ErrorKind::AlreadyExists => {
-                self.fs().remove_file(&aside).map_err(failed)?;
+                self.fs().remove_file(&temp_path).map_err(failed)?;
                 false
             }
             // The file system has no hard links, so a concurrent writer of the same name goes undetected.
             Err(_) => {
-                self.fs().rename(&aside, &path).map_err(failed)?;
+                self.fs().rename(&temp_path, &path).map_err(failed)?;
                 true
             }
         };

@@ -41,20 +41,20 @@ pub(crate) struct Flaky {
 }
 
 impl Flaky {
-    fn note(&self, name: &str) {
+    fn record_write(&self, name: &str) {
         let now_ms = self.clock.unix_ms();
         self.written.lock().insert(name.into(), now_ms);
     }
 
     fn attempt<T>(&self, call: impl FnOnce() -> Result<T>) -> Result<T> {
         let failures = self.failures.load(Ordering::Relaxed);
-        let dice = self.rng.lock().below(200);
+        let roll = self.rng.lock().below(200);
         let fail = || Err(Error::Storage("the connection broke".into()));
-        if dice < failures {
+        if roll < failures {
             return fail();
         }
         let done = call()?;
-        if dice < 2 * failures {
+        if roll < 2 * failures {
             return fail();
         }
         Ok(done)
@@ -63,12 +63,12 @@ impl Flaky {
 
 impl Storage for Flaky {
     fn put(&self, name: &str, bytes: Vec<u8>) -> Result<()> {
-        self.note(name);
+        self.record_write(name);
         self.attempt(|| self.inner.put(name, bytes))
     }
 
     fn create(&self, name: &str, bytes: Vec<u8>) -> Result<bool> {
-        self.note(name);
+        self.record_write(name);
         self.attempt(|| self.inner.create(name, bytes))
     }
 
@@ -106,13 +106,13 @@ impl Storage for Flaky {
 }
 
 /// The database, as the sender sees it.
-pub(crate) struct Served {
+pub(crate) struct BackupSource {
     pub(crate) db: Mutex<Db>,
     pub(crate) clock: Arc<ManualClock>,
     pub(crate) role: Mutex<BackupRole>,
 }
 
-impl Store for Served {
+impl Store for BackupSource {
     fn db(&self) -> Db {
         self.db.lock().clone()
     }
@@ -130,14 +130,16 @@ impl Store for Served {
         let Ok(notes) = db.namespace(NOTES) else {
             return Ok(None);
         };
-        Ok(db.get_in(&notes, b"chain")?.map(|note| note.into_vec()))
+        Ok(db
+            .get_in(&notes, b"chain")?
+            .map(|record_write| record_write.into_vec()))
     }
 
-    fn set_chain_marker(&self, note: &[u8]) -> Result<()> {
+    fn set_chain_marker(&self, record_write: &[u8]) -> Result<()> {
         let db = self.db();
         let notes = db.namespace_or_create(NOTES)?;
         let mut batch = WriteBatch::new();
-        batch.put(&notes, b"chain", note)?;
+        batch.put(&notes, b"chain", record_write)?;
         db.write(batch, &WriteOptions::sync())?;
         Ok(())
     }
@@ -148,7 +150,7 @@ pub(crate) struct Harness {
     pub(crate) clock: Arc<ManualClock>,
     pub(crate) repository_disk: MemFs,
     pub(crate) storage: Arc<Flaky>,
-    pub(crate) store: Arc<Served>,
+    pub(crate) store: Arc<BackupSource>,
     pub(crate) sender: Shipper,
     seed: u64,
 }
@@ -187,8 +189,8 @@ pub(crate) fn state(db: &Db, now_ms: u64) -> State {
         state.insert((space.name().into(), Vec::new()), Default::default());
         let mut scan = db.scan(space, ScanOptions::all()).unwrap();
         while scan.next().unwrap() {
-            let lives = scan.expires_at_ms().map(|at| at - now_ms);
-            let entry = (scan.value().to_vec(), scan.is_typed(), lives);
+            let ttl_ms = scan.expires_at_ms().map(|at| at - now_ms);
+            let entry = (scan.value().to_vec(), scan.is_typed(), ttl_ms);
             state.insert((space.name().into(), scan.key().to_vec()), entry);
         }
     }
@@ -214,9 +216,9 @@ impl Harness {
         seed: u64,
         secret: Option<&'static [u8]>,
     ) -> Self {
-        let own = env(&disk, &clock, seed);
-        let db = Db::open_with(own.clone(), "/db", options()).unwrap();
-        let store = Arc::new(Served {
+        let node_env = env(&disk, &clock, seed);
+        let db = Db::open_with(node_env.clone(), "/db", options()).unwrap();
+        let store = Arc::new(BackupSource {
             db: Mutex::new(db),
             clock: Arc::clone(&clock),
             role: Mutex::new(BackupRole::Uploader { is_new: false }),
@@ -237,10 +239,10 @@ impl Harness {
             times_file: Some("/db.times".into()),
             keep: Retention::default(),
         };
-        let there = Arc::clone(&storage);
-        let open = move |is_new| Repository::open(Arc::clone(&there) as _, secret, is_new);
+        let shared_storage = Arc::clone(&storage);
+        let open = move |is_new| Repository::open(Arc::clone(&shared_storage) as _, secret, is_new);
         let (stored, sent) = (Arc::clone(&store) as _, limiter(&clock));
-        let sender = Shipper::new(own, stored, settings, sent, Box::new(open));
+        let sender = Shipper::new(node_env, stored, settings, sent, Box::new(open));
         Self {
             disk,
             clock,

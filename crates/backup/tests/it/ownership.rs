@@ -20,69 +20,69 @@ const DAY: Duration = Duration::from_secs(86_400);
 const FOREIGN: &[u8] = &[b'x'; 100];
 
 #[track_caller]
-fn assert_restores(world: &Harness, repository: &Repository) {
+fn assert_restores(harness: &Harness, repository: &Repository) {
     let bases = catalog::choose(repository, None, None).unwrap();
-    let (found, _) = world.restored(repository, &bases, None).unwrap();
-    assert_eq!(found, state(&world.db(), world.now_ms()));
+    let (found, _) = harness.restored(repository, &bases, None).unwrap();
+    assert_eq!(found, state(&harness.db(), harness.now_ms()));
 }
 
 #[test]
 fn a_lost_header_stops_neither_restores_nor_the_server() {
     for secret in [None, Some(SECRET)] {
-        let mut world = Harness::new(1, secret);
-        put(&world, "a");
-        send(&world);
-        let header = world.storage.get(HEADER).unwrap();
+        let mut harness = Harness::new(1, secret);
+        put(&harness, "a");
+        send(&harness);
+        let header = harness.storage.get(HEADER).unwrap();
         for restart in [false, true] {
-            world.storage.remove(&[HEADER.into()]).unwrap();
-            assert_restores(&world, &world.repository(secret));
+            harness.storage.remove(&[HEADER.into()]).unwrap();
+            assert_restores(&harness, &harness.repository(secret));
             let wrong = Repository::open(
-                world.storage.clone(),
+                harness.storage.clone(),
                 Some(b"another secret that is long"),
                 true,
             );
             assert!(matches!(wrong, Err(Error::Usage(_))), "{wrong:?}");
-            assert_eq!(world.storage.get(HEADER).unwrap(), None);
+            assert_eq!(harness.storage.get(HEADER).unwrap(), None);
             if restart {
-                world = world.crash(CrashMode::KeepAll, secret);
+                harness = harness.crash(CrashMode::KeepAll, secret);
             }
-            put(&world, "b");
-            send(&world);
-            assert_eq!(world.storage.get(HEADER).unwrap(), header);
+            put(&harness, "b");
+            send(&harness);
+            assert_eq!(harness.storage.get(HEADER).unwrap(), header);
         }
-        let repository = world.repository(secret);
+        let repository = harness.repository(secret);
         assert_eq!(catalog::chains(&repository).unwrap().len(), 1);
-        assert_restores(&world, &repository);
+        assert_restores(&harness, &repository);
     }
 }
 
 #[test]
 fn a_damaged_header_is_reported_and_not_replaced() {
-    let world = Harness::new(2, Some(SECRET));
-    put(&world, "a");
-    send(&world);
-    world.storage.put(HEADER, FOREIGN.into()).unwrap();
-    let world = world.crash(CrashMode::KeepAll, Some(SECRET));
-    put(&world, "b");
-    send(&world);
-    let repository = world.repository(Some(SECRET));
-    assert_restores(&world, &repository);
-    let report = verify(&repository, &limiter(&world.clock), &|_| {}).unwrap();
+    let harness = Harness::new(2, Some(SECRET));
+    put(&harness, "a");
+    send(&harness);
+    harness.storage.put(HEADER, FOREIGN.into()).unwrap();
+    let harness = harness.crash(CrashMode::KeepAll, Some(SECRET));
+    put(&harness, "b");
+    send(&harness);
+    let repository = harness.repository(Some(SECRET));
+    assert_restores(&harness, &repository);
+    let report = verify(&repository, &limiter(&harness.clock), &|_| {}).unwrap();
     assert!(
         matches!(&report.problems[..], [one] if one.starts_with(HEADER)),
         "{report:?}"
     );
-    assert_eq!(world.storage.get(HEADER).unwrap().unwrap(), FOREIGN);
+    assert_eq!(harness.storage.get(HEADER).unwrap().unwrap(), FOREIGN);
 }
 
 #[test]
 fn golden_head_of_an_encrypted_object() {
-    let world = Harness::new(3, Some(SECRET));
-    let repository = world.sender.repository().unwrap();
-    let header = world.storage.get(HEADER).unwrap().unwrap();
+    let harness = Harness::new(3, Some(SECRET));
+    let repository = harness.sender.repository().unwrap();
+    let header = harness.storage.get(HEADER).unwrap().unwrap();
     let head = || {
         repository.put("object", b"body").unwrap();
-        world.storage.get("object").unwrap().unwrap()[..40].to_vec()
+        harness.storage.get("object").unwrap().unwrap()[..40].to_vec()
     };
     let (first, second) = (head(), head());
     assert_eq!(
@@ -94,23 +94,23 @@ fn golden_head_of_an_encrypted_object() {
 
 #[test]
 fn an_interrupted_first_attempt_does_not_block_the_destination() {
-    let world = Harness::new(4, None);
-    let disk = &world.repository_disk;
+    let harness = Harness::new(4, None);
+    let disk = &harness.repository_disk;
     disk.create_dir_all(Path::new("/backups/tmp")).unwrap();
     disk.write_file("/backups/tmp/00000000000000aa", b"FIRN")
         .unwrap();
-    put(&world, "a");
-    send(&world);
-    assert_restores(&world, &world.repository(None));
+    put(&harness, "a");
+    send(&harness);
+    assert_restores(&harness, &harness.repository(None));
 }
 
 #[test]
 fn prune_removes_leftovers_and_no_lookalikes() {
     for secret in [None, Some(SECRET)] {
-        let world = Harness::new(5, secret);
-        put(&world, "a");
-        send(&world);
-        let repository = world.repository(secret);
+        let harness = Harness::new(5, secret);
+        put(&harness, "a");
+        send(&harness);
+        let repository = harness.repository(secret);
         // Leftovers of crashes: an unreferenced chunk, and the log of a chain whose file lists are gone.
         let orphan = names::chunk(repository.chunk_id(b"orphan"));
         let old_log = names::log(&names::chain(1, 1), SeqNo(1));
@@ -121,36 +121,36 @@ fn prune_removes_leftovers_and_no_lookalikes() {
             chain: names::chain(2, 2),
             version: SeqNo(1),
             // As the newest backup it would push out the real one.
-            time_ms: world.now_ms() + 1_000_000,
+            time_ms: harness.now_ms() + 1_000_000,
             log_from: SeqNo(1),
         };
         let lookalikes = [
             (
-                names::log(&world.sender.chain().unwrap(), SeqNo(0)),
+                names::log(&harness.sender.chain().unwrap(), SeqNo(0)),
                 FOREIGN.to_vec(),
             ),
             (foreign_base.object(), FOREIGN.to_vec()),
             // FirnDB's header, but the checksum or tag belongs to another name.
             (
                 names::log(&foreign_base.chain, SeqNo(1)),
-                world.storage.get(&old_log).unwrap().unwrap(),
+                harness.storage.get(&old_log).unwrap().unwrap(),
             ),
         ];
         for (name, bytes) in &lookalikes {
-            world.storage.put(name, bytes.clone()).unwrap();
+            harness.storage.put(name, bytes.clone()).unwrap();
         }
-        world.clock.advance(2 * DAY);
+        harness.clock.advance(2 * DAY);
         let keep = Retention {
             age: Some(DAY),
             count: 1,
         };
-        let pruned = prune(&repository, &keep, world.now_ms(), false).unwrap();
+        let pruned = prune(&repository, &keep, harness.now_ms(), false).unwrap();
         assert_eq!((pruned.bases, pruned.logs, pruned.chunks), (0, 1, 1));
         for name in [&orphan, &old_log] {
-            assert_eq!(world.storage.get(name).unwrap(), None);
+            assert_eq!(harness.storage.get(name).unwrap(), None);
         }
         for (name, bytes) in lookalikes {
-            assert_eq!(world.storage.get(&name).unwrap(), Some(bytes), "{name}");
+            assert_eq!(harness.storage.get(&name).unwrap(), Some(bytes), "{name}");
         }
     }
 }

@@ -36,7 +36,7 @@ fn write(db: &Db, rng: &mut Rng, now_ms: u64) {
             rng.below(60)
         };
         let value: Vec<u8> = (0..len).map(|_| rng.next_u64() as u8).collect();
-        let lives = now_ms + rng.between(1, 60_000);
+        let expires_at_ms = now_ms + rng.between(1, 60_000);
         match rng.below(10) {
             0 => batch.delete(&space, &key),
             1 => {
@@ -46,10 +46,10 @@ fn write(db: &Db, rng: &mut Rng, now_ms: u64) {
                 }
                 batch.delete_range(&space, &key, &end)
             }
-            2 | 3 => batch.put_expiring(&space, &key, &value, lives),
+            2 | 3 => batch.put_expiring(&space, &key, &value, expires_at_ms),
             4 => {
                 db.need_format_level(3).unwrap();
-                let expiry = (rng.below(2) == 0).then_some((None, lives));
+                let expiry = (rng.below(2) == 0).then_some((None, expires_at_ms));
                 batch.put_typed(&space, &key, &value, expiry)
             }
             _ => batch.put(&space, &key, &value),
@@ -66,30 +66,30 @@ fn write(db: &Db, rng: &mut Rng, now_ms: u64) {
 /// Returns the number of recorded states, and how many were restored. The others precede the first base.
 fn check(seed: u64) -> (usize, usize) {
     let secret = seed.is_multiple_of(2).then_some(SECRET);
-    let mut world = Harness::new(seed, secret);
+    let mut harness = Harness::new(seed, secret);
     let mut rng = Rng::new(seed);
     let mut points: Vec<(u64, SeqNo, State)> = Vec::new();
-    world
+    harness
         .storage
         .failures
         .store(seed % 3 * 10, Ordering::Relaxed);
     for step in 0..600 {
-        let db = world.db();
-        write(&db, &mut rng, world.now_ms());
-        world.sender.sample_time();
+        let db = harness.db();
+        write(&db, &mut rng, harness.now_ms());
+        harness.sender.sample_time();
         if rng.below(12) == 0 {
-            points.push((world.now_ms(), version(&db), state(&db, world.now_ms())));
+            points.push((harness.now_ms(), version(&db), state(&db, harness.now_ms())));
         }
-        world
+        harness
             .clock
             .advance(Duration::from_millis(rng.between(1, 400)));
         if rng.below(4) == 0 {
             // Failures are temporary: the next call resumes.
-            let _ = world.sender.send_log(false);
+            let _ = harness.sender.send_log(false);
         }
         if rng.below(60) == 0 {
             let mut attempts = 0..20;
-            attempts.any(|_| matches!(world.sender.send_base(true), Ok(true)));
+            attempts.any(|_| matches!(harness.sender.send_base(true), Ok(true)));
         }
         drop(db);
         if step > 100 && rng.below(80) == 0 {
@@ -97,52 +97,52 @@ fn check(seed: u64) -> (usize, usize) {
                 0 => CrashMode::KeepAll,
                 _ => CrashMode::DropUnsynced,
             };
-            world.clock.advance(Duration::from_millis(150));
+            harness.clock.advance(Duration::from_millis(150));
             if mode == CrashMode::DropUnsynced {
                 // A power loss may take the writes that were not backed up, or their timestamps.
-                let safe_ms = world.sender.status().safe_ms;
+                let safe_ms = harness.sender.status().safe_ms;
                 points.retain(|point| point.0 < safe_ms);
                 // Machines take longer to start than processes.
-                let later = world.now_ms() + 100_000;
-                world.clock.set_unix_ms(later);
+                let later = harness.now_ms() + 100_000;
+                harness.clock.set_unix_ms(later);
             }
-            world = world.crash(mode, secret);
-            world
+            harness = harness.crash(mode, secret);
+            harness
                 .storage
                 .failures
                 .store(seed % 3 * 10, Ordering::Relaxed);
-            world.clock.advance(Duration::from_millis(150));
-            world.sender.sample_time();
+            harness.clock.advance(Duration::from_millis(150));
+            harness.sender.sample_time();
         }
     }
-    world.storage.failures.store(0, Ordering::Relaxed);
-    world.db().sync().unwrap();
-    world.sender.send_log(true).unwrap();
-    world.sender.send_base(true).unwrap();
-    let repository = world.repository(secret.map(|secret| secret as _));
+    harness.storage.failures.store(0, Ordering::Relaxed);
+    harness.db().sync().unwrap();
+    harness.sender.send_log(true).unwrap();
+    harness.sender.send_base(true).unwrap();
+    let repository = harness.repository(secret.map(|secret| secret as _));
     let mut restored = 0;
     for (at_ms, version, state) in &points {
-        let (found, point) = match world.at(&repository, *at_ms) {
+        let (found, point) = match harness.at(&repository, *at_ms) {
             // This state precedes the first base.
             Err(Error::Usage(why)) if why.contains("no backup is that old") => continue,
             done => done.unwrap(),
         };
         restored += 1;
-        let what = format!("seed {seed}, version {}, {point:?}", version.0);
+        let context = format!("seed {seed}, version {}, {point:?}", version.0);
         for (key, entry) in state {
             // An empty namespace is recorded only with the next log segment.
             if key.1.is_empty() && !found.contains_key(key) {
                 continue;
             }
-            assert_eq!(found.get(key), Some(entry), "{what}: {key:?}");
+            assert_eq!(found.get(key), Some(entry), "{context}: {key:?}");
         }
         let more = found.keys().find(|key| !state.contains_key(key));
-        assert_eq!(more, None, "{what}");
+        assert_eq!(more, None, "{context}");
     }
     // Restore the latest state too.
     let base = firn_backup::catalog::choose(&repository, None, None).unwrap();
-    let (found, point) = world.restored(&repository, &base, None).unwrap();
-    assert_eq!(point.version, version(&world.db()));
+    let (found, point) = harness.restored(&repository, &base, None).unwrap();
+    assert_eq!(point.version, version(&harness.db()));
     assert!(!found.is_empty());
     (points.len(), restored)
 }

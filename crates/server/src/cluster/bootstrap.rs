@@ -6,7 +6,7 @@
 //! all of them have reported, within one round, that they belong to no cluster and yield.
 //!
 //! * A node yields only to the lowest claim among the nodes that it contacts itself, and only if that claim is lower
-//!   than its own. Yielding invalidates its own round, and for `PROMISE` it yields to no other claim.
+//!   than its own. Yielding invalidates its own round, and for `VOTE_DURATION` it yields to no other claim.
 //! * A node that has decided to bootstrap never yields. A round that took longer than `ROUND_INTERVAL` is invalid.
 //!
 //! Of two nodes that contact each other, at most one bootstraps, regardless of delays and restarts. Each would need the
@@ -60,7 +60,7 @@ const CLAIM_BYTES: usize = 4096;
 /// Maximum duration of a valid round.
 const ROUND_INTERVAL: Duration = Duration::from_secs(6);
 /// Time after yielding during which a node yields to no other claim. Longer than the claimant's round.
-const PROMISE: Duration = Duration::from_secs(8);
+const VOTE_DURATION: Duration = Duration::from_secs(8);
 /// Interval at which an unchanged reason for waiting is logged again.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -71,7 +71,7 @@ struct State {
     /// Claims of the nodes in `join`, as of the last round.
     claims: Vec<u64>,
     /// The claim that this node yielded to, and when that promise expires.
-    promise: Option<(u64, Instant)>,
+    vote: Option<(u64, Instant)>,
     /// This node has decided to bootstrap a cluster.
     is_bootstrapping: bool,
     /// The reason for waiting, and when it was last logged.
@@ -80,19 +80,23 @@ struct State {
 }
 
 impl State {
-    fn is_promised(&self, to: Option<u64>, now: Instant) -> bool {
-        let promise = self.promise.filter(|&(_, until)| now < until);
-        promise.is_some_and(|(other, _)| Some(other) != to)
+    fn has_voted(&self, to: Option<u64>, now: Instant) -> bool {
+        let vote = self.vote.filter(|&(_, until)| now < until);
+        vote.is_some_and(|(other, _)| Some(other) != to)
     }
 
-    fn yields(&mut self, asked: u64, own: Option<u64>, now: Instant) -> bool {
-        let is_lowest = self.claims.contains(&asked)
-            && self.claims.iter().chain(&own).all(|&other| asked <= other);
-        if self.is_bootstrapping || !is_lowest || self.is_promised(Some(asked), now) {
+    fn yields(&mut self, requested_claim: u64, own_claim: Option<u64>, now: Instant) -> bool {
+        let is_lowest = self.claims.contains(&requested_claim)
+            && self
+                .claims
+                .iter()
+                .chain(&own_claim)
+                .all(|&other| requested_claim <= other);
+        if self.is_bootstrapping || !is_lowest || self.has_voted(Some(requested_claim), now) {
             return false;
         }
         self.round += 1;
-        self.promise = Some((asked, now + PROMISE));
+        self.vote = Some((requested_claim, now + VOTE_DURATION));
         true
     }
 }
@@ -101,7 +105,7 @@ impl State {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Round {
     number: u64,
-    begun: Instant,
+    started_at: Instant,
 }
 
 /// Bootstrap state and HTTP server of a node that belongs to no cluster yet.
@@ -111,7 +115,7 @@ pub struct Bootstrap {
     peer: String,
     /// The server is meant to be reachable from this machine only.
     local: bool,
-    ask: NodeClient,
+    client: NodeClient,
     handshake: Arc<Handshake>,
     state: Mutex<State>,
 }
@@ -133,7 +137,7 @@ impl Bootstrap {
             claim: config.init_cluster.then(draw),
             peer: peer.to_owned(),
             local: bind_policy::is_local(config),
-            ask: NodeClient::new(
+            client: NodeClient::new(
                 tls.clone(),
                 credentials::join_token(config).ok().flatten().as_deref(),
             ),
@@ -143,8 +147,8 @@ impl Bootstrap {
     }
 
     /// Returns the client for calling other nodes.
-    pub(crate) fn ask(&self) -> &NodeClient {
-        &self.ask
+    pub(crate) fn client(&self) -> &NodeClient {
+        &self.client
     }
 
     /// Returns this node's claim, if it may bootstrap a cluster.
@@ -157,9 +161,9 @@ impl Bootstrap {
         self.begin_at(Instant::now())
     }
 
-    fn begin_at(&self, begun: Instant) -> Round {
+    fn begin_at(&self, started_at: Instant) -> Round {
         let number = self.state.lock().round;
-        Round { number, begun }
+        Round { number, started_at }
     }
 
     /// Records the claims that the other nodes reported.
@@ -175,23 +179,23 @@ impl Bootstrap {
 
     fn decide_at(&self, round: Round, now: Instant) -> bool {
         let state = &mut *self.state.lock();
-        let counts = state.round == round.number && now < round.begun + ROUND_INTERVAL;
+        let counts = state.round == round.number && now < round.started_at + ROUND_INTERVAL;
         state.is_bootstrapping |=
-            self.claim.is_some() && counts && !state.is_promised(self.claim, now);
+            self.claim.is_some() && counts && !state.has_voted(self.claim, now);
         state.is_bootstrapping
     }
 
     /// Sets the reason for waiting, which is logged and reported to clients.
-    pub(crate) fn set_wait_reason(&self, what: String) {
+    pub(crate) fn set_wait_reason(&self, reason: String) {
         let state = &mut *self.state.lock();
         let is_old = state
             .logged_at
             .is_none_or(|logged_at| logged_at.elapsed() >= LOG_INTERVAL);
-        if is_old || state.waits != what {
-            tracing::info!("this node belongs to no cluster yet: {what}");
+        if is_old || state.waits != reason {
+            tracing::info!("this node belongs to no cluster yet: {reason}");
             state.logged_at = Some(Instant::now());
         }
-        state.waits = what;
+        state.waits = reason;
     }
 
     /// Responds to another node's claim, or to a probe without a claim.
@@ -200,7 +204,7 @@ impl Bootstrap {
             None => false,
             // The node has contacted itself.
             Some(_) if claim == self.claim => true,
-            Some(asked) => self.state.lock().yields(asked, self.claim, now),
+            Some(requested_claim) => self.state.lock().yields(requested_claim, self.claim, now),
         };
         ClaimReply {
             member: false,
@@ -235,11 +239,11 @@ impl Bootstrap {
                 let read = super::http_client::read(body, CLAIM_BYTES).await;
                 let read =
                     read.map_err(|error| Error::invalid(format!("cannot read the body: {error}")))?;
-                let asked: ClaimBody = serde_json::from_slice(&read)
+                let body: ClaimBody = serde_json::from_slice(&read)
                     .map_err(|error| Error::new(Code::InvalidJson, error.to_string()))?;
                 Ok(json(
                     StatusCode::OK,
-                    &self.answer(asked.claim, Instant::now()),
+                    &self.answer(body.claim, Instant::now()),
                 ))
             }
             Some(Target::Members) if parts.method == Method::POST => {
@@ -291,7 +295,7 @@ impl Bootstrap {
             let stream = match listener.accept().await {
                 Ok((stream, _)) => stream,
                 Err(error) => {
-                    failures.note(&error, None).await;
+                    failures.record(&error, None).await;
                     continue;
                 }
             };
@@ -332,7 +336,7 @@ mod tests {
             claim,
             peer: String::new(),
             local: true,
-            ask: NodeClient::default(),
+            client: NodeClient::default(),
             handshake: Handshake::new(None, HTTP1, String::new(), &Config::default()),
             state: Mutex::default(),
         }
@@ -346,19 +350,19 @@ mod tests {
         assert!(!yields(&high, low.claim()), "the claim is not known yet");
         low.set_claims(vec![2]);
         high.set_claims(vec![1]);
-        let (of_low, of_high) = (low.begin_at(now), high.begin_at(now));
+        let (low_round, high_round) = (low.begin_at(now), high.begin_at(now));
         assert!(!yields(&low, high.claim()));
         assert!(yields(&high, low.claim()));
-        assert!(!high.decide_at(of_high, now), "the node has yielded");
+        assert!(!high.decide_at(high_round, now), "the node has yielded");
         assert!(
             !high.decide_at(high.begin_at(now), now),
-            "the promise still holds"
+            "the vote has not expired"
         );
         assert!(
-            !low.decide_at(of_low, now + ROUND_INTERVAL),
+            !low.decide_at(low_round, now + ROUND_INTERVAL),
             "the round timed out"
         );
-        assert!(low.decide_at(of_low, now));
+        assert!(low.decide_at(low_round, now));
         // After deciding, a node does not yield even to the lowest claim.
         low.set_claims(vec![0, 2]);
         assert!(!yields(&low, Some(0)));
@@ -375,23 +379,23 @@ mod tests {
     }
 
     /// A simulated node and the requests and responses of its current round.
-    struct Asking {
+    struct SimulatedNode {
         bootstrap: Bootstrap,
-        asks: Vec<usize>,
+        requests: Vec<usize>,
         round: Round,
-        asked: Vec<bool>,
+        is_sent: Vec<bool>,
         answers: Vec<Option<ClaimReply>>,
     }
 
-    impl Asking {
-        fn new(rng: &mut Rng, asks: Vec<usize>, now: Instant) -> Self {
+    impl SimulatedNode {
+        fn new(rng: &mut Rng, requests: Vec<usize>, now: Instant) -> Self {
             let bootstrap = bootstrap(Some(rng.next_u64()));
             Self {
                 round: bootstrap.begin_at(now),
-                asked: vec![false; asks.len()],
-                answers: vec![None; asks.len()],
+                is_sent: vec![false; requests.len()],
+                answers: vec![None; requests.len()],
                 bootstrap,
-                asks,
+                requests,
             }
         }
 
@@ -401,11 +405,11 @@ mod tests {
             let claims = answers.clone().filter_map(|answer| answer.claim).collect();
             let all = answers.clone().all(|answer| answer.yields);
             self.bootstrap.set_claims(claims);
-            let founds = all && self.bootstrap.decide_at(self.round, now);
+            let bootstraps = all && self.bootstrap.decide_at(self.round, now);
             self.round = self.bootstrap.begin_at(now);
-            self.asked.fill(false);
+            self.is_sent.fill(false);
             self.answers.fill(None);
-            founds
+            bootstraps
         }
     }
 
@@ -413,43 +417,46 @@ mod tests {
     /// all nodes, or one seed.
     #[test]
     fn two_nodes_never_both_bootstrap() {
-        let mut founded_in = 0;
+        let mut bootstrapped_runs = 0;
         for seed in 0..3_000 {
             let mut rng = Rng::new(seed);
             let nodes = 2 + rng.index(3);
-            let asks = |at: usize| match seed % 3 {
+            let requests = |at: usize| match seed % 3 {
                 0 => (0..nodes).filter(|&other| other != at).collect(),
                 1 => (0..nodes).collect(),
                 _ => vec![0],
             };
             let mut now = Instant::now();
-            let mut all: Vec<Asking> = (0..nodes)
-                .map(|at| Asking::new(&mut rng, asks(at), now))
+            let mut all: Vec<SimulatedNode> = (0..nodes)
+                .map(|at| SimulatedNode::new(&mut rng, requests(at), now))
                 .collect();
-            let mut founders = Vec::new();
+            let mut bootstrappers = Vec::new();
             for _ in 0..800 {
                 now += Duration::from_millis(rng.index(100) as u64);
                 let at = rng.index(nodes);
                 // Restart a node that has not bootstrapped.
-                if rng.index(100) == 0 && !founders.contains(&at) {
-                    all[at] = Asking::new(&mut rng, asks(at), now);
+                if rng.index(100) == 0 && !bootstrappers.contains(&at) {
+                    all[at] = SimulatedNode::new(&mut rng, requests(at), now);
                 }
-                let index = rng.index(all[at].asks.len());
+                let index = rng.index(all[at].requests.len());
                 let claim = all[at].bootstrap.claim();
-                if !all[at].asked[index] {
-                    let answer = all[all[at].asks[index]].bootstrap.answer(claim, now);
+                if !all[at].is_sent[index] {
+                    let answer = all[all[at].requests[index]].bootstrap.answer(claim, now);
                     all[at].answers[index] = Some(answer);
-                    all[at].asked[index] = true;
+                    all[at].is_sent[index] = true;
                 }
                 let has_all = all[at].answers.iter().all(Option::is_some);
-                if has_all && rng.index(2) == 0 && all[at].end_round(now) && !founders.contains(&at)
+                if has_all
+                    && rng.index(2) == 0
+                    && all[at].end_round(now)
+                    && !bootstrappers.contains(&at)
                 {
-                    founders.push(at);
+                    bootstrappers.push(at);
                 }
             }
-            assert!(founders.len() <= 1, "seed {seed}: {founders:?}");
-            founded_in += usize::from(!founders.is_empty());
+            assert!(bootstrappers.len() <= 1, "seed {seed}: {bootstrappers:?}");
+            bootstrapped_runs += usize::from(!bootstrappers.is_empty());
         }
-        assert!(founded_in > 2_000, "{founded_in}");
+        assert!(bootstrapped_runs > 2_000, "{bootstrapped_runs}");
     }
 }

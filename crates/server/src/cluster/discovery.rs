@@ -53,7 +53,7 @@ fn is_usable(bound: &str, known: &str) -> bool {
     };
     match ip(bound) {
         Some(all) if all.is_unspecified() => false,
-        Some(own) if own.is_loopback() => {
+        Some(own_address) if own_address.is_loopback() => {
             known.is_empty() || ip(known).is_some_and(|known| known.is_loopback())
         }
         _ => true,
@@ -79,9 +79,9 @@ impl OwnAddresses {
         let Some(known) = known else {
             return self.member.clone();
         };
-        let choose = |at: usize, own: &String, known: &String| {
-            if self.is_given[at] || is_usable(own, known) {
-                own.clone()
+        let choose = |at: usize, own_address: &String, known: &String| {
+            if self.is_given[at] || is_usable(own_address, known) {
+                own_address.clone()
             } else {
                 known.clone()
             }
@@ -103,7 +103,7 @@ struct TaskState {
     /// term, because a restart may bring a newer build.
     unsupported: BTreeSet<(u64, u64)>,
     /// Consecutive rounds in which the node was not ready.
-    troubled: u32,
+    unready_rounds: u32,
     /// Time of the next search, and the backoff after it.
     search: Option<(Instant, Duration)>,
     /// Number of times that a leader did not list this node as a member.
@@ -113,10 +113,10 @@ struct TaskState {
 }
 
 impl TaskState {
-    fn warn(&mut self, what: String) {
-        if self.last_warning != what {
-            tracing::warn!("{what}");
-            self.last_warning = what;
+    fn warn(&mut self, message: String) {
+        if self.last_warning != message {
+            tracing::warn!("{message}");
+            self.last_warning = message;
         }
     }
 
@@ -147,56 +147,56 @@ async fn round(cluster: &Arc<Cluster>, join: &[String], memory: &mut TaskState) 
     let status = cluster.node.status();
     let (me, members) = (status.node, &status.membership.nodes);
     let known = members.get(&me);
-    let here = cluster.here.to_advertise(known);
-    let is_moved = known.is_some_and(|known| *known != here);
-    if cluster.is_troubled() {
-        memory.troubled += 1;
-        if memory.troubled % (4 * UNREADY_ROUNDS) == UNREADY_ROUNDS {
+    let own_addresses = cluster.own_addresses.to_advertise(known);
+    let is_moved = known.is_some_and(|known| *known != own_addresses);
+    if cluster.is_unready() {
+        memory.unready_rounds += 1;
+        if memory.unready_rounds % (4 * UNREADY_ROUNDS) == UNREADY_ROUNDS {
             // Peers may have lost the announcement, or moved.
             memory.announced.clear();
         }
     } else {
-        (memory.troubled, memory.unknown) = (0, 0);
+        (memory.unready_rounds, memory.unknown) = (0, 0);
         cluster.set_removed(None);
     }
     if is_moved && status.leader == Some(me) {
         let moved = cluster
             .node
-            .change_members(MemberChange::UpdateAddresses(me, here.clone()));
+            .change_members(MemberChange::UpdateAddresses(me, own_addresses.clone()));
         if let Err(error) = moved.await {
             tracing::debug!(%error, "cannot update this node's address in the membership");
         }
     }
     let needs_announcement = |id: &u64| {
-        let leads = is_moved
+        let is_leader = is_moved
             && status.leader == Some(*id)
             && !memory.unsupported.contains(&(*id, status.term));
-        *id != me && (leads || memory.announced.get(id) != Some(&here))
+        *id != me && (is_leader || memory.announced.get(id) != Some(&own_addresses))
     };
     let ids: Vec<u64> = members.keys().copied().filter(needs_announcement).collect();
     let recipients = ids
         .iter()
-        .map(|&id| cluster.node.announce_address(id, here.clone()));
-    let mut away = BTreeSet::new();
+        .map(|&id| cluster.node.announce_address(id, own_addresses.clone()));
+    let mut unreachable = BTreeSet::new();
     for (id, answer) in ids.iter().copied().zip(join_all(recipients).await) {
         match answer {
-            Ok(Some(AddressUpdateResponse::Refused(why))) => {
+            Ok(Some(AddressUpdateResponse::Refused(reason))) => {
                 let known = known.map_or("", |known| &known.address);
                 memory.warn(format!(
-                    "the cluster keeps the address {known} for this node and rejected {}: {why}",
-                    here.address
+                    "the cluster keeps the address {known} for this node and rejected {}: {reason}",
+                    own_addresses.address
                 ));
             }
             Ok(Some(_)) => {
-                memory.announced.insert(id, here.clone());
+                memory.announced.insert(id, own_addresses.clone());
             }
             Ok(None) => {
-                memory.announced.insert(id, here.clone());
+                memory.announced.insert(id, own_addresses.clone());
                 memory.unsupported.insert((id, status.term));
             }
             Err(error) => {
                 tracing::debug!(node = id, %error, "cannot announce this node's address");
-                away.insert(id);
+                unreachable.insert(id);
             }
         }
     }
@@ -207,10 +207,10 @@ async fn round(cluster: &Arc<Cluster>, join: &[String], memory: &mut TaskState) 
              leadership to a node with this build (firn cluster transfer), or upgrade the leader"
         ));
     }
-    let is_lost = memory.troubled >= UNREADY_ROUNDS;
-    if (!away.is_empty() || is_lost) && memory.is_due() {
-        search(cluster, join, &status, &here, memory).await;
-    } else if away.is_empty() && !is_lost {
+    let is_lost = memory.unready_rounds >= UNREADY_ROUNDS;
+    if (!unreachable.is_empty() || is_lost) && memory.is_due() {
+        search(cluster, join, &status, &own_addresses, memory).await;
+    } else if unreachable.is_empty() && !is_lost {
         memory.search = None;
     }
 }
@@ -220,16 +220,16 @@ async fn search(
     cluster: &Arc<Cluster>,
     join: &[String],
     status: &Status,
-    here: &Member,
+    own_addresses: &Member,
     memory: &mut TaskState,
 ) {
     let members = &status.membership.nodes;
     let mut addresses: BTreeSet<&str> = join.iter().map(String::as_str).collect();
     addresses.extend(members.values().map(|member| &*member.http));
-    let is_other = |address: &&str| !address.is_empty() && *address != here.http;
+    let is_other = |address: &&str| !address.is_empty() && *address != own_addresses.http;
     let asked = addresses.into_iter().filter(is_other);
-    let ask = cluster.client();
-    let asked = asked.map(|at| ask.get::<ClusterReply>(at, "/v1/cluster", REQUEST_TIMEOUT));
+    let client = cluster.client();
+    let asked = asked.map(|at| client.get::<ClusterReply>(at, "/v1/cluster", REQUEST_TIMEOUT));
     let replies = join_all(asked).await;
     let ours = cluster.identity.cluster.to_string();
     let (mut leader, mut is_known) = (None, false);
@@ -241,22 +241,22 @@ async fn search(
         for other in &reply.members {
             let known = members.get(&other.node).map(|known| &known.address);
             // The responder knows its own address best, and may have newer addresses for other nodes.
-            let is_news = other.node != status.node && known != Some(&other.peer);
-            if is_news && !other.peer.is_empty() {
+            let is_new_address = other.node != status.node && known != Some(&other.peer);
+            if is_new_address && !other.peer.is_empty() {
                 transport.add_address(other.node, &other.peer);
             }
         }
-        let leads = reply.role == "leader" && reply.trouble.is_none();
-        if leads && reply.members.iter().any(|other| other.node == status.node) {
+        let is_leader = reply.role == "leader" && reply.trouble.is_none();
+        if is_leader && reply.members.iter().any(|other| other.node == status.node) {
             is_known = true;
-        } else if leads {
+        } else if is_leader {
             leader = Some(reply.node);
         }
     }
     if is_known {
         memory.unknown = 0;
         cluster.set_removed(None);
-    } else if let Some(leader) = leader.filter(|_| memory.troubled >= UNREADY_ROUNDS) {
+    } else if let Some(leader) = leader.filter(|_| memory.unready_rounds >= UNREADY_ROUNDS) {
         memory.unknown += 1;
         if memory.unknown >= REMOVAL_CONFIRMATIONS {
             cluster.set_removed(Some(format!(
@@ -294,18 +294,18 @@ mod tests {
             http: format!("10.0.0.1:{port}"),
             resp: String::new(),
         };
-        let mut here = OwnAddresses {
+        let mut own_addresses = OwnAddresses {
             member: member(2),
             is_given: [false; 3],
         };
         let known = member(1);
-        assert_eq!(here.to_advertise(None), member(2));
-        let announced = here.to_advertise(Some(&known));
+        assert_eq!(own_addresses.to_advertise(None), member(2));
+        let announced = own_addresses.to_advertise(Some(&known));
         assert_eq!(
             (&*announced.address, &*announced.http),
             ("0.0.0.0:1", "10.0.0.1:2")
         );
-        here.is_given[0] = true;
-        assert_eq!(here.to_advertise(Some(&known)), member(2));
+        own_addresses.is_given[0] = true;
+        assert_eq!(own_addresses.to_advertise(Some(&known)), member(2));
     }
 }

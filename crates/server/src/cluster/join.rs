@@ -33,7 +33,7 @@ const MAX_HOPS: usize = 3;
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Refused {
     /// The node is unreachable or there is no leader. The request can be retried.
-    Later(String),
+    Retry(String),
     /// The contacted node is not a member of a cluster.
     NoCluster(String),
     /// The cluster rejected the request permanently.
@@ -43,7 +43,7 @@ enum Refused {
 /// Posts to `address`, following leader redirects, and returns the body of a successful response. `socket`, if given,
 /// selects one of the addresses that `address` resolves to.
 async fn ask_leader(
-    ask: &NodeClient,
+    client: &NodeClient,
     (address, mut socket): (&str, Option<SocketAddr>),
     path: &str,
     body: &impl Serialize,
@@ -52,15 +52,17 @@ async fn ask_leader(
     for _ in 0..MAX_HOPS {
         let answered = match socket.take() {
             Some(socket) => {
-                ask.post(socket, &address, path, body, REQUEST_TIMEOUT)
+                client
+                    .post(socket, &address, path, body, REQUEST_TIMEOUT)
                     .await
             }
             None => {
-                ask.post(&*address, &address, path, body, REQUEST_TIMEOUT)
+                client
+                    .post(&*address, &address, path, body, REQUEST_TIMEOUT)
                     .await
             }
         };
-        let (status, answer) = answered.map_err(Refused::Later)?;
+        let (status, answer) = answered.map_err(Refused::Retry)?;
         if status.is_success() {
             return Ok(answer);
         }
@@ -76,17 +78,17 @@ async fn ask_leader(
         return Err(if is(Code::Unsupported) || is(Code::RouteNotFound) {
             Refused::NoCluster(detail)
         } else if status.is_server_error() {
-            Refused::Later(detail)
+            Refused::Retry(detail)
         } else {
             Refused::Never(detail)
         });
     }
-    Err(Refused::Later(format!("{address}: no leader is known")))
+    Err(Refused::Retry(format!("{address}: no leader is known")))
 }
 
 /// The state of the node at a join address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Probed {
+enum ProbeResult {
     /// A member, or an older build that reveals its membership only in response to a join request.
     Member(SocketAddr),
     /// A node that is not a member and does not compete to bootstrap a cluster.
@@ -98,49 +100,55 @@ enum Probed {
 }
 
 async fn probe_socket(
-    ask: &NodeClient,
+    client: &NodeClient,
     socket: SocketAddr,
     address: &str,
     claim: Option<u64>,
-) -> (Probed, Option<u64>) {
+) -> (ProbeResult, Option<u64>) {
     let (path, body) = ("/v1/cluster/claim", ClaimBody { claim });
-    let (status, answer) = match ask.post(socket, address, path, &body, PROBE_TIMEOUT).await {
+    let (status, answer) = match client
+        .post(socket, address, path, &body, PROBE_TIMEOUT)
+        .await
+    {
         Ok(answer) => answer,
-        Err(detail) => return (Probed::Unreachable(detail), None),
+        Err(detail) => return (ProbeResult::Unreachable(detail), None),
     };
     if status.is_success() {
         return match serde_json::from_slice::<ClaimReply>(&answer) {
-            Ok(reply) if reply.member => (Probed::Member(socket), None),
-            Ok(reply) if reply.yields || claim.is_none() => (Probed::Free, reply.claim),
+            Ok(reply) if reply.member => (ProbeResult::Member(socket), None),
+            Ok(reply) if reply.yields || claim.is_none() => (ProbeResult::Free, reply.claim),
             Ok(reply) => {
                 let detail = format!(
                     "{address} is bootstrapping the cluster or has yielded to another node, or its join \
                      setting does not list this node"
                 );
-                (Probed::Other(detail), reply.claim)
+                (ProbeResult::Other(detail), reply.claim)
             }
-            Err(error) => (Probed::Unreachable(format!("{address}: {error}")), None),
+            Err(error) => (
+                ProbeResult::Unreachable(format!("{address}: {error}")),
+                None,
+            ),
         };
     }
     let problem: Problem = serde_json::from_slice(&answer).unwrap_or_default();
     let is = |code: Code| problem.code == code.name();
     let found = if is(Code::Unauthenticated) {
         let detail = "authentication required: give both nodes the same join_token_file";
-        Probed::Unreachable(format!("{address}: {detail}"))
+        ProbeResult::Unreachable(format!("{address}: {detail}"))
     } else if is(Code::RouteNotFound) {
-        Probed::Member(socket)
+        ProbeResult::Member(socket)
     } else if is(Code::Unsupported) {
-        Probed::Free
+        ProbeResult::Free
     } else {
-        Probed::Unreachable(format!("{address}: {status}: {}", problem.detail))
+        ProbeResult::Unreachable(format!("{address}: {status}: {}", problem.detail))
     };
     (found, None)
 }
 
 /// Probes every IP address of one `--join` entry, some of which may be unused. Returns the most significant state and
 /// all claims seen.
-async fn probe(ask: &NodeClient, address: &str, claim: Option<u64>) -> (Probed, Vec<u64>) {
-    let unreachable = |detail| (Probed::Unreachable(detail), Vec::new());
+async fn probe(client: &NodeClient, address: &str, claim: Option<u64>) -> (ProbeResult, Vec<u64>) {
+    let unreachable = |detail| (ProbeResult::Unreachable(detail), Vec::new());
     let sockets: Vec<SocketAddr> = match timeout(PROBE_TIMEOUT, lookup_host(address)).await {
         Ok(Ok(sockets)) => sockets.collect(),
         Ok(Err(error)) => return unreachable(format!("cannot resolve {address}: {error}")),
@@ -148,12 +156,12 @@ async fn probe(ask: &NodeClient, address: &str, claim: Option<u64>) -> (Probed, 
     };
     let probes = sockets
         .iter()
-        .map(|&socket| probe_socket(ask, socket, address, claim));
-    let rank = |found: &Probed| match found {
-        Probed::Member(_) => 0,
-        Probed::Other(_) => 1,
-        Probed::Free => 2,
-        Probed::Unreachable(_) => 3,
+        .map(|&socket| probe_socket(client, socket, address, claim));
+    let rank = |found: &ProbeResult| match found {
+        ProbeResult::Member(_) => 0,
+        ProbeResult::Other(_) => 1,
+        ProbeResult::Free => 2,
+        ProbeResult::Unreachable(_) => 3,
     };
     let (found, claims): (Vec<_>, Vec<_>) = join_all(probes).await.into_iter().unzip();
     match found.into_iter().min_by_key(rank) {
@@ -181,20 +189,22 @@ pub async fn join(
     };
     loop {
         let round = bootstrap.begin();
-        let ask = bootstrap.ask();
-        let probes = addresses.iter().map(|at| probe(ask, at, bootstrap.claim()));
+        let client = bootstrap.client();
+        let probes = addresses
+            .iter()
+            .map(|at| probe(client, at, bootstrap.claim()));
         let (found, claims): (Vec<_>, Vec<_>) = join_all(probes).await.into_iter().unzip();
         bootstrap.set_claims(claims.concat());
         let (mut waits, mut others) = (Vec::new(), Vec::new());
         for (address, found) in addresses.iter().zip(found) {
             match found {
-                Probed::Free => {}
-                Probed::Other(detail) => others.push(detail),
-                Probed::Unreachable(detail) => waits.push(detail),
-                Probed::Member(at) => {
+                ProbeResult::Free => {}
+                ProbeResult::Other(detail) => others.push(detail),
+                ProbeResult::Unreachable(detail) => waits.push(detail),
+                ProbeResult::Member(at) => {
                     // Pass the host name too, because TLS verifies the certificate against it.
                     let at = (&**address, Some(at));
-                    match ask_leader(ask, at, "/v1/cluster/members", &body).await {
+                    match ask_leader(client, at, "/v1/cluster/members", &body).await {
                         Ok(answer) => {
                             let reply: JoinReply = serde_json::from_slice(&answer)
                                 .map_err(|error| format!("{address}: {error}"))?;
@@ -207,7 +217,7 @@ pub async fn join(
                         }
                         Err(Refused::Never(detail)) => return Err(detail),
                         Err(Refused::NoCluster(_)) => {}
-                        Err(Refused::Later(detail)) => waits.push(detail),
+                        Err(Refused::Retry(detail)) => waits.push(detail),
                     }
                 }
             }
@@ -246,7 +256,7 @@ pub async fn become_voter(cluster: std::sync::Weak<Cluster>, addresses: Vec<Stri
         if !is_member || cluster.unready_reason().is_some() {
             continue;
         }
-        let (leader, ask) = (cluster.leader_http(), cluster.client().clone());
+        let (leader, client) = (cluster.leader_http(), cluster.client().clone());
         drop(cluster);
         let body = NodeBody {
             node: Some(me),
@@ -254,7 +264,7 @@ pub async fn become_voter(cluster: std::sync::Weak<Cluster>, addresses: Vec<Stri
         };
         for address in leader.iter().chain(&addresses) {
             let at = (&**address, None);
-            match ask_leader(&ask, at, "/v1/cluster/promote", &body).await {
+            match ask_leader(&client, at, "/v1/cluster/promote", &body).await {
                 Ok(_) => {
                     tracing::info!(node = me, "promoted to voter");
                     break;

@@ -127,7 +127,7 @@ pub struct Cluster {
     thread: Mutex<Option<NodeThread>>,
     network: Arc<dyn Network>,
     identity: Identity,
-    here: OwnAddresses,
+    own_addresses: OwnAddresses,
     client: NodeClient,
     /// Why the node cannot serve reads now.
     unready_reason: Mutex<Option<String>>,
@@ -210,10 +210,10 @@ pub fn start(
     env: Env,
     log_env: Env,
     options: NodeOptions,
-    (identity, here, ask): (Identity, OwnAddresses, NodeClient),
+    (identity, own_addresses, ask): (Identity, OwnAddresses, NodeClient),
     network: Arc<dyn Network>,
 ) -> std::result::Result<Cluster, firn_replica::Error> {
-    let world = NodeEnv {
+    let node_env = NodeEnv {
         env,
         log_env,
         transport: network.transport(),
@@ -227,7 +227,7 @@ pub fn start(
                 firn_replica::Error::Failed(format!("cannot create the runtime: {error}"))
             })?,
     };
-    let thread = Node::start_thread(options, world, runtime)?;
+    let thread = Node::start_thread(options, node_env, runtime)?;
     let node = thread.node().clone();
     network.attach(node.clone());
     Ok(Cluster {
@@ -235,7 +235,7 @@ pub fn start(
         thread: Mutex::new(Some(thread)),
         network,
         identity,
-        here,
+        own_addresses,
         client: ask,
         unready_reason: Mutex::new(Some("the node has just started".into())),
         removed: Mutex::default(),
@@ -293,7 +293,7 @@ impl Cluster {
             match self.node.initialize(members).await {
                 // Already initialized: the node had not loaded its log yet when `status` was read.
                 Err(firn_replica::Error::InvalidArgument(_)) => {}
-                begun => return begun,
+                started_at => return started_at,
             }
         }
         Ok(())
@@ -311,21 +311,21 @@ impl Cluster {
         Some(self.removed.lock().clone().unwrap_or(trouble))
     }
 
-    fn is_troubled(&self) -> bool {
+    fn is_unready(&self) -> bool {
         self.unready_reason.lock().is_some()
     }
 
-    fn set_removed(&self, what: Option<String>) {
-        let before = std::mem::replace(&mut *self.removed.lock(), what.clone());
-        if let Some(what) = what.filter(|_| before.is_none()) {
-            tracing::error!("{what}");
+    fn set_removed(&self, reason: Option<String>) {
+        let before = std::mem::replace(&mut *self.removed.lock(), reason.clone());
+        if let Some(reason) = reason.filter(|_| before.is_none()) {
+            tracing::error!("{reason}");
         }
     }
 
     /// Returns the addresses that this node advertises.
     pub(crate) fn advertised(&self) -> Member {
         let status = self.node.status();
-        self.here
+        self.own_addresses
             .to_advertise(status.membership.nodes.get(&status.node))
     }
 
@@ -333,9 +333,9 @@ impl Cluster {
     pub async fn failed(&self) -> String {
         let mut failure = self.failure.subscribe();
         loop {
-            let why = failure.borrow_and_update().clone();
-            if let Some(why) = why {
-                return why;
+            let reason = failure.borrow_and_update().clone();
+            if let Some(reason) = reason {
+                return reason;
             }
             // Cannot fail: `self` owns the sender.
             let _ = failure.changed().await;
@@ -363,11 +363,11 @@ impl Cluster {
             .nodes
             .iter()
             .map(|(&id, member)| {
-                let is_me = id == status.node;
+                let is_self = id == status.node;
                 // The membership may not have this node's current addresses yet.
-                let here = is_me.then(|| self.here.to_advertise(Some(member)));
-                let member = here.as_ref().unwrap_or(member);
-                let has = if is_me {
+                let own_addresses = is_self.then(|| self.own_addresses.to_advertise(Some(member)));
+                let member = own_addresses.as_ref().unwrap_or(member);
+                let has = if is_self {
                     status.last_index
                 } else {
                     status.progress.get(&id).copied().flatten()
@@ -392,7 +392,7 @@ impl Cluster {
                         .filter(|_| is_leader)
                         .map(|(last, has)| last.saturating_sub(has)),
                     heard_ms: contact
-                        .filter(|_| is_leader && !is_me)
+                        .filter(|_| is_leader && !is_self)
                         .map(|ago| u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)),
                     knows_level: self.node.supported_version(id),
                 }
@@ -414,7 +414,7 @@ impl Cluster {
     }
 
     /// Returns the status if this node is the leader, and an error otherwise.
-    fn lead(&self) -> Result<Status> {
+    fn require_leader(&self) -> Result<Status> {
         let status = self.node.status();
         if status.leader == Some(status.node) && status.role == Role::Leader {
             return Ok(status);
@@ -460,7 +460,7 @@ impl Cluster {
     /// This node is not the leader, the ID or address belongs to a member, or an address is malformed.
     pub async fn admit(&self, member: Member, requested_id: Option<u64>) -> Result<u64> {
         let _one_at_a_time = self.admitting.lock().await;
-        let status = self.lead()?;
+        let status = self.require_leader()?;
         for (name, address) in [
             ("peer", &member.address),
             ("http", &member.http),
@@ -533,7 +533,7 @@ impl Cluster {
     /// # Errors
     /// This node is not the leader, or the member does not exist or has not caught up.
     pub async fn promote(&self, id: u64) -> Result<()> {
-        let status = self.lead()?;
+        let status = self.require_leader()?;
         if status.membership.is_voter(id) && status.membership.voters.len() == 1 {
             return Ok(());
         }
@@ -546,7 +546,7 @@ impl Cluster {
     /// # Errors
     /// This node is not the leader, the member does not exist, or the remaining voters would have no quorum.
     pub async fn demote(&self, id: u64) -> Result<()> {
-        self.lead()?;
+        self.require_leader()?;
         self.change(MemberChange::Demote(BTreeSet::from([id])))
             .await
     }
@@ -557,7 +557,7 @@ impl Cluster {
     /// This node is not the leader, the member does not exist, or (without `force`) the remaining voters would have no
     /// reachable quorum.
     pub async fn remove(&self, id: u64, force: bool) -> Result<()> {
-        self.lead()?;
+        self.require_leader()?;
         let ids = BTreeSet::from([id]);
         self.change(if force {
             MemberChange::ForceRemove(ids)
@@ -572,7 +572,7 @@ impl Cluster {
     /// # Errors
     /// This node is not the leader, no other voter is available, or the target did not become leader.
     pub async fn transfer(&self, to: Option<u64>) -> Result<u64> {
-        let status = self.lead()?;
+        let status = self.require_leader()?;
         let to = match to {
             Some(to) => to,
             None => {
@@ -599,7 +599,7 @@ impl Cluster {
     /// # Errors
     /// This node is not the leader, or a member is unreachable or does not support the version.
     pub async fn upgrade(&self) -> Result<u16> {
-        self.lead()?;
+        self.require_leader()?;
         let raised = self.node.upgrade().await;
         raised.map_err(|error| match error {
             firn_replica::Error::NotLeader { leader } => self.not_leader(leader),

@@ -57,8 +57,8 @@ impl NetworkBuilder for Sockets {
         identity: Identity,
         dir: &Path,
     ) -> Result<Arc<dyn Network>, String> {
-        let home = DataDir::open(Arc::clone(&env.fs), dir, identity.node, &*env.entropy);
-        let home = home.map_err(|error| error.to_string())?;
+        let data_dir = DataDir::open(Arc::clone(&env.fs), dir, identity.node, &*env.entropy);
+        let data_dir = data_dir.map_err(|error| error.to_string())?;
         let cluster = firn_peer::ClusterId(identity.cluster.to_bytes());
         let tls = match &self.tls {
             Some(files) => Some(Tls::load(env, files.clone()).map_err(|e| e.to_string())?),
@@ -67,7 +67,7 @@ impl NetworkBuilder for Sockets {
         let options = PeerOptions {
             tls: tls.clone(),
             insecure: self.insecure,
-            ..PeerOptions::new(cluster, identity.node, home.incarnation())
+            ..PeerOptions::new(cluster, identity.node, data_dir.incarnation())
         };
         let options = options.with_timing(&self.timing);
         let runtime = tokio::runtime::Builder::new_current_thread()
@@ -76,13 +76,13 @@ impl NetworkBuilder for Sockets {
             .map_err(|error| error.to_string())?;
         let handle = runtime.handle().clone();
         let address = self.address.lock().clone();
-        let made = Peers::new(options, env, dir, handle.clone()).and_then(|peers| {
+        let created = Peers::new(options, env, dir, handle.clone()).and_then(|peers| {
             let listening = || runtime.block_on(peers.listen(&address));
             let listener = tokio::task::block_in_place(listening)?;
             Ok((peers, listener))
         });
-        let (peers, listener) = match made {
-            Ok(made) => made,
+        let (peers, listener) = match created {
+            Ok(created) => created,
             Err(error) => {
                 // Dropping a runtime blocks, which is not allowed in a task.
                 runtime.shutdown_background();

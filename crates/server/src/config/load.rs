@@ -22,7 +22,7 @@ pub fn load(
     flags: &[(String, String)],
 ) -> Result<Config, ConfigError> {
     let mut config = Config::default();
-    let mut of_file = Vec::new();
+    let mut file_settings = Vec::new();
     if let Some(path) = file {
         #[allow(
             clippy::disallowed_methods,
@@ -32,7 +32,7 @@ pub fn load(
         let origin = path.display().to_string();
         let bytes = bytes.or_else(|e| refuse(&origin, e.to_string()))?;
         let text = firn_api::text::decode_saved(&bytes).or_else(|e| refuse(&origin, e))?;
-        of_file = config.apply_toml(&origin, &text)?;
+        file_settings = config.apply_toml(&origin, &text)?;
     }
     // Sorted, so that the error reported first is deterministic.
     let mut env: BTreeMap<_, _> = env.into_iter().collect();
@@ -47,7 +47,11 @@ pub fn load(
         let before = (setting.get)(&config);
         (setting.set)(&mut config, value).or_else(|e| refuse(setting.env, e))?;
         let (key, after) = (setting.key, (setting.get)(&config));
-        if before != after && of_file.iter().any(|of_file| of_file == key) {
+        if before != after
+            && file_settings
+                .iter()
+                .any(|file_settings| file_settings == key)
+        {
             let note = format!("{name} overrides {key} in the configuration file");
             config.notes.push(note);
         }
@@ -94,9 +98,9 @@ const COMMAND_VARIABLES: &[&str] = &[
 ];
 
 fn is_ours(name: &str, value: &str) -> bool {
-    let is_of_another =
+    let is_other_variable =
         COMMAND_VARIABLES.contains(&name) || typed::is_kubernetes_variable(name, value);
-    name.starts_with("FIRN_") && !is_of_another
+    name.starts_with("FIRN_") && !is_other_variable
 }
 
 impl Config {
@@ -137,7 +141,7 @@ impl Config {
             if value.is_empty() {
                 continue;
             }
-            let bare = matches!(setting.metavar, "BOOL" | "COUNT");
+            let bare = matches!(setting.metavar, "BOOL" | "COUNT") || setting.key == "node_id";
             page.push_str(&format!("{name} = "));
             if bare {
                 page.push_str(&value);
@@ -195,7 +199,9 @@ fn flatten(
 fn nearest<'a>(typed: &str, known: impl Iterator<Item = &'a str>) -> String {
     let best = known.map(|name| (distance(typed, name), name)).min();
     match best {
-        Some((far, name)) if far <= name.len().min(typed.len()).div_ceil(3).min(4) => {
+        Some((dissimilar, name))
+            if dissimilar <= name.len().min(typed.len()).div_ceil(3).min(4) =>
+        {
             format!("; did you mean {name:?}?")
         }
         _ => String::new(),
@@ -258,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_beat_variables_beat_the_file() {
+    fn flags_override_variables_which_override_the_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("firn.toml");
         std::fs::write(
@@ -294,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn errors_name_the_invalid_setting() {
         for (text, part) in [
             (
                 "memroy = 1",
@@ -344,8 +350,8 @@ mod tests {
 
     #[test]
     fn only_similar_names_are_suggested() {
-        for far in ["tls", "port", "host", "verbose", "replicas", "log.file"] {
-            let error = toml(&format!("{far} = 1")).unwrap_err().to_string();
+        for dissimilar in ["tls", "port", "host", "verbose", "replicas", "log.file"] {
+            let error = toml(&format!("{dissimilar} = 1")).unwrap_err().to_string();
             assert!(!error.contains("did you mean"), "{error}");
         }
         for near in ["htpp", "memori", "log.levl", "limits.rates", "drain_timeot"] {
@@ -355,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn listeners_are_a_list_in_the_file_and_words_elsewhere() {
+    fn listeners_parse_from_a_toml_array_or_a_string() {
         let config = toml("dialect = [\"000=[::1]:1\", \"query/a=b:2\"]").unwrap();
         let env = pairs(&[("FIRN_DIALECT", "kv-json=[::1]:1, 003/a=b:2")]);
         assert_eq!(config, load(None, env, &[]).unwrap());
@@ -363,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_printed_is_read_back() {
+    fn printed_configuration_round_trips() {
         let config = Config {
             insecure: true,
             data_dir: "a \"b\"".into(),

@@ -59,7 +59,7 @@ settings! {
     "http_dialect" "FIRN_HTTP_DIALECT" "--http-dialect" "NAME" "native"
         "API served at the http address: native, kv-json, put-read, v1-raw, query, kv-verbs or auto. Append \
          /NAMESPACE to select a dialect's namespace."
-        http_dialect speech;
+        http_dialect listener_api;
     "dialect" "FIRN_DIALECT" "--dialect" "NAME=ADDR" ""
         "Additional HTTP listener and its dialect, such as kv-json=127.0.0.1:8081 or \
          kv-json/shop=127.0.0.1:8081. Separate several with commas, or repeat the flag."
@@ -127,7 +127,7 @@ settings! {
         "Comma-separated HTTP addresses of other nodes. A new node joins their cluster. An existing node uses \
          them to find peers whose addresses have changed."
         join addresses;
-    "node_id" "FIRN_NODE_ID" "--node-id" "COUNT" "0"
+    "node_id" "FIRN_NODE_ID" "--node-id" "ID" "0"
         "Node ID that a new node requests. It must never have been used. 0 lets the cluster assign one."
         node_id count;
     "cluster_id" "FIRN_CLUSTER_ID" "--cluster-id" "ID" ""
@@ -203,7 +203,7 @@ settings! {
     "changefeed.age" "FIRN_CHANGEFEED_AGE" "--changefeed-age" "DURATION" "10m"
         "Maximum age of the log retained for watches, within changefeed.bytes."
         changefeed_age time;
-    "backup.to" "FIRN_BACKUP_TO" "--backup-to" "PLACE" ""
+    "backup.to" "FIRN_BACKUP_TO" "--backup-to" "DESTINATION" ""
         "Destination for continuous backups: a directory, s3://bucket/path, gs://bucket/path or \
          az://container/path. Each store needs its own destination. All nodes of a cluster use the same one."
         backup.to optional_text;
@@ -344,18 +344,18 @@ kinds! {
             _ => Err(format!("{text:?} is not an address: write host:port, as 127.0.0.1:8080")),
         },
         String::clone;
-    speech ListenerApi, ListenerApi::parse, ListenerApi::to_string;
+    listener_api ListenerApi, ListenerApi::parse, ListenerApi::to_string;
     listeners Vec<Listener>,
         |text| text
             .split(',')
             .map(str::trim)
             .filter(|one| !one.is_empty())
             .map(|one| {
-                let Some((speech, address)) = one.rsplit_once('=') else {
+                let Some((listener_api, address)) = one.rsplit_once('=') else {
                     return Err(format!("{one:?} is not a listener: write NAME=host:port"));
                 };
-                let (speech, address) = (ListenerApi::parse(speech)?, super::address::read(address)?);
-                Ok(Listener { api: speech, address })
+                let (listener_api, address) = (ListenerApi::parse(listener_api)?, super::address::read(address)?);
+                Ok(Listener { api: listener_api, address })
             })
             .collect(),
         |list| list

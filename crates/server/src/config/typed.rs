@@ -10,7 +10,7 @@ use firn_io::Env;
 const FOREVER: Duration = Duration::from_secs(30 * 365 * 24 * 3_600);
 
 /// Converts a timeout setting, where zero means no limit, to a duration.
-pub(super) fn or_forever(limit: Duration) -> Duration {
+pub(super) fn zero_as_unlimited(limit: Duration) -> Duration {
     match limit {
         Duration::ZERO => FOREVER,
         limit => limit,
@@ -59,11 +59,11 @@ pub fn unquote_variable(value: &str) -> &str {
         let rest = line.strip_prefix(quote)?;
         rest.strip_suffix(quote)
     });
-    let meant = bare.unwrap_or(line);
-    if meant != value && Path::new(value).exists() {
+    let unquoted = bare.unwrap_or(line);
+    if unquoted != value && Path::new(value).exists() {
         return value;
     }
-    meant
+    unquoted
 }
 
 /// Expands a leading `~` to `home`, which shells do only at the start of a word. A path that exists as written is left
@@ -95,10 +95,10 @@ pub(super) fn is_kubernetes_variable(name: &str, value: &str) -> bool {
     name.match_indices("_PORT_").any(|(at, infix)| {
         let mut words = name[at + infix.len()..].split('_');
         let (port, protocol) = (words.next(), words.next());
-        let (what, end) = (words.next(), words.next());
+        let (keyword, end) = (words.next(), words.next());
         port.is_some_and(is_port)
             && matches!(protocol, Some("TCP" | "UDP" | "SCTP"))
-            && matches!(what, None | Some("PROTO" | "PORT" | "ADDR"))
+            && matches!(keyword, None | Some("PROTO" | "PORT" | "ADDR"))
             && end.is_none()
     })
 }
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn files_of_variables_come_with_quotes_and_from_windows() {
+    fn env_files_may_have_quotes_and_crlf() {
         let want = with(&[("FIRN_DATA_DIR", "/x/data"), ("FIRN_RESP", "off")]);
         for (dir, resp) in [
             ("/x/data\r", "off\r"),
@@ -175,7 +175,10 @@ mod tests {
 
     #[test]
     fn a_zero_timeout_disables_the_limit() {
-        assert_eq!(or_forever(Duration::from_secs(1)), Duration::from_secs(1));
-        assert!(or_forever(Duration::ZERO) > Duration::from_secs(1 << 29));
+        assert_eq!(
+            zero_as_unlimited(Duration::from_secs(1)),
+            Duration::from_secs(1)
+        );
+        assert!(zero_as_unlimited(Duration::ZERO) > Duration::from_secs(1 << 29));
     }
 }

@@ -46,15 +46,21 @@ impl Config {
         for (key, value, min) in [
             ("memory", self.memory_bytes, 8 << 20),
             ("limits.header_bytes", self.header_bytes, 8 << 10),
-            ("limits.connections", self.connections, 1),
-            ("limits.streams", self.streams, 1),
-            ("limits.page_entries", limits.page_entries, 1),
-            ("limits.rate_clients", limits.rate_clients, 1),
             ("cluster.log_bytes", self.cluster_log_bytes, 1 << 20),
-            ("backup.keep_count", self.backup.keep_count, 1),
         ] {
             if value < min {
-                return refuse(key, format!("{value} is less than {min}"));
+                return refuse(key, format!("must be at least {}", size::print(min)));
+            }
+        }
+        for (key, value) in [
+            ("limits.connections", self.connections),
+            ("limits.streams", self.streams),
+            ("limits.page_entries", limits.page_entries),
+            ("limits.rate_clients", limits.rate_clients),
+            ("backup.keep_count", self.backup.keep_count),
+        ] {
+            if value == 0 {
+                return refuse(key, "must be at least 1");
             }
         }
         for (key, is_given) in [
@@ -88,8 +94,8 @@ impl Config {
                 return refuse(key, "this setting works only with tls_cert and tls_key");
             }
         }
-        let (election, least) = (self.election_timeout, Duration::from_millis(100));
-        if !(least..=Duration::from_secs(60)).contains(&election) {
+        let (election, min_timeout) = (self.election_timeout, Duration::from_millis(100));
+        if !(min_timeout..=Duration::from_secs(60)).contains(&election) {
             let detail = format!("{} is not between 100ms and 1m", duration::print(election));
             return refuse("cluster.election_timeout", detail);
         }

@@ -40,8 +40,8 @@ pub(super) async fn handle(call: &mut Call<'_>) -> DialectReply {
         "/healthz" | "/metrics" => return v1_raw::handle(call).await,
         "/" => {
             let keyed = Params::parse(call.raw_query(), BadEscape::Keep).joined("key");
-            let greets = matches!(*call.method(), Method::GET | Method::HEAD);
-            return match keyed.is_none() && greets {
+            let is_get_or_head = matches!(*call.method(), Method::GET | Method::HEAD);
+            return match keyed.is_none() && is_get_or_head {
                 true => kv_verbs::handle(call).await,
                 false => query::handle(call).await,
             };
@@ -59,8 +59,8 @@ pub(super) async fn handle(call: &mut Call<'_>) -> DialectReply {
             Ok(false) => kv_json::handle(call).await,
         };
     }
-    let loose = path.get(..4);
-    if loose.is_some_and(|head| head.eq_ignore_ascii_case("/kv/")) {
+    let path_prefix = path.get(..4);
+    if path_prefix.is_some_and(|head| head.eq_ignore_ascii_case("/kv/")) {
         return kv_verbs::handle(call).await;
     }
     plain::route_not_found()

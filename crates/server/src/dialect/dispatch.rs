@@ -66,13 +66,13 @@ impl DialectHandler {
             }
             _ => Ok(None),
         };
-        let (guest, known) = match &known {
-            Ok(guest) => (guest.as_deref().unwrap_or(frontend), Ok(())),
+        let (handler, known) = match &known {
+            Ok(handler) => (handler.as_deref().unwrap_or(frontend), Ok(())),
             Err(error) => (frontend, Err(error.clone())),
         };
         let mut call = Call {
-            frontend: guest,
-            speaker: self,
+            frontend: handler,
+            dialect_handler: self,
             parts: &parts,
             incoming: &mut incoming,
             received: None,
@@ -87,7 +87,7 @@ impl DialectHandler {
             // Server-wide checks fail in the native error format, not the dialect's.
             Err(error) => {
                 let mut reply = problem::reply(&error, parts.uri.path());
-                if call.is_for_pages() {
+                if call.allows_cross_origin() {
                     v1_raw::add_cors_headers(&parts, &mut reply);
                 }
                 DialectReply::new(error.code, reply)
@@ -98,7 +98,7 @@ impl DialectHandler {
         let answer = answer.reserve_memory(&frontend.service, parts.uri.path());
         let DialectReply { mut reply, code } = answer;
         let code = code.map_or("ok", Code::name);
-        running.waited(incoming.waited());
+        running.add_client_wait(incoming.client_wait());
         running.reply_started();
         if !discard_body(&parts, incoming, code).await {
             let close = HeaderValue::from_static("close");
@@ -113,21 +113,21 @@ impl DialectHandler {
 
 impl Call<'_> {
     /// Returns whether cross-origin requests are allowed, which only `v1-raw` supports.
-    fn is_for_pages(&self) -> bool {
-        let dialect = self.speaker.dialect;
+    fn allows_cross_origin(&self) -> bool {
+        let dialect = self.dialect_handler.dialect;
         dialect == Dialect::V1Raw || dialect == Dialect::Auto && self.is_v1()
     }
 
     async fn answer(&mut self, session: &Session) -> DialectReply {
-        let dialect = self.speaker.dialect;
-        if !self.is_for_pages()
+        let dialect = self.dialect_handler.dialect;
+        if !self.allows_cross_origin()
             && let Err(error) = self.frontend.check_origin(self.parts)
         {
             return DialectReply::new(error.code, problem::reply(&error, self.path()));
         }
         match dialect {
             Dialect::KvJson => {
-                let numbers = &self.speaker.numbers;
+                let numbers = &self.dialect_handler.numbers;
                 let rate = Rate {
                     requests: numbers.rate_requests,
                     window: numbers.rate_window,

@@ -16,7 +16,7 @@ pub(crate) fn decode(raw: &str, plus: bool) -> Option<Vec<u8>> {
 }
 
 /// Like [`decode`], but keeps invalid escapes literally.
-pub(crate) fn decode_kept(raw: &str, plus: bool) -> Vec<u8> {
+pub(crate) fn decode_lenient(raw: &str, plus: bool) -> Vec<u8> {
     scan(raw, plus, true).unwrap_or_default()
 }
 
@@ -58,7 +58,7 @@ impl Params {
         for pair in raw.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             if bad == BadEscape::Keep {
-                pairs.push((decode_kept(name, true), decode_kept(value, true)));
+                pairs.push((decode_lenient(name, true), decode_lenient(value, true)));
             } else if !pair.contains(';')
                 && let (Some(name), Some(value)) = (decode(name, true), decode(value, true))
             {
@@ -122,14 +122,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_encoded_is_decoded(bytes in proptest::collection::vec(any::<u8>(), 0..40)) {
+        fn encoding_round_trips(bytes in proptest::collection::vec(any::<u8>(), 0..40)) {
             let text = firn_api::text::percent_encode(&bytes, false);
             prop_assert_eq!(decode(&text, true), Some(bytes.clone()));
-            prop_assert_eq!(decode_kept(&text, true), bytes);
+            prop_assert_eq!(decode_lenient(&text, true), bytes);
         }
 
         #[test]
-        fn any_query_is_taken_apart(text in any::<String>()) {
+        fn arbitrary_queries_parse_without_panic(text in any::<String>()) {
             Params::parse(&text, BadEscape::Keep);
             Params::parse(&text, BadEscape::Drop);
         }

@@ -35,9 +35,13 @@ pub(super) fn too_many() -> DialectReply {
 
 pub(super) async fn handle(call: &mut Call<'_>) -> DialectReply {
     let path = call.path();
-    let tidy = cleaned(path);
-    if tidy != path || path == "/kv" {
-        let mut to = if path == "/kv" { "/kv/".into() } else { tidy };
+    let normalized = cleaned(path);
+    if normalized != path || path == "/kv" {
+        let mut to = if path == "/kv" {
+            "/kv/".into()
+        } else {
+            normalized
+        };
         if let Some(query) = call.parts.uri.query() {
             to = format!("{to}?{query}");
         }
@@ -98,13 +102,13 @@ pub(super) async fn handle(call: &mut Call<'_>) -> DialectReply {
 async fn get(call: &mut Call<'_>, key: Vec<u8>) -> DialectReply {
     match call.get(key.clone()).await {
         Ok(Some(value)) => {
-            let room = match call.reserve_rendered(&key, &value) {
-                Ok(room) => room,
+            let reservation = match call.reserve_rendered(&key, &value) {
+                Ok(reservation) => reservation,
                 Err(error) => return plain::service_error(&error, FAILED_READ),
             };
             let mut body = Vec::with_capacity(key.len() + value.len() + 24);
             push_pair(&mut body, &key, &value, push_page_safe);
-            drop(room);
+            drop(reservation);
             body.push(b'\n');
             DialectReply::ok(json_bytes(StatusCode::OK, body))
         }
@@ -115,8 +119,8 @@ async fn get(call: &mut Call<'_>, key: Vec<u8>) -> DialectReply {
 
 async fn range(call: &mut Call<'_>, start: &[u8], end: &[u8]) -> DialectReply {
     if start.is_empty() || end.is_empty() {
-        let what = "Missing start or end key in query";
-        return plain::bad_request(Code::InvalidArgument, what);
+        let message = "Missing start or end key in query";
+        return plain::bad_request(Code::InvalidArgument, message);
     }
     match call.range(start, end, Shape::Object).await {
         Ok(body) => DialectReply::ok(plain::with_body(StatusCode::OK, JSON, body)),
@@ -171,8 +175,8 @@ async fn batch(call: &mut Call<'_>) -> DialectReply {
     if read.is_err() || wrong {
         return not_json();
     }
-    let hollow = |(key, value): &(String, String)| key.is_empty() || value.is_empty();
-    if entries.iter().any(hollow) {
+    let has_empty_field = |(key, value): &(String, String)| key.is_empty() || value.is_empty();
+    if entries.iter().any(has_empty_field) {
         let status = StatusCode::INTERNAL_SERVER_ERROR;
         return plain::line(Code::InvalidArgument, status, FAILED_BATCH);
     }
@@ -219,18 +223,18 @@ pub(super) fn fields<const N: usize>(
 
 /// The path without `//`, `/./` and `/../`.
 fn cleaned(path: &str) -> String {
-    let mut kept: Vec<&str> = Vec::new();
+    let mut segments: Vec<&str> = Vec::new();
     for segment in path.split('/') {
         match segment {
             "" | "." => {}
             ".." => {
-                kept.pop();
+                segments.pop();
             }
-            _ => kept.push(segment),
+            _ => segments.push(segment),
         }
     }
     let mut out = String::with_capacity(path.len() + 1);
-    for segment in &kept {
+    for segment in &segments {
         out.push('/');
         out.push_str(segment);
     }
@@ -245,8 +249,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_are_tidied() {
-        for (path, tidy) in [
+    fn paths_are_normalized() {
+        for (path, normalized) in [
             ("/", "/"),
             ("/kv/", "/kv/"),
             ("/kv//dbl", "/kv/dbl"),
@@ -255,7 +259,7 @@ mod tests {
             ("/..", "/"),
             ("/kv/p/q", "/kv/p/q"),
         ] {
-            assert_eq!(cleaned(path), tidy);
+            assert_eq!(cleaned(path), normalized);
         }
     }
 

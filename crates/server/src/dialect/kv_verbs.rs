@@ -112,9 +112,9 @@ async fn body(call: &mut Call<'_>) -> Result<Body, DialectReply> {
     if let Some(coding) = header(CONTENT_ENCODING)
         && !coding.eq_ignore_ascii_case("identity")
     {
-        let what = format!("unsupported content encoding \"{coding}\"");
+        let message = format!("unsupported content encoding \"{coding}\"");
         let status = StatusCode::UNSUPPORTED_MEDIA_TYPE;
-        return Err(short(Code::InvalidEncoding, status, &what));
+        return Err(short(Code::InvalidEncoding, status, &message));
     }
     let bytes = call.body(BODY_NAME, MAX_BODY_BYTES).await;
     let bytes = bytes.map_err(|error| refused(&error))?;
@@ -152,8 +152,11 @@ fn parse(bytes: &[u8]) -> Result<Body, SyntaxError> {
         })?,
         Kind::Array => json.skip()?,
         _ => {
-            let what = "neither an object nor an array";
-            return Err(SyntaxError { at: 0, what });
+            let message = "neither an object nor an array";
+            return Err(SyntaxError {
+                at: 0,
+                what: message,
+            });
         }
     }
     json.end()?;
@@ -208,7 +211,7 @@ async fn route(call: &mut Call<'_>, body: Body) -> DialectReply {
         return DialectReply::ok(plain::with_body(StatusCode::OK, kind, body));
     }
     if !first.eq_ignore_ascii_case("kv") || more {
-        return nowhere(call);
+        return route_not_found(call);
     }
     let post = call.method() == Method::POST;
     match (verb.as_str(), key.filter(|key| !key.is_empty())) {
@@ -217,16 +220,16 @@ async fn route(call: &mut Call<'_>, body: Body) -> DialectReply {
         ("read-range", None) if reads && key.is_none() => range(call).await,
         ("read", Some(key)) if reads => match key_of(key) {
             Ok(key) => read(call, key).await,
-            Err(what) => long(&what),
+            Err(message) => long(&message),
         },
         ("delete", Some(key)) if call.method() == Method::DELETE => match key_of(key) {
             Ok(key) => match call.delete(key).await {
                 Ok(()) => ok("{\"status\":\"deleted\"}"),
                 Err(error) => refused(&error),
             },
-            Err(what) => long(&what),
+            Err(message) => long(&message),
         },
-        _ => nowhere(call),
+        _ => route_not_found(call),
     }
 }
 
@@ -277,13 +280,13 @@ async fn batch(call: &mut Call<'_>, items: Items) -> DialectReply {
 async fn read(call: &mut Call<'_>, key: Vec<u8>) -> DialectReply {
     match call.get(key.clone()).await {
         Ok(Some(value)) => {
-            let room = match call.reserve_rendered(&key, &value) {
-                Ok(room) => room,
+            let reservation = match call.reserve_rendered(&key, &value) {
+                Ok(reservation) => reservation,
                 Err(error) => return refused(&error),
             };
             let mut body = Vec::with_capacity(key.len() + value.len() + 24);
             push_pair(&mut body, &key, &value, push_plain);
-            drop(room);
+            drop(reservation);
             ok(body)
         }
         Ok(None) => DialectReply {
@@ -344,7 +347,7 @@ fn broken(code: Code) -> DialectReply {
     short(code, status, "Internal server error")
 }
 
-fn nowhere(call: &Call<'_>) -> DialectReply {
+fn route_not_found(call: &Call<'_>) -> DialectReply {
     let target = match call.parts.uri.query() {
         Some(query) => Cow::Owned(format!("{}?{query}", call.path())),
         None => Cow::Borrowed(call.path()),
@@ -381,7 +384,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bodies_are_taken_apart() {
+    fn bodies_are_parsed() {
         let text = |s: &str| Field::Text(s.into());
         let body = parse(b"{\"key\":\"k\",\"value\":5,\"x\":{}}").unwrap();
         assert_eq!((body.key, body.value), (text("k"), Field::Other));

@@ -30,7 +30,7 @@ const BUFFER_BYTES: usize = 64 << 10;
 #[derive(Debug)]
 pub struct Loopback {
     frontend: Arc<RequestHandler>,
-    speaker: Option<Arc<DialectHandler>>,
+    dialect_handler: Option<Arc<DialectHandler>>,
 }
 
 impl Loopback {
@@ -70,20 +70,23 @@ impl Loopback {
             is_encrypted: false,
             started: env.clock.monotonic(),
         });
-        let (frontend, speaker) = (
+        let (frontend, dialect_handler) = (
             Arc::new(RequestHandler::new(&frontend, Caller::UNRESTRICTED)),
             None,
         );
-        Self { frontend, speaker }
+        Self {
+            frontend,
+            dialect_handler,
+        }
     }
 
     /// Switches the front end to `dialect`.
     #[must_use]
     pub fn with_dialect(self, dialect: Dialect) -> Self {
         let numbers = DialectLimits::default();
-        let speaker = DialectHandler::new(dialect, DEFAULT_NAMESPACE.into(), numbers, None);
+        let dialect_handler = DialectHandler::new(dialect, DEFAULT_NAMESPACE.into(), numbers, None);
         Self {
-            speaker: Some(Arc::new(speaker)),
+            dialect_handler: Some(Arc::new(dialect_handler)),
             ..self
         }
     }
@@ -97,16 +100,21 @@ impl Loopback {
     pub async fn exchange(&self, bytes: &[u8]) -> Vec<u8> {
         let (client, server) = tokio::io::duplex(BUFFER_BYTES);
         let (mut from, mut to) = tokio::io::split(client);
-        let (frontend, speaker) = (Arc::clone(&self.frontend), self.speaker.clone());
+        let (frontend, dialect_handler) =
+            (Arc::clone(&self.frontend), self.dialect_handler.clone());
         let session = Arc::new(Session::default());
         let activity = Arc::new(Activity::default());
         let service = service_fn(move |request| {
             let (frontend, activity) = (Arc::clone(&frontend), Arc::clone(&activity));
-            let (speaker, session) = (speaker.clone(), Arc::clone(&session));
+            let (dialect_handler, session) = (dialect_handler.clone(), Arc::clone(&session));
             async move {
-                let reply = match speaker {
+                let reply = match dialect_handler {
                     None => frontend.handle(request, activity).await,
-                    Some(speaker) => speaker.handle(&frontend, request, activity, &session).await,
+                    Some(dialect_handler) => {
+                        dialect_handler
+                            .handle(&frontend, request, activity, &session)
+                            .await
+                    }
                 };
                 Ok::<_, std::convert::Infallible>(reply)
             }

@@ -129,7 +129,7 @@ fn retry_after(reply: &mut Reply, error: &Error) {
 #[derive(Debug)]
 struct Call<'a> {
     frontend: &'a RequestHandler,
-    speaker: &'a DialectHandler,
+    dialect_handler: &'a DialectHandler,
     parts: &'a Parts,
     incoming: &'a mut Upload,
     /// The body, once it has been read.
@@ -218,7 +218,7 @@ impl<'a> Call<'a> {
 
     async fn get(&mut self, key: impl Into<Bytes>) -> Result<Option<Bytes>> {
         self.op = "get";
-        let (service, ns) = (&self.frontend.service, &self.speaker.namespace);
+        let (service, ns) = (&self.frontend.service, &self.dialect_handler.namespace);
         let entry = service.get(ns, key.into(), Consistency::default()).await?;
         Ok(entry.map(|entry| Bytes::from_owner(entry.value)))
     }
@@ -250,7 +250,7 @@ impl<'a> Call<'a> {
         value: Option<Bytes>,
         condition: Option<Condition>,
     ) -> Result<()> {
-        let (service, ns) = (&self.frontend.service, &self.speaker.namespace);
+        let (service, ns) = (&self.frontend.service, &self.dialect_handler.namespace);
         let write = Write {
             key,
             value,
@@ -282,7 +282,7 @@ impl<'a> Call<'a> {
                 condition: None,
             })
             .collect();
-        let (service, ns) = (&self.frontend.service, &self.speaker.namespace);
+        let (service, ns) = (&self.frontend.service, &self.dialect_handler.namespace);
         let durability = service.default_durability();
         service.batch(ns, ops, durability).await.map(drop)
     }
@@ -305,7 +305,7 @@ impl<'a> Call<'a> {
             return Ok(render::empty_range(shape));
         }
         let query = RangeQuery {
-            namespace: self.speaker.namespace.clone(),
+            namespace: self.dialect_handler.namespace.clone(),
             range: inclusive(start, end, self.frontend.service.limits().key_bytes),
             ..RangeQuery::default()
         };

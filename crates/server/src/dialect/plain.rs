@@ -25,16 +25,16 @@ pub(crate) fn with_body(status: StatusCode, kind: HeaderValue, body: ReplyBody) 
 }
 
 /// Builds a one-line error reply, with `nosniff` so that browsers treat it as text.
-pub(crate) fn line(code: Code, status: StatusCode, what: &str) -> DialectReply {
-    let mut reply = with_body(status, TEXT, ReplyBody::full(format!("{what}\n")));
+pub(crate) fn line(code: Code, status: StatusCode, message: &str) -> DialectReply {
+    let mut reply = with_body(status, TEXT, ReplyBody::full(format!("{message}\n")));
     let nosniff = HeaderValue::from_static("nosniff");
     reply.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, nosniff);
     DialectReply::new(code, reply)
 }
 
 /// Builds a 400 reply.
-pub(crate) fn bad_request(code: Code, what: &str) -> DialectReply {
-    line(code, StatusCode::BAD_REQUEST, what)
+pub(crate) fn bad_request(code: Code, message: &str) -> DialectReply {
+    line(code, StatusCode::BAD_REQUEST, message)
 }
 
 /// Builds the 404 reply for an unknown path.
@@ -51,12 +51,12 @@ pub(crate) fn route_not_found() -> DialectReply {
 pub(crate) fn service_error(error: &Error, words: &str) -> DialectReply {
     error.log("request failed");
     let status = error.code.http_status();
-    let what = match status {
+    let message = match status {
         500 => words,
         _ => error.detail.as_str(),
     };
     let status = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    let mut answer = line(error.code, status, what);
+    let mut answer = line(error.code, status, message);
     retry_after(&mut answer.reply, error);
     answer
 }

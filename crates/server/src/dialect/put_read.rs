@@ -181,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn value_stands_in_for_data() {
+    fn value_is_an_alias_for_data() {
         let read = |text: &str| entry(&mut Json::new(text.as_bytes(), Utf8::EachByte));
         let good = |text: &str| read(text).unwrap().unwrap().1;
         assert_eq!(good("{\"key\":\"k\",\"value\":\"v\"}"), "v");

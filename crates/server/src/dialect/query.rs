@@ -111,7 +111,7 @@ fn chunked(bytes: impl Into<Bytes>) -> ReplyBody {
     ReplyBody::chunks(Box::new(Chunked(bytes.into())))
 }
 
-fn nothing(status: StatusCode) -> Reply {
+fn empty_reply(status: StatusCode) -> Reply {
     let mut reply = Reply::new(chunked(Bytes::new()));
     *reply.status_mut() = status;
     reply
@@ -119,12 +119,12 @@ fn nothing(status: StatusCode) -> Reply {
 
 /// Builds an error reply with an empty body.
 fn status_only(code: Code, status: StatusCode) -> DialectReply {
-    DialectReply::new(code, nothing(status))
+    DialectReply::new(code, empty_reply(status))
 }
 
 fn done(outcome: Result<(), Error>) -> DialectReply {
     match outcome {
-        Ok(()) => DialectReply::ok(nothing(StatusCode::OK)),
+        Ok(()) => DialectReply::ok(empty_reply(StatusCode::OK)),
         Err(error) => refused(&error),
     }
 }
@@ -136,7 +136,7 @@ fn refused(error: &Error) -> DialectReply {
     if status == StatusCode::INTERNAL_SERVER_ERROR {
         return status_only(error.code, status);
     }
-    let mut reply = nothing(status);
+    let mut reply = empty_reply(status);
     *reply.body_mut() = chunked(format!("{}\n", error.detail));
     let kind = HeaderValue::from_static("text/plain; charset=utf-8");
     reply.headers_mut().insert(CONTENT_TYPE, kind);
@@ -155,7 +155,7 @@ async fn batch(call: &mut Call<'_>) -> DialectReply {
     let read = lists(&mut Json::new(&body, Utf8::Refuse), &check_count);
     call.forget(body);
     match read {
-        Err(_) | Ok(Lists::Wrong) => broken(),
+        Err(_) | Ok(Lists::WrongShape) => broken(),
         Ok(Lists::Null) => uneven(),
         Ok(Lists::Both(keys, values)) if keys.len() != values.len() => uneven(),
         Ok(Lists::Both(keys, values)) => {
@@ -170,10 +170,10 @@ async fn batch(call: &mut Call<'_>) -> DialectReply {
 enum Lists {
     Both(Vec<String>, Vec<String>),
     Null,
-    Wrong,
+    WrongShape,
 }
 
-fn lists(json: &mut Json<'_>, room: &dyn Fn(usize) -> bool) -> Result<Lists, SyntaxError> {
+fn lists(json: &mut Json<'_>, reserve: &dyn Fn(usize) -> bool) -> Result<Lists, SyntaxError> {
     let (mut keys, mut values) = (None, None);
     match json.kind()? {
         Kind::Null => {
@@ -195,7 +195,7 @@ fn lists(json: &mut Json<'_>, room: &dyn Fn(usize) -> bool) -> Result<Lists, Syn
             json.array(&mut |json| {
                 match json.string_or_kind()? {
                     // The batch is already too large and will be rejected.
-                    Ok(_) if !room(texts.len()) => {}
+                    Ok(_) if !reserve(texts.len()) => {}
                     Ok(text) => texts.push(text),
                     Err(_) => wrong = true,
                 }
@@ -206,13 +206,13 @@ fn lists(json: &mut Json<'_>, room: &dyn Fn(usize) -> bool) -> Result<Lists, Syn
         })?,
         _ => {
             json.skip()?;
-            return Ok(Lists::Wrong);
+            return Ok(Lists::WrongShape);
         }
     }
     json.end()?;
     Ok(match (keys, values) {
         (Some(keys), Some(values)) => Lists::Both(keys, values),
-        _ => Lists::Wrong,
+        _ => Lists::WrongShape,
     })
 }
 
@@ -234,7 +234,7 @@ mod tests {
             "[]",
             "{\"Keys\":1,\"Values\":[]}",
         ] {
-            assert_eq!(read(wrong), Ok(Lists::Wrong), "{wrong}");
+            assert_eq!(read(wrong), Ok(Lists::WrongShape), "{wrong}");
         }
         assert!(read("{bad").is_err() && read("").is_err());
         assert!(read("{\"Keys\":[],\"Values\":[]} x").is_err());

@@ -113,7 +113,7 @@ pub(crate) enum Shape {
 }
 
 impl Shape {
-    fn around(self) -> (&'static [u8], &'static [u8]) {
+    fn delimiters(self) -> (&'static [u8], &'static [u8]) {
         match self {
             Self::Object | Self::Base64Object => (b"{", b"}\n"),
             Self::Values => (b"[", b"]"),
@@ -186,7 +186,7 @@ const CHUNK_BYTES: usize = 128 << 10;
 
 /// Renders a range as a complete body if it is small, and as a stream otherwise.
 pub(crate) async fn range(service: &Service, query: RangeQuery, shape: Shape) -> Result<ReplyBody> {
-    let (begin, _) = shape.around();
+    let (begin, _) = shape.delimiters();
     let sink = Rows {
         shape,
         out: begin.to_vec(),
@@ -199,7 +199,7 @@ pub(crate) async fn range(service: &Service, query: RangeQuery, shape: Shape) ->
     if rest.is_none() && shape != Shape::Values {
         return Ok(ReplyBody::full(chunk));
     }
-    let state = rest.map_or(State::Done, State::Resting);
+    let state = rest.map_or(State::Done, State::Idle);
     Ok(ReplyBody::chunks(Box::new(Stream {
         ready: chunk,
         state,
@@ -208,7 +208,7 @@ pub(crate) async fn range(service: &Service, query: RangeQuery, shape: Shape) ->
 
 /// Renders an empty range.
 pub(crate) fn empty_range(shape: Shape) -> ReplyBody {
-    let (begin, end) = shape.around();
+    let (begin, end) = shape.delimiters();
     let both = [begin, end].concat();
     match shape {
         Shape::Values => ReplyBody::chunks(Box::new(Chunked(both.into()))),
@@ -216,19 +216,19 @@ pub(crate) fn empty_range(shape: Shape) -> ReplyBody {
     }
 }
 
-type Filled = (Box<RangeScan<Rows>>, Result<()>);
+type RenderedChunk = (Box<RangeScan<Rows>>, Result<()>);
 
-fn fill_now(mut walk: Box<RangeScan<Rows>>) -> Filled {
+fn fill_now(mut walk: Box<RangeScan<Rows>>) -> RenderedChunk {
     let outcome = walk.fill(CHUNK_BYTES);
     (walk, outcome)
 }
 
 /// Takes the rendered bytes from a scan, and returns the scan too if it is not finished.
-fn take((mut walk, outcome): Filled) -> Result<(Bytes, Option<Box<RangeScan<Rows>>>)> {
+fn take((mut walk, outcome): RenderedChunk) -> Result<(Bytes, Option<Box<RangeScan<Rows>>>)> {
     outcome?;
     let mut chunk = std::mem::take(&mut walk.sink.out);
     if walk.is_done() {
-        chunk.extend_from_slice(walk.sink.shape.around().1);
+        chunk.extend_from_slice(walk.sink.shape.delimiters().1);
         return Ok((chunk.into(), None));
     }
     walk.sink.out = Vec::with_capacity(CHUNK_BYTES + 4096);
@@ -245,8 +245,8 @@ struct Stream {
 
 #[derive(Debug)]
 enum State {
-    Resting(Box<RangeScan<Rows>>),
-    Filling(JoinHandle<Filled>),
+    Idle(Box<RangeScan<Rows>>),
+    Rendering(JoinHandle<RenderedChunk>),
     Done,
 }
 
@@ -262,13 +262,13 @@ impl Chunks for Stream {
             }
             match std::mem::replace(&mut self.state, State::Done) {
                 State::Done => return Poll::Ready(Ok(Bytes::new())),
-                State::Resting(walk) => {
+                State::Idle(walk) => {
                     let job = spawn_counted(request, move || fill_now(walk));
-                    self.state = State::Filling(job);
+                    self.state = State::Rendering(job);
                 }
-                State::Filling(mut job) => {
+                State::Rendering(mut job) => {
                     let Poll::Ready(filled) = Pin::new(&mut job).poll(cx) else {
-                        self.state = State::Filling(job);
+                        self.state = State::Rendering(job);
                         return Poll::Pending;
                     };
                     let filled = filled.map_err(io::Error::other)?;
@@ -277,7 +277,7 @@ impl Chunks for Stream {
                         io::Error::other(error)
                     })?;
                     self.ready = chunk;
-                    self.state = rest.map_or(State::Done, State::Resting);
+                    self.state = rest.map_or(State::Done, State::Idle);
                 }
             }
         }
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn each_writer_escapes_its_own() {
+    fn each_writer_applies_its_own_escapes() {
         let text = "<&>'\"+`\\/\u{e9}\u{1f600}\u{2028}\u{7f}\u{8}\u{1}\n";
         assert_eq!(
             pushed(push_page_safe, text.as_bytes()),
@@ -342,7 +342,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_text_is_json_again(text in any::<String>()) {
+        fn arbitrary_text_renders_as_valid_json(text in any::<String>()) {
             for push in [push_page_safe as Push, push_ascii, push_plain] {
                 let json = pushed(push, text.as_bytes());
                 prop_assert_eq!(&serde_json::from_str::<String>(&json).unwrap(), &text);

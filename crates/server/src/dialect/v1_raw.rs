@@ -91,15 +91,15 @@ async fn route(call: &mut Call<'_>) -> DialectReply {
                 let begin = call.frontend.service.clock().monotonic();
                 let answer = one(call, key).await;
                 let end = call.frontend.service.clock().monotonic();
-                let took = end.saturating_sub(begin);
-                let counters = &call.speaker.counters;
-                counters.note(call.op, call.method(), &answer, took);
+                let elapsed = end.saturating_sub(begin);
+                let counters = &call.dialect_handler.counters;
+                counters.record_request(call.op, call.method(), &answer, elapsed);
                 answer
             }
             Ok(None) => plain::route_not_found(),
             Err(()) => {
-                let what = "400 Bad Request: a % in the path is no escape";
-                plain::bad_request(Code::InvalidEncoding, what)
+                let message = "400 Bad Request: a % in the path is no escape";
+                plain::bad_request(Code::InvalidEncoding, message)
             }
         },
     }
@@ -109,7 +109,7 @@ async fn one(call: &mut Call<'_>, key: Vec<u8>) -> DialectReply {
     match *call.method() {
         Method::PUT => {
             call.op = "put";
-            let numbers = &call.speaker.numbers;
+            let numbers = &call.dialect_handler.numbers;
             if key.len() as u64 > numbers.key_bytes {
                 return plain::bad_request(Code::KeyTooLarge, "key too large");
             }
@@ -136,8 +136,8 @@ async fn one(call: &mut Call<'_>, key: Vec<u8>) -> DialectReply {
                 DialectReply::ok(reply)
             }
             // An oversized key cannot exist, so it is reported as not found.
-            Ok(None) => nothing(),
-            Err(error) if error.code == Code::KeyTooLarge => nothing(),
+            Ok(None) => empty_reply(),
+            Err(error) if error.code == Code::KeyTooLarge => empty_reply(),
             Err(error) => plain::service_error(&error, FAILED),
         },
         Method::DELETE => match call.delete(key).await {
@@ -151,7 +151,7 @@ async fn one(call: &mut Call<'_>, key: Vec<u8>) -> DialectReply {
     }
 }
 
-fn nothing() -> DialectReply {
+fn empty_reply() -> DialectReply {
     DialectReply {
         code: Some(Code::NotFound),
         ..plain::route_not_found()
@@ -172,13 +172,13 @@ fn not_allowed(methods: &[Method]) -> DialectReply {
 /// Extracts the key from a path under `/v1/`. Returns `None` if there is no key, and an error for an invalid escape.
 fn key_of(path: &str) -> Result<Option<Vec<u8>>, ()> {
     let decoded = decode(path, false).ok_or(())?;
-    let usual = escape(&decoded) == path;
-    let whole = if usual {
+    let is_canonical = escape(&decoded) == path;
+    let full_key = if is_canonical {
         decoded
     } else {
         path.as_bytes().to_vec()
     };
-    let key = whole.strip_prefix(b"/v1/").unwrap_or_default();
+    let key = full_key.strip_prefix(b"/v1/").unwrap_or_default();
     let one = !key.is_empty() && !key.contains(&b'/');
     Ok(one.then(|| key.to_vec()))
 }
@@ -199,11 +199,11 @@ fn escape(path: &[u8]) -> String {
 
 async fn page(call: &Call<'_>) -> DialectReply {
     let metrics = std::sync::Arc::clone(&call.frontend.metrics);
-    let own = call.speaker.counters.page();
+    let dialect_metrics = call.dialect_handler.counters.page();
     let page = call.frontend.service.blocking(move || {
         let internal =
             |e: std::fmt::Error| firn_service::error::Error::new(Code::Internal, e.to_string());
-        Ok(own.map_err(internal)? + &metrics.prometheus_page().map_err(internal)?)
+        Ok(dialect_metrics.map_err(internal)? + &metrics.prometheus_page().map_err(internal)?)
     });
     match page.await {
         Ok(page) => {
@@ -279,8 +279,14 @@ impl Default for Counters {
 }
 
 impl Counters {
-    fn note(&self, op: &'static str, method: &Method, answer: &DialectReply, took: Duration) {
-        let took = took.as_secs_f64();
+    fn record_request(
+        &self,
+        op: &'static str,
+        method: &Method,
+        answer: &DialectReply,
+        elapsed: Duration,
+    ) {
+        let elapsed = elapsed.as_secs_f64();
         let transport = "http";
         if answer.code.is_none() {
             let labels = OpLabels {
@@ -288,7 +294,7 @@ impl Counters {
                 operation: op,
             };
             self.operations.get_or_create(&labels).inc();
-            self.latencies.get_or_create(&labels).observe(took);
+            self.latencies.get_or_create(&labels).observe(elapsed);
         }
         // Clients can send arbitrary methods, but label values must be bounded.
         let known = ["PUT", "GET", "DELETE", "POST", "HEAD", "OPTIONS", "PATCH"];
@@ -300,7 +306,7 @@ impl Counters {
             endpoint: "/v1/{key}",
         };
         self.requests.get_or_create(&labels).inc();
-        self.durations.get_or_create(&labels).observe(took);
+        self.durations.get_or_create(&labels).observe(elapsed);
     }
 
     fn page(&self) -> Result<String, std::fmt::Error> {
@@ -315,7 +321,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_decoded_only_if_escaped_as_usual() {
+    fn keys_are_decoded_only_if_canonically_escaped() {
         for (path, key) in [
             ("/v1/a%2Fb", Some(&b"a%2Fb"[..])),
             ("/v1/sp%20ace", Some(b"sp ace")),

@@ -123,15 +123,15 @@ impl GrpcFrontend {
             Size::Body => (Code::BodyTooLarge, "limits.body_bytes", limits.body_bytes),
         };
         // A connection opened before the first user was created has a stale caller, and open methods need no caller.
-        let stranger = (method.need == Requirement::Open)
+        let anonymous_caller = (method.need == Requirement::Open)
             .then(|| frontend.core.serve(Caller::unauthenticated()));
         let (service, body_timeout) = (
-            stranger.as_ref().unwrap_or(&frontend.service),
+            anonymous_caller.as_ref().unwrap_or(&frontend.service),
             frontend.body_timeout,
         );
         let mut body = Upload::from(body);
         let received = receive(service, &mut body, body_timeout, code, name, limit).await;
-        running.waited(body.waited());
+        running.add_client_wait(body.client_wait());
         let received = received?;
         let reply = Self::answer(frontend, parts, received.bytes.clone(), method, running);
         let reply = reply.await;

@@ -56,8 +56,8 @@ fn is_known(name: &str) -> bool {
 
 async fn status(frontend: &HttpFrontend) -> ServingStatus {
     let (core, cluster) = (frontend.core.clone(), frontend.cluster.clone());
-    let look = move || Ok(health::ready(&core, cluster.as_deref()));
-    let checks = frontend.core.blocking(look).await;
+    let probe = move || Ok(health::ready(&core, cluster.as_deref()));
+    let checks = frontend.core.blocking(probe).await;
     match checks {
         Ok(checks) if checks.iter().all(|check| check.failure.is_none()) => ServingStatus::Serving,
         _ => ServingStatus::NotServing,

@@ -61,7 +61,7 @@ fn durability(service: &Service, number: i32) -> Result<Level> {
     })
 }
 
-fn promised(level: Level) -> i32 {
+fn durability_to_proto(level: Level) -> i32 {
     let named = match level {
         Level::Sync => Durability::Sync,
         Level::Buffered => Durability::Buffered,
@@ -155,7 +155,7 @@ pub(crate) async fn put(frontend: &RequestHandler, asked: PutRequest) -> Result<
     let done = service.write(namespace(&asked.namespace), write).await?;
     Ok(PutResponse {
         version: done.version,
-        durability: promised(done.durability),
+        durability: durability_to_proto(done.durability),
     })
 }
 
@@ -181,7 +181,7 @@ pub(crate) async fn delete(
         .await?;
     Ok(DeleteResponse {
         version: done.version,
-        durability: promised(done.durability),
+        durability: durability_to_proto(done.durability),
     })
 }
 
@@ -225,7 +225,7 @@ pub(crate) async fn batch(frontend: &RequestHandler, asked: BatchRequest) -> Res
     let versions = done.versions.into_iter().map(Option::unwrap_or_default);
     Ok(BatchResponse {
         versions: versions.collect(),
-        durability: promised(done.durability),
+        durability: durability_to_proto(done.durability),
     })
 }
 
@@ -289,6 +289,6 @@ pub(crate) async fn delete_range(
         .await?;
     Ok(DeleteRangeResponse {
         version: done.versions.first().copied().flatten().unwrap_or_default(),
-        durability: promised(done.durability),
+        durability: durability_to_proto(done.durability),
     })
 }

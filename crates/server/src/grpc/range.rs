@@ -71,7 +71,7 @@ impl ServerStreamingService<RangeRequest> for Method {
                 Ok(walk) => {
                     // Counted as cancelled unless the stream reaches its end.
                     running.set_code("cancelled");
-                    let state = State::Filling(fill(Box::new(walk), &running));
+                    let state = State::Rendering(fill(Box::new(walk), &running));
                     Ok(Answer::new(Chunks { state, running }))
                 }
                 Err(error) => {
@@ -156,14 +156,14 @@ struct Chunks {
 }
 
 enum State {
-    Filling(JoinHandle<Filled>),
+    Rendering(JoinHandle<RenderedChunk>),
     Done,
 }
 
 /// A scan and the result of rendering its latest chunk.
-type Filled = (Box<RangeScan<ProtoSink>>, Result<()>);
+type RenderedChunk = (Box<RangeScan<ProtoSink>>, Result<()>);
 
-fn fill(mut walk: Box<RangeScan<ProtoSink>>, running: &Arc<Request>) -> JoinHandle<Filled> {
+fn fill(mut walk: Box<RangeScan<ProtoSink>>, running: &Arc<Request>) -> JoinHandle<RenderedChunk> {
     spawn_counted(Some(running), move || {
         let outcome = walk.fill(CHUNK_BYTES);
         (walk, outcome)
@@ -183,9 +183,9 @@ impl Stream for Chunks {
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         match std::mem::replace(&mut self.state, State::Done) {
             State::Done => Poll::Ready(None),
-            State::Filling(mut job) => {
+            State::Rendering(mut job) => {
                 let Poll::Ready(finished) = Pin::new(&mut job).poll(cx) else {
-                    self.state = State::Filling(job);
+                    self.state = State::Rendering(job);
                     return Poll::Pending;
                 };
                 // The job is cancelled only when the runtime shuts down.
@@ -204,7 +204,7 @@ impl Stream for Chunks {
                     // An empty range is an empty stream.
                     return Poll::Ready((!chunk.is_empty()).then(|| Ok(chunk.into())));
                 }
-                self.state = State::Filling(fill(walk, &self.running));
+                self.state = State::Rendering(fill(walk, &self.running));
                 Poll::Ready(Some(Ok(chunk.into())))
             }
         }
@@ -218,7 +218,7 @@ mod tests {
     use prost::Message as _;
 
     #[test]
-    fn what_is_rendered_is_what_the_generated_code_reads_and_writes() {
+    fn rendering_matches_the_generated_codec() {
         let entries: Vec<_> = [
             (&b"a"[..], &b"value"[..], 1, None, ""),
             (b"", b"", 300, Some(0), ""),

@@ -48,8 +48,8 @@ pub(crate) fn from_error(error: &Error) -> Status {
     let mut trailers = MetadataMap::new();
     trailers.insert(CODE, MetadataValue::from_static(error.code.name()));
     // A client that retries on UNAVAILABLE would repeat the write, and might then see its condition fail.
-    let may_be_done = matches!(error.code, Code::OutcomeUnknown | Code::DeadlineExceeded);
-    if may_be_done {
+    let may_be_applied = matches!(error.code, Code::OutcomeUnknown | Code::DeadlineExceeded);
+    if may_be_applied {
         trailers.insert(PUSHBACK, MetadataValue::from_static("-1"));
     } else if let Some(ms) = error.retry_after_ms {
         details.set_retry_info(Some(Duration::from_millis(ms)));
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_detail_does_not_outgrow_what_clients_take() {
+    fn a_long_detail_fits_the_client_header_limit() {
         let status = from_error(&Error::invalid("\u{e9}".repeat(5_000)));
         assert_eq!(status.message().len(), MESSAGE_BYTES);
         assert!(status.details().len() < 4_000);

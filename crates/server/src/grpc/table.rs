@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_method_needs_what_its_route_needs() {
+    fn a_method_requires_the_same_permission_as_its_route() {
         for method in METHODS.iter().filter(|method| !method.http.is_empty()) {
             let (verb, path) = method.http.split_once(' ').unwrap();
             let target = Target::parse(path).unwrap();

@@ -219,8 +219,8 @@ mod tests {
         assert_eq!(body.size_hint().exact(), None);
         let mut next = async || poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await;
         let sent = next().await.unwrap().unwrap().into_data().unwrap();
-        let whole = message.encode_to_vec();
-        assert_eq!(sent, framed(0, whole.len() as u32, &whole));
+        let encoded = message.encode_to_vec();
+        assert_eq!(sent, framed(0, encoded.len() as u32, &encoded));
         let trailers = next().await.unwrap().unwrap().into_trailers().unwrap();
         assert_eq!(trailers.get(&STATUS), Some(&OK));
         assert_eq!(trailers.len(), 1);

@@ -125,7 +125,7 @@ struct Renderer {
 impl Sink for Renderer {
     fn change(&mut self, change: ChangeRef<'_>) -> Result<()> {
         let bytes = Bytes::copy_from_slice;
-        let what = match change.change {
+        let kind = match change.change {
             Change::Put {
                 key,
                 value,
@@ -148,7 +148,7 @@ impl Sink for Renderer {
             commit: change.commit,
             more: change.more,
             namespace: change.namespace.to_owned(),
-            change: Some(what),
+            change: Some(kind),
         };
         let len = event.encoded_len();
         self.out.reserve(len + 32);
@@ -220,7 +220,7 @@ mod tests {
     use crate::grpc::proto::WatchResponse;
 
     #[test]
-    fn what_is_rendered_is_what_the_generated_code_reads() {
+    fn rendered_events_decode_with_the_generated_codec() {
         let mut renderer = Renderer {
             out: Vec::new(),
             keys_only: false,

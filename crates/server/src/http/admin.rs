@@ -102,13 +102,19 @@ pub(crate) async fn checkpoint(
 }
 
 /// `POST /v1/admin/copies`.
-pub(crate) async fn copy(frontend: &RequestHandler, query: Option<&str>) -> Result<Reply> {
+pub(crate) async fn create_temp_checkpoint(
+    frontend: &RequestHandler,
+    query: Option<&str>,
+) -> Result<Reply> {
     Params::parse(query, &[])?;
-    Ok(json(StatusCode::CREATED, &frontend.service.copy().await?))
+    Ok(json(
+        StatusCode::CREATED,
+        &frontend.service.create_temp_checkpoint().await?,
+    ))
 }
 
 /// `GET /v1/admin/copies/{copy}/{file}`, and `DELETE` without a file.
-pub(crate) async fn copied(
+pub(crate) async fn temp_checkpoint_file(
     frontend: &RequestHandler,
     name: &str,
     file: Option<&str>,
@@ -123,7 +129,10 @@ pub(crate) async fn copied(
         params.number("offset")?.unwrap_or_default(),
         params.number("bytes")?.unwrap_or_default(),
     );
-    let bytes = frontend.service.copied(name, file, part).await?;
+    let bytes = frontend
+        .service
+        .temp_checkpoint_file(name, file, part)
+        .await?;
     let mut reply = Reply::new(ReplyBody::full(bytes));
     let kind = HeaderValue::from_static("application/octet-stream");
     reply.headers_mut().insert(CONTENT_TYPE, kind);

@@ -90,8 +90,8 @@ fn translate(service: &Core, op: BatchOp) -> Result<Op> {
             ));
         }
     };
-    let takes = |name: &str, given: bool, taken: bool| {
-        if given && !taken {
+    let check_field = |name: &str, given: bool, allowed: bool| {
+        if given && !allowed {
             return Err(Error::invalid(format!("{} takes no {name}", op.op)));
         }
         Ok(())
@@ -105,11 +105,11 @@ fn translate(service: &Core, op: BatchOp) -> Result<Op> {
         );
         return Err(Error::invalid(detail));
     }
-    takes("value", value.is_some(), puts)?;
-    takes("expiry", expires.is_some(), puts)?;
-    takes("key", key.is_some(), keyed)?;
-    takes("condition", condition.is_some(), keyed)?;
-    takes(
+    check_field("value", value.is_some(), puts)?;
+    check_field("expiry", expires.is_some(), puts)?;
+    check_field("key", key.is_some(), keyed)?;
+    check_field("condition", condition.is_some(), keyed)?;
+    check_field(
         "start, end or prefix",
         start.is_some() || end.is_some() || prefix.is_some(),
         ranges,

@@ -24,20 +24,23 @@ use crate::http::request::Request;
 #[derive(Debug)]
 pub(crate) struct Upload {
     incoming: Incoming,
-    waited: Duration,
+    client_wait: Duration,
 }
 
 impl From<Incoming> for Upload {
     fn from(incoming: Incoming) -> Self {
-        let waited = Duration::ZERO;
-        Self { incoming, waited }
+        let client_wait = Duration::ZERO;
+        Self {
+            incoming,
+            client_wait,
+        }
     }
 }
 
 impl Upload {
     /// Returns the time spent waiting for the client to send the body.
-    pub(crate) fn waited(&self) -> Duration {
-        self.waited
+    pub(crate) fn client_wait(&self) -> Duration {
+        self.client_wait
     }
 
     /// Returns whether the body has ended.
@@ -93,7 +96,7 @@ pub(crate) async fn receive(
 ) -> Result<Received> {
     let begin = service.clock().monotonic();
     let received = receive_all(service, body, idle_timeout, code, name, limit).await;
-    body.waited += service.clock().monotonic().saturating_sub(begin);
+    body.client_wait += service.clock().monotonic().saturating_sub(begin);
     let received = received?;
     match service.access().renewed(service.caller())? {
         Some(now) if !now.covers(service.caller()) => Err(Error::denied(format!(
@@ -117,7 +120,7 @@ async fn receive_all(
         return Err(Error::limit(code, name, limit, announced));
     }
     let mut received = Received::default();
-    let mut pieces = BytesMut::new();
+    let mut collected = BytesMut::new();
     let mut total = 0;
     loop {
         let Ok(frame) = tokio::time::timeout(idle_timeout, body.frame()).await else {
@@ -149,18 +152,18 @@ async fn receive_all(
             },
             Err(refused) => return Err(refused),
         }
-        if received.bytes.is_empty() && pieces.is_empty() {
+        if received.bytes.is_empty() && collected.is_empty() {
             received.bytes = data;
             continue;
         }
-        if pieces.is_empty() {
+        if collected.is_empty() {
             // The buffer grows only as bytes arrive, so a large `Content-Length` alone allocates nothing.
-            pieces.extend_from_slice(&std::mem::take(&mut received.bytes));
+            collected.extend_from_slice(&std::mem::take(&mut received.bytes));
         }
-        pieces.extend_from_slice(&data);
+        collected.extend_from_slice(&data);
     }
-    if !pieces.is_empty() {
-        received.bytes = pieces.freeze();
+    if !collected.is_empty() {
+        received.bytes = collected.freeze();
     }
     Ok(received)
 }
@@ -191,17 +194,17 @@ pub struct ReplyBody {
     /// Counts the request when the reply has been sent.
     pub(crate) request: Option<Arc<Request>>,
     /// Memory reservation for the body's bytes until they are sent.
-    room: Option<OwnedSemaphorePermit>,
+    reservation: Option<OwnedSemaphorePermit>,
 }
 
 /// Bytes that own their memory reservation. hyper drops the body once it has taken the last bytes, but drops the bytes
 /// only after writing them to the socket.
-struct Held {
+struct ReservedBytes {
     bytes: Bytes,
-    _room: OwnedSemaphorePermit,
+    _reservation: OwnedSemaphorePermit,
 }
 
-impl AsRef<[u8]> for Held {
+impl AsRef<[u8]> for ReservedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
@@ -237,7 +240,7 @@ impl ReplyBody {
         Self {
             kind: Kind::Full(bytes.into()),
             request: None,
-            room: None,
+            reservation: None,
         }
     }
 
@@ -245,7 +248,7 @@ impl ReplyBody {
         Self {
             kind: Kind::Chunks(chunks),
             request: None,
-            room: None,
+            reservation: None,
         }
     }
 
@@ -256,7 +259,7 @@ impl ReplyBody {
             Kind::Chunks(chunks) => chunks.ready_bytes(),
             Kind::Stream(_) | Kind::Task(_) => 0,
         };
-        self.room = service.budget().reserve_reply(bytes)?;
+        self.reservation = service.budget().reserve_reply(bytes)?;
         Ok(())
     }
 
@@ -270,13 +273,13 @@ impl ReplyBody {
 
     pub(crate) fn stream(walk: RangeScan<JsonSink>, path: &str) -> Self {
         let stream = EntryStream {
-            state: State::Resting(Box::new(walk)),
+            state: State::Idle(Box::new(walk)),
             path: path.into(),
         };
         Self {
             kind: Kind::Stream(Box::new(stream)),
             request: None,
-            room: None,
+            reservation: None,
         }
     }
 }
@@ -287,7 +290,7 @@ impl ReplyBody {
         Self {
             kind: Kind::Task(chunks),
             request: None,
-            room: None,
+            reservation: None,
         }
     }
 }
@@ -304,8 +307,11 @@ impl Body for ReplyBody {
         let bytes = match &mut this.kind {
             Kind::Full(bytes) => {
                 let bytes = std::mem::take(bytes);
-                match this.room.take() {
-                    Some(_room) => Bytes::from_owner(Held { bytes, _room }),
+                match this.reservation.take() {
+                    Some(_reservation) => Bytes::from_owner(ReservedBytes {
+                        bytes,
+                        _reservation,
+                    }),
                     None => bytes,
                 }
             }
@@ -413,23 +419,23 @@ struct EntryStream {
 
 #[derive(Debug)]
 enum State {
-    Resting(Box<RangeScan<JsonSink>>),
-    Filling(JoinHandle<Filled>),
+    Idle(Box<RangeScan<JsonSink>>),
+    Rendering(JoinHandle<RenderedChunk>),
     Done,
 }
 
 /// A scan and the result of rendering its latest chunk.
-type Filled = (Box<RangeScan<JsonSink>>, Result<()>);
+type RenderedChunk = (Box<RangeScan<JsonSink>>, Result<()>);
 
 impl EntryStream {
     fn poll_chunk(&mut self, cx: &mut Context<'_>, request: Option<&Arc<Request>>) -> Poll<Bytes> {
         loop {
             match std::mem::replace(&mut self.state, State::Done) {
                 State::Done => return Poll::Ready(Bytes::new()),
-                State::Resting(walk) => self.state = State::Filling(fill(walk, request)),
-                State::Filling(mut job) => {
+                State::Idle(walk) => self.state = State::Rendering(fill(walk, request)),
+                State::Rendering(mut job) => {
                     let Poll::Ready(finished) = Pin::new(&mut job).poll(cx) else {
-                        self.state = State::Filling(job);
+                        self.state = State::Rendering(job);
                         return Poll::Pending;
                     };
                     // The job is cancelled only when the runtime shuts down. The stream ends without its trailer line.
@@ -449,7 +455,7 @@ impl EntryStream {
                         Ok(()) if walk.is_done() => push_end(&mut chunk, &walk),
                         Ok(()) => {
                             walk.sink.out = Vec::with_capacity(CHUNK_BYTES + 4096);
-                            self.state = State::Filling(fill(walk, request));
+                            self.state = State::Rendering(fill(walk, request));
                         }
                     }
                     return Poll::Ready(chunk.into());
@@ -459,7 +465,10 @@ impl EntryStream {
     }
 }
 
-fn fill(mut walk: Box<RangeScan<JsonSink>>, request: Option<&Arc<Request>>) -> JoinHandle<Filled> {
+fn fill(
+    mut walk: Box<RangeScan<JsonSink>>,
+    request: Option<&Arc<Request>>,
+) -> JoinHandle<RenderedChunk> {
     spawn_counted(request, move || {
         let outcome = walk.fill(CHUNK_BYTES);
         (walk, outcome)
@@ -473,7 +482,7 @@ pub(crate) fn spawn_counted<T: Send + 'static>(
 ) -> JoinHandle<T> {
     let request = request.cloned();
     tokio::task::spawn_blocking(move || match request {
-        Some(request) => request.working(work),
+        Some(request) => request.time_processing(work),
         None => work(),
     })
 }

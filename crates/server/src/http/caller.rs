@@ -82,16 +82,16 @@ impl RequestHandler {
         }
         if !access.is_on() {
             // A connection opened before access control was known to be off still has an unauthenticated caller.
-            let is_stranger = self.service.caller().user().is_some();
+            let has_restricted_caller = self.service.caller().user().is_some();
             let unrestricted = || Arc::new(Self::new(&self.frontend, Caller::UNRESTRICTED));
-            return Ok(is_stranger.then(unrestricted));
+            return Ok(has_restricted_caller.then(unrestricted));
         }
         let (header, generation) = (headers.get(AUTHORIZATION), access.generation());
-        if let Some(seen) = &*self.seen.lock()
-            && seen.generation == generation
-            && seen.header.as_ref() == header
+        if let Some(cached_login) = &*self.cached_login.lock()
+            && cached_login.generation == generation
+            && cached_login.header.as_ref() == header
         {
-            return Ok(Some(Arc::clone(&seen.guest)));
+            return Ok(Some(Arc::clone(&cached_login.handler)));
         }
         let caller = match header {
             Some(header) => self.core.login(from, &credentials(header)?).await?,
@@ -101,13 +101,13 @@ impl RequestHandler {
                 unauthenticated(detail)
             })?,
         };
-        let guest = Arc::new(Self::new(&self.frontend, caller));
-        *self.seen.lock() = Some(CachedLogin {
+        let handler = Arc::new(Self::new(&self.frontend, caller));
+        *self.cached_login.lock() = Some(CachedLogin {
             header: header.cloned(),
             generation,
-            guest: Arc::clone(&guest),
+            handler: Arc::clone(&handler),
         });
-        Ok(Some(guest))
+        Ok(Some(handler))
     }
 }
 

@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_and_codings_are_refused() {
+    fn partial_and_encoded_bodies_are_refused() {
         let by = |method: Method, name, value| {
             let mut request = http::Request::new(());
             *request.method_mut() = method;
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn only_chunks_are_taken() {
+    fn only_chunked_transfer_encoding_is_accepted() {
         let of = |values: &[&'static str]| {
             let mut request = http::Request::new(());
             for value in values {

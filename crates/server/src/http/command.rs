@@ -21,19 +21,19 @@ pub(crate) async fn command(
 ) -> Result<Reply> {
     Params::parse(query, &[])?;
     let decode = |_: &Core, body: CommandBody| -> Result<(bool, Vec<Vec<Vec<u8>>>)> {
-        let (is_one, commands) = match body {
+        let (is_single, commands) = match body {
             CommandBody::One(words) => (true, vec![words]),
             CommandBody::Many(commands) => (false, commands),
         };
         let words = |words: Vec<CommandArg>| words.into_iter().map(bytes_of).collect();
         let commands = commands.into_iter().map(words).collect::<Result<_>>()?;
-        Ok((is_one, commands))
+        Ok((is_single, commands))
     };
-    let ((is_one, commands), _room) = frontend.any_json_body(body, decode).await?;
+    let ((is_single, commands), _room) = frontend.any_json_body(body, decode).await?;
     let replies = frontend.for_commands().command(ns, &commands).await?;
     let render = move || {
         let mut out = Vec::new();
-        if is_one {
+        if is_single {
             out.extend_from_slice(b"{\"reply\":");
             replies.iter().for_each(|reply| push(&mut out, reply));
         } else {

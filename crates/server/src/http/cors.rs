@@ -28,8 +28,8 @@ impl AllowedOrigins {
 
     /// Returns whether `origin` is allowed.
     pub(crate) fn allow(&self, origin: &str) -> bool {
-        let is_it = |known: &String| known == "*" || known.eq_ignore_ascii_case(origin);
-        self.0.iter().any(is_it)
+        let is_match = |known: &String| known == "*" || known.eq_ignore_ascii_case(origin);
+        self.0.iter().any(is_match)
     }
 
     fn allowed<'p>(&self, parts: &'p Parts) -> Option<&'p HeaderValue> {

@@ -83,7 +83,7 @@ impl RequestHandler {
         if let Some(allowance) = allowance {
             rate::describe(allowance, self.service.limits(), reply.headers_mut());
         }
-        running.waited(body.waited());
+        running.add_client_wait(body.client_wait());
         running.reply_started();
         if !discard_body(&parts, body, code).await {
             let close = HeaderValue::from_static("close");
@@ -123,11 +123,11 @@ impl RequestHandler {
         }
         let known = self.identify(&parts.headers, client).await?;
         running.authenticated();
-        let guest = known.as_deref().unwrap_or(self);
+        let handler = known.as_deref().unwrap_or(self);
         if let Some(need) = need {
-            need.check(guest.service.caller())?;
+            need.check(handler.service.caller())?;
         }
-        guest.dispatch(parts, body, running).await
+        handler.dispatch(parts, body, running).await
     }
 
     async fn dispatch(&self, parts: &Parts, body: &mut Upload, running: &Request) -> Result<Reply> {
@@ -139,10 +139,10 @@ impl RequestHandler {
             let detail = "no route matches this path; /openapi.json lists all routes";
             return Err(Error::new(Code::RouteNotFound, detail));
         };
-        let is_asked_by_machines =
+        let is_monitoring_route =
             matches!(target, Target::Livez | Target::Readyz | Target::Metrics);
         let has_host = parts.uri.authority().is_some() || parts.headers.contains_key(HOST);
-        if !has_host && !is_asked_by_machines && parts.version == Version::HTTP_11 {
+        if !has_host && !is_monitoring_route && parts.version == Version::HTTP_11 {
             return Err(Error::invalid("Host is missing: HTTP/1.1 requires it"));
         }
         let methods = target.methods();
@@ -191,8 +191,10 @@ impl RequestHandler {
             Target::Flush => admin::flush(self, query).await,
             Target::Compact => admin::compact(self, query).await,
             Target::Checkpoint => admin::checkpoint(self, query, body).await,
-            Target::Copies => admin::copy(self, query).await,
-            Target::Copy { name, file } => admin::copied(self, name, file, query).await,
+            Target::Copies => admin::create_temp_checkpoint(self, query).await,
+            Target::Copy { name, file } => {
+                admin::temp_checkpoint_file(self, name, file, query).await
+            }
             Target::Verify => admin::verify(self, query).await,
             Target::Stats => admin::stats(self, query).await,
             Target::History => admin::history(self, query).await,

@@ -154,10 +154,10 @@ pub(crate) fn accepts(parts: &Parts, media_type: &str) -> bool {
         .filter_map(|value| value.to_str().ok());
     list.flat_map(|value| value.split(',')).any(|item| {
         let mut parts = item.split(';').map(str::trim);
-        let is_named = parts
+        let is_listed = parts
             .next()
             .is_some_and(|t| t.eq_ignore_ascii_case(media_type));
-        is_named && !parts.any(is_refusal)
+        is_listed && !parts.any(is_refusal)
     })
 }
 
@@ -316,10 +316,14 @@ mod tests {
     }
 
     #[test]
-    fn a_weight_of_zero_refuses() {
-        let asks = |accept| accepts(&parts(&[(ACCEPT, accept)]), "text/x");
-        assert!(asks("a/b, text/x;q=0.5") && asks("Text/X"));
-        assert!(!asks("text/x; Q=0") && !asks("text/x;a=1;q=0.000") && !asks("*/*"));
+    fn a_zero_accept_weight_excludes_the_type() {
+        let is_accepted = |accept| accepts(&parts(&[(ACCEPT, accept)]), "text/x");
+        assert!(is_accepted("a/b, text/x;q=0.5") && is_accepted("Text/X"));
+        assert!(
+            !is_accepted("text/x; Q=0")
+                && !is_accepted("text/x;a=1;q=0.000")
+                && !is_accepted("*/*")
+        );
     }
 
     #[test]

@@ -82,7 +82,7 @@ pub(crate) struct RequestHandler {
     certified: Option<Arc<str>>,
     /// The listener's user for requests without credentials, if it has one.
     user: Option<Arc<str>>,
-    seen: Mutex<Option<CachedLogin>>,
+    cached_login: Mutex<Option<CachedLogin>>,
 }
 
 /// The last valid credentials on a connection, and the handler for their caller.
@@ -91,7 +91,7 @@ struct CachedLogin {
     header: Option<HeaderValue>,
     /// Generation of the user database when the credentials were checked.
     generation: u64,
-    guest: Arc<RequestHandler>,
+    handler: Arc<RequestHandler>,
 }
 
 impl Deref for RequestHandler {
@@ -121,7 +121,7 @@ impl RequestHandler {
             frontend: Arc::clone(frontend),
             certified: None,
             user: None,
-            seen: Mutex::default(),
+            cached_login: Mutex::default(),
         }
     }
 
@@ -157,22 +157,22 @@ impl RequestHandler {
         Ok(stats)
     }
 
-    /// Reads a JSON object from the body and converts it with `then`. The returned [`Received`] holds the body's memory
-    /// reservation.
+    /// Reads a JSON object from the body and converts it with `handle`. The returned [`Received`] holds the body's
+    /// memory reservation.
     async fn json_body<T: DeserializeOwned, U: Send + 'static>(
         &self,
         body: &mut Upload,
-        then: impl FnOnce(&Core, T) -> Result<U> + Send + 'static,
+        handle: impl FnOnce(&Core, T) -> Result<U> + Send + 'static,
     ) -> Result<(U, Received)> {
-        let then = |core: &Core, object: Object<T>| then(core, object.0);
-        self.any_json_body(body, then).await
+        let handle = |core: &Core, object: Object<T>| handle(core, object.0);
+        self.any_json_body(body, handle).await
     }
 
     /// Like `json_body`, for any JSON value.
     async fn any_json_body<T: DeserializeOwned, U: Send + 'static>(
         &self,
         body: &mut Upload,
-        then: impl FnOnce(&Core, T) -> Result<U> + Send + 'static,
+        handle: impl FnOnce(&Core, T) -> Result<U> + Send + 'static,
     ) -> Result<(U, Received)> {
         let limit = self.service.limits().body_bytes;
         let (code, name) = (Code::BodyTooLarge, "limits.body_bytes");
@@ -189,10 +189,10 @@ impl RequestHandler {
                 };
                 Error::new(Code::InvalidJson, detail)
             })?;
-            then(core, parsed)
+            handle(core, parsed)
         };
-        let made = self.service.inline_or_blocking(len, parse).await;
-        Ok((made?, received))
+        let parse_result = self.service.inline_or_blocking(len, parse).await;
+        Ok((parse_result?, received))
     }
 }
 

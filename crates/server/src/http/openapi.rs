@@ -445,12 +445,16 @@ pub const OPERATIONS: &[Operation] = &[
     Operation {
         method: "post",
         path: "/v1/cluster/claim",
-        summary: "Ask whether this node is a cluster member and, if not, whether it lets the caller bootstrap \
+        summary: "Ask a node for its membership and its vote on which node bootstraps \
             the cluster. Nodes use this during bootstrap.",
         parameters: &[],
         body: Some("Claim"),
         replies: &[
-            (200, "The node's membership and claim.", "Claimed"),
+            (
+                200,
+                "The node's membership and its bootstrap vote.",
+                "Claimed",
+            ),
             (409, "The server is standalone.", "Problem"),
         ],
     },
@@ -690,25 +694,29 @@ pub const OPERATIONS: &[Operation] = &[
         body: None,
         replies: &[(
             201,
-            "Created. The copy is deleted after ten minutes without a request.",
+            "Created. The temporary checkpoint is deleted after ten minutes without a request.",
             "Copy",
         )],
     },
     Operation {
         method: "get",
         path: "/v1/admin/copies/{copy}/{file}",
-        summary: "Read up to 16 MiB of a file in the copy.",
+        summary: "Read up to 16 MiB of a file in the temporary checkpoint.",
         parameters: &["offset", "bytes"],
         body: None,
         replies: &[
-            (200, "The bytes.", "any"),
-            (404, "There is no such copy or file.", "Problem"),
+            (200, "The bytes.", "file"),
+            (
+                404,
+                "There is no such temporary checkpoint or file.",
+                "Problem",
+            ),
         ],
     },
     Operation {
         method: "delete",
         path: "/v1/admin/copies/{copy}",
-        summary: "Remove the copy.",
+        summary: "Remove the temporary checkpoint.",
         parameters: &[],
         body: None,
         replies: &[(204, "Removed.", "")],
@@ -788,7 +796,7 @@ pub const OPERATIONS: &[Operation] = &[
 ];
 
 /// Returns whether the route also exists under `/v1/ns/{ns}`.
-fn has_twin(path: &str) -> bool {
+fn has_namespaced_route(path: &str) -> bool {
     [
         "/v1/keys/{key}",
         "/v1/range",
@@ -819,9 +827,9 @@ fn need(operation: &Operation) -> Requirement {
 }
 
 fn paths_of(operation: &Operation) -> Vec<String> {
-    let twin = operation.path.replacen("/v1/", "/v1/ns/{ns}/", 1);
+    let namespaced_path = operation.path.replacen("/v1/", "/v1/ns/{ns}/", 1);
     let mut paths = vec![operation.path.to_owned()];
-    paths.extend(has_twin(operation.path).then_some(twin));
+    paths.extend(has_namespaced_route(operation.path).then_some(namespaced_path));
     paths
 }
 
@@ -861,7 +869,7 @@ fn describe(operation: &Operation, path: &str) -> Value {
     for (name, help) in [
         ("ns", "Name of the namespace, percent-encoded."),
         ("name", "Name of the user or role, percent-encoded."),
-        ("copy", "Name of the copy."),
+        ("copy", "Name of the temporary checkpoint."),
         ("file", "Name of the file."),
         (
             "key",
@@ -911,7 +919,7 @@ fn reply(help: &str, body: &str) -> Value {
 fn content(body: &str) -> Value {
     let schema = json!({ "$ref": format!("#/components/schemas/{body}") });
     match body {
-        "bytes" => json!({ "application/octet-stream": {} }),
+        "bytes" | "file" => json!({ "application/octet-stream": {} }),
         "text" => json!({ "text/plain": { "schema": { "type": "string" } } }),
         "page" => json!({ "text/html": { "schema": { "type": "string" } } }),
         "any" => json!({ "application/json": {} }),
@@ -1059,7 +1067,7 @@ pub fn http_page() -> String {
     let mut page = String::from(
         "# HTTP\n\n\
          Generated from `crates/server/src/http/openapi.rs`; a test keeps this page up to date \
-         (`UPDATE=1 cargo test -p firn-server` rewrites it). `/openapi.json` describes the same API in \
+         (`UPDATE=1 cargo test --lib page_is_fresh` rewrites it). `/openapi.json` describes the same API in \
          OpenAPI 3.1, with the fields of every body. Errors are listed in [errors.md](errors.md).\n\n\
          ```\n\
          curl -T photo.jpg http://127.0.0.1:8080/v1/keys/photos/1\n\
@@ -1099,18 +1107,22 @@ pub fn http_page() -> String {
          ## Routes\n\n",
     );
     for operation in OPERATIONS {
-        let twin = if has_twin(operation.path) {
+        let namespaced_path = if has_namespaced_route(operation.path) {
             " (also under `/v1/ns/{ns}`)"
         } else {
             ""
         };
         page.push_str(&format!(
-            "### `{} {}`{twin}\n\n{}\n\n",
+            "### `{} {}`{namespaced_path}\n\n{}\n\n",
             operation.method.to_uppercase(),
             operation.path,
             operation.summary
         ));
-        page.push_str(&format!("Permission: {}.\n\n", need(operation)));
+        let permission = match operation.path {
+            "/v1/command" => "that of each command".to_owned(),
+            _ => need(operation).to_string(),
+        };
+        page.push_str(&format!("Permission: {permission}.\n\n"));
         if !operation.parameters.is_empty() {
             let names: Vec<_> = operation
                 .parameters
@@ -1146,6 +1158,8 @@ fn body_name(body: &str) -> String {
     match body {
         "bytes" => "the value".into(),
         "text" => "text".into(),
+        "file" => "binary data".into(),
+        "page" => "HTML".into(),
         "any" => "JSON".into(),
         _ => format!("`{body}`"),
     }
@@ -1173,7 +1187,7 @@ mod tests {
     }
 
     #[test]
-    fn the_router_knows_what_is_described() {
+    fn every_described_operation_has_a_route() {
         let document = document();
         let paths = document["paths"].as_object().unwrap();
         for (path, item) in paths {

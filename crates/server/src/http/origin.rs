@@ -33,12 +33,14 @@ pub(crate) fn check(parts: &Parts, local: bool, pages: &AllowedOrigins) -> Resul
         return Ok(());
     };
     // The origin `null` has no host and never matches the server's.
-    let own = origin.split_once("://").map(|(_, authority)| authority);
+    let origin_authority = origin.split_once("://").map(|(_, authority)| authority);
     if pages.allow(origin) {
         return Ok(());
     }
-    match (own, host) {
-        (Some(own), Some(host)) if own.eq_ignore_ascii_case(host) => Ok(()),
+    match (origin_authority, host) {
+        (Some(origin_authority), Some(host)) if origin_authority.eq_ignore_ascii_case(host) => {
+            Ok(())
+        }
         _ => {
             let detail = "Origin is not allowed: cross-origin requests are accepted only from origins in \
                 cors_origins";

@@ -35,13 +35,14 @@ impl<'a> Params<'a> {
             }
             if !known.iter().any(|known| known.as_bytes() == &*name) {
                 let name = String::from_utf8_lossy(&name);
-                let takes = if known.is_empty() {
+                let accepted = if known.is_empty() {
                     "none".into()
                 } else {
                     known.join(", ")
                 };
-                let detail =
-                    format!("{name:?} is not a parameter of this route; valid parameters: {takes}");
+                let detail = format!(
+                    "{name:?} is not a parameter of this route; valid parameters: {accepted}"
+                );
                 return Err(Error::new(Code::UnknownParameter, detail));
             }
             // Only `exclude` may be repeated.

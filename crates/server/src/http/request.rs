@@ -25,10 +25,10 @@ pub(crate) struct Request {
 struct Outcome {
     op: &'static str,
     code: &'static str,
-    lasting: bool,
-    waited: Duration,
+    is_long_lived: bool,
+    client_wait: Duration,
     /// The server's processing time. `None` until the reply starts.
-    worked: Option<Duration>,
+    processing_time: Option<Duration>,
 }
 
 impl std::fmt::Debug for Request {
@@ -53,9 +53,9 @@ impl Request {
         let outcome = Outcome {
             op: "other",
             code: "cancelled",
-            lasting: false,
-            waited: Duration::ZERO,
-            worked: None,
+            is_long_lived: false,
+            client_wait: Duration::ZERO,
+            processing_time: None,
         };
         Arc::new(Self {
             service,
@@ -79,15 +79,15 @@ impl Request {
 
     /// Marks the request as a long-lived stream, which is never logged as slow.
     pub(crate) fn set_long_lived(&self) {
-        self.lock().lasting = true;
+        self.lock().is_long_lived = true;
     }
 
-    /// Records that the reply has started. From here on the client sets the pace, so only time in [`Request::working`]
-    /// is counted.
+    /// Records that the reply has started. From here on the client sets the pace, so only time in
+    /// [`Request::time_processing`] is counted.
     pub(crate) fn reply_started(&self) {
-        let took = self.now().saturating_sub(self.begin);
+        let elapsed = self.now().saturating_sub(self.begin);
         let mut outcome = self.lock();
-        outcome.worked = Some(took.saturating_sub(outcome.waited));
+        outcome.processing_time = Some(elapsed.saturating_sub(outcome.client_wait));
     }
 
     /// Records that the sender of the request is known.
@@ -96,17 +96,17 @@ impl Request {
     }
 
     /// Records time spent waiting for the client, which does not count as processing time.
-    pub(crate) fn waited(&self, time: Duration) {
-        self.lock().waited += time;
+    pub(crate) fn add_client_wait(&self, time: Duration) {
+        self.lock().client_wait += time;
     }
 
     /// Runs `work`, which renders more of the reply, and adds its duration to the processing time.
-    pub(crate) fn working<T>(&self, work: impl FnOnce() -> T) -> T {
+    pub(crate) fn time_processing<T>(&self, work: impl FnOnce() -> T) -> T {
         let begin = self.now();
         let done = work();
-        let took = self.now().saturating_sub(begin);
-        if let Some(worked) = &mut self.lock().worked {
-            *worked += took;
+        let elapsed = self.now().saturating_sub(begin);
+        if let Some(processing_time) = &mut self.lock().processing_time {
+            *processing_time += elapsed;
         }
         done
     }
@@ -127,22 +127,28 @@ impl Drop for Request {
         let Outcome {
             op,
             code,
-            lasting,
-            worked,
+            is_long_lived,
+            processing_time,
             ..
         } = *self.lock();
-        let took = worked.unwrap_or_else(|| self.now().saturating_sub(self.begin));
-        self.metrics.request(self.proto, op, code, took);
+        let elapsed = processing_time.unwrap_or_else(|| self.now().saturating_sub(self.begin));
+        self.metrics.request(self.proto, op, code, elapsed);
         self.metrics.in_flight.dec();
-        let took_ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
-        if took >= self.slow && !lasting {
+        let took_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
+        if elapsed >= self.slow && !is_long_lived {
             let path = self.uri.path();
             tracing::warn!(op, code, path, took_ms, "slow request");
             let history = &self.metrics.history;
-            history.record_slow(self.proto, op, code, path, took);
+            history.record_slow(self.proto, op, code, path, elapsed);
         } else {
             let path = self.uri.path();
-            tracing::debug!(op, code, path, took_us = took.as_micros() as u64, "request");
+            tracing::debug!(
+                op,
+                code,
+                path,
+                took_us = elapsed.as_micros() as u64,
+                "request"
+            );
         }
         self.activity.idle();
     }

@@ -38,9 +38,9 @@ fn describe(name: &str, user: &User) -> UserReply {
     }
 }
 
-fn roles(book: &UserSet) -> RolesReply {
+fn roles(user_set: &UserSet) -> RolesReply {
     let texts = |role: &Role| role.grants.iter().map(ToString::to_string).collect();
-    let roles = book
+    let roles = user_set
         .role
         .iter()
         .map(|(name, role)| (name.clone(), texts(role)));
@@ -65,8 +65,11 @@ pub(crate) async fn answer(
     };
     match target {
         Target::Users => {
-            let book = frontend.service.users().await?;
-            let users = book.user.iter().map(|(name, user)| describe(name, user));
+            let user_set = frontend.service.users().await?;
+            let users = user_set
+                .user
+                .iter()
+                .map(|(name, user)| describe(name, user));
             let users = users.collect();
             Ok(json(StatusCode::OK, &UsersReply { users }))
         }
@@ -111,8 +114,11 @@ pub(crate) async fn answer(
                 Ok(empty(StatusCode::NO_CONTENT))
             }
             _ => {
-                let (name, book) = (name(raw)?, frontend.service.users().await?);
-                let user = book.user.get(&name).ok_or_else(|| missing("user", &name))?;
+                let (name, user_set) = (name(raw)?, frontend.service.users().await?);
+                let user = user_set
+                    .user
+                    .get(&name)
+                    .ok_or_else(|| missing("user", &name))?;
                 Ok(json(StatusCode::OK, &describe(&name, user)))
             }
         },

@@ -79,8 +79,8 @@ fn changes_layout(c: char) -> bool {
 
 fn write_escaped(out: &mut impl fmt::Write, text: &str) -> fmt::Result {
     for (at, c) in text.char_indices() {
-        let ahead = text.as_bytes()[at..].get(..AUDIT_MARK.len());
-        if ahead.is_some_and(|ahead| ahead.eq_ignore_ascii_case(AUDIT_MARK.as_bytes())) {
+        let upcoming = text.as_bytes()[at..].get(..AUDIT_MARK.len());
+        if upcoming.is_some_and(|upcoming| upcoming.eq_ignore_ascii_case(AUDIT_MARK.as_bytes())) {
             write!(out, "{}", c.escape_unicode())?;
         } else if c.is_control() || changes_layout(c) {
             write!(out, "{}", c.escape_default())?;

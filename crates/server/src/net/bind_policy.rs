@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_machines_need_encryption_and_credentials() {
+    fn public_addresses_require_tls_and_credentials() {
         let refusal = |address: &str, config: &Config| {
             let found = address.parse().unwrap();
             let checked = check(("http", address), found, config);
@@ -63,16 +63,16 @@ mod tests {
             insecure: true,
             ..Config::default()
         };
-        let far = "10.0.0.1:8080";
+        let public = "10.0.0.1:8080";
         for address in ["127.0.0.1:8080", "[::1]:8080"] {
             assert_eq!(refusal(address, &plain), None);
         }
         for config in [&encrypted, &no_tls, &insecure] {
-            assert_eq!(refusal(far, config), None);
+            assert_eq!(refusal(public, config), None);
         }
-        let why = refusal(far, &plain).unwrap();
-        for part in [far, "tls_cert", "tls_key", "--no-tls", "--insecure"] {
-            assert!(why.contains(part), "{why}");
+        let reason = refusal(public, &plain).unwrap();
+        for part in [public, "tls_cert", "tls_key", "--no-tls", "--insecure"] {
+            assert!(reason.contains(part), "{reason}");
         }
         assert!(!needs_credentials(&plain, false) && needs_credentials(&no_tls, true));
         assert!(!needs_credentials(&insecure, true));
@@ -81,10 +81,10 @@ mod tests {
             ..Config::default()
         };
         assert!(!needs_credentials(&open, true));
-        let asks = Config {
+        let with_auth = Config {
             access_control: true,
             ..insecure
         };
-        assert!(needs_credentials(&asks, true) && needs_credentials(&asks, false));
+        assert!(needs_credentials(&with_auth, true) && needs_credentials(&with_auth, false));
     }
 }

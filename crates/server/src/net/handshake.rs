@@ -57,9 +57,9 @@ impl Handshake {
             return Ok(Stream::Plain(stream));
         };
         // Boxed, so that the future stays small for plaintext connections.
-        let begun = timeout(self.time_limit, Box::pin(self.encrypt(tls, stream))).await;
+        let handshake = timeout(self.time_limit, Box::pin(self.encrypt(tls, stream))).await;
         let late = |_| io::Error::new(io::ErrorKind::TimedOut, "see limits.header_timeout");
-        begun.map_err(late)?
+        handshake.map_err(late)?
     }
 
     async fn encrypt(&self, tls: &Tls, mut stream: TcpStream) -> io::Result<Stream> {
@@ -79,11 +79,11 @@ impl Handshake {
         }
     }
 
-    /// Sends `why` to a rejected client and closes the connection.
-    pub(crate) async fn refuse(&self, stream: TcpStream, why: &str) {
+    /// Sends `reason` to a rejected client and closes the connection.
+    pub(crate) async fn refuse(&self, stream: TcpStream, reason: &str) {
         let refuse = async {
             if let Ok(mut stream) = self.begin(stream).await {
-                send_and_close(&mut stream, why.as_bytes()).await;
+                send_and_close(&mut stream, reason.as_bytes()).await;
             }
         };
         let _ = timeout(CLOSE_TIMEOUT, refuse).await;
@@ -93,12 +93,12 @@ impl Handshake {
 /// Sends a final message and waits briefly for the client to close. Closing with unread input would reset the
 /// connection and could destroy the message.
 async fn send_and_close(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), words: &[u8]) {
-    let talk = async {
+    let exchange = async {
         stream.write_all(words).await?;
         stream.shutdown().await?;
         let mut rest = [0; 1024];
         while stream.read(&mut rest).await? > 0 {}
         Ok::<_, io::Error>(())
     };
-    let _ = timeout(CLOSE_TIMEOUT, talk).await;
+    let _ = timeout(CLOSE_TIMEOUT, exchange).await;
 }

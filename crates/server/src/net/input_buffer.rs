@@ -1,7 +1,7 @@
 //! Buffers input from clients that pipeline many requests before they read a reply.
 //!
 //! Unread replies fill the socket buffers and block the server's write. If the client is itself blocked on sending,
-//! both deadlock. So once a write has been blocked for [`AHEAD_AFTER`], the connection keeps reading, up to
+//! both deadlock. So once a write has been blocked for [`BUFFER_INPUT_AFTER`], the connection keeps reading, up to
 //! `limits.body_bytes`, which count against `limits.inflight_bytes`. The buffered requests run when replies can be sent
 //! again. A client that sends more without reading blocks until `limits.write_timeout` closes the connection.
 
@@ -20,7 +20,7 @@ use tokio::time::Sleep;
 use crate::net::stream::Stream;
 
 /// Time that a write must be blocked before input is buffered. A client that reads its replies does so sooner.
-pub(crate) const AHEAD_AFTER: Duration = Duration::from_millis(10);
+pub(crate) const BUFFER_INPUT_AFTER: Duration = Duration::from_millis(10);
 /// Size of each buffer chunk.
 const CHUNK_BYTES: usize = 256 << 10;
 
@@ -46,7 +46,7 @@ struct Chunk {
     bytes: Vec<u8>,
     /// Number of bytes already consumed.
     taken: usize,
-    room: Option<OwnedSemaphorePermit>,
+    reservation: Option<OwnedSemaphorePermit>,
 }
 
 /// The state of a client, as [`InputBuffer::poll_peer`] finds it.
@@ -81,9 +81,14 @@ impl InputBuffer {
         while !self.ended {
             // Allocate only once there is input.
             ready!(stream.poll_read_ready(cx))?;
-            let Some(chunk) = self.room() else {
-                let again = || Box::pin(tokio::time::sleep(RETRY_INTERVAL));
-                ready!(self.retry_timer.get_or_insert_with(again).as_mut().poll(cx));
+            let Some(chunk) = self.reservation() else {
+                let retry_sleep = || Box::pin(tokio::time::sleep(RETRY_INTERVAL));
+                ready!(
+                    self.retry_timer
+                        .get_or_insert_with(retry_sleep)
+                        .as_mut()
+                        .poll(cx)
+                );
                 self.retry_timer = None;
                 continue;
             };
@@ -100,14 +105,14 @@ impl InputBuffer {
     }
 
     /// Returns a chunk with spare capacity, or `None` if a memory limit is reached.
-    fn room(&mut self) -> Option<&mut Chunk> {
-        let has_room = |chunk: &Chunk| chunk.bytes.len() < chunk.bytes.capacity();
-        if !self.chunks.back().is_some_and(has_room) {
+    fn reservation(&mut self) -> Option<&mut Chunk> {
+        let has_capacity = |chunk: &Chunk| chunk.bytes.len() < chunk.bytes.capacity();
+        if !self.chunks.back().is_some_and(has_capacity) {
             let max_bytes = usize::try_from(self.service.limits().body_bytes).unwrap_or(usize::MAX);
-            let (bytes, room) = match self.chunks.front() {
+            let (bytes, reservation) = match self.chunks.front() {
                 None => (FIRST_CHUNK_BYTES, None),
                 Some(first) => {
-                    let counted = self.chunks.len() - usize::from(first.room.is_none());
+                    let counted = self.chunks.len() - usize::from(first.reservation.is_none());
                     if counted * CHUNK_BYTES >= max_bytes {
                         return None;
                     }
@@ -120,7 +125,7 @@ impl InputBuffer {
             self.chunks.push_back(Chunk {
                 bytes: Vec::with_capacity(bytes),
                 taken: 0,
-                room,
+                reservation,
             });
         }
         self.chunks.back_mut()
@@ -155,7 +160,7 @@ impl InputBuffer {
         match SockRef::from(stream.socket()).peek(&mut [MaybeUninit::uninit()]) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Peer::Connected,
             Ok(0) | Err(_) => Peer::Gone,
-            Ok(_) if self.room().is_none() => Peer::Overflowing,
+            Ok(_) if self.reservation().is_none() => Peer::Overflowing,
             Ok(_) => {
                 self.chunks.pop_back_if(|chunk| chunk.bytes.is_empty());
                 Peer::Sending

@@ -29,15 +29,15 @@ const KEEPALIVE: Duration = Duration::from_secs(300);
 const MAX_REFUSALS: usize = 64;
 
 /// Returns the connection limit: `wanted`, or less if the open file limit requires it.
-pub(crate) fn max_connections(wanted: u64, most_open_files: Option<u64>) -> u64 {
-    let possible = most_open_files.map_or(u64::MAX, |files| {
+pub(crate) fn max_connections(wanted: u64, max_open_files: Option<u64>) -> u64 {
+    let possible = max_open_files.map_or(u64::MAX, |files| {
         (files / 4 * 3).saturating_sub(RESERVED_DESCRIPTORS)
     });
     if wanted > possible {
         tracing::info!(
             "serving at most {possible} connections instead of {wanted} (limits.connections), because the open \
              file limit is {}: raise LimitNOFILE or `ulimit -Hn` for more",
-            most_open_files.unwrap_or_default()
+            max_open_files.unwrap_or_default()
         );
     }
     wanted.min(possible).max(1)
@@ -53,7 +53,7 @@ pub(crate) struct AcceptErrors {
 
 impl AcceptErrors {
     /// Counts an error, logs it at a limited rate, and backs off unless an immediate retry can succeed.
-    pub(crate) async fn note(&mut self, error: &io::Error, metrics: Option<&Metrics>) {
+    pub(crate) async fn record(&mut self, error: &io::Error, metrics: Option<&Metrics>) {
         if let Some(metrics) = metrics {
             metrics.failed_accepts.inc();
         }
@@ -116,17 +116,17 @@ impl ConnectionLimiter {
         let (stream, peer) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
-                self.failures.note(&error, Some(metrics)).await;
+                self.failures.record(&error, Some(metrics)).await;
                 return None;
             }
         };
         if metrics.connections.get() >= i64::try_from(self.max_connections).unwrap_or(i64::MAX) {
             metrics.refused_connections.inc();
-            if let Ok(turn) = Arc::clone(&self.refusals).try_acquire_owned() {
+            if let Ok(permit) = Arc::clone(&self.refusals).try_acquire_owned() {
                 let (handshake, refusal) = (Arc::clone(handshake), Arc::clone(&self.refusal));
                 tokio::spawn(async move {
                     handshake.refuse(stream, &refusal).await;
-                    drop(turn);
+                    drop(permit);
                 });
             }
             return None;
@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_leave_descriptors_to_the_store() {
+    fn the_connection_limit_reserves_descriptors_for_the_store() {
         assert_eq!(max_connections(20_000, None), 20_000);
         assert_eq!(max_connections(20_000, Some(1 << 20)), 20_000);
         assert_eq!(max_connections(20_000, Some(1024)), 736);

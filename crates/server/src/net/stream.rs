@@ -50,9 +50,9 @@ impl Stream {
             Self::Plain(stream) => stream.try_read_buf(buffer),
             Self::Tls(stream) => {
                 let mut reader = stream.get_mut().1.reader();
-                let there = reader.fill_buf()?;
-                let count = there.len().min(buffer.capacity() - buffer.len());
-                buffer.extend_from_slice(&there[..count]);
+                let available = reader.fill_buf()?;
+                let count = available.len().min(buffer.capacity() - buffer.len());
+                buffer.extend_from_slice(&available[..count]);
                 reader.consume(count);
                 Ok(count)
             }

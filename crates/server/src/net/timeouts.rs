@@ -35,7 +35,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep};
 
 use crate::config::Timeouts;
-use crate::net::input_buffer::{AHEAD_AFTER, InputBuffer};
+use crate::net::input_buffer::{BUFFER_INPUT_AFTER, InputBuffer};
 use crate::net::stream::Stream;
 
 const IDLE: u64 = 0;
@@ -330,7 +330,7 @@ impl TimeoutStream {
             }
             let allowed = match self.is_stuck {
                 true => self.timeouts.write,
-                false => AHEAD_AFTER,
+                false => BUFFER_INPUT_AFTER,
             };
             let timer = self
                 .writing

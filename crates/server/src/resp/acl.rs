@@ -17,7 +17,7 @@ use crate::resp::command::{Allowed, Table};
 use crate::resp::parse::{Args, integer};
 use crate::resp::session::{CommandError, SYNTAX, Session, command_error, command_error_with};
 
-type Done = Result<(), CommandError>;
+type CommandResult = Result<(), CommandError>;
 
 /// The permissions of a pattern like `~app:*` or `%R~app:*`.
 fn grants_of(pattern: &str) -> Result<Vec<(Right, Vec<u8>)>, String> {
@@ -55,14 +55,14 @@ fn derive_grants(table: &Table, user: &mut User) -> Result<(), String> {
             } else {
                 "write"
             };
-            let is_elsewhere = allowed.has_all(table, category);
+            let has_whole_category = allowed.has_all(table, category);
             for index in 0..DATABASES {
                 let grant = Grant {
                     right,
                     namespace: Some(database_name(index)),
                     prefix: prefix.clone(),
                 };
-                if is_elsewhere {
+                if has_whole_category {
                     user.elsewhere.push(grant.clone());
                 }
                 user.over_resp.push(grant);
@@ -86,9 +86,9 @@ fn apply(
     old_hashes: &[String],
 ) -> Result<(), String> {
     // The rule is not repeated: it may be a password, with or without its `>`.
-    let wrong = |what: &str| {
+    let rule_error = |detail: &str| {
         Err(format!(
-            "ERR Error in ACL SETUSER modifier '(rule {position})': {what}"
+            "ERR Error in ACL SETUSER modifier '(rule {position})': {detail}"
         ))
     };
     match rule.to_ascii_lowercase().as_str() {
@@ -124,24 +124,24 @@ fn apply(
             Some('<') => {
                 let before = user.passwords.len();
                 user.passwords
-                    .retain(|kept| !secret::matches(&rule.as_bytes()[1..], kept));
+                    .retain(|stored_hash| !secret::matches(&rule.as_bytes()[1..], stored_hash));
                 if user.passwords.len() == before {
-                    return wrong(
+                    return rule_error(
                         "The password you are trying to remove from the user does not exist",
                     );
                 }
             }
             Some('#' | '!') => {
-                let kept = format!("sha256:{}", &lower[1..]);
-                if !secret::is_hash(&kept) {
-                    return wrong(
+                let stored_hash = format!("sha256:{}", &lower[1..]);
+                if !secret::is_hash(&stored_hash) {
+                    return rule_error(
                         "The provided password hash must be exactly 64 characters and contain only lowercase \
                          hexadecimal characters",
                     );
                 }
-                user.passwords.retain(|other| *other != kept);
+                user.passwords.retain(|other| *other != stored_hash);
                 if rule.starts_with('#') {
-                    user.passwords.push(kept);
+                    user.passwords.push(stored_hash);
                     user.nopass = false;
                 }
             }
@@ -163,8 +163,8 @@ fn apply(
                     user.commands.push(lower.to_owned());
                 }
             },
-            Some('(') => return wrong("selectors are not supported: create a user for each"),
-            _ => return wrong("Syntax error"),
+            Some('(') => return rule_error("selectors are not supported: create a user for each"),
+            _ => return rule_error("Syntax error"),
         },
     }
     Ok(())
@@ -194,7 +194,7 @@ fn wait<T>(s: &Session, work: impl Future<Output = Result<T, Error>>) -> Result<
     Ok(tokio::runtime::Handle::current().block_on(work)?)
 }
 
-pub(crate) fn setuser(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn setuser(s: &mut Session, args: Args<'_>) -> CommandResult {
     let name = text(args.get(2))?.to_owned();
     let rules = args
         .from(3)
@@ -217,22 +217,22 @@ pub(crate) fn setuser(s: &mut Session, args: Args<'_>) -> Done {
             .try_for_each(|(at, rule)| apply(&mut user, rule, at, &old_hashes));
         match done.and_then(|()| derive_grants(table, &mut user)) {
             Ok(()) => Ok(Some(user)),
-            Err(what) => {
-                let _ = report.send(what);
+            Err(detail) => {
+                let _ = report.send(detail);
                 Err(Error::invalid("invalid ACL rule"))
             }
         }
     };
     let changed = wait(s, service.change_user(&name, change));
-    if let Some(what) = problems.try_iter().last().filter(|_| changed.is_err()) {
-        return Err(command_error_with(what));
+    if let Some(detail) = problems.try_iter().last().filter(|_| changed.is_err()) {
+        return Err(command_error_with(detail));
     }
     changed?;
     s.out.ok();
     Ok(())
 }
 
-pub(crate) fn deluser(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn deluser(s: &mut Session, args: Args<'_>) -> CommandResult {
     let (service, mut deleted) = (s.service().clone(), 0);
     for name in args.from(2).iter() {
         deleted += i64::from(wait(s, service.change_user(text(name)?, |_| Ok(None)))?);
@@ -251,7 +251,7 @@ fn rules(user: &User) -> Vec<String> {
     let digests = user
         .passwords
         .iter()
-        .filter_map(|kept| kept.strip_prefix("sha256:"));
+        .filter_map(|stored_hash| stored_hash.strip_prefix("sha256:"));
     rules.extend(digests.map(|digest| format!("#{digest}")));
     rules.extend(user.keys.iter().cloned());
     if user.keys.is_empty() {
@@ -281,7 +281,7 @@ fn all_users(s: &mut Session) -> Result<BTreeMap<String, User>, CommandError> {
     Ok(users)
 }
 
-pub(crate) fn list(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn list(s: &mut Session, _: Args<'_>) -> CommandResult {
     let users = all_users(s)?;
     s.out.array(users.len());
     for (name, user) in &users {
@@ -291,7 +291,7 @@ pub(crate) fn list(s: &mut Session, _: Args<'_>) -> Done {
     Ok(())
 }
 
-pub(crate) fn users(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn users(s: &mut Session, _: Args<'_>) -> CommandResult {
     let users = all_users(s)?;
     s.out.array(users.len());
     for name in users.keys() {
@@ -300,7 +300,7 @@ pub(crate) fn users(s: &mut Session, _: Args<'_>) -> Done {
     Ok(())
 }
 
-pub(crate) fn getuser(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn getuser(s: &mut Session, args: Args<'_>) -> CommandResult {
     let (name, users) = (text(args.get(2))?, all_users(s)?);
     let Some(user) = users.get(name) else {
         s.out.null();
@@ -322,7 +322,7 @@ pub(crate) fn getuser(s: &mut Session, args: Args<'_>) -> Done {
     let digests: Vec<_> = user
         .passwords
         .iter()
-        .filter_map(|kept| kept.strip_prefix("sha256:"))
+        .filter_map(|stored_hash| stored_hash.strip_prefix("sha256:"))
         .collect();
     s.out.array(digests.len());
     for digest in digests {
@@ -348,13 +348,13 @@ pub(crate) fn getuser(s: &mut Session, args: Args<'_>) -> Done {
     Ok(())
 }
 
-pub(crate) fn whoami(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn whoami(s: &mut Session, _: Args<'_>) -> CommandResult {
     let service = s.service().clone();
     s.out.bulk(service.caller().name().as_bytes());
     Ok(())
 }
 
-pub(crate) fn cat(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn cat(s: &mut Session, args: Args<'_>) -> CommandResult {
     let names: Vec<&str> = match args.len() {
         2 => CATEGORIES
             .into_iter()
@@ -383,7 +383,7 @@ pub(crate) fn cat(s: &mut Session, args: Args<'_>) -> Done {
     Ok(())
 }
 
-pub(crate) fn genpass(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn genpass(s: &mut Session, args: Args<'_>) -> CommandResult {
     let bits = match args.len() {
         2 => 256,
         3 => integer(args.get(2)).filter(|bits| (1..=4096).contains(bits)).ok_or(command_error(
@@ -401,7 +401,7 @@ pub(crate) fn genpass(s: &mut Session, args: Args<'_>) -> Done {
     Ok(())
 }
 
-pub(crate) fn dryrun(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn dryrun(s: &mut Session, args: Args<'_>) -> CommandResult {
     let name = text(args.get(2))?;
     let access = s.shared.core.access();
     let Some(caller) = access
@@ -445,7 +445,7 @@ pub(crate) fn dryrun(s: &mut Session, args: Args<'_>) -> Done {
     Ok(())
 }
 
-pub(crate) fn reload(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn reload(s: &mut Session, _: Args<'_>) -> CommandResult {
     Err(command_error(if s.shared.core.access().is_from_file() {
         "ERR the server never writes the users file; edit it, then send SIGHUP to reload it"
     } else {
@@ -475,7 +475,7 @@ mod tests {
         firn_service::Caller::of("ada", Arc::new(user), grants)
     }
 
-    fn may(rules: &str, command: &str) -> bool {
+    fn is_allowed(rules: &str, command: &str) -> bool {
         let row = COMMANDS.find(command.as_bytes()).unwrap();
         Allowed::by(&COMMANDS, &user(rules).unwrap().commands)
             .unwrap()
@@ -483,13 +483,19 @@ mod tests {
     }
 
     #[test]
-    fn rules_for_commands_are_taken_in_order() {
-        assert!(!may("on", "get") && may("+get", "get") && !may("+get", "set"));
-        assert!(may("+@read", "mget") && !may("+@read", "set"));
-        assert!(may("+@all -@dangerous", "set") && !may("+@all -@dangerous", "flushall"));
-        assert!(may("+@all -@dangerous +keys", "keys"));
-        assert!(may("+config|get", "config|get") && !may("+config|get", "config|set"));
-        assert!(may("+client", "client|list"));
+    fn command_rules_apply_in_order() {
+        assert!(
+            !is_allowed("on", "get") && is_allowed("+get", "get") && !is_allowed("+get", "set")
+        );
+        assert!(is_allowed("+@read", "mget") && !is_allowed("+@read", "set"));
+        assert!(
+            is_allowed("+@all -@dangerous", "set") && !is_allowed("+@all -@dangerous", "flushall")
+        );
+        assert!(is_allowed("+@all -@dangerous +keys", "keys"));
+        assert!(
+            is_allowed("+config|get", "config|get") && !is_allowed("+config|get", "config|set")
+        );
+        assert!(is_allowed("+client", "client|list"));
         assert!(user("+nonsense").unwrap_err().contains("+nonsense"));
         assert!(user("+@nonsense").unwrap_err().contains("Unknown command"));
     }
@@ -512,7 +518,7 @@ mod tests {
     }
 
     #[test]
-    fn other_doors_go_by_whole_categories() {
+    fn other_protocols_require_whole_categories() {
         assert!(user("~a* +get").unwrap().elsewhere.is_empty());
         let reads = user("~a* +@read").unwrap();
         assert!(

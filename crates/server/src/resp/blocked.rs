@@ -27,7 +27,7 @@ pub struct Blocked {
     pub writes: bool,
     /// The command, which may differ from what the client sent.
     command: CommandList,
-    began: Instant,
+    started_at: Instant,
     /// The timeout, as far as it is known.
     timeout: Duration,
     /// How the current request waits.
@@ -66,7 +66,7 @@ pub(crate) fn run(s: &mut Session, row: u16, args: Args<'_>) -> CommandResult {
     };
     blocked.request.limit = match blocked.ended {
         None if blocked.timeout == Duration::MAX => Duration::MAX,
-        None => blocked.timeout.saturating_sub(blocked.began.elapsed()),
+        None => blocked.timeout.saturating_sub(blocked.started_at.elapsed()),
         Some(_) => Duration::ZERO,
     };
     let wait = match blocked.ended {
@@ -97,7 +97,7 @@ fn begin(s: &mut Session, row: u16, args: Args<'_>) -> Result<Option<Blocked>, C
         ended: None,
         writes: command.flags.writes,
         command: CommandList::of(row, retry_with.as_ref().map_or(args, |args| args.args())),
-        began: Instant::now(),
+        started_at: Instant::now(),
         timeout: Duration::MAX,
         request: Blocking {
             since_ms: None,

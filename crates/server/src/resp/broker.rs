@@ -13,7 +13,7 @@ use firn_service::message::Message;
 use firn_service::redis::glob;
 use firn_service::redis::reply::{Proto, ReplyBuffer};
 
-use crate::resp::clients::{Client, Mail};
+use crate::resp::clients::{Client, ClientMessage};
 
 pub(super) type Subscribers = BTreeMap<u64, Arc<Client>>;
 pub(super) type Names = BTreeMap<Vec<u8>, Subscribers>;
@@ -122,7 +122,7 @@ impl Encoded {
     fn send(&self, listeners: &Subscribers) -> usize {
         for client in listeners.values() {
             let form = &self.0[usize::from(client.is_v3())];
-            client.push(Mail::Message(form.clone()), form.len());
+            client.push(ClientMessage::Message(form.clone()), form.len());
         }
         listeners.len()
     }

@@ -9,7 +9,7 @@ use firn_service::access::{Credentials, DEFAULT_USER};
 use firn_service::redis::reply::Proto;
 use firn_service::redis::spec::REDIS_VERSION;
 
-use crate::resp::clients::{Client, Mail};
+use crate::resp::clients::{Client, ClientMessage};
 use crate::resp::commands::persistence::timeout;
 use crate::resp::parse::{Args, integer};
 use crate::resp::pause::Until;
@@ -19,7 +19,7 @@ use crate::resp::session::{
 };
 use crate::resp::shared::Shared;
 
-type Done = Result<(), CommandError>;
+type CommandResult = Result<(), CommandError>;
 
 /// Connection and library names appear in space-separated lines, so only printable ASCII without spaces is valid.
 fn is_name(text: &[u8]) -> bool {
@@ -32,10 +32,10 @@ fn text(bytes: &[u8]) -> String {
 
 const MAX_NAME_BYTES: usize = 1_024;
 
-fn name(bytes: &[u8], what: &str) -> Result<String, CommandError> {
+fn name(bytes: &[u8], label: &str) -> Result<String, CommandError> {
     if !is_name(bytes) || bytes.len() > MAX_NAME_BYTES {
         return Err(command_error_with(format!(
-            "ERR {what} cannot contain spaces, newlines or special characters."
+            "ERR {label} cannot contain spaces, newlines or special characters."
         )));
     }
     Ok(text(bytes))
@@ -43,7 +43,7 @@ fn name(bytes: &[u8], what: &str) -> Result<String, CommandError> {
 
 // ---- the connection itself ----------------------------------------------------------------------
 
-pub(crate) fn ping(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn ping(s: &mut Session, args: Args<'_>) -> CommandResult {
     if args.len() > 2 {
         return Err(command_error(
             "ERR wrong number of arguments for 'ping' command",
@@ -61,18 +61,18 @@ pub(crate) fn ping(s: &mut Session, args: Args<'_>) -> Done {
     Ok(())
 }
 
-pub(crate) fn echo(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn echo(s: &mut Session, args: Args<'_>) -> CommandResult {
     s.out.bulk(args.get(1));
     Ok(())
 }
 
-pub(crate) fn quit(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn quit(s: &mut Session, _: Args<'_>) -> CommandResult {
     s.closing = true;
     s.out.ok();
     Ok(())
 }
 
-pub(crate) fn reset(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn reset(s: &mut Session, _: Args<'_>) -> CommandResult {
     s.forget_transaction();
     stop_listening(s);
     s.forget_caller();
@@ -101,7 +101,7 @@ fn set_proto(s: &mut Session, proto: Proto) {
 }
 
 /// Authenticates the client. With access control off, only `default` exists, as in Redis without a password.
-fn log_in(s: &mut Session, user: &[u8], password: &[u8]) -> Done {
+fn log_in(s: &mut Session, user: &[u8], password: &[u8]) -> CommandResult {
     if s.shared.core.access().is_on() {
         return s.log_in(Credentials::Password {
             user: text(user),
@@ -116,7 +116,7 @@ fn log_in(s: &mut Session, user: &[u8], password: &[u8]) -> Done {
     ))
 }
 
-pub(crate) fn auth(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn auth(s: &mut Session, args: Args<'_>) -> CommandResult {
     match args.len() {
         2 if !s.shared.core.access().is_on() => Err(command_error(
             "ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?",
@@ -134,7 +134,7 @@ pub(crate) fn auth(s: &mut Session, args: Args<'_>) -> Done {
     }
 }
 
-pub(crate) fn hello(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn hello(s: &mut Session, args: Args<'_>) -> CommandResult {
     let mut proto = s.out.proto;
     if args.len() > 1 {
         let Some(version) = integer(args.get(1)) else {
@@ -207,13 +207,13 @@ pub(crate) fn hello(s: &mut Session, args: Args<'_>) -> Done {
 
 // ---- CLIENT -------------------------------------------------------------------------------------
 
-pub(crate) fn id(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn id(s: &mut Session, _: Args<'_>) -> CommandResult {
     let id = s.client.id;
     s.out.int(i64::try_from(id).unwrap_or(i64::MAX));
     Ok(())
 }
 
-pub(crate) fn getname(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn getname(s: &mut Session, _: Args<'_>) -> CommandResult {
     let name = s.client.name();
     if name.is_empty() {
         s.out.null();
@@ -223,14 +223,14 @@ pub(crate) fn getname(s: &mut Session, _: Args<'_>) -> Done {
     Ok(())
 }
 
-pub(crate) fn setname(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn setname(s: &mut Session, args: Args<'_>) -> CommandResult {
     let name = name(args.get(2), "Client names")?;
     s.client.names.lock().name = name;
     s.out.ok();
     Ok(())
 }
 
-pub(crate) fn setinfo(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn setinfo(s: &mut Session, args: Args<'_>) -> CommandResult {
     let option = args.get(2).to_ascii_lowercase();
     match option.as_slice() {
         b"lib-name" => s.client.names.lock().library = name(args.get(3), "lib-name")?,
@@ -246,7 +246,7 @@ pub(crate) fn setinfo(s: &mut Session, args: Args<'_>) -> Done {
     Ok(())
 }
 
-pub(crate) fn info(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn info(s: &mut Session, _: Args<'_>) -> CommandResult {
     let line = s
         .client
         .line(s.service().clock().monotonic(), &s.shared.names);
@@ -264,7 +264,7 @@ fn client_type(name: &str) -> Result<String, CommandError> {
     }
 }
 
-pub(crate) fn list(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn list(s: &mut Session, args: Args<'_>) -> CommandResult {
     let (mut kind, mut ids) = (None, None);
     match (args.len(), args.get(2).to_ascii_lowercase().as_slice()) {
         (2, _) => {}
@@ -297,11 +297,11 @@ fn close(s: &mut Session, client: &Arc<Client>) {
     if client.id == s.client.id {
         s.closing = true;
     } else {
-        client.send(Mail::Close);
+        client.send(ClientMessage::Close);
     }
 }
 
-pub(crate) fn kill(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn kill(s: &mut Session, args: Args<'_>) -> CommandResult {
     let clients: Vec<_> = s.shared.clients.lock().values().cloned().collect();
     if args.len() == 3 {
         let address = text(args.get(2));
@@ -355,7 +355,7 @@ pub(crate) fn kill(s: &mut Session, args: Args<'_>) -> Done {
     Ok(())
 }
 
-pub(crate) fn unblock(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn unblock(s: &mut Session, args: Args<'_>) -> CommandResult {
     let id = integer(args.get(2)).ok_or(NOT_AN_INTEGER)?;
     let with_error = match args.get(3).to_ascii_lowercase().as_slice() {
         b"timeout" => false,
@@ -375,13 +375,13 @@ pub(crate) fn unblock(s: &mut Session, args: Args<'_>) -> Done {
     drop(clients);
     let client = client.filter(|client| client.is_blocked());
     if let Some(client) = &client {
-        client.send(Mail::Unblock(with_error));
+        client.send(ClientMessage::Unblock(with_error));
     }
     s.out.int(i64::from(client.is_some()));
     Ok(())
 }
 
-pub(crate) fn reply(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn reply(s: &mut Session, args: Args<'_>) -> CommandResult {
     match args.get(2).to_ascii_lowercase().as_slice() {
         b"on" => {
             s.reply_mode = ReplyMode::On;
@@ -395,9 +395,9 @@ pub(crate) fn reply(s: &mut Session, args: Args<'_>) -> Done {
     Ok(())
 }
 
-pub(crate) fn pause(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn pause(s: &mut Session, args: Args<'_>) -> CommandResult {
     let time = Duration::from_millis(timeout(args.get(2))?);
-    let is_for_all = match args.get(3).to_ascii_lowercase().as_slice() {
+    let pauses_reads = match args.get(3).to_ascii_lowercase().as_slice() {
         _ if args.len() > 4 => return Err(SYNTAX),
         _ if args.len() == 3 => true,
         b"all" => true,
@@ -405,24 +405,24 @@ pub(crate) fn pause(s: &mut Session, args: Args<'_>) -> Done {
         _ => return Err(command_error("ERR CLIENT PAUSE mode must be WRITE or ALL")),
     };
     let time = s.service().clock().monotonic().saturating_add(time);
-    s.shared.pause.set(Some(Until { time, is_for_all }));
+    s.shared.pause.set(Some(Until { time, pauses_reads }));
     // Wake blocked clients, so that they leave their queues.
     s.shared
         .clients
         .lock()
         .values()
-        .for_each(|client| client.send(Mail::CheckLogin));
+        .for_each(|client| client.send(ClientMessage::CheckLogin));
     s.out.ok();
     Ok(())
 }
 
-pub(crate) fn unpause(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn unpause(s: &mut Session, _: Args<'_>) -> CommandResult {
     s.shared.pause.set(None);
     s.out.ok();
     Ok(())
 }
 
-pub(crate) fn monitor(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn monitor(s: &mut Session, _: Args<'_>) -> CommandResult {
     if s.is_in_exec {
         return Err(command_error(
             "ERR MONITOR isn't allowed for DENY BLOCKING client",
@@ -433,7 +433,7 @@ pub(crate) fn monitor(s: &mut Session, _: Args<'_>) -> Done {
     Ok(())
 }
 
-pub(crate) fn on_off(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn on_off(s: &mut Session, args: Args<'_>) -> CommandResult {
     match args.get(2).to_ascii_lowercase().as_slice() {
         b"on" | b"off" => {
             s.out.ok();
@@ -446,6 +446,10 @@ pub(crate) fn on_off(s: &mut Session, args: Args<'_>) -> Done {
 /// Closes each connection once it is idle, or immediately if `cut` is set.
 pub(crate) fn drain_all(shared: &Shared, cut: bool) {
     for client in shared.clients.lock().values() {
-        client.send(if cut { Mail::Close } else { Mail::Drain });
+        client.send(if cut {
+            ClientMessage::Close
+        } else {
+            ClientMessage::Drain
+        });
     }
 }

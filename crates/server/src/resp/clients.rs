@@ -18,7 +18,7 @@ const MAX_QUEUED_BYTES: usize = 32 << 20;
 
 /// An item in a connection's mailbox.
 #[derive(Debug)]
-pub enum Mail {
+pub enum ClientMessage {
     /// Bytes to send.
     Message(bytes::Bytes),
     /// An invalidation for the client's cache.
@@ -56,7 +56,7 @@ pub struct Client {
     pub certified: Option<Arc<str>>,
     /// The connection time, on the monotonic clock.
     pub since: Duration,
-    mailbox: UnboundedSender<Mail>,
+    mailbox: UnboundedSender<ClientMessage>,
     queued_bytes: AtomicUsize,
     pub(super) names: Mutex<Names>,
     pub(super) db: AtomicUsize,
@@ -84,7 +84,7 @@ impl Client {
         (address, local): (String, String),
         certified: Option<Arc<str>>,
         since: Duration,
-        mailbox: UnboundedSender<Mail>,
+        mailbox: UnboundedSender<ClientMessage>,
     ) -> Self {
         Self {
             id,
@@ -112,8 +112,8 @@ impl Client {
     }
 
     /// Queues an item in the mailbox. Does nothing if the connection has closed.
-    pub fn send(&self, mail: Mail) {
-        let _ = self.mailbox.send(mail);
+    pub fn send(&self, inbox: ClientMessage) {
+        let _ = self.mailbox.send(inbox);
     }
 
     /// Whether the connection has ended.
@@ -122,16 +122,16 @@ impl Client {
     }
 
     /// Queues a message of `bytes` bytes, or closes the connection if too many bytes are queued.
-    pub fn push(&self, mail: Mail, bytes: usize) {
+    pub fn push(&self, inbox: ClientMessage, bytes: usize) {
         if self.queue_bytes(bytes) <= MAX_QUEUED_BYTES {
-            return self.send(mail);
+            return self.send(inbox);
         }
         tracing::warn!(
             client = self.id,
             address = self.address,
             "closing a client that reads its messages too slowly"
         );
-        self.send(Mail::Close);
+        self.send(ClientMessage::Close);
     }
 
     /// Adds to the count of queued bytes, and returns the new total.
@@ -170,24 +170,24 @@ impl Client {
 
     /// Records the current command.
     #[inline]
-    pub fn note_command(&self, row: u16) {
+    pub fn record_command(&self, row: u16) {
         self.command.store(row, Ordering::Relaxed);
     }
 
     /// Records activity at `now`, on the monotonic clock.
     #[inline]
-    pub fn note_active(&self, now: Duration) {
+    pub fn record_active(&self, now: Duration) {
         self.last_ms
             .store(now.as_millis() as u64, Ordering::Relaxed);
     }
 
     /// Records the number of commands queued for `EXEC`, or -1 outside a transaction.
-    pub fn note_queued(&self, commands: i64) {
+    pub fn record_queued(&self, commands: i64) {
         self.queued_commands.store(commands, Ordering::Relaxed);
     }
 
     /// Records whether the client waits in a blocking command.
-    pub fn note_blocked(&self, is_blocked: bool) {
+    pub fn record_blocked(&self, is_blocked: bool) {
         self.is_blocked.store(is_blocked, Ordering::Relaxed);
     }
 
@@ -197,12 +197,12 @@ impl Client {
     }
 
     /// Records whether `CLIENT PAUSE` suspends the client.
-    pub fn note_paused(&self, is_paused: bool) {
+    pub fn record_paused(&self, is_paused: bool) {
         self.is_paused.store(is_paused, Ordering::Relaxed);
     }
 
     /// Records whether the client is in `MONITOR` mode.
-    pub fn note_monitor(&self, is_monitor: bool) {
+    pub fn record_monitor(&self, is_monitor: bool) {
         self.is_monitor.store(is_monitor, Ordering::Relaxed);
     }
 
@@ -212,19 +212,19 @@ impl Client {
     }
 
     /// Records the redirect target of invalidations: `Some(0)` for this connection, `None` if tracking is off.
-    pub fn note_tracking(&self, target: Option<u64>) {
+    pub fn record_tracking(&self, target: Option<u64>) {
         let target = target.map_or(-1, |id| i64::try_from(id).unwrap_or(i64::MAX));
         self.tracking.store(target, Ordering::Relaxed);
     }
 
     /// Records the number of bytes in the input buffer.
     #[inline]
-    pub fn note_input(&self, bytes: usize) {
+    pub fn record_input(&self, bytes: usize) {
         self.input.store(bytes, Ordering::Relaxed);
     }
 
     /// Records the numbers of subscribed channels, patterns and shard channels.
-    pub fn note_subscriptions(&self, channels: usize, patterns: usize, shards: usize) {
+    pub fn record_subscriptions(&self, channels: usize, patterns: usize, shards: usize) {
         self.channels.store(channels, Ordering::Relaxed);
         self.patterns.store(patterns, Ordering::Relaxed);
         self.shards.store(shards, Ordering::Relaxed);

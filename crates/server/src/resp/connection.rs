@@ -25,11 +25,11 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::mpsc::{self, UnboundedReceiver};
 use tokio::time::Sleep;
 
-use crate::net::input_buffer::{AHEAD_AFTER, InputBuffer, Peer};
+use crate::net::input_buffer::{BUFFER_INPUT_AFTER, InputBuffer, Peer};
 use crate::net::listen::ConnectionSlot;
 use crate::net::stream::Stream;
 use crate::resp::client::stop_listening;
-use crate::resp::clients::{Client, Mail};
+use crate::resp::clients::{Client, ClientMessage};
 use crate::resp::parse::{ParseStatus, Parser, ProtocolError};
 use crate::resp::session::{Session, Wait};
 use crate::resp::shared::Shared;
@@ -85,7 +85,7 @@ struct Connection {
 
 impl Connection {
     fn run(&mut self) -> Next {
-        self.session.client.note_input(self.buffer.len());
+        self.session.client.record_input(self.buffer.len());
         loop {
             self.parser.is_unauthenticated = self.session.is_unauthenticated();
             let out_bytes = match self.parser.is_unauthenticated {
@@ -162,9 +162,9 @@ impl Connection {
             self.permit = None;
             self.want = SMALL_BUFFER;
         }
-        let lacks = self.parser.missing_bytes(&self.buffer).min(MAX_READ_BYTES);
-        let want = self.want.max(lacks);
-        if self.buffer.capacity() - self.buffer.len() < want.min(SMALL_BUFFER).max(lacks) {
+        let missing = self.parser.missing_bytes(&self.buffer).min(MAX_READ_BYTES);
+        let want = self.want.max(missing);
+        if self.buffer.capacity() - self.buffer.len() < want.min(SMALL_BUFFER).max(missing) {
             self.buffer.reserve(want);
             let capacity = self.buffer.capacity();
             if capacity > FREE_BYTES {
@@ -193,7 +193,7 @@ impl Drop for Registration {
 pub(crate) async fn serve_connection(
     stream: Stream,
     shared: Arc<Shared>,
-    pace: RespTimeouts,
+    timeouts: RespTimeouts,
     slot: ConnectionSlot,
     alive: mpsc::Sender<()>,
 ) {
@@ -204,7 +204,7 @@ pub(crate) async fn serve_connection(
     };
     let socket = stream.socket();
     let ends = (name(socket.peer_addr()), name(socket.local_addr()));
-    let (mailbox, mail) = mpsc::unbounded_channel();
+    let (mailbox, inbox) = mpsc::unbounded_channel();
     let now = shared.core.clock().monotonic();
     let (id, certified) = (shared.next_client(), stream.certified());
     let client = Arc::new(Client::new(id, ends, certified, now, mailbox));
@@ -215,7 +215,7 @@ pub(crate) async fn serve_connection(
         _slot: slot,
     };
     if shared.core.is_draining() {
-        client.send(Mail::Drain);
+        client.send(ClientMessage::Drain);
     }
     let parser = Parser::new(shared.max_bulk, shared.max_request);
     let input_buffer = InputBuffer::new(shared.core.clone());
@@ -235,24 +235,24 @@ pub(crate) async fn serve_connection(
     let mut socket = Socket {
         stream,
         client: Arc::clone(&registration.client),
-        mail,
-        pace,
+        inbox,
+        timeouts,
         input_buffer,
         messages: Vec::new(),
         leaving: false,
         unblock: None,
     };
-    if let Err(error) = talk(connection, &mut socket).await {
+    if let Err(error) = run_connection(connection, &mut socket).await {
         tracing::debug!(%error, "connection ended");
     }
     drop(registration);
     drop(alive);
 }
 
-async fn talk(mut connection: Box<Connection>, socket: &mut Socket) -> io::Result<()> {
+async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) -> io::Result<()> {
     loop {
-        let began = connection.session.start_clock();
-        connection.session.client.note_active(began);
+        let started_at = connection.session.start_clock();
+        connection.session.client.record_active(started_at);
         let mut next = connection.run();
         loop {
             match next {
@@ -291,9 +291,9 @@ async fn talk(mut connection: Box<Connection>, socket: &mut Socket) -> io::Resul
                     if let Some(pause) = connection.session.paused.take() {
                         connection.session.acked();
                         socket.write(&mut connection.session).await?;
-                        socket.client.note_paused(true);
+                        socket.client.record_paused(true);
                         let waited = socket.wait(pause, &mut connection.session).await;
-                        socket.client.note_paused(false);
+                        socket.client.record_paused(false);
                         waited?;
                         if connection
                             .session
@@ -332,9 +332,9 @@ async fn talk(mut connection: Box<Connection>, socket: &mut Socket) -> io::Resul
         }
         let closing = next == Next::Close || connection.session.closing;
         let session = &mut connection.session;
-        let took = session.clock().saturating_sub(began);
+        let elapsed = session.clock().saturating_sub(started_at);
         let shared = Arc::clone(&session.shared);
-        shared.count(&mut session.counts, took);
+        shared.count(&mut session.counts, elapsed);
         socket.write(session).await?;
         if session.out.bytes.capacity() > MAX_IDLE_BUFFER {
             session.out.bytes = Vec::new();
@@ -347,14 +347,16 @@ async fn talk(mut connection: Box<Connection>, socket: &mut Socket) -> io::Resul
             socket.write(&mut connection.session).await?;
             return socket.close().await;
         }
-        let room = connection.buffer.capacity() - connection.buffer.len();
+        let spare_capacity = connection.buffer.capacity() - connection.buffer.len();
         match socket
             .read(&mut connection.buffer, &mut connection.session)
             .await?
         {
             0 => return Ok(()),
             // The read filled the buffer, so read more next time.
-            read if read == room => connection.want = (connection.want * 2).min(MAX_IDLE_BUFFER),
+            read if read == spare_capacity => {
+                connection.want = (connection.want * 2).min(MAX_IDLE_BUFFER)
+            }
             _ => {}
         }
         connection.session.received();
@@ -372,8 +374,8 @@ impl Drop for Connection {
 struct Socket {
     stream: Stream,
     client: Arc<Client>,
-    mail: UnboundedReceiver<Mail>,
-    pace: RespTimeouts,
+    inbox: UnboundedReceiver<ClientMessage>,
+    timeouts: RespTimeouts,
     /// Input that arrived while the connection was waiting.
     input_buffer: InputBuffer,
     /// Pushed messages that have not been sent yet.
@@ -402,11 +404,11 @@ const OVERFLOW: &str = "ERR the requests behind this blocked command exceed limi
 
 impl Socket {
     /// Drains the mailbox. Call this on every poll, because a wakeup consumes the registered waker.
-    fn poll_mail(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        while let Poll::Ready(mail) = self.mail.poll_recv(cx) {
-            match mail {
-                Some(Mail::Message(message)) => self.messages.push(message),
-                Some(Mail::Changed(changed)) => {
+    fn poll_mailbox(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        while let Poll::Ready(inbox) = self.inbox.poll_recv(cx) {
+            match inbox {
+                Some(ClientMessage::Message(message)) => self.messages.push(message),
+                Some(ClientMessage::Changed(changed)) => {
                     self.client.took_bytes(changed.size());
                     let message = changed.message(self.client.proto(), self.client.is_subscribed());
                     if let Some(message) = message {
@@ -415,10 +417,10 @@ impl Socket {
                     }
                 }
                 // It only wakes the task, which compares the generation of the users.
-                Some(Mail::CheckLogin) => {}
-                Some(Mail::Drain) => self.leaving = true,
-                Some(Mail::Unblock(with_error)) => self.unblock = Some(with_error),
-                Some(Mail::Close) | None => return Err(killed()),
+                Some(ClientMessage::CheckLogin) => {}
+                Some(ClientMessage::Drain) => self.leaving = true,
+                Some(ClientMessage::Unblock(with_error)) => self.unblock = Some(with_error),
+                Some(ClientMessage::Close) | None => return Err(killed()),
             }
         }
         Ok(())
@@ -426,19 +428,19 @@ impl Socket {
 
     /// Reads input, and sends pushed messages while it waits. Returns 0 if the connection should close.
     async fn read(&mut self, buffer: &mut Vec<u8>, session: &mut Session) -> io::Result<usize> {
-        let idle = self.pace.idle;
+        let idle = self.timeouts.idle;
         let mut timer = (!idle.is_zero()).then(|| Box::pin(tokio::time::sleep(idle)));
         while session.check_login() {
             let read = poll_fn(|cx| {
-                self.poll_mail(cx)?;
+                self.poll_mailbox(cx)?;
                 if !self.messages.is_empty() {
                     return Poll::Ready(Ok(None));
                 }
                 if !self.input_buffer.is_empty() {
                     let before = buffer.len();
-                    let room = buffer.capacity() - before;
+                    let spare_capacity = buffer.capacity() - before;
                     self.input_buffer
-                        .take(room, |bytes| buffer.extend_from_slice(bytes));
+                        .take(spare_capacity, |bytes| buffer.extend_from_slice(bytes));
                     return Poll::Ready(Ok(Some(buffer.len() - before)));
                 }
                 if let Poll::Ready(read) = pin!(self.stream.read_buf(buffer)).poll(cx) {
@@ -475,12 +477,12 @@ impl Socket {
 
     async fn send_messages(&mut self, session: &mut Session) -> io::Result<()> {
         while !self.messages.is_empty() {
-            let whole = std::mem::take(&mut self.messages).concat();
+            let concatenated = std::mem::take(&mut self.messages).concat();
             if session.check_login() {
                 let may_read_ahead = !session.is_unauthenticated();
-                self.write_bytes(&whole, may_read_ahead).await?;
+                self.write_bytes(&concatenated, may_read_ahead).await?;
             }
-            self.client.took_bytes(whole.len());
+            self.client.took_bytes(concatenated.len());
         }
         Ok(())
     }
@@ -499,7 +501,7 @@ impl Socket {
                 if let Poll::Ready(written) = written {
                     return Poll::Ready(written);
                 }
-                self.poll_mail(cx)?;
+                self.poll_mailbox(cx)?;
                 loop {
                     if is_stuck
                         && may_read_ahead
@@ -511,9 +513,9 @@ impl Socket {
                         continue;
                     }
                     let allowed = if is_stuck {
-                        self.pace.write
+                        self.timeouts.write
                     } else {
-                        AHEAD_AFTER
+                        BUFFER_INPUT_AFTER
                     };
                     timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(allowed)));
                     if poll_timer(&mut timer, cx).is_pending() {
@@ -538,7 +540,7 @@ impl Socket {
     async fn wait(&mut self, time: Duration, session: &mut Session) -> io::Result<()> {
         let mut timer = Some(Box::pin(tokio::time::sleep(time)));
         poll_fn(|cx| {
-            self.poll_mail(cx)?;
+            self.poll_mailbox(cx)?;
             if !session.check_login() {
                 return Poll::Ready(Err(killed()));
             }
@@ -578,13 +580,13 @@ impl Socket {
     /// could discard the last reply.
     async fn close(&mut self) -> io::Result<()> {
         use tokio::io::AsyncWriteExt as _;
-        let talk = async {
+        let run_connection = async {
             self.stream.shutdown().await?;
             let mut rest = [0; 1024];
             while self.stream.read(&mut rest).await? > 0 {}
             Ok(())
         };
-        tokio::time::timeout(Duration::from_millis(500), talk)
+        tokio::time::timeout(Duration::from_millis(500), run_connection)
             .await
             .unwrap_or(Ok(()))
     }

@@ -41,7 +41,7 @@ struct Expiries {
 }
 
 impl Expiries {
-    fn note(&mut self, key: Key, expires_at_ms: Option<u64>) {
+    fn record_expiry(&mut self, key: Key, expires_at_ms: Option<u64>) {
         if let Some(at) = self.at.remove(&key) {
             self.due.remove(&(at, key.clone()));
         }
@@ -76,8 +76,8 @@ impl watch::Sink for Expiries {
         match change.change {
             Change::Put {
                 key, expires_at_ms, ..
-            } => self.note((db, key.to_vec()), expires_at_ms),
-            Change::Delete { key } => self.note((db, key.to_vec()), None),
+            } => self.record_expiry((db, key.to_vec()), expires_at_ms),
+            Change::Delete { key } => self.record_expiry((db, key.to_vec()), None),
             Change::DeleteRange { start, end } => {
                 self.forget(|(of, key)| *of == db && key[..] >= *start && key[..] < *end);
             }
@@ -102,7 +102,7 @@ impl scan::Sink for ExistingKeys {
     fn entry(&mut self, entry: EntryRef<'_>) -> Result<()> {
         if entry.expires_at_ms.is_some() {
             let key = (self.db, entry.key.to_vec());
-            self.expiries.note(key, entry.expires_at_ms);
+            self.expiries.record_expiry(key, entry.expires_at_ms);
         }
         Ok(())
     }
@@ -141,7 +141,7 @@ async fn begin(shared: &Shared) -> Result<Feed<Expiries>> {
             .blocking(move || walk.fill(usize::MAX).map(|()| walk))
             .await?;
         for (at, key) in walk.sink.expiries.due {
-            feed.sink.note(key, Some(at));
+            feed.sink.record_expiry(key, Some(at));
         }
     }
     Ok(feed)
@@ -206,14 +206,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_told_of_once_and_only_if_they_expired() {
+    fn only_expired_keys_are_reported_and_only_once() {
         let mut expiries = Expiries::default();
         let key = |name: &str| (0, name.as_bytes().to_vec());
         for (name, at) in [("a", 10), ("b", 20), ("c", 30), ("d", 10)] {
-            expiries.note(key(name), Some(at));
+            expiries.record_expiry(key(name), Some(at));
         }
-        expiries.note(key("a"), Some(25));
-        expiries.note(key("d"), None);
+        expiries.record_expiry(key("a"), Some(25));
+        expiries.record_expiry(key("d"), None);
         assert_eq!(expiries.take(9), []);
         assert_eq!(expiries.take(20), [key("b")]);
         expiries.forget(|(_, name)| name == b"c");

@@ -23,7 +23,7 @@ pub enum InvalidationKind {
 #[derive(Debug)]
 pub struct Invalidation {
     /// The content of the invalidation.
-    pub news: InvalidationKind,
+    pub kind: InvalidationKind,
     /// With `NOLOOP`, the client's own writes, which are filtered out.
     pub recent_writes: Option<Arc<RecentWrites>>,
     /// Whether the invalidation was redirected from another connection.
@@ -33,7 +33,7 @@ pub struct Invalidation {
 impl Invalidation {
     /// The approximate size in a mailbox, in bytes.
     pub fn size(&self) -> usize {
-        let keys = match &self.news {
+        let keys = match &self.kind {
             InvalidationKind::Keys(keys) => keys.iter().map(|(key, _)| key.len() + 16).sum(),
             InvalidationKind::All | InvalidationKind::RedirectBroken(_) => 0,
         };
@@ -45,7 +45,7 @@ impl Invalidation {
     pub fn message(self, proto: Proto, listens: bool) -> Option<Vec<u8>> {
         let mut out = ReplyBuffer::new();
         out.proto = proto;
-        if let InvalidationKind::RedirectBroken(id) = self.news {
+        if let InvalidationKind::RedirectBroken(id) = self.kind {
             out.push(2);
             out.bulk(b"tracking-redir-broken");
             out.int(i64::try_from(id).unwrap_or(i64::MAX));
@@ -63,7 +63,7 @@ impl Invalidation {
             }
             Proto::V2 => return None,
         }
-        let InvalidationKind::Keys(mut keys) = self.news else {
+        let InvalidationKind::Keys(mut keys) = self.kind else {
             out.null();
             return Some(out.bytes);
         };
@@ -83,14 +83,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_is_told_by_its_protocol_and_not_of_its_own() {
+    fn invalidations_match_the_protocol_and_skip_own_writes() {
         let recent_writes = Arc::new(RecentWrites::default());
         recent_writes.record(Commit {
             first: SeqNo(5),
             last: SeqNo(6),
         });
-        let of = |news, is_redirected| Invalidation {
-            news,
+        let of = |kind, is_redirected| Invalidation {
+            kind,
             recent_writes: Some(Arc::clone(&recent_writes)),
             is_redirected,
         };

@@ -82,7 +82,7 @@ const PLAIN: &str = "-ERR this port speaks TLS only: use redis-cli --tls or a re
 pub struct RespFrontend {
     listener: TcpListener,
     shared: Arc<Shared>,
-    pace: RespTimeouts,
+    timeouts: RespTimeouts,
     handshake: Arc<Handshake>,
 }
 
@@ -91,26 +91,26 @@ impl RespFrontend {
     pub fn new(
         listener: TcpListener,
         tls: Option<Arc<Tls>>,
-        behind: (Core, Option<Arc<Cluster>>),
+        backend: (Core, Option<Arc<Cluster>>),
         metrics: Arc<Metrics>,
         entropy: Arc<dyn Entropy>,
         config: &Config,
     ) -> Self {
         let port = listener.local_addr().map_or(0, |address| address.port());
         let names = COMMANDS.rows.iter().map(|command| command.name).collect();
-        let mut shared = Shared::new(behind, metrics, entropy, port, names);
+        let mut shared = Shared::new(backend, metrics, entropy, port, names);
         shared.max_clients = config.connections;
         let shared = Arc::new(shared);
-        let behind = Arc::downgrade(&shared);
+        let weak = Arc::downgrade(&shared);
         shared.core.on_message(move |message| {
-            if let Some(shared) = behind.upgrade() {
+            if let Some(shared) = weak.upgrade() {
                 shared.broker.publish(message);
             }
         });
         Self {
             listener,
             shared,
-            pace: RespTimeouts {
+            timeouts: RespTimeouts {
                 idle: config.resp_idle_timeout,
                 write: config.timeouts().write,
             },
@@ -131,12 +131,12 @@ impl RespFrontend {
         let Self {
             listener,
             shared,
-            pace,
+            timeouts,
             handshake,
         } = self;
         let heartbeats: Vec<_> = (0..worker_count()).map(|_| Heartbeat::default()).collect();
         let worker =
-            |beat: &Heartbeat| start_worker(&shared, pace, &handshake, &phase, beat.clone());
+            |beat: &Heartbeat| start_worker(&shared, timeouts, &handshake, &phase, beat.clone());
         tokio::spawn(watch_user_changes(Arc::clone(&shared), phase.clone()));
         tokio::spawn(expired::run(Arc::clone(&shared), phase.clone()));
         tokio::spawn(tracking::follow::run(Arc::clone(&shared), phase.clone()));
@@ -146,7 +146,7 @@ impl RespFrontend {
             heartbeats,
             phase.clone(),
         ));
-        let mut turn = 0;
+        let mut next_worker = 0;
         let mut gate = ConnectionLimiter::new(&shared.metrics, shared.max_clients, TOO_MANY);
         loop {
             let accepted = tokio::select! {
@@ -160,8 +160,8 @@ impl RespFrontend {
             let Ok(stream) = stream.into_std() else {
                 continue;
             };
-            let worker = &workers[turn % workers.len()];
-            turn += 1;
+            let worker = &workers[next_worker % workers.len()];
+            next_worker += 1;
             // Cannot fail: a worker runs as long as this sender exists.
             let _ = worker.send((stream, slot, alive.clone()));
         }
@@ -201,12 +201,12 @@ type Accepted = (std::net::TcpStream, ConnectionSlot, mpsc::Sender<()>);
 /// Starts a worker thread. It runs until the returned sender is dropped and its connections have closed.
 fn start_worker(
     shared: &Arc<Shared>,
-    pace: RespTimeouts,
+    timeouts: RespTimeouts,
     handshake: &Arc<Handshake>,
     phase: &watch::Receiver<Phase>,
     heartbeat: Heartbeat,
 ) -> mpsc::UnboundedSender<Accepted> {
-    let (deal, mut dealt) = mpsc::unbounded_channel::<Accepted>();
+    let (sender, mut receiver) = mpsc::unbounded_channel::<Accepted>();
     let (shared, handshake) = (Arc::clone(shared), Arc::clone(handshake));
     let phase = phase.clone();
     let serve = async move {
@@ -214,19 +214,19 @@ fn start_worker(
         let mut connections = tokio::task::JoinSet::new();
         loop {
             tokio::select! {
-                next = dealt.recv() => {
+                next = receiver.recv() => {
                     let Some((stream, slot, alive)) = next else { break };
                     let (shared, handshake) = (Arc::clone(&shared), Arc::clone(&handshake));
                     let mut phase = phase.clone();
                     connections.spawn(async move {
                         let begin = async { handshake.begin(TcpStream::from_std(stream)?).await };
-                        let begun = tokio::select! {
+                        let handshake_result = tokio::select! {
                             biased;
-                            begun = begin => begun,
+                            handshake_result = begin => handshake_result,
                             () = reached(&mut phase, Phase::Draining) => return,
                         };
-                        match begun {
-                            Ok(stream) => serve_connection(stream, shared, pace, slot, alive).await,
+                        match handshake_result {
+                            Ok(stream) => serve_connection(stream, shared, timeouts, slot, alive).await,
                             Err(error) => shared.metrics.handshake_failed(&error),
                         }
                     });
@@ -245,5 +245,5 @@ fn start_worker(
             Err(error) => tracing::error!(%error, "cannot start a RESP worker thread"),
         }
     });
-    deal
+    sender
 }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::RwLock;
 
-use crate::resp::clients::{Client, Mail};
+use crate::resp::clients::{Client, ClientMessage};
 
 /// The clients in `MONITOR` mode.
 #[derive(Debug, Default)]
@@ -61,7 +61,7 @@ impl Monitors {
     ) {
         let line = bytes::Bytes::from(line(at_ms, db, source, args));
         for client in self.clients.read().values() {
-            client.push(Mail::Message(line.clone()), line.len());
+            client.push(ClientMessage::Message(line.clone()), line.len());
         }
     }
 
@@ -74,7 +74,7 @@ impl Monitors {
     /// Registers a monitor.
     pub(crate) fn join(&self, client: &Arc<Client>) {
         if !client.is_monitor() {
-            client.note_monitor(true);
+            client.record_monitor(true);
             self.change(|clients| drop(clients.insert(client.id, Arc::clone(client))));
         }
     }
@@ -82,7 +82,7 @@ impl Monitors {
     /// Unregisters a monitor.
     pub(crate) fn leave(&self, client: &Client) {
         if client.is_monitor() {
-            client.note_monitor(false);
+            client.record_monitor(false);
             self.change(|clients| drop(clients.remove(&client.id)));
         }
     }

@@ -283,8 +283,8 @@ impl Parser {
                 if self.is_unauthenticated && length > MAX_UNAUTHENTICATED_BULK {
                     return Err(ProtocolError::UnauthenticatedLength);
                 }
-                let whole = self.at - self.start + length;
-                if whole > self.max_request {
+                let request_len = self.at - self.start + length;
+                if request_len > self.max_request {
                     return Err(ProtocolError::BigRequest(self.max_request));
                 }
                 self.length = Some(length);
@@ -447,11 +447,11 @@ mod tests {
     type Outcome = (Vec<Vec<Vec<u8>>>, Option<ProtocolError>);
 
     /// Feeds the pieces one after the other, as a connection does.
-    fn feed<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> Outcome {
+    fn feed<'a>(fragments: impl IntoIterator<Item = &'a [u8]>) -> Outcome {
         let mut parser = Parser::new(1_000, 100_000);
         let (mut buffer, mut requests) = (Vec::new(), Vec::new());
-        for piece in pieces {
-            buffer.extend_from_slice(piece);
+        for fragment in fragments {
+            buffer.extend_from_slice(fragment);
             loop {
                 match parser.next(&buffer) {
                     Ok(ParseStatus::Request) => {
@@ -478,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn gets_ahead_are_those_that_the_parser_would_find() {
+    fn get_lookahead_matches_the_parser() {
         let keys_ahead = |bytes: &[u8]| {
             let mut keys = Vec::new();
             gets_ahead(bytes, 3, &mut keys);
@@ -516,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_have_the_words_of_redis() {
+    fn error_messages_match_redis() {
         let long = vec![b'a'; MAX_INLINE_BYTES + 1];
         let mut count = b"*".to_vec();
         count.extend(vec![b'1'; MAX_INLINE_BYTES + 1]);
@@ -606,21 +606,21 @@ mod tests {
 
     proptest! {
         #[test]
-        fn cuts_do_not_matter(
+        fn fragmentation_does_not_change_the_result(
             bytes in stream(),
             cuts in proptest::collection::vec(any::<prop::sample::Index>(), 0..8),
         ) {
-            let whole = feed([&bytes[..]]);
-            prop_assert_eq!(&feed(bytes.chunks(1)), &whole);
+            let request_len = feed([&bytes[..]]);
+            prop_assert_eq!(&feed(bytes.chunks(1)), &request_len);
             let mut at: Vec<usize> = cuts.iter().map(|cut| cut.index(bytes.len() + 1)).collect();
             at.extend([0, bytes.len()]);
             at.sort_unstable();
-            let pieces: Vec<&[u8]> = at.windows(2).map(|w| &bytes[w[0]..w[1]]).collect();
-            prop_assert_eq!(&feed(pieces), &whole);
+            let fragments: Vec<&[u8]> = at.windows(2).map(|w| &bytes[w[0]..w[1]]).collect();
+            prop_assert_eq!(&feed(fragments), &request_len);
         }
 
         #[test]
-        fn what_is_encoded_is_parsed(
+        fn encoded_requests_round_trip(
             words in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..40), 1..8),
         ) {
             let mut bytes = format!("*{}\r\n", words.len()).into_bytes();

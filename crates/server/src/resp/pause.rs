@@ -14,7 +14,7 @@ pub struct Until {
     /// The deadline, on the monotonic clock.
     pub time: Duration,
     /// Whether reads are suspended too.
-    pub is_for_all: bool,
+    pub pauses_reads: bool,
 }
 
 /// The server's current pause, if any.
@@ -27,16 +27,16 @@ pub struct Pause {
 impl Pause {
     /// Starts or extends a pause. `None` ends it.
     pub fn set(&self, until: Option<Until>) {
-        let kept = &mut *self.until.lock();
+        let current = &mut *self.until.lock();
         // Keep the later deadline and the stricter mode.
-        *kept = match (*kept, until) {
+        *current = match (*current, until) {
             (Some(old), Some(new)) => Some(Until {
                 time: old.time.max(new.time),
-                is_for_all: old.is_for_all || new.is_for_all,
+                pauses_reads: old.pauses_reads || new.pauses_reads,
             }),
             (_, new) => new,
         };
-        self.is_on.store(kept.is_some(), Ordering::Relaxed);
+        self.is_on.store(current.is_some(), Ordering::Relaxed);
     }
 
     /// Whether a pause may be in effect.
@@ -52,8 +52,8 @@ impl Pause {
             *until = None;
             self.is_on.store(false, Ordering::Relaxed);
         }
-        let Until { time, is_for_all } = (*until)?;
-        (is_for_all || changes()).then(|| (time - now).min(POLL_INTERVAL))
+        let Until { time, pauses_reads } = (*until)?;
+        (pauses_reads || changes()).then(|| (time - now).min(POLL_INTERVAL))
     }
 }
 
@@ -62,12 +62,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longer_and_the_stricter_one_counts() {
+    fn overlapping_pauses_keep_the_longer_and_stricter() {
         let pause = Pause::default();
         let at = Duration::from_millis;
-        let until = |ms, is_for_all| {
+        let until = |ms, pauses_reads| {
             let time = at(ms);
-            Some(Until { time, is_for_all })
+            Some(Until { time, pauses_reads })
         };
         pause.set(until(100, false));
         assert_eq!(pause.delay(at(0), || false), None);

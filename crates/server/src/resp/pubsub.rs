@@ -9,14 +9,14 @@ use parking_lot::RwLock;
 
 use crate::resp::auth::may_use;
 use crate::resp::broker::{Broker, Names, Subscriptions, remove};
-use crate::resp::clients::Mail;
+use crate::resp::clients::ClientMessage;
 use crate::resp::parse::Args;
 use crate::resp::session::{
     CommandError, Session, bad_subcommand, command_error, command_error_with,
 };
 use crate::resp::shared::Shared;
 
-type Done = Result<(), CommandError>;
+type CommandResult = Result<(), CommandError>;
 
 /// Maximum number of subscriptions of each kind per connection.
 const MAX_SUBSCRIPTIONS: usize = 100_000;
@@ -39,7 +39,7 @@ impl Kind {
         }
     }
 
-    fn own(self, subscriptions: &mut Subscriptions) -> &mut BTreeSet<Vec<u8>> {
+    fn client_names(self, subscriptions: &mut Subscriptions) -> &mut BTreeSet<Vec<u8>> {
         match self {
             Self::Channels => &mut subscriptions.channels,
             Self::Patterns => &mut subscriptions.patterns,
@@ -47,7 +47,7 @@ impl Kind {
         }
     }
 
-    fn of_all(self, broker: &Broker) -> &RwLock<Names> {
+    fn broker_names(self, broker: &Broker) -> &RwLock<Names> {
         match self {
             Self::Channels => &broker.channels,
             Self::Patterns => &broker.patterns,
@@ -58,10 +58,10 @@ impl Kind {
 
 /// Writes the confirmation of one subscribe or unsubscribe.
 fn confirm(s: &mut Session, kind: Kind, word: &str, name: Option<&[u8]>) {
-    let own = &s.subscriptions;
-    let (channels, patterns) = (own.channels.len(), own.patterns.len());
-    let shards = own.shards.len();
-    s.client.note_subscriptions(channels, patterns, shards);
+    let client_names = &s.subscriptions;
+    let (channels, patterns) = (client_names.channels.len(), client_names.patterns.len());
+    let shards = client_names.shards.len();
+    s.client.record_subscriptions(channels, patterns, shards);
     s.is_pushed = true;
     s.out.push(3);
     s.out.bulk(word.as_bytes());
@@ -72,16 +72,19 @@ fn confirm(s: &mut Session, kind: Kind, word: &str, name: Option<&[u8]>) {
     });
 }
 
-fn join(s: &mut Session, args: Args<'_>, kind: Kind) -> Done {
+fn join(s: &mut Session, args: Args<'_>, kind: Kind) -> CommandResult {
     let names = args.from(1);
-    if kind.own(&mut s.subscriptions).len() + names.len() > MAX_SUBSCRIPTIONS {
+    if kind.client_names(&mut s.subscriptions).len() + names.len() > MAX_SUBSCRIPTIONS {
         return Err(command_error_with(format!(
             "ERR a connection can subscribe to at most {MAX_SUBSCRIPTIONS} channels and as many patterns"
         )));
     }
     for name in names.iter() {
-        if kind.own(&mut s.subscriptions).insert(name.to_vec()) {
-            let mut all = kind.of_all(&s.shared.broker).write();
+        if kind
+            .client_names(&mut s.subscriptions)
+            .insert(name.to_vec())
+        {
+            let mut all = kind.broker_names(&s.shared.broker).write();
             let listeners = all.entry(name.to_vec()).or_default();
             listeners.insert(s.client.id, Arc::clone(&s.client));
         }
@@ -90,19 +93,22 @@ fn join(s: &mut Session, args: Args<'_>, kind: Kind) -> Done {
     Ok(())
 }
 
-fn part(s: &mut Session, args: Args<'_>, kind: Kind) -> Done {
+fn part(s: &mut Session, args: Args<'_>, kind: Kind) -> CommandResult {
     let word = kind.words().1;
     let names: Vec<Vec<u8>> = if args.len() > 1 {
         args.from(1).iter().map(<[u8]>::to_vec).collect()
     } else {
-        kind.own(&mut s.subscriptions).iter().cloned().collect()
+        kind.client_names(&mut s.subscriptions)
+            .iter()
+            .cloned()
+            .collect()
     };
     if names.is_empty() {
         confirm(s, kind, word, None);
     }
     for name in names {
-        if kind.own(&mut s.subscriptions).remove(&name) {
-            let mut all = kind.of_all(&s.shared.broker).write();
+        if kind.client_names(&mut s.subscriptions).remove(&name) {
+            let mut all = kind.broker_names(&s.shared.broker).write();
             remove(&mut all, &name, s.client.id);
         }
         confirm(s, kind, word, Some(&name));
@@ -110,15 +116,15 @@ fn part(s: &mut Session, args: Args<'_>, kind: Kind) -> Done {
     Ok(())
 }
 
-pub(crate) fn subscribe(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn subscribe(s: &mut Session, args: Args<'_>) -> CommandResult {
     join(s, args, Kind::Channels)
 }
 
-pub(crate) fn psubscribe(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn psubscribe(s: &mut Session, args: Args<'_>) -> CommandResult {
     join(s, args, Kind::Patterns)
 }
 
-pub(crate) fn ssubscribe(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn ssubscribe(s: &mut Session, args: Args<'_>) -> CommandResult {
     if s.is_in_exec {
         return Err(command_error(
             "ERR SSUBSCRIBE isn't allowed for a DENY BLOCKING client",
@@ -127,15 +133,15 @@ pub(crate) fn ssubscribe(s: &mut Session, args: Args<'_>) -> Done {
     join(s, args, Kind::Shards)
 }
 
-pub(crate) fn unsubscribe(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn unsubscribe(s: &mut Session, args: Args<'_>) -> CommandResult {
     part(s, args, Kind::Channels)
 }
 
-pub(crate) fn punsubscribe(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn punsubscribe(s: &mut Session, args: Args<'_>) -> CommandResult {
     part(s, args, Kind::Patterns)
 }
 
-pub(crate) fn sunsubscribe(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn sunsubscribe(s: &mut Session, args: Args<'_>) -> CommandResult {
     part(s, args, Kind::Shards)
 }
 
@@ -143,10 +149,10 @@ pub(crate) fn sunsubscribe(s: &mut Session, args: Args<'_>) -> Done {
 pub(crate) fn leave_all(s: &mut Session) {
     s.shared.broker.leave(&s.client, &s.subscriptions);
     s.subscriptions = Subscriptions::default();
-    s.client.note_subscriptions(0, 0, 0);
+    s.client.record_subscriptions(0, 0, 0);
 }
 
-fn publish_as(s: &mut Session, args: Args<'_>, is_sharded: bool) -> Done {
+fn publish_as(s: &mut Session, args: Args<'_>, is_sharded: bool) -> CommandResult {
     let message = Message {
         channel: args.get(1),
         text: args.get(2),
@@ -158,29 +164,29 @@ fn publish_as(s: &mut Session, args: Args<'_>, is_sharded: bool) -> Done {
     Ok(())
 }
 
-pub(crate) fn publish(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn publish(s: &mut Session, args: Args<'_>) -> CommandResult {
     publish_as(s, args, false)
 }
 
-pub(crate) fn spublish(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn spublish(s: &mut Session, args: Args<'_>) -> CommandResult {
     publish_as(s, args, true)
 }
 
-fn names_of(s: &mut Session, args: Args<'_>, kind: Kind) -> Done {
+fn names_of(s: &mut Session, args: Args<'_>, kind: Kind) -> CommandResult {
     if args.len() > 3 {
         return Err(bad_subcommand("PUBSUB", args));
     }
     let pattern = (args.len() > 2).then(|| args.get(2));
     let shared = Arc::clone(&s.shared);
     let (channels, caller) = (
-        kind.of_all(&shared.broker).read(),
+        kind.broker_names(&shared.broker).read(),
         s.service().caller().clone(),
     );
     let matching = || {
         let names = channels.keys();
-        let is_asked = move |name: &&Vec<u8>| pattern.is_none_or(|p| glob::matches(p, name));
+        let matches_pattern = move |name: &&Vec<u8>| pattern.is_none_or(|p| glob::matches(p, name));
         names
-            .filter(is_asked)
+            .filter(matches_pattern)
             .filter(|name| may_use(&caller, name, false))
     };
     s.out.array(matching().count());
@@ -190,17 +196,17 @@ fn names_of(s: &mut Session, args: Args<'_>, kind: Kind) -> Done {
     Ok(())
 }
 
-pub(crate) fn channels(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn channels(s: &mut Session, args: Args<'_>) -> CommandResult {
     names_of(s, args, Kind::Channels)
 }
 
-pub(crate) fn shardchannels(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn shardchannels(s: &mut Session, args: Args<'_>) -> CommandResult {
     names_of(s, args, Kind::Shards)
 }
 
 fn count_of(s: &mut Session, args: Args<'_>, kind: Kind) {
     let shared = Arc::clone(&s.shared);
-    let channels = kind.of_all(&shared.broker).read();
+    let channels = kind.broker_names(&shared.broker).read();
     let names = args.from(2);
     s.out.array(2 * names.len());
     for name in names.iter() {
@@ -209,17 +215,17 @@ fn count_of(s: &mut Session, args: Args<'_>, kind: Kind) {
     }
 }
 
-pub(crate) fn numsub(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn numsub(s: &mut Session, args: Args<'_>) -> CommandResult {
     count_of(s, args, Kind::Channels);
     Ok(())
 }
 
-pub(crate) fn shardnumsub(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn shardnumsub(s: &mut Session, args: Args<'_>) -> CommandResult {
     count_of(s, args, Kind::Shards);
     Ok(())
 }
 
-pub(crate) fn numpat(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn numpat(s: &mut Session, _: Args<'_>) -> CommandResult {
     let count = s.shared.broker.patterns.read().len();
     s.out.count(count);
     Ok(())
@@ -229,6 +235,6 @@ pub(crate) fn numpat(s: &mut Session, _: Args<'_>) -> Done {
 /// something that its user may no longer see.
 pub(crate) fn close_forbidden(shared: &Shared) {
     for client in shared.clients.lock().values() {
-        client.send(Mail::CheckLogin);
+        client.send(ClientMessage::CheckLogin);
     }
 }

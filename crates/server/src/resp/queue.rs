@@ -48,9 +48,9 @@ impl Queue {
             .permit
             .as_ref()
             .map_or(0, |permit| permit.num_permits());
-        let lacks = after.next_multiple_of(FREE_BYTES) - FREE_BYTES;
-        if lacks > has {
-            let permit = core.budget().reserve_body(lacks - has);
+        let missing = after.next_multiple_of(FREE_BYTES) - FREE_BYTES;
+        if missing > has {
+            let permit = core.budget().reserve_body(missing - has);
             let permit =
                 permit.map_err(|error| command_error_with(format!("OOM {}", error.detail)))?;
             match &mut self.permit {

@@ -324,7 +324,7 @@ impl Session {
     pub(crate) fn forget_transaction(&mut self) {
         self.queue = None;
         self.watched.clear();
-        self.client.note_queued(-1);
+        self.client.record_queued(-1);
     }
 
     /// Ends the transaction if the failed command is `EXEC`, so that the next command is not queued.
@@ -335,7 +335,7 @@ impl Session {
     }
 
     /// Returns the backoff for an overload error, unless the command has already waited for `write_delay`.
-    fn may_wait(&mut self, error: &Error) -> Option<Wait> {
+    fn overload_backoff(&mut self, error: &Error) -> Option<Wait> {
         let (Code::Overloaded, Some(ms)) = (error.code, error.retry_after_ms) else {
             return None;
         };
@@ -369,7 +369,7 @@ impl Session {
         self.waiting_since = None;
         self.admitted = false;
         if self.blocked.take().is_some() {
-            self.client.note_blocked(false);
+            self.client.record_blocked(false);
         }
         let is_pushed = std::mem::take(&mut self.is_pushed);
         if self.out.bytes.get(before) == Some(&b'-') {
@@ -394,7 +394,7 @@ impl Session {
             ReplyMode::Skip => ReplyMode::On,
             other => other,
         };
-        let took = ran_for.unwrap_or_else(|| {
+        let elapsed = ran_for.unwrap_or_else(|| {
             let before = self.clock;
             self.start_clock().saturating_sub(before)
         });
@@ -402,10 +402,10 @@ impl Session {
             // The duration of a long reply or of a wait says nothing about disk latency.
             let is_point_read = command.how == ExecMode::Read && !command.flags.blocks;
             if is_point_read && ran_for.is_none() && self.out.bytes.len() < before + SHORT_REPLY {
-                self.service().note_read(took);
+                self.service().note_read(elapsed);
             }
             let (ok, bad) = (u32::from(!failed), u32::from(failed));
-            let ns = took.as_nanos() as u64;
+            let ns = elapsed.as_nanos() as u64;
             let calls = CallStats {
                 row,
                 ok,
@@ -424,8 +424,8 @@ impl Session {
                 self.show(command, args, failed);
             }
             let slow_log = &self.shared.slow_log;
-            if took.as_micros() >= u128::from(slow_log.threshold()) && is_run() {
-                slow_log.add(&self.shared, &self.client, args, failed, took);
+            if elapsed.as_micros() >= u128::from(slow_log.threshold()) && is_run() {
+                slow_log.add(&self.shared, &self.client, args, failed, elapsed);
             }
             if self.tracking.is_some() {
                 self.end_exception(command);
@@ -480,7 +480,7 @@ impl Session {
                 return Err(unknown_subcommand(command, args.get(1)));
             }
         }
-        self.client.note_command(*row);
+        self.client.record_command(*row);
         if self.executed.is_some() || self.waiting.is_some() {
             // The command has run, so no check may prevent its replies.
             return self.execute(*row, args, needs_transaction);
@@ -553,7 +553,7 @@ impl Session {
             }
         }
         if self.tracking.is_some() {
-            self.note_reads(command, args)?;
+            self.record_reads(command, args)?;
         }
         match command.how {
             _ if command.flags.blocks => blocked::run(self, row, args),
@@ -620,7 +620,7 @@ impl Session {
             return Err(Wait::Reservation);
         }
         if let Err(error) = self.submit_plain() {
-            if let Some(wait) = self.may_wait(&error) {
+            if let Some(wait) = self.overload_backoff(&error) {
                 return Err(wait);
             }
             self.fail_plain(&error);
@@ -720,8 +720,8 @@ impl Session {
             return Err(error.into());
         }
         self.need_acked()?;
-        let has_own = self.written.is_none_or(|at| self.service().has_applied(at));
-        if self.fresh && has_own {
+        let sees_own_writes = self.written.is_none_or(|at| self.service().has_applied(at));
+        if self.fresh && sees_own_writes {
             return Ok(());
         }
         Err(Wait::ReadBarrier.into())
@@ -782,7 +782,7 @@ impl Session {
                 queue.failed = true;
                 return Err(error);
             }
-            self.client.note_queued(queue.len() as i64);
+            self.client.record_queued(queue.len() as i64);
         }
         self.out.simple("QUEUED");
         Ok(())
@@ -834,7 +834,7 @@ fn unknown_command(args: Args<'_>, has_users: bool) -> CommandError {
     let shown = |bytes: &[u8], max: usize| {
         String::from_utf8_lossy(bytes.get(..max).unwrap_or(bytes)).into_owned()
     };
-    let mut args = redact::of_unknown(args, has_users);
+    let mut args = redact::unknown_command_args(args, has_users);
     let (name, mut list) = (args.next().unwrap_or_default(), String::new());
     for arg in args {
         if list.len() >= 128 {

@@ -111,7 +111,7 @@ pub struct Shared {
     pub expired_from: AtomicU64,
     notify: AtomicU32,
     /// The flags as the client set them, even if they enable no notification.
-    notify_asked: AtomicU32,
+    requested_notify_flags: AtomicU32,
     counters: Vec<[OnceLock<Counter>; 2]>,
     /// Latency histograms of pipelines: by row for those of a single command type, and one for mixed pipelines.
     durations: Vec<OnceLock<Histogram>>,
@@ -238,7 +238,7 @@ impl Shared {
             next_client: AtomicU64::new(1),
             expired_from: AtomicU64::new(0),
             notify: AtomicU32::new(0),
-            notify_asked: AtomicU32::new(0),
+            requested_notify_flags: AtomicU32::new(0),
             counters: names.iter().map(|_| Default::default()).collect(),
             durations: names.iter().map(|_| OnceLock::new()).collect(),
             pipelines: OnceLock::new(),
@@ -256,7 +256,7 @@ impl Shared {
     }
 
     /// Drains a connection's pending stats into the shared counters and metrics.
-    pub fn count(&self, counts: &mut Vec<Count>, took: Duration) {
+    pub fn count(&self, counts: &mut Vec<Count>, elapsed: Duration) {
         let (times, op) = match counts[..] {
             [] => return,
             [Count { calls, .. }] => {
@@ -267,13 +267,13 @@ impl Shared {
         };
         times
             .get_or_init(|| self.metrics.durations_of("resp", op))
-            .observe(took.as_secs_f64());
+            .observe(elapsed.as_secs_f64());
         let sum = |of: fn(&CallStats) -> u32| {
             counts.iter().map(|count| u64::from(of(&count.calls))).sum()
         };
         self.metrics
             .history
-            .record(sum(|calls| calls.ok), sum(|calls| calls.bad), took);
+            .record(sum(|calls| calls.ok), sum(|calls| calls.bad), elapsed);
         for Count { calls, ns } in counts.drain(..) {
             let (row, ok, bad) = (usize::from(calls.row), calls.ok, calls.bad);
             self.commands
@@ -314,11 +314,11 @@ impl Shared {
     pub fn note_error(&self, reply: &[u8]) {
         let end = reply.iter().position(|byte| matches!(byte, b' ' | b'\r'));
         let code = String::from_utf8_lossy(&reply[1..end.unwrap_or(1).max(1)]);
-        self.note_errors(&code, 1);
+        self.record_errors(&code, 1);
     }
 
     /// Counts errors of one code.
-    pub fn note_errors(&self, code: &str, count: u64) {
+    pub fn record_errors(&self, code: &str, count: u64) {
         /// Maximum number of distinct codes, because clients can make up their own.
         const MAX_CODES: usize = 128;
         let mut errors = self.errors.lock();
@@ -358,7 +358,7 @@ impl Shared {
     }
 
     /// Records a completed `SAVE` or `BGSAVE`.
-    pub fn note_save(&self) {
+    pub fn record_save(&self) {
         let now = self.core.clock().unix_ms() / 1_000;
         self.last_save.store(now, Ordering::Relaxed);
         let newest = self.core.engine_stats().last_seqno.0;
@@ -383,7 +383,7 @@ impl Shared {
                 None => return false,
             }
         }
-        self.notify_asked.store(flags, Ordering::Relaxed);
+        self.requested_notify_flags.store(flags, Ordering::Relaxed);
         // Without `K` or `E`, no notification is sent.
         if flags & (notify::KEYSPACE | notify::KEYEVENT) == 0 {
             flags = 0;
@@ -398,15 +398,19 @@ impl Shared {
 
     /// The value of `notify-keyspace-events`, formatted as in Redis.
     pub fn notify_text(&self) -> String {
-        let flags = self.notify_asked.load(Ordering::Relaxed);
+        let flags = self.requested_notify_flags.load(Ordering::Relaxed);
         let mut text = String::new();
         let all = flags & notify::ALL == notify::ALL;
         if all {
             text.push('A');
         }
         // Redis prints `K` and `E` after the classes of `A`.
-        let (places, classes) = NOTIFY.split_at(2);
-        for (letter, flag) in classes[..10].iter().chain(places).chain(&classes[10..]) {
+        let (channel_flags, classes) = NOTIFY.split_at(2);
+        for (letter, flag) in classes[..10]
+            .iter()
+            .chain(channel_flags)
+            .chain(&classes[10..])
+        {
             if flags & flag != 0 && !(all && notify::ALL & flag != 0) {
                 text.push(char::from(*letter));
             }
@@ -427,7 +431,7 @@ impl Shared {
                 let now = self.core.clock().unix_ms();
                 let args: ArgBuffer = args.collect();
                 self.monitors
-                    .show(now, event.db, "lua", redact::of_script(args.args()));
+                    .show(now, event.db, "lua", redact::script_args(args.args()));
                 continue;
             }
             let send_invalidations = |channel: &[u8], text: &[u8]| {
@@ -525,7 +529,7 @@ impl SlowLog {
         client: &Client,
         args: Args<'_>,
         has_failed: bool,
-        took: Duration,
+        elapsed: Duration,
     ) {
         let shortened = |arg: &[u8]| match arg.get(..SLOW_ARG_BYTES) {
             Some(head) if arg.len() > SLOW_ARG_BYTES => {
@@ -534,11 +538,11 @@ impl SlowLog {
             }
             _ => arg.to_vec(),
         };
-        let mut shown = redact::of_client(args, has_failed);
-        let mut kept: Vec<_> = shown.by_ref().take(SLOW_ARGS).map(shortened).collect();
+        let mut shown = redact::client_args(args, has_failed);
+        let mut logged_args: Vec<_> = shown.by_ref().take(SLOW_ARGS).map(shortened).collect();
         if shown.next().is_some() {
             let more = args.len() - SLOW_ARGS + 1;
-            kept[SLOW_ARGS - 1] = format!("... ({more} more arguments)").into_bytes();
+            logged_args[SLOW_ARGS - 1] = format!("... ({more} more arguments)").into_bytes();
         }
         let mut entries = self.entries.lock();
         let id = entries.0;
@@ -546,8 +550,8 @@ impl SlowLog {
         entries.1.push_front(SlowCommand {
             id,
             at: shared.core.clock().unix_ms() / 1_000,
-            micros: u64::try_from(took.as_micros()).unwrap_or(u64::MAX),
-            args: kept,
+            micros: u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX),
+            args: logged_args,
             address: client.address.clone(),
             name: client.name(),
         });
@@ -556,9 +560,9 @@ impl SlowLog {
         }
     }
 
-    /// Calls `look` with the entries, newest first.
-    pub fn with<T>(&self, look: impl FnOnce(&VecDeque<SlowCommand>) -> T) -> T {
-        look(&self.entries.lock().1)
+    /// Calls `inspect` with the entries, newest first.
+    pub fn with<T>(&self, inspect: impl FnOnce(&VecDeque<SlowCommand>) -> T) -> T {
+        inspect(&self.entries.lock().1)
     }
 
     /// Removes all entries.

@@ -17,7 +17,7 @@ macro_rules! commands {
        ($first:literal $last:literal $step:literal)
        $group:literal $since:literal $syntax:literal $summary:literal $run:path;)*) => {
         const ROWS: &[Command] = &[$(Command {
-            name: $name, arity: $arity, flags: Flags::of($flags), how: ExecMode::$how, tells: KeyAccess::Nothing,
+            name: $name, arity: $arity, flags: Flags::of($flags), how: ExecMode::$how, key_access: KeyAccess::Nothing,
             keys: ($first, $last, $step), group: $group, since: $since, syntax: $syntax,
             summary: $summary,
             run: [$(CommandHandler::Channels(Channels::$channels, $run),)? CommandHandler::Session($run)][0],
@@ -29,8 +29,8 @@ macro_rules! commands {
 pub static COMMANDS: LazyLock<Table<CommandHandler>> = LazyLock::new(|| {
     let data = redis::table::COMMANDS.rows.iter();
     let rows = data.map(|command| command.with(CommandHandler::Data(command.run)));
-    let own = ROWS.iter().map(|command| command.with(command.run));
-    Table::new(Vec::leak(rows.chain(own).collect()))
+    let server_commands = ROWS.iter().map(|command| command.with(command.run));
+    Table::new(Vec::leak(rows.chain(server_commands).collect()))
 });
 
 commands! {
@@ -284,12 +284,13 @@ mod tests {
                 );
             }
             // Commands that latch or prefetch keys must declare their positions.
-            let decides = matches!(command.how, ExecMode::Modify | ExecMode::Blind);
-            let walks = matches!(command.how, ExecMode::BlockingPool | ExecMode::RangeWrite);
+            let is_transactional = matches!(command.how, ExecMode::Modify | ExecMode::Blind);
+            let uses_blocking_pool =
+                matches!(command.how, ExecMode::BlockingPool | ExecMode::RangeWrite);
             // A read-only script is a transaction too: its read set is validated.
             let is_script = command.group == "scripting";
-            assert!(decides == (command.flags.writes && !walks) || is_script);
-            assert!(!decides || command.keys.0 > 0);
+            assert!(is_transactional == (command.flags.writes && !uses_blocking_pool) || is_script);
+            assert!(!is_transactional || command.keys.0 > 0);
         }
         for name in [
             "",

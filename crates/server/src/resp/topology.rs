@@ -78,7 +78,7 @@ fn view(shared: &Shared) -> View {
 }
 
 /// Host and port at which the asking client reached this server.
-fn here(s: &Session) -> (String, i64) {
+fn local_endpoint(s: &Session) -> (String, i64) {
     match s.client.local.rsplit_once(':') {
         Some((host, port)) => (host.to_owned(), port.parse().unwrap_or(0)),
         None => (String::new(), i64::from(s.shared.port)),
@@ -93,11 +93,11 @@ fn number(value: u64) -> i64 {
 pub(crate) fn info_replication(shared: &Shared, page: &mut String) {
     let view = view(shared);
     // List the nodes that this node has heard from, or all nodes if it has no such information.
-    let hears = view.replicas.iter().any(|r| r.heard_ms.is_some());
+    let has_contact_times = view.replicas.iter().any(|r| r.heard_ms.is_some());
     let heard = view
         .replicas
         .iter()
-        .filter(|r| r.heard_ms.is_some() || !hears);
+        .filter(|r| r.heard_ms.is_some() || !has_contact_times);
     let _ = write!(
         page,
         "role:master\r\nconnected_slaves:{}\r\n",
@@ -200,22 +200,22 @@ pub(crate) fn keyslot(s: &mut Session, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-/// Whether a client that reached this server at `here` reaches a node at `host`.
-fn is_reachable(host: &str, here: &str) -> bool {
+/// Whether a client that reached this server at `local_endpoint` reaches a node at `host`.
+fn is_reachable(host: &str, local_endpoint: &str) -> bool {
     let address = |text: &str| {
         let text = text.trim_start_matches('[').trim_end_matches(']');
         text.parse::<IpAddr>().ok()
     };
-    let is_here = address(here).is_some_and(|ip| ip.is_loopback());
+    let is_local = address(local_endpoint).is_some_and(|ip| ip.is_loopback());
     match address(host) {
-        Some(ip) => !ip.is_unspecified() && (is_here || !ip.is_loopback()),
+        Some(ip) => !ip.is_unspecified() && (is_local || !ip.is_loopback()),
         // A host name.
         None => !host.is_empty(),
     }
 }
 
 pub(crate) fn slots(s: &mut Session, _: Args<'_>) -> CommandResult {
-    let ((host, port), mut view) = (here(s), view(&s.shared));
+    let ((host, port), mut view) = (local_endpoint(s), view(&s.shared));
     view.replicas.retain(|r| is_reachable(&r.host, &host));
     let replicas = view.replicas.iter().map(|r| (&r.host, r.port, &r.id));
     let nodes: Vec<_> = std::iter::once((&host, port, &view.id))
@@ -236,7 +236,7 @@ pub(crate) fn slots(s: &mut Session, _: Args<'_>) -> CommandResult {
 }
 
 pub(crate) fn shards(s: &mut Session, _: Args<'_>) -> CommandResult {
-    let ((host, port), view) = (here(s), view(&s.shared));
+    let ((host, port), view) = (local_endpoint(s), view(&s.shared));
     s.out.array(1);
     s.out.map(2);
     s.out.bulk(b"slots");
@@ -279,7 +279,7 @@ pub(crate) fn shards(s: &mut Session, _: Args<'_>) -> CommandResult {
 }
 
 pub(crate) fn nodes(s: &mut Session, _: Args<'_>) -> CommandResult {
-    let ((host, port), view) = (here(s), view(&s.shared));
+    let ((host, port), view) = (local_endpoint(s), view(&s.shared));
     let (id, term) = (&view.id, view.term);
     let mut page =
         format!("{id} {host}:{port}@{port} myself,master - 0 0 {term} connected 0-16383\n");
@@ -303,8 +303,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_are_sent_where_they_can_go() {
-        for (host, here, expected) in [
+    fn advertised_addresses_are_reachable_by_the_client() {
+        for (host, local_endpoint, expected) in [
             ("10.0.0.2", "10.0.0.1", true),
             ("db2.example", "10.0.0.1", true),
             ("127.0.0.1", "127.0.0.1", true),
@@ -314,12 +314,16 @@ mod tests {
             ("[::1]", "[::1]", true),
             ("", "10.0.0.1", false),
         ] {
-            assert_eq!(is_reachable(host, here), expected, "{host} {here}");
+            assert_eq!(
+                is_reachable(host, local_endpoint),
+                expected,
+                "{host} {local_endpoint}"
+            );
         }
     }
 
     #[test]
-    fn slots_are_those_of_redis() {
+    fn hash_slots_match_redis() {
         for (key, slot) in [
             ("foo", 12_182),
             ("{user1000}.following", 3_443),

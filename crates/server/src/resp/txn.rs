@@ -27,7 +27,7 @@ pub(crate) fn multi(s: &mut Session, _: Args<'_>) -> CommandResult {
         return Err(command_error("ERR MULTI calls can not be nested"));
     }
     s.queue = Some(Queue::default());
-    s.client.note_queued(0);
+    s.client.record_queued(0);
     s.out.ok();
     Ok(())
 }
@@ -98,7 +98,7 @@ pub(crate) fn exec(s: &mut Session, _: Args<'_>) -> CommandResult {
     }
     let before = s.out.bytes.len();
     s.out.array(queue.len());
-    if !has_own(s, &queue) {
+    if !has_server_commands(s, &queue) {
         s.out.bytes.append(&mut response.reply);
         return Ok(());
     }
@@ -139,7 +139,7 @@ fn start_exec(s: &mut Session) -> CommandResult {
     let commands = queue.commands.clone();
     if s.tracking.is_some() {
         for (row, args) in commands.rows() {
-            s.note_reads(&s.table.rows[usize::from(row)], args)?;
+            s.record_reads(&s.table.rows[usize::from(row)], args)?;
         }
     }
     Err(s.start_call(|s| CommandRequest {
@@ -149,7 +149,7 @@ fn start_exec(s: &mut Session) -> CommandResult {
 }
 
 /// Whether the queue contains connection or server commands.
-fn has_own(s: &Session, queue: &Queue) -> bool {
+fn has_server_commands(s: &Session, queue: &Queue) -> bool {
     let mut rows = queue.commands.rows();
     rows.any(|(row, _)| !matches!(s.table.rows[usize::from(row)].run, CommandHandler::Data(_)))
 }

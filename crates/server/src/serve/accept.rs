@@ -37,26 +37,26 @@ pub enum ConnectionThreads {
     Node,
 }
 
-/// An HTTP listener. A `speaker` of `None` means the native API.
+/// An HTTP listener. A `dialect_handler` of `None` means the native API.
 #[derive(Debug)]
-pub(super) struct Site {
+pub(super) struct HttpListener {
     pub(super) listener: TcpListener,
     pub(super) address: SocketAddr,
-    pub(super) speaker: Option<Arc<DialectHandler>>,
+    pub(super) dialect_handler: Option<Arc<DialectHandler>>,
     pub(super) handshake: Arc<Handshake>,
 }
 
-/// Accepts the next connection from any listener. The polling order rotates with `turn`, so that a flood on one
-/// listener does not starve the others.
+/// Accepts the next connection from any listener. The polling order rotates with `first_listener`, so that a flood on
+/// one listener does not starve the others.
 pub(super) async fn accept(
-    sites: &[Site],
-    turn: usize,
-) -> (io::Result<(TcpStream, SocketAddr)>, &Site) {
+    listeners: &[HttpListener],
+    first_listener: usize,
+) -> (io::Result<(TcpStream, SocketAddr)>, &HttpListener) {
     std::future::poll_fn(|cx| {
-        let (later, first) = sites.split_at(turn % sites.len());
-        for site in first.iter().chain(later) {
-            if let Poll::Ready(accepted) = site.listener.poll_accept(cx) {
-                return Poll::Ready((accepted, site));
+        let (later, first) = listeners.split_at(first_listener % listeners.len());
+        for listener in first.iter().chain(later) {
+            if let Poll::Ready(accepted) = listener.listener.poll_accept(cx) {
+                return Poll::Ready((accepted, listener));
             }
         }
         Poll::Pending
@@ -65,17 +65,20 @@ pub(super) async fn accept(
 }
 
 /// With at most this many CPUs, the cluster node's thread also serves client connections.
-const FEW_PROCESSORS: usize = 2;
+const MAX_CPUS_FOR_SHARED_THREAD: usize = 2;
 
 /// Returns the runtime that serves connections: the current one, or the node's.
 ///
 /// Nearly every request on a cluster node involves the node's thread. With spare CPUs, other threads work in parallel
 /// with it. Without them, a handoff gains nothing and costs two thread wakeups: a fifth of the cost of a read on two
 /// CPUs.
-pub(super) fn connection_runtime(cluster: Option<&Cluster>, home: ConnectionThreads) -> Handle {
+pub(super) fn connection_runtime(
+    cluster: Option<&Cluster>,
+    connection_threads: ConnectionThreads,
+) -> Handle {
     let processors = std::thread::available_parallelism().map_or(usize::MAX, NonZero::get);
-    let at_node = match home {
-        ConnectionThreads::Auto => processors <= FEW_PROCESSORS,
+    let at_node = match connection_threads {
+        ConnectionThreads::Auto => processors <= MAX_CPUS_FOR_SHARED_THREAD,
         ConnectionThreads::Runtime => false,
         ConnectionThreads::Node => true,
     };
@@ -84,13 +87,13 @@ pub(super) fn connection_runtime(cluster: Option<&Cluster>, home: ConnectionThre
     node.unwrap_or_else(Handle::current)
 }
 
-/// Moves a socket to the runtime `home`.
-pub(super) fn move_to(home: &Handle, stream: TcpStream) -> io::Result<TcpStream> {
-    if home.id() == Handle::current().id() {
+/// Moves a socket to `runtime`.
+pub(super) fn move_to(runtime: &Handle, stream: TcpStream) -> io::Result<TcpStream> {
+    if runtime.id() == Handle::current().id() {
         return Ok(stream);
     }
     let stream = stream.into_std()?;
-    let _there = home.enter();
+    let _guard = runtime.enter();
     TcpStream::from_std(stream)
 }
 
@@ -105,7 +108,7 @@ pub(super) struct Builders {
 pub(super) async fn serve_connection(
     builders: Builders,
     (stream, peer, _slot): (TcpStream, SocketAddr, ConnectionSlot),
-    (frontend, speaker, handshake): (
+    (frontend, dialect_handler, handshake): (
         Arc<HttpFrontend>,
         Option<Arc<DialectHandler>>,
         Arc<Handshake>,
@@ -114,17 +117,19 @@ pub(super) async fn serve_connection(
     mut phase: watch::Receiver<Phase>,
     alive: mpsc::Sender<()>,
 ) {
-    let begun = tokio::select! {
+    let handshake_result = tokio::select! {
         biased;
-        begun = handshake.begin(stream) => begun,
+        handshake_result = handshake.begin(stream) => handshake_result,
         () = reached(&mut phase, Phase::Draining) => return,
     };
-    let stream = match begun {
+    let stream = match handshake_result {
         Ok(stream) => stream,
         Err(error) => return frontend.metrics.handshake_failed(&error),
     };
-    let user = speaker.as_ref().and_then(|speaker| speaker.user.clone());
-    let guest = Arc::new(RequestHandler::unauthenticated(
+    let user = dialect_handler
+        .as_ref()
+        .and_then(|dialect_handler| dialect_handler.user.clone());
+    let handler = Arc::new(RequestHandler::unauthenticated(
         &frontend,
         stream.certified(),
         user,
@@ -136,7 +141,7 @@ pub(super) async fn serve_connection(
         timeouts,
         frontend.core.clone(),
     );
-    let protocol = match &speaker {
+    let protocol = match &dialect_handler {
         // Dialects support only HTTP/1.
         Some(_) => Ok(Protocol::Http1),
         None => tokio::select! {
@@ -150,15 +155,19 @@ pub(super) async fn serve_connection(
             return;
         }
         Ok(Protocol::Http1) => {
-            let (guest, activity) = (Arc::clone(&guest), Arc::clone(&activity));
+            let (handler, activity) = (Arc::clone(&handler), Arc::clone(&activity));
             let session = Arc::new(Session::default());
             let service = service_fn(move |request| {
-                let (guest, activity) = (Arc::clone(&guest), Arc::clone(&activity));
-                let (speaker, session) = (speaker.clone(), Arc::clone(&session));
+                let (handler, activity) = (Arc::clone(&handler), Arc::clone(&activity));
+                let (dialect_handler, session) = (dialect_handler.clone(), Arc::clone(&session));
                 async move {
-                    let reply = match speaker {
-                        None => guest.handle(request, activity).await,
-                        Some(speaker) => speaker.handle(&guest, request, activity, &session).await,
+                    let reply = match dialect_handler {
+                        None => handler.handle(request, activity).await,
+                        Some(dialect_handler) => {
+                            dialect_handler
+                                .handle(&handler, request, activity, &session)
+                                .await
+                        }
                     };
                     Ok::<_, std::convert::Infallible>(reply)
                 }
@@ -177,7 +186,7 @@ pub(super) async fn serve_connection(
             }
         }
         Ok(Protocol::Http2) => {
-            serve_http2(builders, io, guest, activity, timeouts, &mut phase).await
+            serve_http2(builders, io, handler, activity, timeouts, &mut phase).await
         }
     };
     if let Err(error) = ended {
@@ -190,25 +199,25 @@ pub(super) async fn serve_connection(
 async fn serve_http2(
     builders: Builders,
     io: TimeoutStream,
-    guest: Arc<RequestHandler>,
+    handler: Arc<RequestHandler>,
     activity: Arc<Activity>,
     timeouts: Timeouts,
     phase: &mut watch::Receiver<Phase>,
 ) -> hyper::Result<()> {
     let replies = Arc::new(Replies::default());
-    let (of_requests, grpc) = (Arc::clone(&replies), builders.grpc);
-    let seen = Arc::clone(&activity);
+    let (request_replies, grpc) = (Arc::clone(&replies), builders.grpc);
+    let shared_activity = Arc::clone(&activity);
     let service = service_fn(move |request: http::Request<hyper::body::Incoming>| {
-        let (guest, grpc) = (Arc::clone(&guest), Arc::clone(&grpc));
-        let (activity, replies) = (Arc::clone(&seen), Arc::clone(&of_requests));
+        let (handler, grpc) = (Arc::clone(&handler), Arc::clone(&grpc));
+        let (activity, replies) = (Arc::clone(&shared_activity), Arc::clone(&request_replies));
         async move {
             let method = request.method().clone();
             let reply = if grpc::is_grpc(&request) {
-                grpc.handle(&guest, request, activity)
+                grpc.handle(&handler, request, activity)
                     .await
                     .map(AnyBody::Grpc)
             } else {
-                guest.handle(request, activity).await.map(AnyBody::Http)
+                handler.handle(request, activity).await.map(AnyBody::Http)
             };
             Ok::<_, std::convert::Infallible>(replies.adopt(&method, reply))
         }
@@ -217,11 +226,11 @@ async fn serve_http2(
     let builder = http2::builder(&builders.config, streams.executor());
     let connection = builder.serve_connection(TokioIo::new(io), service);
     tokio::pin!(connection);
-    let mut look = tokio::time::interval(timeouts.write.max(Duration::from_millis(1)));
-    look.reset();
+    let mut stall_check = tokio::time::interval(timeouts.write.max(Duration::from_millis(1)));
+    stall_check.reset();
     let rest = tokio::time::sleep(timeouts.idle);
     tokio::pin!(rest);
-    let mut rested = activity.idle_counter();
+    let mut last_idle_counter = activity.idle_counter();
     let (mut awaited, mut leaving) = (Phase::Draining, false);
     loop {
         tokio::select! {
@@ -234,7 +243,7 @@ async fn serve_http2(
                 leaving = true;
                 connection.as_mut().graceful_shutdown();
             }
-            _ = look.tick() => {
+            _ = stall_check.tick() => {
                 let stalled = replies.drop_stalled();
                 if stalled > 0 {
                     tracing::debug!(stalled, "dropped replies that the client did not read in time");
@@ -242,8 +251,8 @@ async fn serve_http2(
             }
             () = rest.as_mut() => {
                 let now = activity.idle_counter();
-                let idle = now.is_some() && now == rested;
-                rested = now;
+                let idle = now.is_some() && now == last_idle_counter;
+                last_idle_counter = now;
                 let mut next = timeouts.idle;
                 if idle && leaving {
                     // The client got a GOAWAY and did not close in time.

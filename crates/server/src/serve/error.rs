@@ -56,7 +56,7 @@ impl fmt::Display for ServeError {
             }
             Self::Engine(error) => write!(f, "{error}"),
             Self::Replica(error) => write!(f, "{error}"),
-            Self::NodeFailed(why) => write!(f, "this node has failed, start it again: {why}"),
+            Self::NodeFailed(reason) => write!(f, "this node has failed, start it again: {reason}"),
             Self::Io(error) => write!(f, "{error}"),
         }
     }

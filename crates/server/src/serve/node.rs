@@ -274,13 +274,14 @@ async fn start_as(
         ..env.clone()
     };
     let env = env.clone();
-    let who = (
+    let node_identity = (
         identity,
         OwnAddresses::new(config, member.clone()),
-        bootstrap.ask().clone(),
+        bootstrap.client().clone(),
     );
-    let starting =
-        tokio::task::spawn_blocking(move || cluster::start(env, log_env, options, who, network));
+    let starting = tokio::task::spawn_blocking(move || {
+        cluster::start(env, log_env, options, node_identity, network)
+    });
     let cluster = starting.await.map_err(io::Error::other)??;
     if is_first {
         cluster.init_single_node(member).await?;

@@ -21,8 +21,8 @@ pub(super) async fn reload_on_sighup(
     while hangups.recv().await.is_some() {
         if let Some((path, core)) = &users {
             match credentials::load_users(path) {
-                Ok(book) => {
-                    core.access().set(book);
+                Ok(user_set) => {
+                    core.access().set(user_set);
                     tracing::info!("reloaded users from {}", path.display());
                 }
                 Err(error) => {

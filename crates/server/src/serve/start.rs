@@ -27,7 +27,7 @@ use crate::net::handshake::{self, Handshake};
 use crate::net::listen::max_connections;
 use crate::net::socket::Socket;
 use crate::resp;
-use crate::serve::accept::{ConnectionThreads, Site};
+use crate::serve::accept::{ConnectionThreads, HttpListener};
 use crate::serve::error::{ServeError, misconfigured};
 use crate::serve::node::{certificates, check_standalone, engine_options, start_node};
 use crate::serve::{BACKGROUND_THREADS, Server};
@@ -67,8 +67,8 @@ impl Server {
         let mut sockets = Vec::new();
         for listen in &config.dialect {
             let socket = prepare("dialect", &listen.address, &config).await?;
-            let (speech, address) = (listen.api.clone(), listen.address.clone());
-            sockets.push(("dialect", socket, speech, address));
+            let (listener_api, address) = (listen.api.clone(), listen.address.clone());
+            sockets.push(("dialect", socket, listener_api, address));
         }
         let resp_socket = match &config.resp {
             Some(address) => Some(prepare("resp", address, &config).await?),
@@ -146,8 +146,8 @@ impl Server {
                 tokio::spawn(cluster::join::become_voter(weak, join));
             }
         }
-        let keeper = core.clone();
-        let forget = move || keeper.forget_copies(true);
+        let task_core = core.clone();
+        let forget = move || task_core.forget_copies(true);
         if let Err(error) = core.blocking(forget).await {
             tracing::debug!(%error, "cannot remove old checkpoint copies");
         }
@@ -164,11 +164,11 @@ impl Server {
             is_encrypted: tls.is_some(),
             started: env.clock.monotonic(),
         });
-        let (speech, address) = (config.http_dialect.clone(), config.http.clone());
-        sockets.insert(0, ("http", http_socket, speech, address));
-        let mut sites = Vec::with_capacity(sockets.len());
-        for (setting, socket, speech, address) in sockets {
-            let speaker = speaker(&config, &frontend, speech).await?;
+        let (listener_api, address) = (config.http_dialect.clone(), config.http.clone());
+        sockets.insert(0, ("http", http_socket, listener_api, address));
+        let mut listeners = Vec::with_capacity(sockets.len());
+        for (setting, socket, listener_api, address) in sockets {
+            let dialect_handler = dialect_handler(&config, &frontend, listener_api).await?;
             let bind_failed = |cause| ServeError::Bind {
                 setting,
                 address: address.clone(),
@@ -176,15 +176,15 @@ impl Server {
             };
             let listener = socket.listen().map_err(bind_failed)?;
             let address = listener.local_addr().map_err(bind_failed)?;
-            let alpn = match &speaker {
+            let alpn = match &dialect_handler {
                 Some(_) => handshake::HTTP1,
                 None => handshake::HTTP,
             };
             let plain = problem::plain_to_tls();
-            sites.push(Site {
+            listeners.push(HttpListener {
                 listener,
                 address,
-                speaker,
+                dialect_handler,
                 handshake: Handshake::new(tls.clone(), alpn, plain, &config),
             });
         }
@@ -196,10 +196,10 @@ impl Server {
                     cause,
                 })?;
                 let (metrics, entropy) = (Arc::clone(&frontend.metrics), Arc::clone(&env.entropy));
-                let behind = (core.clone(), cluster.clone());
+                let backend = (core.clone(), cluster.clone());
                 let tls = tls.clone();
                 Some(resp::RespFrontend::new(
-                    listener, tls, behind, metrics, entropy, &config,
+                    listener, tls, backend, metrics, entropy, &config,
                 ))
             }
             None => None,
@@ -209,11 +209,11 @@ impl Server {
             core,
             cluster,
             frontend,
-            sites,
+            listeners,
             resp,
             tls,
             backups,
-            home: ConnectionThreads::default(),
+            connection_threads: ConnectionThreads::default(),
         })
     }
 }
@@ -222,13 +222,13 @@ impl Server {
 async fn load_users(core: &Core, dir: &Path) -> Result<(), ServeError> {
     /// Polling interval, which bounds the delay before a change made on another node applies here.
     const POLL_INTERVAL: Duration = Duration::from_millis(500);
-    async fn look(core: &Core) -> firn_service::error::Result<bool> {
+    async fn refresh_users(core: &Core) -> firn_service::error::Result<bool> {
         let users = core.clone();
         core.blocking(move || users.refresh_access()).await
     }
     // A restarted node uses its stored users until it has caught up. A new node has none yet.
     if core.has_state()
-        && let Err(error) = look(core).await
+        && let Err(error) = refresh_users(core).await
         && !core.is_node()
     {
         tracing::error!("the users cannot be read, so only the administrator can log in: {error}");
@@ -236,7 +236,7 @@ async fn load_users(core: &Core, dir: &Path) -> Result<(), ServeError> {
     }
     if core.access().is_loaded() && core.access().is_on() && !core.access().has_administrator() {
         let secret = credentials::administrator(dir);
-        let secret = secret.map_err(|what| misconfigured("data_dir", what))?;
+        let secret = secret.map_err(|detail| misconfigured("data_dir", detail))?;
         core.access().set_administrator(secret);
     }
     if !core.is_node() {
@@ -249,7 +249,7 @@ async fn load_users(core: &Core, dir: &Path) -> Result<(), ServeError> {
                 tokio::time::sleep(POLL_INTERVAL / 10).await;
                 continue;
             }
-            if let Err(error) = look(&core).await {
+            if let Err(error) = refresh_users(&core).await {
                 tracing::debug!(%error, "cannot refresh users");
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -260,15 +260,18 @@ async fn load_users(core: &Core, dir: &Path) -> Result<(), ServeError> {
 
 /// Returns the dialect handler for a listener, or `None` for the native API. Creates the dialect's namespace if it does
 /// not exist.
-async fn speaker(
+async fn dialect_handler(
     config: &Config,
     frontend: &Arc<HttpFrontend>,
-    speech: ListenerApi,
+    listener_api: ListenerApi,
 ) -> Result<Option<Arc<DialectHandler>>, ServeError> {
-    let Some(dialect) = speech.dialect else {
+    let Some(dialect) = listener_api.dialect else {
         return Ok(None);
     };
-    let (service, namespace) = (frontend.core.serve(Caller::UNRESTRICTED), speech.namespace);
+    let (service, namespace) = (
+        frontend.core.serve(Caller::UNRESTRICTED),
+        listener_api.namespace,
+    );
     if service.is_node() {
         // Creating the namespace requires a leader, so retry in the background.
         let name = namespace.clone();
@@ -283,15 +286,16 @@ async fn speaker(
             }
         });
     } else {
-        let made = service.create_namespace(&namespace).await;
-        made.map_err(|error| {
+        let created = service.create_namespace(&namespace).await;
+        created.map_err(|error| {
             let detail = format!("namespace {namespace:?}: {}", error.detail);
             misconfigured("dialect", detail)
         })?;
     }
     let numbers = config.dialects.clone();
-    let speaker = DialectHandler::new(dialect, namespace, numbers, config.dialect_user.as_deref());
-    Ok(Some(Arc::new(speaker)))
+    let dialect_handler =
+        DialectHandler::new(dialect, namespace, numbers, config.dialect_user.as_deref());
+    Ok(Some(Arc::new(dialect_handler)))
 }
 
 /// Checks the listen addresses against the bind policy, without binding them. Returns a note for each host that does

@@ -33,7 +33,7 @@ struct Counted {
 }
 
 #[derive(Debug)]
-struct Kept {
+struct HistoryState {
     samples: VecDeque<SampleBody>,
     last: Counted,
     slow: VecDeque<SlowRequestBody>,
@@ -48,11 +48,13 @@ pub struct History {
     requests: AtomicU64,
     errors: AtomicU64,
     times: [AtomicU64; BUCKETS],
-    kept: Mutex<Kept>,
+    state: Mutex<HistoryState>,
 }
 
-fn bucket_of(took: Duration) -> usize {
-    let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX).max(1);
+fn bucket_of(elapsed: Duration) -> usize {
+    let micros = u64::try_from(elapsed.as_micros())
+        .unwrap_or(u64::MAX)
+        .max(1);
     let doublings = micros.ilog2() as usize;
     // The two bits after the most significant one select the sub-bucket.
     let part = (micros << 2 >> doublings) as usize & 3;
@@ -97,7 +99,7 @@ impl History {
             requests: AtomicU64::new(0),
             errors: AtomicU64::new(0),
             times: std::array::from_fn(|_| AtomicU64::new(0)),
-            kept: Mutex::new(Kept {
+            state: Mutex::new(HistoryState {
                 samples: VecDeque::new(),
                 last,
                 slow: VecDeque::new(),
@@ -107,27 +109,27 @@ impl History {
         }
     }
 
-    /// Counts a group of requests that each took `took`.
+    /// Counts a group of requests that each took `elapsed`.
     #[inline]
-    pub fn record(&self, ok: u64, failed: u64, took: Duration) {
+    pub fn record(&self, ok: u64, failed: u64, elapsed: Duration) {
         self.requests.fetch_add(ok + failed, Ordering::Relaxed);
         if failed > 0 {
             self.errors.fetch_add(failed, Ordering::Relaxed);
         }
-        self.times[bucket_of(took)].fetch_add(ok + failed, Ordering::Relaxed);
+        self.times[bucket_of(elapsed)].fetch_add(ok + failed, Ordering::Relaxed);
     }
 
     /// Records a slow request.
-    pub fn record_slow(&self, proto: &str, op: &str, code: &str, path: &str, took: Duration) {
+    pub fn record_slow(&self, proto: &str, op: &str, code: &str, path: &str, elapsed: Duration) {
         let slow = SlowRequestBody {
             at_ms: self.clock.unix_ms(),
             proto: proto.into(),
             op: op.into(),
             code: code.into(),
             path: path.chars().take(200).collect(),
-            took_ms: u64::try_from(took.as_millis()).unwrap_or(u64::MAX),
+            took_ms: u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX),
         };
-        keep(&mut self.kept.lock().slow, slow);
+        keep(&mut self.state.lock().slow, slow);
     }
 
     /// Records an event.
@@ -137,7 +139,7 @@ impl History {
             severity: severity.into(),
             text,
         };
-        keep(&mut self.kept.lock().events, event);
+        keep(&mut self.state.lock().events, event);
     }
 
     /// Records an engine event and tracks running compactions.
@@ -149,7 +151,7 @@ impl History {
                 output_level,
                 input_bytes,
                 ..
-            } => self.kept.lock().merges.push(CompactionBody {
+            } => self.state.lock().merges.push(CompactionBody {
                 namespace: namespace.0,
                 from: *level as u64,
                 to: *output_level as u64,
@@ -161,16 +163,16 @@ impl History {
                 output_level,
                 ..
             } => {
-                let is_it = |merge: &CompactionBody| {
+                let is_match = |merge: &CompactionBody| {
                     merge.namespace == namespace.0 && merge.to == *output_level as u64
                 };
-                let merges = &mut self.kept.lock().merges;
-                if let Some(at) = merges.iter().position(is_it) {
+                let merges = &mut self.state.lock().merges;
+                if let Some(at) = merges.iter().position(is_match) {
                     merges.remove(at);
                 }
             }
             // A failed compaction is retried and reports its start again.
-            Event::BackgroundError { .. } => self.kept.lock().merges.clear(),
+            Event::BackgroundError { .. } => self.state.lock().merges.clear(),
             _ => {}
         }
         let severity = match event.severity() {
@@ -184,7 +186,7 @@ impl History {
 
     /// Stores a sample of the changes since the previous one.
     pub fn sample(&self, stats: &Stats) {
-        let kept = &mut *self.kept.lock();
+        let state = &mut *self.state.lock();
         let now = Counted {
             requests: self.requests.load(Ordering::Relaxed),
             errors: self.errors.load(Ordering::Relaxed),
@@ -192,13 +194,13 @@ impl History {
             syncs: stats.counters.log_syncs,
             sync_micros: stats.counters.log_sync_micros,
         };
-        let before = std::mem::replace(&mut kept.last, now);
+        let before = std::mem::replace(&mut state.last, now);
         let times = std::array::from_fn(|at| now.times[at].saturating_sub(before.times[at]));
         // The engine's counters restart when a node installs a snapshot.
         let syncs = now.syncs.saturating_sub(before.syncs);
         let sync_micros = now.sync_micros.saturating_sub(before.sync_micros);
         let memory = &stats.memory;
-        kept.samples.push_back(SampleBody {
+        state.samples.push_back(SampleBody {
             at_ms: self.clock.unix_ms(),
             requests: now.requests.saturating_sub(before.requests),
             errors: now.errors.saturating_sub(before.errors),
@@ -209,20 +211,20 @@ impl History {
             syncs,
             sync_us: sync_micros.checked_div(syncs).unwrap_or(0),
         });
-        if kept.samples.len() > SAMPLES {
-            kept.samples.pop_front();
+        if state.samples.len() > SAMPLES {
+            state.samples.pop_front();
         }
     }
 
     /// Returns the history. The caller fills in `trees` and `backup`.
     pub fn read(&self) -> HistoryReply {
-        let kept = self.kept.lock();
+        let state = self.state.lock();
         HistoryReply {
             every_ms: SAMPLE_INTERVAL.as_millis() as u64,
-            samples: kept.samples.iter().copied().collect(),
-            slow: kept.slow.iter().cloned().collect(),
-            events: kept.events.iter().cloned().collect(),
-            merges: kept.merges.clone(),
+            samples: state.samples.iter().copied().collect(),
+            slow: state.slow.iter().cloned().collect(),
+            events: state.events.iter().cloned().collect(),
+            merges: state.merges.clone(),
             trees: Vec::new(),
             backup: None,
         }
@@ -249,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sample_is_the_time_since_the_last_one() {
+    fn a_sample_covers_the_interval_since_the_previous_one() {
         let clock = Arc::new(ManualClock::new(0));
         let history = History::new(clock);
         for _ in 0..99 {

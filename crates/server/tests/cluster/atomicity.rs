@@ -4,7 +4,7 @@
 #[path = "../it/atomicity/checks/mod.rs"]
 mod checks;
 
-use checks::failures::{Mode, dumps, prepare, sweep};
+use checks::failures::{Mode, dumps, fail_at_each_limit, prepare};
 use checks::{damaged, run_all, samples};
 
 use crate::nodes::Cluster;
@@ -26,7 +26,10 @@ async fn a_failed_command_changes_nothing_on_any_node() {
         ] {
             let shown = dumps(&samples::keys_of(line));
             let state = async |_: &mut Resp| run_all(&mut witness, &shown).await;
-            assert!(sweep(&mut client, mode, line, state).await > 1, "{line}");
+            assert!(
+                fail_at_each_limit(&mut client, mode, line, state).await > 1,
+                "{line}"
+            );
         }
     }
 }

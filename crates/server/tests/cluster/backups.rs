@@ -39,12 +39,12 @@ async fn a_new_leader_continues_the_backups() {
         }
     };
     timeout(Duration::from_secs(30), waiting).await.unwrap();
-    for turn in 0..3 {
+    for round in 0..3 {
         let leader = cluster.leader().await;
-        put(&cluster, leader, &format!("before{turn}")).await;
+        put(&cluster, leader, &format!("before{round}")).await;
         cluster.stop(leader).await;
         let next = cluster.leader().await;
-        put(&cluster, next, &format!("after{turn}")).await;
+        put(&cluster, next, &format!("after{round}")).await;
         cluster.start(leader).await;
         cluster.ready(&[0, 1, 2]).await;
     }

@@ -7,8 +7,8 @@ use crate::nodes::Cluster;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs redis-server: cargo xtask redis"]
-async fn collections_through_a_follower_are_those_of_redis() {
-    let cluster = Cluster::of_three().await;
+async fn collections_through_a_follower_match_redis() {
+    let cluster = Cluster::three_nodes().await;
     let follower = (cluster.leader().await + 1) % 3;
     // Each write waits for the logs to be synced, so a run is shorter than on a single server.
     random::compare(cluster.resp[follower], 4).await;

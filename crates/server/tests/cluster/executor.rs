@@ -40,7 +40,7 @@ fn repeat(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_of_a_hot_key_share_entries_and_keep_their_own_changes() {
-    let cluster = Cluster::of_three().await;
+    let cluster = Cluster::three_nodes().await;
     let leader = cluster.leader().await;
     let mut watch = cluster
         .core(leader)
@@ -95,7 +95,7 @@ async fn writes_of_a_hot_key_share_entries_and_keep_their_own_changes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pipeline_keeps_its_order_its_errors_and_its_versions() {
-    let cluster = Cluster::of_three().await;
+    let cluster = Cluster::three_nodes().await;
     let mut client = cluster.resp((cluster.leader().await + 1) % 3).await;
     let lines = [
         "INCR n",
@@ -146,7 +146,7 @@ async fn a_slow_script_sees_one_state_and_finishes_beside_writers_on_all_nodes()
     ];
     const AUDIT: &str = "redis.call('GET', 'plain') local a = redis.call('GET', 'a') for i = 1, 3e6 do end \
                          assert(a + redis.call('GET', 'b') == 100, 'torn') return redis.call('INCR', 'audits')";
-    let cluster = Cluster::of_three().await;
+    let cluster = Cluster::three_nodes().await;
     let follower = (cluster.leader().await + 1) % 3;
     let mut client = cluster.resp(follower).await;
     assert_eq!(client.line("MSET a 100 b 0").await, ok());
@@ -170,7 +170,7 @@ async fn a_slow_script_sees_one_state_and_finishes_beside_writers_on_all_nodes()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_push_serves_blocked_clients_in_order_before_the_next_command() {
-    let cluster = Cluster::of_three().await;
+    let cluster = Cluster::three_nodes().await;
     let leader = cluster.leader().await;
     let mut pusher = cluster.resp((leader + 1) % 3).await;
     assert_eq!(pusher.line("RPUSH first-collection x").await, Reply::Int(1));
@@ -217,7 +217,7 @@ async fn a_push_serves_blocked_clients_in_order_before_the_next_command() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_blocked_client_of_a_follower_outlives_the_leader() {
-    let mut cluster = Cluster::of_three().await;
+    let mut cluster = Cluster::three_nodes().await;
     let leader = cluster.leader().await;
     let mut waiter = cluster.resp((leader + 1) % 3).await;
     assert_eq!(waiter.line("RPUSH first-collection x").await, Reply::Int(1));
@@ -235,7 +235,7 @@ async fn a_blocked_client_of_a_follower_outlives_the_leader() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transaction_that_reads_too_many_keys_is_refused_and_harms_no_node() {
-    let cluster = Cluster::of_three().await;
+    let cluster = Cluster::three_nodes().await;
     let mut client = cluster.resp(cluster.leader().await).await;
     assert_eq!(client.line("SET 0 v").await, ok());
     let keys: Vec<String> = (0..70_000).map(|n| n.to_string()).collect();

@@ -40,7 +40,7 @@ async fn check_ttl(cluster: &Cluster, reader: usize, key: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ttls_do_not_depend_on_the_clocks_of_nodes() {
-    let cluster = Cluster::of_three().await;
+    let cluster = Cluster::three_nodes().await;
     let leader = cluster.leader().await;
     let (wrong, reader) = ((leader + 1) % 3, (leader + 2) % 3);
     for hours in [-1, 1] {

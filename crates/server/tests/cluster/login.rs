@@ -10,7 +10,7 @@ use crate::resp_client::{Reply, Resp, bulk, ok};
 
 /// A cluster with users, the index of a follower, and an administrator's connection to the leader.
 async fn secured() -> (Cluster, usize, Resp) {
-    let cluster = Cluster::of_three().await;
+    let cluster = Cluster::three_nodes().await;
     let leader = cluster.leader().await;
     let upgraded = cluster
         .send(leader, "POST", "/v1/cluster/upgrade", &[], b"")
@@ -93,8 +93,8 @@ async fn a_script_may_use_the_same_channels_on_every_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_blocked_client_that_left_a_follower_takes_nothing() {
-    let cluster = Cluster::of_three().await;
+async fn a_disconnected_blocked_client_of_a_follower_consumes_nothing() {
+    let cluster = Cluster::three_nodes().await;
     let follower = (cluster.leader().await + 1) % 3;
     let (mut producer, mut worker) = (cluster.resp(follower).await, cluster.resp(follower).await);
     worker.send(b"BLPOP jobs 0\r\n").await;

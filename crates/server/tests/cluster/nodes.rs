@@ -32,17 +32,17 @@ use crate::support;
 
 /// In-process network: the nodes by peer address.
 #[derive(Debug, Default)]
-struct Hub {
+struct TestNetwork {
     nodes: Mutex<BTreeMap<String, Node>>,
     /// Makes the nodes see each other as older builds.
-    seem_old: AtomicBool,
+    appear_as_old_builds: AtomicBool,
 }
 
 /// Holds a runtime until the node's thread takes it.
 #[derive(Debug, Default)]
-struct Spare(Mutex<Option<Runtime>>);
+struct BackgroundRuntime(Mutex<Option<Runtime>>);
 
-impl Drop for Spare {
+impl Drop for BackgroundRuntime {
     fn drop(&mut self) {
         if let Some(runtime) = self.0.lock().take() {
             // Dropping a runtime blocks, which is not allowed in an async task.
@@ -51,16 +51,16 @@ impl Drop for Spare {
     }
 }
 
-/// One node's connection to the [`Hub`].
+/// One node's connection to the [`TestNetwork`].
 #[derive(Clone, Debug)]
-struct Plug {
-    broker: Arc<Hub>,
+struct TestTransport {
+    broker: Arc<TestNetwork>,
     address: String,
-    runtime: Arc<Spare>,
+    runtime: Arc<BackgroundRuntime>,
     sockets: Option<Handle>,
 }
 
-impl NetworkBuilder for Plug {
+impl NetworkBuilder for TestTransport {
     fn bind(&self, _: &str) -> std::io::Result<String> {
         Ok(self.address.clone())
     }
@@ -72,13 +72,13 @@ impl NetworkBuilder for Plug {
             .unwrap();
         Ok(Arc::new(Self {
             sockets: Some(runtime.handle().clone()),
-            runtime: Arc::new(Spare(Mutex::new(Some(runtime)))),
+            runtime: Arc::new(BackgroundRuntime(Mutex::new(Some(runtime)))),
             ..self.clone()
         }))
     }
 }
 
-impl Network for Plug {
+impl Network for TestTransport {
     fn transport(&self) -> Arc<dyn Transport> {
         Arc::new(self.clone())
     }
@@ -100,17 +100,17 @@ impl Network for Plug {
     }
 }
 
-impl Plug {
+impl TestTransport {
     fn reach(&self, to: &Peer) -> Result<Node, TransportError> {
         let nodes = self.broker.nodes.lock();
-        let from_here = nodes.contains_key(&self.address);
-        let node = nodes.get(&to.address).filter(|_| from_here);
+        let is_sender_connected = nodes.contains_key(&self.address);
+        let node = nodes.get(&to.address).filter(|_| is_sender_connected);
         node.cloned()
             .ok_or_else(|| TransportError::Unreachable(to.address.clone()))
     }
 }
 
-impl Transport for Plug {
+impl Transport for TestTransport {
     fn call(
         &self,
         to: &Peer,
@@ -119,18 +119,18 @@ impl Transport for Plug {
         time_limit: Duration,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         let node = self.reach(to);
-        let (plug, to) = (self.clone(), to.clone());
+        let (this, to) = (self.clone(), to.clone());
         Box::pin(async move {
             let node = node?;
             let unplugged = async {
-                while plug.reach(&to).is_ok() {
+                while this.reach(&to).is_ok() {
                     sleep(Duration::from_millis(20)).await;
                 }
             };
             // The request was delivered, so a cut connection must not look like `Unreachable`.
             let lost = TransportError::Lost(to.address.clone());
             tokio::select! {
-                answer = timeout(time_limit, node.handle(request)) => match plug.reach(&to) {
+                answer = timeout(time_limit, node.handle(request)) => match this.reach(&to) {
                     Ok(_) => answer.map_err(|_| TransportError::Timeout),
                     Err(_) => Err(lost),
                 },
@@ -140,8 +140,8 @@ impl Transport for Plug {
     }
 
     fn negotiated_version(&self, _: NodeId) -> Option<u16> {
-        let seem_old = self.broker.seem_old.load(Ordering::Relaxed);
-        (!seem_old).then_some(u16::MAX)
+        let appear_as_old_builds = self.broker.appear_as_old_builds.load(Ordering::Relaxed);
+        (!appear_as_old_builds).then_some(u16::MAX)
     }
 }
 
@@ -157,7 +157,7 @@ struct Running {
 }
 
 pub(crate) struct Cluster {
-    broker: Arc<Hub>,
+    broker: Arc<TestNetwork>,
     /// The clock of each node.
     pub(crate) clocks: Vec<Arc<Skewed>>,
     dir: tempfile::TempDir,
@@ -167,7 +167,7 @@ pub(crate) struct Cluster {
     /// Backup destination.
     backups: Option<PathBuf>,
     /// Selects the runtime that serves HTTP connections.
-    home: ConnectionThreads,
+    connection_threads: ConnectionThreads,
     /// Changes the configuration of every node.
     configure: fn(&mut Config),
 }
@@ -175,7 +175,7 @@ pub(crate) struct Cluster {
 impl Cluster {
     fn new(nodes: usize) -> Self {
         Self {
-            home: ConnectionThreads::Runtime,
+            connection_threads: ConnectionThreads::Runtime,
             broker: Arc::default(),
             clocks: (0..nodes).map(|_| Arc::default()).collect(),
             dir: tempfile::tempdir().unwrap(),
@@ -216,7 +216,7 @@ impl Cluster {
     }
 
     async fn start_as(&mut self, config: Config, at: usize) -> Result<(), ServeError> {
-        let plug = Plug {
+        let transport = TestTransport {
             broker: Arc::clone(&self.broker),
             address: config.peer_addr.clone().unwrap_or_default(),
             runtime: Arc::default(),
@@ -226,8 +226,8 @@ impl Cluster {
             clock: self.clocks[at].clone(),
             ..Env::os(2)
         };
-        let server = Server::start_wired(env, config, &plug).await?;
-        let server = server.with_connection_threads(self.home);
+        let server = Server::start_wired(env, config, &transport).await?;
+        let server = server.with_connection_threads(self.connection_threads);
         let (cluster, core) = (server.cluster().cloned(), server.core().clone());
         let (stop, stopped) = oneshot::channel();
         let ended = tokio::spawn(server.run(async {
@@ -242,13 +242,13 @@ impl Cluster {
         Ok(())
     }
 
-    pub(crate) async fn of_three() -> Self {
-        Self::of_three_at(ConnectionThreads::Runtime, None).await
+    pub(crate) async fn three_nodes() -> Self {
+        Self::three_nodes_with(ConnectionThreads::Runtime, None).await
     }
 
     /// Starts a three-node cluster that backs up to the directory `to`.
     pub(crate) async fn backed_up(to: &Path) -> Self {
-        Self::of_three_at(ConnectionThreads::Runtime, Some(to.to_owned())).await
+        Self::three_nodes_with(ConnectionThreads::Runtime, Some(to.to_owned())).await
     }
 
     /// Three nodes with a changed configuration. `prepare` gets the data directory of the first one before it starts.
@@ -259,9 +259,12 @@ impl Cluster {
         cluster.start_three().await
     }
 
-    async fn of_three_at(home: ConnectionThreads, backups: Option<PathBuf>) -> Self {
+    async fn three_nodes_with(
+        connection_threads: ConnectionThreads,
+        backups: Option<PathBuf>,
+    ) -> Self {
         let mut cluster = Self::new(3);
-        cluster.home = home;
+        cluster.connection_threads = connection_threads;
         cluster.backups = backups;
         cluster.start_three().await
     }
@@ -284,8 +287,8 @@ impl Cluster {
     }
 
     /// Waits until the given nodes are voters and ready.
-    pub(crate) async fn ready(&self, which: &[usize]) {
-        for &at in which {
+    pub(crate) async fn ready(&self, indexes: &[usize]) {
+        for &at in indexes {
             let cluster = self.node(at);
             let is_ready = || {
                 let status = cluster.node().status();
@@ -298,10 +301,10 @@ impl Cluster {
     /// Waits for a running node to be leader, and returns its index.
     pub(crate) async fn leader(&self) -> usize {
         let leader = || {
-            let leads = |running: &Running| running.cluster.as_ref().unwrap().is_leader();
+            let is_leader = |running: &Running| running.cluster.as_ref().unwrap().is_leader();
             self.running
                 .iter()
-                .position(|r| r.as_ref().is_some_and(leads))
+                .position(|r| r.as_ref().is_some_and(is_leader))
         };
         wait_until(|| leader().is_some()).await;
         leader().unwrap()
@@ -351,8 +354,10 @@ impl Cluster {
     }
 
     /// Makes each node execute commands itself, as it does when the leader is too old to accept forwarded commands.
-    pub(crate) fn decide_everywhere(&self, is_on: bool) {
-        self.broker.seem_old.store(is_on, Ordering::Relaxed);
+    pub(crate) fn set_local_execution(&self, is_on: bool) {
+        self.broker
+            .appear_as_old_builds
+            .store(is_on, Ordering::Relaxed);
     }
 
     pub(crate) async fn resp(&self, at: usize) -> Resp {
@@ -368,22 +373,22 @@ async fn wait_until(mut done: impl FnMut() -> bool) {
     };
     timeout(Duration::from_secs(30), waiting)
         .await
-        .expect("it takes too long");
+        .expect("timed out");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_reach_all_nodes() {
-    what_one_node_takes_all_have_at(ConnectionThreads::Runtime).await;
+    check_writes_reach_all_nodes(ConnectionThreads::Runtime).await;
 }
 
 /// The node's thread serves the clients, as on a machine with one or two CPUs.
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_reach_all_nodes_when_the_raft_thread_serves_clients() {
-    what_one_node_takes_all_have_at(ConnectionThreads::Node).await;
+    check_writes_reach_all_nodes(ConnectionThreads::Node).await;
 }
 
-async fn what_one_node_takes_all_have_at(home: ConnectionThreads) {
-    let cluster = Cluster::of_three_at(home, None).await;
+async fn check_writes_reach_all_nodes(connection_threads: ConnectionThreads) {
+    let cluster = Cluster::three_nodes_with(connection_threads, None).await;
     for at in 0..3 {
         let key = format!("/v1/keys/k{at}");
         let put = cluster.send(at, "PUT", &key, &[], b"v").await;
@@ -449,8 +454,8 @@ async fn what_one_node_takes_all_have_at(home: ConnectionThreads) {
             .await;
         assert_eq!(gone.json()["code"], "namespace_not_found");
     }
-    let ahead = "/v1/watch?from=1000000";
-    let refused = cluster.send(0, "GET", ahead, &[], b"").await;
+    let future_watch = "/v1/watch?from=1000000";
+    let refused = cluster.send(0, "GET", future_watch, &[], b"").await;
     assert_eq!(refused.status, 400);
     let ready = cluster.send(2, "GET", "/readyz", &[], b"").await;
     assert_eq!(ready.status, 200, "{}", ready.text());
@@ -461,8 +466,8 @@ async fn what_one_node_takes_all_have_at(home: ConnectionThreads) {
         .send(other, "PUT", "/v1/keys/x?redirect=1", &[], b"1")
         .await;
     assert_eq!(sent.status, 307);
-    let there = format!("http://{}/v1/keys/x?redirect=1", cluster.http[leader]);
-    assert_eq!(sent.header("location"), Some(there.as_str()));
+    let leader_url = format!("http://{}/v1/keys/x?redirect=1", cluster.http[leader]);
+    assert_eq!(sent.header("location"), Some(leader_url.as_str()));
     let put = cluster
         .send(leader, "PUT", "/v1/keys/x?redirect=1", &[], b"1")
         .await;
@@ -493,35 +498,35 @@ async fn what_one_node_takes_all_have_at(home: ConnectionThreads) {
         assert!(client.read(&mut [0; 16]).await.unwrap() > 0);
         connections.push(client);
     }
-    let came = tasks.num_alive_tasks().saturating_sub(before);
-    match home {
-        ConnectionThreads::Node => assert!(came >= 90, "{came} tasks"),
-        _ => assert!(came < 50, "{came} tasks"),
+    let new_tasks = tasks.num_alive_tasks().saturating_sub(before);
+    match connection_threads {
+        ConnectionThreads::Node => assert!(new_tasks >= 90, "{new_tasks} tasks"),
+        _ => assert!(new_tasks < 50, "{new_tasks} tasks"),
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn redis_commands_are_right_on_all_nodes_at_once() {
-    let cluster = Cluster::of_three().await;
+async fn concurrent_redis_commands_are_correct_on_all_nodes() {
+    let cluster = Cluster::three_nodes().await;
     let mut tasks = Vec::new();
-    const EACH: i64 = 40;
+    const WRITES_PER_CLIENT: i64 = 40;
     for at in 0..3 {
         for client in 0..2 {
             let mut connection = cluster.resp(at).await;
             tasks.push(tokio::spawn(async move {
-                for n in 0..EACH {
+                for n in 0..WRITES_PER_CLIENT {
                     assert!(matches!(
                         connection.run(&["INCR", "count"]).await,
                         Reply::Int(_)
                     ));
-                    let own = format!("own{at}{client}");
+                    let own_key = format!("own{at}{client}");
                     // A pipeline reads its own writes.
                     let value = n.to_string();
                     let lines = [
-                        format!("SET {own} {value}"),
-                        format!("GET {own}"),
-                        format!("APPEND {own} x"),
-                        format!("STRLEN {own}"),
+                        format!("SET {own_key} {value}"),
+                        format!("GET {own_key}"),
+                        format!("APPEND {own_key} x"),
+                        format!("STRLEN {own_key}"),
                     ];
                     let lines: Vec<&str> = lines.iter().map(String::as_str).collect();
                     let replies = connection.pipeline(&lines).await;
@@ -538,7 +543,7 @@ async fn redis_commands_are_right_on_all_nodes_at_once() {
     let mut one = cluster.resp(0).await;
     assert_eq!(
         one.run(&["GET", "count"]).await,
-        bulk(&(6 * EACH).to_string())
+        bulk(&(6 * WRITES_PER_CLIENT).to_string())
     );
     // WATCH on one node, a write on another, EXEC on the first.
     let mut two = cluster.resp(1).await;
@@ -610,7 +615,7 @@ async fn redis_commands_are_right_on_all_nodes_at_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_isolated_leader_serves_no_requests_and_loses_no_writes() {
-    let mut cluster = Cluster::of_three().await;
+    let mut cluster = Cluster::three_nodes().await;
     assert_eq!(
         cluster.send(0, "PUT", "/v1/keys/a", &[], b"1").await.status,
         204
@@ -628,8 +633,8 @@ async fn an_isolated_leader_serves_no_requests_and_loses_no_writes() {
         .send(old, "GET", "/v1/keys/a?consistency=stale", &[], b"")
         .await;
     assert_eq!(&*stale.body, b"1");
-    let here = Arc::clone(cluster.node(old));
-    wait_until(|| here.unready_reason().is_some()).await;
+    let old_leader = Arc::clone(cluster.node(old));
+    wait_until(|| old_leader.unready_reason().is_some()).await;
     let ready = cluster.send(old, "GET", "/readyz?verbose", &[], b"").await;
     assert_eq!(ready.status, 503);
     assert!(
@@ -646,7 +651,7 @@ async fn an_isolated_leader_serves_no_requests_and_loses_no_writes() {
     cluster.ready(&[0, 1, 2]).await;
     let got = cluster.send(old, "GET", "/v1/keys/a", &[], b"").await;
     assert_eq!(&*got.body, b"2");
-    drop(here);
+    drop(old_leader);
     // A leader transfers leadership before a graceful stop. Afterwards all nodes restart.
     for _ in 0..2 {
         let leader = cluster.leader().await;
@@ -672,23 +677,23 @@ async fn an_isolated_leader_serves_no_requests_and_loses_no_writes() {
 async fn a_standalone_server_becomes_a_cluster_that_grows_and_shrinks() {
     let mut cluster = Cluster::new(4);
     // Start as a standalone server.
-    let alone = Config {
+    let standalone = Config {
         peer_addr: None,
         init_cluster: false,
         ..cluster.config(0)
     };
-    cluster.start_as(alone.clone(), 0).await.unwrap();
+    cluster.start_as(standalone.clone(), 0).await.unwrap();
     let put = cluster.send(0, "PUT", "/v1/keys/old", &[], b"kept").await;
     assert_eq!(put.status, 204);
     let none = cluster.send(0, "GET", "/v1/cluster", &[], b"").await;
     assert_eq!(none.json()["code"], "unsupported");
     cluster.stop(0).await;
     // Converting the server to a cluster requires `--init-cluster`.
-    let unsaid = Config {
+    let without_init = Config {
         init_cluster: false,
         ..cluster.config(0)
     };
-    let error = cluster.start_as(unsaid, 0).await.unwrap_err();
+    let error = cluster.start_as(without_init, 0).await.unwrap_err();
     assert!(error.to_string().contains("--init-cluster"), "{error}");
     cluster.start(0).await;
     cluster.ready(&[0]).await;
@@ -722,7 +727,7 @@ async fn a_standalone_server_becomes_a_cluster_that_grows_and_shrinks() {
     let lost_node = cluster.node(lost).identity().node;
     cluster.stop(lost).await;
     std::fs::remove_dir_all(cluster.config(lost).data_dir).unwrap();
-    let again = Config {
+    let restarted = Config {
         init_cluster: false,
         join: vec![cluster.http[leader].to_string()],
         ..cluster.config(lost)
@@ -745,7 +750,7 @@ async fn a_standalone_server_becomes_a_cluster_that_grows_and_shrinks() {
         "{}",
         refused.text()
     );
-    cluster.start_as(again, lost).await.unwrap();
+    cluster.start_as(restarted, lost).await.unwrap();
     cluster.ready(&[0, 1, 2]).await;
     let new_node = cluster.node(lost).identity().node;
     assert!(new_node > lost_node && new_node > 3, "{new_node}");
@@ -798,7 +803,7 @@ async fn a_standalone_server_becomes_a_cluster_that_grows_and_shrinks() {
             cluster.stop(at).await;
         }
     }
-    let error = cluster.start_as(alone, 0).await.unwrap_err();
+    let error = cluster.start_as(standalone, 0).await.unwrap_err();
     assert!(error.to_string().contains("--peer-addr"), "{error}");
     assert_eq!(error.exit_code(), 2);
 }

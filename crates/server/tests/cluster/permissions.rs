@@ -8,7 +8,7 @@ use crate::support::until;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_enforces_the_same_permissions_as_the_leader() {
-    let cluster = Cluster::of_three().await;
+    let cluster = Cluster::three_nodes().await;
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
     let raised = cluster
@@ -16,10 +16,10 @@ async fn a_follower_enforces_the_same_permissions_as_the_leader() {
         .await;
     assert_eq!(raised.status, 200, "{}", raised.text());
     let boss = br#"{"password":"boss","grants":["read","write","admin"]}"#;
-    let made = cluster
+    let created = cluster
         .send(leader, "PUT", "/v1/users/boss", &[], boss)
         .await;
-    assert_eq!(made.status, 204, "{}", made.text());
+    assert_eq!(created.status, 204, "{}", created.text());
     let admin = format!("Basic {}", base64_encode(b"boss:boss"));
     let head = [("authorization", admin.as_str())];
     let path = format!("/v1/ns/{}", OTHER.0);

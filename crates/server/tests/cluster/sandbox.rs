@@ -13,7 +13,7 @@ const SCRIPT: &str = "if ARGV[1] then \
 
 /// Sends the script through a follower and cuts the leader off while it runs. Returns the reply and the counter.
 async fn lose_the_leader(has_completed_before: bool) -> (Option<Reply>, Reply) {
-    let cluster = Cluster::of_three().await;
+    let cluster = Cluster::three_nodes().await;
     let leader = cluster.leader().await;
     let mut resp = cluster.resp((leader + 1) % 3).await;
     // A hash raises the format version to one that deduplicates forwarded commands.

@@ -43,7 +43,7 @@ use crate::support::Running;
 /// A target that skips a step.
 #[derive(Clone, Debug)]
 enum Except {
-    Side(String),
+    Target(String),
     /// A `redis-server` before this version.
     Before(Version),
 }
@@ -70,7 +70,7 @@ struct Script {
 }
 
 /// The server or cluster that scripts run against.
-struct Side<'a> {
+struct Target<'a> {
     name: &'static str,
     /// Addresses for ordinary connections and for the connection named `other`.
     nodes: Vec<SocketAddr>,
@@ -106,27 +106,30 @@ impl Script {
         let mut steps: Vec<Step> = Vec::new();
         // The active skip markers, how many of them last to the end of the script, and whether this paragraph has a
         // command.
-        let (mut except, mut lasting, mut has_command) = (Vec::new(), 0, false);
+        let (mut except, mut file_exceptions, mut has_command) = (Vec::new(), 0, false);
         let (mut pause, mut time_limit) = (Duration::ZERO, None);
         for (at, line) in fs::read_to_string(path).unwrap().lines().enumerate() {
             let location = format!("{name}:{}", at + 1);
             let last = steps.last_mut();
             if line.is_empty() {
                 if has_command {
-                    except.truncate(lasting);
+                    except.truncate(file_exceptions);
                 }
-                (lasting, has_command) = (except.len(), false);
+                (file_exceptions, has_command) = (except.len(), false);
             } else if let Some(mark) = line.strip_prefix('[') {
-                let (mark, why) = mark.split_once(']').expect(&location);
+                let (mark, reason) = mark.split_once(']').expect(&location);
                 match mark.split(' ').collect::<Vec<_>>()[..] {
                     ["wait", ms, "ms"] => pause = Duration::from_millis(ms.parse().unwrap()),
                     ["within", ms, "ms"] => {
                         time_limit = Some(Duration::from_millis(ms.parse().unwrap()))
                     }
                     ["since", from] => except.push(Except::Before(version(from))),
-                    ["not", side @ ("alone" | "cluster" | "redis" | "multi")] => {
-                        assert!(!why.trim().is_empty(), "{location}: a reason is required");
-                        except.push(Except::Side(side.to_owned()));
+                    ["not", target @ ("alone" | "cluster" | "redis" | "multi")] => {
+                        assert!(
+                            !reason.trim().is_empty(),
+                            "{location}: a reason is required"
+                        );
+                        except.push(Except::Target(target.to_owned()));
                     }
                     _ => panic!("{location}: unknown marker [{mark}]"),
                 }
@@ -170,40 +173,45 @@ impl Script {
     }
 
     /// Runs the script and returns the mismatched replies. With `multi`, each command runs in a transaction.
-    async fn play(&self, side: &Side<'_>, multi: bool) -> Vec<String> {
+    async fn run(&self, target: &Target<'_>, multi: bool) -> Vec<String> {
         for _ in 0..20 {
-            if let Some(differences) = self.try_play(side, multi).await {
+            if let Some(differences) = self.try_run(target, multi).await {
                 return differences;
             }
         }
         panic!("{}: a `[within]` step is always too slow", self.name);
     }
 
-    /// One attempt of [`Script::play`]. Returns `None` if a step exceeded its time limit.
-    async fn try_play(&self, side: &Side<'_>, multi: bool) -> Option<Vec<String>> {
+    /// One attempt of [`Script::run`]. Returns `None` if a step exceeded its time limit.
+    async fn try_run(&self, target: &Target<'_>, multi: bool) -> Option<Vec<String>> {
         let mut connections: BTreeMap<&str, Resp> = BTreeMap::new();
         let mut kept = BTreeMap::new();
         let mut differences = Vec::new();
-        let mut first = Resp::connect(side.nodes[0]).await;
+        let mut first = Resp::connect(target.nodes[0]).await;
         assert_eq!(first.run(&["FLUSHALL"]).await, ok());
-        if let Some(cluster) = side.cluster {
-            cluster.decide_everywhere(multi);
+        if let Some(cluster) = target.cluster {
+            cluster.set_local_execution(multi);
         }
         for step in &self.steps {
-            if step.except.iter().any(|except| side.is(except, multi)) {
+            if step.except.iter().any(|except| target.is(except, multi)) {
                 continue;
             }
             tokio::time::sleep(step.pause).await;
             let name = step.connection.as_str();
             if !connections.contains_key(name) {
-                let node = side.nodes[usize::from(name == "other") % side.nodes.len()];
+                let node = target.nodes[usize::from(name == "other") % target.nodes.len()];
                 connections.insert(name, Resp::connect(node).await);
             }
             let connection = connections.get_mut(name).unwrap();
             let commands = step.commands.iter().map(|text| words(&fill(text, &kept)));
-            let begun = tokio::time::Instant::now();
-            let shown = side.ask(connection, commands.collect(), multi).await;
-            if step.time_limit.is_some_and(|limit| begun.elapsed() > limit) {
+            let started_at = tokio::time::Instant::now();
+            let shown = target
+                .send_pipeline(connection, commands.collect(), multi)
+                .await;
+            if step
+                .time_limit
+                .is_some_and(|limit| started_at.elapsed() > limit)
+            {
                 return None;
             }
             let mut pairs = shown.iter().zip(&step.replies);
@@ -214,7 +222,7 @@ impl Script {
                     "{}:{}, {}{}:\n> {}\n{}\ninstead of\n{}\n",
                     self.name,
                     step.line,
-                    side.name,
+                    target.name,
                     if multi { ", multi" } else { "" },
                     step.commands.join("\n> "),
                     shown.join("\n"),
@@ -226,10 +234,10 @@ impl Script {
     }
 }
 
-impl Side<'_> {
+impl Target<'_> {
     fn is(&self, except: &Except, multi: bool) -> bool {
         match except {
-            Except::Side(name) => name == self.name || multi && name == "multi",
+            Except::Target(name) => name == self.name || multi && name == "multi",
             Except::Before(from) => self.version.is_some_and(|version| version < *from),
         }
     }
@@ -244,14 +252,14 @@ impl Side<'_> {
         let mut differences = Vec::new();
         for script in Script::all() {
             if !(multi && script.has_transactions()) {
-                differences.extend(script.play(self, multi).await);
+                differences.extend(script.run(self, multi).await);
             }
         }
         assert!(differences.is_empty(), "{}", differences.join("\n"));
     }
 
     /// Pipelines commands and returns the lines of their replies. An empty command waits for a message.
-    async fn ask(
+    async fn send_pipeline(
         &self,
         connection: &mut Resp,
         commands: Vec<Vec<Vec<u8>>>,
@@ -384,38 +392,38 @@ fn quote(bytes: &[u8]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_single_server_answers_as_the_scripts_say() {
+async fn scripts_pass_on_a_single_server() {
     let running = Running::start().await;
-    let side = Side {
+    let target = Target {
         name: "alone",
         nodes: vec![running.resp.unwrap()],
         cluster: None,
         version: None,
     };
-    side.check(false).await;
-    side.check(true).await;
+    target.check(false).await;
+    target.check(true).await;
 }
 
 async fn check_followers(multi: bool) {
-    let cluster = Cluster::of_three().await;
+    let cluster = Cluster::three_nodes().await;
     let leader = cluster.leader().await;
     let followers = [1, 2].map(|after| cluster.resp[(leader + after) % 3]);
-    let side = Side {
+    let target = Target {
         name: "cluster",
         nodes: followers.into(),
         cluster: Some(&cluster),
         version: None,
     };
-    side.check(multi).await;
+    target.check(multi).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn followers_answer_as_the_scripts_say() {
+async fn scripts_pass_on_followers() {
     check_followers(false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn followers_answer_as_the_scripts_say_in_transactions() {
+async fn scripts_pass_on_followers_in_transactions() {
     check_followers(true).await;
 }
 
@@ -427,14 +435,14 @@ async fn the_scripts_expect_the_replies_of_redis() {
     let info = client.line("INFO server").await.text();
     let mut lines = info.lines();
     let line = lines.find_map(|line| line.strip_prefix("redis_version:"));
-    let side = Side {
+    let target = Target {
         name: "redis",
         nodes: vec![redis.address],
         cluster: None,
         version: line.map(version),
     };
-    side.check(false).await;
-    side.check(true).await;
+    target.check(false).await;
+    target.check(true).await;
 }
 
 #[test]

@@ -116,9 +116,9 @@ async fn a_group_without_counters_gains_them_while_it_is_used() {
         }
         check(&mut client, "s", &owners).await;
     }
-    let own = client.line("XPENDING s g - + 9999 a").await;
+    let consumer_pending = client.line("XPENDING s g - + 9999 a").await;
     assert_eq!(
-        own.items().len(),
+        consumer_pending.items().len(),
         owners.values().filter(|owner| **owner == "a").count()
     );
     client.line("XGROUP DELCONSUMER s g a").await;

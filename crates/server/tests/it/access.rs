@@ -28,7 +28,9 @@ pub(crate) fn basic(user: &str, password: &str) -> String {
 }
 
 /// Starts a server with access control. Returns it with the administrator's `Authorization` header.
-pub(crate) async fn asking(change: impl FnOnce(&mut Config)) -> (Running, String) {
+pub(crate) async fn start_with_access_control(
+    change: impl FnOnce(&mut Config),
+) -> (Running, String) {
     let server = Running::start_with(|config| {
         config.access_control = true;
         change(config);
@@ -42,20 +44,20 @@ pub(crate) async fn asking(change: impl FnOnce(&mut Config)) -> (Running, String
 
 async fn send(
     server: &Running,
-    who: &str,
+    authorization: &str,
     method: &str,
     target: &str,
     body: &[u8],
 ) -> support::Reply {
     server
-        .send(method, target, &[("authorization", who)], body)
+        .send(method, target, &[("authorization", authorization)], body)
         .await
 }
 
 /// Creates a user whose password is the user name.
 async fn make(server: &Running, admin: &str, name: &str, grants: &[&str]) -> String {
     let body = serde_json::json!({ "password": name, "grants": grants }).to_string();
-    let made = send(
+    let created = send(
         server,
         admin,
         "PUT",
@@ -63,7 +65,7 @@ async fn make(server: &Running, admin: &str, name: &str, grants: &[&str]) -> Str
         body.as_bytes(),
     )
     .await;
-    assert_eq!(made.status, 204, "{}", made.text());
+    assert_eq!(created.status, 204, "{}", created.text());
     basic(name, name)
 }
 
@@ -75,7 +77,7 @@ async fn resp(server: &Running, name: &str) -> Resp {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_protocol_requires_authentication() {
-    let (server, admin) = asking(|_| {}).await;
+    let (server, admin) = start_with_access_control(|_| {}).await;
     for target in [
         "/v1/keys/a",
         "/v1/ns",
@@ -138,8 +140,8 @@ async fn authentication_starts_with_the_first_user() {
     assert!(!server.dir.path().join("data").join(ADMIN_SECRET).exists());
     let all = ["read", "write", "admin"];
     let body = serde_json::json!({ "password": "ada", "grants": all }).to_string();
-    let made = server.put("/v1/users/ada", body.as_bytes()).await;
-    assert_eq!(made.status, 204, "{}", made.text());
+    let created = server.put("/v1/users/ada", body.as_bytes()).await;
+    assert_eq!(created.status, 204, "{}", created.text());
     server
         .get("/v1/keys/a")
         .await
@@ -175,10 +177,10 @@ async fn authentication_starts_with_the_first_user() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn permissions_hold_for_keys_ranges_and_batches() {
-    let (server, admin) = asking(|_| {}).await;
+    let (server, admin) = start_with_access_control(|_| {}).await;
     for name in ["other", "shop"] {
-        let made = send(&server, &admin, "PUT", &format!("/v1/ns/{name}"), b"").await;
-        assert_eq!(made.status, 201);
+        let created = send(&server, &admin, "PUT", &format!("/v1/ns/{name}"), b"").await;
+        assert_eq!(created.status, 201);
     }
     let app = make(
         &server,
@@ -239,13 +241,13 @@ async fn permissions_hold_for_keys_ranges_and_batches() {
     let list = send(&server, &app, "GET", "/v1/ns", b"").await;
     assert!(list.text().contains("shop") && !list.text().contains("other"));
     let none = send(&server, &admin, "GET", "/v1/keys/app:2", b"").await;
-    assert_eq!(none.status, 404, "half a batch");
+    assert_eq!(none.status, 404, "a refused batch must write nothing");
     server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn permissions_hold_over_resp_and_grpc() {
-    let (server, admin) = asking(|_| {}).await;
+    let (server, admin) = start_with_access_control(|_| {}).await;
     make(
         &server,
         &admin,
@@ -345,15 +347,15 @@ async fn permissions_hold_over_resp_and_grpc() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn acl_commands_manage_users() {
-    let (server, admin) = asking(|_| {}).await;
+    let (server, admin) = start_with_access_control(|_| {}).await;
     let mut boss = Resp::connect(server.resp.unwrap()).await;
     let secret =
         std::fs::read_to_string(server.dir.path().join("data").join(ADMIN_SECRET)).unwrap();
     assert_eq!(boss.run(&["AUTH", "admin", secret.trim()]).await, ok());
-    let made = boss
+    let created = boss
         .line("ACL SETUSER bob on >pw ~bob:* &news +@all -@dangerous")
         .await;
-    assert_eq!(made, ok());
+    assert_eq!(created, ok());
     assert_eq!(
         boss.line("ACL USERS").await,
         Reply::Array(vec![bulk("bob")])
@@ -381,15 +383,15 @@ async fn acl_commands_manage_users() {
         "{slow:?}"
     );
     // The user also exists on the other protocols.
-    let bob_there = basic("bob", "pw");
+    let bob_auth = basic("bob", "pw");
     assert_eq!(
-        send(&server, &bob_there, "GET", "/v1/keys/bob:1", b"")
+        send(&server, &bob_auth, "GET", "/v1/keys/bob:1", b"")
             .await
             .text(),
         "x"
     );
     assert_eq!(
-        send(&server, &bob_there, "GET", "/v1/keys/a", b"")
+        send(&server, &bob_auth, "GET", "/v1/keys/a", b"")
             .await
             .status,
         403
@@ -405,7 +407,7 @@ async fn acl_commands_manage_users() {
     assert_eq!(boss.line("ACL DELUSER bob").await, Reply::Int(1));
     assert_eq!(bob.next().await, None);
     assert_eq!(
-        send(&server, &bob_there, "GET", "/v1/keys/bob:1", b"")
+        send(&server, &bob_auth, "GET", "/v1/keys/bob:1", b"")
             .await
             .status,
         401
@@ -419,10 +421,10 @@ async fn acl_commands_manage_users() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_are_shown_once_and_can_be_revoked() {
-    let (server, admin) = asking(|_| {}).await;
+    let (server, admin) = start_with_access_control(|_| {}).await;
     let body = b"{\"grants\":[\"read\"],\"new_token\":\"ci\"}";
-    let made = send(&server, &admin, "PUT", "/v1/users/robot", body).await;
-    let token = made.json()["token"].as_str().unwrap().to_owned();
+    let created = send(&server, &admin, "PUT", "/v1/users/robot", body).await;
+    let token = created.json()["token"].as_str().unwrap().to_owned();
     let bearer = format!("Bearer {token}");
     assert_eq!(
         send(&server, &bearer, "GET", "/v1/keys/a", b"")
@@ -465,7 +467,7 @@ async fn a_dialect_has_a_user_for_clients_without_credentials() {
         api: ListenerApi::parse("kv-json").unwrap(),
         address: "127.0.0.1:0".into(),
     };
-    let (server, admin) = asking(|config| {
+    let (server, admin) = start_with_access_control(|config| {
         config.dialect = vec![listen];
         config.dialect_user = Some("old".into());
     })
@@ -490,7 +492,7 @@ async fn allowed_origins_can_read_authentication_errors() {
         api: ListenerApi::parse("v1-raw").unwrap(),
         address: "127.0.0.1:0".into(),
     };
-    let (server, _) = asking(|config| config.dialect = vec![listen]).await;
+    let (server, _) = start_with_access_control(|config| config.dialect = vec![listen]).await;
     let page = [("origin", "https://app.example")];
     let reply = support::request(server.dialects[0], "GET", "/v1/k", &page, b"").await;
     assert_eq!(reply.status, 401);
@@ -531,11 +533,11 @@ async fn users_may_come_from_a_file() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn open_connections_end_when_their_user_is_deleted() {
-    let (server, admin) = asking(|_| {}).await;
+    let (server, admin) = start_with_access_control(|_| {}).await;
     let ada = make(&server, &admin, "ada", &["read", "write"]).await;
     let body = b"{\"channels\":[\"news\"]}";
-    let made = send(&server, &admin, "PUT", "/v1/users/ada", body).await;
-    assert_eq!(made.status, 204);
+    let created = send(&server, &admin, "PUT", "/v1/users/ada", body).await;
+    assert_eq!(created.status, 204);
     let mut listener = resp(&server, "ada").await;
     assert!(matches!(
         listener.line("SUBSCRIBE news").await,
@@ -576,19 +578,23 @@ async fn open_connections_end_when_their_user_is_deleted() {
     let rest = support::read_rest(&mut watch).await;
     assert!(rest.contains("permission_denied"), "{rest}");
     assert!(!rest.contains("secret"), "{rest}");
-    assert_eq!(listener.next().await, None, "it may not listen any more");
+    assert_eq!(
+        listener.next().await,
+        None,
+        "the subscription must end with the permission"
+    );
     server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_is_locked_out_by_the_first_user() {
+async fn creating_the_first_user_causes_no_lockout() {
     let server = Running::start().await;
-    for who in [
+    for authorization in [
         &b"{\"password\":\"x\",\"grants\":[\"read\"]}"[..],
         b"{\"grants\":[\"admin\"]}",
         b"{\"password\":\"x\",\"grants\":[\"admin\"],\"enabled\":false}",
     ] {
-        let refused = server.put("/v1/users/app", who).await;
+        let refused = server.put("/v1/users/app", authorization).await;
         let problem = refused.problem(400, "invalid_argument");
         let detail = problem["detail"].as_str().unwrap();
         assert!(detail.contains("--access-control"), "{problem}");
@@ -615,7 +621,7 @@ async fn nobody_is_locked_out_by_the_first_user() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn write_only_users_learn_no_values() {
-    let (server, admin) = asking(|_| {}).await;
+    let (server, admin) = start_with_access_control(|_| {}).await;
     make(&server, &admin, "pen", &["write"]).await;
     let mut pen = resp(&server, "pen").await;
     assert_eq!(pen.line("SET a 1").await, ok());
@@ -641,10 +647,10 @@ async fn write_only_users_learn_no_values() {
 
 /// When two administrators remove each other concurrently, one of them remains.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_last_administrator_stays_one() {
+async fn the_last_administrator_cannot_be_removed() {
     let server = Running::start().await;
     let ada = make(&server, "", "ada", &["admin"]).await;
-    let alone = send(
+    let single_response = send(
         &server,
         &ada,
         "PUT",
@@ -652,7 +658,7 @@ async fn the_last_administrator_stays_one() {
         br#"{"grants":["read"]}"#,
     )
     .await;
-    alone.problem(400, "invalid_argument");
+    single_response.problem(400, "invalid_argument");
     for _ in 0..5 {
         let eve = make(&server, &ada, "eve", &["admin"]).await;
         let (one, other) = tokio::join!(
@@ -674,13 +680,13 @@ async fn the_last_administrator_stays_one() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn roles_must_exist_when_granted_and_can_be_deleted() {
-    let (server, admin) = asking(|_| {}).await;
+    let (server, admin) = start_with_access_control(|_| {}).await;
     let to_ada = async |body: &[u8]| send(&server, &admin, "PUT", "/v1/users/ada", body).await;
     let unknown = to_ada(br#"{"password":"ada","roles":["reader"]}"#).await;
     unknown.problem(400, "invalid_argument");
     let role = br#"{"grants":["read"]}"#;
-    let made = send(&server, &admin, "PUT", "/v1/roles/reader", role).await;
-    assert_eq!(made.status, 204);
+    let created = send(&server, &admin, "PUT", "/v1/roles/reader", role).await;
+    assert_eq!(created.status, 204);
     assert_eq!(
         to_ada(br#"{"password":"ada","roles":["reader"]}"#)
             .await

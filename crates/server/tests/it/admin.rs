@@ -24,7 +24,7 @@ async fn health_is_plain_and_verbose() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn metrics_have_their_names() {
+async fn expected_metrics_are_exported() {
     let server = Running::start().await;
     server.put("/v1/keys/a", b"x").await;
     server.get("/v1/keys/a").await;
@@ -80,7 +80,7 @@ async fn metrics_have_their_names() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_description_is_served() {
+async fn the_openapi_document_is_served() {
     let server = Running::start().await;
     let reply = server.get("/openapi.json").await;
     assert_eq!(reply.json(), firn_server::http::openapi::document());
@@ -171,13 +171,13 @@ async fn every_sample_of_the_metrics_is_described() {
                 ["counter", "gauge", "histogram"].contains(&kind),
                 "{described}"
             );
-            assert!(types.insert(name, kind).is_none(), "{name} comes twice");
+            assert!(types.insert(name, kind).is_none(), "{name} is listed twice");
         } else if !line.starts_with("# HELP ") {
             let name = line.split(['{', ' ']).next().unwrap();
-            let of_histogram = ["_bucket", "_sum", "_count"]
+            let histogram_name = ["_bucket", "_sum", "_count"]
                 .iter()
                 .find_map(|suffix| types.get(name.strip_suffix(suffix)?));
-            let kind = types.get(name).or(of_histogram);
+            let kind = types.get(name).or(histogram_name);
             assert!(kind.is_some(), "{line}");
         }
     }

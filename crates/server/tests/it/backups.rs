@@ -49,7 +49,7 @@ fn restored(to: &Path, target: &Path, key: &[u8]) -> Option<Vec<u8>> {
     assert_eq!(
         catalog::chains(&repository).unwrap().len(),
         1,
-        "a restart begins no new one"
+        "a restart must not start a new chain"
     );
     let base = catalog::choose(&repository, None, None).unwrap();
     let limiter = RateLimiter::new(env.clock.clone(), 0, Default::default());
@@ -132,11 +132,11 @@ async fn checkpoint_files_are_fetched_in_parts() {
         let reply = server.get(&format!("{path}/{file}{query}")).await;
         assert_eq!(reply.status, status, "{file}{query}: {}", reply.text());
     }
-    let kept = server.dir.path().join("data.checkpoints");
-    let is_there = || std::fs::read_dir(&kept).unwrap().count() == 1;
-    assert!(is_there());
+    let checkpoint_dir = server.dir.path().join("data.checkpoints");
+    let checkpoint_exists = || std::fs::read_dir(&checkpoint_dir).unwrap().count() == 1;
+    assert!(checkpoint_exists());
     server.client.forget_copy(&copy.copy).await.unwrap();
-    assert!(!is_there());
+    assert!(!checkpoint_exists());
     server
         .get(&format!("{path}/CURRENT?bytes=1"))
         .await
@@ -144,8 +144,8 @@ async fn checkpoint_files_are_fetched_in_parts() {
     // A checkpoint that is never deleted is removed at the next start at the latest.
     server.client.copy().await.unwrap();
     let dir = server.stop().await;
-    assert!(is_there());
+    assert!(checkpoint_exists());
     let server = Running::start_in(dir, |_| {}).await;
-    crate::support::until("the checkpoint is removed", async || !is_there()).await;
+    crate::support::until("the checkpoint is removed", async || !checkpoint_exists()).await;
     server.stop().await;
 }

@@ -244,7 +244,7 @@ async fn paths_methods_and_parameters() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn limits_carry_their_value_and_the_actual_one() {
+async fn limit_errors_report_the_limit_and_the_actual_value() {
     let server = Running::start_with(|config| {
         config.limits.key_bytes = 10;
         config.limits.value_bytes = 1_000;
@@ -314,7 +314,7 @@ async fn limits_carry_their_value_and_the_actual_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn broken_json_is_shown_where_it_breaks() {
+async fn invalid_json_reports_the_error_position() {
     let server = Running::start().await;
     for (target, body, part) in [
         ("/v1/batch", "", "line 1 column 0"),
@@ -521,8 +521,8 @@ async fn expect_100_continue_is_refused_before_the_body_is_sent() {
 #[tokio::test(flavor = "multi_thread")]
 async fn web_pages_of_other_origins_are_kept_out() {
     let server = Running::start().await;
-    let own = format!("http://{}", server.address);
-    let ask = async |host: &str, origin: &str| {
+    let own_origin = format!("http://{}", server.address);
+    let send_request = async |host: &str, origin: &str| {
         let origin = match origin {
             "" => String::new(),
             _ => format!("origin: {origin}\r\n"),
@@ -538,8 +538,14 @@ async fn web_pages_of_other_origins_are_kept_out() {
     };
     let address = server.address.to_string();
     // The body is truncated JSON, so `invalid_json` shows that a request passed the host and origin checks.
-    for (host, origin) in [(address.as_str(), ""), (&address, &own), ("localhost", "")] {
-        ask(host, origin).await.problem(400, "invalid_json");
+    for (host, origin) in [
+        (address.as_str(), ""),
+        (&address, &own_origin),
+        ("localhost", ""),
+    ] {
+        send_request(host, origin)
+            .await
+            .problem(400, "invalid_json");
     }
     for (host, origin) in [
         (address.as_str(), "http://evil.example"),
@@ -548,10 +554,16 @@ async fn web_pages_of_other_origins_are_kept_out() {
         ("evil.example", ""),
         ("evil.example:80", "http://evil.example:80"),
     ] {
-        ask(host, origin).await.problem(403, "foreign_origin");
+        send_request(host, origin)
+            .await
+            .problem(403, "foreign_origin");
     }
-    let twice = b"GET /livez HTTP/1.1\r\nhost: localhost\r\nhost: a\r\nconnection: close\r\n\r\n";
-    server.raw(twice).await.problem(400, "invalid_argument");
+    let duplicate_host =
+        b"GET /livez HTTP/1.1\r\nhost: localhost\r\nhost: a\r\nconnection: close\r\n\r\n";
+    server
+        .raw(duplicate_host)
+        .await
+        .problem(400, "invalid_argument");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -562,7 +574,7 @@ async fn a_public_listener_accepts_any_host_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn names_of_namespaces_can_be_shown() {
+async fn namespace_names_must_be_printable() {
     let server = Running::start().await;
     for name in ["a%00", "%0A", "x%1B[2J", "%C2%85", "a%7Fb"] {
         let reply = server.put(&format!("/v1/ns/{name}"), b"").await;
@@ -578,7 +590,7 @@ async fn names_of_namespaces_can_be_shown() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn arrays_are_no_objects() {
+async fn arrays_are_refused_where_objects_are_expected() {
     let server = Running::start().await;
     for (target, body) in [
         ("/v1/batch", "[]"),
@@ -644,7 +656,9 @@ async fn a_partial_second_request_gets_the_header_timeout() {
     let mut all = Vec::new();
     let reading = tokio::io::AsyncReadExt::read_to_end(&mut stream, &mut all);
     let ended = tokio::time::timeout(Duration::from_secs(60), reading).await;
-    ended.expect("not as long as an idle connection").unwrap();
+    ended
+        .expect("the header timeout must apply, not the idle timeout")
+        .unwrap();
     let text = String::from_utf8_lossy(&all);
     assert!(text.starts_with("HTTP/1.1 200 "), "{text}");
     assert!(text.contains("HTTP/1.1 408 "), "{text}");
@@ -674,7 +688,7 @@ async fn large_replies_are_counted_until_they_are_sent() {
 
 /// A reply counts even after it was handed to the connection, as long as the client has not read it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reply_that_nobody_reads_is_counted() {
+async fn an_unread_reply_counts_against_the_budget() {
     // Larger than the socket buffers.
     let value = vec![b'v'; 24 << 20];
     let server = Running::start_with(|config| {
@@ -705,13 +719,13 @@ async fn a_reply_that_nobody_reads_is_counted() {
 
 /// Time spent waiting for the client does not make a request count as slow.
 #[tokio::test(flavor = "multi_thread")]
-async fn slow_clients_are_no_slow_requests() {
+async fn slow_clients_are_not_logged_as_slow_requests() {
     let clock = std::sync::Arc::new(firn_io::clock::ManualClock::new(1_700_000_000_000));
     let env = firn_io::Env {
         clock: clock.clone(),
         ..firn_io::Env::os(2)
     };
-    let server = Running::start_by(env, tempfile::tempdir().unwrap(), |_| {}).await;
+    let server = Running::start_with_env(env, tempfile::tempdir().unwrap(), |_| {}).await;
     let mut stream = server.connect().await;
     let head = b"PUT /v1/keys/k HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\ncontent-length: 4\r\n\r\nab";
     stream.write_all(head).await.unwrap();

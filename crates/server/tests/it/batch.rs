@@ -211,7 +211,7 @@ async fn many_keys_are_read_at_once() {
     let server = Running::start().await;
     server.put("/v1/keys/a", b"1").await;
     server.put("/v1/keys/%FF", b"\xfe").await;
-    let ask = |enc: &'static str, keys: serde_json::Value| {
+    let send_request = |enc: &'static str, keys: serde_json::Value| {
         let (server, body) = (&server, json!({ "keys": keys }).to_string());
         async move {
             server
@@ -219,7 +219,7 @@ async fn many_keys_are_read_at_once() {
                 .await
         }
     };
-    let reply = ask("", json!(["a", "none", { "b64": "/w==" }, "a"]))
+    let reply = send_request("", json!(["a", "none", { "b64": "/w==" }, "a"]))
         .await
         .json();
     let entries = reply["entries"].as_array().unwrap();
@@ -230,13 +230,13 @@ async fn many_keys_are_read_at_once() {
         (&json!("/w=="), &json!("/g=="))
     );
     assert_eq!(entries[3], entries[0]);
-    ask("?enc=utf8", json!([{ "b64": "/w==" }]))
+    send_request("?enc=utf8", json!([{ "b64": "/w==" }]))
         .await
         .problem(400, "not_utf8");
-    ask("", json!([{ "b64": "/" }]))
+    send_request("", json!([{ "b64": "/" }]))
         .await
         .problem(400, "invalid_encoding");
-    ask("", json!([{ "b65": "/" }]))
+    send_request("", json!([{ "b65": "/" }]))
         .await
         .problem(400, "invalid_json");
     server.stop().await;

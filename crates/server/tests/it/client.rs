@@ -166,7 +166,7 @@ const BUSY: &str = concat!(
     r#"{"type":"","title":"","status":503,"detail":"busy","code":"overloaded"}"#
 );
 /// A 503 from a proxy, which may have forwarded the request.
-const IN_BETWEEN: &str =
+const PROXY_503: &str =
     "HTTP/1.1 503 Busy\r\nconnection: close\r\nretry-after: 0\r\ncontent-length: 0\r\n\r\n";
 const VALUE: &str =
     "HTTP/1.1 200 OK\r\nconnection: close\r\netag: \"7\"\r\ncontent-length: 1\r\n\r\nx";
@@ -188,10 +188,10 @@ async fn only_safe_requests_are_retried() {
     let client = Client::connect(&scripted(&[BUSY, BUSY, DONE]).await).unwrap();
     assert_eq!(client.put("a", "x").await.unwrap().version, 8);
     // A proxy's 503 leaves the outcome of a write unknown; reads are retried.
-    let client = Client::connect(&scripted(&[IN_BETWEEN, DONE]).await).unwrap();
+    let client = Client::connect(&scripted(&[PROXY_503, DONE]).await).unwrap();
     let error = client.put("a", "x").await.unwrap_err();
     assert!(matches!(error.kind, ErrorKind::Unknown), "{error}");
-    let client = Client::connect(&scripted(&[IN_BETWEEN, VALUE]).await).unwrap();
+    let client = Client::connect(&scripted(&[PROXY_503, VALUE]).await).unwrap();
     assert_eq!(client.get("a").await.unwrap().unwrap().version, 7);
     // After a broken connection, reads are retried.
     let client = Client::connect(&scripted(&["", "HTTP/1.1 200", VALUE]).await).unwrap();
@@ -246,9 +246,9 @@ async fn only_safe_requests_are_retried() {
         ErrorKind::Deadline
     ));
     let client = Client::connect(&address).unwrap();
-    let hurried = client.deadline(Duration::from_millis(100));
+    let short_deadline = client.deadline(Duration::from_millis(100));
     assert!(matches!(
-        hurried.get("a").await.unwrap_err().kind,
+        short_deadline.get("a").await.unwrap_err().kind,
         ErrorKind::Deadline
     ));
     // Invalid addresses, then a server that does not speak HTTP.
@@ -266,23 +266,27 @@ async fn only_safe_requests_are_retried() {
     assert!(Client::connect("http://host:80/").is_ok());
 }
 
-const LOST: &str = "HTTP/1.1 502 Bad Gateway\r\nserver: proxy/1\r\ncontent-type: text/html\r\n\
+const PROXY_502: &str = "HTTP/1.1 502 Bad Gateway\r\nserver: proxy/1\r\ncontent-type: text/html\r\n\
                     connection: close\r\ncontent-length: 15\r\n\r\n<html>no</html>";
 const TOO_LARGE: &str = "HTTP/1.1 413 Too Large\r\nserver: proxy/1\r\nconnection: close\r\n\
                          content-length: 4\r\n\r\nmuch";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_proxy_that_lost_the_server_is_a_broken_connection() {
-    let client = Client::connect(&scripted(&[LOST, VALUE]).await).unwrap();
+    let client = Client::connect(&scripted(&[PROXY_502, VALUE]).await).unwrap();
     assert_eq!(client.get("a").await.unwrap().unwrap().version, 7);
-    let client = Client::connect(&scripted(&[LOST, DONE]).await).unwrap();
+    let client = Client::connect(&scripted(&[PROXY_502, DONE]).await).unwrap();
     let error = client.put("a", "x").await.unwrap_err();
     assert!(matches!(error.kind, ErrorKind::Unknown), "{error}");
-    assert!(error.to_string().ends_with("502 Bad Gateway, says proxy/1"));
+    assert!(
+        error
+            .to_string()
+            .ends_with("502 Bad Gateway (server: proxy/1)")
+    );
     // A watch reconnects.
     const FEED: &str = "HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n\
                         {\"op\":\"delete\",\"version\":5,\"commit\":5,\"ns\":\"default\",\"key\":\"b\"}\n";
-    let client = Client::connect(&scripted(&[LOST, FEED]).await).unwrap();
+    let client = Client::connect(&scripted(&[PROXY_502, FEED]).await).unwrap();
     let event = client.watch(WatchOptions::from(5)).next().await.unwrap();
     assert_eq!(event.version, 5);
     // A proxy's rejection is reported as a definite failure.
@@ -310,7 +314,10 @@ async fn scans_and_watches_are_streams() {
         count += 1;
     }
     assert_eq!(count, 25);
-    assert!(stream.next().await.is_none(), "it stays at its end");
+    assert!(
+        stream.next().await.is_none(),
+        "a finished stream must stay finished"
+    );
     let changes = server.client.watch(WatchOptions::from(1)).into_stream();
     let versions: Vec<_> = changes.take(25).map(|c| c.unwrap().version).collect().await;
     assert_eq!(versions, (1..=25).collect::<Vec<_>>());

@@ -3,7 +3,7 @@
 //! Each line of `dialects/*.jsonl` holds a request and the response that the dialect's clients expect (`expect`). Where
 //! FirnDB differs, `ours` is its response and `why` the reason. A case with `skip` needs more than a single HTTP
 //! listener. The cases of a file run in order against one server, those with `alone` last. `docs/dialects.md` lists all
-//! cases: a test fails if that page is stale, and `UPDATE=1 cargo test -p firn-server` regenerates it.
+//! cases: a test fails if that page is stale, and `UPDATE=1 cargo test --test server dialects::` regenerates it.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -126,11 +126,11 @@ impl Case {
     }
 
     fn outcome(&self) -> (&'static str, &str) {
-        let why = self.why.as_deref().unwrap_or_default();
+        let reason = self.why.as_deref().unwrap_or_default();
         match (&self.ours, self.skip || self.absent) {
-            (_, true) => ("not reproduced", why),
-            (Some(_), _) => ("decided otherwise", why),
-            _ => ("as before", why),
+            (_, true) => ("not reproduced", reason),
+            (Some(_), _) => ("decided otherwise", reason),
+            _ => ("as before", reason),
         }
     }
 }
@@ -140,7 +140,7 @@ async fn answer(stream: &mut TcpStream, head_only: bool) -> Reply {
     let mut bytes = Vec::new();
     let reading = async {
         loop {
-            if whole(&bytes, head_only) {
+            if is_complete_response(&bytes, head_only) {
                 return parse_reply(&bytes);
             }
             let mut chunk = [0; 4096];
@@ -155,7 +155,7 @@ async fn answer(stream: &mut TcpStream, head_only: bool) -> Reply {
         .expect("an answer")
 }
 
-fn whole(bytes: &[u8], head_only: bool) -> bool {
+fn is_complete_response(bytes: &[u8], head_only: bool) -> bool {
     let Some(end) = bytes.windows(4).position(|w| w == b"\r\n\r\n") else {
         return false;
     };
@@ -173,33 +173,37 @@ fn whole(bytes: &[u8], head_only: bool) -> bool {
 #[track_caller]
 fn check(file: &str, case: &Case, reply: &Reply) {
     let expect = case.ours.as_ref().unwrap_or(&case.expect);
-    let what = format!("{file}: {}: {reply:?}", case.name);
-    assert_eq!(Some(reply.status), expect.status, "{what}");
+    let context = format!("{file}: {}: {reply:?}", case.name);
+    assert_eq!(Some(reply.status), expect.status, "{context}");
     assert_eq!(
         reply.header("content-type"),
         expect.kind.as_deref(),
-        "{what}"
+        "{context}"
     );
     if let Some(body) = &expect.body {
-        assert_eq!(&String::from_utf8_lossy(&reply.body), body, "{what}");
+        assert_eq!(&String::from_utf8_lossy(&reply.body), body, "{context}");
     }
     if let Some(hex) = &expect.body_hex {
-        assert_eq!(reply.body, unhex(hex), "{what}");
+        assert_eq!(reply.body, unhex(hex), "{context}");
     }
     if let Some(part) = &expect.contains {
-        assert!(reply.text().contains(part), "{what}");
+        assert!(reply.text().contains(part), "{context}");
     }
     if let Some(location) = &expect.location {
-        assert_eq!(reply.header("location"), Some(location.as_str()), "{what}");
+        assert_eq!(
+            reply.header("location"),
+            Some(location.as_str()),
+            "{context}"
+        );
     }
     if let Some(allow) = &expect.allow {
         let lines = reply.head.lines();
         let mut found: Vec<_> = lines.filter_map(|l| l.strip_prefix("allow: ")).collect();
         found.sort_unstable();
-        assert_eq!(&found, allow, "{what}");
+        assert_eq!(&found, allow, "{context}");
     }
     for (name, value) in &expect.headers {
-        assert_eq!(reply.header(name), value.as_str(), "{what}");
+        assert_eq!(reply.header(name), value.as_str(), "{context}");
     }
     // Plain-text responses are errors here; browsers must not sniff their content type.
     let plain = !matches!(file, "query" | "kv-verbs") && reply.status >= 400;
@@ -208,9 +212,9 @@ fn check(file: &str, case: &Case, reply: &Reply) {
     }
 }
 
-fn speaking(name: &str) -> impl FnOnce(&mut Config) {
-    let speech = ListenerApi::parse(name).unwrap();
-    |config| config.http_dialect = speech
+fn use_dialect(name: &str) -> impl FnOnce(&mut Config) {
+    let listener_api = ListenerApi::parse(name).unwrap();
+    |config| config.http_dialect = listener_api
 }
 
 /// Disables the rate limit, which the cases would otherwise count against.
@@ -222,10 +226,10 @@ fn unlimited() -> DialectLimits {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_case_in_its_dialect() {
+async fn every_case_passes_in_its_dialect() {
     for (file, dialect, _) in FILES {
         let server = Running::start_with(|config| {
-            speaking(dialect)(config);
+            use_dialect(dialect)(config);
             config.dialects = unlimited();
         })
         .await;
@@ -248,21 +252,21 @@ fn case(file: &str, name: &str) -> Case {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_limiter_counts_for_each_connection_and_forgets() {
+async fn the_rate_limit_is_per_connection_and_resets() {
     let dir = tempfile::tempdir().unwrap();
     let clock = Arc::new(firn_io::clock::ManualClock::new(1_700_000_000_000));
     let env = Env {
         clock: clock.clone(),
         ..Env::os(2)
     };
-    let server = Running::start_by(env, dir, speaking("000")).await;
+    let server = Running::start_with_env(env, dir, use_dialect("000")).await;
     let case = case("kv-json", "rate-limit-10-per-5s-per-connection");
     let request = case.request();
     let mut stream = server.connect().await;
-    for turn in 1..=case.repeat.unwrap() {
+    for round in 1..=case.repeat.unwrap() {
         stream.write_all(&request).await.unwrap();
         let reply = answer(&mut stream, false).await;
-        match turn {
+        match round {
             11 => check("kv-json", &case, &reply),
             _ => assert_eq!(reply.status, 200),
         }
@@ -275,8 +279,8 @@ async fn the_limiter_counts_for_each_connection_and_forgets() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_deleted_stays_deleted() {
-    let server = Running::start_with(speaking("kv-json")).await;
+async fn deleted_keys_stay_deleted() {
+    let server = Running::start_with(use_dialect("kv-json")).await;
     let body = b"{\"value\":\"a:\\nb\"}";
     for key in ["del1", "a:b"] {
         let reply = server.send("POST", &format!("/kv/{key}"), &[], body).await;
@@ -285,7 +289,7 @@ async fn what_is_deleted_stays_deleted() {
     let reply = server.send("DELETE", "/kv/del1", &[], b"").await;
     assert_eq!(reply.status, 204);
     let dir = server.stop().await;
-    let server = Running::start_in(dir, speaking("kv-json")).await;
+    let server = Running::start_in(dir, use_dialect("kv-json")).await;
     assert_eq!(server.get("/kv/del1").await.status, 404);
     let kept = server.get("/kv/a:b").await;
     assert_eq!(kept.text(), "{\"key\":\"a:b\",\"value\":\"a:\\nb\"}\n");
@@ -293,8 +297,8 @@ async fn what_is_deleted_stays_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_did_not_change_is_not_sent_again() {
-    let server = Running::start_with(speaking("kv-verbs")).await;
+async fn unchanged_values_are_not_sent_again() {
+    let server = Running::start_with(use_dialect("kv-verbs")).await;
     let json = ("content-type", "application/json");
     let body = b"{\"key\":\"user:1\",\"value\":\"hello\"}";
     assert_eq!(
@@ -319,7 +323,7 @@ async fn what_did_not_change_is_not_sent_again() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_overload_is_reported_in_the_dialect() {
-    let server = Running::start_with(speaking("kv-verbs")).await;
+    let server = Running::start_with(use_dialect("kv-verbs")).await;
     let max_bytes = server.service.limits().inflight_bytes;
     let all = server
         .service
@@ -388,8 +392,8 @@ async fn listeners_share_a_store_and_keep_to_their_namespace() {
 
 /// When dialects share a route, the body or the number of path segments selects the dialect.
 #[tokio::test(flavor = "multi_thread")]
-async fn one_port_for_all() {
-    let server = Running::start_with(speaking("auto")).await;
+async fn one_port_serves_all_dialects() {
+    let server = Running::start_with(use_dialect("auto")).await;
     for (method, target, body, status, reply) in [
         ("GET", "/health", "", 200, "{\"status\": \"ok\"}"),
         ("GET", "/health-check", "", 200, "OK"),
@@ -523,7 +527,7 @@ async fn one_port_for_all() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ranges_without_a_limit_are_sent_as_they_are_read() {
-    let server = Running::start_with(speaking("auto")).await;
+    let server = Running::start_with(use_dialect("auto")).await;
     let value = "v".repeat(1_000);
     for batch in 0..4 {
         let items: Vec<_> = (0..500)
@@ -550,7 +554,7 @@ async fn ranges_without_a_limit_are_sent_as_they_are_read() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_invalid_request_is_refused_and_the_connection_stays_open() {
     let server = Running::start_with(|config| {
-        speaking("auto")(config);
+        use_dialect("auto")(config);
         config.limits.batch_ops = 2;
         config.limits.body_bytes = 4_096;
         config.limits.value_bytes = 4_096;
@@ -710,7 +714,7 @@ fn request() -> impl Strategy<Value = Vec<u8>> {
         text("content-type: application/x-www-form-urlencoded\r\n"),
         text("if-none-match: *\r\n"),
     ];
-    let piece = prop_oneof![
+    let fragment = prop_oneof![
         text("{"),
         text("}"),
         text("["),
@@ -733,7 +737,7 @@ fn request() -> impl Strategy<Value = Vec<u8>> {
         text("[{\"key\":\"a\",\"value\":\"b\"}]"),
         proptest::collection::vec(any::<u8>(), 0..5),
     ];
-    let body = proptest::collection::vec(piece, 0..8).prop_map(|pieces| pieces.concat());
+    let body = proptest::collection::vec(fragment, 0..8).prop_map(|fragments| fragments.concat());
     (start, path, more, kind, body).prop_map(|(start, path, more, kind, body)| {
         let length = format!("content-length: {}\r\n", body.len()).into_bytes();
         [
@@ -812,14 +816,14 @@ fn the_page_lists_every_case() {
             "\n### {title}\n\n| case | class | outcome |\n|---|---|---|\n"
         ));
         for case in &cases {
-            let (word, why) = case.outcome();
-            let outcome = if why.is_empty() {
+            let (word, reason) = case.outcome();
+            let outcome = if reason.is_empty() {
                 word.into()
             } else {
-                format!("{word}: {why}")
+                format!("{word}: {reason}")
             };
             assert!(
-                word == "as before" || !why.is_empty(),
+                word == "as before" || !reason.is_empty(),
                 "{}: no reason",
                 case.name
             );
@@ -833,6 +837,6 @@ fn the_page_lists_every_case() {
     let fresh = std::fs::read_to_string(&path).unwrap() == out;
     assert!(
         fresh,
-        "docs/dialects.md is stale: UPDATE=1 cargo test -p firn-server dialects"
+        "docs/dialects.md is stale: UPDATE=1 cargo test --test server dialects::"
     );
 }

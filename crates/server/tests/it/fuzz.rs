@@ -8,7 +8,7 @@ use crate::support::Running;
 /// Generates fragments of HTTP requests in a possibly invalid order.
 fn request() -> impl Strategy<Value = Vec<u8>> {
     let text = |s: &'static str| Just(s.as_bytes().to_vec());
-    let piece = prop_oneof![
+    let fragment = prop_oneof![
         4 => prop_oneof![
             text("GET "), text("PUT "), text("DELETE "), text("POST "), text("HEAD "), text("OPTIONS "),
         ],
@@ -31,7 +31,7 @@ fn request() -> impl Strategy<Value = Vec<u8>> {
         ],
         2 => proptest::collection::vec(any::<u8>(), 0..20),
     ];
-    proptest::collection::vec(piece, 0..12).prop_map(|pieces| pieces.concat())
+    proptest::collection::vec(fragment, 0..12).prop_map(|fragments| fragments.concat())
 }
 
 #[test]

@@ -132,7 +132,7 @@ async fn grpc_and_http_see_the_same_values() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_value_goes_both_ways() {
+async fn a_large_value_round_trips() {
     let server = Running::start().await;
     let rpc = Rpc::to(&server).await;
     let value: Vec<u8> = (0..20 << 20).map(|i: u32| (i >> 3) as u8).collect();
@@ -223,7 +223,7 @@ async fn batches_are_all_or_nothing() {
         condition: condition(condition::Kind::Absent(true)),
         ..of(op::Kind::Check(Check { key: "x".into() }))
     };
-    let elsewhere = Op {
+    let other_namespace = Op {
         namespace: "n".into(),
         ..put("there")
     };
@@ -237,7 +237,7 @@ async fn batches_are_all_or_nothing() {
         put("a"),
         put("b"),
         check.clone(),
-        elsewhere,
+        other_namespace,
         delete,
         expiring,
     ];
@@ -251,14 +251,14 @@ async fn batches_are_all_or_nothing() {
         ..MultiGetRequest::default()
     };
     let found: MultiGetResponse = rpc.call("/firn.v1.KV/MultiGet", keys).await.unwrap();
-    let there: Vec<_> = found.found.iter().map(|f| f.entry.is_some()).collect();
-    assert_eq!(there, [true, false, true, false]);
+    let exists: Vec<_> = found.found.iter().map(|f| f.entry.is_some()).collect();
+    assert_eq!(exists, [true, false, true, false]);
     assert_eq!(found.found[0].entry.as_ref().unwrap().key, "a");
-    let there = GetRequest {
+    let exists = GetRequest {
         namespace: "n".into(),
         ..get_of(b"there")
     };
-    let _: GetResponse = rpc.call("/firn.v1.KV/Get", there).await.unwrap();
+    let _: GetResponse = rpc.call("/firn.v1.KV/Get", exists).await.unwrap();
 
     // The second operation's condition fails, so the first is not applied either.
     let failing = Op {
@@ -319,12 +319,12 @@ async fn batches_are_all_or_nothing() {
         Code::InvalidArgument,
         "invalid_argument",
     );
-    let nowhere = Op {
+    let missing_namespace = Op {
         namespace: "nowhere".into(),
         ..put("a")
     };
     refused(
-        batch(vec![nowhere]).await,
+        batch(vec![missing_namespace]).await,
         Code::NotFound,
         "namespace_not_found",
     );
@@ -332,7 +332,7 @@ async fn batches_are_all_or_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ranges_in_both_directions_by_pages_and_whole() {
+async fn ranges_are_paged_and_streamed_in_both_directions() {
     let server = Running::start().await;
     let rpc = Rpc::to(&server).await;
     for i in 0..100 {
@@ -374,11 +374,11 @@ async fn ranges_in_both_directions_by_pages_and_whole() {
         }
         assert_eq!((keys, pages), (expected, 3));
     }
-    let few_bytes = RangeRequest {
+    let small_page = RangeRequest {
         max_bytes: Some(10_000),
         ..all.clone()
     };
-    let (entries, cursor) = rpc.range(few_bytes).await.unwrap();
+    let (entries, cursor) = rpc.range(small_page).await.unwrap();
     assert_eq!(entries.len(), 2);
     // A cursor is valid only for the query that returned it.
     let foreign = RangeRequest {
@@ -405,12 +405,12 @@ async fn ranges_in_both_directions_by_pages_and_whole() {
         ..all.clone()
     };
     assert_eq!(rpc.range(empty).await.unwrap().0, []);
-    let nowhere = RangeRequest {
+    let missing_namespace = RangeRequest {
         namespace: "nowhere".into(),
         ..all.clone()
     };
     refused(
-        rpc.range(nowhere).await,
+        rpc.range(missing_namespace).await,
         Code::NotFound,
         "namespace_not_found",
     );
@@ -448,9 +448,9 @@ async fn namespaces_and_administration() {
     let rpc = Rpc::to(&server).await;
     let create = CreateNamespaceRequest { name: "app".into() };
     let path = "/firn.v1.Namespaces/Create";
-    let made: CreateNamespaceResponse = rpc.call(path, create.clone()).await.unwrap();
+    let created: CreateNamespaceResponse = rpc.call(path, create.clone()).await.unwrap();
     let again: CreateNamespaceResponse = rpc.call(path, create).await.unwrap();
-    assert_eq!((made.created, again.created), (true, false));
+    assert_eq!((created.created, again.created), (true, false));
     let nameless: Result<CreateNamespaceResponse, _> =
         rpc.call(path, CreateNamespaceRequest::default()).await;
     refused(nameless, Code::InvalidArgument, "invalid_argument");
@@ -476,16 +476,16 @@ async fn namespaces_and_administration() {
         .unwrap();
     let path = "/firn.v1.Admin/Compact";
     let _: CompactResponse = rpc.call(path, CompactRequest::default()).await.unwrap();
-    let upside_down = CompactRequest {
+    let reversed = CompactRequest {
         range: bounds("b", "a"),
         ..CompactRequest::default()
     };
-    let outcome: Result<CompactResponse, _> = rpc.call(path, upside_down).await;
+    let outcome: Result<CompactResponse, _> = rpc.call(path, reversed).await;
     refused(outcome, Code::InvalidArgument, "invalid_argument");
     let name = CheckpointRequest { name: "c1".into() };
     let path = "/firn.v1.Admin/Checkpoint";
-    let made: CheckpointResponse = rpc.call(path, name.clone()).await.unwrap();
-    assert!(made.path.ends_with("/c1"), "{}", made.path);
+    let created: CheckpointResponse = rpc.call(path, name.clone()).await.unwrap();
+    assert!(created.path.ends_with("/c1"), "{}", created.path);
     let again: Result<CheckpointResponse, _> = rpc.call(path, name).await;
     refused(again, Code::AlreadyExists, "checkpoint_exists");
     let report: VerifyResponse = rpc
@@ -504,7 +504,7 @@ async fn namespaces_and_administration() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn broken_messages_and_unknown_things_are_the_clients_fault() {
+async fn malformed_and_unknown_requests_are_client_errors() {
     let server = Running::start().await;
     let rpc = Rpc::to(&server).await;
     // Garbage, a name that is not UTF-8, wrong lengths, and an unterminated group.
@@ -574,17 +574,17 @@ async fn broken_messages_and_unknown_things_are_the_clients_fault() {
     let outcome: Result<DeleteResponse, _> = rpc.call("/firn.v1.KV/Delete", absent).await;
     refused(outcome, Code::InvalidArgument, "invalid_argument");
     // A compression that the server does not support.
-    let mut squeezed = Request::new(Bytes::new());
-    squeezed
+    let mut compressed = Request::new(Bytes::new());
+    compressed
         .metadata_mut()
         .insert("grpc-encoding", "gzip".parse().unwrap());
-    let outcome = rpc.raw("/firn.v1.KV/Get", squeezed).await;
+    let outcome = rpc.raw("/firn.v1.KV/Get", compressed).await;
     assert_eq!(outcome.unwrap_err().code(), Code::Unimplemented);
-    let mut hurried = Request::new(Bytes::new());
-    hurried
+    let mut short_deadline = Request::new(Bytes::new());
+    short_deadline
         .metadata_mut()
         .insert("grpc-timeout", "soon".parse().unwrap());
-    let outcome = rpc.raw("/firn.v1.KV/Get", hurried).await;
+    let outcome = rpc.raw("/firn.v1.KV/Get", short_deadline).await;
     refused(outcome, Code::InvalidArgument, "invalid_argument");
     server.stop().await;
 }
@@ -619,7 +619,7 @@ async fn a_stream_that_its_client_leaves_is_freed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn deadlines_are_kept_before_and_during_a_reply() {
+async fn deadlines_apply_before_and_during_a_reply() {
     let server = Running::start().await;
     let rpc = Rpc::to(&server).await;
     // The request message never arrives.
@@ -738,14 +738,14 @@ async fn reflection_lists_the_services() {
     let server = Running::start().await;
     let rpc = Rpc::to(&server).await;
     for version in ["v1", "v1alpha"] {
-        let ask = |request| ServerReflectionRequest {
+        let send_request = |request| ServerReflectionRequest {
             host: String::new(),
             message_request: Some(request),
         };
         let asked = [
-            ask(MessageRequest::ListServices(String::new())),
-            ask(MessageRequest::FileContainingSymbol("firn.v1.KV".into())),
-            ask(MessageRequest::FileContainingSymbol(
+            send_request(MessageRequest::ListServices(String::new())),
+            send_request(MessageRequest::FileContainingSymbol("firn.v1.KV".into())),
+            send_request(MessageRequest::FileContainingSymbol(
                 "firn.v1.Nonsense".into(),
             )),
         ];

@@ -28,14 +28,18 @@ impl Watch {
             progress: 0,
         };
         let first = watch.message().await?.unwrap();
-        assert_eq!(first.events, [], "the first message says where it begins");
+        assert_eq!(
+            first.events,
+            [],
+            "the first message must carry the start version"
+        );
         Ok(watch)
     }
 
     /// Returns the next message and checks that versions only increase.
     async fn message(&mut self) -> Result<Option<WatchResponse>, Status> {
-        let coming = tokio::time::timeout(Duration::from_secs(30), self.stream.message());
-        let Some(message) = coming.await.expect("nothing came")? else {
+        let next_message = tokio::time::timeout(Duration::from_secs(30), self.stream.message());
+        let Some(message) = next_message.await.expect("nothing came")? else {
             return Ok(None);
         };
         let message = WatchResponse::decode(message).unwrap();
@@ -186,7 +190,7 @@ async fn filtered_changes_are_reported_as_progress() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_cannot_be_watched_is_refused() {
+async fn invalid_watches_are_refused() {
     let server = Running::start_with(|config| {
         config.memory_bytes = 8 << 20;
         config.changefeed_bytes = 0;
@@ -250,11 +254,11 @@ async fn what_cannot_be_watched_is_refused() {
         wrong,
         "key_too_large",
     );
-    let nowhere = WatchRequest {
+    let missing_namespace = WatchRequest {
         namespace: "nowhere".into(),
         ..from(1)
     };
-    let outcome = Watch::open(&rpc, nowhere).await.map(|_| ());
+    let outcome = Watch::open(&rpc, missing_namespace).await.map(|_| ());
     refused(outcome, Code::NotFound, "namespace_not_found");
     let broken = rpc.stream(PATH, Request::new(b"\x0a\xff"[..].into())).await;
     refused(broken.map(drop), wrong, "invalid_encoding");

@@ -142,14 +142,14 @@ async fn a_refused_upload_is_answered_and_the_connection_stays_open() {
     let mut endless = request(&server, "PUT", "/v1/keys/a", vec![0; 2_000]);
     endless.body_mut().ends = false;
     let sent = Arc::clone(&endless.body().sent);
-    let begun = tokio::time::Instant::now();
+    let started_at = tokio::time::Instant::now();
     let (reply, _) = exchange(&mut sender, endless).await;
     assert_eq!(reply.status(), 413);
     // An immediate reset would arrive before these responses. The server may reset the stream after two seconds.
     for _ in 0..10 {
         exchange(&mut sender, request(&server, "GET", "/livez", "")).await;
     }
-    assert!(Arc::strong_count(&sent) == 2 || begun.elapsed() >= Duration::from_secs(2));
+    assert!(Arc::strong_count(&sent) == 2 || started_at.elapsed() >= Duration::from_secs(2));
     drop(sender);
     server.stop().await;
 }
@@ -334,6 +334,6 @@ async fn prefixes_of_the_http2_preface_are_answered_as_http1() {
         .unwrap();
     let mut bytes = Vec::new();
     let closed = tokio::time::timeout(Duration::from_secs(30), broken.read_to_end(&mut bytes));
-    let _ = closed.await.expect("it is closed");
+    let _ = closed.await.expect("the connection must be closed");
     server.stop().await;
 }

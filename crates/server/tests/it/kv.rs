@@ -40,7 +40,7 @@ async fn a_value_is_written_read_and_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn conditions_hold_or_nothing_happens() {
+async fn a_failed_condition_changes_nothing() {
     let server = Running::start().await;
     let create = [("if-none-match", "*")];
     let first = server.send("PUT", "/v1/keys/k", &create, b"1").await;
@@ -243,7 +243,7 @@ async fn namespaces_are_isolated() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn large_and_empty_values_come_back() {
+async fn large_and_empty_values_round_trip() {
     let server = Running::start().await;
     let large: Vec<u8> = (0..5_000_000_u32).map(|i| (i % 251) as u8).collect();
     for (key, value) in [("large", large.as_slice()), ("empty", b"")] {
@@ -266,7 +266,7 @@ async fn large_and_empty_values_come_back() {
 }
 
 #[test]
-fn any_bytes_are_a_key_and_a_value() {
+fn arbitrary_bytes_work_as_keys_and_values() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let server = runtime.block_on(Running::start());
     let bytes = || proptest::collection::vec(any::<u8>(), 0..40);
@@ -288,7 +288,7 @@ fn any_bytes_are_a_key_and_a_value() {
 }
 
 #[tokio::test]
-async fn a_part_or_a_coding_is_not_taken_for_the_value() {
+async fn partial_or_encoded_bodies_are_not_stored() {
     let server = Running::start().await;
     assert_eq!(server.put("/v1/keys/a", b"0123456789").await.status, 204);
     let send = async |header: (&str, &str)| {
@@ -307,7 +307,7 @@ async fn a_part_or_a_coding_is_not_taken_for_the_value() {
 }
 
 #[tokio::test]
-async fn json_is_read_as_editors_save_it() {
+async fn json_with_a_byte_order_mark_is_accepted() {
     let server = Running::start().await;
     let text = r#"{"ops":[{"op":"put","key":"a","value":"1"}]}"#;
     let post = async |body: &[u8]| server.send("POST", "/v1/batch", &[], body).await;

@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 use crate::support::{Running, read_reply};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn other_machines_are_refused_unless_asked_for() {
+async fn public_addresses_are_refused_by_default() {
     let dir = tempfile::tempdir().unwrap();
     let config = Config {
         data_dir: dir.path().into(),
@@ -186,7 +186,7 @@ async fn many_idle_connections_do_no_harm() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_acknowledged_is_there_after_a_restart() {
+async fn acknowledged_writes_survive_a_restart() {
     let server = Running::start().await;
     server.client.create_namespace("app").await.unwrap();
     for i in 0..50 {

@@ -16,7 +16,7 @@ use firn_server::config::Config;
 use firn_server::credentials::ADMIN_SECRET;
 use serde_json::{Value, json};
 
-use crate::access::asking;
+use crate::access::start_with_access_control;
 use crate::resp_client::{Resp, ok};
 use crate::support::{self, Running};
 
@@ -34,7 +34,7 @@ impl Secured {
     }
 
     async fn start_with(change: impl FnOnce(&mut Config)) -> Self {
-        let (server, header) = asking(change).await;
+        let (server, header) = start_with_access_control(change).await;
         let mut admin = Resp::connect(server.resp.unwrap()).await;
         assert_eq!(
             admin.run(&["AUTH", "admin", &admin_secret(&server)]).await,

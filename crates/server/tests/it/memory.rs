@@ -51,7 +51,7 @@ async fn large_replies_stream_between_other_replies() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_cannot_stream_is_refused_by_name() {
+async fn oversized_buffered_replies_name_the_limit() {
     let (server, mut client) = start().await;
     fill(&mut client, "RPUSH list {e}").await;
     let mut replies = client.pipeline(&["SORT list ALPHA", "DUMP list"]).await;
@@ -120,9 +120,9 @@ async fn replies_that_clients_do_not_read_count_against_the_budget() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn large_copies_are_whole() {
+async fn large_copies_are_complete() {
     let (server, mut client) = start().await;
-    checks::copies_are_whole(&mut client).await;
+    checks::check_copies_are_complete(&mut client).await;
     // A script that restarts in another tier leaves the chunks of its first run. Only those may be collected.
     let before = client.line("LRANGE script 0 -1").await;
     collect_garbage(&server);

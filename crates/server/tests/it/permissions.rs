@@ -11,7 +11,7 @@ use firn_server::resp::docgen::commands;
 use firn_service::access::Requirement;
 use tonic::Code;
 
-use crate::access::asking;
+use crate::access::start_with_access_control;
 use crate::protocols::{KEY, OTHER, Protocols, User, UserSelection, deletes, is_refused};
 use crate::resp_client::{Reply, bulk, ok};
 use crate::rpc::Rpc;
@@ -33,12 +33,12 @@ const FOR_ALL_USERS: &str = "
     firn.durability, script|load, script|exists, script|debug, function|list, function|dump, function|stats";
 
 #[test]
-fn what_needs_no_permission_is_listed() {
+fn operations_without_a_permission_are_listed() {
     let routes = openapi::permissions()
         .map(|(method, path, need)| (format!("{} {path}", method.to_uppercase()), need));
     let methods = methods::permissions().map(|(path, need)| (path.to_owned(), need));
     let commands = commands().map(|command| (command.name.to_owned(), need(command)));
-    let needs_nothing = |need: &Requirement| {
+    let needs_no_permission = |need: &Requirement| {
         matches!(
             need,
             Requirement::Open | Requirement::Metrics | Requirement::Authenticated
@@ -46,7 +46,7 @@ fn what_needs_no_permission_is_listed() {
     };
     let rows = routes.chain(methods).chain(commands);
     let free: BTreeSet<_> = rows
-        .filter(|(_, need)| needs_nothing(need))
+        .filter(|(_, need)| needs_no_permission(need))
         .map(|(name, _)| name)
         .collect();
     let listed: BTreeSet<_> = FOR_ALL_USERS
@@ -57,8 +57,8 @@ fn what_needs_no_permission_is_listed() {
 }
 
 /// Starts a server with access control and a second database.
-async fn with_two() -> (Running, String, Protocols) {
-    let (server, admin) = asking(|_| {}).await;
+async fn start_with_two_databases() -> (Running, String, Protocols) {
+    let (server, admin) = start_with_access_control(|_| {}).await;
     let protocols = Protocols {
         http: server.address,
         resp: server.resp.unwrap(),
@@ -68,15 +68,15 @@ async fn with_two() -> (Running, String, Protocols) {
     (server, admin, protocols)
 }
 
-async fn send(to: SocketAddr, who: &str, method: &str, target: &str, body: &[u8]) -> u16 {
-    let head = [("authorization", who)];
+async fn send(to: SocketAddr, authorization: &str, method: &str, target: &str, body: &[u8]) -> u16 {
+    let head = [("authorization", authorization)];
     request(to, method, target, &head, body).await.status
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_tables_say_who_is_refused() {
-    let (server, admin, protocols) = with_two().await;
-    let mut users = User::of_all_kinds(protocols.http, &admin).await;
+async fn refusals_match_the_permission_tables() {
+    let (server, admin, protocols) = start_with_two_databases().await;
+    let mut users = User::for_all_permissions(protocols.http, &admin).await;
     // This prefix covers neither the requested ranges nor the requested keys.
     let part = [
         "read:default/77",
@@ -90,9 +90,9 @@ async fn the_tables_say_who_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn transactions_do_what_their_commands_may() {
-    let (server, admin, protocols) = with_two().await;
-    let users = User::of_all_kinds(protocols.http, &admin).await;
+async fn transactions_have_the_permissions_of_their_commands() {
+    let (server, admin, protocols) = start_with_two_databases().await;
+    let users = User::for_all_permissions(protocols.http, &admin).await;
     protocols.check_transactions(&users).await;
     let grants = ["read:default", "write:default", "write:db7"];
     let split = User::make(protocols.http, &admin, "split", &grants, &[]).await;
@@ -126,7 +126,7 @@ async fn transactions_do_what_their_commands_may() {
 /// The permissions of a queued command are checked again at `EXEC`.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transaction_ends_with_the_permissions_of_its_user() {
-    let (server, admin, protocols) = with_two().await;
+    let (server, admin, protocols) = start_with_two_databases().await;
     let boss = User::make(protocols.http, &admin, "boss", &["read", "admin"], &[]).await;
     let mut resp = protocols.resp(&boss).await;
     resp.pipeline(&["MULTI", "GET a", "CONFIG GET *"]).await;
@@ -144,7 +144,7 @@ async fn a_transaction_ends_with_the_permissions_of_its_user() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_batch_is_refused_for_one_namespace() {
-    let (server, admin, protocols) = with_two().await;
+    let (server, admin, protocols) = start_with_two_databases().await;
     let app = User::make(
         protocols.http,
         &admin,
@@ -172,8 +172,8 @@ async fn a_batch_is_refused_for_one_namespace() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn names_are_shown_to_those_who_may_use_them() {
-    let (server, admin, protocols) = with_two().await;
+async fn names_are_listed_only_for_permitted_users() {
+    let (server, admin, protocols) = start_with_two_databases().await;
     let all = User::make(protocols.http, &admin, "all", &["read", "write"], &["*"]).await;
     let some = User::make(
         protocols.http,
@@ -220,8 +220,8 @@ async fn names_are_shown_to_those_who_may_use_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dry_run_says_what_would_happen() {
-    let (server, admin, protocols) = with_two().await;
+async fn a_dry_run_matches_the_real_decision() {
+    let (server, admin, protocols) = start_with_two_databases().await;
     let boss = User::make(protocols.http, &admin, "boss", &["admin"], &[]).await;
     let pen = ["write", "read:default/r"];
     let pen = User::make(protocols.http, &admin, "pen", &pen, &[]).await;

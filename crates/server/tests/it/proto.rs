@@ -29,7 +29,7 @@ fn generate(into: &Path) {
 
 #[test]
 fn the_generated_code_is_fresh() {
-    let home = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/src/grpc/generated"));
+    let generated_dir = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/src/grpc/generated"));
     let fresh = tempfile::tempdir().unwrap();
     generate(fresh.path());
     let names = |dir: &Path| {
@@ -42,13 +42,14 @@ fn the_generated_code_is_fresh() {
     };
     if std::env::var_os("UPDATE").is_some() {
         for name in names(fresh.path()) {
-            fs::copy(fresh.path().join(&name), home.join(&name)).unwrap();
+            fs::copy(fresh.path().join(&name), generated_dir.join(&name)).unwrap();
         }
     }
-    assert_eq!(names(&home), names(fresh.path()));
-    for name in names(&home) {
+    assert_eq!(names(&generated_dir), names(fresh.path()));
+    for name in names(&generated_dir) {
         assert!(
-            fs::read(home.join(&name)).unwrap() == fs::read(fresh.path().join(&name)).unwrap(),
+            fs::read(generated_dir.join(&name)).unwrap()
+                == fs::read(fresh.path().join(&name)).unwrap(),
             "{} is stale: cargo xtask proto regenerates it",
             name.display()
         );

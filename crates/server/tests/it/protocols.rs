@@ -45,19 +45,19 @@ impl User {
         let body = serde_json::json!({ "grants": grants, "channels": channels, "new_token": "t" });
         let (path, head) = (format!("/v1/users/{name}"), [("authorization", admin)]);
         let body = body.to_string();
-        let made = support::request(http, "PUT", &path, &head, body.as_bytes()).await;
-        assert_eq!(made.status, 200, "{}", made.text());
+        let created = support::request(http, "PUT", &path, &head, body.as_bytes()).await;
+        assert_eq!(created.status, 200, "{}", created.text());
         let rights = Right::ALL.into_iter();
         Self {
             name: name.to_owned(),
-            token: made.json()["token"].as_str().unwrap().to_owned(),
+            token: created.json()["token"].as_str().unwrap().to_owned(),
             rights: rights.filter(|r| grants.contains(&r.name())).collect(),
             has_channels: !channels.is_empty(),
         }
     }
 
     /// Creates one user for each combination of global permissions.
-    pub(crate) async fn of_all_kinds(http: SocketAddr, admin: &str) -> Vec<Self> {
+    pub(crate) async fn for_all_permissions(http: SocketAddr, admin: &str) -> Vec<Self> {
         let mut users = Vec::new();
         for kind in 0..1 << Right::ALL.len() {
             let chosen = Right::ALL.into_iter().enumerate();
@@ -78,8 +78,8 @@ impl User {
 
     /// Sends an HTTP request as this user and returns the status code.
     pub(crate) async fn send(&self, http: SocketAddr, method: &str, target: &str) -> u16 {
-        let (who, head) = (self.bearer(), "authorization");
-        let sent = support::request(http, method, target, &[(head, &who)], b"").await;
+        let (authorization, head) = (self.bearer(), "authorization");
+        let sent = support::request(http, method, target, &[(head, &authorization)], b"").await;
         sent.status
     }
 
@@ -138,7 +138,7 @@ impl Protocols {
                 assert_eq!(
                     unknown != 401,
                     is_open,
-                    "{method} {path} by nobody: {unknown}"
+                    "{method} {path} without credentials: {unknown}"
                 );
                 for user in users {
                     if selection == UserSelection::Refused && user.has(need) {
@@ -174,7 +174,7 @@ impl Protocols {
             .replace("{name}", "x")
             .replace("{copy}", "x")
             .replace("{file}", "x");
-        assert!(!target.contains('{'), "{target}: what is meant?");
+        assert!(!target.contains('{'), "{target}: unknown path parameter");
         let body = match (method, target.rsplit('/').next()) {
             ("POST", Some("batch")) => {
                 format!("{{\"ops\":[{{\"op\":\"delete\",\"key\":\"{KEY}\"}}]}}")
@@ -205,7 +205,7 @@ impl Protocols {
             assert_eq!(
                 unknown != Code::Unauthenticated,
                 is_open,
-                "{path} by nobody: {unknown:?}"
+                "{path} without credentials: {unknown:?}"
             );
             for user in users {
                 if selection == UserSelection::Refused && user.has(need) {
@@ -224,10 +224,14 @@ impl Protocols {
             let (words, need) = (words(command), need(command));
             let mut anonymous = Resp::connect(self.resp).await;
             let unknown = anonymous.run(&strs(&words)).await;
-            let is_asked = matches!(&unknown, Reply::Error(text) if text.starts_with("NOAUTH"));
+            let requires_login =
+                matches!(&unknown, Reply::Error(text) if text.starts_with("NOAUTH"));
             // `HELLO` also replies `NOAUTH`.
             let is_open = need == Requirement::Open && command.name != "hello";
-            assert_eq!(is_asked, !is_open, "{words:?} by nobody: {unknown:?}");
+            assert_eq!(
+                requires_login, !is_open,
+                "{words:?} without credentials: {unknown:?}"
+            );
             if need == Requirement::Open {
                 // Skip these: failed logins are delayed.
                 continue;
@@ -271,7 +275,7 @@ impl Protocols {
                 let done = resp.line("EXEC").await;
                 let is_refused = match &done {
                     Reply::Array(replies) => {
-                        is_refused(&replies[0]) || is_refused_to_all(&replies[0])
+                        is_refused(&replies[0]) || is_refused_for_all_users(&replies[0])
                     }
                     Reply::Error(text) if text.starts_with("EXECABORT") => is_refused(&queued),
                     done => is_refused(done),
@@ -321,7 +325,7 @@ pub(crate) fn is_refused(reply: &Reply) -> bool {
 }
 
 /// Whether the command was rejected because no user may run it in a transaction.
-fn is_refused_to_all(reply: &Reply) -> bool {
+fn is_refused_for_all_users(reply: &Reply) -> bool {
     matches!(reply, Reply::Error(text) if text.starts_with("ERR not allowed inside a transaction"))
 }
 
@@ -375,15 +379,15 @@ const SAMPLES: &[&str] = &[
 /// Builds an invocation of the command with its required arguments.
 fn words(command: &Command) -> Vec<String> {
     let mut words: Vec<_> = command.name.split('|').map(str::to_owned).collect();
-    let is_it = |sample: &&&str| sample.split(' ').next() == Some(command.name);
-    if let Some(sample) = SAMPLES.iter().find(is_it) {
+    let is_match = |sample: &&&str| sample.split(' ').next() == Some(command.name);
+    if let Some(sample) = SAMPLES.iter().find(is_match) {
         let sample = sample.split(' ');
         let word = |word: &str| if word == "K" { KEY } else { word }.to_owned();
         return sample.map(word).collect();
     }
     let takes_channels = matches!(command.run, CommandHandler::Channels(..));
-    let least = words.len() + usize::from(takes_channels);
-    while words.len() < least.max(command.arity.unsigned_abs() as usize) {
+    let min_args = words.len() + usize::from(takes_channels);
+    while words.len() < min_args.max(command.arity.unsigned_abs() as usize) {
         words.push(match (command.name, words.len()) {
             ("msetex", 1) => "1".into(),
             ("scan", 1) => "0".into(),

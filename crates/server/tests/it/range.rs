@@ -81,7 +81,7 @@ async fn pages_have_bounds_order_and_limits() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bytes_are_text_or_base64_as_asked() {
+async fn bytes_use_the_requested_encoding() {
     let server = Running::start().await;
     server.put("/v1/keys/t", b"text\n").await;
     server.put("/v1/keys/%FF", b"\x00\xff").await;
@@ -222,7 +222,7 @@ async fn a_stream_has_every_entry_and_a_trailer() {
 /// A reader that stops must not make the server read ahead, hold threads, or keep the scan once the
 /// reader is gone.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reader_that_stops_costs_nothing() {
+async fn a_stalled_reader_does_not_hold_resources() {
     let server = Running::start().await;
     fill(&server, 100_000, &"x".repeat(500)).await;
     let mut readers = Vec::new();
@@ -241,10 +241,10 @@ async fn a_reader_that_stops_costs_nothing() {
     assert_eq!(server.get("/v1/keys/key00000007").await.status, 200);
     assert!(server.metric("firn_requests_in_flight").await >= 40);
     // One reader resumes and receives the whole range.
-    let mut patient = readers.pop().unwrap();
-    patient.shutdown().await.unwrap();
+    let mut slow_reader = readers.pop().unwrap();
+    slow_reader.shutdown().await.unwrap();
     let mut rest = Vec::new();
-    tokio::time::timeout(Duration::from_secs(60), patient.read_to_end(&mut rest))
+    tokio::time::timeout(Duration::from_secs(60), slow_reader.read_to_end(&mut rest))
         .await
         .unwrap()
         .unwrap();
@@ -263,7 +263,7 @@ async fn a_reader_that_stops_costs_nothing() {
 }
 
 #[test]
-fn pages_of_any_size_are_the_whole_range() {
+fn pages_of_any_size_cover_the_range() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let server = runtime.block_on(Running::start());
     let key = || {

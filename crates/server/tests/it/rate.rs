@@ -20,7 +20,7 @@ async fn a_client_has_one_burst_and_rate_across_all_protocols() {
         ..Env::os(2)
     };
     let dir = tempfile::tempdir().unwrap();
-    let server = Running::start_by(env, dir, |config| {
+    let server = Running::start_with_env(env, dir, |config| {
         config.limits.rate = 2;
         config.limits.rate_burst = 4;
     })

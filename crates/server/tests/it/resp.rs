@@ -127,7 +127,7 @@ async fn pipelines_are_answered_in_order_and_see_their_own_writes() {
 
 /// Consecutive `GET`s are looked up as a batch, which must be invisible to clients.
 #[tokio::test(flavor = "multi_thread")]
-async fn gets_that_follow_each_other_are_answered_one_by_one() {
+async fn consecutive_gets_each_get_their_own_reply() {
     let (server, mut client) = start().await;
     let mut other = Resp::connect(server.resp.unwrap()).await;
     let long = format!("GET {}", "k".repeat(70_000));
@@ -164,7 +164,7 @@ async fn gets_that_follow_each_other_are_answered_one_by_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn both_protocols_and_what_clients_send_first() {
+async fn resp2_and_resp3_handshakes() {
     let (server, mut client) = start().await;
     let hello = client.line("HELLO 3 AUTH default x SETNAME me").await;
     let Reply::Map(fields) = &hello else {
@@ -326,7 +326,11 @@ async fn transactions() {
     let replies = client
         .pipeline(&["WATCH a", "SET a 4", "MULTI", "GET a", "EXEC"])
         .await;
-    assert_eq!(replies[4], Reply::NullArray, "the own write counts");
+    assert_eq!(
+        replies[4],
+        Reply::NullArray,
+        "the client's own write must abort its WATCH"
+    );
     for (line, part) in [
         ("EXEC", "ERR EXEC without MULTI"),
         ("DISCARD", "ERR DISCARD without MULTI"),
@@ -348,7 +352,7 @@ async fn transactions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_comes_between_reading_and_writing() {
+async fn read_modify_write_is_atomic() {
     let (server, mut client) = start().await;
     let address = server.resp.unwrap();
     let mut tasks = Vec::new();
@@ -392,7 +396,7 @@ async fn nothing_comes_between_reading_and_writing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn scans_return_every_key_that_stays() {
+async fn scans_return_every_key_that_is_not_deleted() {
     let (server, mut client) = start().await;
     let lines: Vec<String> = (0..1_000).map(|i| format!("SET key:{i:04} {i}")).collect();
     let lines: Vec<&str> = lines.iter().map(String::as_str).collect();
@@ -433,7 +437,7 @@ async fn scans_return_every_key_that_stays() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn our_own_commands() {
+async fn firn_specific_commands() {
     let (server, mut client) = start().await;
     client.line("MSET a 1 b 2 c 3 d 4 p:1 x p:2 y").await;
     let page = client.line("FIRN.RANGE [b (d").await;
@@ -496,7 +500,7 @@ async fn our_own_commands() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn messages_and_key_events() {
+async fn pubsub_and_keyspace_notifications() {
     let (server, mut client) = start().await;
     let mut listener = Resp::connect(server.resp.unwrap()).await;
     let joined = listener.line("SUBSCRIBE news").await;
@@ -656,12 +660,12 @@ async fn limits_and_malformed_input() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn large_values_arrive_in_pieces_and_leave_whole() {
+async fn large_fragmented_values_round_trip() {
     let (server, mut client) = start().await;
     let value: Vec<u8> = (0..3_000_000_u32).map(|i| (i % 251) as u8).collect();
     let bytes = encode(&[b"SET", b"big", &value]);
-    for piece in bytes.chunks(100_003) {
-        client.send(piece).await;
+    for fragment in bytes.chunks(100_003) {
+        client.send(fragment).await;
     }
     assert_eq!(client.reply().await, ok());
     assert_eq!(
@@ -753,14 +757,14 @@ async fn connections_are_named_silenced_and_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn commands_are_limited_as_requests_are() {
+async fn commands_are_rate_limited() {
     let clock = Arc::new(ManualClock::new(1_800_000_000_000));
     let env = Env {
         clock: clock.clone(),
         ..Env::os(2)
     };
     let dir = tempfile::tempdir().unwrap();
-    let server = Running::start_by(env, dir, |config| {
+    let server = Running::start_with_env(env, dir, |config| {
         config.limits.rate = 2;
         config.limits.rate_burst = 4;
     })

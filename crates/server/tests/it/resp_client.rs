@@ -183,7 +183,7 @@ pub(crate) fn parse(bytes: &[u8]) -> Option<(Reply, usize)> {
                 _ => Reply::Push(items),
             }
         }
-        other => panic!("no type of RESP: {:?}", char::from(other)),
+        other => panic!("unknown RESP type: {:?}", char::from(other)),
     };
     Some((reply, used))
 }

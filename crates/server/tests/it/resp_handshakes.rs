@@ -159,7 +159,7 @@ const JEDIS_RESP2: &[Step] = &[
 
 /// Returns the number of bytes that `pattern` matches at the start of `got`: `None` if more input is needed, an error
 /// on a mismatch.
-fn fits(pattern: &str, got: &[u8]) -> Result<Option<usize>, ()> {
+fn match_prefix(pattern: &str, got: &[u8]) -> Result<Option<usize>, ()> {
     let mut at = 0;
     for wanted in pattern.bytes() {
         match wanted {
@@ -184,17 +184,17 @@ fn fits(pattern: &str, got: &[u8]) -> Result<Option<usize>, ()> {
     Ok(Some(at))
 }
 
-async fn replay(name: &str, server: &Running, steps: &[Step], piece: usize) {
+async fn replay(name: &str, server: &Running, steps: &[Step], fragment_bytes: usize) {
     let mut client = Resp::connect(server.resp.unwrap()).await;
     let mut got = Vec::new();
     for (sent, replies) in steps {
-        for bytes in sent.as_bytes().chunks(piece) {
+        for bytes in sent.as_bytes().chunks(fragment_bytes) {
             client.send(bytes).await;
         }
         for reply in *replies {
             loop {
                 let describe = || String::from_utf8_lossy(&got).into_owned();
-                match fits(reply, &got) {
+                match match_prefix(reply, &got) {
                     Ok(Some(used)) => {
                         got.drain(..used);
                         break;
@@ -205,11 +205,11 @@ async fn replay(name: &str, server: &Running, steps: &[Step], piece: usize) {
                         let read = tokio::time::timeout(limit, reading).await;
                         assert_ne!(read.expect("no answer").unwrap(), 0, "{name}: closed");
                     }
-                    Err(()) => panic!("{name}: {sent:?}: wanted {reply:?}, got {:?}", describe()),
+                    Err(()) => panic!("{name}: {sent:?}: expected {reply:?}, got {:?}", describe()),
                 }
             }
         }
-        assert!(got.is_empty(), "{name}: more than was asked for: {got:?}");
+        assert!(got.is_empty(), "{name}: unexpected extra reply: {got:?}");
     }
 }
 
@@ -223,9 +223,9 @@ async fn recorded_conversations() {
         ("jedis, RESP2", JEDIS_RESP2),
     ] {
         // Send each step whole, then in fragments.
-        for piece in [usize::MAX, 7, 1] {
+        for fragment_bytes in [usize::MAX, 7, 1] {
             let server = Running::start().await;
-            replay(name, &server, steps, piece).await;
+            replay(name, &server, steps, fragment_bytes).await;
             server.stop().await;
         }
     }

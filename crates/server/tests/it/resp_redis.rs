@@ -533,7 +533,7 @@ fn setting(name: &str, default: u64) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs redis-server: cargo xtask redis"]
-async fn replies_are_those_of_redis() {
+async fn replies_match_redis() {
     let redis = Redis::start().await;
     let server = Running::start_with(|config| {
         config.durability = firn_engine::Durability::Buffered;

@@ -146,7 +146,7 @@ async fn invalidations_are_redirected_to_a_resp2_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn monitors_see_what_is_run() {
+async fn monitors_see_executed_commands() {
     let (server, mut client, mut monitor) = start().await;
     assert_eq!(monitor.line("MONITOR").await, ok());
     client.line("SET a 1").await;
@@ -210,7 +210,7 @@ async fn sharded_messages_have_channels_of_their_own() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pause_holds_writes_or_everything() {
+async fn client_pause_delays_writes_or_all_commands() {
     let (server, mut client, mut other) = start().await;
     assert_eq!(other.line("CLIENT PAUSE 60000 WRITE").await, ok());
     assert_eq!(client.line("GET a").await, Reply::Null);
@@ -237,12 +237,12 @@ async fn a_pause_holds_writes_or_everything() {
     assert_eq!(client.reply().await, bulk("1"));
     assert_eq!(other.line("CLIENT PAUSE 20").await, ok());
     assert_eq!(client.line("GET a").await, bulk("1"));
-    for (line, why) in [
+    for (line, reason) in [
         ("CLIENT PAUSE x", "timeout is not an integer"),
         ("CLIENT PAUSE 1 SOME", "must be WRITE or ALL"),
     ] {
         let refused = other.line(line).await;
-        assert!(refused.error().contains(why), "{refused:?}");
+        assert!(refused.error().contains(reason), "{refused:?}");
     }
     server.stop().await;
 }

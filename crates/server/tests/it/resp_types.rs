@@ -6,7 +6,7 @@ use crate::support::Running;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs redis-server: cargo xtask redis"]
-async fn collections_are_those_of_redis() {
+async fn collections_match_redis() {
     let server = Running::start_with(|config| {
         config.durability = firn_engine::Durability::Buffered;
     })

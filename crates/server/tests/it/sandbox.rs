@@ -8,7 +8,7 @@ use firn_io::rng::Entropy;
 use parking_lot::RwLock;
 use tokio::time::{sleep, timeout};
 
-use crate::access::asking;
+use crate::access::start_with_access_control;
 use crate::resp_client::{Reply, Resp, bulk, encode, ok};
 use crate::support::Running;
 
@@ -31,8 +31,8 @@ async fn all_fail(scripts: &[(&str, &str)]) {
     let mut resp = connect(&server).await;
     for (script, expected) in scripts {
         let reply = eval(&mut resp, script).await;
-        let is_right = matches!(&reply, Reply::Error(text) if text.contains(expected));
-        assert!(is_right, "{script}: {reply:?}");
+        let is_expected = matches!(&reply, Reply::Error(text) if text.contains(expected));
+        assert!(is_expected, "{script}: {reply:?}");
     }
     assert_eq!(eval(&mut resp, "return 1").await, Reply::Int(1));
 }
@@ -653,7 +653,7 @@ async fn no_scripts_turns_off_all_lua_code() {
 
 /// A server with access control, its administrator, and a user `app` with these rules.
 async fn with_user(rules: &str) -> (Running, Resp, Resp) {
-    let (server, _) = asking(|_| {}).await;
+    let (server, _) = start_with_access_control(|_| {}).await;
     #[allow(
         clippy::disallowed_methods,
         reason = "the secret is a file for the operator"
@@ -746,7 +746,7 @@ impl Entropy for Trap {
 async fn a_stuck_resp_thread_makes_the_server_unready_and_does_not_prevent_a_stop() {
     let (lock, mut env) = (Arc::new(RwLock::new(())), Env::os(2));
     env.entropy = Arc::new(Trap(Arc::clone(&lock), env.entropy));
-    let server = Running::start_by(env, tempfile::tempdir().unwrap(), |config| {
+    let server = Running::start_with_env(env, tempfile::tempdir().unwrap(), |config| {
         config.drain_timeout = Duration::from_secs(1);
     })
     .await;
@@ -770,7 +770,7 @@ async fn a_stuck_resp_thread_makes_the_server_unready_and_does_not_prevent_a_sto
     let (stopped, _dir) = server.begin_stop();
     timeout(TIMEOUT, stopped)
         .await
-        .expect("it does not stop")
+        .expect("the script did not stop")
         .unwrap()
         .unwrap();
     drop(stuck);

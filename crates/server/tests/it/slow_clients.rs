@@ -72,9 +72,9 @@ pub(crate) async fn pipeline_of_http(address: SocketAddr) {
 /// A connection stalls while others hold the in-flight memory budget, and resumes when they release it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stalled_connection_resumes_when_memory_is_released() {
-    const PIECE: usize = 32 << 10;
+    const CHUNK_BYTES: usize = 32 << 10;
     let server = Running::start().await;
-    let value = vec![b'v'; PIECE];
+    let value = vec![b'v'; CHUNK_BYTES];
     assert_eq!(server.put("/v1/keys/a", &value).await.status, 204);
     // Reserve all of the budget except 1 MiB, which is left for one more request.
     let reserved = server.service.limits().inflight_bytes - (1 << 20);
@@ -84,9 +84,9 @@ async fn a_stalled_connection_resumes_when_memory_is_released() {
         .reserve_body(usize::try_from(reserved).unwrap());
     let request = format!(
         "GET /v1/keys/a HTTP/1.1\r\nHost: localhost\r\nX-Padding: {}\r\n\r\n",
-        "x".repeat(PIECE)
+        "x".repeat(CHUNK_BYTES)
     );
-    let count = 2 * BYTES / PIECE;
+    let count = 2 * BYTES / CHUNK_BYTES;
     let (mut replies, mut requests) = server.connect().await.into_split();
     let sending = tokio::spawn(async move {
         for _ in 0..count {
@@ -106,7 +106,7 @@ async fn a_stalled_connection_resumes_when_memory_is_released() {
     assert!(!sending.is_finished());
     drop(taken.unwrap());
     let requests = sending.await.unwrap();
-    let mut read = vec![0; count * PIECE];
+    let mut read = vec![0; count * CHUNK_BYTES];
     replies.read_exact(&mut read).await.unwrap();
     drop((requests, replies));
     server.stop().await;

@@ -56,7 +56,7 @@ impl Running {
     }
 
     pub(crate) async fn start_in(dir: tempfile::TempDir, change: impl FnOnce(&mut Config)) -> Self {
-        Self::start_by(Env::os(2), dir, change).await
+        Self::start_with_env(Env::os(2), dir, change).await
     }
 
     /// Starts a server whose keys expire only when the test advances the returned clock.
@@ -66,12 +66,12 @@ impl Running {
             clock: clock.clone(),
             ..Env::os(2)
         };
-        let server = Self::start_by(env, tempfile::tempdir().unwrap(), |_| {}).await;
+        let server = Self::start_with_env(env, tempfile::tempdir().unwrap(), |_| {}).await;
         (server, clock)
     }
 
     /// Starts the server in the given environment, so that the test can control the clock.
-    pub(crate) async fn start_by(
+    pub(crate) async fn start_with_env(
         env: Env,
         dir: tempfile::TempDir,
         change: impl FnOnce(&mut Config),

@@ -61,9 +61,9 @@ pub(crate) async fn tunnel(
     let tls = Arc::clone(tls);
     tokio::spawn(async move {
         while let Ok((mut near, _)) = listener.accept().await {
-            let far = TcpStream::connect(to).await.unwrap();
-            let mut far = tls.connect(&to.to_string(), alpn, far).await.unwrap();
-            tokio::spawn(async move { copy_bidirectional(&mut near, &mut far).await });
+            let upstream = TcpStream::connect(to).await.unwrap();
+            let mut upstream = tls.connect(&to.to_string(), alpn, upstream).await.unwrap();
+            tokio::spawn(async move { copy_bidirectional(&mut near, &mut upstream).await });
         }
     });
     address
@@ -190,18 +190,18 @@ async fn a_slow_handshake_blocks_no_other_client_and_times_out() {
     let limit = crate::support::SHORT_TIMEOUT;
     let server = start(&ca, |config| config.header_timeout = limit).await;
     let (tls, _) = end(dir.path(), &ca, "client");
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let mut slow = Vec::new();
     for frontend in [server.address, server.resp.unwrap()] {
-        for beginning in [&b""[..], &[22, 3, 1]] {
+        for prefix in [&b""[..], &[22, 3, 1]] {
             let mut stream = TcpStream::connect(frontend).await.unwrap();
-            stream.write_all(beginning).await.unwrap();
+            stream.write_all(prefix).await.unwrap();
             slow.push(stream);
         }
     }
     let http = tunnel(server.address, &tls, HTTP1).await;
     let page = request(http, "GET", "/metrics", &[], b"").await;
-    if begun.elapsed() < limit {
+    if started_at.elapsed() < limit {
         // The four stalled handshakes count as connections, as does this request.
         assert!(page.text().contains("\nfirn_connections 5\n"));
     }
@@ -209,7 +209,7 @@ async fn a_slow_handshake_blocks_no_other_client_and_times_out() {
         // Expect EOF, or a reset if the server left input unread.
         assert_eq!(stream.read(&mut [0; 9]).await.unwrap_or(0), 0);
     }
-    assert!(begun.elapsed() >= limit);
+    assert!(started_at.elapsed() >= limit);
     let page = request(http, "GET", "/metrics", &[], b"").await;
     let failed = "\nfirn_handshakes_failed_total 4\n";
     assert!(page.text().contains(failed), "{}", page.text());
@@ -277,9 +277,9 @@ async fn certificates_of_clients_are_verified() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let known = dirs[0].path().join("ca.crt");
     let files = |at: usize, by: &Authority| issue(dirs[at].path(), by, &[by], "ada");
-    let (ada, stranger) = (files(0, &ours), files(1, &theirs));
+    let (ada, untrusted) = (files(0, &ours), files(1, &theirs));
     let server = start(&ours, |config| config.tls_client_ca = Some(known)).await;
-    let ask = async |files: Option<&TlsFiles>| {
+    let send_request = async |files: Option<&TlsFiles>| {
         let mut client = Client::builder(&format!("https://{}", server.address)).ca(ours.pem());
         if let Some(files) = files {
             let read = |path| std::fs::read(path).unwrap();
@@ -287,9 +287,9 @@ async fn certificates_of_clients_are_verified() {
         }
         client.build().unwrap().put("a", "1").await
     };
-    ask(None).await.unwrap();
-    ask(Some(&ada)).await.unwrap();
-    let error = ask(Some(&stranger)).await.unwrap_err();
+    send_request(None).await.unwrap();
+    send_request(Some(&ada)).await.unwrap();
+    let error = send_request(Some(&untrusted)).await.unwrap_err();
     assert!(matches!(error.kind, ErrorKind::Tls), "{error:?}");
     server.stop().await;
 }

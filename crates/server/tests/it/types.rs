@@ -69,7 +69,7 @@ async fn http_reports_the_type_of_a_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn collections_of_any_size_are_there_after_a_restart() {
+async fn collections_of_any_size_survive_a_restart() {
     let server = Running::start().await;
     let mut client = Resp::connect(server.resp.unwrap()).await;
     for start in (0..2_000).step_by(500) {

@@ -19,7 +19,7 @@ async fn a_brief_clock_jump_expires_no_keys() {
         clock: clock.clone(),
         ..Env::os(2)
     };
-    let server = Running::start_by(env, tempfile::tempdir().unwrap(), |_| {}).await;
+    let server = Running::start_with_env(env, tempfile::tempdir().unwrap(), |_| {}).await;
     let mut client = Resp::connect(server.resp.unwrap()).await;
     assert_eq!(client.line("SET lock me NX EX 1800").await, ok());
     clock.set_unix_ms(BEGIN_MS + HOUR_MS);

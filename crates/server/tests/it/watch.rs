@@ -183,7 +183,7 @@ async fn filters_and_a_dropped_namespace() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_watched_is_refused() {
+async fn invalid_watches_are_refused() {
     let server = Running::start_with(|config| config.limits.watches = 1).await;
     for (target, status, code) in [
         ("/v1/watch?from=x", 400, "invalid_argument"),
@@ -230,7 +230,7 @@ async fn what_cannot_be_watched_is_refused() {
 }
 
 #[tokio::test]
-async fn a_version_that_is_gone_is_410_with_the_oldest() {
+async fn a_discarded_version_returns_410_with_the_oldest_version() {
     let server = Running::start_with(|config| {
         config.memory_bytes = 8 << 20;
         config.changefeed_bytes = 0;
@@ -332,7 +332,7 @@ async fn the_client_resumes_across_a_restart() {
 
 /// A watch loses no events when its connections are cut at arbitrary byte offsets.
 #[tokio::test]
-async fn connections_that_break_cost_no_change() {
+async fn broken_connections_lose_no_change() {
     let server = Running::start().await;
     for key in 0..60 {
         server
@@ -417,7 +417,7 @@ fn apply(state: &mut State, event: WatchEvent) {
 /// A client that opens a watch, scans in pages during concurrent writes, then applies the events, ends up with the
 /// server's state.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_state_read_during_a_watch_and_the_changes_applied_are_the_state() {
+async fn a_scan_plus_watched_changes_equals_the_current_state() {
     let server = Running::start_with(|config| config.memory_bytes = 8 << 20).await;
     let writer = async |seed| {
         let mut rng = firn_io::rng::Rng::new(seed);

@@ -46,7 +46,7 @@ async fn caches_must_revalidate() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn http_1_1_wants_a_host() {
+async fn http_1_1_requires_a_host_header() {
     let server = Running::start().await;
     let reply = server
         .raw(b"GET /v1/ns HTTP/1.1\r\nconnection: close\r\n\r\n")
@@ -65,7 +65,7 @@ async fn pages_of_named_origins_may_use_the_api() {
     const PAGE: &str = "https://app.example";
     let set = |config: &mut Config| config.cors_origins = vec![PAGE.into()];
     let server = Running::start_with(set).await;
-    let asks = |origin, method| {
+    let preflight = |origin, method| {
         [
             ("origin", origin),
             ("access-control-request-method", method),
@@ -73,7 +73,7 @@ async fn pages_of_named_origins_may_use_the_api() {
         ]
     };
     let response = server
-        .send("OPTIONS", "/v1/keys/k", &asks(PAGE, "PUT"), b"")
+        .send("OPTIONS", "/v1/keys/k", &preflight(PAGE, "PUT"), b"")
         .await;
     assert_eq!(response.status, 204);
     assert_eq!(response.header("access-control-allow-origin"), Some(PAGE));
@@ -104,7 +104,7 @@ async fn pages_of_named_origins_may_use_the_api() {
     assert_eq!(refused.header("access-control-allow-origin"), None);
     refused.problem(403, "foreign_origin");
     let refused = server
-        .send("OPTIONS", "/v1/keys/k", &asks(other, "PUT"), b"")
+        .send("OPTIONS", "/v1/keys/k", &preflight(other, "PUT"), b"")
         .await;
     refused.problem(403, "foreign_origin");
     server.stop().await;
@@ -118,8 +118,8 @@ async fn the_origin_is_checked_before_credentials() {
     };
     let server = Running::start_with(set).await;
     let page = ("origin", "http://localhost:3000");
-    let asks = [page, ("access-control-request-method", "GET")];
-    let response = server.send("OPTIONS", "/v1/keys/k", &asks, b"").await;
+    let preflight = [page, ("access-control-request-method", "GET")];
+    let response = server.send("OPTIONS", "/v1/keys/k", &preflight, b"").await;
     assert_eq!(response.status, 204);
     let refused = server.send("GET", "/v1/keys/k", &[page], b"").await;
     assert!(refused.header("access-control-allow-origin").is_some());

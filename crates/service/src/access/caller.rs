@@ -220,11 +220,11 @@ impl Caller {
         if identity.has_all_rights || identity.grants.contains(&Grant::everywhere(right)) {
             return Ok(());
         }
-        let what = match right {
+        let action = match right {
             Right::Admin => "administer the server".to_owned(),
             right => format!("{right} in every namespace"),
         };
-        Err(Error::denied(format!("{} may not {what}", identity.name)))
+        Err(Error::denied(format!("{} may not {action}", identity.name)))
     }
 }
 
@@ -254,7 +254,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_caller_may_do_what_was_granted() {
+    fn a_caller_has_the_granted_permissions() {
         let grants = ["read", "write:a/x", "admin:a"];
         let grants = grants.iter().map(|text| Grant::parse(text).unwrap());
         let caller = Caller::of("ada", Arc::default(), grants.collect());

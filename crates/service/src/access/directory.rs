@@ -67,7 +67,7 @@ impl std::fmt::Debug for Credentials {
 /// An immutable snapshot of users and roles.
 #[derive(Debug, Default)]
 pub(crate) struct Directory {
-    pub(crate) book: UserSet,
+    pub(crate) user_set: UserSet,
     callers: BTreeMap<String, Caller>,
     /// The callers used for Redis commands, for users whose ACL key patterns give them extra grants in those commands.
     over_resp: BTreeMap<String, Caller>,
@@ -85,15 +85,15 @@ pub(crate) struct Directory {
 impl Directory {
     /// Builds the directory that replaces this one. Credentials that were valid without interruption keep their
     /// numbers.
-    fn next(&self, book: UserSet, markers: &Markers, generation: u64) -> Self {
+    fn next(&self, user_set: UserSet, markers: &Markers, generation: u64) -> Self {
         let (mut credentials, mut owners) = (HashMap::new(), HashMap::new());
         let mut last_credential = self.last_credential;
         let (mut callers, mut over_resp) = (BTreeMap::new(), BTreeMap::new());
         let mut tokens = HashMap::new();
-        for (name, user) in book.user.iter().filter(|(_, user)| user.enabled) {
-            let roles = user.roles.iter().filter_map(|role| book.role.get(role));
-            let of_roles = roles.flat_map(|role| &role.grants);
-            let grants: Vec<_> = user.grants.iter().chain(of_roles).cloned().collect();
+        for (name, user) in user_set.user.iter().filter(|(_, user)| user.enabled) {
+            let roles = user.roles.iter().filter_map(|role| user_set.role.get(role));
+            let role_grants = roles.flat_map(|role| &role.grants);
+            let grants: Vec<_> = user.grants.iter().chain(role_grants).cloned().collect();
             let (user, with) = (Arc::new(user.clone()), |more: &[Grant]| {
                 [&grants[..], more].concat()
             });
@@ -103,7 +103,10 @@ impl Directory {
                 let caller = Caller::of(name, Arc::clone(&user), with(&user.over_resp));
                 over_resp.insert(name.clone(), caller);
             }
-            let digests = user.tokens.values().filter_map(|kept| Digest::parse(kept));
+            let digests = user
+                .tokens
+                .values()
+                .filter_map(|stored| Digest::parse(stored));
             tokens.extend(digests.map(|digest| (digest, name.clone())));
             for key in credential::keys_of(name, &user) {
                 let marker = markers.get(&key).copied().unwrap_or(0);
@@ -119,7 +122,7 @@ impl Directory {
             }
         }
         Self {
-            book,
+            user_set,
             callers,
             over_resp,
             tokens,
@@ -201,8 +204,8 @@ impl Access {
             hashing: Semaphore::new(MAX_CONCURRENT_HASHES),
             refreshing: Mutex::default(),
         };
-        if let Some(book) = file {
-            access.set(book);
+        if let Some(user_set) = file {
+            access.set(user_set);
         }
         access
     }
@@ -231,15 +234,15 @@ impl Access {
     }
 
     /// Replaces the users and roles.
-    pub fn set(&self, book: UserSet) {
-        self.set_with_markers(book, &Markers::new());
+    pub fn set(&self, user_set: UserSet) {
+        self.set_with_markers(user_set, &Markers::new());
     }
 
     /// Replaces the users with those of the store, whose credentials have markers.
-    pub(crate) fn set_with_markers(&self, book: UserSet, markers: &Markers) {
-        let is_on = self.settings.is_required || self.is_from_file() || !book.user.is_empty();
+    pub(crate) fn set_with_markers(&self, user_set: UserSet, markers: &Markers) {
+        let is_on = self.settings.is_required || self.is_from_file() || !user_set.user.is_empty();
         let current = self.directory.upgradable_read();
-        let next = current.next(book, markers, self.generation() + 1);
+        let next = current.next(user_set, markers, self.generation() + 1);
         let mut current = RwLockUpgradableReadGuard::upgrade(current);
         *current = Arc::new(next);
         self.is_on.store(is_on, Ordering::Release);
@@ -295,7 +298,7 @@ impl Access {
 
     /// Whether a user of this name exists, enabled or not.
     pub(crate) fn has_user(&self, name: &str) -> bool {
-        name == ADMIN || self.directory().book.user.contains_key(name)
+        name == ADMIN || self.directory().user_set.user.contains_key(name)
     }
 
     /// Returns the caller to use for Redis commands, in any protocol. It also has the grants from the key patterns of
@@ -366,7 +369,7 @@ impl Access {
 mod tests {
     use super::*;
 
-    fn book(users: &[(&str, User)]) -> UserSet {
+    fn user_set(users: &[(&str, User)]) -> UserSet {
         UserSet {
             user: users
                 .iter()
@@ -386,7 +389,7 @@ mod tests {
         access.set(UserSet::default());
         assert!(!access.is_on() && access.without_credentials(None).is_some());
         let before = access.generation();
-        access.set(book(&[("ada", User::default())]));
+        access.set(user_set(&[("ada", User::default())]));
         assert!(access.is_on() && access.generation() != before);
         assert!(access.without_credentials(None).is_none());
         assert_eq!(
@@ -401,13 +404,13 @@ mod tests {
     #[test]
     fn the_default_user_needs_no_credentials_if_it_has_no_password() {
         let access = Access::new(Settings::default());
-        access.set(book(&[(DEFAULT_USER, User::default())]));
+        access.set(user_set(&[(DEFAULT_USER, User::default())]));
         assert!(access.without_credentials(None).is_none());
         let open = User {
             nopass: true,
             ..User::default()
         };
-        access.set(book(&[(DEFAULT_USER, open.clone())]));
+        access.set(user_set(&[(DEFAULT_USER, open.clone())]));
         assert_eq!(
             access.without_credentials(None).unwrap().name(),
             DEFAULT_USER
@@ -416,21 +419,21 @@ mod tests {
             enabled: false,
             ..open
         };
-        access.set(book(&[(DEFAULT_USER, disabled)]));
+        access.set(user_set(&[(DEFAULT_USER, disabled)]));
         assert!(access.without_credentials(None).is_none());
     }
 
     #[test]
     fn a_credential_that_returns_does_not_revive_its_logins() {
         let access = Access::new(Settings::default());
-        let users = || book(&[("ada", User::default()), ("bob", User::default())]);
+        let users = || user_set(&[("ada", User::default()), ("bob", User::default())]);
         access.set(users());
         let (ada, bob) = (
             access.log_in_by_name("ada").unwrap(),
             access.log_in_by_name("bob").unwrap(),
         );
         // A reloaded users file has no markers.
-        access.set(book(&[("bob", User::default())]));
+        access.set(user_set(&[("bob", User::default())]));
         access.set(users());
         assert!(access.current_caller(&ada).is_none() && access.current_caller(&bob).is_some());
         // A node that missed the deletion sees only the new marker.
@@ -453,14 +456,14 @@ mod tests {
             tokens,
             ..User::default()
         };
-        access.set(book(&[("ada", ada)]));
+        access.set(user_set(&[("ada", ada)]));
         assert_eq!(access.by_token(b"t").unwrap().name(), "ada");
         assert!(access.by_token(b"x").is_none());
         let admin = access.by_token(b"root").unwrap();
         assert!(admin.require_global(Right::Admin).is_ok());
         assert!(access.current_caller(&admin).is_some());
         let ada = access.log_in_by_name("ada").unwrap();
-        access.set(book(&[]));
+        access.set(user_set(&[]));
         assert!(access.current_caller(&ada).is_none() && access.current_caller(&admin).is_some());
     }
 }

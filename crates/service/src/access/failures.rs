@@ -26,32 +26,33 @@ pub(crate) struct Failures(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    young: HashMap<Client, u32>,
+    current: HashMap<Client, u32>,
     old: HashMap<Client, u32>,
     since: Duration,
 }
 
 impl State {
     fn rotate(&mut self, now: Duration) {
-        if now.saturating_sub(self.since) >= GENERATION_INTERVAL || self.young.len() >= MAX_CLIENTS
+        if now.saturating_sub(self.since) >= GENERATION_INTERVAL
+            || self.current.len() >= MAX_CLIENTS
         {
-            self.old = std::mem::take(&mut self.young);
+            self.old = std::mem::take(&mut self.current);
             self.since = now;
         }
     }
 
     fn count(&self, client: &Client) -> u32 {
         let of = |counts: &HashMap<Client, u32>| counts.get(client).copied().unwrap_or(0);
-        of(&self.young).saturating_add(of(&self.old))
+        of(&self.current).saturating_add(of(&self.old))
     }
 }
 
 impl Failures {
-    /// The current delay for the client with the most failures among `who`.
-    pub(crate) fn backoff(&self, who: &[&Client], now: Duration) -> Duration {
+    /// The current delay for the client with the most failures among `clients`.
+    pub(crate) fn backoff(&self, clients: &[&Client], now: Duration) -> Duration {
         let mut state = self.0.lock();
         state.rotate(now);
-        let worst = who.iter().map(|client| state.count(client)).max();
+        let worst = clients.iter().map(|client| state.count(client)).max();
         match worst.unwrap_or(0).checked_sub(FREE_FAILURES) {
             None => Duration::ZERO,
             Some(more) => MIN_BACKOFF * (1 << more.min(MAX_DOUBLINGS)),
@@ -63,12 +64,12 @@ impl Failures {
         self.0.lock().count(client) > 0
     }
 
-    /// Records a failed login for each client in `who`.
-    pub(crate) fn record(&self, who: &[&Client], now: Duration) {
+    /// Records a failed login for each client in `clients`.
+    pub(crate) fn record(&self, clients: &[&Client], now: Duration) {
         let mut state = self.0.lock();
         state.rotate(now);
-        for &client in who {
-            let count = state.young.entry(client.clone()).or_default();
+        for &client in clients {
+            let count = state.current.entry(client.clone()).or_default();
             *count = count.saturating_add(1);
         }
     }
@@ -85,16 +86,16 @@ mod tests {
             Client::at("10.0.0.1".parse().unwrap()),
             Client::Identity("ada".into()),
         );
-        let who = [&host, &name];
+        let clients = [&host, &name];
         let mut now = Duration::from_secs(1);
         for _ in 0..FREE_FAILURES {
-            assert_eq!(failures.backoff(&who, now), Duration::ZERO);
-            failures.record(&who, now);
+            assert_eq!(failures.backoff(&clients, now), Duration::ZERO);
+            failures.record(&clients, now);
         }
         let mut pauses = Vec::new();
         for _ in 0..10 {
-            pauses.push(failures.backoff(&who, now).as_millis());
-            failures.record(&who, now);
+            pauses.push(failures.backoff(&clients, now).as_millis());
+            failures.record(&clients, now);
         }
         assert_eq!(pauses[..6], [100, 200, 400, 800, 1600, 1600]);
         assert_eq!(pauses[9], 1600);
@@ -105,7 +106,7 @@ mod tests {
         now += 2 * GENERATION_INTERVAL;
         failures.rotate_for_test(now);
         assert_eq!(
-            failures.backoff(&who, now + GENERATION_INTERVAL),
+            failures.backoff(&clients, now + GENERATION_INTERVAL),
             Duration::ZERO
         );
     }

@@ -21,7 +21,7 @@ impl<K> Default for Queues<K> {
 }
 
 /// The head of a queue. Dropping it admits the next task.
-pub(crate) struct Turn<K: Eq + Hash> {
+pub(crate) struct QueuePermit<K: Eq + Hash> {
     locks: Locks<K>,
     key: K,
     guard: Option<OwnedMutexGuard<()>>,
@@ -29,24 +29,24 @@ pub(crate) struct Turn<K: Eq + Hash> {
 
 impl<K: Clone + Eq + Hash> Queues<K> {
     /// Waits for the tasks that entered the queue of `key` earlier. Dropping the future leaves the queue.
-    pub(crate) async fn enter(&self, key: K) -> Turn<K> {
+    pub(crate) async fn enter(&self, key: K) -> QueuePermit<K> {
         let lock = {
             let mut locks = self.0.lock();
             let (lock, tasks) = locks.entry(key.clone()).or_default();
             *tasks += 1;
             Arc::clone(lock)
         };
-        let mut turn = Turn {
+        let mut permit = QueuePermit {
             locks: Arc::clone(&self.0),
             key,
             guard: None,
         };
-        turn.guard = Some(lock.lock_owned().await);
-        turn
+        permit.guard = Some(lock.lock_owned().await);
+        permit
     }
 }
 
-impl<K: Eq + Hash> Drop for Turn<K> {
+impl<K: Eq + Hash> Drop for QueuePermit<K> {
     fn drop(&mut self) {
         let mut locks = self.locks.lock();
         if let Some((_, tasks)) = locks.get_mut(&self.key) {

@@ -88,7 +88,7 @@ pub(crate) struct RateLimit {
 
 #[derive(Debug, Default)]
 struct Shard {
-    young: HashMap<Client, Bucket>,
+    current: HashMap<Client, Bucket>,
     old: HashMap<Client, Bucket>,
 }
 
@@ -128,16 +128,16 @@ impl RateLimit {
     pub(crate) fn admit(&self, client: &Client) -> Result<BucketState> {
         let hash = self.hasher.hash_one(client);
         let mut shard = lock(&self.shards[hash as usize % SHARDS]);
-        if !shard.young.contains_key(client) {
+        if !shard.current.contains_key(client) {
             let bucket = shard.old.remove(client).unwrap_or_else(|| {
                 RateLimiter::direct_with_clock(self.quota, self.clock.clone()).with_middleware()
             });
-            if shard.young.len() >= self.capacity {
-                shard.old = std::mem::take(&mut shard.young);
+            if shard.current.len() >= self.capacity {
+                shard.old = std::mem::take(&mut shard.current);
             }
-            shard.young.insert(client.clone(), bucket);
+            shard.current.insert(client.clone(), bucket);
         }
-        let checked = shard.young.get(client).map(Bucket::check);
+        let checked = shard.current.get(client).map(Bucket::check);
         drop(shard);
         let burst = self.quota.burst_size().get();
         match checked.transpose() {
@@ -173,7 +173,7 @@ impl RateLimit {
     pub(crate) fn len(&self) -> u64 {
         let of = |shard| {
             let shard: MutexGuard<'_, Shard> = lock(shard);
-            shard.young.len() + shard.old.len()
+            shard.current.len() + shard.old.len()
         };
         self.shards.iter().map(of).sum::<usize>() as u64
     }
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_is_taken_at_once_and_comes_back_with_time() {
+    fn a_burst_is_admitted_at_once_and_refills() {
         let (rate, clock) = rate(limits(10, 4));
         for left in (0..4).rev() {
             let allowance = rate.admit(&host(1)).unwrap();
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_burst_it_is_the_rate() {
+    fn the_burst_defaults_to_the_rate() {
         let (rate, _) = rate(limits(3, 0));
         assert_eq!(rate.admit(&host(1)).unwrap().burst, 3);
     }

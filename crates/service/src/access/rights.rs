@@ -136,7 +136,7 @@ impl fmt::Display for Grant {
 enum Keys {
     All,
     /// Keys with one of these prefixes. The list is sorted, and no entry is a prefix of another.
-    Under(Vec<Vec<u8>>),
+    WithPrefixes(Vec<Vec<u8>>),
 }
 
 impl Keys {
@@ -146,19 +146,19 @@ impl Keys {
         if prefixes.first().is_some_and(Vec::is_empty) {
             return Self::All;
         }
-        Self::Under(prefixes)
+        Self::WithPrefixes(prefixes)
     }
 
     /// The prefix in this set that covers `key`, if any.
     fn covering_prefix(&self, key: &[u8]) -> Option<&[u8]> {
         let prefixes = match self {
             Self::All => return Some(&[]),
-            Self::Under(prefixes) => prefixes,
+            Self::WithPrefixes(prefixes) => prefixes,
         };
         // Only the greatest prefix that is <= `key` can match, because every key between a prefix and one of its
         // extensions also has that prefix.
-        let behind = prefixes.partition_point(|prefix| prefix.as_slice() <= key);
-        let prefix = prefixes.get(behind.checked_sub(1)?)?;
+        let after = prefixes.partition_point(|prefix| prefix.as_slice() <= key);
+        let prefix = prefixes.get(after.checked_sub(1)?)?;
         key.starts_with(prefix).then_some(prefix)
     }
 
@@ -181,7 +181,7 @@ impl Keys {
 /// The permissions of a restricted caller in one namespace.
 #[derive(Debug, PartialEq, Eq)]
 struct Rights {
-    who: Arc<str>,
+    user_name: Arc<str>,
     namespace: String,
     read: Keys,
     write: Keys,
@@ -197,21 +197,24 @@ impl Scope {
     pub const EVERYTHING: Self = Self(None);
 
     /// Computes the scope that `grants` give in `namespace`.
-    pub(super) fn of(who: &Arc<str>, grants: &[Grant], namespace: &str) -> Self {
-        let here = |right| {
+    pub(super) fn of(user_name: &Arc<str>, grants: &[Grant], namespace: &str) -> Self {
+        let keys_for = |right| {
             let grants = grants.iter().filter(move |grant| {
-                let is_here = grant.namespace.as_deref().is_none_or(|ns| ns == namespace);
-                is_here && grant.right == right
+                let applies = grant.namespace.as_deref().is_none_or(|ns| ns == namespace);
+                applies && grant.right == right
             });
             grants.map(|grant| grant.prefix.clone()).collect::<Vec<_>>()
         };
-        let (read, write) = (Keys::of(here(Right::Read)), Keys::of(here(Right::Write)));
-        let admin = !here(Right::Admin).is_empty();
+        let (read, write) = (
+            Keys::of(keys_for(Right::Read)),
+            Keys::of(keys_for(Right::Write)),
+        );
+        let admin = !keys_for(Right::Admin).is_empty();
         if admin && read == Keys::All && write == Keys::All {
             return Self::EVERYTHING;
         }
         Self(Some(Arc::new(Rights {
-            who: Arc::clone(who),
+            user_name: Arc::clone(user_name),
             namespace: namespace.to_owned(),
             read,
             write,
@@ -265,7 +268,7 @@ impl Scope {
         match &self.0 {
             Some(rights) if !rights.admin => Err(Error::denied(format!(
                 "{} may not administer the namespace {:?}",
-                rights.who, rights.namespace
+                rights.user_name, rights.namespace
             ))),
             _ => Ok(()),
         }
@@ -273,9 +276,9 @@ impl Scope {
 
     /// Whether the caller has no permission at all in the namespace.
     pub fn is_empty(&self) -> bool {
-        let nothing = Keys::Under(Vec::new());
+        let no_keys = Keys::WithPrefixes(Vec::new());
         self.0.as_ref().is_some_and(|rights| {
-            !rights.admin && rights.read == nothing && rights.write == nothing
+            !rights.admin && rights.read == no_keys && rights.write == no_keys
         })
     }
 }
@@ -299,13 +302,13 @@ impl Rights {
         }
         Err(Error::denied(format!(
             "{} may not {right} this key of the namespace {:?}",
-            self.who, self.namespace
+            self.user_name, self.namespace
         )))
     }
 
     fn refuse_range(&self, right: Right) -> Error {
         let hint = match self.keys(right) {
-            Some(Keys::Under(prefixes)) if !prefixes.is_empty() => {
+            Some(Keys::WithPrefixes(prefixes)) if !prefixes.is_empty() => {
                 let shown = prefixes
                     .iter()
                     .take(3)
@@ -317,7 +320,7 @@ impl Rights {
         };
         Error::denied(format!(
             "{} may not {right} all keys of this range of the namespace {:?}{hint}",
-            self.who, self.namespace
+            self.user_name, self.namespace
         ))
     }
 }
@@ -332,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn permissions_are_read_as_they_are_printed() {
+    fn permissions_round_trip_as_text() {
         for text in [
             "read",
             "write:orders",
@@ -384,18 +387,18 @@ mod tests {
     }
 
     #[test]
-    fn ranges_are_allowed_whole() {
+    fn a_range_must_be_allowed_entirely() {
         let some = scope(&["read:a/x"], "a");
-        let may = |scope: &Scope, start: &str, end: Option<&str>| {
+        let allows = |scope: &Scope, start: &str, end: Option<&str>| {
             let end = end.map(str::as_bytes);
             scope.need_range(Right::Read, start.as_bytes(), end).is_ok()
         };
-        assert!(may(&some, "x", Some("y")) && may(&some, "x1", Some("x2")));
-        assert!(may(&some, "z", Some("b")), "the range is empty");
-        assert!(!may(&some, "x", Some("y\0")) && !may(&some, "x", None));
-        assert!(!may(&some, "w", Some("y")) && !may(&some, "", None));
+        assert!(allows(&some, "x", Some("y")) && allows(&some, "x1", Some("x2")));
+        assert!(allows(&some, "z", Some("b")), "the range is empty");
+        assert!(!allows(&some, "x", Some("y\0")) && !allows(&some, "x", None));
+        assert!(!allows(&some, "w", Some("y")) && !allows(&some, "", None));
         let all = scope(&["read:a"], "a");
-        assert!(may(&all, "", None));
+        assert!(allows(&all, "", None));
         // The prefix 0xff has no upper bound.
         let last = scope(&["read:a/%FF"], "a");
         assert!(last.need_range(Right::Read, b"\xff", None).is_ok());

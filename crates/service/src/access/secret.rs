@@ -98,13 +98,17 @@ pub fn is_hash(text: &str) -> bool {
     }
 }
 
-/// Whether `password` matches the stored hash `kept`. CPU-intensive.
-pub fn matches(password: &[u8], kept: &str) -> bool {
-    if let Some(digits) = kept.strip_prefix(SHA256) {
+/// Whether `password` matches `stored_hash`. CPU-intensive.
+pub fn matches(password: &[u8], stored_hash: &str) -> bool {
+    if let Some(digits) = stored_hash.strip_prefix(SHA256) {
         return Digest::parse(digits).is_some_and(|digest| digest.is(&Digest::of(password)));
     }
-    let kept = PasswordHash::new(kept);
-    kept.is_ok_and(|kept| Argon2::default().verify_password(password, &kept).is_ok())
+    let stored_hash = PasswordHash::new(stored_hash);
+    stored_hash.is_ok_and(|stored_hash| {
+        Argon2::default()
+            .verify_password(password, &stored_hash)
+            .is_ok()
+    })
 }
 
 /// Whether `text` has the form of a token.
@@ -120,8 +124,10 @@ pub fn is_token(text: &[u8]) -> bool {
 /// # Errors
 /// The system's random number generator failed.
 pub fn reuse_or_hash(password: &[u8], existing: &[String]) -> Result<String> {
-    let found = existing.iter().find(|kept| matches(password, kept));
-    found.map_or_else(|| hash(password), |kept| Ok(kept.clone()))
+    let found = existing
+        .iter()
+        .find(|stored_hash| matches(password, stored_hash));
+    found.map_or_else(|| hash(password), |stored_hash| Ok(stored_hash.clone()))
 }
 
 /// Removes the value from a serde message such as `invalid type: string "x", expected a sequence`. In a user's record
@@ -157,25 +163,25 @@ impl Default for PasswordCache {
 }
 
 impl PasswordCache {
-    fn digest(&self, kept: &str, password: &[u8]) -> Digest {
+    fn digest(&self, stored_hash: &str, password: &[u8]) -> Digest {
         let mut hasher = Sha256::new();
         hasher.update(self.key);
-        hasher.update((kept.len() as u64).to_le_bytes());
-        hasher.update(kept);
+        hasher.update((stored_hash.len() as u64).to_le_bytes());
+        hasher.update(stored_hash);
         hasher.update(password);
         Digest(hasher.finalize().into())
     }
 
-    pub(crate) fn has(&self, kept: &str, password: &[u8]) -> bool {
-        let digest = self.digest(kept, password);
+    pub(crate) fn has(&self, stored_hash: &str, password: &[u8]) -> bool {
+        let digest = self.digest(stored_hash, password);
         self.known.lock().contains(&digest)
     }
 
-    pub(crate) fn note(&self, kept: &str, password: &[u8]) {
+    pub(crate) fn insert(&self, stored_hash: &str, password: &[u8]) {
         if self.key == [0; 32] {
             return;
         }
-        let digest = self.digest(kept, password);
+        let digest = self.digest(stored_hash, password);
         let mut known = self.known.lock();
         if known.len() >= MAX_VERIFIED {
             known.clear();
@@ -190,10 +196,14 @@ mod tests {
 
     #[test]
     fn passwords_are_verified_by_their_hashes() {
-        let kept = hash(b"correct horse").unwrap();
-        assert!(kept.starts_with("$argon2id$") && is_hash(&kept));
-        assert_ne!(kept, hash(b"correct horse").unwrap(), "the salt differs");
-        assert!(matches(b"correct horse", &kept) && !matches(b"correct hors", &kept));
+        let stored_hash = hash(b"correct horse").unwrap();
+        assert!(stored_hash.starts_with("$argon2id$") && is_hash(&stored_hash));
+        assert_ne!(
+            stored_hash,
+            hash(b"correct horse").unwrap(),
+            "the salt differs"
+        );
+        assert!(matches(b"correct horse", &stored_hash) && !matches(b"correct hors", &stored_hash));
         let sha = format!("sha256:{}", Digest::of(b"x"));
         assert!(is_hash(&sha) && matches(b"x", &sha) && !matches(b"y", &sha));
         for bad in [
@@ -209,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_differ_and_are_known_by_their_digests() {
+    fn tokens_are_unique_and_identified_by_digest() {
         let (one, two) = (new_token().unwrap(), new_token().unwrap());
         assert!(one.starts_with("firn_") && one.len() == 48 && one != two);
         let digest = Digest::of(one.as_bytes());
@@ -221,7 +231,7 @@ mod tests {
     #[test]
     fn verified_passwords_are_cached() {
         let verified = PasswordCache::default();
-        verified.note("hash", b"x");
+        verified.insert("hash", b"x");
         assert!(verified.has("hash", b"x"));
         assert!(
             !verified.has("hash", b"y")

@@ -116,12 +116,12 @@ pub struct UserSet {
 impl UserSet {
     /// Whether at least one user can log in and manage users.
     pub(crate) fn has_admin(&self) -> bool {
-        let may_all = Grant::everywhere(Right::Admin);
+        let global_admin = Grant::everywhere(Right::Admin);
         self.user.values().any(|user| {
             let roles = user.roles.iter().filter_map(|role| self.role.get(role));
-            let of_roles = roles.flat_map(|role| &role.grants);
-            let mut all = user.grants.iter().chain(&user.elsewhere).chain(of_roles);
-            user.can_log_in() && all.any(|grant| *grant == may_all)
+            let role_grants = roles.flat_map(|role| &role.grants);
+            let mut all = user.grants.iter().chain(&user.elsewhere).chain(role_grants);
+            user.can_log_in() && all.any(|grant| *grant == global_admin)
         })
     }
 
@@ -131,11 +131,11 @@ impl UserSet {
     /// A message that names the user and the problem.
     pub fn check(&self) -> Result<(), String> {
         for (name, user) in &self.user {
-            check_name(name).map_err(|what| format!("user {name:?}: {what}"))?;
+            check_name(name).map_err(|detail| format!("user {name:?}: {detail}"))?;
             if let Some(at) = user
                 .passwords
                 .iter()
-                .position(|kept| !secret::is_hash(kept))
+                .position(|stored_hash| !secret::is_hash(stored_hash))
             {
                 return Err(format!(
                     "user {name:?}: passwords[{at}] is not a password hash; create one with `firn user hash`"
@@ -144,7 +144,7 @@ impl UserSet {
             if let Some((label, _)) = user
                 .tokens
                 .iter()
-                .find(|(_, kept)| secret::Digest::parse(kept).is_none())
+                .find(|(_, stored_hash)| secret::Digest::parse(stored_hash).is_none())
             {
                 return Err(format!(
                     "user {name:?}: tokens.{label} is not the SHA-256 of a token; expected 64 hexadecimal digits"
@@ -200,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_keep_their_form() {
+    fn the_record_format_is_stable() {
         let grants = ["read:default/app:", "write:default/app:"];
         let user = User {
             tokens: [("ci".to_owned(), "00".repeat(32))].into(),

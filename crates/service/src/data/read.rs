@@ -222,7 +222,7 @@ impl Service {
         Ok(steps.with(db.scan(&namespace, options).map_err(read_error)?))
     }
 
-    /// Scans a range in the snapshot `then`.
+    /// Scans a range in the snapshot `snapshot`.
     ///
     /// # Errors
     /// As [`Service::iter_range`].
@@ -230,14 +230,14 @@ impl Service {
         &self,
         ns: &ScopedNamespace,
         options: ScanOptions,
-        then: &CollectionSnapshot,
+        snapshot: &CollectionSnapshot,
     ) -> Result<RangeIter<'static>> {
         let steps = RangeIter::of_own(Vec::new(), options.reverse, options.keys_only);
         if is_empty(&(options.start.clone(), options.end.clone())) {
             return Ok(steps);
         }
         need_bounds(ns, &options)?;
-        Ok(steps.with(then.scan_keys(options)?))
+        Ok(steps.with(snapshot.scan_keys(options)?))
     }
 }
 

@@ -424,10 +424,10 @@ impl Context {
     }
 
     /// Emits the `new` notification if `key` did not exist.
-    fn note_new(&mut self, key: &[u8]) -> CommandResult {
+    fn record_new(&mut self, key: &[u8]) -> CommandResult {
         let id = self.ns.id();
-        let is_it = |(ns, known, _): &&(u32, Vec<u8>, bool)| *ns == id && known == key;
-        let exists = match self.known_keys.iter().rfind(is_it) {
+        let is_match = |(ns, known, _): &&(u32, Vec<u8>, bool)| *ns == id && known == key;
+        let exists = match self.known_keys.iter().rfind(is_match) {
             Some((_, _, exists)) => *exists,
             None => self.read_selected(key)?.is_some(),
         };
@@ -457,7 +457,7 @@ impl Context {
             self.need_typed()?;
         }
         if self.notify_flags & notify::NEW != 0 {
-            self.note_new(key)?;
+            self.record_new(key)?;
         }
         let write = PendingWrite {
             value: Some(value.into()),

@@ -251,13 +251,13 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn the_checksum_is_that_of_redis() {
+    fn the_checksum_matches_redis() {
         assert_eq!(crc64(0, b"123456789"), 0xe9c6_d914_c4b8_d9ca);
     }
 
     #[test]
-    fn what_redis_7_dumps_is_read() {
-        let foot = |mut body: Vec<u8>| {
+    fn redis_7_payloads_are_decoded() {
+        let with_footer = |mut body: Vec<u8>| {
             body.extend_from_slice(&10_u16.to_le_bytes());
             let crc = crc64(0, &body);
             body.extend_from_slice(&crc.to_le_bytes());
@@ -270,7 +270,7 @@ mod tests {
             (b"\0\xc2\x00\x00\x01\x00", "65536"),
             (b"\0\xc3\x04\x0b\x01aa\xe0\x00", ""),
         ] {
-            let restored = restore(&foot(body.to_vec()), 1_000);
+            let restored = restore(&with_footer(body.to_vec()), 1_000);
             if value.is_empty() {
                 assert_eq!(restored, Err(BAD_DATA));
             } else {
@@ -278,7 +278,7 @@ mod tests {
             }
         }
         // The literal "aa", then a back-reference of nine bytes at distance one.
-        let packed = foot(b"\0\xc3\x06\x0b\x01aa\xe0\x00\x00".to_vec());
+        let packed = with_footer(b"\0\xc3\x06\x0b\x01aa\xe0\x00\x00".to_vec());
         assert_eq!(restore(&packed, 1_000), Ok(Object::String(vec![b'a'; 11])));
         assert_eq!(restore(&packed, 10), Err(BAD_DATA));
         assert_eq!(
@@ -290,13 +290,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_dumped_is_restored(value in proptest::collection::vec(any::<u8>(), 0..20_000)) {
+        fn dump_and_restore_round_trip(value in proptest::collection::vec(any::<u8>(), 0..20_000)) {
             let object = Object::String(value);
             prop_assert_eq!(restore(&append_footer(object.encode()), 20_000), Ok(object));
         }
 
         #[test]
-        fn any_bytes_are_taken(mut body in proptest::collection::vec(any::<u8>(), 0..60)) {
+        fn arbitrary_bytes_do_not_panic(mut body in proptest::collection::vec(any::<u8>(), 0..60)) {
             body.extend_from_slice(&crc64(0, &body).to_le_bytes());
             let _ = restore(&body, 1_000);
         }

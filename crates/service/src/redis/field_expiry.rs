@@ -25,7 +25,7 @@ const HASHES_PER_TXN: usize = 200;
 const MAX_CLOCK_SKEW_MS: u64 = 1_000;
 
 /// The expired fields of one namespace.
-struct Due {
+struct ExpiredFields {
     rows: ScopedNamespace,
     namespace: String,
     /// Keys of the index entries.
@@ -79,7 +79,7 @@ impl Core {
         Ok(is_full)
     }
 
-    fn due(&self) -> Result<Vec<Due>> {
+    fn due(&self) -> Result<Vec<ExpiredFields>> {
         let (start, end) = ttl_index::before(self.time_ms().saturating_sub(MAX_CLOCK_SKEW_MS));
         let db = self.engine();
         let (namespaces, mut all) = (db.namespaces(), Vec::new());
@@ -106,7 +106,7 @@ impl Core {
             if !keys.is_empty() {
                 let namespace = rows.clone();
                 let scope = Scope::EVERYTHING;
-                all.push(Due {
+                all.push(ExpiredFields {
                     rows: ScopedNamespace { namespace, scope },
                     namespace: owner.name().to_owned(),
                     keys,

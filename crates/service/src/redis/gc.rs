@@ -39,7 +39,7 @@ impl Core {
         if !self.inner.store.is_leader() {
             return Ok(0);
         }
-        let mut swept = 0;
+        let mut collected = 0;
         let all = self.engine().namespaces();
         for rows in &all {
             let Some(id) = namespace_of_rows(rows.name()) else {
@@ -51,16 +51,18 @@ impl Core {
             };
             let owner = all.iter().find(|ns| ns.id() == NamespaceId(id));
             match owner {
-                Some(owner) => swept += self.sweep_one(&scoped(owner), &scoped(rows))?,
+                Some(owner) => {
+                    collected += self.collect_namespace(&scoped(owner), &scoped(rows))?
+                }
                 None => self.drop_rows(rows.name())?,
             }
         }
-        Ok(swept)
+        Ok(collected)
     }
 
-    fn sweep_one(&self, owner: &ScopedNamespace, rows: &ScopedNamespace) -> Result<usize> {
+    fn collect_namespace(&self, owner: &ScopedNamespace, rows: &ScopedNamespace) -> Result<usize> {
         // Start after the TTL index, whose keys begin with `00 00`.
-        let (mut swept, mut from) = (0, vec![0, 1]);
+        let (mut collected, mut from) = (0, vec![0, 1]);
         loop {
             let (mut batch, mut found) = (Batch::default(), 0);
             let db = self.engine();
@@ -116,7 +118,7 @@ impl Core {
                     .wait()?
                     .commit
                 {
-                    Ok(_) => swept += found,
+                    Ok(_) => collected += found,
                     // One of the keys was written since the snapshot. The next pass retries.
                     Err(error) => {
                         tracing::debug!(%error, "garbage collection of subkeys was postponed")
@@ -124,7 +126,7 @@ impl Core {
                 }
             }
             if is_end {
-                return Ok(swept);
+                return Ok(collected);
             }
         }
     }

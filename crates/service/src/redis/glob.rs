@@ -35,8 +35,8 @@ impl<'a> Matcher<'a> {
     /// Whether the whole of `text` matches. Fails if the pattern takes too many steps.
     pub(crate) fn matches(&mut self, text: &[u8]) -> Result<bool, CommandError> {
         let early = text.len().min(SHORT_TEXT_BYTES);
-        let earned = (early + 1) * STEPS_PER_BYTE + (text.len() - early) * STEPS_PER_LATE_BYTE;
-        self.steps_left = self.steps_left.saturating_add(earned);
+        let step_budget = (early + 1) * STEPS_PER_BYTE + (text.len() - early) * STEPS_PER_LATE_BYTE;
+        self.steps_left = self.steps_left.saturating_add(step_budget);
         matches_within(self.pattern, text, &mut self.steps_left).ok_or(command_error(
             "ERR the pattern needs more than 256 steps for each byte that it is matched against: use a shorter pattern",
         ))
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_a_limit_to_stars() {
+    fn the_number_of_stars_is_limited() {
         let matches_with = |stars: usize| matches("*?".repeat(stars).as_bytes(), &[b'a'; 5_000]);
         assert!(matches_with(MAX_STARS) && !matches_with(MAX_STARS + 1));
     }
@@ -211,18 +211,18 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_matches_begins_with_the_prefix(pattern in "[ab*?\\\\\\[\\]^-]{0,8}", text in "[ab*\\]]{0,8}") {
+        fn every_match_starts_with_the_literal_prefix(pattern in "[ab*?\\\\\\[\\]^-]{0,8}", text in "[ab*\\]]{0,8}") {
             let (pattern, text) = (pattern.as_bytes(), text.as_bytes());
-            let (prefix, whole) = literal_prefix(pattern);
+            let (prefix, is_literal) = literal_prefix(pattern);
             if matches(pattern, text) {
                 prop_assert!(text.starts_with(&prefix));
             } else {
-                prop_assert!(!whole || !text.starts_with(&prefix));
+                prop_assert!(!is_literal || !text.starts_with(&prefix));
             }
         }
 
         #[test]
-        fn any_bytes_are_taken(
+        fn arbitrary_bytes_do_not_panic(
             pattern in proptest::collection::vec(any::<u8>(), 0..30),
             text in proptest::collection::vec(any::<u8>(), 0..30),
         ) {

@@ -44,16 +44,16 @@ impl Parsed {
             return Some(Self::Infinite);
         }
         let mut digits = Big::default();
-        let (mut scale, mut any, mut behind_point) = (0_i64, false, false);
+        let (mut scale, mut any, mut after_point) = (0_i64, false, false);
         let mut at = 0;
         while let Some(&byte) = rest.get(at) {
             match byte {
                 b'0'..=b'9' => {
                     digits.multiply_add(10, u32::from(byte - b'0'));
                     any = true;
-                    scale -= i64::from(behind_point);
+                    scale -= i64::from(after_point);
                 }
-                b'.' if !behind_point => behind_point = true,
+                b'.' if !after_point => after_point = true,
                 _ => break,
             }
             at += 1;
@@ -194,11 +194,11 @@ impl Float {
             }
             scaled.decimal()
         };
-        let behind = DIGITS as usize;
-        if digits.len() <= behind {
-            digits = "0".repeat(behind + 1 - digits.len()) + &digits;
+        let fraction_digits = DIGITS as usize;
+        if digits.len() <= fraction_digits {
+            digits = "0".repeat(fraction_digits + 1 - digits.len()) + &digits;
         }
-        digits.insert(digits.len() - behind, '.');
+        digits.insert(digits.len() - fraction_digits, '.');
         let text = digits.trim_end_matches('0').trim_end_matches('.');
         if self.negative && text != "0" {
             format!("-{text}")
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn sums_look_as_in_redis() {
+    fn sums_are_formatted_as_in_redis() {
         for (a, b, expected) in [
             ("0.1", "0.2", "0.3"),
             ("10.50", "0.1", "10.6"),
@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_number_is_refused() {
+    fn invalid_numbers_are_refused() {
         for text in [
             "", "-", ".", "1e", "1e+", "e1", " 1", "1 ", "0x10", "nan", "1.2.3", "1e99999",
         ] {
@@ -419,21 +419,21 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whole_numbers_are_exact(a in any::<i64>(), b in any::<i64>()) {
+        fn integers_are_exact(a in any::<i64>(), b in any::<i64>()) {
             let whole = i128::from(a) + i128::from(b);
             prop_assume!(whole.unsigned_abs() < 1 << 64);
             prop_assert_eq!(sum(&a.to_string(), &b.to_string()), whole.to_string());
         }
 
         #[test]
-        fn doubles_are_read_and_printed_closely(value in -1e15..1e15_f64) {
+        fn doubles_round_trip_approximately(value in -1e15..1e15_f64) {
             let printed = read(&format!("{value:e}")).print();
             let back: f64 = printed.parse().unwrap();
             prop_assert!((back - value).abs() <= value.abs() * 1e-15 + 1e-17, "{} {}", value, printed);
         }
 
         #[test]
-        fn any_bytes_are_taken(text in "[0-9.eE+-]{0,20}") {
+        fn arbitrary_bytes_do_not_panic(text in "[0-9.eE+-]{0,20}") {
             if let Some(Parsed::Finite(float)) = Parsed::read(text.as_bytes()) {
                 let _ = float.print();
             }

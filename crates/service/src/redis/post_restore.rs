@@ -85,8 +85,8 @@ impl Core {
             let mut fields = BTreeMap::<_, Vec<_>>::new();
             let mut count = 0;
             loop {
-                let is_more = scan.next()?;
-                if is_more
+                let has_more = scan.next()?;
+                if has_more
                     && let Some(at_ms) = ttl_index::expiry_ms(scan.key())
                     && let Some((key, field)) = ttl_index::read(scan.key(), scan.value())
                 {
@@ -94,12 +94,12 @@ impl Core {
                     same.push(field.to_vec());
                     count += 1;
                 }
-                if count == BATCH_SIZE || !is_more {
+                if count == BATCH_SIZE || !has_more {
                     self.extend_expiry(owner.name(), std::mem::take(&mut fields), by_ms)
                         .await?;
                     count = 0;
                 }
-                if !is_more {
+                if !has_more {
                     break;
                 }
             }
@@ -130,8 +130,8 @@ impl Core {
                 _ => [].iter(),
             };
             let wanted = i64::try_from(at_ms).unwrap_or(i64::MAX);
-            let is_at = |time: Option<&Reply>| time == Some(&Reply::Integer(wanted));
-            fields.retain(|_| is_at(found.next()));
+            let has_expiry = |time: Option<&Reply>| time == Some(&Reply::Integer(wanted));
+            fields.retain(|_| has_expiry(found.next()));
             if fields.is_empty() {
                 continue;
             }

@@ -68,9 +68,9 @@ impl ReplyStream {
         if self.sent == 0 {
             return true;
         }
-        let is_whole = self.is_complete && out.bytes.len() == self.sent;
+        let is_fully_sent = self.is_complete && out.bytes.len() == self.sent;
         out.bytes.clear();
-        is_whole
+        is_fully_sent
     }
 }
 
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn each_type_has_its_form_in_both_protocols() {
+    fn each_type_is_encoded_in_resp2_and_resp3() {
         let same = |write: &dyn Fn(&mut ReplyBuffer), text: &str| {
             assert_eq!(both(write), (text.to_owned(), text.to_owned()));
         };

@@ -156,7 +156,7 @@ pub struct Command<R> {
     /// The execution mode.
     pub how: ExecMode,
     /// What the command reveals about existing values, if it writes.
-    pub tells: KeyAccess,
+    pub key_access: KeyAccess,
     /// First and last key, and the step between keys.
     pub keys: (i64, i64, i64),
     /// The group of Redis's documentation.
@@ -187,7 +187,7 @@ impl<R> Command<R> {
             arity: self.arity,
             flags: self.flags,
             how: self.how,
-            tells: self.tells,
+            key_access: self.key_access,
             keys: self.keys,
             group: self.group,
             since: self.since,
@@ -215,9 +215,9 @@ impl<R> Command<R> {
 
     /// Whether the command reveals the value of every key that it accesses. If so, `write` alone is not enough.
     pub fn shows_values(&self, args: Args<'_>) -> bool {
-        match self.tells {
+        match self.key_access {
             KeyAccess::Values => true,
-            KeyAccess::ValuesIfRequested => self.asks(args),
+            KeyAccess::ValuesIfRequested => self.requests_old_value(args),
             // These reveal only their source keys, which `uses` covers.
             KeyAccess::Moves | KeyAccess::Copies | KeyAccess::Gathers => false,
             KeyAccess::Nothing => !self.flags.writes,
@@ -225,11 +225,11 @@ impl<R> Command<R> {
     }
 
     /// The permissions required on the first key, and on the other keys.
-    fn rights(&self, is_asked: bool) -> [&'static [Right]; 2] {
-        match self.tells {
+    fn rights(&self, reveals_old_value: bool) -> [&'static [Right]; 2] {
+        match self.key_access {
             _ if !self.flags.writes => [READ; 2],
             KeyAccess::Values => [READ_AND_WRITE; 2],
-            KeyAccess::ValuesIfRequested if is_asked => [READ_AND_WRITE; 2],
+            KeyAccess::ValuesIfRequested if reveals_old_value => [READ_AND_WRITE; 2],
             KeyAccess::Nothing | KeyAccess::ValuesIfRequested => [WRITE; 2],
             KeyAccess::Moves => [READ_AND_WRITE, WRITE],
             KeyAccess::Copies => [READ, WRITE],
@@ -239,12 +239,13 @@ impl<R> Command<R> {
 
     /// The keys of the selected database in `args`, paired with each permission that they require.
     pub fn uses<'a>(&self, args: Args<'a>) -> impl Iterator<Item = (Right, &'a [u8])> + use<'a, R> {
-        let [first, others] =
-            self.rights(self.tells == KeyAccess::ValuesIfRequested && self.asks(args));
+        let [first, others] = self.rights(
+            self.key_access == KeyAccess::ValuesIfRequested && self.requests_old_value(args),
+        );
         let is_db = |arg: &[u8]| arg.eq_ignore_ascii_case(b"db");
-        let goes_elsewhere = self.name == "copy" && args.from(3).iter().any(is_db);
+        let targets_other_db = self.name == "copy" && args.from(3).iter().any(is_db);
         let keys = self.key_positions(args).enumerate();
-        let keys = keys.take(if goes_elsewhere { 1 } else { usize::MAX });
+        let keys = keys.take(if targets_other_db { 1 } else { usize::MAX });
         keys.flat_map(move |(nth, at)| {
             let rights = if nth == 0 { first } else { others };
             rights.iter().map(move |right| (*right, args.get(at)))
@@ -254,20 +255,23 @@ impl<R> Command<R> {
     /// Fast path of `uses` for the common case that the first argument is the only key.
     #[inline]
     pub(crate) fn rights_on_one(&self, args: Args<'_>) -> Option<&'static [Right]> {
-        let is_one = self.keys == (1, 1, 1) && self.tells != KeyAccess::Copies;
-        is_one
-            .then(|| self.rights(self.tells == KeyAccess::ValuesIfRequested && self.asks(args))[0])
+        let is_single_key = self.keys == (1, 1, 1) && self.key_access != KeyAccess::Copies;
+        is_single_key.then(|| {
+            self.rights(
+                self.key_access == KeyAccess::ValuesIfRequested && self.requests_old_value(args),
+            )[0]
+        })
     }
 
     /// Whether an option in `args` reveals the old value.
-    fn asks(&self, args: Args<'_>) -> bool {
+    fn requests_old_value(&self, args: Args<'_>) -> bool {
         // Options follow the key, or the key and the value.
         let options = args.from(if self.name == "zadd" { 2 } else { 3 });
-        let is_asking = |arg: &[u8]| {
+        let is_revealing_option = |arg: &[u8]| {
             let mut options = REVEALING_OPTIONS.iter();
             options.any(|option| arg.eq_ignore_ascii_case(option.as_bytes()))
         };
-        options.iter().any(is_asking)
+        options.iter().any(is_revealing_option)
     }
 
     /// Whether the command belongs to an ACL category.
@@ -339,7 +343,7 @@ impl<R> Command<R> {
 
     /// The permission that the command requires, as enforced and documented.
     pub fn need(&self) -> Requirement {
-        let walks = matches!(self.how, ExecMode::BlockingPool | ExecMode::RangeWrite);
+        let uses_blocking_pool = matches!(self.how, ExecMode::BlockingPool | ExecMode::RangeWrite);
         let has_keys = self.keys.0 > 0;
         match self.rights(false) {
             _ if self.flags.is_open => Requirement::Open,
@@ -349,13 +353,13 @@ impl<R> Command<R> {
                 true => Requirement::Range(Right::Write),
                 false => Requirement::Authenticated,
             },
-            _ if has_keys && self.tells == KeyAccess::ValuesIfRequested => {
+            _ if has_keys && self.key_access == KeyAccess::ValuesIfRequested => {
                 Requirement::KeysReadIfRequested
             }
             [first, others] if has_keys && first == others => Requirement::Keys(first),
             [first, second] if has_keys => Requirement::Pair(first, second),
-            _ if walks && self.flags.writes => Requirement::Range(Right::Write),
-            _ if walks && self.is("readonly") => Requirement::Range(Right::Read),
+            _ if uses_blocking_pool && self.flags.writes => Requirement::Range(Right::Write),
+            _ if uses_blocking_pool && self.is("readonly") => Requirement::Range(Right::Read),
             _ => Requirement::Authenticated,
         }
     }
@@ -489,11 +493,11 @@ impl<R> Table<R> {
 
     /// The row of a subcommand.
     pub fn find_sub(&self, container: &str, name: &[u8]) -> Option<u16> {
-        let mut whole = Vec::with_capacity(container.len() + 1 + name.len().min(32));
-        whole.extend_from_slice(container.as_bytes());
-        whole.push(b'|');
-        whole.extend_from_slice(name.get(..32).unwrap_or(name));
-        self.find(&whole)
+        let mut full_name = Vec::with_capacity(container.len() + 1 + name.len().min(32));
+        full_name.extend_from_slice(container.as_bytes());
+        full_name.push(b'|');
+        full_name.extend_from_slice(name.get(..32).unwrap_or(name));
+        self.find(&full_name)
     }
 
     /// Finds the row of the command or subcommand that `args` invoke.

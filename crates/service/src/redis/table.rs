@@ -22,13 +22,13 @@ use crate::redis::spec::{Command, DataCommand, DataHandler, ExecMode, Flags, Key
 
 // Wraps every handler in the permission check of its keys.
 macro_rules! commands {
-    ($($name:literal $arity:literal $flags:literal $how:ident $($tells:ident)?
+    ($($name:literal $arity:literal $flags:literal $how:ident $($key_access:ident)?
        ($first:literal $last:literal $step:literal)
        $group:literal $since:literal $syntax:literal $summary:literal $run:path;)*) => {
         static ROWS: &[DataCommand] = &[$({
             const ROW: &Command<()> = &Command {
                 name: $name, arity: $arity, flags: Flags::of($flags), how: ExecMode::$how,
-                tells: [$(KeyAccess::$tells,)? KeyAccess::Nothing][0],
+                key_access: [$(KeyAccess::$key_access,)? KeyAccess::Nothing][0],
                 keys: ($first, $last, $step), group: $group, since: $since, syntax: $syntax,
                 summary: $summary, run: (),
             };
@@ -45,8 +45,8 @@ macro_rules! commands {
 #[inline]
 fn need_keys(command: &Command<()>, context: &Context, args: Args<'_>) -> CommandResult {
     // The store checks reads itself, except those served from a transaction's write set.
-    let is_asked_below = command.how == ExecMode::Read && context.write_set.is_none();
-    if is_asked_below || !context.ns.is_limited() {
+    let is_checked_by_read = command.how == ExecMode::Read && context.write_set.is_none();
+    if is_checked_by_read || !context.ns.is_limited() {
         return Ok(());
     }
     if let Some(rights) = command.rights_on_one(args) {

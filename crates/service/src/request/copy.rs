@@ -29,7 +29,7 @@ impl Service {
     ///
     /// # Errors
     /// Permission denied, I/O.
-    pub async fn copy(&self) -> Result<CopyReply> {
+    pub async fn create_temp_checkpoint(&self) -> Result<CopyReply> {
         self.caller().require_global(Right::Admin)?;
         let service = self.clone();
         self.blocking(move || {
@@ -75,7 +75,7 @@ impl Service {
     ///
     /// # Errors
     /// Permission denied; unknown checkpoint or file; invalid range; I/O.
-    pub async fn copied(
+    pub async fn temp_checkpoint_file(
         &self,
         name: &str,
         file: &str,

@@ -15,7 +15,7 @@ use std::time::Duration;
 use firn_api::code::Code;
 
 use crate::access::credential::Credential;
-use crate::access::queues::Turn;
+use crate::access::queues::QueuePermit;
 use crate::access::rate_limit::Client;
 use crate::access::user::check_name;
 use crate::access::{ADMIN, Caller, Credentials, DEFAULT_USER, secret};
@@ -82,7 +82,7 @@ impl Core {
             }
             return Ok(caller);
         }
-        let begun = self.clock().monotonic();
+        let started_at = self.clock().monotonic();
         self.refresh_for_login().await;
         let caller = match (without_hashing(), &attempt) {
             (None, Some(attempt)) => self.by_password(attempt).await?,
@@ -104,17 +104,17 @@ impl Core {
         tracing::warn!(target: "audit", %from, user, "login refused");
         // Tokens cannot be guessed.
         if attempt.is_some() && !pause.is_zero() {
-            tokio::time::sleep(pause.saturating_sub(now.saturating_sub(begun))).await;
+            tokio::time::sleep(pause.saturating_sub(now.saturating_sub(started_at))).await;
         }
         Err(wrong())
     }
 
     /// Picks up a user that was just created on another node. All logins together use one blocking thread for this.
     async fn refresh_for_login(&self) {
-        let turn = self.access().refresh_queue.enter(()).await;
+        let permit = self.access().refresh_queue.enter(()).await;
         let core = self.clone();
         let refresh = move || {
-            let _turn = turn;
+            let _turn = permit;
             core.refresh_access()
         };
         // After an error the users that were loaded last stay in force.
@@ -135,7 +135,7 @@ impl Core {
     fn by_cached_password(&self, attempt: &Attempt) -> Option<Caller> {
         let (access, user) = (self.access(), &attempt.user);
         let directory = access.directory();
-        let mut hashes = directory.book.user.get(user)?.passwords.iter();
+        let mut hashes = directory.user_set.user.get(user)?.passwords.iter();
         let is_cached = |hash: &&String| {
             let key = attempt.cache_key(hash);
             access.verified.has(&key, &attempt.password)
@@ -146,7 +146,11 @@ impl Core {
     /// The stored password hashes of an enabled user.
     fn hashes_of(&self, user: &str) -> Vec<String> {
         let directory = self.access().directory();
-        let user = directory.book.user.get(user).filter(|user| user.enabled);
+        let user = directory
+            .user_set
+            .user
+            .get(user)
+            .filter(|user| user.enabled);
         user.map_or_else(Vec::new, |user| user.passwords.clone())
     }
 
@@ -162,42 +166,42 @@ impl Core {
         if was_rejected() {
             return Ok(None);
         }
-        let turn = self.wait_for_turn(attempt).await?;
+        let permit = self.wait_for_turn(attempt).await?;
         // The connections of a pool present the same password at the same time.
         let cached = self.by_cached_password(attempt);
         if cached.is_some() || was_rejected() {
             return Ok(cached);
         }
-        let pause = self.pause_of_name(attempt);
+        let pause = self.backoff_for_user(attempt);
         if !pause.is_zero() {
             tokio::time::sleep(pause).await;
         }
         // A separate task holds the permits and counts the failure, even if the client cancels its request.
         let (core, attempt) = (self.clone(), attempt.clone());
         let check = tokio::spawn(async move {
-            let _turn = turn;
+            let _turn = permit;
             core.check_password(&attempt).await
         });
         check.await.map_err(|_| Error::shutting_down())?
     }
 
-    fn pause_of_name(&self, attempt: &Attempt) -> Duration {
+    fn backoff_for_user(&self, attempt: &Attempt) -> Duration {
         let now = self.clock().monotonic();
         self.access().failures.backoff(&[&attempt.identity()], now)
     }
 
-    async fn wait_for_turn(&self, attempt: &Attempt) -> Result<Turn<(Client, String)>> {
+    async fn wait_for_turn(&self, attempt: &Attempt) -> Result<QueuePermit<(Client, String)>> {
         let key = (attempt.from.clone(), attempt.user.clone());
-        let mut turn = pin!(self.access().name_queues.enter(key));
+        let mut permit = pin!(self.access().name_queues.enter(key));
         loop {
             tokio::select! {
                 biased;
-                turn = &mut turn => return Ok(turn),
+                permit = &mut permit => return Ok(permit),
                 () = self.draining() => return Err(Error::shutting_down()),
                 () = tokio::time::sleep(QUEUE_TIMEOUT) => {}
             }
             // Without failures the server is only busy, and the login goes on waiting.
-            if !self.pause_of_name(attempt).is_zero() {
+            if !self.backoff_for_user(attempt).is_zero() {
                 let detail = "too many failed logins with this user name from this address; the password was not \
                               checked: try again later, or use a token";
                 return Err(Error {
@@ -221,13 +225,13 @@ impl Core {
         };
         let Some(hash) = matching else {
             let key = attempt.cache_key(&hashes.join(" "));
-            access.rejected.note(&key, password);
+            access.rejected.insert(&key, password);
             let now = self.clock().monotonic();
             access.failures.record(&[&attempt.identity()], now);
             return Ok(None);
         };
-        access.verified.note(&hash, password);
-        access.verified.note(&attempt.cache_key(&hash), password);
+        access.verified.insert(&hash, password);
+        access.verified.insert(&attempt.cache_key(&hash), password);
         // `None` if the password was removed in the meantime.
         let credential = Credential::Password(&hash);
         Ok(access.directory().log_in(&attempt.user, credential))
@@ -268,11 +272,11 @@ impl Core {
             hashes.push(UNMATCHABLE_HASH.to_owned());
         }
         hashes.into_iter().find(|hash| {
-            let begun = self.clock().monotonic();
+            let started_at = self.clock().monotonic();
             let matches = secret::matches(password, hash);
             if hash.starts_with("$argon2") {
-                let took = self.clock().monotonic().saturating_sub(begun);
-                let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+                let elapsed = self.clock().monotonic().saturating_sub(started_at);
+                let micros = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
                 let measured = &self.access().hashing_micros;
                 measured.store(micros.max(1), Ordering::Relaxed);
             }

@@ -34,7 +34,7 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Whether users and roles were reloaded.
-type IsNew = bool;
+type WasReloaded = bool;
 
 impl Core {
     /// Waits until the users are loaded. A new cluster node must first replicate them.
@@ -42,9 +42,11 @@ impl Core {
     /// # Errors
     /// The wait timed out, or the server is shutting down.
     pub async fn wait_for_users(&self) -> Result<()> {
-        let begun = self.clock().monotonic();
+        let started_at = self.clock().monotonic();
         while !self.access().is_loaded() {
-            if self.clock().monotonic().saturating_sub(begun) > LOAD_TIMEOUT || self.is_draining() {
+            if self.clock().monotonic().saturating_sub(started_at) > LOAD_TIMEOUT
+                || self.is_draining()
+            {
                 let detail = "this node has not loaded its users yet; retry when it has caught up";
                 return Err(Error {
                     retry_after_ms: Some(1_000),
@@ -65,7 +67,7 @@ impl Core {
             Err(error) => return Err(read_error(error)),
         };
         let changed = db.get_entry(&namespace, CHANGED).map_err(read_error)?;
-        let (mut book, mut markers) = (UserSet::default(), Markers::new());
+        let (mut user_set, mut markers) = (UserSet::default(), Markers::new());
         let mut scan = db
             .scan(&namespace, ScanOptions::default())
             .map_err(read_error)?;
@@ -76,7 +78,7 @@ impl Core {
             };
             if let Some(name) = key.strip_prefix(USER) {
                 match decode::<User>(scan.value()) {
-                    Ok(user) => drop(book.user.insert(name.to_owned(), user)),
+                    Ok(user) => drop(user_set.user.insert(name.to_owned(), user)),
                     Err(detail) => {
                         broken(detail);
                         // Keep a disabled user, because an empty list of users would turn authentication off.
@@ -85,26 +87,30 @@ impl Core {
                             enabled,
                             ..User::default()
                         };
-                        book.user.insert(name.to_owned(), user);
+                        user_set.user.insert(name.to_owned(), user);
                     }
                 }
             } else if let Some(name) = key.strip_prefix(ROLE) {
                 match decode::<Role>(scan.value()) {
-                    Ok(role) => drop(book.role.insert(name.to_owned(), role)),
+                    Ok(role) => drop(user_set.role.insert(name.to_owned(), role)),
                     Err(detail) => broken(detail),
                 }
             } else if key.starts_with(MARKER_PREFIX) {
                 markers.insert(key, scan.version().0);
             }
         }
-        Ok((changed.map_or(0, |entry| entry.version.0), book, markers))
+        Ok((
+            changed.map_or(0, |entry| entry.version.0),
+            user_set,
+            markers,
+        ))
     }
 
     /// Reloads users and roles if they have changed. Blocks.
     ///
     /// # Errors
     /// Corruption, I/O. The previous users stay in effect.
-    pub fn refresh_access(&self) -> Result<IsNew> {
+    pub fn refresh_access(&self) -> Result<WasReloaded> {
         let access = self.access();
         if access.is_from_file() {
             return Ok(false);
@@ -125,8 +131,8 @@ impl Core {
         if now == access.loaded.load(Ordering::Acquire) {
             return Ok(false);
         }
-        let (version, book, markers) = self.stored_users()?;
-        access.set_with_markers(book, &markers);
+        let (version, user_set, markers) = self.stored_users()?;
+        access.set_with_markers(user_set, &markers);
         access.loaded.store(version, Ordering::Release);
         Ok(true)
     }
@@ -141,7 +147,7 @@ impl Service {
         self.caller().require_global(Right::Admin)?;
         let access = self.access();
         if access.is_from_file() {
-            return Ok(access.directory().book.clone());
+            return Ok(access.directory().user_set.clone());
         }
         self.inner
             .store
@@ -161,31 +167,32 @@ impl Service {
         name: &str,
         change: impl FnMut(Option<User>) -> Result<Option<User>> + Send + 'static,
     ) -> Result<bool> {
-        check_name(name).map_err(|what| Error::invalid(format!("user {name:?}: {what}")))?;
+        check_name(name).map_err(|reason| Error::invalid(format!("user {name:?}: {reason}")))?;
         if name == ADMIN {
             let detail = "the name admin is reserved for the file admin-secret in the data directory; choose \
                           another name";
             return Err(Error::invalid(detail));
         }
         let (mut change, service, own_name) = (change, self.clone(), name.to_owned());
-        let change = move |before: Option<User>, mut book: UserSet| {
-            let had = before
+        let change = move |before: Option<User>, mut user_set: UserSet| {
+            let previous = before
                 .as_ref()
                 .map_or_else(Vec::new, |user| user.roles.clone());
             let after = change(before)?;
             match &after {
                 Some(user) => {
-                    let is_missing =
-                        |role: &&String| !book.role.contains_key(*role) && !had.contains(role);
+                    let is_missing = |role: &&String| {
+                        !user_set.role.contains_key(*role) && !previous.contains(role)
+                    };
                     if let Some(role) = user.roles.iter().find(is_missing) {
                         let detail = format!("there is no role {role:?}; create it first");
                         return Err(Error::invalid(detail));
                     }
-                    book.user.insert(own_name.clone(), user.clone());
+                    user_set.user.insert(own_name.clone(), user.clone());
                 }
-                None => drop(book.user.remove(&own_name)),
+                None => drop(user_set.user.remove(&own_name)),
             }
-            service.need_admin_in(&book)?;
+            service.need_admin_in(&user_set)?;
             Ok(after)
         };
         let own_name = name.to_owned();
@@ -203,15 +210,15 @@ impl Service {
         name: &str,
         change: impl FnMut(Option<Role>) -> Result<Option<Role>> + Send + 'static,
     ) -> Result<bool> {
-        check_name(name).map_err(|what| Error::invalid(format!("role {name:?}: {what}")))?;
+        check_name(name).map_err(|reason| Error::invalid(format!("role {name:?}: {reason}")))?;
         let (mut change, service, own_name) = (change, self.clone(), name.to_owned());
-        let change = move |before, mut book: UserSet| {
+        let change = move |before, mut user_set: UserSet| {
             let after = change(before)?;
             match &after {
-                Some(role) => drop(book.role.insert(own_name.clone(), role.clone())),
-                None => drop(book.role.remove(&own_name)),
+                Some(role) => drop(user_set.role.insert(own_name.clone(), role.clone())),
+                None => drop(user_set.role.remove(&own_name)),
             }
-            service.need_admin_in(&book)?;
+            service.need_admin_in(&user_set)?;
             Ok(after)
         };
         self.change_record(&format!("{ROLE}{name}"), |_| BTreeSet::new(), change)
@@ -219,17 +226,17 @@ impl Service {
     }
 
     /// Rejects a set of users in which none could manage users.
-    fn need_admin_in(&self, book: &UserSet) -> Result<()> {
+    fn need_admin_in(&self, user_set: &UserSet) -> Result<()> {
         let access = self.access();
-        if book.user.is_empty() || access.has_administrator() || book.has_admin() {
+        if user_set.user.is_empty() || access.has_administrator() || user_set.has_admin() {
             return Ok(());
         }
-        let when = match access.is_on() {
+        let hint = match access.is_on() {
             false => "the first user turns on authentication, and no user could then manage users",
             true => "this change would leave no user who can manage users",
         };
         Err(Error::invalid(format!(
-            "{when}: first create a user with the admin permission and a password or token, or start the server with \
+            "{hint}: first create a user with the admin permission and a password or token, or start the server with \
              --access-control, which creates an administrator"
         )))
     }
@@ -256,7 +263,7 @@ impl Service {
         let body = move |batch: &mut Batch| {
             let key = own_key.as_bytes();
             // The change is validated against all users and roles, and every change rewrites this entry.
-            let (version, book, _) = core.stored_users()?;
+            let (version, user_set, _) = core.stored_users()?;
             let unchanged = match version {
                 0 => Condition::Absent,
                 version => Condition::VersionEquals(SeqNo(version)),
@@ -272,7 +279,7 @@ impl Service {
                 before.is_some(),
                 before.as_ref().map(&markers).unwrap_or_default(),
             );
-            let after = change(before, book)?;
+            let after = change(before, user_set)?;
             let new_markers = after.as_ref().map(&markers).unwrap_or_default();
             match &after {
                 Some(record) => batch.put(&users, key, &encode(record), None)?,

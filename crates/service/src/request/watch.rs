@@ -233,7 +233,7 @@ pub async fn stream_changes<S: StreamEncoder>(
     loop {
         let last_poll = Instant::now();
         // The semaphore is never closed.
-        let turn = core.inner.watches.polling.acquire().await;
+        let permit = core.inner.watches.polling.acquire().await;
         let filling = core.run_blocking(move || {
             let outcome = feed.fill(CHUNK_BYTES);
             (feed, outcome)
@@ -242,7 +242,7 @@ pub async fn stream_changes<S: StreamEncoder>(
         let Some((back, outcome)) = filling.await else {
             return;
         };
-        drop(turn);
+        drop(permit);
         feed = back;
         let (caught_up, ended) = match outcome {
             Ok(caught_up) if core.is_draining() && !caught_up => {

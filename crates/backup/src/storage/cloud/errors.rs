@@ -148,7 +148,7 @@ impl ErrorContext {
             };
         }
         match chain(error).find_map(|error| error.downcast_ref::<TransportError>()) {
-            Some(failure) if failure.is_trust => Error::Usage(format!(
+            Some(failure) if failure.is_tls_error => Error::Usage(format!(
                 "{address}: {failure}: if the server's certificate is from a private CA, set SSL_CERT_FILE to the \
                  CA's certificate; a server without TLS needs http:// in its endpoint"
             )),

@@ -29,7 +29,7 @@ const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) struct TransportError {
     text: String,
     /// The server's certificate is not trusted, or the server does not use TLS.
-    pub(super) is_trust: bool,
+    pub(super) is_tls_error: bool,
 }
 
 impl fmt::Display for TransportError {
@@ -55,14 +55,14 @@ impl TransportError {
         }
         Self {
             text,
-            is_trust: is_connect && firn_connect::tls::cause(error).is_some(),
+            is_tls_error: is_connect && firn_connect::tls::cause(error).is_some(),
         }
     }
 
     /// Marks the failure as retryable, which is safe for all our requests (see [`Attempts`]). TLS trust failures are
     /// permanent.
     fn into_http(self) -> HttpError {
-        let kind = match self.is_trust {
+        let kind = match self.is_tls_error {
             true => HttpErrorKind::Unknown,
             false => HttpErrorKind::Request,
         };
@@ -120,7 +120,7 @@ impl HttpService for Exchange {
             let text = "only https:// is allowed here".to_owned();
             let failure = TransportError {
                 text,
-                is_trust: true,
+                is_tls_error: true,
             };
             return Err(failure.into_http());
         }

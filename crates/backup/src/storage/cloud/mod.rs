@@ -101,12 +101,12 @@ impl Cloud {
     /// The path in the bucket of an object or folder.
     fn path(&self, name: &str) -> Result<Path> {
         let base = self.opened.base.as_ref();
-        let whole = match (base, name) {
+        let full_path = match (base, name) {
             ("", name) => name.to_owned(),
             (base, "") => base.to_owned(),
             (base, name) => format!("{base}/{name}"),
         };
-        Path::parse(&whole).map_err(|error| Error::Usage(format!("`{name}`: {error}")))
+        Path::parse(&full_path).map_err(|error| Error::Usage(format!("`{name}`: {error}")))
     }
 
     /// The reverse of [`path`](Self::path).

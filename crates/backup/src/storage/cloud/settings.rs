@@ -67,14 +67,14 @@ impl<'a> Variables<'a> {
         ours.filter_map(|(key, value)| Some((key.to_ascii_lowercase().parse().ok()?, value)))
     }
 
-    /// Whether the variable is explicitly false. For a variable that disables a feature, this opts in.
-    fn denies(self, name: &str) -> bool {
+    /// Whether the variable is explicitly false, as in `AWS_EC2_METADATA_DISABLED=false`.
+    fn is_false(self, name: &str) -> bool {
         let value = self.get(name).unwrap_or_default().to_ascii_lowercase();
         matches!(value.as_str(), "0" | "false" | "no" | "off")
     }
 }
 
-fn is_yes(value: Option<String>) -> bool {
+fn is_true(value: Option<String>) -> bool {
     let value = value.unwrap_or_default().to_ascii_lowercase();
     matches!(value.as_str(), "1" | "true" | "yes" | "on" | "y")
 }
@@ -171,7 +171,7 @@ pub(super) fn open(address: &str, variables: &[(String, String)]) -> Result<Stor
 }
 
 /// The client, its fallback for single deletes, and the names of the credential variables.
-type Built = (
+type BuiltClient = (
     Arc<dyn ObjectStore>,
     Option<Arc<dyn ObjectStore>>,
     &'static str,
@@ -186,7 +186,7 @@ fn refused(url: &Url) -> impl Fn(object_store::Error) -> Error {
     }
 }
 
-fn s3(url: &Url, variables: Variables<'_>) -> Result<Built> {
+fn s3(url: &Url, variables: Variables<'_>) -> Result<BuiltClient> {
     const NAMES: &str = "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
     let endpoint = variables.any(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"]);
     let client = ClientSettings::new(variables, endpoint)?;
@@ -204,7 +204,7 @@ fn s3(url: &Url, variables: Variables<'_>) -> Result<Built> {
     let has = |key| builder.get_config_value(&key).is_some();
     match (has(S3::AccessKeyId), has(S3::SecretAccessKey)) {
         (true, true) => {}
-        (false, false) if is_s3_identity_named(&builder, variables) => {}
+        (false, false) if has_s3_credentials(&builder, variables) => {}
         (false, false) => {
             return Err(Error::Usage(format!(
                 "{url}: no credentials: set {NAMES}; or AWS_ROLE_ARN and AWS_WEB_IDENTITY_TOKEN_FILE; or \
@@ -225,17 +225,17 @@ fn s3(url: &Url, variables: Variables<'_>) -> Result<Built> {
 
 /// Whether the variables select a credential provider or unsigned requests. Otherwise the library would query the
 /// instance metadata service, which exists only on AWS.
-fn is_s3_identity_named(builder: &AmazonS3Builder, variables: Variables<'_>) -> bool {
+fn has_s3_credentials(builder: &AmazonS3Builder, variables: Variables<'_>) -> bool {
     let has = |key| builder.get_config_value(&key).is_some();
     has(S3::WebIdentityTokenFile) && has(S3::RoleArn)
         || has(S3::ContainerCredentialsRelativeUri)
         || has(S3::ContainerCredentialsFullUri) && has(S3::ContainerAuthorizationTokenFile)
         || has(S3::MetadataEndpoint)
-        || variables.denies("AWS_EC2_METADATA_DISABLED")
-        || is_yes(builder.get_config_value(&S3::SkipSignature))
+        || variables.is_false("AWS_EC2_METADATA_DISABLED")
+        || is_true(builder.get_config_value(&S3::SkipSignature))
 }
 
-fn google(url: &Url, variables: Variables<'_>) -> Result<Built> {
+fn google(url: &Url, variables: Variables<'_>) -> Result<BuiltClient> {
     const NAMES: &str = "GOOGLE_APPLICATION_CREDENTIALS";
     // Emulators need no credentials, and their addresses may lack the scheme.
     let emulator = variables.get("STORAGE_EMULATOR_HOST").map(|host| {
@@ -256,12 +256,12 @@ fn google(url: &Url, variables: Variables<'_>) -> Result<Built> {
         builder = builder.with_base_url(emulator).with_skip_signature(true);
     }
     let has = |key| builder.get_config_value(&key).is_some();
-    let is_named = has(Google::ServiceAccount)
+    let has_credentials = has(Google::ServiceAccount)
         || has(Google::ServiceAccountKey)
         || has(Google::ApplicationCredentials)
         || has(Google::BearerToken)
-        || is_yes(builder.get_config_value(&Google::SkipSignature));
-    if !is_named {
+        || is_true(builder.get_config_value(&Google::SkipSignature));
+    if !has_credentials {
         // `gcloud auth application-default login` stores credentials here.
         let home = variables.get("HOME").map(PathBuf::from);
         let file =
@@ -270,7 +270,7 @@ fn google(url: &Url, variables: Variables<'_>) -> Result<Built> {
             Some(file) => {
                 builder = builder.with_application_credentials(file.to_string_lossy());
             }
-            None if variables.denies("NO_GCE_CHECK") => {}
+            None if variables.is_false("NO_GCE_CHECK") => {}
             None => {
                 return Err(Error::Usage(format!(
                     "{url}: no credentials: set {NAMES} to a service account key file; or \
@@ -302,13 +302,14 @@ fn azure_settings(variables: Variables<'_>) -> Vec<(Azure, String)> {
                 .iter()
                 .find_map(|(key, value)| (*key == name).then_some(*value))
         };
-        let own = get("BlobEndpoint").map(str::to_owned);
-        let usual = get("AccountName")
-            .zip(get("EndpointSuffix"))
-            .map(|(account, suffix)| {
-                let scheme = get("DefaultEndpointsProtocol").unwrap_or("https");
-                format!("{scheme}://{account}.blob.{suffix}")
-            });
+        let explicit_endpoint = get("BlobEndpoint").map(str::to_owned);
+        let default_endpoint =
+            get("AccountName")
+                .zip(get("EndpointSuffix"))
+                .map(|(account, suffix)| {
+                    let scheme = get("DefaultEndpointsProtocol").unwrap_or("https");
+                    format!("{scheme}://{account}.blob.{suffix}")
+                });
         let found = [
             (Azure::AccountName, get("AccountName").map(str::to_owned)),
             (Azure::AccessKey, get("AccountKey").map(str::to_owned)),
@@ -316,7 +317,7 @@ fn azure_settings(variables: Variables<'_>) -> Vec<(Azure, String)> {
                 Azure::SasKey,
                 get("SharedAccessSignature").map(str::to_owned),
             ),
-            (Azure::Endpoint, own.or(usual)),
+            (Azure::Endpoint, explicit_endpoint.or(default_endpoint)),
         ];
         settings.extend(
             found
@@ -328,14 +329,14 @@ fn azure_settings(variables: Variables<'_>) -> Vec<(Azure, String)> {
         .iter()
         .filter_map(|(name, key)| Some((*key, variables.get(name)?.to_owned())));
     settings.extend(named);
-    let own = variables
+    let explicit_endpoint = variables
         .settings("AZURE_")
         .map(|(key, value)| (key, value.to_owned()));
-    settings.extend(own);
+    settings.extend(explicit_endpoint);
     settings
 }
 
-fn azure(url: &Url, variables: Variables<'_>) -> Result<Built> {
+fn azure(url: &Url, variables: Variables<'_>) -> Result<BuiltClient> {
     const NAMES: &str = "AZURE_STORAGE_ACCOUNT and AZURE_STORAGE_KEY";
     let settings = azure_settings(variables);
     let endpoint = settings.iter().rfind(|(key, _)| *key == Azure::Endpoint);
@@ -348,7 +349,7 @@ fn azure(url: &Url, variables: Variables<'_>) -> Result<Built> {
     for (key, value) in settings {
         builder = builder.with_config(key, value);
     }
-    if !is_azure_identity_named(&builder) {
+    if !has_azure_credentials(&builder) {
         return Err(Error::Usage(format!(
             "{url}: no credentials: set {NAMES}, or AZURE_STORAGE_CONNECTION_STRING; or \
              AZURE_CREDENTIAL_TYPE=managed_identity to use the identity of this Azure machine"
@@ -360,7 +361,7 @@ fn azure(url: &Url, variables: Variables<'_>) -> Result<Built> {
 
 /// Whether the settings select credentials or unsigned requests, so that the library does not fall back to the instance
 /// metadata service.
-fn is_azure_identity_named(builder: &MicrosoftAzureBuilder) -> bool {
+fn has_azure_credentials(builder: &MicrosoftAzureBuilder) -> bool {
     let get = |key| builder.get_config_value(&key);
     let has = |key| get(key).is_some();
     has(Azure::AccessKey)
@@ -371,7 +372,7 @@ fn is_azure_identity_named(builder: &MicrosoftAzureBuilder) -> bool {
             && (has(Azure::ClientSecret) || has(Azure::FederatedTokenFile))
         || has(Azure::MsiEndpoint)
         || get(Azure::CredentialType).is_some_and(|kind| kind != "auto")
-        || is_yes(get(Azure::UseAzureCli))
-        || is_yes(get(Azure::UseEmulator))
-        || is_yes(get(Azure::SkipSignature))
+        || is_true(get(Azure::UseAzureCli))
+        || is_true(get(Azure::UseEmulator))
+        || is_true(get(Azure::SkipSignature))
 }

@@ -4,7 +4,7 @@ use firn_service::redis::glob;
 use firn_service::redis::spec::{CATEGORIES, ExecMode, KeyAccess};
 
 use crate::resp::command::Command;
-use crate::resp::commands::{Done, container};
+use crate::resp::commands::{CommandResult, container};
 use crate::resp::parse::Args;
 use crate::resp::session::{CommandError, SYNTAX, Session, command_error, is_help};
 
@@ -97,7 +97,7 @@ fn describe_keys(s: &mut Session, command: &Command) {
     }
 }
 
-pub(crate) fn command(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn command(s: &mut Session, args: Args<'_>) -> CommandResult {
     if is_help(args) {
         return container(s, args);
     }
@@ -109,13 +109,13 @@ pub(crate) fn command(s: &mut Session, args: Args<'_>) -> Done {
     Ok(())
 }
 
-pub(crate) fn command_count(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn command_count(s: &mut Session, _: Args<'_>) -> CommandResult {
     let count = top(s).count();
     s.out.count(count);
     Ok(())
 }
 
-pub(crate) fn command_list(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn command_list(s: &mut Session, args: Args<'_>) -> CommandResult {
     let is_pattern = args.get(3).eq_ignore_ascii_case(b"pattern");
     let pattern = is_pattern.then(|| args.get(4).to_ascii_lowercase());
     let wanted: Box<dyn Fn(&Command) -> bool> =
@@ -158,7 +158,7 @@ pub(super) fn named(s: &Session, name: &[u8]) -> Option<&'static Command> {
     s.table.rows.get(usize::from(row))
 }
 
-pub(crate) fn command_info(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn command_info(s: &mut Session, args: Args<'_>) -> CommandResult {
     let names = args.from(2);
     if names.is_empty() {
         return command(s, args);
@@ -211,7 +211,7 @@ fn document(s: &mut Session, command: &Command) {
     }
 }
 
-pub(crate) fn command_docs(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn command_docs(s: &mut Session, args: Args<'_>) -> CommandResult {
     let wanted: Vec<_> = if args.len() == 2 {
         top(s).collect()
     } else {
@@ -228,7 +228,7 @@ pub(crate) fn command_docs(s: &mut Session, args: Args<'_>) -> Done {
 }
 
 /// Validates and returns the command and arguments that `COMMAND GETKEYS` asks about.
-fn keys_asked<'a>(
+fn getkeys_command<'a>(
     s: &Session,
     args: Args<'a>,
 ) -> Result<(&'static Command, Args<'a>), CommandError> {
@@ -250,8 +250,8 @@ fn keys_asked<'a>(
     Ok((command, inner))
 }
 
-pub(crate) fn command_getkeys(s: &mut Session, args: Args<'_>) -> Done {
-    let (command, inner) = keys_asked(s, args)?;
+pub(crate) fn command_getkeys(s: &mut Session, args: Args<'_>) -> CommandResult {
+    let (command, inner) = getkeys_command(s, args)?;
     let keys = command.key_positions(inner);
     s.out.array(keys.clone().count());
     for at in keys {
@@ -262,7 +262,7 @@ pub(crate) fn command_getkeys(s: &mut Session, args: Args<'_>) -> Done {
 
 /// The Redis key flags that describe how a command accesses a key.
 fn key_flags(command: &Command, is_first: bool) -> &'static [&'static str] {
-    match (command.tells, is_first) {
+    match (command.key_access, is_first) {
         _ if !command.flags.writes => &["RO", "access"],
         (KeyAccess::Values, true) if command.group == "geo" => &["RO", "access"],
         (KeyAccess::Values, false) if command.group == "geo" => &["OW", "update"],
@@ -280,8 +280,8 @@ fn key_flags(command: &Command, is_first: bool) -> &'static [&'static str] {
     }
 }
 
-pub(crate) fn command_getkeysandflags(s: &mut Session, args: Args<'_>) -> Done {
-    let (command, inner) = keys_asked(s, args)?;
+pub(crate) fn command_getkeysandflags(s: &mut Session, args: Args<'_>) -> CommandResult {
+    let (command, inner) = getkeys_command(s, args)?;
     let keys = command.key_positions(inner);
     s.out.array(keys.clone().count());
     for (nth, at) in keys.enumerate() {

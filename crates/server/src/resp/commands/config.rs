@@ -2,7 +2,7 @@
 
 use firn_service::redis::{DATABASES, glob};
 
-use crate::resp::commands::Done;
+use crate::resp::commands::CommandResult;
 use crate::resp::parse::{Args, integer};
 use crate::resp::session::{Session, command_error, command_error_with};
 
@@ -58,15 +58,15 @@ fn shared_limit(s: &Session, name: &str) -> bool {
     all.any(|(known, _)| known == name)
 }
 
-pub(crate) fn config_get(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn config_get(s: &mut Session, args: Args<'_>) -> CommandResult {
     let patterns: Vec<_> = args
         .from(2)
         .iter()
         .map(<[u8]>::to_ascii_lowercase)
         .collect();
     let mut found = parameters(s);
-    let kept = s.shared.ignored_parameters.lock().clone();
-    found.extend(kept);
+    let ignored = s.shared.ignored_parameters.lock().clone();
+    found.extend(ignored);
     let limits = s.service().encodings().all();
     found.extend(limits.map(|(name, value)| (name, value.to_string())));
     found.retain(|(name, _)| patterns.iter().any(|p| glob::matches(p, name.as_bytes())));
@@ -82,16 +82,16 @@ pub(crate) fn config_get(s: &mut Session, args: Args<'_>) -> Done {
     Ok(())
 }
 
-pub(crate) fn config_set(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn config_set(s: &mut Session, args: Args<'_>) -> CommandResult {
     let pairs = args.from(2);
     if pairs.len() % 2 == 1 {
         return Err(command_error(
             "ERR wrong number of arguments for 'config|set' command",
         ));
     }
-    let failed = |name: &str, why: &str| {
+    let failed = |name: &str, reason: &str| {
         command_error_with(format!(
-            "ERR CONFIG SET failed (possibly related to argument '{name}') - {why}"
+            "ERR CONFIG SET failed (possibly related to argument '{name}') - {reason}"
         ))
     };
     // Validate all parameters in the first pass, and set them in the second.
@@ -99,8 +99,9 @@ pub(crate) fn config_set(s: &mut Session, args: Args<'_>) -> Done {
         for at in (0..pairs.len()).step_by(2) {
             let name = String::from_utf8_lossy(pairs.get(at)).to_lowercase();
             let value = pairs.get(at + 1);
-            let again = |other: usize| pairs.get(other).eq_ignore_ascii_case(name.as_bytes());
-            if check_only && (0..at).step_by(2).any(again) {
+            let is_duplicate =
+                |other: usize| pairs.get(other).eq_ignore_ascii_case(name.as_bytes());
+            if check_only && (0..at).step_by(2).any(is_duplicate) {
                 return Err(failed(&name, "duplicate parameter"));
             }
             let number = || {
@@ -161,12 +162,13 @@ pub(crate) fn config_set(s: &mut Session, args: Args<'_>) -> Done {
                     .lock()
                     .contains_key(name.as_str()) =>
                 {
-                    let value = kept_value(&name, value).map_err(|why| failed(&name, why))?;
+                    let value = validate_ignored_value(&name, value)
+                        .map_err(|reason| failed(&name, reason))?;
                     if !check_only
-                        && let Some(kept) =
+                        && let Some(ignored) =
                             s.shared.ignored_parameters.lock().get_mut(name.as_str())
                     {
-                        *kept = value;
+                        *ignored = value;
                     }
                 }
                 _ if shared_limit(s, &name) => {
@@ -177,10 +179,10 @@ pub(crate) fn config_set(s: &mut Session, args: Args<'_>) -> Done {
                 }
                 _ if parameters(s).iter().any(|(known, _)| *known == name) => {
                     // Accept the current value of an immutable parameter, because setup scripts often set it.
-                    let is_so = |(known, now): &(&str, String)| {
+                    let is_unchanged = |(known, now): &(&str, String)| {
                         *known == name && now.as_bytes().eq_ignore_ascii_case(value)
                     };
-                    if !parameters(s).iter().any(is_so) {
+                    if !parameters(s).iter().any(is_unchanged) {
                         return Err(failed(&name, "can't set immutable config"));
                     }
                 }
@@ -214,7 +216,7 @@ fn memory(text: &[u8]) -> Option<u64> {
 }
 
 /// Validates the value of a parameter that has no effect here, and normalizes it for `CONFIG GET`.
-fn kept_value(name: &str, value: &[u8]) -> Result<String, &'static str> {
+fn validate_ignored_value(name: &str, value: &[u8]) -> Result<String, &'static str> {
     let text = String::from_utf8_lossy(value).into_owned();
     match (name, text.strip_suffix('%')) {
         ("save", _) => Ok(text),
@@ -229,13 +231,13 @@ fn kept_value(name: &str, value: &[u8]) -> Result<String, &'static str> {
     }
 }
 
-pub(crate) fn config_rewrite(_: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn config_rewrite(_: &mut Session, _: Args<'_>) -> CommandResult {
     Err(command_error(
         "ERR The server is running without a config file",
     ))
 }
 
-pub(crate) fn config_resetstat(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn config_resetstat(s: &mut Session, _: Args<'_>) -> CommandResult {
     s.shared.reset_stats();
     s.out.ok();
     Ok(())

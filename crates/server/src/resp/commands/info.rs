@@ -9,7 +9,7 @@ use firn_service::redis::spec::REDIS_VERSION;
 use firn_service::redis::{DATABASES, database_name};
 
 use crate::process;
-use crate::resp::commands::Done;
+use crate::resp::commands::CommandResult;
 use crate::resp::parse::Args;
 use crate::resp::session::Session;
 use crate::resp::shared::{Calls, Shared};
@@ -210,7 +210,7 @@ fn info_keyspace(shared: &Shared, caller: &Caller, page: &mut String) {
     }
 }
 
-pub(crate) fn info(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn info(s: &mut Session, args: Args<'_>) -> CommandResult {
     /// Sections that the default output omits.
     const EXTRA: [&str; 1] = ["commandstats"];
     let asked: Vec<_> = args
@@ -235,7 +235,7 @@ pub(crate) fn info(s: &mut Session, args: Args<'_>) -> Done {
     Ok(())
 }
 
-pub(crate) fn time(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn time(s: &mut Session, _: Args<'_>) -> CommandResult {
     let ms = s.now_ms();
     s.out.array(2);
     s.out.bulk((ms / 1_000).to_string().as_bytes());
@@ -243,7 +243,7 @@ pub(crate) fn time(s: &mut Session, _: Args<'_>) -> Done {
     Ok(())
 }
 
-pub(crate) fn lolwut(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn lolwut(s: &mut Session, _: Args<'_>) -> CommandResult {
     let text = format!(
         "*  .  *  .\n .  *  .  *\nFirnDB {}\n",
         env!("CARGO_PKG_VERSION")

@@ -14,10 +14,10 @@ pub(crate) mod info;
 pub(crate) mod persistence;
 pub(crate) mod slowlog;
 
-type Done = Result<(), CommandError>;
+type CommandResult = Result<(), CommandError>;
 
 /// Replies to `HELP` of a container command. Other subcommands have their own handlers.
-pub(crate) fn container(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn container(s: &mut Session, args: Args<'_>) -> CommandResult {
     let Some(command) = named(s, args.get(0)) else {
         return Err(SYNTAX);
     };
@@ -38,25 +38,25 @@ pub(crate) fn container(s: &mut Session, args: Args<'_>) -> Done {
     Ok(())
 }
 
-pub(crate) fn zero(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn zero(s: &mut Session, _: Args<'_>) -> CommandResult {
     s.out.int(0);
     Ok(())
 }
 
-pub(crate) fn empty_map(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn empty_map(s: &mut Session, _: Args<'_>) -> CommandResult {
     s.out.map(0);
     Ok(())
 }
 
-pub(crate) fn accept(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn accept(s: &mut Session, _: Args<'_>) -> CommandResult {
     s.out.ok();
     Ok(())
 }
 
-pub(crate) fn memory_stats(s: &mut Session, _: Args<'_>) -> Done {
-    let figures = s.shared.core.engine_stats();
-    let memory = figures.memory;
-    let databases = figures
+pub(crate) fn memory_stats(s: &mut Session, _: Args<'_>) -> CommandResult {
+    let stats = s.shared.core.engine_stats();
+    let memory = stats.memory;
+    let databases = stats
         .namespaces
         .iter()
         .filter(|ns| database_of(&ns.name).is_some());
@@ -78,12 +78,12 @@ pub(crate) fn memory_stats(s: &mut Session, _: Args<'_>) -> Done {
     Ok(())
 }
 
-pub(crate) fn empty_array(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn empty_array(s: &mut Session, _: Args<'_>) -> CommandResult {
     s.out.array(0);
     Ok(())
 }
 
-pub(crate) fn debug(_: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn debug(_: &mut Session, _: Args<'_>) -> CommandResult {
     Err(command_error(
         "ERR DEBUG command not allowed. If the enable-debug-command option is set to \"local\", you can run it from a local connection, otherwise you need to set this option in the configuration file, and then restart the server.",
     ))

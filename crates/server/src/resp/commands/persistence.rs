@@ -8,17 +8,17 @@ use firn_api::http::MemberReply;
 use firn_service::redis::int;
 
 use crate::cluster::Cluster;
-use crate::resp::commands::Done;
+use crate::resp::commands::CommandResult;
 use crate::resp::parse::{Args, integer};
 use crate::resp::session::{CommandError, SYNTAX, Session, Wait, command_error};
 
-pub(crate) fn readonly(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn readonly(s: &mut Session, _: Args<'_>) -> CommandResult {
     s.stale = true;
     s.out.ok();
     Ok(())
 }
 
-pub(crate) fn readwrite(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn readwrite(s: &mut Session, _: Args<'_>) -> CommandResult {
     s.stale = false;
     s.out.ok();
     Ok(())
@@ -44,7 +44,7 @@ pub(crate) fn timeout(text: &[u8]) -> Result<u64, CommandError> {
     u64::try_from(ms).map_err(|_| command_error("ERR timeout is negative"))
 }
 
-pub(crate) fn wait(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn wait(s: &mut Session, args: Args<'_>) -> CommandResult {
     let replicas = int(args.get(1))?;
     let ms = timeout(args.get(2))?;
     // An acknowledged write is already on a quorum. A client that asks for more replicas than have it, or for any on a
@@ -71,7 +71,7 @@ pub(crate) fn wait(s: &mut Session, args: Args<'_>) -> Done {
     Err(Wait::FrontEnd.into())
 }
 
-pub(crate) fn waitaof(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn waitaof(s: &mut Session, args: Args<'_>) -> CommandResult {
     let (local, replicas) = (int(args.get(1))?, int(args.get(2))?);
     timeout(args.get(3))?;
     if !(0..=1).contains(&local) || replicas < 0 {
@@ -88,33 +88,33 @@ pub(crate) fn waitaof(s: &mut Session, args: Args<'_>) -> Done {
     Ok(())
 }
 
-pub(crate) fn save(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn save(s: &mut Session, _: Args<'_>) -> CommandResult {
     s.service().flush_now()?;
-    s.shared.note_save();
+    s.shared.record_save();
     s.out.ok();
     Ok(())
 }
 
-pub(crate) fn bgsave(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn bgsave(s: &mut Session, args: Args<'_>) -> CommandResult {
     if args.len() > 2 || args.len() == 2 && !args.get(1).eq_ignore_ascii_case(b"schedule") {
         return Err(SYNTAX);
     }
     let (shared, service) = (Arc::clone(&s.shared), s.service().clone());
     tokio::task::spawn_blocking(move || match service.flush_now() {
-        Ok(()) => shared.note_save(),
+        Ok(()) => shared.record_save(),
         Err(error) => tracing::warn!(%error, "BGSAVE failed"),
     });
     s.out.simple("Background saving started");
     Ok(())
 }
 
-pub(crate) fn bgrewriteaof(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn bgrewriteaof(s: &mut Session, _: Args<'_>) -> CommandResult {
     s.out
         .simple("Background append only file rewriting started");
     Ok(())
 }
 
-pub(crate) fn lastsave(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn lastsave(s: &mut Session, _: Args<'_>) -> CommandResult {
     let at = s.shared.last_save.load(Ordering::Relaxed);
     s.out.int(i64::try_from(at).unwrap_or(i64::MAX));
     Ok(())

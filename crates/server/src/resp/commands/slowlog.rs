@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use crate::resp::commands::Done;
+use crate::resp::commands::CommandResult;
 use crate::resp::parse::{Args, integer};
 use crate::resp::session::{Session, bad_subcommand, command_error};
 
-pub(crate) fn slowlog_get(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn slowlog_get(s: &mut Session, args: Args<'_>) -> CommandResult {
     let count = match args.len() {
         2 => 10,
         3 => match integer(args.get(2)) {
@@ -41,13 +41,13 @@ pub(crate) fn slowlog_get(s: &mut Session, args: Args<'_>) -> Done {
     Ok(())
 }
 
-pub(crate) fn slowlog_len(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn slowlog_len(s: &mut Session, _: Args<'_>) -> CommandResult {
     let len = s.shared.slow_log.with(|entries| entries.len());
     s.out.count(len);
     Ok(())
 }
 
-pub(crate) fn slowlog_reset(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn slowlog_reset(s: &mut Session, _: Args<'_>) -> CommandResult {
     s.shared.slow_log.reset();
     s.out.ok();
     Ok(())

@@ -54,10 +54,10 @@ async fn wait_blocked<T>(
         has_waited = blocked.request.since_ms.is_some();
         if blocked.counted.is_none() {
             // Ignore a `CLIENT UNBLOCK` that arrived too late for the previous command.
-            socket.poll_mail(&mut Context::from_waker(std::task::Waker::noop()))?;
+            socket.poll_mailbox(&mut Context::from_waker(std::task::Waker::noop()))?;
             socket.unblock = None;
             blocked.counted = Some(core.count_blocked());
-            socket.client.note_blocked(true);
+            socket.client.record_blocked(true);
         }
     }
     let wait = async {
@@ -95,7 +95,7 @@ fn must_end(
     socket: &mut Socket,
     cx: &mut Context<'_>,
 ) -> io::Result<Option<bool>> {
-    socket.poll_mail(cx)?;
+    socket.poll_mailbox(cx)?;
     let needs_check = session.have_users_changed() || session.closing;
     let is_paused = session.shared.pause.is_on();
     let Some(blocked) = &mut session.blocked else {

@@ -28,7 +28,7 @@ fn until_keyword(args: Args<'_>) -> usize {
 }
 
 /// The arguments of a command that a client ran.
-pub(crate) fn of_client(args: Args<'_>, has_failed: bool) -> impl Iterator<Item = &[u8]> {
+pub(crate) fn client_args(args: Args<'_>, has_failed: bool) -> impl Iterator<Item = &[u8]> {
     let name = args.get(0);
     let shown = match () {
         () if is_any(name, &["auth", "hello", "acl"]) => 1,
@@ -42,7 +42,7 @@ pub(crate) fn of_client(args: Args<'_>, has_failed: bool) -> impl Iterator<Item 
 }
 
 /// The redacted arguments of a command that a script called. If scripts cannot run the command, only its name is shown.
-pub(crate) fn of_script(args: Args<'_>) -> impl Iterator<Item = &[u8]> {
+pub(crate) fn script_args(args: Args<'_>) -> impl Iterator<Item = &[u8]> {
     let is_runnable = COMMANDS.row_of(args).is_some()
         || is_any(
             args.get(0),
@@ -52,6 +52,6 @@ pub(crate) fn of_script(args: Args<'_>) -> impl Iterator<Item = &[u8]> {
 }
 
 /// The arguments of an unknown command. If the server has users, any of them may belong to a mistyped `AUTH`.
-pub(crate) fn of_unknown(args: Args<'_>, has_users: bool) -> impl Iterator<Item = &[u8]> {
+pub(crate) fn unknown_command_args(args: Args<'_>, has_users: bool) -> impl Iterator<Item = &[u8]> {
     cut(args, if has_users { 1 } else { until_keyword(args) })
 }

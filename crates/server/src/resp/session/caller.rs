@@ -13,7 +13,7 @@ use crate::resp::tracking::options::TrackingMode;
 
 const LOGIN_ENDED: &str = "NOAUTH The login of this connection has ended: its user was deleted or disabled, or its \
                            credential was removed. Connect and authenticate again.";
-const MAY_NOT_LISTEN: &str = "NOPERM The user of this connection may not see what the connection subscribes to, \
+const SUBSCRIPTION_DENIED: &str = "NOPERM The user of this connection may not see what the connection subscribes to, \
                               monitors or tracks. Connect again.";
 
 impl Session {
@@ -130,7 +130,7 @@ impl Session {
             _ => self.forget_caller(),
         }
         if !self.may_keep_listening() {
-            self.revoked = Some(MAY_NOT_LISTEN);
+            self.revoked = Some(SUBSCRIPTION_DENIED);
         }
     }
 
@@ -140,7 +140,7 @@ impl Session {
 
     /// Whether the user may see everything that the connection subscribes to, monitors or tracks.
     fn may_keep_listening(&self) -> bool {
-        let (caller, own) = (self.service().caller(), &self.subscriptions);
+        let (caller, subscriptions) = (self.service().caller(), &self.subscriptions);
         let may_monitor = || {
             self.table
                 .find(b"monitor")
@@ -148,11 +148,12 @@ impl Session {
         };
         let tracked = self.tracking.as_ref().map(|tracking| &tracking.keys);
         let is_broadcast = matches!(tracked, Some(TrackingMode::Broadcast(_)));
-        own.channels
+        subscriptions
+            .channels
             .iter()
-            .chain(&own.shards)
+            .chain(&subscriptions.shards)
             .all(|name| may_use(caller, name, false))
-            && own
+            && subscriptions
                 .patterns
                 .iter()
                 .all(|pattern| may_use(caller, pattern, true))

@@ -19,17 +19,17 @@ impl Session {
 
     /// Whether a command may write data or publish a message.
     fn changes(&self, command: &Command) -> bool {
-        let is_one = |command: &Command| {
+        let is_match = |command: &Command| {
             command.flags.writes || matches!(command.name, "publish" | "spublish" | "pfcount")
         };
         match &self.queue {
             Some(queue) if command.name == "exec" => {
                 let mut rows = queue.commands.rows();
-                rows.any(|(row, _)| is_one(&self.table.rows[usize::from(row)]))
+                rows.any(|(row, _)| is_match(&self.table.rows[usize::from(row)]))
             }
             // Inside `MULTI` the command is only queued.
             Some(_) => false,
-            None => is_one(command),
+            None => is_match(command),
         }
     }
 
@@ -62,7 +62,7 @@ impl Session {
             let (now, db, address) = (self.now_ms(), self.db, &self.client.address);
             self.shared
                 .monitors
-                .show(now, db, address, redact::of_client(args, has_failed));
+                .show(now, db, address, redact::client_args(args, has_failed));
         }
     }
 
@@ -70,11 +70,11 @@ impl Session {
 
     /// Registers the keys that a command will read, for tracking.
     #[cold]
-    pub(crate) fn note_reads(&mut self, command: &Command, args: Args<'_>) -> CommandResult {
+    pub(crate) fn record_reads(&mut self, command: &Command, args: Args<'_>) -> CommandResult {
         let notes = self
             .tracking
             .as_ref()
-            .is_some_and(TrackingOptions::notes_reads);
+            .is_some_and(TrackingOptions::tracks_reads);
         if !notes || !(command.is("readonly") || command.group == "scripting") {
             return Ok(());
         }
@@ -84,17 +84,17 @@ impl Session {
         }
         let (shared, id) = (Arc::clone(&self.shared), self.client.id);
         for key in keys.map(|at| args.get(at)) {
-            if !shared.trackers.note(self.db, key, id) {
+            if !shared.trackers.track_read(self.db, key, id) {
                 continue;
             }
-            for tries in 1..=MAX_ATTEMPTS {
+            for attempt in 1..=MAX_ATTEMPTS {
                 // The command itself reports a denied permission.
                 let Ok(entry) = self.service().read(&self.ns, key, SeqNo::ZERO) else {
                     break;
                 };
                 let version = entry.as_ref().map_or(0, |entry| entry.version.0);
                 let found = (version, entry.and_then(|entry| entry.expires_at_ms));
-                let is_last = tries == MAX_ATTEMPTS;
+                let is_last = attempt == MAX_ATTEMPTS;
                 if shared.trackers.refine((self.db, key), id, found, is_last) {
                     break;
                 }
@@ -106,8 +106,8 @@ impl Session {
     /// Resets `CLIENT CACHING`, which applies to one command or one transaction.
     #[cold]
     pub(super) fn end_exception(&mut self, command: &Command) {
-        let is_over = self.queue.is_none() && command.container() != Some("client");
-        if let Some(opts) = self.tracking.as_mut().filter(|_| is_over) {
+        let is_finished = self.queue.is_none() && command.container() != Some("client");
+        if let Some(opts) = self.tracking.as_mut().filter(|_| is_finished) {
             opts.is_exception = false;
         }
     }
@@ -116,7 +116,7 @@ impl Session {
     pub(crate) fn stop_tracking(&mut self) {
         if self.tracking.take().is_some() {
             self.shared.trackers.leave(self.client.id);
-            self.client.note_tracking(None);
+            self.client.record_tracking(None);
             self.recent_writes = None;
         }
     }

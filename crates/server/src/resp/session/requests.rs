@@ -63,7 +63,7 @@ impl Session {
                 .as_ref()
                 .is_none_or(|client| self.shared.core.admit(client).is_ok());
         if joins {
-            self.client.note_command(row);
+            self.client.record_command(row);
             self.pipeline.push(row, args);
         }
         joins
@@ -156,7 +156,7 @@ impl Session {
             commands.remove_first(answered);
             self.pipeline = commands;
         }
-        self.note_created_watched_keys();
+        self.record_created_watched_keys();
         !self.pipeline.is_empty()
     }
 
@@ -171,9 +171,9 @@ impl Session {
         for (at, ((row, args), &end)) in commands.rows().zip(&response.ends).enumerate() {
             let (before, reply) = (self.out.bytes.len(), &response.reply[from..end]);
             self.out.bytes.extend_from_slice(reply);
-            let took = response.durations.get(at).copied().unwrap_or_default();
-            self.finish(row, args, before, reply.starts_with(b"-"), Some(took));
-            self.clock += took;
+            let elapsed = response.durations.get(at).copied().unwrap_or_default();
+            self.finish(row, args, before, reply.starts_with(b"-"), Some(elapsed));
+            self.clock += elapsed;
             from = end;
         }
         response.ends.len()
@@ -218,7 +218,7 @@ impl Session {
             self.tally(Count { calls, ns: 0 });
         }
         for (code, &count) in &response.script_errors.codes {
-            self.shared.note_errors(code, count);
+            self.shared.record_errors(code, count);
         }
         if !response.is_aborted && response.db != self.db && !self.select(response.db) {
             // Close, because later commands would otherwise use the wrong database.
@@ -227,7 +227,7 @@ impl Session {
     }
 
     /// Notes the watched keys that were absent and exist now, so that deleting them again does not hide the change.
-    fn note_created_watched_keys(&mut self) {
+    fn record_created_watched_keys(&mut self) {
         for at in 0..self.watched.len() {
             let watched = &self.watched[at];
             let exists = || {

@@ -175,7 +175,7 @@ pub(crate) fn tracking(s: &mut Session, args: Args<'_>) -> CommandResult {
     };
     let version = s.shared.core.engine_stats().last_seqno;
     s.shared.trackers.join(tracker, version.0);
-    s.client.note_tracking(Some(opts.redirect.unwrap_or(0)));
+    s.client.record_tracking(Some(opts.redirect.unwrap_or(0)));
     s.tracking = Some(opts);
     s.out.ok();
     Ok(())

@@ -56,10 +56,10 @@ async fn follow(shared: &Shared, from: u64) -> Result<()> {
     };
     let mut feed = service.watch(query, Changes::default()).await?;
     while shared.trackers.from().is_some() {
-        let (back, is_over) = service
+        let (back, has_ended) = service
             .blocking(move || {
-                let is_over = feed.fill(CHUNK_BYTES)?;
-                Ok((feed, is_over))
+                let has_ended = feed.fill(CHUNK_BYTES)?;
+                Ok((feed, has_ended))
             })
             .await?;
         feed = back;
@@ -69,7 +69,7 @@ async fn follow(shared: &Shared, from: u64) -> Result<()> {
         }
         let now_ms = shared.core.time_ms();
         shared.trackers.changed(&changes.keys, now_ms);
-        if is_over {
+        if has_ended {
             tokio::select! {
                 () = feed.changed() => {}
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
@@ -84,7 +84,7 @@ pub(crate) async fn run(shared: Arc<Shared>, mut phase: Receiver<Phase>) {
     let work = async {
         loop {
             let Some(from) = shared.trackers.from() else {
-                shared.trackers.begun.notified().await;
+                shared.trackers.tracking_enabled.notified().await;
                 continue;
             };
             if let Err(error) = follow(&shared, from).await {

@@ -29,7 +29,7 @@ pub struct TrackingOptions {
 
 impl TrackingOptions {
     /// Whether the keys that the next command reads are tracked.
-    pub fn notes_reads(&self) -> bool {
+    pub fn tracks_reads(&self) -> bool {
         match self.keys {
             TrackingMode::Read => true,
             TrackingMode::OptIn => self.is_exception,

@@ -8,7 +8,7 @@ use firn_service::redis::recent_writes::RecentWrites;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::resp::clients::{Client, Mail};
+use crate::resp::clients::{Client, ClientMessage};
 use crate::resp::invalidation::{Invalidation, InvalidationKind};
 use crate::resp::tracking::options::{TrackingMode, TrackingOptions};
 
@@ -22,7 +22,7 @@ pub(super) type Key = (usize, Vec<u8>);
 
 /// The version of a key that a reader has cached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Seen {
+enum ReadState {
     /// The read is in progress. Holds the version of the newest change since it began.
     Reading(u64),
     /// The reader has at least this version.
@@ -33,7 +33,7 @@ enum Seen {
 #[derive(Debug, Default)]
 struct TrackedKey {
     /// The client ID and the cached version of each reader.
-    readers: Vec<(u64, Seen)>,
+    readers: Vec<(u64, ReadState)>,
     expires_at_ms: Option<u64>,
 }
 
@@ -48,22 +48,22 @@ pub(super) struct Tracker {
 }
 
 impl Tracker {
-    fn send_invalidations(&self, news: InvalidationKind) {
+    fn send_invalidations(&self, kind: InvalidationKind) {
         let is_redirected = self.opts.redirect.is_some();
-        let (target, news) = match is_redirected && self.target.is_gone() {
+        let (target, kind) = match is_redirected && self.target.is_gone() {
             true => (
                 &self.client,
                 InvalidationKind::RedirectBroken(self.target.id),
             ),
-            false => (&self.target, news),
+            false => (&self.target, kind),
         };
         let changed = Invalidation {
-            news,
+            kind,
             recent_writes: self.recent_writes.clone(),
             is_redirected,
         };
         let size = changed.size();
-        target.push(Mail::Changed(changed), size);
+        target.push(ClientMessage::Changed(changed), size);
     }
 }
 
@@ -85,7 +85,7 @@ pub struct Trackers {
     state: Mutex<State>,
     has_prefixes: AtomicBool,
     /// Notified when a client enables tracking.
-    pub(super) begun: Notify,
+    pub(super) tracking_enabled: Notify,
 }
 
 impl State {
@@ -95,12 +95,12 @@ impl State {
             tracked.readers.retain_mut(|(reader, seen)| {
                 let is_old = match seen {
                     // The read in progress may still see this change, so `refine` decides.
-                    Seen::Reading(newest) if version < u64::MAX => {
+                    ReadState::Reading(newest) if version < u64::MAX => {
                         *newest = version;
                         return self.trackers.contains_key(reader);
                     }
-                    Seen::Reading(_) => true,
-                    Seen::Version(seen) => *seen < version,
+                    ReadState::Reading(_) => true,
+                    ReadState::Version(seen) => *seen < version,
                 };
                 if is_old {
                     invalidated
@@ -151,7 +151,7 @@ impl Trackers {
         state.trackers.insert(tracker.client.id, tracker);
         state.from.get_or_insert(version + 1);
         self.count_prefixes(state);
-        self.begun.notify_one();
+        self.tracking_enabled.notify_one();
     }
 
     /// Unregisters a client. Its keys are removed when they change, or when the last client leaves.
@@ -175,7 +175,7 @@ impl Trackers {
     }
 
     /// Registers a key that a client is about to read. Returns `false` if its version is already registered.
-    pub(crate) fn note(&self, db: usize, key: &[u8], reader: u64) -> bool {
+    pub(crate) fn track_read(&self, db: usize, key: &[u8], reader: u64) -> bool {
         let state = &mut *self.state.lock();
         let key = (db, key.to_vec());
         let mut invalidated = Invalidations::new();
@@ -188,12 +188,12 @@ impl Trackers {
         let readers = &mut state.keys.entry(key).or_default().readers;
         // A reader whose earlier read was denied is still `Reading`, and must read again.
         let known = readers.iter().find(|(id, _)| *id == reader);
-        let is_new = !matches!(known, Some((_, Seen::Version(_))));
+        let is_new = !matches!(known, Some((_, ReadState::Version(_))));
         if known.is_none() {
             if readers.len() >= PRUNE_THRESHOLD && readers.len().is_power_of_two() {
                 readers.retain(|(id, _)| state.trackers.contains_key(id));
             }
-            readers.push((reader, Seen::Reading(0)));
+            readers.push((reader, ReadState::Reading(0)));
         }
         send_invalidations(state, invalidated);
         is_new
@@ -217,14 +217,14 @@ impl Trackers {
             return false;
         };
         let newest = match seen {
-            Seen::Reading(newest) => *newest,
-            Seen::Version(_) => 0,
+            ReadState::Reading(newest) => *newest,
+            ReadState::Version(_) => 0,
         };
         if newest > version && !is_last {
-            *seen = Seen::Reading(0);
+            *seen = ReadState::Reading(0);
             return false;
         }
-        *seen = Seen::Version(version);
+        *seen = ReadState::Version(version);
         if newest > version {
             let mut invalidated = Invalidations::new();
             state.change((&key, newest), &mut invalidated);
@@ -306,8 +306,8 @@ mod tests {
 
     use super::*;
 
-    fn tracker(id: u64, keys: TrackingMode) -> (Tracker, UnboundedReceiver<Mail>) {
-        let (mailbox, mail) = unbounded_channel();
+    fn tracker(id: u64, keys: TrackingMode) -> (Tracker, UnboundedReceiver<ClientMessage>) {
+        let (mailbox, inbox) = unbounded_channel();
         let client = Client::new(id, Default::default(), None, Duration::ZERO, mailbox);
         let client = Arc::new(client);
         let opts = TrackingOptions {
@@ -323,14 +323,14 @@ mod tests {
                 opts,
                 recent_writes,
             },
-            mail,
+            inbox,
         )
     }
 
-    fn invalidated(mail: &mut UnboundedReceiver<Mail>) -> Vec<String> {
+    fn invalidated(inbox: &mut UnboundedReceiver<ClientMessage>) -> Vec<String> {
         let mut invalidated = Vec::new();
-        while let Ok(Mail::Changed(changed)) = mail.try_recv() {
-            match changed.news {
+        while let Ok(ClientMessage::Changed(changed)) = inbox.try_recv() {
+            match changed.kind {
                 InvalidationKind::Keys(keys) => {
                     let names = keys.iter().map(|(key, _)| String::from_utf8_lossy(key));
                     invalidated.extend(names.map(String::from));
@@ -342,11 +342,11 @@ mod tests {
     }
 
     #[test]
-    fn each_reader_is_told_once_of_what_it_has_not_seen() {
+    fn each_reader_gets_one_invalidation_for_unseen_changes() {
         let trackers = Trackers::default();
-        let (one, mut hears_one) = tracker(1, TrackingMode::Read);
-        let (two, mut hears_two) = tracker(2, TrackingMode::Read);
-        let (three, mut hears_three) = tracker(3, TrackingMode::Broadcast(vec![b"a".to_vec()]));
+        let (one, mut inbox_one) = tracker(1, TrackingMode::Read);
+        let (two, mut inbox_two) = tracker(2, TrackingMode::Read);
+        let (three, mut inbox_three) = tracker(3, TrackingMode::Broadcast(vec![b"a".to_vec()]));
         for tracker in [one, two, three] {
             trackers.join(tracker, 9);
         }
@@ -354,57 +354,57 @@ mod tests {
         assert!(trackers.has_prefixes());
         for (reader, version) in [(1, 10), (2, 12)] {
             // A reader whose first read was denied must read again.
-            assert!(trackers.note(0, b"a", reader));
-            assert!(trackers.note(0, b"a", reader));
+            assert!(trackers.track_read(0, b"a", reader));
+            assert!(trackers.track_read(0, b"a", reader));
             assert!(trackers.refine((0, b"a"), reader, (version, None), false));
-            assert!(!trackers.note(0, b"a", reader));
+            assert!(!trackers.track_read(0, b"a", reader));
         }
         let change = |db, name: &str, version| ((db, name.as_bytes().to_vec()), version);
         trackers.changed(
             &[change(0, "a", 12), change(1, "a", 13), change(0, "b", 14)],
             0,
         );
-        assert_eq!(invalidated(&mut hears_one), ["a"]);
-        assert_eq!(invalidated(&mut hears_two), [""; 0]);
-        assert_eq!(invalidated(&mut hears_three), ["a", "a"]);
+        assert_eq!(invalidated(&mut inbox_one), ["a"]);
+        assert_eq!(invalidated(&mut inbox_two), [""; 0]);
+        assert_eq!(invalidated(&mut inbox_three), ["a", "a"]);
         trackers.changed(&[change(0, "a", 15), change(0, "a", 16)], 0);
         assert_eq!(
-            invalidated(&mut hears_one),
+            invalidated(&mut inbox_one),
             [""; 0],
-            "it has not read it again"
+            "the client has not read the key again"
         );
-        assert_eq!(invalidated(&mut hears_two), ["a"]);
+        assert_eq!(invalidated(&mut inbox_two), ["a"]);
         // A change between `note` and `refine` is either seen by the read or causes a retry.
-        assert!(trackers.note(0, b"a", 1));
+        assert!(trackers.track_read(0, b"a", 1));
         trackers.changed(&[change(0, "a", 17)], 0);
         assert!(!trackers.refine((0, b"a"), 1, (16, None), false));
         trackers.changed(&[change(0, "a", 18)], 0);
         assert!(trackers.refine((0, b"a"), 1, (18, None), false));
-        assert_eq!(invalidated(&mut hears_one), [""; 0]);
-        assert!(trackers.note(0, b"b", 1));
+        assert_eq!(invalidated(&mut inbox_one), [""; 0]);
+        assert!(trackers.track_read(0, b"b", 1));
         trackers.changed(&[change(0, "b", 19)], 0);
         assert!(trackers.refine((0, b"b"), 1, (14, None), true));
-        assert_eq!(invalidated(&mut hears_one), ["b"]);
+        assert_eq!(invalidated(&mut inbox_one), ["b"]);
     }
 
     #[test]
-    fn keys_that_expire_are_told_of_unless_they_have_another_time() {
+    fn expired_keys_are_invalidated_unless_their_expiry_changed() {
         let trackers = Trackers::default();
-        let (one, mut hears) = tracker(1, TrackingMode::Read);
+        let (one, mut received) = tracker(1, TrackingMode::Read);
         trackers.join(one, 0);
         for (key, at) in [(b"a", 10), (b"b", 20)] {
-            trackers.note(0, key, 1);
+            trackers.track_read(0, key, 1);
             trackers.refine((0, key), 1, (1, Some(at)), false);
         }
         trackers.changed(&[((0, b"a".to_vec()), 2)], 5);
-        assert_eq!(invalidated(&mut hears), ["a"]);
-        trackers.note(0, b"a", 1);
+        assert_eq!(invalidated(&mut received), ["a"]);
+        trackers.track_read(0, b"a", 1);
         trackers.refine((0, b"a"), 1, (2, Some(30)), false);
         trackers.changed(&[], 20);
-        assert_eq!(invalidated(&mut hears), ["b"]);
+        assert_eq!(invalidated(&mut received), ["b"]);
         trackers.all_changed(Some(50));
         trackers.changed(&[], 100);
-        assert_eq!(invalidated(&mut hears), ["*"]);
+        assert_eq!(invalidated(&mut received), ["*"]);
         assert_eq!(trackers.from(), Some(50));
         trackers.leave(1);
         assert_eq!(trackers.from(), None);

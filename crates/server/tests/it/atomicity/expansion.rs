@@ -2,7 +2,7 @@
 
 use firn_service::redis::dump::append_footer;
 
-use super::checks::{Words, is_error, run, texts, words};
+use super::checks::{CommandLine, is_error, run, texts, words};
 use super::start;
 use crate::resp_client::{Reply, bulk};
 
@@ -18,7 +18,7 @@ fn length(len: usize) -> Vec<u8> {
     .to_vec()
 }
 
-fn restore(body: Vec<u8>) -> Words {
+fn restore(body: Vec<u8>) -> CommandLine {
     [words("RESTORE k 0"), vec![append_footer(body)]].concat()
 }
 

@@ -8,7 +8,7 @@ use firn_service::redis::dump::append_footer;
 use firn_service::redis::table::COMMANDS;
 
 use super::checks::samples::{self, KEYS, WRITES};
-use super::checks::{Words, is_error, multi, run, words};
+use super::checks::{CommandLine, is_error, multi, run, words};
 use super::start;
 use crate::resp_client::{Reply, Resp, encode};
 
@@ -159,7 +159,7 @@ const OTHERS: &[&str] = &[
 ];
 
 /// Sends a command and a `PING`, and returns the reply of the command.
-async fn probe(client: &mut Resp, command: &Words) -> Reply {
+async fn probe(client: &mut Resp, command: &CommandLine) -> Reply {
     let shown: Vec<_> = command
         .iter()
         .map(|word| word.escape_ascii().to_string())
@@ -305,7 +305,7 @@ async fn damaged_payloads_are_refused_or_usable() {
         "XADD k MAXLEN ~ 0 * f v",
     ];
     // Lengths of 2^64 - 1, 2^64 - 2 and 2^32 - 1, a compressed string, and a small number.
-    let lies: [&[u8]; 5] = [
+    let false_lengths: [&[u8]; 5] = [
         b"\x81\xff\xff\xff\xff\xff\xff\xff\xff",
         b"\x81\xff\xff\xff\xff\xff\xff\xff\xfe",
         b"\x80\xff\xff\xff\xff",
@@ -318,10 +318,11 @@ async fn damaged_payloads_are_refused_or_usable() {
             panic!("no dump of {key}");
         };
         let body = &dump[..dump.len() - 10];
-        let at_each = (1..body.len())
-            .flat_map(|at| lies.map(|lie| [&body[..at], lie, &body[at + 1..]].concat()));
+        let spliced = (1..body.len()).flat_map(|at| {
+            false_lengths.map(|false_length| [&body[..at], false_length, &body[at + 1..]].concat())
+        });
         let as_each_type = (0..=26).map(|kind| [&[kind], &body[1..]].concat());
-        for body in at_each.chain(as_each_type) {
+        for body in spliced.chain(as_each_type) {
             let restore = [
                 words("RESTORE k 0"),
                 vec![append_footer(body)],
@@ -377,7 +378,7 @@ async fn damaged_hyperloglogs_are_refused_or_usable() {
 async fn the_greatest_stream_id_is_an_ordinary_entry() {
     let (server, mut client) = start().await;
     let max = format!("{0}-{0}", u64::MAX);
-    let adds: Vec<Words> = (1..200)
+    let adds: Vec<CommandLine> = (1..200)
         .map(|n| words(&format!("XADD x {n} f v")))
         .collect();
     multi(&mut client, &adds).await;
@@ -385,10 +386,10 @@ async fn the_greatest_stream_id_is_an_ordinary_entry() {
     client
         .pipeline(&["XGROUP CREATE x g 199", "XREADGROUP GROUP g c STREAMS x >"])
         .await;
-    let behind = client
+    let after = client
         .line(&format!("XREADGROUP GROUP g c STREAMS x {max}"))
         .await;
-    assert_eq!(behind.items()[0].items()[1].items(), []);
+    assert_eq!(after.items()[0].items()[1].items(), []);
     assert_eq!(client.line("XTRIM x MAXLEN 0").await, Reply::Int(200));
     client.pipeline(&["XSETID x 1", "XADD x 2 f v"]).await;
     assert_eq!(client.line("XRANGE x - +").await.items().len(), 1);

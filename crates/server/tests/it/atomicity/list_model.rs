@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use firn_engine::ScanOptions;
 use firn_io::rng::Rng;
 
-use super::checks::{Words, multi, run_all, texts, words};
+use super::checks::{CommandLine, multi, run_all, texts, words};
 use super::start;
 use crate::resp_client::{Reply, bulk, ok};
 
@@ -235,7 +235,7 @@ async fn lists_behave_like_a_deque() {
                     .push((format!("LRANGE {key} 0 -1"), array(list)));
             }
             let steps = std::mem::take(&mut model.steps);
-            let commands: Vec<Words> = steps.iter().map(|(line, _)| words(line)).collect();
+            let commands: Vec<CommandLine> = steps.iter().map(|(line, _)| words(line)).collect();
             let replies = match model.rng.one_in(2) {
                 true => multi(&mut client, &commands).await,
                 false => run_all(&mut client, &commands).await,

@@ -7,9 +7,9 @@ use firn_io::rng::Rng;
 use firn_server::grpc::proto::{CommandRequest, CommandResponse};
 use firn_service::redis::table::COMMANDS;
 
-use super::checks::failures::{Mode, dumps, padding, prepare, sweep};
+use super::checks::failures::{Mode, dumps, fail_at_each_limit, padding, prepare};
 use super::checks::samples::{self, KEYS, WRITES};
-use super::checks::{VALUE_BYTES, Words, is_error, multi, run, run_all, words};
+use super::checks::{CommandLine, VALUE_BYTES, is_error, multi, run, run_all, words};
 use super::start;
 use crate::resp_client::{Reply, Resp, ok};
 use crate::rpc::Rpc;
@@ -54,7 +54,7 @@ fn every_write_command_has_a_sample() {
     assert!(missing.is_empty(), "no sample of {missing:?}");
 }
 
-async fn sweep_all(mode: Mode) {
+async fn fail_all_samples(mode: Mode) {
     let (server, mut client) = start().await;
     prepare(&mut client).await;
     for line in WRITES
@@ -63,7 +63,7 @@ async fn sweep_all(mode: Mode) {
     {
         // Otherwise garbage collection could remove the rows of an overwritten key between two checksums.
         tokio::task::block_in_place(|| server.service.collect_garbage()).unwrap();
-        let failures = sweep(&mut client, mode, line, async |_| stored(&server)).await;
+        let failures = fail_at_each_limit(&mut client, mode, line, async |_| stored(&server)).await;
         // The size limit does not apply to a command that only deletes keys.
         let deletes = [
             "GETDEL",
@@ -81,12 +81,12 @@ async fn sweep_all(mode: Mode) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_command_that_fails_inside_multi_changes_nothing() {
-    sweep_all(Mode::Multi).await;
+    fail_all_samples(Mode::Multi).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_command_that_fails_under_pcall_changes_nothing() {
-    sweep_all(Mode::Pcall).await;
+    fail_all_samples(Mode::Pcall).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -94,13 +94,16 @@ async fn savepoints_nest() {
     let (server, mut client) = start().await;
     prepare(&mut client).await;
     for line in ["ZUNIONSTORE z2 2 z2 z1", "RENAME h2 l2", "RPOPLPUSH l2 l1"] {
-        assert!(sweep(&mut client, Mode::Nested, line, async |_| stored(&server)).await > 1);
+        assert!(
+            fail_at_each_limit(&mut client, Mode::Nested, line, async |_| stored(&server)).await
+                > 1
+        );
     }
     server.stop().await;
 }
 
 /// A script that runs commands to their end and then fails.
-fn failing_script(commands: &[Words]) -> Words {
+fn failing_script(commands: &[CommandLine]) -> CommandLine {
     let calls = commands.iter().scan(0, |at, command| {
         let first = std::mem::replace(at, *at + command.len()) + 1;
         Some(format!("redis.pcall(unpack(ARGV, {first}, {at})) "))
@@ -133,7 +136,7 @@ async fn a_rollback_restores_the_earlier_writes_of_the_transaction() {
         }
         let keys: Vec<&str> = keys.into_iter().collect();
         // The keys are written in the transaction, so the script overwrites and deletes uncommitted rows.
-        let mut commands: Vec<Words> = keys.iter().map(|key| samples::reset(key)).collect();
+        let mut commands: Vec<CommandLine> = keys.iter().map(|key| samples::reset(key)).collect();
         let shown = [dumps(&keys), vec![words("DBSIZE")]].concat();
         let at = commands.len() + shown.len();
         commands.extend([&shown[..], &[failing_script(&all)], &shown].concat());

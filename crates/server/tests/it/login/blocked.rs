@@ -29,8 +29,12 @@ const COMMANDS: [(&str, &str, &str); 9] = [
 ];
 
 async fn until_waiting(server: &Running, clients: usize) {
-    let is_so = async || server.service.waiting_clients() == clients;
-    eventually(&format!("{clients} clients are blocked"), is_so).await;
+    let has_expected_count = async || server.service.waiting_clients() == clients;
+    eventually(
+        &format!("{clients} clients are blocked"),
+        has_expected_count,
+    )
+    .await;
 }
 
 async fn block(server: &Running, address: SocketAddr, command: &str) -> Resp {
@@ -68,14 +72,14 @@ async fn leave_during_each_command(server: &Running, address: SocketAddr) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whatever_it_sent_after_the_command() {
+async fn disconnect_is_detected_after_further_input() {
     let server = Running::start().await;
     leave_during_each_command(&server, server.resp.unwrap()).await;
     server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn with_tls() {
+async fn disconnect_is_detected_with_tls() {
     let (ca, dir) = (authority(1), tempfile::tempdir().unwrap());
     let server = tls::start(&ca, |_| {}).await;
     let (client, _) = tls::end(dir.path(), &ca, "client");
@@ -85,7 +89,7 @@ async fn with_tls() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn behind_more_input_than_the_server_reads_ahead() {
+async fn disconnect_is_detected_behind_a_full_input_buffer() {
     let server = Running::start_with(|config| {
         config.limits.value_bytes = 10_000;
         config.limits.body_bytes = 20_000;
@@ -112,7 +116,7 @@ async fn behind_more_input_than_the_server_reads_ahead() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn under_client_pause() {
+async fn disconnect_is_detected_under_client_pause() {
     let server = Running::start().await;
     let address = server.resp.unwrap();
     let mut admin = Resp::connect(address).await;
@@ -126,7 +130,7 @@ async fn under_client_pause() {
     let mut paused = Resp::connect(address).await;
     paused.send(b"BLPOP k 0\r\nPING\r\n").await;
     let mut until_listed = async |pattern: &str, count: usize| {
-        let is_so = async || {
+        let has_expected_count = async || {
             admin
                 .line("CLIENT LIST")
                 .await
@@ -135,7 +139,11 @@ async fn under_client_pause() {
                 .count()
                 == count
         };
-        eventually(&format!("{count} clients have {pattern}"), is_so).await;
+        eventually(
+            &format!("{count} clients have {pattern}"),
+            has_expected_count,
+        )
+        .await;
     };
     until_listed("flags=b", 2).await;
     drop((woken, paused));

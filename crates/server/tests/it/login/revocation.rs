@@ -80,7 +80,7 @@ async fn connections_end_even_if_the_same_credential_returns() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn other_changes_log_nobody_out() {
+async fn unrelated_changes_keep_logins_valid() {
     let mut s = Secured::start().await;
     s.ok("ACL SETUSER bob on >one ~a* &news +@all").await;
     let (kept, revoked) = (

@@ -79,19 +79,23 @@ async fn a_pool_logs_in_beside_one_with_an_outdated_password() {
     s.ok("ACL SETUSER ada on >new").await;
     let mut pool = Vec::new();
     for n in 0..60 {
-        let (mut resp, is_right) = (s.connect().await, n >= 30);
-        resp.send(if is_right {
+        let (mut resp, has_correct_password) = (s.connect().await, n >= 30);
+        resp.send(if has_correct_password {
             b"AUTH ada new\r\n"
         } else {
             b"AUTH ada old\r\n"
         })
         .await;
-        pool.push((resp, is_right));
+        pool.push((resp, has_correct_password));
     }
-    for (resp, is_right) in &mut pool {
+    for (resp, has_correct_password) in &mut pool {
         let reply = resp.reply().await.text();
         assert!(
-            reply.starts_with(if *is_right { "OK" } else { "WRONGPASS" }),
+            reply.starts_with(if *has_correct_password {
+                "OK"
+            } else {
+                "WRONGPASS"
+            }),
             "{reply}"
         );
     }

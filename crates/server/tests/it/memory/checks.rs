@@ -32,7 +32,7 @@ pub(crate) async fn fill(client: &mut Resp, command: &str) {
 }
 
 /// Copies a list alone, in `MULTI` and in a script, and reads each copy in the transaction and after it.
-pub(crate) async fn copies_are_whole(client: &mut Resp) {
+pub(crate) async fn check_copies_are_complete(client: &mut Resp) {
     fill(client, "RPUSH list {e}").await;
     assert_eq!(client.line("COPY list alone").await, Reply::Int(1));
     let multi = [

@@ -124,8 +124,8 @@ pub(crate) fn bitcount(s: &mut Context, args: Args<'_>) -> CommandResult {
             .map(|byte| u64::from(byte.count_ones()))
             .sum();
         let before = value[from].checked_shr(8 - (first % 8) as u32).unwrap_or(0);
-        let behind = value[to] & (0x7f_u8 >> (last % 8));
-        count -= u64::from(before.count_ones() + behind.count_ones());
+        let trailing_bits = value[to] & (0x7f_u8 >> (last % 8));
+        count -= u64::from(before.count_ones() + trailing_bits.count_ones());
     }
     s.out.number(count);
     Ok(())
@@ -157,10 +157,10 @@ pub(crate) fn bitpos(s: &mut Context, args: Args<'_>) -> CommandResult {
     };
     // The search takes about a nanosecond per byte.
     s.spend(((last - first) / 8) as usize)?;
-    let (mut at, whole) = (first, if wanted { 0 } else { 0xff });
+    let (mut at, skippable_byte) = (first, if wanted { 0 } else { 0xff });
     while at <= last && bit_of(value, at) != wanted {
         // Skip whole bytes that do not contain the wanted bit.
-        at += match at % 8 == 0 && value[(at / 8) as usize] == whole {
+        at += match at % 8 == 0 && value[(at / 8) as usize] == skippable_byte {
             true => 8,
             false => 1,
         };

@@ -156,18 +156,18 @@ fn delete_bounds(s: &mut Context, bounds: Bounds) -> CommandResult {
         return Ok(());
     }
     // The successor of a key is that key plus a zero byte.
-    let behind = |mut key: Vec<u8>| {
+    let successor = |mut key: Vec<u8>| {
         key.push(0);
         key
     };
     let start = match bounds.0 {
         Bound::Unbounded => Vec::new(),
         Bound::Included(start) => start,
-        Bound::Excluded(start) => behind(start),
+        Bound::Excluded(start) => successor(start),
     };
     let end = match bounds.1 {
         Bound::Unbounded => None,
-        Bound::Included(end) => Some(behind(end)),
+        Bound::Included(end) => Some(successor(end)),
         Bound::Excluded(end) => Some(end),
     };
     for key in [Some(&start), end.as_ref()].into_iter().flatten() {
@@ -235,8 +235,8 @@ pub(crate) fn cas(s: &mut Context, args: Args<'_>) -> CommandResult {
         s.out.null();
         return Ok(());
     }
-    let kept = found.and_then(|f| f.expiry).filter(|_| keep);
-    s.put(key, value, expires_at.or(kept))?;
+    let kept_expiry = found.and_then(|f| f.expiry).filter(|_| keep);
+    s.put(key, value, expires_at.or(kept_expiry))?;
     s.event(notify::STRING, "set", key);
     s.answer_version();
     Ok(())

@@ -56,7 +56,7 @@ fn spread(mut bits: u64) -> u64 {
     bits
 }
 
-fn gather(mut bits: u64) -> u64 {
+fn deinterleave(mut bits: u64) -> u64 {
     bits &= 0x5555_5555_5555_5555;
     for (shift, mask) in [
         (1, 0x3333_3333_3333_3333),
@@ -87,8 +87,8 @@ fn point_of(score: f64) -> Point {
         ((from + to) / 2.0).clamp(min, max)
     };
     (
-        middle(gather(bits >> 1), LONGITUDES),
-        middle(gather(bits), LATITUDES),
+        middle(deinterleave(bits >> 1), LONGITUDES),
+        middle(deinterleave(bits), LATITUDES),
     )
 }
 
@@ -271,16 +271,16 @@ impl Shape {
 
     /// Distance in meters from `center` to the point, if the point is inside the shape.
     fn has(self, center: Point, point: Point) -> Option<f64> {
-        let far = distance(center, point);
+        let meters = distance(center, point);
         let is_inside = match self {
-            Self::Circle(radius) => far <= radius,
+            Self::Circle(radius) => meters <= radius,
             Self::Box(width, height) => {
                 let north = distance((center.0, point.1), center);
                 let east = distance((center.0, point.1), point);
                 north <= height / 2.0 && east <= width / 2.0
             }
         };
-        is_inside.then_some(far)
+        is_inside.then_some(meters)
     }
 
     /// Bits per coordinate for cells about the size of the shape. Matches Redis, so unsorted results have its order.
@@ -320,8 +320,8 @@ impl Shape {
         let mut bits = self.bits(center.1);
         loop {
             let side = 1_u64 << bits;
-            let is_whole = has_pole || 2.0 * degrees + 360.0 / side as f64 >= 360.0;
-            let (first, last) = match is_whole {
+            let spans_all_longitudes = has_pole || 2.0 * degrees + 360.0 / side as f64 >= 360.0;
+            let (first, last) = match spans_all_longitudes {
                 true => (0, side - 1),
                 false => (
                     column(center.0 - degrees, bits),
@@ -329,7 +329,7 @@ impl Shape {
                 ),
             };
             let columns = (last + side - first) % side + 1;
-            let own = (
+            let center_cell = (
                 part(center.0, LONGITUDES, bits),
                 part(center.1, LATITUDES, bits),
             );
@@ -337,15 +337,19 @@ impl Shape {
             let mut cells = Vec::new();
             for y in rows.clone().take(4) {
                 for x in (first..first + columns.min(4)).map(|x| x % side) {
-                    let turn = NEIGHBORS.iter().position(|(east, north)| {
-                        own.0.wrapping_add_signed(*east) % side == x
-                            && own.1.checked_add_signed(*north) == Some(y)
+                    let neighbor_rank = NEIGHBORS.iter().position(|(east, north)| {
+                        center_cell.0.wrapping_add_signed(*east) % side == x
+                            && center_cell.1.checked_add_signed(*north) == Some(y)
                     });
-                    cells.push((turn, spread(x) << 1 | spread(y)));
+                    cells.push((neighbor_rank, spread(x) << 1 | spread(y)));
                 }
             }
             // Use larger cells if the shape extends beyond the eight neighbors.
-            if bits > 1 && cells.iter().any(|(turn, _)| turn.is_none()) {
+            if bits > 1
+                && cells
+                    .iter()
+                    .any(|(neighbor_rank, _)| neighbor_rank.is_none())
+            {
                 bits -= 1;
                 continue;
             }
@@ -358,13 +362,13 @@ impl Shape {
     }
 }
 
-fn size(text: &[u8], what: &str) -> Result<f64, CommandError> {
+fn size(text: &[u8], label: &str) -> Result<f64, CommandError> {
     match float(text) {
-        Some(size) if size < 0.0 => {
-            Err(command_error_with(format!("ERR {what} cannot be negative")))
-        }
+        Some(size) if size < 0.0 => Err(command_error_with(format!(
+            "ERR {label} cannot be negative"
+        ))),
         Some(size) => Ok(size),
-        None => Err(command_error_with(format!("ERR need numeric {what}"))),
+        None => Err(command_error_with(format!("ERR need numeric {label}"))),
     }
 }
 
@@ -474,9 +478,9 @@ impl<'a> Search<'a> {
         for (from, to) in shape.cells(center) {
             let span = MemberRange::Scores(Bound::Included(from), Bound::Excluded(to));
             set.each(s, &span, false, u64::MAX, |member, score| {
-                if let Some(far) = shape.has(center, point_of(score)) {
+                if let Some(meters) = shape.has(center, point_of(score)) {
                     memory.add_element(member.len())?;
-                    found.push((far, member.to_vec(), score));
+                    found.push((meters, member.to_vec(), score));
                 }
                 Ok(!self.any || (found.len() as u64) < self.count)
             })?;
@@ -505,9 +509,9 @@ impl<'a> Search<'a> {
         };
         if let Some(target) = self.store {
             return replace(s, target, "geosearchstore", |s, result| {
-                found.iter().try_for_each(|(far, member, score)| {
+                found.iter().try_for_each(|(meters, member, score)| {
                     let score = match self.store_dist {
-                        true => far / self.unit,
+                        true => meters / self.unit,
                         false => *score,
                     };
                     result.put(s, member, score, None)
@@ -517,13 +521,13 @@ impl<'a> Search<'a> {
         s.out.array(found.len());
         let extra = [self.with_dist, self.with_hash, self.with_coord];
         let extra = extra.iter().filter(|with| **with).count();
-        for (far, member, score) in &found {
+        for (meters, member, score) in &found {
             if extra > 0 {
                 s.out.array(extra + 1);
             }
             s.out.bulk(member);
             if self.with_dist {
-                write_distance(s, far / self.unit);
+                write_distance(s, meters / self.unit);
             }
             if self.with_hash {
                 s.out.int(*score as i64);
@@ -614,7 +618,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_come_back_and_cells_cover_what_is_near() {
+    fn coordinates_round_trip_and_cells_cover_the_search_area() {
         let palermo = (13.361_389, 38.115_556);
         assert_eq!(score_of(palermo), 3_479_099_956_230_698.0);
         let back = point_of(score_of(palermo));
@@ -632,9 +636,10 @@ mod tests {
                 assert!(cells.len() <= NEIGHBORS.len());
                 for angle in 0..36 {
                     let angle = f64::from(angle) * 10.0_f64.to_radians();
-                    let far = (radius * 0.99 / RADIUS).to_degrees();
-                    let latitude = center.1 + far * angle.sin();
-                    let mut longitude = center.0 + far * angle.cos() / latitude.to_radians().cos();
+                    let meters = (radius * 0.99 / RADIUS).to_degrees();
+                    let latitude = center.1 + meters * angle.sin();
+                    let mut longitude =
+                        center.0 + meters * angle.cos() / latitude.to_radians().cos();
                     longitude = (longitude + 540.0).rem_euclid(360.0) - 180.0;
                     let point = (longitude, latitude);
                     if !(LATITUDES.0..LATITUDES.1).contains(&latitude)

@@ -82,7 +82,7 @@ pub(crate) fn store_with(
     events: &[(bool, &'static str)],
 ) -> CommandResult {
     hash.store(s)?;
-    for (_, event) in events.iter().filter(|(has_happened, _)| *has_happened) {
+    for (_, event) in events.iter().filter(|(occurred, _)| *occurred) {
         s.event(notify::HASH, event, &hash.0.key);
     }
     if hash.len() == 0 {

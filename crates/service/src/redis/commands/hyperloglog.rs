@@ -89,7 +89,7 @@ impl<'v> Body<'v> {
             Self::Dense(body) => {
                 dense_registers(body).for_each(|register| histogram[usize::from(register)] += 1);
             }
-            Self::Sparse(body) => each_run(body, |register, len| {
+            Self::Sparse(body) => for_each_run(body, |register, len| {
                 histogram[usize::from(register)] += len as u32
             })?,
         }
@@ -123,7 +123,7 @@ fn dense_set(body: &mut [u8], at: usize, register: u8) {
 }
 
 /// Visits the runs of a sparse body, each as the value and the number of its registers.
-fn each_run(mut body: &[u8], mut visit: impl FnMut(u8, usize)) -> CommandResult {
+fn for_each_run(mut body: &[u8], mut visit: impl FnMut(u8, usize)) -> CommandResult {
     let mut total = 0;
     while let [code, rest @ ..] = body {
         let (register, len);
@@ -232,7 +232,7 @@ fn add<'e>(
         edits.sort_unstable_by_key(|&(at, register)| (at, Reverse(register)));
         let mut edits = edits.into_iter().peekable();
         let (mut writer, mut written, mut is_changed) = (SparseWriter::default(), 0, false);
-        each_run(body, |old, len| {
+        for_each_run(body, |old, len| {
             let end = written + len;
             while let Some((at, new)) = edits.next_if(|(at, _)| *at < end) {
                 if at >= written && new > old {
@@ -304,22 +304,22 @@ impl Sketch {
     /// Adds an element. Returns whether a register changed.
     fn add(&mut self, element: &[u8]) -> bool {
         let (at, register) = observe(element);
-        let is_more = register > self.0[at];
+        let is_greater = register > self.0[at];
         self.0[at] = self.0[at].max(register);
-        is_more
+        is_greater
     }
 
     /// Raises the registers to those of an encoded value.
     fn merge(&mut self, value: &[u8]) -> CommandResult {
-        let raise = |(own, other): (&mut u8, u8)| *own = other.max(*own);
+        let raise = |(current, other): (&mut u8, u8)| *current = other.max(*current);
         let mut at = 0;
         match Body::of(value)? {
             Body::Dense(body) => self.0.iter_mut().zip(dense_registers(body)).for_each(raise),
-            Body::Sparse(body) => each_run(body, |register, len| {
+            Body::Sparse(body) => for_each_run(body, |register, len| {
                 if register > 0 {
                     self.0[at..at + len]
                         .iter_mut()
-                        .for_each(|own| raise((own, register)));
+                        .for_each(|current| raise((current, register)));
                 }
                 at += len;
             })?,
@@ -522,7 +522,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_are_near_and_both_forms_read_back() {
+    fn estimates_are_close_and_both_encodings_round_trip() {
         let mut sketch = Sketch::new();
         assert_eq!(sketch.count(), 0);
         for i in 0..100_000_u32 {

@@ -314,8 +314,8 @@ pub(crate) fn copy(s: &mut Context, args: Args<'_>) -> CommandResult {
     }
     let target = database_or_new(s, db)?;
     let copied = match s.fetch(from)? {
-        Some(found) => within(s, (target, db), |s, own| {
-            let copied = copy_into(s, own, (from, to), &found, replace)?;
+        Some(found) => within(s, (target, db), |s, target_ns| {
+            let copied = copy_into(s, target_ns, (from, to), &found, replace)?;
             if copied {
                 s.event(notify::GENERIC, "copy_to", to);
             }
@@ -341,10 +341,10 @@ fn within<T>(
     (ns, db): (ScopedNamespace, usize),
     run: impl FnOnce(&mut Context, &ScopedNamespace) -> Result<T, CommandError>,
 ) -> Result<T, CommandError> {
-    let (own, own_db) = (std::mem::replace(&mut s.ns, ns), s.db);
+    let (target_ns, own_db) = (std::mem::replace(&mut s.ns, ns), s.db);
     s.db = db;
-    let done = run(s, &own);
-    (s.ns, s.db) = (own, own_db);
+    let done = run(s, &target_ns);
+    (s.ns, s.db) = (target_ns, own_db);
     done
 }
 
@@ -358,8 +358,8 @@ pub(crate) fn move_to(s: &mut Context, args: Args<'_>) -> CommandResult {
     let target = database_or_new(s, db)?;
     let mut is_moved = false;
     if let Some(found) = s.fetch(key)? {
-        is_moved = within(s, (target.clone(), db), |s, own| {
-            copy_into(s, own, (key, key), &found, false)
+        is_moved = within(s, (target.clone(), db), |s, target_ns| {
+            copy_into(s, target_ns, (key, key), &found, false)
         })?;
         if is_moved {
             s.delete_found(key, &found)?;
@@ -386,7 +386,7 @@ fn prepare_target(s: &mut Context, key: &[u8], replace: bool) -> Result<bool, Co
 
 fn copy_into(
     s: &mut Context,
-    own: &ScopedNamespace,
+    target_ns: &ScopedNamespace,
     (from, to): (&[u8], &[u8]),
     found: &KeyEntry,
     replace: bool,
@@ -397,9 +397,9 @@ fn copy_into(
     match found.is_typed {
         true => {
             let original = Collection::of(from, found)?;
-            original.copied(s, own, to)?.store(s, false)?;
+            original.copied(s, target_ns, to)?.store(s, false)?;
             // Read the original, because the subkeys of the copy are not visible yet.
-            hash::index_all_expiries(s, original, own, to)?;
+            hash::index_all_expiries(s, original, target_ns, to)?;
         }
         false => s.put(to, &found.value, found.expiry)?,
     }
@@ -421,7 +421,7 @@ pub(crate) fn scan_range(
         .store(true, std::sync::atomic::Ordering::Relaxed);
     let write_set = s.write_set.as_ref();
     let now = s.time_ms();
-    let own = write_set.map(|o| o.within(ns.id(), &bounds, now));
+    let target_ns = write_set.map(|o| o.within(ns.id(), &bounds, now));
     let (start, end) = bounds;
     let options = ScanOptions {
         start,
@@ -430,7 +430,7 @@ pub(crate) fn scan_range(
         keys_only,
     };
     let is_emptied = write_set.is_some_and(|write_set| write_set.is_emptied(ns.id()));
-    let mut steps = s.service().iter_range(ns, options, own)?;
+    let mut steps = s.service().iter_range(ns, options, target_ns)?;
     if is_emptied {
         // The permission check above still applies: the pending writes may be another user's.
         steps = steps.without_stored();
@@ -463,8 +463,8 @@ pub(crate) fn keys(s: &mut Context, args: Args<'_>) -> CommandResult {
         let ns = s.ns.clone();
         return s.write_items(ReplyBuffer::array, |s, items| {
             let mut matcher = glob::Matcher::new(pattern);
-            scan_range(s, &ns, bounds_of(&prefix), false, true, |met| {
-                visit(&mut matcher, items, met.key)
+            scan_range(s, &ns, bounds_of(&prefix), false, true, |entry| {
+                visit(&mut matcher, items, entry.key)
             })
         });
     };
@@ -501,25 +501,25 @@ pub(crate) fn scan(s: &mut Context, args: Args<'_>) -> CommandResult {
     let mut more = false;
     // The type of a collection is in its value.
     let keys_only = options.kind.is_none();
-    let is_kind = |met: &EntryRef<'_>| {
-        let name = type_name(met.value.unwrap_or_default(), met.is_typed);
+    let is_kind = |entry: &EntryRef<'_>| {
+        let name = type_name(entry.value.unwrap_or_default(), entry.is_typed);
         let mut wanted = options.kind.iter();
         wanted.all(|kind| kind.eq_ignore_ascii_case(name.as_bytes()))
     };
-    scan_range(s, &ns, bounds, false, keys_only, |met| {
+    scan_range(s, &ns, bounds, false, keys_only, |entry| {
         if last.is_some() {
             more = true;
             return Ok(false);
         }
         seen += 1;
-        let is_wanted = all || matcher.matches(met.key)?;
-        if is_wanted && is_kind(&met) {
-            bytes += met.key.len() + 16;
-            found.push(met.key.to_vec());
+        let is_wanted = all || matcher.matches(entry.key)?;
+        if is_wanted && is_kind(&entry) {
+            bytes += entry.key.len() + 16;
+            found.push(entry.key.to_vec());
         }
         if seen == options.count || bytes > max_bytes {
             // The next page, if there is one, starts after this key.
-            last = Some(met.key.to_vec());
+            last = Some(entry.key.to_vec());
         }
         Ok(true)
     })?;
@@ -539,8 +539,8 @@ pub(crate) fn randomkey(s: &mut Context, _: Args<'_>) -> CommandResult {
     let all = || (Bound::Unbounded, Bound::Unbounded);
     let mut ends = [None, None];
     for (end, reverse) in ends.iter_mut().zip([false, true]) {
-        scan_range(s, &ns, all(), reverse, true, |met| {
-            *end = Some(met.key.to_vec());
+        scan_range(s, &ns, all(), reverse, true, |entry| {
+            *end = Some(entry.key.to_vec());
             Ok(false)
         })?;
     }
@@ -558,20 +558,20 @@ pub(crate) fn randomkey(s: &mut Context, _: Args<'_>) -> CommandResult {
             .fold(0_u64, |value, byte| value << 8 | u64::from(byte))
     };
     let (low, high) = (number(&first), number(&last).max(number(&first)));
-    let chance = s.service().random();
+    let random = s.service().random();
     let span = u128::from(high - low) + 1;
-    let point = low + (u128::from(chance) % span) as u64;
+    let point = low + (u128::from(random) % span) as u64;
     let mut from = first[..common].to_vec();
     from.extend((0..8).rev().map(|i| (point >> (8 * i)) as u8));
     // Collect candidates from that point on, wrapping around to the first key if there are too few.
     let mut near: Vec<Vec<u8>> = Vec::new();
     for start in [Bound::Included(from.clone()), Bound::Unbounded] {
         let is_second = start == Bound::Unbounded;
-        scan_range(s, &ns, (start, Bound::Unbounded), false, true, |met| {
-            if near.len() == SAMPLE_WINDOW || is_second && met.key >= from.as_slice() {
+        scan_range(s, &ns, (start, Bound::Unbounded), false, true, |entry| {
+            if near.len() == SAMPLE_WINDOW || is_second && entry.key >= from.as_slice() {
                 return Ok(false);
             }
-            near.push(met.key.to_vec());
+            near.push(entry.key.to_vec());
             Ok(true)
         })?;
     }
@@ -584,9 +584,9 @@ pub(crate) fn randomkey(s: &mut Context, _: Args<'_>) -> CommandResult {
 
 pub(crate) fn dbsize(s: &mut Context, _: Args<'_>) -> CommandResult {
     let ns = s.ns.clone();
-    let about = s.service().approximate_count(&ns)?;
-    let count = if about > MAX_EXACT_COUNT {
-        about
+    let estimate = s.service().approximate_count(&ns)?;
+    let count = if estimate > MAX_EXACT_COUNT {
+        estimate
     } else if s.write_set.is_none() {
         s.service().exact_count(&ns)?
     } else {
@@ -630,7 +630,7 @@ pub(crate) fn flushall(s: &mut Context, args: Args<'_>) -> CommandResult {
 // ---- OBJECT -------------------------------------------------------------------------------------
 
 /// Replies through `answer` if the key exists, and with null otherwise.
-fn about(
+fn with_existing_key(
     s: &mut Context,
     args: Args<'_>,
     answer: impl FnOnce(&mut Context, &[u8]) -> CommandResult,
@@ -651,21 +651,21 @@ pub(crate) fn object_encoding(s: &mut Context, args: Args<'_>) -> CommandResult 
 }
 
 pub(crate) fn object_idletime(s: &mut Context, args: Args<'_>) -> CommandResult {
-    about(s, args, |s, _| {
+    with_existing_key(s, args, |s, _| {
         s.out.int(0);
         Ok(())
     })
 }
 
 pub(crate) fn object_refcount(s: &mut Context, args: Args<'_>) -> CommandResult {
-    about(s, args, |s, _| {
+    with_existing_key(s, args, |s, _| {
         s.out.int(1);
         Ok(())
     })
 }
 
 pub(crate) fn object_freq(s: &mut Context, args: Args<'_>) -> CommandResult {
-    about(s, args, |_, _| {
+    with_existing_key(s, args, |_, _| {
         Err(command_error(
             "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when switching between policies at runtime LRU and LFU data will take some time to adjust.",
         ))

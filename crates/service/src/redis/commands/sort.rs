@@ -22,7 +22,7 @@ use crate::redis::types::{Collection, Type};
 const REPLY_OVERHEAD_BYTES: usize = 6;
 
 /// An element's numeric weight, its weight for `BY` with `ALPHA`, and the element.
-type Weighed = (f64, Option<Vec<u8>>, Vec<u8>);
+type WeightedElement = (f64, Option<Vec<u8>>, Vec<u8>);
 
 #[derive(Clone, Debug, Default)]
 struct Options<'a> {
@@ -170,8 +170,8 @@ fn sort_with(s: &mut Context, args: Args<'_>, may_store: bool) -> CommandResult 
     if is_sorted {
         s.spend(all.len() * 2 * cost::ELEMENT)?;
         // The sort needs scratch space for half of the entries.
-        memory.add(all.len() * size_of::<Weighed>() * 3 / 2)?;
-        let mut weighed = Vec::<Weighed>::with_capacity(all.len());
+        memory.add(all.len() * size_of::<WeightedElement>() * 3 / 2)?;
+        let mut weighted = Vec::<WeightedElement>::with_capacity(all.len());
         for element in all {
             let weight = match options.by {
                 Some(by) => look_up(s, by, &element)?,
@@ -196,9 +196,9 @@ fn sort_with(s: &mut Context, args: Args<'_>, may_store: bool) -> CommandResult 
                 true => keep(weight)?,
                 false => None,
             };
-            weighed.push((number, weight, element));
+            weighted.push((number, weight, element));
         }
-        weighed.sort_by(|a, b| {
+        weighted.sort_by(|a, b| {
             let order = match options.alpha {
                 true => a.1.cmp(&b.1),
                 false => a.0.partial_cmp(&b.0).unwrap_or(Ordering::Equal),
@@ -211,7 +211,10 @@ fn sort_with(s: &mut Context, args: Args<'_>, may_store: bool) -> CommandResult 
                 order
             }
         });
-        all = weighed.into_iter().map(|(_, _, element)| element).collect();
+        all = weighted
+            .into_iter()
+            .map(|(_, _, element)| element)
+            .collect();
     }
     if let Some((offset, count)) = options.limit {
         let from = usize::try_from(offset).unwrap_or(0).min(all.len());

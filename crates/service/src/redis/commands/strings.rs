@@ -140,14 +140,14 @@ struct SetOptions<'a> {
 
 /// The command whose options are being parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Takes {
+enum OptionSet {
     Set,
     GetEx,
     MSetEx,
 }
 
 impl<'a> SetOptions<'a> {
-    fn read(args: Args<'a>, takes: Takes) -> Result<Self, CommandError> {
+    fn read(args: Args<'a>, option_set: OptionSet) -> Result<Self, CommandError> {
         let mut options = Self::default();
         let mut at = 0;
         while at < args.len() {
@@ -160,7 +160,7 @@ impl<'a> SetOptions<'a> {
                 has_next && same && !options.keep_ttl && !options.persist
             });
             let takes_condition = |wanted: Option<Condition<'_>>| {
-                takes != Takes::GetEx
+                option_set != OptionSet::GetEx
                     && (options.condition.is_none() || options.condition == wanted)
             };
             match lower.as_slice() {
@@ -170,18 +170,18 @@ impl<'a> SetOptions<'a> {
                 b"xx" if takes_condition(Some(Condition::Present)) => {
                     options.condition = Some(Condition::Present);
                 }
-                b"get" if takes == Takes::Set => options.get = true,
-                b"keepttl" if takes != Takes::GetEx && options.expiry.is_none() => {
+                b"get" if option_set == OptionSet::Set => options.get = true,
+                b"keepttl" if option_set != OptionSet::GetEx && options.expiry.is_none() => {
                     options.keep_ttl = true
                 }
-                b"persist" if takes == Takes::GetEx && options.expiry.is_none() => {
+                b"persist" if option_set == OptionSet::GetEx && options.expiry.is_none() => {
                     options.persist = true
                 }
                 _ if unit.is_some() => {
                     options.expiry = unit.map(|unit| (unit, args.get(at + 1)));
                     at += 1;
                 }
-                _ if has_next && takes == Takes::Set && takes_condition(None) => {
+                _ if has_next && option_set == OptionSet::Set && takes_condition(None) => {
                     let condition = Condition::comparing(option, args.get(at + 1)).ok_or(SYNTAX)?;
                     options.condition = Some(condition);
                     at += 1;
@@ -233,15 +233,15 @@ pub(crate) fn set(s: &mut Context, args: Args<'_>) -> CommandResult {
     if args.len() == 3 {
         return blind_set(s, key, value, None);
     }
-    let options = SetOptions::read(args.from(3), Takes::Set)?;
+    let options = SetOptions::read(args.from(3), OptionSet::Set)?;
     let expires_at = options.expires_at(s, "set")?;
     if options.is_blind() {
         return blind_set(s, key, value, expires_at);
     }
     s.need_transaction()?;
     let found = s.fetch(key)?;
-    let looks = options.get || matches!(options.condition, Some(c) if c.compares());
-    if looks && found.as_ref().is_some_and(|found| found.is_typed) {
+    let reads_old_value = options.get || matches!(options.condition, Some(c) if c.compares());
+    if reads_old_value && found.as_ref().is_some_and(|found| found.is_typed) {
         return Err(WRONG_TYPE);
     }
     let holds = options.condition.is_none_or(|c| c.holds(found.as_ref()));
@@ -249,11 +249,11 @@ pub(crate) fn set(s: &mut Context, args: Args<'_>) -> CommandResult {
         s.out.bulk_or_null(found.as_ref().map(|f| &*f.value));
     }
     if holds {
-        let kept = found
+        let kept_expiry = found
             .as_ref()
             .and_then(|f| f.expiry)
             .filter(|_| options.keep_ttl);
-        s.put(key, value, expires_at.or(kept))?;
+        s.put(key, value, expires_at.or(kept_expiry))?;
         set_events(s, key, expires_at.is_some());
     }
     if options.get {
@@ -349,19 +349,19 @@ pub(crate) fn msetex(s: &mut Context, args: Args<'_>) -> CommandResult {
     if count > (args.len() - 2) / 2 {
         return Err(command_error("ERR wrong number of key-value pairs"));
     }
-    let options = SetOptions::read(args.from(2 + 2 * count), Takes::MSetEx)?;
+    let options = SetOptions::read(args.from(2 + 2 * count), OptionSet::MSetEx)?;
     let expires_at = options.expires_at(s, "msetex")?;
-    let mut kept = Vec::with_capacity(count);
+    let mut kept_expiry = Vec::with_capacity(count);
     let mut holds = true;
     for i in 0..count {
         let found = s.fetch(args.get(2 + 2 * i))?;
         holds &= options.condition.is_none_or(|c| c.holds(found.as_ref()));
-        kept.push(found.and_then(|f| f.expiry).filter(|_| options.keep_ttl));
+        kept_expiry.push(found.and_then(|f| f.expiry).filter(|_| options.keep_ttl));
     }
     if holds {
-        for (i, kept) in kept.into_iter().enumerate() {
+        for (i, kept_expiry) in kept_expiry.into_iter().enumerate() {
             let key = args.get(2 + 2 * i);
-            s.put(key, args.get(3 + 2 * i), expires_at.or(kept))?;
+            s.put(key, args.get(3 + 2 * i), expires_at.or(kept_expiry))?;
             set_events(s, key, expires_at.is_some());
         }
     }
@@ -446,7 +446,7 @@ pub(crate) fn getdel(s: &mut Context, args: Args<'_>) -> CommandResult {
 
 pub(crate) fn getex(s: &mut Context, args: Args<'_>) -> CommandResult {
     let key = args.get(1);
-    let options = SetOptions::read(args.from(2), Takes::GetEx)?;
+    let options = SetOptions::read(args.from(2), OptionSet::GetEx)?;
     let Some(found) = s.fetch_string(key)? else {
         s.out.null();
         return Ok(());
@@ -662,7 +662,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_are_those_of_redis() {
+    fn substrings_match_redis() {
         for (start, end, expected) in [
             (0, -1, "This is"),
             (0, 3, "This"),

@@ -74,7 +74,7 @@ impl Context {
             recent_writes.record(commit);
         }
         let (from, replies) = self.plain.from;
-        self.note_ticket(ticket, from, replies);
+        self.record_ticket(ticket, from, replies);
         self.clear_plain();
         Ok(())
     }
@@ -97,7 +97,7 @@ impl Context {
 
     /// Makes the replies from here on wait for a ticket.
     pub fn wait_for_ticket(&mut self, ticket: Ticket) {
-        self.note_ticket(ticket, self.out.bytes.len(), self.replies);
+        self.record_ticket(ticket, self.out.bytes.len(), self.replies);
     }
 
     /// Whether a transaction that starts now sees all of the client's writes.
@@ -106,7 +106,7 @@ impl Context {
         self.ticket.as_ref().is_none_or(Ticket::is_visible)
     }
 
-    fn note_ticket(&mut self, ticket: Ticket, reply_at: usize, replies: u64) {
+    fn record_ticket(&mut self, ticket: Ticket, reply_at: usize, replies: u64) {
         if ticket.is_acked() {
             // Acknowledgements are in order, so all earlier writes are acknowledged too.
             self.take_ticket();

@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read_and_nonsense_is_not() {
+    fn values_round_trip_and_invalid_input_is_refused() {
         let text = |text: &str| text.as_bytes().to_vec();
         let all = || vec![text("a"), text("17"), vec![b'x'; 300]];
         for object in [

@@ -7,9 +7,9 @@ pub(super) fn listpack(bytes: &[u8], budget: &mut Budget) -> Option<Vec<Vec<u8>>
     let mut rest = bytes.get(6..)?;
     let mut all = Vec::new();
     loop {
-        let (&first, behind) = rest.split_first()?;
+        let (&first, tail) = rest.split_first()?;
         let small = |len: usize| {
-            let bytes = behind.get(..len)?;
+            let bytes = tail.get(..len)?;
             Some(
                 bytes
                     .iter()
@@ -21,7 +21,7 @@ pub(super) fn listpack(bytes: &[u8], budget: &mut Budget) -> Option<Vec<Vec<u8>>
             |number: u64, bits: u32| ((number << (64 - bits)) as i64 >> (64 - bits)).to_string();
         // Header length, string length, and the value if the entry is an integer.
         let (head, text_len, number) = match first {
-            0xff => return behind.is_empty().then_some(all),
+            0xff => return tail.is_empty().then_some(all),
             0..=0x7f => (1, 0, Some(first.to_string())),
             0x80..=0xbf => (1, usize::from(first & 0x3f), None),
             0xc0..=0xdf => {
@@ -95,9 +95,9 @@ pub(super) fn ziplist(bytes: &[u8], budget: &mut Budget) -> Option<Vec<Vec<u8>>>
             0xfe => rest.get(5..)?,
             _ => &rest[1..],
         };
-        let (&first, behind) = rest.split_first()?;
+        let (&first, tail) = rest.split_first()?;
         let number = |len: usize| {
-            let bytes = behind.get(..len)?;
+            let bytes = tail.get(..len)?;
             let number = bytes
                 .iter()
                 .rev()
@@ -118,10 +118,10 @@ pub(super) fn ziplist(bytes: &[u8], budget: &mut Budget) -> Option<Vec<Vec<u8>>>
             0x00..=0x3f => (1, usize::from(first), None),
             0x40..=0x7f => (
                 2,
-                usize::from(first & 0x3f) << 8 | usize::from(*behind.first()?),
+                usize::from(first & 0x3f) << 8 | usize::from(*tail.first()?),
                 None,
             ),
-            0x80..=0xbf => (5, big(behind.get(..4)?), None),
+            0x80..=0xbf => (5, big(tail.get(..4)?), None),
             0xc0 => (3, 0, Some(number(2)?)),
             0xd0 => (5, 0, Some(number(4)?)),
             0xe0 => (9, 0, Some(number(8)?)),

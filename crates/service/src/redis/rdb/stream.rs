@@ -129,12 +129,12 @@ impl StreamObject {
             for (name, seen_ms, _) in &group.consumers {
                 put_string(out, name);
                 out.extend_from_slice(&seen_ms.to_le_bytes());
-                let own = group
+                let consumer_pending = group
                     .pending
                     .iter()
                     .filter(|pending| pending.consumer == *name);
-                put_length(out, own.clone().count());
-                own.for_each(|pending| put_id(out, pending.id));
+                put_length(out, consumer_pending.clone().count());
+                consumer_pending.for_each(|pending| put_id(out, pending.id));
             }
         }
     }
@@ -249,7 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stream_is_read_as_it_was_written() {
+    fn a_stream_round_trips() {
         let text = |text: &str| text.as_bytes().to_vec();
         let entries = (0..250).map(|i| ((1_000 + i / 3, i), vec![text("f"), text(&i.to_string())]));
         let stream = StreamObject {

@@ -60,7 +60,7 @@ impl Items {
         if matches!(self.mode, Mode::Buffer)
             && self.out.bytes.len() - self.start + bytes > MAX_BUFFERED_BYTES
         {
-            self.make_room(bytes)?;
+            self.reserve_for(bytes)?;
         }
         match self.mode {
             Mode::Buffer => write(&mut self.out),
@@ -83,7 +83,7 @@ impl Items {
     }
 
     /// Starts counting if the reply can stream, and reserves memory for `bytes` more otherwise.
-    fn make_room(&mut self, bytes: usize) -> CommandResult {
+    fn reserve_for(&mut self, bytes: usize) -> CommandResult {
         if self.must_move {
             return Err(Wait::BlockingPool.into());
         }

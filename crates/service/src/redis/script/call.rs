@@ -78,7 +78,7 @@ const fn standalone(name: &'static str, flags: &'static str, group: &'static str
         arity: -1,
         flags: Flags::of(flags),
         how: ExecMode::Direct,
-        tells: KeyAccess::Nothing,
+        key_access: KeyAccess::Nothing,
         keys: (0, 0, 0),
         group,
         since: "",
@@ -89,8 +89,8 @@ const fn standalone(name: &'static str, flags: &'static str, group: &'static str
 }
 
 fn find_standalone(name: &[u8]) -> Option<&'static Command<()>> {
-    let is_it = |command: &&Command<()>| name.eq_ignore_ascii_case(command.name.as_bytes());
-    STANDALONE.iter().find(is_it)
+    let is_match = |command: &&Command<()>| name.eq_ignore_ascii_case(command.name.as_bytes());
+    STANDALONE.iter().find(is_match)
 }
 
 fn may_publish(caller: &Caller, channel: &[u8]) -> bool {
@@ -105,7 +105,7 @@ fn run_standalone(
     s: &mut Context,
     command: &Command<()>,
     args: Args<'_>,
-    may: Allowed,
+    allowed: Allowed,
 ) -> CommandResult {
     if !command.is_allowed_to(s.service().caller()) {
         return Err(NO_PERMISSION);
@@ -124,7 +124,7 @@ fn run_standalone(
             s.out.bulk((ms % 1_000 * 1_000).to_string().as_bytes());
         }
         b"publish" | b"spublish" if args.len() == 3 => {
-            if !may.write {
+            if !allowed.write {
                 return Err(READ_ONLY);
             }
             if !may_publish(s.service().caller(), args.get(1)) {
@@ -147,9 +147,9 @@ fn run_standalone(
     Ok(())
 }
 
-fn run(s: &mut Context, args: Args<'_>, may: Allowed) -> CommandResult {
+fn run(s: &mut Context, args: Args<'_>, allowed: Allowed) -> CommandResult {
     if let Some(command) = find_standalone(args.get(0)) {
-        return run_standalone(s, command, args, may);
+        return run_standalone(s, command, args, allowed);
     }
     let Some(row) = s.commands.row_of(args) else {
         let is_known = CONNECTION_COMMANDS
@@ -158,7 +158,7 @@ fn run(s: &mut Context, args: Args<'_>, may: Allowed) -> CommandResult {
         return Err(if is_known { NOT_ALLOWED } else { UNKNOWN });
     };
     let command = &s.commands.rows[usize::from(row)];
-    if let Err(refused) = may_run(s, command, args, may) {
+    if let Err(refused) = may_run(s, command, args, allowed) {
         s.record_call(row, CallOutcome::Rejected);
         return Err(refused);
     }
@@ -171,15 +171,15 @@ fn run(s: &mut Context, args: Args<'_>, may: Allowed) -> CommandResult {
     done
 }
 
-fn may_run(s: &Context, command: &DataCommand, args: Args<'_>, may: Allowed) -> CommandResult {
+fn may_run(s: &Context, command: &DataCommand, args: Args<'_>, allowed: Allowed) -> CommandResult {
     // The search for a substring costs a fraction of the search for a word.
     let refused = if command.flags.text.contains("noscript") && command.is("noscript") {
         NOT_ALLOWED
     } else if !command.accepts_arity(args.len()) {
         WRONG_ARITY
-    } else if command.flags.writes && !may.write {
+    } else if command.flags.writes && !allowed.write {
         READ_ONLY
-    } else if !may.grow && command.is("denyoom") {
+    } else if !allowed.grow && command.is("denyoom") {
         OUT_OF_MEMORY
     } else if !command.is_allowed_to(s.service().caller()) {
         NO_PERMISSION
@@ -261,11 +261,11 @@ impl Arguments {
 
 /// Writes a whole number that fits 64 bits without an exponent, and any other with 17 digits.
 fn write_number(out: &mut Vec<u8>, number: f64) {
-    let whole = number as i64;
+    let integer = number as i64;
     // The cast saturates, and `i64::MAX` is no double.
-    if whole != i64::MAX && (whole as f64).to_bits() == number.to_bits() {
+    if integer != i64::MAX && (integer as f64).to_bits() == number.to_bits() {
         // Writing to a vector does not fail.
-        let _ = write!(out, "{whole}");
+        let _ = write!(out, "{integer}");
     } else {
         out.extend_from_slice(general(number, 17).as_bytes());
     }
@@ -335,7 +335,7 @@ pub(crate) fn call(
     s: &mut Context,
     buffers: &mut Buffers,
     joined: Result<(), String>,
-    may: Allowed,
+    allowed: Allowed,
     proto: Proto,
 ) -> Outcome {
     let (args, reply) = (buffers.args.args(), &mut buffers.reply);
@@ -358,7 +358,7 @@ pub(crate) fn call(
     reply.bytes.clear();
     reply.proto = proto;
     std::mem::swap(&mut s.out, reply);
-    let done = run(s, args, may);
+    let done = run(s, args, allowed);
     std::mem::swap(&mut s.out, reply);
     match done {
         Ok(()) => Outcome::Replied,

@@ -45,7 +45,7 @@ pub(crate) struct Task<'a> {
 }
 
 /// An error that Lua raised.
-pub(crate) enum Raised {
+pub(crate) enum RaisedError {
     /// While the arguments were copied.
     Before(Value),
     /// By the script.
@@ -110,7 +110,7 @@ impl Entry {
         &self,
         task: &Task<'_>,
         encode: impl FnOnce(Returned<'_>) -> CommandResult,
-    ) -> Result<CommandResult, Raised> {
+    ) -> Result<CommandResult, RaisedError> {
         let thread = self.thread;
         let mut frame = Frame {
             task,
@@ -131,8 +131,8 @@ impl Entry {
             }
             let done = match status {
                 ffi::LUA_OK => Ok(encode(Returned(self))),
-                _ if frame.has_started => Err(Raised::Within(value_at(&self.lua, thread, -1))),
-                _ => Err(Raised::Before(value_at(&self.lua, thread, -1))),
+                _ if frame.has_started => Err(RaisedError::Within(value_at(&self.lua, thread, -1))),
+                _ => Err(RaisedError::Before(value_at(&self.lua, thread, -1))),
             };
             ffi::lua_pop(thread, 1);
             done

@@ -2,8 +2,8 @@
 //! Lua's own library functions.
 //!
 //! Lua 5.1.5 casts numbers to `int` without a range check, and its library functions loop in C where no hook runs.
-//! [`CHECKED`] lists each function that takes a size, an index or a level. Rust validates those arguments first, so
-//! that every call is well defined and takes time in proportion to the heap at most.
+//! [`CHECKED_FUNCTIONS`] lists each function that takes a size, an index or a level. Rust validates those arguments
+//! first, so that every call is well defined and takes time in proportion to the heap at most.
 //!
 //! Lua raises errors with `longjmp`, which skips destructors. No function here that calls Lua holds a value with one.
 #![allow(
@@ -170,7 +170,7 @@ enum Check {
 }
 
 /// Library (empty: global), function, checks.
-const CHECKED: &[(&str, &str, &[Check])] = {
+const CHECKED_FUNCTIONS: &[(&str, &str, &[Check])] = {
     use Check::*;
     &[
         ("", "collectgarbage", &[Int(2), CollectorOption]),
@@ -199,9 +199,9 @@ pub(crate) const MAX_RESULTS: usize = 8_000;
 /// Size of a value in a table's array part.
 const VALUE_BYTES: usize = 16;
 
-/// Replaces the functions of [`CHECKED`] by ones that check their arguments first.
+/// Replaces the functions of [`CHECKED_FUNCTIONS`] by ones that check their arguments first.
 pub(crate) fn install_checks(lua: &Lua) -> mlua::Result<()> {
-    for (row, (library, name, _)) in CHECKED.iter().enumerate() {
+    for (row, (library, name, _)) in CHECKED_FUNCTIONS.iter().enumerate() {
         let library = match *library {
             "" => lua.globals(),
             library => lua.globals().raw_get(library)?,
@@ -218,13 +218,13 @@ pub(crate) fn install_checks(lua: &Lua) -> mlua::Result<()> {
     Ok(())
 }
 
-/// Runs the checks of a row of [`CHECKED`], then the original function in the same frame, so that its error messages
-/// name the function and the script's line.
+/// Runs the checks of a row of [`CHECKED_FUNCTIONS`], then the original function in the same frame, so that its error
+/// messages name the function and the script's line.
 unsafe extern "C-unwind" fn call_checked(state: *mut lua_State) -> c_int {
     // SAFETY: Lua passes the running state. The originals are C functions without upvalues of their own.
     unsafe {
         let row = ffi::lua_tonumber(state, ffi::lua_upvalueindex(2)) as usize;
-        for check in CHECKED[row].2 {
+        for check in CHECKED_FUNCTIONS[row].2 {
             if let Some(results) = run_check(state, *check) {
                 return results;
             }

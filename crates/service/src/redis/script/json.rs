@@ -49,7 +49,7 @@ fn failed(error: mlua::Error) -> String {
 }
 
 /// Counts the keys of a table. Also returns the highest key, if all keys are positive integers.
-pub(crate) fn survey(table: &Table) -> Outcome<(i64, Option<i64>)> {
+pub(crate) fn count_keys(table: &Table) -> Outcome<(i64, Option<i64>)> {
     let (mut count, mut highest) = (0, Some(0));
     let visited = table.for_each(|key: Value, _: Value| {
         count += 1;
@@ -107,7 +107,7 @@ fn write_text(buffer: &mut Buffer, text: &[u8]) -> Outcome<()> {
 
 /// The length of a table that is encoded as an array.
 fn array_len(table: &Table, options: &Options) -> Outcome<Option<i64>> {
-    let (count @ 1.., Some(highest)) = survey(table)? else {
+    let (count @ 1.., Some(highest)) = count_keys(table)? else {
         return Ok(None);
     };
     let (converts, ratio, safe) = options.sparse;
@@ -419,8 +419,8 @@ impl Decoder<'_> {
         }
     }
 
-    fn bad_escape(&self, what: &str) -> String {
-        format!("Expected value but found {what} at character {}", self.at)
+    fn bad_escape(&self, detail: &str) -> String {
+        format!("Expected value but found {detail} at character {}", self.at)
     }
 }
 

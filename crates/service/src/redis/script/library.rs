@@ -57,10 +57,10 @@ impl Registered {
     }
 
     fn flags(&self) -> Flags {
-        let says = |word: &str| self.flags.iter().any(|flag| flag == word);
+        let has_flag = |word: &str| self.flags.iter().any(|flag| flag == word);
         Flags {
-            writes: !says("no-writes"),
-            allow_oom: says("allow-oom"),
+            writes: !has_flag("no-writes"),
+            allow_oom: has_flag("allow-oom"),
         }
     }
 }
@@ -131,10 +131,10 @@ fn within<T>(
     scoped: &ScopedNamespace,
     run: impl FnOnce(&mut Context) -> Result<T, CommandError>,
 ) -> Result<T, CommandError> {
-    let own = std::mem::replace(&mut s.ns, scoped.clone());
+    let previous_ns = std::mem::replace(&mut s.ns, scoped.clone());
     let wanted = std::mem::take(&mut s.notify_flags);
     let done = run(s);
-    (s.ns, s.notify_flags) = (own, wanted);
+    (s.ns, s.notify_flags) = (previous_ns, wanted);
     done
 }
 
@@ -167,8 +167,8 @@ fn parse(code: &[u8]) -> Result<String, CommandError> {
         name = Some(given.to_owned());
     }
     let name = name.ok_or(command_error("ERR Library name was not given"))?;
-    let is_sound = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
-    match !name.is_empty() && name.bytes().all(is_sound) {
+    let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
+    match !name.is_empty() && name.bytes().all(is_name_byte) {
         true => Ok(name),
         false => Err(BAD_NAME),
     }
@@ -219,9 +219,9 @@ fn refresh(s: &mut Context, vm: &mut Vm) -> CommandResult {
     }
     let mut sources = Vec::new();
     let all = (std::ops::Bound::Unbounded, std::ops::Bound::Unbounded);
-    scan_range(s, &scoped, all, false, false, |met| {
-        if !met.key.is_empty() {
-            sources.push(met.value.unwrap_or_default().to_vec());
+    scan_range(s, &scoped, all, false, false, |entry| {
+        if !entry.key.is_empty() {
+            sources.push(entry.value.unwrap_or_default().to_vec());
         }
         Ok(true)
     })?;

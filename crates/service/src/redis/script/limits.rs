@@ -248,8 +248,9 @@ pub(crate) fn report_error(message: &[u8], heap_bytes: usize) {
         let restart = state.run.borrow().as_ref().and_then(|run| {
             let restart = run.tier.restart()?;
             let has_grown = heap_bytes > run.first_heap_bytes + run.tier.headroom() / 4;
-            let says_so = || memchr::memmem::find(message, OUT_OF_MEMORY.as_bytes()).is_some();
-            (has_grown || says_so()).then_some(restart)
+            let has_oom_message =
+                || memchr::memmem::find(message, OUT_OF_MEMORY.as_bytes()).is_some();
+            (has_grown || has_oom_message()).then_some(restart)
         });
         if let Some(restart) = restart {
             state.stop(restart);

@@ -130,16 +130,16 @@ pub(crate) fn eval_ro(s: &mut Context, args: Args<'_>) -> CommandResult {
 const SCRIPTS: &str = "\u{1}scripts";
 
 /// A script that ran on this server or was loaded on any node.
-struct Known {
+struct CachedScript {
     source: Arc<[u8]>,
     cached_in: Option<Generation>,
 }
 
 /// Looks for a script in the server's cache, then in the store. `caches`: a stored script is added to the cache.
-fn known(s: &Context, id: &ScriptId, caches: bool) -> Result<Option<Known>, CommandError> {
+fn known(s: &Context, id: &ScriptId, caches: bool) -> Result<Option<CachedScript>, CommandError> {
     let core = s.service();
     if let Some((source, generation)) = core.scripts().get(id) {
-        return Ok(Some(Known {
+        return Ok(Some(CachedScript {
             source,
             cached_in: Some(generation),
         }));
@@ -155,10 +155,10 @@ fn known(s: &Context, id: &ScriptId, caches: bool) -> Result<Option<Known>, Comm
         true => core.scripts().add_stored(*id, &source, entry.version),
         false => None,
     };
-    Ok(Some(Known { source, cached_in }))
+    Ok(Some(CachedScript { source, cached_in }))
 }
 
-fn eval_known(s: &mut Context, args: Args<'_>, writes: bool) -> CommandResult {
+fn eval_cached(s: &mut Context, args: Args<'_>, writes: bool) -> CommandResult {
     // With scripts turned off, this fails before NOSCRIPT would make the client send the source.
     vm::run(s, Kind::Script, |vm, s| {
         let id = ScriptId::parse(args.get(1)).ok_or(NO_SCRIPT)?;
@@ -178,11 +178,11 @@ fn eval_known(s: &mut Context, args: Args<'_>, writes: bool) -> CommandResult {
 }
 
 pub(crate) fn evalsha(s: &mut Context, args: Args<'_>) -> CommandResult {
-    eval_known(s, args, true)
+    eval_cached(s, args, true)
 }
 
 pub(crate) fn evalsha_ro(s: &mut Context, args: Args<'_>) -> CommandResult {
-    eval_known(s, args, false)
+    eval_cached(s, args, false)
 }
 
 // ---- SCRIPT -------------------------------------------------------------------------------------
@@ -196,7 +196,7 @@ const READ_ONLY_FULL: CommandError = command_error(
 );
 
 /// Refuses a new script of `len` bytes that the store has no room for, or that its caller may not add.
-fn need_room(s: &mut Context, ns: &ScopedNamespace, len: usize) -> CommandResult {
+fn require_script_space(s: &mut Context, ns: &ScopedNamespace, len: usize) -> CommandResult {
     if s.service().is_full() {
         return Err(OUT_OF_MEMORY);
     }
@@ -211,8 +211,8 @@ fn need_room(s: &mut Context, ns: &ScopedNamespace, len: usize) -> CommandResult
         (Bound::Unbounded, Bound::Unbounded),
         false,
         false,
-        |met| {
-            bytes += met.value.map_or(0, <[u8]>::len);
+        |entry| {
+            bytes += entry.value.map_or(0, <[u8]>::len);
             count += 1;
             Ok(fits(bytes, count))
         },
@@ -231,7 +231,7 @@ pub(crate) fn load(s: &mut Context, args: Args<'_>) -> CommandResult {
     let ns = s.service().create_system_namespace(SCRIPTS)?;
     // Clients load their scripts at every start, also when the store is full.
     if s.service().row(&ns, name.as_bytes())?.is_none() {
-        need_room(s, &ns, source.len())?;
+        require_script_space(s, &ns, source.len())?;
         s.batch.put(&ns, name.as_bytes(), &source, None)?;
     }
     // For a later command of this transaction. If the write fails, the script is cached as after `EVAL`.

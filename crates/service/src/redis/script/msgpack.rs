@@ -2,7 +2,7 @@
 
 use mlua::{Lua, Value};
 
-use crate::redis::script::json::{Outcome, lua_error, survey};
+use crate::redis::script::json::{Outcome, count_keys, lua_error};
 use crate::redis::script::limits::{self, Buffer, STOPPED};
 
 /// Tables that are nested deeper are packed as nil, as in Redis.
@@ -82,7 +82,7 @@ pub(crate) fn pack(buffer: &mut Buffer, value: &Value, depth: usize) -> Outcome<
             out.extend_from_slice(&text);
         }
         Value::Table(_) if depth == MAX_PACK_DEPTH => out.push(0xc0),
-        Value::Table(table) => match survey(table)? {
+        Value::Table(table) => match count_keys(table)? {
             (count, Some(highest)) if count == highest => {
                 let len = count as usize;
                 head(out, Some((0x90, 15)), [None, Some(0xdc), Some(0xdd)], len);

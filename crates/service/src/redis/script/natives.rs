@@ -115,7 +115,7 @@ fn expand(lua: &Lua, args: MultiValue) -> Results {
     let texts: Result<Vec<_>, _> = args.into_iter().map(|arg| lua.coerce_string(arg)).collect();
     let texts = texts.map_err(|error| lua_error(&error))?;
     let texts: Vec<LuaString> = texts.into_iter().flatten().collect();
-    let [with, whole, captures @ ..] = texts.as_slice() else {
+    let [with, whole_match, captures @ ..] = texts.as_slice() else {
         return Err("invalid replacement".to_owned());
     };
     let with = with.as_bytes();
@@ -131,8 +131,8 @@ fn expand(lua: &Lua, args: MultiValue) -> Results {
             Some(digit @ b'0'..=b'9') => {
                 let number = usize::from(digit - b'0');
                 let part = match number {
-                    0 => whole,
-                    1 if captures.is_empty() => whole,
+                    0 => whole_match,
+                    1 if captures.is_empty() => whole_match,
                     number => captures.get(number - 1).ok_or("invalid capture index")?,
                 };
                 out.append(&part.as_bytes())?;
@@ -202,18 +202,18 @@ fn bit_library(lua: &Lua) -> mlua::Result<Table> {
 
 fn json_library(lua: &Lua, state: &Rc<State>) -> mlua::Result<Table> {
     let cjson = lua.create_table()?;
-    let own = Rc::clone(state);
+    let shared_state = Rc::clone(state);
     add(lua, &cjson, "encode", move |lua, value: Value| {
         let mut out = Buffer::new(lua);
-        json::encode(&mut out, &value, &own.json.get(), 0)?;
+        json::encode(&mut out, &value, &shared_state.json.get(), 0)?;
         Ok(vec![text(lua, &out.bytes)?])
     })?;
-    let own = Rc::clone(state);
+    let shared_state = Rc::clone(state);
     add(lua, &cjson, "decode", move |lua, source: LuaString| {
         Ok(vec![json::decode(
             lua,
             &source.as_bytes(),
-            &own.json.get(),
+            &shared_state.json.get(),
         )?])
     })?;
     type Field = fn(&mut json::Options) -> &mut i64;
@@ -223,36 +223,40 @@ fn json_library(lua: &Lua, state: &Rc<State>) -> mlua::Result<Table> {
         ("encode_number_precision", |o| &mut o.precision),
     ];
     for (name, field) in numbers {
-        let own = Rc::clone(state);
+        let shared_state = Rc::clone(state);
         add(lua, &cjson, name, move |_, value: Option<i64>| {
-            Ok(vec![Value::Integer(option(&own.json, value, field))])
+            Ok(vec![Value::Integer(option(
+                &shared_state.json,
+                value,
+                field,
+            ))])
         })?;
     }
-    let own = Rc::clone(state);
+    let shared_state = Rc::clone(state);
     add(
         lua,
         &cjson,
         "encode_invalid_numbers",
         move |_, value: Option<Value>| {
             let value = value.map(|value| !matches!(value, Value::Nil | Value::Boolean(false)));
-            let now = option(&own.json, value, |o| &mut o.encode_invalid);
+            let now = option(&shared_state.json, value, |o| &mut o.encode_invalid);
             Ok(vec![Value::Boolean(now)])
         },
     )?;
-    let own = Rc::clone(state);
+    let shared_state = Rc::clone(state);
     type Sparse = (Option<bool>, Option<i64>, Option<i64>);
     add(
         lua,
         &cjson,
         "encode_sparse_array",
         move |_, given: Sparse| {
-            let (converts, ratio, safe) = own.json.get().sparse;
+            let (converts, ratio, safe) = shared_state.json.get().sparse;
             let new = (
                 given.0.unwrap_or(converts),
                 given.1.unwrap_or(ratio),
                 given.2.unwrap_or(safe),
             );
-            option(&own.json, Some(new), |o| &mut o.sparse);
+            option(&shared_state.json, Some(new), |o| &mut o.sparse);
             Ok(vec![
                 Value::Boolean(new.0),
                 Value::Integer(new.1),
@@ -383,8 +387,8 @@ fn log(lua: &Lua, state: &State, level: i64, parts: MultiValue) -> Results {
         };
         let part = part.and_then(|part| lua.coerce_string(part));
         if let Some(part) = part.map_err(|error| lua_error(&error))? {
-            let room = MAX_LOG_BYTES.saturating_sub(bytes.len());
-            bytes.extend(part.as_bytes().iter().chain(b" ").take(room));
+            let remaining = MAX_LOG_BYTES.saturating_sub(bytes.len());
+            bytes.extend(part.as_bytes().iter().chain(b" ").take(remaining));
         }
     }
     let message = String::from_utf8_lossy(bytes.trim_ascii_end());
@@ -411,17 +415,17 @@ pub(crate) fn natives(lua: &Lua, state: &Rc<State>, version: &str) -> mlua::Resu
     let natives = lua.create_table()?;
     add(lua, &natives, "find", find)?;
     add(lua, &natives, "expand", expand)?;
-    let is_over = lua.create_function(|lua, error: Value| Ok(caught(lua, &error)))?;
-    natives.raw_set("is_over", is_over)?;
-    let own = Rc::clone(state);
+    let is_fatal = lua.create_function(|lua, error: Value| Ok(caught(lua, &error)))?;
+    natives.raw_set("is_over", is_fatal)?;
+    let shared_state = Rc::clone(state);
     add(
         lua,
         &natives,
         "random",
         move |_, (low, high): (Option<f64>, Option<f64>)| {
-            let mut seed = own.seed.get();
+            let mut seed = shared_state.seed.get();
             let part = (next_random(&mut seed) >> 11) as f64 / (1_u64 << 53) as f64;
-            own.seed.set(seed);
+            shared_state.seed.set(seed);
             let (low, high) = match (low, high) {
                 (None, _) => return Ok(vec![Value::Number(part)]),
                 (Some(high), None) => (1.0, high.floor()),
@@ -435,9 +439,9 @@ pub(crate) fn natives(lua: &Lua, state: &Rc<State>, version: &str) -> mlua::Resu
             )])
         },
     )?;
-    let own = Rc::clone(state);
+    let shared_state = Rc::clone(state);
     add(lua, &natives, "randomseed", move |_, seed: f64| {
-        own.seed.set(seed.to_bits());
+        shared_state.seed.set(seed.to_bits());
         Ok(Vec::new())
     })?;
     add(lua, &natives, "sha1hex", |lua, args: MultiValue| {
@@ -454,32 +458,32 @@ pub(crate) fn natives(lua: &Lua, state: &Rc<State>, version: &str) -> mlua::Resu
         );
         Ok(vec![text(lua, digest.as_bytes())?])
     })?;
-    let own = Rc::clone(state);
+    let shared_state = Rc::clone(state);
     add(lua, &natives, "log", move |lua, (level, parts)| {
-        log(lua, &own, level, parts)
+        log(lua, &shared_state, level, parts)
     })?;
-    let own = Rc::clone(state);
+    let shared_state = Rc::clone(state);
     add(lua, &natives, "setresp", move |_, version: i64| {
-        own.proto.set(match version {
+        shared_state.proto.set(match version {
             2 => Proto::V2,
             3 => Proto::V3,
             _ => return Err("RESP version must be 2 or 3.".to_owned()),
         });
         Ok(Vec::new())
     })?;
-    let own = Rc::clone(state);
+    let shared_state = Rc::clone(state);
     add(
         lua,
         &natives,
         "acl_check_cmd",
         move |_, args: MultiValue| {
-            let permitted = own.with_context(|s| is_permitted(s, &args));
+            let permitted = shared_state.with_context(|s| is_permitted(s, &args));
             Ok(vec![Value::Boolean(permitted.unwrap_or(Ok(false))?)])
         },
     )?;
-    let own = Rc::clone(state);
+    let shared_state = Rc::clone(state);
     let load = move |lua: &Lua, (code, name): (LuaString, LuaString)| {
-        let environment = own.environment.borrow().clone();
+        let environment = shared_state.environment.borrow().clone();
         let environment = environment.ok_or_else(|| mlua::Error::runtime("no environment"))?;
         let compiled = interpreter::compile(lua, &code.as_bytes(), &name.as_bytes(), &environment);
         Ok(match compiled {

@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_printed_as_by_c() {
+    fn numbers_are_formatted_like_printf() {
         for (value, digits, text) in [
             (0.1, 14, "0.1"),
             (0.1, 17, "0.10000000000000001"),

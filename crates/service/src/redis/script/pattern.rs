@@ -85,7 +85,7 @@ pub(crate) fn find(
 }
 
 fn is_in_class(byte: u8, class: u8) -> bool {
-    let is_it = match class.to_ascii_lowercase() {
+    let is_match = match class.to_ascii_lowercase() {
         b'a' => byte.is_ascii_alphabetic(),
         b'c' => byte.is_ascii_control(),
         b'd' => byte.is_ascii_digit(),
@@ -98,7 +98,7 @@ fn is_in_class(byte: u8, class: u8) -> bool {
         b'z' => byte == 0,
         _ => return class == byte,
     };
-    is_it != class.is_ascii_uppercase()
+    is_match != class.is_ascii_uppercase()
 }
 
 impl<T: FnMut() -> bool> Matcher<'_, T> {
@@ -241,8 +241,8 @@ impl<T: FnMut() -> bool> Matcher<'_, T> {
                     let end = self.item_end(p + 2)?;
                     self.step(end - p)?;
                     let before = s.checked_sub(1).map_or(0, |at| self.text[at]);
-                    let here = self.text.get(s).copied().unwrap_or(0);
-                    if self.is_in_set(before, p + 2, end) || !self.is_in_set(here, p + 2, end) {
+                    let current = self.text.get(s).copied().unwrap_or(0);
+                    if self.is_in_set(before, p + 2, end) || !self.is_in_set(current, p + 2, end) {
                         return Ok(None);
                     }
                     p = end;
@@ -262,19 +262,19 @@ impl<T: FnMut() -> bool> Matcher<'_, T> {
                 Some(_) => {
                     let end = self.item_end(p)?;
                     self.step(end - p)?;
-                    let is_it = self.is_item(s, p, end);
+                    let is_match = self.is_item(s, p, end);
                     match self.pattern.get(end) {
                         Some(b'?') => {
-                            if is_it && let Some(found) = self.run(s + 1, end + 1)? {
+                            if is_match && let Some(found) = self.run(s + 1, end + 1)? {
                                 return Ok(Some(found));
                             }
                             p = end + 1;
                         }
-                        Some(b'+') if !is_it => return Ok(None),
+                        Some(b'+') if !is_match => return Ok(None),
                         Some(b'+') => return self.longest(s + 1, p, end),
                         Some(b'*') => return self.longest(s, p, end),
                         Some(b'-') => return self.shortest(s, p, end),
-                        _ if !is_it => return Ok(None),
+                        _ if !is_match => return Ok(None),
                         _ => (s, p) = (s + 1, end),
                     }
                 }
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_takes_for_ever_and_nonsense_is_named() {
+    fn matching_is_bounded_and_invalid_patterns_are_reported() {
         let text = vec![b'a'; 5_000];
         let pattern = [&b"a*".repeat(12)[..], b"b"].concat();
         let mut ticks = 0;

@@ -61,14 +61,14 @@ impl State {
 
     /// Makes `context` available to [`State::with_context`] while `work` runs.
     pub(crate) fn lend<T>(&self, context: &mut Context, work: impl FnOnce() -> T) -> T {
-        struct Loan<'a>(&'a State);
-        impl Drop for Loan<'_> {
+        struct ContextGuard<'a>(&'a State);
+        impl Drop for ContextGuard<'_> {
             fn drop(&mut self) {
                 self.0.context.set(None);
             }
         }
         self.context.set(Some(NonNull::from(context)));
-        let _loan = Loan(self);
+        let _loan = ContextGuard(self);
         work()
     }
 

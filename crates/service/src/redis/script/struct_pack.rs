@@ -24,7 +24,7 @@ enum Item {
 
 struct Format<'a> {
     rest: &'a [u8],
-    is_little: bool,
+    is_little_endian: bool,
     align: usize,
 }
 
@@ -78,11 +78,11 @@ impl Format<'_> {
                 b'x' => Item::Pad,
                 b' ' => continue,
                 b'<' => {
-                    self.is_little = true;
+                    self.is_little_endian = true;
                     continue;
                 }
                 b'>' => {
-                    self.is_little = false;
+                    self.is_little_endian = false;
                     continue;
                 }
                 b'!' => {
@@ -115,13 +115,13 @@ impl Format<'_> {
 fn format_of(format: &[u8]) -> Format<'_> {
     Format {
         rest: format,
-        is_little: true,
+        is_little_endian: true,
         align: 1,
     }
 }
 
-fn write(out: &mut Vec<u8>, is_little: bool, mut bytes: Vec<u8>) {
-    if !is_little {
+fn write(out: &mut Vec<u8>, is_little_endian: bool, mut bytes: Vec<u8>) {
+    if !is_little_endian {
         bytes.reverse();
     }
     out.append(&mut bytes);
@@ -169,12 +169,12 @@ pub(crate) fn pack(lua: &Lua, format: &[u8], args: MultiValue) -> Outcome<Vec<u8
         let number = number.ok_or_else(|| bad("number"))?;
         let bytes = match item {
             Item::Int { size, .. } => {
-                let whole = match number {
+                let integer = match number {
                     ..0.0 => number as i64 as u64,
                     _ => number as u64,
                 };
                 let fill = if number < 0.0 { 0xff } else { 0 };
-                let mut bytes = whole.to_le_bytes().to_vec();
+                let mut bytes = integer.to_le_bytes().to_vec();
                 bytes.resize(size.max(8), fill);
                 bytes.truncate(size);
                 bytes
@@ -182,7 +182,7 @@ pub(crate) fn pack(lua: &Lua, format: &[u8], args: MultiValue) -> Outcome<Vec<u8
             Item::Float => (number as f32).to_bits().to_le_bytes().to_vec(),
             _ => number.to_bits().to_le_bytes().to_vec(),
         };
-        write(out, format.is_little, bytes);
+        write(out, format.is_little_endian, bytes);
     }
     Ok(buffer.bytes)
 }
@@ -221,14 +221,14 @@ pub(crate) fn unpack(lua: &Lua, format: &[u8], data: &[u8], from: i64) -> Outcom
         };
         let bytes = rest.get(..size).ok_or_else(short)?;
         at += size;
-        let mut little = bytes.to_vec();
-        if !format.is_little && !matches!(item, Item::Chars(_) | Item::Text) {
-            little.reverse();
+        let mut little_endian = bytes.to_vec();
+        if !format.is_little_endian && !matches!(item, Item::Chars(_) | Item::Text) {
+            little_endian.reverse();
         }
         let number = || {
             let mut first = [0; 8];
-            let len = little.len().min(8);
-            first[..len].copy_from_slice(&little[..len]);
+            let len = little_endian.len().min(8);
+            first[..len].copy_from_slice(&little_endian[..len]);
             u64::from_le_bytes(first)
         };
         found.push(match item {

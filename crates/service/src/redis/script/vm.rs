@@ -10,7 +10,7 @@ use mlua::{Function, Lua, LuaOptions, RegistryKey, StdLib, Table, Value};
 use crate::redis::context::{Context, ScriptClock, max_request};
 use crate::redis::error::{CommandError, CommandResult, command_error_with};
 use crate::redis::meter::script_heap::CountedHeap;
-use crate::redis::script::entry::{Callback, Entry, Raised, Returned, Task};
+use crate::redis::script::entry::{Callback, Entry, RaisedError, Returned, Task};
 use crate::redis::script::flags::{Allowed, Flags};
 use crate::redis::script::interpreter;
 use crate::redis::script::json::lua_error;
@@ -122,7 +122,7 @@ impl Vm {
             supervisor.set_running(None);
         }
         if vm.clean_up().unwrap_or(false) {
-            VM.with(|kept| kept.replace(Some(vm)));
+            VM.with(|cached| cached.replace(Some(vm)));
         }
         cause.map_or(done, Err)
     }
@@ -200,10 +200,10 @@ impl Vm {
         self.is_loading.set(loaded.is_err());
         match loaded.map_err(|error| broken(&error))? {
             (true, Value::Table(functions)) => Ok(functions),
-            (_, wrong) => {
-                let what = message_of(&wrong).0;
+            (_, load_error) => {
+                let detail = message_of(&load_error).0;
                 Err(command_error_with(format!(
-                    "ERR Error registering functions: {what}"
+                    "ERR Error registering functions: {detail}"
                 )))
             }
         }
@@ -238,10 +238,10 @@ impl Vm {
         }
         match done {
             Ok(encoded) => encoded?,
-            Err(Raised::Before(error)) => {
+            Err(RaisedError::Before(error)) => {
                 return Err(command_error_with(format!("ERR {}", message_of(&error).0)));
             }
-            Err(Raised::Within(error)) => return Err(Self::failure(&error, task.kind, name)),
+            Err(RaisedError::Within(error)) => return Err(Self::failure(&error, task.kind, name)),
         }
         s.out
             .bytes
@@ -250,18 +250,18 @@ impl Vm {
     }
 
     /// The reply to a script that raised an error.
-    fn failure(wrong: &Value, kind: Kind, name: &[u8]) -> CommandError {
-        let (what, line) = message_of(wrong);
+    fn failure(load_error: &Value, kind: Kind, name: &[u8]) -> CommandError {
+        let (detail, line) = message_of(load_error);
         let source = match kind {
             Kind::Script => "user_script",
             Kind::Function => "user_function",
         };
         let found = || {
-            let rest = what.split_once(&format!("{source}:"))?.1;
+            let rest = detail.split_once(&format!("{source}:"))?.1;
             rest.split(':').next()?.parse().ok()
         };
         let line: Option<i64> = line.or_else(found);
-        let has_code = what.split(' ').next().is_some_and(|word| {
+        let has_code = detail.split(' ').next().is_some_and(|word| {
             !word.is_empty()
                 && word
                     .bytes()
@@ -270,7 +270,7 @@ impl Vm {
         let code = if has_code { "" } else { "ERR " };
         let line = line.map_or_else(String::new, |line| format!(":{line}"));
         command_error_with(format!(
-            "{code}{what} script: {}, on @{source}{line}.",
+            "{code}{detail} script: {}, on @{source}{line}.",
             String::from_utf8_lossy(name)
         ))
     }
@@ -285,8 +285,8 @@ fn without_shebang(source: &[u8]) -> &[u8] {
 }
 
 /// The message of a Lua error value, and its line if the value has one.
-fn message_of(wrong: &Value) -> (String, Option<i64>) {
-    match wrong {
+fn message_of(load_error: &Value) -> (String, Option<i64>) {
+    match load_error {
         Value::Table(table) => {
             let text = table
                 .raw_get::<Option<mlua::LuaString>>("err")

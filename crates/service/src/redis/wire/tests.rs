@@ -114,18 +114,28 @@ async fn a_request_round_trips_in_both_versions() {
             });
         }
         let bytes = encode_request(&caller, &sent, delivery);
-        let (who, got, delivered) = decode_request(&core, &bytes).unwrap();
+        let (decoded_caller, got, delivered) = decode_request(&core, &bytes).unwrap();
         assert_eq!(format!("{:?}", got.unwrap()), format!("{sent:?}"));
         assert_eq!(
-            (who.name(), who.has_rules(), delivered),
+            (decoded_caller.name(), decoded_caller.has_rules(), delivered),
             ("ada", !is_version_1, delivery)
         );
         assert_eq!(
             matches!(decode_header(&bytes), Header::MayWait(_)),
             !is_version_1
         );
-        assert!(who.scope("default").need(Right::Write, b"a b").is_ok());
-        assert!(who.scope("default").need(Right::Write, b"b").is_err());
+        assert!(
+            decoded_caller
+                .scope("default")
+                .need(Right::Write, b"a b")
+                .is_ok()
+        );
+        assert!(
+            decoded_caller
+                .scope("default")
+                .need(Right::Write, b"b")
+                .is_err()
+        );
         for cut in 0..bytes.len() {
             assert!(decode_request(&core, &bytes[..cut]).is_none(), "{cut}");
         }

@@ -57,7 +57,7 @@ async fn main() -> Result<(), Error> {
             .batch(Batch::new().put("x", "").put(format!("w/{n}"), "1"))
             .await?;
         let event = tokio::time::timeout(Duration::from_secs(5), watch.next()).await;
-        let event = event.expect("a change that is held back")?;
+        let event = event.expect("the change was not delivered in time")?;
         assert!(matches!(event.change, Change::Put { key, .. } if key == format!("w/{n}")));
     }
 

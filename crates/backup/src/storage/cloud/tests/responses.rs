@@ -70,7 +70,7 @@ fn usage<T: std::fmt::Debug>(outcome: Result<T>) -> String {
 const OBJECT: &str = "ETag: \"e\"\r\nLast-Modified: Mon, 21 Dec 2026 22:00:00 GMT\r\n";
 
 #[test]
-fn a_missing_object_is_no_missing_bucket() {
+fn a_missing_object_is_not_reported_as_a_missing_bucket() {
     let (storage, server) = bucket([
         (
             "GET /b/p/x ",
@@ -198,7 +198,7 @@ fn google_gets_a_signed_token() {
 }
 
 #[test]
-fn threads_of_a_runtime_may_use_and_drop_it() {
+fn storage_can_be_used_and_dropped_inside_a_runtime() {
     let (storage, server) = bucket([("PUT /b/p/x ", "200 OK", "ETag: \"e\"\r\n", "")]);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .build()
@@ -219,10 +219,10 @@ fn retries_of_an_unreachable_server_end() {
     let clock = SystemClock::new();
     let storage = s3(&format!("http://127.0.0.1:{port}"));
     let Err(Error::Storage(detail)) = storage.put("x", vec![1]) else {
-        panic!("it is there");
+        panic!("expected a storage error");
     };
     assert!(detail.contains("cannot be reached: "), "{detail}");
     assert!(detail.contains("Connection refused"), "{detail}");
-    let took = clock.monotonic();
-    assert!((15..35).contains(&took.as_secs()), "{took:?}");
+    let elapsed = clock.monotonic();
+    assert!((15..35).contains(&elapsed.as_secs()), "{elapsed:?}");
 }

@@ -1,4 +1,4 @@
-//! Tests against a local S3 server: `tests/backup/s3.sh cargo test -p firn-backup cloud -- --ignored`.
+//! Tests against a local S3 server: `tests/backup/s3.sh cargo test --lib cloud:: -- --ignored`.
 
 use std::sync::Arc;
 

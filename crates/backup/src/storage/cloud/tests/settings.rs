@@ -83,7 +83,7 @@ fn endpoints_and_files_are_checked() {
 }
 
 #[test]
-fn each_cloud_opens_by_the_variables_of_its_tools() {
+fn each_provider_is_configured_by_its_standard_variables() {
     let [key, secret] = KEYS;
     let endpoint = ("AWS_ENDPOINT_URL", "http://127.0.0.1:22999");
     let storage = open("s3://bucket", &variables(&[key, secret, endpoint])).unwrap();

@@ -1,6 +1,8 @@
 //! Makes a command fail at a chosen point, by leaving it only a few bytes of the transaction size limit.
 
-use super::{TRANSACTION_BYTES, VALUE_BYTES, Words, is_error, multi, run, run_all, samples, words};
+use super::{
+    CommandLine, TRANSACTION_BYTES, VALUE_BYTES, is_error, multi, run, run_all, samples, words,
+};
 use crate::resp_client::{Reply, Resp};
 
 /// Where the failing command runs.
@@ -22,7 +24,7 @@ const PCALL_ALL: &str = "local replies, at = {}, 1
     return replies";
 
 /// Bytes that are left for a command, in the order in which they are tried.
-const ROOMS: [usize; 11] = [
+const REMAINING_BYTES: [usize; 11] = [
     0, 30, 70, 150, 400, 1_200, 3_000, 6_000, 11_000, 18_000, 100_000,
 ];
 
@@ -37,10 +39,10 @@ pub(crate) async fn prepare(client: &mut Resp) {
     assert!(!is_error(&run(client, source).await));
 }
 
-/// Commands that use all of the size limit but `room` bytes, and leave no key behind.
-pub(crate) fn padding(room: usize) -> Vec<Words> {
+/// Commands that use all of the size limit but `remaining` bytes, and leave no key behind.
+pub(crate) fn padding(remaining: usize) -> Vec<CommandLine> {
     // The key `p` counts as one byte in each of these commands.
-    let bytes = TRANSACTION_BYTES - room - 2;
+    let bytes = TRANSACTION_BYTES - remaining - 2;
     let mut commands = vec![words("COPY padding p REPLACE"); bytes / VALUE_BYTES];
     commands.push(vec![
         b"SET".to_vec(),
@@ -52,7 +54,7 @@ pub(crate) fn padding(room: usize) -> Vec<Words> {
 }
 
 /// Runs commands as one transaction that goes on after an error, and returns their replies.
-async fn transaction(client: &mut Resp, mode: Mode, commands: &[Words]) -> Vec<Reply> {
+async fn transaction(client: &mut Resp, mode: Mode, commands: &[CommandLine]) -> Vec<Reply> {
     let mut script = vec![b"EVAL".to_vec(), PCALL_ALL.into(), b"0".to_vec()];
     for command in commands {
         script.push(command.len().to_string().into());
@@ -66,7 +68,7 @@ async fn transaction(client: &mut Resp, mode: Mode, commands: &[Words]) -> Vec<R
 }
 
 /// Commands that show the value and the expiry of keys.
-pub(crate) fn dumps(keys: &[&str]) -> Vec<Words> {
+pub(crate) fn dumps(keys: &[&str]) -> Vec<CommandLine> {
     let show = |key| [format!("DUMP {key}"), format!("PEXPIRETIME {key}")];
     keys.iter()
         .flat_map(show)
@@ -76,7 +78,7 @@ pub(crate) fn dumps(keys: &[&str]) -> Vec<Words> {
 
 /// Runs one of [`samples::WRITES`] with more and more room until it succeeds. After each failure, `state` must be as
 /// before and the room must be free again. Returns the number of failures.
-pub(crate) async fn sweep<S: PartialEq>(
+pub(crate) async fn fail_at_each_limit<S: PartialEq>(
     client: &mut Resp,
     mode: Mode,
     line: &str,
@@ -84,12 +86,12 @@ pub(crate) async fn sweep<S: PartialEq>(
 ) -> usize {
     let command = samples::command(client, line).await;
     let before = state(client).await;
-    for (failures, room) in ROOMS.into_iter().enumerate() {
-        let mut commands = padding(room);
+    for (failures, remaining) in REMAINING_BYTES.into_iter().enumerate() {
+        let mut commands = padding(remaining);
         let at = commands.len();
         commands.push(command.clone());
-        if room > 0 {
-            commands.push(vec![b"SET".to_vec(), b"p".to_vec(), vec![0; room - 1]]);
+        if remaining > 0 {
+            commands.push(vec![b"SET".to_vec(), b"p".to_vec(), vec![0; remaining - 1]]);
             commands.push(words("DEL p"));
         }
         let mut replies = transaction(client, mode, &commands).await;
@@ -98,7 +100,7 @@ pub(crate) async fn sweep<S: PartialEq>(
             run_all(client, &["SELECT 1", "DEL s2", "SELECT 0"].map(words)).await;
             return failures;
         };
-        let context = format!("{line}, {mode:?}, {room} bytes left");
+        let context = format!("{line}, {mode:?}, {remaining} bytes left");
         assert!(error.contains("writes at most"), "{context}: {error}");
         assert!(state(client).await == before, "{context}: data has changed");
         assert!(!replies.iter().any(is_error), "{context}: {replies:?}");

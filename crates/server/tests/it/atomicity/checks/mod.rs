@@ -19,16 +19,17 @@ pub(crate) fn set_limits(config: &mut Config) {
 }
 
 /// A command and its arguments.
-pub(crate) type Words = Vec<Vec<u8>>;
+pub(crate) type CommandLine = Vec<Vec<u8>>;
 
 /// Splits a line at its spaces.
-pub(crate) fn words(line: &str) -> Words {
+pub(crate) fn words(line: &str) -> CommandLine {
     line.split(' ').map(Vec::from).collect()
 }
 
 /// Sends commands as one pipeline and returns their replies.
-pub(crate) async fn run_all(client: &mut Resp, commands: &[Words]) -> Vec<Reply> {
-    let encoded = |words: &Words| encode(&words.iter().map(Vec::as_slice).collect::<Vec<_>>());
+pub(crate) async fn run_all(client: &mut Resp, commands: &[CommandLine]) -> Vec<Reply> {
+    let encoded =
+        |words: &CommandLine| encode(&words.iter().map(Vec::as_slice).collect::<Vec<_>>());
     let bytes: Vec<Vec<u8>> = commands.iter().map(encoded).collect();
     client.send(&bytes.concat()).await;
     let mut replies = Vec::new();
@@ -38,12 +39,12 @@ pub(crate) async fn run_all(client: &mut Resp, commands: &[Words]) -> Vec<Reply>
     replies
 }
 
-pub(crate) async fn run(client: &mut Resp, command: Words) -> Reply {
+pub(crate) async fn run(client: &mut Resp, command: CommandLine) -> Reply {
     run_all(client, &[command]).await.remove(0)
 }
 
 /// Runs commands between `MULTI` and `EXEC` and returns their replies.
-pub(crate) async fn multi(client: &mut Resp, commands: &[Words]) -> Vec<Reply> {
+pub(crate) async fn multi(client: &mut Resp, commands: &[CommandLine]) -> Vec<Reply> {
     let all = [&[words("MULTI")], commands, &[words("EXEC")]].concat();
     let replies = run_all(client, &all).await;
     replies.last().unwrap().items().to_vec()

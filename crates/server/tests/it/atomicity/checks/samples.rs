@@ -1,6 +1,6 @@
 //! Keys of every type, and a successful call of every command that writes them.
 
-use super::{Words, is_error, run, run_all, words};
+use super::{CommandLine, is_error, run, run_all, words};
 use crate::resp_client::{Reply, Resp};
 
 /// Keys that end in 1 have 128 elements or nearly, so that a few more move them out of their head. Keys that end in 2
@@ -130,7 +130,7 @@ pub(crate) const WRITES: &[&str] = &[
     "SORT l2 ALPHA LIMIT 0 135 STORE l2",
 ];
 
-fn filled(head: &str, count: usize, each: impl Fn(usize) -> String) -> Words {
+fn filled(head: &str, count: usize, each: impl Fn(usize) -> String) -> CommandLine {
     let tail: Vec<String> = (0..count).map(each).collect();
     words(&format!("{head} {}", tail.join(" ")))
 }
@@ -175,7 +175,7 @@ pub(crate) async fn create(client: &mut Resp) {
 }
 
 /// The command that gives a key its original value.
-pub(crate) fn reset(key: &str) -> Words {
+pub(crate) fn reset(key: &str) -> CommandLine {
     match key {
         "new" => words("DEL new"),
         _ => words(&format!("COPY template:{key} {key} REPLACE")),
@@ -184,20 +184,20 @@ pub(crate) fn reset(key: &str) -> Words {
 
 /// Those of [`KEYS`] that a command names.
 pub(crate) fn keys_of(line: &str) -> Vec<&'static str> {
-    let is_named = |key: &&str| line.split(' ').any(|word| word == *key);
-    KEYS.into_iter().filter(is_named).collect()
+    let is_mentioned = |key: &&str| line.split(' ').any(|word| word == *key);
+    KEYS.into_iter().filter(is_mentioned).collect()
 }
 
 /// Gives the keys of a command their original values.
 pub(crate) async fn reset_keys_of(client: &mut Resp, line: &str) {
-    let resets: Vec<Words> = keys_of(line).into_iter().map(reset).collect();
+    let resets: Vec<CommandLine> = keys_of(line).into_iter().map(reset).collect();
     for reply in run_all(client, &resets).await {
         assert!(!is_error(&reply), "{reply:?}");
     }
 }
 
 /// The words of one of [`WRITES`].
-pub(crate) async fn command(client: &mut Resp, line: &str) -> Words {
+pub(crate) async fn command(client: &mut Resp, line: &str) -> CommandLine {
     let mut command = words(line);
     for word in &mut command {
         if let Some(key) = word.strip_prefix(b"@") {
