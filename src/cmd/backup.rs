@@ -238,12 +238,12 @@ pub(crate) fn run(args: &BackupArgs) -> Result<()> {
             };
             let repository = place.open(&env, false)?;
             let gone = prune(&repository, &keep, env.clock.unix_ms(), *dry_run)?;
-            let label = if *dry_run { "would remove" } else { "removed" };
+            let verb = if *dry_run { "would remove" } else { "removed" };
             let bytes = text::size(gone.bytes);
             let mut out = output::stdout();
             writeln!(
                 out,
-                "{label} {} backups, {} log objects and {} chunks, {bytes}",
+                "{verb} {} backups, {} log objects and {} chunks, {bytes}",
                 gone.bases, gone.logs, gone.chunks
             )?;
             Ok(out.flush()?)
@@ -389,7 +389,11 @@ fn check(env: &Env, place: &BackupLocationArgs) -> Result<()> {
     for problem in &report.problems {
         writeln!(out, "{problem}")?;
     }
-    if report.problems.iter().any(|label| label.contains("data/")) {
+    if report
+        .problems
+        .iter()
+        .any(|problem| problem.contains("data/"))
+    {
         let advice = "remove the damaged objects under data/: the next backup uploads those that the store still has";
         writeln!(out, "{advice}")?;
     }

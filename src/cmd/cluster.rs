@@ -187,14 +187,14 @@ pub(crate) fn run(args: ClusterArgs) -> Result<()> {
     }
 }
 
-fn prepare(config: &firn_server::config::Config, warning: &str) -> Result<()> {
+fn prepare(config: &firn_server::config::Config, state: &str) -> Result<()> {
     let identity = firn_server::serve::prepare_node(config)?;
     let mut out = output::stdout();
     writeln!(out, "cluster {} node {}", identity.cluster, identity.node)?;
     out.flush()?;
     let dir = config.data_dir.display();
     note(format_args!(
-        "{dir} is {warning}; start it with `firn serve` and the same flags"
+        "{dir} is {state}; start it with `firn serve` and the same flags"
     ));
     Ok(())
 }
@@ -222,10 +222,10 @@ fn at_leader<T>(
         match error.problem().and_then(|problem| problem.leader.clone()) {
             Some(leader) => address = with_scheme_of(&named, &leader),
             None if error.code() == Some(Code::RouteNotFound) => {
-                let warning =
+                let message =
                     format!("{address} runs an older build that does not support this request");
                 return Err(
-                    Failure::usage(warning).advise("restart all nodes with the new build first")
+                    Failure::usage(message).advise("restart all nodes with the new build first")
                 );
             }
             None => return Err(error.into()),

@@ -12,7 +12,7 @@ use crate::child::{self, ChildExt};
 use crate::http::{Connection, Reply};
 use crate::process::{TIMEOUT, TestDir, command};
 
-/// Polls `poll` until it returns a value. Fails with `what` after a timeout.
+/// Calls `poll` until it returns a value. Fails with `what` after a timeout.
 #[track_caller]
 pub(crate) fn until<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let started_at = Instant::now();

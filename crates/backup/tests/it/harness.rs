@@ -130,16 +130,14 @@ impl Store for BackupSource {
         let Ok(notes) = db.namespace(NOTES) else {
             return Ok(None);
         };
-        Ok(db
-            .get_in(&notes, b"chain")?
-            .map(|record_write| record_write.into_vec()))
+        Ok(db.get_in(&notes, b"chain")?.map(|marker| marker.into_vec()))
     }
 
-    fn set_chain_marker(&self, record_write: &[u8]) -> Result<()> {
+    fn set_chain_marker(&self, marker: &[u8]) -> Result<()> {
         let db = self.db();
         let notes = db.namespace_or_create(NOTES)?;
         let mut batch = WriteBatch::new();
-        batch.put(&notes, b"chain", record_write)?;
+        batch.put(&notes, b"chain", marker)?;
         db.write(batch, &WriteOptions::sync())?;
         Ok(())
     }

@@ -81,7 +81,7 @@ impl InputBuffer {
         while !self.ended {
             // Allocate only once there is input.
             ready!(stream.poll_read_ready(cx))?;
-            let Some(chunk) = self.reservation() else {
+            let Some(chunk) = self.writable_chunk() else {
                 let retry_sleep = || Box::pin(tokio::time::sleep(RETRY_INTERVAL));
                 ready!(
                     self.retry_timer
@@ -105,7 +105,7 @@ impl InputBuffer {
     }
 
     /// Returns a chunk with spare capacity, or `None` if a memory limit is reached.
-    fn reservation(&mut self) -> Option<&mut Chunk> {
+    fn writable_chunk(&mut self) -> Option<&mut Chunk> {
         let has_capacity = |chunk: &Chunk| chunk.bytes.len() < chunk.bytes.capacity();
         if !self.chunks.back().is_some_and(has_capacity) {
             let max_bytes = usize::try_from(self.service.limits().body_bytes).unwrap_or(usize::MAX);
@@ -160,7 +160,7 @@ impl InputBuffer {
         match SockRef::from(stream.socket()).peek(&mut [MaybeUninit::uninit()]) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Peer::Connected,
             Ok(0) | Err(_) => Peer::Gone,
-            Ok(_) if self.reservation().is_none() => Peer::Overflowing,
+            Ok(_) if self.writable_chunk().is_none() => Peer::Overflowing,
             Ok(_) => {
                 self.chunks.pop_back_if(|chunk| chunk.bytes.is_empty());
                 Peer::Sending

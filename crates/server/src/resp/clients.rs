@@ -112,8 +112,8 @@ impl Client {
     }
 
     /// Queues an item in the mailbox. Does nothing if the connection has closed.
-    pub fn send(&self, inbox: ClientMessage) {
-        let _ = self.mailbox.send(inbox);
+    pub fn send(&self, message: ClientMessage) {
+        let _ = self.mailbox.send(message);
     }
 
     /// Whether the connection has ended.
@@ -122,9 +122,9 @@ impl Client {
     }
 
     /// Queues a message of `bytes` bytes, or closes the connection if too many bytes are queued.
-    pub fn push(&self, inbox: ClientMessage, bytes: usize) {
+    pub fn push(&self, message: ClientMessage, bytes: usize) {
         if self.queue_bytes(bytes) <= MAX_QUEUED_BYTES {
-            return self.send(inbox);
+            return self.send(message);
         }
         tracing::warn!(
             client = self.id,

@@ -405,8 +405,8 @@ const OVERFLOW: &str = "ERR the requests behind this blocked command exceed limi
 impl Socket {
     /// Drains the mailbox. Call this on every poll, because a wakeup consumes the registered waker.
     fn poll_mailbox(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        while let Poll::Ready(inbox) = self.inbox.poll_recv(cx) {
-            match inbox {
+        while let Poll::Ready(received) = self.inbox.poll_recv(cx) {
+            match received {
                 Some(ClientMessage::Message(message)) => self.messages.push(message),
                 Some(ClientMessage::Changed(changed)) => {
                     self.client.took_bytes(changed.size());

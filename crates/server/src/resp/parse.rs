@@ -610,13 +610,13 @@ mod tests {
             bytes in stream(),
             cuts in proptest::collection::vec(any::<prop::sample::Index>(), 0..8),
         ) {
-            let request_len = feed([&bytes[..]]);
-            prop_assert_eq!(&feed(bytes.chunks(1)), &request_len);
+            let unfragmented = feed([&bytes[..]]);
+            prop_assert_eq!(&feed(bytes.chunks(1)), &unfragmented);
             let mut at: Vec<usize> = cuts.iter().map(|cut| cut.index(bytes.len() + 1)).collect();
             at.extend([0, bytes.len()]);
             at.sort_unstable();
             let fragments: Vec<&[u8]> = at.windows(2).map(|w| &bytes[w[0]..w[1]]).collect();
-            prop_assert_eq!(&feed(fragments), &request_len);
+            prop_assert_eq!(&feed(fragments), &unfragmented);
         }
 
         #[test]

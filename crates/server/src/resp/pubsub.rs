@@ -58,9 +58,9 @@ impl Kind {
 
 /// Writes the confirmation of one subscribe or unsubscribe.
 fn confirm(s: &mut Session, kind: Kind, word: &str, name: Option<&[u8]>) {
-    let client_names = &s.subscriptions;
-    let (channels, patterns) = (client_names.channels.len(), client_names.patterns.len());
-    let shards = client_names.shards.len();
+    let subscribed = &s.subscriptions;
+    let (channels, patterns) = (subscribed.channels.len(), subscribed.patterns.len());
+    let shards = subscribed.shards.len();
     s.client.record_subscriptions(channels, patterns, shards);
     s.is_pushed = true;
     s.out.push(3);

@@ -200,13 +200,13 @@ pub(crate) fn keyslot(s: &mut Session, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-/// Whether a client that reached this server at `local_endpoint` reaches a node at `host`.
-fn is_reachable(host: &str, local_endpoint: &str) -> bool {
+/// Whether a client that reached this server at `local_host` reaches a node at `host`.
+fn is_reachable(host: &str, local_host: &str) -> bool {
     let address = |text: &str| {
         let text = text.trim_start_matches('[').trim_end_matches(']');
         text.parse::<IpAddr>().ok()
     };
-    let is_local = address(local_endpoint).is_some_and(|ip| ip.is_loopback());
+    let is_local = address(local_host).is_some_and(|ip| ip.is_loopback());
     match address(host) {
         Some(ip) => !ip.is_unspecified() && (is_local || !ip.is_loopback()),
         // A host name.
@@ -304,7 +304,7 @@ mod tests {
 
     #[test]
     fn advertised_addresses_are_reachable_by_the_client() {
-        for (host, local_endpoint, expected) in [
+        for (host, local_host, expected) in [
             ("10.0.0.2", "10.0.0.1", true),
             ("db2.example", "10.0.0.1", true),
             ("127.0.0.1", "127.0.0.1", true),
@@ -315,9 +315,9 @@ mod tests {
             ("", "10.0.0.1", false),
         ] {
             assert_eq!(
-                is_reachable(host, local_endpoint),
+                is_reachable(host, local_host),
                 expected,
-                "{host} {local_endpoint}"
+                "{host} {local_host}"
             );
         }
     }

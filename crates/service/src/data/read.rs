@@ -222,7 +222,7 @@ impl Service {
         Ok(steps.with(db.scan(&namespace, options).map_err(read_error)?))
     }
 
-    /// Scans a range in the snapshot `snapshot`.
+    /// Scans a range in `snapshot`.
     ///
     /// # Errors
     /// As [`Service::iter_range`].

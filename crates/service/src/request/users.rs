@@ -231,12 +231,12 @@ impl Service {
         if user_set.user.is_empty() || access.has_administrator() || user_set.has_admin() {
             return Ok(());
         }
-        let hint = match access.is_on() {
+        let cause = match access.is_on() {
             false => "the first user turns on authentication, and no user could then manage users",
             true => "this change would leave no user who can manage users",
         };
         Err(Error::invalid(format!(
-            "{hint}: first create a user with the admin permission and a password or token, or start the server with \
+            "{cause}: first create a user with the admin permission and a password or token, or start the server with \
              --access-control, which creates an administrator"
         )))
     }

@@ -636,10 +636,10 @@ mod tests {
                 assert!(cells.len() <= NEIGHBORS.len());
                 for angle in 0..36 {
                     let angle = f64::from(angle) * 10.0_f64.to_radians();
-                    let meters = (radius * 0.99 / RADIUS).to_degrees();
-                    let latitude = center.1 + meters * angle.sin();
+                    let offset_degrees = (radius * 0.99 / RADIUS).to_degrees();
+                    let latitude = center.1 + offset_degrees * angle.sin();
                     let mut longitude =
-                        center.0 + meters * angle.cos() / latitude.to_radians().cos();
+                        center.0 + offset_degrees * angle.cos() / latitude.to_radians().cos();
                     longitude = (longitude + 540.0).rem_euclid(360.0) - 180.0;
                     let point = (longitude, latitude);
                     if !(LATITUDES.0..LATITUDES.1).contains(&latitude)

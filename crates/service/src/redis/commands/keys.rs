@@ -314,8 +314,8 @@ pub(crate) fn copy(s: &mut Context, args: Args<'_>) -> CommandResult {
     }
     let target = database_or_new(s, db)?;
     let copied = match s.fetch(from)? {
-        Some(found) => within(s, (target, db), |s, target_ns| {
-            let copied = copy_into(s, target_ns, (from, to), &found, replace)?;
+        Some(found) => within(s, (target, db), |s, source_ns| {
+            let copied = copy_into(s, source_ns, (from, to), &found, replace)?;
             if copied {
                 s.event(notify::GENERIC, "copy_to", to);
             }
@@ -341,10 +341,10 @@ fn within<T>(
     (ns, db): (ScopedNamespace, usize),
     run: impl FnOnce(&mut Context, &ScopedNamespace) -> Result<T, CommandError>,
 ) -> Result<T, CommandError> {
-    let (target_ns, own_db) = (std::mem::replace(&mut s.ns, ns), s.db);
+    let (source_ns, source_db) = (std::mem::replace(&mut s.ns, ns), s.db);
     s.db = db;
-    let done = run(s, &target_ns);
-    (s.ns, s.db) = (target_ns, own_db);
+    let done = run(s, &source_ns);
+    (s.ns, s.db) = (source_ns, source_db);
     done
 }
 
@@ -358,8 +358,8 @@ pub(crate) fn move_to(s: &mut Context, args: Args<'_>) -> CommandResult {
     let target = database_or_new(s, db)?;
     let mut is_moved = false;
     if let Some(found) = s.fetch(key)? {
-        is_moved = within(s, (target.clone(), db), |s, target_ns| {
-            copy_into(s, target_ns, (key, key), &found, false)
+        is_moved = within(s, (target.clone(), db), |s, source_ns| {
+            copy_into(s, source_ns, (key, key), &found, false)
         })?;
         if is_moved {
             s.delete_found(key, &found)?;
@@ -386,7 +386,7 @@ fn prepare_target(s: &mut Context, key: &[u8], replace: bool) -> Result<bool, Co
 
 fn copy_into(
     s: &mut Context,
-    target_ns: &ScopedNamespace,
+    source_ns: &ScopedNamespace,
     (from, to): (&[u8], &[u8]),
     found: &KeyEntry,
     replace: bool,
@@ -397,9 +397,9 @@ fn copy_into(
     match found.is_typed {
         true => {
             let original = Collection::of(from, found)?;
-            original.copied(s, target_ns, to)?.store(s, false)?;
+            original.copied(s, source_ns, to)?.store(s, false)?;
             // Read the original, because the subkeys of the copy are not visible yet.
-            hash::index_all_expiries(s, original, target_ns, to)?;
+            hash::index_all_expiries(s, original, source_ns, to)?;
         }
         false => s.put(to, &found.value, found.expiry)?,
     }
@@ -421,7 +421,7 @@ pub(crate) fn scan_range(
         .store(true, std::sync::atomic::Ordering::Relaxed);
     let write_set = s.write_set.as_ref();
     let now = s.time_ms();
-    let target_ns = write_set.map(|o| o.within(ns.id(), &bounds, now));
+    let pending_writes = write_set.map(|o| o.within(ns.id(), &bounds, now));
     let (start, end) = bounds;
     let options = ScanOptions {
         start,
@@ -430,7 +430,7 @@ pub(crate) fn scan_range(
         keys_only,
     };
     let is_emptied = write_set.is_some_and(|write_set| write_set.is_emptied(ns.id()));
-    let mut steps = s.service().iter_range(ns, options, target_ns)?;
+    let mut steps = s.service().iter_range(ns, options, pending_writes)?;
     if is_emptied {
         // The permission check above still applies: the pending writes may be another user's.
         steps = steps.without_stored();

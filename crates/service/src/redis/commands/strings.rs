@@ -351,15 +351,15 @@ pub(crate) fn msetex(s: &mut Context, args: Args<'_>) -> CommandResult {
     }
     let options = SetOptions::read(args.from(2 + 2 * count), OptionSet::MSetEx)?;
     let expires_at = options.expires_at(s, "msetex")?;
-    let mut kept_expiry = Vec::with_capacity(count);
+    let mut kept_expiries = Vec::with_capacity(count);
     let mut holds = true;
     for i in 0..count {
         let found = s.fetch(args.get(2 + 2 * i))?;
         holds &= options.condition.is_none_or(|c| c.holds(found.as_ref()));
-        kept_expiry.push(found.and_then(|f| f.expiry).filter(|_| options.keep_ttl));
+        kept_expiries.push(found.and_then(|f| f.expiry).filter(|_| options.keep_ttl));
     }
     if holds {
-        for (i, kept_expiry) in kept_expiry.into_iter().enumerate() {
+        for (i, kept_expiry) in kept_expiries.into_iter().enumerate() {
             let key = args.get(2 + 2 * i);
             s.put(key, args.get(3 + 2 * i), expires_at.or(kept_expiry))?;
             set_events(s, key, expires_at.is_some());

@@ -415,8 +415,8 @@ pub(crate) fn natives(lua: &Lua, state: &Rc<State>, version: &str) -> mlua::Resu
     let natives = lua.create_table()?;
     add(lua, &natives, "find", find)?;
     add(lua, &natives, "expand", expand)?;
-    let is_fatal = lua.create_function(|lua, error: Value| Ok(caught(lua, &error)))?;
-    natives.raw_set("is_over", is_fatal)?;
+    let is_over = lua.create_function(|lua, error: Value| Ok(caught(lua, &error)))?;
+    natives.raw_set("is_over", is_over)?;
     let shared_state = Rc::clone(state);
     add(
         lua,

@@ -200,8 +200,8 @@ impl Vm {
         self.is_loading.set(loaded.is_err());
         match loaded.map_err(|error| broken(&error))? {
             (true, Value::Table(functions)) => Ok(functions),
-            (_, load_error) => {
-                let detail = message_of(&load_error).0;
+            (_, thrown) => {
+                let detail = message_of(&thrown).0;
                 Err(command_error_with(format!(
                     "ERR Error registering functions: {detail}"
                 )))
@@ -250,8 +250,8 @@ impl Vm {
     }
 
     /// The reply to a script that raised an error.
-    fn failure(load_error: &Value, kind: Kind, name: &[u8]) -> CommandError {
-        let (detail, line) = message_of(load_error);
+    fn failure(thrown: &Value, kind: Kind, name: &[u8]) -> CommandError {
+        let (detail, line) = message_of(thrown);
         let source = match kind {
             Kind::Script => "user_script",
             Kind::Function => "user_function",
@@ -285,8 +285,8 @@ fn without_shebang(source: &[u8]) -> &[u8] {
 }
 
 /// The message of a Lua error value, and its line if the value has one.
-fn message_of(load_error: &Value) -> (String, Option<i64>) {
-    match load_error {
+fn message_of(thrown: &Value) -> (String, Option<i64>) {
+    match thrown {
         Value::Table(table) => {
             let text = table
                 .raw_get::<Option<mlua::LuaString>>("err")
