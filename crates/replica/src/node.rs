@@ -565,6 +565,10 @@ impl Replicator for Node {
         Box::pin(async move {
             let mut source = Source::Local;
             let (id, outcomes) = loop {
+                let _permit = match source {
+                    Source::Delayed => self.inner.writes.delayed.reserve(&write).await,
+                    _ => None,
+                };
                 let attempt = || self.inner.submit(vec![write.clone()], source);
                 let late = Error::Unknown("timed out".into());
                 match self.retry(attempt, late).await {

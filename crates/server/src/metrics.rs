@@ -633,7 +633,7 @@ impl Collector for EngineCollector {
                 .encode_gauge(&read(&stats))?;
         }
         let inflight = self.core.budget().used_bytes();
-        let help = "Bytes of request bodies in memory";
+        let help = "Bytes of limits.inflight_bytes in use";
         to.encode_descriptor("request_body_bytes", help, None, MetricType::Gauge)?
             .encode_gauge(&inflight)?;
 

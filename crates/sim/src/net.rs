@@ -376,6 +376,9 @@ async fn deliver(
     }
 }
 
+/// The longest time until a caller learns that a message was lost. A real transport pings its connections.
+const LOSS_DETECTION: Duration = Duration::from_secs(10);
+
 impl Transport for Link {
     fn call(
         &self,
@@ -415,8 +418,8 @@ impl Transport for Link {
             match timeout(max, outcome).await {
                 Ok(Ok(answer)) => Ok(answer),
                 Ok(Err(_)) => {
-                    // The message was lost. The caller finds out only by timing out.
-                    sleep(max).await;
+                    // The message was lost. The caller finds out only by timing out, or by missing pings.
+                    sleep(max.min(LOSS_DETECTION)).await;
                     Err(TransportError::Timeout)
                 }
                 Err(_) => Err(TransportError::Timeout),

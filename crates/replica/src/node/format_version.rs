@@ -47,7 +47,7 @@ impl Node {
 }
 
 impl Inner {
-    fn knows(&self, id: NodeId) -> Option<u16> {
+    pub(super) fn knows(&self, id: NodeId) -> Option<u16> {
         match id == self.id {
             true => Some(formats::NEWEST),
             false => self.world.transport.negotiated_version(id),

@@ -14,6 +14,7 @@ use crate::error::{Error, Result};
 use crate::message::{Refusal, Request, Response};
 use crate::node::{Inner, Leader, MAINTENANCE_INTERVAL, Node};
 use crate::transport::{BoxFuture, Class, Peer, TransportError};
+use crate::types::NodeId;
 
 /// Handler for calls from other nodes. Returns `None` if the outcome is unknown.
 pub type CallHandler = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Option<Bytes>> + Send + Sync>;
@@ -26,6 +27,10 @@ pub type WriteGate = Arc<dyn Fn(&[Write]) -> Option<BoxFuture<'static, ()>> + Se
 const VERSION: u16 = 2;
 /// How long calls to a leader are suspended after one failed to reach it.
 const FORWARD_BACKOFF: Duration = Duration::from_secs(1);
+/// The first protocol version whose nodes retry a delayed write for as long as it takes.
+const RETRY_VERSION: u16 = 4;
+/// How long the gate holds a request with one write.
+const MAX_DELAY: Duration = Duration::from_millis(200);
 /// How long the gate holds a request with several writes, of which perhaps only one must wait.
 const MAX_SHARED_DELAY: Duration = Duration::from_millis(50);
 /// The timeout of a slow call while the leader stays the same.
@@ -126,15 +131,24 @@ impl Node {
 }
 
 impl Inner {
-    /// Waits until the gate admits forwarded writes. Refuses them well before their sender times out, so that it knows
-    /// their outcome. It then sends each write again by itself.
+    /// Waits until the gate admits forwarded writes. Refuses them after a short time, because they occupy their
+    /// connection's window. Their sender then sends each write again by itself.
     pub(super) async fn pass_write_gate(&self, writes: &[Write]) -> Result<()> {
         let gate = self.write_gate.lock().clone();
         let Some(admitted) = gate.and_then(|gate| gate(writes)) else {
             return Ok(());
         };
+        let is_older = |id: &NodeId| {
+            self.knows(*id)
+                .is_some_and(|version| version < RETRY_VERSION)
+        };
+        if self.status().membership.nodes.keys().any(is_older) {
+            // The sender may time out while it retries, so the transaction loses its priority instead.
+            let _ = timeout(self.options.request_timeout / 4, admitted).await;
+            return Ok(());
+        }
         let limit = match writes {
-            [_] => self.options.request_timeout / 2,
+            [_] => MAX_DELAY.min(self.options.request_timeout / 4),
             _ => MAX_SHARED_DELAY,
         };
         timeout(limit, admitted).await.map_err(|_| Error::Delayed)

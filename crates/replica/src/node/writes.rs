@@ -10,7 +10,7 @@ use firn_engine::Outcome;
 use openraft::errors::ClientWriteError;
 use openraft_rt::Instant as _;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, Semaphore, SemaphorePermit, oneshot};
 use tokio::time::timeout;
 
 use crate::batching::Batcher;
@@ -30,6 +30,9 @@ use crate::types::LogId;
 
 /// Batches larger than this are encoded in the background.
 const INLINE_BYTES: usize = 256 << 10;
+
+/// Maximum bytes of [`Source::Delayed`] writes in flight, so that they leave room for others on the connection.
+const DELAYED_BYTES: usize = 4 << 20;
 
 pub(super) type Proposed = Result<(LogId, Vec<Outcome>)>;
 type Called = BoxFuture<'static, std::result::Result<Bytes, TransportError>>;
@@ -64,10 +67,28 @@ impl PendingWrite {
     }
 }
 
+/// Limits the bytes of delayed writes in flight.
+pub(super) struct DelayedWindow(Semaphore);
+
+impl Default for DelayedWindow {
+    fn default() -> Self {
+        Self(Semaphore::new(DELAYED_BYTES))
+    }
+}
+
+impl DelayedWindow {
+    /// Waits until `write` may be sent again.
+    pub(super) async fn reserve(&self, write: &Write) -> Option<SemaphorePermit<'_>> {
+        let bytes = write.as_bytes().len().min(DELAYED_BYTES);
+        self.0.acquire_many(bytes as u32).await.ok()
+    }
+}
+
 /// Queued and in-flight writes.
 #[derive(Default)]
 pub(super) struct Writes {
     queue: Queue<PendingWrite>,
+    pub(super) delayed: DelayedWindow,
     /// Bytes of queued writes.
     bytes: AtomicUsize,
     /// Number of queued writes.

@@ -9,8 +9,7 @@ use crate::error::Error;
 use crate::message::{Refusal, Response, VoteRequest, VoteResponse};
 use crate::raft::config::{Types, log_id, raft_log_id, raft_vote, vote};
 
-/// The text of the [`Refusal::Failed`] that stands for [`Error::Delayed`]. Older builds retry such a refusal too, until
-/// their request times out. **Sent between nodes: never change it.**
+/// The text of the [`Refusal::Failed`] that stands for [`Error::Delayed`]. **Sent between nodes: never change it.**
 const DELAYED: &str = "delayed";
 
 /// Converts a redirect to the leader.

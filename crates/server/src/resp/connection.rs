@@ -56,6 +56,9 @@ pub struct RespTimeouts {
     pub write: Duration,
 }
 
+/// The write timeout for a reply that the memory budget cannot cover, such as one that the leader has sent.
+const OVER_BUDGET_TIMEOUT: Duration = Duration::from_millis(250);
+
 /// Why command execution stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Next {
@@ -466,8 +469,12 @@ impl Socket {
     /// Writes all replies; messages that arrived meanwhile follow.
     async fn write(&mut self, session: &mut Session) -> io::Result<()> {
         let may_read_ahead = !session.is_unauthenticated();
-        session.hold_replies();
+        let time_limit = self.pace.write;
+        if !session.hold_replies() {
+            self.pace.write = time_limit.min(OVER_BUDGET_TIMEOUT);
+        }
         self.write_bytes(&session.out.bytes, may_read_ahead).await?;
+        self.pace.write = time_limit;
         session.out.bytes.clear();
         session.release_replies();
         self.send_messages(session).await

@@ -3,11 +3,46 @@
 #[path = "../it/memory/checks.rs"]
 mod checks;
 
+use firn_server::config::Config;
+
 use crate::nodes::Cluster;
+use crate::support::until;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn large_copies_are_whole_through_a_follower() {
     let cluster = Cluster::configured(checks::set_limits, |_| {}).await;
     let mut client = cluster.resp((cluster.leader().await + 1) % 3).await;
     checks::copies_are_whole(&mut client).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_disconnects_a_stalled_client_whose_reply_exceeds_the_budget() {
+    let configure = |config: &mut Config| {
+        (config.limits.value_bytes, config.limits.body_bytes) = (16 << 20, 16 << 20);
+        config.limits.inflight_bytes = 20 << 20;
+    };
+    let cluster = Cluster::configured(configure, |_| {}).await;
+    let follower = (cluster.leader().await + 1) % 3;
+    let mut client = cluster.resp(follower).await;
+    assert_eq!(
+        client.line("SETRANGE large 13000000 x").await.int(),
+        13_000_001
+    );
+    let (budget, mut stalled) = (cluster.core(follower).budget(), Vec::new());
+    // The first reply fits, and the second overdraws the budget.
+    for counted in [10 << 20, 14 << 20, 14 << 20] {
+        let mut reader = cluster.resp(follower).await;
+        assert_eq!(reader.line("PING").await.text(), "PONG");
+        reader.send(b"GETEX large PERSIST\r\n").await;
+        until("the reply is counted", async || {
+            budget.used_bytes() > counted
+        })
+        .await;
+        stalled.push(reader);
+    }
+    until("the third reader is disconnected", async || {
+        client.line("CLIENT LIST").await.text().lines().count() == 3
+    })
+    .await;
+    assert_eq!(stalled[0].reply().await.text().len(), 13_000_001);
 }

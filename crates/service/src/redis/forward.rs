@@ -258,8 +258,8 @@ impl Service {
     ) -> Result<Option<Bytes>, Error> {
         loop {
             let leader = node.status().leader;
-            // A script can run more than once, and wait for others, so no timeout fits it.
-            let may_be_slow = request.commands.scripts().next().is_some();
+            // A script, a large command and whatever shares their attempt can take any time. The leader ends a wait.
+            let may_be_slow = !request.may_wait();
             let message = wire::encode_request(self.caller(), request, tries.delivery);
             let mut call = node.forward(message.into(), may_be_slow);
             let called = match tries.delivery.id.filter(|_| request.may_wait()) {

@@ -7,6 +7,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use firn_service::forwarding::Unblock;
+use tokio::time::timeout;
 
 use super::Socket;
 use crate::net::input_buffer::Peer;
@@ -16,6 +17,8 @@ use crate::resp::session::Session;
 /// How long a blocked command may take to leave its queue after its client is gone. Then it is dropped, so that it
 /// takes nothing when a leader returns.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(200);
+/// Likewise, for a command that has not yet looked for data.
+const FIRST_TRY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs the session's request, and hands it the result.
 pub(super) async fn run(session: &mut Session, socket: &mut Socket) -> io::Result<()> {
@@ -67,6 +70,7 @@ async fn wait_blocked<T>(
         if !session.out.bytes.is_empty() {
             socket.write(session).await?;
         }
+        session.release_replies();
         poll_fn(|cx| match must_end(session, socket, cx)? {
             None => call
                 .as_mut()
@@ -80,10 +84,13 @@ async fn wait_blocked<T>(
     unblock.set();
     match waited {
         Ok((Some(outcome), _)) => Ok(outcome),
+        Ok((None, false)) => Ok(call.await),
         // A client that has only closed its sending side gets the data that was there when it asked.
-        Ok((None, is_gone)) if !is_gone || !has_waited => Ok(call.await),
+        Ok((None, true)) if !has_waited => timeout(FIRST_TRY_TIMEOUT, call)
+            .await
+            .map_err(|_| super::disconnected()),
         gone => {
-            let _ = tokio::time::timeout(LEAVE_TIMEOUT, call).await;
+            let _ = timeout(LEAVE_TIMEOUT, call).await;
             Err(gone.err().unwrap_or_else(super::disconnected))
         }
     }

@@ -35,12 +35,10 @@ impl Context {
             .raise(Usage::Replies, self.out.unsent_len().min(limit))?)
     }
 
-    /// Counts the replies that wait for the client, as far as the budget allows. It is too late to refuse them.
+    /// Counts the replies that wait for the client. Returns `false` if they do not fit. It is too late to refuse them.
     #[inline]
-    pub fn hold_replies(&self) {
-        if self.out.unsent_len() > UNCOUNTED_BYTES {
-            let _ = self.charge_finished_reply();
-        }
+    pub fn hold_replies(&self) -> bool {
+        self.out.unsent_len() <= UNCOUNTED_BYTES || self.charge_finished_reply().is_ok()
     }
 
     /// Releases the memory of replies that were sent.
