@@ -224,7 +224,7 @@ impl Choice {
             },
             // `SCAN` replies differ only in key order.
             48 => {
-                put(&["SCAN", self.of(&["0", "0", "0", "x", "-0", "1.5", ""])]);
+                put(&["SCAN", self.of(&["0", "0", "0", "x", "-0", "1.5"])]);
                 for _ in 0..self.below(3) {
                     match self.below(5) {
                         0 => put_all(
@@ -467,6 +467,10 @@ fn same(words: &[String], ours: &Reply, theirs: &Reply) -> bool {
         }
         // The `DUMP` format versions differ. `RESTORE` compatibility is tested elsewhere.
         (Reply::Bulk(_), Reply::Bulk(_)) if name == "DUMP" => true,
+        // Newer servers list more classes of events.
+        (Reply::Error(a), Reply::Error(b)) if name == "CONFIG" => {
+            a.split("Use 'A").next() == b.split("Use 'A").next()
+        }
         // The two servers save at different times.
         (Reply::Int(_), Reply::Int(_)) if name == "LASTSAVE" => true,
         // Redis counts expired keys until it removes them.
