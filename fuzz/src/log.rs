@@ -173,20 +173,20 @@ fn read_and_recover(disk: MemFs) {
     );
     let first = log.segments().first().map_or(0, |segment| segment.0);
     let mut tail = Tail::new(Lsn::new(first, 0));
-    let mut followed = Vec::new();
+    let mut tailed = Vec::new();
     while let Some(record) = tail
         .next(&log, log.synced())
         .expect("a recovered log can be tailed")
     {
-        followed.push((record.start, record.kind, record.payload.to_vec()));
+        tailed.push((record.start, record.kind, record.payload.to_vec()));
     }
     assert_eq!(
-        followed, records,
+        tailed, records,
         "tailing and reading find different records"
     );
     drop(log);
-    let (again, report) = read(&disk).expect("a recovered log is readable");
-    assert_eq!(again, records, "recovery changed the records");
+    let (reread, report) = read(&disk).expect("a recovered log is readable");
+    assert_eq!(reread, records, "recovery changed the records");
     assert_eq!(report.torn_bytes, 0, "recovery left a torn tail");
 }
 
@@ -194,9 +194,9 @@ fn read_and_recover(disk: MemFs) {
 pub fn batch(data: &[u8]) {
     // The same bytes may also be a namespace drop record.
     if let Ok(drop) = DropRecord::decode(data) {
-        let again = drop.encode();
+        let encoded = drop.encode();
         assert_eq!(
-            DropRecord::decode(&again),
+            DropRecord::decode(&encoded),
             Ok(drop),
             "a drop is read as written"
         );

@@ -60,7 +60,7 @@ fn target(name: &str) -> Option<Target> {
     TARGETS.iter().find(|row| row.0 == name).map(|row| row.1)
 }
 
-fn here() -> PathBuf {
+fn fuzz_dir() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
 }
 
@@ -74,7 +74,7 @@ fn one(name: &str, file: &str) -> Result<(), String> {
 
 fn write_seeds() -> io::Result<()> {
     for (target, seeds) in seeds::all() {
-        let dir = here().join("corpus").join(target);
+        let dir = fuzz_dir().join("corpus").join(target);
         fs::create_dir_all(&dir)?;
         for (name, bytes) in seeds {
             fs::write(dir.join(name), bytes)?;
@@ -84,11 +84,11 @@ fn write_seeds() -> io::Result<()> {
 }
 
 fn corpus(name: &str) -> Result<Vec<(PathBuf, Vec<u8>)>, String> {
-    let dir = here().join("corpus").join(name);
-    let shown = |error: io::Error| format!("{}: {error}", dir.display());
+    let dir = fuzz_dir().join("corpus").join(name);
+    let describe_error = |error: io::Error| format!("{}: {error}", dir.display());
     let mut paths = Vec::new();
-    for entry in fs::read_dir(&dir).map_err(shown)? {
-        paths.push(entry.map_err(shown)?.path());
+    for entry in fs::read_dir(&dir).map_err(describe_error)? {
+        paths.push(entry.map_err(describe_error)?.path());
     }
     paths.sort();
     let read = |path: PathBuf| Ok((path.clone(), fs::read(path)?));
@@ -96,7 +96,7 @@ fn corpus(name: &str) -> Result<Vec<(PathBuf, Vec<u8>)>, String> {
         .into_iter()
         .map(read)
         .collect::<io::Result<_>>()
-        .map_err(shown)
+        .map_err(describe_error)
 }
 
 struct Plan {
@@ -139,7 +139,7 @@ impl Plan {
 
     fn run(&self) -> Result<(), String> {
         println!("seed {}", self.seed);
-        let share = self.time / self.targets.len() as u32;
+        let time_per_target = self.time / self.targets.len() as u32;
         let mut found = 0;
         for &(name, target) in &self.targets {
             let mut inputs = corpus(name)?;
@@ -152,12 +152,12 @@ impl Plan {
             }
             let mut rng = Rng::new(self.seed ^ xxh3_64(name.as_bytes()));
             let started = Instant::now();
-            let goes_on = |done: u64| match self.runs {
+            let should_continue = |done: u64| match self.runs {
                 Some(runs) => done < runs,
-                None => started.elapsed() < share,
+                None => started.elapsed() < time_per_target,
             };
             let mut done = 0;
-            while session.findings < 5 && goes_on(done) {
+            while session.findings < 5 && should_continue(done) {
                 let mut bytes = inputs[rng.index(inputs.len())].1.clone();
                 let other = rng.index(inputs.len());
                 mutate::mutate(&mut rng, &mut bytes, &inputs[other].1);
@@ -215,7 +215,7 @@ impl Session {
         }
         self.findings += 1;
         let kind = if result.is_ok() { "slow" } else { "crash" };
-        let dir = here().join("artifacts").join(self.name);
+        let dir = fuzz_dir().join("artifacts").join(self.name);
         let path = dir.join(format!("{kind}-{:016x}", xxh3_64(bytes)));
         let written = fs::create_dir_all(&dir).and_then(|()| fs::write(&path, bytes));
         if let Err(error) = written {

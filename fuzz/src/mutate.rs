@@ -49,8 +49,8 @@ fn once(rng: &mut Rng, bytes: &mut Vec<u8>, other: &[u8]) {
         }
         8 => {
             let part = range(rng, other.len());
-            let gone = at..len.min(at + rng.index(part.len() + 1));
-            bytes.splice(gone, other[part].iter().copied());
+            let removed = at..len.min(at + rng.index(part.len() + 1));
+            bytes.splice(removed, other[part].iter().copied());
         }
         _ => {
             let mut part = vec![0; 1 + rng.index(8)];

@@ -18,9 +18,9 @@ pub fn peer(data: &[u8]) {
 
 fn frames(data: &[u8]) {
     // Decoding all at once and a few bytes at a time must give the same frames.
-    let (mut whole, mut found) = (BytesMut::from(data), Vec::new());
+    let (mut input, mut found) = (BytesMut::from(data), Vec::new());
     let end = loop {
-        match decode(&mut whole, MAX_BODY_BYTES) {
+        match decode(&mut input, MAX_BODY_BYTES) {
             Ok(Decoded::Frame(frame)) => found.push(frame),
             Ok(Decoded::More(more)) => {
                 assert!(more > 0, "nothing is missing");
@@ -34,12 +34,12 @@ fn frames(data: &[u8]) {
     for frame in &found {
         hellos(&frame.body);
     }
-    let mut again = BytesMut::new();
+    let mut incremental = BytesMut::new();
     let mut frames = found.iter();
-    for piece in data.chunks(7) {
-        again.extend_from_slice(piece);
+    for chunk in data.chunks(7) {
+        incremental.extend_from_slice(chunk);
         loop {
-            match decode(&mut again, MAX_BODY_BYTES) {
+            match decode(&mut incremental, MAX_BODY_BYTES) {
                 Ok(Decoded::Frame(frame)) => assert_eq!(Some(&frame), frames.next()),
                 Ok(Decoded::More(_)) => break,
                 Err(error) => {

@@ -11,9 +11,9 @@ pub fn replica_entry(data: &[u8]) {
     let Ok(entry) = Entry::decode(&bytes) else {
         return;
     };
-    let again = Entry::decode(&entry.to_bytes().into());
+    let decoded = Entry::decode(&entry.to_bytes().into());
     assert_eq!(
-        again.as_ref(),
+        decoded.as_ref(),
         Ok(&entry),
         "an entry changed in a round trip"
     );
@@ -40,11 +40,11 @@ pub fn replica_command(data: &[u8]) {
 pub fn replica_message(data: &[u8]) {
     let bytes = Bytes::copy_from_slice(data);
     if let Ok(request) = Request::decode(&bytes) {
-        let again = Request::decode(&request.encode().into());
-        assert_eq!(again, Ok(request), "a request changed in a round trip");
+        let decoded = Request::decode(&request.encode().into());
+        assert_eq!(decoded, Ok(request), "a request changed in a round trip");
     }
     if let Ok(answer) = Response::decode(data) {
-        let again = Response::decode(&answer.encode());
-        assert_eq!(again, Ok(answer), "a response changed in a round trip");
+        let decoded = Response::decode(&answer.encode());
+        assert_eq!(decoded, Ok(answer), "a response changed in a round trip");
     }
 }

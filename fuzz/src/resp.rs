@@ -16,9 +16,9 @@ fn requests(data: &[u8], sizes: &[usize]) -> (Vec<Vec<Vec<u8>>>, Option<String>)
         if rest.is_empty() {
             break;
         }
-        let (piece, behind) = rest.split_at((*size).clamp(1, rest.len()));
-        buffer.extend_from_slice(piece);
-        rest = behind;
+        let (chunk, tail) = rest.split_at((*size).clamp(1, rest.len()));
+        buffer.extend_from_slice(chunk);
+        rest = tail;
         loop {
             match parser.next(&buffer) {
                 Ok(ParseStatus::Request) => {
@@ -40,17 +40,17 @@ fn requests(data: &[u8], sizes: &[usize]) -> (Vec<Vec<Vec<u8>>>, Option<String>)
 /// Parses a connection's bytes. The requests and the error must not depend on how the bytes are split. Each argument is
 /// also decoded as a glob pattern, a number and, with a checksum appended, a `DUMP` payload.
 pub fn resp(data: &[u8]) {
-    let whole = requests(data, &[data.len().max(1)]);
-    assert_eq!(requests(data, &[1]), whole);
+    let unsplit = requests(data, &[data.len().max(1)]);
+    assert_eq!(requests(data, &[1]), unsplit);
     let sizes: Vec<usize> = data
         .iter()
         .take(8)
         .map(|byte| usize::from(byte % 32))
         .collect();
     if !sizes.is_empty() {
-        assert_eq!(requests(data, &sizes), whole);
+        assert_eq!(requests(data, &sizes), unsplit);
     }
-    for request in &whole.0 {
+    for request in &unsplit.0 {
         for arg in request {
             let (prefix, _) = glob::literal_prefix(arg);
             assert!(!glob::matches(arg, data) || data.starts_with(&prefix));
@@ -64,8 +64,8 @@ pub fn resp(data: &[u8]) {
             if let Ok(value) = dump::restore(&dumped, MAX_BULK) {
                 let bytes = value.encode();
                 // Re-encoding a compressed value may exceed the size limit.
-                if let Ok(again) = dump::restore(&dump::append_footer(bytes.clone()), MAX_BULK) {
-                    assert_eq!(again.encode(), bytes);
+                if let Ok(restored) = dump::restore(&dump::append_footer(bytes.clone()), MAX_BULK) {
+                    assert_eq!(restored.encode(), bytes);
                 }
             }
         }

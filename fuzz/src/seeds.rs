@@ -34,13 +34,13 @@ use crate::{manifest, put_bytes, table, world};
 pub type Seed = (&'static str, Vec<u8>);
 
 fn backup_base() -> Vec<u8> {
-    let file = |name: &str, len, pieces: &[u8]| File {
+    let file = |name: &str, len, chunk_ids: &[u8]| File {
         file: BackupFileId {
             name: name.into(),
             len,
             modified_ns: 7,
         },
-        chunks: pieces.iter().map(|&byte| ChunkId([byte; 32])).collect(),
+        chunks: chunk_ids.iter().map(|&byte| ChunkId([byte; 32])).collect(),
     };
     let base = Base {
         version: SeqNo(300),
@@ -392,7 +392,7 @@ fn replica_messages() -> Vec<Seed> {
         committed: None,
         entries: replica_log().into_iter().map(|(_, entry)| entry).collect(),
     };
-    let ask = message::VoteRequest {
+    let vote_request = message::VoteRequest {
         vote,
         last,
         transfer: true,
@@ -405,7 +405,7 @@ fn replica_messages() -> Vec<Seed> {
     let higher = message::AppendResponse::HigherVote(vote);
     vec![
         ("append", message::Request::Append(append).encode()),
-        ("vote", message::Request::Vote(ask).encode()),
+        ("vote", message::Request::Vote(vote_request).encode()),
         ("read_index", message::Request::ReadIndex.encode()),
         ("higher", message::Response::Append(higher).encode()),
         (
@@ -445,7 +445,7 @@ fn peer_words() -> Vec<Seed> {
         requests: 64,
     };
     let refusal = b"\x02node 1 belongs to another cluster".to_vec();
-    let ask = [
+    let request_parts = [
         frame(peer::Kind::Request, 2, 0, b"some request".to_vec()),
         frame(peer::Kind::Ping, 2, 1, Vec::new()),
     ];
@@ -460,7 +460,7 @@ fn peer_words() -> Vec<Seed> {
         ("refusal", refusal.clone()),
         ("called", frame(peer::Kind::Hello, 0, 0, hello.encode())),
         ("refused", frame(peer::Kind::Refusal, 0, 0, refusal)),
-        ("ask", ask.concat()),
+        ("ask", request_parts.concat()),
         ("told", reported.concat()),
     ]
 }
@@ -488,7 +488,7 @@ fn log_file(close: bool) -> Vec<u8> {
     for i in 0..6_u8 {
         let end = log
             .append(1 + i % 2, &[&[i; 30], b"payload"])
-            .expect("room");
+            .expect("the log has space");
         if i % 2 == 0 {
             log.sync_to(end).expect("a disk in memory");
         }

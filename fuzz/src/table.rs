@@ -168,12 +168,13 @@ fn read_table(bytes: &[u8]) {
             .seek_before(key)
             .map(|()| !iter.valid() || iter.key() < &key[..]);
         if verified.is_ok() {
-            let is_it = |got: firn_engine::Result<Option<firn_engine::sstable::TableEntry>>| {
-                got.expect("verified")
-                    .is_some_and(|entry| entry.trailer == *trailer)
-            };
-            assert!(is_it(unfiltered), "an entry is not found by its key");
-            assert!(is_it(got), "an entry is not found by its hash");
+            let is_expected =
+                |got: firn_engine::Result<Option<firn_engine::sstable::TableEntry>>| {
+                    got.expect("verified")
+                        .is_some_and(|entry| entry.trailer == *trailer)
+                };
+            assert!(is_expected(unfiltered), "an entry is not found by its key");
+            assert!(is_expected(got), "an entry is not found by its hash");
             assert!(sought.expect("verified") && before.expect("verified"));
         }
     }

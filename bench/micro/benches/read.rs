@@ -35,7 +35,7 @@ fn key(x: u64) -> [u8; 16] {
 }
 
 /// The keys to look up, in random order.
-fn asked() -> Vec<[u8; 16]> {
+fn lookup_keys() -> Vec<[u8; 16]> {
     (0..KEYS).map(|i| key(mix(i) % KEYS)).collect()
 }
 
@@ -55,13 +55,13 @@ fn memtable_get(c: &mut Criterion) {
         tree.insert(key, Box::<[u8]>::from(VALUE));
         hash.insert(key, Box::<[u8]>::from(VALUE));
     }
-    let asked = asked();
+    let lookup_keys = lookup_keys();
     let mut group = c.benchmark_group("memtable get");
     group.bench_function("random", |b| {
-        each(b, &asked, |key| memtable.get(key, SeqNo::MAX).unwrap().1[0]);
+        each(b, &lookup_keys, |key| memtable.get(key, SeqNo::MAX).unwrap().1[0]);
     });
-    group.bench_function("floor: BTreeMap", |b| each(b, &asked, |key| tree[key][0]));
-    group.bench_function("floor: hashbrown", |b| each(b, &asked, |key| hash[key][0]));
+    group.bench_function("floor: BTreeMap", |b| each(b, &lookup_keys, |key| tree[key][0]));
+    group.bench_function("floor: hashbrown", |b| each(b, &lookup_keys, |key| hash[key][0]));
     group.finish();
 }
 
@@ -123,33 +123,33 @@ fn table_of(dir: &tempfile::TempDir, keys: u64) -> (Arc<Table>, Arc<BlockCache>)
 
 fn block_seek(c: &mut Criterion) {
     let dir = tempfile::tempdir().unwrap();
-    let asked = asked();
+    let lookup_keys = lookup_keys();
     let (table, _) = table_of(&dir, KEYS);
     let one = key(KEYS / 2);
     let sorted: Vec<[u8; 16]> = (0..KEYS).map(key).collect();
     let mut group = c.benchmark_group("block seek");
     let get = |key: &[u8; 16]| table.get_unfiltered(key, SeqNo::MAX).unwrap().is_some();
     group.bench_function("one key", |b| b.iter(|| get(black_box(&one))));
-    group.bench_function("random", |b| each(b, &asked, get));
+    group.bench_function("random", |b| each(b, &lookup_keys, get));
     let find = |key: &[u8; 16]| sorted.binary_search(key).is_ok();
     group.bench_function("floor: binary search, one key", |b| {
         b.iter(|| find(black_box(&one)))
     });
-    group.bench_function("floor: binary search, random", |b| each(b, &asked, find));
+    group.bench_function("floor: binary search, random", |b| each(b, &lookup_keys, find));
     group.finish();
 
     let hashes: HashSet<u64> = (0..KEYS).map(|i| key_hash(&key(i))).collect();
-    let there: Vec<u64> = asked.iter().map(|key| key_hash(key)).collect();
+    let there: Vec<u64> = lookup_keys.iter().map(|key| key_hash(key)).collect();
     let missing: Vec<u64> = (0..KEYS).map(|i| key_hash(&key(KEYS + i))).collect();
     let mut group = c.benchmark_group("filter probe");
-    for (name, asked) in [("there", &there), ("missing", &missing)] {
+    for (name, lookup_keys) in [("there", &there), ("missing", &missing)] {
         group.bench_function(name, |b| {
-            let mut hashes = asked.iter().cycle();
+            let mut hashes = lookup_keys.iter().cycle();
             b.iter(|| table.may_contain(*hashes.next().unwrap()));
         });
         group.bench_function(format!("floor: hashbrown, {name}"), |b| {
-            let mut asked = asked.iter().cycle();
-            b.iter(|| hashes.contains(asked.next().unwrap()));
+            let mut lookup_keys = lookup_keys.iter().cycle();
+            b.iter(|| hashes.contains(lookup_keys.next().unwrap()));
         });
     }
     group.finish();
@@ -158,11 +158,11 @@ fn block_seek(c: &mut Criterion) {
 fn merge_step(c: &mut Criterion) {
     const SOURCES: u64 = 4;
     let memtables: Vec<Arc<Memtable>> = (0..SOURCES).map(|_| Arc::new(Memtable::new())).collect();
-    let whole = Arc::new(Memtable::new());
+    let combined = Arc::new(Memtable::new());
     for i in 0..KEYS {
         let source = &memtables[(mix(i) % SOURCES) as usize];
         source.insert(&key(i), SeqNo(i + 1), Kind::Put, &VALUE);
-        whole.insert(&key(i), SeqNo(i + 1), Kind::Put, &VALUE);
+        combined.insert(&key(i), SeqNo(i + 1), Kind::Put, &VALUE);
     }
     fn step(b: &mut criterion::Bencher<'_>, mut entries: impl InternalIterator) {
         entries.seek_to_first().unwrap();
@@ -182,7 +182,7 @@ fn merge_step(c: &mut Criterion) {
             MergingIter::new(memtables.iter().map(Memtable::iter).collect()),
         );
     });
-    group.bench_function("floor: one memtable", |b| step(b, whole.iter()));
+    group.bench_function("floor: one memtable", |b| step(b, combined.iter()));
     group.finish();
 }
 
@@ -202,19 +202,19 @@ fn cache_hit(c: &mut Criterion) {
             Arc::<[u8]>::from([7; BLOCK_BYTES as usize]),
         );
     }
-    let asked: Vec<u64> = (0..BLOCKS).map(|i| mix(i) % BLOCKS).collect();
+    let lookup_keys: Vec<u64> = (0..BLOCKS).map(|i| mix(i) % BLOCKS).collect();
     let mut group = c.benchmark_group("cache hit");
     group.bench_function("random", |b| {
-        let mut asked = asked.iter().cycle();
+        let mut lookup_keys = lookup_keys.iter().cycle();
         b.iter(|| {
-            let i = *asked.next().unwrap();
+            let i = *lookup_keys.next().unwrap();
             let hint = &hints[i as usize];
             cache.get(FileId(2), i * BLOCK_BYTES, hint).unwrap()
         });
     });
     group.bench_function("floor: hashbrown", |b| {
-        let mut asked = asked.iter().cycle();
-        b.iter(|| Arc::clone(&hash[&(FileId(2), *asked.next().unwrap() * BLOCK_BYTES)]));
+        let mut lookup_keys = lookup_keys.iter().cycle();
+        b.iter(|| Arc::clone(&hash[&(FileId(2), *lookup_keys.next().unwrap() * BLOCK_BYTES)]));
     });
     group.finish();
 }

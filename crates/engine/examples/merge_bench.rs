@@ -149,7 +149,7 @@ fn sources(count: u64, level: bool, same: bool) -> Vec<Source> {
     lists.into_iter().map(build).collect()
 }
 
-fn again(sources: &[Source]) -> Vec<Source> {
+fn clone_sources(sources: &[Source]) -> Vec<Source> {
     let copy = |s: &Source| Source {
         key_bytes: s.key_bytes,
         bytes: s.bytes.clone(),
@@ -172,7 +172,7 @@ fn measure(mut run: impl FnMut() -> Result<u64>) -> Result<f64> {
 }
 
 fn merge(sources: &[Source]) -> Result<u64> {
-    let mut iter = MergingIter::new(again(sources));
+    let mut iter = MergingIter::new(clone_sources(sources));
     iter.seek_to_first()?;
     let mut count = 0;
     while iter.valid() {
@@ -206,7 +206,7 @@ fn scan_with_tombstones(sources: &[Source]) -> Result<u64> {
         end: b"zzz".to_vec(),
         seqno: SeqNo(ENTRIES + 1),
     }]);
-    let sources = again(sources).into_iter().collect();
+    let sources = clone_sources(sources).into_iter().collect();
     let tombstones = [(0, Arc::new(set))];
     scan(
         MergingIter::with_tombstones(sources, tombstones, SeqNo::MAX),
@@ -217,9 +217,9 @@ fn scan_with_tombstones(sources: &[Source]) -> Result<u64> {
 fn main() -> Result<()> {
     println!("ns/entry         merge  visible  tombstones  reverse");
     for same in [false, true] {
-        let bare = again(&sources(1, false, same));
+        let bare = clone_sources(&sources(1, false, same));
         let time = measure(|| {
-            again(&bare)
+            clone_sources(&bare)
                 .into_iter()
                 .next()
                 .map_or(Ok(0), |s| scan(s, false))
@@ -236,9 +236,9 @@ fn main() -> Result<()> {
                     if same { "same" } else { "hash" },
                     if level { "level" } else { "even " },
                     measure(|| merge(&sources))?,
-                    measure(|| scan(MergingIter::new(again(&sources)), false))?,
+                    measure(|| scan(MergingIter::new(clone_sources(&sources)), false))?,
                     measure(|| scan_with_tombstones(&sources))?,
-                    measure(|| scan(MergingIter::new(again(&sources)), true))?,
+                    measure(|| scan(MergingIter::new(clone_sources(&sources)), true))?,
                 );
             }
         }

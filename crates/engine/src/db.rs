@@ -228,7 +228,7 @@ impl Db {
                 actual: name.len() as u64,
             });
         }
-        let _one_at_a_time = core.namespace_change.lock();
+        let _exclusive = core.namespace_change.lock();
         core.check_open()?;
         if core.trees.load().by_name(name).is_some() {
             return Err(Error::NamespaceExists(name.into()));
@@ -279,15 +279,15 @@ impl Db {
         let core = self.core();
         core.check_open()?;
         core.log()?;
-        let _one_at_a_time = core.namespace_change.lock();
+        let _exclusive = core.namespace_change.lock();
         core.check_open()?;
         let present = core.trees.load().by_name(name).cloned();
         // This call may be the retry of a failed drop.
-        let half_gone = || {
-            let leaving = core.leaving.lock();
-            leaving.iter().find(|tree| &*tree.name == name).cloned()
+        let partly_dropped = || {
+            let dropping = core.leaving.lock();
+            dropping.iter().find(|tree| &*tree.name == name).cloned()
         };
-        let Some(tree) = present.or_else(half_gone) else {
+        let Some(tree) = present.or_else(partly_dropped) else {
             return Err(Error::NamespaceNotFound(name.into()));
         };
         if tree.id == NamespaceId::default() {
@@ -587,7 +587,7 @@ impl Db {
     ) -> Result<()> {
         self.core().check_tree(&namespace.0)?;
         self.flush()?;
-        let _alone = scheduler::CompactionPause::new(self.core());
+        let _exclusive = scheduler::CompactionPause::new(self.core());
         crate::compaction::run::compact_range(self.core(), &namespace.0, start, end)
     }
 

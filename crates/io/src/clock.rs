@@ -79,14 +79,14 @@ impl Clock for SystemClock {
 struct Suspended(AtomicU64);
 
 impl Suspended {
-    /// Updates and returns the estimate. `counting` includes suspends and `still` does not. `still` must be read
-    /// *second*: a delay between the readings then only underestimates the difference, so the maximum is the best
-    /// estimate.
-    fn update(&self, counting: Duration, still: Duration) -> Duration {
-        let between = counting.saturating_sub(still).as_nanos();
-        let between = u64::try_from(between).unwrap_or(u64::MAX);
-        let before = self.0.fetch_max(between, Ordering::AcqRel);
-        Duration::from_nanos(before.max(between))
+    /// Updates and returns the estimate. `with_suspend` includes suspends and `without_suspend` does not.
+    /// `without_suspend` must be read *second*: a delay between the readings then only underestimates the difference,
+    /// so the maximum is the best estimate.
+    fn update(&self, with_suspend: Duration, without_suspend: Duration) -> Duration {
+        let difference = with_suspend.saturating_sub(without_suspend).as_nanos();
+        let difference = u64::try_from(difference).unwrap_or(u64::MAX);
+        let before = self.0.fetch_max(difference, Ordering::AcqRel);
+        Duration::from_nanos(before.max(difference))
     }
 }
 
@@ -103,8 +103,8 @@ pub fn suspended() -> Duration {
         unsafe { libc::clock_gettime(clock, &mut time) };
         Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec as u32)
     };
-    let counting = read(libc::CLOCK_BOOTTIME);
-    SUSPENDED.update(counting, read(libc::CLOCK_MONOTONIC))
+    let with_suspend = read(libc::CLOCK_BOOTTIME);
+    SUSPENDED.update(with_suspend, read(libc::CLOCK_MONOTONIC))
 }
 
 /// Always zero: suspended time is not available on this platform.

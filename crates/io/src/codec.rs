@@ -323,7 +323,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_was_put_is_read(a: u8, b: u16, c: u32, d: u64, e: u32, f: u64, g: Vec<u8>) {
+        fn encoded_values_round_trip(a: u8, b: u16, c: u32, d: u64, e: u32, f: u64, g: Vec<u8>) {
             let f = f >> (a % 64);
             let mut out = Vec::new();
             put_u8(&mut out, a);
@@ -342,7 +342,7 @@ mod tests {
         }
 
         #[test]
-        fn a_varint_that_decodes_is_the_encoding(bytes in proptest::collection::vec(any::<u8>(), 0..12)) {
+        fn only_canonical_varints_decode(bytes in proptest::collection::vec(any::<u8>(), 0..12)) {
             if let Some((value, len)) = get_varint_u64(&bytes) {
                 let mut out = Vec::new();
                 put_varint_u64(&mut out, value);

@@ -596,7 +596,7 @@ mod tests {
     }
 
     #[test]
-    fn low_jobs_leave_a_thread_to_high_ones() {
+    fn low_priority_jobs_leave_a_thread_for_high_priority_jobs() {
         let pool = ThreadPool::new(3);
         let (started, starts) = channel();
         let mut gates = Vec::new();
@@ -620,7 +620,7 @@ mod tests {
     }
 
     #[test]
-    fn medium_jobs_have_a_thread_of_their_own_and_take_one_of_the_low_ones() {
+    fn medium_jobs_use_a_dedicated_thread_and_one_low_priority_thread() {
         let pool = ThreadPool::new(2);
         let (started, starts) = channel();
         let mut gates = VecDeque::new();
@@ -659,7 +659,7 @@ mod tests {
     }
 
     #[test]
-    fn one_thread_runs_all_kinds_high_ones_first() {
+    fn a_single_thread_runs_all_priorities_highest_first() {
         let pool = ThreadPool::new(1);
         let (started, starts) = channel();
         let (job, open) = gate(started);
@@ -686,7 +686,7 @@ mod tests {
     fn a_panic_ends_the_job_and_not_the_pool() {
         let pool = ThreadPool::new(2);
         for _ in 0..10 {
-            pool.submit(Priority::Low, Box::new(|| panic!("on purpose")));
+            pool.submit(Priority::Low, Box::new(|| panic!("deliberate test panic")));
         }
         let (done, dones) = channel();
         pool.submit(Priority::Low, Box::new(move || done.send(()).unwrap()));
@@ -696,7 +696,7 @@ mod tests {
     }
 
     #[test]
-    fn timers_fire_and_far_ones_never_do() {
+    fn due_timers_fire_and_distant_timers_do_not() {
         let pool = ThreadPool::new(1);
         let (done, dones) = channel();
         for ms in [30, 10, 20, 0] {
@@ -711,7 +711,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timer_fires_whichever_threads_are_busy_until_it_does() {
+    fn a_timer_fires_regardless_of_which_threads_are_busy() {
         let pool = ThreadPool::new(2);
         for round in 0..200_u64 {
             let (fired, see) = channel::<()>();
@@ -827,12 +827,14 @@ mod tests {
         });
         let ran = Arc::new(Mutex::new(Vec::new()));
         for i in 0..10 {
-            let (ran, again) = (Arc::clone(&ran), Arc::downgrade(&stepper));
+            let (ran, weak_stepper) = (Arc::clone(&ran), Arc::downgrade(&stepper));
             let priority = if i < 5 { Priority::Low } else { Priority::High };
             let job = Box::new(move || {
                 ran.lock().push(i);
-                let Some(again) = again.upgrade() else { return };
-                again.submit(Priority::Low, Box::new(move || ran.lock().push(100 + i)));
+                let Some(stepper) = weak_stepper.upgrade() else {
+                    return;
+                };
+                stepper.submit(Priority::Low, Box::new(move || ran.lock().push(100 + i)));
             });
             stepper.submit(priority, job);
         }
@@ -868,7 +870,7 @@ mod tests {
     }
 
     #[test]
-    fn clearing_a_stepper_drops_what_waits() {
+    fn clearing_a_stepper_drops_queued_jobs() {
         let stepper = Stepper::new(0, Arc::new(ManualClock::new(0)));
         let dropped = Arc::new(AtomicUsize::new(0));
         let (now, later) = (Counted(Arc::clone(&dropped)), Counted(Arc::clone(&dropped)));

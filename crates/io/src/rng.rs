@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_decides_everything() {
+    fn a_seed_is_deterministic() {
         let (a, b) = (SeededEntropy::new(7), SeededEntropy::new(7));
         assert!((0..100).all(|_| a.next_u64() == b.next_u64()));
         let (mut a, mut b, mut c) = (Rng::new(7), Rng::new(7), Rng::new(8));
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_hold_and_are_covered() {
+    fn random_values_stay_in_and_cover_their_range() {
         let mut rng = Rng::new(1);
         let mut seen = [0_u32; 10];
         for _ in 0..10_000 {
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn shuffle_keeps_the_items_and_fill_fills() {
+    fn shuffle_permutes_and_fill_bytes_fills_the_buffer() {
         let mut rng = Rng::new(2);
         let mut items: Vec<u32> = (0..50).collect();
         rng.shuffle(&mut items);

@@ -57,15 +57,15 @@ impl Clock for StableClock {
     fn unix_ms(&self) -> u64 {
         let (wall, at) = self.read();
         let ahead = wall.wrapping_sub(at);
-        let settled = self.ahead_ms.load(Ordering::Relaxed);
+        let accepted_ahead_ms = self.ahead_ms.load(Ordering::Relaxed);
         let jumped = self.jumped_ms.load(Ordering::Relaxed);
-        let is_small = ahead.abs_diff(settled) <= ms(MAX_ADJUSTMENT) as u64;
-        let has_lasted = jumped != NONE && at.saturating_sub(jumped) >= ms(JUMP_CONFIRMATION);
-        if is_small || has_lasted {
+        let is_small = ahead.abs_diff(accepted_ahead_ms) <= ms(MAX_ADJUSTMENT) as u64;
+        let has_persisted = jumped != NONE && at.saturating_sub(jumped) >= ms(JUMP_CONFIRMATION);
+        if is_small || has_persisted {
             if jumped != NONE {
                 self.jumped_ms.store(NONE, Ordering::Relaxed);
             }
-            if ahead != settled {
+            if ahead != accepted_ahead_ms {
                 self.ahead_ms.store(ahead, Ordering::Relaxed);
             }
             return wall.unsigned_abs();
@@ -73,7 +73,7 @@ impl Clock for StableClock {
         if jumped == NONE {
             self.jumped_ms.store(at, Ordering::Relaxed);
         }
-        u64::try_from(settled.wrapping_add(at)).unwrap_or(0)
+        u64::try_from(accepted_ahead_ms.wrapping_add(at)).unwrap_or(0)
     }
 
     fn monotonic(&self) -> Duration {
@@ -106,7 +106,7 @@ mod tests {
     fn a_jump_is_accepted_once_it_persists() {
         const BEGIN: u64 = 1_700_000_000_000;
         const HOUR: u64 = 3_600_000;
-        for away in [BEGIN + HOUR, BEGIN - HOUR] {
+        for jump_target in [BEGIN + HOUR, BEGIN - HOUR] {
             let wall = Arc::new(ManualClock::new(BEGIN));
             let clock = StableClock::new(wall.clone());
             let pass = |ms| {
@@ -115,20 +115,20 @@ mod tests {
             };
             assert_eq!(pass(1000), BEGIN + 1000);
             wall.set_unix_ms(BEGIN + 1400);
-            assert_eq!(clock.unix_ms(), BEGIN + 1400, "a small one");
+            assert_eq!(clock.unix_ms(), BEGIN + 1400, "a small jump");
             // Two jumps that are reverted within a minute are ignored.
             for n in 0..2 {
-                wall.set_unix_ms(away);
+                wall.set_unix_ms(jump_target);
                 assert_eq!(clock.unix_ms(), BEGIN + 1400 + n * 59_000);
                 assert_eq!(pass(59_000), BEGIN + 60_400 + n * 59_000);
                 wall.set_unix_ms(BEGIN + 60_400 + n * 59_000);
                 assert_eq!(clock.unix_ms(), BEGIN + 60_400 + n * 59_000);
             }
             // A jump that persists is accepted.
-            wall.set_unix_ms(away);
+            wall.set_unix_ms(jump_target);
             assert_eq!(clock.unix_ms(), BEGIN + 119_400);
-            assert_eq!(pass(60_000), away + 60_000);
-            assert_eq!(pass(1), away + 60_001);
+            assert_eq!(pass(60_000), jump_target + 60_000);
+            assert_eq!(pass(1), jump_target + 60_001);
         }
     }
 }

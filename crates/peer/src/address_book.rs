@@ -92,7 +92,11 @@ mod tests {
         assert!(!entries.pick(2, 1).unwrap().in_membership);
         assert!(entries.add_from_membership(2, "b:1") > old);
         assert!(entries.pick(2, 1).unwrap().in_membership);
-        assert_eq!(entries.add_from_membership(2, "a:1"), old, "it is no news");
+        assert_eq!(
+            entries.add_from_membership(2, "a:1"),
+            old,
+            "the address is already known"
+        );
         for port in 0..20 {
             entries.add_discovered(2, &format!("c:{port}"));
         }

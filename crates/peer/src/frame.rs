@@ -201,11 +201,11 @@ pub fn decode(buffer: &mut BytesMut, max_bytes: usize) -> Result<Decoded, FrameE
     if group != GROUP {
         return Err(FrameError::Group(group));
     }
-    let whole = 8 + len as usize;
-    if buffer.len() < whole {
-        return Ok(Decoded::More(whole - buffer.len()));
+    let frame_len = 8 + len as usize;
+    if buffer.len() < frame_len {
+        return Ok(Decoded::More(frame_len - buffer.len()));
     }
-    let crc = crc32c_append(crc32c(&buffer[0..4]), &buffer[8..whole]);
+    let crc = crc32c_append(crc32c(&buffer[0..4]), &buffer[8..frame_len]);
     if crc != u32_at(buffer, 4) {
         return Err(FrameError::Checksum);
     }
@@ -213,7 +213,7 @@ pub fn decode(buffer: &mut BytesMut, max_bytes: usize) -> Result<Decoded, FrameE
         u32_at(buffer, 14),
         firn_io::codec::get_u64(buffer, 18).unwrap_or_default(),
     );
-    let mut bytes = buffer.split_to(whole).freeze();
+    let mut bytes = buffer.split_to(frame_len).freeze();
     bytes.advance(HEADER_BYTES);
     Ok(Decoded::Frame(Frame {
         kind,
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn no_length_of_a_frame_is_taken_for_something_else() {
+    fn no_frame_length_is_mistaken_for_another_protocol() {
         // Lengths whose bytes look like a TLS record header, and adjacent lengths.
         for version in 0..=5_usize {
             for len in [0x0315, 0x0316, 0x0317].map(|low| version << 16 | low) {
@@ -389,7 +389,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_panic(bytes in vec(any::<u8>(), 0..80)) {
+        fn arbitrary_bytes_never_panic(bytes in vec(any::<u8>(), 0..80)) {
             let _ = decoded(&bytes, 1 << 20);
         }
     }

@@ -214,8 +214,8 @@ impl Refusal {
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // The text is logged. Strip control characters so that a peer cannot forge log lines.
-        let shown = self.text.chars().filter(|c| !c.is_control());
-        f.write_str(&shown.collect::<String>())
+        let printable = self.text.chars().filter(|c| !c.is_control());
+        f.write_str(&printable.collect::<String>())
     }
 }
 
@@ -365,7 +365,7 @@ mod tests {
 
     #[test]
     fn versions_are_negotiated_or_refused_with_a_reason() {
-        let speaks = |least, min, max| {
+        let negotiate = |least, min, max| {
             Hello {
                 min,
                 max,
@@ -373,14 +373,14 @@ mod tests {
             }
             .negotiate_version(least)
         };
-        assert_eq!(speaks(1, 1, 1), Ok(1));
-        assert_eq!(speaks(1, 0, 9), Ok(3));
-        assert_eq!(speaks(2, 1, 2), Ok(2));
-        let error = speaks(1, 4, 5).unwrap_err();
+        assert_eq!(negotiate(1, 1, 1), Ok(1));
+        assert_eq!(negotiate(1, 0, 9), Ok(3));
+        assert_eq!(negotiate(2, 1, 2), Ok(2));
+        let error = negotiate(1, 4, 5).unwrap_err();
         assert_eq!(error.reason, Reason::Version);
         assert!(error.text.contains("4 to 5"), "{error}");
-        assert!(speaks(1, 0, 0).is_err());
-        let error = speaks(2, 1, 1).unwrap_err();
+        assert!(negotiate(1, 0, 0).is_err());
+        let error = negotiate(2, 1, 1).unwrap_err();
         assert!(
             error.text.contains("format version 2: start node 1"),
             "{error}"
@@ -403,17 +403,17 @@ mod tests {
     }
 
     #[test]
-    fn texts_are_cut_between_characters_and_hold_no_line_ends() {
+    fn texts_are_truncated_at_char_boundaries_and_have_no_newlines() {
         let long = Refusal::new(Reason::Busy, "\u{e4}".repeat(600));
-        let back = Refusal::decode(&long.encode()).unwrap();
-        assert_eq!(back.text.len(), 1024);
+        let decoded = Refusal::decode(&long.encode()).unwrap();
+        assert_eq!(decoded.text.len(), 1024);
         let line = Refusal::new(Reason::Busy, "a\nb").to_string();
         assert_eq!(line, "ab");
     }
 
     proptest! {
         #[test]
-        fn no_bytes_panic(bytes in vec(any::<u8>(), 0..80)) {
+        fn arbitrary_bytes_never_panic(bytes in vec(any::<u8>(), 0..80)) {
             let _ = (Hello::decode(&bytes), Welcome::decode(&bytes), Refusal::decode(&bytes));
             let marked = [MAGIC.as_slice(), &bytes].concat();
             if let Some(hello) = Hello::decode(&marked) {

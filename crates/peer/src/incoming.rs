@@ -72,7 +72,7 @@ impl Handler for Node {
     fn handle(&self, from: NodeId, _class: Class, request: Bytes) -> BoxFuture<'static, Bytes> {
         let node = self.clone();
         Box::pin(async move {
-            if Request::claimed_sender(&request).is_some_and(|speaker| speaker != from) {
+            if Request::claimed_sender(&request).is_some_and(|claimed_id| claimed_id != from) {
                 let detail =
                     format!("node {from} sent a request that names another node as its sender");
                 return Response::Refused(MessageRefusal::Malformed(detail))
@@ -363,12 +363,12 @@ impl Acceptor {
                 WireError::Protocol("replaced by a newer connection from the same node".into())
             }
             _ = closed.wait_for(|closed| *closed) => {
-                WireError::Protocol("this node is closing".into())
+                WireError::Protocol("this node is shutting down".into())
             }
         };
         set(&counters.waiting_bytes, 0);
         // The counter is shared with the node's next connection. If that connection has replaced this one, the map no
-        // longer holds `place.end` and the link is still connected.
+        // longer holds this connection and the link is still connected.
         set(
             &counters.connected,
             u64::from(Arc::strong_count(&slot.end) == 1),
@@ -436,14 +436,14 @@ impl IncomingConnection<'_> {
 
     fn step(&mut self, cx: &mut Context<'_>) -> Result<(), WireError> {
         loop {
-            let mut has_moved = false;
+            let mut made_progress = false;
             while let Poll::Ready(frame) = self.wire.poll_frame(cx) {
                 self.receive(frame?)?;
-                has_moved = true;
+                made_progress = true;
             }
             while let Poll::Ready(Some((id, bytes, answer))) = self.running.poll_next_unpin(cx) {
                 self.answer(id, bytes, answer);
-                has_moved = true;
+                made_progress = true;
                 if self.wire.backlog() >= FLUSH_THRESHOLD_BYTES {
                     break;
                 }
@@ -454,16 +454,16 @@ impl IncomingConnection<'_> {
                 if silent >= self.silence {
                     return Err(WireError::ReadTimeout(silent));
                 }
-                let untaken = now.duration_since(self.wire.last_write_progress);
-                if self.wire.backlog() > 0 && untaken >= self.silence {
-                    let ms = untaken.as_millis();
+                let write_stalled_for = now.duration_since(self.wire.last_write_progress);
+                if self.wire.backlog() > 0 && write_stalled_for >= self.silence {
+                    let ms = write_stalled_for.as_millis();
                     let detail = format!("the peer read no responses for {ms} ms");
                     return Err(WireError::Protocol(detail));
                 }
-                has_moved = true;
+                made_progress = true;
             }
-            let is_out = self.wire.poll_flush(cx)?.is_ready();
-            if !has_moved || (!is_out && self.wire.backlog() >= FLUSH_THRESHOLD_BYTES) {
+            let is_flushed = self.wire.poll_flush(cx)?.is_ready();
+            if !made_progress || (!is_flushed && self.wire.backlog() >= FLUSH_THRESHOLD_BYTES) {
                 return Ok(());
             }
         }
@@ -536,10 +536,10 @@ pub(crate) async fn bind(address: &str, options: &PeerOptions) -> Result<TcpList
     let found: Vec<SocketAddr> = tokio::net::lookup_host(address).await?.collect();
     let plain = |socket: &SocketAddr| !options.allows_plaintext(*socket);
     if options.tls.is_none()
-        && let Some(far) = found.iter().find(|socket| plain(socket))
+        && let Some(non_loopback) = found.iter().find(|socket| plain(socket))
     {
         return Err(io::Error::other(format!(
-            "{far} is reachable from other machines and TLS is not configured: configure \
+            "{non_loopback} is reachable from other machines and TLS is not configured: configure \
              certificates, listen on a loopback address, or explicitly allow plain text"
         )));
     }

@@ -79,7 +79,7 @@ enum Phase {
         /// End of the reconnect backoff.
         not_before: Option<Instant>,
         /// Error of the last connection or attempt.
-        why: String,
+        reason: String,
     },
     Running,
 }
@@ -171,7 +171,7 @@ impl ChannelPool {
             state: Mutex::new(LaneState {
                 phase: Phase::Idle {
                     not_before: None,
-                    why: String::new(),
+                    reason: String::new(),
                 },
                 failures: 0,
                 refused: 0,
@@ -203,15 +203,15 @@ impl ChannelPool {
                 Err(error) => Err(error),
                 Ok((state, mut receiver)) => match timeout_at(deadline, &mut receiver).await {
                     Ok(Ok(answer)) => answer,
-                    Ok(Err(_)) => Err(TransportError::Lost("this node is closing".into())),
+                    Ok(Err(_)) => Err(TransportError::Lost("this node is shutting down".into())),
                     Err(_) => {
-                        let gave_up = state.compare_exchange(
+                        let cancelled = state.compare_exchange(
                             QUEUED,
                             CANCELLED,
                             Ordering::AcqRel,
                             Ordering::Acquire,
                         );
-                        match gave_up {
+                        match cancelled {
                             Ok(_) => unreachable(format!(
                                 "node {} at {}: the request could not be sent in time",
                                 lane.peer.id, lane.peer.address
@@ -249,13 +249,13 @@ impl ChannelPool {
             ));
         }
         if *self.closed.borrow() {
-            return unreachable("this node is closing");
+            return unreachable("this node is shutting down");
         }
         let limits = self.options.limits(lane.class);
         let state = &mut *lane.state.lock();
-        if let Phase::Idle { not_before, why } = &state.phase {
+        if let Phase::Idle { not_before, reason } = &state.phase {
             if not_before.is_some_and(|not_before| Instant::now() < not_before) {
-                return unreachable(format!("node {id} at {address}: {why}"));
+                return unreachable(format!("node {id} at {address}: {reason}"));
             }
             state.phase = Phase::Running;
             self.runtime.spawn(Arc::clone(self).run(Arc::clone(lane)));
@@ -294,11 +294,11 @@ impl ChannelPool {
                     let time = self.options.connect_timeout.as_millis();
                     Err(format!("no connection within {time} ms"))
                 }),
-                _ = closed.wait_for(|closed| *closed) => Err("this node is closing".into()),
+                _ = closed.wait_for(|closed| *closed) => Err("this node is shutting down".into()),
             };
             let (id, address, class) = (lane.peer.id, &lane.peer.address, lane.class);
-            let why = match connected {
-                Err(why) => {
+            let reason = match connected {
+                Err(reason) => {
                     add(&lane.counters.connect_failures, 1);
                     let failures = {
                         let state = &mut *lane.state.lock();
@@ -306,11 +306,11 @@ impl ChannelPool {
                         state.failures
                     };
                     if failures == 0 {
-                        tracing::warn!(node = id, %address, ?class, "cannot connect: {why}");
+                        tracing::warn!(node = id, %address, ?class, "cannot connect: {reason}");
                     } else {
-                        tracing::debug!(node = id, %address, ?class, "cannot connect: {why}");
+                        tracing::debug!(node = id, %address, ?class, "cannot connect: {reason}");
                     }
-                    why
+                    reason
                 }
                 Ok((wire, welcome)) => {
                     add(&lane.counters.connects, 1);
@@ -325,7 +325,7 @@ impl ChannelPool {
                     let ended = tokio::select! {
                         ended = poll_fn(|cx| connection.poll(cx)) => ended,
                         _ = closed.wait_for(|closed| *closed) => {
-                            Err(WireError::Protocol("this node is closing".into()))
+                            Err(WireError::Protocol("this node is shutting down".into()))
                         }
                     };
                     set(&lane.counters.connected, 0);
@@ -336,15 +336,15 @@ impl ChannelPool {
                         },
                         Err(error) => {
                             add(&lane.counters.losses, 1);
-                            let why = format!("the connection was lost: {error}");
-                            tracing::info!(node = id, %address, ?class, "{why}");
-                            connection.fail_in_flight(&why);
-                            why
+                            let reason = format!("peer connection closed: {error}");
+                            tracing::info!(node = id, %address, ?class, "{reason}");
+                            connection.fail_in_flight(&reason);
+                            reason
                         }
                     }
                 }
             };
-            lane.fail(&why, &self.options, &*self.entropy);
+            lane.fail(&reason, &self.options, &*self.entropy);
             return;
         }
     }
@@ -361,7 +361,7 @@ impl ChannelPool {
     }
 
     /// Adds a candidate address for a node.
-    pub(crate) fn learn(&self, node: NodeId, address: &str) {
+    pub(crate) fn add_address(&self, node: NodeId, address: &str) {
         self.address_book.add_discovered(node, address);
         self.reset_backoff(node);
     }
@@ -391,7 +391,7 @@ impl ChannelPool {
         let time_limit = self.options.connect_timeout;
         match timeout(time_limit, self.connect_to(&lane, &target)).await {
             Ok(Ok(_)) => Ok(()),
-            Ok(Err(why)) => unreachable(why),
+            Ok(Err(reason)) => unreachable(reason),
             Err(_) => unreachable(format!(
                 "no connection within {} ms",
                 time_limit.as_millis()
@@ -472,14 +472,14 @@ impl ChannelPool {
         wire.finish_handshake(stream, Arc::clone(&lane.counters));
         match welcomed {
             Ok(welcome) => Ok((wire, welcome)),
-            Err(why) => {
+            Err(reason) => {
                 if frame.kind == Kind::Welcome {
-                    let refusal = Refusal::new(Reason::BadWelcome, &*why);
+                    let refusal = Refusal::new(Reason::BadWelcome, &*reason);
                     wire.push(Kind::Refusal, 0, refusal.encode().into());
                     // Best effort, so that the peer logs the reason too. It is logged locally in any case.
                     let _ = wire.flush().await;
                 }
-                Err(why)
+                Err(reason)
             }
         }
     }
@@ -557,14 +557,14 @@ impl Channel {
         if state.queue.is_empty() {
             state.phase = Phase::Idle {
                 not_before: None,
-                why: String::new(),
+                reason: String::new(),
             };
         }
         state.queue.is_empty()
     }
 
     /// Fails all queued requests and starts the backoff.
-    fn fail(&self, why: &str, options: &PeerOptions, entropy: &dyn Entropy) {
+    fn fail(&self, reason: &str, options: &PeerOptions, entropy: &dyn Entropy) {
         let state = &mut *self.state.lock();
         let (first, max_backoff) = options.reconnect_backoff;
         let pause = max_backoff.min(first.saturating_mul(1 << state.failures.min(16)));
@@ -575,23 +575,23 @@ impl Channel {
         let pause = half + Duration::from_micros(part);
         state.phase = Phase::Idle {
             not_before: Some(Instant::now() + pause),
-            why: why.to_owned(),
+            reason: reason.to_owned(),
         };
         state.queued_bytes = 0;
         set(&self.counters.waiting_bytes, 0);
         let (id, address) = (self.peer.id, &self.peer.address);
         for call in state.queue.drain(..) {
-            let error = TransportError::Unreachable(format!("node {id} at {address}: {why}"));
+            let error = TransportError::Unreachable(format!("node {id} at {address}: {reason}"));
             call.fail(error);
         }
     }
 
-    /// Dequeues the next request that has not been cancelled, if `room` accepts its length.
-    fn take(&self, room: impl Fn(u64) -> bool) -> Option<QueuedRequest> {
+    /// Dequeues the next request that has not been cancelled, if `fits` accepts its length.
+    fn take(&self, fits: impl Fn(u64) -> bool) -> Option<QueuedRequest> {
         let state = &mut *self.state.lock();
         loop {
             let bytes = state.queue.front()?.body.len() as u64;
-            if !room(bytes) {
+            if !fits(bytes) {
                 return None;
             }
             let call = state.queue.pop_front()?;
@@ -676,22 +676,22 @@ impl<'a> Connection<'a> {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), WireError>> {
         self.lane.wakeup.register(cx.waker());
         loop {
-            let mut has_moved = false;
+            let mut made_progress = false;
             while let Poll::Ready(frame) = self.wire.poll_frame(cx) {
                 self.receive(frame?)?;
-                has_moved = true;
+                made_progress = true;
             }
             while self.tick.poll_tick(cx).is_ready() {
                 if self.on_tick()? {
                     return Poll::Ready(Ok(()));
                 }
-                has_moved = true;
+                made_progress = true;
             }
             self.check_version()?;
-            has_moved |= self.send();
-            let is_out = self.wire.poll_flush(cx)?.is_ready();
+            made_progress |= self.send();
+            let is_flushed = self.wire.poll_flush(cx)?.is_ready();
             // If the flush made room in a full buffer, loop to send more.
-            if !has_moved || (!is_out && self.wire.backlog() >= FLUSH_THRESHOLD_BYTES) {
+            if !made_progress || (!is_flushed && self.wire.backlog() >= FLUSH_THRESHOLD_BYTES) {
                 return Poll::Pending;
             }
         }
@@ -717,8 +717,8 @@ impl<'a> Connection<'a> {
         while self.wire.backlog() < FLUSH_THRESHOLD_BYTES && self.pending.len() < self.requests {
             let (uncredited_bytes, window) = (self.uncredited_bytes, self.window);
             let is_alone = self.pending.is_empty();
-            let room = |bytes| is_alone || uncredited_bytes + bytes <= window;
-            let Some(call) = self.lane.take(room) else {
+            let fits = |bytes| is_alone || uncredited_bytes + bytes <= window;
+            let Some(call) = self.lane.take(fits) else {
                 break;
             };
             let id = self.next_id;
@@ -802,12 +802,12 @@ impl<'a> Connection<'a> {
     }
 
     /// Fails all in-flight requests with [`TransportError::Lost`].
-    fn fail_in_flight(self, why: &str) {
+    fn fail_in_flight(self, reason: &str) {
         for pending in self.pending.into_values() {
             // The caller may have dropped the receiver.
             let _ = pending
                 .reply
-                .send(Err(TransportError::Lost(why.to_owned())));
+                .send(Err(TransportError::Lost(reason.to_owned())));
         }
     }
 }

@@ -132,7 +132,7 @@ impl Transport for Peers {
     }
 
     fn add_address(&self, node: NodeId, address: &str) {
-        self.lanes.learn(node, address);
+        self.lanes.add_address(node, address);
     }
 
     fn probe(&self, at: &Peer) -> BoxFuture<'static, Result<(), TransportError>> {

@@ -237,9 +237,9 @@ fn load_system_roots() -> Result<Arc<RootCertStore>, TlsError> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(found.certs);
     if roots.is_empty() {
-        let why = found.errors.first().map(|error| format!(" ({error})"));
-        let why = why.unwrap_or_default();
-        return Err(TlsError(format!("no system CA certificates found{why}")));
+        let reason = found.errors.first().map(|error| format!(" ({error})"));
+        let reason = reason.unwrap_or_default();
+        return Err(TlsError(format!("no system CA certificates found{reason}")));
     }
     Ok(Arc::new(roots))
 }
@@ -300,16 +300,16 @@ impl LoadedFiles {
 
     /// Checks, as far as is possible locally, that the remote side would accept this server's certificate.
     fn verify_own_cert(&self, files: &Files, clock: &Arc<dyn Clock>) -> Result<(), TlsError> {
-        let (own, between) = (&self.chain[0], &self.chain[1..]);
+        let (own, intermediates) = (&self.chain[0], &self.chain[1..]);
         let now = Time(Arc::clone(clock)).now();
         let algorithms = self.provider.signature_verification_algorithms.all;
         let as_server = |roots: &RootCertStore| {
             let own = ParsedCertificate::try_from(own)?;
-            verify_server_cert_signed_by_trust_anchor(&own, roots, between, now, algorithms)
+            verify_server_cert_signed_by_trust_anchor(&own, roots, intermediates, now, algorithms)
         };
-        let (verified, who) = match (files, &self.servers) {
+        let (verified, role) = match (files, &self.servers) {
             (Files::Node(files), Some(roots)) => {
-                let as_client = || self.clients.verify_client_cert(own, between, now);
+                let as_client = || self.clients.verify_client_cert(own, intermediates, now);
                 let verified = as_server(roots).and_then(|()| as_client().map(drop));
                 (verified, format!("nodes that trust {}", files.ca.display()))
             }
@@ -336,7 +336,7 @@ impl LoadedFiles {
         verified.map_err(|error| {
             file_error(
                 files.own().0,
-                format!("{who} would reject this certificate: {error}"),
+                format!("{role} would reject this certificate: {error}"),
             )
         })
     }
@@ -473,7 +473,7 @@ impl Tls {
 
 /// Returns the first DNS name in the client's certificate, which the handshake has verified.
 pub fn client_cert_name(connection: &ServerConnection) -> Option<Arc<str>> {
-    let shown = connection.peer_certificates()?.first()?;
-    let certificate = webpki::EndEntityCert::try_from(shown).ok()?;
+    let presented = connection.peer_certificates()?.first()?;
+    let certificate = webpki::EndEntityCert::try_from(presented).ok()?;
     certificate.valid_dns_names().next().map(Arc::from)
 }

@@ -83,11 +83,11 @@ pub fn adopt(
         db.flush()?;
         db.close()?;
     }
-    let mut home = DataDir::open(Arc::clone(&env.fs), root, node, &*env.entropy)?;
-    if home.state_dir() != root {
+    let mut data_dir = DataDir::open(Arc::clone(&env.fs), root, node, &*env.entropy)?;
+    if data_dir.state_dir() != root {
         return Ok(false);
     }
-    home.begin_at(FIRST)?;
+    data_dir.begin_at(FIRST)?;
     let link: Arc<LogLink> = Arc::default();
     let open = || Db::open_external(env.clone(), root, options.clone(), Arc::clone(&link) as _);
     let (db, applier) = match open() {
@@ -126,19 +126,19 @@ pub fn adopt(
     }
     db.close()?;
     drop((db, applier));
-    let (wal, aside) = (root.join(WAL_DIR), root.join(RETIRED_WAL_DIR));
-    if env.fs.exists(&wal)? && !env.fs.exists(&aside)? {
-        env.fs.rename(&wal, &aside)?;
+    let (wal, retired_wal) = (root.join(WAL_DIR), root.join(RETIRED_WAL_DIR));
+    if env.fs.exists(&wal)? && !env.fs.exists(&retired_wal)? {
+        env.fs.rename(&wal, &retired_wal)?;
         env.fs.sync_dir(root)?;
     }
-    if env.fs.exists(&aside)? {
-        for entry in env.fs.list(&aside)? {
+    if env.fs.exists(&retired_wal)? {
+        for entry in env.fs.list(&retired_wal)? {
             if !entry.is_dir && is_log_file(&entry.name) {
-                env.fs.remove_file(&aside.join(entry.name))?;
+                env.fs.remove_file(&retired_wal.join(entry.name))?;
             }
         }
         // This fails harmlessly if the directory holds other files or is a symbolic link to another disk.
-        let _ = env.fs.remove_dir(&aside);
+        let _ = env.fs.remove_dir(&retired_wal);
     }
     Ok(true)
 }
@@ -187,8 +187,8 @@ pub fn recover(
         let detail = format!("{}: not the directory of a cluster node", root.display());
         return Err(Error::InvalidArgument(detail));
     }
-    let home = DataDir::open(Arc::clone(&env.fs), root, node, &*env.entropy)?;
-    let machine = StateMachine::open(env.clone(), home, options.clone(), Arc::default(), None)?;
+    let data_dir = DataDir::open(Arc::clone(&env.fs), root, node, &*env.entropy)?;
+    let machine = StateMachine::open(env.clone(), data_dir, options.clone(), Arc::default(), None)?;
     let log = machine.open_log(log_env.clone(), node, &LogStoreOptions::default())?;
     let (last, vote) = (log.bounds().1, log.vote());
     let before = last_membership(&log, machine.membership().1)?;
@@ -282,9 +282,10 @@ mod tests {
     /// Checks that node 1 is the only member at entry 0.0, has all data, and has a log that starts after that entry.
     fn check_node(disk: &MemFs) {
         let env = env(Arc::new(disk.clone()));
-        let home = DataDir::open(Arc::clone(&env.fs), Path::new(ROOT), 1, &*env.entropy).unwrap();
+        let data_dir =
+            DataDir::open(Arc::clone(&env.fs), Path::new(ROOT), 1, &*env.entropy).unwrap();
         let machine =
-            StateMachine::open(env.clone(), home, options(), Arc::default(), None).unwrap();
+            StateMachine::open(env.clone(), data_dir, options(), Arc::default(), None).unwrap();
         assert_eq!(machine.applied(), Some(FIRST));
         assert_eq!(
             machine.membership(),
@@ -327,12 +328,12 @@ mod tests {
         fill(&disk);
         let images = Arc::new(Mutex::new(Vec::new()));
         let fault = FaultFs::new(Arc::new(disk.clone()), 1);
-        let (under, seen) = (disk.clone(), Arc::clone(&images));
+        let (base_disk, seen) = (disk.clone(), Arc::clone(&images));
         fault.set_hook(Box::new(move |_, _| {
             let mut seen = seen.lock();
             for mode in [CrashMode::DropUnsynced, CrashMode::KeepAll, CrashMode::Torn] {
                 let seed = seen.len() as u64;
-                seen.push(under.crash(seed, mode));
+                seen.push(base_disk.crash(seed, mode));
             }
             Verdict::Proceed
         }));
@@ -376,10 +377,10 @@ mod tests {
         adopt(&env, root, 1, member(), &options()).unwrap();
         let found = recover(&env, &env, root, 1, &options()).unwrap();
         assert_eq!(found.last, Some(FIRST));
-        let again = recover(&env, &env, root, 1, &options()).unwrap();
+        let recovered_again = recover(&env, &env, root, 1, &options()).unwrap();
         let last = LogId { term: 1, index: 1 };
-        assert_eq!(again.last, Some(last));
-        assert_eq!(again.before, single_node(1, member()));
+        assert_eq!(recovered_again.last, Some(last));
+        assert_eq!(recovered_again.before, single_node(1, member()));
         let other = recover(&env, &env, root, 2, &options()).unwrap_err();
         assert!(other.to_string().contains("belongs to node 1"), "{other}");
     }

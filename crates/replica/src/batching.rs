@@ -5,18 +5,18 @@
 //! completes. Proposing the first arrival immediately splits them permanently into one group that is in flight and one
 //! that is queued.
 //!
-//! * The *crowd* is the expected batch size: the writes in the last entry plus those that queued while it was in
+//! * The *target* is the expected batch size: the writes in the last entry plus those that queued while it was in
 //!   flight.
-//! * While batching is active, one entry is in flight at a time. If the crowd is at least [`MIN_BATCH`], the leader
+//! * While batching is active, one entry is in flight at a time. If the target is at least [`MIN_BATCH`], the leader
 //!   waits for it for up to [`MAX_DELAY`] plus the timer's granularity. With fewer writes it proposes immediately, even
 //!   if another entry is in flight.
 //! * Batching pays off for closed-loop clients, where few writes arrive while an entry with all clients is in flight.
-//!   If many do arrive, or less than three quarters of the crowd returns in time, the load is open-loop. The attempt
+//!   If many do arrive, or less than three quarters of the target returns in time, the load is open-loop. The attempt
 //!   fails, and the next 1, 3, 7, … 1023 entries are proposed without delay (exponential backoff).
-//! * After a wait times out, the crowd is capped at the number of writes that did arrive, so that an occasional writer
+//! * After a wait times out, the target is capped at the number of writes that did arrive, so that an occasional writer
 //!   does not delay the others. A run of successful attempts raises the cap by an eighth and cancels one failure. The
 //!   run starts at [`MIN_STREAK`] attempts and gets longer with each timeout.
-//! * After [`IDLE_RESET`] without a completed entry, the crowd, the cap and the run length are reset. The backoff is
+//! * After [`IDLE_RESET`] without a completed entry, the target, the cap and the run length are reset. The backoff is
 //!   kept.
 //!
 //! The goal is that of group commit or Nagle's algorithm, but the wait normally ends when the last expected write
@@ -182,12 +182,12 @@ mod tests {
     }
 
     /// Simulates a leader in steps of 10 microseconds. Each entry takes 0.5 ms and at most two are in flight.
-    /// `arrivals` are fixed arrival times. `back` returns when a client writes again after its response.
+    /// `arrivals` are fixed arrival times. `next_arrival` returns when a client writes again after its response.
     fn run(
-        gather: &mut Batcher,
-        may_gather: bool,
+        batcher: &mut Batcher,
+        batching_enabled: bool,
         mut arrivals: VecDeque<Time>,
-        mut back: impl FnMut(Time) -> Option<Time>,
+        mut next_arrival: impl FnMut(Time) -> Option<Time>,
         end: Time,
     ) -> Run {
         let mut queue = Vec::new();
@@ -198,14 +198,14 @@ mod tests {
             held: 0,
             latencies: Vec::new(),
         };
-        let (mut holding, mut done) = (None, 0);
+        let (mut delayed_batch, mut done) = (None, 0);
         for now in (0..end).step_by(10) {
             while let Some((_, sent, writes)) = in_flight.pop_front_if(|(at, ..)| *at <= now) {
-                gather.done(sent, queue.len());
+                batcher.done(sent, queue.len());
                 done = now;
-                for came in writes {
-                    run.latencies.push(now - came);
-                    returning.extend(back(now));
+                for arrived_at in writes {
+                    run.latencies.push(now - arrived_at);
+                    returning.extend(next_arrival(now));
                 }
             }
             queue.extend(returning.extract_if(.., |at| *at <= now));
@@ -213,30 +213,32 @@ mod tests {
                 queue.push(at);
             }
             let queued = queue.len();
-            let limit = match may_gather && !gather.allows_pipelining(queued) {
+            let limit = match batching_enabled && !batcher.allows_pipelining(queued) {
                 true => 1,
                 false => IN_FLIGHT,
             };
             if queued == 0 || in_flight.len() >= limit {
                 continue;
             }
-            match holding {
+            match delayed_batch {
                 None => {
                     let idle = Duration::from_micros(now - done);
-                    let wanted = gather.batch_target(queued, idle).filter(|_| may_gather);
+                    let wanted = batcher
+                        .batch_target(queued, idle)
+                        .filter(|_| batching_enabled);
                     if let Some((expected_batch, limit)) = wanted {
                         run.held += 1;
                         // Worst case for a timer with millisecond granularity.
-                        holding = Some((expected_batch, now + 2 * limit.as_micros() as Time));
+                        delayed_batch = Some((expected_batch, now + 2 * limit.as_micros() as Time));
                         continue;
                     }
                 }
                 Some((expected_batch, until)) if queued < expected_batch && now < until => continue,
-                Some((expected_batch, _)) if queued < expected_batch => gather.on_timeout(queued),
+                Some((expected_batch, _)) if queued < expected_batch => batcher.on_timeout(queued),
                 Some(_) => {}
             }
-            holding = None;
-            let sent = gather.proposed(queued);
+            delayed_batch = None;
+            let sent = batcher.proposed(queued);
             run.entries += 1;
             in_flight.push_back((now + ENTRY, sent, std::mem::take(&mut queue)));
         }
@@ -258,20 +260,20 @@ mod tests {
     #[test]
     fn closed_loop_clients_share_entries() {
         for clients in [8, 16, 64, 256] {
-            let crowd = |may_gather| {
+            let run_clients = |batching_enabled| {
                 let mut rng = Rng::new(clients);
                 // Clients start at different times and take 0.1 to 0.3 ms to write again.
                 let arrivals = (0..clients).map(|i| i * 5).collect();
-                let back = |now| Some(now + 100 + rng.below(200));
+                let next_arrival = |now| Some(now + 100 + rng.below(200));
                 run(
                     &mut Batcher::default(),
-                    may_gather,
+                    batching_enabled,
                     arrivals,
-                    back,
+                    next_arrival,
                     1_000_000,
                 )
             };
-            let (with, without) = (crowd(true), crowd(false));
+            let (with, without) = (run_clients(true), run_clients(false));
             let limit = clients as f64;
             assert!(
                 with.writes_an_entry() > 0.9 * limit && without.writes_an_entry() < 0.7 * limit,
@@ -292,11 +294,11 @@ mod tests {
     #[test]
     fn independent_arrivals_are_rarely_delayed() {
         for a_millisecond in [1.0, 4.0, 16.0, 64.0] {
-            let run = |may_gather| {
+            let run = |batching_enabled| {
                 let arrivals = poisson(a_millisecond, 5_000_000);
                 run(
                     &mut Batcher::default(),
-                    may_gather,
+                    batching_enabled,
                     arrivals,
                     |_| None,
                     5_100_000,
@@ -318,13 +320,13 @@ mod tests {
     #[test]
     fn occasional_writers_do_not_delay_the_others() {
         for (clients, a_millisecond) in [(8, 0.5), (16, 0.5), (16, 4.0), (64, 4.0), (8, 16.0)] {
-            let run = |may_gather| {
+            let run = |batching_enabled| {
                 let (mut rng, mut last) = (Rng::new(clients), 0);
                 let mut arrivals = poisson(a_millisecond, 2_000_000);
                 (0..clients).for_each(|_| arrivals.push_front(0));
                 // At most `clients` writes of each entry are followed by another write.
                 let mut left = clients;
-                let back = |now| {
+                let next_arrival = |now| {
                     if now != last {
                         (last, left) = (now, clients);
                     }
@@ -333,9 +335,9 @@ mod tests {
                 };
                 run(
                     &mut Batcher::default(),
-                    may_gather,
+                    batching_enabled,
                     arrivals,
-                    back,
+                    next_arrival,
                     2_000_000,
                 )
             };
@@ -355,25 +357,31 @@ mod tests {
     fn a_single_client_is_never_delayed() {
         for clients in 1..MIN_BATCH as u64 {
             let arrivals = (0..clients).collect();
-            let back = |now| Some(now + 100);
-            let run = run(&mut Batcher::default(), true, arrivals, back, 100_000);
+            let next_arrival = |now| Some(now + 100);
+            let run = run(
+                &mut Batcher::default(),
+                true,
+                arrivals,
+                next_arrival,
+                100_000,
+            );
             assert_eq!(run.held, 0);
         }
     }
 
     #[test]
     fn batching_backs_off_after_failures_and_recovers() {
-        let mut gather = Batcher::default();
+        let mut batcher = Batcher::default();
         let mut attempt = |queued_meanwhile| {
             let mut skipped = 0;
-            while gather.allows_pipelining(10) {
-                assert_eq!(gather.batch_target(1, Duration::ZERO), None);
-                let sent = gather.proposed(10);
-                gather.done(sent, queued_meanwhile);
+            while batcher.allows_pipelining(10) {
+                assert_eq!(batcher.batch_target(1, Duration::ZERO), None);
+                let sent = batcher.proposed(10);
+                batcher.done(sent, queued_meanwhile);
                 skipped += 1;
             }
-            let sent = gather.proposed(10);
-            gather.done(sent, queued_meanwhile);
+            let sent = batcher.proposed(10);
+            batcher.done(sent, queued_meanwhile);
             skipped
         };
         let failing: Vec<u32> = (0..12).map(|_| attempt(3)).collect();
@@ -392,44 +400,47 @@ mod tests {
 
     #[test]
     fn only_recent_writers_are_waited_for() {
-        let mut gather = Batcher::default();
+        let mut batcher = Batcher::default();
         let now = Duration::ZERO;
-        let send = |gather: &mut Batcher, writes| {
-            let sent = gather.proposed(writes);
-            gather.done(sent, 0);
+        let send = |batcher: &mut Batcher, writes| {
+            let sent = batcher.proposed(writes);
+            batcher.done(sent, 0);
         };
-        send(&mut gather, 16);
-        assert_eq!(gather.batch_target(5, now), Some((16, MAX_DELAY)));
-        assert_eq!(gather.batch_target(16, now), None);
+        send(&mut batcher, 16);
+        assert_eq!(batcher.batch_target(5, now), Some((16, MAX_DELAY)));
+        assert_eq!(batcher.batch_target(16, now), None);
         // An entry without writes is never delayed.
-        assert_eq!(gather.batch_target(0, now), None);
-        gather.on_timeout(11);
-        assert!(gather.allows_pipelining(5));
-        assert_eq!(gather.batch_target(5, now), None);
-        send(&mut gather, 11);
-        assert!(gather.allows_pipelining(5), "one entry as it comes");
-        send(&mut gather, 5);
+        assert_eq!(batcher.batch_target(0, now), None);
+        batcher.on_timeout(11);
+        assert!(batcher.allows_pipelining(5));
+        assert_eq!(batcher.batch_target(5, now), None);
+        send(&mut batcher, 11);
+        assert!(
+            batcher.allows_pipelining(5),
+            "each write is proposed at once"
+        );
+        send(&mut batcher, 5);
         for _ in 0..4 * MIN_STREAK {
-            send(&mut gather, 16);
-            assert!(!gather.allows_pipelining(5));
+            send(&mut batcher, 16);
+            assert!(!batcher.allows_pipelining(5));
         }
-        assert_eq!(gather.batch_target(1, now), Some((13, MAX_DELAY)));
-        // Three quarters of the crowd is not a failure.
-        gather.on_timeout(10);
-        assert!(!gather.allows_pipelining(5));
-        assert_eq!(gather.batch_target(1, now), Some((10, MAX_DELAY)));
+        assert_eq!(batcher.batch_target(1, now), Some((13, MAX_DELAY)));
+        // Three quarters of the target is not a failure.
+        batcher.on_timeout(10);
+        assert!(!batcher.allows_pipelining(5));
+        assert_eq!(batcher.batch_target(1, now), Some((10, MAX_DELAY)));
         for _ in 1..8 * MIN_STREAK {
-            send(&mut gather, 16);
-            assert_eq!(gather.batch_target(1, now), Some((10, MAX_DELAY)));
+            send(&mut batcher, 16);
+            assert_eq!(batcher.batch_target(1, now), Some((10, MAX_DELAY)));
         }
-        gather.on_timeout(7);
-        assert!(gather.allows_pipelining(5));
-        while gather.allows_pipelining(5) {
-            send(&mut gather, 16);
+        batcher.on_timeout(7);
+        assert!(batcher.allows_pipelining(5));
+        while batcher.allows_pipelining(5) {
+            send(&mut batcher, 16);
         }
-        assert_eq!(gather.batch_target(1, IDLE_RESET + MAX_DELAY), None);
-        assert_eq!(gather.batch_target(1, now), None);
-        send(&mut gather, 20);
-        assert_eq!(gather.batch_target(1, now), Some((20, MAX_DELAY)));
+        assert_eq!(batcher.batch_target(1, IDLE_RESET + MAX_DELAY), None);
+        assert_eq!(batcher.batch_target(1, now), None);
+        send(&mut batcher, 20);
+        assert_eq!(batcher.batch_target(1, now), Some((20, MAX_DELAY)));
     }
 }

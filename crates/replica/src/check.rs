@@ -23,11 +23,11 @@ pub fn verify_dir(
     root: &Path,
     progress: &mut dyn FnMut(&VerifyProgress),
 ) -> Result<Option<VerifyReport>> {
-    let Some(home) = DataDir::open_read_only(Arc::clone(&env.fs), root)? else {
+    let Some(data_dir) = DataDir::open_read_only(Arc::clone(&env.fs), root)? else {
         return Ok(None);
     };
-    let mut report = verify::verify_dir(env, &home.state_dir(), progress)?;
-    let dir = home.log_dir();
+    let mut report = verify::verify_dir(env, &data_dir.state_dir(), progress)?;
+    let dir = data_dir.log_dir();
     if env.fs.exists(&dir)? {
         check_log(env, &dir, &mut report)?;
     }

@@ -33,7 +33,7 @@ const SHRINK_DIVISOR: u64 = 64;
 pub(crate) struct ClockOffset {
     fs: Arc<dyn Fs>,
     path: PathBuf,
-    kept_ms: AtomicU64,
+    saved_ms: AtomicU64,
     /// Serializes writes of the file.
     writing: Mutex<()>,
 }
@@ -42,38 +42,39 @@ impl ClockOffset {
     /// Loads the offset from the node directory `root`.
     pub(crate) fn open(fs: Arc<dyn Fs>, root: &Path) -> Self {
         let path = root.join(FILE);
-        let kept_ms = AtomicU64::new(read(&*fs, &path).unwrap_or(0));
+        let saved_ms = AtomicU64::new(read(&*fs, &path).unwrap_or(0));
         Self {
             fs,
             path,
-            kept_ms,
+            saved_ms,
             writing: Mutex::default(),
         }
     }
 
     /// Estimates cluster time from a wall clock reading, in Unix milliseconds.
     pub(crate) fn estimate_time(&self, wall_ms: u64) -> u64 {
-        wall_ms.saturating_sub(self.kept_ms.load(Ordering::Relaxed))
+        wall_ms.saturating_sub(self.saved_ms.load(Ordering::Relaxed))
     }
 
     /// Whether the current offset differs enough from the saved one to rewrite the file.
     pub(crate) fn has_changed(&self, wall_ms: u64, time_ms: u64) -> bool {
-        let lag = wall_ms.saturating_sub(time_ms);
-        let kept = self.kept_ms.load(Ordering::Relaxed);
-        lag > kept + MIN_CHANGE_MS || lag + MIN_CHANGE_MS.max(kept / SHRINK_DIVISOR) < kept
+        let offset_ms = wall_ms.saturating_sub(time_ms);
+        let kept = self.saved_ms.load(Ordering::Relaxed);
+        offset_ms > kept + MIN_CHANGE_MS
+            || offset_ms + MIN_CHANGE_MS.max(kept / SHRINK_DIVISOR) < kept
     }
 
     /// Saves the current offset durably. On error the previous offset stays in effect.
     pub(crate) fn save(&self, wall_ms: u64, time_ms: u64) -> firn_io::Result<()> {
-        let lag = wall_ms.saturating_sub(time_ms);
+        let offset_ms = wall_ms.saturating_sub(time_ms);
         let _writing = self.writing.lock();
         let mut out = MAGIC.to_vec();
         put_u32(&mut out, VERSION);
-        put_u64(&mut out, lag);
+        put_u64(&mut out, offset_ms);
         let crc = checksum::mask(checksum::crc32c(&out));
         put_u32(&mut out, crc);
         self.fs.write_whole(&self.path, &out)?;
-        self.kept_ms.store(lag, Ordering::Relaxed);
+        self.saved_ms.store(offset_ms, Ordering::Relaxed);
         Ok(())
     }
 }
@@ -87,8 +88,8 @@ fn read(fs: &dyn Fs, path: &Path) -> Option<u64> {
     let is_known = checksum::mask(checksum::crc32c(body)) == u32::from_le_bytes(*crc)
         && r.array::<8>()? == *MAGIC
         && r.u32()? == VERSION;
-    let lag = r.u64()?;
-    (is_known && r.is_empty()).then_some(lag)
+    let offset_ms = r.u64()?;
+    (is_known && r.is_empty()).then_some(offset_ms)
 }
 
 #[cfg(test)]
@@ -107,21 +108,24 @@ mod tests {
     #[test]
     fn the_clock_offset_survives_a_power_loss() {
         let disk = MemFs::new();
-        let lag = open(&disk);
-        assert_eq!(lag.estimate_time(90_000), 90_000);
-        assert!(!lag.has_changed(90_000, 90_000));
-        assert!(!lag.has_changed(90_000, 5_000_000), "behind is no matter");
-        assert!(lag.has_changed(90_000, 30_000));
-        lag.save(90_000, 30_000).unwrap();
-        let lag = open(&disk.crash(1, CrashMode::DropUnsynced));
-        assert_eq!(lag.estimate_time(95_000), 35_000);
-        assert_eq!(lag.estimate_time(5), 0);
-        assert!(!lag.has_changed(90_000, 30_500), "shrinks slowly");
-        assert!(lag.has_changed(90_000, 31_000));
-        assert!(lag.has_changed(90_000, 29_899));
-        let disk = lag.fs;
+        let offset = open(&disk);
+        assert_eq!(offset.estimate_time(90_000), 90_000);
+        assert!(!offset.has_changed(90_000, 90_000));
+        assert!(
+            !offset.has_changed(90_000, 5_000_000),
+            "a wall clock behind cluster time is ignored"
+        );
+        assert!(offset.has_changed(90_000, 30_000));
+        offset.save(90_000, 30_000).unwrap();
+        let offset = open(&disk.crash(1, CrashMode::DropUnsynced));
+        assert_eq!(offset.estimate_time(95_000), 35_000);
+        assert_eq!(offset.estimate_time(5), 0);
+        assert!(!offset.has_changed(90_000, 30_500), "shrinks slowly");
+        assert!(offset.has_changed(90_000, 31_000));
+        assert!(offset.has_changed(90_000, 29_899));
+        let disk = offset.fs;
         let bytes = b"FIRN-LAG\x01\0\0\0\x60\xea\0\0\0\0\0\0";
-        let file = disk.open(&lag.path, OpenMode::Read).unwrap();
+        let file = disk.open(&offset.path, OpenMode::Read).unwrap();
         let mut found = [0; 24];
         assert_eq!(file.read_at(&mut found, 0).unwrap(), 24);
         assert_eq!(&found[..20], bytes);

@@ -57,11 +57,11 @@ pub struct Write {
 }
 
 /// Sets the expiry fields of an encoded write to `time_ms` plus their TTLs.
-fn set_expiry_times(bytes: &mut [u8], lifetimes: &[Ttl], time_ms: u64) {
-    for lifetime in lifetimes {
-        let moment = time_ms.saturating_add(lifetime.ms).to_le_bytes();
-        if let Some(place) = bytes.get_mut(lifetime.position..lifetime.position + 8) {
-            place.copy_from_slice(&moment);
+fn set_expiry_times(bytes: &mut [u8], ttl_list: &[Ttl], time_ms: u64) {
+    for ttl in ttl_list {
+        let expires_at_ms = time_ms.saturating_add(ttl.ms).to_le_bytes();
+        if let Some(expiry_field) = bytes.get_mut(ttl.position..ttl.position + 8) {
+            expiry_field.copy_from_slice(&expires_at_ms);
         }
     }
 }
@@ -84,15 +84,15 @@ impl Write {
             }
         }
         let before = out.len();
-        let lifetimes = batch.lifetimes().map(|lifetime| Ttl {
-            position: before + lifetime.position,
-            ..lifetime
+        let ttl_list = batch.lifetimes().map(|ttl| Ttl {
+            position: before + ttl.position,
+            ..ttl
         });
-        let lifetimes = lifetimes.collect();
+        let ttl_list = ttl_list.collect();
         out.extend_from_slice(batch.seal(SeqNo::ZERO));
         Self {
             bytes: out.into(),
-            ttls: lifetimes,
+            ttls: ttl_list,
         }
     }
 
@@ -113,8 +113,8 @@ impl Write {
         Self::plain([&[KIND_DROP], name.as_bytes()].concat())
     }
 
-    /// Validates a write that another node encoded, including all size limits. `lifetimes` must be ordered by position.
-    pub fn from_bytes(bytes: Bytes, lifetimes: Vec<Ttl>) -> Result<Self, DecodeError> {
+    /// Validates a write that another node encoded, including all size limits. `ttl_list` must be ordered by position.
+    pub fn from_bytes(bytes: Bytes, ttl_list: Vec<Ttl>) -> Result<Self, DecodeError> {
         let error = |detail| DecodeError {
             what: "write",
             detail,
@@ -123,7 +123,7 @@ impl Write {
             return Err(error("the write is too large"));
         }
         let parsed = Parsed::read(&bytes)?;
-        let mut left = lifetimes.iter().peekable();
+        let mut left = ttl_list.iter().peekable();
         if let Parsed::Batch {
             requirements,
             batch,
@@ -137,7 +137,7 @@ impl Write {
                 let operation = operation.map_err(error)?;
                 if operation.kind.is_expiring() {
                     let position = operation.value.as_ptr() as usize - begin;
-                    left.next_if(|lifetime| lifetime.position == position);
+                    left.next_if(|ttl| ttl.position == position);
                 }
                 let is_range = operation.kind == Kind::RangeDelete;
                 let max = match operation.kind {
@@ -162,7 +162,7 @@ impl Write {
         }
         Ok(Self {
             bytes,
-            ttls: lifetimes,
+            ttls: ttl_list,
         })
     }
 
@@ -331,10 +331,10 @@ pub fn flush_marker() -> Bytes {
     CommandBuilder::new(0).finish()
 }
 
-/// Returns the command that upgrades the cluster to format version `level`.
-pub fn upgrade(level: u16) -> Bytes {
+/// Returns the command that upgrades the cluster to format version `format_version`.
+pub fn upgrade(format_version: u16) -> Bytes {
     let mut write = vec![KIND_UPGRADE];
-    put_varint_u64(&mut write, u64::from(level));
+    put_varint_u64(&mut write, u64::from(format_version));
     let mut builder = CommandBuilder::new(0);
     builder.add(&Write::plain(write));
     builder.finish()
@@ -397,12 +397,12 @@ impl<'a> Command<'a> {
     /// Returns the target format version if the command is an upgrade (see [`upgrade`]). An upgrade has no other
     /// writes.
     pub fn upgrade_target(&self) -> Option<u16> {
-        let [[KIND_UPGRADE, level @ ..]] = self.writes[..] else {
+        let [[KIND_UPGRADE, format_version @ ..]] = self.writes[..] else {
             return None;
         };
-        let mut r = Reader::new(level);
-        let level = r.varint_u64().filter(|_| r.is_empty())?;
-        u16::try_from(level).ok()
+        let mut r = Reader::new(format_version);
+        let format_version = r.varint_u64().filter(|_| r.is_empty())?;
+        u16::try_from(format_version).ok()
     }
 
     /// Parses the writes and passes them to `f` as engine changes.
@@ -482,7 +482,7 @@ pub(crate) mod tests {
     use super::*;
 
     #[test]
-    fn a_cut_is_a_command_that_says_nothing_else() {
+    fn a_flush_marker_is_a_command_without_writes() {
         let bytes = flush_marker();
         let command = Command::decode(&bytes).unwrap();
         assert!(command.is_flush_marker() && command.is_empty());
@@ -498,7 +498,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_level_is_raised_by_a_command_of_its_own() {
+    fn a_format_upgrade_is_a_separate_command() {
         let bytes = upgrade(2);
         assert_eq!(bytes[..], [1, 0, 0, 0, 0, 0, 0, 0, 0, 1, 2, 12, 2]);
         let command = Command::decode(&bytes).unwrap();
@@ -611,7 +611,7 @@ pub(crate) mod tests {
     }
 
     /// Returns the expiry times in a command that holds one batch.
-    fn moments(command: &[u8]) -> Vec<u64> {
+    fn expiry_times(command: &[u8]) -> Vec<u64> {
         let read = |changes: &[Change<'_>]| {
             let [Change::Write { batch, .. }] = changes else {
                 panic!("one write");
@@ -629,7 +629,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn lifetimes_count_from_the_time_of_the_command() {
+    fn ttls_count_from_the_time_of_the_command() {
         let mut batch = WriteBatch::new();
         let ns = NamespaceId(1);
         batch.require(ns, b"a", Condition::Absent).unwrap();
@@ -642,28 +642,28 @@ pub(crate) mod tests {
             command.add(write);
             command.finish()
         };
-        assert_eq!(moments(&command(&write)), [1050, 7_000, u64::MAX]);
+        assert_eq!(expiry_times(&command(&write)), [1050, 7_000, u64::MAX]);
         let older = write.with_expiry_times(400);
         assert!(older.ttls().is_empty());
-        assert_eq!(moments(&command(&older)), [450, 7_000, u64::MAX]);
+        assert_eq!(expiry_times(&command(&older)), [450, 7_000, u64::MAX]);
         // A TTL must point at an expiry field, so it cannot overwrite other bytes.
-        let lifetimes = write.ttls().to_vec();
+        let ttl_list = write.ttls().to_vec();
         for wrong in [
             vec![Ttl {
-                position: lifetimes[0].position + 1,
+                position: ttl_list[0].position + 1,
                 ms: 1,
             }],
-            vec![lifetimes[0], lifetimes[0]],
-            vec![lifetimes[1], lifetimes[0]],
+            vec![ttl_list[0], ttl_list[0]],
+            vec![ttl_list[1], ttl_list[0]],
         ] {
             assert!(Write::from_bytes(write.bytes.clone(), wrong).is_err());
         }
         let name = Write::create_namespace("a name of a good length").bytes;
-        assert!(Write::from_bytes(name, lifetimes).is_err());
+        assert!(Write::from_bytes(name, ttl_list).is_err());
     }
 
     #[test]
-    fn limits_hold_for_what_others_encoded() {
+    fn limits_apply_to_writes_encoded_by_peers() {
         let with_value = |len: usize| {
             let mut out = vec![KIND_BATCH, 0];
             out.extend([0; 7]);
@@ -689,8 +689,8 @@ pub(crate) mod tests {
     proptest! {
         #[test]
         fn writes_pass_the_check(write in any_write()) {
-            let lifetimes = write.ttls.clone();
-            prop_assert_eq!(Write::from_bytes(write.bytes.clone(), lifetimes), Ok(write));
+            let ttl_list = write.ttls.clone();
+            prop_assert_eq!(Write::from_bytes(write.bytes.clone(), ttl_list), Ok(write));
         }
 
         #[test]
@@ -712,7 +712,7 @@ pub(crate) mod tests {
         }
 
         #[test]
-        fn no_bytes_panic(mut bytes in vec(any::<u8>(), 0..80), kind in 0..4_u8) {
+        fn arbitrary_bytes_never_panic(mut bytes in vec(any::<u8>(), 0..80), kind in 0..4_u8) {
             for first in [kind, COMMAND_VERSION] {
                 if let Some(byte) = bytes.first_mut() {
                     *byte = first;

@@ -59,7 +59,7 @@ const OVERWRITTEN: [(&str, &[u8]); 3] =
     [(HOME, MAGIC), ("PEERS", b"FIRNSEEN"), ("LAG", b"FIRN-LAG")];
 const MAGIC: &[u8; 8] = b"FIRNHOME";
 const VERSION: u32 = 3;
-const VERSION_WITHOUT_LEVEL: u32 = 2;
+const VERSION_WITHOUT_FORMAT: u32 = 2;
 const VERSION_WITHOUT_INCARNATION: u32 = 1;
 
 /// A node's data directory and the contents of its HOME file.
@@ -90,12 +90,12 @@ fn is_snapshot(fs: &dyn Fs, dir: &Path, name: &str) -> Result<bool> {
     let [Some(term), Some(index), Some(_)] = numbers[..] else {
         return Ok(false);
     };
-    let is_engines = |entry: &firn_io::fs::DirEntry| {
+    let is_engine_file = |entry: &firn_io::fs::DirEntry| {
         let is_current = [filenames::CURRENT, filenames::CURRENT_TMP].contains(&&*entry.name);
         !entry.is_dir && (is_current || filenames::parse(&entry.name).is_some())
     };
     let entries = fs.list(dir)?;
-    if !entries.iter().all(is_engines) || !directory::has_own_file(fs, dir)? {
+    if !entries.iter().all(is_engine_file) || !directory::has_own_file(fs, dir)? {
         return Ok(false);
     }
     if !fs.exists(&dir.join(filenames::CURRENT))? {
@@ -117,7 +117,7 @@ impl DataDir {
     /// outgoing snapshots. Errors: the directory belongs to another node; HOME is damaged, or is missing although there
     /// is a Raft log.
     pub fn open(fs: Arc<dyn Fs>, root: &Path, node: NodeId, entropy: &dyn Entropy) -> Result<Self> {
-        let mut home = Self {
+        let mut data_dir = Self {
             fs,
             root: root.to_path_buf(),
             node,
@@ -127,27 +127,27 @@ impl DataDir {
             format_version: formats::OLDEST,
         };
         let path = root.join(HOME);
-        if home.fs.exists(&path)? {
-            home.read(&path)?;
-            if home.incarnation == 0 {
-                home.incarnation = entropy.next_u64().max(1);
-                home.write()?;
+        if data_dir.fs.exists(&path)? {
+            data_dir.read(&path)?;
+            if data_dir.incarnation == 0 {
+                data_dir.incarnation = entropy.next_u64().max(1);
+                data_dir.write()?;
             }
         } else {
-            if home.fs.exists(&home.log_dir())? {
+            if data_dir.fs.exists(&data_dir.log_dir())? {
                 let detail = "the file is missing, but there is a replicated log";
                 return Err(firn_io::Error::corruption(&path, 0, detail).into());
             }
-            Self::check_claim(&*home.fs, root)?;
-            home.fs.create_private_dir_durable(root)?;
-            if home.fs.exists(&root.join("CURRENT"))? {
-                home.state = 0;
+            Self::check_claim(&*data_dir.fs, root)?;
+            data_dir.fs.create_private_dir_durable(root)?;
+            if data_dir.fs.exists(&root.join("CURRENT"))? {
+                data_dir.state = 0;
             }
-            home.incarnation = entropy.next_u64().max(1);
-            home.write()?;
+            data_dir.incarnation = entropy.next_u64().max(1);
+            data_dir.write()?;
         }
-        home.remove_obsolete()?;
-        Ok(home)
+        data_dir.remove_obsolete()?;
+        Ok(data_dir)
     }
 
     /// Checks that `root` is a node's directory, or can become one without harm to files of other programs. Writes
@@ -156,8 +156,10 @@ impl DataDir {
     /// # Errors
     /// Something foreign in it has a name that a node uses; I/O.
     pub fn check_claim(fs: &dyn Fs, root: &Path) -> Result<()> {
-        let home = root.join(HOME);
-        if !fs.exists(root)? || fs.exists(&home)? && read_prefix(fs, &home, MAGIC.len())? == MAGIC {
+        let data_dir = root.join(HOME);
+        if !fs.exists(root)?
+            || fs.exists(&data_dir)? && read_prefix(fs, &data_dir, MAGIC.len())? == MAGIC
+        {
             return Ok(());
         }
         directory::check_owner(fs, root)?;
@@ -188,7 +190,7 @@ impl DataDir {
     /// # Errors
     /// HOME is damaged or was written by a newer build.
     pub fn open_read_only(fs: Arc<dyn Fs>, root: &Path) -> Result<Option<Self>> {
-        let mut home = Self {
+        let mut data_dir = Self {
             fs,
             root: root.to_path_buf(),
             node: 0,
@@ -198,11 +200,11 @@ impl DataDir {
             format_version: formats::OLDEST,
         };
         let path = root.join(HOME);
-        if !home.fs.exists(&path)? {
+        if !data_dir.fs.exists(&path)? {
             return Ok(None);
         }
-        home.read(&path)?;
-        Ok(Some(home))
+        data_dir.read(&path)?;
+        Ok(Some(data_dir))
     }
 
     /// The ID of the node that owns the directory.
@@ -228,7 +230,7 @@ impl DataDir {
             let version = r.u32()?;
             let node = r.u64()?;
             let incarnation = match version {
-                VERSION | VERSION_WITHOUT_LEVEL => r.u64()?,
+                VERSION | VERSION_WITHOUT_FORMAT => r.u64()?,
                 VERSION_WITHOUT_INCARNATION => 0,
                 _ => return None,
             };
@@ -240,16 +242,16 @@ impl DataDir {
                     index: r.u64()?,
                 }),
             };
-            let level = match version {
+            let format_version = match version {
                 VERSION => r.u16()?,
                 _ => formats::OLDEST,
             };
-            let installed = (installed, level);
+            let installed = (installed, format_version);
             (is_ours && r.is_empty()).then_some((node, incarnation, state, installed))
         };
-        let (node, incarnation, state, (installed, level)) =
+        let (node, incarnation, state, (installed, format_version)) =
             parse().ok_or_else(|| damaged("its format is not known to this build"))?;
-        if let Some(detail) = formats::unknown(level) {
+        if let Some(detail) = formats::unknown(format_version) {
             return Err(Error::InvalidArgument(format!(
                 "{}: {detail}",
                 path.display()
@@ -267,19 +269,19 @@ impl DataDir {
             )));
         }
         (self.incarnation, self.state, self.installed) = (incarnation, state, installed);
-        self.format_version = level;
+        self.format_version = format_version;
         Ok(())
     }
 
     fn write(&self) -> Result<()> {
         let mut out = MAGIC.to_vec();
-        let has_level = self.format_version > formats::OLDEST;
+        let has_format_version = self.format_version > formats::OLDEST;
         put_u32(
             &mut out,
-            if has_level {
+            if has_format_version {
                 VERSION
             } else {
-                VERSION_WITHOUT_LEVEL
+                VERSION_WITHOUT_FORMAT
             },
         );
         put_u64(&mut out, self.node);
@@ -290,7 +292,7 @@ impl DataDir {
             put_u64(&mut out, id.term);
             put_u64(&mut out, id.index);
         }
-        if has_level {
+        if has_format_version {
             put_u16(&mut out, self.format_version);
         }
         let crc = checksum::mask(checksum::crc32c(&out));
@@ -339,12 +341,12 @@ impl DataDir {
         self.format_version
     }
 
-    /// Durably raises the format version to at least `level`. Call before storing any data that requires it.
-    pub(crate) fn upgrade(&mut self, level: u16) -> Result<()> {
-        if level <= self.format_version {
+    /// Durably raises the format version to at least `format_version`. Call before storing any data that requires it.
+    pub(crate) fn upgrade(&mut self, format_version: u16) -> Result<()> {
+        if format_version <= self.format_version {
             return Ok(());
         }
-        let before = std::mem::replace(&mut self.format_version, level);
+        let before = std::mem::replace(&mut self.format_version, format_version);
         let written = self.write();
         if written.is_err() {
             self.format_version = before;
@@ -440,19 +442,19 @@ mod tests {
     }
 
     #[test]
-    fn an_incarnation_is_for_the_life_of_a_directory() {
+    fn the_incarnation_is_fixed_for_the_life_of_a_directory() {
         let disk = MemFs::new();
         let first = open_as(&disk, 7, 1).unwrap().incarnation();
         assert_ne!(first, 0);
         let after_power_loss = disk.crash(1, CrashMode::DropUnsynced);
-        let again = open_as(&after_power_loss, 7, 2).unwrap();
-        assert_eq!(again.incarnation(), first);
-        let look = |root| {
+        let reopened = open_as(&after_power_loss, 7, 2).unwrap();
+        assert_eq!(reopened.incarnation(), first);
+        let open_read_only = |root| {
             DataDir::open_read_only(Arc::new(after_power_loss.clone()), Path::new(root)).unwrap()
         };
-        let seen = look(ROOT).unwrap();
+        let seen = open_read_only(ROOT).unwrap();
         assert_eq!((seen.node(), seen.incarnation()), (7, first));
-        assert!(look("/other").is_none());
+        assert!(open_read_only("/other").is_none());
         let wiped = open_as(&MemFs::new(), 7, 2).unwrap();
         assert_ne!(wiped.incarnation(), first);
     }
@@ -469,21 +471,21 @@ mod tests {
         let crc = checksum::mask(checksum::crc32c(&bytes));
         put_u32(&mut bytes, crc);
         disk.write_file("/node/HOME", &bytes).unwrap();
-        let home = open_as(&disk, 7, 1).unwrap();
-        assert_eq!(home.state_dir(), Path::new("/node/state-000003"));
-        assert_ne!(home.incarnation(), 0);
-        let again = open_as(&disk.crash(1, CrashMode::DropUnsynced), 7, 2).unwrap();
-        assert_eq!(again.incarnation(), home.incarnation());
+        let data_dir = open_as(&disk, 7, 1).unwrap();
+        assert_eq!(data_dir.state_dir(), Path::new("/node/state-000003"));
+        assert_ne!(data_dir.incarnation(), 0);
+        let reopened = open_as(&disk.crash(1, CrashMode::DropUnsynced), 7, 2).unwrap();
+        assert_eq!(reopened.incarnation(), data_dir.incarnation());
     }
 
     /// Releases without format versions write HOME version 2 and reject version 3.
     #[test]
     fn the_format_version_is_stored_from_version_2_on() {
         let disk = MemFs::new();
-        let mut home = open(&disk).unwrap();
-        home.begin_at(LogId { term: 3, index: 4 }).unwrap();
-        let incarnation = home.incarnation();
-        let golden = |version: u8, level: &[u8]| {
+        let mut data_dir = open(&disk).unwrap();
+        data_dir.begin_at(LogId { term: 3, index: 4 }).unwrap();
+        let incarnation = data_dir.incarnation();
+        let golden = |version: u8, format_version: &[u8]| {
             let mut want = [b"FIRNHOME", &[version, 0, 0, 0, 7, 0, 0, 0][..]].concat();
             want.extend([0; 4]);
             put_u64(&mut want, incarnation);
@@ -491,20 +493,20 @@ mod tests {
             want.push(1);
             put_u64(&mut want, 3);
             put_u64(&mut want, 4);
-            want.extend(level);
+            want.extend(format_version);
             let crc = checksum::mask(checksum::crc32c(&want));
             put_u32(&mut want, crc);
             want
         };
         let (first, second) = (golden(2, &[]), golden(3, &[2, 0]));
         assert_eq!(disk.read_file("/node/HOME").unwrap(), first);
-        home.upgrade(1).unwrap();
+        data_dir.upgrade(1).unwrap();
         assert_eq!(disk.read_file("/node/HOME").unwrap(), first);
-        home.upgrade(2).unwrap();
+        data_dir.upgrade(2).unwrap();
         assert_eq!(disk.read_file("/node/HOME").unwrap(), second);
-        let home = open(&disk.crash(1, CrashMode::DropUnsynced)).unwrap();
+        let data_dir = open(&disk.crash(1, CrashMode::DropUnsynced)).unwrap();
         assert_eq!(
-            (home.format_version(), home.installed()),
+            (data_dir.format_version(), data_dir.installed()),
             (2, Some(LogId { term: 3, index: 4 }))
         );
         disk.write_file("/node/HOME", &golden(3, &[4, 0])).unwrap();
@@ -515,8 +517,8 @@ mod tests {
     #[test]
     fn a_directory_belongs_to_one_node() {
         let disk = MemFs::new();
-        let home = open(&disk).unwrap();
-        assert_eq!(home.state_dir(), Path::new("/node/state-000001"));
+        let data_dir = open(&disk).unwrap();
+        assert_eq!(data_dir.state_dir(), Path::new("/node/state-000001"));
         assert!(open(&disk.crash(1, CrashMode::DropUnsynced)).is_ok());
         let other = open_as(&disk, 8, 1);
         assert!(other.unwrap_err().to_string().contains("belongs to node 7"));
@@ -529,16 +531,16 @@ mod tests {
     }
 
     #[test]
-    fn a_database_of_its_own_stays_where_it_is() {
+    fn a_standalone_database_is_left_untouched() {
         let disk = MemFs::new();
         disk.create_dir_durable(Path::new(ROOT)).unwrap();
         disk.write_file("/node/CURRENT", b"MANIFEST-000001\n")
             .unwrap();
-        let mut home = open(&disk).unwrap();
-        assert_eq!(home.state_dir(), Path::new(ROOT));
-        home.begin_state().unwrap();
-        home.switch(None).unwrap();
-        assert_eq!(home.state_dir(), Path::new("/node/state-000001"));
+        let mut data_dir = open(&disk).unwrap();
+        assert_eq!(data_dir.state_dir(), Path::new(ROOT));
+        data_dir.begin_state().unwrap();
+        data_dir.switch(None).unwrap();
+        assert_eq!(data_dir.state_dir(), Path::new("/node/state-000001"));
     }
 
     #[test]
@@ -575,43 +577,43 @@ mod tests {
     /// Simulates a power loss before every operation of a switch. Either the old state or the complete new one is
     /// current.
     #[test]
-    fn a_switch_is_all_or_nothing() {
+    fn a_state_switch_is_atomic() {
         let disk = MemFs::new();
         open(&disk).unwrap();
         let old = Path::new("/node/state-000001");
         disk.create_dir_durable(old).unwrap();
         let images = Arc::new(Mutex::new(Vec::new()));
         let fault = FaultFs::new(Arc::new(disk.clone()), 1);
-        let (under, seen) = (disk.clone(), Arc::clone(&images));
+        let (base_disk, seen) = (disk.clone(), Arc::clone(&images));
         fault.set_hook(Box::new(move |_, _| {
             let mut seen = seen.lock();
             for mode in [CrashMode::DropUnsynced, CrashMode::KeepAll, CrashMode::Torn] {
                 let seed = seen.len() as u64;
-                seen.push(under.crash(seed, mode));
+                seen.push(base_disk.crash(seed, mode));
             }
             Verdict::Proceed
         }));
         let installed = Some(LogId { term: 3, index: 9 });
         let entropy = SeededEntropy::new(1);
-        let mut home = DataDir::open(Arc::new(fault), Path::new(ROOT), 7, &entropy).unwrap();
-        let partial = home.begin_state().unwrap();
-        let file = home
+        let mut data_dir = DataDir::open(Arc::new(fault), Path::new(ROOT), 7, &entropy).unwrap();
+        let partial = data_dir.begin_state().unwrap();
+        let file = data_dir
             .fs
             .open(&partial.join("data"), OpenMode::CreateNew)
             .unwrap();
         file.write_at(b"whole", 0).unwrap();
         file.sync_data().unwrap();
-        home.switch(installed).unwrap();
+        data_dir.switch(installed).unwrap();
         images.lock().push(disk.crash(0, CrashMode::DropUnsynced));
         let mut switched = 0;
         for image in images.lock().iter() {
-            let home = open(image).unwrap();
-            if home.installed() == installed {
+            let data_dir = open(image).unwrap();
+            if data_dir.installed() == installed {
                 switched += 1;
                 let data = image.read_file("/node/state-000002/data").unwrap();
                 assert_eq!(data, b"whole");
             } else {
-                assert_eq!(home.state_dir(), old);
+                assert_eq!(data_dir.state_dir(), old);
                 assert!(image.exists(old).unwrap());
             }
             let dirs = image.list(Path::new(ROOT)).unwrap();

@@ -133,28 +133,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn followers_that_move_are_waited_for() {
+    fn entries_are_retained_for_followers_that_make_progress() {
         let mut budget = LogRetention::new(800, None);
-        let mut look = |matched: Option<u64>, sent: &[(NodeId, u64)]| {
+        let mut check = |matched: Option<u64>, sent: &[(NodeId, u64)]| {
             let progress = [(1, Some(50)), (2, matched)].into();
             budget.needed_after(&progress, &sent.iter().copied().collect(), 30)
         };
-        assert_eq!(look(None, &[]), 0);
+        assert_eq!(check(None, &[]), 0);
         // A snapshot transfer counts as progress for as long as it lasts.
         for _ in 0..3 * MAX_STALLED_CHECKS {
-            assert_eq!(look(None, &[(2, 40)]), 40);
+            assert_eq!(check(None, &[(2, 40)]), 40);
         }
-        assert_eq!(look(None, &[(2, 30)]), 30);
-        assert_eq!(look(None, &[(2, 29)]), u64::MAX);
+        assert_eq!(check(None, &[(2, 30)]), 30);
+        assert_eq!(check(None, &[(2, 29)]), u64::MAX);
         // The transfer has finished, but the matched index is not updated yet.
-        assert_eq!(look(None, &[]), 0);
-        assert_eq!(look(Some(40), &[]), 40);
-        assert_eq!(look(Some(45), &[]), 45);
+        assert_eq!(check(None, &[]), 0);
+        assert_eq!(check(Some(40), &[]), 40);
+        assert_eq!(check(Some(45), &[]), 45);
         for _ in 0..MAX_STALLED_CHECKS {
-            assert_eq!(look(Some(45), &[]), 45);
+            assert_eq!(check(Some(45), &[]), 45);
         }
-        assert_eq!(look(Some(45), &[]), u64::MAX);
-        assert_eq!(look(Some(46), &[]), 46);
+        assert_eq!(check(Some(45), &[]), u64::MAX);
+        assert_eq!(check(Some(46), &[]), 46);
         // This node is not the leader.
         assert_eq!(
             budget.needed_after(&BTreeMap::new(), &BTreeMap::new(), 0),
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_is_due_when_entries_are_many_and_have_become_more() {
+    fn a_snapshot_is_due_when_the_log_is_large_and_has_grown() {
         let mut budget = LogRetention::new(800, None);
         let log = |used_bytes, appended_bytes| LogStats {
             used_bytes,

@@ -117,11 +117,11 @@ impl Default for LogStoreOptions {
 struct Inner {
     index: Index,
     /// Whether the commit mark in memory is newer than the one in the log.
-    is_mark_due: bool,
+    is_marker_due: bool,
     /// Callbacks that wait for a sync, in log order.
     waiting: VecDeque<(Lsn, SyncCallback)>,
     /// Records that wait to be written.
-    behind: WriteQueue,
+    write_queue: WriteQueue,
 }
 
 struct Shared {
@@ -323,15 +323,15 @@ impl LogStore {
         }
         let committed = Committed::default();
         committed.advance(index.committed);
-        let behind = WriteQueue::new(log.synced());
+        let write_queue = WriteQueue::new(log.synced());
         let store = Self {
             shared: Arc::new(Shared {
                 committed,
                 inner: Mutex::new(Inner {
                     index,
-                    is_mark_due: false,
+                    is_marker_due: false,
                     waiting: VecDeque::new(),
-                    behind,
+                    write_queue,
                 }),
                 lookup: Mutex::new(Lookup::new(Arc::clone(&env.fs), dir)),
                 env,
@@ -371,7 +371,7 @@ impl LogStore {
 
     /// Statistics of the underlying WAL. Does not block: returns the previous values during a background write.
     pub fn stats(&self) -> wal::LogStats {
-        let is_writing = self.shared.inner.lock().behind.is_writing();
+        let is_writing = self.shared.inner.lock().write_queue.is_writing();
         let mut known = self.shared.stats.lock();
         if !is_writing {
             *known = self.shared.log.stats();
@@ -381,14 +381,14 @@ impl LogStore {
 
     /// Whether appended records are waiting for disk space.
     pub fn is_out_of_space(&self) -> bool {
-        self.shared.inner.lock().behind.is_short()
+        self.shared.inner.lock().write_queue.is_out_of_space()
     }
 
     /// Whether `bytes` fit in the space that the log has already allocated, leaving a reserve for votes and marks. Does
     /// not block: returns `None` during a background write.
     pub fn fits(&self, bytes: u64) -> Option<bool> {
         let kept = (self.shared.segment_bytes / RESERVE_DIVISOR).min(RESERVE_BYTES);
-        let is_writing = self.shared.inner.lock().behind.is_writing();
+        let is_writing = self.shared.inner.lock().write_queue.is_writing();
         (!is_writing).then(|| self.shared.log.fits(std::iter::once(bytes), kept))
     }
 
@@ -408,7 +408,7 @@ impl LogStore {
         let source = std::io::Error::other("the node was closed while the disk was full");
         let error = firn_io::Error::new("append", &shared.dir, source);
         let mut inner = shared.inner.lock();
-        if inner.behind.is_short() {
+        if inner.write_queue.is_out_of_space() {
             let waiting = inner.fail(&error);
             drop(inner);
             fail_callbacks(waiting, &error);
@@ -424,20 +424,20 @@ impl LogStore {
             flushed(Ok(()));
             return Ok(());
         }
-        let piece = RecordBatch {
+        let batch = RecordBatch {
             records: vec![self.shared.state(&mut inner)],
             entries: Vec::new(),
-            then: AfterWrite::Notify(early(flushed)),
+            then: AfterWrite::Notify(maybe_ack_early(flushed)),
         };
-        self.shared.write(inner, piece)
+        self.shared.write(inner, batch)
     }
 
     /// Returns the commit index if an entry of `term` has been committed. Lock-free. On the leader, the index covers
     /// every write that any node has acknowledged, because the mark is updated before the commit is announced.
     pub fn committed_in(&self, term: u64) -> Option<u64> {
         let committed = &self.shared.committed;
-        let is_of_it = committed.term.load(Ordering::Acquire) == term;
-        is_of_it.then(|| committed.index.load(Ordering::Acquire))
+        let is_same_term = committed.term.load(Ordering::Acquire) == term;
+        is_same_term.then(|| committed.index.load(Ordering::Acquire))
     }
 
     /// Updates the commit mark. It is written to disk with the next append.
@@ -446,7 +446,7 @@ impl LogStore {
         let mut inner = self.shared.inner.lock();
         if inner.index.committed != committed {
             inner.index.committed = committed;
-            inner.is_mark_due = true;
+            inner.is_marker_due = true;
         }
     }
 
@@ -454,16 +454,16 @@ impl LogStore {
     /// all are durable. After an error some may have been appended, and the log is unusable.
     pub fn append(&self, entries: Vec<Entry>, flushed: SyncCallback) -> Result<()> {
         let mut entries = entries.into_iter().peekable();
-        let mut flushed = Some(early(flushed));
+        let mut flushed = Some(maybe_ack_early(flushed));
         loop {
             let mut inner = self.shared.inner.lock();
-            let mut piece = self.shared.next_batch(&mut inner, &mut entries)?;
+            let mut batch = self.shared.next_batch(&mut inner, &mut entries)?;
             if entries.peek().is_none()
                 && let Some(flushed) = flushed.take()
             {
-                piece.then = AfterWrite::Notify(flushed);
+                batch.then = AfterWrite::Notify(flushed);
             }
-            self.shared.write(inner, piece)?;
+            self.shared.write(inner, batch)?;
             if flushed.is_none() {
                 return Ok(());
             }
@@ -478,7 +478,9 @@ impl LogStore {
         };
         let mut inner = self.shared.inner.lock();
         inner.index.truncate(keep);
-        inner.behind.truncate_from(keep.map_or(0, |keep| keep + 1));
+        inner
+            .write_queue
+            .truncate_from(keep.map_or(0, |keep| keep + 1));
         if planted::is(Bug::UnloggedTruncate) {
             return Ok(());
         }
@@ -487,12 +489,12 @@ impl LogStore {
         put_option(&mut out, keep.as_ref(), |out, &index| {
             put_varint_u64(out, index);
         });
-        let piece = RecordBatch {
+        let batch = RecordBatch {
             records: vec![Record::new(RECORD_TRUNCATE, out)],
             entries: Vec::new(),
             then: AfterWrite::Nothing,
         };
-        self.shared.write(inner, piece)
+        self.shared.write(inner, batch)
     }
 
     /// Returns the index of the newest entry that does not fit when `bytes` of the newest entries are kept. Returns
@@ -515,7 +517,7 @@ impl LogStore {
         inner.index.purge(upto);
         // Look this up now: a later purge drops more entries and may not be durable when this one is.
         let oldest = inner.index.slots.front().map(|slot| slot.lsn);
-        let piece = RecordBatch {
+        let batch = RecordBatch {
             records: vec![self.shared.state(&mut inner)],
             entries: Vec::new(),
             then: AfterWrite::ReleaseSegments {
@@ -523,7 +525,7 @@ impl LogStore {
                 oldest: oldest.filter(|lsn| *lsn != Lsn::ZERO),
             },
         };
-        self.shared.write(inner, piece)
+        self.shared.write(inner, batch)
     }
 
     /// Returns the existing entries in `start..end`, in order. Stops at about `max_bytes`, but returns at least one
@@ -616,13 +618,13 @@ impl LogStore {
         let caught_up = shared.drain();
         let marked = {
             let mut inner = shared.inner.lock();
-            if caught_up.is_ok() && inner.is_mark_due && shared.log.poison().is_none() {
-                let piece = RecordBatch {
+            if caught_up.is_ok() && inner.is_marker_due && shared.log.poison().is_none() {
+                let batch = RecordBatch {
                     records: vec![shared.state(&mut inner)],
                     entries: Vec::new(),
                     then: AfterWrite::Nothing,
                 };
-                shared.write(inner, piece)
+                shared.write(inner, batch)
             } else {
                 Ok(())
             }
@@ -630,9 +632,9 @@ impl LogStore {
         let caught_up = caught_up.and_then(|()| shared.drain());
         let closed = shared.log.close();
         let source = std::io::Error::other("the log was closed");
-        let gone = firn_io::Error::new("append", &shared.dir, source);
-        let waiting = shared.inner.lock().fail(&gone);
-        fail_callbacks(waiting, &gone);
+        let closed_error = firn_io::Error::new("append", &shared.dir, source);
+        let waiting = shared.inner.lock().fail(&closed_error);
+        fail_callbacks(waiting, &closed_error);
         marked.and(caught_up.and(closed).map_err(Error::from))
     }
 }
@@ -644,7 +646,7 @@ enum EntryLocation {
 }
 
 /// Returns `flushed` unchanged, unless [`Bug::EarlyAck`] is enabled, which runs it immediately.
-fn early(flushed: SyncCallback) -> SyncCallback {
+fn maybe_ack_early(flushed: SyncCallback) -> SyncCallback {
     if planted::is(Bug::EarlyAck) {
         flushed(Ok(()));
         return Box::new(|_| ());
@@ -688,7 +690,7 @@ impl Inner {
 impl Shared {
     /// Builds a state record. It includes the commit mark, which is then no longer pending.
     fn state(&self, inner: &mut Inner) -> Record {
-        inner.is_mark_due = false;
+        inner.is_marker_due = false;
         Record::new(RECORD_STATE, inner.index.encode_state(self.node))
     }
 
@@ -699,13 +701,13 @@ impl Shared {
         inner: &mut Inner,
         entries: &mut std::iter::Peekable<std::vec::IntoIter<Entry>>,
     ) -> Result<RecordBatch> {
-        let mut piece = RecordBatch {
+        let mut batch = RecordBatch {
             records: Vec::with_capacity(entries.size_hint().0 + 1),
             entries: Vec::with_capacity(entries.size_hint().0),
             then: AfterWrite::Nothing,
         };
-        if inner.is_mark_due && entries.peek().is_some() {
-            piece.records.push(self.state(inner));
+        if inner.is_marker_due && entries.peek().is_some() {
+            batch.records.push(self.state(inner));
         }
         let mut bytes = 0;
         while let Some(entry) = entries.next_if(|_| bytes < APPEND_BYTES) {
@@ -718,11 +720,11 @@ impl Shared {
             }
             let record = Record::of(&entry);
             bytes += record.len();
-            piece.entries.push(Some(entry.id));
+            batch.entries.push(Some(entry.id));
             inner.index.push(entry, Lsn::ZERO, record.len() as u32);
-            piece.records.push(record);
+            batch.records.push(record);
         }
-        Ok(piece)
+        Ok(batch)
     }
 
     fn read(&self, id: LogId, slot: Slot) -> Result<Entry> {
@@ -747,7 +749,7 @@ impl Shared {
     fn release_segments_before(self: &Arc<Self>, needed: Lsn) -> SyncCallback {
         let weak = Arc::downgrade(self);
         let exec = Arc::clone(&self.env.exec);
-        let give_up = move || {
+        let release = move || {
             if let Some(shared) = weak.upgrade() {
                 // The next purge releases any segments that are left over.
                 let _ = shared.log.remove_before(needed);
@@ -755,7 +757,7 @@ impl Shared {
         };
         Box::new(move |result: std::io::Result<()>| {
             if result.is_ok() {
-                exec.submit(Priority::Low, Box::new(give_up));
+                exec.submit(Priority::Low, Box::new(release));
             }
         })
     }
@@ -765,7 +767,7 @@ impl Shared {
             Ok(synced) => {
                 let ready = {
                     let mut inner = self.inner.lock();
-                    inner.behind.durable = synced;
+                    inner.write_queue.durable = synced;
                     inner.take_until(synced)
                 };
                 ready.into_iter().for_each(|(_, flushed)| flushed(Ok(())));

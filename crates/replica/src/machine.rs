@@ -105,7 +105,7 @@ impl ExternalLog for LogLink {
     }
 
     fn flushed(&self, _applied: Applied) {
-        // The log is purged only through `StateMachine::build_mark`.
+        // The log is purged only through `StateMachine::advance_purge_point_async`.
     }
 }
 
@@ -221,10 +221,10 @@ impl Snapshot {
 
 /// Wakes tasks that wait for an entry to be applied.
 #[derive(Debug, Default)]
-pub(crate) struct AppliedWatch(Mutex<Watched>);
+pub(crate) struct AppliedWatch(Mutex<AppliedWatchState>);
 
 #[derive(Debug, Default)]
-struct Watched {
+struct AppliedWatchState {
     applied: Option<u64>,
     next: u64,
     waiting: BTreeMap<(u64, u64), oneshot::Sender<()>>,
@@ -263,7 +263,7 @@ impl AppliedWatch {
 }
 
 struct Opened {
-    home: DataDir,
+    data_dir: DataDir,
     applier: Arc<Applier>,
     owner: RaftMetadata,
     applied: Option<LogId>,
@@ -289,7 +289,7 @@ struct Shared {
     /// See [`StateMachine::time_ms`] and [`StateMachine::may_expire`].
     time_ms: AtomicU64,
     may_expire: AtomicBool,
-    level: AtomicU16,
+    format_version: AtomicU16,
     /// Whether to retry on a full disk. Off during startup, when the node exits with an error instead.
     retry_on_full_disk: AtomicBool,
     /// Serializes snapshot creation.
@@ -348,25 +348,27 @@ impl RaftMetadata {
 }
 
 /// Reads the format version of a closed database.
-fn level_of(env: &Env, dir: &Path) -> Result<u16> {
+fn format_version_of(env: &Env, dir: &Path) -> Result<u16> {
     let versions = VersionSet::<(), ()>::recover_read_only(env.clone(), dir, Arc::new(|_, _| ()))?;
     Ok(versions.format_level())
 }
 
 impl StateMachine {
-    /// Opens the current state of `home`.
+    /// Opens the current state of `data_dir`.
     pub(crate) fn open(
         env: Env,
-        mut home: DataDir,
+        mut data_dir: DataDir,
         options: Options,
         link: Arc<LogLink>,
         listener: Option<ApplyListener>,
     ) -> Result<Self> {
-        let state = open_state(&env, &home.state_dir(), &options, &link)?;
+        let state = open_state(&env, &data_dir.state_dir(), &options, &link)?;
         // HOME and the manifest can differ after a crash, or if the database was upgraded while standalone.
-        home.upgrade(state.db.format_level())?;
-        state.applier.raise_format_level(home.format_version())?;
-        let level = AtomicU16::new(home.format_version());
+        data_dir.upgrade(state.db.format_level())?;
+        state
+            .applier
+            .raise_format_level(data_dir.format_version())?;
+        let format_version = AtomicU16::new(data_dir.format_version());
         let watch = AppliedWatch::default();
         if let Some(applied) = state.applied {
             watch.set(applied.index);
@@ -377,7 +379,7 @@ impl StateMachine {
         let mark = state.applied.is_some();
         let mark = mark.then(|| state.owner.clone().into_meta(state.applied));
         let opened = Opened {
-            home,
+            data_dir,
             applier: Arc::new(state.applier),
             owner: state.owner,
             applied: state.applied,
@@ -396,7 +398,7 @@ impl StateMachine {
             cut_due: AtomicU64::new(0),
             time_ms,
             may_expire,
-            level,
+            format_version,
             retry_on_full_disk: AtomicBool::new(false),
             snapshots: tokio::sync::Mutex::default(),
             listener,
@@ -416,8 +418,8 @@ impl StateMachine {
     ) -> Result<LogStore> {
         let (dir, installed, applied) = {
             let opened = self.shared.opened.lock();
-            let home = &opened.home;
-            (home.log_dir(), home.installed(), opened.applied)
+            let data_dir = &opened.data_dir;
+            (data_dir.log_dir(), data_dir.installed(), opened.applied)
         };
         let is_installed = applied.is_some() && applied == installed;
         let known = applied.filter(|_| !is_installed);
@@ -456,8 +458,8 @@ impl StateMachine {
     }
 
     /// The format version.
-    pub(crate) fn level(&self) -> u16 {
-        self.shared.level.load(Ordering::Acquire)
+    pub(crate) fn format_version(&self) -> u16 {
+        self.shared.format_version.load(Ordering::Acquire)
     }
 
     /// Whether any value may have an expiry. Does not block while an entry is being applied.
@@ -468,7 +470,7 @@ impl StateMachine {
     /// The directories of the current state and of the incoming snapshot.
     pub(crate) fn dirs(&self) -> (PathBuf, PathBuf) {
         let opened = self.shared.opened.lock();
-        (opened.home.state_dir(), opened.home.incoming())
+        (opened.data_dir.state_dir(), opened.data_dir.incoming())
     }
 
     pub(crate) fn watch(&self) -> &AppliedWatch {
@@ -479,24 +481,26 @@ impl StateMachine {
     /// [`Error::DiskFull`] is fatal: the node must stop, and retries the entry after a restart.
     pub(crate) fn apply(&self, entry: &Entry) -> Result<Vec<Outcome>> {
         let shared = &*self.shared;
-        let (applier, before, is_twice) = {
+        let (applier, before, apply_twice) = {
             let opened = &mut *shared.opened.lock();
             if let Some(failed) = &opened.failed {
                 return Err(Error::Failed(failed.clone()));
             }
             let has_begun = std::mem::replace(&mut opened.has_begun, true);
-            let is_twice = planted::is(Bug::DoubleApply) && !has_begun;
+            let apply_twice = planted::is(Bug::DoubleApply) && !has_begun;
             let is_change = matches!(entry.payload, Payload::Membership(_));
             let owner = match is_change {
                 true => opened.owner.clone(),
                 false => RaftMetadata::default(),
             };
-            (Arc::clone(&opened.applier), owner, is_twice)
+            (Arc::clone(&opened.applier), owner, apply_twice)
         };
-        if is_twice {
+        if apply_twice {
             apply(&applier, &before, entry, |_| Ok(()))?;
         }
-        let applied = apply(&applier, &before, entry, |level| self.raise(level));
+        let applied = apply(&applier, &before, entry, |format_version| {
+            self.raise(format_version)
+        });
         let opened = &mut *shared.opened.lock();
         let (outcomes, owner) = match applied {
             Ok(applied) => applied,
@@ -513,8 +517,8 @@ impl StateMachine {
         opened.applied = Some(entry.id);
         shared.publish_time(&opened.applier);
         shared
-            .level
-            .store(opened.home.format_version(), Ordering::Release);
+            .format_version
+            .store(opened.data_dir.format_version(), Ordering::Release);
         let last_cut = opened.applier.nearly_full();
         let due = last_cut.map_or(0, |last| {
             last.map_or(1, |last| last.index.saturating_add(2))
@@ -528,13 +532,13 @@ impl StateMachine {
     }
 
     /// Durably raises the format version, before data that requires it can be stored.
-    fn raise(&self, level: u16) -> Result<()> {
-        if let Some(detail) = formats::unknown(level) {
+    fn raise(&self, format_version: u16) -> Result<()> {
+        if let Some(detail) = formats::unknown(format_version) {
             return Err(Error::Failed(format!("the cluster was upgraded: {detail}")));
         }
         let opened = &mut *self.shared.opened.lock();
-        let raised = opened.home.upgrade(level);
-        let raised = raised.and_then(|()| Ok(opened.applier.raise_format_level(level)?));
+        let raised = opened.data_dir.upgrade(format_version);
+        let raised = raised.and_then(|()| Ok(opened.applier.raise_format_level(format_version)?));
         let waits = self.shared.retry_on_full_disk.load(Ordering::Relaxed);
         raised.map_err(|error| match waits && error.is_out_of_space() {
             true => Error::DiskFull,
@@ -611,7 +615,7 @@ impl StateMachine {
     pub(crate) fn poll_disk(&self, log_segment: u64, log_is_short: bool) -> Result<(bool, u64)> {
         let (applier, dir) = {
             let opened = self.shared.opened.lock();
-            (Arc::clone(&opened.applier), opened.home.state_dir())
+            (Arc::clone(&opened.applier), opened.data_dir.state_dir())
         };
         let space = self.shared.env.fs.space(&dir)?;
         if space.total == 0 {
@@ -654,11 +658,15 @@ impl StateMachine {
     }
 
     /// Flushes and advances the purge point. On a full disk it advances to the last successful flush. Blocks.
-    fn make_mark(&self) -> Result<SnapshotMeta> {
+    fn advance_purge_point(&self) -> Result<SnapshotMeta> {
         let (applier, dir, before) = {
             let opened = self.shared.opened.lock();
             let before = opened.purge_point.as_ref().and_then(|mark| mark.last);
-            (Arc::clone(&opened.applier), opened.home.state_dir(), before)
+            (
+                Arc::clone(&opened.applier),
+                opened.data_dir.state_dir(),
+                before,
+            )
         };
         match applier.flush_after(before.map(position)) {
             Err(error) if !error.is_out_of_space() => return Err(error.into()),
@@ -674,9 +682,10 @@ impl StateMachine {
         Ok(opened.purge_point.clone().unwrap_or_default())
     }
 
-    /// Runs [`StateMachine::make_mark`] on a background thread.
-    pub(crate) async fn build_mark(&self) -> Result<SnapshotMeta> {
-        self.in_background(Priority::Low, Self::make_mark).await
+    /// Runs [`StateMachine::advance_purge_point`] on a background thread.
+    pub(crate) async fn advance_purge_point_async(&self) -> Result<SnapshotMeta> {
+        self.in_background(Priority::Low, Self::advance_purge_point)
+            .await
     }
 
     /// Returns a snapshot that includes entry `wanted`, reusing the cached one if possible. Blocks.
@@ -688,7 +697,7 @@ impl StateMachine {
             let before = opened.snapshot.clone();
             (
                 Arc::clone(&opened.applier),
-                opened.home.snapshots(),
+                opened.data_dir.snapshots(),
                 at,
                 before,
             )
@@ -725,7 +734,7 @@ impl StateMachine {
 
     /// Runs [`StateMachine::make_snapshot`] on a background thread. Concurrent callers share the snapshot.
     pub(crate) async fn snapshot_with(&self, wanted: Option<LogId>) -> Result<Snapshot> {
-        let _one_at_a_time = self.shared.snapshots.lock().await;
+        let _exclusive = self.shared.snapshots.lock().await;
         let make = move |machine: &Self| machine.make_snapshot(wanted);
         self.in_background(Priority::Low, make).await
     }
@@ -739,22 +748,22 @@ impl StateMachine {
     /// Replaces the state with a snapshot. Blocks on file I/O.
     fn install_now(&self, snapshot: &Snapshot) -> Result<()> {
         let shared = &*self.shared;
-        let mut home = shared.opened.lock().home.clone();
-        let partial = home.begin_state()?;
+        let mut data_dir = shared.opened.lock().data_dir.clone();
+        let partial = data_dir.begin_state()?;
         if planted::is(Bug::HalfInstall) {
-            home.switch(snapshot.meta.last)?;
-            move_files(snapshot.location(), (&shared.env.fs, &home.state_dir()))?;
+            data_dir.switch(snapshot.meta.last)?;
+            move_files(snapshot.location(), (&shared.env.fs, &data_dir.state_dir()))?;
             shared.db.load().close()?;
         } else {
             move_files(snapshot.location(), (&shared.env.fs, &partial))?;
-            home.upgrade(level_of(&shared.env, &partial)?)?;
+            data_dir.upgrade(format_version_of(&shared.env, &partial)?)?;
             // Closing stops the old state's flushes and unlocks its files.
             shared.db.load().close()?;
-            home.switch(snapshot.meta.last)?;
+            data_dir.switch(snapshot.meta.last)?;
         }
         let state = open_state(
             &shared.env,
-            &home.state_dir(),
+            &data_dir.state_dir(),
             &shared.options,
             &shared.link,
         )?;
@@ -762,7 +771,7 @@ impl StateMachine {
         if found != (snapshot.meta.last, &snapshot.meta.membership_id) {
             let detail = format!(
                 "{}: the snapshot ends at entry {:?}, expected {:?}",
-                home.state_dir().display(),
+                data_dir.state_dir().display(),
                 state.applied,
                 snapshot.meta.last
             );
@@ -770,8 +779,10 @@ impl StateMachine {
         }
         {
             let mut opened = shared.opened.lock();
-            shared.level.store(home.format_version(), Ordering::Release);
-            opened.home = home;
+            shared
+                .format_version
+                .store(data_dir.format_version(), Ordering::Release);
+            opened.data_dir = data_dir;
             shared.publish_time(&state.applier);
             opened.applier = Arc::new(state.applier);
             opened.owner = state.owner;
@@ -871,8 +882,8 @@ fn apply(
         Payload::Command(bytes) => {
             let command = Command::decode(bytes)?;
             let time_ms = command.time_ms;
-            if let Some(level) = command.upgrade_target() {
-                raise(level)?;
+            if let Some(format_version) = command.upgrade_target() {
+                raise(format_version)?;
                 return Ok((applier.apply(position, time_ms, None, &[])?, None));
             }
             let outcomes = command

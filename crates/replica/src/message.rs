@@ -14,8 +14,8 @@
 //! snapshot and is answered afterwards.
 //!
 //! A node with a corrupt SSTable requests a *view* of the affected key range from its peers. The leader periodically
-//! sends each voter a *room* request, which announces the largest write that the cluster has disk space for and asks
-//! for the voter's own limit. Older builds refuse both requests as malformed, and are assumed to have space.
+//! sends each voter a *disk space* request, which announces the largest write that the cluster has disk space for and
+//! asks for the voter's own limit. Older builds refuse both requests as malformed, and are assumed to have space.
 //!
 //! A node announces its addresses to all peers at startup (*here*), and repeats this until the membership has them.
 //!
@@ -42,9 +42,9 @@ pub const MAX_FILE_NAME_BYTES: usize = 64;
 /// Maximum size of a snapshot chunk, in bytes.
 pub const MAX_CHUNK_BYTES: usize = 4 << 20;
 /// The kind of [`Request::AddressUpdate`] and of its answer.
-const HERE: u8 = 11;
+const KIND_ADDRESS_UPDATE: u8 = 11;
 /// The kind of [`Request::Forward`] and of its answer.
-const CALL: u8 = 15;
+const KIND_FORWARD: u8 = 15;
 
 /// Raft's `AppendEntries` request. Without entries it is a heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -267,7 +267,7 @@ pub enum Response {
     /// Response to [`Request::ReadRange`]: the range or its first part. `None` if the responder cannot serve it.
     View(Option<RangeView>),
     /// Response to [`Request::AddressUpdate`].
-    Here(AddressUpdateResponse),
+    AddressUpdate(AddressUpdateResponse),
     /// Response to [`Request::Time`], in Unix milliseconds.
     Time {
         /// The responder's wall clock. If it does not know cluster time, the wall clock minus its saved offset.
@@ -276,9 +276,9 @@ pub enum Response {
         time_ms: Option<u64>,
     },
     /// Response to [`Request::DiskSpace`]: the largest write, in bytes, that the responder has disk space for.
-    Room(u64),
+    DiskSpace(u64),
     /// Response to [`Request::Forward`]. The bytes are opaque to this crate.
-    Call(Bytes),
+    Forward(Bytes),
 }
 
 fn get_key(r: &mut Reader<'_>) -> Option<Vec<u8>> {
@@ -315,25 +315,25 @@ fn put_writes_with_ttls(out: &mut Vec<u8>, writes: &[Write]) {
     for write in writes {
         put_bytes(out, write.as_bytes());
         put_varint_u64(out, write.ttls().len() as u64);
-        for lifetime in write.ttls() {
-            put_varint_u64(out, lifetime.position as u64);
-            put_varint_u64(out, lifetime.ms);
+        for ttl in write.ttls() {
+            put_varint_u64(out, ttl.position as u64);
+            put_varint_u64(out, ttl.ms);
         }
     }
 }
 
-fn get_writes_with_ttls(whole: &Bytes, r: &mut Reader<'_>) -> Option<Vec<(Bytes, Vec<Ttl>)>> {
+fn get_writes_with_ttls(body: &Bytes, r: &mut Reader<'_>) -> Option<Vec<(Bytes, Vec<Ttl>)>> {
     let mut writes = Vec::new();
     for _ in 0..r.varint_u64()? {
-        let bytes = slice_of(whole, r.bytes()?);
-        let mut lifetimes = Vec::new();
+        let bytes = slice_of(body, r.bytes()?);
+        let mut ttls = Vec::new();
         for _ in 0..r.varint_u64()? {
-            lifetimes.push(Ttl {
+            ttls.push(Ttl {
                 position: usize::try_from(r.varint_u64()?).ok()?,
                 ms: r.varint_u64()?,
             });
         }
-        writes.push((bytes, lifetimes));
+        writes.push((bytes, ttls));
     }
     Some(writes)
 }
@@ -400,9 +400,9 @@ fn get_text(r: &mut Reader<'_>, max_bytes: usize) -> Option<String> {
     Some(str::from_utf8(bytes).ok()?.to_owned())
 }
 
-/// Returns `bytes`, which must lie within `whole`, as a shared slice of `whole`.
-fn slice_of(whole: &Bytes, bytes: &[u8]) -> Bytes {
-    whole.slice_ref(bytes)
+/// Returns `bytes`, which must lie within `body`, as a shared slice of `body`.
+fn slice_of(body: &Bytes, bytes: &[u8]) -> Bytes {
+    body.slice_ref(bytes)
 }
 
 impl VoteRequest {
@@ -541,15 +541,15 @@ impl Request {
                 put_id(&mut out, last);
                 out
             }
-            Self::ReadRange(asked) => {
+            Self::ReadRange(read_range) => {
                 let mut out = begin(10);
-                put_varint_u32(&mut out, asked.namespace.0);
-                put_range(&mut out, &asked.range);
-                put_varint_u64(&mut out, asked.at_least.0);
+                put_varint_u32(&mut out, read_range.namespace.0);
+                put_range(&mut out, &read_range.range);
+                put_varint_u64(&mut out, read_range.at_least.0);
                 out
             }
             Self::AddressUpdate(node, member) => {
-                let mut out = begin(HERE);
+                let mut out = begin(KIND_ADDRESS_UPDATE);
                 put_varint_u64(&mut out, *node);
                 member.put(&mut out);
                 out
@@ -565,7 +565,7 @@ impl Request {
                 out
             }
             Self::Forward(bytes) => {
-                let mut out = begin(CALL);
+                let mut out = begin(KIND_FORWARD);
                 out.extend_from_slice(bytes);
                 out
             }
@@ -575,7 +575,7 @@ impl Request {
     /// Returns the node ID in a request that a node may send only about itself. The transport must compare it with the
     /// sender's ID.
     pub fn claimed_sender(bytes: &Bytes) -> Option<NodeId> {
-        let (HERE, body) = split("request", bytes).ok()? else {
+        let (KIND_ADDRESS_UPDATE, body) = split("request", bytes).ok()? else {
             return None;
         };
         Reader::new(body).varint_u64()
@@ -647,18 +647,18 @@ impl Request {
                     at_least: SeqNo(r.varint_u64()?),
                 }))
             }),
-            HERE => decode_all(WHAT, body, |r| {
+            KIND_ADDRESS_UPDATE => decode_all(WHAT, body, |r| {
                 Some(Self::AddressUpdate(r.varint_u64()?, Member::get(r)?))
             }),
             13 => {
                 let parts = decode_all(WHAT, body, |r| get_writes_with_ttls(bytes, r))?;
-                let write = |(bytes, lifetimes)| Write::from_bytes(bytes, lifetimes);
+                let write = |(bytes, ttls)| Write::from_bytes(bytes, ttls);
                 let writes: Result<_, _> = parts.into_iter().map(write).collect();
                 Ok(Self::Propose(writes?))
             }
             14 => decode_all(WHAT, body, |r| Some(Self::Time(get_time(r)?))),
             12 => decode_all(WHAT, body, |r| r.varint_u64().map(Self::DiskSpace)),
-            CALL => Ok(Self::Forward(bytes.slice_ref(body))),
+            KIND_FORWARD => Ok(Self::Forward(bytes.slice_ref(body))),
             _ => Err(DecodeError {
                 what: WHAT,
                 detail: "its kind is not supported by this build",
@@ -797,8 +797,8 @@ impl Response {
                 put_option(&mut out, view.as_ref(), put_view);
                 out
             }
-            Self::Here(answer) => {
-                let mut out = begin(HERE);
+            Self::AddressUpdate(answer) => {
+                let mut out = begin(KIND_ADDRESS_UPDATE);
                 match answer {
                     AddressUpdateResponse::UpToDate => put_u8(&mut out, 0),
                     AddressUpdateResponse::NotLeader => put_u8(&mut out, 1),
@@ -816,13 +816,13 @@ impl Response {
                 put_time(&mut out, time_ms);
                 out
             }
-            Self::Room(bytes) => {
+            Self::DiskSpace(bytes) => {
                 let mut out = begin(12);
                 put_varint_u64(&mut out, *bytes);
                 out
             }
-            Self::Call(bytes) => {
-                let mut out = begin(CALL);
+            Self::Forward(bytes) => {
+                let mut out = begin(KIND_FORWARD);
                 out.extend_from_slice(bytes);
                 out
             }
@@ -882,7 +882,7 @@ impl Response {
                     _ => return None,
                 }),
                 10 => Self::View(get_option(r, get_view)?),
-                HERE => Self::Here(match r.u8()? {
+                KIND_ADDRESS_UPDATE => Self::AddressUpdate(match r.u8()? {
                     0 => AddressUpdateResponse::UpToDate,
                     1 => AddressUpdateResponse::NotLeader,
                     2 => AddressUpdateResponse::Refused(get_text(r, MAX_TEXT_BYTES)?),
@@ -893,8 +893,8 @@ impl Response {
                     wall_ms: r.varint_u64()?,
                     time_ms: get_time(r)?,
                 },
-                12 => Self::Room(r.varint_u64()?),
-                CALL => Self::Call(Bytes::copy_from_slice(r.take(r.remaining())?)),
+                12 => Self::DiskSpace(r.varint_u64()?),
+                KIND_FORWARD => Self::Forward(Bytes::copy_from_slice(r.take(r.remaining())?)),
                 _ => return None,
             })
         })
@@ -1064,14 +1064,14 @@ mod tests {
             ".{0,9}".prop_map(|text| Response::Refused(Refusal::Malformed(text))),
             ".{0,9}".prop_map(|text| Response::Refused(Refusal::Failed(text))),
             of(any_view()).prop_map(Response::View),
-            Just(Response::Here(AddressUpdateResponse::UpToDate)),
-            Just(Response::Here(AddressUpdateResponse::NotLeader)),
-            Just(Response::Here(AddressUpdateResponse::NotMember)),
-            ".{0,9}".prop_map(|text| Response::Here(AddressUpdateResponse::Refused(text))),
+            Just(Response::AddressUpdate(AddressUpdateResponse::UpToDate)),
+            Just(Response::AddressUpdate(AddressUpdateResponse::NotLeader)),
+            Just(Response::AddressUpdate(AddressUpdateResponse::NotMember)),
+            ".{0,9}".prop_map(|text| Response::AddressUpdate(AddressUpdateResponse::Refused(text))),
             (any::<u64>(), of(any::<u64>()))
                 .prop_map(|(wall_ms, time_ms)| Response::Time { wall_ms, time_ms }),
-            any::<u64>().prop_map(Response::Room),
-            vec(any::<u8>(), 0..20).prop_map(|bytes| Response::Call(bytes.into())),
+            any::<u64>().prop_map(Response::DiskSpace),
+            vec(any::<u8>(), 0..20).prop_map(|bytes| Response::Forward(bytes.into())),
         ]
     }
 
@@ -1134,7 +1134,7 @@ mod tests {
             Request::claimed_sender(&Request::ReadIndex.encode().into()),
             None
         );
-        let answer = Response::Here(AddressUpdateResponse::Refused("no".into()));
+        let answer = Response::AddressUpdate(AddressUpdateResponse::Refused("no".into()));
         assert_eq!(answer.encode(), b"\x01\x0b\0\0\0\0\x02\x02no");
         let time = Response::Time {
             wall_ms: 200,
@@ -1152,14 +1152,14 @@ mod tests {
         let write = Write::batch(&mut batch);
         let bytes = b"\x01\0\0\0\0\0\0\0\0\x01\x02\0\x01k\x09\x02\0\0\0\0\0\0\0v";
         let as_old = [b"\x01\x06\0\0\0\0\x01\x18".as_slice(), bytes].concat();
-        let moments = Request::Propose(vec![write.with_expiry_times(0)]).encode();
-        assert_eq!(moments.len(), as_old.len());
-        assert_eq!(moments[..8], as_old[..8]);
+        let with_expiry_times = Request::Propose(vec![write.with_expiry_times(0)]).encode();
+        assert_eq!(with_expiry_times.len(), as_old.len());
+        assert_eq!(with_expiry_times[..8], as_old[..8]);
         let want = [b"\x01\x0d\0\0\0\0\x01\x18", &bytes[..], b"\x01\x0f\xac\x02"];
         assert_eq!(Request::Propose(vec![write]).encode(), want.concat());
         let want = [1, 12, 0, 0, 0, 0, 0xac, 2];
         assert_eq!(Request::DiskSpace(300).encode(), want);
-        assert_eq!(Response::Room(300).encode(), want);
+        assert_eq!(Response::DiskSpace(300).encode(), want);
     }
 
     /// Decodes the fuzz seeds, which were written from `docs/file-format.md` without using the encoders.
@@ -1227,7 +1227,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_panic(mut bytes in vec(any::<u8>(), 0..80), kind in 0..16_u8) {
+        fn arbitrary_bytes_never_panic(mut bytes in vec(any::<u8>(), 0..80), kind in 0..16_u8) {
             for _ in 0..2 {
                 let _ = Request::decode(&bytes.clone().into());
                 let _ = Response::decode(&bytes);

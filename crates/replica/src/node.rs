@@ -7,9 +7,9 @@
 //!
 //! * *Proposals.* Writes are queued. While [`ENTRIES_IN_FLIGHT`] entries await a quorum, new writes are batched into
 //!   the next entry, so many clients share one log write, one sync and one message per follower. If more writes are
-//!   expected shortly, the leader waits for them and keeps only one entry in flight (see `gather`). A follower forwards
-//!   its queue to the leader as one request. A write is forwarded only once, so it cannot loop between two nodes that
-//!   each believe the other is the leader.
+//!   expected shortly, the leader waits for them and keeps only one entry in flight (see `batching`). A follower
+//!   forwards its queue to the leader as one request. A write is forwarded only once, so it cannot loop between two
+//!   nodes that each believe the other is the leader.
 //! * *Reads.* Reads are queued too. One quorum round serves all reads that arrived before it started. Each read then
 //!   waits until the node has applied the read index.
 //! * *Maintenance.* When the log exceeds its budget, the node takes a snapshot and purges old entries. The leader
@@ -124,14 +124,14 @@ const MAX_BACKOFF: Duration = Duration::from_millis(200);
 
 struct Queue<T> {
     items: Mutex<VecDeque<T>>,
-    came: Notify,
+    notify: Notify,
 }
 
 impl<T> Default for Queue<T> {
     fn default() -> Self {
         Self {
             items: Mutex::default(),
-            came: Notify::new(),
+            notify: Notify::new(),
         }
     }
 }
@@ -139,7 +139,7 @@ impl<T> Default for Queue<T> {
 impl<T> Queue<T> {
     fn push(&self, item: T) {
         self.items.lock().push_back(item);
-        self.came.notify_one();
+        self.notify.notify_one();
     }
 
     /// Waits until the queue is not empty. Returns `None` if the node is closed.
@@ -151,7 +151,7 @@ impl<T> Queue<T> {
             if !self.items.lock().is_empty() {
                 return Some(());
             }
-            self.came.notified().await;
+            self.notify.notified().await;
         }
     }
 }
@@ -186,27 +186,27 @@ struct Inner {
     machine: StateMachine,
     log: LogStore,
     inbox: SnapshotReceiver,
-    world: NodeEnv,
+    node_env: NodeEnv,
     runtime: Handle,
-    pace: Option<Arc<SimProcess>>,
+    process: Option<Arc<SimProcess>>,
     options: NodeOptions,
     writes: Writes,
     reads: Queue<PendingRead>,
     /// The last term in which this node started a leadership transfer. It has no lease in that term.
     transfer_term: Arc<AtomicU64>,
     time: ClusterTime,
-    lag: Arc<ClockOffset>,
-    serve_call: Mutex<Option<CallHandler>>,
+    clock_offset: Arc<ClockOffset>,
+    call_handler: Mutex<Option<CallHandler>>,
     /// The check that may delay forwarded writes.
     write_gate: Mutex<Option<WriteGate>>,
     /// Per-peer queues of [`Node::broadcast`] broadcasts.
     broadcast_queues: Mutex<BTreeMap<NodeId, mpsc::Sender<(Peer, Bytes)>>>,
     /// A leader that a forwarded call failed to reach, and the monotonic time until which it is sent no calls.
-    no_calls: Mutex<Option<(NodeId, Duration)>>,
+    forward_backoff: Mutex<Option<(NodeId, Duration)>>,
     /// The last term in which this node, as leader, established cluster time.
     time_term: AtomicU64,
     /// Whether this node has proposed a value with a TTL. Cluster time must not jump after that.
-    has_lifetimes: AtomicBool,
+    has_ttls: AtomicBool,
     /// Monotonic time until which reads do not wait for a time entry, because the last one could not be written.
     time_stuck: Mutex<Duration>,
     /// Until this instant, a leader may hold a lease that this node granted before it restarted.
@@ -214,9 +214,9 @@ struct Inner {
     is_closed: AtomicBool,
     /// Whether this node is the leader but has lost contact with its quorum.
     is_isolated: AtomicBool,
-    attention: StallDetector,
-    room: DiskSpace,
-    tallies: Counters,
+    stall_detector: StallDetector,
+    disk_space: DiskSpace,
+    counters: Counters,
 }
 
 /// Handle to a running node. Clones are cheap and share the node, which runs until [`Node::shutdown`].
@@ -324,9 +324,9 @@ impl Node {
         NodeStats {
             queued_writes: groups as u64,
             queued_bytes: bytes as u64,
-            entries: read(&inner.tallies.entries),
-            writes: read(&inner.tallies.writes),
-            forwarded: read(&inner.tallies.forwarded),
+            entries: read(&inner.counters.entries),
+            writes: read(&inner.counters.writes),
+            forwarded: read(&inner.counters.forwarded),
             log: inner.log.stats(),
         }
     }
@@ -367,7 +367,7 @@ impl Node {
         inner.is_closed.store(true, Ordering::Release);
         inner.log.abort_blocked_writes();
         inner.writes.wake();
-        inner.reads.came.notify_one();
+        inner.reads.notify.notify_one();
         // An error means that the runtime, and with it the node, is already gone.
         let _ = self
             .on_runtime(async move {
@@ -399,7 +399,7 @@ impl Node {
     ) -> Result<T> {
         // The last attempt's error. Set only during the backoff.
         let refused = Mutex::new(None);
-        let tries = async {
+        let attempts = async {
             let mut pause = MIN_BACKOFF;
             loop {
                 *refused.lock() = None;
@@ -421,7 +421,7 @@ impl Node {
                 }
             }
         };
-        let result = timeout(self.inner.options.request_timeout, tries).await;
+        let result = timeout(self.inner.options.request_timeout, attempts).await;
         result.unwrap_or_else(|_| Err(refused.into_inner().unwrap_or(late)))
     }
 }
@@ -432,7 +432,7 @@ impl Inner {
         &self,
         task: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<T> {
-        sim_control::spawn(&self.runtime, self.pace.as_ref(), task)
+        sim_control::spawn(&self.runtime, self.process.as_ref(), task)
     }
 
     fn leader(&self) -> Leader {
@@ -498,7 +498,7 @@ impl Inner {
             let _ = sender.send(work(&inner));
         };
         // High priority, because closing the engine waits for compactions, which need the low-priority threads.
-        self.world.env.exec.submit(Priority::High, Box::new(job));
+        self.node_env.env.exec.submit(Priority::High, Box::new(job));
         receiver.await.unwrap_or(Err(Error::Closed))
     }
 
@@ -635,10 +635,10 @@ impl Replicator for Node {
             if to == inner.id {
                 return Ok(());
             }
-            let asked = inner.raft.trigger().transfer_leader(to).await;
-            asked.map_err(|error| Error::Failed(error.to_string()))?;
+            let triggered = inner.raft.trigger().transfer_leader(to).await;
+            triggered.map_err(|error| Error::Failed(error.to_string()))?;
             let mut metrics = inner.raft.metrics();
-            let leads = async {
+            let became_leader = async {
                 while metrics.borrow_watched().current_leader != Some(to) {
                     if metrics.changed().await.is_err() {
                         return Err(Error::Closed);
@@ -647,7 +647,7 @@ impl Replicator for Node {
                 Ok(())
             };
             let time_limit = inner.options.timing.election_max * 3;
-            timeout(time_limit, leads)
+            timeout(time_limit, became_leader)
                 .await
                 .unwrap_or(Err(Error::NoQuorum))
         };

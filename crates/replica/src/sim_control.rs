@@ -2,15 +2,15 @@
 //!
 //! The simulator runs many nodes in one runtime, so it cannot pause a node by stopping a thread or give it a separate
 //! system clock. Instead it starts each node with a [`SimProcess`]
-//! ([`Node::start_paced`](crate::node::Node::start_paced)). All of the node's tasks, including those that they spawn,
-//! are polled through it.
+//! ([`Node::start_simulated`](crate::node::Node::start_simulated)). All of the node's tasks, including those that they
+//! spawn, are polled through it.
 //!
 //! * While it is *paused*, no task of the node is polled but time advances, as for a stopped process.
 //! * Once it has *ended*, all tasks are dropped, as for a killed process.
 //! * Its *rate* scales Raft's clock and timers. 1,050,000 parts per million is a clock that runs 5% fast.
 //!
-//! Without a pace, tasks are spawned directly. Their clock includes the time for which the machine was suspended, so
-//! that a leader notices if its lease expired during a suspend.
+//! Without a simulated process, tasks are spawned directly. Their clock includes the time for which the machine was
+//! suspended, so that a leader notices if its lease expired during a suspend.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -56,7 +56,7 @@ impl fmt::Debug for SimProcess {
     }
 }
 
-/// Restores the thread's previous pace on drop, even if the task panics.
+/// Restores the thread's previous simulated process on drop, even if the task panics.
 struct Restore(Option<Arc<SimProcess>>);
 
 impl Drop for Restore {
@@ -66,7 +66,7 @@ impl Drop for Restore {
 }
 
 impl SimProcess {
-    /// Creates a pace whose clock runs at `rate_ppm` parts per million of real time, starting now.
+    /// Creates a simulated process whose clock runs at `rate_ppm` parts per million of real time, starting now.
     pub fn new(rate_ppm: u64) -> Arc<Self> {
         Arc::new(Self {
             origin: Instant::now(),
@@ -119,7 +119,7 @@ impl SimProcess {
         handle: &Handle,
         future: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<T> {
-        let task = handle.spawn(paced(Some(Arc::clone(self)), future));
+        let task = handle.spawn(run_in_process(Some(Arc::clone(self)), future));
         let state = &mut *self.state.lock();
         if state.has_ended {
             task.abort();
@@ -172,52 +172,56 @@ impl SimProcess {
     }
 }
 
-/// Polls `future` through `pace`, or directly if there is none.
-pub(crate) async fn paced<F: Future>(pace: Option<Arc<SimProcess>>, future: F) -> F::Output {
+/// Polls `future` through `process`, or directly if there is none.
+pub(crate) async fn run_in_process<F: Future>(
+    process: Option<Arc<SimProcess>>,
+    future: F,
+) -> F::Output {
     let mut future = pin!(future);
-    poll_fn(move |context| match &pace {
-        Some(pace) => pace.poll(context, future.as_mut()),
+    poll_fn(move |context| match &process {
+        Some(process) => process.poll(context, future.as_mut()),
         None => future.as_mut().poll(context),
     })
     .await
 }
 
-/// Spawns a task under `pace`, or directly if there is none.
+/// Spawns a task under `process`, or directly if there is none.
 pub(crate) fn spawn<T: Send + 'static>(
     handle: &Handle,
-    pace: Option<&Arc<SimProcess>>,
+    process: Option<&Arc<SimProcess>>,
     future: impl Future<Output = T> + Send + 'static,
 ) -> JoinHandle<T> {
-    match pace {
-        Some(pace) => pace.spawn_on(handle, future),
+    match process {
+        Some(process) => process.spawn_on(handle, future),
         None => handle.spawn(future),
     }
 }
 
-/// The current task's pace.
+/// The current task's simulated process.
 pub(crate) fn current() -> Option<Arc<SimProcess>> {
     CURRENT.with_borrow(Clone::clone)
 }
 
 /// The current time on the current task's clock.
 pub(crate) fn now() -> Instant {
-    CURRENT.with_borrow(|pace| now_of(pace.as_ref()))
+    CURRENT.with_borrow(|process| now_of(process.as_ref()))
 }
 
-/// The current time on the clock of `pace`.
-pub(crate) fn now_of(pace: Option<&Arc<SimProcess>>) -> Instant {
+/// The current time on the clock of `process`.
+pub(crate) fn now_of(process: Option<&Arc<SimProcess>>) -> Instant {
     let now = Instant::now();
-    match pace {
-        Some(pace) => pace.local(now),
+    match process {
+        Some(process) => process.local(now),
         None => now + firn_io::clock::suspended(),
     }
 }
 
 /// Converts a duration on the current task's clock to a duration on the runtime's clock.
 pub(crate) fn to_runtime_duration(duration: Duration) -> Duration {
-    CURRENT.with_borrow(|pace| {
-        pace.as_ref()
-            .map_or(duration, |pace| pace.to_runtime_duration(duration))
+    CURRENT.with_borrow(|process| {
+        process
+            .as_ref()
+            .map_or(duration, |process| process.to_runtime_duration(duration))
     })
 }
 
@@ -238,15 +242,15 @@ mod tests {
     }
 
     #[test]
-    fn a_paused_node_stands_still_while_time_goes_on() {
+    fn a_paused_process_does_not_run_while_time_passes() {
         simulate(async {
-            let pace = SimProcess::new(MILLION);
+            let process = SimProcess::new(MILLION);
             let steps = Arc::new(AtomicU64::new(0));
             let count = Arc::clone(&steps);
-            pace.spawn(async move {
+            process.spawn(async move {
                 loop {
                     sleep(Duration::from_millis(10)).await;
-                    // A child task inherits the node's pace.
+                    // A child task inherits the node's simulated process.
                     let count = Arc::clone(&count);
                     let handle = Handle::current();
                     spawn(&handle, current().as_ref(), async move {
@@ -258,27 +262,27 @@ mod tests {
             sleep(Duration::from_millis(105)).await;
             let before = seen();
             assert!(before >= 9, "{before}");
-            pace.pause();
+            process.pause();
             sleep(Duration::from_secs(1)).await;
             assert_eq!(seen(), before);
-            pace.resume();
+            process.resume();
             sleep(Duration::from_millis(105)).await;
             assert!(seen() >= before + 9);
-            pace.kill();
+            process.kill();
             let last = seen();
             sleep(Duration::from_secs(1)).await;
-            pace.resume();
+            process.resume();
             sleep(Duration::from_secs(1)).await;
             assert_eq!(seen(), last);
-            assert!(pace.spawn(async {}).await.is_err());
+            assert!(process.spawn(async {}).await.is_err());
         });
     }
 
     #[test]
     fn a_clock_may_be_fast() {
         simulate(async {
-            let pace = SimProcess::new(1_100_000);
-            let task = pace.spawn(async {
+            let process = SimProcess::new(1_100_000);
+            let task = process.spawn(async {
                 let begin = now();
                 sleep(Duration::from_secs(10)).await;
                 (now() - begin, to_runtime_duration(Duration::from_secs(11)))

@@ -122,15 +122,14 @@ impl ClusterTime {
 
     /// Initializes cluster time from the samples of a quorum: the latest cluster time that any node reports, or else
     /// the median wall clock.
-    pub(crate) fn initialize(&self, opinions: &[ClockSample]) {
+    pub(crate) fn initialize(&self, samples: &[ClockSample]) {
         let at = self.at();
-        let reported = opinions
-            .iter()
-            .filter_map(|opinion| opinion.sync_from_leader);
-        let reported = reported.map(|(time, then)| time.saturating_add(at.saturating_sub(then)));
+        let reported = samples.iter().filter_map(|sample| sample.sync_from_leader);
+        let reported =
+            reported.map(|(time, received_at)| time.saturating_add(at.saturating_sub(received_at)));
         let begin = reported.max().or_else(|| {
             // Of two middle values take the earlier, which expires nothing early.
-            median(opinions, Micros::MIN).map(|wall| wall.saturating_add(at))
+            median(samples, Micros::MIN).map(|wall| wall.saturating_add(at))
         });
         if let Some(begin) = begin {
             self.state.lock().set(begin, at);
@@ -147,15 +146,15 @@ impl ClusterTime {
         }
     }
 
-    /// Starts slewing toward the median wall clock of `opinions`, which must come from a quorum. If nothing can expire
+    /// Starts slewing toward the median wall clock of `samples`, which must come from a quorum. If nothing can expire
     /// and the wall clocks are at least a day ahead, steps there at once: machines without a real-time clock learn the
     /// time only some while after boot.
-    pub(crate) fn slew_toward(&self, opinions: &[ClockSample], may_expire: bool) {
+    pub(crate) fn slew_toward(&self, samples: &[ClockSample], may_expire: bool) {
         let at = self.at();
         let mut state = self.state.lock();
         let Some(now) = state.now(at) else { return };
         let ahead = now.saturating_sub(at);
-        if let Some(wall) = median(opinions, ahead) {
+        if let Some(wall) = median(samples, ahead) {
             let gap = wall.saturating_sub(ahead);
             if gap >= STEP_THRESHOLD && !may_expire {
                 state.set(now.saturating_add(gap), at);
@@ -168,8 +167,8 @@ impl ClusterTime {
 }
 
 /// The median wall clock. With an even number of samples, `wanted` clamped between the two middle values.
-fn median(opinions: &[ClockSample], wanted: Micros) -> Option<Micros> {
-    let mut walls: Vec<Micros> = opinions.iter().map(|opinion| opinion.wall).collect();
+fn median(samples: &[ClockSample], wanted: Micros) -> Option<Micros> {
+    let mut walls: Vec<Micros> = samples.iter().map(|sample| sample.wall).collect();
     walls.sort_unstable();
     let low = *walls.get(walls.len().checked_sub(1)? / 2)?;
     let high = *walls.get(walls.len() / 2)?;
@@ -229,11 +228,11 @@ mod tests {
     #[test]
     fn a_time_from_an_earlier_leader_overrides_the_clocks() {
         let (clock, time) = new();
-        let mut opinions = walls(&time, &clock, &[0, 0]);
-        opinions.push(time.sample(BEGIN_MS, Some(BEGIN_MS - HOUR_MS)));
-        opinions.push(time.sample(BEGIN_MS, Some(BEGIN_MS - HOUR_MS + 3)));
+        let mut samples = walls(&time, &clock, &[0, 0]);
+        samples.push(time.sample(BEGIN_MS, Some(BEGIN_MS - HOUR_MS)));
+        samples.push(time.sample(BEGIN_MS, Some(BEGIN_MS - HOUR_MS + 3)));
         pass(&clock, 50);
-        time.initialize(&opinions);
+        time.initialize(&samples);
         assert_eq!(time.now_ms(), Some(BEGIN_MS - HOUR_MS + 53));
     }
 
@@ -253,7 +252,7 @@ mod tests {
         assert_eq!(
             time.now_ms(),
             Some(BEGIN_MS + 48_000 + HOUR_MS),
-            "it is right again"
+            "cluster time is correct again"
         );
         // Cluster time lies between the two samples, so it needs no correction.
         time.slew_toward(&walls(&time, &clock, &[-50, 50]), true);

@@ -115,12 +115,12 @@ async fn hash_file(env: &Env, file: &Arc<dyn File>, bytes: u64) -> Result<Option
     let mut offset = 0;
     while offset < bytes {
         let file = Arc::clone(file);
-        let piece = (bytes - offset).min(HASH_BYTES as u64);
+        let chunk_len = (bytes - offset).min(HASH_BYTES as u64);
         let hashed = in_background(env, move || {
-            let mut buffer = vec![0; (piece as usize).min(256 << 10)];
+            let mut buffer = vec![0; (chunk_len as usize).min(256 << 10)];
             let mut done = 0;
-            while done < piece {
-                let want = (piece - done).min(buffer.len() as u64) as usize;
+            while done < chunk_len {
+                let want = (chunk_len - done).min(buffer.len() as u64) as usize;
                 let read = file.read_at(&mut buffer[..want], offset + done)?;
                 if read == 0 {
                     return Ok(None);
@@ -134,7 +134,7 @@ async fn hash_file(env: &Env, file: &Arc<dyn File>, bytes: u64) -> Result<Option
             Some(next) => hash = next,
             None => return Ok(None),
         }
-        offset += piece;
+        offset += chunk_len;
     }
     Ok(Some(hash))
 }
@@ -217,9 +217,9 @@ impl Sender {
             if round > 0 {
                 sleep(RETRY_DELAY).await;
             }
-            let have = match self.ask(&to, offer.clone()).await {
+            let have = match self.call_peer(&to, offer.clone()).await {
                 Ok(Response::SnapshotProgress(have)) => have,
-                Ok(Response::Installed(follows)) => return Ok(follows),
+                Ok(Response::Installed(follower_vote)) => return Ok(follower_vote),
                 Ok(other) => return Err(refused(&to, other)),
                 Err(TransportError::Unreachable(detail)) => {
                     return Err(TransportError::Unreachable(detail));
@@ -243,8 +243,8 @@ impl Sender {
                 Sent::OfferAgain => continue,
             }
             let install = Request::SnapshotInstall { vote, last }.encode().into();
-            match self.ask(&to, install).await {
-                Ok(Response::Installed(follows)) => return Ok(follows),
+            match self.call_peer(&to, install).await {
+                Ok(Response::Installed(follower_vote)) => return Ok(follower_vote),
                 // The receiver still lacks data, so offer again.
                 Ok(Response::Refused(Refusal::Malformed(detail))) => {
                     problem = TransportError::Unreachable(detail);
@@ -259,7 +259,7 @@ impl Sender {
         Err(problem)
     }
 
-    async fn ask(
+    async fn call_peer(
         &self,
         to: &Peer,
         request: Bytes,
@@ -294,8 +294,8 @@ impl Sender {
                 let bytes = bytes.await.map_err(failed)?;
                 if let Some(rate) = Some(self.options.bytes_per_second).filter(|&rate| rate > 0) {
                     sleep_until(due).await;
-                    let takes = (bytes.len() as u64).saturating_mul(1_000_000) / rate;
-                    due = due.max(Instant::now()) + Duration::from_micros(takes);
+                    let send_micros = (bytes.len() as u64).saturating_mul(1_000_000) / rate;
+                    due = due.max(Instant::now()) + Duration::from_micros(send_micros);
                 }
                 let next = offset + bytes.len() as u64;
                 let chunk = Request::SnapshotChunk(SnapshotChunk {
@@ -345,11 +345,11 @@ fn decode(
 }
 
 fn refused(to: &Peer, answer: Response) -> TransportError {
-    let why = match answer {
+    let reason = match answer {
         Response::Refused(Refusal::Failed(detail) | Refusal::Malformed(detail)) => detail,
         other => format!("{other:?}"),
     };
-    TransportError::Unreachable(format!("node {} refuses the snapshot: {why}", to.id))
+    TransportError::Unreachable(format!("node {} refuses the snapshot: {reason}", to.id))
 }
 
 /// Whether the receiver accepted a chunk. `Ok(false)` means that a new offer may help.
@@ -400,14 +400,14 @@ struct IncomingSnapshot {
 
 impl IncomingSnapshot {
     /// Marks all duplicates of a completed file as complete, since they share one file on disk.
-    fn complete(&mut self, whole: &SnapshotFile) {
+    fn complete(&mut self, completed: &SnapshotFile) {
         if self.has_duplicates {
-            for twin in self
+            for duplicate in self
                 .files
                 .iter_mut()
-                .filter(|twin| slot(&twin.file) == slot(whole))
+                .filter(|duplicate| slot(&duplicate.file) == slot(completed))
             {
-                twin.have = whole.bytes;
+                duplicate.have = completed.bytes;
             }
         }
     }
@@ -442,7 +442,7 @@ fn malformed<T>(detail: impl Into<String>) -> std::result::Result<T, Refusal> {
     Err(Refusal::Malformed(detail.into()))
 }
 
-fn cannot(what: &str, error: &dyn fmt::Display) -> Refusal {
+fn io_refusal(what: &str, error: &dyn fmt::Display) -> Refusal {
     Refusal::Failed(format!("{what}: {error}"))
 }
 
@@ -509,10 +509,10 @@ impl SnapshotReceiver {
     ) -> std::result::Result<Response, Refusal> {
         let state = &mut *self.state.lock().await;
         state.touched = Some(Instant::now());
-        if let Some((by, last, follows)) = state.done
+        if let Some((by, last, follower_vote)) = state.done
             && (by, last) == (vote, meta.last)
         {
-            return Ok(Response::Installed(follows));
+            return Ok(Response::Installed(follower_vote));
         }
         let is_same = state.arriving.as_ref().is_some_and(|arriving| {
             let offered = arriving.files.iter().map(|incoming| &incoming.file);
@@ -523,7 +523,7 @@ impl SnapshotReceiver {
             state.arriving = None;
             state.is_cleared = false;
             let found = self.prepare(&files, own).await;
-            let files = found.map_err(|error| cannot("preparing for a snapshot", &error))?;
+            let files = found.map_err(|error| io_refusal("preparing for a snapshot", &error))?;
             self.check_space(&files)?;
             let slots: BTreeSet<String> = files.iter().map(|i| slot(&i.file)).collect();
             state.arriving = Some(IncomingSnapshot {
@@ -544,7 +544,7 @@ impl SnapshotReceiver {
         let missing: u64 = files.iter().map(|i| i.file.bytes - i.have).sum();
         let space = self.env.fs.space(&self.dir);
         let available = space
-            .map_err(|error| cannot("checking free space", &error))?
+            .map_err(|error| io_refusal("checking free space", &error))?
             .available;
         if available < missing.saturating_add(RESERVE_BYTES) {
             return Err(Refusal::Failed(format!(
@@ -584,11 +584,11 @@ impl SnapshotReceiver {
         };
         let (found, mut own_files) = in_background(&self.env, list).await?;
         let mut incoming = Vec::with_capacity(files.len());
-        let mut whole = BTreeSet::new();
+        let mut completed = BTreeSet::new();
         for file in files {
             let path = self.dir.join(slot(file));
             let have = match found.get(&slot(file)) {
-                _ if whole.contains(&slot(file)) => file.bytes,
+                _ if completed.contains(&slot(file)) => file.bytes,
                 Some(&have) if have < file.bytes => have,
                 Some(_) => self.verified(file, &path).await?,
                 None => self.find_own(file, own, &mut own_files, &path).await?,
@@ -597,7 +597,7 @@ impl SnapshotReceiver {
                 self.env.fs.open(&path, OpenMode::Create)?.sync_data()?;
             }
             if have == file.bytes {
-                whole.insert(slot(file));
+                completed.insert(slot(file));
             }
             incoming.push(Incoming {
                 file: file.clone(),
@@ -637,11 +637,11 @@ impl SnapshotReceiver {
         let is_table = |name: &str| matches!(filenames::parse(name), Some(FileKind::Sstable(_)));
         let is_blob = |name: &str| matches!(filenames::parse(name), Some(FileKind::Blob(_)));
         for candidate in own.iter_mut().filter(|own| own.bytes == file.bytes) {
-            let may_be = match is_blob(&file.name) {
+            let is_candidate = match is_blob(&file.name) {
                 true => candidate.name == file.name,
                 false => is_table(&file.name) && is_table(&candidate.name),
             };
-            if !may_be {
+            if !is_candidate {
                 continue;
             }
             let own = dir.join(&candidate.name);
@@ -722,14 +722,14 @@ impl SnapshotReceiver {
             }
             Ok(open) if open.hash.digest() == incoming.file.checksum => {
                 incoming.have = end;
-                let whole = incoming.file.clone();
-                arriving.complete(&whole);
+                let completed = incoming.file.clone();
+                arriving.complete(&completed);
                 Ok(Response::ChunkWritten)
             }
             Ok(_) => {
                 incoming.have = 0;
                 let removed = self.env.fs.remove_file(&path);
-                removed.map_err(|error| cannot("removing a corrupt file", &error))?;
+                removed.map_err(|error| io_refusal("removing a corrupt file", &error))?;
                 malformed(format!(
                     "{} does not match the offered checksum",
                     incoming.file.name
@@ -739,7 +739,7 @@ impl SnapshotReceiver {
                 // The file's contents are unknown after a failed write.
                 state.arriving = None;
                 let _ = self.env.fs.remove_file(&path);
-                Err(cannot("writing a snapshot", &error))
+                Err(io_refusal("writing a snapshot", &error))
             }
         }
     }
@@ -764,12 +764,12 @@ impl SnapshotReceiver {
     }
 
     /// Writes a chunk; the last one is followed by a sync.
-    async fn write(&self, mut open: Open, chunk: SnapshotChunk, whole: u64) -> Result<Open> {
+    async fn write(&self, mut open: Open, chunk: SnapshotChunk, file_bytes: u64) -> Result<Open> {
         let write = move || {
             open.file.write_at(&chunk.bytes, chunk.offset)?;
             open.hash.update(&chunk.bytes);
             let len = chunk.bytes.len() as u64;
-            if chunk.offset + len == whole {
+            if chunk.offset + len == file_bytes {
                 open.file.sync_data()?;
             } else {
                 open.file.start_writeback(chunk.offset, len);
@@ -792,10 +792,10 @@ impl SnapshotReceiver {
     {
         let state = &mut *self.state.lock().await;
         state.touched = Some(Instant::now());
-        if let Some((by, done, follows)) = state.done
+        if let Some((by, done, follower_vote)) = state.done
             && (by, done) == (vote, last)
         {
-            return Ok(Response::Installed(follows));
+            return Ok(Response::Installed(follower_vote));
         }
         let arriving = state.arriving.as_ref();
         let Some(arriving) = arriving.filter(|a| (a.vote, a.meta.last) == (vote, last)) else {
@@ -834,16 +834,17 @@ impl SnapshotReceiver {
             // Some files may already have been moved, so the transfer must start over.
             state.arriving = None;
             self.clear(state).await;
-            return Err(cannot("assembling a snapshot", &error));
+            return Err(io_refusal("assembling a snapshot", &error));
         }
         let snapshot = Snapshot::received(self.env.clone(), ready, meta);
         let installed = install(snapshot).await;
         // The received files are no longer needed, whether or not the installation succeeded.
         state.arriving = None;
         self.clear(state).await;
-        let follows = installed.map_err(|error| cannot("installing a snapshot", &error))?;
-        state.done = Some((vote, last, follows));
-        Ok(Response::Installed(follows))
+        let follower_vote =
+            installed.map_err(|error| io_refusal("installing a snapshot", &error))?;
+        state.done = Some((vote, last, follower_vote));
+        Ok(Response::Installed(follower_vote))
     }
 
     /// Removes the files of an abandoned transfer. Called periodically.

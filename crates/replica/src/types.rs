@@ -432,7 +432,7 @@ pub(crate) mod tests {
         }
 
         #[test]
-        fn no_bytes_panic(mut bytes in vec(any::<u8>(), 0..80), kind in 0..4_u8) {
+        fn arbitrary_bytes_never_panic(mut bytes in vec(any::<u8>(), 0..80), kind in 0..4_u8) {
             let _ = Entry::decode(&bytes.clone().into());
             if bytes.len() > 6 {
                 bytes[..6].copy_from_slice(&[1, kind, 0, 0, 0, 0]);

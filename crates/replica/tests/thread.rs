@@ -16,7 +16,7 @@ use firn_replica::{Error, Member, Node, NodeEnv, NodeOptions, ReadLevel, Replica
 struct NoTransport;
 
 fn unreachable_peer<T: Send + 'static>() -> BoxFuture<'static, Result<T, TransportError>> {
-    Box::pin(async { Err(TransportError::Unreachable("there is nobody".into())) })
+    Box::pin(async { Err(TransportError::Unreachable("no peers in this test".into())) })
 }
 
 impl Transport for NoTransport {
@@ -38,11 +38,11 @@ fn put(key: &[u8], value: &[u8]) -> Write {
 }
 
 #[test]
-fn a_node_on_a_thread_of_its_own() {
+fn a_node_runs_on_a_dedicated_thread() {
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path().join("node");
     let open = |root: &Path| {
-        let world = NodeEnv {
+        let node_env = NodeEnv {
             env: Env::os(2),
             log_env: Env::os(1),
             transport: Arc::new(NoTransport),
@@ -51,7 +51,7 @@ fn a_node_on_a_thread_of_its_own() {
             .enable_time()
             .build()
             .unwrap();
-        Node::start_thread(NodeOptions::new(1, root), world, runtime)
+        Node::start_thread(NodeOptions::new(1, root), node_env, runtime)
     };
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()

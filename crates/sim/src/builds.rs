@@ -12,7 +12,7 @@ use crate::cluster::Cluster;
 /// The operator's state: the pending upgrade request, and whether the format version may have been raised.
 #[derive(Debug, Default)]
 pub struct Builds {
-    asked: Option<JoinHandle<Result<u16, Error>>>,
+    upgrade_task: Option<JoinHandle<Result<u16, Error>>>,
     is_raised: bool,
 }
 
@@ -25,13 +25,13 @@ impl Builds {
         }
     }
 
-    async fn may_go_back(&mut self) -> bool {
-        if let Some(asked) = &mut self.asked {
-            if !asked.is_finished() {
+    async fn can_downgrade(&mut self) -> bool {
+        if let Some(upgrade_task) = &mut self.upgrade_task {
+            if !upgrade_task.is_finished() {
                 return false;
             }
-            let outcome = asked.await;
-            self.asked = None;
+            let outcome = upgrade_task.await;
+            self.upgrade_task = None;
             let is_refused = matches!(
                 outcome,
                 Ok(Err(Error::InvalidArgument(_) | Error::NotLeader { .. }))
@@ -43,7 +43,7 @@ impl Builds {
 
     /// Picks the build that a machine runs after its next start.
     pub async fn change(&mut self, cluster: &Cluster, id: NodeId, rng: &mut Rng) {
-        let least = if self.may_go_back().await {
+        let least = if self.can_downgrade().await {
             formats::OLDEST
         } else {
             formats::NEWEST
@@ -53,7 +53,7 @@ impl Builds {
     }
 
     /// Whether a machine's build is too old to be admitted, because the format version was raised after it started.
-    pub fn is_left_behind(cluster: &Cluster, id: NodeId) -> bool {
+    pub fn is_outdated(cluster: &Cluster, id: NodeId) -> bool {
         let leader = cluster.leader().map(|leader| cluster.node(leader));
         leader.is_some_and(|leader| {
             leader.format_version() > cluster.net.version(id).max(formats::OLDEST)
@@ -62,15 +62,15 @@ impl Builds {
 
     /// Asks the leader to raise the format version, if its build supports that. Returns whether a request was sent.
     pub async fn raise(&mut self, cluster: &Cluster) -> bool {
-        self.may_go_back().await;
+        self.can_downgrade().await;
         let leader = cluster
             .leader()
             .filter(|&id| cluster.net.version(id) >= formats::NEWEST);
         let node = leader.and_then(|leader| cluster.try_node(leader));
-        let (Some(node), None) = (node, &self.asked) else {
+        let (Some(node), None) = (node, &self.upgrade_task) else {
             return false;
         };
-        self.asked = Some(tokio::spawn(async move { node.upgrade().await }));
+        self.upgrade_task = Some(tokio::spawn(async move { node.upgrade().await }));
         true
     }
 }

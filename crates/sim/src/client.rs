@@ -219,11 +219,11 @@ impl Client {
             let at = self.rng.index(frontend.len());
             frontend.values().nth(at).cloned()
         };
-        let Some(Endpoint { pace, node, .. }) = chosen else {
+        let Some(Endpoint { process, node, .. }) = chosen else {
             sleep(Duration::from_millis(20)).await;
             return WriteOutcome::Refused;
         };
-        let task = pace.spawn(work(node));
+        let task = process.spawn(work(node));
         let result = timeout(self.settings.timeout, task).await;
         let history = &mut *self.history.lock();
         let (reported, code) = match result {
@@ -405,11 +405,11 @@ impl Client {
         if self.rng.one_in(4) {
             return 0;
         }
-        let whole = match object {
+        let full_range = match object {
             Object::Map(..) => MAP_KEYS,
             _ => 1,
         };
-        let Some((begin, end, found)) = self.read(object, whole).await else {
+        let Some((begin, end, found)) = self.read(object, full_range).await else {
             return 0;
         };
         let history = &mut *self.history.lock();
@@ -420,7 +420,9 @@ impl Client {
         let value = values.iter().find(|(found, _)| *found == part);
         let value = value.map_or(0, |(_, value)| *value);
         match object {
-            Object::Map(..) => history.map(object, begin, Some(end), Map::Scan(0, whole, values)),
+            Object::Map(..) => {
+                history.map(object, begin, Some(end), Map::Scan(0, full_range, values))
+            }
             _ => history.register(object, begin, Some(end), Register::Read(value)),
         }
         value

@@ -34,7 +34,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::clock::{SimClock, WallOffset};
 use crate::exec::Workers;
-use crate::invariants::{NodeCell, Watcher};
+use crate::invariants::{InvariantChecker, NodeCell};
 use crate::net::{HEALTHY, Link, Net};
 
 /// The data directory of a node on its disk.
@@ -49,7 +49,7 @@ pub const CONVERGE_TIMEOUT: Duration = Duration::from_secs(40);
 struct Running {
     node: Node,
     fault: FaultFs,
-    pace: Arc<SimProcess>,
+    process: Arc<SimProcess>,
     cell: NodeCell,
 }
 
@@ -123,21 +123,21 @@ pub struct Cluster {
     /// The network.
     pub net: Arc<Net>,
     /// The invariant checker that observes all nodes.
-    pub watcher: Arc<Watcher>,
+    pub invariant_checker: Arc<InvariantChecker>,
     /// All machines, whether a node runs there or not.
     pub machines: BTreeMap<NodeId, Machine>,
     /// The seeded random number generator.
     pub rng: Rng,
     /// Configuration of the nodes.
     pub settings: Settings,
-    paces: Arc<Mutex<Endpoints>>,
+    endpoints: Arc<Mutex<Endpoints>>,
 }
 
 /// A node that clients can call.
 #[derive(Clone, Debug)]
 pub struct Endpoint {
     /// The handle that spawns, pauses and terminates the node's tasks.
-    pub pace: Arc<SimProcess>,
+    pub process: Arc<SimProcess>,
     /// The node.
     pub node: Node,
     /// The service layer on top of the node.
@@ -194,11 +194,11 @@ impl Cluster {
         Node::reset_randomness(rng.next_u64());
         let mut cluster = Self {
             net: Net::new(rng.next_u64()),
-            watcher: Watcher::new(settings.compare_every),
+            invariant_checker: InvariantChecker::new(settings.compare_every),
             machines: BTreeMap::new(),
             rng,
             settings,
-            paces: Arc::default(),
+            endpoints: Arc::default(),
         };
         for id in 1..=nodes {
             cluster.add_machine(id);
@@ -227,8 +227,8 @@ impl Cluster {
             self.start(id).await.expect("the disk is empty");
         }
         let members = ids.iter().map(|&id| (id, member(id))).collect();
-        let made = self.node(1).initialize(members).await;
-        made.expect("all nodes are empty");
+        let initialized = self.node(1).initialize(members).await;
+        initialized.expect("all nodes are empty");
     }
 
     /// Returns the node on machine `id`. Panics if it is not running.
@@ -249,14 +249,14 @@ impl Cluster {
     }
 
     /// Returns the handle that pauses and resumes a running node.
-    pub fn pace(&self, id: NodeId) -> Option<Arc<SimProcess>> {
+    pub fn process(&self, id: NodeId) -> Option<Arc<SimProcess>> {
         let running = self.machines.get(&id)?.running.as_ref();
-        running.map(|running| Arc::clone(&running.pace))
+        running.map(|running| Arc::clone(&running.process))
     }
 
     /// The nodes that clients can call.
     pub fn endpoints(&self) -> Arc<Mutex<Endpoints>> {
-        Arc::clone(&self.paces)
+        Arc::clone(&self.endpoints)
     }
 
     /// Returns the ids of the running nodes.
@@ -300,7 +300,7 @@ impl Cluster {
                 timeout: Duration::from_millis(300),
                 ..TransferOptions::default()
             },
-            listener: Some(self.watcher.listener(id, start, Arc::clone(cell))),
+            listener: Some(self.invariant_checker.listener(id, start, Arc::clone(cell))),
             ..NodeOptions::new(id, ROOT)
         }
     }
@@ -308,13 +308,13 @@ impl Cluster {
     /// Rejects a directory whose format version is too new for the machine's build, as that build would.
     fn check_build(&self, id: NodeId) -> Result<()> {
         let disk = self.machines[&id].disk.fork();
-        let (version, home) = (self.net.version(id), Path::new(ROOT).join("HOME"));
-        if version >= formats::NEWEST || !disk.exists(&home)? {
+        let (version, data_dir) = (self.net.version(id), Path::new(ROOT).join("HOME"));
+        if version >= formats::NEWEST || !disk.exists(&data_dir)? {
             return Ok(());
         }
-        let home = DataDir::open(Arc::new(disk), Path::new(ROOT), id, &SeededEntropy::new(id))?;
+        let data_dir = DataDir::open(Arc::new(disk), Path::new(ROOT), id, &SeededEntropy::new(id))?;
         // Builds that predate format versions support the oldest one.
-        match home.format_version() > version.max(formats::OLDEST) {
+        match data_dir.format_version() > version.max(formats::OLDEST) {
             true => Err(Error::InvalidArgument(
                 "HOME: its format is not known to this build".into(),
             )),
@@ -340,10 +340,10 @@ impl Cluster {
         }));
         let clock = SimClock::new(origin, machine.rate_ppm, Arc::clone(&machine.wall));
         let clock = Arc::new(clock);
-        let pace = SimProcess::new(machine.rate_ppm);
+        let process = SimProcess::new(machine.rate_ppm);
         let env = |salt: u64, max: &Arc<AtomicU64>| {
             let exec = Workers::new(seed ^ salt, clock.clone(), Arc::clone(max));
-            pace.spawn(Arc::clone(&exec).work(seed ^ salt));
+            process.spawn(Arc::clone(&exec).work(seed ^ salt));
             Env {
                 fs: Arc::new(fault.clone()),
                 clock: clock.clone(),
@@ -351,20 +351,20 @@ impl Cluster {
                 exec,
             }
         };
-        let world = NodeEnv {
+        let node_env = NodeEnv {
             env: env(1, &machine.work_ms),
             log_env: env(2, &machine.log_ms),
             transport: Arc::new(Link {
                 net: Arc::clone(&self.net),
                 from: id,
                 start,
-                watcher: Arc::clone(&self.watcher),
+                invariant_checker: Arc::clone(&self.invariant_checker),
             }),
         };
         let parts = Parts {
             clock: clock.clone(),
             fs: Arc::new(fault.clone()),
-            exec: Arc::clone(&world.env.exec),
+            exec: Arc::clone(&node_env.env.exec),
             limits: Limits::default(),
             durability: Durability::Sync,
             write_delay: Duration::from_secs(1),
@@ -374,10 +374,10 @@ impl Cluster {
         };
         let cell = NodeCell::default();
         let options = self.options(id, start, &cell);
-        let node = match Node::start_paced(options, world, Arc::clone(&pace)).await {
+        let node = match Node::start_simulated(options, node_env, Arc::clone(&process)).await {
             Ok(node) => node,
             Err(error) => {
-                pace.kill();
+                process.kill();
                 let machine = self.machines.get_mut(&id).expect("a machine");
                 machine.disk = machine.disk.fork();
                 return Err(error);
@@ -387,30 +387,30 @@ impl Cluster {
         self.net.join(id, start, node.clone());
         let core = Core::on_node(Arc::new(node.clone()), parts);
         core.serve_forwarded();
-        let served = Endpoint {
-            pace: Arc::clone(&pace),
+        let endpoint = Endpoint {
+            process: Arc::clone(&process),
             node: node.clone(),
             core,
         };
-        self.paces.lock().insert(id, served);
+        self.endpoints.lock().insert(id, endpoint);
         let running = Running {
             node,
             fault,
-            pace,
+            process,
             cell,
         };
         self.machines.get_mut(&id).expect("a machine").running = Some(running);
         Ok(())
     }
 
-    /// Kills a node. With `power`, the machine also loses power in that crash mode.
-    pub fn kill(&mut self, id: NodeId, power: Option<CrashMode>) {
+    /// Kills a node. With `power_loss`, the machine also loses power in that crash mode.
+    pub fn kill(&mut self, id: NodeId, power_loss: Option<CrashMode>) {
         let seed = self.rng.next_u64();
         let machine = self.machines.get_mut(&id).expect("a machine");
         let Some(running) = machine.running.take() else {
             return;
         };
-        machine.disk = match power {
+        machine.disk = match power_loss {
             Some(mode) => machine.disk.crash(seed, mode),
             None => machine.disk.fork(),
         };
@@ -420,10 +420,10 @@ impl Cluster {
     /// Cuts a killed node's remaining tasks off from disk and network.
     fn end(&self, id: NodeId, running: &Running) {
         running.fault.fail_from(0);
-        running.pace.kill();
+        running.process.kill();
         *running.cell.lock() = None;
         self.net.leave(id);
-        self.paces.lock().remove(&id);
+        self.endpoints.lock().remove(&id);
     }
 
     /// Removes a machine and its disk permanently.
@@ -446,14 +446,14 @@ impl Cluster {
     /// Heals the network, restores disk speed and capacity, clears the fault rules and resumes paused nodes.
     pub fn heal(&self) {
         self.net.unblock_all();
-        self.net.set_weather(HEALTHY);
+        self.net.set_network_faults(HEALTHY);
         for machine in self.machines.values() {
             machine.log_ms.store(1, Ordering::Relaxed);
             machine.work_ms.store(3, Ordering::Relaxed);
             machine.disk.set_capacity(u64::MAX);
             if let Some(running) = &machine.running {
                 running.fault.clear_rules();
-                running.pace.resume();
+                running.process.resume();
             }
         }
     }
@@ -461,8 +461,8 @@ impl Cluster {
     /// Returns the status of every running node that is not paused.
     pub fn statuses(&self) -> Vec<Status> {
         let running = self.machines.values().filter_map(|m| m.running.as_ref());
-        let awake = running.filter(|running| !running.pace.is_paused());
-        awake.map(|running| running.node.status()).collect()
+        let unpaused = running.filter(|running| !running.process.is_paused());
+        unpaused.map(|running| running.node.status()).collect()
     }
 
     /// Returns the leader with the highest term.
@@ -488,7 +488,7 @@ impl Cluster {
     /// Checks the invariants on the status of all nodes.
     pub fn check_invariants(&self) {
         for status in self.statuses() {
-            self.watcher.look(&status);
+            self.invariant_checker.check_status(&status);
         }
     }
 
@@ -503,8 +503,8 @@ impl Cluster {
         }
         let fs: Arc<dyn Fs> = Arc::new(disk.clone());
         let entropy = SeededEntropy::new(id);
-        let home = DataDir::open(Arc::clone(&fs), Path::new(ROOT), id, &entropy);
-        let home = home.map_err(|error| describe("HOME", error.to_string()))?;
+        let data_dir = DataDir::open(Arc::clone(&fs), Path::new(ROOT), id, &entropy);
+        let data_dir = data_dir.map_err(|error| describe("HOME", error.to_string()))?;
         let wall = WallOffset::default();
         let clock = Arc::new(SimClock::new(self.net.origin(), 1_000_000, wall));
         let env = Env {
@@ -513,19 +513,19 @@ impl Cluster {
             entropy: Arc::new(SeededEntropy::new(id)),
             exec: Arc::new(Stepper::new(id, clock)),
         };
-        if env.fs.exists(&home.log_dir()).unwrap_or(false) {
+        if env.fs.exists(&data_dir.log_dir()).unwrap_or(false) {
             let nothing = |_: firn_io::wal::Record<'_>| Ok::<(), firn_io::Error>(());
-            let report = firn_io::wal::reader::verify(&*env.fs, &home.log_dir(), None, nothing);
+            let report = firn_io::wal::reader::verify(&*env.fs, &data_dir.log_dir(), None, nothing);
             let report = report.map_err(|error| describe("log", error.to_string()))?;
             if let Some(problem) = report.problems.first() {
                 return Err(describe("log", problem.to_string()));
             }
         }
         if disk
-            .exists(&home.state_dir().join("CURRENT"))
+            .exists(&data_dir.state_dir().join("CURRENT"))
             .unwrap_or(false)
         {
-            let report = verify_dir(&env, &home.state_dir(), &mut |_| ());
+            let report = verify_dir(&env, &data_dir.state_dir(), &mut |_| ());
             let report = report.map_err(|error| describe("state", error.to_string()))?;
             if let Some(problem) = report.problems.first() {
                 return Err(describe("state", problem.to_string()));
@@ -597,7 +597,7 @@ impl Cluster {
                 let hash = node.content_hash();
                 let hash = hash.map_err(|error| format!("node {id} cannot be read: {error}"))?;
                 if let Some(applied) = node.status().applied {
-                    self.watcher.contents(id, applied.index, hash);
+                    self.invariant_checker.contents(id, applied.index, hash);
                 }
                 hashes.insert(id, hash);
             }
@@ -605,7 +605,7 @@ impl Cluster {
             different.dedup();
             match different[..] {
                 [hash] => return Ok(hash),
-                // A key may have expired between two hashes, so retry. The watcher checks that contents are equal at
+                // A key may have expired between two hashes, so retry. The checker checks that contents are equal at
                 // the same log index.
                 _ if begin.elapsed() <= CONVERGE_TIMEOUT => sleep(Duration::from_millis(10)).await,
                 _ => return Err(format!("the nodes' contents differ at the end: {hashes:?}")),
@@ -640,7 +640,7 @@ impl Cluster {
 }
 
 impl Drop for Cluster {
-    /// Terminates the nodes to break their reference cycles with the network and the watcher, which would leak memory.
+    /// Terminates the nodes to break their reference cycles with the network and the checker, which would leak memory.
     fn drop(&mut self) {
         for (&id, machine) in &self.machines {
             if let Some(running) = &machine.running {

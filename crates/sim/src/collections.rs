@@ -127,16 +127,16 @@ struct CollectionHistory {
 
 impl CollectionHistory {
     fn check_history(mut self) -> Vec<String> {
-        let mut note = |what: &str, epoch: u64, verdict: Verdict| {
+        let mut record_verdict = |what: &str, epoch: u64, verdict: Verdict| {
             if let Verdict::Violation(text) = verdict {
                 self.wrong.push(format!("{what} of epoch {epoch}: {text}"));
             }
         };
         for (epoch, calls) in &self.lists {
-            note("lists", *epoch, check::<Lists>(calls, MAX_STEPS));
+            record_verdict("lists", *epoch, check::<Lists>(calls, MAX_STEPS));
         }
         for (epoch, calls) in &self.scores {
-            note("scores", *epoch, check::<Scores>(calls, MAX_STEPS));
+            record_verdict("scores", *epoch, check::<Scores>(calls, MAX_STEPS));
         }
         self.wrong
     }
@@ -145,7 +145,7 @@ impl CollectionHistory {
 /// State shared by all clients.
 #[derive(Debug, Default)]
 struct Shared {
-    story: Mutex<CollectionHistory>,
+    history: Mutex<CollectionHistory>,
     /// A logical clock that gives each event a unique timestamp.
     ticks: AtomicU64,
     is_over: AtomicBool,
@@ -176,7 +176,7 @@ impl Collectors {
                 shared: Arc::clone(&all.shared),
                 next: number + 1,
                 step: clients,
-                begun: Instant::now(),
+                started: Instant::now(),
             };
             all.tasks.push(tokio::spawn(one.run(number == 0)));
         }
@@ -190,7 +190,7 @@ impl Collectors {
             // The panic hook records panics.
             let _ = task.await;
         }
-        std::mem::take(&mut *self.shared.story.lock()).check_history()
+        std::mem::take(&mut *self.shared.history.lock()).check_history()
     }
 }
 
@@ -201,12 +201,12 @@ struct Client {
     /// The last value used by this client. Each client's values are disjoint from the others'.
     next: Value,
     step: u64,
-    begun: Instant,
+    started: Instant,
 }
 
 /// Creates the hidden namespaces, then raises the format version. Returns whether both succeeded.
-async fn upgrade_cluster(served: &Endpoint) -> bool {
-    let node = &served.node;
+async fn upgrade_cluster(endpoint: &Endpoint) -> bool {
+    let node = &endpoint.node;
     for name in HIDDEN_NAMESPACES {
         if node.propose(Write::create_namespace(name)).await.is_err() {
             return false;
@@ -263,15 +263,15 @@ impl Client {
                 let at = self.rng.index(frontend.len().max(1));
                 frontend.values().nth(at).cloned()
             };
-            let Some(served) = chosen else { continue };
+            let Some(endpoint) = chosen else { continue };
             if !self.shared.is_raised.load(Ordering::Relaxed) {
                 if is_first {
                     let raised = {
-                        let served = served.clone();
-                        served
-                            .pace
+                        let endpoint = endpoint.clone();
+                        endpoint
+                            .process
                             .clone()
-                            .spawn(async move { upgrade_cluster(&served).await })
+                            .spawn(async move { upgrade_cluster(&endpoint).await })
                     };
                     let raised = timeout(Duration::from_secs(4), raised).await;
                     let is_raised = matches!(raised, Ok(Ok(true)));
@@ -279,21 +279,27 @@ impl Client {
                 }
                 continue;
             }
-            if !upgraded.allow(&self.frontend, &served) {
+            if !upgraded.allow(&self.frontend, &endpoint) {
                 continue;
             }
-            let epoch = (self.begun.elapsed().as_millis() / EPOCH.as_millis()) as u64;
+            let epoch = (self.started.elapsed().as_millis() / EPOCH.as_millis()) as u64;
             match self.rng.one_in(2) {
-                true => self.lists(&served, epoch).await,
-                false => self.scores(&served, epoch).await,
+                true => self.lists(&endpoint, epoch).await,
+                false => self.scores(&endpoint, epoch).await,
             }
         }
     }
 
     /// Runs a command and returns its start time, end time and reply.
-    async fn call(&self, served: &Endpoint, words: &[String]) -> (u64, Option<u64>, Option<Reply>) {
+    async fn call(
+        &self,
+        endpoint: &Endpoint,
+        words: &[String],
+    ) -> (u64, Option<u64>, Option<Reply>) {
         let begin = self.shared.tick();
-        let done = served.pace.spawn(run(served.core.clone(), words.to_vec()));
+        let done = endpoint
+            .process
+            .spawn(run(endpoint.core.clone(), words.to_vec()));
         let done = timeout(Duration::from_secs(4), done).await;
         match done {
             Ok(Ok(Some(reply))) => (begin, Some(self.shared.tick()), Some(reply)),
@@ -302,11 +308,11 @@ impl Client {
     }
 
     fn unexpected_reply(&self, words: &[String], reply: &Reply) {
-        let mut story = self.shared.story.lock();
-        story.wrong.push(format!("{words:?} returned {reply:?}"));
+        let mut history = self.shared.history.lock();
+        history.wrong.push(format!("{words:?} returned {reply:?}"));
     }
 
-    async fn lists(&mut self, served: &Endpoint, epoch: u64) {
+    async fn lists(&mut self, endpoint: &Endpoint, epoch: u64) {
         let list = self.rng.index(2);
         let key = |list: usize| format!("list.{epoch}.{list}");
         let what = self.rng.below(8);
@@ -320,7 +326,7 @@ impl Client {
                 .into(),
             _ => ["lrange", &key(list), "0", "-1"].map(String::from).into(),
         };
-        let (begin, end, reply) = self.call(served, &words).await;
+        let (begin, end, reply) = self.call(endpoint, &words).await;
         let known = match (what, &reply) {
             (0..=3, None) => Some(Lists::Push(list, fresh, None)),
             (4 | 5, None) => Some(Lists::Pop(list, None)),
@@ -341,15 +347,15 @@ impl Client {
         match (known, reply) {
             (Some(op), _) => {
                 let call = Call { begin, end, op };
-                let mut story = self.shared.story.lock();
-                story.lists.entry(epoch).or_default().push(call);
+                let mut history = self.shared.history.lock();
+                history.lists.entry(epoch).or_default().push(call);
             }
             (None, Some(reply)) => self.unexpected_reply(&words, &reply),
             (None, None) => {}
         }
     }
 
-    async fn scores(&mut self, served: &Endpoint, epoch: u64) {
+    async fn scores(&mut self, endpoint: &Endpoint, epoch: u64) {
         let key = format!("scores.{epoch}");
         let (member, by) = (self.rng.below(4) as u8, self.rng.between(1, 9) as i64);
         let what = self.rng.below(8);
@@ -360,7 +366,7 @@ impl Client {
                 .map(String::from)
                 .into(),
         };
-        let (begin, end, reply) = self.call(served, &words).await;
+        let (begin, end, reply) = self.call(endpoint, &words).await;
         let known = match (what, &reply) {
             (0..=4, None) => Some(Scores::Add(member, by, None)),
             (5 | 6, None) => Some(Scores::Pop(None)),
@@ -374,8 +380,8 @@ impl Client {
         match (known, reply) {
             (Some(op), _) => {
                 let call = Call { begin, end, op };
-                let mut story = self.shared.story.lock();
-                story.scores.entry(epoch).or_default().push(call);
+                let mut history = self.shared.history.lock();
+                history.scores.entry(epoch).or_default().push(call);
             }
             (None, Some(reply)) => self.unexpected_reply(&words, &reply),
             (None, None) => {}

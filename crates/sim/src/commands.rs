@@ -114,7 +114,9 @@ pub(crate) async fn on_node<F>(
 where
     F: Future<Output: Send + 'static> + Send + 'static,
 {
-    let task = node.pace.spawn(work(node.core.serve(Caller::UNRESTRICTED)));
+    let task = node
+        .process
+        .spawn(work(node.core.serve(Caller::UNRESTRICTED)));
     timeout(CLIENT_TIMEOUT, task).await.ok()?.ok()
 }
 

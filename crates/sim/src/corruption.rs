@@ -40,7 +40,7 @@ pub fn files(disk: &MemFs, target: Target) -> Vec<PathBuf> {
 
 /// Returns the synced position that the log would record after a power loss now. Corruption after it cannot be told
 /// from a torn tail (see `firn_io::wal::reader`). Returns `None` if the log is missing or already corrupt.
-fn stated(disk: &MemFs) -> Option<Lsn> {
+fn recorded_sync_lsn(disk: &MemFs) -> Option<Lsn> {
     let left = disk.crash(0, CrashMode::DropUnsynced);
     let segments = files(&left, Target::Log);
     let dir = segments.first()?.parent()?;
@@ -50,17 +50,17 @@ fn stated(disk: &MemFs) -> Option<Lsn> {
 }
 
 /// Lists the files of one kind, each with the offset up to which corruption must be detected.
-fn within_reach(disk: &MemFs, target: Target) -> Option<Vec<(PathBuf, u64)>> {
+fn detectable_ranges(disk: &MemFs, target: Target) -> Option<Vec<(PathBuf, u64)>> {
     let files = files(disk, target).into_iter();
     if target != Target::Log {
         return Some(files.map(|path| (path, u64::MAX)).collect());
     }
-    let stated = stated(disk)?;
+    let recorded_sync_lsn = recorded_sync_lsn(disk)?;
     let limit = |path: &Path| {
         let number = u64::from_str_radix(path.file_stem()?.to_str()?, 16).ok()?;
-        match number.cmp(&u64::from(stated.segment())) {
+        match number.cmp(&u64::from(recorded_sync_lsn.segment())) {
             Ordering::Less => Some(u64::MAX),
-            Ordering::Equal => Some(u64::from(stated.offset())),
+            Ordering::Equal => Some(u64::from(recorded_sync_lsn.offset())),
             Ordering::Greater => None,
         }
     };
@@ -73,13 +73,13 @@ fn within_reach(disk: &MemFs, target: Target) -> Option<Vec<(PathBuf, u64)>> {
 
 /// Flips a bit or overwrites one page of a file with another. Returns a description, or `None` if there is no such
 /// file.
-pub fn rot(disk: &MemFs, target: Target, rng: &mut Rng) -> Option<String> {
-    let files = within_reach(disk, target)?;
+pub fn flip_random_bit(disk: &MemFs, target: Target, rng: &mut Rng) -> Option<String> {
+    let files = detectable_ranges(disk, target)?;
     let (path, end) = files.get(rng.index(files.len()))?;
     let bytes = disk.read_file(path).ok()?;
     let used = bytes.iter().rposition(|&byte| byte != 0)? as u64 + 1;
     let used = used.min(*end);
-    let shown = path
+    let display_name = path
         .strip_prefix(ROOT)
         .unwrap_or(path)
         .display()
@@ -88,11 +88,11 @@ pub fn rot(disk: &MemFs, target: Target, rng: &mut Rng) -> Option<String> {
     if pages > 1 && rng.one_in(3) {
         let (from, to) = (rng.below(pages - 1), rng.below(pages - 1));
         disk.misdirect(path, from * 4096, to * 4096, 4096).ok()?;
-        return Some(format!("{shown}: copied page {from} over page {to}"));
+        return Some(format!("{display_name}: copied page {from} over page {to}"));
     }
     let at = rng.below(used);
     disk.flip_bit(path, at, rng.below(8) as u8).ok()?;
-    Some(format!("{shown}: flipped a bit at offset {at}"))
+    Some(format!("{display_name}: flipped a bit at offset {at}"))
 }
 
 /// Corrupts the last record of the log so that it looks like a torn tail. Requires that the record is a Raft entry and
@@ -103,11 +103,11 @@ pub fn shorten(disk: &MemFs) -> Option<(PathBuf, u64)> {
     let segments = files(disk, Target::Log);
     let dir = segments.first()?.parent()?;
     let mut last = None;
-    let note = |record: Record<'_>| {
+    let on_record = |record: Record<'_>| {
         last = Some((record.start, record.kind));
         Ok::<(), firn_io::Error>(())
     };
-    let report = scan(disk, dir, None, note).ok()?;
+    let report = scan(disk, dir, None, on_record).ok()?;
     let (start, kind) = last.filter(|(start, _)| *start >= report.stated)?;
     if kind != ENTRY {
         return None;

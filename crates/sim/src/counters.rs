@@ -60,11 +60,11 @@ impl CounterHistory {
             observed.sort_by_key(|observed| observed.number);
             for (at, low) in observed.iter().enumerate() {
                 for high in &observed[at + 1..] {
-                    let is_twice = low.number == high.number && !low.is_read && !high.is_read;
+                    let is_duplicate = low.number == high.number && !low.is_read && !high.is_read;
                     // The counter went back: the larger value was returned before the request for the smaller one
                     // began.
-                    let is_back = low.number < high.number && high.end < low.begin;
-                    if is_twice || is_back {
+                    let went_backwards = low.number < high.number && high.end < low.begin;
+                    if is_duplicate || went_backwards {
                         self.wrong.push(format!("{key}: {low:?} and {high:?}"));
                     }
                 }
@@ -78,7 +78,7 @@ impl CounterHistory {
 /// The running counter clients.
 #[derive(Debug, Default)]
 pub struct Callers {
-    story: Arc<Mutex<CounterHistory>>,
+    shared_history: Arc<Mutex<CounterHistory>>,
     is_over: Arc<AtomicBool>,
     tasks: Vec<JoinHandle<()>>,
 }
@@ -91,7 +91,7 @@ impl Callers {
             let one = Client {
                 rng: Rng::new(seed ^ number),
                 frontend: Arc::clone(frontend),
-                story: Arc::clone(&callers.story),
+                shared_history: Arc::clone(&callers.shared_history),
             };
             let task = tokio::spawn(one.run(Arc::clone(&callers.is_over)));
             callers.tasks.push(task);
@@ -106,14 +106,14 @@ impl Callers {
             // The panic hook records panics.
             let _ = task.await;
         }
-        std::mem::take(&mut *self.story.lock()).check_history()
+        std::mem::take(&mut *self.shared_history.lock()).check_history()
     }
 }
 
 struct Client {
     rng: Rng,
     frontend: Arc<Mutex<Endpoints>>,
-    story: Arc<Mutex<CounterHistory>>,
+    shared_history: Arc<Mutex<CounterHistory>>,
 }
 
 /// Extracts the integers from RESP replies, which are integers or bulk strings. A null counts as 0.
@@ -187,20 +187,22 @@ impl Client {
                 let at = self.rng.index(frontend.len().max(1));
                 frontend.values().nth(at).cloned()
             };
-            let Some(served) = chosen else { continue };
+            let Some(endpoint) = chosen else { continue };
             let what = self.rng.below(6);
             let begin = Instant::now();
-            let core = served.core.clone();
-            let done = served.pace.spawn(async move { act(&core, what).await });
+            let core = endpoint.core.clone();
+            let done = endpoint
+                .process
+                .spawn(async move { run_action(&core, what).await });
             let Ok(Ok(done)) = timeout(Duration::from_secs(4), done).await else {
                 continue;
             };
             let end = Instant::now();
-            let mut story = self.story.lock();
+            let mut shared_history = self.shared_history.lock();
             match done {
                 Ok(observed) => {
                     for (key, number, is_read) in observed {
-                        story.record(
+                        shared_history.record(
                             key,
                             Observation {
                                 number,
@@ -211,22 +213,22 @@ impl Client {
                         );
                     }
                 }
-                Err(wrong) => story.wrong.push(wrong),
+                Err(wrong) => shared_history.wrong.push(wrong),
             }
         }
     }
 }
 
 /// The observed `(counter, value, is_read)` triples, or a description of a violation.
-type Acted = Result<Vec<(&'static str, i64, bool)>, String>;
+type ActionResult = Result<Vec<(&'static str, i64, bool)>, String>;
 
-async fn act(core: &firn_service::Core, what: u64) -> Acted {
+async fn run_action(core: &firn_service::Core, what: u64) -> ActionResult {
     let service = core.serve(Caller::UNRESTRICTED);
     let refused = |stop: CommandError| format!("a user with all permissions was denied: {stop:?}");
     if what == 0 {
         let grants = vec![Grant::parse("write:default/guest.").expect("a permission")];
-        let guest = core.serve(Caller::of("guest", Arc::new(User::default()), grants));
-        let counted = call(&guest, &[&["incr", "count"]]).await;
+        let restricted = core.serve(Caller::of("guest", Arc::new(User::default()), grants));
+        let counted = call(&restricted, &[&["incr", "count"]]).await;
         return match counted {
             Ok(Some(_)) => Err("a guest changed a counter without permission".into()),
             _ => Ok(Vec::new()),
@@ -262,7 +264,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_told_twice_or_backwards_are_found() {
+    fn duplicate_or_decreasing_counter_values_are_detected() {
         let zero = Instant::now();
         let at = |seconds| zero + Duration::from_secs(seconds);
         let observed = |number, begin, is_read| Observation {
@@ -279,10 +281,10 @@ mod tests {
             (observed(6, 3, true), 1),
             (observed(6, 0, true), 0),
         ] {
-            let mut story = CounterHistory::default();
-            story.record("count", observed(7, 0, false));
-            story.record("count", second);
-            assert_eq!(story.check_history().len(), wrong, "{second:?}");
+            let mut shared_history = CounterHistory::default();
+            shared_history.record("count", observed(7, 0, false));
+            shared_history.record("count", second);
+            assert_eq!(shared_history.check_history().len(), wrong, "{second:?}");
         }
     }
 }

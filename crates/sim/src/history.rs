@@ -59,7 +59,7 @@ pub fn decode(bytes: &[u8]) -> Option<Value> {
 
 /// An operation's start and end times, and its log index or key version.
 #[derive(Clone, Copy, Debug)]
-struct Witness {
+struct Observation {
     begin: u64,
     end: u64,
     position: u64,
@@ -103,11 +103,11 @@ pub struct History {
     /// The version with which each value was observed.
     versions: BTreeMap<Value, SeqNo>,
     /// The reads and writes of each key, with the version observed.
-    keys: BTreeMap<Vec<u8>, Vec<Witness>>,
+    keys: BTreeMap<Vec<u8>, Vec<Observation>>,
     /// Acknowledged writes, with their log indexes.
-    written: Vec<Witness>,
+    written: Vec<Observation>,
     /// Reads, with the log indexes of their read barriers.
-    barriers: Vec<Witness>,
+    barriers: Vec<Observation>,
     /// Values whose write was rejected. They must never be observed.
     refused: BTreeSet<Value>,
     /// Request counts.
@@ -168,17 +168,17 @@ impl History {
     /// Records that a key had this version at some time between `begin` and `end`.
     pub fn record_version(&mut self, key: Vec<u8>, begin: u64, end: u64, version: SeqNo) {
         let position = version.0;
-        let witness = Witness {
+        let observation = Observation {
             begin,
             end,
             position,
         };
-        self.keys.entry(key).or_default().push(witness);
+        self.keys.entry(key).or_default().push(observation);
     }
 
     /// Records that a write was acknowledged at log index `position`.
     pub fn record_write(&mut self, begin: u64, end: u64, position: u64) {
-        self.written.push(Witness {
+        self.written.push(Observation {
             begin,
             end,
             position,
@@ -187,7 +187,7 @@ impl History {
 
     /// Records that a read's barrier was at log index `position`.
     pub fn record_barrier(&mut self, begin: u64, end: u64, position: u64) {
-        self.barriers.push(Witness {
+        self.barriers.push(Observation {
             begin,
             end,
             position,
@@ -241,7 +241,7 @@ impl History {
                 self.register(object, begin, end, Register::Read(value));
             }
         }
-        self.check_witnesses();
+        self.check_observations();
         let mut undecided = 0;
         let mut decide =
             |object: Object, verdict: Verdict, violations: &mut Vec<String>| match verdict {
@@ -279,10 +279,10 @@ impl History {
         }
     }
 
-    fn check_witnesses(&mut self) {
+    fn check_observations(&mut self) {
         let mut found = Vec::new();
-        for (key, witnesses) in &self.keys {
-            if let Some((earlier, later)) = out_of_order(witnesses, witnesses) {
+        for (key, observations) in &self.keys {
+            if let Some((earlier, later)) = out_of_order(observations, observations) {
                 let key = String::from_utf8_lossy(key);
                 found.push(format!(
                     "{key} had version {} until {} and version {} from {} on",
@@ -303,23 +303,26 @@ impl History {
 }
 
 /// Finds an operation that ended before another began but has a higher index or version.
-fn out_of_order(earlier: &[Witness], later: &[Witness]) -> Option<(Witness, Witness)> {
+fn out_of_order(
+    earlier: &[Observation],
+    later: &[Observation],
+) -> Option<(Observation, Observation)> {
     let mut ended = earlier.to_vec();
-    ended.sort_unstable_by_key(|witness| witness.end);
-    let mut began = later.to_vec();
-    began.sort_unstable_by_key(|witness| witness.begin);
+    ended.sort_unstable_by_key(|observation| observation.end);
+    let mut by_start = later.to_vec();
+    by_start.sort_unstable_by_key(|observation| observation.begin);
     let mut ended = ended.into_iter().peekable();
-    let mut greatest: Option<Witness> = None;
-    for witness in began {
-        while let Some(done) = ended.next_if(|done| done.end < witness.begin) {
+    let mut greatest: Option<Observation> = None;
+    for observation in by_start {
+        while let Some(done) = ended.next_if(|done| done.end < observation.begin) {
             if greatest.is_none_or(|greatest| greatest.position < done.position) {
                 greatest = Some(done);
             }
         }
         if let Some(greatest) = greatest
-            && greatest.position > witness.position
+            && greatest.position > observation.position
         {
-            return Some((greatest, witness));
+            return Some((greatest, observation));
         }
     }
     None
@@ -330,7 +333,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_what_was_written_or_nothing() {
+    fn read_values_must_have_been_written() {
         for value in 1..2000 {
             let mut bytes = encode(value);
             assert_eq!(decode(&bytes), Some(value));
@@ -346,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_lost_refused_or_made_up_is_found() {
+    fn lost_refused_and_invented_writes_are_detected() {
         let object = Object::Register(0, 0);
         let history = |is_acknowledged: bool| {
             let mut history = History::default();
@@ -370,15 +373,19 @@ mod tests {
     }
 
     #[test]
-    fn places_follow_time() {
-        let witness = |begin, end, position| Witness {
+    fn log_positions_follow_real_time_order() {
+        let observation = |begin, end, position| Observation {
             begin,
             end,
             position,
         };
-        let fine = [witness(1, 4, 10), witness(2, 3, 12), witness(5, 6, 12)];
-        assert!(out_of_order(&fine, &fine).is_none());
-        let bad = [witness(1, 4, 10), witness(5, 6, 9)];
+        let valid = [
+            observation(1, 4, 10),
+            observation(2, 3, 12),
+            observation(5, 6, 12),
+        ];
+        assert!(out_of_order(&valid, &valid).is_none());
+        let bad = [observation(1, 4, 10), observation(5, 6, 9)];
         assert!(out_of_order(&bad, &bad).is_some());
     }
 }

@@ -103,7 +103,7 @@ fn check(calls: &[Call], last: &str) -> Result<(), String> {
     let mut seen: Vec<(&Call, usize, usize)> = Vec::new();
     for call in calls {
         let lengths = call.lengths(last);
-        let lengths = lengths.map_err(|why| format!("{why}: {call:?}"))?;
+        let lengths = lengths.map_err(|reason| format!("{reason}: {call:?}"))?;
         seen.extend(lengths.map(|(before, after)| (call, before, after)));
     }
     for (index, &(call, before, _)) in seen.iter().enumerate() {
@@ -118,9 +118,9 @@ fn check(calls: &[Call], last: &str) -> Result<(), String> {
         }
     }
     let is_sent = |found: &[u8]| {
-        let is_it =
+        let is_match =
             |call: &Call| matches!(&call.op, Op::Append(token) if token.as_bytes() == found);
-        calls.iter().any(is_it)
+        calls.iter().any(is_match)
     };
     match last.as_bytes().chunks(TOKEN_BYTES).all(is_sent) {
         true => Ok(()),
@@ -221,7 +221,7 @@ impl HotKeys {
         let (mut rng, mut replies) = (Rng::new(!self.seed), 0);
         for (key, calls) in history {
             let last = final_read(nodes, &mut rng, command(&["get", &key])).await?;
-            check(&calls, &last.concat()).map_err(|why| format!("{key}: {why}"))?;
+            check(&calls, &last.concat()).map_err(|reason| format!("{key}: {reason}"))?;
             let has_reply = |call: &&Call| matches!(call.outcome, Outcome::Reply(_));
             replies += calls.iter().filter(has_reply).count() as u64;
         }

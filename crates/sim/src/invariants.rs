@@ -23,7 +23,7 @@ struct Seen {
     /// The last index applied by each node incarnation.
     last: BTreeMap<(NodeId, u64), u64>,
     /// Snapshots sent, as `(destination node, last index)`.
-    brought: BTreeSet<(NodeId, u64)>,
+    snapshots_sent: BTreeSet<(NodeId, u64)>,
     /// By log index: the hash of the contents, and the first node that reported it.
     contents: BTreeMap<u64, (u64, NodeId)>,
     leaders: BTreeMap<u64, NodeId>,
@@ -34,7 +34,7 @@ struct Seen {
 
 /// The invariant checker that all nodes report to.
 #[derive(Debug)]
-pub struct Watcher {
+pub struct InvariantChecker {
     seen: Mutex<Seen>,
     /// Number of entries between two comparisons of the contents.
     every: u64,
@@ -43,8 +43,8 @@ pub struct Watcher {
 /// Holds a node incarnation while it is running.
 pub type NodeCell = Arc<Mutex<Option<Node>>>;
 
-impl Watcher {
-    /// Creates a watcher that compares contents after every `every` entries.
+impl InvariantChecker {
+    /// Creates a checker that compares contents after every `every` entries.
     pub fn new(every: u64) -> Arc<Self> {
         Arc::new(Self {
             seen: Mutex::default(),
@@ -69,7 +69,7 @@ impl Watcher {
     /// Records that a snapshot was sent to a node.
     pub fn snapshot_sent(&self, to: NodeId, index: u64) {
         let seen = &mut *self.seen.lock();
-        seen.brought.insert((to, index));
+        seen.snapshots_sent.insert((to, index));
         seen.installed += 1;
     }
 
@@ -91,36 +91,36 @@ impl Watcher {
 
     /// Returns the apply listener for one incarnation of a node.
     pub fn listener(self: &Arc<Self>, id: NodeId, start: u64, node: NodeCell) -> ApplyListener {
-        let watcher = Arc::clone(self);
+        let invariant_checker = Arc::clone(self);
         Arc::new(move |entry: &Entry, outcomes: &[Outcome]| {
-            watcher.applied((id, start), entry, outcomes);
+            invariant_checker.applied((id, start), entry, outcomes);
             let index = entry.id.index;
-            if !index.is_multiple_of(watcher.every) {
+            if !index.is_multiple_of(invariant_checker.every) {
                 return;
             }
             let node = node.lock().clone();
             // Read errors are reported elsewhere.
             if let Some(Ok(hash)) = node.map(|node| node.content_hash()) {
-                watcher.contents(id, index, hash);
+                invariant_checker.contents(id, index, hash);
             }
         })
     }
 
     fn applied(&self, (id, start): (NodeId, u64), entry: &Entry, outcomes: &[Outcome]) {
-        let did = [&entry.to_bytes()[..], format!("{outcomes:?}").as_bytes()].concat();
-        let hash = xxh3_64_seeded(0, &did);
+        let effect = [&entry.to_bytes()[..], format!("{outcomes:?}").as_bytes()].concat();
+        let hash = xxh3_64_seeded(0, &effect);
         let index = entry.id.index;
         let seen = &mut *self.seen.lock();
         let (first, by) = *seen.applied.entry(index).or_insert((hash, id));
         let last = seen.last.insert((id, start), index);
-        let is_brought = index
+        let got_snapshot = index
             .checked_sub(1)
-            .is_some_and(|before| seen.brought.contains(&(id, before)));
+            .is_some_and(|before| seen.snapshots_sent.contains(&(id, before)));
         if first != hash {
             let text = format!("entry {index} had different outcomes on node {by} and node {id}");
             seen.violations.push(text);
         }
-        if last.is_some_and(|last| last + 1 != index) && !is_brought {
+        if last.is_some_and(|last| last + 1 != index) && !got_snapshot {
             let text = format!("node {id} applied entry {index} after {last:?}");
             seen.violations.push(text);
         }
@@ -139,7 +139,7 @@ impl Watcher {
     }
 
     /// Checks the invariants on a node's status.
-    pub fn look(&self, status: &Status) {
+    pub fn check_status(&self, status: &Status) {
         if status.role == Role::Leader {
             let first = {
                 let mut seen = self.seen.lock();

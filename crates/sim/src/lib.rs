@@ -5,7 +5,7 @@
 //!  swarm ── one run per seed: inject faults, heal, check
 //!    ├── cluster ── machines: start, kill, cut the power, pause, verify
 //!    │     ├── net, exec, clock ── a node's simulated environment
-//!    │     └── watcher ── invariants across all nodes
+//!    │     └── checker ── invariants across all nodes
 //!    ├── damage ── corruption of files at rest
 //!    └── client ── key/value workload, recorded in a history and checked by lincheck
 //!          ├── locks ── keys with a TTL, and their checker

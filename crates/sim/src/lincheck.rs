@@ -155,25 +155,25 @@ struct Events {
     next: Vec<usize>,
     previous: Vec<usize>,
     /// For each call: the list positions of its invocation and response.
-    places: Vec<(usize, Option<usize>)>,
+    positions: Vec<(usize, Option<usize>)>,
 }
 
 impl Events {
     /// Builds the list. Position 0 is a sentinel before the first event.
     fn new<O>(calls: &[Call<O>]) -> Self {
-        let mut moments: Vec<(u64, usize, bool)> = Vec::with_capacity(2 * calls.len());
+        let mut timeline: Vec<(u64, usize, bool)> = Vec::with_capacity(2 * calls.len());
         for (number, call) in calls.iter().enumerate() {
-            moments.push((call.begin, number, false));
-            moments.extend(call.end.map(|end| (end, number, true)));
+            timeline.push((call.begin, number, false));
+            timeline.extend(call.end.map(|end| (end, number, true)));
         }
-        moments.sort_unstable();
+        timeline.sort_unstable();
         let mut what = vec![(usize::MAX, false)];
-        let mut places = vec![(0, None); calls.len()];
-        for (_, number, is_end) in moments {
+        let mut positions = vec![(0, None); calls.len()];
+        for (_, number, is_end) in timeline {
             if is_end {
-                places[number].1 = Some(what.len());
+                positions[number].1 = Some(what.len());
             } else {
-                places[number].0 = what.len();
+                positions[number].0 = what.len();
             }
             what.push((number, is_end));
         }
@@ -182,7 +182,7 @@ impl Events {
             next: (1..=count).collect(),
             previous: (0..count).map(|at| at.saturating_sub(1)).collect(),
             what,
-            places,
+            positions,
         }
     }
 
@@ -203,7 +203,7 @@ impl Events {
     }
 
     fn take(&mut self, call: usize) {
-        let (begin, end) = self.places[call];
+        let (begin, end) = self.positions[call];
         self.unlink(begin);
         if let Some(end) = end {
             self.unlink(end);
@@ -211,7 +211,7 @@ impl Events {
     }
 
     fn put_back(&mut self, call: usize) {
-        let (begin, end) = self.places[call];
+        let (begin, end) = self.positions[call];
         if let Some(end) = end {
             self.relink(end);
         }
@@ -253,7 +253,7 @@ pub fn check<M: Model>(calls: &[Call<M::Op>], max_steps: u64) -> Verdict {
             taken[last / 64] &= !(1 << (last % 64));
             events.put_back(last);
             left += usize::from(calls[last].end.is_some());
-            at = events.next[events.places[last].0];
+            at = events.next[events.positions[last].0];
             continue;
         }
         let next = M::step(&state, &calls[call].op);
@@ -425,12 +425,12 @@ mod tests {
     fn timed<O: Clone + Debug>(
         ops: impl Strategy<Value = Vec<(O, bool)>>,
     ) -> impl Strategy<Value = Vec<Call<O>>> {
-        let with_moments = ops.prop_flat_map(|ops| {
-            let moments: Vec<u64> = (1..=2 * ops.len() as u64).collect();
-            (Just(ops), Just(moments).prop_shuffle())
+        let with_times = ops.prop_flat_map(|ops| {
+            let timeline: Vec<u64> = (1..=2 * ops.len() as u64).collect();
+            (Just(ops), Just(timeline).prop_shuffle())
         });
-        with_moments.prop_map(|(ops, moments)| {
-            let pairs = ops.into_iter().zip(moments.chunks(2));
+        with_times.prop_map(|(ops, timeline)| {
+            let pairs = ops.into_iter().zip(timeline.chunks(2));
             pairs
                 .map(|((op, is_known), pair)| Call {
                     begin: pair[0].min(pair[1]),
@@ -477,14 +477,14 @@ mod tests {
         ];
         vec(op, 1..8).prop_map(|ops| {
             let mut next = 0;
-            let made = ops.into_iter().map(|(read, is_known)| match read {
+            let generated = ops.into_iter().map(|(read, is_known)| match read {
                 Some(value) => (Register::Read(value), true),
                 None => {
                     next += 1;
                     (Register::Write(next), is_known)
                 }
             });
-            made.collect()
+            generated.collect()
         })
     }
 
@@ -537,7 +537,7 @@ mod tests {
     }
 
     #[test]
-    fn a_search_that_is_too_long_is_no_pass() {
+    fn an_exhausted_search_is_undecided() {
         // Many concurrent writes, and a read of a value that none of them wrote.
         let mut calls: Vec<_> = (1..=20)
             .map(|n| call(n, 100 + n, Register::Write(n)))

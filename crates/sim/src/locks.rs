@@ -43,7 +43,7 @@ pub const BOUNDS: Tolerance = Tolerance {
 
 /// A successful acquisition of a lock.
 #[derive(Clone, Copy, Debug)]
-struct Taken {
+struct Acquisition {
     begin: Instant,
     end: Instant,
     ttl: Duration,
@@ -53,7 +53,7 @@ struct Taken {
 #[derive(Debug, Default)]
 struct Lock {
     /// Acquisitions by key version.
-    taken: BTreeMap<u64, Taken>,
+    taken: BTreeMap<u64, Acquisition>,
     /// Requests that found the lock held: its version and the request's start time.
     seen: Vec<(u64, Instant)>,
     /// Start and end times of reads that found the lock free.
@@ -72,7 +72,7 @@ impl LockHistory {
         let mut wrong = Vec::new();
         for (name, lock) in &self.locks {
             let holders = lock.taken.values().zip(lock.taken.values().skip(1));
-            let least = |taken: &Taken| taken.ttl.mul_f64(1.0 - bounds.fraction);
+            let least = |taken: &Acquisition| taken.ttl.mul_f64(1.0 - bounds.fraction);
             for (first, second) in holders {
                 // An upper bound for the time between the two acquisitions.
                 let between = second.end - first.begin;
@@ -117,7 +117,7 @@ impl LockHistory {
 #[derive(Debug)]
 pub struct Lockers {
     frontend: Arc<Mutex<Endpoints>>,
-    story: Arc<Mutex<LockHistory>>,
+    shared_history: Arc<Mutex<LockHistory>>,
     is_over: Arc<AtomicBool>,
     tasks: Vec<JoinHandle<()>>,
 }
@@ -125,19 +125,19 @@ pub struct Lockers {
 impl Lockers {
     /// Starts `clients` clients that send requests to random running nodes.
     pub fn start(frontend: Arc<Mutex<Endpoints>>, seed: u64, clients: u64) -> Self {
-        let (story, is_over) = (Arc::default(), Arc::new(AtomicBool::new(false)));
+        let (shared_history, is_over) = (Arc::default(), Arc::new(AtomicBool::new(false)));
         let client = |number| {
             let locker = Locker {
                 rng: Rng::new(seed ^ number),
                 frontend: Arc::clone(&frontend),
-                story: Arc::clone(&story),
+                shared_history: Arc::clone(&shared_history),
             };
             tokio::spawn(locker.run(Arc::clone(&is_over)))
         };
         let tasks = (0..clients).map(client).collect();
         Self {
             frontend,
-            story,
+            shared_history,
             is_over,
             tasks,
         }
@@ -147,14 +147,14 @@ impl Lockers {
     /// contents are compared at different log indexes.
     pub async fn stop(&mut self) -> Vec<String> {
         self.is_over.store(true, Ordering::Relaxed);
-        let has_worked = !self.tasks.is_empty();
+        let has_run = !self.tasks.is_empty();
         for task in self.tasks.drain(..) {
             // The panic hook records panics.
             let _ = task.await;
         }
-        for at in 0..if has_worked { 40 } else { 0 } {
+        for at in 0..if has_run { 40 } else { 0 } {
             let nodes: Vec<_> = self.frontend.lock().values().cloned().collect();
-            let Some(Endpoint { pace, node, .. }) = nodes.get(at % nodes.len().max(1)).cloned()
+            let Some(Endpoint { process, node, .. }) = nodes.get(at % nodes.len().max(1)).cloned()
             else {
                 break;
             };
@@ -162,19 +162,19 @@ impl Lockers {
             let deleted = batch.delete_range(NamespaceId(0), b"lock.", b"lock/");
             deleted.expect("the write is valid");
             let write = Write::batch(&mut batch);
-            let done = pace.spawn(async move { node.propose(write).await });
+            let done = process.spawn(async move { node.propose(write).await });
             if let Ok(Ok(Ok(_))) = timeout(Duration::from_secs(3), done).await {
                 break;
             }
         }
-        std::mem::take(&mut *self.story.lock()).check(BOUNDS)
+        std::mem::take(&mut *self.shared_history.lock()).check(BOUNDS)
     }
 }
 
 struct Locker {
     rng: Rng,
     frontend: Arc<Mutex<Endpoints>>,
-    story: Arc<Mutex<LockHistory>>,
+    shared_history: Arc<Mutex<LockHistory>>,
 }
 
 /// The key of a lock.
@@ -186,9 +186,9 @@ fn key(name: u8) -> Vec<u8> {
 pub fn acquire(node: &Node, name: u8, ttl: Duration) -> Write {
     let (ns, key, ms) = (NamespaceId(0), key(name), ttl.as_millis() as u64);
     let mut batch = WriteBatch::new();
-    let moment = node.time_ms().saturating_add(ms);
+    let expires_at_ms = node.time_ms().saturating_add(ms);
     batch
-        .put_living(ns, &key, b"held", (ms, moment))
+        .put_living(ns, &key, b"held", (ms, expires_at_ms))
         .expect("small");
     batch.require(ns, &key, Condition::Absent).expect("small");
     Write::batch(&mut batch)
@@ -212,16 +212,16 @@ impl Locker {
                 let at = self.rng.index(frontend.len().max(1));
                 frontend.values().nth(at).cloned()
             };
-            let Some(Endpoint { pace, node, .. }) = chosen else {
+            let Some(Endpoint { process, node, .. }) = chosen else {
                 continue;
             };
             let name = self.rng.below(3) as u8;
             let ttl = Duration::from_millis(self.rng.between(2000, 5000));
-            let is_look = self.rng.one_in(3);
+            let is_read = self.rng.one_in(3);
             let begin = Instant::now();
             // The outcome, if known: the lock's version, and whether this request acquired it.
-            let reported = pace.spawn(async move {
-                if is_look {
+            let reported = process.spawn(async move {
+                if is_read {
                     return Ok(Some((read_lock(node, name).await?, false)));
                 }
                 let written = node.propose(acquire(&node, name, ttl)).await?;
@@ -236,11 +236,11 @@ impl Locker {
                 continue;
             };
             let end = Instant::now();
-            let mut story = self.story.lock();
-            let lock = story.locks.entry(name).or_default();
+            let mut shared_history = self.shared_history.lock();
+            let lock = shared_history.locks.entry(name).or_default();
             match version {
                 Some(version) if is_taken => {
-                    lock.taken.insert(version, Taken { begin, end, ttl });
+                    lock.taken.insert(version, Acquisition { begin, end, ttl });
                 }
                 Some(version) => lock.seen.push((version, begin)),
                 None => lock.free.push((begin, end)),
@@ -254,16 +254,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lock_that_is_given_away_or_stays_is_found() {
+    fn early_and_late_lock_expiry_is_detected() {
         let zero = Instant::now();
         let at = |seconds| zero + Duration::from_secs(seconds);
         let ttl = Duration::from_secs(10);
-        let taken = |begin: u64| Taken {
+        let taken = |begin: u64| Acquisition {
             begin: at(begin),
             end: at(begin + 1),
             ttl,
         };
-        let judge = |lock: Lock| {
+        let count_violations = |lock: Lock| {
             let locks = [(1, lock)].into();
             LockHistory { locks }.check(BOUNDS).len()
         };
@@ -273,23 +273,23 @@ mod tests {
                 taken: [(1, taken(100)), (2, taken(second))].into(),
                 ..Lock::default()
             };
-            assert_eq!(judge(lock), wrong, "{second}");
+            assert_eq!(count_violations(lock), wrong, "{second}");
         }
-        for (asked, wrong) in [(100, 0), (103, 1), (111, 0)] {
+        for (read_at, wrong) in [(100, 0), (103, 1), (111, 0)] {
             let lock = Lock {
                 taken: first(),
-                free: vec![(at(asked), at(asked))],
+                free: vec![(at(read_at), at(read_at))],
                 ..Lock::default()
             };
-            assert_eq!(judge(lock), wrong, "{asked}");
+            assert_eq!(count_violations(lock), wrong, "{read_at}");
         }
-        for (asked, wrong) in [(101, 0), (115, 0), (130, 1)] {
+        for (read_at, wrong) in [(101, 0), (115, 0), (130, 1)] {
             let lock = Lock {
                 taken: first(),
-                seen: vec![(1, at(asked))],
+                seen: vec![(1, at(read_at))],
                 ..Lock::default()
             };
-            assert_eq!(judge(lock), wrong, "{asked}");
+            assert_eq!(count_violations(lock), wrong, "{read_at}");
         }
     }
 }

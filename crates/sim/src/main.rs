@@ -258,8 +258,8 @@ fn run(args: &Arc<Args>, work: Vec<(u64, u64)>) -> ExitCode {
                     };
                     let plan = args.plan(seed, nodes);
                     let faults: Vec<String> = plan.faults.iter().map(|f| f.name()).collect();
-                    let begun = (args.repro_command(seed, nodes), Instant::now());
-                    running.lock().unwrap().insert(job, begun);
+                    let started = (args.repro_command(seed, nodes), Instant::now());
+                    running.lock().unwrap().insert(job, started);
                     let report = run_plan(plan);
                     running.lock().unwrap().remove(&job);
                     let mut summary = summary.lock().unwrap();
@@ -281,10 +281,10 @@ fn run(args: &Arc<Args>, work: Vec<(u64, u64)>) -> ExitCode {
         .collect();
     while threads.iter().any(|thread| !thread.is_finished()) {
         std::thread::sleep(Duration::from_millis(50));
-        for (again, begun) in running.lock().unwrap().values_mut() {
-            if begun.elapsed() > HANG_THRESHOLD {
-                eprintln!("still running after {HANG_THRESHOLD:?}: {again}");
-                *begun = Instant::now();
+        for (repro, started) in running.lock().unwrap().values_mut() {
+            if started.elapsed() > HANG_THRESHOLD {
+                eprintln!("still running after {HANG_THRESHOLD:?}: {repro}");
+                *started = Instant::now();
             }
         }
     }

@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::invariants::Watcher;
+use crate::invariants::InvariantChecker;
 
 /// Message loss, duplication and delay.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -76,8 +76,8 @@ struct State {
     /// The current addresses of nodes that have moved.
     moved: BTreeMap<NodeId, String>,
     /// Addresses learned outside the membership, as `(observer, node, address)`.
-    learnt: BTreeSet<(NodeId, NodeId, String)>,
-    weather: NetworkFaults,
+    discovered: BTreeSet<(NodeId, NodeId, String)>,
+    network_faults: NetworkFaults,
     /// The arrival time of the last message per link and class, used to keep messages in order.
     last: BTreeMap<(NodeId, NodeId, Class), Instant>,
     /// A running hash of every message and its arrival time.
@@ -121,8 +121,8 @@ impl Net {
             min_version: BTreeMap::new(),
             negotiated: BTreeMap::new(),
             moved: BTreeMap::new(),
-            learnt: BTreeSet::new(),
-            weather: HEALTHY,
+            discovered: BTreeSet::new(),
+            network_faults: HEALTHY,
             last: BTreeMap::new(),
             trace: 0,
             delivered: 0,
@@ -192,9 +192,12 @@ impl Net {
         self.0.lock().moved.insert(id, address.to_owned());
     }
 
-    /// Tells node `who` that node `id` may be at `address`.
-    pub fn tell(&self, who: NodeId, id: NodeId, address: &str) {
-        self.0.lock().learnt.insert((who, id, address.to_owned()));
+    /// Tells node `observer` that node `id` may be at `address`.
+    pub fn announce_address(&self, observer: NodeId, id: NodeId, address: &str) {
+        self.0
+            .lock()
+            .discovered
+            .insert((observer, id, address.to_owned()));
     }
 
     /// Whether a node is at this address.
@@ -205,12 +208,12 @@ impl Net {
     }
 
     /// Whether `from` can reach `to`, at the given address or at one that it has learned.
-    fn finds(&self, from: NodeId, to: &Peer) -> bool {
+    fn can_reach(&self, from: NodeId, to: &Peer) -> bool {
         let state = self.0.lock();
         let Some(address) = state.moved.get(&to.id) else {
             return true;
         };
-        *address == to.address || state.learnt.contains(&(from, to.id, address.clone()))
+        *address == to.address || state.discovered.contains(&(from, to.id, address.clone()))
     }
 
     /// Which version of the protocol the build of a node speaks.
@@ -219,7 +222,7 @@ impl Net {
     }
 
     /// Whether a node's build supports this request.
-    fn knows(&self, id: NodeId, request: &Bytes) -> bool {
+    fn supports(&self, id: NodeId, request: &Bytes) -> bool {
         let version = self.version(id);
         version >= formats::NEWEST
             || Request::decode(request).map_or(true, |r| version >= since(&r))
@@ -236,8 +239,8 @@ impl Net {
     }
 
     /// Sets message loss, duplication and delay.
-    pub fn set_weather(&self, weather: NetworkFaults) {
-        self.0.lock().weather = weather;
+    pub fn set_network_faults(&self, network_faults: NetworkFaults) {
+        self.0.lock().network_faults = network_faults;
     }
 
     /// Mixes an event into the trace hash.
@@ -250,17 +253,17 @@ impl Net {
     /// Returns the arrival times of a message and its duplicate, in order. Empty if the message is lost.
     fn send(&self, from: NodeId, to: NodeId, (class, bytes): (Class, &Bytes)) -> Vec<Instant> {
         let state = &mut *self.0.lock();
-        let weather = state.weather;
+        let network_faults = state.network_faults;
         let mut arrivals = Vec::new();
-        if !state.rng.chance(weather.loss) {
-            let delay = state.rng.between(0, weather.max_delay_ms * 1000);
+        if !state.rng.chance(network_faults.loss) {
+            let delay = state.rng.between(0, network_faults.max_delay_ms * 1000);
             let last = state.last.entry((from, to, class));
             let last = last.or_insert_with(Instant::now);
             *last = (*last).max(Instant::now() + Duration::from_micros(delay));
             arrivals.push(*last);
         }
-        if weather.repeat > 0.0
-            && state.rng.chance(weather.repeat)
+        if network_faults.repeat > 0.0
+            && state.rng.chance(network_faults.repeat)
             // Never duplicate forwarded requests: a real connection delivers them once, and only a sender that knows
             // their outcome resends them.
             && !matches!(
@@ -269,7 +272,7 @@ impl Net {
             )
         {
             let first = arrivals.first().copied().unwrap_or_else(Instant::now);
-            let later = state.rng.between(0, weather.repeat_ms * 1000);
+            let later = state.rng.between(0, network_faults.repeat_ms * 1000);
             arrivals.push(first + Duration::from_micros(later));
         }
         arrivals
@@ -324,7 +327,7 @@ pub struct Link {
     /// The incarnation number of the node.
     pub start: u64,
     /// The invariant checker, which is notified of snapshots.
-    pub watcher: Arc<Watcher>,
+    pub invariant_checker: Arc<InvariantChecker>,
 }
 
 /// Delivers one request and its response.
@@ -333,8 +336,8 @@ async fn deliver(
     (from, start): (NodeId, u64),
     (to, class): (NodeId, Class),
     (arrives, request): (Instant, Bytes),
-    tell: Option<oneshot::Sender<Bytes>>,
-    watcher: Arc<Watcher>,
+    reply_sender: Option<oneshot::Sender<Bytes>>,
+    invariant_checker: Arc<InvariantChecker>,
 ) {
     let version = net.version(to);
     sleep_until(arrives).await;
@@ -353,10 +356,10 @@ async fn deliver(
     }
     if let Some(entry) = unsupported_entry(&request, version) {
         let text = format!("node {to} was sent entry {entry}, which its build does not support");
-        watcher.violation(text);
+        invariant_checker.violation(text);
     }
     net.record_message(&request, from, to);
-    let answer = if net.knows(to, &request) {
+    let answer = if net.supports(to, &request) {
         node.handle(request).await
     } else {
         let refusal = Refusal::Malformed("the request is not supported by this build".into());
@@ -368,11 +371,11 @@ async fn deliver(
     };
     sleep_until(arrives).await;
     if net.reach(to, from).is_some_and(|(now, _)| now == start)
-        && let Some(tell) = tell
+        && let Some(reply_sender) = reply_sender
     {
         net.record_message(&answer, to, from);
         // The caller may have timed out.
-        let _ = tell.send(answer);
+        let _ = reply_sender.send(answer);
     }
 }
 
@@ -388,27 +391,29 @@ impl Transport for Link {
             (class, Request::decode(&request))
             && let Some(last) = last
         {
-            self.watcher.snapshot_sent(to.id, last.index);
+            self.invariant_checker.snapshot_sent(to.id, last.index);
         }
-        if !self.net.knows(self.from, &request) {
+        if !self.net.supports(self.from, &request) {
             let never =
                 TransportError::Unreachable("this build does not support the request type".into());
             return Box::pin(std::future::ready(Err(never)));
         }
-        if !self.net.finds(self.from, to) {
-            let nobody = format!("no node is listening at {}", to.address);
-            return Box::pin(std::future::ready(Err(TransportError::Unreachable(nobody))));
+        if !self.net.can_reach(self.from, to) {
+            let no_listener = format!("no node is listening at {}", to.address);
+            return Box::pin(std::future::ready(Err(TransportError::Unreachable(
+                no_listener,
+            ))));
         }
-        let (tell, outcome) = oneshot::channel();
-        let mut tell = Some(tell);
+        let (reply_sender, outcome) = oneshot::channel();
+        let mut reply_sender = Some(reply_sender);
         for arrives in self.net.send(self.from, to.id, (class, &request)) {
             tokio::spawn(deliver(
                 Arc::clone(&self.net),
                 (self.from, self.start),
                 (to.id, class),
                 (arrives, request.clone()),
-                tell.take(),
-                Arc::clone(&self.watcher),
+                reply_sender.take(),
+                Arc::clone(&self.invariant_checker),
             ));
         }
         Box::pin(async move {
@@ -434,7 +439,7 @@ impl Transport for Link {
     }
 
     fn add_address(&self, node: NodeId, address: &str) {
-        self.net.tell(self.from, node, address);
+        self.net.announce_address(self.from, node, address);
     }
 
     fn probe(&self, at: &Peer) -> BoxFuture<'static, Result<(), TransportError>> {

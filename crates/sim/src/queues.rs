@@ -218,7 +218,7 @@ impl Queues {
                 remaining.extend(final_read(nodes, &mut rng, read).await?);
             }
             let checked = history.check(&remaining);
-            checked.map_err(|why| format!("queues of epoch {epoch}: {why}"))?;
+            checked.map_err(|reason| format!("queues of epoch {epoch}: {reason}"))?;
             popped += history.popped.len() as u64;
         }
         Ok(popped)

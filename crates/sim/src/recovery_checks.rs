@@ -13,11 +13,11 @@ use crate::corruption;
 /// Time limit for each recovery step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(6);
 /// Maximum number of writes used to fill the disks.
-const FILLING: u32 = 1200;
-/// Free space left on each disk, plus a random amount of up to `MORE`. It exceeds what is written between two
-/// free-space checks.
-const ROOM: u64 = 512 << 10;
-const MORE: u64 = 64 << 10;
+const FILL_WRITES: u32 = 1200;
+/// Free space left on each disk, plus a random amount of up to `FREE_BYTES_JITTER`. It exceeds what is written between
+/// two free-space checks.
+const FREE_BYTES: u64 = 512 << 10;
+const FREE_BYTES_JITTER: u64 = 64 << 10;
 
 /// Retries a write until it succeeds or is rejected with `DiskFull`. Fails if neither happens in time.
 async fn write(
@@ -62,12 +62,12 @@ pub async fn shorten_a_log(cluster: &mut Cluster, rng: &mut Rng) -> Result<bool,
             Err(_) => return Err("writes still fail after all faults were removed".into()),
         }
     };
-    let has_it = |cluster: &Cluster, id| {
+    let has_caught_up = |cluster: &Cluster, id| {
         let applied = cluster.node(id).status().applied;
         applied.is_some_and(|applied| applied.index >= written.id.index)
     };
     let begin = Instant::now();
-    while !has_it(cluster, follower) {
+    while !has_caught_up(cluster, follower) {
         if begin.elapsed() > STEP_TIMEOUT {
             return Err(format!(
                 "node {follower} did not catch up before its log was truncated"
@@ -94,7 +94,7 @@ pub async fn shorten_a_log(cluster: &mut Cluster, rng: &mut Rng) -> Result<bool,
         }
     }
     let begin = Instant::now();
-    while !has_it(cluster, follower) {
+    while !has_caught_up(cluster, follower) {
         let status = cluster.node(leader).status();
         if (status.role, status.term) != (Role::Leader, term) {
             // A new leader probes the logs of all followers again.
@@ -118,10 +118,10 @@ pub async fn shorten_a_log(cluster: &mut Cluster, rng: &mut Rng) -> Result<bool,
 pub async fn fill_all_disks(cluster: &mut Cluster, rng: &mut Rng) -> Result<(), String> {
     for machine in cluster.machines.values() {
         let disk = &machine.disk;
-        disk.set_capacity(disk.used_bytes() + ROOM + rng.below(MORE));
+        disk.set_capacity(disk.used_bytes() + FREE_BYTES + rng.below(FREE_BYTES_JITTER));
     }
     let mut is_refused = false;
-    for number in 0..FILLING {
+    for number in 0..FILL_WRITES {
         let mut value = vec![0; 2000];
         rng.fill_bytes(&mut value);
         let key = format!("full{number:05}");

@@ -160,8 +160,8 @@ impl Plan {
     pub fn new(seed: u64, nodes: u64) -> Self {
         let rng = &mut Rng::new(seed ^ 0x5eed);
         // A run with fewer fault kinds explores each more deeply.
-        let share = [0.15, 0.3, 0.5][rng.index(3)];
-        let chosen = Fault::ALL.into_iter().filter(|_| rng.chance(share));
+        let probability = [0.15, 0.3, 0.5][rng.index(3)];
+        let chosen = Fault::ALL.into_iter().filter(|_| rng.chance(probability));
         let mut faults: BTreeSet<Fault> = chosen.collect();
         if faults.contains(&Fault::Builds) {
             // Builds before format version 2 do not report their free disk space.
@@ -185,7 +185,7 @@ impl Plan {
             ..Settings::default()
         };
         // Builds before format version 2 compute expiry times from the leader's wall clock.
-        let follows_walls = [Fault::Builds, Fault::WallJump]
+        let depends_on_wall_clocks = [Fault::Builds, Fault::WallJump]
             .iter()
             .all(|fault| faults.contains(fault));
         let mut load = LoadSettings {
@@ -196,7 +196,7 @@ impl Plan {
             maps: rng.between(0, 2),
             reads_in_ten: rng.between(2, 6),
             leases_in_ten: [0, rng.between(2, 10)][usize::from(faults.contains(&Fault::Leases))],
-            lockers: [0, if follows_walls { 0 } else { 3 }][rng.index(2)],
+            lockers: [0, if depends_on_wall_clocks { 0 } else { 3 }][rng.index(2)],
             // Uses a separate generator, so that the other parameters of existing seeds do not change.
             callers: [0, 3][Rng::new(seed ^ 0xca11).index(2)],
             // Collection clients raise the format version, which the operator who swaps builds would not know about.
@@ -262,13 +262,13 @@ struct Run {
     lost: BTreeSet<NodeId>,
     /// The lost machines that were wiped and never restart.
     wiped: BTreeSet<NodeId>,
-    goals: VecDeque<PendingChange>,
+    pending_changes: VecDeque<PendingChange>,
     step: Option<Step>,
     next_id: NodeId,
     /// When each paused node resumes.
     paused: BTreeMap<NodeId, Instant>,
     /// The operation number at which each dying node's disk starts to fail.
-    dying: BTreeMap<NodeId, u64>,
+    crash_at_op: BTreeMap<NodeId, u64>,
     /// When each full disk gets its space back.
     full: BTreeMap<NodeId, Instant>,
     /// The machine whose wall clock has jumped. Only one may be wrong, or the cluster could not tell the right time.
@@ -300,11 +300,11 @@ pub async fn run(plan: Plan) -> Report {
         cluster,
         lost: BTreeSet::new(),
         wiped: BTreeSet::new(),
-        goals: VecDeque::new(),
+        pending_changes: VecDeque::new(),
         step: None,
         next_id,
         paused: BTreeMap::new(),
-        dying: BTreeMap::new(),
+        crash_at_op: BTreeMap::new(),
         full: BTreeMap::new(),
         wrong_wall: 1,
         builds: Builds::default(),
@@ -314,12 +314,12 @@ pub async fn run(plan: Plan) -> Report {
     let mut load = Load::start(&mut run.cluster, run.plan.load);
     let result = run.phases(&mut load).await;
     if let Err(error) = result {
-        run.cluster.watcher.violation(error);
+        run.cluster.invariant_checker.violation(error);
     }
     let mut history = load.end().await;
     let mut report = Report::default();
     // Skip the history check if the run has already failed.
-    if run.cluster.watcher.violations().is_empty()
+    if run.cluster.invariant_checker.violations().is_empty()
         && let Some(leader) = run.cluster.leader()
     {
         let db = run.cluster.node(leader).db();
@@ -331,16 +331,16 @@ pub async fn run(plan: Plan) -> Report {
         });
         report.undecided = undecided;
         for violation in violations {
-            run.cluster.watcher.violation(violation);
+            run.cluster.invariant_checker.violation(violation);
         }
     }
-    report.violations = run.cluster.watcher.violations();
+    report.violations = run.cluster.invariant_checker.violations();
     report.trace = run.cluster.net.trace();
     report.counts = history.counts;
     report.happened = run.happened;
-    report.snapshots = run.cluster.watcher.snapshots();
-    report.compared = run.cluster.watcher.compared();
-    report.terms = run.cluster.watcher.greatest_term();
+    report.snapshots = run.cluster.invariant_checker.snapshots();
+    report.compared = run.cluster.invariant_checker.compared();
+    report.terms = run.cluster.invariant_checker.greatest_term();
     report.simulated = begin.elapsed();
     report
 }
@@ -356,7 +356,7 @@ impl Run {
     async fn fault_phase(&mut self) -> Result<(), String> {
         let end = Instant::now() + self.plan.length;
         let faults: Vec<Fault> = self.plan.faults.iter().copied().collect();
-        while Instant::now() < end && self.cluster.watcher.violations().is_empty() {
+        while Instant::now() < end && self.cluster.invariant_checker.violations().is_empty() {
             let fault = faults[self.rng.index(faults.len())];
             if self.inject(fault).await? {
                 *self.happened.entry(fault).or_default() += 1;
@@ -405,7 +405,7 @@ impl Run {
         let are_all_lost_known = lost.iter().all(|id| voters.contains(id));
         self.step.is_none()
             && self
-                .goals
+                .pending_changes
                 .iter()
                 .all(|pending_change| pending_change.is_loss)
             && are_all_lost_known
@@ -415,7 +415,7 @@ impl Run {
     /// Marks a machine as lost and schedules its replacement.
     fn lose(&mut self, id: NodeId) {
         if self.lost.insert(id) {
-            self.goals.push_back(PendingChange {
+            self.pending_changes.push_back(PendingChange {
                 add: Some(self.next_id),
                 remove: Some(id),
                 is_loss: true,
@@ -439,10 +439,10 @@ impl Run {
                 };
                 let last = disk.op_count() + self.rng.below(150);
                 // Keep an earlier failure point, so that a disk that has failed does not start working again.
-                let before = self.dying.get(&any);
+                let before = self.crash_at_op.get(&any);
                 let last = before.map_or(last, |&before| before.min(last));
                 disk.fail_from(last);
-                self.dying.insert(any, last);
+                self.crash_at_op.insert(any, last);
             }
             Fault::Blackout => {
                 if !self.rng.one_in(4) {
@@ -480,11 +480,11 @@ impl Run {
             Fault::Bridge => {
                 let ids = self.ids();
                 let bridge = self.cluster.leader().unwrap_or(any);
-                let far = ids[self.rng.index(ids.len())];
+                let far_node = ids[self.rng.index(ids.len())];
                 for &id in &ids {
-                    if id != bridge && id != far {
-                        self.cluster.net.cut(far, id);
-                        self.cluster.net.cut(id, far);
+                    if id != bridge && id != far_node {
+                        self.cluster.net.cut(far_node, id);
+                        self.cluster.net.cut(id, far_node);
                     }
                 }
             }
@@ -501,8 +501,8 @@ impl Run {
                 });
             }
             Fault::Loss | Fault::Repeat | Fault::Delay => {
-                let weather = self.weather();
-                self.cluster.net.set_weather(weather);
+                let network_faults = self.network_faults();
+                self.cluster.net.set_network_faults(network_faults);
             }
             Fault::SlowLog => {
                 let slow = match self.rng.one_in(5) {
@@ -517,7 +517,7 @@ impl Run {
                 let machine = &self.cluster.machines[&any];
                 machine.work_ms.store(slow, Ordering::Relaxed);
             }
-            Fault::Rot => return Ok(self.rot(any)),
+            Fault::Rot => return Ok(self.flip_random_bit(any)),
             Fault::ReadError | Fault::SyncError | Fault::WriteError => {
                 return Ok(self.disk_error(fault, any));
             }
@@ -538,10 +538,10 @@ impl Run {
             Fault::Pause => {
                 let chosen = self.cluster.leader().filter(|_| self.rng.one_in(2));
                 let id = chosen.unwrap_or(any);
-                let Some(pace) = self.cluster.pace(id) else {
+                let Some(process) = self.cluster.process(id) else {
                     return Ok(false);
                 };
-                pace.pause();
+                process.pause();
                 let length = Duration::from_millis(self.rng.between(10, 1500));
                 self.paused.insert(id, Instant::now() + length);
             }
@@ -580,14 +580,14 @@ impl Run {
 
     /// Leaves a disk almost no free space for a while.
     fn fill(&mut self, id: NodeId) {
-        let room = self.rng.below(64 << 10);
+        let free_bytes = self.rng.below(64 << 10);
         let disk = &self.cluster.machines[&id].disk;
-        disk.set_capacity(disk.used_bytes() + room);
+        disk.set_capacity(disk.used_bytes() + free_bytes);
         let until = Duration::from_millis(self.rng.between(50, 2000));
         self.full.insert(id, Instant::now() + until);
     }
 
-    fn weather(&mut self) -> NetworkFaults {
+    fn network_faults(&mut self) -> NetworkFaults {
         let has = |fault| self.plan.faults.contains(&fault);
         let (loss, repeat) = (has(Fault::Loss), has(Fault::Repeat));
         let long = has(Fault::Delay);
@@ -606,22 +606,22 @@ impl Run {
         }
         self.cluster.kill(id, power);
         self.paused.remove(&id);
-        self.dying.remove(&id);
-        let is_whole = !self.lost.contains(&id) && !self.full.contains_key(&id);
-        if is_whole && self.rng.one_in(12) {
+        self.crash_at_op.remove(&id);
+        let is_healthy = !self.lost.contains(&id) && !self.full.contains_key(&id);
+        if is_healthy && self.rng.one_in(12) {
             self.cluster.verify(id)?;
         }
         Ok(())
     }
 
-    fn rot(&mut self, id: NodeId) -> bool {
+    fn flip_random_bit(&mut self, id: NodeId) -> bool {
         if !self.lost.contains(&id) && !self.may_lose(id) {
             return false;
         }
         let targets = [Target::Log, Target::Tables, Target::Names];
         let target = targets[self.rng.index(3)];
         let disk = self.cluster.machines[&id].disk.clone();
-        let is_done = corruption::rot(&disk, target, &mut self.rng).is_some();
+        let is_done = corruption::flip_random_bit(&disk, target, &mut self.rng).is_some();
         if is_done {
             self.lose(id);
         }
@@ -645,7 +645,7 @@ impl Run {
     }
 
     fn change_members(&mut self) -> bool {
-        if !self.goals.is_empty() || !self.lost.is_empty() {
+        if !self.pending_changes.is_empty() || !self.lost.is_empty() {
             return false;
         }
         let Some(leader) = self.cluster.leader() else {
@@ -663,7 +663,7 @@ impl Run {
         }
         let remove = remove.filter(|_| voters.len() > 3 || add.is_some());
         self.next_id += u64::from(add.is_some());
-        self.goals.push_back(PendingChange {
+        self.pending_changes.push_back(PendingChange {
             add,
             remove,
             is_loss: false,
@@ -682,8 +682,8 @@ impl Run {
             .collect();
         for id in due {
             self.paused.remove(&id);
-            if let Some(pace) = self.cluster.pace(id) {
-                pace.resume();
+            if let Some(process) = self.cluster.process(id) {
+                process.resume();
             }
         }
         let due: Vec<NodeId> = self
@@ -698,8 +698,9 @@ impl Run {
                 machine.disk.set_capacity(u64::MAX);
             }
         }
-        let dying: Vec<(NodeId, u64)> = self.dying.iter().map(|(id, at)| (*id, *at)).collect();
-        for (id, at) in dying {
+        let crash_at_op: Vec<(NodeId, u64)> =
+            self.crash_at_op.iter().map(|(id, at)| (*id, *at)).collect();
+        for (id, at) in crash_at_op {
             let count = self
                 .cluster
                 .faults(id)
@@ -713,7 +714,7 @@ impl Run {
             self.cluster.net.unblock_all();
         }
         if self.rng.one_in(6) {
-            self.cluster.net.set_weather(HEALTHY);
+            self.cluster.net.set_network_faults(HEALTHY);
         }
         for id in self.ids() {
             if self.rng.one_in(8) {
@@ -766,20 +767,22 @@ impl Run {
             }
             let result = step.await;
             self.step = None;
-            if let (Ok(Ok(true)), Some(pending_change)) = (result, self.goals.front().copied()) {
-                self.goals.pop_front();
-                if let Some(gone) = pending_change.remove {
-                    self.lost.remove(&gone);
-                    self.wiped.remove(&gone);
-                    self.full.remove(&gone);
-                    self.paused.remove(&gone);
-                    self.dying.remove(&gone);
-                    self.cluster.destroy(gone);
+            if let (Ok(Ok(true)), Some(pending_change)) =
+                (result, self.pending_changes.front().copied())
+            {
+                self.pending_changes.pop_front();
+                if let Some(removed) = pending_change.remove {
+                    self.lost.remove(&removed);
+                    self.wiped.remove(&removed);
+                    self.full.remove(&removed);
+                    self.paused.remove(&removed);
+                    self.crash_at_op.remove(&removed);
+                    self.cluster.destroy(removed);
                 }
             }
             return Ok(());
         }
-        let Some(pending_change) = self.goals.front().copied() else {
+        let Some(pending_change) = self.pending_changes.front().copied() else {
             return Ok(());
         };
         if let Some(new) = pending_change.add
@@ -793,7 +796,7 @@ impl Run {
             self.start(new).await?;
         }
         if let Some(new) = pending_change.add
-            && Builds::is_left_behind(&self.cluster, new)
+            && Builds::is_outdated(&self.cluster, new)
         {
             self.crash(new, None)?;
             self.cluster.net.set_version(new, formats::NEWEST);
@@ -815,27 +818,27 @@ impl Run {
     async fn recovery_phase(&mut self, load: &mut Load) -> Result<(), String> {
         self.paused.clear();
         self.full.clear();
-        let dying: Vec<NodeId> = self.dying.keys().copied().collect();
-        for id in dying {
+        let crash_at_op: Vec<NodeId> = self.crash_at_op.keys().copied().collect();
+        for id in crash_at_op {
             self.crash(id, Some(CrashMode::DropUnsynced))?;
         }
         self.cluster.heal();
-        let mut away = BTreeSet::new();
-        if self.plan.leaves_minority && self.lost.is_empty() && self.goals.is_empty() {
+        let mut unavailable = BTreeSet::new();
+        if self.plan.leaves_minority && self.lost.is_empty() && self.pending_changes.is_empty() {
             let ids = self.ids();
             for _ in 0..(ids.len() - 1) / 2 {
-                away.insert(ids[self.rng.index(ids.len())]);
+                unavailable.insert(ids[self.rng.index(ids.len())]);
             }
             // The bootstrap node may have been partitioned before any other node learned of the cluster. Keep at least
             // one node that knows the membership.
-            let heard = self.cluster.statuses();
-            let mut heard = heard
+            let reachable = self.cluster.statuses();
+            let mut reachable = reachable
                 .iter()
                 .filter(|status| !status.membership.voters.is_empty());
-            if !heard.any(|status| !away.contains(&status.node)) {
-                away.clear();
+            if !reachable.any(|status| !unavailable.contains(&status.node)) {
+                unavailable.clear();
             }
-            for &id in &away {
+            for &id in &unavailable {
                 self.cluster.kill(id, None);
             }
         }
@@ -843,7 +846,7 @@ impl Run {
         loop {
             self.cluster.heal();
             for id in self.ids() {
-                if away.contains(&id) {
+                if unavailable.contains(&id) {
                     continue;
                 }
                 if self.has_failed(id) {
@@ -853,7 +856,7 @@ impl Run {
             }
             self.advance().await?;
             self.cluster.check_invariants();
-            if self.goals.is_empty() && self.step.is_none() {
+            if self.pending_changes.is_empty() && self.step.is_none() {
                 break;
             }
             if begin.elapsed() > Duration::from_secs(30) {
@@ -861,7 +864,7 @@ impl Run {
                 return Err(format!(
                     "the membership change did not finish within 30 s: {:?}, lost {:?}, \
                      {statuses:?}",
-                    self.goals, self.lost
+                    self.pending_changes, self.lost
                 ));
             }
             sleep(Duration::from_millis(20)).await;

@@ -652,7 +652,7 @@ mod tests {
     }
 
     #[test]
-    fn many_operations_have_a_count_of_their_own() {
+    fn large_batches_use_an_extended_count() {
         for count in [1, 254, 255, 256, 1000] {
             let mut batch = WriteBatch::new();
             for i in 0..count {
@@ -695,7 +695,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_are_named_and_leave_the_batch_as_it_was() {
+    fn limit_errors_name_the_limit_and_leave_the_batch_unchanged() {
         let mut batch = WriteBatch::new();
         let long = vec![0; MAX_KEY_BYTES + 1];
         for error in [

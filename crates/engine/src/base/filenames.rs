@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_parse_back() {
+    fn file_names_round_trip() {
         let dir = Path::new("/d");
         let id = FileId(12);
         assert_eq!(sstable_path(dir, id), Path::new("/d/000012.sst"));

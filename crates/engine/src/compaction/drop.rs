@@ -334,7 +334,7 @@ mod tests {
 
         /// The history is cut into what lies below the output, the inputs, and what lies above.
         #[test]
-        fn no_reader_sees_a_difference(
+        fn dropping_entries_changes_no_snapshot_read(
             history in history(60, 15),
             (low, high) in (0u64..62, 0u64..62),
             held in proptest::collection::vec(0u64..62, 0..5),

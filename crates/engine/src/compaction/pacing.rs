@@ -237,12 +237,12 @@ impl Pacer {
     }
 
     fn pressure(&self, load: &Load) -> f64 {
-        let between = |value: f64, knee: f64, limit: f64| (value - knee) / (limit - knee);
+        let fraction_between = |value: f64, knee: f64, limit: f64| (value - knee) / (limit - knee);
         let l0 = load.l0_files as f64 / self.l0_trigger;
         let unit = self.memtable_bytes.max(MIN_DEBT_KNEE / DEBT_KNEE);
         let debt = load.debt_bytes as f64 / unit;
-        between(l0, L0_KNEE, L0_LIMIT)
-            .max(between(debt, DEBT_KNEE, DEBT_LIMIT))
+        fraction_between(l0, L0_KNEE, L0_LIMIT)
+            .max(fraction_between(debt, DEBT_KNEE, DEBT_LIMIT))
             .max(0.0)
     }
 
@@ -274,8 +274,8 @@ impl Pacer {
         if waiting <= WAITING_KNEE {
             return None;
         }
-        let room = (WAITING_LIMIT - waiting).max(0.5);
-        Some((state.flushing.rate()? * 1.5 * room).max(self.memtable_bytes / 2.0))
+        let headroom = (WAITING_LIMIT - waiting).max(0.5);
+        Some((state.flushing.rate()? * 1.5 * headroom).max(self.memtable_bytes / 2.0))
     }
 }
 
@@ -408,7 +408,7 @@ mod tests {
     /// Model: writers go as fast as the pacer allows, up to 400 MB/s. Every 64 MiB adds an L0 file, and compaction
     /// removes one file per second.
     #[test]
-    fn the_rate_settles_at_what_the_background_can_take() {
+    fn the_write_rate_converges_to_background_throughput() {
         let (clock, pacer) = pacer();
         let drained_per_second = MEMTABLE as f64;
         let (mut files, mut filling, mut written_late, mut last_update) = (0.0f64, 0.0, 0.0, 0.0);

@@ -502,11 +502,11 @@ impl<'a, T, B> Picker<'a, T, B> {
             target /= ratio;
         }
         let occupied = (1..LEVELS).find(|&level| !version.levels()[level].is_empty());
-        let over = |garbage: f64| garbage > options.blob_garbage_ratio;
+        let exceeds_ratio = |garbage: f64| garbage > options.blob_garbage_ratio;
         let garbage = version
             .blobs()
             .iter()
-            .filter(|blob| over(blob.garbage_ratio()));
+            .filter(|blob| exceeds_ratio(blob.garbage_ratio()));
         let garbage = garbage.map(|blob| blob.file.meta.id).collect();
         let base = base.min(occupied.unwrap_or(LAST));
         Self {
@@ -734,10 +734,11 @@ impl<'a, T, B> Picker<'a, T, B> {
             let ranges = ranges.saturating_mul(RANGE_TOMBSTONE_WEIGHT);
             meta.tombstone_count.saturating_add(ranges)
         };
-        let settled = |file: &&Arc<LevelFile<T>>| file.meta.max_seqno <= self.oldest_snapshot;
+        let is_visible_to_all =
+            |file: &&Arc<LevelFile<T>>| file.meta.max_seqno <= self.oldest_snapshot;
         let tombstones = |files: &[Arc<LevelFile<T>>]| {
-            let settled = files.iter().filter(settled);
-            settled.map(|f| weigh(&f.meta)).fold(0, u64::saturating_add)
+            let visible = files.iter().filter(is_visible_to_all);
+            visible.map(|f| weigh(&f.meta)).fold(0, u64::saturating_add)
         };
         if tombstones(self.version.files(0)) < MIN_TOMBSTONES {
             return None;
@@ -752,7 +753,7 @@ impl<'a, T, B> Picker<'a, T, B> {
         // A single range tombstone may free a lot of space.
         let covered = upper
             .iter()
-            .filter(settled)
+            .filter(is_visible_to_all)
             .map(|file| file.covered_bytes());
         let covered = covered.fold(0, u64::saturating_add);
         let frees = covered.saturating_mul(2) >= plan.cost_bytes();

@@ -56,7 +56,7 @@ pub fn set_alarm(core: &Arc<Core>) {
         return;
     }
     let weak = Arc::downgrade(core);
-    let look = move || {
+    let on_timer = move || {
         let Some(core) = weak.upgrade() else { return };
         core.overview.end_alarm(at);
         // Ignore errors: without a WAL nothing was written, and the next delete retries.
@@ -64,7 +64,7 @@ pub fn set_alarm(core: &Arc<Core>) {
         schedule(&core);
     };
     let exec = &core.env.exec;
-    exec.submit_after(at - now, Priority::Low, Box::new(look));
+    exec.submit_after(at - now, Priority::Low, Box::new(on_timer));
 }
 
 /// Rotates memtables whose deletes have waited long enough and would free enough space.
@@ -154,8 +154,8 @@ fn frees_enough(tree: &Tree) -> bool {
     freed > MIN_FREED_BYTES.saturating_add(memtable.memory_bytes() as u64)
 }
 
-/// Estimates the file bytes that `tombstones` delete. Fully covered files count only if `with_whole` is set.
-fn covered_bytes(levels: &Levels, tombstones: &RangeTombstones, with_whole: bool) -> u64 {
+/// Estimates the file bytes that `tombstones` delete. Fully covered files count only if `count_covered_files` is set.
+fn covered_bytes(levels: &Levels, tombstones: &RangeTombstones, count_covered_files: bool) -> u64 {
     let mut bytes = 0u64;
     for fragment in tombstones.fragments() {
         let range = KeyRange::of_user(Some(&fragment.start), Some(&fragment.end));
@@ -165,7 +165,8 @@ fn covered_bytes(levels: &Levels, tombstones: &RangeTombstones, with_whole: bool
                 false => level.files(),
             };
             let counts = |file: &&Arc<TableFile>| {
-                range.overlaps_file(&file.meta) && (with_whole || !range.contains_file(&file.meta))
+                range.overlaps_file(&file.meta)
+                    && (count_covered_files || !range.contains_file(&file.meta))
             };
             let files = files.iter().filter(counts);
             let covered = files.map(|file| covered_part(file, &range));
@@ -208,7 +209,7 @@ pub fn learn_expiry(core: &Arc<Core>) {
 
 fn backfill_next(core: &Arc<Core>, mut unknown: VecDeque<(Weak<Tree>, Weak<TableFile>)>) {
     let weak = Arc::downgrade(core);
-    let learn = move || {
+    let backfill_job = move || {
         let Some(core) = weak.upgrade() else { return };
         let Some((tree, file)) = unknown.pop_front() else {
             // Persist the statistics so that the scan is not repeated. On failure the next manifest includes them.
@@ -229,7 +230,7 @@ fn backfill_next(core: &Arc<Core>, mut unknown: VecDeque<(Weak<Tree>, Weak<Table
             backfill_next(&core, unknown);
         }
     };
-    core.env.exec.submit(Priority::Low, Box::new(learn));
+    core.env.exec.submit(Priority::Low, Box::new(backfill_job));
 }
 
 /// Returns a table's expiry statistics, from its properties or by scanning it. Fails if the database closes meanwhile.
@@ -244,7 +245,7 @@ fn expiry_of(core: &Core, file: &TableFile) -> Result<Option<ExpiryHistogram>> {
     let mut expiry = ExpiryHistogram::default();
     let mut entries = table.iter(ReadOptions::sequential(READAHEAD_BYTES));
     entries.seek_to_first()?;
-    let mut turn = 0;
+    let mut entries_read = 0;
     while entries.valid() {
         let (key, value) = (entries.key(), entries.value());
         if let Some(kind) = entries.trailer().kind()
@@ -258,8 +259,8 @@ fn expiry_of(core: &Core, file: &TableFile) -> Result<Option<ExpiryHistogram>> {
             expiry.add(u64::from_le_bytes(*expires_at_ms), bytes);
         }
         entries.next()?;
-        turn += 1;
-        if turn % YIELD_ENTRIES == 0 {
+        entries_read += 1;
+        if entries_read % YIELD_ENTRIES == 0 {
             core.check_open()?;
             give_way();
         }

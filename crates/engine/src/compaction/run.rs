@@ -79,17 +79,17 @@ impl Job {
 /// whether a flush is running.
 pub fn pick(core: &Arc<Core>, flushing: bool) -> Option<Job> {
     let oldest_snapshot = core.snapshots.oldest();
-    let general = core.pick_options();
+    let base_options = core.pick_options();
     let trees = core.trees.load();
     loop {
         let ids = core
             .overview
-            .take_candidates(general.now_ms, oldest_snapshot);
+            .take_candidates(base_options.now_ms, oldest_snapshot);
         if ids.is_empty() {
             return None;
         }
         // If these trees need no compaction, try the next candidates: no other call would examine them.
-        let job = pick_among(core, &trees, ids, &general, oldest_snapshot, flushing);
+        let job = pick_among(core, &trees, ids, &base_options, oldest_snapshot, flushing);
         if job.is_some() {
             return job;
         }
@@ -101,7 +101,7 @@ fn pick_among(
     core: &Core,
     trees: &Trees,
     ids: Vec<NamespaceId>,
-    general: &PickOptions,
+    base_options: &PickOptions,
     oldest_snapshot: SeqNo,
     flushing: bool,
 ) -> Option<Job> {
@@ -116,7 +116,7 @@ fn pick_among(
         let options = PickOptions {
             read_debt: tree.read_debt.bytes(),
             flushing: flushing && !state.immutables.is_empty(),
-            ..*general
+            ..*base_options
         };
         drop(state);
         let Some(plan) = pick::pick(&levels, &options, oldest_snapshot) else {
@@ -166,14 +166,14 @@ pub fn run(core: &Arc<Core>, job: &Job) -> Result<()> {
         return Ok(());
     }
     if plan.kind == PlanKind::Drop {
-        let gone = plan
+        let removed = plan
             .files_with_levels()
             .map(|(level, file)| Op::RemoveFile {
                 namespace: tree.id,
                 level,
                 id: file.meta.id,
             });
-        core.versions.apply(VersionEdit::of(gone.collect()))?;
+        core.versions.apply(VersionEdit::of(removed.collect()))?;
         tree.update(|state| state.levels = core.versions.current(tree.id));
         core.reshaped(tree);
         let entries = |count: fn(&TableFile) -> u64| plan.files().map(|file| count(file)).sum();
@@ -213,7 +213,7 @@ pub fn run(core: &Arc<Core>, job: &Job) -> Result<()> {
             .map(|meta| Op::AddBlob { namespace, meta }),
     );
     let level = plan.output_level;
-    let made: Vec<FileId> = merged.written.tables.iter().map(|meta| meta.id).collect();
+    let created_ids: Vec<FileId> = merged.written.tables.iter().map(|meta| meta.id).collect();
     let tables = merged.written.tables.into_iter();
     ops.extend(tables.map(|meta| Op::AddFile {
         namespace,
@@ -222,15 +222,15 @@ pub fn run(core: &Arc<Core>, job: &Job) -> Result<()> {
     }));
     core.versions.apply(VersionEdit::of(ops))?;
     let levels = core.versions.current(tree.id);
-    let is_made = |file: &&Arc<TableFile>| made.contains(&file.meta.id);
+    let is_created = |file: &&Arc<TableFile>| created_ids.contains(&file.meta.id);
     // Ignore errors in opening the outputs: readers will report them.
-    let _ = core.open_ahead(levels.files(level).iter().filter(is_made));
-    reclaim::know_ranges(core, levels.files(level).iter().filter(is_made));
+    let _ = core.open_ahead(levels.files(level).iter().filter(is_created));
+    reclaim::know_ranges(core, levels.files(level).iter().filter(is_created));
     tree.update(|state| state.levels = core.versions.current(tree.id));
     core.reshaped(tree);
     // Many of the deleted entries that scans skipped are gone now, so spare writers from maintaining those ranges.
     tree.voids.clear();
-    let outputs: Vec<_> = levels.files(level).iter().filter(is_made).collect();
+    let outputs: Vec<_> = levels.files(level).iter().filter(is_created).collect();
     warm(core, tree, plan, &outputs);
 
     let counters = &core.observer.counters;
@@ -411,11 +411,11 @@ fn move_blob(
 /// The blob files whose garbage is over the limit.
 fn blobs_to_collect(core: &Core, levels: &Levels) -> Vec<FileId> {
     let ratio = core.settings.given.blob_garbage_ratio;
-    let over = levels
+    let overlapping = levels
         .blobs()
         .iter()
         .filter(|blob| blob.garbage_ratio() > ratio);
-    over.map(|blob| blob.file.meta.id).collect()
+    overlapping.map(|blob| blob.file.meta.id).collect()
 }
 
 /// Whether older data of a key can exist below the output level.

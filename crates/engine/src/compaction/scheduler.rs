@@ -304,16 +304,16 @@ fn complete_drops(core: &Arc<Core>) -> bool {
         return false;
     };
     let last = core.lock_commit().last_seqno;
-    let leaving = core.leaving.lock().clone();
-    let is_left = |tree: &Arc<Tree>| {
-        let is_left = tree.flushing.load(Ordering::Acquire)
+    let dropping = core.leaving.lock().clone();
+    let is_unfinished = |tree: &Arc<Tree>| {
+        let is_unfinished = tree.flushing.load(Ordering::Acquire)
             || core.versions.drop_namespace(tree.id, last).is_err();
-        if !is_left {
+        if !is_unfinished {
             core.overview.forget_needs(tree, &tree.needs_log_from());
         }
-        is_left
+        is_unfinished
     };
-    let left: Vec<_> = leaving.into_iter().filter(is_left).collect();
+    let left: Vec<_> = dropping.into_iter().filter(is_unfinished).collect();
     let is_done = left.is_empty();
     *core.leaving.lock() = left;
     is_done
@@ -391,14 +391,16 @@ fn try_restore_ballast(core: &Core) -> Result<bool> {
 /// The ballast size in bytes: the configured size, capped at 1% of the disk or the space for a flush, whichever is
 /// larger, and at an eighth of the disk.
 fn ballast_bytes(core: &Core, total: u64) -> u64 {
-    let given = core.settings.given.ballast_bytes;
-    if given == 0 {
+    let configured_bytes = core.settings.given.ballast_bytes;
+    if configured_bytes == 0 {
         return 0;
     }
     // The released space must suffice to log deletes and flush a memtable, or a small disk would stay full.
     let log = core.settings.log_segment_bytes.saturating_mul(2);
     let flush = (core.settings.memtable_bytes as u64 * 5 / 4).saturating_add(log);
-    given.min((total / 100).max(flush)).min(total / 8)
+    configured_bytes
+        .min((total / 100).max(flush))
+        .min(total / 8)
 }
 
 /// Allocates the ballast if it is missing. Errors: there is not enough space.

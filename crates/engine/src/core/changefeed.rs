@@ -480,11 +480,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_a_drop_record_or_not(bytes: Vec<u8>) {
+        fn decoding_arbitrary_drop_records_never_panics(bytes: Vec<u8>) {
             if let Ok(record) = DropRecord::decode(&bytes) {
                 // Varints have several encodings, so compare decoded values, not bytes.
-                let again = record.encode();
-                prop_assert_eq!(DropRecord::decode(&again), Ok(record));
+                let encoded = record.encode();
+                prop_assert_eq!(DropRecord::decode(&encoded), Ok(record));
             }
         }
     }
@@ -507,7 +507,7 @@ mod tests {
         hold(4, 250, 0);
         assert_eq!(keep((0, second), 2 * second), 4);
         hold(0, 250, 0);
-        assert_eq!(keep((0, second), 2 * second), 4, "and no more than that");
+        assert_eq!(keep((0, second), 2 * second), 4, "no extra log is retained");
         hold(7, 250, 150);
         assert_eq!(keep((1000, second), Duration::ZERO), 6);
         feed.hold(None);
@@ -519,10 +519,16 @@ mod tests {
         let feed = Feed::default();
         let seen = feed.epoch();
         feed.advance(Lsn(8));
-        assert!(feed.wait(seen, None), "what came before the wait counts");
+        assert!(
+            feed.wait(seen, None),
+            "a wake-up before the wait is not lost"
+        );
         let seen = feed.epoch();
         feed.advance(Lsn(8));
-        assert!(!feed.wait(seen, Some(Duration::ZERO)), "nothing new");
+        assert!(
+            !feed.wait(seen, Some(Duration::ZERO)),
+            "no wake-up is pending"
+        );
         let (sent, received) = std::sync::mpsc::channel();
         feed.on_wake(1, seen, Box::new(move || sent.send(()).unwrap()));
         assert!(received.try_recv().is_err());

@@ -65,7 +65,7 @@ struct Queue<T> {
 #[derive(Debug)]
 struct GroupSignals<T> {
     /// Tells the owner of the first item to lead.
-    turn: OnceSignal<()>,
+    leader_signal: OnceSignal<()>,
     /// The processed items, in queue order.
     done: OnceSignal<Vec<Mutex<Option<T>>>>,
 }
@@ -92,7 +92,7 @@ struct LeaderGuard<'a, T> {
 impl<T> Default for GroupSignals<T> {
     fn default() -> Self {
         Self {
-            turn: OnceSignal::new(),
+            leader_signal: OnceSignal::new(),
             done: OnceSignal::new(),
         }
     }
@@ -126,10 +126,10 @@ impl<T> Group<T> {
         };
         if slot == 0 {
             if has_leader {
-                round.turn.wait();
+                round.leader_signal.wait();
             }
-            let mut turn = self.begin(&round, clock);
-            work(&mut turn.items);
+            let mut guard = self.begin(&round, clock);
+            work(&mut guard.items);
         }
         round.take(slot)
     }
@@ -176,7 +176,7 @@ impl<T> Drop for LeaderGuard<'_, T> {
             queue.has_leader.then(|| Arc::clone(&queue.round))
         };
         if let Some(next) = next {
-            next.turn.set(());
+            next.leader_signal.set(());
         }
         let items = self.items.drain(..).map(|item| Mutex::new(Some(item)));
         self.round.done.set(items.collect());

@@ -310,7 +310,7 @@ pub struct TableCache {
     ring: Mutex<VecDeque<std::sync::Weak<TableFile>>>,
     /// Whether newly opened tables are memory-mapped.
     are_mapped: AtomicBool,
-    share: FileLimits,
+    file_limits: FileLimits,
     blobs: OpenBlobs,
 }
 
@@ -318,7 +318,7 @@ impl TableCache {
     /// Creates an empty table cache for a process with this limit on open files; `None` for no limit.
     pub fn within(most_open_files: Option<u64>) -> Self {
         Self {
-            share: FileLimits::of(most_open_files),
+            file_limits: FileLimits::of(most_open_files),
             ..Self::default()
         }
     }
@@ -412,7 +412,7 @@ impl Core {
         &self,
         files: impl IntoIterator<Item = &'f Arc<TableFile>>,
     ) -> Result<bool> {
-        let max_tables = MAX_PRELOADED_TABLES.min(self.tables.share.tables / 2);
+        let max_tables = MAX_PRELOADED_TABLES.min(self.tables.file_limits.tables / 2);
         for file in files {
             if self.tables.bytes.load(Ordering::Relaxed) >= self.settings.cache_bytes / 4
                 || self.tables.ring.lock().len() >= max_tables
@@ -446,13 +446,13 @@ impl Core {
     pub fn trim_after_job(&self) {
         const SHARE: u32 = 20;
         let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-        let begun = self.env.clock.monotonic();
-        if micros(begun) < self.trimmed_until_micros.load(Ordering::Relaxed) {
+        let started = self.env.clock.monotonic();
+        if micros(started) < self.trimmed_until_micros.load(Ordering::Relaxed) {
             return;
         }
         self.trim_memory();
         let ended = self.env.clock.monotonic();
-        let until = ended + ended.saturating_sub(begun) * SHARE;
+        let until = ended + ended.saturating_sub(started) * SHARE;
         self.trimmed_until_micros
             .store(micros(until), Ordering::Relaxed);
     }
@@ -472,10 +472,10 @@ impl Core {
             bytes += table.as_ref().map_or(0, |table| table.pinned_bytes());
             table.is_some()
         });
-        let mut chances = 2 * ring.len();
-        let max_tables = self.tables.share.tables;
-        while (bytes > limit || ring.len() > max_tables) && chances > 0 && ring.len() > 1 {
-            chances -= 1;
+        let mut steps_left = 2 * ring.len();
+        let max_tables = self.tables.file_limits.tables;
+        while (bytes > limit || ring.len() > max_tables) && steps_left > 0 && ring.len() > 1 {
+            steps_left -= 1;
             let Some(weak) = ring.pop_front() else { break };
             let Some(file) = weak.upgrade() else { continue };
             let Some(slot) = file.table() else { continue };
@@ -552,12 +552,12 @@ impl Core {
     /// may become due.
     #[inline]
     pub fn note_deletes(&self, tree: &Tree) -> bool {
-        let is_news = tree.note_deletes();
-        if is_news {
+        let is_first_delete = tree.note_deletes();
+        if is_first_delete {
             let now = self.env.clock.monotonic();
             self.overview.note_deletes(tree.id, now);
         }
-        is_news
+        is_first_delete
     }
 
     /// Releases a snapshot's pin. Schedules background work if a compaction was waiting for that.
@@ -574,12 +574,12 @@ impl Core {
             return;
         };
         let weak = Arc::downgrade(self);
-        let look = move || {
+        let schedule_job = move || {
             if let Some(core) = weak.upgrade() {
                 schedule(&core);
             }
         };
-        self.env.exec.submit(Priority::Low, Box::new(look));
+        self.env.exec.submit(Priority::Low, Box::new(schedule_job));
     }
 
     /// The picker options common to all trees. The caller fills in the per-tree fields.
@@ -609,9 +609,9 @@ impl Core {
     /// Subtracts released memtable memory from the total.
     pub fn uncount_memtables(&self, bytes: usize) {
         let order = Ordering::Relaxed;
-        let less = |count: usize| Some(count.saturating_sub(bytes));
+        let subtract = |count: usize| Some(count.saturating_sub(bytes));
         // Cannot fail: the closure always returns `Some`.
-        let _ = self.memtables_bytes.fetch_update(order, order, less);
+        let _ = self.memtables_bytes.fetch_update(order, order, subtract);
     }
 
     /// Recomputes the total memory of all memtables.
@@ -748,7 +748,9 @@ impl Core {
     /// Reports why a damaged SSTable could not be repaired from a peer, unless the reason is unchanged.
     pub fn note_not_refilled(&self, id: FileId, reason: &str) {
         match self.damaged.lock().get_mut(&id) {
-            Some(told) if *told != reason => reason.clone_into(told),
+            Some(reported_reason) if *reported_reason != reason => {
+                reason.clone_into(reported_reason)
+            }
             _ => return,
         }
         self.observer.emit(Event::TableNotRefilled {

@@ -70,9 +70,9 @@ impl OpenBlobs {
     }
 
     fn shrink(&self, ring: &mut VecDeque<Weak<BlobHandle>>, max_files: usize) {
-        let mut chances = 2 * ring.len();
-        while ring.len() > max_files && chances > 0 {
-            chances -= 1;
+        let mut steps_left = 2 * ring.len();
+        while ring.len() > max_files && steps_left > 0 {
+            steps_left -= 1;
             let Some(weak) = ring.pop_front() else { break };
             let Some(file) = weak.upgrade() else { continue };
             let Ok(slot) = slot_of(&file) else { continue };
@@ -120,7 +120,7 @@ impl Core {
         let handle = self.open_to_read(&filenames::blob_path(&self.dir, pointer.file))?;
         let (blob, fresh) = slot.install(Arc::new(BlobFile::open(handle, pointer.file)?));
         if fresh {
-            self.tables.blobs.add(file, self.tables.share.blobs);
+            self.tables.blobs.add(file, self.tables.file_limits.blobs);
         }
         read(&blob)
     }

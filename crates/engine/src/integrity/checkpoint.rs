@@ -52,7 +52,7 @@ pub fn checkpoint(core: &Arc<Core>, dir: &Path, all: bool) -> Result<Option<Vers
 
 fn make(core: &Arc<Core>, dir: &Path, all: bool, with_position: bool) -> Result<Pinned> {
     core.check_writable()?;
-    let _one_at_a_time = core.checkpoint.lock();
+    let _exclusive = core.checkpoint.lock();
     if core.env.fs.exists(dir)? {
         return Err(Error::InvalidArgument(format!(
             "{} exists already",

@@ -197,14 +197,19 @@ fn scan_options(range: &KeyRange) -> ScanOptions {
 
 /// Rereads each live SSTable that was reported as damaged, and returns those that still are.
 pub fn damages(core: &Core) -> Result<Vec<Damage>> {
-    let noted = core.damaged.lock().clone();
+    let known_damaged = core.damaged.lock().clone();
     let mut damages = Vec::new();
     let mut left = BTreeSet::new();
-    for tree in core.trees.load().iter().filter(|_| !noted.is_empty()) {
+    for tree in core
+        .trees
+        .load()
+        .iter()
+        .filter(|_| !known_damaged.is_empty())
+    {
         let levels = Arc::clone(&tree.state().levels);
         for (_, file) in levels
             .all_files()
-            .filter(|(_, f)| noted.contains_key(&f.meta.id))
+            .filter(|(_, f)| known_damaged.contains_key(&f.meta.id))
         {
             let mut salvage = Salvage::open(core, &file.meta);
             if let Err(error) = salvage.walk(|_, _, _| Ok(())) {
@@ -225,7 +230,7 @@ pub fn damages(core: &Core) -> Result<Vec<Damage>> {
         }
     }
     let mut damaged = core.damaged.lock();
-    damaged.retain(|id, _| left.contains(id) || !noted.contains_key(id));
+    damaged.retain(|id, _| left.contains(id) || !known_damaged.contains_key(id));
     Ok(damages)
 }
 
@@ -276,13 +281,13 @@ impl Salvage {
         };
         let mut errors = 0;
         let mut unsupported = None;
-        let mut note = |error| match error {
+        let mut record_error = |error| match error {
             Error::UnsupportedFormat(_) => unsupported = Some(error),
             _ => errors += 1,
         };
         let meta = &self.meta;
         let mut out_of_bounds = false;
-        while walk.next(&mut note) {
+        while walk.next(&mut record_error) {
             let seqno = walk.trailer().seqno();
             if seqno < meta.min_seqno || seqno > meta.max_seqno || !meta.covers(walk.key()) {
                 out_of_bounds = true;
@@ -301,16 +306,16 @@ impl Salvage {
 
     /// The key ranges in which entries may be missing, according to the walk so far.
     fn ranges(&self) -> Vec<KeyRange> {
-        let whole = KeyRange::of_file(&self.meta);
+        let file_range = KeyRange::of_file(&self.meta);
         let Some(walk) = self.walk.as_ref().filter(|_| !self.lacks_all) else {
-            return vec![whole];
+            return vec![file_range];
         };
         let mut ranges: Vec<KeyRange> = Vec::new();
         for &block in walk.unread() {
             let Some((after, last)) = walk.parts().bounds_of_block(block) else {
-                return vec![whole];
+                return vec![file_range];
             };
-            let range = clip(after.unwrap_or_default(), last, &whole);
+            let range = clip(after.unwrap_or_default(), last, &file_range);
             match ranges.last_mut() {
                 // Adjacent blocks share a boundary key, so merge their ranges.
                 Some(before) if before.overlaps(&range) => {
@@ -323,14 +328,14 @@ impl Salvage {
     }
 }
 
-/// Intersects the inclusive range from `first` to `last` with `whole`.
-fn clip(first: Vec<u8>, last: Vec<u8>, whole: &KeyRange) -> KeyRange {
-    let (end, end_exclusive) = match &whole.end {
-        Some(end) if *end <= last => (end.clone(), whole.end_exclusive),
+/// Intersects the inclusive range from `first` to `last` with `file_range`.
+fn clip(first: Vec<u8>, last: Vec<u8>, file_range: &KeyRange) -> KeyRange {
+    let (end, end_exclusive) = match &file_range.end {
+        Some(end) if *end <= last => (end.clone(), file_range.end_exclusive),
         _ => (last, false),
     };
     KeyRange {
-        start: first.max(whole.start.clone()),
+        start: first.max(file_range.start.clone()),
         end: Some(end),
         end_exclusive,
     }
@@ -416,7 +421,7 @@ pub fn refill(
     if let Some(wait) = must_wait(core, views) {
         return Ok(wait);
     }
-    let Some(_alone) = CompactionPause::now(core) else {
+    let Some(_exclusive) = CompactionPause::now(core) else {
         return Ok(RepairOutcome::Busy);
     };
     let result = core.run_as_job(|| rewrite(core, tree, damage, views));
@@ -514,10 +519,10 @@ fn rewrite(
     let mut outputs = Outputs::new(OutputContext::of(core), options, tombstones);
     let mut patch = patch.entries.into_iter().peekable();
     for meta in &scratch.written.tables {
-        let made = readable.files(level).iter().find(|f| f.meta.id == meta.id);
-        let Some(made) = made else { continue };
+        let rewritten = readable.files(level).iter().find(|f| f.meta.id == meta.id);
+        let Some(rewritten) = rewritten else { continue };
         let mut entries = core
-            .table(made)?
+            .table(rewritten)?
             .iter(ReadOptions::sequential(READAHEAD_BYTES));
         entries.seek_to_first()?;
         while entries.valid() {
@@ -620,77 +625,83 @@ fn compare(
     patch: &mut Patch,
 ) -> Result<()> {
     let options = scan_options(&view.range).keys_only();
-    let mut here = core.scan_regardless(tree, Arc::clone(state), SeqNo::MAX, None, options)?;
-    let contradiction = |key: &[u8], here: Option<SeqNo>, there: Option<SeqNo>| {
+    let mut local_scan =
+        core.scan_regardless(tree, Arc::clone(state), SeqNo::MAX, None, options)?;
+    let contradiction = |key: &[u8], local: Option<SeqNo>, remote: Option<SeqNo>| {
         let path = filenames::sstable_path(&core.dir, meta.id);
-        let shown = |version: Option<SeqNo>| version.map_or("none".into(), |v| v.0.to_string());
-        let (key, here, there) = (show_key(key), shown(here), shown(there));
+        let show_version =
+            |version: Option<SeqNo>| version.map_or("none".into(), |v| v.0.to_string());
+        let (key, local, remote) = (show_key(key), show_version(local), show_version(remote));
         let detail =
-            format!("cannot repair: {key} has version {here} here and {there} on the peer");
+            format!("cannot repair: {key} has version {local} here and {remote} on the peer");
         let error = Error::corruption(path, 0, detail);
         core.note_error(&error);
         Err(error)
     };
-    let mut is_there = here.next()?;
+    let mut has_local_entry = local_scan.next()?;
     let mut entries = view.entries.iter().peekable();
     loop {
-        let order = match (is_there, entries.peek()) {
+        let order = match (has_local_entry, entries.peek()) {
             (false, None) => return Ok(()),
             (true, None) => Ordering::Less,
             (false, Some(_)) => Ordering::Greater,
-            (true, Some(entry)) => here.key().cmp(&entry.key),
+            (true, Some(entry)) => local_scan.key().cmp(&entry.key),
         };
         // A tombstone must not cover a key that the view has.
         if order != Ordering::Less {
             patch.cut(meta.max_seqno);
         }
-        let ours = (order != Ordering::Greater).then(|| here.version());
-        let theirs = match order {
+        let local_version = (order != Ordering::Greater).then(|| local_scan.version());
+        let peer_entry = match order {
             Ordering::Less => None,
             _ => entries.next(),
         };
         let in_table = |version: SeqNo| meta.min_seqno <= version && version <= meta.max_seqno;
-        match (ours, theirs) {
+        match (local_version, peer_entry) {
             // Written after the view.
-            (Some(ours), _) if ours > view.seqno => {}
-            (Some(ours), Some(theirs)) if ours == theirs.version => {}
+            (Some(local_version), _) if local_version > view.seqno => {}
+            (Some(local_version), Some(peer_entry)) if local_version == peer_entry.version => {}
             // The value has expired on both replicas.
-            (Some(ours), theirs)
-                if theirs.is_none_or(|theirs| theirs.version < ours)
-                    && here.expires_at_ms().is_some_and(|at| at <= view.time_ms) => {}
+            (Some(local_version), peer_entry)
+                if peer_entry.is_none_or(|peer_entry| peer_entry.version < local_version)
+                    && local_scan
+                        .expires_at_ms()
+                        .is_some_and(|at| at <= view.time_ms) => {}
             // The version is outside the table's range, so it was deleted after the view, or expired and was dropped.
             // Had it been in the table, its tombstone would still be above it: no compaction can pass a damaged table.
-            (None, Some(theirs)) if !in_table(theirs.version) => {}
-            (ours, Some(theirs)) => {
-                let version = theirs.version;
-                if !in_table(version) || ours.is_some_and(|ours| ours > version) {
-                    return contradiction(&theirs.key, ours, Some(version));
+            (None, Some(peer_entry)) if !in_table(peer_entry.version) => {}
+            (local_version, Some(peer_entry)) => {
+                let version = peer_entry.version;
+                if !in_table(version)
+                    || local_version.is_some_and(|local_version| local_version > version)
+                {
+                    return contradiction(&peer_entry.key, local_version, Some(version));
                 }
-                let (kind, value) = match theirs.expires_at_ms {
+                let (kind, value) = match peer_entry.expires_at_ms {
                     Some(at) => {
-                        let value = [&at.to_le_bytes()[..], &theirs.value].concat();
-                        let kind = match theirs.is_typed {
+                        let value = [&at.to_le_bytes()[..], &peer_entry.value].concat();
+                        let kind = match peer_entry.is_typed {
                             true => Kind::PutTypedExpiring,
                             false => Kind::PutExpiring,
                         };
                         (kind, value)
                     }
-                    None if theirs.is_typed => (Kind::PutTyped, theirs.value.clone()),
-                    None => (Kind::Put, theirs.value.clone()),
+                    None if peer_entry.is_typed => (Kind::PutTyped, peer_entry.value.clone()),
+                    None => (Kind::Put, peer_entry.value.clone()),
                 };
                 let trailer = Trailer::new(version, kind);
-                patch.entries.push((theirs.key.clone(), trailer, value));
+                patch.entries.push((peer_entry.key.clone(), trailer, value));
             }
-            (Some(ours), None) => {
-                if ours >= meta.max_seqno {
-                    return contradiction(here.key(), Some(ours), None);
+            (Some(local_version), None) => {
+                if local_version >= meta.max_seqno {
+                    return contradiction(local_scan.key(), Some(local_version), None);
                 }
-                patch.delete(here.key());
+                patch.delete(local_scan.key());
             }
             (None, None) => {}
         }
         if order != Ordering::Greater {
-            is_there = here.next()?;
+            has_local_entry = local_scan.next()?;
         }
     }
 }

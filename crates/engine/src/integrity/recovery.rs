@@ -102,8 +102,8 @@ fn open_as(
         Some(lock(&env, dir)?)
     };
     let open = |lock: &mut Option<_>, is_full| {
-        let world = (env.clone(), external.clone());
-        open_locked(world, dir, settings.clone(), started, lock, is_full)
+        let environment = (env.clone(), external.clone());
+        open_locked(environment, dir, settings.clone(), started, lock, is_full)
     };
     match open(&mut lock, false) {
         Err(error) if error.is_out_of_space() && !read_only => {
@@ -452,7 +452,7 @@ fn load_range_batch(core: &Arc<Core>, mut files: VecDeque<(NamespaceId, Weak<Tab
         return scheduler::schedule(core);
     }
     let weak = Arc::downgrade(core);
-    let know = move || {
+    let load_job = move || {
         let Some(core) = weak.upgrade() else { return };
         for (id, file) in files.drain(..files.len().min(TABLES_PER_JOB)) {
             reclaim::know_ranges(&core, file.upgrade().iter());
@@ -462,7 +462,7 @@ fn load_range_batch(core: &Arc<Core>, mut files: VecDeque<(NamespaceId, Weak<Tab
             load_range_batch(&core, files);
         }
     };
-    core.env.exec.submit(Priority::Low, Box::new(know));
+    core.env.exec.submit(Priority::Low, Box::new(load_job));
 }
 
 /// Notifies the commit path of every WAL fsync, on whichever thread it ran.

@@ -621,11 +621,11 @@ impl<'a> Repair<'a> {
         while let Some(walk) = stream.top() {
             let (key, trailer, value) = (walk.key(), walk.trailer(), walk.value());
             let decision = filter.decide(key, trailer, value)?;
-            let again = lost
+            let duplicate = lost
                 .as_ref()
                 .is_some_and(|(k, s, _)| k == key && *s == trailer.seqno());
-            if again || decision == Decision::Keep {
-                if !again {
+            if duplicate || decision == Decision::Keep {
+                if !duplicate {
                     self.write_lost_tombstone(&mut outputs, lost.take())?;
                 }
                 let problem = copy(&mut outputs, key, trailer, value, &blobs)?;
@@ -979,9 +979,9 @@ impl<'a> Repair<'a> {
         }
         self.write_memtables(&mut memtables, plan)?;
         self.report.log_operations_kept += kept;
-        let whole = LogCheck::read(self.env, &dir, from);
-        let (total, last) = match &whole {
-            Ok(whole) => (whole.operations, whole.last_seqno),
+        let log_check = LogCheck::read(self.env, &dir, from);
+        let (total, last) = match &log_check {
+            Ok(log_check) => (log_check.operations, log_check.last_seqno),
             Err(_) => (read, SeqNo::ZERO),
         };
         let last = last.max(SeqNo(next.0.saturating_sub(1)));

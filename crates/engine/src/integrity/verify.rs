@@ -166,12 +166,12 @@ pub fn verify_dir(
     dir: &Path,
     progress: &mut dyn FnMut(&VerifyProgress),
 ) -> Result<VerifyReport> {
-    let _lock = lock_if_there(env, dir)?;
+    let _lock = lock_if_present(env, dir)?;
     Ok(check_dir(env, dir, None, progress)?.report)
 }
 
 /// Locks the database if it has a lock file. Never creates one.
-fn lock_if_there(env: &Env, dir: &Path) -> Result<Option<Box<dyn firn_io::fs::FileLock>>> {
+fn lock_if_present(env: &Env, dir: &Path) -> Result<Option<Box<dyn firn_io::fs::FileLock>>> {
     let path = dir.join(filenames::LOCK);
     if !env.fs.exists(&path)? {
         return Ok(None);
@@ -405,7 +405,7 @@ impl<'a> Checker<'a> {
         });
     }
 
-    fn note(&mut self, path: PathBuf, detail: &str) {
+    fn add_note(&mut self, path: PathBuf, detail: &str) {
         self.findings.report.notes.push(Problem::new(path, detail));
     }
 
@@ -509,14 +509,14 @@ impl<'a> Checker<'a> {
 
     /// Reads CURRENT and the manifest while they may be written.
     fn check_manifest_in_use(&mut self) {
-        let mut tries = 0;
+        let mut attempts = 0;
         let (result, id) = loop {
             let id = manifest::read_current(&*self.env.fs, self.dir);
             let versions: Result<VersionSet<(), ()>> =
                 VersionSet::recover_read_only(self.env.clone(), self.dir, no_purger());
-            tries += 1;
+            attempts += 1;
             // Retry: an edit may be half written, or the manifest may just have been replaced.
-            if versions.is_ok() || tries == MAX_ATTEMPTS {
+            if versions.is_ok() || attempts == MAX_ATTEMPTS {
                 break (versions.map(drop), id);
             }
         };
@@ -564,7 +564,7 @@ impl<'a> Checker<'a> {
             };
             if orphan {
                 let path = self.dir.join(&entry.name);
-                self.note(path, "orphan file; the next open removes it");
+                self.add_note(path, "orphan file; the next open removes it");
             }
         }
     }
@@ -654,7 +654,7 @@ impl<'a> Checker<'a> {
     }
 
     /// Reports that a deeper level holds newer data for `key` than an upper level.
-    fn disorder(&mut self, tree: NamespaceId, newer: &Source, older: &Source, key: &[u8]) {
+    fn report_misordered(&mut self, tree: NamespaceId, newer: &Source, older: &Source, key: &[u8]) {
         self.findings.misordered_trees.insert(tree);
         let detail = format!(
             "L{} has an entry for key {} that is newer than the one in L{} ({})",
@@ -779,9 +779,9 @@ impl<'a> Checker<'a> {
             return Ok(());
         };
         let dir = self.dir.join(filenames::WAL_DIR);
-        let mut tries = 0;
+        let mut attempts = 0;
         loop {
-            tries += 1;
+            attempts += 1;
             let appended = log.appended();
             let from = core.log_needed_from(None)?;
             let found = LogCheck::read(self.env, &dir, Some(from));
@@ -789,7 +789,7 @@ impl<'a> Checker<'a> {
             let mut found = match found {
                 Ok(found) => found,
                 // Obsolete segments can be removed during the read, so only the last attempt reports its error.
-                Err(error) if tries == MAX_ATTEMPTS => {
+                Err(error) if attempts == MAX_ATTEMPTS => {
                     self.error(error, &dir);
                     return Ok(());
                 }
@@ -1220,7 +1220,7 @@ impl Group {
             Some(&mut (last, _, oldest)) => {
                 if rank < last || oldest.seqno() == trailer.seqno() {
                     let (newer, older) = (rank.min(last), rank.max(last));
-                    checker.disorder(tree, &sources[newer], &sources[older], &self.key);
+                    checker.report_misordered(tree, &sources[newer], &sources[older], &self.key);
                 }
                 self.ranks.push((rank, trailer, trailer));
             }
@@ -1243,9 +1243,9 @@ impl Group {
             };
             for &(other, newest_entry, oldest_entry) in &self.ranks {
                 if other > rank && newest_entry.seqno() > oldest {
-                    checker.disorder(tree, source, &sources[other], &self.key);
+                    checker.report_misordered(tree, source, &sources[other], &self.key);
                 } else if other < rank && oldest_entry.seqno() < newest {
-                    checker.disorder(tree, &sources[other], source, &self.key);
+                    checker.report_misordered(tree, &sources[other], source, &self.key);
                 }
             }
         }

@@ -200,8 +200,8 @@ impl Applier {
         if core.snapshots.published() < commit.last_seqno {
             core.snapshots.number().set(commit.last_seqno);
         }
-        let has_news = !feed_batches.is_empty();
-        if has_news {
+        let has_changes = !feed_batches.is_empty();
+        if has_changes {
             let limit = core.history_limit();
             // Keep the whole entry however large it is, so that an up-to-date watch misses nothing.
             let least = feed_batches.len();
@@ -217,7 +217,7 @@ impl Applier {
             && self.is_filled_to(external, 10)
             && external.cut(core.trees.load().iter(), commit.last_seqno);
         drop(commit);
-        if has_news {
+        if has_changes {
             core.feed.wake();
         }
         if cut {

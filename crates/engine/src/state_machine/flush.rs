@@ -22,12 +22,14 @@ pub fn flush_oldest(core: &Arc<Core>) -> Result<()> {
         return Ok(());
     };
     external.log.sync_to(cut.applied.index)?;
-    let mut made = Vec::new();
-    let ops = match write(core, &cut, &mut made) {
+    let mut created = Vec::new();
+    let ops = match write(core, &cut, &mut created) {
         Ok(ops) => ops,
         Err(error) => {
             // Delete the unreferenced files now, since the disk may be full. The retry writes them again.
-            made.iter().for_each(|path| remove_quietly(&core.env, path));
+            created
+                .iter()
+                .for_each(|path| remove_quietly(&core.env, path));
             return Err(error);
         }
     };
@@ -41,8 +43,8 @@ pub fn flush_oldest(core: &Arc<Core>) -> Result<()> {
     Ok(())
 }
 
-/// Writes the files of a cut and adds their paths to `made`. Returns the operations for the manifest edit.
-fn write(core: &Arc<Core>, cut: &Cut, made: &mut Vec<PathBuf>) -> Result<Vec<Op>> {
+/// Writes the files of a cut and adds their paths to `created`. Returns the operations for the manifest edit.
+fn write(core: &Arc<Core>, cut: &Cut, created: &mut Vec<PathBuf>) -> Result<Vec<Op>> {
     // Drops come first, because a new namespace may reuse the name of a dropped one.
     let dropped = cut.dropped.iter();
     let mut ops: Vec<Op> = dropped.map(|&id| Op::DropNamespace { id }).collect();
@@ -60,11 +62,11 @@ fn write(core: &Arc<Core>, cut: &Cut, made: &mut Vec<PathBuf>) -> Result<Vec<Op>
         let bytes = written.bytes;
         let namespace = tree.id;
         for meta in written.blobs {
-            made.push(filenames::blob_path(&core.dir, meta.id));
+            created.push(filenames::blob_path(&core.dir, meta.id));
             ops.push(Op::AddBlob { namespace, meta });
         }
         for meta in written.tables {
-            made.push(filenames::sstable_path(&core.dir, meta.id));
+            created.push(filenames::sstable_path(&core.dir, meta.id));
             ops.push(Op::AddFile {
                 namespace,
                 level: 0,

@@ -81,7 +81,7 @@ impl Node {
         };
         let log = Arc::new(FakeLog::default());
         let opened = Db::open_external(env, DIR, options, log.clone());
-        let (db, applier) = opened.expect("it opens");
+        let (db, applier) = opened.expect("the database opens");
         Self {
             disk,
             clock,
@@ -220,11 +220,11 @@ fn replay_after_crashes_gives_the_same_state_at_every_entry() {
     for seed in 0..30 {
         let mut rng = Rng::new(seed);
         let mut entries = history(&mut rng, 150);
-        let calm = Node::open(MemFs::new(), 1);
+        let reference_node = Node::open(MemFs::new(), 1);
         let mut wanted = Vec::new();
         for (index, entry) in entries.iter_mut().enumerate() {
-            let outcomes = apply(&calm, index + 1, entry);
-            wanted.push((outcomes, calm.contents()));
+            let outcomes = apply(&reference_node, index + 1, entry);
+            wanted.push((outcomes, reference_node.contents()));
         }
         let mut node = Node::open(MemFs::new(), seed);
         let mut crashes = 0;
@@ -251,7 +251,7 @@ fn replay_after_crashes_gives_the_same_state_at_every_entry() {
                 node = Node::open(disk, rng.next_u64());
                 let (applied, owner) = node.applier.applied();
                 let index = applied.map_or(0, |at| at.index);
-                assert!(index >= known, "what was flushed is there");
+                assert!(index >= known, "flushed entries survive");
                 if index > 0 {
                     assert_eq!(*owner, *format!("owner {index}").as_bytes());
                     let wanted = &wanted[index as usize - 1].1;
@@ -315,7 +315,7 @@ fn a_checkpoint_is_the_state_after_one_entry() {
     assert_eq!(copy.contents(), reference.contents());
 }
 
-fn world(disk: &MemFs) -> Env {
+fn test_env(disk: &MemFs) -> Env {
     let clock = Arc::new(ManualClock::new(7));
     Env {
         fs: Arc::new(disk.clone()),
@@ -343,34 +343,34 @@ fn direct_writes_are_refused() {
     };
     apply(&node, 3, &mut entry);
     assert_eq!(node.db.get(b"k").unwrap().as_deref(), Some(&b"v"[..]));
-    let again = node
+    let repeated = node
         .applier
         .apply(Applied { term: 1, index: 3 }, 9, None, &[]);
-    assert!(again.is_err(), "an entry is applied once");
+    assert!(repeated.is_err(), "an entry is applied once");
     node.db.close().unwrap();
     drop(node);
     // Once the database belongs to a cluster, it cannot be opened for writing as a standalone database.
-    let opened = Db::open_with(world(&disk), DIR, options());
+    let opened = Db::open_with(test_env(&disk), DIR, options());
     assert!(matches!(opened, Err(Error::InvalidArgument(_))));
     let read_only = Options {
         read_only: true,
         ..options()
     };
-    let db = Db::open_with(world(&disk), DIR, read_only).unwrap();
+    let db = Db::open_with(test_env(&disk), DIR, read_only).unwrap();
     assert_eq!(db.get(b"k").unwrap().as_deref(), Some(&b"v"[..]));
 }
 
 #[test]
-fn a_database_with_unflushed_writes_of_its_own_is_refused() {
+fn a_database_with_unflushed_wal_writes_is_refused() {
     let disk = MemFs::new();
-    let db = Db::open_with(world(&disk), DIR, options()).unwrap();
+    let db = Db::open_with(test_env(&disk), DIR, options()).unwrap();
     db.put(b"k", b"v").unwrap();
     let crashed = disk.fork();
     db.close().unwrap();
     let log = || Arc::new(FakeLog::default());
-    let refused = Db::open_external(world(&crashed), DIR, options(), log());
+    let refused = Db::open_external(test_env(&crashed), DIR, options(), log());
     assert!(matches!(refused, Err(Error::InvalidArgument(_))));
-    let (db, applier) = Db::open_external(world(&disk), DIR, options(), log()).unwrap();
+    let (db, applier) = Db::open_external(test_env(&disk), DIR, options(), log()).unwrap();
     assert_eq!(db.get(b"k").unwrap().as_deref(), Some(&b"v"[..]));
     assert_eq!(applier.applied().0, None);
 }
@@ -419,8 +419,8 @@ fn an_entry_that_failed_half_way_is_not_kept() {
     let position = Applied { term: 1, index: 2 };
     let failed = node.applier.apply(position, 9, None, &changes);
     assert!(failed.is_err_and(|error| error.is_corruption()));
-    let again = node.applier.apply(position, 9, None, &changes);
-    assert!(matches!(again, Err(Error::Closed(_))), "{again:?}");
+    let repeated = node.applier.apply(position, 9, None, &changes);
+    assert!(matches!(repeated, Err(Error::Closed(_))), "{repeated:?}");
     assert!(!node.applier.flush_soon().unwrap());
     assert!(node.applier.checkpoint(Path::new("/copy"), None).is_err());
     node.db.close().unwrap();
@@ -467,13 +467,13 @@ fn watches_of_two_replicas_agree_across_crashes() {
     for seed in 0..10 {
         let mut rng = Rng::new(seed ^ 0xfeed);
         let mut entries = history(&mut rng, 100);
-        let calm = Node::open(MemFs::new(), 1);
+        let reference_node = Node::open(MemFs::new(), 1);
         let mut node = Node::open(MemFs::new(), seed);
-        let (mut at, mut of_node, mut written) = (1, Vec::new(), 0);
+        let (mut at, mut node_events, mut written) = (1, Vec::new(), 0);
         while node.next() < entries.len() {
             let index = node.next();
-            if calm.next() == index {
-                for outcome in apply(&calm, index + 1, &mut entries[index].clone()) {
+            if reference_node.next() == index {
+                for outcome in apply(&reference_node, index + 1, &mut entries[index].clone()) {
                     written += match outcome {
                         Outcome::Written { first, last } if first <= last => last.0 - first.0 + 1,
                         Outcome::Dropped => 1,
@@ -483,9 +483,9 @@ fn watches_of_two_replicas_agree_across_crashes() {
             }
             apply(&node, index + 1, &mut entries[index]);
             node.exec.run_one();
-            let behind = node.next() < calm.next();
-            if !behind && rng.one_in(4) {
-                of_node.extend(reported(&node, &mut at));
+            let is_lagging = node.next() < reference_node.next();
+            if !is_lagging && rng.one_in(4) {
+                node_events.extend(reported(&node, &mut at));
             }
             if rng.one_in(20) {
                 let disk = node.disk.crash(rng.next_u64(), CrashMode::DropUnsynced);
@@ -500,17 +500,17 @@ fn watches_of_two_replicas_agree_across_crashes() {
                 } else if version >= at {
                     let old = node.db.watch(WatchOptions::from(SeqNo(at)));
                     assert!(matches!(old, Err(Error::WatchTooOld { .. })), "{old:?}");
-                    of_node.extend(reported(&calm, &mut at));
+                    node_events.extend(reported(&reference_node, &mut at));
                 }
             }
         }
-        of_node.extend(reported(&node, &mut at));
+        node_events.extend(reported(&node, &mut at));
         let mut from = 1;
-        let of_calm = reported(&calm, &mut from);
-        assert_eq!(of_node, of_calm, "seed {seed}");
-        let versions = of_calm.iter().map(|(version, _)| *version);
+        let reference_events = reported(&reference_node, &mut from);
+        assert_eq!(node_events, reference_events, "seed {seed}");
+        let versions = reference_events.iter().map(|(version, _)| *version);
         assert!(versions.eq(1..=written), "seed {seed}");
-        assert_eq!(written, last_version(&calm));
+        assert_eq!(written, last_version(&reference_node));
         node.db.close().unwrap();
     }
 }
@@ -558,12 +558,12 @@ fn watch_history_is_limited_by_its_memory_budget() {
         "{stats:?}"
     );
     // A batch larger than the whole history is still delivered to an up-to-date watch.
-    let mut near = node.db.watch(WatchOptions::default()).unwrap();
+    let mut recent_watch = node.db.watch(WatchOptions::default()).unwrap();
     write(101, 300 << 10);
-    assert!(matches!(near.step(), Ok(WatchStep::Batch(_))));
+    assert!(matches!(recent_watch.step(), Ok(WatchStep::Batch(_))));
     assert_eq!(node.db.oldest_watchable().unwrap(), SeqNo(101));
     node.db.close().unwrap();
-    assert!(matches!(near.step(), Err(Error::Closed(_))));
+    assert!(matches!(recent_watch.step(), Err(Error::Closed(_))));
 }
 
 /// Applies entry `number`, which writes two values large enough for a blob file.
@@ -602,8 +602,11 @@ fn replicas_that_flush_at_the_same_entries_have_the_same_blob_files() {
         let read = |path| (node.disk.read_file(&path).unwrap(), path);
         files.into_iter().map(read).collect::<Vec<_>>()
     });
-    let alike = blobs[0].iter().filter(|file| blobs[1].contains(file));
-    assert_eq!((alike.count(), blobs[0].len(), blobs[1].len()), (2, 4, 3));
+    let shared_files = blobs[0].iter().filter(|file| blobs[1].contains(file));
+    assert_eq!(
+        (shared_files.count(), blobs[0].len(), blobs[1].len()),
+        (2, 4, 3)
+    );
 }
 
 #[test]
@@ -643,7 +646,7 @@ fn the_log_owner_is_notified_before_memtables_are_full() {
 #[test]
 fn expired_data_requests_one_flush() {
     let node = Node::open(MemFs::new(), 1);
-    let pass = |index, time_ms, batch| {
+    let apply_step = |index, time_ms, batch| {
         let steps = vec![Step::Write(Vec::new(), batch)];
         apply(&node, index, &mut Entry { time_ms, steps });
     };
@@ -651,14 +654,14 @@ fn expired_data_requests_one_flush() {
     batch
         .put_expiring(NamespaceId(0), b"key", &[7; 500], 5000)
         .unwrap();
-    pass(1, 1000, batch);
+    apply_step(1, 1000, batch);
     cut(&node);
     assert!(!node.applier.wants_cut());
-    pass(2, 10_000, WriteBatch::new());
+    apply_step(2, 10_000, WriteBatch::new());
     assert!(node.applier.wants_cut());
     // While the cut waits for its flush, no further cut is requested.
     node.applier.flush_soon().unwrap();
-    pass(3, 11_000, WriteBatch::new());
+    apply_step(3, 11_000, WriteBatch::new());
     assert!(!node.applier.wants_cut());
     node.exec.run_all();
     assert!(!node.applier.wants_cut());
@@ -668,17 +671,17 @@ fn expired_data_requests_one_flush() {
 #[test]
 fn deletes_in_any_namespace_request_a_flush() {
     let node = Node::open(MemFs::new(), 1);
-    let wants_later = || {
+    let eventually_wants_cut = || {
         node.clock.advance(Duration::from_secs(6));
         node.applier.wants_cut()
     };
-    let pass = |step| {
+    let apply_step = |step| {
         let steps = vec![step];
         apply(&node, node.next() + 1, &mut Entry { time_ms: 9, steps });
         node.exec.run_all();
     };
-    pass(Step::Create("other".into()));
-    let spaces = [NamespaceId(0), NamespaceId(1)];
+    apply_step(Step::Create("other".into()));
+    let namespace_ids = [NamespaceId(0), NamespaceId(1)];
     let mut rng = Rng::new(1);
     for round in 0..3 {
         for number in 0..800 {
@@ -686,29 +689,35 @@ fn deletes_in_any_namespace_request_a_flush() {
             let key = format!("{number}");
             let value: Vec<u8> = (0..500).map(|_| rng.next_u64() as u8).collect();
             batch
-                .put(spaces[number % 2], key.as_bytes(), &value)
+                .put(namespace_ids[number % 2], key.as_bytes(), &value)
                 .unwrap();
-            pass(Step::Write(Vec::new(), batch));
+            apply_step(Step::Write(Vec::new(), batch));
         }
         cut(&node);
-        assert!(!wants_later());
+        assert!(!eventually_wants_cut());
         // Delete in both namespaces in the first round, then in one per round.
-        for (at, space) in spaces.into_iter().enumerate() {
+        for (at, space) in namespace_ids.into_iter().enumerate() {
             if round == 0 || round == at + 1 {
                 let mut batch = WriteBatch::new();
                 batch.delete_range(space, b"", b"z").unwrap();
-                pass(Step::Write(Vec::new(), batch));
+                apply_step(Step::Write(Vec::new(), batch));
             }
         }
-        assert!(!node.applier.wants_cut(), "they wait for company");
-        assert!(wants_later() && wants_later(), "round {round}");
+        assert!(
+            !node.applier.wants_cut(),
+            "deletes are batched before a flush"
+        );
+        assert!(
+            eventually_wants_cut() && eventually_wants_cut(),
+            "round {round}"
+        );
         cut(&node);
-        assert!(!wants_later());
+        assert!(!eventually_wants_cut());
     }
 }
 
 #[test]
-fn a_blob_file_of_the_same_number_is_left_alone() {
+fn an_existing_blob_file_with_the_same_id_is_not_overwritten() {
     let node = Node::open(MemFs::new(), 1);
     let first = crate::base::key::FileId::from_contents(SeqNo(1));
     let path = crate::base::filenames::blob_path(Path::new(DIR), first);

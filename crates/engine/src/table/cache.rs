@@ -395,9 +395,9 @@ impl Shard {
             if entry == FREE {
                 break;
             }
-            let home = (entry >> 32) as usize & mask;
+            let ideal_slot = (entry >> 32) as usize & mask;
             // The entry can move into the hole unless its home bucket is after the hole.
-            if position.wrapping_sub(home) & mask >= position.wrapping_sub(hole) & mask {
+            if position.wrapping_sub(ideal_slot) & mask >= position.wrapping_sub(hole) & mask {
                 self.index[hole] = entry;
                 hole = position;
             }
@@ -893,7 +893,7 @@ mod tests {
     }
 
     #[test]
-    fn holds_what_fits_and_counts() {
+    fn caches_blocks_up_to_capacity_and_tracks_stats() {
         let cache = BlockCache::new(1 << 20);
         assert!(get(&cache, 1, 0).is_none());
         put(&cache, 1, 0, block(4000));
@@ -1018,12 +1018,12 @@ mod tests {
                 (100, 200)
             );
         }
-        cache.get_many(FileId(1), &[], |_, _| panic!("nothing was asked for"));
+        cache.get_many(FileId(1), &[], |_, _| panic!("no block was requested"));
     }
 
     /// Blocks in a locked shard are found once the lock is released.
     #[test]
-    fn batched_lookups_beside_writers() {
+    fn batched_lookups_with_concurrent_writers() {
         let cache = BlockCache::new(4 << 20);
         assert_eq!(cache.shards.len(), 2);
         let offsets: Vec<u64> = (0..64).map(|i| i * 4096).collect();
@@ -1034,17 +1034,17 @@ mod tests {
         let blocks: Vec<_> = offsets.iter().map(|&offset| (offset, &hint)).collect();
         let locked = cache.shards[0].write();
         std::thread::scope(|scope| {
-            let (asks, asked) = std::sync::mpsc::channel();
+            let (request_sender, request_receiver) = std::sync::mpsc::channel();
             let (cache, blocks) = (&cache, &blocks);
             let reader = scope.spawn(move || {
-                asks.send(()).unwrap();
+                request_sender.send(()).unwrap();
                 let mut reported = Vec::new();
                 cache.get_many(FileId(1), blocks, |i, found| {
                     reported.push((i, found.map(|b| b.image().len())));
                 });
                 reported
             });
-            asked.recv().unwrap();
+            request_receiver.recv().unwrap();
             // The reader waits without holding the other shard's lock.
             for _ in 0..1000 {
                 let longest = std::time::Duration::from_secs(60);
@@ -1086,7 +1086,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parts_agree_and_nothing_false_is_found(
+        fn shard_state_is_consistent_and_lookups_return_no_wrong_block(
             ops in proptest::collection::vec((0_u64..120, 0_u32..40, 0_u8..20), 1..600),
             tags in 1_u32..40,
         ) {
@@ -1112,17 +1112,17 @@ mod tests {
                             (key, tag(n), n as usize)
                         });
                         let keys: Vec<_> = keys.collect();
-                        let here = keys.iter().filter(|(key, tag, _)| shard.find(*key, *tag).is_some());
-                        let here: Vec<_> = here.map(|key| key.2).collect();
+                        let cached = keys.iter().filter(|(key, tag, _)| shard.find(*key, *tag).is_some());
+                        let cached: Vec<_> = cached.map(|key| key.2).collect();
                         let (mut removed, mut found) = (Vec::new(), Vec::new());
                         shard.remove(&keys, &mut removed, |position| found.push(position));
-                        prop_assert_eq!(removed.len(), here.len());
-                        prop_assert_eq!(found, here);
+                        prop_assert_eq!(removed.len(), cached.len());
+                        prop_assert_eq!(found, cached);
                     }
                     _ => {
-                        let here = shard.find(key, tag(n)).is_some();
+                        let cached = shard.find(key, tag(n)).is_some();
                         let found = shard.get(key, tag(n), &hints[n as usize]);
-                        prop_assert_eq!(found.is_some(), here);
+                        prop_assert_eq!(found.is_some(), cached);
                         if let Some(block) = found {
                             prop_assert!(block.image().iter().all(|&b| b == n as u8));
                         }
@@ -1178,13 +1178,13 @@ mod tests {
             // The data set is four times the capacity.
             let (file, offset) = (FileId(1), ((random >> 33) % 15_000) << 10);
             let hint = Hint::default();
-            let is_here = cache.get(file, offset, &hint).is_some();
-            let is_kept = !is_here && cache.admits(file, offset, block.image().len());
+            let is_cached = cache.get(file, offset, &hint).is_some();
+            let is_kept = !is_cached && cache.admits(file, offset, block.image().len());
             if is_kept {
                 cache.insert(file, offset, &hint, block.clone());
             }
             if i >= 100_000 {
-                found += u32::from(is_here);
+                found += u32::from(is_cached);
                 kept += u32::from(is_kept);
             }
         }

@@ -110,7 +110,7 @@ mod tests {
 
     use super::*;
 
-    const PIECE: usize = 64;
+    const CHUNK: usize = 64;
 
     /// Offset and length of each write.
     type Writes = Arc<Mutex<Vec<(u64, u64)>>>;
@@ -126,7 +126,7 @@ mod tests {
             }
         }));
         let file = fs.open("/file".as_ref(), OpenMode::CreateNew).unwrap();
-        (FileWriter::new(file, PIECE), writes, fs)
+        (FileWriter::new(file, CHUNK), writes, fs)
     }
 
     fn content(fs: &FaultFs) -> Vec<u8> {
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_are_aligned_and_nothing_is_lost() {
+    fn chunks_are_aligned_and_no_data_is_lost() {
         let (mut writer, writes, fs) = writer();
         let mut all = Vec::new();
         for n in 0..60_u8 {
@@ -150,13 +150,13 @@ mod tests {
                 writer.buf.extend_from_slice(&part);
                 writer.write_chunks().unwrap();
             }
-            assert!(writer.buf.len() < PIECE);
+            assert!(writer.buf.len() < CHUNK);
         }
         for (offset, len) in writes.lock().drain(..) {
-            assert_eq!((offset % PIECE as u64, len % PIECE as u64), (0, 0));
+            assert_eq!((offset % CHUNK as u64, len % CHUNK as u64), (0, 0));
         }
         // A large append is written immediately, and later chunks are aligned again.
-        let long = vec![200; 3 * PIECE + 5];
+        let long = vec![200; 3 * CHUNK + 5];
         writer.append(&long).unwrap();
         all.extend_from_slice(&long);
         assert!(writer.buf.is_empty());
@@ -166,13 +166,13 @@ mod tests {
             all.extend_from_slice(&[n; 30]);
         }
         let ends: Vec<u64> = writes.lock().drain(..).map(|(at, len)| at + len).collect();
-        assert!(ends.len() > 5 && ends.iter().all(|end| end % PIECE as u64 == 0));
+        assert!(ends.len() > 5 && ends.iter().all(|end| end % CHUNK as u64 == 0));
         assert_eq!(writer.finish().unwrap(), all.len() as u64);
         assert_eq!(content(&fs), all);
     }
 
     #[test]
-    fn a_failed_write_may_be_tried_again() {
+    fn a_failed_write_can_be_retried() {
         let (mut writer, _, fs) = writer();
         writer.append(&[1; 50]).unwrap();
         fs.add_rule(Rule::new(Fault::NoSpace).on(OpKind::Write));

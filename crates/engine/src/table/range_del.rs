@@ -405,14 +405,14 @@ mod tests {
     }
 
     #[test]
-    fn from_the_empty_key_on() {
+    fn a_range_may_start_at_the_empty_key() {
         let set = RangeTombstones::from_unfragmented(vec![tombstone(b"", b"b", 1)]);
         assert_eq!(set.covering(b"", SeqNo(1)), Some(SeqNo(1)));
         assert_eq!(set.covering(b"b", SeqNo(1)), None);
     }
 
     #[test]
-    fn pieces_of_one_tombstone_are_joined() {
+    fn fragments_of_one_tombstone_are_joined() {
         let set = RangeTombstones::from_unfragmented(vec![
             tombstone(b"c", b"f", 7),
             tombstone(b"a", b"d", 7),
@@ -472,7 +472,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn covers_what_the_tombstones_cover(input in tombstones()) {
+        fn fragments_cover_the_same_keys_as_the_tombstones(input in tombstones()) {
             let set = RangeTombstones::from_unfragmented(input.clone());
             check_invariants(&set);
             for key in all_keys() {

@@ -126,17 +126,17 @@ impl DeletedRanges {
 
     fn end(&self, walked: Option<Range>) {
         let mut inner = self.inner.lock();
-        if let (Some(mut void), Some((start, end))) = (inner.learning.take(), walked) {
-            void.range.0 = void.range.0.max(start);
+        if let (Some(mut deleted_range), Some((start, end))) = (inner.learning.take(), walked) {
+            deleted_range.range.0 = deleted_range.range.0.max(start);
             if end
                 .as_ref()
-                .is_some_and(|end| is_before_end(end, void.range.1.as_deref()))
+                .is_some_and(|end| is_before_end(end, deleted_range.range.1.as_deref()))
             {
-                void.range.1 = end;
+                deleted_range.range.1 = end;
             }
-            if void.is_range() {
+            if deleted_range.is_range() {
                 inner.join();
-                inner.add(void);
+                inner.add(deleted_range);
             }
         }
         self.summarize(&inner);
@@ -146,8 +146,10 @@ impl DeletedRanges {
     pub fn is_known(&self, key: &[u8], now_ms: u64) -> bool {
         let inner = self.inner.lock();
         // Ignore ranges from the future: they were recorded before the clock was set back.
-        let is_of_use = |void: &DeletedRange| void.now_ms <= now_ms && void.contains(key);
-        inner.known.iter().any(is_of_use)
+        let is_usable = |deleted_range: &DeletedRange| {
+            deleted_range.now_ms <= now_ms && deleted_range.contains(key)
+        };
+        inner.known.iter().any(is_usable)
     }
 
     /// Returns where a reader at `key` can resume, past all adjacent recorded ranges that are valid for it. A forward
@@ -160,43 +162,53 @@ impl DeletedRanges {
         let mut inner = self.inner.lock();
         inner.uses += 1;
         let uses = inner.uses;
-        let mut leap = None;
+        let mut skip_target = None;
         let mut at = key.to_vec();
         // Follow adjacent ranges, using each at most once.
         for _ in 0..inner.known.len() {
-            let holds = |void: &&mut DeletedRange| {
-                void.used != uses && void.is_valid_for(seqno, now_ms) && void.contains(&at)
+            let holds = |deleted_range: &&mut DeletedRange| {
+                deleted_range.used != uses
+                    && deleted_range.is_valid_for(seqno, now_ms)
+                    && deleted_range.contains(&at)
             };
-            let Some(void) = inner.known.iter_mut().find(holds) else {
+            let Some(deleted_range) = inner.known.iter_mut().find(holds) else {
                 break;
             };
-            void.used = uses;
-            match (reverse, &void.range.1) {
+            deleted_range.used = uses;
+            match (reverse, &deleted_range.range.1) {
                 (false, Some(end)) => at.clone_from(end),
                 (false, None) => return Some(SkipTarget::End),
-                (true, _) if void.range.0.is_empty() => return Some(SkipTarget::End),
-                (true, _) => at.clone_from(&void.range.0),
+                (true, _) if deleted_range.range.0.is_empty() => return Some(SkipTarget::End),
+                (true, _) => at.clone_from(&deleted_range.range.0),
             }
-            leap = Some(SkipTarget::To(at.clone()));
+            skip_target = Some(SkipTarget::To(at.clone()));
         }
-        leap
+        skip_target
     }
 
     /// Discards all ranges, including the one being discovered.
     pub fn clear(&self) {
         let mut inner = self.inner.lock();
         inner.known.clear();
-        if let Some(void) = &mut inner.learning {
+        if let Some(deleted_range) = &mut inner.learning {
             // No key sorts before the empty key, so the range becomes empty.
-            void.range.1 = Some(Vec::new());
+            deleted_range.range.1 = Some(Vec::new());
         }
         self.summarize(&inner);
     }
 
     fn summarize(&self, inner: &Inner) {
         let all = || inner.known.iter().chain(&inner.learning);
-        let least = all().map(|void| window(&void.range.0, 0)).min();
-        let ends = all().map(|void| void.range.1.as_ref().map_or(u64::MAX, |end| window(end, 0)));
+        let least = all()
+            .map(|deleted_range| window(&deleted_range.range.0, 0))
+            .min();
+        let ends = all().map(|deleted_range| {
+            deleted_range
+                .range
+                .1
+                .as_ref()
+                .map_or(u64::MAX, |end| window(end, 0))
+        });
         let greatest = ends.max();
         self.least
             .store(least.unwrap_or(u64::MAX), Ordering::Relaxed);
@@ -244,26 +256,30 @@ pub fn after(key: &[u8]) -> Vec<u8> {
 
 impl Inner {
     fn record_put(&mut self, key: &[u8]) {
-        if let Some(void) = &mut self.learning
-            && void.contains(key)
+        if let Some(deleted_range) = &mut self.learning
+            && deleted_range.contains(key)
         {
             // Keep the part between the start of the discovery and this key.
-            match void.reverse {
-                false => void.range.1 = Some(key.to_vec()),
-                true => void.range.0 = after(key),
+            match deleted_range.reverse {
+                false => deleted_range.range.1 = Some(key.to_vec()),
+                true => deleted_range.range.0 = after(key),
             }
         }
         // Several ranges, recorded at different sequence numbers, may contain the key.
-        while let Some(at) = self.known.iter().position(|void| void.contains(key)) {
+        while let Some(at) = self
+            .known
+            .iter()
+            .position(|deleted_range| deleted_range.contains(key))
+        {
             let mut before = self.known.swap_remove(at);
-            let mut behind = before.clone();
+            let mut after_key = before.clone();
             before.range.1 = Some(key.to_vec());
-            behind.range.0 = after(key);
+            after_key.range.0 = after(key);
             // Most tombstones are in the part where the discovery began. Keep the far part only if a scan has used it
             // since the last split; otherwise a writer of sequential keys would split it on every put.
             let (begins, mut ends) = match before.reverse {
-                false => (before, behind),
-                true => (behind, before),
+                false => (before, after_key),
+                true => (after_key, before),
             };
             let is_used = std::mem::take(&mut ends.used) > 0;
             if begins.is_range() {
@@ -275,14 +291,18 @@ impl Inner {
         }
     }
 
-    fn add(&mut self, void: DeletedRange) {
+    fn add(&mut self, deleted_range: DeletedRange) {
         if self.known.len() >= MAX_RANGES {
-            let used = self.known.iter().map(|void| void.used).enumerate();
+            let used = self
+                .known
+                .iter()
+                .map(|deleted_range| deleted_range.used)
+                .enumerate();
             if let Some((oldest, _)) = used.min_by_key(|(_, used)| *used) {
                 self.known.swap_remove(oldest);
             }
         }
-        self.known.push(void);
+        self.known.push(deleted_range);
     }
 
     /// Merges ranges that touch or overlap. Call this before adding a new range: its sequence number may not be
@@ -290,17 +310,17 @@ impl Inner {
     fn join(&mut self) {
         self.known.sort_by(|a, b| a.range.0.cmp(&b.range.0));
         let mut joined: Vec<DeletedRange> = Vec::new();
-        for void in self.known.drain(..) {
+        for deleted_range in self.known.drain(..) {
             match joined.last_mut() {
-                Some(last) if !has_gap(&void.range.0, last.range.1.as_deref()) => {
-                    if !ends_later(last.range.1.as_deref(), void.range.1.as_deref()) {
-                        last.range.1 = void.range.1;
+                Some(last) if !has_gap(&deleted_range.range.0, last.range.1.as_deref()) => {
+                    if !ends_later(last.range.1.as_deref(), deleted_range.range.1.as_deref()) {
+                        last.range.1 = deleted_range.range.1;
                     }
-                    last.seqno = last.seqno.max(void.seqno);
-                    last.now_ms = last.now_ms.max(void.now_ms);
-                    last.used = last.used.max(void.used);
+                    last.seqno = last.seqno.max(deleted_range.seqno);
+                    last.now_ms = last.now_ms.max(deleted_range.now_ms);
+                    last.used = last.used.max(deleted_range.used);
                 }
-                _ => joined.push(void),
+                _ => joined.push(deleted_range),
             }
         }
         self.known = joined;
@@ -399,8 +419,8 @@ mod tests {
                     }
                     Step::Clear => deleted.clear(),
                     Step::Read(at, reverse) => {
-                        let leap = deleted.leap(&key(at), reverse, seqno, 0);
-                        let over: Vec<u8> = match (leap, reverse) {
+                        let skip_target = deleted.leap(&key(at), reverse, seqno, 0);
+                        let skipped_keys: Vec<u8> = match (skip_target, reverse) {
                             (None, _) => continue,
                             (Some(SkipTarget::End), false) => (at..=255).collect(),
                             (Some(SkipTarget::End), true) => (0..=at).collect(),
@@ -413,7 +433,7 @@ mod tests {
                                 (0..=at).filter(|&k| key(k) >= to).collect()
                             }
                         };
-                        prop_assert!(over.iter().all(|k| !keys.contains(k)), "{:?}", over);
+                        prop_assert!(skipped_keys.iter().all(|k| !keys.contains(k)), "{:?}", skipped_keys);
                     }
                 }
             }
@@ -428,14 +448,14 @@ mod tests {
         assert!(deleted.begin(b"c", false, SeqNo(7), 100).is_none());
         deleted.fill(b"x");
         learning.end(Some((b"b".to_vec(), None)));
-        let leap = |seqno, now_ms| deleted.leap(b"c", false, SeqNo(seqno), now_ms);
-        assert_eq!(leap(7, 100), Some(SkipTarget::To(b"x".to_vec())));
-        assert_eq!((leap(6, 100), leap(7, 99)), (None, None));
+        let skip_target = |seqno, now_ms| deleted.leap(b"c", false, SeqNo(seqno), now_ms);
+        assert_eq!(skip_target(7, 100), Some(SkipTarget::To(b"x".to_vec())));
+        assert_eq!((skip_target(6, 100), skip_target(7, 99)), (None, None));
         // The next range is adjacent: a reader that can use both skips them in one call.
         let learning = deleted.begin(b"x", false, SeqNo(9), 100).unwrap();
         learning.end(Some((b"x".to_vec(), Some(b"z".to_vec()))));
-        assert_eq!(leap(8, 100), Some(SkipTarget::To(b"x".to_vec())));
-        assert_eq!(leap(9, 100), Some(SkipTarget::To(b"z".to_vec())));
+        assert_eq!(skip_target(8, 100), Some(SkipTarget::To(b"x".to_vec())));
+        assert_eq!(skip_target(9, 100), Some(SkipTarget::To(b"z".to_vec())));
         deleted.clear();
         assert!(!deleted.any());
     }
@@ -454,7 +474,7 @@ mod tests {
             deleted.fill(&key(n));
         }
         assert!(deleted.inner.lock().known.len() < 4);
-        let leap = deleted.leap(&key(1), false, SeqNo(300), 100);
-        assert_eq!(leap, Some(SkipTarget::To(key(50))));
+        let skip_target = deleted.leap(&key(1), false, SeqNo(300), 100);
+        assert_eq!(skip_target, Some(SkipTarget::To(key(50))));
     }
 }

@@ -215,7 +215,7 @@ impl Tree {
 
     /// Applies `change` to a copy of the current state and swaps the copy in.
     pub fn update(&self, change: impl FnOnce(&mut TreeState)) {
-        let _one_at_a_time = self.change.lock();
+        let _exclusive = self.change.lock();
         let mut state = TreeState::clone(&self.state.load());
         change(&mut state);
         self.state.store(Arc::new(state));

@@ -326,21 +326,21 @@ mod tests {
 
     #[test]
     fn a_tree_is_skipped_until_its_latest_deadline() {
-        let overview = ScheduleState::default();
+        let schedule = ScheduleState::default();
         let id = NamespaceId(3);
         for at in 1000..2000 {
             let later = NextCheck {
                 at_ms: Some(at),
                 at_seqno: Some(SeqNo(at)),
             };
-            overview.rest_until(id, later);
+            schedule.rest_until(id, later);
         }
-        assert_eq!(overview.next_expiry(), Some(1999));
-        assert!(!overview.waited_for(SeqNo(1998)) && overview.waited_for(SeqNo(1999)));
-        assert_eq!(overview.take_candidates(1998, SeqNo(1998)), []);
-        assert_eq!(overview.take_candidates(1999, SeqNo(1998)), [id]);
-        overview.rest_until(id, NextCheck::default());
-        assert_eq!(overview.take_candidates(u64::MAX, SeqNo::MAX), []);
-        assert!(overview.0.lock().deferrals.is_empty());
+        assert_eq!(schedule.next_expiry(), Some(1999));
+        assert!(!schedule.waited_for(SeqNo(1998)) && schedule.waited_for(SeqNo(1999)));
+        assert_eq!(schedule.take_candidates(1998, SeqNo(1998)), []);
+        assert_eq!(schedule.take_candidates(1999, SeqNo(1998)), [id]);
+        schedule.rest_until(id, NextCheck::default());
+        assert_eq!(schedule.take_candidates(u64::MAX, SeqNo::MAX), []);
+        assert!(schedule.0.lock().deferrals.is_empty());
     }
 }

@@ -29,7 +29,7 @@ use firn_io::fs::fault::{FaultFs, OpKind, Verdict};
 use firn_io::fs::mem::{CrashMode, MemFs};
 use firn_io::rng::Rng;
 
-use crate::world::{World, tiny};
+use crate::fixture::{Fixture, tiny};
 
 type State = BTreeMap<String, BTreeMap<Vec<u8>, Vec<u8>>>;
 
@@ -60,7 +60,7 @@ struct Image {
 struct Script<'a> {
     db: Db,
     watch: Watch,
-    world: &'a World,
+    fixture: &'a Fixture,
     progress: Arc<Mutex<Progress>>,
     state: State,
     rng: Rng,
@@ -68,7 +68,7 @@ struct Script<'a> {
     durable: u64,
     /// Index of the namespace that gets almost all writes for a while, so that its SSTables can get ahead of the
     /// durable WAL.
-    favourite: Option<usize>,
+    hot_key: Option<usize>,
 }
 
 impl Script<'_> {
@@ -105,8 +105,8 @@ impl Script<'_> {
         let names: Vec<String> = self.state.keys().cloned().collect();
         for _ in 0..operations {
             let any = self.rng.index(names.len());
-            let favourite = self.favourite.filter(|_| !strays);
-            let name = &names[favourite.map_or(any, |index| index % names.len())];
+            let hot_key = self.hot_key.filter(|_| !strays);
+            let name = &names[hot_key.map_or(any, |index| index % names.len())];
             let ns = self.db.namespace(name).unwrap();
             let map = next.get_mut(name).unwrap();
             let key = format!("key{:02}", self.rng.below(40)).into_bytes();
@@ -161,12 +161,12 @@ impl Script<'_> {
     fn run(&mut self) {
         self.create("other");
         for round in 0..6 {
-            self.favourite = self.favourite.map(|index| index + self.rng.index(2));
+            self.hot_key = self.hot_key.map(|index| index + self.rng.index(2));
             for _ in 0..25 {
                 let operations = if self.rng.one_in(5) { 12 } else { 1 };
                 self.batch(operations);
                 if self.rng.one_in(3) {
-                    self.world.step(1);
+                    self.fixture.step(1);
                 }
             }
             match round {
@@ -202,7 +202,8 @@ fn images(seed: u64, every: u64, options: &Options) -> (Vec<Image>, Arc<Mutex<Pr
     }));
     let taken = Arc::new(Mutex::new(Vec::new()));
 
-    let (watched, sink, shown) = (disk.clone(), Arc::clone(&taken), Arc::clone(&progress));
+    let (watched, sink, shared_progress) =
+        (disk.clone(), Arc::clone(&taken), Arc::clone(&progress));
     let take = move |operation: u64, kind: OpKind| {
         if !kind.is_mutation() || !(operation + seed).is_multiple_of(every) {
             return;
@@ -212,7 +213,7 @@ fn images(seed: u64, every: u64, options: &Options) -> (Vec<Image>, Arc<Mutex<Pr
             1 => CrashMode::KeepAll,
             _ => CrashMode::Torn,
         };
-        let progress = shown.lock().unwrap();
+        let progress = shared_progress.lock().unwrap();
         sink.lock().unwrap().push(Image {
             operation,
             disk: watched.crash(seed ^ operation, mode),
@@ -227,22 +228,22 @@ fn images(seed: u64, every: u64, options: &Options) -> (Vec<Image>, Arc<Mutex<Pr
         Verdict::Proceed
     }));
 
-    let world = World::through(disk, faults, seed);
-    let db = world.open(options.clone()).unwrap();
+    let fixture = Fixture::with_fs(disk, faults, seed);
+    let db = fixture.open(options.clone()).unwrap();
     let script_progress = Arc::clone(&progress);
     let rng = Rng::new(seed);
     Script {
         watch: db.watch(WatchOptions::default()).unwrap(),
         db,
-        world: &world,
+        fixture: &fixture,
         progress: script_progress,
         state: first_state(),
         rng,
         durable: if seed % 4 == 2 { 40 } else { 2 },
-        favourite: (seed % 4 >= 2).then_some(0),
+        hot_key: (seed % 4 >= 2).then_some(0),
     }
     .run();
-    drop(world);
+    drop(fixture);
     let images = std::mem::take(&mut *taken.lock().unwrap());
     (images, progress)
 }
@@ -266,8 +267,8 @@ fn contents(db: &Db) -> State {
 
 fn check(seed: u64, image: Image, progress: &Progress, options: &Options) {
     let context = format!("seed {seed}, operation {}", image.operation);
-    let world = World::on(image.disk.clone(), seed);
-    let db = match world.open(options.clone()) {
+    let fixture = Fixture::on(image.disk.clone(), seed);
+    let db = match fixture.open(options.clone()) {
         Ok(db) => db,
         Err(error) => panic!("{context}: cannot be opened: {error}"),
     };
@@ -276,14 +277,14 @@ fn check(seed: u64, image: Image, progress: &Progress, options: &Options) {
     let allowed = image.durable..image.known.min(progress.states.len());
     assert!(
         progress.states[allowed.clone()].contains(&found),
-        "{context}: what is there is no state from {allowed:?} of {}{}",
+        "{context}: the contents match no state in {allowed:?} of {}{}",
         progress.states.len(),
         explain(&found, &progress.states, image.durable),
     );
     let last = db.stats().last_seqno.0;
     assert!(
         last >= image.reported,
-        "{context}: a watch was told {} and the last version is {last}",
+        "{context}: a watch reported {} but the last version is {last}",
         image.reported
     );
     if options.changefeed_bytes > 0 {
@@ -292,7 +293,7 @@ fn check(seed: u64, image: Image, progress: &Progress, options: &Options) {
         filled.retain(|_, map| !map.is_empty());
         assert!(
             replayed == filled,
-            "{context}: the changefeed leads elsewhere"
+            "{context}: replaying the changefeed gives another state"
         );
     }
     let report = db.verify().unwrap();
@@ -301,7 +302,7 @@ fn check(seed: u64, image: Image, progress: &Progress, options: &Options) {
     db.put(b"after", b"crash").unwrap();
     db.close().unwrap();
     drop(db);
-    let again = world
+    let reopened = fixture
         .open(options.clone())
         .unwrap_or_else(|e| panic!("{context}: again: {e}"));
     let mut expected = found;
@@ -310,11 +311,11 @@ fn check(seed: u64, image: Image, progress: &Progress, options: &Options) {
         .unwrap()
         .insert(b"after".to_vec(), b"crash".to_vec());
     assert!(
-        contents(&again) == expected,
+        contents(&reopened) == expected,
         "{context}: a second recovery differs"
     );
-    let mut from = again.oldest_watchable().unwrap();
-    let mut watch = again.watch(WatchOptions::from(from)).unwrap();
+    let mut from = reopened.oldest_watchable().unwrap();
+    let mut watch = reopened.watch(WatchOptions::from(from)).unwrap();
     loop {
         match watch.step() {
             Ok(Step::CaughtUp) => break,
@@ -322,23 +323,23 @@ fn check(seed: u64, image: Image, progress: &Progress, options: &Options) {
             // The power loss left a hole in the WAL whose data is in SSTables: resume after it.
             Err(Error::WatchTooOld { oldest, .. }) if oldest > from.0 => {
                 from = SeqNo(oldest);
-                watch = again.watch(WatchOptions::from(from)).unwrap();
+                watch = reopened.watch(WatchOptions::from(from)).unwrap();
             }
             Err(error) => panic!("{context}: the changefeed from {from}: {error}"),
         }
     }
     drop(watch);
-    cut_again(
+    crash_again(
         &context,
         seed ^ image.operation,
-        &world,
-        again,
+        &fixture,
+        reopened,
         expected,
         options,
     );
 
     if let Some(state) = image.checkpoint {
-        let copy = Db::open_with(world.env.clone(), Path::new("/copy"), options.clone())
+        let copy = Db::open_with(fixture.env.clone(), Path::new("/copy"), options.clone())
             .unwrap_or_else(|e| panic!("{context}: the checkpoint: {e}"));
         assert!(
             contents(&copy) == progress.states[state],
@@ -349,10 +350,10 @@ fn check(seed: u64, image: Image, progress: &Progress, options: &Options) {
 
 /// Simulates a second power loss after a durable write, a buffered write and possibly a flush. Stale WAL data from the
 /// first power loss must not reappear.
-fn cut_again(
+fn crash_again(
     context: &str,
     seed: u64,
-    world: &World,
+    fixture: &Fixture,
     db: Db,
     mut expected: State,
     options: &Options,
@@ -371,7 +372,7 @@ fn cut_again(
     let map = expected.get_mut("default").unwrap();
     map.insert(b"flushed".to_vec(), b"again".to_vec());
     for mode in [CrashMode::DropUnsynced, CrashMode::KeepAll, CrashMode::Torn] {
-        let image = World::on(world.disk.crash(seed, mode), seed);
+        let image = Fixture::on(fixture.disk.crash(seed, mode), seed);
         let db = image
             .open(options.clone())
             .unwrap_or_else(|e| panic!("{context}: after a second power loss: {e}"));
@@ -496,21 +497,21 @@ fn power_loss_at_every_operation_loses_nothing_that_was_acknowledged() {
 #[test]
 fn the_check_finds_a_lost_write() {
     let disk = MemFs::new();
-    let world = World::on(disk.clone(), 1);
-    let db = world.open(tiny()).unwrap();
+    let fixture = Fixture::on(disk.clone(), 1);
+    let db = fixture.open(tiny()).unwrap();
     let ns = db.default_namespace();
     db.put(b"durable", b"1").unwrap();
     let mut batch = WriteBatch::new();
     batch.put(&ns, b"buffered", b"2").unwrap();
     db.write(batch, &WriteOptions::buffered()).unwrap();
     let image = disk.crash(1, CrashMode::DropUnsynced);
-    let world = World::on(image, 1);
-    let db = world.open(tiny()).unwrap();
+    let fixture = Fixture::on(image, 1);
+    let db = fixture.open(tiny()).unwrap();
     assert_eq!(db.get(b"durable").unwrap().as_deref(), Some(&b"1"[..]));
     assert_eq!(db.get(b"buffered").unwrap(), None);
     // A process crash without power loss keeps the buffered write.
-    let world = World::on(disk.fork(), 1);
-    let db = world.open(tiny()).unwrap();
+    let fixture = Fixture::on(disk.fork(), 1);
+    let db = fixture.open(tiny()).unwrap();
     assert_eq!(db.get(b"buffered").unwrap().as_deref(), Some(&b"2"[..]));
     assert!(matches!(
         db.namespace("none"),

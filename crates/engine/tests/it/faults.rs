@@ -13,7 +13,7 @@ use firn_io::fs::fault::{Fault, FaultFs, OpKind, Rule, Verdict};
 use firn_io::fs::mem::{CrashMode, MemFs};
 use firn_io::rng::Rng;
 
-use crate::world::{DIR, World, tiny};
+use crate::fixture::{DIR, Fixture, tiny};
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -58,7 +58,13 @@ impl Possible {
 
 /// Runs a fixed history of puts, deletes, flushes, compactions and reads on a disk that may fail at any time. Results
 /// are checked; errors are tolerated.
-pub(crate) fn history(world: &World, db: &Db, possible: &mut Possible, seed: u64, context: &str) {
+pub(crate) fn history(
+    fixture: &Fixture,
+    db: &Db,
+    possible: &mut Possible,
+    seed: u64,
+    context: &str,
+) {
     let mut rng = Rng::new(seed);
     let ns = db.default_namespace();
     for step in 0..220 {
@@ -84,7 +90,7 @@ pub(crate) fn history(world: &World, db: &Db, possible: &mut Possible, seed: u64
             }
         }
         if rng.one_in(2) {
-            world.step(1);
+            fixture.step(1);
         }
         match step % 40 {
             13 => drop(db.flush()),
@@ -123,7 +129,7 @@ fn check_scan(db: &Db, possible: &Possible, context: &str) {
     }
 }
 
-pub(crate) fn faulty(seed: u64) -> (World, Arc<FaultFs>) {
+pub(crate) fn faulty(seed: u64) -> (Fixture, Arc<FaultFs>) {
     let disk = MemFs::new();
     let inner: Arc<dyn Fs> = Arc::new(disk.clone());
     let faults = Arc::new(FaultFs::new(inner, seed));
@@ -131,12 +137,12 @@ pub(crate) fn faulty(seed: u64) -> (World, Arc<FaultFs>) {
     faults.set_lose_unsynced(Box::new(move |path| {
         let _ = losing.lose_unsynced(path);
     }));
-    (World::through(disk, faults.clone(), seed), faults)
+    (Fixture::with_fs(disk, faults.clone(), seed), faults)
 }
 
 pub(crate) fn reopen_and_check(disk: MemFs, possible: &Possible, context: &str) {
-    let world = World::on(disk, 7);
-    let db = world
+    let fixture = Fixture::on(disk, 7);
+    let db = fixture
         .open(tiny())
         .unwrap_or_else(|e| panic!("{context}: cannot be opened: {e}"));
     for key in (0..60).map(key) {
@@ -149,16 +155,16 @@ pub(crate) fn reopen_and_check(disk: MemFs, possible: &Possible, context: &str) 
 
 /// How many operations the history takes when nothing fails.
 fn length(seed: u64, options: &Options) -> u64 {
-    let (world, faults) = faulty(seed);
-    let db = world.open(options.clone()).unwrap();
-    history(&world, &db, &mut Possible::default(), seed, "no fault");
+    let (fixture, faults) = faulty(seed);
+    let db = fixture.open(options.clone()).unwrap();
+    history(&fixture, &db, &mut Possible::default(), seed, "no fault");
     db.close().unwrap();
     faults.op_count()
 }
 
 fn fail_at(operation: u64, count: u64, seed: u64, fault: Fault, options: &Options) {
     let context = format!("{fault:?} at operation {operation} ({count} times), seed {seed}");
-    let (world, faults) = faulty(seed);
+    let (fixture, faults) = faulty(seed);
     let hit = Arc::new(AtomicU64::new(0));
     let hits = Arc::clone(&hit);
     faults.set_hook(Box::new(move |number, info| {
@@ -171,16 +177,16 @@ fn fail_at(operation: u64, count: u64, seed: u64, fault: Fault, options: &Option
         Verdict::Proceed
     }));
     let mut possible = Possible::default();
-    match world.open(options.clone()) {
+    match fixture.open(options.clone()) {
         Ok(db) => {
-            history(&world, &db, &mut possible, seed, &context);
+            history(&fixture, &db, &mut possible, seed, &context);
             let _ = db.close();
         }
         Err(error) => assert!(!error.to_string().is_empty(), "{context}"),
     }
-    world.step(u64::MAX);
+    fixture.step(u64::MAX);
     // Reopen the same files without the fault.
-    reopen_and_check(world.disk.fork(), &possible, &context);
+    reopen_and_check(fixture.disk.fork(), &possible, &context);
 }
 
 fn step_of(total: u64) -> u64 {
@@ -212,7 +218,7 @@ fn short_and_flipped_reads_are_found() {
     let total = length(3, &options);
     for operation in (0..total).step_by(step_of(total) as usize) {
         for fault in [Fault::ShortRead, Fault::FlippedRead] {
-            let (world, faults) = faulty(3);
+            let (fixture, faults) = faulty(3);
             faults.set_hook(Box::new(move |number, info| {
                 if number >= operation && info.kind == OpKind::Read && number < operation + 40 {
                     return Verdict::Fail(fault);
@@ -221,24 +227,24 @@ fn short_and_flipped_reads_are_found() {
             }));
             let context = format!("{fault:?} read from operation {operation}");
             let mut possible = Possible::default();
-            if let Ok(db) = world.open(options.clone()) {
-                history(&world, &db, &mut possible, 3, &context);
+            if let Ok(db) = fixture.open(options.clone()) {
+                history(&fixture, &db, &mut possible, 3, &context);
                 let _ = db.close();
             }
-            world.step(u64::MAX);
-            reopen_and_check(world.disk.fork(), &possible, &context);
+            fixture.step(u64::MAX);
+            reopen_and_check(fixture.disk.fork(), &possible, &context);
         }
     }
 }
 
 #[test]
-fn a_full_disk_refuses_puts_takes_deletes_and_recovers_by_itself() {
+fn a_full_disk_refuses_puts_accepts_deletes_and_recovers() {
     let options = tiny();
     let total = length(4, &options);
     for operation in (0..total).step_by(step_of(total) as usize) {
         let context = format!("no space from operation {operation}");
-        let (world, faults) = faulty(4);
-        let Ok(db) = world.open(options.clone()) else {
+        let (fixture, faults) = faulty(4);
+        let Ok(db) = fixture.open(options.clone()) else {
             panic!("{context}")
         };
         let from = faults.op_count() + operation;
@@ -256,17 +262,17 @@ fn a_full_disk_refuses_puts_takes_deletes_and_recovers_by_itself() {
             Verdict::Proceed
         }));
         let mut possible = Possible::default();
-        history(&world, &db, &mut possible, 4, &context);
+        history(&fixture, &db, &mut possible, 4, &context);
         // Once space returns, writes succeed again without a restart.
         faults.clear_hooks();
-        let mut tries = 0;
+        let mut attempts = 0;
         loop {
             match db.put(b"key000", b"again") {
                 Ok(_) => break,
-                Err(Error::DiskFull(_)) if tries < 1000 => {
-                    tries += 1;
-                    if !world.exec.run_one() {
-                        world.clock.advance(std::time::Duration::from_millis(100));
+                Err(Error::DiskFull(_)) if attempts < 1000 => {
+                    attempts += 1;
+                    if !fixture.exec.run_one() {
+                        fixture.clock.advance(std::time::Duration::from_millis(100));
                     }
                 }
                 Err(error) => panic!("{context}: {error}"),
@@ -277,20 +283,20 @@ fn a_full_disk_refuses_puts_takes_deletes_and_recovers_by_itself() {
         check_scan(&db, &possible, &context);
         db.close().unwrap_or_else(|e| panic!("{context}: {e}"));
         drop(db);
-        world.step(u64::MAX);
-        reopen_and_check(world.disk.fork(), &possible, &context);
+        fixture.step(u64::MAX);
+        reopen_and_check(fixture.disk.fork(), &possible, &context);
     }
 }
 
 #[test]
-fn while_the_disk_is_full_deletes_are_taken() {
+fn deletes_are_accepted_while_the_disk_is_full() {
     // Deletes use the WAL's reserve, which is one segment.
     let options = Options {
         log_segment_bytes: Some(64 << 10),
         ..tiny()
     };
-    let (world, faults) = faulty(5);
-    let db = world.open(options).unwrap();
+    let (fixture, faults) = faulty(5);
+    let db = fixture.open(options).unwrap();
     let ns = db.default_namespace();
     for number in 0..50 {
         db.put(&key(number), &[7; 100]).unwrap();
@@ -306,7 +312,7 @@ fn while_the_disk_is_full_deletes_are_taken() {
             Ok(_) => number += 1,
             Err(error) => break error,
         }
-        world.step(3);
+        fixture.step(3);
         assert!(number < 10_000, "the disk never filled up");
     };
     assert!(matches!(error, Error::DiskFull(_)), "{error}");
@@ -323,8 +329,8 @@ fn while_the_disk_is_full_deletes_are_taken() {
 
 #[test]
 fn a_failed_sync_poisons_the_database_and_reports_the_cause() {
-    let (world, faults) = faulty(6);
-    let db = world.open(tiny()).unwrap();
+    let (fixture, faults) = faulty(6);
+    let db = fixture.open(tiny()).unwrap();
     db.put(b"before", b"1").unwrap();
     faults.add_rule(
         Rule::new(Fault::LostSync)
@@ -347,8 +353,8 @@ fn a_failed_sync_poisons_the_database_and_reports_the_cause() {
     );
     assert!(db.stats().poisoned.is_some());
     drop(db);
-    let world = World::on(world.disk.fork(), 6);
-    let db = world.open(tiny()).unwrap();
+    let fixture = Fixture::on(fixture.disk.fork(), 6);
+    let db = fixture.open(tiny()).unwrap();
     assert_eq!(db.get(b"before").unwrap().as_deref(), Some(&b"1"[..]));
     db.put(b"after", b"3").unwrap();
 }
@@ -357,12 +363,12 @@ fn a_failed_sync_poisons_the_database_and_reports_the_cause() {
 #[test]
 fn a_wal_overwrite_without_space_is_refused_and_later_writes_succeed() {
     for mapped in [true, false] {
-        let (world, faults) = faulty(6);
+        let (fixture, faults) = faulty(6);
         let options = Options {
             log_mapped: mapped,
             ..tiny()
         };
-        let db = world.open(options).unwrap();
+        let db = fixture.open(options).unwrap();
         let mut taken = 0;
         for round in 0..30 {
             let full = Rule::new(Fault::NoSpace).path_ends(".wal");
@@ -373,20 +379,23 @@ fn a_wal_overwrite_without_space_is_refused_and_later_writes_succeed() {
             faults.clear_rules();
             let mut ticks = 0;
             while db.stats().disk_full {
-                world.clock.advance(Duration::from_millis(100));
-                while world.exec.run_one() {}
+                fixture.clock.advance(Duration::from_millis(100));
+                while fixture.exec.run_one() {}
                 ticks += 1;
-                assert!(ticks < 100, "{round}: there is room again");
+                assert!(
+                    ticks < 100,
+                    "{round}: writes did not resume after space was freed"
+                );
             }
             for _ in 0..30 {
                 db.put(&key(taken), &[7; 50]).unwrap();
                 taken += 1;
-                world.step(2);
+                fixture.step(2);
             }
         }
         drop(db);
-        let world = World::on(world.disk.crash(1, CrashMode::DropUnsynced), 6);
-        let db = world.open(tiny()).unwrap();
+        let fixture = Fixture::on(fixture.disk.crash(1, CrashMode::DropUnsynced), 6);
+        let db = fixture.open(tiny()).unwrap();
         for number in 0..taken {
             let found = db.get(&key(number)).unwrap();
             assert_eq!(found.as_deref(), Some(&[7; 50][..]), "{number}");
@@ -397,12 +406,12 @@ fn a_wal_overwrite_without_space_is_refused_and_later_writes_succeed() {
 
 /// A small closed database with every kind of file.
 fn small() -> (MemFs, Map) {
-    let world = World::new(9);
+    let fixture = Fixture::new(9);
     let options = Options {
         log_segment_bytes: Some(64 << 10),
         ..tiny()
     };
-    let db = world.open(options).unwrap();
+    let db = fixture.open(options).unwrap();
     let mut rng = Rng::new(9);
     let mut map = Map::new();
     for number in 0..40 {
@@ -415,16 +424,16 @@ fn small() -> (MemFs, Map) {
     }
     // An idle WAL records its durable position. After that, damage to the last record cannot be mistaken for a torn
     // write.
-    world.clock.advance(Duration::from_secs(2));
-    world.step(100);
-    let disk = world.disk.fork();
+    fixture.clock.advance(Duration::from_secs(2));
+    fixture.step(100);
+    let disk = fixture.disk.fork();
     (disk, map)
 }
 
 /// Opens the database and reads everything. Each result must be correct or an error that names a file.
 fn read_all(disk: MemFs, map: &Map, context: &str) {
-    let world = World::on(disk, 9);
-    let db = match world.open(tiny()) {
+    let fixture = Fixture::on(disk, 9);
+    let db = match fixture.open(tiny()) {
         Ok(db) => db,
         Err(error) => {
             let text = error.to_string();
@@ -506,7 +515,7 @@ fn a_flipped_bit_in_any_byte_is_found() {
 }
 
 #[test]
-fn a_file_cut_anywhere_is_found() {
+fn truncation_at_any_offset_is_detected() {
     let (disk, map) = small();
     for path in disk.files() {
         let bytes = disk.read_file(&path).unwrap();

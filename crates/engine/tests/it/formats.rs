@@ -9,13 +9,13 @@ use firn_io::fs::fault::{FaultFs, Verdict};
 use firn_io::fs::mem::{CrashMode, MemFs};
 use parking_lot::Mutex;
 
-use crate::world::{DIR, World, tiny};
+use crate::fixture::{DIR, Fixture, tiny};
 
 const LATER: u16 = formats::NEWEST + 1;
 
 fn level_at(disk: &MemFs, dir: &str) -> u16 {
-    let world = World::on(disk.clone(), 1);
-    let db = Db::open_with(world.env.clone(), dir, tiny()).unwrap();
+    let fixture = Fixture::on(disk.clone(), 1);
+    let db = Db::open_with(fixture.env.clone(), dir, tiny()).unwrap();
     let level = db.format_level();
     db.close().unwrap();
     level
@@ -24,8 +24,8 @@ fn level_at(disk: &MemFs, dir: &str) -> u16 {
 #[test]
 fn the_format_version_is_raised_on_first_use_and_kept_by_copies() {
     let disk = MemFs::new();
-    let world = World::on(disk.clone(), 1);
-    let db = world.open(tiny()).unwrap();
+    let fixture = Fixture::on(disk.clone(), 1);
+    let db = fixture.open(tiny()).unwrap();
     db.put(b"k", b"v").unwrap();
     db.need_format_level(formats::OLDEST).unwrap();
     assert_eq!(db.format_level(), formats::OLDEST);
@@ -41,8 +41,8 @@ fn the_format_version_is_raised_on_first_use_and_kept_by_copies() {
     assert_eq!(level_at(&disk, "/copy"), 2);
     db.close().unwrap();
     let current = Path::new(DIR).join("CURRENT");
-    world.env.fs.remove_file(&current).unwrap();
-    let report = repair_dir(&world.env, Path::new(DIR), &tiny(), &mut |_| {}).unwrap();
+    fixture.env.fs.remove_file(&current).unwrap();
+    let report = repair_dir(&fixture.env, Path::new(DIR), &tiny(), &mut |_| {}).unwrap();
     assert!(report.changed);
     assert_eq!(level_at(&disk, DIR), 2);
 }
@@ -53,15 +53,15 @@ fn raising_the_format_version_is_atomic() {
     let disk = MemFs::new();
     let images = Arc::new(Mutex::new(Vec::new()));
     let fault = FaultFs::new(Arc::new(disk.clone()), 1);
-    let world = World::through(disk.clone(), Arc::new(fault.clone()), 1);
-    let db = world.open(tiny()).unwrap();
+    let fixture = Fixture::with_fs(disk.clone(), Arc::new(fault.clone()), 1);
+    let db = fixture.open(tiny()).unwrap();
     db.put(b"k", b"v").unwrap();
-    let (under, seen) = (disk.clone(), Arc::clone(&images));
+    let (base_disk, seen) = (disk.clone(), Arc::clone(&images));
     fault.set_hook(Box::new(move |_, _| {
         let mut seen = seen.lock();
         for mode in [CrashMode::DropUnsynced, CrashMode::KeepAll, CrashMode::Torn] {
             let seed = seen.len() as u64;
-            seen.push(under.crash(seed, mode));
+            seen.push(base_disk.crash(seed, mode));
         }
         Verdict::Proceed
     }));
@@ -69,7 +69,7 @@ fn raising_the_format_version_is_atomic() {
     images.lock().push(disk.crash(0, CrashMode::DropUnsynced));
     let mut found = Vec::new();
     for image in images.lock().iter() {
-        let db = World::on(image.clone(), 1).open(tiny()).unwrap();
+        let db = Fixture::on(image.clone(), 1).open(tiny()).unwrap();
         assert_eq!(db.get(b"k").unwrap().as_deref(), Some(&b"v"[..]));
         found.push(db.format_level());
         db.need_format_level(2).unwrap();
@@ -92,11 +92,11 @@ impl ExternalLog for NoLog {
 /// In a cluster only the replicated log raises the format version. A caller that needs a newer one gets an error that
 /// says how to upgrade.
 #[test]
-fn the_state_of_a_cluster_is_raised_by_its_log() {
+fn a_replica_raises_its_format_version_through_the_log() {
     let disk = MemFs::new();
-    let world = World::on(disk.clone(), 1);
+    let fixture = Fixture::on(disk.clone(), 1);
     let open =
-        |dir: &str| Db::open_external(world.env.clone(), dir, tiny(), Arc::new(NoLog)).unwrap();
+        |dir: &str| Db::open_external(fixture.env.clone(), dir, tiny(), Arc::new(NoLog)).unwrap();
     let (db, applier) = open(DIR);
     let error = db.need_format_level(2).unwrap_err();
     assert!(

@@ -16,7 +16,7 @@ use firn_engine::{Db, Options, ScanOptions, WriteBatch, WriteOptions};
 use firn_io::fs::Fs;
 use firn_io::fs::mem::MemFs;
 
-use crate::world::{DIR, World, tiny};
+use crate::fixture::{DIR, Fixture, tiny};
 
 /// The crate version that wrote the golden files. SSTables record it.
 const WRITER: &str = "0.1.0";
@@ -46,8 +46,8 @@ fn directory(name: &str) -> PathBuf {
 
 /// Builds a database with every kind of file and entry.
 fn build() -> MemFs {
-    let world = World::new(1);
-    let db = world.open(options()).unwrap();
+    let fixture = Fixture::new(1);
+    let db = fixture.open(options()).unwrap();
     let main = db.default_namespace();
     let other = db.create_namespace("other").unwrap();
     let mut batch = WriteBatch::new();
@@ -71,8 +71,8 @@ fn build() -> MemFs {
     // Only in the log.
     db.put(b"key", b"in the log").unwrap();
     db.put(b"user/000", b"newer").unwrap();
-    world.exec.run_all();
-    world.disk.fork()
+    fixture.exec.run_all();
+    fixture.disk.fork()
 }
 
 fn expected() -> Content {
@@ -136,8 +136,10 @@ fn the_golden_database_is_read_and_written_unchanged() {
     // The version of the writer is in the SSTables and their checksums.
     if env!("CARGO_PKG_VERSION") == WRITER {
         for (name, bytes) in files(&build()) {
-            let same = golden.remove(&name).is_some_and(|then| then == bytes);
-            assert!(same, "{name} is not written as it was");
+            let same = golden
+                .remove(&name)
+                .is_some_and(|golden_bytes| golden_bytes == bytes);
+            assert!(same, "{name} differs from the golden file");
         }
         assert!(golden.is_empty(), "not written any more: {golden:?}");
     }
@@ -151,10 +153,10 @@ fn read(name: &str) -> BTreeMap<String, Vec<u8>> {
         assert!(golden.keys().any(|name| name.contains(kind)), "no {kind}");
     }
 
-    let world = World::on(disk_of(&golden), 2);
-    let report = firn_engine::verify_dir(&world.env, Path::new(DIR), &mut |_| {}).unwrap();
+    let fixture = Fixture::on(disk_of(&golden), 2);
+    let report = firn_engine::verify_dir(&fixture.env, Path::new(DIR), &mut |_| {}).unwrap();
     assert!(report.problems.is_empty(), "{:?}", report.problems);
-    let db = world.open(options()).unwrap();
+    let db = fixture.open(options()).unwrap();
     assert_eq!(content(&db), expected());
     golden
 }
@@ -177,11 +179,11 @@ fn statistics_of_old_tables_are_not_written_after_close() {
     recorded(&directory(DIRECTORIES[0]), "", &mut golden);
     for jobs in 0..20 {
         let disk = disk_of(&golden);
-        let first = World::on(disk.clone(), jobs);
+        let first = Fixture::on(disk.clone(), jobs);
         let held = first.open(options()).unwrap();
         first.step(jobs);
         held.close().unwrap();
-        let db = World::on(disk.clone(), 9).open(options()).unwrap();
+        let db = Fixture::on(disk.clone(), 9).open(options()).unwrap();
         let current = disk.read_file("/db/CURRENT").unwrap();
         first.step(u64::MAX);
         assert_eq!(disk.read_file("/db/CURRENT").unwrap(), current, "{jobs}");

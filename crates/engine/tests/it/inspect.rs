@@ -7,11 +7,11 @@ use firn_engine::inspect::{FileRole, Inspection, Item, inspect, walk};
 use firn_io::fs::mem::MemFs;
 use firn_io::rng::Rng;
 
+use crate::fixture::{DIR, Fixture, tiny};
 use crate::verify::{sample, verify};
-use crate::world::{DIR, World, tiny};
 
 fn describe(disk: &MemFs, path: &Path) -> Inspection {
-    inspect(&World::on(disk.clone(), 1).env, path).unwrap()
+    inspect(&Fixture::on(disk.clone(), 1).env, path).unwrap()
 }
 
 /// The number of items of each kind that `walk` visits.
@@ -30,7 +30,7 @@ struct Parts {
 
 fn count(disk: &MemFs, path: &Path) -> Parts {
     let mut parts = Parts::default();
-    let env = World::on(disk.clone(), 1).env;
+    let env = Fixture::on(disk.clone(), 1).env;
     walk(&env, path, &mut |item| {
         match item {
             Item::Edit { .. } => parts.edits += 1,
@@ -146,9 +146,9 @@ fn descriptions_and_walks_agree() {
 }
 
 #[test]
-fn a_walk_can_be_broken_off() {
+fn a_walk_can_stop_early() {
     let (disk, _) = sample(2, &tiny());
-    let env = World::on(disk.clone(), 1).env;
+    let env = Fixture::on(disk.clone(), 1).env;
     for path in disk.files() {
         let mut calls = 0;
         let result = walk(&env, &path, &mut |_| {
@@ -178,7 +178,7 @@ fn damage_is_shown_and_never_panics() {
             } else {
                 damaged.flip_bit(path, at, rng.below(8) as u8).unwrap();
             }
-            let env = World::on(damaged.clone(), 1).env;
+            let env = Fixture::on(damaged.clone(), 1).env;
             let described = inspect(&env, path);
             let mut problems = 0;
             let walked = walk(&env, path, &mut |item| {
@@ -195,15 +195,18 @@ fn damage_is_shown_and_never_panics() {
 
 #[test]
 fn a_directory_without_a_database_is_refused() {
-    let world = World::new(1);
-    world.env.fs.create_dir_all(Path::new("/empty")).unwrap();
-    world.disk.write_file("/empty/notes.txt", b"text").unwrap();
+    let fixture = Fixture::new(1);
+    fixture.env.fs.create_dir_all(Path::new("/empty")).unwrap();
+    fixture
+        .disk
+        .write_file("/empty/notes.txt", b"text")
+        .unwrap();
     for path in ["/empty", "/empty/notes.txt", "/none", "/empty/000001.sst"] {
-        assert!(inspect(&world.env, Path::new(path)).is_err(), "{path}");
+        assert!(inspect(&fixture.env, Path::new(path)).is_err(), "{path}");
         assert!(
-            walk(&world.env, Path::new(path), &mut |_| ControlFlow::Continue(
-                ()
-            ))
+            walk(&fixture.env, Path::new(path), &mut |_| {
+                ControlFlow::Continue(())
+            })
             .is_err()
         );
     }

@@ -3,6 +3,7 @@
 
 mod crash;
 mod faults;
+mod fixture;
 mod formats;
 mod golden_db;
 mod inspect;
@@ -16,4 +17,3 @@ mod scarce;
 mod upkeep;
 mod verify;
 mod watch;
-mod world;

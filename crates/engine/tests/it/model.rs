@@ -15,7 +15,7 @@ use firn_engine::{
 use firn_io::clock::Clock;
 use firn_io::rng::Rng;
 
-use crate::world::{World, tiny};
+use crate::fixture::{Fixture, tiny};
 
 #[derive(Clone, Debug, PartialEq)]
 struct Cell {
@@ -113,7 +113,7 @@ fn value(rng: &mut Rng) -> Vec<u8> {
 }
 
 struct Run {
-    world: World,
+    fixture: Fixture,
     options: Options,
     db: Option<Db>,
     model: Model,
@@ -128,7 +128,7 @@ impl Run {
     }
 
     fn now(&self) -> u64 {
-        self.world.clock.unix_ms()
+        self.fixture.clock.unix_ms()
     }
 
     fn namespace(&mut self) -> Namespace {
@@ -393,8 +393,8 @@ impl Run {
             db.close().unwrap();
         }
         drop(db);
-        self.world.step(u64::MAX);
-        self.db = Some(self.world.open(self.options.clone()).unwrap());
+        self.fixture.step(u64::MAX);
+        self.db = Some(self.fixture.open(self.options.clone()).unwrap());
     }
 
     fn step(&mut self) {
@@ -404,7 +404,7 @@ impl Run {
             65..=74 => self.check_scan(None),
             75..=79 => {
                 let jobs = self.rng.below(4);
-                self.world.step(jobs);
+                self.fixture.step(jobs);
             }
             80..=82 => {
                 if self.snapshots.len() < 3 {
@@ -438,7 +438,7 @@ impl Run {
             }
             91..=92 => {
                 let ms = self.rng.below(500);
-                self.world.clock.advance(Duration::from_millis(ms));
+                self.fixture.clock.advance(Duration::from_millis(ms));
             }
             93..=94 => self.reopen(),
             95 => {
@@ -499,12 +499,12 @@ impl Run {
 fn history(seed: u64, name: &str, options: &Options, steps: u64) {
     let options = options.clone();
     let result = std::panic::catch_unwind(move || {
-        let world = World::new(seed);
-        let db = world.open(options.clone()).unwrap();
+        let fixture = Fixture::new(seed);
+        let db = fixture.open(options.clone()).unwrap();
         let model = Model::from([("default".to_string(), Map::new())]);
         let rng = Rng::new(seed);
         let mut run = Run {
-            world,
+            fixture,
             options,
             db: Some(db),
             model,
@@ -550,9 +550,9 @@ fn random_histories_agree_with_an_ordered_map() {
 
 /// Buffered and durable writes in any order become visible in order.
 #[test]
-fn a_buffered_write_behind_a_durable_one_is_seen_when_it_is_acknowledged() {
-    let world = World::new(1);
-    let db = world.open(tiny()).unwrap();
+fn a_buffered_write_after_a_durable_one_is_visible_once_acknowledged() {
+    let fixture = Fixture::new(1);
+    let db = fixture.open(tiny()).unwrap();
     let ns = db.default_namespace();
     let mut first = WriteBatch::new();
     first.put(&ns, b"a", b"1").unwrap();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use firn_engine::{Options, WriteBatch, WriteOptions};
 
-use crate::world::{World, tiny};
+use crate::fixture::{Fixture, tiny};
 
 fn options() -> Options {
     Options {
@@ -16,8 +16,8 @@ fn options() -> Options {
 }
 
 /// Opens a database and creates `count` namespaces with one key each.
-fn make(world: &World, count: u64) -> firn_engine::Db {
-    let db = world.open(options()).unwrap();
+fn make(fixture: &Fixture, count: u64) -> firn_engine::Db {
+    let db = fixture.open(options()).unwrap();
     for number in 0..count {
         let space = db.create_namespace(&format!("space{number}")).unwrap();
         let mut batch = WriteBatch::new();
@@ -28,29 +28,29 @@ fn make(world: &World, count: u64) -> firn_engine::Db {
 }
 
 #[test]
-fn ten_times_as_many_cost_ten_times_as_much() {
+fn cost_is_linear_in_the_number_of_namespaces() {
     let cost = |count: u64| {
-        let world = World::new(1);
-        let db = make(&world, count);
+        let fixture = Fixture::new(1);
+        let db = make(&fixture, count);
         let memory = db.stats().memory.memtables / count;
         db.flush().unwrap();
         db.wait_idle().unwrap();
-        let looks = db.stats().counters.trees_looked_at;
+        let trees_visited = db.stats().counters.trees_looked_at;
         db.close().unwrap();
-        let db = world.open(options()).unwrap();
+        let db = fixture.open(options()).unwrap();
         db.wait_idle().unwrap();
         for number in 0..count {
             let space = db.namespace(&format!("space{number}")).unwrap();
             let found = db.get_in(&space, b"key").unwrap();
             assert_eq!(found.as_deref(), Some(&number.to_le_bytes()[..]));
         }
-        (looks + db.stats().counters.trees_looked_at, memory)
+        (trees_visited + db.stats().counters.trees_looked_at, memory)
     };
     let (few, memory) = cost(100);
     let (many, _) = cost(1000);
     assert!(
         many < 12 * few,
-        "{many} looks for 1000 namespaces, {few} for 100"
+        "{many} tree visits for 1000 namespaces, {few} for 100"
     );
     assert!(memory < 2048, "{memory} bytes of memtable for one key");
 }
@@ -58,13 +58,13 @@ fn ten_times_as_many_cost_ten_times_as_much() {
 /// Data that is not flushed before the close deadline is recovered from the WAL.
 #[test]
 fn a_close_ends_in_time_and_loses_nothing() {
-    let world = World::new(1);
-    let db = make(&world, 200);
+    let fixture = Fixture::new(1);
+    let db = make(&fixture, 200);
     let before = db.stats().counters.flushes;
     db.close_within(Duration::ZERO).unwrap();
-    world.step(u64::MAX);
+    fixture.step(u64::MAX);
     assert_eq!(db.stats().counters.flushes, before);
-    let db = world.open(options()).unwrap();
+    let db = fixture.open(options()).unwrap();
     for number in 0..200u64 {
         let space = db.namespace(&format!("space{number}")).unwrap();
         let found = db.get_in(&space, b"key").unwrap();

@@ -12,7 +12,7 @@ use firn_engine::{Db, Options, WriteBatch, WriteOptions};
 use firn_io::fs::mem::{CrashMode, MemFs};
 use firn_io::fs::trace::{Detail, TraceFs};
 
-use crate::world::{DIR, World, tiny};
+use crate::fixture::{DIR, Fixture, tiny};
 
 /// Sizes small enough to reach every code path, but large enough that nothing is flushed automatically.
 fn options() -> Options {
@@ -26,26 +26,26 @@ fn options() -> Options {
     }
 }
 
-struct Story {
+struct TraceLog {
     trace: TraceFs,
-    world: World,
+    fixture: Fixture,
 }
 
-impl Story {
+impl TraceLog {
     /// A test environment on `disk` that traces file system calls.
     fn on(disk: MemFs) -> Self {
         let trace = TraceFs::new(Arc::new(disk.clone()), DIR, Detail::Folded);
-        let world = World::through(disk, Arc::new(trace.clone()), 1);
-        Self { trace, world }
+        let fixture = Fixture::with_fs(disk, Arc::new(trace.clone()), 1);
+        Self { trace, fixture }
     }
 
     fn open(&self) -> Db {
-        self.world.open(options()).unwrap()
+        self.fixture.open(options()).unwrap()
     }
 
     /// Runs the pending background jobs, then starts a new section of the trace.
     fn part(&self, heading: &str) {
-        self.world.exec.run_all();
+        self.fixture.exec.run_all();
         self.trace.note(format!("# {heading}"));
     }
 }
@@ -61,14 +61,14 @@ fn fill(db: &Db, name: &str, keys: std::ops::Range<u32>) {
 }
 
 /// Creates and drops a namespace until the manifest rolls over. Returns the trace of the change that caused it.
-fn roll_the_manifest(story: &Story, db: &Db) -> String {
+fn roll_the_manifest(trace_log: &TraceLog, db: &Db) -> String {
     let name = "n".repeat(255);
     for _ in 0..10_000 {
         db.create_namespace(&name).unwrap();
-        story.trace.take();
+        trace_log.trace.take();
         db.drop_namespace(&name).unwrap();
-        story.world.exec.run_all();
-        let lines = story.trace.take();
+        trace_log.fixture.exec.run_all();
+        let lines = trace_log.trace.take();
         if lines.contains("rename CURRENT") {
             return lines;
         }
@@ -78,97 +78,97 @@ fn roll_the_manifest(story: &Story, db: &Db) -> String {
 
 #[test]
 fn golden_order() {
-    let story = Story::on(MemFs::new());
-    story.trace.note("# create a database");
-    let db = story.open();
+    let trace_log = TraceLog::on(MemFs::new());
+    trace_log.trace.note("# create a database");
+    let db = trace_log.open();
 
-    story.part("put, sync");
+    trace_log.part("put, sync");
     db.put(b"key", b"value").unwrap();
 
-    story.part("create a namespace");
+    trace_log.part("create a namespace");
     db.create_namespace("other").unwrap();
 
-    story.part("batch over two namespaces, sync");
+    trace_log.part("batch over two namespaces, sync");
     let mut batch = WriteBatch::new();
     batch.put(&db.default_namespace(), b"a", b"1").unwrap();
     let other = db.namespace("other").unwrap();
     batch.put(&other, b"b", b"2").unwrap();
     db.write(batch, &WriteOptions::sync()).unwrap();
 
-    story.part("put, buffered");
+    trace_log.part("put, buffered");
     let mut batch = WriteBatch::new();
     batch.put(&db.default_namespace(), b"c", b"3").unwrap();
     db.write(batch, &WriteOptions::buffered()).unwrap();
 
-    story.part("the background sync");
-    story.world.clock.advance(Duration::from_secs(2));
+    trace_log.part("the background sync");
+    trace_log.fixture.clock.advance(Duration::from_secs(2));
 
-    story.part("flush");
+    trace_log.part("flush");
     fill(&db, "default", 0..100);
     db.flush().unwrap();
 
-    story.part("flush with a value for a blob file");
+    trace_log.part("flush with a value for a blob file");
     db.put(b"large", &[b'x'; 2000]).unwrap();
     db.flush().unwrap();
 
-    story.part("compaction that merges");
+    trace_log.part("compaction that merges");
     fill(&db, "default", 0..100);
     db.flush().unwrap();
     let all = (None, None);
     db.compact_range(&db.default_namespace(), all.0, all.1)
         .unwrap();
 
-    story.part("compaction that moves");
+    trace_log.part("compaction that moves");
     for key in [b"x", b"y", b"z"] {
         db.put(key, b"behind all others").unwrap();
         db.flush().unwrap();
     }
 
-    story.part("checkpoint");
+    trace_log.part("checkpoint");
     db.checkpoint(Path::new("/checkpoint")).unwrap();
 
-    story.part("drop a namespace");
+    trace_log.part("drop a namespace");
     drop(other);
     db.drop_namespace("other").unwrap();
 
-    story.world.exec.run_all();
-    let lines = story.trace.take();
-    let roll = roll_the_manifest(&story, &db);
+    trace_log.fixture.exec.run_all();
+    let lines = trace_log.trace.take();
+    let roll = roll_the_manifest(&trace_log, &db);
     let lines = lines + "# an edit for which the manifest is too long\n" + &roll;
 
-    story.part("clean close");
+    trace_log.part("clean close");
     db.put(b"key", b"last").unwrap();
     db.close().unwrap();
     drop(db);
 
-    story.part("open");
-    let db = story.open();
+    trace_log.part("open");
+    let db = trace_log.open();
 
-    story.part("put, sync; then the process is killed");
+    trace_log.part("put, sync; then the process is killed");
     db.put(b"key", b"value").unwrap();
-    let lines = lines + &story.trace.take();
+    let lines = lines + &trace_log.trace.take();
     // Fork the disk first: a killed process would not run its shutdown code.
-    let disk = story.world.disk.fork();
+    let disk = trace_log.fixture.disk.fork();
     drop(db);
 
-    let story = Story::on(disk);
-    story.trace.note("# open after a kill");
-    let db = story.open();
-    story.part("put, buffered; then the power fails");
+    let trace_log = TraceLog::on(disk);
+    trace_log.trace.note("# open after a kill");
+    let db = trace_log.open();
+    trace_log.part("put, buffered; then the power fails");
     let mut batch = WriteBatch::new();
     batch.put(&db.default_namespace(), b"lost", b"3").unwrap();
     db.write(batch, &WriteOptions::buffered()).unwrap();
-    let lines = lines + &story.trace.take();
-    let disk = story.world.disk.crash(1, CrashMode::DropUnsynced);
+    let lines = lines + &trace_log.trace.take();
+    let disk = trace_log.fixture.disk.crash(1, CrashMode::DropUnsynced);
     drop(db);
 
-    let story = Story::on(disk);
-    story.trace.note("# open after power loss");
-    let db = story.open();
+    let trace_log = TraceLog::on(disk);
+    trace_log.trace.note("# open after power loss");
+    let db = trace_log.open();
     assert_eq!(db.get(b"key").unwrap().as_deref(), Some(&b"value"[..]));
     assert!(db.get(b"lost").unwrap().is_none());
-    story.part("end");
-    let lines = lines + &story.trace.take();
+    trace_log.part("end");
+    let lines = lines + &trace_log.trace.take();
 
     if std::env::var_os("UPDATE").is_some() {
         #[allow(

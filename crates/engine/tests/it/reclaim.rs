@@ -7,17 +7,17 @@ use std::time::Duration;
 use firn_engine::{Db, Options, ScanOptions, WriteBatch, WriteOptions};
 use proptest::prelude::*;
 
-use crate::world::{START_MS, World, tiny};
+use crate::fixture::{Fixture, START_MS, tiny};
 
 fn key(number: u64) -> Vec<u8> {
     format!("key{number:08}").into_bytes()
 }
 
 /// Advances the clock second by second and runs the jobs that become due.
-fn pass(world: &World, seconds: u64) {
+fn advance_time(fixture: &Fixture, seconds: u64) {
     for _ in 0..seconds {
-        world.clock.advance(Duration::from_secs(1));
-        world.step(u64::MAX);
+        fixture.clock.advance(Duration::from_secs(1));
+        fixture.step(u64::MAX);
     }
 }
 
@@ -43,8 +43,8 @@ fn first(db: &Db, options: ScanOptions) -> Option<Vec<u8>> {
 fn expired_tables_are_removed_without_being_read() {
     // Inline values, then blob values.
     for value in [vec![7; 100], vec![7; 1000]] {
-        let world = World::new(3);
-        let db = world.open(tiny()).unwrap();
+        let fixture = Fixture::new(3);
+        let db = fixture.open(tiny()).unwrap();
         fill(&db, 0..100, b"stays", None);
         db.flush().unwrap();
         let mut max = 0;
@@ -52,11 +52,11 @@ fn expired_tables_are_removed_without_being_read() {
             let keys = 1000 + round * 500;
             let expires = START_MS + (round + 1) * 10_000;
             fill(&db, keys..keys + 500, &value, Some(expires));
-            world.step(u64::MAX);
+            fixture.step(u64::MAX);
             max = max.max(db.stats().disk_bytes);
-            pass(&world, 10);
+            advance_time(&fixture, 10);
         }
-        pass(&world, 10);
+        advance_time(&fixture, 10);
         let stats = db.stats();
         let written = 20 * 500 * value.len() as u64;
         assert!(max < written / 5, "{max} of {written}");
@@ -67,15 +67,15 @@ fn expired_tables_are_removed_without_being_read() {
         assert!(read < written, "{read} of {written}");
         assert_eq!(first(&db, ScanOptions::all()), Some(key(0)));
         db.close().unwrap();
-        let db = world.open(tiny()).unwrap();
+        let db = fixture.open(tiny()).unwrap();
         assert!(db.verify().unwrap().is_clean());
     }
 }
 
 #[test]
 fn half_expired_tables_are_rewritten() {
-    let world = World::new(3);
-    let db = world.open(tiny()).unwrap();
+    let fixture = Fixture::new(3);
+    let db = fixture.open(tiny()).unwrap();
     let space = db.default_namespace();
     for number in 0..2000 {
         let mut batch = WriteBatch::new();
@@ -87,22 +87,22 @@ fn half_expired_tables_are_rewritten() {
     }
     db.compact_range(&space, None, None).unwrap();
     let before = db.stats().disk_bytes;
-    pass(&world, 30);
+    advance_time(&fixture, 30);
     let after = db.stats().disk_bytes;
     assert!(after < before / 2, "{after} of {before}");
     let scan = db.scan(&space, ScanOptions::all()).unwrap();
     assert_eq!(scan.into_iter().count(), 500);
     // No further compactions follow.
     let compactions = db.stats().counters.compactions;
-    pass(&world, 100);
+    advance_time(&fixture, 100);
     assert_eq!(db.stats().counters.compactions, compactions);
 }
 
 /// A table whose entries have all expired may still shadow older values.
 #[test]
 fn expired_values_keep_hiding_older_values() {
-    let world = World::new(3);
-    let db = world.open(tiny()).unwrap();
+    let fixture = Fixture::new(3);
+    let db = fixture.open(tiny()).unwrap();
     let space = db.default_namespace();
     fill(&db, 0..500, &[1; 100], None);
     db.compact_range(&space, None, None).unwrap();
@@ -110,7 +110,7 @@ fn expired_values_keep_hiding_older_values() {
     fill(&db, 100..400, &[2; 100], Some(START_MS + 2_000));
     db.flush().unwrap();
     let check = |db: &Db| {
-        pass(&world, 60);
+        advance_time(&fixture, 60);
         for number in 0..500 {
             let found = db.get(&key(number)).unwrap().is_some();
             assert_eq!(found, !(100..400).contains(&number), "{number}");
@@ -123,14 +123,14 @@ fn expired_values_keep_hiding_older_values() {
     drop(snapshot);
     check(&db);
     db.close().unwrap();
-    check(&world.open(tiny()).unwrap());
+    check(&fixture.open(tiny()).unwrap());
 }
 
 #[test]
 fn deletes_reclaim_space_without_further_writes() {
     for ranges in [true, false] {
-        let world = World::new(3);
-        let db = world.open(tiny()).unwrap();
+        let fixture = Fixture::new(3);
+        let db = fixture.open(tiny()).unwrap();
         let space = db.default_namespace();
         fill(&db, 0..5000, &[7; 200], None);
         db.compact_range(&space, None, None).unwrap();
@@ -145,7 +145,7 @@ fn deletes_reclaim_space_without_further_writes() {
         }
         let read_before = db.stats().counters.compaction_read_bytes;
         db.write(batch, &WriteOptions::sync()).unwrap();
-        pass(&world, 30);
+        advance_time(&fixture, 30);
         let stats = db.stats();
         assert!(
             stats.disk_bytes < before / 20,
@@ -161,7 +161,7 @@ fn deletes_reclaim_space_without_further_writes() {
         // A single delete frees too little to justify a flush.
         let flushes = db.stats().counters.flushes;
         db.delete(&key(0)).unwrap();
-        pass(&world, 30);
+        advance_time(&fixture, 30);
         assert_eq!(db.stats().counters.flushes, flushes);
     }
 }
@@ -170,8 +170,8 @@ fn deletes_reclaim_space_without_further_writes() {
 /// tables are preloaded.
 #[test]
 fn a_deleted_range_is_reclaimed_after_a_restart() {
-    let world = World::new(3);
-    let db = world.open(tiny()).unwrap();
+    let fixture = Fixture::new(3);
+    let db = fixture.open(tiny()).unwrap();
     let space = db.default_namespace();
     fill(&db, 0..5000, &[7; 200], None);
     db.compact_range(&space, None, None).unwrap();
@@ -180,9 +180,9 @@ fn a_deleted_range_is_reclaimed_after_a_restart() {
     batch.delete_range(&space, &key(10), &key(4990)).unwrap();
     db.write(batch, &WriteOptions::sync()).unwrap();
     db.close().unwrap();
-    let world = World::on(world.disk.fork(), 4);
-    let db = world.open(tiny()).unwrap();
-    pass(&world, 30);
+    let fixture = Fixture::on(fixture.disk.fork(), 4);
+    let db = fixture.open(tiny()).unwrap();
+    advance_time(&fixture, 30);
     let after = db.stats().disk_bytes;
     assert!(after < before / 20, "{after} of {before}");
 }
@@ -190,13 +190,13 @@ fn a_deleted_range_is_reclaimed_after_a_restart() {
 /// Expiry alone, without reads or writes, triggers the compaction.
 #[test]
 fn expired_data_in_one_of_many_namespaces_is_reclaimed() {
-    const SPACES: u64 = 400;
-    let world = World::new(3);
-    let db = world.open(tiny()).unwrap();
-    for number in 0..SPACES {
+    const NAMESPACES: u64 = 400;
+    let fixture = Fixture::new(3);
+    let db = fixture.open(tiny()).unwrap();
+    for number in 0..NAMESPACES {
         let space = db.create_namespace(&format!("{number}")).unwrap();
         let mut batch = WriteBatch::new();
-        match number + 1 == SPACES {
+        match number + 1 == NAMESPACES {
             false => batch.put(&space, b"key", b"value").unwrap(),
             true => batch
                 .put_expiring(&space, b"key", &[7; 400], START_MS + 1000)
@@ -205,17 +205,17 @@ fn expired_data_in_one_of_many_namespaces_is_reclaimed() {
         db.write(batch, &WriteOptions::buffered()).unwrap();
     }
     db.close().unwrap();
-    let world = World::on(world.disk.fork(), 4);
-    let db = world.open(tiny()).unwrap();
-    pass(&world, 30);
+    let fixture = Fixture::on(fixture.disk.fork(), 4);
+    let db = fixture.open(tiny()).unwrap();
+    advance_time(&fixture, 30);
     assert_eq!(db.stats().counters.files_dropped, 1);
 }
 
 /// Files under a range delete are kept until the snapshot that sees them is released.
 #[test]
 fn files_under_a_range_delete_wait_for_snapshots() {
-    let world = World::new(3);
-    let db = world.open(tiny()).unwrap();
+    let fixture = Fixture::new(3);
+    let db = fixture.open(tiny()).unwrap();
     let space = db.default_namespace();
     fill(&db, 0..3000, &[7; 200], None);
     db.compact_range(&space, None, None).unwrap();
@@ -224,14 +224,14 @@ fn files_under_a_range_delete_wait_for_snapshots() {
     let mut batch = WriteBatch::new();
     batch.delete_range(&space, b"", b"z").unwrap();
     db.write(batch, &WriteOptions::sync()).unwrap();
-    pass(&world, 30);
+    advance_time(&fixture, 30);
     let seen = snapshot.scan(&space, ScanOptions::all()).unwrap();
     assert_eq!(seen.into_iter().count(), 3000);
     // Let work triggered by the scan finish, so that only the snapshot's release can trigger the next compaction.
-    pass(&world, 1);
+    advance_time(&fixture, 1);
     assert!(db.stats().disk_bytes >= before);
     drop(snapshot);
-    pass(&world, 30);
+    advance_time(&fixture, 30);
     assert!(db.stats().disk_bytes < before / 20);
     assert_eq!(first(&db, ScanOptions::all()), None);
 }
@@ -239,64 +239,64 @@ fn files_under_a_range_delete_wait_for_snapshots() {
 /// A queue workload: each round scans for the first key, deletes it and puts a new key at the other end. Nothing is
 /// flushed.
 #[test]
-fn the_first_key_behind_many_deleted_ones_costs_few_steps() {
+fn the_first_key_after_many_deleted_ones_costs_few_steps() {
     const KEYS: u64 = 20_000;
     for reverse in [false, true] {
         for by_range in [false, true] {
-            let world = World::new(3);
+            let fixture = Fixture::new(3);
             let options = Options {
                 memory_bytes: 256 << 20,
                 memtable_bytes: Some(32 << 20),
                 ..Options::default()
             };
-            let db = world.open(options).unwrap();
+            let db = fixture.open(options).unwrap();
             let space = db.default_namespace();
-            let place = |n: u64| {
+            let queue_key = |n: u64| {
                 key(if reverse {
                     10 * KEYS - n
                 } else {
                     10 * KEYS + n
                 })
             };
-            let look = || {
+            let first_key = || {
                 let options = ScanOptions::all().keys_only();
                 first(&db, if reverse { options.reverse() } else { options })
             };
             fill(&db, 0..1, b"", None);
             db.delete(&key(0)).unwrap();
             for n in 0..100 {
-                db.put(&place(n), b"job").unwrap();
+                db.put(&queue_key(n), b"job").unwrap();
             }
             for n in 0..KEYS {
-                assert_eq!(look(), Some(place(n)));
+                assert_eq!(first_key(), Some(queue_key(n)));
                 let mut batch = WriteBatch::new();
-                let taken = place(n);
+                let taken = queue_key(n);
                 if by_range {
                     let end = [&taken[..], &[0]].concat();
                     batch.delete_range(&space, &taken, &end).unwrap();
                 } else {
                     batch.delete(&space, &taken).unwrap();
                 }
-                batch.put(&space, &place(n + 100), b"job").unwrap();
+                batch.put(&space, &queue_key(n + 100), b"job").unwrap();
                 db.write(batch, &WriteOptions::buffered()).unwrap();
             }
             let stats = db.stats().counters;
             assert_eq!(stats.flushes, 0);
             let each = stats.scan_skipped / stats.scans;
-            assert!(each < 1000, "{each} steps for a look, {reverse} {by_range}");
+            assert!(each < 1000, "{each} steps per lookup, {reverse} {by_range}");
         }
     }
 }
 
 #[test]
 fn a_scan_does_not_cross_a_deleted_range_outside_its_bounds() {
-    let world = World::new(3);
+    let fixture = Fixture::new(3);
     let options = Options {
         memory_bytes: 256 << 20,
         memtable_bytes: Some(32 << 20),
         ..Options::default()
     };
-    let db = world.open(options).unwrap();
+    let db = fixture.open(options).unwrap();
     let space = db.default_namespace();
     fill(&db, 0..2_000, b"", None);
     let mut batch = WriteBatch::new();
@@ -315,13 +315,13 @@ fn a_scan_does_not_cross_a_deleted_range_outside_its_bounds() {
 #[test]
 fn scans_of_recent_snapshots_record_deleted_ranges() {
     const KEYS: u64 = 5_000;
-    let world = World::new(3);
+    let fixture = Fixture::new(3);
     let options = Options {
         memory_bytes: 256 << 20,
         memtable_bytes: Some(32 << 20),
         ..Options::default()
     };
-    let db = world.open(options).unwrap();
+    let db = fixture.open(options).unwrap();
     let space = db.default_namespace();
     for n in 0..KEYS {
         db.put(&key(n), b"job").unwrap();
@@ -338,15 +338,15 @@ fn scans_of_recent_snapshots_record_deleted_ranges() {
 /// After a concurrent write, a scan's snapshot is too old to use the deleted range that it discovers. The scan must not
 /// search for the end of that range repeatedly.
 #[test]
-fn a_scan_beside_writers_looks_for_the_end_of_a_range_once() {
+fn a_scan_with_concurrent_writers_searches_for_a_range_end_once() {
     const KEYS: u64 = 50_000;
-    let world = World::new(3);
+    let fixture = Fixture::new(3);
     let options = Options {
         memory_bytes: 256 << 20,
         memtable_bytes: Some(32 << 20),
         ..Options::default()
     };
-    let db = world.open(options).unwrap();
+    let db = fixture.open(options).unwrap();
     let space = db.default_namespace();
     fill(&db, 0..KEYS + 1, b"", None);
     for number in 0..KEYS {
@@ -372,7 +372,7 @@ enum Step {
     Compact,
     Pass(u64),
     Pin,
-    Look(u64, bool),
+    FirstKey(u64, bool),
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -387,7 +387,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => Just(Step::Compact),
         1 => (1u64..8).prop_map(Step::Pass),
         1 => Just(Step::Pin),
-        12 => (from(), any::<bool>()).prop_map(|(at, reverse)| Step::Look(at, reverse)),
+        12 => (from(), any::<bool>()).prop_map(|(at, reverse)| Step::FirstKey(at, reverse)),
     ]
 }
 
@@ -397,9 +397,9 @@ proptest! {
     /// Skipping known deleted ranges never makes a scan miss a live key.
     #[test]
     fn scans_skip_no_live_key(steps in proptest::collection::vec(step(), 1..60)) {
-        let world = World::new(3);
+        let fixture = Fixture::new(3);
         let options = Options { memtable_bytes: Some(1 << 20), ..tiny() };
-        let db = world.open(options).unwrap();
+        let db = fixture.open(options).unwrap();
         let space = db.default_namespace();
         // When each key expires.
         let mut model: BTreeMap<u64, u64> = BTreeMap::new();
@@ -428,11 +428,11 @@ proptest! {
                 Step::Flush => db.flush().unwrap(),
                 Step::Compact => db.compact_range(&space, None, None).unwrap(),
                 Step::Pass(seconds) => {
-                    pass(&world, seconds);
+                    advance_time(&fixture, seconds);
                     now += seconds * 1000;
                 }
                 Step::Pin => pinned = Some((db.snapshot(), model.clone())),
-                Step::Look(at, reverse) => {
+                Step::FirstKey(at, reverse) => {
                     let check = |scan: &mut firn_engine::Scan, model: &BTreeMap<u64, u64>| {
                         let mut live = model.iter().filter(|(_, expires)| **expires > now);
                         let mut upwards = live.clone().filter(|(n, _)| **n >= at);

@@ -10,20 +10,20 @@ use firn_io::fs::fault::{FaultFs, Verdict};
 use firn_io::fs::mem::{CrashMode, MemFs};
 use firn_io::rng::Rng;
 
+use crate::fixture::{DIR, Fixture, tiny};
 use crate::verify::{Contents, key, layered, sample, upside_down, verify};
-use crate::world::{DIR, World, tiny};
 
 fn repair(disk: &MemFs) -> RepairReport {
-    let world = World::on(disk.clone(), 1);
-    repair_dir(&world.env, Path::new(DIR), &tiny(), &mut |_| {}).unwrap()
+    let fixture = Fixture::on(disk.clone(), 1);
+    repair_dir(&fixture.env, Path::new(DIR), &tiny(), &mut |_| {}).unwrap()
 }
 
 /// Returns the contents of a database, asserting that it opens and verifies as clean.
 fn contents(disk: &MemFs, context: &str) -> Contents {
     let report = verify(disk);
     assert!(report.is_clean(), "{context}: {:?}", report.problems);
-    let world = World::on(disk.fork(), 1);
-    let db = world
+    let fixture = Fixture::on(disk.fork(), 1);
+    let db = fixture
         .open(tiny())
         .unwrap_or_else(|error| panic!("{context}: {error}"));
     let contents = read(&db);
@@ -80,7 +80,11 @@ fn files(disk: &MemFs, end: &str) -> Vec<PathBuf> {
 }
 
 fn remove(disk: &MemFs, path: &Path) {
-    World::on(disk.clone(), 1).env.fs.remove_file(path).unwrap();
+    Fixture::on(disk.clone(), 1)
+        .env
+        .fs
+        .remove_file(path)
+        .unwrap();
 }
 
 fn one(disk: &MemFs, end: &str) -> PathBuf {
@@ -119,7 +123,7 @@ fn an_intact_database_is_unchanged() {
 }
 
 #[test]
-fn a_lost_or_garbled_current_costs_nothing() {
+fn a_lost_or_corrupt_current_file_loses_no_data() {
     for seed in 0..3 {
         let (disk, written) = sample(seed, &tiny());
         for content in [
@@ -141,13 +145,13 @@ fn a_lost_or_garbled_current_costs_nothing() {
                 [],
                 "seed {seed}, {content:?}"
             );
-            assert!(!repair(&disk).changed, "the second time nothing is to do");
+            assert!(!repair(&disk).changed, "a second repair changes nothing");
         }
     }
 }
 
 #[test]
-fn without_a_manifest_tables_and_log_have_everything() {
+fn a_lost_manifest_is_rebuilt_from_tables_and_wal() {
     let (mut kept, mut merged) = (0, 0);
     for seed in 0..8 {
         let (disk, written) = if seed < 5 {
@@ -184,12 +188,12 @@ fn without_a_manifest_tables_and_log_have_everything() {
     }
     assert!(
         kept > 0 && merged > 0,
-        "both ways are taken: {kept}, {merged}"
+        "both outcomes occur: {kept} kept, {merged} merged"
     );
 }
 
 #[test]
-fn of_a_damaged_table_all_but_the_damaged_block_is_kept() {
+fn a_damaged_table_loses_only_the_damaged_block() {
     for (disk, written) in [sample(2, &tiny()), layered(2)] {
         damage_each_table(&disk, &written);
     }
@@ -262,31 +266,34 @@ fn a_missing_table_is_reported_with_its_key_range() {
 
 #[test]
 fn a_table_with_the_wrong_identity_is_discarded() {
-    let world = World::new(1);
-    let db = world.open(tiny()).unwrap();
-    let spaces = [
+    let fixture = Fixture::new(1);
+    let db = fixture.open(tiny()).unwrap();
+    let namespaces = [
         db.default_namespace(),
         db.create_namespace("other").unwrap(),
     ];
     let mut paths = Vec::new();
-    for (space, from) in spaces.iter().zip([0, 100]) {
+    for (space, from) in namespaces.iter().zip([0, 100]) {
         let mut batch = WriteBatch::new();
         for number in from..from + 20 {
             batch.put(space.id(), &key(number), b"value").unwrap();
         }
         db.write(batch, &WriteOptions::default()).unwrap();
         db.flush().unwrap();
-        paths.push(one(&world.disk.fork(), ".sst"));
+        paths.push(one(&fixture.disk.fork(), ".sst"));
     }
     db.close().unwrap();
     drop(db);
-    let disk = world.disk.fork();
+    let disk = fixture.disk.fork();
     let written = contents(&disk.fork(), "whole");
     disk.write_file(&paths[0], &disk.read_file(&paths[1]).unwrap())
         .unwrap();
     let found = verify(&disk).problems;
-    let of_it = found.iter().all(|problem| problem.path == paths[0]);
-    assert!(of_it && !found.is_empty(), "{paths:?} {found:?}");
+    let only_in_that_file = found.iter().all(|problem| problem.path == paths[0]);
+    assert!(
+        only_in_that_file && !found.is_empty(),
+        "{paths:?} {found:?}"
+    );
     let report = repair(&disk);
     assert_eq!((report.tables_lost, report.tables_kept), (1, 1));
     assert!(
@@ -320,15 +327,15 @@ fn values_of_a_lost_blob_file_are_reported_by_key_and_never_replaced_by_older_on
                 assert_eq!(
                     found[&name].get(&key),
                     None,
-                    "{context}: an old value came to light"
+                    "{context}: an old value reappeared"
                 );
-                let shown = format!("\"{}\"", key.escape_ascii());
+                let quoted_key = format!("\"{}\"", key.escape_ascii());
                 assert!(
                     report
                         .losses
                         .iter()
-                        .any(|loss| loss.detail.contains(&shown)),
-                    "{context}: {shown} is missing silently"
+                        .any(|loss| loss.detail.contains(&quoted_key)),
+                    "{context}: {quoted_key} is missing silently"
                 );
             }
             assert!(!repair(&disk).changed, "{context}");
@@ -340,8 +347,8 @@ type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// A database whose data is only in the WAL, and its state after each write.
 fn logged() -> (MemFs, Vec<Map>) {
-    let world = World::new(1);
-    let db = world.open(tiny()).unwrap();
+    let fixture = Fixture::new(1);
+    let db = fixture.open(tiny()).unwrap();
     let mut map = BTreeMap::new();
     let mut states = vec![map.clone()];
     for number in 0..60 {
@@ -352,11 +359,11 @@ fn logged() -> (MemFs, Vec<Map>) {
         states.push(map.clone());
     }
     db.sync().unwrap();
-    (world.disk.fork(), states)
+    (fixture.disk.fork(), states)
 }
 
 #[test]
-fn a_log_is_cut_at_its_damage() {
+fn a_wal_is_truncated_at_the_corruption() {
     let (disk, states) = logged();
     let segment = one(&disk, ".wal");
     let bytes = disk.read_file(&segment).unwrap();
@@ -391,7 +398,7 @@ fn a_log_is_cut_at_its_damage() {
 }
 
 #[test]
-fn a_damaged_log_over_tables_keeps_the_tables() {
+fn a_damaged_wal_does_not_affect_the_tables() {
     let (disk, written) = sample(3, &tiny());
     for segment in files(&disk, ".wal") {
         let disk = disk.fork();
@@ -440,13 +447,13 @@ fn damages() -> Vec<(&'static str, MemFs)> {
 }
 
 #[test]
-fn a_crash_at_any_operation_of_a_repair_costs_nothing() {
+fn a_crash_at_any_operation_of_a_repair_loses_no_data() {
     for (name, damaged) in damages() {
         // Make the damaged state durable.
         let damaged = damaged.crash(1, CrashMode::KeepAll);
-        let whole = damaged.fork();
-        repair(&whole);
-        let expected = contents(&whole, name);
+        let before_repair = damaged.fork();
+        repair(&before_repair);
+        let expected = contents(&before_repair, name);
         let images = Arc::new(Mutex::new(Vec::new()));
         let disk = damaged.fork();
         let inner: Arc<dyn Fs> = Arc::new(disk.clone());
@@ -462,8 +469,8 @@ fn a_crash_at_any_operation_of_a_repair_costs_nothing() {
             }
             Verdict::Proceed
         }));
-        let world = World::through(disk, faults, 1);
-        repair_dir(&world.env, Path::new(DIR), &tiny(), &mut |_| {}).unwrap();
+        let fixture = Fixture::with_fs(disk, faults, 1);
+        repair_dir(&fixture.env, Path::new(DIR), &tiny(), &mut |_| {}).unwrap();
         let images = std::mem::take(&mut *images.lock().unwrap());
         assert!(images.len() > 10, "{name}: {} images", images.len());
         for (number, image) in images {
@@ -479,12 +486,12 @@ fn a_crash_at_any_operation_of_a_repair_costs_nothing() {
 }
 
 #[test]
-fn an_error_in_the_middle_of_a_repair_costs_nothing() {
+fn an_error_during_a_repair_loses_no_data() {
     use firn_io::fs::fault::Fault;
     for (name, damaged) in damages() {
-        let whole = damaged.fork();
-        repair(&whole);
-        let expected = contents(&whole, name);
+        let before_repair = damaged.fork();
+        repair(&before_repair);
+        let expected = contents(&before_repair, name);
         let mut operation = 0;
         loop {
             let disk = damaged.fork();
@@ -496,8 +503,8 @@ fn an_error_in_the_middle_of_a_repair_costs_nothing() {
                 }
                 Verdict::Proceed
             }));
-            let world = World::through(disk.clone(), faults.clone(), 1);
-            let result = repair_dir(&world.env, Path::new(DIR), &tiny(), &mut |_| {});
+            let fixture = Fixture::with_fs(disk.clone(), faults.clone(), 1);
+            let result = repair_dir(&fixture.env, Path::new(DIR), &tiny(), &mut |_| {});
             let context = format!("{name}, no space at operation {operation}");
             if result.is_err() {
                 repair(&disk);
@@ -516,7 +523,7 @@ fn an_error_in_the_middle_of_a_repair_costs_nothing() {
 }
 
 #[test]
-fn a_tree_whose_levels_are_upside_down_is_merged() {
+fn a_tree_with_misordered_levels_is_merged() {
     let disk = upside_down();
     let report = repair(&disk);
     assert!(report.changed && report.losses.is_empty(), "{report:?}");
@@ -527,11 +534,19 @@ fn a_tree_whose_levels_are_upside_down_is_merged() {
 
 #[test]
 fn repair_refuses_a_missing_or_open_database() {
-    let world = World::new(1);
-    world.env.fs.create_dir_all(Path::new("/empty")).unwrap();
-    assert!(repair_dir(&world.env, Path::new("/empty"), &tiny(), &mut |_| {}).is_err());
-    assert!(world.disk.files().is_empty());
-    let db = world.open(tiny()).unwrap();
-    assert!(repair_dir(&world.env, Path::new(DIR), &Options::default(), &mut |_| {}).is_err());
+    let fixture = Fixture::new(1);
+    fixture.env.fs.create_dir_all(Path::new("/empty")).unwrap();
+    assert!(repair_dir(&fixture.env, Path::new("/empty"), &tiny(), &mut |_| {}).is_err());
+    assert!(fixture.disk.files().is_empty());
+    let db = fixture.open(tiny()).unwrap();
+    assert!(
+        repair_dir(
+            &fixture.env,
+            Path::new(DIR),
+            &Options::default(),
+            &mut |_| {}
+        )
+        .is_err()
+    );
     drop(db);
 }

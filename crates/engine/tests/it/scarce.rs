@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use firn_engine::{Db, Error, Options, WriteBatch, WriteOptions};
 use firn_io::Env;
-use firn_io::exec::Executor;
+use firn_io::exec::{Executor, ThreadPool};
 use firn_io::fs::Fs;
 use firn_io::fs::fault::{Fault, FaultFs, OpKind, Rule, Verdict};
 use firn_io::fs::mem::{CrashMode, MemFs};
@@ -15,12 +15,12 @@ use firn_io::rng::Rng;
 use parking_lot::Mutex;
 
 use crate::faults::{Possible, faulty, history, key, reopen_and_check};
-use crate::world::{World, tiny};
+use crate::fixture::{Fixture, tiny};
 
-fn pass(world: &World, time: Duration) {
+fn advance_time(fixture: &Fixture, time: Duration) {
     for _ in 0..time.as_millis() / 100 {
-        while world.exec.run_one() {}
-        world.clock.advance(Duration::from_millis(100));
+        while fixture.exec.run_one() {}
+        fixture.clock.advance(Duration::from_millis(100));
     }
 }
 
@@ -45,7 +45,7 @@ fn fill(disk: &MemFs, capacity: u64) {
 }
 
 #[test]
-fn a_full_disk_keeps_no_store_from_opening() {
+fn a_database_opens_on_a_full_disk() {
     const CAPACITY: u64 = 4 << 20;
     const KEYS: u64 = 400;
     let options = Options {
@@ -54,18 +54,18 @@ fn a_full_disk_keeps_no_store_from_opening() {
     };
     for (is_closed, has_ballast) in [(true, true), (false, true), (true, false), (false, false)] {
         let context = format!("closed: {is_closed}, ballast: {has_ballast}");
-        let world = World::new(3);
-        world.disk.set_capacity(CAPACITY);
-        let db = world.open(options.clone()).unwrap();
+        let fixture = Fixture::new(3);
+        fixture.disk.set_capacity(CAPACITY);
+        let db = fixture.open(options.clone()).unwrap();
         for number in 0..KEYS {
             db.put(&key(number), &[number as u8; 1000]).unwrap();
-            world.step(3);
+            fixture.step(3);
         }
         let disk = if is_closed {
             db.close().unwrap();
-            world.disk.fork()
+            fixture.disk.fork()
         } else {
-            world.disk.crash(1, CrashMode::DropUnsynced)
+            fixture.disk.crash(1, CrashMode::DropUnsynced)
         };
         disk.set_capacity(CAPACITY);
         if !has_ballast {
@@ -75,8 +75,8 @@ fn a_full_disk_keeps_no_store_from_opening() {
         // Open twice: the second time the ballast is already gone.
         for round in 0..2 {
             let context = format!("{context}, round {round}");
-            let world = World::on(disk.clone(), 4);
-            let db = world.open(options.clone());
+            let fixture = Fixture::on(disk.clone(), 4);
+            let db = fixture.open(options.clone());
             let db = db.unwrap_or_else(|e| panic!("{context}: {e}"));
             // Space freed from the ballast or the WAL may suffice in the second round.
             let is_full = round == 0;
@@ -100,10 +100,10 @@ fn a_full_disk_keeps_no_store_from_opening() {
             }
             db.close().unwrap();
         }
-        let world = World::on(disk.clone(), 5);
-        let db = world.open(options.clone()).unwrap();
+        let fixture = Fixture::on(disk.clone(), 5);
+        let db = fixture.open(options.clone()).unwrap();
         disk.remove_file("/other".as_ref()).unwrap();
-        pass(&world, Duration::from_secs(5));
+        advance_time(&fixture, Duration::from_secs(5));
         db.put(b"new", &[1; 100])
             .unwrap_or_else(|e| panic!("{context}: {e}"));
         for number in 0..KEYS {
@@ -114,8 +114,8 @@ fn a_full_disk_keeps_no_store_from_opening() {
 
 #[test]
 fn a_namespace_is_dropped_on_a_full_disk() {
-    let (world, faults) = faulty(4);
-    let db = world.open(tiny()).unwrap();
+    let (fixture, faults) = faulty(4);
+    let db = fixture.open(tiny()).unwrap();
     let space = db.create_namespace("space").unwrap();
     let mut batch = WriteBatch::new();
     batch.put(&space, b"key", b"value").unwrap();
@@ -126,32 +126,32 @@ fn a_namespace_is_dropped_on_a_full_disk() {
     let is_gone = |db: &Db| matches!(db.namespace("space"), Err(Error::NamespaceNotFound(_)));
     assert!(is_gone(&db));
     // The drop persists both after a crash and after space returns.
-    let crashed = World::on(world.disk.crash(1, CrashMode::DropUnsynced), 4);
+    let crashed = Fixture::on(fixture.disk.crash(1, CrashMode::DropUnsynced), 4);
     assert!(is_gone(&crashed.open(tiny()).unwrap()));
     faults.clear_rules();
-    pass(&world, Duration::from_secs(3));
+    advance_time(&fixture, Duration::from_secs(3));
     db.create_namespace("space").unwrap();
     let space = db.namespace("space").unwrap();
     assert!(db.get_in(&space, b"key").unwrap().is_none());
 }
 
 #[test]
-fn more_tables_and_blob_files_than_may_be_open_are_read() {
+fn reads_work_with_more_files_than_the_open_file_limit() {
     const MAX_FILES: u64 = 128;
     const KEYS: u64 = 3000;
-    let (world, faults) = faulty(7);
+    let (fixture, faults) = faulty(7);
     faults.limit_open_files(MAX_FILES);
     let value = |number: u64| {
         let mut value = vec![0; if number.is_multiple_of(4) { 700 } else { 100 }];
         Rng::new(number).fill_bytes(&mut value);
         value
     };
-    let mut db = world.open(tiny()).unwrap();
+    let mut db = fixture.open(tiny()).unwrap();
     for round in 0..2 {
         for number in 0..KEYS {
             if round == 0 {
                 db.put(&key(number), &value(number)).unwrap();
-                world.step(3);
+                fixture.step(3);
             }
             let number = number * 997 % KEYS;
             if round == 1 {
@@ -172,7 +172,7 @@ fn more_tables_and_blob_files_than_may_be_open_are_read() {
             faults.open_files()
         );
         db.close().unwrap();
-        db = world.open(tiny()).unwrap();
+        db = fixture.open(tiny()).unwrap();
     }
 }
 
@@ -180,8 +180,8 @@ fn more_tables_and_blob_files_than_may_be_open_are_read() {
 #[test]
 fn too_many_open_files_poison_nothing() {
     for from in (0..4000).step_by(97) {
-        let (world, faults) = faulty(8);
-        let db = world.open(tiny()).unwrap();
+        let (fixture, faults) = faulty(8);
+        let db = fixture.open(tiny()).unwrap();
         let from = from + faults.op_count();
         faults.set_hook(Box::new(move |number, info| {
             let opens = matches!(
@@ -195,30 +195,30 @@ fn too_many_open_files_poison_nothing() {
         }));
         let context = format!("no descriptor from operation {from}");
         let mut possible = Possible::default();
-        history(&world, &db, &mut possible, 8, &context);
+        history(&fixture, &db, &mut possible, 8, &context);
         faults.clear_hooks();
         assert_eq!(db.stats().poisoned, None, "{context}");
         db.put(&key(0), b"after").unwrap();
         possible.acknowledged(key(0), Some(b"after".to_vec()));
         db.close().unwrap();
-        reopen_and_check(world.disk.fork(), &possible, &context);
+        reopen_and_check(fixture.disk.fork(), &possible, &context);
     }
 }
 
 #[test]
-fn only_what_came_after_a_failed_sync_was_certainly_not_written() {
-    let (world, faults) = faulty(9);
-    let db = world.open(tiny()).unwrap();
+fn only_writes_after_a_failed_sync_have_a_known_outcome() {
+    let (fixture, faults) = faulty(9);
+    let db = fixture.open(tiny()).unwrap();
     db.put(b"before", b"1").unwrap();
     let reported = Arc::new(Mutex::new(None));
     let options = WriteOptions::sync();
     let waits = db.submit(put(&db, b"waits", b"1"), &options).unwrap();
-    let asks = db.submit(put(&db, b"asks", b"1"), &options).unwrap();
+    let submitted_ticket = db.submit(put(&db, b"asks", b"1"), &options).unwrap();
     // The fsync fails, but the data still reaches the disk.
     let rule = Rule::new(Fault::Io).on(OpKind::Sync).path_ends(".wal");
     faults.add_rule(rule.times(1));
     let report = Arc::clone(&reported);
-    asks.on_ack(Box::new(move |result| *report.lock() = result.err()));
+    submitted_ticket.on_ack(Box::new(move |result| *report.lock() = result.err()));
     let errors = [
         db.put(b"writes", b"1").unwrap_err(),
         waits.wait().unwrap_err(),
@@ -239,9 +239,23 @@ fn only_what_came_after_a_failed_sync_was_certainly_not_written() {
     };
     assert_eq!(seen(&db), [true, false, false, false, false]);
     drop(db);
-    let world = World::on(world.disk.fork(), 9);
-    let db = world.open(tiny()).unwrap();
+    let fixture = Fixture::on(fixture.disk.fork(), 9);
+    let db = fixture.open(tiny()).unwrap();
     assert_eq!(seen(&db), [true, true, true, true, false]);
+}
+
+/// Waits until running jobs have released their references to the pool.
+#[allow(clippy::disallowed_methods, reason = "waits for real threads")]
+fn into_sole_owner(mut pool: Arc<ThreadPool>) -> ThreadPool {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    loop {
+        match Arc::try_unwrap(pool) {
+            Ok(pool) => return pool,
+            Err(shared) => pool = shared,
+        }
+        assert!(Instant::now() < deadline, "the pool is still in use");
+        std::thread::yield_now();
+    }
 }
 
 /// No file may be deleted after close returns, because another process may own the directory.
@@ -263,12 +277,15 @@ fn close_waits_for_files_that_are_being_removed() {
         }
         Verdict::Proceed
     }));
-    let env = Env {
-        fs: Arc::new(faults),
-        ..Env::os(2)
-    };
+    let fs: Arc<dyn Fs> = Arc::new(faults);
     for round in 0..5 {
-        let db = Db::open_with(env.clone(), dir.path(), tiny()).unwrap();
+        let pool = Arc::new(ThreadPool::new(2));
+        let env = Env {
+            fs: Arc::clone(&fs),
+            exec: pool.clone(),
+            ..Env::os(1)
+        };
+        let db = Db::open_with(env, dir.path(), tiny()).unwrap();
         for number in 0..1000 {
             let batch = put(&db, &key(number), &[round; 100]);
             db.write(batch, &WriteOptions::buffered()).unwrap();
@@ -278,7 +295,9 @@ fn close_waits_for_files_that_are_being_removed() {
         db.compact_range(&space, None, None).unwrap();
         db.close().unwrap();
         is_closed.store(true, Ordering::SeqCst);
-        std::thread::sleep(Duration::from_millis(20));
+        // Dropping the pool joins its threads, so a deletion that outlived `close` has ended by the assertion.
+        drop((space, db));
+        drop(into_sole_owner(pool));
         assert!(!is_late.load(Ordering::SeqCst), "round {round}");
         is_closed.store(false, Ordering::SeqCst);
     }

@@ -16,7 +16,7 @@ use firn_io::fs::mem::{CrashMode, MemFs};
 use firn_io::fs::os::OsFs;
 use firn_io::fs::{Fs, OpenMode};
 
-use crate::world::{World, tiny};
+use crate::fixture::{Fixture, tiny};
 
 fn key(number: u64) -> Vec<u8> {
     format!("key{number:06}").into_bytes()
@@ -32,28 +32,28 @@ fn fill(db: &Db, keys: u64) {
     }
 }
 
-fn faulty(seed: u64) -> (World, Arc<FaultFs>) {
+fn faulty(seed: u64) -> (Fixture, Arc<FaultFs>) {
     let disk = MemFs::new();
     let inner: Arc<dyn Fs> = Arc::new(disk.clone());
     let faults = Arc::new(FaultFs::new(inner, seed));
-    (World::through(disk, faults.clone(), seed), faults)
+    (Fixture::with_fs(disk, faults.clone(), seed), faults)
 }
 
 /// Advances the clock and runs the jobs that become due.
-fn pass(world: &World, time: Duration) {
+fn advance_time(fixture: &Fixture, time: Duration) {
     for _ in 0..time.as_millis() / 100 {
-        world.clock.advance(Duration::from_millis(100));
-        world.step(u64::MAX);
+        fixture.clock.advance(Duration::from_millis(100));
+        fixture.step(u64::MAX);
     }
 }
 
 /// A database of two tables that overlap.
-fn two_tables(world: &World) -> Db {
+fn two_tables(fixture: &Fixture) -> Db {
     let options = Options {
         l0_compaction_trigger: 4,
         ..tiny()
     };
-    let db = world.open(options).unwrap();
+    let db = fixture.open(options).unwrap();
     for round in 0..2 {
         for number in 0..40 {
             db.put(&key(2 * number + round), b"value").unwrap();
@@ -66,8 +66,8 @@ fn two_tables(world: &World) -> Db {
 
 /// Reads over several L0 runs above a large last level trigger an intra-L0 compaction, which changes no read result.
 #[test]
-fn reads_have_the_runs_of_l0_joined() {
-    let world = World::new(7);
+fn reads_trigger_a_compaction_of_l0_runs() {
+    let fixture = Fixture::new(7);
     let options = Options {
         memtable_bytes: Some(4 << 20),
         l0_compaction_trigger: 100,
@@ -75,7 +75,7 @@ fn reads_have_the_runs_of_l0_joined() {
         sstable_bytes: Some(1 << 20),
         ..tiny()
     };
-    let db = world.open(options).unwrap();
+    let db = fixture.open(options).unwrap();
     let space = db.default_namespace();
     fill(&db, 30_000);
     db.compact_range(&space, None, None).unwrap();
@@ -113,8 +113,8 @@ fn reads_have_the_runs_of_l0_joined() {
     change(1);
     let all = |scan: firn_engine::Scan| scan.into_iter().map(Result::unwrap).collect::<Vec<_>>();
     let now = || all(db.scan(&space, ScanOptions::all()).unwrap());
-    let then = || all(snapshot.scan(&space, ScanOptions::all()).unwrap());
-    let before = (now(), then());
+    let scan_snapshot = || all(snapshot.scan(&space, ScanOptions::all()).unwrap());
+    let before = (now(), scan_snapshot());
     assert_ne!(before.0, before.1);
     assert_eq!(files(0), 3);
     let read = |what: &str| {
@@ -123,7 +123,7 @@ fn reads_have_the_runs_of_l0_joined() {
                 let mut scan = db.scan(&space, ScanOptions::all()).unwrap();
                 assert!(scan.next().unwrap());
             }
-            world.step(u64::MAX);
+            fixture.step(u64::MAX);
             if files(0) < 2 {
                 return;
             }
@@ -132,30 +132,30 @@ fn reads_have_the_runs_of_l0_joined() {
     };
     read("three");
     assert_eq!((files(0), files(6)), (1, base));
-    assert!((now(), then()) == before);
+    assert!((now(), scan_snapshot()) == before);
     // A newer flush lies above the merged file.
     change(3);
     let before = (now(), before.1);
     assert_eq!(files(0), 2);
     read("two");
     assert_eq!(files(0), 1);
-    assert!((now(), then()) == before);
+    assert!((now(), scan_snapshot()) == before);
     assert!(db.verify().unwrap().is_clean());
     db.compact_range(&space, None, None).unwrap();
     assert_eq!(files(0), 0);
-    assert!((now(), then()) == before);
+    assert!((now(), scan_snapshot()) == before);
 }
 
 /// After a compaction the cache holds the hot data from the new files, and nothing else.
 #[test]
 fn cached_blocks_are_cached_again_after_a_compaction() {
-    let world = World::new(7);
+    let fixture = Fixture::new(7);
     let options = Options {
         cache_bytes: Some(1 << 20),
         l0_compaction_trigger: 100,
         ..tiny()
     };
-    let db = world.open(options).unwrap();
+    let db = fixture.open(options).unwrap();
     let space = db.default_namespace();
     let read = |keys: std::ops::Range<u64>| {
         let before = db.stats().counters.cache_misses;
@@ -184,8 +184,8 @@ fn cached_blocks_are_cached_again_after_a_compaction() {
 #[test]
 fn reads_across_several_tables_trigger_a_compaction() {
     for scans in [true, false] {
-        let world = World::new(7);
-        let db = two_tables(&world);
+        let fixture = Fixture::new(7);
+        let db = two_tables(&fixture);
         let space = db.default_namespace();
         let sources = || db.stats().levels.iter().map(|l| l.files).sum::<u64>();
         assert_eq!(sources(), 2);
@@ -198,7 +198,7 @@ fn reads_across_several_tables_trigger_a_compaction() {
                     assert!(db.get(&key(2)).unwrap().is_some());
                 }
             }
-            world.step(u64::MAX);
+            fixture.step(u64::MAX);
         };
         read(64);
         assert_eq!(sources(), 2, "too early");
@@ -220,7 +220,7 @@ fn reads_across_several_tables_trigger_a_compaction() {
 /// A flush waits for a WAL fsync only if necessary: another namespace or a watch needs the WAL, or a durable write is
 /// pending.
 #[test]
-fn a_flush_waits_for_the_log_where_it_must() {
+fn a_flush_waits_for_the_wal_when_required() {
     struct Case {
         name: &'static str,
         changefeed_bytes: u64,
@@ -257,13 +257,13 @@ fn a_flush_waits_for_the_log_where_it_must() {
         },
     ];
     for case in cases {
-        let world = World::new(1);
+        let fixture = Fixture::new(1);
         let options = Options {
             background_sync: None,
             changefeed_bytes: case.changefeed_bytes,
             ..tiny()
         };
-        let db = world.open(options).unwrap();
+        let db = fixture.open(options).unwrap();
         let other = db.create_namespace("other").unwrap();
         let main = db.default_namespace();
         let buffered = WriteOptions::buffered();
@@ -287,7 +287,7 @@ fn a_flush_waits_for_the_log_where_it_must() {
         assert_eq!(waited, case.waits, "{}", case.name);
         drop(watch);
         // What was flushed is durable either way.
-        let after = World::on(world.disk.crash(1, CrashMode::DropUnsynced), 1);
+        let after = Fixture::on(fixture.disk.crash(1, CrashMode::DropUnsynced), 1);
         let db = after.open(tiny()).unwrap();
         assert_eq!(db.get(b"key").unwrap().as_deref(), Some(&b"value"[..]));
         db.put(b"key", b"newer").unwrap();
@@ -299,12 +299,12 @@ fn a_flush_waits_for_the_log_where_it_must() {
 
 #[test]
 fn a_stall_over_many_small_memtables_ends() {
-    let world = World::new(1);
+    let fixture = Fixture::new(1);
     let options = Options {
         max_write_delay: Some(Duration::from_secs(60)),
         ..tiny()
     };
-    let db = world.open(options).unwrap();
+    let db = fixture.open(options).unwrap();
     let mut batch = WriteBatch::new();
     for number in 0..40 {
         let space = db.create_namespace(&format!("space{number}")).unwrap();
@@ -320,8 +320,8 @@ fn a_stall_over_many_small_memtables_ends() {
 /// An explicit flush returns its own result, not the error of an earlier flush.
 #[test]
 fn a_manual_flush_does_not_return_an_earlier_error() {
-    let (world, faults) = faulty(4);
-    let db = world.open(tiny()).unwrap();
+    let (fixture, faults) = faulty(4);
+    let db = fixture.open(tiny()).unwrap();
     db.put(b"key", b"1").unwrap();
     faults.add_rule(
         Rule::new(Fault::NoSpace)
@@ -340,9 +340,9 @@ fn a_manual_flush_does_not_return_an_earlier_error() {
 }
 
 #[test]
-fn a_compaction_that_fails_holds_up_no_flush() {
-    let (world, faults) = faulty(2);
-    let db = world.open(tiny()).unwrap();
+fn a_failing_compaction_does_not_block_flushes() {
+    let (fixture, faults) = faulty(2);
+    let db = fixture.open(tiny()).unwrap();
     let space = db.create_namespace("space").unwrap();
     faults.add_rule(Rule::new(Fault::Io).on(OpKind::Read).path_ends(".sst"));
     for number in 0..1500u64 {
@@ -350,48 +350,48 @@ fn a_compaction_that_fails_holds_up_no_flush() {
         batch.put(&space, &key(number % 100), &[7; 200]).unwrap();
         db.write(batch, &WriteOptions::sync())
             .unwrap_or_else(|e| panic!("put {number}: {e}"));
-        world.step(2);
+        fixture.step(2);
     }
     db.flush().unwrap();
     assert!(db.stats().background_error.is_some());
     assert!(db.wait_idle().is_err());
     // Dropping the namespace removes the failing work, and the next retry clears the error.
     db.drop_namespace("space").unwrap();
-    pass(&world, Duration::from_secs(60));
+    advance_time(&fixture, Duration::from_secs(60));
     assert_eq!(db.stats().background_error, None);
     db.wait_idle().unwrap();
 }
 
 /// Fills a small disk, calls `delete` with the number of keys written, and checks that puts succeed again.
-fn make_room_by(delete: impl Fn(&World, &Db, u64)) {
-    let world = World::new(3);
-    world.disk.set_capacity(4 << 20);
+fn free_space_by(delete: impl Fn(&Fixture, &Db, u64)) {
+    let fixture = Fixture::new(3);
+    fixture.disk.set_capacity(4 << 20);
     let options = Options {
         ballast_bytes: 1 << 20,
         ..tiny()
     };
-    let db = world.open(options).unwrap();
+    let db = fixture.open(options).unwrap();
     let mut number = 0u64;
     let error = loop {
         match db.put(&key(number), &[number as u8; 3000]) {
             Ok(_) => number += 1,
             Err(error) => break error,
         }
-        world.step(3);
+        fixture.step(3);
         assert!(number < 100_000, "the disk never filled up");
     };
     assert!(matches!(error, Error::DiskFull(_)), "{error}");
-    pass(&world, Duration::from_secs(5));
+    advance_time(&fixture, Duration::from_secs(5));
     assert!(db.stats().disk_full);
-    delete(&world, &db, number);
-    pass(&world, Duration::from_secs(50));
+    delete(&fixture, &db, number);
+    advance_time(&fixture, Duration::from_secs(50));
     db.put(b"again", b"1")
-        .unwrap_or_else(|e| panic!("{e}; {} bytes used", world.disk.used_bytes()));
+        .unwrap_or_else(|e| panic!("{e}; {} bytes used", fixture.disk.used_bytes()));
 }
 
 #[test]
 fn a_range_delete_frees_space_on_a_full_disk() {
-    make_room_by(|_, db, _| {
+    free_space_by(|_, db, _| {
         let mut batch = WriteBatch::new();
         let space = db.default_namespace();
         batch.delete_range(&space, &[], &[0xff]).unwrap();
@@ -401,20 +401,20 @@ fn a_range_delete_frees_space_on_a_full_disk() {
 
 #[test]
 fn a_few_deletes_free_space_on_a_full_disk() {
-    make_room_by(|world, db, keys| {
+    free_space_by(|fixture, db, keys| {
         for number in 0..keys / 4 {
             db.delete(&key(number)).unwrap();
             if number % 50 == 0 {
-                pass(world, Duration::from_millis(500));
+                advance_time(fixture, Duration::from_millis(500));
             }
         }
     });
 }
 
 #[test]
-fn a_drop_that_fails_keeps_what_was_written() {
-    let (world, faults) = faulty(4);
-    let db = world.open(tiny()).unwrap();
+fn a_failed_namespace_drop_keeps_the_data() {
+    let (fixture, faults) = faulty(4);
+    let db = fixture.open(tiny()).unwrap();
     let space = db.create_namespace("space").unwrap();
     let mut batch = WriteBatch::new();
     batch.put(&space, b"key", b"value").unwrap();
@@ -433,11 +433,11 @@ fn a_drop_that_fails_keeps_what_was_written() {
     // The WAL that only this namespace needs must be retained while a restart could still find the namespace.
     for number in 0..500u64 {
         db.put(&key(number), &[7; 100]).unwrap();
-        world.step(2);
+        fixture.step(2);
     }
     db.flush().unwrap();
     {
-        let crashed = World::on(world.disk.fork(), 4);
+        let crashed = Fixture::on(fixture.disk.fork(), 4);
         let db = crashed.open(tiny()).unwrap();
         if let Ok(space) = db.namespace("space") {
             let found = db.get_in(&space, b"key").unwrap();
@@ -453,18 +453,18 @@ fn a_drop_that_fails_keeps_what_was_written() {
 
 /// Blocks a compaction until the database starts closing.
 #[derive(Default)]
-struct HoldUp {
+struct BlockingListener {
     db: OnceLock<Weak<Db>>,
-    begun: AtomicBool,
+    started: AtomicBool,
     closed: AtomicBool,
     ended_late: AtomicBool,
 }
 
-impl EventListener for HoldUp {
+impl EventListener for BlockingListener {
     fn on_event(&self, event: &Event) {
         match event {
             Event::CompactionBegin { .. } => {
-                self.begun.store(true, Ordering::SeqCst);
+                self.started.store(true, Ordering::SeqCst);
                 while let Some(db) = self.db.get().and_then(Weak::upgrade)
                     && db.get(b"key").is_ok()
                 {
@@ -488,7 +488,7 @@ fn close_waits_for_a_manual_compaction() {
     db.wait_idle().unwrap();
     // A single L0 file does not trigger a background compaction.
     fill(&db, 50);
-    let listener = Arc::new(HoldUp::default());
+    let listener = Arc::new(BlockingListener::default());
     listener.db.set(Arc::downgrade(&db)).unwrap();
     db.set_listener(listener.clone());
     std::thread::scope(|scope| {
@@ -499,7 +499,7 @@ fn close_waits_for_a_manual_compaction() {
                 Err(error) => panic!("{error}"),
             }
         });
-        while !listener.begun.load(Ordering::SeqCst) {
+        while !listener.started.load(Ordering::SeqCst) {
             std::thread::yield_now();
         }
         db.close().unwrap();
@@ -513,8 +513,8 @@ fn close_waits_for_a_manual_compaction() {
 }
 
 #[test]
-fn options_of_any_size_are_taken() {
-    let world = World::new(5);
+fn extreme_option_values_are_accepted() {
+    let fixture = Fixture::new(5);
     let options = Options {
         memtable_bytes: Some(usize::MAX),
         cache_bytes: None,
@@ -523,7 +523,7 @@ fn options_of_any_size_are_taken() {
         log_bytes: Some(u64::MAX),
         ..tiny()
     };
-    let db = world.open(options).unwrap();
+    let db = fixture.open(options).unwrap();
     fill(&db, 1000);
     db.flush().unwrap();
     assert!(db.get(&key(999)).unwrap().is_some());
@@ -540,7 +540,7 @@ fn two_checkpoints_of_one_name_do_not_mix() {
     let copy = |round: u32| dir.path().join(format!("copy{round}"));
     for round in 0..4 {
         let barrier = Barrier::new(2);
-        let made = std::thread::scope(|scope| {
+        let results = std::thread::scope(|scope| {
             let checkpoint = || {
                 barrier.wait();
                 db.checkpoint(&copy(round)).is_ok()
@@ -548,7 +548,7 @@ fn two_checkpoints_of_one_name_do_not_mix() {
             let other = scope.spawn(checkpoint);
             u32::from(checkpoint()) + u32::from(other.join().unwrap())
         });
-        assert_eq!(made, 1);
+        assert_eq!(results, 1);
         check(&copy(round));
     }
     let report = db.verify().unwrap();
@@ -556,7 +556,7 @@ fn two_checkpoints_of_one_name_do_not_mix() {
 }
 
 #[test]
-fn a_checkpoint_removes_a_half_made_one_and_nothing_else() {
+fn a_checkpoint_removes_only_an_incomplete_checkpoint() {
     let dir = tempfile::tempdir().unwrap();
     let db = Db::open(dir.path().join("db"), tiny()).unwrap();
     fill(&db, 3000);
@@ -564,18 +564,18 @@ fn a_checkpoint_removes_a_half_made_one_and_nothing_else() {
     // A foreign directory with the name of the scratch directory stays as it is.
     let fs: std::sync::Arc<dyn firn_io::fs::Fs> = std::sync::Arc::new(OsFs::new());
     fs.create_dir_all(&partial).unwrap();
-    let theirs = partial.join("000001.sst");
-    fs.open(&theirs, OpenMode::CreateNew).unwrap();
+    let foreign_file = partial.join("000001.sst");
+    fs.open(&foreign_file, OpenMode::CreateNew).unwrap();
     // The leftover of an interrupted checkpoint is removed.
     let left = firn_io::fs::scratch::ScratchDir::create(&fs, &partial).unwrap();
-    let half_made = left.path().join("000001.sst");
-    fs.open(&half_made, OpenMode::CreateNew).unwrap();
+    let incomplete = left.path().join("000001.sst");
+    fs.open(&incomplete, OpenMode::CreateNew).unwrap();
     drop(left);
     db.checkpoint(&copy).unwrap();
     let names = fs.list(dir.path()).unwrap().into_iter();
     let names: Vec<_> = names.map(|entry| entry.name).collect();
     assert_eq!(names, ["copy", "copy.partial", "db"]);
-    assert!(fs.exists(&theirs).unwrap());
+    assert!(fs.exists(&foreign_file).unwrap());
     check(&copy);
 }
 
@@ -589,28 +589,28 @@ fn check(dir: &Path) {
 /// Tables are preloaded by the job that wrote them, and in the background after a restart.
 #[test]
 fn the_first_read_finds_tables_open() {
-    let (world, faults) = faulty(11);
-    let look = |db: &Db| {
+    let (fixture, faults) = faulty(11);
+    let read_tables = |db: &Db| {
         let before = faults.op_count();
         // The key is within the table's range but rejected by its filter, so an open table needs no I/O.
         assert!(db.get(&[&key(50)[..], b"?"].concat()).unwrap().is_none());
         faults.op_count() - before
     };
-    let db = world.open(tiny()).unwrap();
+    let db = fixture.open(tiny()).unwrap();
     fill(&db, 100);
     db.flush().unwrap();
-    assert_eq!(look(&db), 0);
+    assert_eq!(read_tables(&db), 0);
     db.close().unwrap();
     drop(db);
 
-    let db = world.open(tiny()).unwrap();
-    world.step(u64::MAX);
-    assert_eq!(look(&db), 0);
+    let db = fixture.open(tiny()).unwrap();
+    fixture.step(u64::MAX);
+    assert_eq!(read_tables(&db), 0);
 }
 
 #[test]
 #[cfg(target_os = "linux")]
-fn open_and_later_tables_are_mapped_when_that_is_asked_for() {
+fn existing_and_new_tables_are_mapped_on_request() {
     let dir = tempfile::tempdir().unwrap();
     let db = Db::open(dir.path(), Options::default()).unwrap();
     let add_table = |name: &str| {

@@ -18,7 +18,7 @@ use firn_io::fs::fault::{Fault, FaultFs, OpKind, Rule};
 use firn_io::fs::mem::MemFs;
 use firn_io::rng::Rng;
 
-use crate::world::{DIR, START_MS, World, tiny};
+use crate::fixture::{DIR, Fixture, START_MS, tiny};
 
 /// The expected keys and values, by namespace.
 pub(crate) type Contents = BTreeMap<String, BTreeMap<Vec<u8>, Vec<u8>>>;
@@ -30,9 +30,9 @@ pub(crate) fn key(number: u64) -> Vec<u8> {
 /// A closed database with every kind of file and entry: SSTables in some levels, blob files, range
 /// tombstones, expiries, two namespaces, and a log with operations that are not flushed.
 pub(crate) fn sample(seed: u64, options: &Options) -> (MemFs, Contents) {
-    let world = World::new(seed);
-    let db = world.open(options.clone()).unwrap();
-    let spaces = [
+    let fixture = Fixture::new(seed);
+    let db = fixture.open(options.clone()).unwrap();
+    let namespaces = [
         db.default_namespace(),
         db.create_namespace("other").unwrap(),
     ];
@@ -40,12 +40,12 @@ pub(crate) fn sample(seed: u64, options: &Options) -> (MemFs, Contents) {
     let mut rng = Rng::new(seed);
     for round in 0..6 {
         for _ in 0..40 {
-            write(&db, &spaces, &mut contents, &mut rng, 80);
+            write(&db, &namespaces, &mut contents, &mut rng, 80);
         }
         match round {
             1 | 3 => {
                 db.flush().unwrap();
-                db.compact_range(&spaces[0], None, None).unwrap();
+                db.compact_range(&namespaces[0], None, None).unwrap();
             }
             5 => {}
             _ => db.flush().unwrap(),
@@ -53,38 +53,38 @@ pub(crate) fn sample(seed: u64, options: &Options) -> (MemFs, Contents) {
     }
     db.wait_idle().unwrap();
     for _ in 0..30 {
-        write(&db, &spaces, &mut contents, &mut rng, 80);
+        write(&db, &namespaces, &mut contents, &mut rng, 80);
     }
     db.sync().unwrap();
     // Fork the disk without closing, as after a kill: unflushed data is only in the WAL.
-    (world.disk.fork(), contents)
+    (fixture.disk.fork(), contents)
 }
 
 /// A closed database with many files in several levels, built by automatic compaction, so that the sequence number
 /// ranges of different levels overlap.
 pub(crate) fn layered(seed: u64) -> (MemFs, Contents) {
-    let world = World::new(seed);
-    let db = world.open(tiny()).unwrap();
-    let spaces = [
+    let fixture = Fixture::new(seed);
+    let db = fixture.open(tiny()).unwrap();
+    let namespaces = [
         db.default_namespace(),
         db.create_namespace("other").unwrap(),
     ];
     let mut contents = Contents::new();
     let mut rng = Rng::new(seed);
     for _ in 0..5000 {
-        write(&db, &spaces, &mut contents, &mut rng, 3000);
-        world.step(rng.below(2));
+        write(&db, &namespaces, &mut contents, &mut rng, 3000);
+        fixture.step(rng.below(2));
     }
     db.wait_idle().unwrap();
     for _ in 0..30 {
-        write(&db, &spaces, &mut contents, &mut rng, 3000);
+        write(&db, &namespaces, &mut contents, &mut rng, 3000);
     }
     db.sync().unwrap();
-    (world.disk.fork(), contents)
+    (fixture.disk.fork(), contents)
 }
 
-fn write(db: &Db, spaces: &[Namespace], contents: &mut Contents, rng: &mut Rng, keys: u64) {
-    let ns = &spaces[rng.index(spaces.len())];
+fn write(db: &Db, namespaces: &[Namespace], contents: &mut Contents, rng: &mut Rng, keys: u64) {
+    let ns = &namespaces[rng.index(namespaces.len())];
     let map = contents.entry(ns.name().to_string()).or_default();
     let key = key(rng.below(keys));
     let mut batch = WriteBatch::new();
@@ -121,14 +121,14 @@ fn write(db: &Db, spaces: &[Namespace], contents: &mut Contents, rng: &mut Rng, 
 }
 
 pub(crate) fn verify(disk: &MemFs) -> VerifyReport {
-    let world = World::on(disk.clone(), 1);
-    verify_dir(&world.env, Path::new(DIR), &mut |_| {}).unwrap()
+    let fixture = Fixture::on(disk.clone(), 1);
+    verify_dir(&fixture.env, Path::new(DIR), &mut |_| {}).unwrap()
 }
 
 /// The number of SSTables, as reported by the public API.
 fn entries_of(disk: &MemFs) -> usize {
-    let world = World::on(disk.fork(), 1);
-    let db = world
+    let fixture = Fixture::on(disk.fork(), 1);
+    let db = fixture
         .open(Options {
             read_only: true,
             ..tiny()
@@ -142,7 +142,7 @@ fn entries_of(disk: &MemFs) -> usize {
 }
 
 #[test]
-fn a_sound_database_is_clean_and_counted() {
+fn an_intact_database_verifies_clean_with_counts() {
     for seed in 0..8 {
         let (disk, _) = if seed < 4 {
             sample(seed, &tiny())
@@ -151,8 +151,8 @@ fn a_sound_database_is_clean_and_counted() {
         };
         let before: Vec<_> = disk.files();
         let mut last = VerifyProgress::default();
-        let world = World::on(disk.clone(), 1);
-        let report = verify_dir(&world.env, Path::new(DIR), &mut |now| {
+        let fixture = Fixture::on(disk.clone(), 1);
+        let report = verify_dir(&fixture.env, Path::new(DIR), &mut |now| {
             assert!(now.bytes_done >= last.bytes_done && now.bytes_done <= now.bytes_total);
             last = *now;
         })
@@ -168,8 +168,8 @@ fn a_sound_database_is_clean_and_counted() {
 
 #[test]
 fn entries_and_files_are_counted_right() {
-    let world = World::new(1);
-    let db = world
+    let fixture = Fixture::new(1);
+    let db = fixture
         .open(Options {
             min_blob_bytes: 100,
             ..tiny()
@@ -188,7 +188,7 @@ fn entries_and_files_are_counted_right() {
     assert!(online.is_clean(), "{:?}", online.problems);
     assert_eq!(online.entries, 52);
     db.sync().unwrap();
-    let offline = verify(&world.disk.fork());
+    let offline = verify(&fixture.disk.fork());
     assert!(offline.is_clean(), "{:?}", offline.problems);
     assert_eq!(offline.entries, 52);
     assert!(offline.log_operations >= 10);
@@ -198,17 +198,17 @@ fn entries_and_files_are_counted_right() {
 
 #[test]
 fn an_open_or_missing_database_is_refused() {
-    let world = World::new(1);
-    let none = verify_dir(&world.env, Path::new("/nothing"), &mut |_| {});
+    let fixture = Fixture::new(1);
+    let none = verify_dir(&fixture.env, Path::new("/nothing"), &mut |_| {});
     assert!(none.is_err());
-    world.env.fs.create_dir_all(Path::new("/empty")).unwrap();
-    let empty = verify_dir(&world.env, Path::new("/empty"), &mut |_| {}).unwrap_err();
+    fixture.env.fs.create_dir_all(Path::new("/empty")).unwrap();
+    let empty = verify_dir(&fixture.env, Path::new("/empty"), &mut |_| {}).unwrap_err();
     assert!(empty.to_string().contains("no database"), "{empty}");
-    let db = world.open(tiny()).unwrap();
-    let locked = verify_dir(&world.env, Path::new(DIR), &mut |_| {}).unwrap_err();
+    let db = fixture.open(tiny()).unwrap();
+    let locked = verify_dir(&fixture.env, Path::new(DIR), &mut |_| {}).unwrap_err();
     assert!(matches!(locked, Error::Locked(_)), "{locked}");
     db.close().unwrap();
-    assert!(verify(&world.disk).is_clean());
+    assert!(verify(&fixture.disk).is_clean());
 }
 
 /// The files of a database in which damage must be detected.
@@ -302,8 +302,8 @@ fn a_flipped_bit_in_any_byte_is_found_and_its_file_named() {
 /// Damage anywhere in the WAL is detected, except in the unsynced tail, the padding and the unused space.
 #[test]
 fn a_flipped_bit_in_a_record_of_the_log_is_found() {
-    let world = World::new(1);
-    let db = world.open(tiny()).unwrap();
+    let fixture = Fixture::new(1);
+    let db = fixture.open(tiny()).unwrap();
     for number in 0..40 {
         db.put(
             &key(number),
@@ -312,7 +312,7 @@ fn a_flipped_bit_in_a_record_of_the_log_is_found() {
         .unwrap();
     }
     db.sync().unwrap();
-    let disk = world.disk.fork();
+    let disk = fixture.disk.fork();
     let path = disk
         .files()
         .into_iter()
@@ -329,7 +329,7 @@ fn a_flipped_bit_in_a_record_of_the_log_is_found() {
     for (offset, &byte) in bytes.iter().enumerate().take(end) {
         if !is_found(&disk, &path, offset as u64, (offset % 8) as u8) {
             unnoticed += 1;
-            assert_eq!(byte, 0, "byte {offset} is no padding");
+            assert_eq!(byte, 0, "byte {offset} is not padding");
         }
     }
     // At most seven bytes of padding for each frame.
@@ -340,7 +340,7 @@ fn a_flipped_bit_in_a_record_of_the_log_is_found() {
 }
 
 #[test]
-fn missing_and_cut_files_are_found() {
+fn missing_and_truncated_files_are_found() {
     let (disk, _) = sample(5, &tiny());
     let is_log = |path: &PathBuf| path.extension().is_some_and(|e| e == "wal");
     let last_log = live(&disk).into_iter().rfind(is_log);
@@ -364,7 +364,7 @@ fn missing_and_cut_files_are_found() {
             );
         }
         let damaged = disk.fork();
-        World::on(damaged.clone(), 1)
+        Fixture::on(damaged.clone(), 1)
             .env
             .fs
             .remove_file(&path)
@@ -431,9 +431,9 @@ fn orphan_files_are_reported_but_are_not_damage() {
 #[test]
 fn a_database_is_verified_while_it_is_written() {
     for seed in 0..3 {
-        let world = World::new(seed);
-        let db = world.open(tiny()).unwrap();
-        let spaces = [
+        let fixture = Fixture::new(seed);
+        let db = fixture.open(tiny()).unwrap();
+        let namespaces = [
             db.default_namespace(),
             db.create_namespace("other").unwrap(),
         ];
@@ -441,9 +441,9 @@ fn a_database_is_verified_while_it_is_written() {
         let mut rng = Rng::new(seed);
         for _ in 0..40 {
             for _ in 0..20 {
-                write(&db, &spaces, &mut contents, &mut rng, 80);
+                write(&db, &namespaces, &mut contents, &mut rng, 80);
             }
-            world.step(rng.below(4));
+            fixture.step(rng.below(4));
             let report = db.verify().unwrap();
             assert!(report.is_clean(), "{:?}", report.problems);
         }
@@ -453,10 +453,10 @@ fn a_database_is_verified_while_it_is_written() {
 #[test]
 fn damage_is_found_while_the_database_is_open() {
     let (disk, _) = sample(1, &tiny());
-    let world = World::on(disk, 1);
-    let db = world.open(tiny()).unwrap();
-    let sst = live_sst(&world.disk, &db);
-    world.disk.flip_bit(&sst, 20, 1).unwrap();
+    let fixture = Fixture::on(disk, 1);
+    let db = fixture.open(tiny()).unwrap();
+    let sst = live_sst(&fixture.disk, &db);
+    fixture.disk.flip_bit(&sst, 20, 1).unwrap();
     let report = db.verify().unwrap();
     assert!(
         report.problems.iter().any(|p| p.path == sst),
@@ -484,8 +484,8 @@ fn verify_notes(disk: &MemFs) -> Vec<PathBuf> {
 
 /// Two tables with different versions of the same keys, whose levels are swapped so that the older lies above.
 pub(crate) fn upside_down() -> MemFs {
-    let world = World::new(1);
-    let db = world.open(tiny()).unwrap();
+    let fixture = Fixture::new(1);
+    let db = fixture.open(tiny()).unwrap();
     let ns = db.default_namespace();
     for round in [b"old".as_slice(), b"new"] {
         for number in 0..20 {
@@ -498,8 +498,8 @@ pub(crate) fn upside_down() -> MemFs {
     }
     db.close().unwrap();
     drop(db);
-    world.step(u64::MAX);
-    let env = world.env.clone();
+    fixture.step(u64::MAX);
+    let env = fixture.env.clone();
     let set: VersionSet<(), ()> =
         VersionSet::open(env, Path::new(DIR), Arc::new(|_, _| {})).unwrap();
     let namespace = NamespaceId::default();
@@ -525,7 +525,7 @@ pub(crate) fn upside_down() -> MemFs {
         });
     }
     set.apply(VersionEdit::of(ops)).unwrap();
-    world.disk.clone()
+    fixture.disk.clone()
 }
 
 #[test]
@@ -561,9 +561,9 @@ fn wrong_table_metadata_in_the_manifest_is_found() {
     ];
     for (what, change) in changes {
         let disk = disk.fork();
-        let world = World::on(disk.clone(), 1);
+        let fixture = Fixture::on(disk.clone(), 1);
         let set: VersionSet<(), ()> =
-            VersionSet::open(world.env.clone(), Path::new(DIR), Arc::new(|_, _| {})).unwrap();
+            VersionSet::open(fixture.env.clone(), Path::new(DIR), Arc::new(|_, _| {})).unwrap();
         let version = set.current(namespace);
         let (level, file) = version.all_files().next().unwrap();
         let mut meta = file.meta.clone();
@@ -613,7 +613,7 @@ fn wrong_table_metadata_in_the_manifest_is_found() {
 }
 
 #[test]
-fn a_file_that_the_disk_refuses_to_read_is_a_problem() {
+fn an_unreadable_file_is_reported() {
     let (disk, _) = sample(2, &tiny());
     for path in live(&disk) {
         for kind in [OpKind::Read, OpKind::Open] {
@@ -621,8 +621,8 @@ fn a_file_that_the_disk_refuses_to_read_is_a_problem() {
             let faults = Arc::new(FaultFs::new(inner, 1));
             let name = path.file_name().unwrap().to_str().unwrap().to_string();
             faults.add_rule(Rule::new(Fault::Io).on(kind).path_ends(name));
-            let world = World::through(disk.clone(), faults, 1);
-            let report = verify_dir(&world.env, Path::new(DIR), &mut |_| {}).unwrap();
+            let fixture = Fixture::with_fs(disk.clone(), faults, 1);
+            let report = verify_dir(&fixture.env, Path::new(DIR), &mut |_| {}).unwrap();
             assert!(
                 report.problems.iter().any(|p| p.path == path),
                 "{kind:?} of {}: {:?}",

@@ -14,7 +14,7 @@ use firn_io::fs::fault::{Fault, FaultFs, OpKind, Rule};
 use firn_io::fs::mem::{CrashMode, MemFs};
 use firn_io::rng::Rng;
 
-use crate::world::{World, tiny};
+use crate::fixture::{Fixture, tiny};
 
 /// An owned copy of a watch event.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,7 +50,7 @@ fn reported(batch: &WatchBatch) -> Vec<Reported> {
         assert_eq!(
             after,
             walk.clone().next(),
-            "a place leads elsewhere after {event:?}"
+            "the cursor resumes at the wrong position after {event:?}"
         );
     }
     let events = batch.events().map(|event| Reported {
@@ -209,8 +209,8 @@ impl History {
 #[test]
 fn a_watch_reports_exactly_what_was_committed() {
     for seed in 0..12 {
-        let mut world = World::new(seed);
-        let mut history = History::new(world.open(kept()).unwrap(), seed);
+        let mut fixture = Fixture::new(seed);
+        let mut history = History::new(fixture.open(kept()).unwrap(), seed);
         let mut watches: Vec<(WatchOptions, Option<Watch>, Vec<Reported>)> = Vec::new();
         for step in 0..400 {
             match history.rng.below(40) {
@@ -234,7 +234,7 @@ fn a_watch_reports_exactly_what_was_committed() {
                 }
                 4 if step % 3 == 0 => {
                     // After a clean or unclean restart, each watch resumes at its position.
-                    let places: Vec<SeqNo> = watches
+                    let positions: Vec<SeqNo> = watches
                         .iter_mut()
                         .map(|(_, watch, _)| watch.take().unwrap().next_version())
                         .collect();
@@ -244,11 +244,11 @@ fn a_watch_reports_exactly_what_was_committed() {
                         history.db.sync().unwrap();
                     }
                     // Fork the disk first: a killed process would not run its shutdown code.
-                    world = World::on(world.disk.fork(), seed);
-                    let db = world.open(kept()).unwrap();
-                    for ((options, watch, _), place) in watches.iter_mut().zip(places) {
+                    fixture = Fixture::on(fixture.disk.fork(), seed);
+                    let db = fixture.open(kept()).unwrap();
+                    for ((options, watch, _), position) in watches.iter_mut().zip(positions) {
                         let options = WatchOptions {
-                            from: Some(place),
+                            from: Some(position),
                             ..options.clone()
                         };
                         *watch = Some(db.watch(options).unwrap());
@@ -263,7 +263,7 @@ fn a_watch_reports_exactly_what_was_committed() {
                         got.extend(take(watch.as_mut().unwrap(), max).unwrap());
                     }
                 }
-                10 => world.step(3),
+                10 => fixture.step(3),
                 _ => history.write(),
             }
         }
@@ -284,9 +284,9 @@ fn a_watch_reports_exactly_what_was_committed() {
 }
 
 #[test]
-fn from_now_on_means_what_is_committed_later() {
-    let world = World::new(1);
-    let db = world.open(tiny()).unwrap();
+fn a_watch_without_a_start_version_reports_only_later_commits() {
+    let fixture = Fixture::new(1);
+    let db = fixture.open(tiny()).unwrap();
     db.put(b"before", b"").unwrap();
     let mut watch = db.watch(WatchOptions::default()).unwrap();
     assert_eq!(watch.next_version(), SeqNo(2));
@@ -308,16 +308,16 @@ fn from_now_on_means_what_is_committed_later() {
 
 /// Versions before a watch's start position are not reused after a power loss, even if they were buffered writes.
 #[test]
-fn where_a_watch_begins_survives_power_loss() {
-    let world = World::new(1);
-    let db = world.open(tiny()).unwrap();
+fn the_start_position_of_a_watch_survives_power_loss() {
+    let fixture = Fixture::new(1);
+    let db = fixture.open(tiny()).unwrap();
     let mut batch = WriteBatch::new();
     batch.put(&db.default_namespace(), b"a", b"").unwrap();
     db.write(batch, &WriteOptions::buffered()).unwrap();
     let watch = db.watch(WatchOptions::default()).unwrap();
     let next = watch.next_version();
     assert_eq!(next, SeqNo(2));
-    let after = World::on(world.disk.crash(1, CrashMode::DropUnsynced), 2);
+    let after = Fixture::on(fixture.disk.crash(1, CrashMode::DropUnsynced), 2);
     let db = after.open(tiny()).unwrap();
     let mut resumed = db.watch(from(next.0)).unwrap();
     assert_eq!(db.put(b"b", b"").unwrap(), next);
@@ -327,8 +327,8 @@ fn where_a_watch_begins_survives_power_loss() {
 /// Paused watches share one copy of a large record, and each resumes at its position.
 #[test]
 fn idle_watches_share_large_records() {
-    let world = World::new(1);
-    let db = world.open(kept()).unwrap();
+    let fixture = Fixture::new(1);
+    let db = fixture.open(kept()).unwrap();
     for round in 0..3 {
         let mut batch = WriteBatch::new();
         for key in 0..100_u8 {
@@ -344,7 +344,7 @@ fn idle_watches_share_large_records() {
         let mut held = Vec::new();
         for watch in &mut watches {
             let Step::Batch(batch) = watch.step().unwrap() else {
-                panic!("there is more");
+                panic!("more events remain");
             };
             watch.rest();
             held.push(batch);
@@ -369,15 +369,15 @@ fn idle_watches_share_large_records() {
 /// A watch can start in the middle of a batch.
 #[test]
 fn a_watch_can_begin_inside_a_batch() {
-    let world = World::new(1);
-    let db = world.open(tiny()).unwrap();
+    let fixture = Fixture::new(1);
+    let db = fixture.open(tiny()).unwrap();
     let mut batch = WriteBatch::new();
     for key in 0..5_u8 {
         batch.put(&db.default_namespace(), &[key], b"").unwrap();
     }
     db.write(batch, &WriteOptions::buffered()).unwrap();
     let mut watch = db.watch(from(3)).unwrap();
-    assert!(all(&mut watch).is_empty(), "it is not durable yet");
+    assert!(all(&mut watch).is_empty(), "the write is not durable yet");
     db.put(b"x", b"").unwrap();
     let versions: Vec<_> = all(&mut watch)
         .iter()
@@ -389,29 +389,32 @@ fn a_watch_can_begin_inside_a_batch() {
 /// Power loss never undoes a delivered event: a buffered write is delivered only once it is durable.
 #[test]
 fn only_durable_writes_are_reported() {
-    let world = World::new(1);
-    let db = world.open(tiny()).unwrap();
+    let fixture = Fixture::new(1);
+    let db = fixture.open(tiny()).unwrap();
     let mut watch = db.watch(from(1)).unwrap();
     let mut batch = WriteBatch::new();
     batch
         .put(&db.default_namespace(), b"key", b"buffered")
         .unwrap();
     db.write(batch.clone(), &WriteOptions::buffered()).unwrap();
-    assert!(db.get(b"key").unwrap().is_some(), "a read sees it");
+    assert!(
+        db.get(b"key").unwrap().is_some(),
+        "the write is visible to reads"
+    );
     assert!(all(&mut watch).is_empty());
-    let lost = world.disk.crash(1, CrashMode::DropUnsynced);
-    let after = World::on(lost, 2).open(tiny()).unwrap();
+    let lost = fixture.disk.crash(1, CrashMode::DropUnsynced);
+    let after = Fixture::on(lost, 2).open(tiny()).unwrap();
     assert!(after.get(b"key").unwrap().is_none());
     // The background sync makes it durable, and the watch is woken.
     let (sent, woken) = std::sync::mpsc::channel();
     watch.on_ready(Box::new(move || sent.send(()).unwrap()));
     assert!(woken.try_recv().is_err());
-    world.clock.advance(Duration::from_secs(2));
-    world.exec.run_all();
+    fixture.clock.advance(Duration::from_secs(2));
+    fixture.exec.run_all();
     assert!(woken.try_recv().is_ok());
     assert_eq!(all(&mut watch).len(), 1);
-    let kept = world.disk.crash(1, CrashMode::DropUnsynced);
-    let after = World::on(kept, 2).open(tiny()).unwrap();
+    let kept = fixture.disk.crash(1, CrashMode::DropUnsynced);
+    let after = Fixture::on(kept, 2).open(tiny()).unwrap();
     assert!(after.get(b"key").unwrap().is_some());
 }
 
@@ -432,15 +435,15 @@ fn fill(db: &Db, rounds: u32) {
 /// The WAL is retained up to the configured size. A watch from an older version fails with the oldest available one.
 #[test]
 fn retention_by_bytes_and_an_error_for_older_versions() {
-    let world = World::new(1);
+    let fixture = Fixture::new(1);
     let options = Options {
         changefeed_bytes: 40 << 10,
         ..tiny()
     };
-    let db = world.open(options.clone()).unwrap();
+    let db = fixture.open(options.clone()).unwrap();
     let mut slow = db.watch(from(1)).unwrap();
     fill(&db, 60);
-    world.exec.run_all();
+    fixture.exec.run_all();
     let stats = db.stats();
     assert!(stats.watch.kept_bytes > 20 << 10, "{:?}", stats.watch);
     assert!(stats.watch.kept_bytes <= 40 << 10, "{:?}", stats.watch);
@@ -470,40 +473,42 @@ fn retention_by_bytes_and_an_error_for_older_versions() {
     until_now(&db, oldest);
     db.close().unwrap();
     drop((slow, db));
-    let db = world.open(options).unwrap();
+    let db = fixture.open(options).unwrap();
     until_now(&db, oldest);
 }
 
 #[test]
-fn retention_by_age_and_none_at_all() {
-    let world = World::new(1);
+fn retention_by_age_and_disabled_retention() {
+    let fixture = Fixture::new(1);
     let options = Options {
         changefeed_bytes: 1 << 40,
         changefeed_age: Duration::from_secs(60),
         ..tiny()
     };
-    let db = world.open(options).unwrap();
+    let db = fixture.open(options).unwrap();
     fill(&db, 30);
     assert_eq!(db.oldest_watchable().unwrap(), SeqNo(1));
-    world.clock.advance(Duration::from_secs(61));
+    fixture.clock.advance(Duration::from_secs(61));
     fill(&db, 2);
     assert!(db.oldest_watchable().unwrap() > SeqNo(500));
 
-    let world = World::new(1);
-    let db = world.open(tiny()).unwrap();
+    let fixture = Fixture::new(1);
+    let db = fixture.open(tiny()).unwrap();
     fill(&db, 30);
     assert_eq!(db.stats().watch.kept_bytes, 0);
 }
 
 /// A full disk deletes WAL segments that are retained only for watches.
 #[test]
-fn a_full_disk_comes_before_the_changefeed() {
-    let world = World::new(1);
-    let db = world.open(kept()).unwrap();
+fn a_full_disk_overrides_changefeed_retention() {
+    let fixture = Fixture::new(1);
+    let db = fixture.open(kept()).unwrap();
     fill(&db, 40);
     let kept = db.stats().watch.kept_bytes;
     assert!(kept > 100 << 10);
-    world.disk.set_capacity(world.disk.used_bytes() + (8 << 10));
+    fixture
+        .disk
+        .set_capacity(fixture.disk.used_bytes() + (8 << 10));
     let mut batch = WriteBatch::new();
     batch
         .put(&db.default_namespace(), b"large", &[1; 60 << 10])
@@ -520,28 +525,28 @@ fn a_full_disk_comes_before_the_changefeed() {
 /// A watch that falls behind the in-memory ring reads the segments and then catches up with the other watches.
 #[test]
 fn a_slow_reader_reads_the_segments_and_misses_nothing() {
-    let world = World::new(1);
-    let db = world.open(kept()).unwrap();
+    let fixture = Fixture::new(1);
+    let db = fixture.open(kept()).unwrap();
     let mut slow = db.watch(from(1)).unwrap();
-    let mut quick = db.watch(from(1)).unwrap();
-    let (mut slow_got, mut quick_got) = (Vec::new(), Vec::new());
+    let mut fast = db.watch(from(1)).unwrap();
+    let (mut slow_events, mut fast_events) = (Vec::new(), Vec::new());
     for _ in 0..15 {
         fill(&db, 8);
-        quick_got.extend(all(&mut quick));
-        slow_got.extend(take(&mut slow, 40).unwrap());
+        fast_events.extend(all(&mut fast));
+        slow_events.extend(take(&mut slow, 40).unwrap());
         assert!(db.stats().watch.memory_bytes <= 8 << 20 >> 6);
     }
-    slow_got.extend(all(&mut slow));
-    assert_eq!(quick_got.len(), 15 * 8 * 20);
-    assert_eq!(slow_got, quick_got);
+    slow_events.extend(all(&mut slow));
+    assert_eq!(fast_events.len(), 15 * 8 * 20);
+    assert_eq!(slow_events, fast_events);
     db.put(b"last", b"").unwrap();
-    assert_eq!(all(&mut slow), all(&mut quick));
+    assert_eq!(all(&mut slow), all(&mut fast));
 }
 
 #[test]
 fn a_dropped_namespace_is_reported_and_its_name_survives() {
-    let world = World::new(1);
-    let db = world.open(kept()).unwrap();
+    let fixture = Fixture::new(1);
+    let db = fixture.open(kept()).unwrap();
     let mut watch = db.watch(from(1)).unwrap();
     let ns = db.create_namespace("gone").unwrap();
     let mut named = db.watch(from(1).namespace("gone").prefix(b"x")).unwrap();
@@ -552,16 +557,20 @@ fn a_dropped_namespace_is_reported_and_its_name_survives() {
     db.drop_namespace("gone").unwrap();
     db.put(b"c", b"3").unwrap();
     let events = all(&mut watch);
-    let shown: Vec<_> = events
+    let summaries: Vec<_> = events
         .iter()
         .map(|t| (t.version, t.namespace.as_str()))
         .collect();
     assert_eq!(
-        shown,
+        summaries,
         [(1, "gone"), (2, "default"), (3, "gone"), (4, "default")]
     );
     assert_eq!(events[2].change, Owned::Drop);
-    assert_eq!(all(&mut named), [events[2].clone()], "whatever the range");
+    assert_eq!(
+        all(&mut named),
+        [events[2].clone()],
+        "the event is reported for any key range"
+    );
     assert!(matches!(
         db.watch(from(1).namespace("gone")),
         Err(Error::NamespaceNotFound(_))
@@ -570,9 +579,9 @@ fn a_dropped_namespace_is_reported_and_its_name_survives() {
     fill(&db, 20);
     db.close().unwrap();
     drop((watch, named, db));
-    let db = world.open(kept()).unwrap();
-    let mut again = db.watch(from(1)).unwrap();
-    let mut got = all(&mut again);
+    let db = fixture.open(kept()).unwrap();
+    let mut second_watch = db.watch(from(1)).unwrap();
+    let mut got = all(&mut second_watch);
     got.truncate(4);
     assert_eq!(got, events);
 }
@@ -583,8 +592,8 @@ fn a_dropped_namespace_is_reported_and_its_name_survives() {
 fn a_reported_drop_is_completed() {
     let disk = MemFs::new();
     let faults = Arc::new(FaultFs::new(Arc::new(disk.clone()) as Arc<dyn Fs>, 1));
-    let world = World::through(disk, faults.clone(), 1);
-    let db = world.open(tiny()).unwrap();
+    let fixture = Fixture::with_fs(disk, faults.clone(), 1);
+    let db = fixture.open(tiny()).unwrap();
     let ns = db.create_namespace("gone").unwrap();
     let mut batch = WriteBatch::new();
     batch.put(&ns, b"a", b"1").unwrap();
@@ -595,7 +604,7 @@ fn a_reported_drop_is_completed() {
     assert!(db.drop_namespace("gone").is_err());
     let events = all(&mut watch);
     assert_eq!(events.last().unwrap().change, Owned::Drop);
-    let after = World::on(world.disk.crash(1, CrashMode::DropUnsynced), 2);
+    let after = Fixture::on(fixture.disk.crash(1, CrashMode::DropUnsynced), 2);
     for _ in 0..2 {
         let db = after.open(tiny()).unwrap();
         assert!(db.namespace("gone").is_err());
@@ -609,8 +618,8 @@ fn a_reported_drop_is_completed() {
 /// No version is reused when the last operations were in a dropped namespace.
 #[test]
 fn versions_of_a_dropped_namespace_are_not_used_again() {
-    let world = World::new(1);
-    let db = world.open(tiny()).unwrap();
+    let fixture = Fixture::new(1);
+    let db = fixture.open(tiny()).unwrap();
     let ns = db.create_namespace("gone").unwrap();
     db.put(b"a", b"").unwrap();
     for key in 0..10_u8 {
@@ -620,7 +629,7 @@ fn versions_of_a_dropped_namespace_are_not_used_again() {
     }
     db.drop_namespace("gone").unwrap();
     db.flush().unwrap();
-    let db = World::on(world.disk.crash(1, CrashMode::DropUnsynced), 2)
+    let db = Fixture::on(fixture.disk.crash(1, CrashMode::DropUnsynced), 2)
         .open(tiny())
         .unwrap();
     assert_eq!(db.put(b"b", b"").unwrap(), SeqNo(13));
@@ -630,8 +639,8 @@ fn versions_of_a_dropped_namespace_are_not_used_again() {
 fn a_failed_read_ends_the_watch_and_it_can_resume() {
     let disk = MemFs::new();
     let faults = Arc::new(FaultFs::new(Arc::new(disk.clone()) as Arc<dyn Fs>, 1));
-    let world = World::through(disk, faults.clone(), 1);
-    let db = world.open(kept()).unwrap();
+    let fixture = Fixture::with_fs(disk, faults.clone(), 1);
+    let db = fixture.open(kept()).unwrap();
     fill(&db, 40);
     let mut watch = db.watch(from(1)).unwrap();
     let mut got = take(&mut watch, 10).unwrap();
@@ -652,18 +661,18 @@ fn a_failed_read_ends_the_watch_and_it_can_resume() {
 }
 
 #[test]
-fn damage_in_kept_log_is_found_and_named() {
-    let world = World::new(1);
-    let db = world.open(kept()).unwrap();
+fn corruption_in_the_retained_wal_is_reported() {
+    let fixture = Fixture::new(1);
+    let db = fixture.open(kept()).unwrap();
     fill(&db, 40);
-    let mut segments: Vec<_> = world
+    let mut segments: Vec<_> = fixture
         .disk
         .files()
         .into_iter()
         .filter(|path| path.extension().is_some_and(|e| e == "wal"))
         .collect();
     segments.sort();
-    world.disk.flip_bit(&segments[1], 600, 3).unwrap();
+    fixture.disk.flip_bit(&segments[1], 600, 3).unwrap();
     let mut watch = db.watch(from(1)).unwrap();
     let error = take(&mut watch, usize::MAX).unwrap_err();
     let name = segments[1].display().to_string();
@@ -679,8 +688,8 @@ fn damage_in_kept_log_is_found_and_named() {
 fn a_failed_wal_or_a_close_ends_the_watch_after_the_last_durable_batch() {
     let disk = MemFs::new();
     let faults = Arc::new(FaultFs::new(Arc::new(disk.clone()) as Arc<dyn Fs>, 1));
-    let world = World::through(disk, faults.clone(), 1);
-    let db = world.open(tiny()).unwrap();
+    let fixture = Fixture::with_fs(disk, faults.clone(), 1);
+    let db = fixture.open(tiny()).unwrap();
     let mut watch = db.watch(from(1)).unwrap();
     db.put(b"a", b"1").unwrap();
     faults.add_rule(Rule::new(Fault::Error(std::io::ErrorKind::Other)).on(OpKind::Sync));
@@ -688,13 +697,13 @@ fn a_failed_wal_or_a_close_ends_the_watch_after_the_last_durable_batch() {
     assert_eq!(take(&mut watch, 1).unwrap().len(), 1);
     assert!(matches!(take(&mut watch, 1), Err(Error::Poisoned(_))));
 
-    let db = World::new(1).open(tiny()).unwrap();
+    let db = Fixture::new(1).open(tiny()).unwrap();
     let mut watch = db.watch(from(1)).unwrap();
     assert!(all(&mut watch).is_empty());
     let (sent, woken) = std::sync::mpsc::channel();
     watch.on_ready(Box::new(move || sent.send(()).unwrap()));
     drop(db);
-    assert!(woken.try_recv().is_ok(), "who waits is told");
+    assert!(woken.try_recv().is_ok(), "a waiting watcher is woken");
     assert!(matches!(watch.next(), Some(Err(Error::Closed(_)))));
 }
 
@@ -723,7 +732,10 @@ fn watches_on_threads_see_every_write_once() {
                         let Owned::Put(key, ..) = reported.change else {
                             panic!()
                         };
-                        assert!(keys.insert(key, reported.version).is_none(), "told twice");
+                        assert!(
+                            keys.insert(key, reported.version).is_none(),
+                            "an event was reported twice"
+                        );
                     }
                     if next > 3 * WRITES {
                         break;

@@ -55,7 +55,7 @@ mod tests {
     use crate::fs::mem::{CrashMode, MemFs};
 
     #[test]
-    fn a_file_is_copied_where_there_are_no_links() {
+    fn a_file_is_copied_if_hard_links_are_unsupported() {
         let disk = MemFs::new();
         let bytes: Vec<u8> = (0..3 << 20).map(|at: u32| (at / 7) as u8).collect();
         disk.write_file("/old", &bytes).unwrap();

@@ -194,8 +194,8 @@ impl Rule {
 
     fn matches(&self, op: &OpInfo<'_>) -> bool {
         // Stores to mappings rarely fail on real file systems, so a rule must name them explicitly.
-        let is_meant = op.kind != OpKind::MapWrite && self.kinds.is_empty();
-        (is_meant || self.kinds.contains(&op.kind))
+        let matches_by_default = op.kind != OpKind::MapWrite && self.kinds.is_empty();
+        (matches_by_default || self.kinds.contains(&op.kind))
             && [Some(op.path), op.to].into_iter().flatten().any(|path| {
                 let path = path.to_string_lossy();
                 self.path_contains
@@ -865,7 +865,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_come_short_or_flipped() {
+    fn short_reads_and_bit_flips_are_injected() {
         let (_, fault) = disk();
         let file = fault.open(p("/d/old"), OpenMode::Read).unwrap();
         fault.add_rule(Rule::new(Fault::ShortRead).on(OpKind::Read).times(1));
@@ -881,7 +881,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_tear_and_syncs_lose() {
+    fn torn_writes_and_lost_syncs_are_injected() {
         let (mem, fault) = disk();
         let below = mem.clone();
         fault.set_lose_unsynced(Box::new(move |path| below.lose_unsynced(path).unwrap()));

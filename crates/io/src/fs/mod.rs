@@ -105,8 +105,8 @@ pub trait Fs: Send + Sync + Debug {
             above = parent;
         }
         self.create_dir_all(path)?;
-        for made in unsynced.into_iter().rev() {
-            if let Some(parent) = parent_of(made) {
+        for created in unsynced.into_iter().rev() {
+            if let Some(parent) = parent_of(created) {
                 self.sync_dir(parent)?;
             }
         }

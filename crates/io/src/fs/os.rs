@@ -541,7 +541,7 @@ mod tests {
     }
 
     #[test]
-    fn zeros_are_written_where_nothing_reserves() {
+    fn zeros_are_written_if_preallocation_is_unsupported() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a");
         let file = OsFile {
@@ -623,7 +623,7 @@ mod tests {
 
     #[cfg(target_os = "linux")]
     #[test]
-    fn what_was_stored_stays_in_the_file_and_not_in_the_process() {
+    fn mapped_writes_persist_without_staying_resident() {
         const LEN: usize = 8 << 20;
         let dir = tempfile::tempdir().unwrap();
         let file = OsFs

@@ -143,13 +143,13 @@ impl Shared {
     }
 
     /// Records a completed call and returns its result.
-    fn called<T>(&self, result: Result<T>, line: impl FnOnce() -> String) -> Result<T> {
+    fn record_call<T>(&self, result: Result<T>, line: impl FnOnce() -> String) -> Result<T> {
         let failed = if result.is_err() { " failed" } else { "" };
         self.push(line() + failed);
         result
     }
 
-    fn wrote(&self, verb: &'static str, path: &Path, offset: u64, len: u64) {
+    fn record_write(&self, verb: &'static str, path: &Path, offset: u64, len: u64) {
         let path = self.show(path);
         let mut lines = self.lines.lock();
         if let Some(open) = &mut lines.open
@@ -185,7 +185,7 @@ impl Fs for TraceFs {
         let inner = match mode {
             OpenMode::Read | OpenMode::ReadWrite => opened?,
             OpenMode::CreateNew | OpenMode::Create => {
-                shared.called(opened, || format!("create {}", shared.show(path)))?
+                shared.record_call(opened, || format!("create {}", shared.show(path)))?
             }
         };
         Ok(Arc::new(TraceFile {
@@ -197,37 +197,37 @@ impl Fs for TraceFs {
     fn create_dir_all(&self, path: &Path) -> Result<()> {
         let shared = &self.shared;
         let line = || format!("create-dir {}", shared.show(path));
-        shared.called(shared.inner.create_dir_all(path), line)
+        shared.record_call(shared.inner.create_dir_all(path), line)
     }
 
     fn create_private_dir(&self, path: &Path) -> Result<()> {
         let shared = &self.shared;
         let line = || format!("create-dir {}", shared.show(path));
-        shared.called(shared.inner.create_private_dir(path), line)
+        shared.record_call(shared.inner.create_private_dir(path), line)
     }
 
     fn remove_file(&self, path: &Path) -> Result<()> {
         let shared = &self.shared;
         let line = || format!("remove {}", shared.show(path));
-        shared.called(shared.inner.remove_file(path), line)
+        shared.record_call(shared.inner.remove_file(path), line)
     }
 
     fn remove_dir(&self, path: &Path) -> Result<()> {
         let shared = &self.shared;
         let line = || format!("remove-dir {}", shared.show(path));
-        shared.called(shared.inner.remove_dir(path), line)
+        shared.record_call(shared.inner.remove_dir(path), line)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> Result<()> {
         let shared = &self.shared;
         let line = || format!("rename {} -> {}", shared.show(from), shared.show(to));
-        shared.called(shared.inner.rename(from, to), line)
+        shared.record_call(shared.inner.rename(from, to), line)
     }
 
     fn hard_link(&self, existing: &Path, new: &Path) -> Result<()> {
         let shared = &self.shared;
         let line = || format!("link {} -> {}", shared.show(existing), shared.show(new));
-        shared.called(shared.inner.hard_link(existing, new), line)
+        shared.record_call(shared.inner.hard_link(existing, new), line)
     }
 
     fn list(&self, dir: &Path) -> Result<Vec<DirEntry>> {
@@ -244,14 +244,14 @@ impl Fs for TraceFs {
 
     fn sync_dir(&self, dir: &Path) -> Result<()> {
         let shared = &self.shared;
-        shared.called(shared.inner.sync_dir(dir), || {
+        shared.record_call(shared.inner.sync_dir(dir), || {
             format!("sync-dir {}", shared.show(dir))
         })
     }
 
     fn lock(&self, path: &Path) -> Result<Box<dyn FileLock>> {
         let shared = &self.shared;
-        shared.called(shared.inner.lock(path), || {
+        shared.record_call(shared.inner.lock(path), || {
             format!("lock {}", shared.show(path))
         })
     }
@@ -286,13 +286,15 @@ impl File for TraceFile {
         let result = self.inner.write_at(buf, offset);
         let len = buf.len() as u64;
         if result.is_ok() {
-            self.shared.wrote("write", self.inner.path(), offset, len);
+            self.shared
+                .record_write("write", self.inner.path(), offset, len);
             return result;
         }
-        self.shared.called(result, || match self.shared.detail {
-            Detail::Full => format!("write {} {offset} +{len}", self.name()),
-            Detail::Folded => format!("write {}", self.name()),
-        })
+        self.shared
+            .record_call(result, || match self.shared.detail {
+                Detail::Full => format!("write {} {offset} +{len}", self.name()),
+                Detail::Folded => format!("write {}", self.name()),
+            })
     }
 
     fn len(&self) -> Result<u64> {
@@ -302,18 +304,18 @@ impl File for TraceFile {
     fn set_len(&self, len: u64) -> Result<()> {
         let shared = &self.shared;
         let line = || format!("set-len {}{}", self.name(), shared.number(len));
-        shared.called(self.inner.set_len(len), line)
+        shared.record_call(self.inner.set_len(len), line)
     }
 
     fn allocate(&self, len: u64) -> Result<()> {
         let shared = &self.shared;
         let line = || format!("allocate {}{}", self.name(), shared.number(len));
-        shared.called(self.inner.allocate(len), line)
+        shared.record_call(self.inner.allocate(len), line)
     }
 
     fn sync_data(&self) -> Result<()> {
         self.shared
-            .called(self.inner.sync_data(), || format!("sync {}", self.name()))
+            .record_call(self.inner.sync_data(), || format!("sync {}", self.name()))
     }
 
     fn advise(&self, offset: u64, len: u64, advice: Advice) {
@@ -352,14 +354,14 @@ impl MappedFile for TraceMap {
     fn write(&self, offset: u64, bytes: &[u8]) {
         self.inner.write(offset, bytes);
         self.shared
-            .wrote("map-write", &self.path, offset, bytes.len() as u64);
+            .record_write("map-write", &self.path, offset, bytes.len() as u64);
     }
 
     fn try_write(&self, offset: u64, bytes: &[u8]) -> bool {
         let is_taken = self.inner.try_write(offset, bytes);
         if is_taken {
             self.shared
-                .wrote("map-write", &self.path, offset, bytes.len() as u64);
+                .record_write("map-write", &self.path, offset, bytes.len() as u64);
         }
         is_taken
     }

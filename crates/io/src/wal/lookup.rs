@@ -125,7 +125,7 @@ mod tests {
     use crate::wal::{Entry, Log, LogOptions};
 
     #[test]
-    fn records_are_found_where_they_were_put() {
+    fn records_are_found_at_their_lsn() {
         for mapped in [false, true] {
             let disk = MemFs::new();
             let clock = Arc::new(ManualClock::new(0));

@@ -200,8 +200,8 @@ impl SegmentReader {
         }
         let key = self.key;
         let header = key.decode(offset as u32, self.bytes(offset, FRAME_HEADER_BYTES)?);
-        let room = self.header.capacity - offset;
-        Ok(header.filter(|header| frame_bytes(u64::from(header.len)) <= room))
+        let remaining = self.header.capacity - offset;
+        Ok(header.filter(|header| frame_bytes(u64::from(header.len)) <= remaining))
     }
 
     /// The frame at `offset`, if there is a valid one.
@@ -271,7 +271,7 @@ impl GapClassifier<'_> {
     /// Decides whether the invalid frame at `offset` is a torn tail or corruption.
     fn classify(&self, reader: &mut SegmentReader, offset: u64) -> Result<InvalidFrame> {
         let header = reader.header;
-        let here = Lsn::new(header.number, offset as u32);
+        let frame_lsn = Lsn::new(header.number, offset as u32);
         // The header may have reached the disk without its payload.
         let mut stale_end = match reader.header_at(offset)? {
             Some(header) => offset + frame_bytes(u64::from(header.len)),
@@ -284,7 +284,7 @@ impl GapClassifier<'_> {
             resume.get_or_insert(frame.offset);
             stale_end = stale_end.max(frame.end());
             stated = stated.max(frame.header.synced.position(header.number, header.previous));
-            if stated > here {
+            if stated > frame_lsn {
                 return Ok(InvalidFrame::Damaged { stated, resume });
             }
             at = frame.end();
@@ -302,7 +302,7 @@ impl GapClassifier<'_> {
             while let Some(frame) = later.next_valid(at)? {
                 let later = later.header;
                 stated = frame.header.synced.position(later.number, later.previous);
-                if stated > here {
+                if stated > frame_lsn {
                     return Ok(InvalidFrame::Damaged { stated, resume });
                 }
                 at = frame.end();

@@ -425,9 +425,9 @@ impl Workload {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SpareLimits {
     /// The limit while the log is rarely synced.
-    pub(crate) seldom: usize,
+    pub(crate) rarely_synced: usize,
     /// The limit while the log is synced often.
-    pub(crate) often: usize,
+    pub(crate) frequently_synced: usize,
 }
 
 impl Pool {
@@ -492,11 +492,14 @@ impl Pool {
         if self.disk_full {
             return 1;
         }
-        let SpareLimits { seldom, often } = self.limits;
+        let SpareLimits {
+            rarely_synced,
+            frequently_synced,
+        } = self.limits;
         if self.usage.synced_often {
-            often
+            frequently_synced
         } else {
-            seldom
+            rarely_synced
         }
         .max(1)
     }
@@ -539,21 +542,21 @@ impl Pool {
     ) -> std::result::Result<Segment, PrepareError> {
         let fits =
             |spare: &SegmentFile| spare.bytes >= required && spare.bytes <= u64::from(u32::MAX);
-        let largest = |spares: &[SegmentFile], serves: &dyn Fn(&SegmentFile) -> bool| {
+        let largest = |spares: &[SegmentFile], is_suitable: &dyn Fn(&SegmentFile) -> bool| {
             let fitting = spares.iter().enumerate();
             fitting
-                .filter(|(_, spare)| fits(spare) && serves(spare))
+                .filter(|(_, spare)| fits(spare) && is_suitable(spare))
                 .max_by_key(|(_, spare)| spare.bytes)
                 .map(|(index, _)| index)
         };
         // Zero-filling a partly written spare costs as much as creating a new file.
-        let serves: &dyn Fn(&SegmentFile) -> bool = if self.usage.synced_often {
+        let is_suitable: &dyn Fn(&SegmentFile) -> bool = if self.usage.synced_often {
             &|spare| spare.is_written && spare.bytes >= wanted
         } else {
             &|_| true
         };
         if self.spares.len() > 1
-            && let Some(index) = largest(&self.spares, serves)
+            && let Some(index) = largest(&self.spares, is_suitable)
         {
             return self.prepare_spare(index, previous, false);
         }
@@ -599,17 +602,17 @@ impl Pool {
         capacity: u64,
     ) -> std::result::Result<Segment, PrepareError> {
         let path = FileName::Temp(self.next_number).path(&self.dir);
-        let made = self.make_file(&path, capacity).map_err(PrepareError::from);
-        let made = made.and_then(|(file, is_written)| {
+        let created = self.make_file(&path, capacity).map_err(PrepareError::from);
+        let created = created.and_then(|(file, is_written)| {
             let mut segment = self.finish(file, &path, previous, capacity, false)?;
             segment.is_written = is_written;
             Ok(segment)
         });
-        if made.is_err() {
+        if created.is_err() {
             // Best effort, to free the space. The next open tries again.
             let _ = self.fs.remove_file(&path);
         }
-        made
+        created
     }
 
     /// Allocates a file and returns it with whether it was zero-filled. Zero-filling saves later syncs from writing
@@ -669,8 +672,8 @@ impl Pool {
             }
         };
         // Skip prefaulting for a new log's small segments: the writer may need them before prefaulting would finish.
-        let has_time = capacity >= self.segment_bytes;
-        if has_time && !self.usage.synced_often && !self.usage.appends_long {
+        let is_full_size = capacity >= self.segment_bytes;
+        if is_full_size && !self.usage.synced_often && !self.usage.appends_long {
             segment.prepare(PREFAULT_BYTES);
         }
         Ok(segment)
@@ -718,7 +721,7 @@ impl Pool {
         let capacity = FIRST_SEGMENT_BYTES.min(self.segment_bytes);
         let number = self.take_number()?;
         let temp = FileName::Temp(number).path(&self.dir);
-        let made = self
+        let created = self
             .make_file(&temp, capacity)
             .and_then(|(file, is_written)| {
                 file.sync_data()?;
@@ -727,7 +730,7 @@ impl Pool {
                 self.fs.sync_dir(&self.dir)?;
                 Ok(is_written)
             });
-        match made {
+        match created {
             Ok(is_written) => {
                 self.spares.push(SegmentFile {
                     number,

@@ -26,13 +26,13 @@ mod rewrite;
 
 const DIR: &str = "/db/wal";
 
-struct World {
+struct Fixture {
     env: Env,
     stepper: Arc<Stepper>,
     clock: Arc<ManualClock>,
 }
 
-fn world(fs: impl Fs + 'static, seed: u64) -> World {
+fn fixture(fs: impl Fs + 'static, seed: u64) -> Fixture {
     let clock = Arc::new(ManualClock::new(0));
     let stepper = Arc::new(Stepper::new(seed, clock.clone()));
     let env = Env {
@@ -41,7 +41,7 @@ fn world(fs: impl Fs + 'static, seed: u64) -> World {
         entropy: Arc::new(SeededEntropy::new(seed)),
         exec: stepper.clone(),
     };
-    World {
+    Fixture {
         env,
         stepper,
         clock,
@@ -107,13 +107,13 @@ fn payload(rng: &mut Rng, i: u64, max: u64) -> Vec<u8> {
 }
 
 #[test]
-fn records_come_back_over_segments_and_openings() {
+fn records_are_replayed_across_segments_and_reopens() {
     for seed in 0..20 {
         let mut rng = Rng::new(seed);
         let fs = mem();
         let mut all: Records = Vec::new();
         for round in 0..5 {
-            let w = world(fs.clone(), seed * 10 + round);
+            let w = fixture(fs.clone(), seed * 10 + round);
             let (log, found) = open(&w.env, small(rng.chance(0.5))).unwrap();
             assert_eq!(found, all, "seed {seed}");
             for i in 0..rng.below(60) {
@@ -149,7 +149,7 @@ fn records_come_back_over_segments_and_openings() {
 #[test]
 fn replay_starts_at_the_given_position() {
     let fs = mem();
-    let w = world(fs.clone(), 1);
+    let w = fixture(fs.clone(), 1);
     let (log, _) = open(&w.env, small(true)).unwrap();
     let ends: Vec<_> = (0..40u8)
         .map(|i| log.append(1, &[&[i; 300]]).unwrap())
@@ -162,7 +162,7 @@ fn replay_starts_at_the_given_position() {
             ..small(true)
         };
         let disk = fs.fork();
-        let (log, found) = open(&world(disk, 2).env, options).unwrap();
+        let (log, found) = open(&fixture(disk, 2).env, options).unwrap();
         assert_eq!(found.len(), 39 - i);
         assert!(log.appended() >= from);
     }
@@ -173,11 +173,11 @@ fn replay_starts_at_the_given_position() {
         from: Some(beyond),
         ..small(true)
     };
-    let (log, found) = open(&world(fs.clone(), 3).env, options.clone()).unwrap();
+    let (log, found) = open(&fixture(fs.clone(), 3).env, options.clone()).unwrap();
     assert!(found.is_empty());
     log.append(1, &[b"new"]).unwrap();
     drop(log);
-    let (_, found) = open(&world(fs.clone(), 4).env, options).unwrap();
+    let (_, found) = open(&fixture(fs.clone(), 4).env, options).unwrap();
     assert_eq!(payloads(&found), [b"new".to_vec()]);
     // A missing segment is corruption.
     let options = LogOptions {
@@ -185,16 +185,16 @@ fn replay_starts_at_the_given_position() {
         ..small(true)
     };
     assert!(
-        open(&world(fs, 5).env, options)
+        open(&fixture(fs, 5).env, options)
             .unwrap_err()
             .is_corruption()
     );
 }
 
 #[test]
-fn segments_are_recycled_and_their_old_bytes_never_taken() {
+fn stale_bytes_of_recycled_segments_are_never_replayed() {
     let fs = mem();
-    let w = world(fs.clone(), 1);
+    let w = fixture(fs.clone(), 1);
     let (log, _) = open(&w.env, small(true)).unwrap();
     let mut last = Vec::new();
     for i in 0..500u64 {
@@ -220,10 +220,10 @@ fn segments_are_recycled_and_their_old_bytes_never_taken() {
 
 /// Two segments are prepared ahead when segments fill quickly, otherwise one.
 #[test]
-fn two_segments_are_ready_where_they_are_filled_fast() {
+fn two_segments_are_prepared_when_segments_fill_fast() {
     for (pause_ms, ready) in [(0, 2), (20, 1)] {
         let fs = mem();
-        let w = world(fs.clone(), 1);
+        let w = fixture(fs.clone(), 1);
         let (log, _) = open(&w.env, small(true)).unwrap();
         while log.segments().len() < 5 || log.stats().used_bytes % 4096 < 2048 {
             log.append(1, &[&[7; 24]]).unwrap();
@@ -240,9 +240,9 @@ fn two_segments_are_ready_where_they_are_filled_fast() {
 /// Segments retired before a sync never need to reach the disk. They are deleted, except for the reserve, and the log
 /// continues in new files.
 #[test]
-fn segments_that_were_never_synced_are_not_used_again() {
+fn unsynced_segments_are_not_recycled() {
     let fs = mem();
-    let w = world(fs.clone(), 1);
+    let w = fixture(fs.clone(), 1);
     let options = LogOptions {
         sync_filled: false,
         ..small(true)
@@ -268,13 +268,13 @@ fn segments_that_were_never_synced_are_not_used_again() {
         whole_from: Some(end),
         ..options
     };
-    let (log, found) = open(&world(image.clone(), 2).env, options.clone()).unwrap();
+    let (log, found) = open(&fixture(image.clone(), 2).env, options.clone()).unwrap();
     assert_eq!(found.len(), 0);
     let next = log.append(1, &[b"next"]).unwrap();
     assert!(next > end);
     log.sync_to(next).unwrap();
     drop(log);
-    let (_, found) = open(&world(image, 3).env, options).unwrap();
+    let (_, found) = open(&fixture(image, 3).env, options).unwrap();
     assert_eq!(payloads(&found), [b"next".to_vec()]);
 }
 
@@ -284,7 +284,7 @@ fn segments_that_were_never_synced_are_not_used_again() {
 fn a_hole_that_a_power_loss_may_have_left_is_filled() {
     for (crash, holes) in [(false, 1), (false, 0), (true, 1)] {
         let fs = mem();
-        let w = world(fs.clone(), 1);
+        let w = fixture(fs.clone(), 1);
         let options = LogOptions {
             segment_bytes: 4 << 20,
             ..small(true)
@@ -327,9 +327,9 @@ fn a_hole_that_a_power_loss_may_have_left_is_filled() {
                         .on(OpKind::Sync)
                         .skip(steps),
                 );
-                let _ = open(&world(faulty, 1).env, options.clone());
+                let _ = open(&fixture(faulty, 1).env, options.clone());
                 let image = disk.crash(steps, CrashMode::Torn);
-                let (_, found) = open(&world(image, 2).env, options.clone()).unwrap();
+                let (_, found) = open(&fixture(image, 2).env, options.clone()).unwrap();
                 assert_eq!(found.len(), 9, "after {steps} steps");
             }
             continue;
@@ -355,11 +355,11 @@ fn a_hole_that_a_power_loss_may_have_left_is_filled() {
 }
 
 #[test]
-fn more_is_kept_and_zeros_are_written_where_syncs_are_frequent() {
-    for (often, spares) in [(false, 1), (true, 3)] {
+fn frequent_syncs_keep_more_spares_and_zero_fill_them() {
+    for (synced_often, spares) in [(false, 1), (true, 3)] {
         let fs = mem();
         let trace = TraceFs::new(Arc::new(fs.clone()), DIR, Detail::Full);
-        let w = world(trace.clone(), 1);
+        let w = fixture(trace.clone(), 1);
         let options = LogOptions {
             segment_bytes: 1 << 20,
             spare_segments: 1,
@@ -372,13 +372,17 @@ fn more_is_kept_and_zeros_are_written_where_syncs_are_frequent() {
         let payload = [7; 4000];
         for i in 0..2000 {
             let end = log.append(1, &[&payload]).unwrap();
-            if often && i % 10 == 0 {
+            if synced_often && i % 10 == 0 {
                 log.sync_to(end).unwrap();
             }
             w.stepper.run_all();
         }
-        let made = trace.take();
-        assert_eq!(made.contains(".tmp 262144 +"), often, "{made}");
+        let operations = trace.take();
+        assert_eq!(
+            operations.contains(".tmp 262144 +"),
+            synced_often,
+            "{operations}"
+        );
         log.remove_before(log.appended()).unwrap();
         let is_spare = |path: &&std::path::PathBuf| path.extension().is_some_and(|e| e == "spare");
         assert_eq!(fs.files().iter().filter(is_spare).count(), spares);
@@ -391,11 +395,11 @@ fn more_is_kept_and_zeros_are_written_where_syncs_are_frequent() {
 }
 
 #[test]
-fn a_log_that_comes_to_be_synced_often_leaves_a_segment_that_was_not_made_for_it() {
+fn frequent_syncs_switch_early_to_a_zero_filled_segment() {
     for (every, expected) in [(1, true), (100, false)] {
         let fs = mem();
         let trace = TraceFs::new(Arc::new(fs.clone()), DIR, Detail::Full);
-        let w = world(trace.clone(), 1);
+        let w = fixture(trace.clone(), 1);
         let options = LogOptions {
             segment_bytes: 4 << 20,
             spare_segments_synced: 2,
@@ -420,8 +424,12 @@ fn a_log_that_comes_to_be_synced_often_leaves_a_segment_that_was_not_made_for_it
         let after = append(200, every);
         assert_eq!(after > before, expected);
         assert_eq!(log.segments().len(), if expected { 3 } else { 2 });
-        let made = trace.take();
-        assert_eq!(made.contains(".tmp 1048576 +"), expected, "{made}");
+        let operations = trace.take();
+        assert_eq!(
+            operations.contains(".tmp 1048576 +"),
+            expected,
+            "{operations}"
+        );
         assert_eq!(read(&fs.fork()).unwrap().len(), 1000);
         if expected {
             // The log moved to a small zero-filled segment and stays there until it is full.
@@ -430,8 +438,8 @@ fn a_log_that_comes_to_be_synced_often_leaves_a_segment_that_was_not_made_for_it
             trace.take();
             log.remove_before(log.appended()).unwrap();
             append(1500, 1);
-            let made = trace.take();
-            assert!(made.contains(".tmp 1048576 +"), "{made}");
+            let operations = trace.take();
+            assert!(operations.contains(".tmp 1048576 +"), "{operations}");
             drop(log);
             // The segment that was current at open is never abandoned early.
             let (log, _) = open(&w.env, options).unwrap();
@@ -446,19 +454,19 @@ fn a_log_that_comes_to_be_synced_often_leaves_a_segment_that_was_not_made_for_it
 }
 
 #[test]
-fn the_next_segment_is_made_when_half_is_filled_or_when_it_will_be_needed_soon() {
+fn the_next_segment_is_prepared_at_half_full_or_when_needed_soon() {
     let faults = FaultFs::new(Arc::new(mem()), 1);
-    let w = world(faults.clone(), 1);
-    let made = Arc::new(AtomicU64::new(0));
-    let (clock, count) = (Arc::clone(&w.clock), Arc::clone(&made));
+    let w = fixture(faults.clone(), 1);
+    let created = Arc::new(AtomicU64::new(0));
+    let (clock, count) = (Arc::clone(&w.clock), Arc::clone(&created));
     faults.set_after_hook(Box::new(move |_, op| {
-        let is_made = op
+        let is_created = op
             .path
             .extension()
             .is_some_and(|extension| extension == "tmp");
         match op.kind {
-            OpKind::Sync if is_made => clock.advance(Duration::from_millis(10)),
-            OpKind::Rename if is_made => _ = count.fetch_add(1, Ordering::Relaxed),
+            OpKind::Sync if is_created => clock.advance(Duration::from_millis(10)),
+            OpKind::Rename if is_created => _ = count.fetch_add(1, Ordering::Relaxed),
             _ => {}
         }
     }));
@@ -469,32 +477,32 @@ fn the_next_segment_is_made_when_half_is_filled_or_when_it_will_be_needed_soon()
     let (log, _) = open(&w.env, options).unwrap();
     w.stepper.run_all();
     // Returns how many 1 KiB records the current segment held when the next segment was created.
-    let made_after = |each: Duration| {
+    let created_after = |each: Duration| {
         let segment = log.appended().segment();
         while log.appended().segment() == segment {
             log.append(1, &[&[7; 1000]]).unwrap();
         }
-        let before = made.load(Ordering::Relaxed);
+        let before = created.load(Ordering::Relaxed);
         for records in 2.. {
             w.clock.advance(each);
             log.append(1, &[&[7; 1000]]).unwrap();
             w.stepper.run_all();
-            if made.load(Ordering::Relaxed) > before {
+            if created.load(Ordering::Relaxed) > before {
                 return records;
             }
         }
-        unreachable!("it is made before the log needs it")
+        unreachable!("the segment is prepared before the log needs it")
     };
-    assert!((30..36).contains(&made_after(Duration::from_secs(1))));
-    assert!(made_after(Duration::ZERO) < 8);
+    assert!((30..36).contains(&created_after(Duration::from_secs(1))));
+    assert!(created_after(Duration::ZERO) < 8);
     // At 1 ms per record, preparation starts once the remaining space lasts four times the 10 ms that it takes.
-    assert!((10..30).contains(&made_after(Duration::from_millis(1))));
+    assert!((10..30).contains(&created_after(Duration::from_millis(1))));
 }
 
 /// Writes a log of a few segments with periodic syncs and returns the payloads. With `marked`, the log is closed and
 /// ends in a marker; otherwise it ends in unsynced records.
 fn sample(fs: &MemFs, marked: bool) -> Vec<Vec<u8>> {
-    let w = world(fs.clone(), 9);
+    let w = fixture(fs.clone(), 9);
     let options = LogOptions {
         segment_bytes: 4096,
         mapped: false,
@@ -527,8 +535,9 @@ fn check_damaged(fs: &MemFs, all: &[Vec<u8>], must_find_all: bool, what: &str) -
             );
             // Two successive recoveries find the same records as the scan.
             for seed in 0..2 {
-                let (log, again) = open(&world(fs.clone(), seed).env, small(true)).unwrap();
-                assert_eq!(payloads(&again), found, "{what}");
+                let (log, second_replay) =
+                    open(&fixture(fs.clone(), seed).env, small(true)).unwrap();
+                assert_eq!(payloads(&second_replay), found, "{what}");
                 log.close().unwrap();
             }
             false
@@ -539,7 +548,7 @@ fn check_damaged(fs: &MemFs, all: &[Vec<u8>], must_find_all: bool, what: &str) -
                 "{what}: {error}"
             );
             assert!(
-                open(&world(fs.clone(), 1).env, small(true)).is_err(),
+                open(&fixture(fs.clone(), 1).env, small(true)).is_err(),
                 "{what}"
             );
             let report = verify(fs, Path::new(DIR), None, |_| Ok::<_, Error>(())).unwrap();
@@ -619,7 +628,7 @@ fn zeroed_ranges_are_found() {
 }
 
 #[test]
-fn verify_reports_all_damage_and_goes_on() {
+fn verify_continues_after_corruption_and_reports_all_of_it() {
     let fs = mem();
     let all = sample(&fs, true);
     let records = read(&fs).unwrap();
@@ -639,7 +648,7 @@ fn verify_reports_all_damage_and_goes_on() {
 }
 
 #[test]
-fn power_loss_keeps_what_was_synced_and_invents_nothing() {
+fn power_loss_keeps_synced_records_and_adds_none() {
     for seed in 0..400u64 {
         let mut rng = Rng::new(seed);
         let mut fs = mem();
@@ -647,7 +656,7 @@ fn power_loss_keeps_what_was_synced_and_invents_nothing() {
         let mut synced;
         let mut first = Lsn::ZERO;
         for round in 0..4 {
-            let w = world(fs.clone(), seed * 31 + round);
+            let w = fixture(fs.clone(), seed * 31 + round);
             let mapped = rng.chance(0.5);
             let options = LogOptions {
                 from: Some(first),
@@ -696,7 +705,7 @@ fn power_loss_keeps_what_was_synced_and_invents_nothing() {
                     from: Some(first),
                     ..small(true)
                 };
-                let (log, found) = open(&world(disk.clone(), 77).env, options).unwrap();
+                let (log, found) = open(&fixture(disk.clone(), 77).env, options).unwrap();
                 (log, payloads(&found))
             };
             // The number of records before `first`, which are not replayed.
@@ -711,12 +720,12 @@ fn power_loss_keeps_what_was_synced_and_invents_nothing() {
             assert_eq!(all[base..end], found, "seed {seed} round {round}");
             // The next recovery agrees, even if power is lost again before anything is synced.
             log.append(1, &[b"later"]).unwrap();
-            let (_, mut again) = reopen(&disk.crash(seed, CrashMode::Torn));
-            if again.last().is_some_and(|last| last == b"later") {
-                again.pop();
+            let (_, mut second_replay) = reopen(&disk.crash(seed, CrashMode::Torn));
+            if second_replay.last().is_some_and(|last| last == b"later") {
+                second_replay.pop();
             }
             assert_eq!(
-                again, found,
+                second_replay, found,
                 "seed {seed} round {round}: the second recovery disagrees"
             );
             all.truncate(end);
@@ -751,7 +760,7 @@ fn power_may_fail_before_any_operation() {
             }
             Verdict::Proceed
         }));
-        let w = world(faulty, seed);
+        let w = fixture(faulty, seed);
         let (log, _) = open(&w.env, small(rng.chance(0.5))).unwrap();
         let mut all = Vec::new();
         for i in 0..120 {
@@ -783,7 +792,7 @@ fn power_may_fail_before_any_operation() {
                     from: Some(first),
                     ..small(true)
                 };
-                let opened = open(&world(disk, 5).env, options);
+                let opened = open(&fixture(disk, 5).env, options);
                 let found = payloads(&opened.unwrap_or_else(|e| panic!("{seed} {number}: {e}")).1);
                 assert!(
                     base + found.len() >= synced,
@@ -800,17 +809,17 @@ fn power_may_fail_before_any_operation() {
 }
 
 #[test]
-fn what_was_cut_off_does_not_come_back() {
+fn truncated_records_do_not_reappear() {
     let mut survivors = 0;
     for seed in 0..100u64 {
         let fs = mem();
-        let (log, _) = open(&world(fs.clone(), seed).env, small(true)).unwrap();
+        let (log, _) = open(&fixture(fs.clone(), seed).env, small(true)).unwrap();
         // With equal frame sizes, a frame appended after recovery ends where a stale frame starts.
         for i in 0..14u8 {
             log.append(1, &[&[i; 500]]).unwrap();
         }
         let disk = fs.crash(seed, CrashMode::Torn);
-        let (log, found) = open(&world(disk.clone(), seed + 1).env, small(true)).unwrap();
+        let (log, found) = open(&fixture(disk.clone(), seed + 1).env, small(true)).unwrap();
         let segments = disk
             .files()
             .iter()
@@ -819,7 +828,7 @@ fn what_was_cut_off_does_not_come_back() {
         assert_eq!(
             segments as u64,
             log.stats().segments,
-            "a segment behind the end is left"
+            "a segment past the end remains"
         );
         let mut expected = payloads(&found);
         survivors += 14 - found.len();
@@ -841,7 +850,7 @@ fn a_crash_at_any_operation_of_recovery_changes_nothing() {
     for seed in 0..60u64 {
         let mut rng = Rng::new(seed);
         let fs = mem();
-        let w = world(fs.clone(), seed);
+        let w = fixture(fs.clone(), seed);
         let (log, _) = open(&w.env, small(rng.chance(0.5))).unwrap();
         for i in 0..40 {
             let bytes = payload(&mut rng, i, 500);
@@ -874,7 +883,7 @@ fn a_crash_at_any_operation_of_recovery_changes_nothing() {
             from,
             ..small(true)
         };
-        drop(open(&world(faulty, seed).env, options).unwrap());
+        drop(open(&fixture(faulty, seed).env, options).unwrap());
         let images = std::mem::take(&mut *images.lock());
         assert!(!images.is_empty());
         for image in images {
@@ -884,7 +893,7 @@ fn a_crash_at_any_operation_of_recovery_changes_nothing() {
 }
 
 #[test]
-fn a_failed_sync_poisons_for_good() {
+fn a_failed_sync_poisons_the_log_permanently() {
     for (kind, mapped) in [
         (OpKind::Sync, true),
         (OpKind::Sync, false),
@@ -892,7 +901,7 @@ fn a_failed_sync_poisons_for_good() {
     ] {
         let fs = mem();
         let faulty = FaultFs::new(Arc::new(fs.clone()), 1);
-        let w = world(faulty.clone(), 1);
+        let w = fixture(faulty.clone(), 1);
         let (log, _) = open(&w.env, small(mapped)).unwrap();
         let reported = Arc::new(Mutex::new(Vec::new()));
         let sink = Arc::clone(&reported);
@@ -919,7 +928,7 @@ fn a_failed_sync_poisons_for_good() {
             let error = log.sync_to(Lsn::MAX).unwrap_err();
             assert_eq!(error.to_string(), failed.to_string());
         }
-        assert_eq!(faulty.op_count(), ops, "something was tried again");
+        assert_eq!(faulty.op_count(), ops, "an operation was retried");
         log.request_sync();
         w.stepper.run_all();
         assert_eq!(log.synced(), first);
@@ -933,10 +942,10 @@ fn a_failed_sync_poisons_for_good() {
 }
 
 #[test]
-fn a_full_disk_refuses_and_then_goes_on() {
+fn appends_fail_on_a_full_disk_and_resume_later() {
     for mapped in [true, false] {
         let fs = mem();
-        let w = world(fs.clone(), 1);
+        let w = fixture(fs.clone(), 1);
         let (log, _) = open(&w.env, small(mapped)).unwrap();
         w.stepper.run_all();
         fs.set_capacity(fs.used_bytes());
@@ -989,14 +998,14 @@ fn a_full_disk_refuses_and_then_goes_on() {
 fn recovery_needs_no_space() {
     for seed in 0..30u64 {
         let fs = mem();
-        let (log, _) = open(&world(fs.clone(), seed).env, small(true)).unwrap();
+        let (log, _) = open(&fixture(fs.clone(), seed).env, small(true)).unwrap();
         for i in 0..30u8 {
             log.append(1, &[&[i; 500]]).unwrap();
         }
         let disk = fs.crash(seed, CrashMode::Torn);
         let expected = payloads(&read(&disk).unwrap());
         disk.set_capacity(0);
-        let (log, found) = open(&world(disk, seed).env, small(true)).unwrap();
+        let (log, found) = open(&fixture(disk, seed).env, small(true)).unwrap();
         assert_eq!(payloads(&found), expected);
         log.close().unwrap();
     }
@@ -1015,7 +1024,7 @@ fn a_failed_preparation_poisons_only_if_a_sync_failed() {
     {
         let fs = mem();
         let faulty = FaultFs::new(Arc::new(fs.clone()), 1);
-        let w = world(faulty.clone(), 1);
+        let w = fixture(faulty.clone(), 1);
         let (log, _) = open(&w.env, small(true)).unwrap();
         w.stepper.run_all();
         for i in 0..7u8 {
@@ -1031,10 +1040,10 @@ fn a_failed_preparation_poisons_only_if_a_sync_failed() {
 }
 
 #[test]
-fn a_record_larger_than_a_segment_gets_one_of_its_own() {
+fn an_oversized_record_gets_a_dedicated_segment() {
     for mapped in [true, false] {
         let fs = mem();
-        let w = world(fs.clone(), 1);
+        let w = fixture(fs.clone(), 1);
         let (log, _) = open(&w.env, small(mapped)).unwrap();
         let mut all = Vec::new();
         for (i, len) in [10, 100_000, 3000, 3_000_000, 5000, 10]
@@ -1060,7 +1069,7 @@ fn a_record_larger_than_a_segment_gets_one_of_its_own() {
 #[test]
 fn a_marker_is_left_when_the_log_falls_idle() {
     let fs = mem();
-    let w = world(fs.clone(), 1);
+    let w = fixture(fs.clone(), 1);
     let (log, _) = open(&w.env, small(true)).unwrap();
     let end = log.append(1, &[b"record"]).unwrap();
     log.sync_to(end).unwrap();
@@ -1082,7 +1091,7 @@ fn a_marker_is_left_when_the_log_falls_idle() {
 #[test]
 fn a_marker_that_covers_only_a_part_is_followed_by_another() {
     let fs = mem();
-    let w = world(fs.clone(), 1);
+    let w = fixture(fs.clone(), 1);
     let (log, _) = open(&w.env, small(true)).unwrap();
     let end = log.append(1, &[b"eight by"]).unwrap();
     log.sync_to(end).unwrap();
@@ -1101,9 +1110,9 @@ fn a_marker_that_covers_only_a_part_is_followed_by_another() {
 }
 
 #[test]
-fn a_background_sync_is_one_at_a_time() {
+fn background_syncs_do_not_overlap() {
     let fs = mem();
-    let w = world(fs, 1);
+    let w = fixture(fs, 1);
     // Use a large segment, so that no preparation job is queued during the test.
     let options = LogOptions {
         segment_bytes: 1 << 20,
@@ -1135,7 +1144,7 @@ fn a_background_sync_is_one_at_a_time() {
 fn many_threads_share_syncs() {
     let fs = mem();
     let faulty = FaultFs::new(Arc::new(fs.clone()), 1);
-    let mut env = world(faulty.clone(), 1).env;
+    let mut env = fixture(faulty.clone(), 1).env;
     env.exec = Arc::new(ThreadPool::new(2));
     let options = LogOptions {
         segment_bytes: 16 << 10,
@@ -1222,7 +1231,7 @@ fn a_real_disk_with_real_threads() {
 #[test]
 fn file_operations_are_in_order() {
     let trace = TraceFs::new(Arc::new(mem()), DIR, Detail::Folded);
-    let w = world(trace.clone(), 1);
+    let w = fixture(trace.clone(), 1);
     let (log, _) = open(&w.env, small(true)).unwrap();
     w.stepper.run_all();
     trace.note("# append, sync");
@@ -1259,10 +1268,10 @@ fn file_operations_are_in_order() {
 }
 
 #[test]
-fn a_mapping_is_made_ready_only_for_records_that_are_stored_through_it() {
+fn a_mapping_is_prefaulted_only_for_mapped_writes() {
     for (record, ready) in [(100, true), (16 << 10, false)] {
         let trace = TraceFs::new(Arc::new(mem()), DIR, Detail::Folded);
-        let w = world(trace.clone(), 1);
+        let w = fixture(trace.clone(), 1);
         let options = LogOptions {
             segment_bytes: 64 << 10,
             ..small(true)
@@ -1280,10 +1289,10 @@ fn a_mapping_is_made_ready_only_for_records_that_are_stored_through_it() {
 }
 
 #[test]
-fn a_sync_is_started_where_blocks_were_written_and_promises_nothing() {
+fn start_sync_begins_writeback_without_guaranteeing_durability() {
     for synced in [true, false] {
         let trace = TraceFs::new(Arc::new(mem()), DIR, Detail::Full);
-        let w = world(trace.clone(), 1);
+        let w = fixture(trace.clone(), 1);
         let options = LogOptions {
             segment_bytes: 8 << 20,
             ..small(true)
@@ -1303,7 +1312,7 @@ fn a_sync_is_started_where_blocks_were_written_and_promises_nothing() {
         let from = log.appended();
         log.start_sync(from);
         log.start_sync(Lsn::MAX);
-        assert!(!trace.take().contains("start-writing"), "there is nothing");
+        assert!(!trace.take().contains("start-writing"), "the log is empty");
         let end = log.append(1, &[&[7; 10_000]]).unwrap();
         trace.take();
         log.start_sync(from);

@@ -150,7 +150,7 @@ struct Inner {
     unsynced: VecDeque<Segment>,
     /// All live segments before the current one, oldest first.
     older: VecDeque<SegmentFile>,
-    renewal: EarlySwitch,
+    early_switch: EarlySwitch,
     poison: Option<Error>,
     closed: bool,
     /// No new marker is needed: the last frame is a marker that covers all earlier frames, or nothing was appended.
@@ -319,8 +319,8 @@ impl Log {
             options.segment_bytes,
             options.mapped,
             SpareLimits {
-                seldom: options.spare_segments,
-                often: options.spare_segments_synced,
+                rarely_synced: options.spare_segments,
+                frequently_synced: options.spare_segments_synced,
             },
             &walk.listing,
         )?;
@@ -339,10 +339,10 @@ impl Log {
                 let file = env.fs.open(&path, OpenMode::ReadWrite)?;
                 let segment = Segment::new(tail.header, file, options.mapped, false)?;
                 let position = seal(&segment, tail.end, walk.stale_end, options.from)?;
-                for piece in &walk.chain {
-                    let number = piece.header.number;
+                for chain_segment in &walk.chain {
+                    let number = chain_segment.header.number;
                     let is_tail = number == tail.header.number;
-                    let end = if is_tail { position } else { piece.end };
+                    let end = if is_tail { position } else { chain_segment.end };
                     rewrites.sync(number, end, report.stated)?;
                 }
                 (segment, position)
@@ -391,7 +391,7 @@ impl Log {
                 unsynced: VecDeque::new(),
                 older,
                 appends_long: false,
-                renewal: EarlySwitch::No,
+                early_switch: EarlySwitch::No,
                 poison: None,
                 closed: false,
                 is_marked: true,
@@ -488,7 +488,7 @@ impl Log {
         let total: u64 = payload_bytes.map(frame_bytes).sum();
         let inner = self.shared.inner.lock();
         let required = SEGMENT_HEADER_BYTES + total + END_RESERVE_BYTES;
-        total <= inner.room()
+        total <= inner.remaining_bytes()
             || matches!(&inner.next, Next::Ready(next) if next.header.capacity >= required)
     }
 
@@ -504,8 +504,8 @@ impl Log {
             _ => 0,
         };
         let spare = usable(self.shared.spares.largest.load(Ordering::Relaxed));
-        let (here, after) = (inner.room(), next.max(spare));
-        match here.checked_sub(total) {
+        let (in_current, after) = (inner.remaining_bytes(), next.max(spare));
+        match in_current.checked_sub(total) {
             Some(left) => left.max(after) >= kept,
             None => after >= total + kept,
         }
@@ -752,7 +752,7 @@ impl Inner {
         Lsn::new(self.current.header.number, self.position as u32)
     }
 
-    fn room(&self) -> u64 {
+    fn remaining_bytes(&self) -> u64 {
         self.current
             .header
             .capacity
@@ -763,17 +763,17 @@ impl Inner {
     fn roll_back(&self, payloads: impl Iterator<Item = u64>) -> Result<()> {
         let (file, key) = (&self.current.file, self.current.key);
         let mut at = self.position;
-        let mut was_there = false;
+        let mut was_present = false;
         for len in payloads {
             let mut header = [0; FRAME_HEADER_BYTES];
             file.read_exact_at(&mut header, at)?;
             if key.decode(at as u32, &header).is_some() {
                 file.write_at(&[0; FRAME_HEADER_BYTES], at)?;
-                was_there = true;
+                was_present = true;
             }
             at += frame_bytes(len);
         }
-        if was_there {
+        if was_present {
             // A power loss must not resurrect the rejected records.
             file.sync_data()?;
         }
@@ -844,7 +844,7 @@ impl Shared {
     fn write_internal(&self, inner: &mut Inner, kind: u8, payload: &[u8]) -> Result<()> {
         let parts: [&[u8]; 1] = [payload];
         // A marker written after unsynced frames does not cover them, so another marker must follow.
-        let speaks_for_all = inner.end() == self.synced_lsn();
+        let covers_all_records = inner.end() == self.synced_lsn();
         self.write_frames(
             inner,
             &[Entry {
@@ -852,7 +852,7 @@ impl Shared {
                 parts: &parts,
             }],
         )?;
-        inner.is_marked = kind == KIND_MARKER && speaks_for_all;
+        inner.is_marked = kind == KIND_MARKER && covers_all_records;
         Ok(())
     }
 
@@ -877,11 +877,11 @@ impl Shared {
             .iter()
             .map(|entry| frame_bytes(len_of(entry) as u64))
             .sum();
-        let gather = match segment.is_mapped() {
+        let coalesce_limit = match segment.is_mapped() {
             true => COALESCE_BYTES,
             false => COALESCE_SYSCALL_BYTES,
         };
-        if total <= gather {
+        if total <= coalesce_limit {
             let scratch = &mut inner.scratch;
             scratch.clear();
             for entry in entries {
@@ -1057,13 +1057,13 @@ impl Shared {
             self.submit_sync();
         } else if before == SUBMITTED {
             // If the job finishes in between, the exchange sees `IDLE` and this call submits a new job.
-            let again = self.background.compare_exchange(
+            let resubmit = self.background.compare_exchange(
                 SUBMITTED,
                 RESUBMIT,
                 Ordering::AcqRel,
                 Ordering::Acquire,
             );
-            if again == Err(IDLE) {
+            if resubmit == Err(IDLE) {
                 self.request_sync();
             }
         }
@@ -1121,7 +1121,7 @@ impl Shared {
     fn append_marker(&self) -> Result<()> {
         let mut inner = self.inner.lock();
         self.check_usable(&inner)?;
-        if inner.is_marked || inner.room() < frame_bytes(0) {
+        if inner.is_marked || inner.remaining_bytes() < frame_bytes(0) {
             return Ok(());
         }
         if let Err(error) = self.write_internal(&mut inner, KIND_MARKER, &[]) {
@@ -1158,10 +1158,10 @@ impl Drop for EndSync<'_> {
     fn drop(&mut self) {
         let mut state = self.0.lock_sync();
         state.running = false;
-        let is_waited_for = std::mem::take(&mut state.waiting) > 0;
+        let has_waiters = std::mem::take(&mut state.waiting) > 0;
         drop(state);
         // `notify_all` makes a system call even without waiters.
-        if is_waited_for {
+        if has_waiters {
             self.0.sync_done.notify_all();
         }
     }

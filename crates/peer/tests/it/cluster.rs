@@ -20,7 +20,7 @@ use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
 use crate::address::free_address;
-use crate::common::{CLUSTER, LONG};
+use crate::common::{CLUSTER, LONG_TIMEOUT};
 
 struct Running {
     peers: Arc<Peers>,
@@ -32,8 +32,8 @@ impl Running {
     /// Starts a node in `root`. Reusing a directory restarts its node.
     async fn start(id: NodeId, root: PathBuf, address: &str) -> Self {
         let (env, log_env) = (Env::os(2), Env::os(1));
-        let home = DataDir::open(Arc::clone(&env.fs), &root, id, &*env.entropy).unwrap();
-        let mut options = PeerOptions::new(CLUSTER, id, home.incarnation());
+        let data_dir = DataDir::open(Arc::clone(&env.fs), &root, id, &*env.entropy).unwrap();
+        let mut options = PeerOptions::new(CLUSTER, id, data_dir.incarnation());
         // Allow for slow test machines.
         options.read_timeout = Duration::from_secs(5);
         let runtime = tokio::runtime::Builder::new_current_thread()
@@ -60,13 +60,13 @@ impl Running {
             kept_entries: Some(5),
             ..NodeOptions::new(id, root)
         };
-        let world = NodeEnv {
+        let node_env = NodeEnv {
             env,
             log_env,
             transport: Arc::clone(&peers) as _,
         };
         let starting = tokio::task::spawn_blocking(move || {
-            firn_replica::Node::start_thread(options, world, runtime).unwrap()
+            firn_replica::Node::start_thread(options, node_env, runtime).unwrap()
         });
         let thread = starting.await.unwrap();
         handle.spawn(listener.serve(Arc::new(thread.node().clone())));
@@ -109,17 +109,18 @@ fn put(key: &str, value: &[u8]) -> Write {
 }
 
 /// Polls until the condition holds. Panics with `what` on timeout.
-async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
+async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let begin = Instant::now();
-    while !is_so() {
-        assert!(begin.elapsed() < LONG * 2, "{what}");
+    while !condition() {
+        assert!(begin.elapsed() < LONG_TIMEOUT * 2, "{what}");
         sleep(Duration::from_millis(5)).await;
     }
 }
 
 fn leader(nodes: &BTreeMap<NodeId, Running>) -> Option<NodeId> {
-    let leads = |(_, node): &(&NodeId, &Running)| node.thread.node().status().role == Role::Leader;
-    nodes.iter().find(leads).map(|(id, _)| *id)
+    let is_leader =
+        |(_, node): &(&NodeId, &Running)| node.thread.node().status().role == Role::Leader;
+    nodes.iter().find(is_leader).map(|(id, _)| *id)
 }
 
 fn value(n: u32) -> Vec<u8> {
@@ -143,7 +144,7 @@ async fn write(nodes: &BTreeMap<NodeId, Running>, keys: std::ops::Range<u32>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_elect_write_and_bring_a_new_one_up_from_a_snapshot() {
+async fn nodes_elect_replicate_and_send_a_snapshot_to_a_new_node() {
     let dirs: Vec<TempDir> = (0..4).map(|_| tempfile::tempdir().unwrap()).collect();
     let root = |id: NodeId| dirs[id as usize - 1].path().join("node");
     let mut nodes = BTreeMap::new();
@@ -159,20 +160,20 @@ async fn nodes_elect_write_and_bring_a_new_one_up_from_a_snapshot() {
     write(&nodes, 0..2000).await;
 
     // A fourth node joins. The start of the log has been purged, so it needs a snapshot.
-    let leads = leader(&nodes).unwrap();
-    let status = || nodes[&leads].thread.node().status();
+    let leader_id = leader(&nodes).unwrap();
+    let status = || nodes[&leader_id].thread.node().status();
     let last = status().last_index.unwrap();
     let begin = Instant::now();
     // On a slow machine, a snapshot and purge may have happened midway through the writes. Wait for a recent one.
     while status().purged.is_none_or(|id| id.index + 10 < last) {
-        nodes[&leads].thread.node().snapshot().await.unwrap();
-        assert!(begin.elapsed() < LONG * 2, "no purge");
+        nodes[&leader_id].thread.node().snapshot().await.unwrap();
+        assert!(begin.elapsed() < LONG_TIMEOUT * 2, "no purge");
         sleep(Duration::from_millis(100)).await;
     }
     let fourth = Running::start(4, root(4), &free_address()).await;
     let member = fourth.member();
     let address = fourth.address.clone();
-    let leader_node = nodes[&leads].thread.node().clone();
+    let leader_node = nodes[&leader_id].thread.node().clone();
     let add = MemberChange::AddLearner(4, member);
     leader_node.change_members(add).await.unwrap();
     let applied = |node: &Running| node.thread.node().status().applied.map(|id| id.index);
@@ -181,7 +182,7 @@ async fn nodes_elect_write_and_bring_a_new_one_up_from_a_snapshot() {
     let first_bytes = fourth.bulk_bytes(Direction::Incoming);
     assert!(first_bytes > 1_500_000, "{first_bytes} bytes of a snapshot");
     let hash = |node: &Running| node.thread.node().content_hash().unwrap();
-    assert_eq!(hash(&fourth), hash(&nodes[&leads]));
+    assert_eq!(hash(&fourth), hash(&nodes[&leader_id]));
 
     // The fourth node is down during more writes. It already has most files of the next snapshot.
     fourth.stop().await;
@@ -192,25 +193,25 @@ async fn nodes_elect_write_and_bring_a_new_one_up_from_a_snapshot() {
     let (before, begin) = (target, Instant::now());
     while status().purged.map(|id| id.index) <= before {
         leader_node.snapshot().await.unwrap();
-        assert!(begin.elapsed() < LONG * 2, "no other purge");
+        assert!(begin.elapsed() < LONG_TIMEOUT * 2, "no second purge");
         sleep(Duration::from_millis(100)).await;
     }
     let fourth = Running::start(4, root(4), &address).await;
     let target = status().last_index;
     until("the fourth has caught up", || applied(&fourth) >= target).await;
     let second_bytes = fourth.bulk_bytes(Direction::Incoming);
-    assert!(second_bytes > 0, "it got a snapshot");
+    assert!(second_bytes > 0, "the node received a snapshot");
     assert!(
         second_bytes < first_bytes / 2,
         "{second_bytes} bytes after {first_bytes}"
     );
-    assert_eq!(hash(&fourth), hash(&nodes[&leads]));
+    assert_eq!(hash(&fourth), hash(&nodes[&leader_id]));
     let incoming = root(4).join("incoming");
     until("nothing is left over", || !incoming.exists()).await;
 
     // Stop the leader. The other nodes continue.
     nodes.insert(4, fourth);
-    nodes.remove(&leads).unwrap().stop().await;
+    nodes.remove(&leader_id).unwrap().stop().await;
     until("another leader", || leader(&nodes).is_some()).await;
     write(&nodes, 2300..2400).await;
     for node in nodes.values() {

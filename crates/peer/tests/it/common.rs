@@ -14,7 +14,7 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
 pub(crate) const CLUSTER: ClusterId = ClusterId([5; 16]);
-pub(crate) const LONG: Duration = Duration::from_secs(20);
+pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A [`Handler`] that wraps a closure.
 pub(crate) struct FnHandler<F>(pub(crate) F);
@@ -43,12 +43,12 @@ pub(crate) fn options(node: NodeId) -> PeerOptions {
 }
 
 /// One node's transport and its temporary directory.
-pub(crate) struct End {
+pub(crate) struct TestPeer {
     pub(crate) peers: Arc<Peers>,
     dir: TempDir,
 }
 
-impl End {
+impl TestPeer {
     pub(crate) fn new(options: PeerOptions) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let peers = Peers::new(options, &Env::os(1), dir.path(), Handle::current()).unwrap();
@@ -70,23 +70,23 @@ impl End {
         (address, tokio::spawn(listener.serve(handler)))
     }
 
-    pub(crate) async fn ask(
+    pub(crate) async fn call_peer(
         &self,
         to: &Peer,
         class: Class,
         request: &'static [u8],
     ) -> Result<Bytes, TransportError> {
         let request = Bytes::from_static(request);
-        self.peers.call(to, class, request, LONG).await
+        self.peers.call(to, class, request, LONG_TIMEOUT).await
     }
 
     /// Retries a request until it succeeds, for a listener that is restarting.
-    pub(crate) async fn ask_until_answered(&self, to: &Peer) -> Bytes {
+    pub(crate) async fn call_until_answered(&self, to: &Peer) -> Bytes {
         let begin = tokio::time::Instant::now();
         loop {
-            match self.ask(to, Class::Urgent, b"again").await {
+            match self.call_peer(to, Class::Urgent, b"again").await {
                 Ok(answer) => return answer,
-                Err(error) => assert!(begin.elapsed() < LONG, "{error}"),
+                Err(error) => assert!(begin.elapsed() < LONG_TIMEOUT, "{error}"),
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -101,9 +101,9 @@ pub(crate) fn peer(id: NodeId, address: &str) -> Peer {
 }
 
 /// Returns the message of an `Unreachable` error. Panics on any other result.
-pub(crate) fn why(result: Result<Bytes, TransportError>) -> String {
+pub(crate) fn unreachable_reason(result: Result<Bytes, TransportError>) -> String {
     match result {
-        Err(TransportError::Unreachable(why)) => why,
+        Err(TransportError::Unreachable(unreachable_reason)) => unreachable_reason,
         other => panic!("{other:?}"),
     }
 }

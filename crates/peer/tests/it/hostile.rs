@@ -10,7 +10,7 @@ use firn_replica::transport::{Class, Transport as _};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::common::{CLUSTER, End, LONG, echo, options, peer, why};
+use crate::common::{CLUSTER, LONG_TIMEOUT, TestPeer, echo, options, peer, unreachable_reason};
 
 pub(crate) fn hello() -> Hello {
     Hello {
@@ -36,12 +36,12 @@ pub(crate) fn framed(kind: Kind, stream: u32, id: u64, body: impl Into<Bytes>) -
 }
 
 /// Sends bytes, and reads until the other side closes.
-pub(crate) async fn talk(address: &str, bytes: &[u8]) -> Vec<Frame> {
+pub(crate) async fn send_and_read(address: &str, bytes: &[u8]) -> Vec<Frame> {
     let mut stream = TcpStream::connect(address).await.unwrap();
     // The server may close the connection before everything is written.
     let _ = stream.write_all(bytes).await;
     let mut read = Vec::new();
-    let reading = tokio::time::timeout(LONG, stream.read_to_end(&mut read));
+    let reading = tokio::time::timeout(LONG_TIMEOUT, stream.read_to_end(&mut read));
     let _ = reading.await.expect("the connection ends");
     let mut buffer = BytesMut::from(&read[..]);
     let mut frames = Vec::new();
@@ -51,8 +51,8 @@ pub(crate) async fn talk(address: &str, bytes: &[u8]) -> Vec<Frame> {
     frames
 }
 
-async fn server(options: PeerOptions) -> (End, String) {
-    let server = End::new(options);
+async fn server(options: PeerOptions) -> (TestPeer, String) {
+    let server = TestPeer::new(options);
     let (address, _) = server.serve("127.0.0.1:0", echo()).await;
     (server, address)
 }
@@ -63,7 +63,7 @@ async fn a_foreign_node_is_refused_with_a_reason() {
     let refused = |hello: Hello| {
         let address = address.clone();
         async move {
-            let frames = talk(&address, &framed(Kind::Hello, 0, 0, hello.encode())).await;
+            let frames = send_and_read(&address, &framed(Kind::Hello, 0, 0, hello.encode())).await;
             assert_eq!((frames.len(), frames[0].kind), (1, Kind::Refusal));
             Refusal::decode(&frames[0].body).unwrap().text
         }
@@ -93,36 +93,44 @@ async fn a_foreign_node_is_refused_with_a_reason() {
 #[tokio::test]
 async fn the_caller_reads_the_reason() {
     let (server, address) = server(options(2)).await;
-    let stranger = End::new(PeerOptions::new(ClusterId([6; 16]), 1, 7));
-    let error = why(stranger.ask(&peer(2, &address), Class::Log, b"x").await);
+    let foreign_node = TestPeer::new(PeerOptions::new(ClusterId([6; 16]), 1, 7));
+    let error = unreachable_reason(
+        foreign_node
+            .call_peer(&peer(2, &address), Class::Log, b"x")
+            .await,
+    );
     assert!(error.contains("belongs to cluster"), "{error}");
-    let client = End::new(options(1));
-    let error = why(client.ask(&peer(3, &address), Class::Log, b"x").await);
+    let client = TestPeer::new(options(1));
+    let error = unreachable_reason(client.call_peer(&peer(3, &address), Class::Log, b"x").await);
     assert!(error.contains("this is node 2, not node 3"), "{error}");
     client
-        .ask(&peer(2, &address), Class::Log, b"x")
+        .call_peer(&peer(2, &address), Class::Log, b"x")
         .await
         .unwrap();
     // A wiped node comes back with its old ID.
-    let wiped = End::new(PeerOptions::new(CLUSTER, 1, 999));
-    let error = why(wiped.ask(&peer(2, &address), Class::Log, b"x").await);
+    let wiped = TestPeer::new(PeerOptions::new(CLUSTER, 1, 999));
+    let error = unreachable_reason(wiped.call_peer(&peer(2, &address), Class::Log, b"x").await);
     assert!(error.contains("give it a new node ID"), "{error}");
     // The caller also detects a wiped receiver, even after the caller restarts.
     server.peers.close();
-    let again = End::new(PeerOptions::new(CLUSTER, 2, 999));
-    let (address, _) = again.serve("127.0.0.1:0", echo()).await;
-    let error = why(client.ask(&peer(2, &address), Class::Urgent, b"x").await);
+    let same_id = TestPeer::new(PeerOptions::new(CLUSTER, 2, 999));
+    let (address, _) = same_id.serve("127.0.0.1:0", echo()).await;
+    let error = unreachable_reason(
+        client
+            .call_peer(&peer(2, &address), Class::Urgent, b"x")
+            .await,
+    );
     assert!(error.contains("give it a new node ID"), "{error}");
     let env = firn_io::Env::os(1);
     let runtime = tokio::runtime::Handle::current();
     let client = firn_peer::Peers::new(options(1), &env, client.root(), runtime).unwrap();
-    let call = client.call(&peer(2, &address), Class::Log, Bytes::new(), LONG);
-    let error = why(call.await);
+    let call = client.call(&peer(2, &address), Class::Log, Bytes::new(), LONG_TIMEOUT);
+    let error = unreachable_reason(call.await);
     assert!(error.contains("give it a new node ID"), "{error}");
 }
 
 #[tokio::test]
-async fn garbage_ends_a_connection_and_nothing_else() {
+async fn garbage_closes_only_its_own_connection() {
     let (_server, address) = server(options(2)).await;
     let good = framed(Kind::Hello, 0, 0, hello().encode());
     let welcome = |frames: &[Frame]| {
@@ -137,14 +145,14 @@ async fn garbage_ends_a_connection_and_nothing_else() {
         framed(Kind::Request, 0, 1, "not yet"),
         framed(Kind::Hello, 0, 0, vec![0; 3000]),
     ] {
-        let frames = talk(&address, &bytes).await;
+        let frames = send_and_read(&address, &bytes).await;
         assert!(frames.iter().all(|f| f.kind == Kind::Refusal), "{frames:?}");
     }
     let mut too_long = good.clone();
     too_long.extend_from_slice(&u32::MAX.to_le_bytes());
     let mut flipped = framed(Kind::Request, 2, 0, "body");
     flipped[28] ^= 1;
-    for then in [
+    for follow_up in [
         too_long[good.len()..].to_vec(),
         flipped,
         framed(Kind::Request, 3, 0, "of another stream"),
@@ -153,12 +161,12 @@ async fn garbage_ends_a_connection_and_nothing_else() {
         framed(Kind::Credit, 2, 0, vec![1; 8]),
         framed(Kind::Ping, 2, 0, "with a body"),
     ] {
-        let frames = talk(&address, &[&good[..], &then].concat()).await;
+        let frames = send_and_read(&address, &[&good[..], &follow_up].concat()).await;
         assert_eq!(frames.len(), 1, "{frames:?}");
         assert_eq!(welcome(&frames).node, 2);
     }
-    let client = End::new(options(1));
-    let answer = client.ask(&peer(2, &address), Class::Log, b"x").await;
+    let client = TestPeer::new(options(1));
+    let answer = client.call_peer(&peer(2, &address), Class::Log, b"x").await;
     assert_eq!(answer.unwrap(), "x");
 }
 
@@ -170,7 +178,7 @@ async fn data_beyond_the_flow_control_window_is_refused() {
         requests: 3,
         queue_bytes: 1000,
     };
-    let server = End::new(small);
+    let server = TestPeer::new(small);
     let handler = crate::common::FnHandler(
         |_: Bytes| -> firn_replica::transport::BoxFuture<'static, Bytes> {
             Box::pin(std::future::pending())
@@ -186,22 +194,22 @@ async fn data_beyond_the_flow_control_window_is_refused() {
     let large: Vec<u8> = (0..2)
         .flat_map(|id| framed(Kind::Request, 2, id, vec![0; 600]))
         .collect();
-    for then in [many, large] {
-        let frames = talk(&address, &[&good[..], &then].concat()).await;
+    for follow_up in [many, large] {
+        let frames = send_and_read(&address, &[&good[..], &follow_up].concat()).await;
         assert_eq!(frames.len(), 1, "only the welcome");
     }
 }
 
 #[tokio::test]
 async fn silent_connections_are_closed() {
-    let mut quick = options(2);
-    quick.handshake_timeout = Duration::from_millis(300);
-    quick.read_timeout = Duration::from_millis(200);
-    let (_server, address) = server(quick).await;
-    assert!(talk(&address, b"").await.is_empty());
-    assert!(talk(&address, &[0x20, 0]).await.is_empty());
+    let mut short_timeouts = options(2);
+    short_timeouts.handshake_timeout = Duration::from_millis(300);
+    short_timeouts.read_timeout = Duration::from_millis(200);
+    let (_server, address) = server(short_timeouts).await;
+    assert!(send_and_read(&address, b"").await.is_empty());
+    assert!(send_and_read(&address, &[0x20, 0]).await.is_empty());
     // A client that sends a hello and then goes silent.
-    let frames = talk(&address, &framed(Kind::Hello, 0, 0, hello().encode())).await;
+    let frames = send_and_read(&address, &framed(Kind::Hello, 0, 0, hello().encode())).await;
     assert_eq!(frames[0].kind, Kind::Welcome);
 }
 
@@ -229,18 +237,20 @@ async fn a_peer_that_fell_silent_is_noticed() {
             kept.push(stream);
         }
     });
-    let mut quick = options(1);
-    quick.ping_interval = Duration::from_millis(10);
-    quick.read_timeout = Duration::from_millis(50);
-    let client = End::new(quick);
-    let result = client.ask(&peer(2, &address), Class::Urgent, b"x").await;
+    let mut short_timeouts = options(1);
+    short_timeouts.ping_interval = Duration::from_millis(10);
+    short_timeouts.read_timeout = Duration::from_millis(50);
+    let client = TestPeer::new(short_timeouts);
+    let result = client
+        .call_peer(&peer(2, &address), Class::Urgent, b"x")
+        .await;
     let error = result.unwrap_err().to_string();
     assert!(error.contains("no data received for"), "{error}");
 }
 
 #[tokio::test]
-async fn plain_text_stays_on_the_machine() {
-    let open = End::new(options(2));
+async fn plaintext_is_limited_to_loopback() {
+    let open = TestPeer::new(options(2));
     let error = open
         .peers
         .listen("0.0.0.0:0")
@@ -248,12 +258,18 @@ async fn plain_text_stays_on_the_machine() {
         .unwrap_err()
         .to_string();
     assert!(error.contains("TLS is not configured"), "{error}");
-    let error = why(open.ask(&peer(3, "192.0.2.1:7000"), Class::Log, b"x").await);
+    let error = unreachable_reason(
+        open.call_peer(&peer(3, "192.0.2.1:7000"), Class::Log, b"x")
+            .await,
+    );
     assert!(error.contains("TLS is not configured"), "{error}");
     let mut insecure = options(2);
     insecure.insecure = true;
-    let open = End::new(insecure);
+    let open = TestPeer::new(insecure);
     open.peers.listen("0.0.0.0:0").await.unwrap();
-    let error = why(open.ask(&peer(3, "no such host:1"), Class::Log, b"x").await);
+    let error = unreachable_reason(
+        open.call_peer(&peer(3, "no such host:1"), Class::Log, b"x")
+            .await,
+    );
     assert!(error.contains("cannot resolve"), "{error}");
 }

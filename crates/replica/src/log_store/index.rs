@@ -153,13 +153,13 @@ impl Index {
     /// Returns the index of the newest entry after `after` that does not fit when `bytes` of the newest entries are
     /// kept.
     pub(super) fn last_beyond(&self, bytes: u64, after: u64) -> Option<u64> {
-        let mut room = bytes;
+        let mut remaining = bytes;
         for (i, slot) in self.slots.iter().enumerate().rev() {
             if self.first + i as u64 <= after {
                 break;
             }
-            match room.checked_sub(u64::from(slot.len)) {
-                Some(left) => room = left,
+            match remaining.checked_sub(u64::from(slot.len)) {
+                Some(left) => remaining = left,
                 None => return Some(self.first + i as u64),
             }
         }
@@ -169,12 +169,12 @@ impl Index {
     /// Removes the entries up to and including `upto`.
     pub(super) fn purge(&mut self, upto: LogId) {
         self.purged = self.purged.max(Some(upto));
-        let gone = (upto.index + 1).saturating_sub(self.first);
-        let gone = usize::try_from(gone)
+        let purged_count = (upto.index + 1).saturating_sub(self.first);
+        let purged_count = usize::try_from(purged_count)
             .unwrap_or(usize::MAX)
             .min(self.slots.len());
-        self.slots.drain(..gone);
-        self.first += gone as u64;
+        self.slots.drain(..purged_count);
+        self.first += purged_count as u64;
         while self.cache.len() > self.slots.len() {
             if let Some(oldest) = self.cache.pop_front() {
                 self.cached_bytes -= memory_of(&oldest);

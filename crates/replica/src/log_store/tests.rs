@@ -12,7 +12,7 @@ use crate::types::{Member, Membership, Payload};
 
 const DIR: &str = "/raft";
 
-fn world(fs: Arc<dyn Fs>, seed: u64) -> (Env, Arc<Stepper>) {
+fn test_env(fs: Arc<dyn Fs>, seed: u64) -> (Env, Arc<Stepper>) {
     let clock = Arc::new(ManualClock::new(0));
     let exec = Arc::new(Stepper::new(seed, clock.clone()));
     let env = Env {
@@ -34,7 +34,7 @@ fn options() -> LogStoreOptions {
 }
 
 fn open(fs: Arc<dyn Fs>, seed: u64) -> (Result<LogStore>, Arc<Stepper>) {
-    let (env, exec) = world(fs, seed);
+    let (env, exec) = test_env(fs, seed);
     let store = LogStore::open(env, Path::new(DIR), 1, None, &options());
     (store, exec)
 }
@@ -196,7 +196,7 @@ fn a_crash_leaves_an_earlier_state() {
 }
 
 #[test]
-fn one_sync_covers_what_came_meanwhile() {
+fn one_sync_covers_all_appends_queued_meanwhile() {
     let (store, exec) = open(Arc::new(MemFs::new()), 1);
     let store = store.unwrap();
     while exec.run_one() {}
@@ -210,7 +210,7 @@ fn one_sync_covers_what_came_meanwhile() {
         store.append(vec![entry(1, index, 9)], flushed).unwrap();
     }
     assert_eq!(done.load(Ordering::Relaxed), 0, "nothing is durable yet");
-    assert_eq!(all(&store).len(), 50, "and all can be read");
+    assert_eq!(all(&store).len(), 50, "all entries are readable");
     exec.run_one();
     while exec.run_one() {}
     assert_eq!(done.load(Ordering::Relaxed), 50);
@@ -219,7 +219,7 @@ fn one_sync_covers_what_came_meanwhile() {
 }
 
 #[test]
-fn segments_are_given_up_after_a_purge_and_the_vote_stays() {
+fn a_purge_releases_segments_and_keeps_the_vote() {
     let disk = MemFs::new();
     let (store, exec) = open(Arc::new(disk.clone()), 1);
     let store = store.unwrap();
@@ -259,7 +259,7 @@ fn segments_are_given_up_after_a_purge_and_the_vote_stays() {
 
 /// The first purge becomes durable while a full disk blocks the second. The loop varies where the space runs out.
 #[test]
-fn a_purge_gives_up_only_what_it_says() {
+fn a_purge_removes_only_the_requested_entries() {
     let id = |index| LogId { term: 1, index };
     let mut waited = 0;
     for large in 0..12 {
@@ -333,9 +333,9 @@ fn refused(change: impl FnOnce(&MemFs), node: NodeId, applied: Option<LogId>) ->
     let before = disk.crash(1, CrashMode::DropUnsynced);
     change(&before);
     let kept = before.fork();
-    let (env, _) = world(Arc::new(before.clone()), 2);
+    let (env, _) = test_env(Arc::new(before.clone()), 2);
     let error = LogStore::open(env, Path::new(DIR), node, applied, &options());
-    let error = error.expect_err("it must not be opened").to_string();
+    let error = error.expect_err("the log must not open").to_string();
     for path in kept.files() {
         assert_eq!(
             kept.read_file(&path).unwrap(),
@@ -346,7 +346,7 @@ fn refused(change: impl FnOnce(&MemFs), node: NodeId, applied: Option<LogId>) ->
 }
 
 #[test]
-fn a_log_that_cannot_be_trusted_is_refused_and_left_alone() {
+fn an_inconsistent_log_is_refused_and_left_unchanged() {
     let first = "/raft/0000000000000001.wal";
     let error = refused(|disk| disk.flip_bit(first, 900, 1).unwrap(), 1, None);
     assert!(error.contains("0001.wal"), "{error}");
@@ -358,15 +358,15 @@ fn a_log_that_cannot_be_trusted_is_refused_and_left_alone() {
     let error = refused(|_| (), 1, ahead);
     assert!(error.contains("ends at 1.59"), "{error}");
     let disk = MemFs::new();
-    let (env, _) = world(Arc::new(disk), 2);
+    let (env, _) = test_env(Arc::new(disk), 2);
     let lost = LogStore::open(env, Path::new(DIR), 1, ahead, &options());
     assert!(lost.unwrap_err().to_string().contains("is empty"));
 }
 
 #[test]
-fn damage_to_the_last_entry_that_was_read_is_no_torn_tail() {
+fn corruption_of_the_last_read_entry_is_not_a_torn_tail() {
     let disk = MemFs::new();
-    let (env, exec) = world(Arc::new(disk.clone()), 1);
+    let (env, exec) = test_env(Arc::new(disk.clone()), 1);
     let uncached = LogStoreOptions {
         cache_bytes: 0,
         ..options()
@@ -418,7 +418,7 @@ fn a_failed_sync_fails_all_waiters_and_is_final() {
 }
 
 #[test]
-fn small_entries_do_not_keep_what_they_were_received_in() {
+fn small_entries_do_not_pin_their_receive_buffer() {
     let (store, _exec) = open(Arc::new(MemFs::new()), 1);
     let store = store.unwrap();
     let received = Bytes::from(vec![7; 256 << 10]);

@@ -86,7 +86,7 @@ pub(super) struct RecordBatch {
 /// The queue of unwritten batches.
 #[derive(Default)]
 pub(super) struct WriteQueue {
-    pieces: VecDeque<RecordBatch>,
+    batches: VecDeque<RecordBatch>,
     /// Whether a thread has dequeued a batch and is writing it.
     is_writing: bool,
     /// The first index that was truncated during the current write.
@@ -94,7 +94,7 @@ pub(super) struct WriteQueue {
     /// Whether a background job is scheduled to drain the queue.
     is_submitted: bool,
     /// Whether the last write failed for lack of disk space.
-    is_short: bool,
+    is_out_of_space: bool,
     /// The position of the last sync that was reported to callbacks.
     pub(super) durable: Lsn,
     failure: Option<firn_io::Error>,
@@ -110,14 +110,14 @@ impl WriteQueue {
     }
 
     /// Whether batches are waiting for disk space.
-    pub(super) fn is_short(&self) -> bool {
-        self.is_short && !self.pieces.is_empty()
+    pub(super) fn is_out_of_space(&self) -> bool {
+        self.is_out_of_space && !self.batches.is_empty()
     }
 
     /// Marks queued entries from index `first` on as truncated. Their positions must not be recorded, because new
     /// entries may reuse the indexes.
     pub(super) fn truncate_from(&mut self, first: u64) {
-        let entries = self.pieces.iter_mut().flat_map(|piece| &mut piece.entries);
+        let entries = self.batches.iter_mut().flat_map(|batch| &mut batch.entries);
         for entry in entries {
             *entry = entry.filter(|id| id.index < first);
         }
@@ -139,16 +139,16 @@ impl Inner {
     fn record_written(
         &mut self,
         shared: &Arc<Shared>,
-        piece: RecordBatch,
+        batch: RecordBatch,
         end: Lsn,
     ) -> Option<SyncCallback> {
-        let first = piece.records.len() - piece.entries.len();
-        let lens = piece.records[first..].iter().map(Record::len);
+        let first = batch.records.len() - batch.entries.len();
+        let lens = batch.records[first..].iter().map(Record::len);
         let starts = starts_of(end, lens);
-        let found = piece.entries.into_iter().zip(starts);
+        let found = batch.entries.into_iter().zip(starts);
         self.index
             .written(found.filter_map(|(id, start)| Some((id?, start))));
-        let flushed = match piece.then {
+        let flushed = match batch.then {
             AfterWrite::Nothing => return None,
             AfterWrite::Notify(flushed) => flushed,
             AfterWrite::ReleaseSegments {
@@ -163,7 +163,7 @@ impl Inner {
             // A later purge will release the segments.
             AfterWrite::ReleaseSegments { .. } => return None,
         };
-        if end <= self.behind.durable {
+        if end <= self.write_queue.durable {
             return Some(flushed);
         }
         self.waiting.push_back((end, flushed));
@@ -172,14 +172,16 @@ impl Inner {
 
     /// Marks the log as permanently failed and returns all pending callbacks.
     pub(super) fn fail(&mut self, error: &firn_io::Error) -> Vec<SyncCallback> {
-        self.behind.failure.get_or_insert_with(|| error.duplicate());
+        self.write_queue
+            .failure
+            .get_or_insert_with(|| error.duplicate());
         let waiting = std::mem::take(&mut self.waiting).into_iter();
-        let pieces = std::mem::take(&mut self.behind.pieces).into_iter();
-        let behind = pieces.filter_map(|piece| match piece.then {
+        let batches = std::mem::take(&mut self.write_queue.batches).into_iter();
+        let queued = batches.filter_map(|batch| match batch.then {
             AfterWrite::Notify(flushed) => Some(flushed),
             AfterWrite::Nothing | AfterWrite::ReleaseSegments { .. } => None,
         });
-        waiting.map(|(_, flushed)| flushed).chain(behind).collect()
+        waiting.map(|(_, flushed)| flushed).chain(queued).collect()
     }
 }
 
@@ -195,21 +197,21 @@ impl Shared {
     pub(super) fn write(
         self: &Arc<Self>,
         mut inner: MutexGuard<'_, Inner>,
-        piece: RecordBatch,
+        batch: RecordBatch,
     ) -> Result<()> {
-        if let Some(error) = &inner.behind.failure {
+        if let Some(error) = &inner.write_queue.failure {
             return Err(error.duplicate().into());
         }
-        let is_next = inner.behind.pieces.is_empty() && !inner.behind.is_writing;
-        let bytes: u64 = piece.records.iter().map(Record::len).sum();
-        let is_short_work = bytes <= self.inline_bytes
+        let is_next = inner.write_queue.batches.is_empty() && !inner.write_queue.is_writing;
+        let bytes: u64 = batch.records.iter().map(Record::len).sum();
+        let fits_inline = bytes <= self.inline_bytes
             && is_next
-            && self.log.has_room(piece.records.iter().map(Record::len));
-        if is_short_work {
-            match self.append_batch(&piece) {
+            && self.log.has_room(batch.records.iter().map(Record::len));
+        if fits_inline {
+            match self.append_batch(&batch) {
                 Ok(end) => {
-                    let needs_sync = !matches!(piece.then, AfterWrite::Nothing);
-                    let callbacks = inner.record_written(self, piece, end);
+                    let needs_sync = !matches!(batch.then, AfterWrite::Nothing);
+                    let callbacks = inner.record_written(self, batch, end);
                     drop(inner);
                     if let Some(flushed) = callbacks {
                         flushed(Ok(()));
@@ -223,8 +225,8 @@ impl Shared {
                 Err(error) => return Err(error.into()),
             }
         }
-        inner.behind.pieces.push_back(piece);
-        let is_submitted = std::mem::replace(&mut inner.behind.is_submitted, true);
+        inner.write_queue.batches.push_back(batch);
+        let is_submitted = std::mem::replace(&mut inner.write_queue.is_submitted, true);
         drop(inner);
         if !is_submitted {
             self.schedule_drain(Duration::ZERO);
@@ -234,16 +236,16 @@ impl Shared {
 
     /// Whether `error` is transient and the failed append left the log intact.
     fn is_transient(&self, error: &firn_io::Error) -> bool {
-        let passes = error.is_out_of_space() || error.is_out_of_files();
-        passes && self.log.poison().is_none()
+        let is_temporary = error.is_out_of_space() || error.is_out_of_files();
+        is_temporary && self.log.poison().is_none()
     }
 
-    fn append_batch(&self, piece: &RecordBatch) -> firn_io::Result<Lsn> {
-        if piece.records.is_empty() {
+    fn append_batch(&self, batch: &RecordBatch) -> firn_io::Result<Lsn> {
+        if batch.records.is_empty() {
             return Ok(self.log.appended());
         }
-        let parts: Vec<_> = piece.records.iter().map(Record::parts).collect();
-        let records = piece.records.iter().zip(&parts);
+        let parts: Vec<_> = batch.records.iter().map(Record::parts).collect();
+        let records = batch.records.iter().zip(&parts);
         let records: Vec<_> = records
             .map(|(record, parts)| wal::Entry {
                 kind: record.kind,
@@ -259,32 +261,32 @@ impl Shared {
     /// # Errors
     /// Disk space or file descriptors ran out, in which case the remaining batches stay queued, or the log has failed.
     pub(super) fn drain(self: &Arc<Self>) -> firn_io::Result<()> {
-        let _one_at_a_time = self.writing.lock();
+        let _exclusive = self.writing.lock();
         loop {
-            let mut piece = {
-                let behind = &mut self.inner.lock().behind;
-                if let Some(error) = &behind.failure {
+            let mut batch = {
+                let write_queue = &mut self.inner.lock().write_queue;
+                if let Some(error) = &write_queue.failure {
                     return Err(error.duplicate());
                 }
-                let Some(piece) = behind.pieces.pop_front() else {
+                let Some(batch) = write_queue.batches.pop_front() else {
                     return Ok(());
                 };
-                behind.is_writing = true;
-                behind.truncated_from = None;
-                piece
+                write_queue.is_writing = true;
+                write_queue.truncated_from = None;
+                batch
             };
-            let appended = self.append_batch(&piece);
-            let needs_sync = !matches!(piece.then, AfterWrite::Nothing);
+            let appended = self.append_batch(&batch);
+            let needs_sync = !matches!(batch.then, AfterWrite::Nothing);
             let mut inner = self.inner.lock();
-            inner.behind.is_writing = false;
-            if let Some(first) = inner.behind.truncated_from.take() {
-                let entries = piece.entries.iter_mut();
+            inner.write_queue.is_writing = false;
+            if let Some(first) = inner.write_queue.truncated_from.take() {
+                let entries = batch.entries.iter_mut();
                 entries.for_each(|entry| *entry = entry.filter(|id| id.index < first));
             }
             match appended {
                 Ok(end) => {
-                    inner.behind.is_short = false;
-                    let callbacks = inner.record_written(self, piece, end);
+                    inner.write_queue.is_out_of_space = false;
+                    let callbacks = inner.record_written(self, batch, end);
                     drop(inner);
                     if let Some(flushed) = callbacks {
                         flushed(Ok(()));
@@ -294,12 +296,12 @@ impl Shared {
                     }
                 }
                 Err(error) if self.is_transient(&error) => {
-                    inner.behind.is_short = error.is_out_of_space();
-                    inner.behind.pieces.push_front(piece);
+                    inner.write_queue.is_out_of_space = error.is_out_of_space();
+                    inner.write_queue.batches.push_front(batch);
                     return Err(error);
                 }
                 Err(error) => {
-                    inner.behind.pieces.push_front(piece);
+                    inner.write_queue.batches.push_front(batch);
                     let waiting = inner.fail(&error);
                     drop(inner);
                     fail_callbacks(waiting, &error);
@@ -314,11 +316,12 @@ impl Shared {
         let weak = Arc::downgrade(self);
         let job = Box::new(move || {
             let Some(shared) = weak.upgrade() else { return };
-            shared.inner.lock().behind.is_submitted = false;
+            shared.inner.lock().write_queue.is_submitted = false;
             let waits = shared
                 .drain()
                 .is_err_and(|error| shared.is_transient(&error));
-            if waits && !std::mem::replace(&mut shared.inner.lock().behind.is_submitted, true) {
+            if waits && !std::mem::replace(&mut shared.inner.lock().write_queue.is_submitted, true)
+            {
                 shared.schedule_drain(RETRY_INTERVAL);
             }
         });

@@ -26,7 +26,7 @@ impl Node {
     pub async fn announce_address(
         &self,
         to: NodeId,
-        here: Member,
+        announced: Member,
     ) -> Result<Option<AddressUpdateResponse>> {
         let status = self.inner.status();
         let Some(member) = status.membership.nodes.get(&to) else {
@@ -36,14 +36,16 @@ impl Node {
             id: to,
             address: member.address.clone(),
         };
-        let request = Request::AddressUpdate(self.inner.id, here).encode().into();
-        let transport = &self.inner.world.transport;
+        let request = Request::AddressUpdate(self.inner.id, announced)
+            .encode()
+            .into();
+        let transport = &self.inner.node_env.transport;
         let answer = transport.call(&peer, Class::Urgent, request, ANNOUNCE_TIMEOUT);
         let answer = answer
             .await
             .map_err(|error| Error::Unknown(error.to_string()))?;
         match Response::decode(&answer)? {
-            Response::Here(answer) => Ok(Some(answer)),
+            Response::AddressUpdate(answer) => Ok(Some(answer)),
             Response::Refused(Refusal::Malformed(_)) => Ok(None),
             other => Err(Error::Protocol(format!("{other:?}"))),
         }
@@ -55,26 +57,26 @@ impl Inner {
     pub(super) async fn handle_address_update(
         self: &Arc<Self>,
         node: NodeId,
-        here: Member,
+        announced: Member,
     ) -> AddressUpdateResponse {
         let status = self.status();
         let Some(known) = status.membership.nodes.get(&node) else {
             return AddressUpdateResponse::NotMember;
         };
-        if *known == here {
+        if *known == announced {
             return AddressUpdateResponse::UpToDate;
         }
-        let transport = &self.world.transport;
-        if known.address != here.address {
-            transport.add_address(node, &here.address);
+        let transport = &self.node_env.transport;
+        if known.address != announced.address {
+            transport.add_address(node, &announced.address);
         }
         if status.leader != Some(self.id) {
             return AddressUpdateResponse::NotLeader;
         }
-        if known.address != here.address {
+        if known.address != announced.address {
             let at = Peer {
                 id: node,
-                address: here.address.clone(),
+                address: announced.address.clone(),
             };
             if let Err(error) = transport.probe(&at).await {
                 return AddressUpdateResponse::Refused(format!(
@@ -83,7 +85,10 @@ impl Inner {
                 ));
             }
         }
-        match self.change(MemberChange::UpdateAddresses(node, here)).await {
+        match self
+            .change(MemberChange::UpdateAddresses(node, announced))
+            .await
+        {
             Ok(()) => AddressUpdateResponse::UpToDate,
             Err(error) => AddressUpdateResponse::Refused(error.to_string()),
         }

@@ -62,7 +62,7 @@ pub(super) struct DiskSpace {
     /// Bytes that may still be proposed before the next poll.
     left: Limit,
     /// Signalled when the leader has recomputed the limit.
-    looked: Notify,
+    limit_updated: Notify,
     /// Bytes of entries that were handed to Raft but may not be in the log yet.
     reserve_log_bytes: Arc<AtomicU64>,
     /// The log's count of out-of-space errors at the last poll.
@@ -121,8 +121,8 @@ impl Drop for LogReservation {
 
 /// The largest write that a majority of `voters` has space for. Unreachable voters count as full. If no majority is
 /// reachable the result is unlimited, so that writes fail for lack of a quorum and not for a full disk.
-fn quorum_limit(voters: &BTreeSet<NodeId>, room: impl Fn(&NodeId) -> Option<u64>) -> u64 {
-    let mut each: Vec<u64> = voters.iter().filter_map(room).collect();
+fn quorum_limit(voters: &BTreeSet<NodeId>, limit: impl Fn(&NodeId) -> Option<u64>) -> u64 {
+    let mut each: Vec<u64> = voters.iter().filter_map(limit).collect();
     each.sort_unstable_by(|a, b| b.cmp(a));
     each.get(voters.len() / 2).copied().unwrap_or(u64::MAX)
 }
@@ -130,48 +130,59 @@ fn quorum_limit(voters: &BTreeSet<NodeId>, room: impl Fn(&NodeId) -> Option<u64>
 impl Inner {
     /// Polls this node's free space and updates its limit. Returns whether the disk is full.
     async fn poll_disk(self: &Arc<Self>) -> bool {
-        let looked = self.run_blocking(|inner| {
+        let polled = self.run_blocking(|inner| {
             let segment = inner.options.log.segment_bytes;
             let shortages = inner.log.out_of_space_count();
-            let was_short = shortages > inner.room.shortages.load(Ordering::Relaxed);
-            let is_short = was_short || inner.log.is_out_of_space();
-            let (is_full, left) = inner.machine.poll_disk(segment, is_short)?;
-            inner.room.shortages.store(shortages, Ordering::Relaxed);
-            let was_full = inner.room.was_full.fetch_or(is_full, Ordering::Relaxed);
+            let had_shortage = shortages > inner.disk_space.shortages.load(Ordering::Relaxed);
+            let has_shortage = had_shortage || inner.log.is_out_of_space();
+            let (is_full, left) = inner.machine.poll_disk(segment, has_shortage)?;
+            inner
+                .disk_space
+                .shortages
+                .store(shortages, Ordering::Relaxed);
+            let was_full = inner
+                .disk_space
+                .was_full
+                .fetch_or(is_full, Ordering::Relaxed);
             let is_full = is_full || was_full && planted::is(Bug::FullForGood);
             let own = match is_full {
                 true => 0,
                 false => left / SAFETY_FACTOR,
             };
-            inner.room.own.set(own);
+            inner.disk_space.own.set(own);
             // On failure the next poll retries.
             let _ = inner.log.set_disk_full(is_full);
             Ok(is_full)
         });
         // If free space cannot be determined, assume that the disk is not full.
-        looked.await.unwrap_or(false)
+        polled.await.unwrap_or(false)
     }
 
     /// Announces the cluster's write limit to the other voters and collects their own limits.
     async fn query_limits(&self, status: &Status) {
-        let request: Bytes = Request::DiskSpace(self.room.cluster.get()).encode().into();
+        let request: Bytes = Request::DiskSpace(self.disk_space.cluster.get())
+            .encode()
+            .into();
         let timeout = self.options.timing.election_max;
         // Builds that do not support the request are assumed to have space.
         let supports_protocol =
-            |id: &NodeId| self.world.transport.negotiated_version(*id) >= Some(PROTOCOL);
+            |id: &NodeId| self.node_env.transport.negotiated_version(*id) >= Some(PROTOCOL);
         let others = status.voters().into_iter();
         let others: Vec<NodeId> = others
             .filter(|id| *id != self.id && supports_protocol(id))
             .collect();
         // Forget the reports of nodes that are no longer queried.
-        self.room.others.lock().retain(|id, _| others.contains(id));
+        self.disk_space
+            .others
+            .lock()
+            .retain(|id, _| others.contains(id));
         let calls: Vec<_> = others
             .into_iter()
             .filter_map(|id| {
                 let address = status.membership.nodes.get(&id)?.address.clone();
                 let peer = Peer { id, address };
                 let call =
-                    self.world
+                    self.node_env
                         .transport
                         .call(&peer, Class::Urgent, request.clone(), timeout);
                 Some((id, call))
@@ -179,12 +190,12 @@ impl Inner {
             .collect();
         for (id, call) in calls {
             let Ok(answer) = call.await else { continue };
-            let room = match Response::decode(&answer) {
-                Ok(Response::Room(bytes)) => bytes,
+            let limit = match Response::decode(&answer) {
+                Ok(Response::DiskSpace(bytes)) => bytes,
                 // The node has restarted with an older build.
                 _ => u64::MAX,
             };
-            self.room.others.lock().insert(id, room);
+            self.disk_space.others.lock().insert(id, limit);
         }
     }
 
@@ -192,21 +203,21 @@ impl Inner {
     pub(super) fn handle_space_request(&self, cluster: u64) -> Response {
         // The current leader ignores a stale leader's limit.
         if !matches!(self.leader(), Leader::Me) {
-            self.room.cluster.set(cluster);
+            self.disk_space.cluster.set(cluster);
         }
-        Response::Room(self.room.own.get())
+        Response::DiskSpace(self.disk_space.own.get())
     }
 
     /// Counts `bytes` as headed for the log until the returned guard is dropped.
     pub(super) fn reserve_log_bytes(&self, bytes: u64) -> LogReservation {
-        let all = Arc::clone(&self.room.reserve_log_bytes);
+        let all = Arc::clone(&self.disk_space.reserve_log_bytes);
         all.fetch_add(bytes, Ordering::Relaxed);
         LogReservation { all, bytes }
     }
 
     /// Whether there may be no space for another log segment.
     pub(super) fn is_log_space_low(&self) -> bool {
-        let shortages = self.room.shortages.load(Ordering::Relaxed);
+        let shortages = self.disk_space.shortages.load(Ordering::Relaxed);
         self.log.out_of_space_count() > shortages || self.machine.is_disk_full()
     }
 
@@ -214,12 +225,12 @@ impl Inner {
     /// because an append that waits for space would block Raft, including votes. Returns `None` if a background write
     /// makes the answer unknown.
     pub(super) fn log_can_accept(&self, bytes: u64) -> Option<bool> {
-        let entering = self.room.reserve_log_bytes.load(Ordering::Relaxed);
+        let reserved_bytes = self.disk_space.reserve_log_bytes.load(Ordering::Relaxed);
         if self.log.is_out_of_space() {
             return Some(false);
         }
         match self.is_log_space_low() {
-            true => self.log.fits(entering + bytes),
+            true => self.log.fits(reserved_bytes + bytes),
             false => Some(true),
         }
     }
@@ -227,13 +238,17 @@ impl Inner {
     /// Recomputes the cluster's write limit on the leader. Returns the node to transfer leadership to, if any.
     fn update_write_limit(&self, status: &Status, is_full: bool) -> Option<NodeId> {
         let fresh = self.options.timing.election_max * 2;
-        let others = self.room.others.lock();
+        let others = self.disk_space.others.lock();
         let has = |id: &NodeId| {
             if *id == self.id {
-                return Some(if is_full { 0 } else { self.room.own.get() });
+                return Some(if is_full {
+                    0
+                } else {
+                    self.disk_space.own.get()
+                });
             }
             let last_contact = status.last_contact.get(id).copied().flatten();
-            last_contact.filter(|ago| *ago < fresh)?;
+            last_contact.filter(|age| *age < fresh)?;
             Some(others.get(id).copied().unwrap_or(u64::MAX))
         };
         let sets = status.membership.voters.iter();
@@ -242,36 +257,36 @@ impl Inner {
         // New entries would block in the leader's own log, even if the followers accepted them.
         let is_stuck = is_full && self.log.is_out_of_space();
         let max_bytes = if is_stuck { 0 } else { majority };
-        self.room.cluster.set(max_bytes);
-        self.room.left.set(max_bytes);
-        self.room.looked.notify_waiters();
+        self.disk_space.cluster.set(max_bytes);
+        self.disk_space.left.set(max_bytes);
+        self.disk_space.limit_updated.notify_waiters();
         if !is_full {
             return None;
         }
         // Choose only nodes that have reported space, or leadership would rotate among full nodes. Older builds never
         // report, so they qualify too.
-        let says_so = |id: &NodeId| {
-            let reports_space = self.world.transport.negotiated_version(*id) >= Some(PROTOCOL);
+        let supports_query = |id: &NodeId| {
+            let reports_space = self.node_env.transport.negotiated_version(*id) >= Some(PROTOCOL);
             others.contains_key(id) || !reports_space
         };
         let voters = status.voters().into_iter();
-        let able = voters.filter(|id| *id != self.id && says_so(id));
-        let able = able.filter(|id| has(id).is_some_and(|room| room > 0));
+        let candidates = voters.filter(|id| *id != self.id && supports_query(id));
+        let candidates = candidates.filter(|id| has(id).is_some_and(|limit| limit > 0));
         // A transfer helps only if a majority has space.
-        let able = able.filter(|_| majority > 0);
-        able.max_by_key(|id| status.progress.get(id).copied().flatten())
+        let candidates = candidates.filter(|_| majority > 0);
+        candidates.max_by_key(|id| status.progress.get(id).copied().flatten())
     }
 
     /// Waits for the next poll if this interval's allowance is used up. On a full disk, first waits until the log's
     /// remaining space is known.
     pub(super) async fn wait_for_allowance(&self) {
-        let begun = Instant::now();
-        while self.log_can_accept(0).is_none() && begun.elapsed() < POLL_INTERVAL * 2 {
+        let started = Instant::now();
+        while self.log_can_accept(0).is_none() && started.elapsed() < POLL_INTERVAL * 2 {
             sleep(LOG_POLL_INTERVAL).await;
         }
-        if self.room.left.get() == 0 && self.room.cluster.get() > 0 {
+        if self.disk_space.left.get() == 0 && self.disk_space.cluster.get() > 0 {
             // A timeout means that the disk is unresponsive, which is not handled here.
-            let _ = timeout(POLL_INTERVAL * 2, self.room.looked.notified()).await;
+            let _ = timeout(POLL_INTERVAL * 2, self.disk_space.limit_updated.notified()).await;
         }
     }
 
@@ -279,9 +294,10 @@ impl Inner {
     pub(super) fn reject_over_limit(&self, pending: Vec<PendingWrite>) -> Vec<PendingWrite> {
         let mut bytes = 0;
         let (taken, refused): (Vec<_>, Vec<_>) = pending.into_iter().partition(|pending| {
-            let is_refused = self.room.is_too_large(pending.bytes()) && !pending.only_deletes();
-            let with_it = (bytes + pending.bytes()) as u64;
-            if is_refused || self.log_can_accept(with_it) != Some(true) {
+            let is_refused =
+                self.disk_space.is_too_large(pending.bytes()) && !pending.only_deletes();
+            let total_bytes = (bytes + pending.bytes()) as u64;
+            if is_refused || self.log_can_accept(total_bytes) != Some(true) {
                 return false;
             }
             bytes += pending.bytes();
@@ -296,16 +312,16 @@ impl Inner {
             // The caller may have dropped the receiver.
             let _ = pending.answer.send(Err(write_kind));
         }
-        let left = self.room.left.get();
-        self.room.left.set(left.saturating_sub(bytes as u64));
+        let left = self.disk_space.left.get();
+        self.disk_space.left.set(left.saturating_sub(bytes as u64));
         taken
     }
 }
 
 /// Task that monitors disk space while the node runs.
 pub(super) async fn monitor_disk_space(inner: Arc<Inner>) {
-    let mut looks = 0_u32;
-    let (mut handed_over, mut asked_in): (Option<Instant>, _) = (None, 0);
+    let mut polls = 0_u32;
+    let (mut last_transfer, mut queried_term): (Option<Instant>, _) = (None, 0);
     while !inner.is_closed.load(Ordering::Acquire) {
         sleep(POLL_INTERVAL).await;
         let is_full = inner.poll_disk().await;
@@ -313,17 +329,21 @@ pub(super) async fn monitor_disk_space(inner: Arc<Inner>) {
         if status.role != Role::Leader {
             continue;
         }
-        looks = looks.wrapping_add(1);
+        polls = polls.wrapping_add(1);
         // A new leader has no current reports, so it queries immediately.
-        let is_new = std::mem::replace(&mut asked_in, status.term) != status.term;
-        if is_new || looks.is_multiple_of(POLLS_PER_QUERY) || is_full || inner.room.is_scarce() {
+        let is_new_term = std::mem::replace(&mut queried_term, status.term) != status.term;
+        if is_new_term
+            || polls.is_multiple_of(POLLS_PER_QUERY)
+            || is_full
+            || inner.disk_space.is_scarce()
+        {
             inner.query_limits(&status).await;
         }
         let Some(to) = inner.update_write_limit(&inner.status(), is_full) else {
             continue;
         };
-        if handed_over.is_none_or(|at| at.elapsed() >= TRANSFER_INTERVAL) {
-            handed_over = Some(Instant::now());
+        if last_transfer.is_none_or(|at| at.elapsed() >= TRANSFER_INTERVAL) {
+            last_transfer = Some(Instant::now());
             // If the transfer fails, a later poll retries.
             let _ = inner.raft.trigger().transfer_leader(to).await;
         }
@@ -335,14 +355,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_majority_decides_how_large_a_write_may_be() {
-        let max_bytes = |room: &[Option<u64>]| {
-            let voters = (0..room.len() as u64).collect();
-            quorum_limit(&voters, |id| room[*id as usize])
+    fn the_write_size_limit_is_set_by_a_quorum() {
+        let max_bytes = |limit: &[Option<u64>]| {
+            let voters = (0..limit.len() as u64).collect();
+            quorum_limit(&voters, |id| limit[*id as usize])
         };
         assert_eq!(max_bytes(&[Some(5), Some(0), Some(9)]), 5);
         assert_eq!(max_bytes(&[Some(0), Some(0), Some(9)]), 0);
-        assert_eq!(max_bytes(&[Some(5), None, Some(9)]), 5, "both are needed");
+        assert_eq!(
+            max_bytes(&[Some(5), None, Some(9)]),
+            5,
+            "a quorum needs both voters"
+        );
         assert_eq!(max_bytes(&[Some(0), None, Some(9)]), 0);
         assert_eq!(max_bytes(&[Some(0), None, None]), u64::MAX, "no majority");
         assert_eq!(max_bytes(&[Some(4), Some(8)]), 4);

@@ -23,12 +23,12 @@ use crate::types::NodeId;
 impl Node {
     /// The cluster's format version, as applied on this node.
     pub fn format_version(&self) -> u16 {
-        self.inner.machine.level()
+        self.inner.machine.format_version()
     }
 
     /// The newest format version that both this node and node `id` support. `None` if they have not connected yet.
     pub fn supported_version(&self, id: NodeId) -> Option<u16> {
-        self.inner.knows(id)
+        self.inner.member_version(id)
     }
 
     /// Upgrades the cluster to the newest format version that this build supports. Returns that version once this node
@@ -47,10 +47,10 @@ impl Node {
 }
 
 impl Inner {
-    fn knows(&self, id: NodeId) -> Option<u16> {
+    fn member_version(&self, id: NodeId) -> Option<u16> {
         match id == self.id {
             true => Some(formats::NEWEST),
-            false => self.world.transport.negotiated_version(id),
+            false => self.node_env.transport.negotiated_version(id),
         }
     }
 
@@ -61,79 +61,82 @@ impl Inner {
                 leader: status.leader,
             });
         }
-        if self.machine.level() >= needed {
-            return Ok(self.machine.level());
+        if self.machine.format_version() >= needed {
+            return Ok(self.machine.format_version());
         }
-        if self.room.is_full() {
+        if self.disk_space.is_full() {
             return Err(Error::DiskFull);
         }
-        let mut level = formats::NEWEST;
+        let mut format_version = formats::NEWEST;
         if !planted::is(Bug::BlindUpgrade) {
             self.check_builds(needed).await?;
             for id in self.status().membership.nodes.keys() {
-                level = level.min(self.knows(*id).unwrap_or(needed).max(needed));
+                format_version =
+                    format_version.min(self.member_version(*id).unwrap_or(needed).max(needed));
             }
             // From here on, refuse any node that restarts with an older build.
-            self.world.transport.raise_min_version(level);
+            self.node_env.transport.raise_min_version(format_version);
         }
         // Upgrade in one entry, so that a caller who is told that nothing was written can still downgrade to any build.
-        let raised = self.propose_upgrade(level).await;
+        let raised = self.propose_upgrade(format_version).await;
         if matches!(raised, Err(Error::NotLeader { .. })) {
-            self.world.transport.set_min_version(self.machine.level());
+            self.node_env
+                .transport
+                .set_min_version(self.machine.format_version());
         }
-        raised.map(|()| self.machine.level())
+        raised.map(|()| self.machine.format_version())
     }
 
-    /// Fails unless every member is reachable and supports `level`. Waits a while for their responses, because the
-    /// leader may be new.
-    async fn check_builds(&self, level: u16) -> Result<()> {
-        let (begun, time_limit) = (Instant::now(), self.options.timing.election_max * 2);
+    /// Fails unless every member is reachable and supports `format_version`. Waits a while for their responses, because
+    /// the leader may be new.
+    async fn check_builds(&self, format_version: u16) -> Result<()> {
+        let (started, time_limit) = (Instant::now(), self.options.timing.election_max * 2);
         loop {
-            let lacking = self.upgrade_blockers(level, begun.elapsed());
-            if lacking.is_empty() {
+            let blockers = self.upgrade_blockers(format_version, started.elapsed());
+            if blockers.is_empty() {
                 return Ok(());
             }
-            if begun.elapsed() >= time_limit {
+            if started.elapsed() >= time_limit {
                 return Err(Error::InvalidArgument(format!(
                     "the cluster stays at format version {}: {}; start each of these nodes with a \
-                     build that supports version {level}, or remove it from the cluster",
-                    self.machine.level(),
-                    lacking.join(", ")
+                     build that supports version {format_version}, or remove it from the cluster",
+                    self.machine.format_version(),
+                    blockers.join(", ")
                 )));
             }
             sleep(Duration::from_millis(10)).await;
         }
     }
 
-    /// Describes each member that does not support `level` or has not responded `within` this duration.
-    fn upgrade_blockers(&self, level: u16, within: Duration) -> Vec<String> {
+    /// Describes each member that does not support `format_version` or has not responded `max_age` this duration.
+    fn upgrade_blockers(&self, format_version: u16, max_age: Duration) -> Vec<String> {
         let status = self.status();
         let others = status.membership.nodes.iter();
         let others = others.filter(|(id, _)| **id != self.id);
         others
             .filter_map(|(id, member)| {
                 let contact = status.last_contact.get(id).copied().flatten();
-                let contact = contact.is_some_and(|ago| ago < within);
-                let why = match self.knows(*id).filter(|_| contact) {
+                let contact = contact.is_some_and(|age| age < max_age);
+                let reason = match self.member_version(*id).filter(|_| contact) {
                     None => "cannot be reached".to_owned(),
-                    Some(known) if known < level => {
+                    Some(known) if known < format_version => {
                         format!("runs a build that supports only format version {known}")
                     }
                     Some(_) => return None,
                 };
-                Some(format!("node {id} at {} {why}", member.address))
+                Some(format!("node {id} at {} {reason}", member.address))
             })
             .collect()
     }
 
     /// Proposes the upgrade entry and waits until this node has applied it.
-    async fn propose_upgrade(&self, level: u16) -> Result<()> {
+    async fn propose_upgrade(&self, format_version: u16) -> Result<()> {
         let (sender, receiver) = oneshot::channel();
         let reply = Reply(Box::new(move |result| {
             // The caller may have dropped the receiver.
             let _ = sender.send(result);
         }));
-        let data = Data(command::upgrade(level));
+        let data = Data(command::upgrade(format_version));
         let proposed = self.raft.client_write_ff(data, Some(reply)).await;
         proposed.map_err(|error| Error::Failed(error.to_string()))?;
         match timeout(self.options.request_timeout, receiver).await {

@@ -61,7 +61,7 @@ impl Node {
             return Ok(None);
         };
         let request = Request::Forward(call).encode().into();
-        let (transport, limit) = (&self.inner.world.transport, self.request_timeout());
+        let (transport, limit) = (&self.inner.node_env.transport, self.request_timeout());
         let answer = match may_be_slow {
             false => transport.call(&leader, Class::Call, request, limit).await,
             true => tokio::select! {
@@ -74,8 +74,8 @@ impl Node {
             Ok(answer) => answer,
             Err(TransportError::Unreachable(_)) => {
                 // Pre-release builds negotiate the same protocol version but do not support calls.
-                let now = self.inner.world.env.clock.monotonic();
-                *self.inner.no_calls.lock() = Some((leader.id, now + FORWARD_BACKOFF));
+                let now = self.inner.node_env.env.clock.monotonic();
+                *self.inner.forward_backoff.lock() = Some((leader.id, now + FORWARD_BACKOFF));
                 return Ok(None);
             }
             Err(error) => {
@@ -85,7 +85,7 @@ impl Node {
             }
         };
         match Response::decode(&answer) {
-            Ok(Response::Call(answer)) => Ok(Some(answer)),
+            Ok(Response::Forward(answer)) => Ok(Some(answer)),
             // `Malformed` comes from a leader that has since restarted with an older build.
             Ok(Response::Refused(Refusal::NotLeader(_) | Refusal::Malformed(_))) => Ok(None),
             other => Err(Error::Unknown(format!(
@@ -116,7 +116,7 @@ impl Node {
 
     /// Installs the handler for calls from other nodes.
     pub fn set_call_handler(&self, serve: CallHandler) {
-        *self.inner.serve_call.lock() = Some(serve);
+        *self.inner.call_handler.lock() = Some(serve);
     }
 
     /// Installs the check for writes that other nodes forward.
@@ -150,10 +150,10 @@ impl Inner {
 
     async fn send_broadcasts(self: Arc<Self>, mut receiver: mpsc::Receiver<(Peer, Bytes)>) {
         while let Some((peer, call)) = receiver.recv().await {
-            let speaks = self.world.transport.negotiated_version(peer.id);
-            if speaks.is_none_or(|version| version >= VERSION) {
+            let peer_version = self.node_env.transport.negotiated_version(peer.id);
+            if peer_version.is_none_or(|version| version >= VERSION) {
                 let request = Request::Forward(call).encode().into();
-                let transport = &self.world.transport;
+                let transport = &self.node_env.transport;
                 let _ = transport
                     .call(&peer, Class::Call, request, BROADCAST_TIMEOUT)
                     .await;
@@ -165,12 +165,12 @@ impl Inner {
     fn forward_target(&self) -> Option<Peer> {
         match self.leader() {
             Leader::Other(peer) => {
-                let speaks = self.world.transport.negotiated_version(peer.id);
-                let now = self.world.env.clock.monotonic();
-                let is_known = speaks.is_some_and(|version| version >= VERSION);
-                let refused = *self.no_calls.lock();
-                let takes = refused.is_none_or(|(id, until)| id != peer.id || now >= until);
-                (is_known && takes).then_some(peer)
+                let peer_version = self.node_env.transport.negotiated_version(peer.id);
+                let now = self.node_env.env.clock.monotonic();
+                let is_known = peer_version.is_some_and(|version| version >= VERSION);
+                let refused = *self.forward_backoff.lock();
+                let is_available = refused.is_none_or(|(id, until)| id != peer.id || now >= until);
+                (is_known && is_available).then_some(peer)
             }
             _ => None,
         }
@@ -178,12 +178,12 @@ impl Inner {
 
     /// Handles a call from another node.
     pub(super) async fn answer_call(&self, call: Bytes) -> Response {
-        let serve = self.serve_call.lock().clone();
+        let serve = self.call_handler.lock().clone();
         let Some(serve) = serve else {
             return Response::Refused(Refusal::NotLeader(None));
         };
         match serve(call).await {
-            Some(answer) => Response::Call(answer),
+            Some(answer) => Response::Forward(answer),
             None => Response::Refused(Refusal::Unknown(
                 "the forwarded request did not complete".into(),
             )),

@@ -25,10 +25,10 @@ const SPACE_ROUNDS: u32 = 5;
 const SNAPSHOT_ROUNDS: u32 = 60;
 
 /// Task that resets the replication backoff of followers that are reachable again.
-pub(super) async fn reset_backoffs(inner: Arc<Inner>, returned: Arc<RecoveredPeers>) {
+pub(super) async fn reset_backoffs(inner: Arc<Inner>, recovered_peers: Arc<RecoveredPeers>) {
     while !inner.is_closed.load(Ordering::Acquire) {
         // Wake up periodically to notice shutdown.
-        let Ok(nodes) = timeout(MAINTENANCE_INTERVAL, returned.some()).await else {
+        let Ok(nodes) = timeout(MAINTENANCE_INTERVAL, recovered_peers.wait_for_any()).await else {
             continue;
         };
         if inner.raft.trigger().reset_backoff(nodes).await.is_err() {
@@ -39,31 +39,31 @@ pub(super) async fn reset_backoffs(inner: Arc<Inner>, returned: Arc<RecoveredPee
 
 /// Task that periodically silences a leader that has lost its quorum. Followers that still hear the leader would
 /// otherwise never elect a new one. openraft pauses only heartbeats, but replicated entries suppress elections too.
-pub(super) async fn silence_isolated_leader(inner: Arc<Inner>, is_still: Arc<AtomicBool>) {
-    let mut unheard = 0_u32;
+pub(super) async fn silence_isolated_leader(inner: Arc<Inner>, is_silenced: Arc<AtomicBool>) {
+    let mut rounds_without_quorum = 0_u32;
     while !inner.is_closed.load(Ordering::Acquire) {
         sleep(inner.options.timing.election_max / 2).await;
-        unheard = match inner.has_lost_quorum() {
-            true => unheard.saturating_add(1),
+        rounds_without_quorum = match inner.has_lost_quorum() {
+            true => rounds_without_quorum.saturating_add(1),
             false => 0,
         };
         // Allow a few rounds, since a new leader may not have any responses yet.
-        let is_isolated = unheard >= ISOLATED_ROUNDS;
+        let is_isolated = rounds_without_quorum >= ISOLATED_ROUNDS;
         if inner.is_isolated.swap(is_isolated, Ordering::Relaxed) != is_isolated {
             // Wake queued writes and reads so that they see the change.
             inner.writes.wake();
-            inner.reads.came.notify_one();
+            inner.reads.notify.notify_one();
         }
         if is_isolated {
             inner.step_down_after_transfer().await;
         }
-        let phase = unheard / SILENT_ROUNDS;
-        is_still.store(phase % 2 == 1, Ordering::Relaxed);
+        let phase = rounds_without_quorum / SILENT_ROUNDS;
+        is_silenced.store(phase % 2 == 1, Ordering::Relaxed);
     }
 }
 
 /// Maintenance task: keeps the log within its budget and completes interrupted membership changes.
-pub(super) async fn run_maintenance(inner: Arc<Inner>, sending: Arc<SnapshotTransfers>) {
+pub(super) async fn run_maintenance(inner: Arc<Inner>, snapshot_transfers: Arc<SnapshotTransfers>) {
     let (mut half_way, mut unsent) = (None, 0_u32);
     let mut rounds = 0_u32;
     let options = &inner.options;
@@ -77,10 +77,10 @@ pub(super) async fn run_maintenance(inner: Arc<Inner>, sending: Arc<SnapshotTran
         half_way = inner.finish_joint_config(half_way).await;
         // An unapplied entry may be an upgrade, so lower the minimum protocol version only if the whole log is applied.
         // An upgrade entry that was truncated then no longer counts.
-        let (applied, transport) = (inner.machine.applied(), &inner.world.transport);
+        let (applied, transport) = (inner.machine.applied(), &inner.node_env.transport);
         match applied == inner.log.bounds().1 {
-            true => transport.set_min_version(inner.machine.level()),
-            false => transport.raise_min_version(inner.machine.level()),
+            true => transport.set_min_version(inner.machine.format_version()),
+            false => transport.raise_min_version(inner.machine.format_version()),
         }
         inner.inbox.remove_abandoned().await;
         rounds = rounds.wrapping_add(1);
@@ -89,12 +89,12 @@ pub(super) async fn run_maintenance(inner: Arc<Inner>, sending: Arc<SnapshotTran
         }
         let applied = inner.machine.applied().map_or(0, |id| id.index);
         let snapshot = inner.machine.purge_point();
-        let snapshot = snapshot.and_then(|mark| mark.last).map_or(0, |id| id.index);
+        let snapshot = snapshot.and_then(|meta| meta.last).map_or(0, |id| id.index);
         let has_grown = applied.saturating_sub(snapshot) > 1;
         let log = inner.log.stats();
         let is_full = inner.machine.is_out_of_space();
         // Release an unused snapshot eventually, because it pins deleted files.
-        unsent = if sending.all().is_empty() {
+        unsent = if snapshot_transfers.all().is_empty() {
             unsent + 1
         } else {
             0
@@ -108,7 +108,7 @@ pub(super) async fn run_maintenance(inner: Arc<Inner>, sending: Arc<SnapshotTran
         }
         let purged = inner.log.bounds().0.map_or(0, |id| id.index);
         let progress = inner.status().progress;
-        let needed_after = budget.needed_after(&progress, &sending.all(), purged);
+        let needed_after = budget.needed_after(&progress, &snapshot_transfers.all(), purged);
         let last_beyond = |bytes, after| inner.log.retention_boundary(bytes, after);
         let upto = match is_full {
             true => snapshot.min(needed_after),

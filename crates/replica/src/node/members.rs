@@ -18,24 +18,24 @@ impl Inner {
     /// Fails unless a majority of `voters` is reachable. Waits a while for their responses, because the leader may be
     /// new or the machine busy.
     pub(super) async fn check_quorum_after(&self, voters: &BTreeSet<NodeId>) -> Result<()> {
-        let mut tries = 4 * (self.options.timing.election_max.as_millis() / 10).max(1);
-        let begun = tokio::time::Instant::now();
+        let mut attempts_left = 4 * (self.options.timing.election_max.as_millis() / 10).max(1);
+        let started = tokio::time::Instant::now();
         loop {
-            let checked = self.check_quorum_contact(voters, begun.elapsed());
-            tries -= 1;
-            if checked.is_ok() || tries == 0 {
+            let checked = self.check_quorum_contact(voters, started.elapsed());
+            attempts_left -= 1;
+            if checked.is_ok() || attempts_left == 0 {
                 return checked;
             }
             sleep(Duration::from_millis(10)).await;
         }
     }
 
-    /// Fails unless a majority of `voters` has responded `within` this duration. A short duration excludes nodes that
+    /// Fails unless a majority of `voters` has responded `max_age` this duration. A short duration excludes nodes that
     /// have just died.
     pub(super) fn check_quorum_contact(
         &self,
         voters: &BTreeSet<NodeId>,
-        within: Duration,
+        max_age: Duration,
     ) -> Result<()> {
         let status = self.status();
         let is_reachable = |id: &NodeId| {
@@ -43,7 +43,7 @@ impl Inner {
                 || status
                     .last_contact
                     .get(id)
-                    .is_some_and(|ago| ago.is_some_and(|ago| ago < within))
+                    .is_some_and(|age| age.is_some_and(|age| age < max_age))
         };
         let reachable = voters.iter().filter(|id| is_reachable(id)).count();
         if reachable <= voters.len() / 2 {
@@ -75,7 +75,7 @@ impl Inner {
         }
         let voters: BTreeSet<NodeId> = status.membership.voters.iter().flatten().copied().collect();
         let unknown = |id: &NodeId| !status.membership.nodes.contains_key(id);
-        let (members, stay) = match change {
+        let (members, retain_as_learners) = match change {
             MemberChange::AddLearner(id, member) => {
                 if !unknown(&id) {
                     return Err(Error::InvalidArgument(format!(
@@ -103,13 +103,13 @@ impl Inner {
                         return Err(Error::InvalidArgument(format!("node {id} is not a member")));
                     }
                     let has = status.progress.get(id).copied().flatten();
-                    let behind = status
+                    let lag = status
                         .last_index
                         .unwrap_or(0)
                         .saturating_sub(has.unwrap_or(0));
-                    if has.is_none() || behind > PROMOTION_LAG {
+                    if has.is_none() || lag > PROMOTION_LAG {
                         return Err(Error::InvalidArgument(format!(
-                            "node {id} is {behind} entries behind, more than {PROMOTION_LAG}"
+                            "node {id} is {lag} entries behind, more than {PROMOTION_LAG}"
                         )));
                     }
                 }
@@ -140,15 +140,18 @@ impl Inner {
                     self.check_quorum_after(&left).await?;
                 }
                 if left.len() < voters.len() {
-                    let gone = voters.intersection(&ids).copied().collect();
-                    let demote = ChangeMembers::RemoveVoters(gone);
+                    let removed_voters = voters.intersection(&ids).copied().collect();
+                    let demote = ChangeMembers::RemoveVoters(removed_voters);
                     let demoted = self.raft.change_membership(demote, true).await;
                     demoted.map_err(write_error)?;
                 }
                 (ChangeMembers::RemoveNodes(ids), false)
             }
         };
-        let changed = self.raft.change_membership(members, stay).await;
+        let changed = self
+            .raft
+            .change_membership(members, retain_as_learners)
+            .await;
         changed.map(drop).map_err(write_error)
     }
 

@@ -50,17 +50,17 @@ pub(super) const RESPONSE_BYTES: usize = 1 << 20;
 /// Task that repairs corrupt tables while the node runs.
 pub(super) async fn refill(inner: Arc<Inner>) {
     let mut backoff = RepairBackoff::default();
-    let mut tries = 0;
-    let mut too_much = OversizedRepairs::default();
+    let mut attempt = 0;
+    let mut oversized = OversizedRepairs::default();
     while !inner.is_closed.load(Ordering::Acquire) {
         sleep(CHECK_INTERVAL).await;
         let db = inner.machine.db();
         if !backoff.is_due(db.damaged_files()) {
             continue;
         }
-        tries += 1;
+        attempt += 1;
         // Errors can be ignored: the corruption has been reported and stays recorded for the next attempt.
-        let all = inner.repair_all(db, tries, &mut too_much).await;
+        let all = inner.repair_all(db, attempt, &mut oversized).await;
         backoff.record_result(all.unwrap_or(false));
     }
 }
@@ -69,8 +69,8 @@ pub(super) async fn refill(inner: Arc<Inner>) {
 #[derive(Debug, Default)]
 struct RepairBackoff {
     tried: BTreeSet<FileId>,
-    pause: Duration,
-    rested: Duration,
+    delay: Duration,
+    elapsed: Duration,
 }
 
 impl RepairBackoff {
@@ -78,21 +78,21 @@ impl RepairBackoff {
     fn is_due(&mut self, damaged: BTreeSet<FileId>) -> bool {
         self.tried.retain(|file| damaged.contains(file));
         if !damaged.is_subset(&self.tried) {
-            self.pause = CHECK_INTERVAL;
+            self.delay = CHECK_INTERVAL;
         }
-        self.rested += CHECK_INTERVAL;
-        if damaged.is_empty() || self.rested < self.pause {
+        self.elapsed += CHECK_INTERVAL;
+        if damaged.is_empty() || self.elapsed < self.delay {
             return false;
         }
         self.tried = damaged;
-        self.rested = Duration::ZERO;
+        self.elapsed = Duration::ZERO;
         true
     }
 
     fn record_result(&mut self, all: bool) {
-        self.pause = match all {
+        self.delay = match all {
             true => CHECK_INTERVAL,
-            false => (self.pause * 2).clamp(CHECK_INTERVAL, MAX_BACKOFF),
+            false => (self.delay * 2).clamp(CHECK_INTERVAL, MAX_BACKOFF),
         };
     }
 }
@@ -103,17 +103,17 @@ struct OversizedRepairs(Vec<(Damage, usize)>);
 
 impl OversizedRepairs {
     /// Removes the corruptions that are gone or due for a retry.
-    fn keep(&mut self, damages: &[Damage], tries: usize) {
+    fn keep(&mut self, damages: &[Damage], attempt: usize) {
         self.0
-            .retain(|(damage, due)| *due > tries && damages.contains(damage));
+            .retain(|(damage, due)| *due > attempt && damages.contains(damage));
     }
 
     fn has(&self, damage: &Damage) -> bool {
         self.0.iter().any(|(other, _)| other == damage)
     }
 
-    fn add(&mut self, damage: Damage, tries: usize) {
-        self.0.push((damage, tries + OVERSIZED_SKIP_ATTEMPTS));
+    fn add(&mut self, damage: Damage, attempt: usize) {
+        self.0.push((damage, attempt + OVERSIZED_SKIP_ATTEMPTS));
     }
 }
 
@@ -162,27 +162,27 @@ impl Inner {
     async fn repair_all(
         self: &Arc<Self>,
         db: Db,
-        tries: usize,
-        too_much: &mut OversizedRepairs,
+        attempt: usize,
+        oversized: &mut OversizedRepairs,
     ) -> Result<bool> {
         let engine = db.clone();
         let damages = self.run_blocking(move |_| Ok(engine.damages()?)).await?;
-        too_much.keep(&damages, tries);
+        oversized.keep(&damages, attempt);
         let mut all = true;
         for damage in damages {
-            if too_much.has(&damage) {
+            if oversized.has(&damage) {
                 all = false;
                 continue;
             }
-            let Err(not) = self.repair_one(&db, &damage, tries).await else {
+            let Err(repair_error) = self.repair_one(&db, &damage, attempt).await else {
                 continue;
             };
             all = false;
-            if let Some(reason) = not.reason() {
+            if let Some(reason) = repair_error.reason() {
                 db.note_not_refilled(&damage, &reason);
             }
-            match not {
-                RepairError::TooLarge => too_much.add(damage, tries),
+            match repair_error {
+                RepairError::TooLarge => oversized.add(damage, attempt),
                 // The whole disk may be failing or full. Do not fetch data for the other tables.
                 RepairError::Failed(Error::Engine(
                     firn_engine::Error::Io(_) | firn_engine::Error::DiskFull(_),
@@ -197,9 +197,9 @@ impl Inner {
         self: &Arc<Self>,
         db: &Db,
         damage: &Damage,
-        tries: usize,
+        attempt: usize,
     ) -> std::result::Result<(), RepairError> {
-        let views = Arc::new(self.views(damage, tries).await?);
+        let views = Arc::new(self.views(damage, attempt).await?);
         let newest = views.iter().map(|view| view.seqno).max();
         let damage = Arc::new(damage.clone());
         let mut is_flushed = false;
@@ -227,10 +227,10 @@ impl Inner {
     async fn views(
         &self,
         damage: &Damage,
-        tries: usize,
+        attempt: usize,
     ) -> std::result::Result<Vec<RangeView>, RepairError> {
         let mut others = self.others();
-        let first = tries % others.len().max(1);
+        let first = attempt % others.len().max(1);
         others.rotate_left(first);
         let mut views = Vec::new();
         let mut bytes = 0;
@@ -276,13 +276,16 @@ impl Inner {
         let timeout = self.options.request_timeout;
         for _ in 0..others.len() {
             if let Some(peer) = others.front() {
-                let transport = &self.world.transport;
+                let transport = &self.node_env.transport;
                 let call = transport.call(peer, Class::Bulk, request.clone(), timeout);
                 if let Ok(answer) = call.await
                     && let Ok(Response::View(Some(view))) = Response::decode(&answer)
                 {
-                    let goes_on = view.next.as_ref().is_none_or(|next| *next > range.start);
-                    if view.seqno >= damage.newest && view.range.start == range.start && goes_on {
+                    let makes_progress = view.next.as_ref().is_none_or(|next| *next > range.start);
+                    if view.seqno >= damage.newest
+                        && view.range.start == range.start
+                        && makes_progress
+                    {
                         return Some(view);
                     }
                 }
@@ -304,11 +307,11 @@ impl Inner {
     }
 
     /// Handles a view request from another node.
-    pub(super) async fn answer_view(self: &Arc<Self>, asked: ReadRangeRequest) -> Response {
+    pub(super) async fn answer_view(self: &Arc<Self>, request: ReadRangeRequest) -> Response {
         let db = self.machine.db();
         let view = self.run_blocking(move |_| {
-            let view = db.view(asked.namespace, asked.range, RESPONSE_BYTES)?;
-            Ok((view.seqno >= asked.at_least).then_some(view))
+            let view = db.view(request.namespace, request.range, RESPONSE_BYTES)?;
+            Ok((view.seqno >= request.at_least).then_some(view))
         });
         // If this node lags, is closed or is corrupt too, the requester tries another peer.
         Response::View(view.await.unwrap_or(None))
@@ -327,19 +330,19 @@ mod tests {
         let mut backoff = RepairBackoff::default();
         // Counts the checks until the next attempt, and fails that attempt.
         let mut wait = |ids: &[u64]| {
-            let looks = (1..1000).find(|_| backoff.is_due(files(ids)));
+            let checks = (1..1000).find(|_| backoff.is_due(files(ids)));
             backoff.record_result(false);
-            looks
+            checks
         };
-        let alone: Vec<_> = (0..11).filter_map(|_| wait(&[1])).collect();
-        assert_eq!(alone, [1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 600]);
+        let waits: Vec<_> = (0..11).filter_map(|_| wait(&[1])).collect();
+        assert_eq!(waits, [1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 600]);
         assert_eq!(wait(&[1, 2]), Some(1));
         assert_eq!(wait(&[1, 2]), Some(2));
         assert_eq!(wait(&[2]), Some(4), "one of them was repaired");
         assert_eq!(wait(&[]), None);
         assert!(backoff.is_due(files(&[3])));
         backoff.record_result(true);
-        assert!(backoff.is_due(files(&[3])), "it is damaged again");
+        assert!(backoff.is_due(files(&[3])), "the file is damaged again");
     }
 
     #[test]
@@ -351,16 +354,16 @@ mod tests {
             ranges: Vec::new(),
         };
         let damages = [damage(1), damage(2)];
-        let mut too_much = OversizedRepairs::default();
-        too_much.add(damage(1), 3);
-        too_much.add(damage(2), 4);
-        too_much.add(damage(3), 4);
-        for tries in 4..3 + OVERSIZED_SKIP_ATTEMPTS {
-            too_much.keep(&damages, tries);
-            assert!(too_much.has(&damage(1)) && too_much.has(&damage(2)));
-            assert!(!too_much.has(&damage(3)), "it is gone");
+        let mut oversized = OversizedRepairs::default();
+        oversized.add(damage(1), 3);
+        oversized.add(damage(2), 4);
+        oversized.add(damage(3), 4);
+        for attempt in 4..3 + OVERSIZED_SKIP_ATTEMPTS {
+            oversized.keep(&damages, attempt);
+            assert!(oversized.has(&damage(1)) && oversized.has(&damage(2)));
+            assert!(!oversized.has(&damage(3)), "the damage is gone");
         }
-        too_much.keep(&damages, 3 + OVERSIZED_SKIP_ATTEMPTS);
-        assert!(!too_much.has(&damage(1)) && too_much.has(&damage(2)));
+        oversized.keep(&damages, 3 + OVERSIZED_SKIP_ATTEMPTS);
+        assert!(!oversized.has(&damage(1)) && oversized.has(&damage(2)));
     }
 }

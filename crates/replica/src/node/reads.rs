@@ -57,12 +57,12 @@ impl Inner {
     /// While the lease holds there is no other leader. Once an entry of this term is committed, this node learns of
     /// every commit before any other node does.
     pub(super) fn lease_index(&self) -> Result<(u64, u64)> {
-        let (term, spoke) = {
+        let (term, quorum_acked_at) = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();
             let (term, leader) = (metrics.current_term, metrics.current_leader);
-            let leads = leader == Some(self.id) && metrics.state == ServerState::Leader;
-            if !leads || metrics.membership_config.get_node(&self.id).is_none() {
+            let is_leader = leader == Some(self.id) && metrics.state == ServerState::Leader;
+            if !is_leader || metrics.membership_config.get_node(&self.id).is_none() {
                 return Err(Error::NotLeader { leader });
             }
             (term, metrics.last_quorum_acked)
@@ -78,9 +78,9 @@ impl Inner {
         // Followers wait for a full `election_max`, counted from when they received the leader's message, which is
         // after it was sent. The remaining fifth is the margin for clock drift.
         let lease = self.options.timing.election_max * 4 / 5;
-        let now = LocalInstant::of(self.pace.as_ref());
-        match spoke {
-            Some(spoke) if now - *spoke < lease => Ok((committed, term)),
+        let now = LocalInstant::of(self.process.as_ref());
+        match quorum_acked_at {
+            Some(quorum_acked_at) if now - *quorum_acked_at < lease => Ok((committed, term)),
             _ => Err(Error::NoQuorum),
         }
     }
@@ -89,7 +89,7 @@ impl Inner {
         let request = Request::ReadIndex.encode().into();
         let timeout = self.options.timing.election_max * 2;
         let call = self
-            .world
+            .node_env
             .transport
             .call(leader, Class::Urgent, request, timeout);
         let bytes = call.await.map_err(|_| Error::NoQuorum)?;
@@ -105,7 +105,7 @@ impl Inner {
 pub(super) async fn serve_read_indexes(inner: Arc<Inner>) {
     while inner.reads.wait_non_empty(&inner.is_closed).await.is_some() {
         let waiting: Vec<PendingRead> = inner.reads.items.lock().drain(..).collect();
-        let (result, passed_on) = match inner.leader() {
+        let (result, was_forwarded) = match inner.leader() {
             Leader::Me => match inner.quorum_index().await {
                 Ok(index) => (Ok(inner.fresh_read_index(index).await), false),
                 refused => (refused, false),
@@ -122,7 +122,7 @@ pub(super) async fn serve_read_indexes(inner: Arc<Inner>) {
         for read in waiting {
             let outcome = match &result {
                 // The sender mistook this node for the leader. It must ask the leader itself.
-                _ if passed_on && read.is_forwarded => Err(Error::NotLeader { leader: None }),
+                _ if was_forwarded && read.is_forwarded => Err(Error::NotLeader { leader: None }),
                 Ok(index) => Ok(*index),
                 Err(Error::NotLeader { leader }) => Err(Error::NotLeader { leader: *leader }),
                 Err(Error::Failed(detail)) => Err(Error::Failed(detail.clone())),

@@ -33,8 +33,8 @@ impl Inner {
             Err(error) => return Response::Refused(Refusal::Malformed(error.to_string())),
         };
         let failed = |detail: String| Response::Refused(Refusal::Failed(detail));
-        if let Request::Vote(asked) | Request::PreVote(asked) = &request
-            && !asked.transfer
+        if let Request::Vote(vote_request) | Request::PreVote(vote_request) = &request
+            && !vote_request.transfer
             && let Some(refused) = self.refused_vote()
         {
             return refused;
@@ -92,9 +92,9 @@ impl Inner {
                 let installed = self.inbox.install(vote, last, install).await;
                 installed.unwrap_or_else(Response::Refused)
             }
-            Request::ReadRange(asked) => self.answer_view(asked).await,
+            Request::ReadRange(range) => self.answer_view(range).await,
             Request::AddressUpdate(node, member) => {
-                Response::Here(self.handle_address_update(node, member).await)
+                Response::AddressUpdate(self.handle_address_update(node, member).await)
             }
             Request::Time(sample) => self.answer_time(sample).await,
             Request::DiskSpace(cluster) => self.handle_space_request(cluster),
@@ -104,7 +104,7 @@ impl Inner {
 
     /// The end of a lease that this node may have granted before it restarted. `None` once that has passed.
     pub(super) fn restart_lease(&self) -> Option<LocalInstant> {
-        let now = LocalInstant::of(self.pace.as_ref());
+        let now = LocalInstant::of(self.process.as_ref());
         self.restart_lease_until.filter(|until| now < *until)
     }
 
@@ -124,8 +124,11 @@ impl Inner {
     /// Whether missing heartbeats can be taken as leader failure. After a long silence this is true despite stalls, so
     /// that a permanently overloaded node does not wait forever.
     pub(super) fn can_trust_silence(&self) -> bool {
-        let silence = || self.attention.silence(LocalInstant::of(self.pace.as_ref()));
-        self.attention.is_caught_up() || silence() > self.options.timing.election_max * 4
+        let silence = || {
+            self.stall_detector
+                .silence(LocalInstant::of(self.process.as_ref()))
+        };
+        self.stall_detector.is_caught_up() || silence() > self.options.timing.election_max * 4
     }
 
     /// Returns this node's vote if it is higher than `offered`.
@@ -139,9 +142,9 @@ impl Inner {
     /// campaign again.
     pub(super) async fn step_down_after_transfer(&self) {
         let status = self.status();
-        let has_handed_over = self.transfer_term.load(Ordering::Acquire) >= status.term;
+        let has_transferred = self.transfer_term.load(Ordering::Acquire) >= status.term;
         let other = status.voters().into_iter().find(|id| *id != self.id);
-        let (Role::Leader, true, Some(other)) = (status.role, has_handed_over, other) else {
+        let (Role::Leader, true, Some(other)) = (status.role, has_transferred, other) else {
             return;
         };
         let request = VoteRequest {
@@ -173,8 +176,8 @@ impl Inner {
     async fn append(&self, request: AppendRequest) -> Result<AppendResponse> {
         let is_heartbeat = request.entries.is_empty();
         // A new leader resends entries that are already in the log. When disk space is tight, do not count those.
-        let is_tight = self.is_log_space_low();
-        let is_new = |entry: &&Entry| !is_tight || !self.log.has_entry(entry.id);
+        let is_space_low = self.is_log_space_low();
+        let is_new = |entry: &&Entry| !is_space_low || !self.log.has_entry(entry.id);
         let new = request.entries.iter().filter(is_new);
         let bytes = new.map(Entry::log_bytes).sum();
         let is_full = || self.machine.is_out_of_space() && self.machine.is_overfull();
@@ -182,7 +185,7 @@ impl Inner {
             // The node keeps following and voting. The leader will retry.
             return Err(Error::Overloaded);
         }
-        let _entering = self.reserve_log_bytes(bytes);
+        let _reservation = self.reserve_log_bytes(bytes);
         let entries = request.entries.into_iter().map(config::raft_entry);
         let rpc = AppendEntriesRequest {
             vote: raft_vote(request.vote),
@@ -193,8 +196,8 @@ impl Inner {
         let answer = self.raft.append_entries(rpc).await;
         let answer = answer.map_err(|error| Error::Failed(error.to_string()))?;
         if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
-            self.attention
-                .record_leader_contact(LocalInstant::of(self.pace.as_ref()));
+            self.stall_detector
+                .record_leader_contact(LocalInstant::of(self.process.as_ref()));
         }
         Ok(match answer {
             AppendEntriesResponse::Success => AppendResponse::Success,

@@ -22,14 +22,14 @@ pub(super) struct StallDetector {
     /// When the last entries or heartbeat arrived from a leader.
     last_heard_at: Mutex<Option<LocalInstant>>,
     /// On-time ticks since the last late one.
-    looks: AtomicU32,
+    timely_ticks: AtomicU32,
 }
 
 impl Default for StallDetector {
     fn default() -> Self {
         Self {
             last_heard_at: Mutex::default(),
-            looks: AtomicU32::new(RECOVERY_TICKS),
+            timely_ticks: AtomicU32::new(RECOVERY_TICKS),
         }
     }
 }
@@ -42,15 +42,16 @@ impl StallDetector {
 
     /// Whether the node has caught up on its messages since the last stall.
     pub(super) fn is_caught_up(&self) -> bool {
-        self.looks.load(Ordering::Relaxed) >= RECOVERY_TICKS
+        self.timely_ticks.load(Ordering::Relaxed) >= RECOVERY_TICKS
     }
 
     fn tick(&self, is_late: bool) {
         match is_late {
-            true => self.looks.store(0, Ordering::Relaxed),
+            true => self.timely_ticks.store(0, Ordering::Relaxed),
             false => {
-                let looks = self.looks.load(Ordering::Relaxed);
-                self.looks.store(looks.saturating_add(1), Ordering::Relaxed);
+                let timely_ticks = self.timely_ticks.load(Ordering::Relaxed);
+                self.timely_ticks
+                    .store(timely_ticks.saturating_add(1), Ordering::Relaxed);
             }
         }
     }
@@ -68,21 +69,21 @@ impl StallDetector {
 pub(super) async fn detect_stalls(inner: Arc<Inner>) {
     let timing = inner.options.timing;
     let pause = timing.heartbeat / 4;
-    let now = || LocalInstant::of(inner.pace.as_ref());
+    let now = || LocalInstant::of(inner.process.as_ref());
     let mut may_elect = inner.restart_lease_until.is_none();
     while !inner.is_closed.load(Ordering::Acquire) {
         let due = now() + pause;
         rt::Runtime::sleep_until(due).await;
         let now = now();
         let late = if now > due { now - due } else { Duration::ZERO };
-        inner.attention.tick(late > timing.heartbeat / 2);
-        let silence = inner.attention.silence(now);
-        let may = inner.restart_lease().is_none()
+        inner.stall_detector.tick(late > timing.heartbeat / 2);
+        let silence = inner.stall_detector.silence(now);
+        let is_allowed = inner.restart_lease().is_none()
             && inner.can_trust_silence()
             && silence > timing.election_min / 2;
-        if may != may_elect {
-            may_elect = may;
-            inner.raft.runtime_config().elect(may);
+        if is_allowed != may_elect {
+            may_elect = is_allowed;
+            inner.raft.runtime_config().elect(is_allowed);
         }
     }
 }

@@ -36,19 +36,19 @@ impl Node {
     /// # Errors
     /// The directory belongs to another node, is corrupt or unreadable, or the log ends before the state machine's
     /// position. Nothing is changed then. Do not start the node with this ID again until the cause is known.
-    pub async fn start(options: NodeOptions, world: NodeEnv) -> Result<Self> {
-        Self::start_at(options, world, None).await
+    pub async fn start(options: NodeOptions, node_env: NodeEnv) -> Result<Self> {
+        Self::start_at(options, node_env, None).await
     }
 
-    /// Like [`Node::start`], but runs the node's tasks under `pace`. For simulations.
-    pub async fn start_paced(
+    /// Like [`Node::start`], but runs the node's tasks under `process`. For simulations.
+    pub async fn start_simulated(
         options: NodeOptions,
-        world: NodeEnv,
-        pace: Arc<SimProcess>,
+        node_env: NodeEnv,
+        process: Arc<SimProcess>,
     ) -> Result<Self> {
-        let starting = Self::start_at(options, world, Some(Arc::clone(&pace)));
-        let started = pace.spawn(starting).await;
-        // A join error means that the pace was ended during startup.
+        let starting = Self::start_at(options, node_env, Some(Arc::clone(&process)));
+        let started = process.spawn(starting).await;
+        // A join error means that the process was killed during startup.
         started.unwrap_or(Err(Error::Closed))
     }
 
@@ -60,8 +60,8 @@ impl Node {
 
     async fn start_at(
         options: NodeOptions,
-        world: NodeEnv,
-        pace: Option<Arc<SimProcess>>,
+        node_env: NodeEnv,
+        process: Option<Arc<SimProcess>>,
     ) -> Result<Self> {
         let mut settings = config(&options.timing)?;
         if planted::is(Bug::LeaderRestore) {
@@ -75,47 +75,50 @@ impl Node {
             let detail = "a node needs a current-thread runtime";
             return Err(Error::InvalidArgument(detail.into()));
         }
-        rt::seed(world.env.entropy.next_u64() ^ options.id);
-        let fs = Arc::clone(&world.env.fs);
-        let home = DataDir::open(fs, &options.root, options.id, &*world.env.entropy)?;
+        rt::seed(node_env.env.entropy.next_u64() ^ options.id);
+        let fs = Arc::clone(&node_env.env.fs);
+        let data_dir = DataDir::open(fs, &options.root, options.id, &*node_env.env.entropy)?;
         let link = Arc::new(LogLink::default());
         let machine = StateMachine::open(
-            world.env.clone(),
-            home,
+            node_env.env.clone(),
+            data_dir,
             options.engine.clone(),
             link,
             options.listener.clone(),
         )?;
-        world.transport.raise_min_version(machine.level());
-        // This process holds the directory now, so `begun` is later than any response of the previous one. The wait
+        node_env
+            .transport
+            .raise_min_version(machine.format_version());
+        // This process holds the directory now, so `started` is later than any response of the previous one. The wait
         // equals a running follower's lease, so it tolerates the same clock drift.
-        let begun = LocalInstant::of(pace.as_ref());
-        let log = machine.open_log(world.log_env.clone(), options.id, &options.log)?;
-        let followed = log
+        let started = LocalInstant::of(process.as_ref());
+        let log = machine.open_log(node_env.log_env.clone(), options.id, &options.log)?;
+        let had_leader = log
             .vote()
             .is_some_and(|vote| vote.committed && vote.node != options.id);
-        let promised_until = followed.then(|| begun + options.timing.election_max);
-        settings.enable_elect = !followed;
-        let is_still = Arc::new(AtomicBool::new(false));
-        let (handed_over, returned) = (Arc::default(), Arc::new(RecoveredPeers::default()));
-        let sending = Arc::new(SnapshotTransfers::default());
+        let lease_until = had_leader.then(|| started + options.timing.election_max);
+        settings.enable_elect = !had_leader;
+        let is_silenced = Arc::new(AtomicBool::new(false));
+        let (transfer_term, recovered_peers) =
+            (Arc::default(), Arc::new(RecoveredPeers::default()));
+        let snapshot_transfers = Arc::new(SnapshotTransfers::default());
         let net = RaftNet {
             id: options.id,
-            transport: Arc::clone(&world.transport),
+            transport: Arc::clone(&node_env.transport),
             log_timeout: options.timing.election_max,
-            is_still: Arc::clone(&is_still),
-            handed_over: Arc::clone(&handed_over),
-            returned: Arc::clone(&returned),
-            sending: Arc::clone(&sending),
+            is_silenced: Arc::clone(&is_silenced),
+            transfer_term: Arc::clone(&transfer_term),
+            recovered_peers: Arc::clone(&recovered_peers),
+            snapshot_transfers: Arc::clone(&snapshot_transfers),
             machine: machine.clone(),
-            env: world.env.clone(),
+            env: node_env.env.clone(),
             transfer: options.transfer,
         };
         let raft = Raft::new(
             options.id,
             Arc::new(settings),
             net,
-            RaftLog::new(log.clone(), Arc::clone(&world.env.exec)),
+            RaftLog::new(log.clone(), Arc::clone(&node_env.env.exec)),
             RaftMachine(machine.clone()),
         );
         let raft = raft
@@ -123,45 +126,48 @@ impl Node {
             .map_err(|error| Error::Failed(error.to_string()))?;
         machine.enable_disk_full_retry();
         let (_, incoming) = machine.dirs();
-        let time = ClusterTime::new(Arc::clone(&world.env.clock));
-        let lag = Arc::new(ClockOffset::open(Arc::clone(&world.env.fs), &options.root));
+        let time = ClusterTime::new(Arc::clone(&node_env.env.clock));
+        let clock_offset = Arc::new(ClockOffset::open(
+            Arc::clone(&node_env.env.fs),
+            &options.root,
+        ));
         let node = Self {
             inner: Arc::new(Inner {
                 id: options.id,
                 raft,
                 machine,
                 log,
-                inbox: SnapshotReceiver::new(world.env.clone(), incoming),
-                world,
+                inbox: SnapshotReceiver::new(node_env.env.clone(), incoming),
+                node_env,
                 runtime,
-                pace,
+                process,
                 options,
                 writes: Writes::default(),
                 reads: Queue::default(),
-                transfer_term: handed_over,
+                transfer_term,
                 time,
-                lag,
-                serve_call: Mutex::default(),
+                clock_offset,
+                call_handler: Mutex::default(),
                 write_gate: Mutex::default(),
                 broadcast_queues: Mutex::default(),
-                no_calls: Mutex::default(),
+                forward_backoff: Mutex::default(),
                 time_term: AtomicU64::new(u64::MAX),
-                has_lifetimes: AtomicBool::new(false),
+                has_ttls: AtomicBool::new(false),
                 time_stuck: Mutex::default(),
-                restart_lease_until: promised_until,
+                restart_lease_until: lease_until,
                 is_closed: AtomicBool::new(false),
                 is_isolated: AtomicBool::new(false),
-                attention: StallDetector::default(),
-                room: DiskSpace::default(),
-                tallies: Counters::default(),
+                stall_detector: StallDetector::default(),
+                disk_space: DiskSpace::default(),
+                counters: Counters::default(),
             }),
         };
         let inner = &node.inner;
         inner.spawn(writes::propose(Arc::clone(inner)));
         inner.spawn(serve_read_indexes(Arc::clone(inner)));
-        inner.spawn(run_maintenance(Arc::clone(inner), sending));
-        inner.spawn(silence_isolated_leader(Arc::clone(inner), is_still));
-        inner.spawn(reset_backoffs(Arc::clone(inner), returned));
+        inner.spawn(run_maintenance(Arc::clone(inner), snapshot_transfers));
+        inner.spawn(silence_isolated_leader(Arc::clone(inner), is_silenced));
+        inner.spawn(reset_backoffs(Arc::clone(inner), recovered_peers));
         inner.spawn(stall_detector::detect_stalls(Arc::clone(inner)));
         inner.spawn(disk_space::monitor_disk_space(Arc::clone(inner)));
         inner.spawn(peer_repair::refill(Arc::clone(inner)));
@@ -173,14 +179,14 @@ impl Node {
     /// tasks on that runtime share the thread and reach the node without a cross-thread wakeup.
     pub fn start_thread(
         options: NodeOptions,
-        world: NodeEnv,
+        node_env: NodeEnv,
         runtime: Runtime,
     ) -> Result<NodeThread> {
         let (sender, receiver) = std::sync::mpsc::channel();
         let (stop, stopped) = oneshot::channel::<()>();
         let run = move || {
             runtime.block_on(async {
-                let started = Self::start(options, world).await;
+                let started = Self::start(options, node_env).await;
                 let is_running = started.is_ok();
                 // The caller blocks on the receiver, so the send cannot fail.
                 let _ = sender.send(started);

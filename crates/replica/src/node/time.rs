@@ -56,7 +56,7 @@ impl Inner {
         let (wall_ms, time_ms) = (self.time.wall_ms(), self.time.now_ms());
         match time_ms {
             Some(_) => (wall_ms, time_ms),
-            None => (self.lag.estimate_time(wall_ms), None),
+            None => (self.clock_offset.estimate_time(wall_ms), None),
         }
     }
 
@@ -66,16 +66,16 @@ impl Inner {
         let (wall_ms, Some(time_ms)) = self.local_clocks() else {
             return;
         };
-        if !self.lag.has_changed(wall_ms, time_ms) {
+        if !self.clock_offset.has_changed(wall_ms, time_ms) {
             return;
         }
         let (sender, receiver) = oneshot::channel();
-        let lag = Arc::clone(&self.lag);
+        let clock_offset = Arc::clone(&self.clock_offset);
         let job = move || {
-            let _ = lag.save(wall_ms, time_ms);
+            let _ = clock_offset.save(wall_ms, time_ms);
             let _ = sender.send(());
         };
-        let exec = &self.world.env.exec;
+        let exec = &self.node_env.env.exec;
         exec.submit(Priority::High, Box::new(job));
         let _ = receiver.await;
     }
@@ -89,10 +89,10 @@ impl Inner {
         let request: bytes::Bytes = Request::Time(self.time.now_ms()).encode().into();
         let time_limit = self.options.timing.election_max * 2;
         let (wall_ms, time_ms) = self.local_clocks();
-        let mut opinions = vec![self.time.sample(wall_ms, time_ms)];
+        let mut samples = vec![self.time.sample(wall_ms, time_ms)];
         let (mut answers, mut calls) = (1, FuturesUnordered::new());
         for &id in voters.iter().filter(|id| **id != self.id) {
-            let transport = &self.world.transport;
+            let transport = &self.node_env.transport;
             if self.lacks_ttl_support(id) {
                 answers += 1;
             } else if let Some(member) = status.membership.nodes.get(&id) {
@@ -114,10 +114,10 @@ impl Inner {
             let Ok(bytes) = answer else { continue };
             answers += 1;
             if let Ok(Response::Time { wall_ms, time_ms }) = Response::decode(&bytes) {
-                opinions.push(self.time.sample(wall_ms, time_ms));
+                samples.push(self.time.sample(wall_ms, time_ms));
             }
         }
-        has_majority(answers).then_some(opinions)
+        has_majority(answers).then_some(samples)
     }
 
     /// On a new leader, waits until all entries of earlier terms are applied and cluster time is established. Returns
@@ -147,8 +147,8 @@ impl Inner {
         }
         // Send the time to a quorum before using it in an entry, so that the cluster can continue from it after a full
         // restart.
-        let mut is_told = false;
-        while !is_told {
+        let mut is_synced = false;
+        while !is_synced {
             if has_ended() {
                 return true;
             }
@@ -161,8 +161,8 @@ impl Inner {
                 self.save_clock_offset().await;
             }
             match self.sample_clocks(!is_known).await {
-                Some(_) if is_known => is_told = true,
-                Some(opinions) => self.time.initialize(&opinions),
+                Some(_) if is_known => is_synced = true,
+                Some(samples) => self.time.initialize(&samples),
                 // Calls to unreachable nodes fail immediately, so back off.
                 None => sleep(self.options.timing.heartbeat).await,
             }
@@ -176,8 +176,8 @@ impl Inner {
         if !self.machine.may_expire() {
             return Duration::ZERO;
         }
-        let behind = |now: u64| Duration::from_millis(now.saturating_sub(self.machine.time_ms()));
-        self.time.now_ms().map_or(Duration::MAX, behind)
+        let lag_at = |now: u64| Duration::from_millis(now.saturating_sub(self.machine.time_ms()));
+        self.time.now_ms().map_or(Duration::MAX, lag_at)
     }
 
     /// On an idle leader, proposes an empty entry if the state machine's time lags by at least `step`.
@@ -200,7 +200,7 @@ impl Inner {
     /// Returns a read index of at least `index` at which expired values are no longer visible. Commits a time entry
     /// first if necessary.
     pub(super) async fn fresh_read_index(&self, index: u64) -> u64 {
-        let now = || self.world.env.clock.monotonic();
+        let now = || self.node_env.env.clock.monotonic();
         if self.is_time_fresh() || now() < *self.time_stuck.lock() {
             return index;
         }
@@ -217,8 +217,8 @@ impl Inner {
 
     /// Whether the node's build supports only absolute expiry times and not TTLs.
     pub(super) fn lacks_ttl_support(&self, node: NodeId) -> bool {
-        let speaks = self.world.transport.negotiated_version(node);
-        speaks.is_some_and(|version| version < VERSION)
+        let peer_version = self.node_env.transport.negotiated_version(node);
+        peer_version.is_some_and(|version| version < VERSION)
     }
 
     /// Gets the time of a leader that does not support TTLs, by proposing an empty entry and reading its timestamp.
@@ -226,7 +226,7 @@ impl Inner {
         let request = Request::Propose(Vec::new()).encode().into();
         let time_limit = self.options.timing.election_max * 2;
         let call = self
-            .world
+            .node_env
             .transport
             .call(leader, Class::Log, request, time_limit)
             .await;
@@ -256,15 +256,14 @@ pub(super) async fn sync_time(inner: Arc<Inner>) {
         }
         inner.propose_time_entry(MAX_IDLE_LAG);
         if inner.time.now_ms().is_some()
-            && let Some(opinions) = inner.sample_clocks(true).await
+            && let Some(samples) = inner.sample_clocks(true).await
             && inner.is_leader()
         {
             // Entries of earlier terms, which may hold expiring values, may not be applied yet.
             let is_known = inner.time_term.load(Ordering::Relaxed) == inner.term_and_leader().0;
-            let may_expire = !is_known
-                || inner.machine.may_expire()
-                || inner.has_lifetimes.load(Ordering::Relaxed);
-            inner.time.slew_toward(&opinions, may_expire);
+            let may_expire =
+                !is_known || inner.machine.may_expire() || inner.has_ttls.load(Ordering::Relaxed);
+            inner.time.slew_toward(&samples, may_expire);
             inner.save_clock_offset().await;
         }
     }

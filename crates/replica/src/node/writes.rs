@@ -32,7 +32,7 @@ use crate::types::LogId;
 const INLINE_BYTES: usize = 256 << 10;
 
 pub(super) type Proposed = Result<(LogId, Vec<Outcome>)>;
-type Called = BoxFuture<'static, std::result::Result<Bytes, TransportError>>;
+type ResponseFuture = BoxFuture<'static, std::result::Result<Bytes, TransportError>>;
 
 /// Where queued writes come from.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -72,7 +72,7 @@ pub(super) struct Writes {
     bytes: AtomicUsize,
     /// Number of queued writes.
     count: AtomicUsize,
-    gather: Mutex<Batcher>,
+    batcher: Mutex<Batcher>,
     /// When the last entry completed.
     done: Mutex<Option<LocalInstant>>,
     /// The [`StateMachine::cut_due`](crate::machine::StateMachine::cut_due) value for which a cut was last proposed.
@@ -80,7 +80,7 @@ pub(super) struct Writes {
     /// Number of entries that await a quorum.
     in_flight: AtomicUsize,
     /// Signalled when an in-flight entry completes.
-    room: Notify,
+    slot_freed: Notify,
 }
 
 impl Writes {
@@ -108,8 +108,8 @@ impl Writes {
 
     /// Wakes the proposer task so that it notices shutdown or loss of quorum.
     pub(super) fn wake(&self) {
-        self.queue.came.notify_one();
-        self.room.notify_one();
+        self.queue.notify.notify_one();
+        self.slot_freed.notify_one();
     }
 
     fn count(&self) -> usize {
@@ -183,8 +183,8 @@ impl Inner {
     /// Waits until another entry may be in flight, or this node is no longer the leader.
     async fn wait_for_slot(&self) {
         let is_next = || {
-            let gather = self.writes.gather.lock();
-            let limit = match gather.allows_pipelining(self.writes.count()) {
+            let batcher = self.writes.batcher.lock();
+            let limit = match batcher.allows_pipelining(self.writes.count()) {
                 true => ENTRIES_IN_FLIGHT,
                 false => 1,
             };
@@ -192,7 +192,7 @@ impl Inner {
         };
         while !is_next() && self.is_leader() {
             // Wake up periodically, because the entries of a partitioned leader never complete.
-            let _ = timeout(MAINTENANCE_INTERVAL, self.writes.room.notified()).await;
+            let _ = timeout(MAINTENANCE_INTERVAL, self.writes.slot_freed.notified()).await;
         }
     }
 
@@ -203,21 +203,23 @@ impl Inner {
             .done
             .lock()
             .map_or(Duration::MAX, |done| LocalInstant::now() - done);
-        let wanted = writes.gather.lock().batch_target(writes.count(), idle);
-        let Some((crowd, limit)) = wanted else { return };
-        let is_there = || {
+        let wanted = writes.batcher.lock().batch_target(writes.count(), idle);
+        let Some((target_writes, limit)) = wanted else {
+            return;
+        };
+        let is_ready = || {
             let bytes = writes.bytes.load(Ordering::Acquire);
-            writes.count() >= crowd || is_batch_full(bytes, writes.count())
+            writes.count() >= target_writes || is_batch_full(bytes, writes.count())
         };
         let all = async {
-            while !is_there() && !self.is_closed.load(Ordering::Acquire) {
-                writes.queue.came.notified().await;
+            while !is_ready() && !self.is_closed.load(Ordering::Acquire) {
+                writes.queue.notify.notified().await;
             }
         };
         let _ = timeout(limit, all).await;
         // Check the queue and not the timeout result: the batch may have filled as the timer fired.
-        if !is_there() {
-            writes.gather.lock().on_timeout(writes.count());
+        if !is_ready() {
+            writes.batcher.lock().on_timeout(writes.count());
         }
     }
 
@@ -252,7 +254,7 @@ impl Inner {
         let writes = pending.iter().flat_map(|pending| &pending.writes);
         if writes.clone().any(|write| !write.ttls().is_empty()) {
             // Set this before the TTLs are converted to expiry times.
-            self.has_lifetimes.store(true, Ordering::Relaxed);
+            self.has_ttls.store(true, Ordering::Relaxed);
         }
         let bytes: usize = pending.iter().map(|pending| pending.bytes).sum();
         // `establish_time` has established cluster time for this term.
@@ -273,10 +275,10 @@ impl Inner {
     async fn propose_entry(self: &Arc<Self>, pending: Vec<PendingWrite>) {
         let count: usize = pending.iter().map(|pending| pending.writes.len()).sum();
         let builder = self.build_command(&pending).await;
-        self.tallies
+        self.counters
             .writes
             .fetch_add(count as u64, Ordering::Relaxed);
-        self.tallies.entries.fetch_add(1, Ordering::Relaxed);
+        self.counters.entries.fetch_add(1, Ordering::Relaxed);
         let Some(builder) = builder else {
             for pending in pending {
                 // The caller may have dropped the receiver.
@@ -285,7 +287,7 @@ impl Inner {
             return;
         };
         let data = Data(builder.finish());
-        let entering = self.reserve_log_bytes(data.0.len() as u64);
+        let reservation = self.reserve_log_bytes(data.0.len() as u64);
         let (sender, outcome) = oneshot::channel();
         let reply = Reply(Box::new(move |result| {
             // The task below holds the receiver unless the node has stopped.
@@ -297,17 +299,17 @@ impl Inner {
             }
             return;
         }
-        let sent = self.writes.gather.lock().proposed(count);
+        let sent = self.writes.batcher.lock().proposed(count);
         self.writes.in_flight.fetch_add(1, Ordering::AcqRel);
         let inner = Arc::clone(self);
         self.spawn(async move {
             let result = outcome.await;
-            drop(entering);
+            drop(reservation);
             let writes = &inner.writes;
-            writes.gather.lock().done(sent, writes.count());
+            writes.batcher.lock().done(sent, writes.count());
             *writes.done.lock() = Some(LocalInstant::now());
             inner.writes.in_flight.fetch_sub(1, Ordering::AcqRel);
-            inner.writes.room.notify_one();
+            inner.writes.slot_freed.notify_one();
             match result {
                 Ok(Ok(response)) => {
                     let id = log_id(&response.log_id);
@@ -342,12 +344,12 @@ impl Inner {
         });
     }
 
-    fn call_leader(&self, leader: &Peer, writes: Vec<Write>) -> Called {
+    fn call_leader(&self, leader: &Peer, writes: Vec<Write>) -> ResponseFuture {
         self.send_to_leader(leader, Request::Propose(writes).encode().into())
     }
 
-    fn send_to_leader(&self, leader: &Peer, request: Bytes) -> Called {
-        let (transport, timeout) = (&self.world.transport, self.options.request_timeout);
+    fn send_to_leader(&self, leader: &Peer, request: Bytes) -> ResponseFuture {
+        let (transport, timeout) = (&self.node_env.transport, self.options.request_timeout);
         if planted::is(Bug::TwiceForwarded) {
             drop(transport.call(leader, Class::Log, request.clone(), timeout));
         }
@@ -355,12 +357,12 @@ impl Inner {
     }
 
     /// Like `call_leader`, but encodes the request in the background. For large writes.
-    fn forward_large(self: &Arc<Self>, leader: &Peer, writes: Vec<Write>) -> Called {
+    fn forward_large(self: &Arc<Self>, leader: &Peer, writes: Vec<Write>) -> ResponseFuture {
         let (inner, leader) = (Arc::clone(self), leader.clone());
         Box::pin(async move {
             let encode = move |_: &Self| Ok(Bytes::from(Request::Propose(writes).encode()));
             let Ok(request) = inner.run_blocking(encode).await else {
-                let closing = "this node is closing".into();
+                let closing = "this node is shutting down".into();
                 return Err(TransportError::Unreachable(closing));
             };
             inner.send_to_leader(&leader, request).await
@@ -369,7 +371,7 @@ impl Inner {
 
     /// Like `call_leader`, for a leader whose build does not support TTLs. Gets the leader's time first and sends
     /// absolute expiry times.
-    fn forward_without_ttls(self: &Arc<Self>, leader: &Peer, writes: Vec<Write>) -> Called {
+    fn forward_without_ttls(self: &Arc<Self>, leader: &Peer, writes: Vec<Write>) -> ResponseFuture {
         let (inner, leader) = (Arc::clone(self), leader.clone());
         Box::pin(async move {
             let time_ms = inner.legacy_leader_time(&leader).await;
@@ -396,12 +398,12 @@ impl Inner {
         }
         let writes: Vec<Write> = own.iter().flat_map(|p| p.writes.iter().cloned()).collect();
         let count = writes.len();
-        let are_living = writes.iter().any(|write| !write.ttls().is_empty());
-        self.tallies
+        let has_ttls = writes.iter().any(|write| !write.ttls().is_empty());
+        self.counters
             .forwarded
             .fetch_add(count as u64, Ordering::Relaxed);
         let bytes: usize = own.iter().map(|pending| pending.bytes).sum();
-        let call = if are_living && self.lacks_ttl_support(leader.id) {
+        let call = if has_ttls && self.lacks_ttl_support(leader.id) {
             self.forward_without_ttls(leader, writes)
         } else if bytes <= INLINE_BYTES {
             // Call the transport synchronously, which fixes the request's order.
@@ -417,7 +419,7 @@ impl Inner {
                         Ok((id, outcomes))
                     }
                     // The leader has restarted with an older build. It wrote nothing.
-                    Ok(Response::Refused(Refusal::Malformed(_))) if are_living => {
+                    Ok(Response::Refused(Refusal::Malformed(_))) if has_ttls => {
                         Err(Refusal::NotLeader(None))
                     }
                     Ok(Response::Refused(refusal)) => Err(refusal),
@@ -435,17 +437,17 @@ impl Inner {
                 Ok((id, outcomes)) => {
                     let mut outcomes = outcomes.into_iter();
                     for pending in own {
-                        let its = outcomes.by_ref().take(pending.writes.len()).collect();
+                        let own_outcomes = outcomes.by_ref().take(pending.writes.len()).collect();
                         // The caller may have dropped the receiver.
-                        let _ = pending.answer.send(Ok((id, its)));
+                        let _ = pending.answer.send(Ok((id, own_outcomes)));
                     }
                 }
                 Err(refusal) => {
                     for pending in own {
                         // The leader reports full disks as `Overloaded`, which older builds understand.
-                        let has_no_room = refusal == Refusal::Overloaded
-                            && inner.room.is_too_large(pending.bytes);
-                        let outcome = match has_no_room {
+                        let is_disk_full = refusal == Refusal::Overloaded
+                            && inner.disk_space.is_too_large(pending.bytes);
+                        let outcome = match is_disk_full {
                             true => Error::DiskFull,
                             false => refused(refusal.clone()),
                         };
@@ -496,10 +498,10 @@ pub(super) async fn propose(inner: Arc<Inner>) {
                 }
                 // The leader accepts or rejects a request as a whole. When space is low, send deletes separately,
                 // because they must not be rejected for a full disk.
-                let (alone, others) = pending
+                let (deletes, others) = pending
                     .into_iter()
-                    .partition(|pending| inner.room.is_scarce() && pending.only_deletes());
-                inner.forward_writes(&peer, alone);
+                    .partition(|pending| inner.disk_space.is_scarce() && pending.only_deletes());
+                inner.forward_writes(&peer, deletes);
                 inner.forward_writes(&peer, others);
             }
             Leader::Unknown | Leader::Isolated => {

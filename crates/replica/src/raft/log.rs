@@ -88,21 +88,21 @@ impl RaftLogReader<Types> for RaftLog {
     ) -> impl Stream<Item = Result<RaftEntry, io::Error>> + OptionalSend {
         let (start, end) = bounds_of(&range);
         let (reader, begin) = (self.clone(), Some(start));
-        let pieces = stream::unfold(begin, move |next| {
+        let chunks = stream::unfold(begin, move |next| {
             let reader = reader.clone();
             async move {
                 let start = next.filter(|start| *start < end)?;
                 let read = reader.read(start, end, READ_BYTES).await;
                 let next = read.as_ref().ok().and_then(|read| read.last());
                 let next = next.map(|last| last.log_id.index + 1);
-                let pieces = match read {
+                let chunks = match read {
                     Ok(read) => read.into_iter().map(Ok).collect(),
                     Err(error) => vec![Err(error)],
                 };
-                Some((stream::iter(pieces), next))
+                Some((stream::iter(chunks), next))
             }
         });
-        pieces.flatten().boxed()
+        chunks.flatten().boxed()
     }
 
     async fn read_vote(&mut self) -> Result<Option<RaftVote>, io::Error> {
@@ -140,8 +140,8 @@ impl RaftLogStorage<Types> for RaftLog {
             let _ = sender.send(result);
         });
         self.log.save_vote(vote(new), flushed).map_err(io_error)?;
-        let gone = |_| Err(io::Error::other("the log was closed"));
-        durable.await.unwrap_or_else(gone)
+        let closed_error = |_| Err(io::Error::other("the log was closed"));
+        durable.await.unwrap_or_else(closed_error)
     }
 
     async fn save_committed(&mut self, committed: Option<RaftLogId>) -> Result<(), io::Error> {

@@ -57,7 +57,7 @@ impl RaftSnapshotBuilder<Types> for RaftMachine {
     type SnapshotData = Option<Snapshot>;
 
     async fn build_snapshot(&mut self) -> Result<RaftSnapshot, io::Error> {
-        let mark = self.0.build_mark().await.map_err(io_error)?;
+        let mark = self.0.advance_purge_point_async().await.map_err(io_error)?;
         raft_snapshot(&mark, None)
     }
 }

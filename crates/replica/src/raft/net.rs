@@ -60,14 +60,14 @@ pub(crate) struct RaftNet {
     pub(crate) log_timeout: Duration,
     /// While set, this leader sends no appends or heartbeats, so that the other nodes can elect a leader that has a
     /// quorum.
-    pub(crate) is_still: Arc<AtomicBool>,
+    pub(crate) is_silenced: Arc<AtomicBool>,
     /// The last term in which this node started a leadership transfer. Set before the request is sent. openraft also
     /// starts transfers on its own when the leader is removed from the membership.
-    pub(crate) handed_over: Arc<AtomicU64>,
+    pub(crate) transfer_term: Arc<AtomicU64>,
     /// Nodes that have become reachable again.
-    pub(crate) returned: Arc<RecoveredPeers>,
+    pub(crate) recovered_peers: Arc<RecoveredPeers>,
     /// Snapshot transfers in progress.
-    pub(crate) sending: Arc<SnapshotTransfers>,
+    pub(crate) snapshot_transfers: Arc<SnapshotTransfers>,
     /// Supplies snapshots, and is marked as failed if one turns out to be corrupt.
     pub(crate) machine: StateMachine,
     /// Environment for reading snapshot files and for background encoding.
@@ -83,10 +83,10 @@ pub(crate) struct RaftPeer {
     class: Class,
     transport: Arc<dyn Transport>,
     log_timeout: Duration,
-    is_still: Arc<AtomicBool>,
-    handed_over: Arc<AtomicU64>,
-    returned: Arc<RecoveredPeers>,
-    sending: Arc<SnapshotTransfers>,
+    is_silenced: Arc<AtomicBool>,
+    transfer_term: Arc<AtomicU64>,
+    recovered_peers: Arc<RecoveredPeers>,
+    snapshot_transfers: Arc<SnapshotTransfers>,
     /// Whether the last append or heartbeat failed.
     is_unreachable: Arc<AtomicBool>,
     machine: StateMachine,
@@ -98,23 +98,23 @@ pub(crate) struct RaftPeer {
 #[derive(Debug, Default)]
 pub(crate) struct RecoveredPeers {
     nodes: Mutex<BTreeSet<NodeId>>,
-    came: Notify,
+    notify: Notify,
 }
 
 impl RecoveredPeers {
     fn push(&self, node: NodeId) {
         self.nodes.lock().insert(node);
-        self.came.notify_one();
+        self.notify.notify_one();
     }
 
     /// Waits until the set is not empty, then takes all its nodes.
-    pub(crate) async fn some(&self) -> BTreeSet<NodeId> {
+    pub(crate) async fn wait_for_any(&self) -> BTreeSet<NodeId> {
         loop {
             let nodes = std::mem::take(&mut *self.nodes.lock());
             if !nodes.is_empty() {
                 return nodes;
             }
-            self.came.notified().await;
+            self.notify.notified().await;
         }
     }
 }
@@ -146,9 +146,9 @@ struct TransferGuard<'s> {
 impl Drop for TransferGuard<'_> {
     fn drop(&mut self) {
         // A newer transfer may have replaced this one, if leadership was lost and regained.
-        let mut sending = self.of.0.lock();
-        if sending.get(&self.to) == Some(&self.last) {
-            sending.remove(&self.to);
+        let mut snapshot_transfers = self.of.0.lock();
+        if snapshot_transfers.get(&self.to) == Some(&self.last) {
+            snapshot_transfers.remove(&self.to);
         }
     }
 }
@@ -164,10 +164,10 @@ impl RaftNet {
             class,
             transport: Arc::clone(&self.transport),
             log_timeout: self.log_timeout,
-            is_still: Arc::clone(&self.is_still),
-            handed_over: Arc::clone(&self.handed_over),
-            returned: Arc::clone(&self.returned),
-            sending: Arc::clone(&self.sending),
+            is_silenced: Arc::clone(&self.is_silenced),
+            transfer_term: Arc::clone(&self.transfer_term),
+            recovered_peers: Arc::clone(&self.recovered_peers),
+            snapshot_transfers: Arc::clone(&self.snapshot_transfers),
             is_unreachable: Arc::default(),
             machine: self.machine.clone(),
             env: self.env.clone(),
@@ -262,8 +262,8 @@ impl RaftPeer {
         // Raise the minimum protocol version before sending an upgrade entry. The entry may not be applied here yet,
         // and a recently added node may run a build that would halt on it.
         let raised = rpc.entries.iter().filter_map(raises_to).max();
-        if let Some(level) = raised.filter(|_| !planted::is(Bug::BlindUpgrade)) {
-            self.transport.raise_min_version(level);
+        if let Some(format_version) = raised.filter(|_| !planted::is(Bug::BlindUpgrade)) {
+            self.transport.raise_min_version(format_version);
         }
         let previous = rpc.prev_log_id;
         let last = rpc.entries.last().map(|entry| entry.log_id).or(previous);
@@ -302,12 +302,12 @@ impl RaftPeer {
         prepared: Prepared,
         option: &RPCOption,
     ) -> BoxFuture<'static, Result<AppendEntriesResponse<Types>, RPCError<Types>>> {
-        if self.is_still.load(Ordering::Relaxed) {
-            let still = Unreachable::from_string("the leader has lost contact with a quorum");
-            return std::future::ready(Err(still.into())).boxed();
+        if self.is_silenced.load(Ordering::Relaxed) {
+            let silenced = Unreachable::from_string("the leader has lost contact with a quorum");
+            return std::future::ready(Err(silenced.into())).boxed();
         }
         let Some(request) = prepared.request else {
-            let closed = Unreachable::from_string("this node is closing");
+            let closed = Unreachable::from_string("this node is shutting down");
             return std::future::ready(Err(closed.into())).boxed();
         };
         let timeout = match self.class {
@@ -318,13 +318,15 @@ impl RaftPeer {
         };
         let had_previous = prepared.previous.is_some();
         let answer = self.call_encoded(self.class, request, timeout, RPCTypes::AppendEntries);
-        let (is_unreachable, returned) =
-            (Arc::clone(&self.is_unreachable), Arc::clone(&self.returned));
+        let (is_unreachable, recovered_peers) = (
+            Arc::clone(&self.is_unreachable),
+            Arc::clone(&self.recovered_peers),
+        );
         let (class, to) = (self.class, self.peer.id);
-        let note = move |answer: &Result<Response, RPCError<Types>>| {
-            let was_away = is_unreachable.swap(answer.is_err(), Ordering::Relaxed);
-            if was_away && answer.is_ok() && class == Class::Urgent {
-                returned.push(to);
+        let track_reachability = move |answer: &Result<Response, RPCError<Types>>| {
+            let was_unreachable = is_unreachable.swap(answer.is_err(), Ordering::Relaxed);
+            if was_unreachable && answer.is_ok() && class == Class::Urgent {
+                recovered_peers.push(to);
             }
         };
         let convert = move |answer: Result<Response, _>| match answer? {
@@ -341,7 +343,7 @@ impl RaftPeer {
             }
             answer => Err(unexpected_response(&answer)),
         };
-        answer.inspect(note).map(convert).boxed()
+        answer.inspect(track_reachability).map(convert).boxed()
     }
 
     async fn request_vote(
@@ -453,32 +455,32 @@ struct Appended {
 }
 
 impl Appended {
-    /// Returns the result for openraft and whether the stream continues. `taken` is the last entry that the follower
+    /// Returns the result for openraft and whether the stream continues. `accepted` is the last entry that the follower
     /// has acknowledged on this stream.
     fn into_stream_item(
         self,
-        taken: &mut Option<RaftLogId>,
+        accepted: &mut Option<RaftLogId>,
     ) -> (Result<StreamAppendResult<Types>, RPCError<Types>>, bool) {
         let answer = match self.answer {
             Ok(answer) => answer,
             Err(error) => return (Err(error), false),
         };
-        let is_whole = match &answer {
+        let is_fully_accepted = match &answer {
             AppendEntriesResponse::Success => true,
             AppendEntriesResponse::PartialSuccess(upto) => *upto == self.last,
             // A conflict at an acknowledged entry means that the requests arrived out of order. openraft would conclude
             // that the follower has lost entries.
-            AppendEntriesResponse::Conflict if self.previous <= *taken => {
+            AppendEntriesResponse::Conflict if self.previous <= *accepted => {
                 let late = NetworkError::from_string("requests arrived out of order");
                 return (Err(late.into()), false);
             }
             _ => false,
         };
-        if is_whole {
-            *taken = self.last.max(*taken);
+        if is_fully_accepted {
+            *accepted = self.last.max(*accepted);
         }
         let result = answer.into_stream_result(self.previous, self.last);
-        (Ok(result), is_whole)
+        (Ok(result), is_fully_accepted)
     }
 }
 
@@ -511,11 +513,11 @@ impl RaftNetworkV2<Types> for RaftPeer {
     {
         let peer: &'s Self = self;
         let unanswered = Arc::new(AtomicUsize::new(0));
-        let unanswered_too = Arc::clone(&unanswered);
+        let stream_unanswered = Arc::clone(&unanswered);
         let send = move |prepared: Prepared| {
             let (previous, last) = (prepared.previous, prepared.last);
             let answer = peer.append(prepared, &option);
-            let unanswered = Arc::clone(&unanswered_too);
+            let unanswered = Arc::clone(&stream_unanswered);
             answer.map(move |answer| -> Appended {
                 unanswered.fetch_sub(1, Ordering::Relaxed);
                 Appended {
@@ -530,10 +532,10 @@ impl RaftNetworkV2<Types> for RaftPeer {
         let prepared = requests.then(move |rpc| peer.prepare(rpc)).boxed();
         let answers = prepared.map(send).buffered(PIPELINE);
         let take = |state: Option<_>| async move {
-            let (mut answers, mut taken) = state?;
+            let (mut answers, mut accepted) = state?;
             let next: Option<Appended> = StreamExt::next(&mut answers).await;
-            let (item, goes_on) = next?.into_stream_item(&mut taken);
-            Some((item, goes_on.then_some((answers, taken))))
+            let (item, should_continue) = next?.into_stream_item(&mut accepted);
+            Some((item, should_continue.then_some((answers, accepted))))
         };
         let stream = stream::unfold(Some((answers, None)), take).boxed();
         async move { Ok(stream) }.boxed()
@@ -572,25 +574,26 @@ impl RaftNetworkV2<Types> for RaftPeer {
         let wanted = snapshot.meta.last_log_id.as_ref().map(log_id);
         let last = wanted.map_or(0, |id| id.index);
         // Retain the log after `last`, although the snapshot that is sent may be newer.
-        let _sending = self.sending.begin(self.peer.id, last);
+        let _sending = self.snapshot_transfers.begin(self.peer.id, last);
         let sent = async {
             let failed = |error: Error| TransportError::Unreachable(format!("a snapshot: {error}"));
-            let ours = self.machine.snapshot_with(wanted).await.map_err(failed)?;
-            self.transport.raise_min_version(self.machine.level());
-            let sent = sender.send(self.peer.clone(), vote(&leader), ours.clone());
+            let local_snapshot = self.machine.snapshot_with(wanted).await.map_err(failed)?;
+            self.transport
+                .raise_min_version(self.machine.format_version());
+            let sent = sender.send(self.peer.clone(), vote(&leader), local_snapshot.clone());
             let sent = sent.await;
             if let Err(error) = &sent
                 && error.to_string().contains(DAMAGED_SNAPSHOT)
             {
-                self.machine.fail_if_damaged(ours).await;
+                self.machine.fail_if_damaged(local_snapshot).await;
             }
             sent
         };
         let sent = std::pin::pin!(sent);
         let cancel = std::pin::pin!(cancel);
         match futures_util::future::select(sent, cancel).await {
-            futures_util::future::Either::Left((Ok(follows), _)) => Ok(SnapshotResponse {
-                vote: raft_vote(follows),
+            futures_util::future::Either::Left((Ok(follower_vote), _)) => Ok(SnapshotResponse {
+                vote: raft_vote(follower_vote),
             }),
             futures_util::future::Either::Left((Err(error), _)) => {
                 Err(StreamingError::Unreachable(Unreachable::new(&error)))
@@ -605,7 +608,7 @@ impl RaftNetworkV2<Types> for RaftPeer {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
         let expected = *request.from_leader();
-        self.handed_over
+        self.transfer_term
             .fetch_max(expected.leader_id.term, Ordering::AcqRel);
         let last = request.last_log_id().copied();
         let message = Request::Transfer(TransferRequest {
@@ -668,37 +671,43 @@ mod tests {
             last: Some(id(last)),
             answer: Ok(answer),
         };
-        let mut taken = None;
-        let (item, goes_on) =
-            appended(4, 5, AppendEntriesResponse::Conflict).into_stream_item(&mut taken);
-        assert!(item.unwrap().is_err() && !goes_on, "the first is believed");
-        let (item, goes_on) =
-            appended(4, 5, AppendEntriesResponse::Success).into_stream_item(&mut taken);
-        assert!(item.unwrap().is_ok() && goes_on);
-        let (item, goes_on) =
-            appended(5, 6, AppendEntriesResponse::Conflict).into_stream_item(&mut taken);
-        assert!(matches!(item, Err(RPCError::Network(_))) && !goes_on);
-        let (item, goes_on) =
-            appended(7, 8, AppendEntriesResponse::Conflict).into_stream_item(&mut taken);
-        assert!(item.unwrap().is_err() && !goes_on, "that was not taken");
+        let mut accepted = None;
+        let (item, should_continue) =
+            appended(4, 5, AppendEntriesResponse::Conflict).into_stream_item(&mut accepted);
+        assert!(
+            item.unwrap().is_err() && !should_continue,
+            "the first conflict is trusted"
+        );
+        let (item, should_continue) =
+            appended(4, 5, AppendEntriesResponse::Success).into_stream_item(&mut accepted);
+        assert!(item.unwrap().is_ok() && should_continue);
+        let (item, should_continue) =
+            appended(5, 6, AppendEntriesResponse::Conflict).into_stream_item(&mut accepted);
+        assert!(matches!(item, Err(RPCError::Network(_))) && !should_continue);
+        let (item, should_continue) =
+            appended(7, 8, AppendEntriesResponse::Conflict).into_stream_item(&mut accepted);
+        assert!(
+            item.unwrap().is_err() && !should_continue,
+            "those entries were not accepted"
+        );
     }
 
     #[test]
-    fn a_snapshot_that_ends_late_does_not_end_the_next_one() {
-        let sending = SnapshotTransfers::default();
-        let first = sending.begin(2, 10);
-        let other = sending.begin(3, 10);
-        let next = sending.begin(2, 20);
+    fn a_late_transfer_end_does_not_cancel_the_next_transfer() {
+        let snapshot_transfers = SnapshotTransfers::default();
+        let first = snapshot_transfers.begin(2, 10);
+        let other = snapshot_transfers.begin(3, 10);
+        let next = snapshot_transfers.begin(2, 20);
         drop(first);
-        assert_eq!(sending.all(), [(2, 20), (3, 10)].into());
+        assert_eq!(snapshot_transfers.all(), [(2, 20), (3, 10)].into());
         drop(other);
-        assert_eq!(sending.all(), [(2, 20)].into());
+        assert_eq!(snapshot_transfers.all(), [(2, 20)].into());
         drop(next);
-        assert!(sending.all().is_empty());
+        assert!(snapshot_transfers.all().is_empty());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn commits_come_with_the_next_entries_or_a_little_later() {
+    async fn the_commit_index_is_piggybacked_or_sent_after_a_delay() {
         let (send, requests) = mpsc::unbounded_channel();
         let requests = stream::unfold(requests, |mut requests: mpsc::UnboundedReceiver<_>| async {
             let request = requests.recv().await?;

@@ -62,9 +62,9 @@ impl TryRng for ThreadRng {
 pub(crate) struct LocalInstant(tokio::time::Instant);
 
 impl LocalInstant {
-    /// The current time on the clock of `pace`. Works from any task.
-    pub(crate) fn of(pace: Option<&Arc<SimProcess>>) -> Self {
-        Self(sim_control::now_of(pace))
+    /// The current time on the clock of `process`. Works from any task.
+    pub(crate) fn of(process: Option<&Arc<SimProcess>>) -> Self {
+        Self(sim_control::now_of(process))
     }
 }
 
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_decides_and_nodes_differ() {
+    fn randomness_is_seeded_and_differs_between_nodes() {
         let draw = |seeds: &[u64]| {
             RNG.set(Rng::new(0));
             seeds.iter().for_each(|&s| seed(s));

@@ -102,11 +102,11 @@ impl StoreBuilder<Types, RaftLog, WithFiles> for Builder {
             ballast_bytes: 0,
             ..Options::default()
         };
-        let home =
+        let data_dir =
             DataDir::open(Arc::clone(&env.fs), root, 1, &*env.entropy).expect("a fresh directory");
-        let log_dir = home.log_dir();
+        let log_dir = data_dir.log_dir();
         let link = Arc::new(LogLink::default());
-        let machine = StateMachine::open(env.clone(), home, options, Arc::clone(&link), None);
+        let machine = StateMachine::open(env.clone(), data_dir, options, Arc::clone(&link), None);
         let machine = machine.expect("a fresh engine");
         let log_options = LogStoreOptions {
             segment_bytes: 64 << 10,

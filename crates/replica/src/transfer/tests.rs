@@ -63,12 +63,12 @@ fn files() -> Files {
         rng.fill_bytes(&mut bytes);
         bytes
     };
-    let twin = random(2500);
+    let duplicate = random(2500);
     [
         ("000012.sst", random(10_000)),
-        ("000013.sst", twin.clone()),
+        ("000013.sst", duplicate.clone()),
         ("000014.sst", random(4_000)),
-        ("000015.blob", twin),
+        ("000015.blob", duplicate),
         ("CURRENT", b"MANIFEST-000003\n".to_vec()),
         ("EMPTY", Vec::new()),
         ("MANIFEST-000003", random(700)),
@@ -79,8 +79,8 @@ fn files() -> Files {
 
 /// The fault to inject into the request with the given number.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Weather {
-    Calm,
+enum LinkFault {
+    Healthy,
     /// This and all later requests are undeliverable.
     CutAt(u64),
     /// The request is lost.
@@ -94,16 +94,16 @@ enum Weather {
 }
 
 /// A transport to one receiver, with fault injection.
-struct Way {
+struct FaultyLink {
     inbox: Arc<SnapshotReceiver>,
-    weather: SyncMutex<Weather>,
+    fault: SyncMutex<LinkFault>,
     count: AtomicU64,
     chunk_bytes: AtomicU64,
     /// The files of each installed snapshot.
     installed: Arc<SyncMutex<Vec<Files>>>,
 }
 
-impl fmt::Debug for Way {
+impl fmt::Debug for FaultyLink {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Way")
     }
@@ -132,7 +132,7 @@ async fn answer(
     answer.unwrap_or_else(Response::Refused)
 }
 
-impl Transport for Way {
+impl Transport for FaultyLink {
     fn call(
         &self,
         _: &Peer,
@@ -142,12 +142,12 @@ impl Transport for Way {
     ) -> BoxFuture<'static, std::result::Result<Bytes, TransportError>> {
         assert_eq!(class, Class::Bulk);
         let number = self.count.fetch_add(1, Ordering::SeqCst);
-        let weather = *self.weather.lock();
+        let fault = *self.fault.lock();
         let mut request = Request::decode(&request).unwrap();
         if let Request::SnapshotChunk(chunk) = &mut request {
             let bytes = chunk.bytes.len() as u64;
             self.chunk_bytes.fetch_add(bytes, Ordering::SeqCst);
-            if weather == Weather::DamageAt(number) {
+            if fault == LinkFault::DamageAt(number) {
                 let mut bytes = chunk.bytes.to_vec();
                 bytes[0] ^= 1;
                 chunk.crc = crc32c(&bytes);
@@ -157,16 +157,16 @@ impl Transport for Way {
         let (inbox, installed) = (Arc::clone(&self.inbox), Arc::clone(&self.installed));
         // Requests start in call order.
         let delivered = async move {
-            if weather == Weather::RepeatAt(number) {
+            if fault == LinkFault::RepeatAt(number) {
                 answer(&inbox, request.clone(), &installed).await;
             }
             answer(&inbox, request, &installed).await
         };
-        let delivered: BoxFuture<'static, Response> = match weather {
-            Weather::CutAt(at) if number >= at => {
+        let delivered: BoxFuture<'static, Response> = match fault {
+            LinkFault::CutAt(at) if number >= at => {
                 return Box::pin(async { Err(TransportError::Unreachable("cut".into())) });
             }
-            Weather::LoseAt(at) if number == at => {
+            LinkFault::LoseAt(at) if number == at => {
                 return Box::pin(async { Err(TransportError::Timeout) });
             }
             _ => Box::pin(delivered),
@@ -174,7 +174,7 @@ impl Transport for Way {
         let task = tokio::spawn(delivered);
         Box::pin(async move {
             let answer = task.await.unwrap();
-            if weather == Weather::LoseAnswerAt(number) {
+            if fault == LinkFault::LoseAnswerAt(number) {
                 return Err(TransportError::Lost("the answer is lost".into()));
             }
             Ok(answer.encode().into())
@@ -185,7 +185,7 @@ impl Transport for Way {
 /// A sender with a snapshot, and a receiver.
 struct Pair {
     sender: Env,
-    way: Arc<Way>,
+    link: Arc<FaultyLink>,
 }
 
 impl Pair {
@@ -200,9 +200,9 @@ impl Pair {
         let inbox = SnapshotReceiver::new(receiver, PathBuf::from(INCOMING));
         Self {
             sender: env(&disk),
-            way: Arc::new(Way {
+            link: Arc::new(FaultyLink {
                 inbox: Arc::new(inbox),
-                weather: SyncMutex::new(Weather::Calm),
+                fault: SyncMutex::new(LinkFault::Healthy),
                 count: AtomicU64::new(0),
                 chunk_bytes: AtomicU64::new(0),
                 installed: Arc::default(),
@@ -210,8 +210,8 @@ impl Pair {
         }
     }
 
-    async fn send(&self, weather: Weather) -> std::result::Result<Vote, TransportError> {
-        *self.way.weather.lock() = weather;
+    async fn send(&self, fault: LinkFault) -> std::result::Result<Vote, TransportError> {
+        *self.link.fault.lock() = fault;
         let snapshot = Snapshot::received(
             self.sender.clone(),
             PathBuf::from(SENT),
@@ -223,7 +223,7 @@ impl Pair {
         );
         let sender = Sender {
             env: self.sender.clone(),
-            transport: Arc::clone(&self.way) as _,
+            transport: Arc::clone(&self.link) as _,
             options: TransferOptions {
                 chunk_bytes: 1000,
                 in_flight: 3,
@@ -238,15 +238,15 @@ impl Pair {
     }
 
     fn sent(&self) -> u64 {
-        self.way.chunk_bytes.load(Ordering::SeqCst)
+        self.link.chunk_bytes.load(Ordering::SeqCst)
     }
 
     fn check_installed(&self) {
-        let installed = self.way.installed.lock();
+        let installed = self.link.installed.lock();
         assert_eq!(installed.len(), 1, "installed once");
         assert!(
             installed[0] == files(),
-            "what was installed is what was sent"
+            "the installed snapshot equals the sent one"
         );
     }
 }
@@ -258,17 +258,17 @@ const ALL_BYTES: u64 = 10_000 + 2_500 + 4_000 + 16 + 700;
 async fn all_files_arrive_and_nothing_is_left_over() {
     let disk = MemFs::new();
     let pair = Pair::new(&disk);
-    assert_eq!(pair.send(Weather::Calm).await, Ok(VOTE));
+    assert_eq!(pair.send(LinkFault::Healthy).await, Ok(VOTE));
     pair.check_installed();
     assert!(pair.sent() <= ALL_BYTES + 3_000, "{}", pair.sent());
     assert!(!disk.exists(Path::new(INCOMING)).unwrap());
     // The sender may retry after a lost response. The snapshot is not installed twice.
-    assert_eq!(pair.send(Weather::Calm).await, Ok(VOTE));
+    assert_eq!(pair.send(LinkFault::Healthy).await, Ok(VOTE));
     pair.check_installed();
 }
 
 #[tokio::test]
-async fn what_the_receiver_has_is_not_sent() {
+async fn files_that_the_receiver_has_are_not_sent() {
     let disk = MemFs::new();
     let pair = Pair::new(&disk);
     let mut own = files();
@@ -278,7 +278,7 @@ async fn what_the_receiver_has_is_not_sent() {
     let renamed = own.insert("000012.sst".into(), vec![9; 10_000]).unwrap();
     own.insert("000090.sst".into(), renamed);
     write_all(&disk, OWN, &own);
-    assert_eq!(pair.send(Weather::Calm).await, Ok(VOTE));
+    assert_eq!(pair.send(LinkFault::Healthy).await, Ok(VOTE));
     pair.check_installed();
     assert_eq!(pair.sent(), 4_000 + 16 + 700);
     assert!(read_all(&(Arc::new(disk) as Arc<dyn Fs>), Path::new(OWN)) == own);
@@ -295,36 +295,36 @@ async fn a_file_that_the_receiver_cannot_read_is_sent() {
         fs: Arc::new(faults),
         ..env(&disk)
     });
-    assert_eq!(pair.send(Weather::Calm).await, Ok(VOTE));
+    assert_eq!(pair.send(LinkFault::Healthy).await, Ok(VOTE));
     pair.check_installed();
     assert_eq!(pair.sent(), 10_000 + 16 + 700);
 }
 
 #[tokio::test]
-async fn a_transfer_survives_a_break_at_every_step() {
+async fn a_transfer_survives_an_interruption_at_every_step() {
     for broken in 0..25 {
-        for weather in [
-            Weather::CutAt(broken),
-            Weather::LoseAt(broken),
-            Weather::LoseAnswerAt(broken),
-            Weather::DamageAt(broken),
-            Weather::RepeatAt(broken),
+        for fault in [
+            LinkFault::CutAt(broken),
+            LinkFault::LoseAt(broken),
+            LinkFault::LoseAnswerAt(broken),
+            LinkFault::DamageAt(broken),
+            LinkFault::RepeatAt(broken),
         ] {
             let pair = Pair::new(&MemFs::new());
-            let first = pair.send(weather).await;
-            if matches!(weather, Weather::CutAt(_)) {
+            let first = pair.send(fault).await;
+            if matches!(fault, LinkFault::CutAt(_)) {
                 let sent = pair.sent();
                 match first {
                     Ok(vote) => assert_eq!(vote, VOTE),
                     Err(error) => {
                         assert!(error.to_string().contains("cut"), "{error}");
-                        assert_eq!(pair.send(Weather::Calm).await, Ok(VOTE));
+                        assert_eq!(pair.send(LinkFault::Healthy).await, Ok(VOTE));
                         // Chunks that had arrived were not resent. Chunks in flight may have been.
-                        assert!(pair.sent() <= ALL_BYTES.max(sent) + 8_000, "{weather:?}");
+                        assert!(pair.sent() <= ALL_BYTES.max(sent) + 8_000, "{fault:?}");
                     }
                 }
             } else {
-                assert_eq!(first, Ok(VOTE), "{weather:?}");
+                assert_eq!(first, Ok(VOTE), "{fault:?}");
             }
             pair.check_installed();
         }
@@ -340,10 +340,10 @@ async fn a_receiver_resumes_with_its_valid_files_after_a_power_loss() {
     ) {
         let disk = MemFs::new();
         let before = Pair::new(&disk);
-        let cut = Weather::CutAt(2 + seed % 18);
+        let cut = LinkFault::CutAt(2 + seed % 18);
         before.send(cut).await.unwrap_err();
         let after = Pair::new(&disk.crash(seed, mode));
-        assert_eq!(after.send(Weather::Calm).await, Ok(VOTE));
+        assert_eq!(after.send(LinkFault::Healthy).await, Ok(VOTE));
         after.check_installed();
     }
 }
@@ -352,7 +352,7 @@ async fn a_receiver_resumes_with_its_valid_files_after_a_power_loss() {
 async fn invalid_requests_are_refused() {
     let disk = MemFs::new();
     let pair = Pair::new(&disk);
-    let inbox = &pair.way.inbox;
+    let inbox = &pair.link.inbox;
     let file = |name: &str, bytes| SnapshotFile {
         name: name.into(),
         bytes,
@@ -374,7 +374,7 @@ async fn invalid_requests_are_refused() {
     }
     disk.set_capacity(1 << 30);
     let Err(Refusal::Failed(text)) = offer(vec![file("a", 1 << 40)]).await else {
-        panic!("no disk has this");
+        panic!("an oversized snapshot was accepted");
     };
     assert!(text.contains("must stay free"), "{text}");
     let chunk = |file, offset, bytes: &'static [u8]| SnapshotChunk {
@@ -404,7 +404,7 @@ async fn invalid_requests_are_refused() {
         let refused = inbox.chunk(wrong.clone()).await;
         assert!(matches!(refused, Err(Refusal::Malformed(_))), "{wrong:?}");
     }
-    let never = |_| async { panic!("it is not complete") };
+    let never = |_| async { panic!("the snapshot is incomplete") };
     let early = inbox.install(VOTE, None, never).await;
     assert!(matches!(early, Err(Refusal::Malformed(_))));
     // The contents do not match the offered hash, so the file starts over.
@@ -420,13 +420,13 @@ async fn invalid_requests_are_refused() {
 async fn an_abandoned_transfer_is_removed() {
     let disk = MemFs::new();
     let pair = Pair::new(&disk);
-    pair.send(Weather::CutAt(6)).await.unwrap_err();
-    let inbox = &pair.way.inbox;
+    pair.send(LinkFault::CutAt(6)).await.unwrap_err();
+    let inbox = &pair.link.inbox;
     inbox.remove_abandoned().await;
     assert!(disk.exists(Path::new(INCOMING)).unwrap());
     tokio::time::advance(INCOMING_TTL).await;
     inbox.remove_abandoned().await;
     assert!(!disk.exists(Path::new(INCOMING)).unwrap());
-    assert_eq!(pair.send(Weather::Calm).await, Ok(VOTE));
+    assert_eq!(pair.send(LinkFault::Healthy).await, Ok(VOTE));
     pair.check_installed();
 }

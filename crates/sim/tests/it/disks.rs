@@ -20,10 +20,10 @@ fn s10_enospc() {
     simulate(async {
         let (mut cluster, leader) = booted(10, 3).await;
         let load = load(&mut cluster);
-        for room in [0, 4 << 10, 20 << 10, 60 << 10] {
+        for free_bytes in [0, 4 << 10, 20 << 10, 60 << 10] {
             for id in [leader, follower_of(&cluster, leader)] {
                 let disk = &cluster.machines[&id].disk;
-                disk.set_capacity(disk.used_bytes() + room);
+                disk.set_capacity(disk.used_bytes() + free_bytes);
                 let other = *cluster.alive().iter().rfind(|&&other| other != id).unwrap();
                 for n in 0..40_u8 {
                     // Writes may fail until the other nodes notice that this node has dropped out.
@@ -37,7 +37,7 @@ fn s10_enospc() {
                 cluster.heal();
                 sleep(Duration::from_secs(4)).await;
                 let status = cluster.node(id).status();
-                assert_eq!(status.failure, None, "a full disk is no failure");
+                assert_eq!(status.failure, None, "a full disk does not fail the node");
             }
         }
         finish(cluster, load).await;
@@ -47,7 +47,7 @@ fn s10_enospc() {
 /// A leader that cannot flush its memtables transfers leadership before writes stall for long, and catches up once it
 /// has space.
 #[test]
-fn s10_a_leader_with_a_full_disk_hands_over() {
+fn s10_a_leader_with_a_full_disk_transfers_leadership() {
     simulate(async {
         let (mut cluster, leader) = booted(110, 3).await;
         let other = follower_of(&cluster, leader);
@@ -69,7 +69,7 @@ fn s10_a_leader_with_a_full_disk_hands_over() {
         cluster.heal();
         cluster.converge().await.unwrap();
         let found = cluster.node(leader).db().get(b"key00399").unwrap();
-        assert!(found.is_some(), "it has what the others wrote");
+        assert!(found.is_some(), "the node has caught up");
     });
 }
 
@@ -93,7 +93,7 @@ fn s10_full_disks_everywhere_are_emptied_by_deleting() {
         let mut number = 0;
         let refused = loop {
             number += 1;
-            assert!(number < 2000, "the disks have no room for that");
+            assert!(number < 2000, "the disks never filled up");
             if let Err(error) = put_one(number).await {
                 break error;
             }
@@ -111,16 +111,16 @@ fn s10_full_disks_everywhere_are_emptied_by_deleting() {
         }
         // A delete is accepted even if it is forwarded together with a put that is rejected.
         let other = cluster.node(follower_of(&cluster, leader));
-        let beside = tokio::join!(
+        let concurrent = tokio::join!(
             other.propose(put(b"k", &[7; 3000], None)),
             other.propose(delete_range(b"key", b"kez")),
         );
-        beside.1.unwrap();
+        concurrent.1.unwrap();
         let begin = Instant::now();
         while put_one(0).await.is_err() {
             assert!(
                 begin.elapsed() < Duration::from_secs(20),
-                "no room was made"
+                "no space was freed"
             );
             sleep(Duration::from_millis(100)).await;
         }
@@ -133,7 +133,7 @@ fn s10_full_disks_everywhere_are_emptied_by_deleting() {
 
 /// The log was purged, so consensus needs the position stored in the state files, and there is no space to flush.
 #[test]
-fn s10_nodes_start_on_full_disks_and_are_emptied_then() {
+fn s10_nodes_start_on_full_disks_and_accept_deletes() {
     simulate(async {
         let (mut cluster, leader) = booted(510, 3).await;
         fill(&cluster, leader, 400).await;
@@ -160,7 +160,7 @@ fn s10_nodes_start_on_full_disks_and_are_emptied_then() {
             // Shutdown completes even while work is waiting for space.
             let stopped = timeout(Duration::from_secs(5), cluster.node(id).shutdown()).await;
             // A flush error is acceptable, because the log has the data.
-            let _ = stopped.expect("it is stopped in time");
+            let _ = stopped.expect("shutdown completes in time");
             cluster.kill(id, None);
         }
         cluster.settle().await.unwrap();
@@ -196,7 +196,7 @@ fn s04_a_follower_that_lost_the_end_of_its_log_is_brought_up_to_date() {
 }
 
 #[test]
-fn a_node_joins_where_there_are_no_hard_links() {
+fn a_node_joins_without_hard_link_support() {
     simulate(async {
         let (mut cluster, leader) = booted(50, 3).await;
         cluster.add_machine(4);
@@ -217,6 +217,6 @@ fn a_node_joins_where_there_are_no_hard_links() {
         change(&node, MemberChange::AddLearner(4, member(4))).await;
         promote(&node, 4).await;
         cluster.converge().await.unwrap();
-        assert!(cluster.watcher.snapshots() > 0);
+        assert!(cluster.invariant_checker.snapshots() > 0);
     });
 }

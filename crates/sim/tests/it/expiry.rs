@@ -53,7 +53,7 @@ async fn restart(cluster: &mut Cluster, pause: Duration) -> NodeId {
 }
 
 #[test]
-fn a_lock_lives_as_long_whichever_node_takes_the_write() {
+fn a_lock_ttl_is_the_same_through_every_node() {
     simulate(async {
         let (cluster, leader) = booted(61, 3).await;
         let follower = follower_of(&cluster, leader);
@@ -77,7 +77,7 @@ fn a_lock_lives_as_long_whichever_node_takes_the_write() {
 }
 
 #[test]
-fn a_leader_whose_clock_is_wrong_for_a_moment_takes_nothing_away() {
+fn a_brief_clock_jump_on_the_leader_expires_nothing() {
     simulate(async {
         let (mut cluster, leader) = booted(62, 3).await;
         assert!(gets(&cluster, leader, 0, seconds(180)).await);
@@ -102,7 +102,7 @@ fn a_leader_whose_clock_is_wrong_for_a_moment_takes_nothing_away() {
 
 /// In a single-node cluster, that node's clock is the quorum's clock.
 #[test]
-fn a_clock_that_is_corrected_changes_times_to_live_by_a_small_part() {
+fn a_clock_correction_changes_ttls_only_slightly() {
     simulate(async {
         for correction in [-HOUR_MS, HOUR_MS] {
             let (cluster, leader) = booted(63, 1).await;
@@ -121,7 +121,7 @@ fn a_clock_that_is_corrected_changes_times_to_live_by_a_small_part() {
 
 /// Cluster time is an hour ahead, as left by a previous build's leader with a fast clock.
 #[test]
-fn time_that_is_ahead_goes_on_and_new_locks_live_as_long_as_they_should() {
+fn ttls_stay_accurate_while_cluster_time_is_ahead() {
     simulate(async {
         let (mut cluster, _) = booted(64, 3).await;
         for id in 1..=3 {
@@ -146,7 +146,7 @@ fn time_that_is_ahead_goes_on_and_new_locks_live_as_long_as_they_should() {
 }
 
 #[test]
-fn after_a_stop_of_all_nodes_the_clocks_of_a_majority_count() {
+fn a_full_restart_takes_the_time_from_a_quorum_of_clocks() {
     simulate(async {
         for (seed, wrong) in [(65, HOUR_MS), (66, -HOUR_MS)] {
             let (mut cluster, leader) = booted(seed, 3).await;
@@ -163,7 +163,7 @@ fn after_a_stop_of_all_nodes_the_clocks_of_a_majority_count() {
 /// Cluster time restarts behind, because one of only two running nodes has a slow clock. It must not jump forward when
 /// all three restart.
 #[test]
-fn a_second_stop_of_all_nodes_ends_no_lock() {
+fn a_second_full_restart_expires_no_lock() {
     simulate(async {
         let (mut cluster, leader) = booted(69, 3).await;
         assert!(gets(&cluster, leader, 0, seconds(10)).await);
@@ -186,7 +186,7 @@ fn a_second_stop_of_all_nodes_ends_no_lock() {
 }
 
 #[test]
-fn whoever_leads_next_goes_on_with_the_time() {
+fn a_new_leader_continues_cluster_time() {
     simulate(async {
         let (mut cluster, first) = booted(67, 3).await;
         for id in 1..=3 {
@@ -211,7 +211,7 @@ fn whoever_leads_next_goes_on_with_the_time() {
 
 /// This includes the first read after a long idle period, and reads that contact no quorum.
 #[test]
-fn what_has_expired_is_gone_for_every_reader() {
+fn expired_keys_are_invisible_to_every_reader() {
     simulate(async {
         let (cluster, leader) = booted(68, 3).await;
         let follower = follower_of(&cluster, leader);
@@ -230,13 +230,13 @@ fn what_has_expired_is_gone_for_every_reader() {
         assert!(gets(&cluster, leader, 0, seconds(5)).await);
         sleep(seconds(60)).await;
         let held = is_held(&cluster, follower, 0, ReadLevel::Stale).await;
-        assert!(!held, "nobody read, and time passed all the same");
+        assert!(!held, "time advances without reads");
     });
 }
 
 /// A leader with the previous build supports only absolute expiry times, which it compares with its wall clock.
 #[test]
-fn an_older_leader_is_sent_moments_by_its_own_clock() {
+fn an_older_leader_is_sent_expiry_times_based_on_its_clock() {
     simulate(async {
         let (mut cluster, leader) = booted(69, 3).await;
         cluster.net.set_version(leader, 1);

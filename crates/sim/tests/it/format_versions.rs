@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::scenarios::{booted, change, fill, finish, follower_of, load, promote, simulate};
 
-async fn lead(cluster: &Cluster, id: NodeId) -> Node {
+async fn make_leader(cluster: &Cluster, id: NodeId) -> Node {
     while cluster.wait_for_leader().await.unwrap() != id {
         let leader = cluster.wait_for_leader().await.unwrap();
         // The node may have lost leadership meanwhile.
@@ -24,16 +24,20 @@ fn levels(cluster: &Cluster) -> Vec<u16> {
     alive.map(|id| cluster.node(id).format_version()).collect()
 }
 
-/// Restarts a node with a build that supports format version `level`.
-async fn change_build(cluster: &mut Cluster, id: NodeId, level: u16) -> firn_replica::Result<()> {
+/// Restarts a node with a build that supports format version `format_version`.
+async fn change_build(
+    cluster: &mut Cluster,
+    id: NodeId,
+    format_version: u16,
+) -> firn_replica::Result<()> {
     cluster.kill(id, None);
-    cluster.net.set_version(id, level);
+    cluster.net.set_version(id, format_version);
     cluster.start(id).await
 }
 
 /// A node must persist the new format version before any data that needs it.
 #[test]
-fn full_disks_do_not_stop_who_is_raised() {
+fn full_disks_do_not_stop_upgraded_nodes() {
     simulate(async {
         let (mut cluster, leader) = booted(53, 3).await;
         let follower = follower_of(&cluster, leader);
@@ -46,7 +50,11 @@ fn full_disks_do_not_stop_who_is_raised() {
         let node = cluster.node(leader);
         assert_eq!(node.upgrade().await.unwrap(), formats::NEWEST);
         sleep(Duration::from_secs(2)).await;
-        assert_eq!(cluster.node(follower).format_version(), 1, "it has no room");
+        assert_eq!(
+            cluster.node(follower).format_version(),
+            1,
+            "the node's disk is full"
+        );
         cluster.heal();
         while levels(&cluster) != [formats::NEWEST; 3] {
             sleep(Duration::from_millis(10)).await;
@@ -56,15 +64,15 @@ fn full_disks_do_not_stop_who_is_raised() {
 }
 
 #[test]
-fn s50_the_level_is_raised_when_every_member_knows_it() {
+fn s50_the_format_version_is_raised_when_every_member_supports_it() {
     simulate(async {
         let (mut cluster, _) = booted(50, 3).await;
         change_build(&mut cluster, 3, 1).await.unwrap();
         let load = load(&mut cluster);
-        let refused = async |cluster: &Cluster, why: &str| {
-            let node = lead(cluster, 1).await;
+        let refused = async |cluster: &Cluster, reason: &str| {
+            let node = make_leader(cluster, 1).await;
             let error = node.upgrade().await.unwrap_err().to_string();
-            assert!(error.contains(why), "{error}");
+            assert!(error.contains(reason), "{error}");
             assert_eq!(node.format_version(), 1);
         };
         refused(
@@ -80,17 +88,17 @@ fn s50_the_level_is_raised_when_every_member_knows_it() {
         cluster.start(3).await.unwrap();
         // Replicate entries from a leader with the old build, then switch back.
         change_build(&mut cluster, 2, 1).await.unwrap();
-        lead(&cluster, 2).await;
+        make_leader(&cluster, 2).await;
         sleep(Duration::from_secs(1)).await;
         change_build(&mut cluster, 2, formats::NEWEST)
             .await
             .unwrap();
-        let node = lead(&cluster, 1).await;
+        let node = make_leader(&cluster, 1).await;
         assert_eq!(node.upgrade().await.unwrap(), formats::NEWEST);
         assert_eq!(
             node.upgrade().await.unwrap(),
             formats::NEWEST,
-            "once is enough"
+            "a repeated upgrade changes nothing"
         );
         while levels(&cluster) != [formats::NEWEST; 3] {
             sleep(Duration::from_millis(10)).await;
@@ -168,7 +176,7 @@ fn s51_power_is_lost_at_every_step_of_an_upgrade() {
             );
             assert!(
                 !matches!(raised, Ok(Ok(_))) || found == [formats::NEWEST; 3],
-                "step {step}: it was acknowledged"
+                "step {step}: the upgrade was acknowledged"
             );
             match found[0] {
                 1 => old += 1,
@@ -181,7 +189,7 @@ fn s51_power_is_lost_at_every_step_of_an_upgrade() {
             );
             cluster.converge().await.unwrap();
             assert_eq!(levels(&cluster), [formats::NEWEST; 3]);
-            assert_eq!(cluster.watcher.violations(), Vec::<String>::new());
+            assert_eq!(cluster.invariant_checker.violations(), Vec::<String>::new());
         });
     }
     assert!(old > 0 && new > 0, "{old} {new}");

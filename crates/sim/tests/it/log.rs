@@ -115,7 +115,7 @@ fn log_sizes(cluster: &Cluster) -> Vec<(NodeId, u64)> {
 
 /// Entries retained for briefly absent followers do not push the log past its size limit.
 #[test]
-fn the_log_is_bounded_where_entries_are_large() {
+fn the_log_is_bounded_with_large_entries() {
     simulate(async {
         let settings = Settings {
             kept_entries: 10_000,
@@ -142,7 +142,7 @@ fn the_log_is_bounded_where_entries_are_large() {
 /// A joining node needs only one snapshot. The entries written meanwhile are retained for it, even beyond the usual log
 /// size limit.
 #[test]
-fn a_node_joins_beside_a_load_of_large_entries() {
+fn a_node_joins_under_a_load_of_large_entries() {
     simulate(async {
         let (mut cluster, leader) = booted(44, 3).await;
         let node = cluster.node(leader);
@@ -159,18 +159,18 @@ fn a_node_joins_beside_a_load_of_large_entries() {
         }
         // Wait for a snapshot and the log purge that follows it.
         sleep(Duration::from_secs(4)).await;
-        cluster.net.set_weather(NetworkFaults {
+        cluster.net.set_network_faults(NetworkFaults {
             max_delay_ms: 60,
             ..HEALTHY
         });
-        let through = node.clone();
+        let writer_node = node.clone();
         let writer = tokio::spawn(async move {
             for n in 0.. {
-                through.propose(large(n % 200)).await.unwrap();
+                writer_node.propose(large(n % 200)).await.unwrap();
                 sleep(Duration::from_millis(200)).await;
             }
         });
-        let before = cluster.watcher.snapshots();
+        let before = cluster.invariant_checker.snapshots();
         let old = follower_of(&cluster, leader);
         cluster.destroy(old);
         cluster.add_machine(4);
@@ -188,7 +188,7 @@ fn a_node_joins_beside_a_load_of_large_entries() {
             }
         };
         timeout(Duration::from_secs(30), level).await.unwrap();
-        assert_eq!(cluster.watcher.snapshots() - before, 1);
+        assert_eq!(cluster.invariant_checker.snapshots() - before, 1);
         promote(&node, 4).await;
         assert!(!writer.is_finished());
         writer.abort();
@@ -198,13 +198,13 @@ fn a_node_joins_beside_a_load_of_large_entries() {
 
 /// A namespace that was written only once does not prevent purging the log.
 #[test]
-fn the_log_is_bounded_beside_an_idle_namespace() {
+fn the_log_is_bounded_despite_an_idle_namespace() {
     simulate(async {
         let (mut cluster, leader) = booted(42, 3).await;
         let node = cluster.node(leader);
-        let made = node.propose(Write::create_namespace("idle")).await.unwrap();
-        let Outcome::Created(idle) = made.outcome else {
-            panic!("{made:?}");
+        let created = node.propose(Write::create_namespace("idle")).await.unwrap();
+        let Outcome::Created(idle) = created.outcome else {
+            panic!("{created:?}");
         };
         let mut batch = WriteBatch::new();
         batch.put(idle, b"once", b"and never again").unwrap();

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::scenarios::{booted, finish, follower_of, load, simulate};
 
-fn place(id: NodeId, round: u64) -> Member {
+fn member_at(id: NodeId, round: u64) -> Member {
     Member {
         address: format!("moved:{id}:{round}"),
         http: format!("http:{id}:{round}"),
@@ -19,16 +19,16 @@ fn place(id: NodeId, round: u64) -> Member {
 }
 
 /// Announces the moved nodes' addresses to all other nodes, as servers do, until every membership has them.
-async fn tell_all(cluster: &Cluster, round: u64, moved: &[NodeId]) {
+async fn announce_to_all(cluster: &Cluster, round: u64, moved: &[NodeId]) {
     let begin = Instant::now();
     let is_known = |id: NodeId| {
         let statuses = cluster.statuses();
-        let knows = |members: &std::collections::BTreeMap<_, _>| {
-            members.get(&id) == Some(&place(id, round))
+        let has_new_addresses = |members: &std::collections::BTreeMap<_, _>| {
+            members.get(&id) == Some(&member_at(id, round))
         };
         statuses
             .iter()
-            .all(|status| knows(&status.membership.nodes))
+            .all(|status| has_new_addresses(&status.membership.nodes))
     };
     while !moved.iter().all(|&id| is_known(id)) {
         for &id in moved {
@@ -36,12 +36,12 @@ async fn tell_all(cluster: &Cluster, round: u64, moved: &[NodeId]) {
                 // Ignore errors, because the leader and its reachability keep changing.
                 let _ = cluster
                     .node(id)
-                    .announce_address(other, place(id, round))
+                    .announce_address(other, member_at(id, round))
                     .await;
             }
             let node = cluster.node(id);
             if node.status().leader == Some(id) {
-                let moved = firn_replica::MemberChange::UpdateAddresses(id, place(id, round));
+                let moved = firn_replica::MemberChange::UpdateAddresses(id, member_at(id, round));
                 let _ = node.change_members(moved).await;
             }
         }
@@ -64,28 +64,30 @@ fn s47_nodes_move() {
             // Move one node while the others keep running.
             let one = follower_of(&cluster, leader);
             cluster.kill(one, Some(CrashMode::DropUnsynced));
-            cluster.net.relocate(one, &place(one, 1).address);
+            cluster.net.relocate(one, &member_at(one, 1).address);
             cluster.start(one).await.unwrap();
-            tell_all(&cluster, 1, &[one]).await;
+            announce_to_all(&cluster, 1, &[one]).await;
             // Move all nodes at once. Each learns the others' addresses as if by discovery over HTTP.
             let ids: Vec<NodeId> = cluster.machines.keys().copied().collect();
             for &id in &ids {
                 cluster.kill(id, Some(CrashMode::DropUnsynced));
-                cluster.net.relocate(id, &place(id, 2).address);
+                cluster.net.relocate(id, &member_at(id, 2).address);
             }
             for &id in &ids {
                 cluster.start(id).await.unwrap();
                 for &other in ids.iter().filter(|&&other| other != id) {
-                    cluster.net.tell(id, other, &place(other, 2).address);
+                    cluster
+                        .net
+                        .announce_address(id, other, &member_at(other, 2).address);
                 }
             }
-            tell_all(&cluster, 2, &ids).await;
+            announce_to_all(&cluster, 2, &ids).await;
             // An unreachable address is rejected and does not enter the membership.
             let leader = cluster.wait_for_leader().await.unwrap();
             let other = follower_of(&cluster, leader);
             let outcome = cluster
                 .node(other)
-                .announce_address(leader, place(other, 3))
+                .announce_address(leader, member_at(other, 3))
                 .await;
             assert!(
                 matches!(outcome, Ok(Some(AddressUpdateResponse::Refused(_)))),

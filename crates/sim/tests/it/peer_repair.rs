@@ -51,7 +51,7 @@ fn s08_bitrot_everywhere_different() {
         cluster.node(leader).propose(other).await.unwrap();
         sleep(Duration::from_secs(10)).await;
         cluster.settle().await.unwrap();
-        let sound = |cluster: &Cluster| {
+        let is_intact = |cluster: &Cluster| {
             for id in 1..=3 {
                 let node = cluster.node(id);
                 assert_eq!(problems(cluster, id), Vec::<String>::new(), "node {id}");
@@ -64,7 +64,7 @@ fn s08_bitrot_everywhere_different() {
             let hashes = (1..=3).map(|id| cluster.node(id).content_hash().unwrap());
             assert_eq!(BTreeSet::from_iter(hashes).len(), 1);
         };
-        sound(&cluster);
+        is_intact(&cluster);
         for id in 1..=3 {
             let counters = cluster.node(id).db().stats().counters;
             assert_eq!(counters.tables_refilled, 1, "node {id}");
@@ -77,8 +77,8 @@ fn s08_bitrot_everywhere_different() {
             cluster.start(id).await.unwrap();
         }
         cluster.settle().await.unwrap();
-        sound(&cluster);
-        assert_eq!(cluster.watcher.violations(), Vec::<String>::new());
+        is_intact(&cluster);
+        assert_eq!(cluster.invariant_checker.violations(), Vec::<String>::new());
     });
 }
 
@@ -121,7 +121,7 @@ fn s08_bitrot_while_alone() {
         let db = cluster.node(1).db();
         assert_eq!(db.stats().counters.tables_refilled, 1);
         assert!(db.verify().unwrap().is_clean());
-        assert_eq!(cluster.watcher.violations(), Vec::<String>::new());
+        assert_eq!(cluster.invariant_checker.violations(), Vec::<String>::new());
     });
 }
 
@@ -157,11 +157,11 @@ fn s39_two_builds() {
                 .filter(|&id| !problems(cluster, id).is_empty())
                 .collect()
         };
-        assert_eq!(damaged(&cluster), [1, 2, 3], "none of them can");
+        assert_eq!(damaged(&cluster), [1, 2, 3], "no peer can serve the range");
         change_build(&mut cluster, 1, 1).await;
         assert_eq!(damaged(&cluster), [1, 2, 3]);
         sleep(Duration::from_secs(5)).await;
-        assert_eq!(damaged(&cluster), [1, 2, 3], "nobody answers it");
+        assert_eq!(damaged(&cluster), [1, 2, 3], "no peer answers the request");
         change_build(&mut cluster, 2, 1).await;
         assert_eq!(damaged(&cluster), [1, 2, 3]);
         sleep(Duration::from_secs(60)).await;

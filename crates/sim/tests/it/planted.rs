@@ -67,7 +67,7 @@ fn assert_found(rows: &[(Bug, &[Fault], u64)]) {
     let mut missed = Vec::new();
     for &(bug, faults, max) in rows {
         match seeds_until(bug, faults, max) {
-            Some((seeds, how)) => println!("{bug:?}: after {seeds} seeds: {how}"),
+            Some((seeds, violation)) => println!("{bug:?}: after {seeds} seeds: {violation}"),
             None => missed.push(bug),
         }
     }

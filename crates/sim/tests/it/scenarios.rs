@@ -46,11 +46,11 @@ pub(crate) fn follower_of(cluster: &Cluster, leader: NodeId) -> NodeId {
     *cluster.alive().iter().find(|&&id| id != leader).unwrap()
 }
 
-pub(crate) async fn fill(cluster: &Cluster, through: NodeId, keys: u64) {
+pub(crate) async fn fill(cluster: &Cluster, via: NodeId, keys: u64) {
     for n in 0..keys {
         let key = format!("key{n:05}").into_bytes();
         let write = put(&key, &[b'v'; 300], None);
-        cluster.node(through).propose(write).await.unwrap();
+        cluster.node(via).propose(write).await.unwrap();
     }
 }
 
@@ -69,7 +69,7 @@ pub(crate) async fn finish(mut cluster: Cluster, load: Load) {
     assert_eq!(violations, Vec::<String>::new());
     assert_eq!(undecided, 0);
     assert!(history.counts.writes > 5, "{:?}", history.counts);
-    assert_eq!(cluster.watcher.violations(), Vec::<String>::new());
+    assert_eq!(cluster.invariant_checker.violations(), Vec::<String>::new());
 }
 
 pub(crate) fn load(cluster: &mut Cluster) -> Load {
@@ -89,10 +89,10 @@ async fn replace(cluster: &mut Cluster, old: NodeId, new: NodeId) {
 
 /// Changes the membership, retrying while another change is in progress or a node is lagging.
 pub(crate) async fn change(node: &firn_replica::Node, change: MemberChange) {
-    let mut tries = 0;
+    let mut attempts = 0;
     while let Err(error) = node.change_members(change.clone()).await {
-        tries += 1;
-        assert!(tries < 100, "{error}: {:?}", node.status());
+        attempts += 1;
+        assert!(attempts < 100, "{error}: {:?}", node.status());
         sleep(Duration::from_millis(50)).await;
     }
 }
@@ -125,14 +125,14 @@ fn a_cluster_elects_writes_and_reads_everywhere() {
                 let outcome = node.propose(absent()).await.unwrap().outcome;
                 assert!(matches!(outcome, Outcome::ConditionFailed { index: 0, .. }));
             }
-            let made = cluster.node(1).propose(Write::create_namespace("n")).await;
-            assert!(matches!(made.unwrap().outcome, Outcome::Created(_)));
+            let created = cluster.node(1).propose(Write::create_namespace("n")).await;
+            assert!(matches!(created.unwrap().outcome, Outcome::Created(_)));
             cluster.settle().await.unwrap();
             for id in 1..=nodes {
                 assert!(cluster.node(id).db().namespace("n").is_ok());
                 cluster.node(id).shutdown().await.unwrap();
             }
-            assert_eq!(cluster.watcher.violations(), Vec::<String>::new());
+            assert_eq!(cluster.invariant_checker.violations(), Vec::<String>::new());
         });
     }
 }
@@ -172,9 +172,9 @@ fn s05_bitrot_log_middle() {
         let (mut cluster, leader) = booted(5, 3).await;
         let load = load(&mut cluster);
         fill(&cluster, leader, 150).await;
-        let hurt = follower_of(&cluster, leader);
-        cluster.kill(hurt, None);
-        let disk = cluster.machines[&hurt].disk.clone();
+        let damaged_node = follower_of(&cluster, leader);
+        cluster.kill(damaged_node, None);
+        let disk = cluster.machines[&damaged_node].disk.clone();
         let old = files(&disk, Target::Log)[1].clone();
         disk.flip_bit(&old, 3000, 2).unwrap();
         let log = |disk: &MemFs| -> Vec<Vec<u8>> {
@@ -185,13 +185,13 @@ fn s05_bitrot_log_middle() {
             segments.map(|f| disk.read_file(f).unwrap()).collect()
         };
         let before = log(&disk);
-        let error = cluster.start(hurt).await.unwrap_err();
+        let error = cluster.start(damaged_node).await.unwrap_err();
         assert!(is_corruption(&error), "{error}");
         let name = old.file_name().unwrap().to_string_lossy().into_owned();
         assert!(error.to_string().contains(&name), "{error} names no {name}");
-        let disk = cluster.machines[&hurt].disk.clone();
+        let disk = cluster.machines[&damaged_node].disk.clone();
         assert!(before == log(&disk), "no log is shortened");
-        replace(&mut cluster, hurt, 4).await;
+        replace(&mut cluster, damaged_node, 4).await;
         finish(cluster, load).await;
     });
 }
@@ -201,19 +201,19 @@ fn s06_bitrot_sstable() {
     simulate(async {
         let (mut cluster, leader) = booted(6, 3).await;
         fill(&cluster, leader, 300).await;
-        let hurt = follower_of(&cluster, leader);
+        let damaged_node = follower_of(&cluster, leader);
         cluster.settle().await.unwrap();
-        cluster.kill(hurt, None);
-        let disk = cluster.machines[&hurt].disk.clone();
+        cluster.kill(damaged_node, None);
+        let disk = cluster.machines[&damaged_node].disk.clone();
         let tables = files(&disk, Target::Tables);
         let bytes = |file: &PathBuf| disk.read_file(file).unwrap().len();
         let table = tables.iter().max_by_key(|file| bytes(file)).unwrap();
         disk.flip_bit(table, bytes(table) as u64 / 2, 1).unwrap();
         // The bit is in a data block, which the node does not read when it starts.
-        cluster.start(hurt).await.unwrap();
+        cluster.start(damaged_node).await.unwrap();
         cluster.heal();
         sleep(Duration::from_millis(500)).await;
-        let node = cluster.node(hurt);
+        let node = cluster.node(damaged_node);
         let (mut wrong, mut errors) = (0, 0);
         for n in 0..300 {
             let key = format!("key{n:05}").into_bytes();
@@ -224,9 +224,9 @@ fn s06_bitrot_sstable() {
         }
         assert_eq!(wrong, 0, "{errors} errors");
         assert!(node.content_hash().is_err() || errors == 0);
-        let healthy = follower_of(&cluster, hurt);
+        let healthy = follower_of(&cluster, damaged_node);
         assert!(cluster.node(healthy).content_hash().is_ok());
-        assert_eq!(cluster.watcher.violations(), Vec::<String>::new());
+        assert_eq!(cluster.invariant_checker.violations(), Vec::<String>::new());
     });
 }
 
@@ -235,27 +235,27 @@ fn s07_bitrot_names() {
     simulate(async {
         let (mut cluster, leader) = booted(7, 3).await;
         fill(&cluster, leader, 200).await;
-        let hurt = follower_of(&cluster, leader);
-        cluster.kill(hurt, None);
-        let whole = cluster.machines[&hurt].disk.clone();
-        let named = files(&whole, Target::Names);
+        let damaged_node = follower_of(&cluster, leader);
+        cluster.kill(damaged_node, None);
+        let intact_disk = cluster.machines[&damaged_node].disk.clone();
+        let named = files(&intact_disk, Target::Names);
         assert!(named.len() >= 3, "{named:?}");
         for path in named {
             for is_lost in [false, true] {
-                let disk = whole.fork();
+                let disk = intact_disk.fork();
                 if is_lost {
                     disk.remove_file(&path).unwrap();
                 } else {
                     disk.flip_bit(&path, 12, 3).unwrap();
                 }
-                cluster.machines.get_mut(&hurt).unwrap().disk = disk;
-                let error = cluster.start(hurt).await;
+                cluster.machines.get_mut(&damaged_node).unwrap().disk = disk;
+                let error = cluster.start(damaged_node).await;
                 let error = error.expect_err(&path.to_string_lossy());
                 assert!(is_corruption(&error), "{}: {error}", path.display());
             }
         }
-        cluster.machines.get_mut(&hurt).unwrap().disk = whole.fork();
-        cluster.start(hurt).await.unwrap();
+        cluster.machines.get_mut(&damaged_node).unwrap().disk = intact_disk.fork();
+        cluster.start(damaged_node).await.unwrap();
         cluster.settle().await.unwrap();
     });
 }
@@ -339,7 +339,7 @@ fn s12_s13_crash_at_every_io() {
             }
             cluster.start(victim).await.unwrap();
         }
-        assert!(cluster.watcher.snapshots() > 0);
+        assert!(cluster.invariant_checker.snapshots() > 0);
         finish(cluster, load).await;
     });
 }
@@ -348,22 +348,22 @@ fn s12_s13_crash_at_every_io() {
 fn s14_purge_vs_snapshot() {
     simulate(async {
         let (mut cluster, leader) = booted(3, 3).await;
-        let away = follower_of(&cluster, leader);
-        cluster.kill(away, None);
+        let absent_node = follower_of(&cluster, leader);
+        cluster.kill(absent_node, None);
         fill(&cluster, leader, 400).await;
         cluster.node(leader).snapshot().await.unwrap();
         sleep(Duration::from_secs(4)).await;
         let purged = cluster.node(leader).status().purged.unwrap().index;
         assert!(purged > 200, "{purged}");
-        cluster.start(away).await.unwrap();
+        cluster.start(absent_node).await.unwrap();
         cluster.settle().await.unwrap();
-        let node = cluster.node(away);
+        let node = cluster.node(absent_node);
         assert!(node.status().purged.unwrap().index >= purged);
         // The node also recovers from the installed snapshot after a restart.
-        cluster.kill(away, Some(CrashMode::DropUnsynced));
-        cluster.start(away).await.unwrap();
+        cluster.kill(absent_node, Some(CrashMode::DropUnsynced));
+        cluster.start(absent_node).await.unwrap();
         cluster.settle().await.unwrap();
-        assert_eq!(cluster.watcher.violations(), Vec::<String>::new());
+        assert_eq!(cluster.invariant_checker.violations(), Vec::<String>::new());
     });
 }
 
@@ -371,8 +371,8 @@ fn s14_purge_vs_snapshot() {
 fn s15_a_damaged_snapshot_is_refused() {
     simulate(async {
         let (mut cluster, leader) = booted(15, 3).await;
-        let away = follower_of(&cluster, leader);
-        cluster.kill(away, None);
+        let absent_node = follower_of(&cluster, leader);
+        cluster.kill(absent_node, None);
         fill(&cluster, leader, 400).await;
         let disk = cluster.machines[&leader].disk.clone();
         // Corrupt every table throughout, so that no compaction can drop the corruption unnoticed.
@@ -384,9 +384,9 @@ fn s15_a_damaged_snapshot_is_refused() {
         }
         let _ = cluster.node(leader).snapshot().await;
         sleep(Duration::from_secs(4)).await;
-        cluster.start(away).await.unwrap();
+        cluster.start(absent_node).await.unwrap();
         sleep(Duration::from_secs(3)).await;
-        let node = cluster.node(away);
+        let node = cluster.node(absent_node);
         assert!(node.content_hash().is_ok(), "damage does not spread");
         assert_eq!(node.status().failure, None);
         // A node that cannot bring its followers up to date must not stay leader.
@@ -395,7 +395,7 @@ fn s15_a_damaged_snapshot_is_refused() {
         let next = cluster.wait_for_leader().await.unwrap();
         let written = cluster.node(next).propose(put(b"k", b"v", None)).await;
         written.unwrap();
-        assert_eq!(cluster.watcher.violations(), Vec::<String>::new());
+        assert_eq!(cluster.invariant_checker.violations(), Vec::<String>::new());
     });
 }
 
@@ -406,56 +406,60 @@ fn s16_isolate_leader() {
         let first = cluster.node(leader).propose(put(b"k", b"1", None)).await;
         first.unwrap();
         cluster.partition(&[leader].into());
-        let alone = cluster.node(leader);
+        let isolated = cluster.node(leader);
         let write = tokio::spawn({
-            let alone = alone.clone();
-            async move { alone.propose(put(b"k", b"2", None)).await }
+            let isolated = isolated.clone();
+            async move { isolated.propose(put(b"k", b"2", None)).await }
         });
-        let read = alone.read_barrier(ReadLevel::Linearizable).await;
+        let read = isolated.read_barrier(ReadLevel::Linearizable).await;
         assert!(read.is_err(), "{read:?}");
         assert!(write.await.unwrap().is_err());
-        let lease = alone.read_barrier(ReadLevel::Lease).await;
-        assert!(lease.is_err(), "its lease is over: {lease:?}");
-        assert!(alone.read_barrier(ReadLevel::Stale).await.is_ok());
+        let lease = isolated.read_barrier(ReadLevel::Lease).await;
+        assert!(lease.is_err(), "the lease has expired: {lease:?}");
+        assert!(isolated.read_barrier(ReadLevel::Stale).await.is_ok());
         let other = follower_of(&cluster, leader);
         let written = cluster.node(other).propose(put(b"k", b"3", None)).await;
-        assert!(written.is_ok(), "the majority goes on: {written:?}");
+        assert!(written.is_ok(), "the majority accepts writes: {written:?}");
         cluster.settle().await.unwrap();
-        let value = alone.db().get(b"k").unwrap();
+        let value = isolated.db().get(b"k").unwrap();
         assert_eq!(value.as_deref(), Some(&b"3"[..]));
-        assert_eq!(cluster.watcher.violations(), Vec::<String>::new());
+        assert_eq!(cluster.invariant_checker.violations(), Vec::<String>::new());
     });
 }
 
 /// An isolated leader cannot know about a new leader, but it does know that no quorum responds.
 #[test]
-fn s16_a_leader_without_a_majority_says_so_and_refuses_at_once() {
+fn s16_a_leader_without_a_quorum_reports_it_and_rejects_writes() {
     simulate(async {
         let (mut cluster, leader) = booted(22, 3).await;
-        let alone = cluster.node(leader);
-        alone.propose(put(b"k", b"1", None)).await.unwrap();
+        let isolated = cluster.node(leader);
+        isolated.propose(put(b"k", b"1", None)).await.unwrap();
         cluster.partition(&[leader].into());
         let proposed = tokio::spawn({
-            let alone = alone.clone();
-            async move { alone.propose(put(b"k", b"2", None)).await }
+            let isolated = isolated.clone();
+            async move { isolated.propose(put(b"k", b"2", None)).await }
         });
         sleep(Duration::from_millis(1300)).await;
-        let status = alone.status();
+        let status = isolated.status();
         assert_eq!((status.role, status.leader), (Role::Candidate, None));
         let begin = Instant::now();
         for _ in 0..3 {
-            let refused = alone.propose(put(b"k", b"3", None)).await;
+            let refused = isolated.propose(put(b"k", b"3", None)).await;
             assert!(matches!(refused, Err(Error::NoQuorum)), "{refused:?}");
-            let refused = alone.read_barrier(ReadLevel::Linearizable).await;
+            let refused = isolated.read_barrier(ReadLevel::Linearizable).await;
             assert!(matches!(refused, Err(Error::NoQuorum)), "{refused:?}");
         }
-        assert_eq!(begin.elapsed(), Duration::ZERO, "it waits for nobody");
+        assert_eq!(
+            begin.elapsed(),
+            Duration::ZERO,
+            "the request fails without waiting"
+        );
         let proposed = proposed.await.unwrap();
         assert!(matches!(proposed, Err(Error::Unknown(_))), "{proposed:?}");
         cluster.settle().await.unwrap();
-        let written = alone.propose(put(b"k", b"4", None)).await;
+        let written = isolated.propose(put(b"k", b"4", None)).await;
         assert!(written.is_ok(), "{written:?}");
-        assert_eq!(cluster.watcher.violations(), Vec::<String>::new());
+        assert_eq!(cluster.invariant_checker.violations(), Vec::<String>::new());
     });
 }
 
@@ -486,13 +490,13 @@ fn s17_bridge() {
 
 #[test]
 fn s18_one_way() {
-    for hears_nobody in [true, false] {
+    for is_isolated in [true, false] {
         simulate(async {
             let (mut cluster, leader) = booted(18, 3).await;
             let load = load(&mut cluster);
             let term = cluster.node(leader).status().term;
             for id in (1..=3).filter(|&id| id != leader) {
-                if hears_nobody {
+                if is_isolated {
                     cluster.net.cut(id, leader);
                 } else {
                     cluster.net.cut(leader, id);
@@ -511,7 +515,7 @@ fn s18_one_way() {
 
 /// A leader stops sending heartbeats during a transfer. Here the target lacks an entry and the third node is down.
 #[test]
-fn s25_who_handed_over_in_vain_leads_again() {
+fn s25_a_leader_resumes_after_a_failed_transfer() {
     simulate(async {
         let (mut cluster, leader) = booted(125, 3).await;
         let to = follower_of(&cluster, leader);
@@ -540,21 +544,24 @@ fn s25_who_handed_over_in_vain_leads_again() {
 
 /// As in a CPU-throttled container, no node runs on time for two ticks in a row.
 #[test]
-fn machines_that_are_never_in_time_elect_a_leader() {
+fn constantly_stalling_nodes_elect_a_leader() {
     simulate(async {
         let (mut cluster, leader) = booted(121, 3).await;
         cluster.kill(leader, None);
-        let paces: Vec<_> = cluster
+        let processes: Vec<_> = cluster
             .alive()
             .into_iter()
-            .filter_map(|id| cluster.pace(id))
+            .filter_map(|id| cluster.process(id))
             .collect();
         let begin = Instant::now();
         while cluster.leader().is_none() {
-            assert!(begin.elapsed() < Duration::from_secs(20), "nobody leads");
-            paces.iter().for_each(|pace| pace.pause());
+            assert!(
+                begin.elapsed() < Duration::from_secs(20),
+                "no leader was elected"
+            );
+            processes.iter().for_each(|process| process.pause());
             sleep(Duration::from_millis(85)).await;
-            paces.iter().for_each(|pace| pace.resume());
+            processes.iter().for_each(|process| process.resume());
             sleep(Duration::from_millis(15)).await;
         }
         cluster.settle().await.unwrap();
@@ -568,9 +575,9 @@ fn s21_process_pause() {
         let (mut cluster, leader) = booted(22, 3).await;
         let old = cluster.node(leader);
         old.propose(put(b"k", b"1", None)).await.unwrap();
-        let pace = cluster.pace(leader).unwrap();
+        let process = cluster.process(leader).unwrap();
         let reader = old.clone();
-        let read = pace.spawn(async move {
+        let read = process.spawn(async move {
             let point = reader.read_barrier(ReadLevel::Lease).await?;
             sleep(Duration::from_millis(1)).await;
             let value = point.db.get(b"k").map_err(Error::Engine)?;
@@ -578,7 +585,7 @@ fn s21_process_pause() {
             Ok::<_, Error>(value.map(|value| value.to_vec()))
         });
         sleep(Duration::from_micros(500)).await;
-        pace.pause();
+        process.pause();
         let other = follower_of(&cluster, leader);
         let begin = Instant::now();
         let written = loop {
@@ -589,21 +596,21 @@ fn s21_process_pause() {
             }
         };
         assert!(written.id.term > 1);
-        pace.resume();
+        process.resume();
         let read = read.await.unwrap();
         assert!(
             read.is_err() || read.as_ref().is_ok_and(|v| v.as_deref() == Some(b"2")),
             "a stale answer: {read:?}"
         );
         cluster.settle().await.unwrap();
-        assert_eq!(cluster.watcher.violations(), Vec::<String>::new());
+        assert_eq!(cluster.invariant_checker.violations(), Vec::<String>::new());
     });
 }
 
 /// A leader gives up its lease when it transfers leadership, however recently a quorum responded, because the next
 /// leader does not wait for the lease to expire.
 #[test]
-fn a_leader_that_hands_over_has_no_lease() {
+fn a_leader_that_transfers_leadership_has_no_lease() {
     simulate(async {
         let (mut cluster, leader) = booted(23, 3).await;
         let old = cluster.node(leader);
@@ -616,7 +623,7 @@ fn a_leader_that_hands_over_has_no_lease() {
         }
         let begin = Instant::now();
         let next = follower_of(&cluster, leader);
-        let handing_over = tokio::spawn({
+        let transferring = tokio::spawn({
             let old = old.clone();
             async move { old.transfer_leadership(next).await }
         });
@@ -626,13 +633,19 @@ fn a_leader_that_hands_over_has_no_lease() {
         let written = cluster.node(next).propose(put(b"k", b"2", None)).await;
         written.unwrap();
         let took = begin.elapsed();
-        assert!(took < Duration::from_millis(500), "it is over anyway");
+        assert!(
+            took < Duration::from_millis(500),
+            "the transfer outlasted the lease"
+        );
         let read = old.read_barrier(ReadLevel::Lease).await;
         let stale = read.is_ok_and(|point| point.lease_term.is_some());
-        assert!(!stale, "it reads by the lease that it gave away");
-        let _ = handing_over.await;
+        assert!(
+            !stale,
+            "a lease read succeeded after the leadership transfer"
+        );
+        let _ = transferring.await;
         cluster.settle().await.unwrap();
-        assert_eq!(cluster.watcher.violations(), Vec::<String>::new());
+        assert_eq!(cluster.invariant_checker.violations(), Vec::<String>::new());
     });
 }
 
@@ -653,15 +666,15 @@ fn a_leader_that_was_removed_has_no_lease() {
         });
         let others: Vec<NodeId> = (1..=3).filter(|&id| id != leader).collect();
         let next = loop {
-            let leads = |&&id: &&NodeId| cluster.node(id).status().role == Role::Leader;
-            if let Some(&next) = others.iter().find(leads) {
+            let is_leader = |&&id: &&NodeId| cluster.node(id).status().role == Role::Leader;
+            if let Some(&next) = others.iter().find(is_leader) {
                 break next;
             }
             sleep(Duration::from_micros(100)).await;
         };
         let mut reads = 0;
-        for turn in 0..200_u32 {
-            let value = turn.to_string();
+        for round in 0..200_u32 {
+            let value = round.to_string();
             let writer = cluster.node(next);
             let written = writer.propose(put(b"k", value.as_bytes(), None)).await;
             written.unwrap();
@@ -673,16 +686,19 @@ fn a_leader_that_was_removed_has_no_lease() {
                 reads += 1;
             }
         }
-        assert_eq!(reads, 0, "reads by a lease of who does not lead");
+        assert_eq!(
+            reads, 0,
+            "a lease read succeeded on a node that is not the leader"
+        );
         let _ = removing.await;
-        assert_eq!(cluster.watcher.violations(), Vec::<String>::new());
+        assert_eq!(cluster.invariant_checker.violations(), Vec::<String>::new());
     });
 }
 
 /// The leader's lease depends on a follower that restarts and is then unreachable. The third node has long lost contact
 /// with the leader and needs that follower's vote to win an election.
 #[test]
-fn a_lease_outlives_a_restart_of_who_granted_it() {
+fn a_lease_survives_a_restart_of_its_granter() {
     for seed in 25..35 {
         simulate(async {
             let (mut cluster, leader) = booted(seed, 3).await;
@@ -690,20 +706,23 @@ fn a_lease_outlives_a_restart_of_who_granted_it() {
             old.propose(put(b"k", b"1", None)).await.unwrap();
             let others: Vec<NodeId> = (1..=3).filter(|&id| id != leader).collect();
             let (granter, rival) = (others[0], others[1]);
-            let away = async |id: NodeId| {
+            let cut_from_leader = async |id: NodeId| {
                 cluster.net.cut(leader, id);
                 cluster.net.cut(id, leader);
             };
-            away(rival).await;
+            cut_from_leader(rival).await;
             sleep(Duration::from_secs(1)).await;
             let point = old.read_barrier(ReadLevel::Lease).await.unwrap();
-            assert!(point.lease_term.is_some(), "the granter hears it");
-            away(granter).await;
+            assert!(
+                point.lease_term.is_some(),
+                "the granter receives the request"
+            );
+            cut_from_leader(granter).await;
             cluster.kill(granter, None);
             cluster.start(granter).await.unwrap();
             let next = loop {
-                let leads = |&&id: &&NodeId| cluster.node(id).status().role == Role::Leader;
-                if let Some(&next) = others.iter().find(leads) {
+                let is_leader = |&&id: &&NodeId| cluster.node(id).status().role == Role::Leader;
+                if let Some(&next) = others.iter().find(is_leader) {
                     break next;
                 }
                 sleep(Duration::from_millis(1)).await;
@@ -714,7 +733,7 @@ fn a_lease_outlives_a_restart_of_who_granted_it() {
             let stale = matches!(read, Ok(Ok(point)) if point.lease_term.is_some());
             assert!(!stale, "seed {seed}: two leaders, one of them by a lease");
             cluster.settle().await.unwrap();
-            assert_eq!(cluster.watcher.violations(), Vec::<String>::new());
+            assert_eq!(cluster.invariant_checker.violations(), Vec::<String>::new());
         });
     }
 }
@@ -722,7 +741,7 @@ fn a_lease_outlives_a_restart_of_who_granted_it() {
 /// A restarted node withholds its vote until any lease that it granted has expired. It votes immediately if it granted
 /// none, or for a leadership transfer.
 #[test]
-fn who_starts_again_votes_when_no_lease_can_be_left() {
+fn a_restarted_node_votes_only_after_any_lease_has_expired() {
     simulate(async {
         let (mut cluster, leader) = booted(35, 3).await;
         fill(&cluster, leader, 5).await;
@@ -733,27 +752,28 @@ fn who_starts_again_votes_when_no_lease_can_be_left() {
             cluster.partition(&[id].into());
         }
         let mut term = cluster.node(leader).status().term;
-        let mut ask = async |node: firn_replica::Node, real: bool, transfer: bool| {
-            term += 1;
-            let (node_of_rival, committed) = (9, false);
-            let asked = VoteRequest {
-                vote: Vote {
-                    term,
-                    node: node_of_rival,
-                    committed,
-                },
-                last: Some(LogId { term, index: 1000 }),
-                transfer,
+        let mut request_vote =
+            async |node: firn_replica::Node, is_real_vote: bool, transfer: bool| {
+                term += 1;
+                let (rival_node, committed) = (9, false);
+                let vote_request = VoteRequest {
+                    vote: Vote {
+                        term,
+                        node: rival_node,
+                        committed,
+                    },
+                    last: Some(LogId { term, index: 1000 }),
+                    transfer,
+                };
+                let request = match is_real_vote {
+                    true => Request::Vote(vote_request),
+                    false => Request::PreVote(vote_request),
+                };
+                match Response::decode(&node.handle(request.encode().into()).await) {
+                    Ok(Response::Vote(answer)) => answer.granted,
+                    other => panic!("{other:?}"),
+                }
             };
-            let request = match real {
-                true => Request::Vote(asked),
-                false => Request::PreVote(asked),
-            };
-            match Response::decode(&node.handle(request.encode().into()).await) {
-                Ok(Response::Vote(answer)) => answer.granted,
-                other => panic!("{other:?}"),
-            }
-        };
         let begin = Instant::now();
         cluster.kill(granter, None);
         cluster.start(granter).await.unwrap();
@@ -761,35 +781,47 @@ fn who_starts_again_votes_when_no_lease_can_be_left() {
         let started = Instant::now();
         for wait in [Duration::ZERO, max / 2, max - Duration::from_millis(1)] {
             tokio::time::sleep_until(begin + wait).await;
-            assert!(!ask(node.clone(), false, false).await, "after {wait:?}");
-            assert!(!ask(node.clone(), true, false).await, "after {wait:?}");
+            assert!(
+                !request_vote(node.clone(), false, false).await,
+                "after {wait:?}"
+            );
+            assert!(
+                !request_vote(node.clone(), true, false).await,
+                "after {wait:?}"
+            );
         }
         tokio::time::sleep_until(started + max + Duration::from_millis(2)).await;
-        assert!(ask(node.clone(), false, false).await, "it would vote now");
+        assert!(
+            request_vote(node.clone(), false, false).await,
+            "the node grants a pre-vote now"
+        );
         assert_eq!(node.status().role, Role::Follower);
 
         // A transfer gets the vote immediately, because the old leader has given up its lease.
         cluster.kill(granter, None);
         cluster.start(granter).await.unwrap();
         let node = cluster.node(granter);
-        assert!(!ask(node.clone(), true, false).await);
-        assert!(ask(node, true, true).await, "leadership is handed over");
+        assert!(!request_vote(node.clone(), true, false).await);
+        assert!(
+            request_vote(node, true, true).await,
+            "leadership is transferred"
+        );
 
         // The node voted for a candidate that it never saw as leader, so it has granted no lease.
         cluster.kill(granter, None);
         cluster.start(granter).await.unwrap();
-        assert!(ask(cluster.node(granter), true, false).await);
+        assert!(request_vote(cluster.node(granter), true, false).await);
 
         // A former leader has granted no lease.
         cluster.kill(leader, None);
         cluster.start(leader).await.unwrap();
-        assert!(ask(cluster.node(leader), true, false).await);
+        assert!(request_vote(cluster.node(leader), true, false).await);
     });
 }
 
 /// Leases granted before a power cut delay the next leader by at most one election timeout.
 #[test]
-fn after_a_power_cut_somebody_leads_soon() {
+fn a_leader_is_elected_soon_after_a_power_loss() {
     for (nodes, max) in [(1, 100), (3, 600), (5, 600)] {
         for seed in 0..20 {
             let took = simulate(async {
@@ -855,7 +887,7 @@ fn s22_wallclock_jump() {
             }
         }
         cluster.settle().await.unwrap();
-        assert_eq!(cluster.watcher.violations(), Vec::<String>::new());
+        assert_eq!(cluster.invariant_checker.violations(), Vec::<String>::new());
     });
 }
 
@@ -870,8 +902,8 @@ fn s26_member_replace() {
         let node = cluster.node(leader);
         let join = MemberChange::AddLearner(4, member(4));
         change(&node, join.clone()).await;
-        let again = node.change_members(join).await;
-        assert!(again.is_err(), "a number is used once");
+        let retried = node.change_members(join).await;
+        assert!(retried.is_err(), "a node ID cannot be reused");
         // A learner is a read replica.
         let replica = cluster.node(4);
         assert!(replica.read_barrier(ReadLevel::Linearizable).await.is_ok());
@@ -882,9 +914,9 @@ fn s26_member_replace() {
         node.transfer_leadership(4).await.unwrap();
         assert_eq!(cluster.wait_for_leader().await.unwrap(), 4);
         let remove = || MemberChange::Remove([leader].into());
-        let not_here = node.change_members(remove()).await;
+        let on_follower = node.change_members(remove()).await;
         assert!(matches!(
-            not_here,
+            on_follower,
             Err(Error::NotLeader { leader: Some(4) })
         ));
         let new = cluster.node(4);
@@ -908,7 +940,7 @@ fn s26_member_replace() {
 
 /// The leader dies during joint consensus, and no client retries the change.
 #[test]
-fn s26_a_change_that_lost_its_leader_is_ended() {
+fn s26_a_membership_change_completes_after_losing_its_leader() {
     simulate(async {
         let (mut cluster, leader) = booted(26, 3).await;
         cluster.add_machine(4);
@@ -958,26 +990,26 @@ fn s27_id_reuse() {
         let load = load(&mut cluster);
         fill(&cluster, leader, 50).await;
         // Start the directory under another node id.
-        let hurt = follower_of(&cluster, leader);
-        cluster.kill(hurt, None);
-        let disk = cluster.machines[&hurt].disk.clone();
+        let damaged_node = follower_of(&cluster, leader);
+        cluster.kill(damaged_node, None);
+        let disk = cluster.machines[&damaged_node].disk.clone();
         cluster.add_machine(9);
         cluster.machines.get_mut(&9).unwrap().disk = disk.fork();
         let error = cluster.start(9).await.unwrap_err().to_string();
         assert!(
-            error.contains(&format!("belongs to node {hurt}")),
+            error.contains(&format!("belongs to node {damaged_node}")),
             "{error}"
         );
         cluster.machines.remove(&9);
         // The node comes back with an empty disk, and the others continue without it.
-        cluster.machines.get_mut(&hurt).unwrap().disk = Default::default();
-        cluster.start(hurt).await.unwrap();
+        cluster.machines.get_mut(&damaged_node).unwrap().disk = Default::default();
+        cluster.start(damaged_node).await.unwrap();
         sleep(Duration::from_secs(3)).await;
         let leader = cluster.wait_for_leader().await.unwrap();
-        assert_ne!(leader, hurt);
+        assert_ne!(leader, damaged_node);
         let written = cluster.node(leader).propose(put(b"k", b"v", None)).await;
         written.unwrap();
-        replace(&mut cluster, hurt, 4).await;
+        replace(&mut cluster, damaged_node, 4).await;
         finish(cluster, load).await;
     });
 }
@@ -992,20 +1024,20 @@ fn s28_disk_swap_rollback() {
         let (mut cluster, leader) = booted(28, 3).await;
         let load = load(&mut cluster);
         fill(&cluster, leader, 50).await;
-        let hurt = follower_of(&cluster, leader);
-        let backup = cluster.machines[&hurt]
+        let damaged_node = follower_of(&cluster, leader);
+        let backup = cluster.machines[&damaged_node]
             .disk
             .crash(1, CrashMode::DropUnsynced);
         fill(&cluster, leader, 50).await;
         sleep(Duration::from_millis(200)).await;
-        cluster.kill(hurt, None);
-        cluster.machines.get_mut(&hurt).unwrap().disk = backup;
-        cluster.start(hurt).await.unwrap();
+        cluster.kill(damaged_node, None);
+        cluster.machines.get_mut(&damaged_node).unwrap().disk = backup;
+        cluster.start(damaged_node).await.unwrap();
         sleep(Duration::from_secs(3)).await;
         let leader = cluster.wait_for_leader().await.unwrap();
         let written = cluster.node(leader).propose(put(b"k", b"v", None)).await;
         written.unwrap();
-        replace(&mut cluster, hurt, 4).await;
+        replace(&mut cluster, damaged_node, 4).await;
         finish(cluster, load).await;
     });
 }
@@ -1066,12 +1098,12 @@ fn s36_follower_forward_loop() {
 
 /// The key space reconstructed from the changefeed.
 #[derive(Default)]
-struct Watched {
+struct WatchedChanges {
     next: u64,
     keys: BTreeMap<Vec<u8>, (Vec<u8>, u64)>,
 }
 
-impl Watched {
+impl WatchedChanges {
     /// Consumes a node's changefeed until `end`. Returns whether the node could serve it.
     async fn listen(&mut self, node: &firn_replica::Node, end: Instant) -> bool {
         let barrier = timeout(
@@ -1085,11 +1117,11 @@ impl Watched {
         let Ok(mut watch) = point.db.watch(WatchOptions::from(SeqNo(self.next))) else {
             return false;
         };
-        let mut has_heard = false;
+        let mut has_reported = false;
         loop {
             match watch.step() {
                 Ok(WatchStep::Batch(batch)) => {
-                    has_heard = true;
+                    has_reported = true;
                     for event in batch.events() {
                         self.take(event.version.0, event.change);
                     }
@@ -1099,7 +1131,7 @@ impl Watched {
                     sleep(Duration::from_millis(5)).await;
                 }
                 Ok(WatchStep::CaughtUp) => return true,
-                Err(_) => return has_heard,
+                Err(_) => return has_reported,
             }
         }
     }
@@ -1127,17 +1159,17 @@ fn s37_changes_across_leaders() {
     simulate(async {
         let (mut cluster, mut leader) = booted(37, 3).await;
         let load = load(&mut cluster);
-        let mut reported = Watched {
+        let mut reported = WatchedChanges {
             next: 1,
-            ..Watched::default()
+            ..WatchedChanges::default()
         };
-        let mut heard = BTreeSet::new();
+        let mut nodes_that_reported = BTreeSet::new();
         for round in 0..9 {
             let id = [leader, leader % 3 + 1, (leader + 1) % 3 + 1][round % 3];
             let node = cluster.node(id);
             let end = Instant::now() + Duration::from_millis(300);
             if reported.listen(&node, end).await {
-                heard.insert(id);
+                nodes_that_reported.insert(id);
             }
             drop(node);
             cluster.kill(leader, (round % 2 == 0).then_some(CrashMode::DropUnsynced));
@@ -1150,10 +1182,10 @@ fn s37_changes_across_leaders() {
             let node = cluster.node(leader);
             assert!(
                 reported.listen(&node, Instant::now()).await,
-                "the new leader knows"
+                "the new leader has the data"
             );
         }
-        assert_eq!(heard.len(), 3, "{heard:?}");
+        assert_eq!(nodes_that_reported.len(), 3, "{nodes_that_reported:?}");
         cluster.heal();
         load.end().await;
         cluster.settle().await.unwrap();
@@ -1174,7 +1206,7 @@ fn s37_changes_across_leaders() {
             there.len(),
             reported.keys.len()
         );
-        assert_eq!(cluster.watcher.violations(), Vec::<String>::new());
+        assert_eq!(cluster.invariant_checker.violations(), Vec::<String>::new());
     });
 }
 
@@ -1244,19 +1276,19 @@ fn s40_minority_disk_loss() {
 }
 
 #[test]
-fn a_node_that_stands_still_is_missed_and_comes_back() {
+fn a_paused_node_is_reported_unreachable_and_recovers() {
     simulate(async {
         let (mut cluster, leader) = booted(50, 3).await;
         let load = load(&mut cluster);
-        let pace: Arc<_> = cluster.pace(leader).unwrap();
-        pace.pause();
+        let process: Arc<_> = cluster.process(leader).unwrap();
+        process.pause();
         sleep(Duration::from_secs(2)).await;
         let other = follower_of(&cluster, leader);
         let node = cluster.node(other);
         let write = node.propose(put(b"k", b"v", None));
         let written = timeout(Duration::from_secs(2), write).await;
         written.expect("in time").unwrap();
-        pace.resume();
+        process.resume();
         sleep(Duration::from_secs(1)).await;
         assert_ne!(cluster.node(leader).status().role, Role::Leader);
         let root = Path::new(firn_sim::cluster::ROOT);

@@ -1,14 +1,15 @@
 //! Seeded runs: determinism, regression seeds, and a sample of other seeds.
 
 use std::collections::BTreeSet;
-use std::process::Command;
+use std::process::{Command, Stdio};
+use std::sync::mpsc;
 use std::time::Duration;
 
 use firn_sim::history::Counts;
 use firn_sim::runtime::run_plan;
 use firn_sim::swarm::{Fault, Plan, Report};
 
-fn sound(plan: Plan) -> Report {
+fn run_checked(plan: Plan) -> Report {
     let (seed, nodes) = (plan.seed, plan.nodes);
     let faults: Vec<String> = plan.faults.iter().map(|fault| fault.name()).collect();
     let report = run_plan(plan);
@@ -23,34 +24,34 @@ fn sound(plan: Plan) -> Report {
 }
 
 /// Runs seeds with only these faults and returns the number of faults injected.
-fn only(faults: &[Fault], seeds: std::ops::Range<u64>) -> u64 {
+fn run_with_faults(faults: &[Fault], seeds: std::ops::Range<u64>) -> u64 {
     let mut happened = 0;
     for seed in seeds {
         let mut plan = Plan::new(seed, [3, 5][seed as usize % 2]);
         plan.faults = faults.iter().copied().collect::<BTreeSet<_>>();
         plan.load.leases_in_ten = 5 * u64::from(faults.contains(&Fault::Leases));
-        happened += sound(plan).happened.values().sum::<u64>();
+        happened += run_checked(plan).happened.values().sum::<u64>();
     }
     happened
 }
 
 #[test]
-fn what_was_found_once_is_not_found_again() {
+fn regression_seeds_pass() {
     let list = include_str!("../regressions.txt");
     let lines = list.lines().filter(|line| !line.starts_with('#'));
     for line in lines.filter(|line| !line.trim().is_empty()) {
         let mut words = line.split_whitespace();
         let mut number = || words.next().and_then(|word| word.parse::<u64>().ok());
         let (seed, nodes) = (number().expect("a seed"), number().expect("nodes"));
-        sound(Plan::new(seed, nodes));
+        run_checked(Plan::new(seed, nodes));
     }
 }
 
 /// Runs seeds, alternating between 3 and 5 nodes.
-fn some(seeds: std::ops::Range<u64>) {
+fn run_seeds(seeds: std::ops::Range<u64>) {
     let (mut counts, mut undecided) = (Counts::default(), 0);
     for seed in seeds {
-        let report = sound(Plan::new(seed, [3, 5][seed as usize % 2]));
+        let report = run_checked(Plan::new(seed, [3, 5][seed as usize % 2]));
         counts += report.counts;
         undecided += report.undecided;
     }
@@ -62,22 +63,22 @@ fn some(seeds: std::ops::Range<u64>) {
 // Split into three tests so that they run in parallel.
 
 #[test]
-fn some_seeds_are_sound() {
-    some(1000..1080);
+fn seeds_1000_to_1080_pass() {
+    run_seeds(1000..1080);
 }
 
 #[test]
-fn other_seeds_are_sound() {
-    some(1080..1160);
+fn seeds_1080_to_1160_pass() {
+    run_seeds(1080..1160);
 }
 
 #[test]
-fn further_seeds_are_sound() {
-    some(1160..1240);
+fn seeds_1160_to_1240_pass() {
+    run_seeds(1160..1240);
 }
 
 #[test]
-fn a_seed_decides_everything() {
+fn a_seed_is_deterministic() {
     for seed in [5, 6, 7, 8] {
         let plan = || Plan::new(seed, 3);
         assert_eq!(run_plan(plan()), run_plan(plan()), "seed {seed}");
@@ -86,35 +87,46 @@ fn a_seed_decides_everything() {
     assert_ne!(trace(5), trace(6));
 }
 
+/// Runs `firn-sim` and returns its stdout. Kills it and fails the test if it does not finish in time.
+#[allow(clippy::disallowed_methods, reason = "waits for a real process")]
+fn run_simulator(args: &[&str]) -> String {
+    const TIMEOUT: Duration = Duration::from_secs(120);
+    let mut command = Command::new(env!("CARGO_BIN_EXE_firn-sim"));
+    let mut child = command.args(args).stdout(Stdio::piped()).spawn().unwrap();
+    let stdout = child.stdout.take().unwrap();
+    let (sender, receiver) = mpsc::channel();
+    std::thread::spawn(move || sender.send(std::io::read_to_string(stdout)));
+    let text = receiver.recv_timeout(TIMEOUT);
+    // The process has either closed its output or timed out.
+    let _ = child.kill();
+    child.wait().unwrap();
+    text.expect("firn-sim did not finish in time").unwrap()
+}
+
 /// Another process has different memory addresses and hash seeds.
 #[test]
-fn a_seed_decides_everything_in_another_process() {
+fn a_seed_is_deterministic_across_processes() {
     let trace = |seed: u64| {
-        let binary = env!("CARGO_BIN_EXE_firn-sim");
-        let mut command = Command::new(binary);
-        let output = command
-            .args(["--seed", &seed.to_string(), "--nodes", "5"])
-            .output();
-        let text = String::from_utf8(output.unwrap().stdout).unwrap();
+        let text = run_simulator(&["--seed", &seed.to_string(), "--nodes", "5"]);
         let trace = text
             .lines()
             .find_map(|line| line.trim().strip_prefix("trace: "));
         trace.expect("a trace").trim_end_matches(',').to_owned()
     };
     for seed in [5, 9] {
-        let here = run_plan(Plan::new(seed, 5)).trace.to_string();
-        assert_eq!(here, trace(seed));
+        let in_process = run_plan(Plan::new(seed, 5)).trace.to_string();
+        assert_eq!(in_process, trace(seed));
     }
 }
 
 #[test]
 fn s02_leader_powerloss_fast_restart() {
-    assert!(only(&[Fault::LeaderBlink, Fault::SlowLog], 0..4) > 10);
+    assert!(run_with_faults(&[Fault::LeaderBlink, Fault::SlowLog], 0..4) > 10);
 }
 
 #[test]
 fn s03_cluster_powerloss() {
-    assert!(only(&[Fault::Blackout], 0..4) > 2);
+    assert!(run_with_faults(&[Fault::Blackout], 0..4) > 2);
 }
 
 #[test]
@@ -122,14 +134,14 @@ fn s19_flapping() {
     for seed in 0..2 {
         let mut plan = Plan::new(seed, 5);
         plan.faults = [Fault::Flap].into();
-        let report = sound(plan);
+        let report = run_checked(plan);
         assert!(report.terms < 40, "{} terms", report.terms);
     }
 }
 
 /// Enough concurrent clients that the leader delays entries to batch their writes, under random faults.
 #[test]
-fn crowds_of_clients_among_faults() {
+fn many_clients_under_faults() {
     let mut writes = 0;
     for seed in 0..6 {
         let mut plan = Plan::new(seed, [3, 5][seed as usize % 2]);
@@ -139,7 +151,7 @@ fn crowds_of_clients_among_faults() {
         plan.load.epoch_ms = 200;
         plan.load.registers = 16;
         plan.length = Duration::from_secs(3);
-        writes += sound(plan).counts.writes;
+        writes += run_checked(plan).counts.writes;
     }
     assert!(writes > 1500, "{writes} writes");
 }
@@ -147,7 +159,7 @@ fn crowds_of_clients_among_faults() {
 #[test]
 fn s20_duplicate_reorder_delay() {
     assert!(
-        only(
+        run_with_faults(
             &[Fault::Repeat, Fault::Delay, Fault::Loss, Fault::Kill],
             0..4
         ) > 10
@@ -163,5 +175,5 @@ fn s23_s24_s25_leases_and_leaders() {
         Fault::Partition,
         Fault::Pause,
     ];
-    assert!(only(&faults, 0..6) > 10);
+    assert!(run_with_faults(&faults, 0..6) > 10);
 }

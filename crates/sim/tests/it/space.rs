@@ -33,7 +33,7 @@ fn used(cluster: &Cluster) -> Vec<u64> {
 
 /// Deleted and expired data is removed from all disks, including snapshots, without further writes.
 #[test]
-fn an_idle_cluster_gives_space_back() {
+fn an_idle_cluster_reclaims_space() {
     for expires in [false, true] {
         simulate(async {
             let settings = Settings {
@@ -69,11 +69,11 @@ fn an_idle_cluster_gives_space_back() {
             }
             sleep(Duration::from_secs(90)).await;
             let left = used(&cluster);
-            let is_given_back = left
+            let is_reclaimed = left
                 .iter()
                 .zip(&filled)
                 .all(|(left, filled)| *left < filled / 10);
-            assert!(is_given_back, "expires: {expires}, {left:?}");
+            assert!(is_reclaimed, "expires: {expires}, {left:?}");
             cluster.settle().await.unwrap();
         });
     }

@@ -15,7 +15,7 @@ use crate::scenarios::{booted_with, fill, follower_of, simulate};
 /// The leader's engine stalls on a flush, so committed entries remain unapplied there. Reads must wait for those
 /// entries.
 #[test]
-fn a_read_waits_for_what_is_committed_and_not_applied() {
+fn a_read_waits_until_committed_entries_are_applied() {
     simulate(async {
         let settings = Settings {
             request_timeout: Duration::from_secs(600),
@@ -42,18 +42,24 @@ fn a_read_waits_for_what_is_committed_and_not_applied() {
         let status = node.status();
         let applied = status.applied.unwrap().index;
         let committed = status.committed.unwrap().index;
-        assert!(applied < committed, "it applied all: {status:?}");
+        assert!(
+            applied < committed,
+            "the node applied all entries: {status:?}"
+        );
         let key = (0..200).map(|n| format!("key{n:05}")).find(|key| {
             let there =
                 |node: &firn_replica::Node| node.db().get(key.as_bytes()).unwrap().is_some();
             there(&other) && !there(&node)
         });
         let key = key.expect("a key that is committed and not applied by the leader");
-        let ask = |level| {
+        let start_read = |level| {
             let node = node.clone();
             tokio::spawn(async move { node.read_barrier(level).await })
         };
-        let reads = [ask(ReadLevel::Linearizable), ask(ReadLevel::Lease)];
+        let reads = [
+            start_read(ReadLevel::Linearizable),
+            start_read(ReadLevel::Lease),
+        ];
         let point = other.read_barrier(ReadLevel::Linearizable).await.unwrap();
         assert!(point.index.unwrap() >= committed, "{point:?}");
         assert!(point.db.get(key.as_bytes()).unwrap().is_some());
@@ -62,7 +68,7 @@ fn a_read_waits_for_what_is_committed_and_not_applied() {
         assert_eq!(
             node.status().applied.unwrap().index,
             applied,
-            "it stands still"
+            "the node applies no entries"
         );
         assert_eq!(waiting, 2, "a read that did not wait for what is committed");
 
@@ -76,7 +82,7 @@ fn a_read_waits_for_what_is_committed_and_not_applied() {
             write.await.unwrap().unwrap();
         }
         cluster.settle().await.unwrap();
-        assert_eq!(cluster.watcher.violations(), Vec::<String>::new());
+        assert_eq!(cluster.invariant_checker.violations(), Vec::<String>::new());
     });
 }
 
@@ -102,23 +108,23 @@ fn listen(watch: &mut Watch, next: &mut u64) -> Result<(), Error> {
 fn a_watch_ends_where_a_snapshot_replaces_its_state() {
     simulate(async {
         let (mut cluster, leader) = booted_with(52, 3, Settings::default()).await;
-        let away = follower_of(&cluster, leader);
+        let absent_node = follower_of(&cluster, leader);
         fill(&cluster, leader, 20).await;
         cluster.settle().await.unwrap();
-        let node = cluster.node(away);
+        let node = cluster.node(absent_node);
         let mut watch = node.db().watch(WatchOptions::from(SeqNo(1))).unwrap();
         let mut next = 1;
         listen(&mut watch, &mut next).unwrap();
         let outcome = next;
         assert!(outcome > 20, "{outcome}");
-        cluster.partition(&[away].into());
+        cluster.partition(&[absent_node].into());
         fill(&cluster, leader, 400).await;
         cluster.node(leader).snapshot().await.unwrap();
         sleep(Duration::from_secs(4)).await;
         let purged = cluster.node(leader).status().purged.unwrap().index;
         assert!(purged > node.status().last_index.unwrap(), "{purged}");
         listen(&mut watch, &mut next).unwrap();
-        assert_eq!(next, outcome, "it is cut off");
+        assert_eq!(next, outcome, "the node is partitioned");
         cluster.settle().await.unwrap();
         assert!(
             node.status().purged.unwrap().index >= purged,
@@ -127,7 +133,7 @@ fn a_watch_ends_where_a_snapshot_replaces_its_state() {
 
         let ended = listen(&mut watch, &mut next).unwrap_err();
         assert!(matches!(ended, Error::Closed(_)), "{ended}");
-        assert_eq!(next, outcome, "nothing is told after what it lacks");
+        assert_eq!(next, outcome, "no event is reported after the gap");
         match node.db().watch(WatchOptions::from(SeqNo(outcome))) {
             Err(Error::WatchTooOld { wanted, oldest }) => {
                 assert!(
@@ -145,7 +151,7 @@ fn a_watch_ends_where_a_snapshot_replaces_its_state() {
         cluster.settle().await.unwrap();
         listen(&mut watch, &mut next).unwrap();
         assert!(next >= begin + 3, "from {begin} to {next}");
-        assert_eq!(cluster.watcher.violations(), Vec::<String>::new());
+        assert_eq!(cluster.invariant_checker.violations(), Vec::<String>::new());
     });
 }
 

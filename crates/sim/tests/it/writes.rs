@@ -28,10 +28,10 @@ fn clients(count: u64, millis: std::ops::Range<u64>) -> (f64, Duration) {
                 for n in 0..200_u64 {
                     let micros = rng.between(millis.start * 1000, millis.end * 1000 - 1);
                     sleep(Duration::from_micros(micros)).await;
-                    let begun = Instant::now();
+                    let started = Instant::now();
                     let key = format!("{id} {n}").into_bytes();
                     node.propose(put(&key, b"v", None)).await.unwrap();
-                    longest = longest.max(begun.elapsed());
+                    longest = longest.max(started.elapsed());
                 }
                 longest
             }));
@@ -48,25 +48,25 @@ fn clients(count: u64, millis: std::ops::Range<u64>) -> (f64, Duration) {
 }
 
 #[test]
-fn clients_that_wait_for_their_answers_share_entries() {
+fn closed_loop_clients_are_batched() {
     let (writes, longest) = clients(32, 0..1);
-    assert!(writes > 24.0, "{writes} writes an entry, {longest:?}");
+    assert!(writes > 24.0, "{writes} writes per entry, {longest:?}");
 }
 
 #[test]
-fn clients_that_take_their_time_are_not_held_up() {
+fn clients_with_think_time_are_not_delayed() {
     // Baseline: the latency of a single client.
-    let (_, alone) = clients(1, 0..1);
+    let (_, single_client) = clients(1, 0..1);
     let (writes, longest) = clients(32, 0..100);
     assert!(
-        writes < 8.0 && longest < alone * 4,
-        "{writes} writes an entry, {longest:?} and {alone:?}"
+        writes < 8.0 && longest < single_client * 4,
+        "{writes} writes per entry, {longest:?} and {single_client:?}"
     );
 }
 
 /// Writes queued at a partitioned leader go to the new leader rather than into the old leader's log.
 #[test]
-fn what_queued_up_while_a_leader_was_cut_off_is_not_proposed_by_it() {
+fn an_isolated_leader_does_not_propose_queued_writes() {
     simulate(async {
         let (mut cluster, old) = booted(7, 3).await;
         let node = cluster.node(old);
@@ -81,12 +81,14 @@ fn what_queued_up_while_a_leader_was_cut_off_is_not_proposed_by_it() {
             sleep(Duration::from_millis(1)).await;
         }
         let other = cluster.node(follower_of(&cluster, old));
-        let led = async {
+        let leader_write = async {
             while other.status().leader.is_none_or(|leader| leader == old) {
                 sleep(Duration::from_millis(10)).await;
             }
         };
-        timeout(Duration::from_secs(10), led).await.unwrap();
+        timeout(Duration::from_secs(10), leader_write)
+            .await
+            .unwrap();
         cluster.heal();
         for result in waiting {
             match result.await.unwrap() {
@@ -97,13 +99,13 @@ fn what_queued_up_while_a_leader_was_cut_off_is_not_proposed_by_it() {
         let proposed = node.stats().entries - entries;
         assert!(proposed <= 2, "{proposed} entries");
         cluster.settle().await.unwrap();
-        assert_eq!(cluster.watcher.violations(), Vec::<String>::new());
+        assert_eq!(cluster.invariant_checker.violations(), Vec::<String>::new());
     });
 }
 
 /// A write that timed out with an unknown outcome is not applied much later.
 #[test]
-fn what_nobody_waits_for_any_more_is_not_written() {
+fn abandoned_writes_are_not_proposed() {
     simulate(async {
         let (mut cluster, old) = booted(8, 3).await;
         let node = cluster.node(old);
@@ -134,7 +136,7 @@ fn what_nobody_waits_for_any_more_is_not_written() {
             let value = other.db().get(&[n]).unwrap();
             assert_eq!(value.as_deref(), Some(&b"new"[..]), "{n}");
         }
-        assert_eq!(cluster.watcher.violations(), Vec::<String>::new());
+        assert_eq!(cluster.invariant_checker.violations(), Vec::<String>::new());
     });
 }
 

@@ -27,9 +27,12 @@ fn is_half_expired<'f, T: 'f>(
     now_ms: u64,
 ) -> bool {
     let sum = |(expired, all): (u64, u64), file: &Arc<LevelFile<T>>| {
-        let gone = file.expired_bytes(now_ms);
+        let expired_bytes = file.expired_bytes(now_ms);
         let bytes = file.meta.value_bytes();
-        (expired.saturating_add(gone), all.saturating_add(bytes))
+        (
+            expired.saturating_add(expired_bytes),
+            all.saturating_add(bytes),
+        )
     };
     let (expired, all) = files.fold((0, 0), sum);
     expired > 0 && expired.saturating_mul(EXPIRED_DIVISOR) >= all
@@ -99,21 +102,21 @@ impl<T, B> Picker<'_, T, B> {
     /// Plans the removal of all files that can be dropped unread.
     pub(super) fn plan_drop(&self) -> Option<Plan<T>> {
         let covered = self.covered();
-        let mut gone = BTreeSet::new();
+        let mut removed = BTreeSet::new();
         let mut inputs = Vec::new();
         // Go from oldest to newest, so that a file can be dropped together with the files it shadows.
         for level in (0..LEVELS).rev() {
             let files = self.version.files(level);
-            let mut here = Vec::new();
+            let mut level_files = Vec::new();
             for (at, file) in files.iter().enumerate().rev() {
                 let is_covered = covered.contains(&file.meta.id);
-                let is_gone = is_covered || file.is_gone_at(self.options.now_ms);
-                if file.is_being_compacted() || !is_gone {
+                let is_removable = is_covered || file.is_gone_at(self.options.now_ms);
+                if file.is_being_compacted() || !is_removable {
                     continue;
                 }
                 let range = KeyRange::of_file(&file.meta);
                 let hides = |other: &Arc<LevelFile<T>>| {
-                    !gone.contains(&other.meta.id) && range.overlaps_file(&other.meta)
+                    !removed.contains(&other.meta.id) && range.overlaps_file(&other.meta)
                 };
                 let older = match level {
                     0 => &files[at + 1..],
@@ -122,13 +125,13 @@ impl<T, B> Picker<'_, T, B> {
                 let deeper = self.version.levels()[level + 1..].iter();
                 let mut deeper = deeper.flat_map(|level| &level.files()[level.overlapping(&range)]);
                 if is_covered || !older.iter().any(hides) && !deeper.any(hides) {
-                    gone.insert(file.meta.id);
-                    here.push(Arc::clone(file));
+                    removed.insert(file.meta.id);
+                    level_files.push(Arc::clone(file));
                 }
             }
-            if !here.is_empty() {
-                here.reverse();
-                inputs.insert(0, (level, here));
+            if !level_files.is_empty() {
+                level_files.reverse();
+                inputs.insert(0, (level, level_files));
             }
         }
         let level = inputs.first()?.0;

@@ -50,7 +50,7 @@ fn dense(mut file: FileMeta) -> FileMeta {
 }
 
 #[test]
-fn nothing_is_due_in_a_tree_within_its_sizes() {
+fn a_tree_within_its_target_sizes_needs_no_compaction() {
     assert!(pick_of(&[]).is_none());
     let two = [
         (0, meta(3, "a", "c", (5, 6))),
@@ -102,11 +102,11 @@ fn l0_goes_to_the_base_level_with_everything_that_overlaps() {
 
 #[test]
 fn small_files_of_l0_count_for_less() {
-    let files = |whole: u64, small: u64| {
+    let files = |full_size: u64, small: u64| {
         let id = |i: u64| (0, meta(i + 1, "a", "z", (i * 10, i * 10 + 9)));
-        let mut files: Vec<_> = (0..whole + small).map(id).collect();
+        let mut files: Vec<_> = (0..full_size + small).map(id).collect();
         files.push((6, wide(100, 2000)));
-        for (_, file) in &mut files[whole as usize..(whole + small) as usize] {
+        for (_, file) in &mut files[full_size as usize..(full_size + small) as usize] {
             file.file_bytes /= 20;
         }
         files
@@ -168,7 +168,7 @@ fn files_that_overlap_nothing_are_moved_together() {
 }
 
 #[test]
-fn a_backlog_is_taken_in_parts_from_its_old_end() {
+fn a_backlog_is_compacted_in_parts_oldest_first() {
     let files: Vec<_> = (1..=40)
         .map(|id| (0, meta(id, "a", "z", (id * 10, id * 10 + 9))))
         .collect();
@@ -177,7 +177,7 @@ fn a_backlog_is_taken_in_parts_from_its_old_end() {
 }
 
 #[test]
-fn a_level_over_its_size_sheds_what_costs_least() {
+fn an_oversized_level_compacts_its_cheapest_file() {
     let mut files = vec![
         (5, meta(11, "a", "c", (5, 5))),
         (5, meta(12, "d", "f", (5, 5))),
@@ -214,7 +214,7 @@ fn a_level_over_its_size_sheds_what_costs_least() {
 }
 
 #[test]
-fn a_file_over_too_much_is_rewritten_not_moved() {
+fn a_file_with_too_much_overlap_is_rewritten_not_moved() {
     let above = FileMeta {
         file_bytes: 3000,
         ..meta(1, "a", "z", (2, 2))
@@ -420,7 +420,7 @@ fn a_full_l0_is_compacted_at_once_when_read_debt_exceeds_the_cost() {
 }
 
 #[test]
-fn tables_leave_blob_files_that_are_garbage() {
+fn blob_garbage_triggers_a_rewrite_of_referring_tables() {
     let mut builder = VersionBuilder::<(), ()>::new(Arc::new(Version::empty()), None);
     let refers = |id, key: &str, file, bytes| {
         let mut table = FileMeta {
@@ -469,7 +469,7 @@ fn tables_leave_blob_files_that_are_garbage() {
 }
 
 #[test]
-fn a_range_is_taken_down_to_the_last_level() {
+fn a_range_compaction_reaches_the_last_level() {
     let l0 = |id: u64, from: &str, to: &str| (0, meta(id, from, to, (id, id)));
     let files = [
         l0(9, "a", "c"),
@@ -534,7 +534,7 @@ fn key(number: u16) -> Box<[u8]> {
 }
 
 /// A model database: real versions, with files represented as lists of entries.
-struct World {
+struct TreeModel {
     version: Arc<Version>,
     contents: BTreeMap<FileId, Vec<Entry>>,
     running: Vec<Plan>,
@@ -545,7 +545,7 @@ struct World {
     history: BTreeMap<u16, Vec<(u64, bool)>>,
 }
 
-impl World {
+impl TreeModel {
     fn new() -> Self {
         Self {
             version: Arc::new(Version::empty()),
@@ -717,15 +717,15 @@ impl World {
         self.version.check().unwrap();
         let mut by_key: BTreeMap<u16, Vec<(u64, bool)>> = BTreeMap::new();
         for level in 0..LEVELS {
-            let mut here: BTreeMap<u16, Vec<(u64, bool)>> = BTreeMap::new();
+            let mut level_entries: BTreeMap<u16, Vec<(u64, bool)>> = BTreeMap::new();
             for file in self.version.files(level) {
                 let mut entries = self.contents[&file.meta.id].clone();
                 entries.sort_by_key(|&(key, seqno, _)| (key, std::cmp::Reverse(seqno)));
                 for (key, seqno, deleted) in entries {
-                    here.entry(key).or_default().push((seqno, deleted));
+                    level_entries.entry(key).or_default().push((seqno, deleted));
                 }
             }
-            for (key, entries) in here {
+            for (key, entries) in level_entries {
                 by_key.entry(key).or_default().extend(entries);
             }
         }
@@ -765,11 +765,11 @@ impl World {
         for level in 0..LAST {
             assert!(version.levels()[level].bytes() <= picker.targets[level]);
         }
-        let settled = |f: &FileMeta| picker.has_droppable_tombstones(f);
+        let is_droppable = |f: &FileMeta| picker.has_droppable_tombstones(f);
         assert!(
             !version
                 .all_files()
-                .any(|(level, f)| level > 0 && settled(&f.meta))
+                .any(|(level, f)| level > 0 && is_droppable(&f.meta))
         );
         assert_eq!(debt_bytes(version, &options), 0);
     }
@@ -840,52 +840,52 @@ proptest! {
 
     /// Flushes and up to three compactions at a time, in any order.
     #[test]
-    fn any_schedule_keeps_the_order_and_comes_to_an_end(
+    fn any_schedule_preserves_version_order_and_terminates(
         steps in proptest::collection::vec(step(), 1..250),
     ) {
-        let mut world = World::new();
+        let mut model = TreeModel::new();
         for step in steps {
             match step {
                 Step::Flush { start, stride, count, deletes, slack } => {
-                    world.flush(start, stride, count, deletes, slack);
-                    world.check();
+                    model.flush(start, stride, count, deletes, slack);
+                    model.check();
                 }
                 Step::Begin => {
-                    if world.running.len() < 3 && let Some(plan) = world.pick() {
-                        world.begin(plan);
+                    if model.running.len() < 3 && let Some(plan) = model.pick() {
+                        model.begin(plan);
                     }
                 }
                 Step::End(at) => {
-                    if !world.running.is_empty() {
-                        world.end(at % world.running.len());
+                    if !model.running.is_empty() {
+                        model.end(at % model.running.len());
                     }
                 }
-                Step::Snapshot => world.snapshots.push(world.last_seqno),
+                Step::Snapshot => model.snapshots.push(model.last_seqno),
                 Step::Release(at) => {
-                    if !world.snapshots.is_empty() {
-                        let at = at % world.snapshots.len();
-                        world.snapshots.swap_remove(at);
+                    if !model.snapshots.is_empty() {
+                        let at = at % model.snapshots.len();
+                        model.snapshots.swap_remove(at);
                     }
                 }
                 Step::CompactRange(start, end) => {
-                    while !world.running.is_empty() {
-                        world.end(0);
+                    while !model.running.is_empty() {
+                        model.end(0);
                     }
-                    world.compact_range(start, end);
+                    model.compact_range(start, end);
                 }
                 Step::Settle => {
-                    while !world.running.is_empty() {
-                        world.end(0);
+                    while !model.running.is_empty() {
+                        model.end(0);
                     }
-                    world.settle();
+                    model.settle();
                 }
             }
         }
-        while !world.running.is_empty() {
-            world.end(0);
+        while !model.running.is_empty() {
+            model.end(0);
         }
-        world.settle();
-        world.snapshots.clear();
-        world.settle();
+        model.settle();
+        model.snapshots.clear();
+        model.settle();
     }
 }

@@ -21,7 +21,7 @@ fn serve(threads: usize, rounds: usize) {
                 for round in 0..rounds {
                     let item = (thread * rounds + round, 0);
                     let item = group.run(item, &clock, |items| {
-                        assert!(!is_busy.swap(true, SeqCst), "two lead");
+                        assert!(!is_busy.swap(true, SeqCst), "two leaders at once");
                         // Let other threads run.
                         loom::thread::yield_now();
                         for item in items.iter_mut() {

@@ -9,7 +9,7 @@ use firn_io::clock::SystemClock;
 use super::*;
 
 /// Waits until the queue has `count` items.
-fn await_waiting<T>(group: &Group<T>, count: usize) {
+fn wait_for_queue_len<T>(group: &Group<T>, count: usize) {
     while group.queue.lock().items.len() < count {
         thread::yield_now();
     }
@@ -18,18 +18,18 @@ fn await_waiting<T>(group: &Group<T>, count: usize) {
 #[test]
 fn a_writer_that_arrives_during_a_commit_joins_the_next_group() {
     let group: Arc<Group<(u32, usize)>> = Arc::default();
-    let (begun, has_begun) = channel();
-    let (go_on, may_go_on) = channel();
+    let (started, has_started) = channel();
+    let (resume, resumed) = channel();
     std::thread::scope(|scope| {
         let group = &group;
         let first = scope.spawn(move || {
             group.run((0, 0), &SystemClock::default(), |items| {
-                begun.send(()).unwrap();
-                may_go_on.recv().unwrap();
+                started.send(()).unwrap();
+                resumed.recv().unwrap();
                 items[0].1 = items.len();
             })
         });
-        has_begun.recv().unwrap();
+        has_started.recv().unwrap();
         let others: Vec<_> = (1..=3)
             .map(|number| {
                 scope.spawn(move || {
@@ -40,8 +40,8 @@ fn a_writer_that_arrives_during_a_commit_joins_the_next_group() {
                 })
             })
             .collect();
-        await_waiting(group, 3);
-        go_on.send(()).unwrap();
+        wait_for_queue_len(group, 3);
+        resume.send(()).unwrap();
         assert_eq!(first.join().unwrap(), (0, 1));
         for (number, other) in (1..).zip(others) {
             assert_eq!(other.join().unwrap(), (number, 3));
@@ -52,28 +52,28 @@ fn a_writer_that_arrives_during_a_commit_joins_the_next_group() {
 #[test]
 fn a_leader_that_panics_wakes_all_waiters() {
     let group: Arc<Group<u32>> = Arc::default();
-    let (begun, has_begun) = channel();
-    let may_go_on = AtomicBool::new(false);
+    let (started, has_started) = channel();
+    let resumed = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let (group, may_go_on) = (&group, &may_go_on);
+        let (group, resumed) = (&group, &resumed);
         let first = scope.spawn(move || {
             catch_unwind(AssertUnwindSafe(|| {
                 group.run(1, &SystemClock::default(), |_| {
-                    begun.send(()).unwrap();
-                    while !may_go_on.load(SeqCst) {
+                    started.send(()).unwrap();
+                    while !resumed.load(SeqCst) {
                         thread::yield_now();
                     }
-                    panic!("on purpose");
+                    panic!("deliberate test panic");
                 })
             }))
         });
-        has_begun.recv().unwrap();
+        has_started.recv().unwrap();
         let second = scope.spawn(move || {
             let clock = SystemClock::default();
             group.run(2, &clock, |items| items[0] += 10)
         });
-        await_waiting(group, 1);
-        may_go_on.store(true, SeqCst);
+        wait_for_queue_len(group, 1);
+        resumed.store(true, SeqCst);
         assert!(first.join().unwrap().is_err());
         assert_eq!(second.join().unwrap(), 12);
     });
@@ -87,30 +87,30 @@ fn a_leader_that_panics_wakes_all_waiters() {
 fn members_get_their_items_back_when_the_leader_panics() {
     let group: Arc<Group<u32>> = Arc::default();
     let clock = &SystemClock::default();
-    let (begun, has_begun) = channel();
-    let (go_on, may_go_on) = channel();
+    let (started, has_started) = channel();
+    let (resume, resumed) = channel();
     std::thread::scope(|scope| {
         let group = &group;
         scope.spawn(move || {
             group.run(1, clock, |_| {
-                begun.send(()).unwrap();
-                may_go_on.recv().unwrap();
+                started.send(()).unwrap();
+                resumed.recv().unwrap();
             })
         });
-        has_begun.recv().unwrap();
+        has_started.recv().unwrap();
         // One of the two threads leads and also processes the other's item.
         let both = [2, 3].map(|item| {
             scope.spawn(move || {
                 catch_unwind(AssertUnwindSafe(|| {
                     group.run(item, clock, |items| {
                         assert_eq!(items.len(), 2);
-                        panic!("on purpose");
+                        panic!("deliberate test panic");
                     })
                 }))
             })
         });
-        await_waiting(group, 2);
-        go_on.send(()).unwrap();
+        wait_for_queue_len(group, 2);
+        resume.send(()).unwrap();
         let results = both.map(|thread| thread.join().unwrap().ok());
         assert!(
             results == [Some(2), None] || results == [None, Some(3)],

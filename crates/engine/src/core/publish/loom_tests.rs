@@ -24,7 +24,7 @@ struct Placed {
 }
 
 /// A model of `commit` with batches of two operations. Batch `n` ends at WAL position `n`.
-struct World {
+struct Harness {
     commit: Mutex<Commit>,
     published: Published,
     acks: Acks,
@@ -43,7 +43,7 @@ struct World {
     results: Plain<Vec<(u64, bool)>>,
 }
 
-impl World {
+impl Harness {
     fn new(fails: Option<u64>) -> Arc<Self> {
         Arc::new(Self {
             commit: Mutex::new(Commit::default()),
@@ -61,7 +61,7 @@ impl World {
         })
     }
 
-    fn place(&self, sync: bool) -> Placed {
+    fn enqueue(&self, sync: bool) -> Placed {
         let mut commit = self.commit.lock();
         commit.batches += 1;
         let batch = commit.batches;
@@ -118,24 +118,34 @@ impl World {
     }
 
     fn write(&self, sync: bool) {
-        let placed = self.place(sync);
+        let placed = self.enqueue(sync);
         let is_acked = placed.acked
             || self.published.get() >= placed.last
             || self.make_durable(placed.lsn).is_ok();
         if is_acked {
-            assert!(self.read() >= placed.last, "acknowledged, not visible");
+            assert!(
+                self.read() >= placed.last,
+                "an acknowledged write is not visible"
+            );
         }
     }
 
     fn submit(self: &Arc<Self>, sync: bool) {
-        let placed = self.place(sync);
-        let (world, last) = (Arc::downgrade(self), placed.last);
+        let placed = self.enqueue(sync);
+        let (harness, last) = (Arc::downgrade(self), placed.last);
         let done = Box::new(move |result: Result<()>| {
-            let world = world.upgrade().unwrap();
+            let harness = harness.upgrade().unwrap();
             if result.is_ok() {
-                assert!(world.read() >= last, "acknowledged, not visible");
+                assert!(
+                    harness.read() >= last,
+                    "an acknowledged write is not visible"
+                );
             }
-            world.results.lock().unwrap().push((last.0, result.is_ok()));
+            harness
+                .results
+                .lock()
+                .unwrap()
+                .push((last.0, result.is_ok()));
         });
         if self.acks.add(&self.published, last, done) {
             // The background sync.
@@ -146,22 +156,25 @@ impl World {
     /// Checks that every published operation is in the memtable, and durable if required.
     fn read(&self) -> SeqNo {
         let published = self.published.get();
-        assert_eq!(published.0 % OPS, 0, "a part of a batch");
+        assert_eq!(published.0 % OPS, 0, "a batch is partly visible");
         for seqno in 1..=published.0 {
             let found = self.memtable[seqno as usize].load(Ordering::Relaxed);
-            assert_eq!(found, seqno, "visible, not there");
+            assert_eq!(found, seqno, "a published write is missing");
         }
         if published.0 > 0 {
             let needs = self.needs.lock().unwrap()[(published.0 / OPS - 1) as usize];
             let durable = self.durable.load(SeqCst);
-            assert!(durable >= needs, "visible, not durable");
+            assert!(durable >= needs, "a write is visible before it is durable");
         }
         published
     }
 
     fn read_twice(&self) {
         let first = self.read();
-        assert!(self.read() >= first, "the number went down");
+        assert!(
+            self.read() >= first,
+            "the published sequence number decreased"
+        );
     }
 
     /// After all threads: every callback ran once, with the right result.
@@ -186,22 +199,22 @@ fn error() -> Error {
 }
 
 /// Runs `first` and `second` on two threads while this thread reads, then checks the final state.
-fn two(fails: Option<u64>, submitted: usize, first: fn(&Arc<World>), second: fn(&Arc<World>)) {
+fn two(fails: Option<u64>, submitted: usize, first: fn(&Arc<Harness>), second: fn(&Arc<Harness>)) {
     let mut builder = loom::model::Builder::new();
     builder.max_branches = 10_000;
     builder.preemption_bound = builder.preemption_bound.or(Some(2));
     builder.check(move || {
-        let world = World::new(fails);
+        let harness = Harness::new(fails);
         let threads = [first, second].map(|work| {
-            let world = Arc::clone(&world);
-            loom::thread::spawn(move || work(&world))
+            let harness = Arc::clone(&harness);
+            loom::thread::spawn(move || work(&harness))
         });
-        world.read_twice();
+        harness.read_twice();
         for thread in threads {
             thread.join().unwrap();
         }
-        world.read();
-        world.end(submitted);
+        harness.read();
+        harness.end(submitted);
     });
 }
 
@@ -210,47 +223,47 @@ fn two_durable_writes() {
     two(
         None,
         0,
-        |world| world.write(true),
-        |world| world.write(true),
+        |harness| harness.write(true),
+        |harness| harness.write(true),
     );
 }
 
 #[test]
-fn a_buffered_write_beside_a_durable_one() {
+fn concurrent_buffered_and_durable_writes() {
     two(
         None,
         0,
-        |world| world.write(true),
-        |world| world.write(false),
+        |harness| harness.write(true),
+        |harness| harness.write(false),
     );
 }
 
 #[test]
-fn a_buffered_write_behind_a_durable_one_of_the_same_thread() {
+fn a_buffered_write_after_a_durable_one_on_the_same_thread() {
     two(
         None,
         2,
-        |world| {
-            world.submit(true);
-            world.submit(false);
+        |harness| {
+            harness.submit(true);
+            harness.submit(false);
         },
-        |world| world.write(false),
+        |harness| harness.write(false),
     );
 }
 
 #[test]
-fn callbacks_beside_a_durable_write() {
+fn callbacks_during_a_durable_write() {
     two(
         None,
         1,
-        |world| world.submit(true),
-        |world| world.write(true),
+        |harness| harness.submit(true),
+        |harness| harness.write(true),
     );
     two(
         None,
         1,
-        |world| world.submit(false),
-        |world| world.write(true),
+        |harness| harness.submit(false),
+        |harness| harness.write(true),
     );
 }
 
@@ -259,14 +272,14 @@ fn callbacks_when_the_first_sync_fails() {
     two(
         Some(1),
         1,
-        |world| world.submit(true),
-        |world| world.write(true),
+        |harness| harness.submit(true),
+        |harness| harness.write(true),
     );
     two(
         Some(1),
         2,
-        |world| world.submit(true),
-        |world| world.submit(false),
+        |harness| harness.submit(true),
+        |harness| harness.submit(false),
     );
 }
 
@@ -275,19 +288,19 @@ fn callbacks_when_the_second_sync_fails() {
     two(
         Some(2),
         1,
-        |world| world.submit(true),
-        |world| world.write(true),
+        |harness| harness.submit(true),
+        |harness| harness.write(true),
     );
     two(
         Some(2),
         2,
-        |world| world.submit(true),
-        |world| world.submit(true),
+        |harness| harness.submit(true),
+        |harness| harness.submit(true),
     );
     two(
         Some(2),
         2,
-        |world| world.submit(true),
-        |world| world.submit(false),
+        |harness| harness.submit(true),
+        |harness| harness.submit(false),
     );
 }

@@ -49,7 +49,7 @@ fn views(other: &Node, damage: &Damage, limit: usize) -> Result<Vec<RangeView>, 
 
 /// Outcome counts across the seeds of a test.
 #[derive(Debug, Default)]
-struct Tally {
+struct RepairCounts {
     refilled: u64,
     entries: u64,
     /// Runs in which applying an entry hit the damage, which stops a node.
@@ -58,14 +58,14 @@ struct Tally {
 
 /// Damages a random table of one replica and repairs it from another while entries are being applied. Then crashes the
 /// replica and replays the unflushed entries.
-fn run_repair(seed: u64, tally: &mut Tally) {
+fn run_repair(seed: u64, counts: &mut RepairCounts) {
     let mut rng = Rng::new(seed);
     let mut entries = history(&mut rng, 200);
-    let calm = Node::open(MemFs::new(), 1);
+    let healthy = Node::open(MemFs::new(), 1);
     let mut wanted = Vec::new();
     for (index, entry) in entries.iter_mut().enumerate() {
-        let outcomes = apply(&calm, index + 1, entry);
-        wanted.push((outcomes, calm.contents()));
+        let outcomes = apply(&healthy, index + 1, entry);
+        wanted.push((outcomes, healthy.contents()));
     }
     let other = Node::open_as(MemFs::new(), seed + 1, many_blocks());
     let mut node = Node::open_as(MemFs::new(), seed, many_blocks());
@@ -114,7 +114,7 @@ fn run_repair(seed: u64, tally: &mut Tally) {
                 Ok(outcomes) => assert_eq!(outcomes, wanted[index].0, "seed {seed}, {index}"),
                 Err(error) => {
                     assert!(error.is_corruption(), "{error}");
-                    tally.stopped += 1;
+                    counts.stopped += 1;
                     return;
                 }
             }
@@ -125,14 +125,15 @@ fn run_repair(seed: u64, tally: &mut Tally) {
                 assert!(newest.is_none_or(
                     |newest| newest >= views.iter().map(|v| v.seqno).max().unwrap_or_default()
                 ));
-                tally.refilled += 1;
-                tally.entries += count;
+                counts.refilled += 1;
+                counts.entries += count;
                 break;
             }
             RepairOutcome::Busy => {
                 // If no job is left to run, the snapshot must be blocking the repair: release it.
                 if !node.exec.run_one() {
-                    held.take().expect("nothing runs");
+                    held.take()
+                        .expect("the repair is blocked with no job or snapshot");
                 }
             }
             RepairOutcome::NotYet => {
@@ -189,11 +190,11 @@ fn run_repair(seed: u64, tally: &mut Tally) {
 
 #[test]
 fn a_corrupt_table_is_repaired_from_another_replica() {
-    let mut tally = Tally::default();
+    let mut counts = RepairCounts::default();
     for seed in 0..200 {
-        run_repair(seed, &mut tally);
+        run_repair(seed, &mut counts);
     }
-    assert!(tally.refilled > 60 && tally.entries > 40, "{tally:?}");
+    assert!(counts.refilled > 60 && counts.entries > 40, "{counts:?}");
 }
 
 fn put_all(batch: &mut WriteBatch, keys: std::ops::Range<u32>) {
@@ -239,8 +240,8 @@ fn two_copies() -> (Node, Node, FaultFs, PathBuf) {
 fn cannot_read(fs: &FaultFs, path: &Path, at: u64, fault: Fault) {
     let path = path.to_path_buf();
     fs.set_hook(Box::new(move |_, op| {
-        let meets = op.offset <= at && at < op.offset + op.len;
-        match op.kind == OpKind::Read && op.path == path && meets {
+        let overlaps = op.offset <= at && at < op.offset + op.len;
+        match op.kind == OpKind::Read && op.path == path && overlaps {
             true => Verdict::Fail(fault),
             false => Verdict::Proceed,
         }
@@ -325,8 +326,8 @@ fn only_unreadable_tables_are_recorded() {
         assert!(read_all(&node).is_err());
         fs.clear_rules();
     }
-    let is_noted = |node: &Node| has_damages(node) || node.db.stats().counters.corruptions > 0;
-    assert!(!is_noted(&node));
+    let is_recorded = |node: &Node| has_damages(node) || node.db.stats().counters.corruptions > 0;
+    assert!(!is_recorded(&node));
     // Write errors of a flush, on a new table or on the manifest, are not damage either.
     for part in [".sst", "MANIFEST"] {
         let (node, _, fs, _) = two_copies();
@@ -338,7 +339,7 @@ fn only_unreadable_tables_are_recorded() {
         node.applier.flush_soon().unwrap();
         while node.exec.run_one() {}
         assert!(node.db.stats().counters.background_failures > 0, "{part}");
-        assert!(!is_noted(&node), "{part}");
+        assert!(!is_recorded(&node), "{part}");
     }
 }
 
@@ -393,13 +394,13 @@ fn a_view_of_deleted_keys_is_paginated() {
         end: None,
         end_exclusive: false,
     };
-    let mut portions = 0;
+    let mut pages = 0;
     let found = loop {
         let view = other
             .db
             .view(NamespaceId(0), range.clone(), 1 << 20)
             .unwrap();
-        portions += 1;
+        pages += 1;
         match view.next {
             Some(next) => {
                 assert!(view.entries.is_empty() && next > range.start);
@@ -409,7 +410,7 @@ fn a_view_of_deleted_keys_is_paginated() {
             None => break view.entries,
         }
     };
-    assert_eq!(portions, 99 / 8 + 1);
+    assert_eq!(pages, 99 / 8 + 1);
     assert_eq!(found.len(), 1);
 }
 
@@ -436,11 +437,11 @@ fn each_reason_for_a_failed_repair_is_reported_once() {
     for reason in ["one", "one", "other", "other", "one"] {
         node.db.note_not_refilled(&damage, reason);
     }
-    let gone = Damage {
+    let stale_damage = Damage {
         file: FileId(1000),
         ..damage
     };
-    node.db.note_not_refilled(&gone, "one");
+    node.db.note_not_refilled(&stale_damage, "one");
     let reported = reported.0.lock();
     assert_eq!(reported.len(), 3, "{reported:?}");
     assert!(reported[0].contains(&*path.to_string_lossy()) && reported[0].ends_with(": one"));
@@ -448,7 +449,7 @@ fn each_reason_for_a_failed_repair_is_reported_once() {
 
 #[test]
 fn nothing_is_salvaged_from_a_table_with_the_wrong_identity() {
-    let stranger = Node::open_as(MemFs::new(), 3, many_blocks());
+    let unrelated = Node::open_as(MemFs::new(), 3, many_blocks());
     let mut batch = WriteBatch::new();
     // Keys and sequence numbers lie within those of the real table, so they do not reveal the swap.
     put_all(&mut batch, 1..2);
@@ -456,31 +457,31 @@ fn nothing_is_salvaged_from_a_table_with_the_wrong_identity() {
     batch
         .delete_range(NamespaceId(0), b"k0010", b"k0020")
         .unwrap();
-    write(&stranger, 1, batch);
-    stranger.applier.flush_soon().unwrap();
-    while tables(&stranger.disk).is_empty() {
-        assert!(stranger.exec.run_one());
+    write(&unrelated, 1, batch);
+    unrelated.applier.flush_soon().unwrap();
+    while tables(&unrelated.disk).is_empty() {
+        assert!(unrelated.exec.run_one());
     }
-    let wrong = tables(&stranger.disk).remove(0);
-    let mut wrong = stranger.disk.read_file(&wrong).unwrap();
-    for way in ["read", "verified", "without its footer"] {
+    let wrong = tables(&unrelated.disk).remove(0);
+    let mut wrong = unrelated.disk.read_file(&wrong).unwrap();
+    for scenario in ["read", "verified", "without its footer"] {
         let (node, other, _, path) = two_copies();
-        if way == "without its footer" {
+        if scenario == "without its footer" {
             wrong.pop();
         }
         node.disk.write_file(&path, &wrong).unwrap();
-        if way == "read" {
+        if scenario == "read" {
             assert!(read_all(&node).unwrap_err().is_corruption());
         } else {
             let problems = node.db.verify().unwrap().problems;
             assert!(!problems.is_empty() && problems.iter().all(|problem| problem.path == path));
         }
         let damages = node.db.damages().unwrap();
-        assert_eq!(damages.len(), 1, "{way}");
+        assert_eq!(damages.len(), 1, "{scenario}");
         let views = views(&other, &damages[0], 1000).unwrap();
         let refilled = node.db.refill(&damages[0], &views).unwrap();
-        assert_eq!(refilled, RepairOutcome::Done(100), "{way}");
-        assert_eq!(node.contents(), other.contents(), "{way}");
-        assert!(node.db.verify().unwrap().is_clean(), "{way}");
+        assert_eq!(refilled, RepairOutcome::Done(100), "{scenario}");
+        assert_eq!(node.contents(), other.contents(), "{scenario}");
+        assert!(node.db.verify().unwrap().is_clean(), "{scenario}");
     }
 }

@@ -458,8 +458,8 @@ impl BlobFile {
         Error::corruption(self.file.path(), offset, detail)
     }
 
-    fn unusable(&self, offset: u64, why: BlockError) -> Error {
-        match why {
+    fn unusable(&self, offset: u64, cause: BlockError) -> Error {
+        match cause {
             BlockError::Corrupt(detail) => self.damaged(offset, detail),
             BlockError::Unsupported(detail) => Error::UnsupportedFormat(format!(
                 "{} at offset {offset}: {detail}",
@@ -568,7 +568,7 @@ impl BlobFile {
             MAX_VALUE_BYTES,
             &mut out,
         )
-        .map_err(|why| self.unusable(record.offset, why))?;
+        .map_err(|cause| self.unusable(record.offset, cause))?;
         Ok(out)
     }
 

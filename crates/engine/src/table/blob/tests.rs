@@ -205,7 +205,7 @@ fn large_values_and_relocation() {
 
 proptest! {
     #[test]
-    fn what_is_written_is_read(values: Vec<(Vec<u8>, Vec<u8>)>, lz4: bool) {
+    fn blob_values_round_trip(values: Vec<(Vec<u8>, Vec<u8>)>, lz4: bool) {
         let compression = if lz4 { Compression::Lz4 } else { Compression::None };
         let (bytes, pointers, summary) = write(&values, compression);
         let blob = open(&bytes).unwrap();

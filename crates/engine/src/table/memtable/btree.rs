@@ -738,16 +738,16 @@ impl<const L: usize, const I: usize> Tree<L, I> {
             Some(above) => {
                 // The oldest entry has no links, so replace it with a twin that has.
                 let twin = self.entry(writer.arena.twin(above, new));
-                let mut over = None;
+                let mut predecessor = None;
                 let mut entry = head;
                 while entry.raw() != above.raw() {
-                    over = Some(entry);
+                    predecessor = Some(entry);
                     let Some(next) = entry.next() else { break };
                     entry = next;
                 }
-                match over {
+                match predecessor {
                     None => slot.store(twin.raw().as_ptr(), Ordering::Release),
-                    Some(over) => over.set_next(twin),
+                    Some(predecessor) => predecessor.set_next(twin),
                 }
             }
         }
@@ -1150,14 +1150,14 @@ impl<const L: usize, const I: usize> Cursor<L, I> {
             let len = self.tree.inner(inner).len();
             // This generation check also validates `len`, which was loaded before it.
             self.tree.child(inner, index)?;
-            let beside = if forward {
+            let sibling = if forward {
                 Some(index + 1)
             } else {
                 index.checked_sub(1)
             };
-            if let Some(beside) = beside.filter(|&beside| beside < len) {
-                let child = self.tree.child(inner, beside)?;
-                self.path[above].index = beside;
+            if let Some(sibling) = sibling.filter(|&sibling| sibling < len) {
+                let child = self.tree.child(inner, sibling)?;
+                self.path[above].index = sibling;
                 self.height = depth;
                 self.descend(child, if forward { Target::First } else { Target::Last })?;
                 return Some(true);
@@ -1206,15 +1206,15 @@ impl<const L: usize, const I: usize> Cursor<L, I> {
         let Step { inner, index } = self.path[above];
         let len = self.tree.inner(inner).len();
         let child = |index| (index < len).then(|| self.tree.child(inner, index))?;
-        if let Some(beside) = child(index + 1) {
+        if let Some(sibling) = child(index + 1) {
             // The leaf may be recycled concurrently, which only makes the prefetches useless.
-            let entries = &self.tree.leaf(beside).entry;
+            let entries = &self.tree.leaf(sibling).entry;
             for (ahead, entry) in self.ahead.iter_mut().zip(entries) {
                 *ahead = entry.load(Ordering::Relaxed);
             }
         }
-        if let Some(behind) = child(index + 2) {
-            prefetch_lines(self.tree.leaf(behind), 1);
+        if let Some(second_sibling) = child(index + 2) {
+            prefetch_lines(self.tree.leaf(second_sibling), 1);
         }
     }
 

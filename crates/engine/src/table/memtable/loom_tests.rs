@@ -93,7 +93,7 @@ fn has(seen: &[(String, u64)], keys: &[&str]) {
 }
 
 /// Runs `reader` concurrently with one writer that inserts `new` into a tree of `old`, then checks the tree.
-fn beside_inserts(
+fn during_inserts(
     old: &'static [&'static str],
     new: &'static [&'static str],
     reader: impl Fn(&Arc<Tiny>) + Send + Sync + 'static,
@@ -113,16 +113,16 @@ fn beside_inserts(
 }
 
 #[test]
-fn the_first_insert_beside_a_get() {
-    beside_inserts(&[], &["a"], |tree| {
+fn first_insert_during_a_get() {
+    during_inserts(&[], &["a"], |tree| {
         let first = get(tree, "a", 9);
         assert!(first.is_none() || get(tree, "a", 9) == first);
     });
 }
 
 #[test]
-fn an_insert_into_a_leaf_beside_gets() {
-    beside_inserts(&["b"], &["a"], |tree| {
+fn leaf_insert_during_gets() {
+    during_inserts(&["b"], &["a"], |tree| {
         assert_eq!(get(tree, "b", 9), Some(1));
         let first = get(tree, "a", 9);
         assert!(first.is_none() || get(tree, "a", 9) == first);
@@ -131,72 +131,72 @@ fn an_insert_into_a_leaf_beside_gets() {
 }
 
 #[test]
-fn an_insert_into_a_leaf_beside_walks() {
-    beside_inserts(&["b"], &["a"], |tree| has(&walk(tree, true), &["b"]));
-    beside_inserts(&["b"], &["a"], |tree| has(&walk(tree, false), &["b"]));
+fn leaf_insert_during_scans() {
+    during_inserts(&["b"], &["a"], |tree| has(&walk(tree, true), &["b"]));
+    during_inserts(&["b"], &["a"], |tree| has(&walk(tree, false), &["b"]));
 }
 
 #[test]
-fn a_split_beside_gets() {
-    beside_inserts(&["b", "d"], &["c"], |tree| {
+fn split_during_gets() {
+    during_inserts(&["b", "d"], &["c"], |tree| {
         assert_eq!(get(tree, "b", 9), Some(1));
         assert_eq!(get(tree, "d", 9), Some(1));
     });
 }
 
 #[test]
-fn a_split_beside_walks() {
-    beside_inserts(&["b", "d"], &["c"], |tree| {
+fn split_during_scans() {
+    during_inserts(&["b", "d"], &["c"], |tree| {
         has(&walk(tree, true), &["b", "d"])
     });
-    beside_inserts(&["b", "d"], &["c"], |tree| {
+    during_inserts(&["b", "d"], &["c"], |tree| {
         has(&walk(tree, false), &["b", "d"])
     });
 }
 
 /// The second split recycles the leaf that the first one replaced.
 #[test]
-fn a_leaf_that_is_used_again_beside_gets() {
-    beside_inserts(&["b", "f"], &["d", "e"], |tree| {
+fn leaf_reuse_during_gets() {
+    during_inserts(&["b", "f"], &["d", "e"], |tree| {
         assert_eq!(get(tree, "b", 9), Some(1));
     });
-    beside_inserts(&["b", "f"], &["d", "e"], |tree| {
+    during_inserts(&["b", "f"], &["d", "e"], |tree| {
         assert_eq!(get(tree, "f", 9), Some(1));
     });
-    beside_inserts(&["b", "f"], &["d", "e"], |tree| {
+    during_inserts(&["b", "f"], &["d", "e"], |tree| {
         assert!(get(tree, "d", 9).is_none_or(|seqno| seqno == 2));
     });
 }
 
 #[test]
-fn a_leaf_that_is_used_again_beside_a_walk_forward() {
-    beside_inserts(&["b", "f"], &["d", "e"], |tree| {
+fn leaf_reuse_during_a_forward_scan() {
+    during_inserts(&["b", "f"], &["d", "e"], |tree| {
         has(&walk(tree, true), &["b", "f"]);
     });
 }
 
 #[test]
-fn a_leaf_that_is_used_again_beside_a_walk_backward() {
-    beside_inserts(&["b", "f"], &["d", "e"], |tree| {
+fn leaf_reuse_during_a_reverse_scan() {
+    during_inserts(&["b", "f"], &["d", "e"], |tree| {
         has(&walk(tree, false), &["b", "f"]);
     });
 }
 
 /// Two splits below an inner node: the second recycles the node that the first replaced.
 #[test]
-fn an_inner_node_that_is_used_again_beside_gets() {
+fn inner_node_reuse_during_gets() {
     // Leaves: b | d h (after a split).
-    beside_inserts(&["b", "h", "d"], &["f", "g"], |tree| {
+    during_inserts(&["b", "h", "d"], &["f", "g"], |tree| {
         assert_eq!(get(tree, "h", 9), Some(1));
     });
-    beside_inserts(&["b", "h", "d"], &["f", "g"], |tree| {
+    during_inserts(&["b", "h", "d"], &["f", "g"], |tree| {
         assert_eq!(get(tree, "b", 9), Some(1));
     });
 }
 
 #[test]
-fn leaves_that_are_split_and_used_again_beside_keys_together() {
-    beside_inserts(&["b", "f"], &["d", "e"], |tree| {
+fn leaf_split_and_reuse_during_a_multi_get() {
+    during_inserts(&["b", "f"], &["d", "e"], |tree| {
         let [b, d, f] = get_many(tree, ["b", "d", "f"]);
         assert_eq!((b, f), (Some(1), Some(1)));
         assert!(d.is_none_or(|seqno| seqno == 2));
@@ -206,29 +206,29 @@ fn leaves_that_are_split_and_used_again_beside_keys_together() {
 }
 
 #[test]
-fn an_inner_node_that_is_used_again_beside_keys_together() {
-    beside_inserts(&["b", "h", "d"], &["f", "g"], |tree| {
+fn inner_node_reuse_during_a_multi_get() {
+    during_inserts(&["b", "h", "d"], &["f", "g"], |tree| {
         assert_eq!(get_many(tree, ["h", "b"]), [Some(1), Some(1)]);
     });
 }
 
 #[test]
-fn an_inner_node_that_is_used_again_beside_a_walk_forward() {
-    beside_inserts(&["b", "h", "d"], &["f", "g"], |tree| {
+fn inner_node_reuse_during_a_forward_scan() {
+    during_inserts(&["b", "h", "d"], &["f", "g"], |tree| {
         has(&walk(tree, true), &["b", "d", "h"]);
     });
 }
 
 #[test]
-fn an_inner_node_that_is_used_again_beside_a_walk_backward() {
-    beside_inserts(&["b", "h", "d"], &["f", "g"], |tree| {
+fn inner_node_reuse_during_a_reverse_scan() {
+    during_inserts(&["b", "h", "d"], &["f", "g"], |tree| {
         has(&walk(tree, false), &["b", "d", "h"]);
     });
 }
 
 /// A lookup finds every insert that happened before it, despite later inserts.
 #[test]
-fn a_reader_sees_what_another_thread_finished() {
+fn a_reader_sees_inserts_completed_by_another_thread() {
     model(|| {
         let tree = filled(&["b", "f"]);
         let done = Arc::new(loom::sync::atomic::AtomicBool::new(false));
@@ -249,7 +249,7 @@ fn a_reader_sees_what_another_thread_finished() {
 
 /// Inserts newer, older and intermediate versions, which replace the list's head or an entry with its twin.
 #[test]
-fn versions_of_a_key_beside_a_get() {
+fn version_inserts_during_a_get() {
     for late in [[7, 3], [3, 7], [3, 4]] {
         model(move || {
             let tree = Arc::new(Tiny::new(None));
@@ -269,7 +269,7 @@ fn versions_of_a_key_beside_a_get() {
 }
 
 #[test]
-fn versions_of_a_key_beside_walks() {
+fn version_inserts_during_scans() {
     for forward in [true, false] {
         model(move || {
             let tree = Arc::new(Tiny::new(None));

@@ -103,15 +103,15 @@ impl Memtable {
     }
 
     /// Batched [`get`](Self::get), faster than individual calls. Calls `found` with the index and result of each key.
-    /// `ways` is scratch space.
+    /// `descents` is scratch space.
     pub(crate) fn get_many<'a>(
         &'a self,
         keys: &[&[u8]],
         snapshot: SeqNo,
-        ways: &mut Vec<Descent>,
+        descents: &mut Vec<Descent>,
         mut found: impl FnMut(usize, Option<(Trailer, &'a [u8])>),
     ) {
-        self.tree.heads(keys, ways, |at, head| {
+        self.tree.heads(keys, descents, |at, head| {
             let entry = head.and_then(|head| head.visible(snapshot));
             found(at, entry.map(|entry| (entry.trailer(), entry.value())));
         });

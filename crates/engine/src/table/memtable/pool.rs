@@ -67,8 +67,8 @@ impl ChunkPool {
     pub(super) fn release(self: &Arc<Self>, mut chunks: Vec<Pages>) {
         let arm = {
             let mut state = self.state.lock();
-            let room = self.max_chunks.saturating_sub(state.chunks.len());
-            let kept = chunks.len().min(room);
+            let free_slots = self.max_chunks.saturating_sub(state.chunks.len());
+            let kept = chunks.len().min(free_slots);
             let surplus = chunks.split_off(kept);
             state.chunks.append(&mut chunks);
             chunks = surplus;

@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn nested_ones_stay_few() {
+    fn nested_tombstones_use_bounded_space() {
         let ranges = Ranges::default();
         let n = 4000;
         for i in 1..=n {
@@ -234,7 +234,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(300))]
 
         #[test]
-        fn readers_see_what_one_set_has(
+        fn reads_match_a_single_tombstone_set(
             list in proptest::collection::vec((0u8..12, 1u8..6), 1..150),
             snapshots in proptest::collection::vec(0u64..160, 1..8),
             past in proptest::collection::btree_set(0u64..160, 0..4),
@@ -246,11 +246,11 @@ mod tests {
                 all.push(one.clone());
                 ranges.add(one);
                 // Sets cached for old snapshots stay correct as more tombstones are added.
-                let whole = RangeTombstones::from_unfragmented(all.clone());
+                let combined = RangeTombstones::from_unfragmented(all.clone());
                 for &snapshot in &snapshots {
                     let snapshot = SeqNo(snapshot.min(i as u64 + 1));
                     let key = [(i % 18) as u8];
-                    let want = whole.covering(&key, snapshot);
+                    let want = combined.covering(&key, snapshot);
                     prop_assert_eq!(ranges.covering(&key, snapshot), want);
                     let sets = ranges.sets(snapshot);
                     let found = sets.iter().filter_map(|set| set.covering(&key, snapshot));
@@ -259,13 +259,13 @@ mod tests {
             }
             let numbers: Vec<SeqNo> = past.into_iter().map(SeqNo).collect();
             let seen = ranges.seen_at(&numbers);
-            let whole = RangeTombstones::from_unfragmented(all);
+            let combined = RangeTombstones::from_unfragmented(all);
             let later = numbers.last().map_or(0, |last| last.0)..160;
             for snapshot in numbers.iter().copied().chain(later.map(SeqNo)) {
                 for key in 0..18 {
                     prop_assert_eq!(
                         seen.covering(&[key], snapshot),
-                        whole.covering(&[key], snapshot)
+                        combined.covering(&[key], snapshot)
                     );
                 }
             }

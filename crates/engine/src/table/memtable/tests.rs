@@ -343,7 +343,7 @@ fn old_snapshots_of_hot_keys_are_found_fast() {
 }
 
 #[test]
-fn range_tombstones_are_kept_apart() {
+fn range_tombstones_are_stored_separately() {
     let memtable = Memtable::new();
     assert!(!memtable.has_range_tombstones() && memtable.range_tombstones().is_empty());
     memtable.add_range_tombstone(b"b", b"b", SeqNo(1));
@@ -489,7 +489,7 @@ fn stress<const L: usize, const I: usize>(writers: u64, keys_each: u64) {
 }
 
 #[test]
-fn readers_among_writers() {
+fn concurrent_readers_and_writers() {
     stress::<LEAF, INNER>(3, 20_000);
     // Tiny nodes: splits and reuse all the time.
     stress::<2, 4>(2, 5_000);
@@ -552,7 +552,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
-    fn loading_is_inserting(
+    fn bulk_loading_equals_inserting(
         entries in prop::collection::vec((key(), 1..20_u64, prop::collection::vec(1..9_u8, 0..3)), 0..300),
         run in 1..200_usize,
         prefix in prop::collection::vec(0..3_u8, 0..20),

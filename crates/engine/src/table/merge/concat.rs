@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn opens_only_what_it_needs() {
+    fn tables_are_opened_lazily() {
         let entries: Vec<_> = (0..100u8).map(|i| entry(&[i], 1, b"v")).collect();
         let cuts: Vec<_> = (1..10u8).map(|i| vec![i * 10]).collect();
         let mut iter = ConcatIter::new(cut(&entries, &cuts, false));
@@ -336,7 +336,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn walks_like_one_table(
+        fn iterates_like_one_table(
             entries in crate::table::merge::testing::entries(40),
             cuts in proptest::collection::btree_set(proptest::collection::vec(0u8..4, 1..3), 0..6),
             exclusive: bool,

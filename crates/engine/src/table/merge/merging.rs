@@ -506,10 +506,10 @@ impl<I: InternalIterator> MergingIter<I> {
 fn first_ending_after(set: &RangeTombstones, key: &[u8], hint: usize) -> usize {
     let fragments = set.fragments();
     let is_behind = |i: usize| fragments.get(i).is_none_or(|f| f.end.as_slice() > key);
-    let is_it = |i: usize| is_behind(i) && (i == 0 || !is_behind(i - 1));
-    if is_it(hint) {
+    let is_boundary = |i: usize| is_behind(i) && (i == 0 || !is_behind(i - 1));
+    if is_boundary(hint) {
         hint
-    } else if is_it(hint + 1) {
+    } else if is_boundary(hint + 1) {
         hint + 1
     } else {
         set.first_ending_after(key)
@@ -730,7 +730,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(1000))]
 
         #[test]
-        fn walks_like_one_list(
+        fn iterates_like_one_sorted_list(
             history in history(40, 0),
             cuts in proptest::collection::vec(0u64..42, 0..12),
             moves in Moves::strategy(80),
@@ -742,7 +742,7 @@ mod tests {
         }
 
         #[test]
-        fn walks_like_the_list_of_live_entries(
+        fn iterates_like_the_list_of_live_entries(
             history in history(50, 30),
             cuts in proptest::collection::vec(0u64..52, 0..8),
             snapshot in 0u64..52,
@@ -753,7 +753,7 @@ mod tests {
         }
 
         #[test]
-        fn after_an_error_it_is_not_valid_until_a_seek(
+        fn an_error_invalidates_the_iterator_until_a_seek(
             history in history(40, 20),
             cuts in proptest::collection::vec(0u64..42, 0..5),
             moves in Moves::strategy(40),
@@ -846,7 +846,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_entries_of_two_sources_both_come_newer_source_first() {
+    fn equal_entries_are_all_returned_newer_source_first() {
         let mut iter = MergingIter::new(vec![
             VecIter::new(vec![entry(b"k", 5, b"new")]),
             VecIter::new(vec![entry(b"k", 5, b"old")]),
@@ -863,7 +863,7 @@ mod tests {
 
     /// A range delete over many keys, split into adjacent fragments, costs a few calls per source.
     #[test]
-    fn a_deleted_range_is_jumped_over() {
+    fn a_deleted_range_is_skipped() {
         const KEYS: u32 = 100_000;
         let key = |i: u32| i.to_string().into_bytes();
         let mut old: Vec<_> = (0..KEYS)
@@ -932,7 +932,7 @@ mod tests {
     }
 
     #[test]
-    fn staying_on_one_source_moves_only_that() {
+    fn consecutive_entries_of_one_source_advance_no_other_source() {
         let left: Vec<_> = (0..100u8).map(|i| entry(&[i], 1, b"")).collect();
         let right = vec![entry(&[200], 2, b"")];
         let mut iter = MergingIter::new(vec![VecIter::new(right), VecIter::new(left)]);

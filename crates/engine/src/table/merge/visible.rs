@@ -545,7 +545,7 @@ mod tests {
         }
     }
 
-    fn rest<I: InternalIterator>(iter: &mut VisibleIter<I>) -> Vec<Seen> {
+    fn collect_remaining<I: InternalIterator>(iter: &mut VisibleIter<I>) -> Vec<Seen> {
         let mut seen = vec![];
         while iter.next().unwrap() {
             seen.push(current(iter));
@@ -644,18 +644,18 @@ mod tests {
                     break;
                 }
                 let next = iter.key().to_vec();
-                let goes_on = match &view.start {
+                let has_more = match &view.start {
                     Bound::Included(start) | Bound::Excluded(start) => next > *start,
                     Bound::Unbounded => true,
                 };
-                prop_assert!(goes_on);
+                prop_assert!(has_more);
                 view.start = Bound::Included(next);
             }
             prop_assert_eq!(seen, all);
         }
 
         #[test]
-        fn sees_what_the_model_sees(
+        fn visible_entries_match_the_model(
             history in history(60, 15),
             cuts in proptest::collection::vec(0u64..62, 0..6),
             snapshot in prop_oneof![(0u64..62).prop_map(SeqNo), Just(SeqNo::MAX)],
@@ -667,7 +667,7 @@ mod tests {
             let view = View { snapshot, now_ms, start, end, reverse };
             let mut iter = merged(&history, &cuts, view.clone());
             let all = expected(&history, &view);
-            prop_assert_eq!(&rest(&mut iter), &all);
+            prop_assert_eq!(&collect_remaining(&mut iter), &all);
             for (key, moves) in seeks {
                 iter.seek(&key).unwrap();
                 let mut ahead = all.iter().filter(|s| {
@@ -713,7 +713,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_reported_and_a_seek_goes_on() {
+    fn corruption_is_reported_and_a_seek_recovers() {
         let bad = |trailer: Trailer, value: &[u8]| Entry {
             key: b"bad".to_vec(),
             trailer,
@@ -737,16 +737,16 @@ mod tests {
                 assert!(error.is_corruption(), "{error}");
                 assert!(error.to_string().contains("\"bad\""), "{error}");
                 assert!(!iter.next().unwrap());
-                let behind = if reverse { b"a" } else { b"c" };
-                iter.seek(behind).unwrap();
+                let already_passed = if reverse { b"a" } else { b"c" };
+                iter.seek(already_passed).unwrap();
                 assert!(iter.next().unwrap());
-                assert_eq!(iter.key(), behind);
+                assert_eq!(iter.key(), already_passed);
             }
         }
     }
 
     #[test]
-    fn an_error_below_ends_it() {
+    fn an_error_of_the_inner_iterator_ends_iteration() {
         let mut list = VecIter::new(vec![entry(b"a", 1, b""), entry(b"b", 2, b"")]);
         list.fail_after = Some(1);
         let mut iter = VisibleIter::new(list, View::all(SeqNo::MAX, 0));

@@ -896,12 +896,12 @@ impl<'a> View<'a> {
         }
         match self.binary_search(range, tail, trailer) {
             (i, Some((entry, true))) => {
-                let whole = if entry.shared == 0 {
+                let stored_key = if entry.shared == 0 {
                     self.suffix(&entry)
                 } else {
                     self.restart_key(i)
                 };
-                if whole.starts_with(head) {
+                if stored_key.starts_with(head) {
                     BlockSearch::Entry(entry)
                 } else {
                     BlockSearch::Nothing
@@ -952,7 +952,7 @@ mod tests {
     }
 
     #[test]
-    fn a_skim_decompresses_no_further_than_its_entry() {
+    fn a_partial_search_decompresses_only_up_to_its_entry() {
         let entries: Entries = (0..40).map(|i| (vec![i], 0x0101, vec![i; 100])).collect();
         let bytes = build(&entries, 16);
         let [_, (payload, lz4)] = payloads(&bytes);
@@ -991,7 +991,7 @@ mod tests {
     }
 
     #[test]
-    fn widths_follow_what_is_stored() {
+    fn field_widths_depend_on_the_stored_values() {
         let long = [b"long".to_vec(), vec![b'k'; 300]].concat();
         let entries = vec![
             (b"a".to_vec(), u64::MAX, vec![7; 70_000]),
@@ -1017,7 +1017,7 @@ mod tests {
     }
 
     #[test]
-    fn sequence_numbers_beyond_the_last_are_refused() {
+    fn sequence_numbers_above_the_maximum_are_refused() {
         let one = vec![
             (b"a".to_vec(), u64::MAX, b"1".to_vec()),
             (b"b".to_vec(), (u64::MAX << 8) - 0xff, b"".to_vec()),
@@ -1059,7 +1059,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn finds_what_was_added(entries in entries(), interval in 1_u32..20, probes: Vec<(Vec<u8>, u64)>) {
+        fn search_finds_every_added_entry(entries in entries(), interval in 1_u32..20, probes: Vec<(Vec<u8>, u64)>) {
             let buf = BlockBuf::decode(&build(&entries, interval)).unwrap();
             let block = buf.view();
             prop_assert_eq!(block.count(), entries.len());

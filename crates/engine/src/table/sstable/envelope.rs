@@ -66,17 +66,17 @@ impl Compressor {
         let len = match self.compression {
             Compression::None => return None,
             Compression::Lz4 => {
-                let room = get_maximum_output_size(bytes.len());
-                if self.out.len() < room {
-                    self.out.resize(room, 0);
+                let max_output_len = get_maximum_output_size(bytes.len());
+                if self.out.len() < max_output_len {
+                    self.out.resize(max_output_len, 0);
                 }
                 compress_into_with_table(bytes, &mut self.out, &mut self.table).ok()?
             }
             #[cfg(feature = "zstd")]
             Compression::Zstd => {
-                let room = zstd::zstd_safe::compress_bound(bytes.len());
-                if self.out.len() < room {
-                    self.out.resize(room, 0);
+                let max_output_len = zstd::zstd_safe::compress_bound(bytes.len());
+                if self.out.len() < max_output_len {
+                    self.out.resize(max_output_len, 0);
                 }
                 self.zstd
                     .as_mut()?
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn compresses_only_what_is_worth_it() {
+    fn poorly_compressible_blocks_are_stored_raw() {
         let zeros = vec![0; 4096];
         let noise: Vec<u8> = (0..4096_u64)
             .map(|i| firn_io::checksum::xxh3_64(&i.to_le_bytes()) as u8)

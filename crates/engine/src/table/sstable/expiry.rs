@@ -61,8 +61,10 @@ impl ExpiryHistogram {
 
     /// Bytes that have expired by `now_ms`.
     pub fn bytes_at(&self, now_ms: u64) -> u64 {
-        let gone = self.steps.iter().take_while(|step| step.0 <= now_ms);
-        gone.map(|step| step.1).fold(0, u64::saturating_add)
+        let expired_steps = self.steps.iter().take_while(|step| step.0 <= now_ms);
+        expired_steps
+            .map(|step| step.1)
+            .fold(0, u64::saturating_add)
     }
 
     /// The time by which all expiring entries have expired; 0 if there are none.
@@ -121,7 +123,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn nothing_expires_too_early_and_all_at_last(
+        fn expired_bytes_are_never_overestimated_and_reach_the_total(
             entries in proptest::collection::vec((0u64..100_000, 1u64..100), 0..200),
             now_ms in 0u64..120_000,
         ) {

@@ -64,17 +64,17 @@ const CHUNK_LEN: usize = 16 << 10;
 impl Hashes {
     pub(crate) fn push(&mut self, hash: u64) {
         match self.chunks.last_mut() {
-            Some(piece) if piece.len() < CHUNK_LEN => piece.push(hash),
+            Some(chunk) if chunk.len() < CHUNK_LEN => chunk.push(hash),
             _ => {
                 // The first chunk starts small: most tables of a small database have few keys.
-                let room = if self.chunks.is_empty() {
+                let capacity = if self.chunks.is_empty() {
                     64
                 } else {
                     CHUNK_LEN
                 };
-                let mut piece = Vec::with_capacity(room);
-                piece.push(hash);
-                self.chunks.push(piece);
+                let mut chunk = Vec::with_capacity(capacity);
+                chunk.push(hash);
+                self.chunks.push(chunk);
             }
         }
     }
@@ -97,8 +97,8 @@ impl Filter {
             lines: vec![Line([0; 8]); count],
             probes,
         };
-        for piece in &hashes.chunks {
-            for &hash in piece {
+        for chunk in &hashes.chunks {
+            for &hash in chunk {
                 let line = &mut filter.lines[line_of(hash, count)].0;
                 let mut word = hash;
                 let mut left = probes;
@@ -255,7 +255,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn never_denies_a_key(hashes: Vec<u64>, bits in 1_u32..40) {
+        fn no_false_negatives(hashes: Vec<u64>, bits in 1_u32..40) {
             let filter = Filter::decode(&Filter::build(&kept(&hashes), bits).encode()).unwrap();
             for &hash in &hashes {
                 prop_assert!(filter.may_contain(hash));

@@ -72,7 +72,11 @@ impl IndexBuilder {
 }
 
 /// A short key that is at or after `last` and before `next`, which is after `last`.
-pub(crate) fn separator<'a>(last: &'a [u8], next: &'a [u8], room: &'a mut Vec<u8>) -> &'a [u8] {
+pub(crate) fn separator<'a>(
+    last: &'a [u8],
+    next: &'a [u8],
+    separator_buf: &'a mut Vec<u8>,
+) -> &'a [u8] {
     let common = common_prefix(last, next);
     // `last` is a prefix of `next`, or they are equal.
     let Some(&at_last) = last.get(common) else {
@@ -83,10 +87,10 @@ pub(crate) fn separator<'a>(last: &'a [u8], next: &'a [u8], room: &'a mut Vec<u8
     }
     if let Some(&at_next) = next.get(common) {
         if at_last + 1 < at_next {
-            room.clear();
-            room.extend_from_slice(&last[..common]);
-            room.push(at_last + 1);
-            return room;
+            separator_buf.clear();
+            separator_buf.extend_from_slice(&last[..common]);
+            separator_buf.push(at_last + 1);
+            return separator_buf;
         }
         if common + 1 < next.len() {
             return &next[..=common];
@@ -326,8 +330,8 @@ impl Index {
 
     /// Completes [`find`](Self::find), given the result of [`descend`](Self::descend).
     #[inline]
-    pub(crate) fn finish_find(&self, way: Result<usize, usize>, key: &[u8]) -> usize {
-        match way {
+    pub(crate) fn finish_find(&self, index_result: Result<usize, usize>, key: &[u8]) -> usize {
+        match index_result {
             Ok(from) => self.find_from(from, key),
             Err(block) => block,
         }
@@ -449,7 +453,7 @@ mod tests {
 
     #[test]
     fn separators_are_short_and_separate() {
-        let mut room = Vec::new();
+        let mut separator_buf = Vec::new();
         for (last, next, expected) in [
             ("abcdef", "abzzzz", "abd"),
             ("abcdef", "abdzzz", "abd"),
@@ -460,31 +464,31 @@ mod tests {
             ("abc", "b", "abc"),
             ("a\u{7f}x", "b", "a\u{7f}x"),
         ] {
-            let got = separator(last.as_bytes(), next.as_bytes(), &mut room);
+            let got = separator(last.as_bytes(), next.as_bytes(), &mut separator_buf);
             assert_eq!(got, expected.as_bytes(), "{last} {next}");
         }
-        let mut room = Vec::new();
+        let mut separator_buf = Vec::new();
         assert_eq!(
-            separator(b"\xff\xff", b"\xff\xff\x01", &mut room),
+            separator(b"\xff\xff", b"\xff\xff\x01", &mut separator_buf),
             b"\xff\xff"
         );
     }
 
     proptest! {
         #[test]
-        fn a_separator_separates(mut a in proptest::collection::vec(any::<u8>(), 0..6), mut b in proptest::collection::vec(any::<u8>(), 0..6), common in "[a-b]{0,3}") {
+        fn a_separator_lies_between_its_keys(mut a in proptest::collection::vec(any::<u8>(), 0..6), mut b in proptest::collection::vec(any::<u8>(), 0..6), common in "[a-b]{0,3}") {
             a.splice(0..0, common.bytes());
             b.splice(0..0, common.bytes());
             let (last, next) = if a < b { (a, b) } else { (b, a) };
-            let mut room = Vec::new();
-            let s = separator(&last, &next, &mut room);
+            let mut separator_buf = Vec::new();
+            let s = separator(&last, &next, &mut separator_buf);
             prop_assert!(s >= &last[..]);
             prop_assert!(s < &next[..] || last == next);
             prop_assert!(s.len() <= last.len());
         }
 
         #[test]
-        fn finds_the_first_not_before(mut keys in proptest::collection::vec("(p/)?[ab]{0,11}", 0..400), probes in proptest::collection::vec("(p/)?[ab]{0,12}", 20)) {
+        fn find_returns_the_lower_bound(mut keys in proptest::collection::vec("(p/)?[ab]{0,11}", 0..400), probes in proptest::collection::vec("(p/)?[ab]{0,12}", 20)) {
             keys.sort();
             let keys: Vec<Vec<u8>> = keys.into_iter().map(String::into_bytes).collect();
             let (bytes, data) = build(&keys);

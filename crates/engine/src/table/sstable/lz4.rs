@@ -51,16 +51,16 @@ pub(super) fn decompress_until(
 ) -> Option<Progress> {
     // Below these limits the fast loop has room to read a token, `SHORT` literals and an offset, and to write `SHORT`
     // literals and a `SHORT`-byte match in whole chunks.
-    let roomy_in = bytes.len().saturating_sub(SHORT + CHUNK);
-    let roomy_out = out.len().saturating_sub(2 * SHORT + CHUNK);
-    while at < roomy_in && end < roomy_out.min(wanted) {
+    let input_has_slack = bytes.len().saturating_sub(SHORT + CHUNK);
+    let output_has_slack = out.len().saturating_sub(2 * SHORT + CHUNK);
+    while at < input_has_slack && end < output_has_slack.min(wanted) {
         let token = bytes[at];
         at += 1;
         let mut literals = usize::from(token >> 4);
         copy::<CHUNK>(bytes, at, out, end)?;
         if literals == MORE_LITERALS {
             literals = read_length(bytes, &mut at, literals)?;
-            if literals <= SHORT && at < roomy_in {
+            if literals <= SHORT && at < input_has_slack {
                 copy::<SHORT>(bytes, at, out, end)?;
             } else {
                 copy_all(bytes, at, literals, out, end)?;
@@ -73,7 +73,7 @@ pub(super) fn decompress_until(
         at += literals;
         end += literals;
         let (start, repeated) = read_match(bytes, &mut at, token, end)?;
-        if repeated <= SHORT && end < roomy_out + SHORT {
+        if repeated <= SHORT && end < output_has_slack + SHORT {
             copy_short_match(out, start, end, repeated)?;
         } else {
             copy_match(out, start, end, repeated)?;
@@ -189,8 +189,8 @@ fn copy_short_match(out: &mut [u8], start: usize, end: usize, len: usize) -> Opt
 /// Copies `N` bytes from `at` to `at + distance`. `distance` must be at least `N`.
 #[inline(always)]
 fn copy_chunk<const N: usize>(both: &mut [u8], at: usize, distance: usize) -> Option<()> {
-    let piece: [u8; N] = *both.get(at..)?.first_chunk()?;
-    *both.get_mut(at + distance..)?.first_chunk_mut()? = piece;
+    let chunk: [u8; N] = *both.get(at..)?.first_chunk()?;
+    *both.get_mut(at + distance..)?.first_chunk_mut()? = chunk;
     Some(())
 }
 
@@ -218,16 +218,16 @@ mod tests {
 
     use super::*;
 
-    /// Decodes with `lz4_flex` as a reference, into a buffer of `room` bytes.
-    fn other(bytes: &[u8], room: usize) -> Option<Vec<u8>> {
-        let mut out = vec![0; room];
+    /// Decodes with `lz4_flex` as a reference, into a buffer of `capacity` bytes.
+    fn decode_reference(bytes: &[u8], capacity: usize) -> Option<Vec<u8>> {
+        let mut out = vec![0; capacity];
         let len = lz4_flex::block::decompress_into(bytes, &mut out).ok()?;
         out.truncate(len);
         Some(out)
     }
 
-    fn ours(bytes: &[u8], room: usize) -> Option<Vec<u8>> {
-        let mut out = vec![0xee; room];
+    fn decode(bytes: &[u8], capacity: usize) -> Option<Vec<u8>> {
+        let mut out = vec![0xee; capacity];
         let len = decompress(bytes, &mut out)?;
         out.truncate(len);
         Some(out)
@@ -235,14 +235,14 @@ mod tests {
 
     #[test]
     fn small_blocks_by_hand() {
-        assert_eq!(ours(&[0], 0), Some(vec![]));
-        assert_eq!(ours(&[0x30, 1, 2, 3], 3), Some(vec![1, 2, 3]));
-        assert_eq!(ours(&[0x30, 1, 2, 3], 2), None);
+        assert_eq!(decode(&[0], 0), Some(vec![]));
+        assert_eq!(decode(&[0x30, 1, 2, 3], 3), Some(vec![1, 2, 3]));
+        assert_eq!(decode(&[0x30, 1, 2, 3], 2), None);
         // Overlapping matches with periods of one and three bytes.
-        assert_eq!(ours(&[0x11, 7, 1, 0, 0], 6), Some(vec![7; 6]));
+        assert_eq!(decode(&[0x11, 7, 1, 0, 0], 6), Some(vec![7; 6]));
         let three = [0x36, 1, 2, 3, 3, 0, 0x10, 9];
         let repeated = [&[1, 2, 3].repeat(5)[..13], &[9]].concat();
-        assert_eq!(ours(&three, 99), Some(repeated));
+        assert_eq!(decode(&three, 99), Some(repeated));
         for bad in [
             &[][..],
             // The literal length exceeds the input.
@@ -257,15 +257,15 @@ mod tests {
             // The block ends with a match instead of literals.
             &[0x11, 7, 1, 0],
         ] {
-            assert_eq!(ours(bad, 1000), None, "{bad:?}");
+            assert_eq!(decode(bad, 1000), None, "{bad:?}");
         }
     }
 
     /// Bytes with runs, near and far repetitions.
     fn repetitive() -> impl Strategy<Value = Vec<u8>> {
-        let piece = (vec(any::<u8>(), 1..80), 1..40_usize);
-        vec(piece, 0..30).prop_map(|pieces| {
-            let repeated = pieces.iter().map(|(bytes, times)| bytes.repeat(*times));
+        let chunk = (vec(any::<u8>(), 1..80), 1..40_usize);
+        vec(chunk, 0..30).prop_map(|chunks| {
+            let repeated = chunks.iter().map(|(bytes, times)| bytes.repeat(*times));
             repeated.flatten().collect()
         })
     }
@@ -274,9 +274,9 @@ mod tests {
         #[test]
         fn compression_round_trips(bytes in repetitive(), spare in 0..100_usize) {
             let compressed = lz4_flex::block::compress(&bytes);
-            prop_assert_eq!(ours(&compressed, bytes.len() + spare), Some(bytes.clone()));
+            prop_assert_eq!(decode(&compressed, bytes.len() + spare), Some(bytes.clone()));
             if let Some(short) = bytes.len().checked_sub(1) {
-                prop_assert_eq!(ours(&compressed, short), None);
+                prop_assert_eq!(decode(&compressed, short), None);
             }
         }
 
@@ -305,16 +305,16 @@ mod tests {
             if let Some(cut) = cut {
                 compressed.truncate(cut.index(compressed.len()));
             }
-            let room = bytes.len() + 40;
-            if let Some(found) = ours(&compressed, room) {
-                prop_assert_eq!(other(&compressed, room), Some(found));
+            let capacity = bytes.len() + 40;
+            if let Some(found) = decode(&compressed, capacity) {
+                prop_assert_eq!(decode_reference(&compressed, capacity), Some(found));
             }
         }
 
         #[test]
-        fn any_bytes_are_safe(bytes in vec(any::<u8>(), 0..200), room in 0..400_usize) {
-            if let Some(found) = ours(&bytes, room) {
-                prop_assert_eq!(other(&bytes, room), Some(found));
+        fn any_bytes_are_safe(bytes in vec(any::<u8>(), 0..200), capacity in 0..400_usize) {
+            if let Some(found) = decode(&bytes, capacity) {
+                prop_assert_eq!(decode_reference(&bytes, capacity), Some(found));
             }
         }
     }

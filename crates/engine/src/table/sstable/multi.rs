@@ -23,7 +23,7 @@ pub(crate) struct KeyLookup<'k> {
     pub(crate) found: Option<TableEntry>,
     /// The result of [`Index::descend`](crate::table::sstable::index::Index::descend); `Err(NONE)` if the filter
     /// rejected the key.
-    way: std::result::Result<usize, usize>,
+    index_result: std::result::Result<usize, usize>,
     /// The number of the block that may have the key, and the block itself if it is cached.
     block: usize,
     cached: Option<Block>,
@@ -40,7 +40,7 @@ impl<'k> KeyLookup<'k> {
             key,
             hash,
             found: None,
-            way: Err(NONE),
+            index_result: Err(NONE),
             block: NONE,
             cached: None,
             candidates: (0, 0),
@@ -58,29 +58,29 @@ impl Table {
             self.prefetch_filter(w.hash);
         }
         for w in wanted.iter_mut() {
-            w.way = match self.may_contain(w.hash) {
+            w.index_result = match self.may_contain(w.hash) {
                 true => index.descend(w.key),
                 false => Err(NONE),
             };
         }
-        let mut asked = Vec::with_capacity(wanted.len());
+        let mut cache_lookups = Vec::with_capacity(wanted.len());
         let mut blocks = Vec::with_capacity(wanted.len());
         for (i, w) in wanted.iter_mut().enumerate() {
-            w.block = index.finish_find(w.way, w.key);
+            w.block = index.finish_find(w.index_result, w.key);
             if w.block < index.len() {
-                asked.push(i);
+                cache_lookups.push(i);
                 blocks.push((index.block(w.block).0, index.hint(w.block)));
             }
         }
         let mut missing = Vec::new();
         self.cache().get_many(self.id(), &blocks, |i, block| {
-            let w = &mut wanted[asked[i]];
+            let w = &mut wanted[cache_lookups[i]];
             match block {
                 Some(block) => {
                     w.candidates = block.candidates(w.key);
                     w.cached = Some(block);
                 }
-                None => missing.push((w.block, asked[i])),
+                None => missing.push((w.block, cache_lookups[i])),
             }
         });
         for w in wanted.iter_mut() {

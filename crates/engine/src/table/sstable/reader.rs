@@ -181,8 +181,8 @@ impl fmt::Debug for Table {
     }
 }
 
-pub(crate) fn block_error(file: &dyn File, offset: u64, why: BlockError) -> Error {
-    match why {
+pub(crate) fn block_error(file: &dyn File, offset: u64, cause: BlockError) -> Error {
+    match cause {
         BlockError::Corrupt(detail) => Error::corruption(file.path(), offset, detail),
         BlockError::Unsupported(detail) => Error::UnsupportedFormat(format!(
             "{} at offset {offset}: {detail}",
@@ -209,7 +209,7 @@ pub(crate) fn read_footer(file: &dyn File, file_bytes: u64) -> Result<Footer> {
     };
     let mut bytes = [0; FOOTER_BYTES];
     read_exact(file, &mut bytes, offset)?;
-    Footer::decode(&bytes, file_bytes).map_err(|why| match why {
+    Footer::decode(&bytes, file_bytes).map_err(|cause| match cause {
         BadFooter::Damaged(detail) => Error::corruption(file.path(), offset, detail),
         BadFooter::Version(version) => Error::UnsupportedFormat(format!(
             "{} has format version {version}",
@@ -224,7 +224,7 @@ pub(crate) fn read_meta(file: &dyn File, handle: Handle) -> Result<Vec<u8>> {
     let mut bytes = vec![0; handle.len as usize];
     read_exact(file, &mut bytes, handle.offset)?;
     let (payload, compression) = envelope::open(&bytes, handle.offset)
-        .map_err(|why| block_error(file, handle.offset, why))?;
+        .map_err(|cause| block_error(file, handle.offset, cause))?;
     if compression == 0 {
         let len = payload.len();
         bytes.truncate(len);
@@ -232,7 +232,7 @@ pub(crate) fn read_meta(file: &dyn File, handle: Handle) -> Result<Vec<u8>> {
     }
     let mut out = Vec::new();
     envelope::decode_payload(payload, compression, MAX_BLOCK_BYTES, &mut out)
-        .map_err(|why| block_error(file, handle.offset, why))?;
+        .map_err(|cause| block_error(file, handle.offset, cause))?;
     Ok(out)
 }
 
@@ -411,12 +411,12 @@ impl Table {
     /// Completes [`get_unfiltered`](Self::get_unfiltered), given the result of [`Self::start_search`] for the same key.
     pub(crate) fn finish_get(
         &self,
-        IndexSearch(way): IndexSearch,
+        IndexSearch(index_result): IndexSearch,
         key: &[u8],
         snapshot: SeqNo,
     ) -> Result<Option<TableEntry>> {
         let newest = newest_trailer(snapshot);
-        let mut i = self.index.finish_find(way, key);
+        let mut i = self.index.finish_find(index_result, key);
         while i < self.index.len() {
             let found = match self.cached(i) {
                 Some(block) => block.search(key, newest),
@@ -585,7 +585,7 @@ impl Table {
             }
             let done = envelope::open(bytes, offset).and_then(|payload| f(payload, buf));
             done.map(Some)
-                .map_err(|why| block_error(&*self.file, offset, why))
+                .map_err(|cause| block_error(&*self.file, offset, cause))
         })
     }
 
@@ -594,7 +594,7 @@ impl Table {
         buf.clear();
         envelope::open(bytes, offset)
             .and_then(|(payload, compression)| buf.decompress(payload, compression))
-            .map_err(|why| block_error(&*self.file, offset, why))
+            .map_err(|cause| block_error(&*self.file, offset, cause))
     }
 
     /// Reads a range of the data blocks.

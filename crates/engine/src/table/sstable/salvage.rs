@@ -295,7 +295,7 @@ pub(crate) struct SalvageIter {
     counted: Properties,
     seqnos: Option<(SeqNo, SeqNo)>,
     first_key: Vec<u8>,
-    room: Vec<u8>,
+    separator_buf: Vec<u8>,
     bytes: u64,
     ended: bool,
 }
@@ -333,7 +333,7 @@ impl SalvageIter {
             counted: Properties::default(),
             seqnos: None,
             first_key: Vec::new(),
-            room: Vec::new(),
+            separator_buf: Vec::new(),
             bytes: parts.file_bytes.saturating_sub(data_end),
             ended: false,
             parts,
@@ -451,7 +451,7 @@ impl SalvageIter {
         let file = &*self.parts.file;
         envelope::open(&self.chunk[from..from + len], offset)
             .and_then(|(payload, compression)| self.block.decompress(payload, compression))
-            .map_err(|why| block_error(file, offset, why))
+            .map_err(|cause| block_error(file, offset, cause))
     }
 
     fn read(&mut self, offset: u64, len: usize) -> Result<()> {
@@ -468,13 +468,13 @@ impl SalvageIter {
     /// Validates entry `i` of the block and makes it the current entry.
     fn load_entry(&mut self, i: usize) -> std::result::Result<(), &'static str> {
         let entry = self.block.view().entry(i);
-        let mut key = std::mem::take(&mut self.room);
+        let mut key = std::mem::take(&mut self.separator_buf);
         self.block.view().key_into(i, &entry, &mut key);
         let result = self.check(i, &entry, &key);
-        self.room = key;
+        self.separator_buf = key;
         let (kind, new_key) = result?;
         if new_key {
-            std::mem::swap(&mut self.key, &mut self.room);
+            std::mem::swap(&mut self.key, &mut self.separator_buf);
             self.counted.key_count += 1;
         }
         if !self.started {
@@ -667,7 +667,10 @@ mod tests {
         while walk.next(&mut |_| problems += 1) {
             items.push((walk.key().to_vec(), walk.trailer(), walk.value().to_vec()));
         }
-        assert!(!walk.next(&mut |_| problems += 1000), "the end is the end");
+        assert!(
+            !walk.next(&mut |_| problems += 1000),
+            "an exhausted iterator stays exhausted"
+        );
         Read {
             items,
             problems,
@@ -677,7 +680,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sound_table_is_read_without_a_problem() {
+    fn an_intact_table_is_read_without_a_problem() {
         let (bytes, items) = table();
         let len = bytes.len() as u64;
         let found = read(bytes);
@@ -714,7 +717,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_table_is_read_up_to_the_cut() {
+    fn a_truncated_table_is_read_up_to_the_truncation() {
         let (bytes, items) = table();
         let data_bytes = read(bytes.clone()).data_bytes as usize;
         let mut counts = Vec::new();
@@ -747,7 +750,7 @@ mod tests {
     }
 
     #[test]
-    fn any_bytes_are_read_or_not() {
+    fn salvaging_arbitrary_bytes_never_panics() {
         let mut state = 1_u64;
         for len in 0..600 {
             let mut bytes = Vec::new();

@@ -646,7 +646,7 @@ fn long_keys_and_values() {
 }
 
 #[test]
-fn the_writer_refuses_disorder() {
+fn the_writer_refuses_out_of_order_keys() {
     let mut writer = TableWriter::new(file_of(Vec::new()), TableOptions::default()).unwrap();
     let at = |seqno| Trailer::new(SeqNo(seqno), Kind::Put);
     writer.add(b"b", at(5), b"").unwrap();
@@ -708,7 +708,7 @@ fn use_damaged(bytes: &[u8], items: &[Item], tombstones: &RangeTombstones) -> Re
     Ok(())
 }
 
-fn assert_names_place(error: &Error) {
+fn assert_names_location(error: &Error) {
     match error {
         Error::Corruption { path, offset, .. } => {
             assert_eq!(path, &PathBuf::from("/t/000007.sst"));
@@ -736,7 +736,7 @@ fn every_flipped_bit_is_found() {
                 let mut bytes = good.clone();
                 bytes[at] ^= mask;
                 // Every byte is under a checksum: there is no padding.
-                assert_names_place(&use_damaged(&bytes, &items, &expected).unwrap_err());
+                assert_names_location(&use_damaged(&bytes, &items, &expected).unwrap_err());
             }
         }
     }
@@ -751,7 +751,7 @@ fn every_truncation_is_found() {
     };
     let (good, _) = write(&items, &[], options);
     for len in 0..good.len() {
-        assert_names_place(&open(&good[..len], 0).unwrap_err());
+        assert_names_location(&open(&good[..len], 0).unwrap_err());
     }
     // Files with their beginning cut off.
     for len in 1..good.len() {
@@ -803,7 +803,7 @@ fn an_iterator_recovers_after_an_error() {
             }
             assert!(iter.valid());
         };
-        assert_names_place(&error);
+        assert_names_location(&error);
         assert!(!iter.valid());
         iter.seek_to_first().unwrap();
         assert_eq!(iter.key(), b"key000");

@@ -116,7 +116,7 @@ pub struct TableWriter {
     last_key: Vec<u8>,
     last_trailer: u64,
     smallest_key: Vec<u8>,
-    room: Vec<u8>,
+    separator_buf: Vec<u8>,
     tombstones: Vec<RangeTombstone>,
     blob_refs: BTreeMap<FileId, (u64, u64)>,
     expiry: ExpiryHistogram,
@@ -162,7 +162,7 @@ impl TableWriter {
             last_key: Vec::new(),
             last_trailer: 0,
             smallest_key: Vec::new(),
-            room: Vec::new(),
+            separator_buf: Vec::new(),
             tombstones: Vec::new(),
             blob_refs: BTreeMap::new(),
             expiry: ExpiryHistogram::default(),
@@ -204,7 +204,7 @@ impl TableWriter {
             self.finish_block()?;
         }
         if self.pending_len > 0 {
-            let separator = separator(&self.last_key, key, &mut self.room);
+            let separator = separator(&self.last_key, key, &mut self.separator_buf);
             self.index.add(separator, self.pending_len);
             self.pending_len = 0;
         }

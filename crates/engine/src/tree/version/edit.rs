@@ -584,7 +584,7 @@ pub(crate) mod tests {
         assert!(unknown(&[1, 7, 0]));
         assert!(unknown(&[1, 127, 0]));
         assert!(!unknown(&[1, 24, 1, 2]));
-        assert!(unknown(&[1, 24, 1, 4]), "a level that came later");
+        assert!(unknown(&[1, 24, 1, 4]), "a newer format version");
         assert!(!unknown(&[1, 0x81, 1, 2, 9, 9]));
         let mut file = vec![0; 6];
         file.extend([0, 1, b'a', 0, 0, 0, 0]);
@@ -723,7 +723,7 @@ pub(crate) mod tests {
         }
 
         #[test]
-        fn no_bytes_panic(mut bytes in vec(any::<u8>(), 0..80)) {
+        fn arbitrary_bytes_never_panic(mut bytes in vec(any::<u8>(), 0..80)) {
             let _ = VersionEdit::decode(&bytes);
             if let Some(first) = bytes.first_mut() {
                 *first = FORMAT;

@@ -318,7 +318,7 @@ mod tests {
         }])
     }
 
-    fn world() -> (MemFs, PathBuf) {
+    fn empty_dir() -> (MemFs, PathBuf) {
         let fs = MemFs::new();
         let dir = PathBuf::from("/db");
         fs.create_dir_all(&dir).unwrap();
@@ -352,7 +352,7 @@ mod tests {
 
     #[test]
     fn golden_bytes() {
-        let (fs, dir) = world();
+        let (fs, dir) = empty_dir();
         let mut writer = ManifestWriter::create(&fs, &dir, ID, state()).unwrap();
         writer.append(&edit(300)).unwrap();
         #[rustfmt::skip]
@@ -384,7 +384,7 @@ mod tests {
 
     #[test]
     fn golden_current() {
-        let (fs, dir) = world();
+        let (fs, dir) = empty_dir();
         set_current(&fs, &dir, ID).unwrap();
         let bytes = fs.read_file(dir.join(filenames::CURRENT)).unwrap();
         assert_eq!(bytes, b"MANIFEST-000007\n");
@@ -396,8 +396,8 @@ mod tests {
     const GOLDEN_FRAME_CRC: u32 = 0xa67f_821e;
 
     #[test]
-    fn what_was_appended_is_read() {
-        let (fs, dir) = world();
+    fn appended_edits_round_trip() {
+        let (fs, dir) = empty_dir();
         let mut big = state();
         for n in 0..1000 {
             big.ops.push(Op::Flushed {
@@ -429,7 +429,7 @@ mod tests {
     /// Truncation inside the snapshot is corruption. Truncation after it loses only trailing edits.
     #[test]
     fn every_truncation() {
-        let (fs, dir) = world();
+        let (fs, dir) = empty_dir();
         let mut writer = ManifestWriter::create(&fs, &dir, ID, state()).unwrap();
         for n in 0..3 {
             writer.append(&edit(n)).unwrap();
@@ -455,7 +455,7 @@ mod tests {
     /// Thanks to the seal a flipped bit is found even in the last edit.
     #[test]
     fn every_flipped_bit() {
-        let (fs, dir) = world();
+        let (fs, dir) = empty_dir();
         let mut writer = ManifestWriter::create(&fs, &dir, ID, state()).unwrap();
         for n in 0..3 {
             writer.append(&edit(n)).unwrap();
@@ -486,7 +486,7 @@ mod tests {
 
     #[test]
     fn a_current_file_that_names_no_manifest_is_corruption() {
-        let (fs, dir) = world();
+        let (fs, dir) = empty_dir();
         for content in [
             "",
             "MANIFEST-000007",
@@ -513,7 +513,7 @@ mod tests {
 
     #[test]
     fn a_newer_format_is_refused() {
-        let (fs, dir) = world();
+        let (fs, dir) = empty_dir();
         let mut bytes = header(ID);
         bytes[8] = 2;
         let crc = checksum::mask(checksum::crc32c(&bytes[..20]));

@@ -1241,7 +1241,7 @@ pub(crate) mod tests {
 
     proptest! {
         #[test]
-        fn search_agrees_with_a_walk(
+        fn search_agrees_with_a_linear_scan(
             bounds in proptest::collection::btree_set("[ab]{0,12}", 0..24),
             common in "[ab]{0,10}",
             exclusive: u32,

@@ -360,10 +360,10 @@ impl<T, B> VersionSet<T, B> {
     pub fn open_on_full_disk(env: Env, dir: &Path, purger: Purger) -> Result<Self> {
         let has_one = env.fs.exists(&dir.join(filenames::CURRENT))?;
         let set = Self::open_without_manifest(env, dir, purger)?;
-        let begun = set.begin_manifest(&mut set.inner.lock());
-        match begun {
+        let started = set.begin_manifest(&mut set.inner.lock());
+        match started {
             Err(error) if error.is_out_of_space() && has_one => Ok(set),
-            begun => begun.map(|()| set),
+            started => started.map(|()| set),
         }
     }
 
@@ -450,13 +450,13 @@ impl<T, B> VersionSet<T, B> {
                 }
             }
             next_file = next_file.max(edit.next_file.unwrap_or_default().if_counted());
-            if let Some(mut whole) = description.take() {
-                whole.ops.append(&mut edit.ops);
+            if let Some(mut snapshot_edit) = description.take() {
+                snapshot_edit.ops.append(&mut edit.ops);
                 if !edit.snapshot_end {
-                    description = Some(whole);
+                    description = Some(snapshot_edit);
                     return Ok(());
                 }
-                edit.ops = whole.ops;
+                edit.ops = snapshot_edit.ops;
             }
             let purger = (!read_only).then_some(&purger);
             let change = state
@@ -876,7 +876,7 @@ mod tests {
 
     /// An older build that did not know content-derived file numbers may have continued counting from one.
     #[test]
-    fn numbers_from_contents_are_not_counted_on() {
+    fn content_derived_file_ids_do_not_advance_the_counter() {
         let clock = Arc::new(ManualClock::new(7));
         let env = Env {
             fs: Arc::new(MemFs::new()),
@@ -921,26 +921,26 @@ mod tests {
             fs.open(&path(id), OpenMode::CreateNew).unwrap();
             id
         };
-        let is_there = |id| fs.exists(&path(id)).unwrap();
+        let is_present = |id| fs.exists(&path(id)).unwrap();
 
         let kept = next();
         set.apply(add(0, kept)).unwrap();
         let refused = next();
         assert!(set.apply(add(9, refused)).is_err());
-        assert!(!is_there(refused));
+        assert!(!is_present(refused));
         // A live file is kept even if a failed edit adds it again.
         assert!(set.apply(add(0, kept)).is_err());
-        assert!(is_there(kept));
+        assert!(is_present(kept));
 
         let failing = |kind| fs.add_rule(Rule::new(Fault::Io).on(kind).path_contains("MANIFEST"));
         failing(OpKind::Write);
         failing(OpKind::Sync);
         let in_doubt = next();
         assert!(set.apply(add(0, in_doubt)).is_err());
-        assert!(is_there(in_doubt), "a restart may find it");
+        assert!(is_present(in_doubt), "recovery may still need the file");
         let refused = next();
         assert!(set.apply(add(0, refused)).is_err());
-        assert!(!is_there(refused), "there is no manifest to log it in");
+        assert!(!is_present(refused), "there is no manifest to log it in");
         assert_eq!(*later.lock(), []);
         fs.clear_rules();
         let last = next();

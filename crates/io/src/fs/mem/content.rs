@@ -132,19 +132,19 @@ impl Content {
     pub(super) fn set_len(&mut self, len: u64) {
         if len < self.len {
             let (index, start) = split(len);
-            let first_gone = if start == 0 { index } else { index + 1 };
+            let first_removed = if start == 0 { index } else { index + 1 };
             if start != 0 && self.page(index).is_some() {
                 // The page is there, so nothing is taken from the budget.
                 if let Ok(page) = self.page_mut(index, &mut 0) {
                     page[start..].fill(0);
                 }
             }
-            for gone in first_gone..self.slots() {
-                self.pages -= u64::from(self.page(gone).is_some());
+            for removed_slot in first_removed..self.slots() {
+                self.pages -= u64::from(self.page(removed_slot).is_some());
             }
-            self.chunks.truncate(first_gone.div_ceil(CHUNK_PAGES));
-            if let Some(last) = self.chunks.get_mut(first_gone / CHUNK_PAGES) {
-                Arc::make_mut(last).truncate(first_gone % CHUNK_PAGES);
+            self.chunks.truncate(first_removed.div_ceil(CHUNK_PAGES));
+            if let Some(last) = self.chunks.get_mut(first_removed / CHUNK_PAGES) {
+                Arc::make_mut(last).truncate(first_removed % CHUNK_PAGES);
             }
         }
         self.len = len;
@@ -275,7 +275,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_is_unmoved_by_later_writes() {
+    fn a_copy_is_unaffected_by_later_writes() {
         let mut content = Content::from_bytes(&[1; 10_000]);
         let copy = content.clone();
         let mut budget = 10;

@@ -28,7 +28,7 @@ fn disk() -> MemFs {
 }
 
 #[test]
-fn what_was_synced_with_its_name_is_there_after_any_crash() {
+fn synced_file_and_directory_entry_survive_any_crash() {
     let fs = disk();
     let file = create(&fs, "/d/a", &[7; 10_000]);
     file.sync_data().unwrap();
@@ -173,8 +173,8 @@ fn directory_operations_survive_in_order() {
 #[test]
 fn a_directory_is_removed_with_everything_in_it() {
     let (mem, os) = (MemFs::new(), OsFs::new());
-    let room = tempfile::tempdir().unwrap();
-    let both: [(&dyn Fs, &Path); 2] = [(&mem, Path::new("/r")), (&os, room.path())];
+    let temp_dir = tempfile::tempdir().unwrap();
+    let both: [(&dyn Fs, &Path); 2] = [(&mem, Path::new("/r")), (&os, temp_dir.path())];
     for (fs, root) in both {
         let dir = root.join("d");
         fs.create_dir_all(&dir.join("a/b")).unwrap();
@@ -212,7 +212,7 @@ fn a_rename_between_directories_is_never_half_done() {
 }
 
 #[test]
-fn links_share_bytes_and_survive_apart() {
+fn hard_links_share_data_and_persist_independently() {
     let fs = disk();
     let file = create(&fs, "/d/a", b"one");
     file.sync_data().unwrap();
@@ -300,7 +300,7 @@ fn a_killed_process_leaves_unsynced_bytes_at_risk() {
 }
 
 #[test]
-fn the_old_disk_goes_on_after_a_crash_image() {
+fn a_crash_image_is_independent_of_its_disk() {
     let fs = disk();
     let file = create(&fs, "/d/a", &[1; 4096]);
     file.sync_data().unwrap();
@@ -393,7 +393,7 @@ fn a_mapping_is_visible_at_once_and_durable_after_a_sync() {
 
 #[test]
 #[should_panic(expected = "file was truncated")]
-fn a_store_beyond_a_cut_file_is_caught() {
+fn mapped_write_past_a_truncated_file_panics() {
     let fs = disk();
     let file = create(&fs, "/d/a", &[0; 8_192]);
     let map = file.map(8_192).unwrap().unwrap();
@@ -442,7 +442,7 @@ fn lost_pages_read_as_they_were_last_synced() {
 }
 
 #[test]
-fn nodes_that_nothing_leads_to_are_forgotten() {
+fn unreferenced_inodes_are_freed() {
     let fs = disk();
     for i in 0..1_000 {
         let file = create(&fs, "/d/a", &[1; 100]);

@@ -341,8 +341,8 @@ impl Access {
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED;
         // SAFETY: the page belongs to the mapping that this thread is accessing, and is unmapped with it. This thread
         // holds the lock of a writable mapping. Concurrent readers see the flag and discard what they read.
-        let made = unsafe { libc::mmap(page, page_bytes, access, flags, -1, 0) };
-        made != libc::MAP_FAILED
+        let mapped = unsafe { libc::mmap(page, page_bytes, access, flags, -1, 0) };
+        mapped != libc::MAP_FAILED
     }
 }
 
@@ -352,13 +352,13 @@ static PREVIOUS_ACTION: OnceLock<Option<libc::sigaction>> = OnceLock::new();
 
 /// Installs the `SIGBUS` handler on the first call. Returns whether it is still installed.
 fn ensure_sigbus_handler() -> bool {
-    let is_there = PREVIOUS_ACTION.get_or_init(|| {
+    let previous = PREVIOUS_ACTION.get_or_init(|| {
         // SAFETY: `sysconf` takes no pointers.
         let page_bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
         PAGE_BYTES.store(usize::try_from(page_bytes).ok()?, Ordering::Relaxed);
         current_action()
     });
-    let Some(before) = is_there else {
+    let Some(before) = previous else {
         return false;
     };
     static INSTALLED: OnceLock<bool> = OnceLock::new();

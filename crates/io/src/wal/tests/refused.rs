@@ -6,7 +6,7 @@ use super::*;
 struct Trial {
     fs: MemFs,
     faults: FaultFs,
-    world: World,
+    fixture: Fixture,
     log: Log,
     taken: Vec<Vec<u8>>,
 }
@@ -15,12 +15,12 @@ impl Trial {
     fn new(mapped: bool, seed: u64) -> Self {
         let fs = mem();
         let faults = FaultFs::new(Arc::new(fs.clone()), seed);
-        let world = world(faults.clone(), seed);
-        let (log, _) = open(&world.env, small(mapped)).unwrap();
+        let fixture = fixture(faults.clone(), seed);
+        let (log, _) = open(&fixture.env, small(mapped)).unwrap();
         Self {
             fs,
             faults,
-            world,
+            fixture,
             log,
             taken: Vec::new(),
         }
@@ -44,7 +44,7 @@ impl Trial {
         drop(self.log);
         for fs in [self.fs, after_power_loss] {
             assert_eq!(payloads(&read(&fs).unwrap()), self.taken);
-            let (log, records) = open(&world(fs, 2).env, small(true)).unwrap();
+            let (log, records) = open(&fixture(fs, 2).env, small(true)).unwrap();
             assert_eq!(payloads(&records), self.taken);
             log.append(1, &[b"more"]).unwrap();
         }
@@ -70,7 +70,10 @@ fn a_record_refused_for_lack_of_space_leaves_no_trace() {
         let group: Vec<_> = (2..8).map(|byte| vec![byte; 100]).collect();
         let error = trial.append(&group).unwrap_err();
         assert!(error.is_out_of_space(), "{error}");
-        assert!(trial.log.poison().is_none(), "nothing of it is there");
+        assert!(
+            trial.log.poison().is_none(),
+            "a refused record does not poison the log"
+        );
         // Same length as the first rejected record, so a leftover second record would directly follow it.
         trial.append(&[vec![9; 100]]).unwrap();
         trial.check();
@@ -99,7 +102,7 @@ fn intermittent_lack_of_space_loses_no_accepted_record() {
                 // The rollback also ran out of space, so the log may hold more than the accepted records.
                 break;
             }
-            trial.world.stepper.run_all();
+            trial.fixture.stepper.run_all();
         }
         if trial.log.poison().is_none() {
             trial.check();
@@ -108,13 +111,13 @@ fn intermittent_lack_of_space_loses_no_accepted_record() {
 }
 
 #[test]
-fn without_a_descriptor_a_record_is_refused_and_the_log_goes_on() {
+fn descriptor_exhaustion_refuses_a_record_without_poisoning() {
     let mut trial = Trial::new(true, 1);
     let record = vec![7; 1000];
     for _ in 0..3 {
         trial.faults.limit_open_files(trial.faults.open_files());
         let error = loop {
-            trial.world.stepper.run_all();
+            trial.fixture.stepper.run_all();
             if let Err(error) = trial.append(std::slice::from_ref(&record)) {
                 break error;
             }

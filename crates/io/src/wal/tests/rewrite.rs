@@ -28,7 +28,7 @@ fn writes_of(trace: &str) -> BTreeMap<u32, Vec<(u64, u64)>> {
 
 /// Recovery rewrites unsynced segments while it replays later ones, and never rewrites segments recorded as synced.
 #[test]
-fn what_was_never_synced_goes_to_the_disk_while_the_rest_is_replayed() {
+fn unsynced_data_is_rewritten_during_replay() {
     // Segment size, record size, number of records, index of the record that is synced.
     let cases = [
         (0, 500, 60, None),
@@ -39,7 +39,7 @@ fn what_was_never_synced_goes_to_the_disk_while_the_rest_is_replayed() {
     ];
     for (segment_bytes, len, records, synced) in cases {
         let fs = mem();
-        let w = world(fs.clone(), 1);
+        let w = fixture(fs.clone(), 1);
         let mut options = LogOptions {
             sync_filled: false,
             ..small(false)
@@ -48,13 +48,13 @@ fn what_was_never_synced_goes_to_the_disk_while_the_rest_is_replayed() {
             options.segment_bytes = segment_bytes;
         }
         let (log, _) = open(&w.env, options.clone()).unwrap();
-        let mut stated = Lsn::ZERO;
+        let mut recorded_sync = Lsn::ZERO;
         let mut ends = BTreeMap::new();
         for i in 0..records {
             let end = log.append(1, &[&vec![i as u8; len]]).unwrap();
             if synced == Some(i) {
                 log.sync_to(end).unwrap();
-                stated = end;
+                recorded_sync = end;
             }
             ends.insert(end.segment(), u64::from(end.offset()));
         }
@@ -63,7 +63,7 @@ fn what_was_never_synced_goes_to_the_disk_while_the_rest_is_replayed() {
         let after_kill = fs.fork();
         drop(log);
         let trace = TraceFs::new(Arc::new(after_kill.clone()), DIR, Detail::Full);
-        let w = world(trace.clone(), 2);
+        let w = fixture(trace.clone(), 2);
         let mut early = None;
         let replayed = Log::replay(w.env, Path::new(DIR), options, |record| {
             if record.start.segment() == last && early.is_none() {
@@ -75,23 +75,27 @@ fn what_was_never_synced_goes_to_the_disk_while_the_rest_is_replayed() {
         let mut trace_of_replay = early.unwrap();
         assert!(!trace_of_replay.contains("sync"), "{trace_of_replay}");
         let early = writes_of(&trace_of_replay);
-        assert!(early.keys().all(|&number| number >= stated.segment()));
+        assert!(
+            early
+                .keys()
+                .all(|&number| number >= recorded_sync.segment())
+        );
         // All unsynced segments are rewritten early, except for a few at the start and the end.
-        let unsynced = ends.range(stated.segment() + 1..).count();
+        let unsynced = ends.range(recorded_sync.segment() + 1..).count();
         assert!(early.len() + 4 >= unsynced, "{early:?} of {ends:?}");
         assert!(!early.is_empty() || synced.is_some());
         drop(replayed.open().unwrap());
         // Every unsynced byte is rewritten, so durability does not depend on the kernel's dirty-page state.
         trace_of_replay.push_str(&trace.take());
         let written = writes_of(&trace_of_replay);
-        for (number, &end) in ends.range(stated.segment()..) {
-            let mut at = match *number == stated.segment() {
-                true => u64::from(stated.offset()),
+        for (number, &end) in ends.range(recorded_sync.segment()..) {
+            let mut at = match *number == recorded_sync.segment() {
+                true => u64::from(recorded_sync.offset()),
                 false => SEGMENT_HEADER_BYTES,
             };
-            let mut pieces = written[number].clone();
-            pieces.sort_unstable();
-            for (begin, until) in pieces {
+            let mut ranges = written[number].clone();
+            ranges.sort_unstable();
+            for (begin, until) in ranges {
                 if begin <= at {
                     at = at.max(until);
                 }

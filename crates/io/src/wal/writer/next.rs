@@ -144,8 +144,8 @@ impl Shared {
                 }
                 _ => false,
             };
-            let renew = inner.renewal == EarlySwitch::Wanted && is_better(&inner.next);
-            if total <= inner.room() && is_usable(&inner.current) && !renew {
+            let renew = inner.early_switch == EarlySwitch::Wanted && is_better(&inner.next);
+            if total <= inner.remaining_bytes() && is_usable(&inner.current) && !renew {
                 return Ok(inner);
             }
             let is_ready = match &inner.next {
@@ -224,12 +224,12 @@ impl Shared {
         let wanted = self.next_capacity(previous_capacity);
         let required = required.next_multiple_of(4096).min(u64::from(u32::MAX));
         let begin = self.env.clock.monotonic();
-        let made = pool.prepare(previous, required, wanted, use_reserve);
-        let segment = made.map_err(|failed| (failed.error, failed.is_final))?;
+        let prepared = pool.prepare(previous, required, wanted, use_reserve);
+        let segment = prepared.map_err(|failed| (failed.error, failed.is_final))?;
         let took = self.env.clock.monotonic().saturating_sub(begin);
-        let for_each_byte = took.as_secs_f64() / segment.header.capacity as f64;
+        let secs_per_byte = took.as_secs_f64() / segment.header.capacity as f64;
         let mut inner = self.inner.lock();
-        inner.max_prepare_secs_per_byte = inner.max_prepare_secs_per_byte.max(for_each_byte);
+        inner.max_prepare_secs_per_byte = inner.max_prepare_secs_per_byte.max(secs_per_byte);
         drop(inner);
         Ok(segment)
     }
@@ -280,14 +280,14 @@ impl Shared {
     /// was prepared for rare syncs. Returns `true` once per segment: if the renewal fails, syncs are merely slower.
     pub(super) fn should_renew(&self, inner: &mut Inner) -> bool {
         let syncs = self.syncs.load(Ordering::Relaxed) - inner.segment_began.1;
-        let should = inner.renewal == EarlySwitch::Possible
+        let should_switch = inner.early_switch == EarlySwitch::Possible
             && !inner.closed
             && syncs >= EARLY_SWITCH_SYNCS
             && self.counts_as_synced_often(inner);
-        if should {
-            inner.renewal = EarlySwitch::Wanted;
+        if should_switch {
+            inner.early_switch = EarlySwitch::Wanted;
         }
-        should
+        should_switch
     }
 
     pub(super) fn submit_renewal(&self) {
@@ -296,12 +296,12 @@ impl Shared {
         };
         shared.submit(Priority::High, |shared| {
             let mut inner = shared.inner.lock();
-            if inner.renewal != EarlySwitch::Wanted || inner.closed || inner.poison.is_some() {
+            if inner.early_switch != EarlySwitch::Wanted || inner.closed || inner.poison.is_some() {
                 return;
             }
             if matches!(inner.second, AfterNext::Preparing) {
                 // Let a later sync request the renewal again.
-                inner.renewal = EarlySwitch::Possible;
+                inner.early_switch = EarlySwitch::Possible;
                 return;
             }
             let unfit = match std::mem::replace(&mut inner.next, Next::Preparing) {
@@ -375,12 +375,12 @@ impl Shared {
         // A segment left by renewal was filled before syncs became frequent, so its fill rate is outdated.
         let is_filled = old.header.capacity >= self.options.segment_bytes
             && inner.position * 2 > old.header.capacity
-            && inner.renewal != EarlySwitch::Wanted;
+            && inner.early_switch != EarlySwitch::Wanted;
         inner.fills_fast = is_filled && now.saturating_sub(inner.segment_began_at) < FAST_FILL_TIME;
         inner.segment_began_at = now;
         inner.older.push_back(old.kept(inner.position));
         inner.position = SEGMENT_HEADER_BYTES;
-        inner.renewal = if inner.current.is_written {
+        inner.early_switch = if inner.current.is_written {
             EarlySwitch::No
         } else {
             EarlySwitch::Possible

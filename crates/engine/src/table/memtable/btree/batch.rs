@@ -30,54 +30,56 @@ impl<const L: usize, const I: usize> Tree<L, I> {
     pub(in crate::table::memtable) fn heads<'a>(
         &'a self,
         keys: &[&[u8]],
-        ways: &mut Vec<Descent>,
+        descents: &mut Vec<Descent>,
         mut found: impl FnMut(usize, Option<Entry<'a>>),
     ) {
-        ways.clear();
+        descents.clear();
         let link = self.root.load(Ordering::Acquire);
-        ways.resize(keys.len(), Descent { link, index: 0 });
-        let mut on_the_way = true;
-        while on_the_way {
-            on_the_way = false;
-            for (way, key) in ways.iter_mut().zip(keys) {
-                if way.is_at_inner() {
-                    let inner = self.inner(way.link);
-                    way.index = inner.find(key);
-                    if let Some(child) = inner.child.get(way.index) {
+        descents.resize(keys.len(), Descent { link, index: 0 });
+        let mut descending = true;
+        while descending {
+            descending = false;
+            for (descent, key) in descents.iter_mut().zip(keys) {
+                if descent.is_at_inner() {
+                    let inner = self.inner(descent.link);
+                    descent.index = inner.find(key);
+                    if let Some(child) = inner.child.get(descent.index) {
                         prefetch_lines(child, 1);
                     }
                 }
             }
-            for way in ways.iter_mut().filter(|way| way.is_at_inner()) {
+            for descent in descents.iter_mut().filter(|descent| descent.is_at_inner()) {
                 // If the node was recycled, the search restarts from the root in the loop below.
-                way.link = self.child(way.link, way.index).unwrap_or(ptr::null_mut());
-                if way.is_at_inner() {
+                descent.link = self
+                    .child(descent.link, descent.index)
+                    .unwrap_or(ptr::null_mut());
+                if descent.is_at_inner() {
                     // Prefetch the inner node: the search reads all cache lines of its windows.
-                    prefetch_lines(self.inner(way.link), 1);
-                    on_the_way = true;
-                } else if !way.link.is_null() {
-                    prefetch_lines(self.leaf(way.link), 1);
+                    prefetch_lines(self.inner(descent.link), 1);
+                    descending = true;
+                } else if !descent.link.is_null() {
+                    prefetch_lines(self.leaf(descent.link), 1);
                 }
             }
         }
         let mut first = 0;
-        for (ways, keys) in ways
+        for (descents, keys) in descents
             .chunks(PREFETCH_BATCH_SIZE)
             .zip(keys.chunks(PREFETCH_BATCH_SIZE))
         {
             let mut seen = [WindowMatch::Unsure; PREFETCH_BATCH_SIZE];
-            for ((way, key), seen) in ways.iter().zip(keys).zip(&mut seen) {
-                if !way.link.is_null() {
-                    *seen = self.leaf(way.link).match_window(key);
+            for ((descent, key), seen) in descents.iter().zip(keys).zip(&mut seen) {
+                if !descent.link.is_null() {
+                    *seen = self.leaf(descent.link).match_window(key);
                 }
                 if let WindowMatch::One(entry) = seen {
                     prefetch_span(entry.raw().as_ptr().cast(), ENTRY_BYTES);
                 }
             }
-            for (at, ((way, key), seen)) in ways.iter().zip(keys).zip(seen).enumerate() {
+            for (at, ((descent, key), seen)) in descents.iter().zip(keys).zip(seen).enumerate() {
                 let head = match seen {
-                    WindowMatch::None if self.leaf_unchanged(way.link) => None,
-                    WindowMatch::One(entry) if self.leaf_unchanged(way.link) => {
+                    WindowMatch::None if self.leaf_unchanged(descent.link) => None,
+                    WindowMatch::One(entry) if self.leaf_unchanged(descent.link) => {
                         (entry.cmp_key(key) == Order::Equal).then_some(entry)
                     }
                     _ => self.head(key),

@@ -18,27 +18,27 @@ pub(crate) const DIR: &str = "/db";
 /// The initial clock time of every test, in Unix milliseconds.
 pub(crate) const START_MS: u64 = 1_700_000_000_000;
 
-pub(crate) struct World {
+pub(crate) struct Fixture {
     pub(crate) disk: MemFs,
     pub(crate) clock: Arc<ManualClock>,
     pub(crate) exec: Arc<Stepper>,
     pub(crate) env: Env,
 }
 
-impl World {
-    /// A world with an empty disk.
+impl Fixture {
+    /// A fixture with an empty disk.
     pub(crate) fn new(seed: u64) -> Self {
         Self::on(MemFs::new(), seed)
     }
 
-    /// A world with this disk.
+    /// A fixture with this disk.
     pub(crate) fn on(disk: MemFs, seed: u64) -> Self {
         let fs: Arc<dyn Fs> = Arc::new(disk.clone());
-        Self::through(disk, fs, seed)
+        Self::with_fs(disk, fs, seed)
     }
 
-    /// A world with this disk, seen through `fs`.
-    pub(crate) fn through(disk: MemFs, fs: Arc<dyn Fs>, seed: u64) -> Self {
+    /// A fixture with this disk, seen through `fs`.
+    pub(crate) fn with_fs(disk: MemFs, fs: Arc<dyn Fs>, seed: u64) -> Self {
         let clock = Arc::new(ManualClock::new(START_MS));
         let exec = Arc::new(Stepper::new(seed, clock.clone()));
         let env = Env {
