@@ -471,12 +471,12 @@ impl Socket {
     /// Writes all replies; messages that arrived meanwhile follow.
     async fn write(&mut self, session: &mut Session) -> io::Result<()> {
         let may_read_ahead = !session.is_unauthenticated();
-        let time_limit = self.pace.write;
+        let time_limit = self.timeouts.write;
         if !session.hold_replies() {
-            self.pace.write = time_limit.min(OVER_BUDGET_TIMEOUT);
+            self.timeouts.write = time_limit.min(OVER_BUDGET_TIMEOUT);
         }
         self.write_bytes(&session.out.bytes, may_read_ahead).await?;
-        self.pace.write = time_limit;
+        self.timeouts.write = time_limit;
         session.out.bytes.clear();
         session.release_replies();
         self.send_messages(session).await
