@@ -371,8 +371,9 @@ impl Db {
     /// Like [`Db::submit_reusing`], but a failed condition is reported at once, although the write that it conflicts
     /// with may not be durable yet. The caller must retry, and must not reveal the failure.
     ///
-    /// If the caller has read all conditions from keys that do not expire, `holds_at` may be the latest version before
-    /// its first read. The conditions are then checked only if something was written since.
+    /// `holds_at` is a version at which the conditions are known to hold: they are checked only if something was
+    /// written after it. If the caller built all conditions from reads of keys that do not expire, it may pass the
+    /// database's latest version from before the first of those reads.
     #[doc(hidden)]
     pub fn submit_optimistic(
         &self,
@@ -617,8 +618,9 @@ impl Db {
         checkpoint::copy(self.core(), dir)
     }
 
-    /// Like [`Db::checkpoint_version`], but a cluster node may copy its last flushed state and return that state's time
-    /// in Unix milliseconds. The caller must have all writes from version `since` on.
+    /// Like [`Db::checkpoint_version`], for a caller that already has all writes from version `since` on. If those
+    /// include every write after its last flush, a cluster node copies the flushed state instead of flushing again, and
+    /// also returns that state's time in Unix milliseconds.
     #[doc(hidden)]
     pub fn checkpoint_since(&self, dir: &Path, since: SeqNo) -> Result<(SeqNo, Option<u64>)> {
         self.core().check_open()?;

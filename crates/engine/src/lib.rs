@@ -54,7 +54,7 @@
 //! * Corruption on disk is detected and reported, never returned as data.
 //! * The feature `zstd` adds [`Compression::Zstd`], and needs a C compiler.
 
-// Module order, bottom first (a module names only modules above it in this list): `base::sync`, `base::prefetch`,
+// Module order, lowest layer first (a module uses only modules earlier in this list): `base::sync`, `base::prefetch`,
 // `base::error`, `base::formats`, `base::key`, `base::options`, `base::filenames`, `base::directory`, `base::event`,
 // `base::batch`, `table::range_del`, `table::iterator`, `table::cache`, `table::memtable`, `table::file_writer`,
 // `table::sstable`, `table::blob`, `table::merge`, `tree::version`, `tree::read_debt`, `tree::deleted_ranges`,

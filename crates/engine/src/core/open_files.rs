@@ -21,7 +21,7 @@ use crate::tree::{BlobSlot, Levels};
 /// WAL, flushes, compactions and other users such as connections.
 const TABLE_DIVISOR: u64 = 8;
 const BLOB_DIVISOR: u64 = 16;
-/// Lower bound on each limit. With fewer, files would be reopened constantly.
+/// Lower bound on each limit. With a lower limit, files would be reopened constantly.
 const MIN_OPEN_FILES: usize = 8;
 
 /// How many files of each kind may be open.

@@ -10,9 +10,9 @@
 //! 3. After a WAL failure, callbacks of published batches still succeed. All others, including later ones, get the
 //!    error.
 //!
-//! Invariants: the published sequence number only grows, and it and the queue change only under the commit lock. Each
-//! callback runs exactly once, with no lock held, on the thread that removes it from the list. Whether a new callback
-//! must wait is decided under the list's lock.
+//! Invariants: the published sequence number only grows. Both that number and the queue change only under the commit
+//! lock. Each callback runs exactly once, with no lock held, on the thread that removes it from the list. Whether a new
+//! callback must wait is decided under the list's lock.
 //!
 //! `cargo xtask loom` model-checks this module.
 

@@ -5,8 +5,8 @@
 //!
 //! **Invariant.** A reader is safe if (a) it pinned its sequence number here *before* a job that could drop its
 //! versions fetched the list, or (b) it holds the memtables and files that it reads, and loaded them *before* it read
-//! the published sequence number. Case (b) is free for point reads. For case (a), a job's list always ends with the
-//! current published sequence number, and no later snapshot can be older than that.
+//! the published sequence number. Point reads satisfy (b) at no extra cost. For case (a), a job's list always ends with
+//! the current published sequence number, and no later snapshot can be older than that.
 
 use std::collections::BTreeMap;
 

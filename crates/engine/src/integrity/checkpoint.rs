@@ -10,7 +10,7 @@
 //!
 //! Writers stall only if they fill a whole memtable during step 2. The target appears atomically, and only its owner
 //! can access it. A crash leaves at worst the scratch directory `NAME.partial`, which the next checkpoint of that name
-//! removes. A foreign directory of that name is left alone (see [`ScratchDir`]).
+//! removes. A directory of that name that FirnDB did not create is left alone (see [`ScratchDir`]).
 
 use std::path::Path;
 use std::sync::Arc;
@@ -74,7 +74,7 @@ fn make(core: &Arc<Core>, dir: &Path, all: bool, with_position: bool) -> Result<
         }
         Ok(())
     });
-    // A leftover does not affect the result, and the next checkpoint of this name removes it.
+    // Ignore errors: a leftover scratch directory is harmless, and the next checkpoint of this name removes it.
     let _ = scratch.remove();
     result.map(|()| pinned)
 }

@@ -14,7 +14,8 @@
 //!
 //! Nothing is salvaged from a file that holds a different table than the manifest describes.
 //!
-//! The table's other lost entries, older versions and tombstones that cover nothing, are invisible to all readers.
+//! The table's other lost entries (older versions, and tombstones that cover nothing) are not restored, because no
+//! reader can see them.
 //!
 //! # Preconditions
 //!
@@ -22,7 +23,8 @@
 //! * The local files are at least as new as the view ([`RepairOutcome::NotYet`] until then). After a crash the external
 //!   log is replayed onto the files, so they must hold the exact state after one entry. An overwritten version that the
 //!   view omits would be missing from that state.
-//! * No snapshot is older than the files ([`RepairOutcome::Busy`]), for the same reason.
+//! * No snapshot is older than the files ([`RepairOutcome::Busy`]), because it too could need an overwritten version
+//!   that the view omits.
 //! * The local files have reached [`RangeView::time_ms`]. Replicas drop expired values at different times, so a view
 //!   includes those that the peer still has, and may lack any that expired up to that time.
 //!
@@ -363,7 +365,7 @@ impl Drop for Scratch<'_> {
 struct Patch {
     /// In key order.
     entries: Vec<(Vec<u8>, Trailer, Vec<u8>)>,
-    /// Range tombstones, because the lost one may have covered any number of keys.
+    /// Range tombstones for runs of deleted keys. A lost range tombstone may have covered any number of keys.
     tombstones: Vec<RangeTombstone>,
     /// The pending run of deleted keys: its first key, and its last if there are several.
     deleted: Option<(Vec<u8>, Option<Vec<u8>>)>,
@@ -425,7 +427,7 @@ pub fn refill(
         return Ok(RepairOutcome::Busy);
     };
     let result = core.run_as_job(|| rewrite(core, tree, damage, views));
-    // The rewrite held the replaced table open until here.
+    // Shrink the table cache only now, because the rewrite kept the replaced table open.
     core.shrink_tables();
     match result {
         // The namespace was dropped concurrently.
@@ -453,7 +455,8 @@ fn rewrite(
     damage: &Damage,
     views: &[RangeView],
 ) -> Result<RepairOutcome> {
-    // Check before reading the levels, so that they are new enough, and again after, so that no snapshot is older.
+    // Check twice: before loading the levels, so that they are at least as new as the views, and after, so that no
+    // snapshot is older than the levels.
     if let Some(wait) = must_wait(core, views) {
         return Ok(wait);
     }
@@ -667,8 +670,9 @@ fn compare(
                     && local_scan
                         .expires_at_ms()
                         .is_some_and(|at| at <= view.time_ms) => {}
-            // The version is outside the table's range, so it was deleted after the view, or expired and was dropped.
-            // Had it been in the table, its tombstone would still be above it: no compaction can pass a damaged table.
+            // The peer's version is outside the table's sequence number range, so it was not lost with the table: it
+            // was deleted after the view, or expired and was dropped. A version within that range is safe to restore,
+            // because compaction cannot move a later tombstone past a damaged table.
             (None, Some(peer_entry)) if !in_table(peer_entry.version) => {}
             (local_version, Some(peer_entry)) => {
                 let version = peer_entry.version;

@@ -7,8 +7,9 @@
 //! 4. Replay the WAL into memtables, skipping flushed operations. An unacknowledged torn tail is truncated. Damage
 //!    elsewhere is an error and changes no data. Finish namespace drops that are in the WAL but not yet in the
 //!    manifest.
-//! 5. Remove orphan files left by a crashed flush, compaction or manifest switch. This follows step 4, because a WAL
-//!    that starts too late reveals that the manifest is stale.
+//! 5. Remove orphan files left by a crashed flush, compaction or manifest switch. This follows step 4, which detects a
+//!    stale manifest (the WAL then starts later than the manifest expects). With a stale manifest, live files would
+//!    look like orphans.
 //! 6. Start serving. SSTables are opened in the background or on first read, so the time to open depends on the size of
 //!    the WAL, not of the database.
 //!
@@ -92,7 +93,8 @@ fn open_as(
         let detail = format!("there is no database in {}", dir.display());
         return Err(Error::InvalidArgument(detail));
     }
-    // A node has already checked its directory. There, a file without a magic number is damaged, not foreign.
+    // A cluster node has already checked that it owns its directory. A file there without a magic number is damaged,
+    // and does not indicate another program's data.
     if external.is_none() {
         directory::check_owner(&*env.fs, dir)?;
     }
@@ -202,7 +204,7 @@ fn open_locked(
         )
     } else {
         let replayed = Log::replay(env.clone(), &wal_dir, log_options, apply)?;
-        // Fill the memtables while opening the WAL waits for the disk.
+        // Build the memtables in the background, to overlap with the disk I/O of opening the WAL.
         replay.finish_in_background();
         let (log, report) = replayed.open()?;
         remove_orphans(&env, dir, &versions)?;
@@ -372,7 +374,8 @@ fn remove_orphans(env: &Env, dir: &Path, versions: &VersionSet<TableSlot, BlobSl
     Ok(())
 }
 
-/// Rotates all memtables for flushing if the replayed data fills a memtable. The WAL may hold several times that.
+/// Rotates all memtables for flushing if their total size has reached the memtable size limit. Replaying the WAL can
+/// load several times that limit.
 fn retire_replayed(core: &Core) -> Result<()> {
     if core.memtables_bytes.load(Ordering::Relaxed) < core.settings.memtable_bytes {
         return Ok(());
@@ -421,7 +424,7 @@ fn open_table_batch(core: &Arc<Core>, mut files: VecDeque<Weak<TableFile>>) {
                 Err(error) => {
                     core.note_error(&error);
                     if matches!(error, Error::Io(_)) {
-                        // Give up: the next table might take as long to fail.
+                        // Stop at the first I/O error: such errors can be slow, and each remaining table might hit one.
                         return;
                     }
                 }

@@ -139,7 +139,7 @@ pub fn repair_dir(
             let is_good = tried.state.is_some() && (position == 0 || tried.report.is_clean());
             if is_good {
                 std::mem::swap(&mut tried, &mut findings);
-                // Writing a new CURRENT fixes its problems without loss.
+                // Repair writes a new CURRENT, so report problems in the old one as notes, not as losses.
                 let current = dir.join(filenames::CURRENT);
                 let problems = tried.report.problems.into_iter();
                 repair
@@ -905,8 +905,8 @@ impl<'a> Repair<'a> {
 
     // ---- the log --------------------------------------------------------------------------------
 
-    /// Writes the WAL operations that precede the first damage and exceed their namespace's floor to L0 tables, and
-    /// marks the WAL to be discarded. With `all`, reads the WAL from its beginning.
+    /// Converts the WAL, up to its first damage, to L0 tables and marks it to be discarded. Skips operations at or
+    /// below their namespace's sequence number in `floors`. With `all`, reads the WAL from its beginning.
     fn convert_log(
         &mut self,
         plan: &mut Plan,
@@ -1068,7 +1068,7 @@ impl<'a> Repair<'a> {
             fs.rename(&log, &free_name(fs, &lost, &log)?)?;
         }
         for path in &plan.replaced {
-            // The next open removes any leftover.
+            // Ignore errors: the next open removes the file as an orphan.
             let _ = fs.remove_file(path);
         }
         if fs.exists(&lost)? {

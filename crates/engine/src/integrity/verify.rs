@@ -1206,7 +1206,8 @@ impl Group {
         self.ranks.clear();
     }
 
-    /// Entries come newest first, so ranks must ascend.
+    /// Adds an entry, and checks that source ranks ascend: entries arrive newest first, so upper levels must come
+    /// first.
     fn add(
         &mut self,
         checker: &mut Checker<'_>,

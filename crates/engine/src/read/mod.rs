@@ -523,7 +523,7 @@ impl Bounds {
         (range, bounds)
     }
 
-    /// Rebuilds the bounds that were passed to [`take`](Self::load_current).
+    /// Rebuilds the bounds that were passed to [`take`](Self::take).
     fn restore(&self, range: KeyRange) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
         let start = match (self.has_start, self.start_excluded) {
             (false, _) => Bound::Unbounded,

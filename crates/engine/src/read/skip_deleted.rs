@@ -1,5 +1,5 @@
 //! Lets scans skip long runs of deleted keys. A scan either seeks past a range that is already known to be empty, or
-//! finds the extent of the range and records it (see [`voids`](crate::tree::deleted_ranges)).
+//! finds the extent of the range and records it (see [`deleted_ranges`](crate::tree::deleted_ranges)).
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::tree::deleted_ranges::{Discovery, Range, SkipTarget, after};
 pub(super) const PAUSE_INTERVAL: u64 = 128;
 /// Upper limit of the pause interval, in keys. The interval grows while no skip is possible.
 const MAX_PAUSE_INTERVAL: u64 = 1 << 16;
-/// A scan at a snapshot discovers ranges only if at most this many operations were published since.
+/// A scan at a snapshot discovers ranges only if at most this many operations were published after the snapshot.
 const MAX_SNAPSHOT_AGE: u64 = 1 << 16;
 
 /// State that a scan keeps between its pauses.
@@ -93,8 +93,9 @@ impl Scan {
         } = *self.inner.view();
         let at = self.inner.position();
         let leap = || self.tree.voids.leap(at, reverse, snapshot, now_ms);
-        // A scan that ignores expiry (`now_ms == 0`) sees keys that the probe would not. A scan at an old snapshot
-        // cannot use what a probe of the newest state finds, and is no sign that later scans will need it.
+        // Two kinds of scan do not discover ranges. One that ignores expiry (`now_ms == 0`) sees keys that the probe
+        // treats as deleted. One at an old snapshot cannot use a range found in the newest state, and does not indicate
+        // that later scans will need that range.
         let age = (self.core.snapshots.published().0).saturating_sub(snapshot.0);
         let is_recent = self.pin.is_none() || age <= MAX_SNAPSHOT_AGE;
         let may_learn = now_ms > 0 && is_recent && self.core.schedule.is_some();

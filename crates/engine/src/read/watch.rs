@@ -3,7 +3,7 @@
 //! ```text
 //!  commit ─► log segments ──► sync ─► Feed::advance ─► watches wake
 //!               │  │
-//!  far behind ──┘  └── near the end: the shared ring buffer (see [`crate::core::feed`])
+//!  far behind ──┘  └── near the end: the shared ring buffer (see [`crate::core::changefeed`])
 //! ```
 //!
 //! 1. `Watch::open` finds the WAL segment that holds the start version, using the first sequence number of each
@@ -364,7 +364,7 @@ pub struct Watch {
     next: SeqNo,
     /// WAL position at or before the record that holds `next`.
     at: Lsn,
-    /// Whether that record is the first one at `at`.
+    /// Whether the record that holds `next` is the first one at `at`.
     exact: bool,
     /// Reads the WAL segments while the ring buffer does not have the next record.
     segment_reader: Option<Tail>,
@@ -858,7 +858,7 @@ impl Core {
         })
     }
 
-    /// Returns the name of namespace `id`, which is written by the record that ends at `after`.
+    /// Returns the name of namespace `id`. `after` is the end of the WAL record that writes to this namespace.
     fn name_of(&self, log: &Log, id: NamespaceId, after: Lsn) -> Result<Arc<str>> {
         if let Some(tree) = self.trees.load().get(id) {
             return Ok(Arc::clone(&tree.name));

@@ -298,7 +298,7 @@ impl Applier {
             if !is_last && names.iter().all(|(known, _)| *known != tree.id) {
                 names.push((tree.id, Arc::clone(&tree.name)));
             }
-            // The position is a placeholder that marks the memtable as non-empty.
+            // There is no WAL, so pass a placeholder LSN. It only marks the memtable as non-empty.
             tree.note_record(Lsn::ZERO);
             let state = tree.state();
             let memtable = &state.active;

@@ -670,7 +670,8 @@ impl BlockCache {
     /// Counts hits and misses. `offset` is that of one of the blocks, and selects the counter stripe.
     #[inline]
     fn count(&self, offset: u64, hits: u64, misses: u64) {
-        // Any distribution will do: even if a hot block always uses one stripe, that beats a single shared counter.
+        // The stripes need not be used evenly: a hot block always hits the same one, but contention is still lower than
+        // with a single shared counter.
         let counts = &self.counts[(offset >> 10) as usize % STRIPES];
         for (count, n) in [(&counts.hits, hits), (&counts.misses, misses)] {
             if n > 0 {
@@ -761,7 +762,8 @@ impl BlockCache {
     }
 
     /// Removes blocks that are unlikely to be read again, given by file and offset. Returns the ascending indexes of
-    /// those that were cached. Also takes time proportional to the size of the cache.
+    /// those that were cached. The cost includes a term proportional to the size of the cache, however few blocks are
+    /// given.
     pub(crate) fn remove(&self, blocks: &[(FileId, u64)]) -> Vec<usize> {
         let mut by_shard = vec![Vec::new(); self.shards.len()];
         for (position, &(file, offset)) in blocks.iter().enumerate() {

@@ -6,7 +6,7 @@
 //!
 //! The writer yields the CPU every [`YIELD_INTERVAL_BYTES`]. Flushes and compactions are the only work that runs for
 //! many milliseconds, and foreground writers on the same CPU would otherwise wait for the scheduler tick (usually 4
-//! ms). Foreground writers yield too (see `commit`), so that each side gets about its share.
+//! ms). Foreground writers yield too (see `commit`), so that foreground and background work share the CPU about fairly.
 
 use std::sync::Arc;
 

@@ -145,7 +145,7 @@ impl DeletedRanges {
     /// Whether a recorded range contains `key` at time `now_ms`, whatever the range's sequence number.
     pub fn is_known(&self, key: &[u8], now_ms: u64) -> bool {
         let inner = self.inner.lock();
-        // Ignore ranges from the future: they were recorded before the clock was set back.
+        // Ignore ranges with a time after `now_ms`: they were recorded before the clock was set back.
         let is_usable = |deleted_range: &DeletedRange| {
             deleted_range.now_ms <= now_ms && deleted_range.contains(key)
         };

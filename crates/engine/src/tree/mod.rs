@@ -161,7 +161,7 @@ pub struct Tree {
     change: Mutex<()>,
     /// Where the first record in the active memtable starts. Written under the commit lock.
     active_first_lsn: AtomicU64,
-    /// The active memtable contains deletes, and `overview` has recorded the time of the first.
+    /// The active memtable contains deletes, and `ScheduleState` has recorded the time of the first.
     deletes: AtomicBool,
     /// Set when the namespace is dropped. Handles to it then report that it does not exist.
     dropped: AtomicBool,

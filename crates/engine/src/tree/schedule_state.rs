@@ -140,7 +140,7 @@ impl ScheduleState {
     }
 
     /// Removes and returns a batch of compaction candidates, given the current time and the oldest snapshot. Call
-    /// [`add_candidate`](Self::add_candidate) to requeue a tree.
+    /// [`look_at`](Self::look_at) to requeue a tree.
     pub fn take_candidates(&self, now_ms: u64, oldest: SeqNo) -> Vec<NamespaceId> {
         let mut inner = self.0.lock();
         while let Some(&(at_ms, id)) = inner.by_time.first()
@@ -236,8 +236,8 @@ impl ScheduleState {
         self.0.lock().unpin_wal(lsn, id);
     }
 
-    /// Returns the oldest WAL position that a memtable needs, and its tree. Ignores one memtable that matches
-    /// `without`.
+    /// Returns the oldest WAL position that a memtable needs, and its tree. If `without` is given, ignores one memtable
+    /// with that position and tree.
     pub fn oldest_need(&self, without: Option<(Lsn, NamespaceId)>) -> Option<(Lsn, NamespaceId)> {
         let inner = self.0.lock();
         let mut needs = inner

@@ -288,7 +288,7 @@ fn an_unreadable_sector_is_repaired() {
 
 #[test]
 fn a_transient_read_error_does_no_harm() {
-    // The fault lasts for one read, until the damage is assessed, or throughout the repair.
+    // The fault is cleared after the first failed read (0), after the damage is assessed (1), or never (2).
     for reads in 0..3 {
         let (node, other, fs, path) = two_copies();
         assert_eq!(read_all(&node).unwrap(), 100);
@@ -451,7 +451,7 @@ fn each_reason_for_a_failed_repair_is_reported_once() {
 fn nothing_is_salvaged_from_a_table_with_the_wrong_identity() {
     let unrelated = Node::open_as(MemFs::new(), 3, many_blocks());
     let mut batch = WriteBatch::new();
-    // Keys and sequence numbers lie within those of the real table, so they do not reveal the swap.
+    // Keep the keys and sequence numbers within the real table's bounds, so that a bounds check cannot detect the swap.
     put_all(&mut batch, 1..2);
     put_all(&mut batch, 90..100);
     batch

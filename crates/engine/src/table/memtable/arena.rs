@@ -273,8 +273,8 @@ impl Arena {
     pub(super) fn twin(&mut self, of: Entry<'_>, next: Entry<'_>) -> NonNull<Header> {
         let entry =
             self.entry(size_of::<Links>() + size_of::<Header>() + 2 * size_of::<*const u8>());
-        // SAFETY: as in `over`, with two pointers after the header. The bytes that they point to live as long as the
-        // arena.
+        // SAFETY: as in `alloc_linked`, with two pointers after the header. The bytes that they point to live as long
+        // as the arena.
         unsafe {
             let header = link(entry, next);
             let old = of.header();

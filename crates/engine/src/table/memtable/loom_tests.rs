@@ -15,7 +15,7 @@ type Tiny = Tree<2, 4>;
 
 fn model(run: impl Fn() + Send + Sync + 'static) {
     let mut builder = loom::model::Builder::new();
-    // A descent is a dozen loads, each of them a branch.
+    // Raise the limit: a descent makes a dozen atomic loads, and loom counts each as a branch.
     builder.max_branches = 10_000;
     builder.preemption_bound = builder.preemption_bound.or(Some(2));
     builder.check(run);

@@ -13,8 +13,8 @@
 //! With nested tombstones (a queue trimmed by ranges that all start at the same key), keeping every sequence number in
 //! every fragment would take quadratic space. Sets that are no longer *recent* therefore keep only the newest sequence
 //! number of each fragment. A reader at an older snapshot gets a dedicated set, which is built from the list of all
-//! tombstones and cached for that snapshot. Reads at the latest sequence number, the common case, need this only if
-//! about 200 range deletes arrive after they load that number.
+//! tombstones and cached for that snapshot. Reads at the latest sequence number, the common case, need a dedicated set
+//! only if about 200 range deletes arrive after they load that number.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -572,7 +572,7 @@ proptest! {
 #[test]
 fn many_keys_are_loaded() {
     let mut state = 7;
-    // The keys of the first runs share more than those of the later ones.
+    // The keys of the first runs have a longer common prefix than those of later runs.
     let entries: Vec<_> = (0..30_000_u64)
         .map(|i| {
             let key = match i / 10_000 {

@@ -818,7 +818,7 @@ impl<'a> View<'a> {
                 low = middle + 1;
             } else {
                 high = middle;
-                // The entry stored here last is the result.
+                // The last assignment to `found` is the result of the search.
                 found = Some((entry, order == Ordering::Equal));
             }
         }

@@ -316,7 +316,7 @@ impl TableIter {
             }
         }
         if self.options.readahead_bytes > 0 {
-            // Yield: this is background work, which starts with many such reads.
+            // Yield the CPU: fixed readahead means a background job, which issues many of these reads when it starts.
             give_way();
         }
         result
