@@ -536,7 +536,7 @@ fn import_cycles_are_small() {
 
 #[test]
 fn sources_are_clean() {
-    // Split, so that this file does not find itself.
+    // The markers are split, so that this check does not flag its own source.
     let stray = [
         concat!("TO", "DO"),
         concat!("FIX", "ME"),

@@ -61,8 +61,8 @@ impl Storage for &mut Nodes {
     }
 }
 
-/// Reads the metadata's part of an index and then its nodes, each with a length. Looks up every row and applies the
-/// changes. Whatever the nodes hold, that must end, and every node that is written must be valid.
+/// Decodes the part of an index that is stored in the metadata, then its nodes, each with a length prefix. Looks up
+/// every row and applies the changes. This must terminate for any input, and write only valid nodes.
 pub fn rank_index(data: &[u8]) {
     let mut input = Input(data);
     let Some(index) = RankIndex::decode(&mut Reader::new(input.bytes())) else {

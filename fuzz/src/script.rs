@@ -58,7 +58,7 @@ local function hostile() return setmetatable({}, {__index = forever, __newindex 
   __call = forever, __concat = forever, __lt = forever, __mode = 'kv'}) end
 ";
 
-/// Contexts of a call, which stands for `@`.
+/// Lua snippets that wrap a call. `@` is the placeholder for the call.
 const CONTEXTS: &[&str] = &[
     "r = @",
     "r = select(2, pcall(function() return @ end))",

@@ -270,7 +270,7 @@ fn back_up(env: &Env, args: &BackupArgs) -> Result<()> {
         Some(dir) => {
             let dir = store::existing_dir(dir)?;
             let db = store::open_db(&dir, None, Access::Write)?;
-            // Before the scratch directory is created, which may otherwise take the destination's name.
+            // Open the repository first. Otherwise the scratch directory could take the destination's name.
             let repository = args.place.open(env, true)?;
             let scratch = ScratchDir::create(&env.fs, &sibling(&dir, ".backup"))?;
             let copy = scratch.path().join("db");

@@ -246,7 +246,7 @@ fn check_destination(dest: &Destination, key: &str) {
     assert!(!pruned.text().contains(" 0 chunks"), "{pruned:?}");
     assert!(!dest.contents().0.contains_key(base));
 
-    // The same with a server, which prunes after each backup.
+    // Repeat the check with a server, which prunes after each backup.
     let address = dest.address();
     let mut flags = vec!["--backup-to", &address, "--memory", "32MiB"];
     if !key.is_empty() {
@@ -328,7 +328,7 @@ fn foreign_directories_with_scratch_names_stay() {
         assert_unchanged(test_dir.dir.path(), &planted);
     }
     run(&test_dir, "man --dir man").fails(2);
-    // Its verdict depends on the machine.
+    // Ignore the exit code of `doctor`, which depends on the machine.
     run(&test_dir, "doctor --data-dir data");
 
     let dest = test_dir.path("served").display().to_string();
@@ -396,7 +396,7 @@ fn a_destination_may_be_beside_or_inside_the_data_directory() {
 fn no_database_is_created_over_foreign_files() {
     let test_dir = TestDir::new();
     let mut cases: Vec<Files> = ENGINE_NAMES.map(|name| foreign([name])).into();
-    // As LevelDB and RocksDB leave it.
+    // A directory as LevelDB or RocksDB would leave it.
     let mut other_engine = foreign(["000001.sst", "MANIFEST-000005", "LOCK", "TIMES"]);
     other_engine.insert("CURRENT".into(), b"MANIFEST-000005\n".into());
     cases.push(other_engine);

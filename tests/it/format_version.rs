@@ -105,7 +105,7 @@ fn a_cluster_is_raised_when_all_nodes_support_the_next_version() {
 fn only_a_new_cluster_is_raised_automatically() {
     let existing = cluster_at_format_version_1();
     existing.transfer_lead_to(0);
-    // This cluster becomes complete later, so the other one has had at least as long to raise itself.
+    // The new cluster forms later. Once it has raised its format version, the existing one has had time to do so too.
     let mut new = Cluster::alone();
     new.start_all();
     until("a new cluster stays at format version 1", || {
@@ -141,7 +141,7 @@ fn with_database(dir: &Path, change: impl FnOnce(&firn_engine::Db)) {
     db.close().unwrap();
 }
 
-/// A cluster that is bootstrapped from an existing database starts at the level of that database.
+/// A cluster that is bootstrapped from an existing database starts at the format version of that database.
 #[test]
 fn a_database_keeps_its_format_version() {
     let test_dir = TestDir::new();

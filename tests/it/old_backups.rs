@@ -42,7 +42,7 @@ fn an_encrypted_backup_needs_only_the_key_after_the_next_backup() {
     );
     assert_restores(&test_dir, source, "first");
 
-    // The salt of these objects is only in the header, and no other salt is written in its place.
+    // The salt of these objects is stored only in the header. If that is missing, a backup must not write a new salt.
     let header = std::fs::read(&path).unwrap();
     std::fs::remove_file(&path).unwrap();
     let back_up = format!("backup {source} --data-dir first");

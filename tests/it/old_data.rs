@@ -200,7 +200,7 @@ fn redis_types() -> (Vec<String>, Vec<(&'static str, Value)>) {
 #[derive(Clone, Copy)]
 struct Stage {
     name: &'static str,
-    /// Of the script `return 'NAME'`.
+    /// The SHA-1 of the script `return 'NAME'`.
     script_sha1: &'static str,
 }
 
@@ -242,7 +242,7 @@ impl Stage {
         }
     }
 
-    /// Also checks what a dump of the default namespace does not hold.
+    /// Checks the keys, and also the data that a dump of the default namespace omits.
     fn check(self, client: &mut Client, release: Release) {
         self.check_keys(client, release);
         let other = format!("/v1/ns/other/keys/{}:text", self.name);

@@ -73,7 +73,7 @@ fn shutdown_finishes_requests_in_flight() {
     stream
         .write_all(b"PUT /v1/keys/slow HTTP/1.1\r\nHost: localhost\r\nContent-Length: 4\r\n\r\nha")
         .unwrap();
-    // A second connection proves that the first was accepted before it.
+    // Connections are accepted in order, so a reply on a second one proves that the first was accepted.
     let mut other = Connection::open(&server.address).unwrap();
     assert_eq!(other.request("GET", "/readyz", b"").unwrap().status, 200);
     server.signal("TERM");

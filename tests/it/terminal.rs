@@ -192,7 +192,8 @@ fn a_second_signal_ends_a_benchmark_at_once() {
     });
     server.signal("STOP");
     child::signal(&bench, "INT");
-    // Two signals that arrive together count as one. A second thread of this name waits for the second signal.
+    // Two signals that arrive together count as one. So wait for the second `firn-signals` thread, which starts once
+    // the first signal is handled.
     until("the first signal is not handled", || {
         let threads = fs::read_dir(format!("/proc/{}/task", bench.id())).unwrap();
         let names = threads.filter_map(|task| fs::read(task.ok()?.path().join("comm")).ok());
@@ -201,7 +202,7 @@ fn a_second_signal_ends_a_benchmark_at_once() {
     child::signal(&bench, "INT");
     let ended = bench.output_or_kill();
     assert_eq!(ended.status.code(), Some(130));
-    // A cleanup that runs into its timeout prints another message.
+    // This message shows that the second signal ended the process. A cleanup timeout prints a different one.
     let stderr = String::from_utf8_lossy(&ended.stderr);
     assert!(
         stderr.contains("may still exist; remove it with: firn ns drop firn-bench-"),

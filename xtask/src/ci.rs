@@ -48,7 +48,8 @@ fn dependencies() -> Result {
     run("cargo-deny", deny.args(["bans", "licenses", "sources"]))
 }
 
-/// The exception to `--workspace`: unoptimized, a seed takes seconds, and the tests run about 300 of them.
+/// Uses `--package` and the optimized `sim` profile, unlike the other steps: an unoptimized seed takes seconds, and the
+/// tests run about 300 seeds.
 fn simulator() -> Result {
     let mut test = cargo_command("test --profile sim --package firn-sim");
     run("simulator", &mut test)

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use crate::{Result, build_like_tests, file_error, run, target};
 
-/// The script builds the server unless `args` names a binary.
+/// Runs `tests/clients/run.sh`, which builds the server unless `args` names a binary.
 pub(crate) fn clients(args: &[&str]) -> Result {
     let mut script = Command::new("sh");
     script.arg("tests/clients/run.sh").args(args);

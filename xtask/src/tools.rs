@@ -44,7 +44,7 @@ impl Tool {
                 Err(error) => println!("micromamba: {error}; compiling {name} instead"),
             }
         }
-        // The tool runs for a shorter time than optimizing it would take.
+        // Use a debug build: optimizing the tool would take longer than running it.
         let mut install = cargo_command("install --locked --quiet --debug --version");
         install.args([self.version, name, "--root"]).arg(&prefix);
         run(&step, install.env("CARGO_PROFILE_DEV_DEBUG", "false"))?;

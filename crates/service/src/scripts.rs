@@ -16,15 +16,15 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::error::{Error, Result};
 
-/// Bytes of cached sources. A client that gets `NOSCRIPT` sends its script again.
+/// Maximum total size of the cached sources. A client that gets `NOSCRIPT` sends its script again.
 const MAX_CACHE_BYTES: usize = 64 << 20;
-/// Scripts that run on the blocking pool at a time. More wait, so that threads remain for reads from disk.
+/// Maximum number of scripts on the blocking pool. Others wait, so that threads remain for reads from disk.
 const MAX_BLOCKING: usize = 64;
-/// Longest wait for one of them to end.
+/// How long a script waits for its turn on the blocking pool.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Scripts that are remembered as completed.
+/// Maximum number of scripts that are remembered as completed.
 const MAX_COMPLETED: usize = 100_000;
-/// Lists of running scripts. Threads use different ones, so that they do not wait for each other.
+/// Number of lists of running scripts. Threads use different lists, to avoid lock contention.
 const SHARDS: usize = 32;
 
 /// Which of `SCRIPT KILL` and `FUNCTION KILL` stops running code.
@@ -62,7 +62,7 @@ impl ScriptId {
 
 impl Hash for ScriptId {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
-        // A part of a hash is a hash.
+        // The ID is already a SHA-1, so a prefix of it is enough.
         hasher.write(&self.0[..16]);
     }
 }
@@ -86,7 +86,7 @@ struct State {
     completed: BTreeSet<u64>,
 }
 
-/// Running scripts, with the flag that stops each. Has its cache lines to itself.
+/// Running scripts, with the flag that stops each. Aligned to avoid false sharing.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 struct Shard(Mutex<Vec<(Kind, Arc<AtomicBool>)>>);
@@ -230,7 +230,7 @@ impl Scripts {
             flag: Arc::new(AtomicBool::new(false)),
         };
         running.shard.0.lock().push((kind, running.flag()));
-        // After the script is listed, so that `disable` cannot miss it.
+        // Check only after the script is listed, so that a concurrent `disable` cannot miss it.
         self.need_enabled()?;
         Ok(running)
     }
@@ -259,7 +259,8 @@ impl Scripts {
         })
     }
 
-    /// Records that a leader ran a script and survived. `script` is its source, SHA-1 or function name.
+    /// Records that a leader ran a script without crashing, so that it may be retried after a leader failure. `script`
+    /// is its source, SHA-1 or function name.
     pub(crate) fn record_completed(&self, script: &[u8]) {
         let hash = xxh3_64(script);
         let completed = &mut self.state.lock().completed;

@@ -33,7 +33,7 @@ pub(crate) struct TempCheckpoint {
 #[derive(Debug, Default)]
 pub(crate) struct TempCheckpoints(Mutex<BTreeMap<String, TempCheckpoint>>);
 
-/// The name of the scratch directory of a copy.
+/// The path of the scratch directory of a temporary checkpoint.
 pub(crate) fn dir_of(checkpoints: &Path, name: &str) -> PathBuf {
     checkpoints.join(format!("{PREFIX}{name}"))
 }

@@ -120,7 +120,7 @@ where
     timeout(CLIENT_TIMEOUT, task).await.ok()?.ok()
 }
 
-/// Sends commands as a connection does: those that a response does not cover are sent again.
+/// Sends commands as a connection does: if a response answers only part of a pipeline, the rest is sent again.
 pub(crate) async fn send(node: &Endpoint, commands: &[Command]) -> Vec<Outcome> {
     let mut outcomes = Vec::new();
     while outcomes.len() < commands.len() {

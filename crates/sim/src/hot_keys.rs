@@ -245,7 +245,7 @@ mod tests {
             end: begin + 2,
         };
         let (one, both) = ("00001", "0000100002");
-        // The first call runs from 1 to 3. The second is in its pipeline (1), concurrent (2) or later (4).
+        // The first call runs from time 1 to 3. The second begins at 1 (same pipeline), 2 (concurrent) or 4 (later).
         for (op, outcome, begin, last, is_valid) in [
             (append(), reply("10"), 4, both, true),
             (append(), reply("10"), 4, one, false),

@@ -5,8 +5,8 @@
 //!  swarm ── one run per seed: inject faults, heal, check
 //!    ├── cluster ── machines: start, kill, cut the power, pause, verify
 //!    │     ├── net, exec, clock ── a node's simulated environment
-//!    │     └── checker ── invariants across all nodes
-//!    ├── damage ── corruption of files at rest
+//!    │     └── invariants ── checks across all nodes
+//!    ├── corruption ── damage to files at rest
 //!    └── client ── key/value workload, recorded in a history and checked by lincheck
 //!          ├── locks ── keys with a TTL, and their checker
 //!          ├── counters, collections ── service commands: counters, lists, sorted sets

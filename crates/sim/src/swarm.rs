@@ -85,7 +85,8 @@ pub enum Fault {
     Snapshot,
     /// Some reads rely on the leader's lease.
     Leases,
-    /// All disks are temporarily almost full. Repeated after healing, where the cluster's reaction is checked.
+    /// All disks are temporarily almost full. The fault is injected again after healing, to check the cluster's
+    /// reaction.
     FullDisks,
     /// After healing, a follower loses the end of its log while it is down.
     ShortLog,

@@ -1,6 +1,7 @@
 //! The format of the messages that the service sends between nodes. `docs/peer-protocol.md` describes it.
 //!
-//! A leader that does not know version 2 of requests refuses them in version 1, and then gets version 1.
+//! A leader that does not support version 2 of requests refuses them with a version 1 answer. The follower then falls
+//! back to version 1.
 
 use std::borrow::Cow;
 use std::time::Duration;

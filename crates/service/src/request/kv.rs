@@ -109,7 +109,8 @@ impl Service {
             .collect())
     }
 
-    /// Runs `work` on a state that is new enough. `inline` marks a point read, which seldom waits for the disk.
+    /// Runs `work` on a state that satisfies `consistency`. `inline` marks a point read, which seldom waits for the
+    /// disk.
     async fn read_consistently<T, F>(
         &self,
         namespace: &str,

@@ -95,14 +95,14 @@ impl Core {
         let (access, now) = (self.access(), self.clock().monotonic());
         let pause = access.failures.backoff(&[from], now);
         access.failures.record(&[from], now);
-        // A name that no user has may be a password or a token in the wrong field.
+        // Do not log an unknown name: it may be a password or a token in the wrong field.
         let user = match &attempt {
             Some(Attempt { user, .. }) if access.has_user(user) => user,
             Some(_) => "(unknown user)",
             None => "(token)",
         };
         tracing::warn!(target: "audit", %from, user, "login refused");
-        // Tokens cannot be guessed.
+        // Delay only refused passwords, because tokens cannot be guessed.
         if attempt.is_some() && !pause.is_zero() {
             tokio::time::sleep(pause.saturating_sub(now.saturating_sub(started_at))).await;
         }
@@ -167,7 +167,7 @@ impl Core {
             return Ok(None);
         }
         let permit = self.wait_for_turn(attempt).await?;
-        // The connections of a pool present the same password at the same time.
+        // Check the caches again after the wait: the connections of a pool present the same password at the same time.
         let cached = self.by_cached_password(attempt);
         if cached.is_some() || was_rejected() {
             return Ok(cached);
@@ -200,7 +200,7 @@ impl Core {
                 () = self.draining() => return Err(Error::shutting_down()),
                 () = tokio::time::sleep(QUEUE_TIMEOUT) => {}
             }
-            // Without failures the server is only busy, and the login goes on waiting.
+            // Give up only if failed attempts cause the wait. Otherwise the server is just busy, so keep waiting.
             if !self.backoff_for_user(attempt).is_zero() {
                 let detail = "too many failed logins with this user name from this address; the password was not \
                               checked: try again later, or use a token";
@@ -246,7 +246,7 @@ impl Core {
             (hashes.is_empty() && micros > 0).then_some(micros)
         };
         if simulated_micros().is_none() {
-            // Names that are being guessed wait in a queue of their own, so that other users pass them.
+            // Names with recent failed logins wait in a separate queue, so that other users can overtake them.
             let is_guessed = access.failures.has_any(&attempt.identity());
             let _turn = access
                 .address_queues

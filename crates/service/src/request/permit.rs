@@ -24,7 +24,7 @@ impl Permit {
         scope.need_range(Right::Read, start.unwrap_or_default(), end)
     }
 
-    /// Refuses if the login has ended, or the user may no longer read the range.
+    /// Refuses if the caller is no longer authenticated, or may no longer read the range.
     pub(crate) fn renew(&mut self, access: &Access) -> Result<()> {
         if let Some(caller) = access.renewed(&self.caller)? {
             self.caller = caller;

@@ -81,7 +81,8 @@ impl Core {
                     Ok(user) => drop(user_set.user.insert(name.to_owned(), user)),
                     Err(detail) => {
                         broken(detail);
-                        // Keep a disabled user, because an empty list of users would turn authentication off.
+                        // Load an unreadable user as disabled. Skipping it could leave no users, which would turn
+                        // authentication off.
                         let enabled = false;
                         let user = User {
                             enabled,

@@ -346,7 +346,8 @@ impl Store {
         Ok(())
     }
 
-    /// The error of a read that finds the database closed, if this store closes it at other times than shutdown.
+    /// The error for a read that finds the database closed. `None` on a standalone server, which closes its database
+    /// only at shutdown.
     pub(crate) fn closed_error(&self) -> Option<Error> {
         self.node()
             .map(|_| read_error(firn_engine::Error::Closed("replaced")))

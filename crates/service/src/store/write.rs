@@ -29,7 +29,8 @@ pub(crate) struct WriteMode {
     pub(crate) is_optimistic: bool,
     /// Whether [`Store::begin_write`] must run on the blocking pool.
     pub(crate) may_block: bool,
-    /// A result of [`Store::version`] at which all conditions of an optimistic batch hold, at any time.
+    /// A result of [`Store::version`] at which all conditions of an optimistic batch are known to hold, regardless of
+    /// the clock.
     pub(crate) holds_at: Option<SeqNo>,
 }
 
@@ -75,7 +76,8 @@ impl Store {
         Ok(Ticket::Node(receiver))
     }
 
-    /// The latest version, if knowing it saves the store from checking conditions.
+    /// The latest version, which can let the engine skip the condition checks of an optimistic batch. `None` on a
+    /// cluster node.
     #[inline]
     pub(crate) fn version(&self) -> Option<SeqNo> {
         match self {
@@ -125,7 +127,7 @@ impl Store {
             .is_err_and(|error| error.code == Code::NamespaceNotFound);
         if (mode.is_optimistic || is_dropped) && !node.is_applied(index) {
             let applied = node.wait_applied(index).await;
-            // An error after a commit would make the client repeat its request.
+            // Ignore a failed wait if the write committed: an error would make the client repeat its request.
             if commit.is_err() {
                 applied?;
             }

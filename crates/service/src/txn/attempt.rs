@@ -19,7 +19,7 @@ use crate::txn::waiters::{KeyName, Waiters};
 const MAX_BYTES: usize = 1 << 20;
 const MAX_CONDITIONS: usize = 4_096;
 const MAX_TIME: Duration = Duration::from_millis(5);
-/// Nor does it once its results have this many bytes.
+/// An attempt takes no further step once its results have this many bytes.
 const MAX_RESULT_BYTES: usize = 8 << 20;
 /// Steps between two reads of the clock.
 const CLOCK_INTERVAL: usize = 4;
@@ -175,7 +175,8 @@ impl Attempt {
                 let is_it = |member: &Member| member.turn == Some(turn);
                 let is_large = self.txn.batch.encoded_len() >= MAX_BYTES
                     || self.txn.result_bytes >= MAX_RESULT_BYTES;
-                // The longest waiter is always served, even after a large push.
+                // If the attempt is full, leave the other waiters to another group. The longest waiter is always
+                // served, even after a large push.
                 if is_large && is_behind {
                     self.recheck.push(key);
                     break;

@@ -218,7 +218,8 @@ impl Executor {
         }
     }
 
-    /// Writes a batch, with retries under backpressure. The batch is `None` afterwards only if it was lost on the pool.
+    /// Writes a batch, with retries under backpressure. The batch is `None` afterwards only if the blocking pool lost
+    /// the job that held it.
     pub(crate) async fn write(
         &self,
         batch: &mut Option<Batch>,
@@ -228,7 +229,8 @@ impl Executor {
         loop {
             let error = match self.begin_write(batch, mode).await {
                 Ok(pending) => match Store::finish_write(pending, mode).await {
-                    // The cluster has waited already. The client of a plain write decides whether to retry.
+                    // The cluster has already waited out backpressure, so retry only a transaction. The client of a
+                    // plain write decides for itself whether to retry.
                     Err(error) if mode.is_optimistic => error,
                     outcome => return outcome,
                 },
@@ -342,7 +344,7 @@ impl Executor {
     }
 }
 
-/// A job that only has the waiters of a key run.
+/// A job whose only effect is to wake the jobs that wait for a key.
 struct Recheck(KeyName);
 
 impl Job for Recheck {
@@ -387,7 +389,8 @@ async fn follow(weak: Weak<Executor>) -> Option<()> {
             let executor = weak.upgrade()?;
             if !executor.waiters.any() {
                 executor.is_following.store(false, Ordering::SeqCst);
-                // A job that has just blocked may have seen the flag still set.
+                // Check again: a job that has just blocked may have seen `is_following` still set, and started no new
+                // task.
                 if !executor.waiters.any() || executor.is_following.swap(true, Ordering::SeqCst) {
                     return None;
                 }

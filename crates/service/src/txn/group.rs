@@ -161,7 +161,7 @@ impl Group {
             }
             let (reservations, own) = (&executor.reservations, reservation.as_ref());
             if reservations.any() && reservations.blocks(txn.batch.reader(), own) {
-                // Meanwhile clients leave and deadlines pass, which only a new attempt notices.
+                // Limit the wait: clients may disconnect and deadlines may pass, which only a new attempt notices.
                 let admitted =
                     timeout(RESERVATION_POLL, reservations.admit(&mut txn.batch, own)).await;
                 if admitted.is_err() || done.iter().any(|member| member.turn.is_some()) {

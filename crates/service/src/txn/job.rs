@@ -28,7 +28,7 @@ pub(crate) struct Txn {
     pub(crate) needs_fresh_state: bool,
     /// The size of the results that the steps hold, in bytes.
     pub(crate) result_bytes: usize,
-    /// Set by a step to have the jobs run that wait for these keys, each with the name of its namespace.
+    /// Keys whose waiters a step wants to wake, each with the name of its namespace.
     pub(crate) recheck: Vec<(String, Vec<u8>)>,
     /// The store's version before the first read.
     pub(super) version: Option<SeqNo>,
@@ -46,7 +46,8 @@ impl Txn {
         (self.needs_fresh_state, self.result_bytes) = (false, 0);
     }
 
-    /// A version at which all conditions hold at any time, if each of them stands for a read.
+    /// A version at which all conditions hold regardless of the clock. `None` unless each condition comes from a read
+    /// whose result cannot expire.
     pub(super) fn holds_at(&self) -> Option<SeqNo> {
         self.version
             .filter(|_| self.writes.lasting_reads == self.batch.conditions().len())

@@ -152,7 +152,7 @@ impl Waiters {
         }
     }
 
-    /// The longest waiter of a key behind `after`. If the key is absent, only waiters that see every change count.
+    /// The next waiter in a key's queue after `after`. If the key is absent, only waiters that see every change count.
     pub(super) fn next(
         &self,
         (namespace, key): &KeyName,

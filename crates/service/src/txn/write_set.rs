@@ -191,7 +191,7 @@ pub struct WriteSet {
     savepoints: usize,
     /// The slot of the user's key that was used last.
     recent: usize,
-    /// The number of reads whose result does not change with time.
+    /// The number of reads whose result cannot expire: the key was absent or had no expiry.
     pub(super) lasting_reads: usize,
 }
 
@@ -285,7 +285,8 @@ impl WriteSet {
         slot
     }
 
-    /// Saves a search: a command usually writes the key that it has just read, and a hot key is read again.
+    /// The most recently used slot, if it holds this key. This saves a search: a command usually writes the key that it
+    /// has just read, and a hot key is read again.
     #[inline]
     fn recent_slot(&self, id: u32, key: &[u8]) -> Option<usize> {
         let slot = self.slots.get(self.recent)?;

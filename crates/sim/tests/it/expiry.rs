@@ -209,7 +209,7 @@ fn a_new_leader_continues_cluster_time() {
     });
 }
 
-/// This includes the first read after a long idle period, and reads that contact no quorum.
+/// Also covers the first read after a long idle period, and reads that contact no quorum.
 #[test]
 fn expired_keys_are_invisible_to_every_reader() {
     simulate(async {

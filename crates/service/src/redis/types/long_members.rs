@@ -10,11 +10,11 @@ use crate::budget::Account;
 use crate::redis::error::CommandError;
 use crate::redis::types::ranked::Extent;
 
-/// The length of a member up to which it is stored in its score subkey.
+/// Maximum length of a member that is stored whole in its score subkey.
 pub(super) const MAX_MEMBER_IN_KEY_BYTES: usize = 1 << 10;
 /// The length of the tag and the score in a score subkey.
 pub(super) const HEAD_BYTES: usize = 9;
-/// The length of what the subkeys of a run have in common.
+/// The length of the prefix that all subkeys of a run share.
 pub(super) const RUN_PREFIX_BYTES: usize = HEAD_BYTES + MAX_MEMBER_IN_KEY_BYTES;
 
 /// The run that a subkey or sort key is in, if any. The range is the same for subkeys and for sort keys.

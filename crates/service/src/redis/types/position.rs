@@ -8,7 +8,7 @@
 //! never ends in a zero byte, so there is always room for another row before it.
 //!
 //! Earlier releases also wrote *short* rows, with fewer than eight bytes of position. They stay valid: a short row
-//! sorts behind all other rows of one position, and counts as a row of that position.
+//! sorts after all other rows of one position, and counts as a row of that position.
 
 use crate::redis::types::ordered;
 
@@ -24,14 +24,14 @@ pub(super) fn row_at(position: u64) -> Vec<u8> {
     row
 }
 
-/// The greatest position whose first row is not behind `row`.
+/// The greatest position whose first row does not sort after `row`.
 pub(super) fn position_of(row: &[u8]) -> u64 {
     let byte = |at: usize| u64::from(row.get(at).copied().unwrap_or(0));
     let padded = (1..PLAIN_BYTES).fold(0, |position, at| position << 8 | byte(at));
     padded.saturating_sub(u64::from(row.len() < PLAIN_BYTES))
 }
 
-/// One of evenly spaced rows of a position, in the order of `index`.
+/// The row numbered `index` in a series of evenly spaced rows within one position.
 pub(super) fn spaced_row(position: u64, index: usize) -> Vec<u8> {
     let mut row = row_at(position);
     row.extend_from_slice(&ordered(index as u64)[3..]);
@@ -39,7 +39,7 @@ pub(super) fn spaced_row(position: u64, index: usize) -> Vec<u8> {
     row
 }
 
-/// A row between two others. `None` only if `low` is a short row and no position is free behind it.
+/// A row between two others. `None` only if `low` is a short row and no position is free after it.
 pub(super) fn between(low: &[u8], high: &[u8]) -> Option<Vec<u8>> {
     let position = position_of(low);
     let distance = position_of(high).saturating_sub(position);

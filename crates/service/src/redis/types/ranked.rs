@@ -4,7 +4,8 @@
 //! 't' | node number u32, most significant byte first -> node
 //! ```
 //!
-//! Nodes sort behind the elements. A reverse scan reads every version of the key before its range, and nodes have many.
+//! Nodes sort after the elements, to keep reverse scans fast: such a scan reads every version of the key before its
+//! range, and nodes have many versions.
 
 use std::ops::Bound;
 
@@ -162,7 +163,7 @@ impl Collection {
         if !is_due {
             return Ok(());
         }
-        // The elements can be read only after their last chunk.
+        // Indexing reads the elements, so their last chunk must be written first.
         if let Some(chunks) = self.chunks.take() {
             chunks.lock().finish(s)?;
         }

@@ -49,7 +49,8 @@ impl Context {
     }
 
     pub(super) fn put_row(&mut self, key: &[u8], value: &[u8]) -> CommandResult {
-        // The batch would refuse it only at the end of the transaction, and fail the other commands too.
+        // Check the key size now. The batch would reject the key only at the end of the transaction, which would fail
+        // the other commands too.
         if key.len() > MAX_KEY_BYTES {
             return Err(command_error_with(format!(
                 "ERR the key and the name of the element need {} bytes together, the limit is {MAX_KEY_BYTES}: use shorter names",

@@ -5,8 +5,9 @@
 //! copies the subkeys under a new id and deletes the old ones, in the same batch as the metadata. This happens once per
 //! [`TOMBSTONES_PER_ELEMENT`] deletions for each element, so it adds a constant to the cost of a deletion.
 //!
-//! Nothing is counted across commands. Each draws by chance, in proportion to its deletions. The draw is a hash of what
-//! the command read and deleted, so a command that runs again on the blocking pool gets the same result.
+//! No counter is kept across commands. Instead, each command moves the collection with a probability proportional to
+//! its deletions. The random draw is a hash of what the command read and deleted, so a command that runs again on the
+//! blocking pool gets the same result.
 
 use std::ops::Bound;
 
@@ -22,9 +23,9 @@ const TOMBSTONES_PER_ELEMENT: u64 = 4;
 const MIN_ELEMENTS: u64 = 64;
 /// A collection with more elements is not moved, which would delay its command too much.
 const MAX_ELEMENTS: u64 = 2_048;
-/// Nor is it moved if the transaction would then write more bytes.
+/// A collection is not moved if the transaction would then write more than this many bytes.
 const MAX_WRITE_SET_BYTES: usize = 512 << 10;
-/// Deletions after which a sorted set or list looks for its first element, on average.
+/// Average number of deletions between two updates of the stored bounds of a sorted set or list.
 const DELETIONS_PER_BOUND_UPDATE: u64 = 32;
 
 /// The subkeys that the running command has deleted from a collection.
@@ -35,7 +36,7 @@ pub(super) struct Deletions {
 }
 
 impl Deletions {
-    /// No deletions from the state of a collection that `seed` identifies.
+    /// Starts with no deletions. `seed` identifies the state of the collection that the command read.
     pub(super) fn new(seed: u64) -> Self {
         Self {
             count: 0,
@@ -68,7 +69,7 @@ impl Collection {
             return Ok(());
         };
         let interval = TOMBSTONES_PER_ELEMENT * external.count.clamp(MIN_ELEMENTS, MAX_ELEMENTS);
-        // The count of a stream is not its number of subkeys.
+        // Streams are never moved, because a stream's count is not its number of subkeys.
         if !self.deletions.take().draw(interval)
             || external.count > MAX_ELEMENTS
             || self.kind == Type::Stream
@@ -81,7 +82,7 @@ impl Collection {
         // Every suffix starts with a tag below 0xff.
         let all = (Bound::Included(Vec::new()), Bound::Excluded(vec![0xff]));
         self.walk(s, all, false, external.count, |row, value| {
-            // The old subkey may be deleted by name.
+            // Count the key twice: the old subkey may need a point delete of its own.
             bytes += 2 * (prefix.len() + row.len()) + value.len();
             let fits = bytes <= MAX_WRITE_SET_BYTES;
             rows.extend(fits.then(|| (row.to_vec(), value.to_vec())));

@@ -1,6 +1,6 @@
 //! The collections whose chunks this process has written and whose transactions have not ended.
 //!
-//! Garbage collection spares them, so that their commands finish. Safety does not depend on it.
+//! Garbage collection skips these collections, so that their commands can finish. Safety does not depend on this.
 
 use std::collections::BTreeSet;
 

@@ -299,7 +299,7 @@ impl SortedSet {
         })
     }
 
-    /// The bounds of the subkeys to scan for `span`, and what puts them into order.
+    /// Returns the bounds of the subkeys to scan for `span`, and the sorter that puts long members into order.
     fn open(
         &self,
         s: &mut Context,
@@ -316,8 +316,8 @@ impl SortedSet {
         Ok((bounds, Sorter::new(keys, reverse, s.memory())))
     }
 
-    /// Moves a sort key out of its run: to the run's start, or to its end if `is_up`. Returns the result, which is a
-    /// valid bound for subkeys, and the number of members that it has passed.
+    /// Rounds a sort key down to the start of its run, or up to the end if `is_up`. Returns the result, which is a
+    /// valid bound for subkeys, and the number of members between the key and that bound.
     fn leave_run(
         &self,
         s: &mut Context,

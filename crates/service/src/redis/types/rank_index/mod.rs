@@ -76,9 +76,9 @@ pub(crate) struct Limits {
     pub(crate) bucket_rows: u64,
     /// A node with more children is split. At least 4.
     pub(crate) node_children: usize,
-    /// So is a node with more bytes of keys.
+    /// A node with more bytes of keys is split.
     pub(crate) node_bytes: usize,
-    /// Changes are applied when they have more bytes.
+    /// The recorded changes are applied to the tree when they exceed this many bytes.
     pub(crate) change_bytes: usize,
     /// Rows that a write indexes while the index is being built, besides those that it wrote.
     pub(crate) build_rows: u64,
@@ -305,7 +305,7 @@ impl<S: Storage> Ranks<'_, S> {
         Ok(to.saturating_sub(from))
     }
 
-    /// The number of rows before `row`, or behind it if `reverse`.
+    /// The number of rows before `row`, or after it if `reverse`.
     pub(crate) fn rank(&mut self, row: &[u8], reverse: bool) -> Result<u64, S::Error> {
         let bucket = self.bucket(Target::Key(row))?;
         if !reverse {

@@ -50,8 +50,9 @@ impl RankIndex {
         self.is_building || self.changes.len() > limits.change_bytes
     }
 
-    /// Ends a command that has added `added` rows, and has left `len`. All its changes must be recorded and its rows
-    /// written. Returns the index to store, or `None` if the collection has become too small for one.
+    /// Updates the index at the end of a command that added `added` rows, for a total of `len`. All its changes must be
+    /// recorded and its rows written. Returns the index to store, or `None` if the collection has become too small for
+    /// one.
     pub(crate) fn update<S: Storage>(
         mut self,
         storage: &mut S,
@@ -279,7 +280,7 @@ impl<S: Storage> Update<'_, S> {
         merged
     }
 
-    /// Writes the rebuilt ones among neighbouring nodes of `level`. Drops those that are empty, merges small ones with
+    /// Takes neighbouring nodes of `level` and writes those that were rebuilt. Drops empty ones, merges small ones with
     /// a neighbour, and splits large ones. Returns the resulting nodes.
     fn merge_nodes(
         &mut self,
