@@ -190,7 +190,7 @@ fn at(head: &[u8], requested: Option<ImportFormat>) -> Option<Detected> {
     let text = chunk.valid().trim_start();
     let line = text.lines().find(|line| !line.starts_with('#'))?;
     if text.starts_with(['{', '[']) {
-        // The output of `firn export` and `firn scan` starts like this.
+        // The output of `firn export` and `firn scan` starts with one of these prefixes.
         if requested.is_none()
             && ["{\"key", "{\"end\""]
                 .iter()

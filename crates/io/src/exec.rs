@@ -189,7 +189,7 @@ impl PoolState {
 #[derive(Default)]
 struct PoolShared {
     state: Mutex<PoolState>,
-    /// One condition variable per role, signalled when there may be work for another thread of that role.
+    /// One condition variable per worker class, signalled when there may be work for another thread of that class.
     wake_high: Condvar,
     wake_medium: Condvar,
     wake_low: Condvar,
@@ -229,8 +229,8 @@ impl PoolShared {
         while !state.closed {
             let fired = state.fire();
             let job = state.next(role);
-            // This thread may be about to become busy, and the remaining jobs may need another role. Wake other threads
-            // to run them and to take over waiting for the next timer.
+            // This thread may be about to become busy, and the remaining jobs may need another worker class. Wake other
+            // threads to run them and to take over waiting for the next timer.
             if fired || job.is_some() {
                 if !state.high.is_empty() || !state.is_next_timer_watched() {
                     self.wake_for_high(&state);

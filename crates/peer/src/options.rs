@@ -95,8 +95,8 @@ impl PeerOptions {
         }
     }
 
-    /// Derives the ping interval and silence timeout from the election timeout, so that a dead connection is detected
-    /// at about the time an election would start.
+    /// Derives the ping interval and read timeout from the election timeout, so that a dead connection is detected at
+    /// about the time an election would start.
     #[must_use]
     pub fn with_timing(mut self, timing: &Timing) -> Self {
         self.ping_interval = timing.election_max / 4;

@@ -61,8 +61,8 @@ type Reply = oneshot::Sender<Result<Bytes, TransportError>>;
 /// A queued request.
 struct QueuedRequest {
     body: Bytes,
-    /// The connection and the caller's timeout race to move this from [`QUEUED`]. The winner decides whether the
-    /// request is sent.
+    /// The connection and the caller's timeout race to change this state from [`QUEUED`]. The winner decides whether
+    /// the request is sent.
     state: Arc<AtomicU8>,
     reply: Reply,
 }
@@ -95,7 +95,7 @@ struct LaneState {
     is_retired: bool,
 }
 
-/// The send queue and connection for one node and class.
+/// A lane: the send queue and connection for one node and class.
 struct Channel {
     peer: Peer,
     /// Insertion number of the lane's address in [`AddressBook`].

@@ -324,7 +324,7 @@ mod tests {
                 let (mut rng, mut last) = (Rng::new(clients), 0);
                 let mut arrivals = poisson(a_millisecond, 2_000_000);
                 (0..clients).for_each(|_| arrivals.push_front(0));
-                // At most `clients` writes of each entry are followed by another write.
+                // Model the closed-loop clients: at most `clients` of each entry's responses trigger another write.
                 let mut left = clients;
                 let next_arrival = |now| {
                     if now != last {
@@ -386,7 +386,7 @@ mod tests {
         };
         let failing: Vec<u32> = (0..12).map(|_| attempt(3)).collect();
         assert_eq!(failing, [0, 1, 3, 7, 15, 31, 63, 127, 255, 511, 1023, 1023]);
-        // The attempt after the last backoff is the first of eight successes.
+        // After the last backoff of 1023 entries, a run of eight successful attempts cancels one failure.
         assert_eq!(attempt(2), 1023);
         for _ in 0..8 {
             assert_eq!(attempt(2), 0);

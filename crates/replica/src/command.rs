@@ -11,8 +11,8 @@
 //! outcome      kind u8 | numbers as varints (see `put_outcome`); part of message version 1
 //! ```
 //!
-//! A command with time 0 and no writes is a *cut*: every node rotates its memtables after it, so all nodes flush the
-//! same data. Builds that predate cuts treat it as a no-op.
+//! A command with time 0 and no writes is a flush marker, or *cut*: every node rotates its memtables after it, so all
+//! nodes flush the same data. Builds that predate cuts treat it as a no-op.
 //!
 //! The leader proposes an upgrade of the format version (see [`firn_engine::formats`]) only if every member supports
 //! the new version. A build that does not support it halts at that entry.
@@ -326,7 +326,7 @@ impl CommandBuilder {
     }
 }
 
-/// Returns a *cut*: the command after which all nodes rotate their memtables.
+/// Returns a flush marker, also called a *cut*: the command after which all nodes rotate their memtables.
 pub fn flush_marker() -> Bytes {
     CommandBuilder::new(0).finish()
 }

@@ -303,7 +303,7 @@ impl DataDir {
     /// Removes obsolete states and outgoing snapshots.
     fn remove_obsolete(&self) -> Result<()> {
         for entry in self.fs.list(&self.root)? {
-            // The next number belongs to an unfinished installation.
+            // Include `self.state + 1`: a directory with that number is left from an unfinished snapshot installation.
             let number = state_number(&entry.name).filter(|&number| number <= self.state + 1);
             let is_current = entry.name == self.state_name(self.state);
             if entry.is_dir && number.is_some() && !is_current {
@@ -327,7 +327,8 @@ impl DataDir {
         format!("state-{state:06}")
     }
 
-    /// Records `installed` as the state's first entry without a snapshot, when a standalone database is adopted.
+    /// Records that the state starts at entry `installed`, although no snapshot was installed. Used when a standalone
+    /// database is adopted.
     pub(crate) fn begin_at(&mut self, installed: LogId) -> Result<()> {
         if self.installed == Some(installed) {
             return Ok(());

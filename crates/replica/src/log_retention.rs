@@ -3,8 +3,8 @@
 //! The budget counts the bytes of entries, not spare segments that await reuse. Between two snapshots the log must grow
 //! by a fraction of the budget. Otherwise a node that cannot purge yet would flush its memtables on every check.
 //!
-//! A snapshot uses the last memtable cut if possible, which may be some way back. Less is purged then, and the next
-//! snapshot follows once the log has grown by that fraction again.
+//! If possible, a snapshot is taken at the last memtable cut (rotation), which may be well before the end of the log.
+//! Fewer entries are purged then, and the next snapshot follows once the log has grown by that fraction again.
 //!
 //! A fixed number of entries is retained behind the snapshot, so that a follower that was briefly down does not need a
 //! snapshot. If the log exceeds its budget, only as many are retained as fit in half of it.
@@ -45,7 +45,7 @@ struct Progress {
 pub(crate) struct LogRetention {
     bytes: u64,
     kept_entries: u64,
-    /// The log's total of appended bytes at which the next snapshot is allowed.
+    /// The next snapshot is allowed once the log's count of appended bytes reaches this value.
     next: u64,
     followers: BTreeMap<NodeId, Progress>,
 }

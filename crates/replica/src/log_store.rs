@@ -515,7 +515,8 @@ impl LogStore {
             return Ok(());
         }
         inner.index.purge(upto);
-        // Look this up now: a later purge drops more entries and may not be durable when this one is.
+        // Find the oldest remaining entry now, not after the sync. By then a later purge that is not durable yet may
+        // have dropped more entries, whose segments must not be released.
         let oldest = inner.index.slots.front().map(|slot| slot.lsn);
         let batch = RecordBatch {
             records: vec![self.shared.state(&mut inner)],

@@ -1,7 +1,7 @@
 //! Simulates power loss at every file operation of a scripted history.
 //!
 //! The history (puts, batches over two namespaces, range deletes, flushes, compactions, a checkpoint, namespace
-//! creation and drops) runs on an in-memory disk. Before each mutating operation, and after each store to the mapped
+//! creation and drops) runs on an in-memory disk. Before each mutating operation, and after each write to the mapped
 //! WAL, the test takes a crash image in which unsynced data is dropped, kept or randomly torn. Each image must open and
 //! have:
 //!

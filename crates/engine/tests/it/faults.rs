@@ -168,7 +168,7 @@ fn fail_at(operation: u64, count: u64, seed: u64, fault: Fault, options: &Option
     let hit = Arc::new(AtomicU64::new(0));
     let hits = Arc::clone(&hit);
     faults.set_hook(Box::new(move |number, info| {
-        // Stores to a mapping cannot fail.
+        // A hook cannot fail writes to a mapping.
         let may_fail = info.kind != OpKind::MapWrite && info.kind != OpKind::Lock;
         if number >= operation && may_fail && hits.load(Ordering::Relaxed) < count {
             hits.fetch_add(1, Ordering::Relaxed);

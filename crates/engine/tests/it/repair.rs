@@ -220,7 +220,8 @@ fn damage_each_table(disk: &MemFs, written: &Contents) {
                 lossless += 1;
                 assert_eq!(wrong, [], "{context}: a silent loss");
             }
-            // A block of 256 bytes has few entries; range tombstones cover many keys.
+            // Bound the loss only if just data blocks were lost: a 256-byte block has few entries, but lost range
+            // tombstones can affect many keys.
             let only_blocks = report
                 .losses
                 .iter()

@@ -78,7 +78,7 @@ fn a_database_opens_on_a_full_disk() {
             let fixture = Fixture::on(disk.clone(), 4);
             let db = fixture.open(options.clone());
             let db = db.unwrap_or_else(|e| panic!("{context}: {e}"));
-            // Space freed from the ballast or the WAL may suffice in the second round.
+            // In the second round, space freed from the ballast or the WAL may mean that the disk is no longer full.
             let is_full = round == 0;
             assert!(db.stats().disk_full || !is_full, "{context}");
             for number in 10..KEYS {

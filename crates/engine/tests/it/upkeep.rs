@@ -286,7 +286,7 @@ fn a_flush_waits_for_the_wal_when_required() {
         let waited = db.stats().counters.log_syncs > before;
         assert_eq!(waited, case.waits, "{}", case.name);
         drop(watch);
-        // What was flushed is durable either way.
+        // The flushed data is durable whether or not the flush waited for the WAL.
         let after = Fixture::on(fixture.disk.crash(1, CrashMode::DropUnsynced), 1);
         let db = after.open(tiny()).unwrap();
         assert_eq!(db.get(b"key").unwrap().as_deref(), Some(&b"value"[..]));
@@ -333,7 +333,7 @@ fn a_manual_flush_does_not_return_an_earlier_error() {
         assert!(error.is_out_of_space(), "{error}");
     }
     faults.clear_rules();
-    // No time has passed: the retry is not due yet.
+    // No time has passed, so the automatic retry is not due yet. The explicit flush must still succeed.
     db.flush().unwrap();
     db.checkpoint(Path::new("/copy")).unwrap();
     assert_eq!(db.get(b"key").unwrap().as_deref(), Some(&b"1"[..]));

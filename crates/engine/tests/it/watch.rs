@@ -575,7 +575,8 @@ fn a_dropped_namespace_is_reported_and_its_name_survives() {
         db.watch(from(1).namespace("gone")),
         Err(Error::NamespaceNotFound(_))
     ));
-    // After a reopen the name is no longer in memory and must come from the drop record later in the WAL.
+    // After a reopen the dropped namespace's name is no longer in memory and must come from the drop record later in
+    // the WAL.
     fill(&db, 20);
     db.close().unwrap();
     drop((watch, named, db));

@@ -9,7 +9,7 @@
 //!    for example to take a crash image of an underlying [`MemFs`](crate::fs::mem::MemFs) before every mutation.
 //! 3. The rules ([`FaultFs::add_rule`]), in the order in which they were added.
 //!
-//! A failed operation does not reach the disk, unless its [`Fault`] says otherwise. Stores to mappings and all calls of
+//! A failed operation does not reach the disk, unless its [`Fault`] says otherwise. Writes to mappings and all calls of
 //! [`Fs`] and [`File`] are counted, except for advice, writeback and path queries. [`FaultFs::limit_open_files`] also
 //! limits the number of open files. Without rules and hooks, an operation costs only a few atomic accesses.
 
@@ -44,7 +44,8 @@ pub enum OpKind {
     Sync,
     /// [`File::map`].
     Map,
-    /// [`MappedFile::write`] and [`MappedFile::try_write`]. Only a rule that names this kind can make the store fail.
+    /// [`MappedFile::write`] and [`MappedFile::try_write`]. Only a rule that names this kind can make such a write
+    /// fail.
     MapWrite,
     /// [`Fs::create_dir_all`].
     CreateDir,
@@ -193,7 +194,7 @@ impl Rule {
     }
 
     fn matches(&self, op: &OpInfo<'_>) -> bool {
-        // Stores to mappings rarely fail on real file systems, so a rule must name them explicitly.
+        // Writes to mappings rarely fail on real file systems, so a rule must name them explicitly.
         let matches_by_default = op.kind != OpKind::MapWrite && self.kinds.is_empty();
         (matches_by_default || self.kinds.contains(&op.kind))
             && [Some(op.path), op.to].into_iter().flatten().any(|path| {
@@ -701,7 +702,7 @@ impl MappedFile for FaultMap {
                 self.shared.after(number, &op);
                 true
             }
-            // `fail_from` simulates a dead process, so the store is dropped silently.
+            // `fail_from` simulates a dead process, so the write to the mapping is dropped silently.
             Some(Fault::Io) => true,
             Some(_) => {
                 self.is_refused.store(true, Ordering::SeqCst);
@@ -761,7 +762,7 @@ mod tests {
             fault.fail_from(n);
             let result = script(&fault);
             if n == 4 {
-                // Operation 4 is the mapped store. It reports no error, but the following sync does.
+                // Operation 4 is the write to the mapping. It reports no error, but the following sync does.
                 assert_eq!(result.unwrap_err().op, "sync");
                 assert_eq!(
                     mem.read_file("/d/tmp").unwrap()[..11],

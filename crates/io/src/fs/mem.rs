@@ -334,8 +334,8 @@ impl State {
         self.gc_threshold = self.nodes.len() * 2 + 64;
     }
 
-    /// Makes durable the pending operations that affect `dir`, and the earlier ones in any other directory that those
-    /// affect.
+    /// Makes the pending operations on `dir` durable. If one of them also affects another directory, as a rename can,
+    /// the earlier operations on that directory become durable too.
     fn sync_dir(&mut self, dir: NodeId) {
         let mut touched = BTreeSet::from([dir]);
         let mut applied = vec![false; self.pending.len()];
@@ -1064,7 +1064,7 @@ impl File for MemFile {
                 return Err(invalid("mapping beyond the file's end"));
             }
             if !file.visible.is_allocated(len) {
-                // A real disk would allocate the page on the first store, and kill the process if it is full.
+                // A real disk would allocate the page on the first write to it, and kill the process if it is full.
                 return Err(invalid("mapping a range that is not allocated"));
             }
             file.opens += u32::from(len > 0);

@@ -222,7 +222,7 @@ pub trait File: Send + Sync + Debug {
     fn write_gently(&self, buf: &[u8], offset: u64) -> Result<()> {
         self.write_at(buf, offset)
     }
-    /// Writes `len` zeros at `offset`, in a pattern that keeps later stores through [`map`](File::map) cheap.
+    /// Writes `len` zeros at `offset`, in a pattern that keeps later writes through [`map`](File::map) cheap.
     fn write_zeros(&self, offset: u64, len: u64) -> Result<()> {
         const ZEROS: &[u8] = &[0; 256 << 10];
         let end = offset.saturating_add(len);
@@ -284,19 +284,19 @@ pub trait MappedReads: Send + Sync + Debug {
     fn check(&self);
 }
 
-/// A writable mapping of the start of a file. A store needs no system call, is immediately visible to readers, survives
-/// a process crash, and becomes durable with the next [`File::sync_data`].
+/// A writable mapping of the start of a file. A write to it needs no system call, is immediately visible to readers,
+/// survives a process crash, and becomes durable with the next [`File::sync_data`].
 pub trait MappedFile: Send + Sync + Debug {
     /// Copies `bytes` to `offset`. Panics if the range is outside the mapping (a bug in the caller) or the file system
-    /// rejects the store. Callers must use a lock to keep two threads from writing the same byte.
+    /// rejects the write. Callers must use a lock to keep two threads from writing the same byte.
     fn write(&self, offset: u64, bytes: &[u8]);
-    /// Like [`MappedFile::write`], but returns `false` if the file system rejects the store. Any part of the range may
-    /// then have been written, and all later stores fail. [`File::write_at`] reports the cause.
+    /// Like [`MappedFile::write`], but returns `false` if the file system rejects the write. Any part of the range may
+    /// then have been written, and all later writes to the mapping fail. [`File::write_at`] reports the cause.
     fn try_write(&self, offset: u64, bytes: &[u8]) -> bool {
         self.write(offset, bytes);
         true
     }
-    /// Prefaults up to the first `bytes` of the mapping, so that the first store to each page does not block. The pages
+    /// Prefaults up to the first `bytes` of the mapping, so that the first write to each page does not block. The pages
     /// become dirty and the next sync writes them, although their contents are unchanged. Does nothing where
     /// unsupported.
     fn prepare(&self, bytes: u64);

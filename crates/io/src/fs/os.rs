@@ -12,11 +12,12 @@
 //! are retried here. Files are synced with `fdatasync` and directories with `fsync`. A failed sync is never retried.
 //!
 //! On Linux, `fallocate` reserves space, `sync_file_range` starts writeback, and [`File::map`] creates a shared mapping
-//! whose stores `fdatasync` also persists. On other systems, reserving writes zeros, advice and writeback do nothing,
+//! whose writes `fdatasync` also persists. On other systems, reserving writes zeros, advice and writeback do nothing,
 //! and files are not mapped.
 //!
-//! Writable mappings are used only on file systems that overwrite in place, and a failed store is reported instead of
-//! killing the process (see `mapping`). A few file descriptors are reserved for essential writes ([`descriptors`]).
+//! Writable mappings are used only on file systems that overwrite in place, and a failed write to a mapping is reported
+//! instead of killing the process (see `mapping`). A few file descriptors are reserved for essential writes
+//! ([`descriptors`]).
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -215,9 +216,9 @@ impl File for OsFile {
         Ok(())
     }
 
-    /// Writes one page per call. The page cache may store a larger write in one large folio, and a mapped store then
-    /// dirties the whole folio. In a file filled by one 8 MiB call, each 1,000-byte record made a sync write 2 MiB and
-    /// take 660 us, instead of 5 KiB and 95 us (Linux 6.18, ext4).
+    /// Writes one page per call. The page cache may store a larger write in one large folio, and a write through a
+    /// mapping then dirties the whole folio. In a file filled by one 8 MiB call, each 1,000-byte record made a sync
+    /// write 2 MiB and take 660 us, instead of 5 KiB and 95 us (Linux 6.18, ext4).
     fn write_zeros(&self, mut offset: u64, len: u64) -> Result<()> {
         const ZEROS: &[u8] = &[0; 4096];
         let end = offset.saturating_add(len);
@@ -635,7 +636,7 @@ mod tests {
         for at in (0..LEN).step_by(1000) {
             map.write(at as u64, &vec![byte(at); 1000.min(LEN - at)]);
         }
-        // A store into a range that was already released still works.
+        // A write to a mapped range that was already released still works.
         map.write(5000, b"again");
         let mut bytes = vec![0; LEN];
         file.read_exact_at(&mut bytes, 0).unwrap();

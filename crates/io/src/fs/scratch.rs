@@ -131,10 +131,10 @@ impl ScratchDir {
             fs.remove_dir_all(&self.path())?;
         }
         if fs.exists(&marker)? {
-            // The files must not outlive the marker in a power loss.
+            // Make the removal of the files durable first, or a power loss could leave them without a valid marker.
             fs.sync_dir(&self.root)?;
             fs.open(&marker, OpenMode::ReadWrite)?.set_len(0)?;
-            // Closed first: NFS keeps a name for a removed file that is still open.
+            // Close the marker before removing it: NFS keeps a name for a removed file that is still open.
             *self.lock.lock() = None;
             fs.remove_file(&marker)?;
         }
@@ -147,7 +147,8 @@ impl ScratchDir {
     fn initialize(&self) -> Result<()> {
         let marker = self.root.join(MARKER);
         let file = self.fs.open(&marker, OpenMode::CreateNew)?;
-        // On a file system without locks `take_over` fails too, so the directory is safe without one.
+        // On a file system without locks `take_over` fails too, so no other process can take over the unlocked
+        // directory.
         *self.lock.lock() = self.fs.lock(&marker).ok();
         file.write_at(MARKER_TEXT, 0)?;
         file.sync_data()?;
@@ -181,7 +182,8 @@ impl ScratchDir {
             let text = read_prefix(&**fs, &marker, MARKER_TEXT.len() + 1);
             text.is_ok_and(|text| text == MARKER_TEXT)
         };
-        // Checked before locking, which would create the file, and after, because its owner may have just finished.
+        // Validate the marker before locking it, because locking would create a missing file. Validate it again
+        // afterwards, because its owner may have just finished with the directory.
         let lock = is_valid().then(|| fs.lock(&marker).ok())??;
         is_valid().then(|| Self {
             fs: Arc::clone(fs),

@@ -327,8 +327,8 @@ pub(crate) fn gap_before(fs: &dyn Fs, dir: &Path, number: u32, until: u64) -> Re
     Ok(None)
 }
 
-/// Returns a lower bound for the segment of the synced position, from the newest segment whose first frame records one.
-/// Read errors are ignored here, because replay reports them.
+/// Returns a lower bound for the number of the segment that holds the synced position. The bound comes from the newest
+/// segment whose first frame records a synced position. Read errors are ignored here, because replay reports them.
 pub(crate) fn last_synced_segment(fs: &dyn Fs, dir: &Path) -> u32 {
     let numbers = Listing::read(fs, dir).map(|listing| listing.segments);
     let stated = |number| {

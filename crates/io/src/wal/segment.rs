@@ -248,10 +248,10 @@ impl Listing {
 pub(crate) const MIN_SYSCALL_BYTES: usize = 8 << 10;
 
 /// Bytes prefaulted at the start of a new mapped segment. A segment switch triggers a sync of the previous segment, and
-/// during that journal commit the first store to a page blocks for 2 to 4 ms. Prefaulting lets a fast writer continue
-/// meanwhile. It is skipped if the log is synced often, because the next sync would write all these pages. It is also
-/// skipped if appends use system calls, which do not benefit: with 64 KiB values it took a quarter of the writer's
-/// time.
+/// during that journal commit the first write to a mapped page blocks for 2 to 4 ms. Prefaulting lets a fast writer
+/// continue meanwhile. It is skipped if the log is synced often, because the next sync would write all these pages. It
+/// is also skipped if appends use system calls, which do not benefit: with 64 KiB values it took a quarter of the
+/// writer's time.
 const PREFAULT_BYTES: u64 = 2 << 20;
 
 /// An older segment or a spare file.
@@ -347,7 +347,7 @@ pub(crate) struct PrepareError {
     pub(crate) is_final: bool,
 }
 
-/// Treats the error as retryable with other files.
+/// Marks the error as retryable: a later attempt may succeed with another file.
 impl From<Error> for PrepareError {
     fn from(error: Error) -> Self {
         Self {

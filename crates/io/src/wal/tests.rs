@@ -495,7 +495,8 @@ fn the_next_segment_is_prepared_at_half_full_or_when_needed_soon() {
     };
     assert!((30..36).contains(&created_after(Duration::from_secs(1))));
     assert!(created_after(Duration::ZERO) < 8);
-    // At 1 ms per record, preparation starts once the remaining space lasts four times the 10 ms that it takes.
+    // At 1 ms per record, preparation starts 40 ms before the segment would be full: four times the 10 ms that a
+    // preparation takes.
     assert!((10..30).contains(&created_after(Duration::from_millis(1))));
 }
 

@@ -960,7 +960,8 @@ impl Shared {
     }
 
     /// Syncs everything appended. Skips the current segment if `wanted` does not reach into it, because a sync
-    /// write-protects its pages and stalls the next stores. Called only by the thread that set `running`.
+    /// write-protects its pages and stalls the next writes to the mapping. Called only by the thread that set
+    /// `running`.
     fn sync_now(&self, wanted: u64) -> Result<()> {
         let (target, target_bytes, files, current) = {
             let inner = self.inner.lock();
@@ -1056,7 +1057,8 @@ impl Shared {
         if before == IDLE {
             self.submit_sync();
         } else if before == SUBMITTED {
-            // If the job finishes in between, the exchange sees `IDLE` and this call submits a new job.
+            // If the sync job has finished since the `fetch_max`, the exchange sees `IDLE` and this call submits a new
+            // job.
             let resubmit = self.background.compare_exchange(
                 SUBMITTED,
                 RESUBMIT,
@@ -1073,8 +1075,8 @@ impl Shared {
         let Some(shared) = self.me() else {
             return;
         };
-        // Serve requests that arrive during a sync on this thread. A new job would wake another thread just as this one
-        // goes to sleep.
+        // The same job also serves requests that arrive during its sync. A new job would wake another thread just as
+        // this one goes to sleep.
         shared.submit(Priority::High, |shared| {
             loop {
                 shared.background.store(SUBMITTED, Ordering::Release);
@@ -1216,7 +1218,7 @@ fn fill_hole(env: &Env, dir: &Path, walk: &ReplayState, first: u32) -> Result<()
     };
     let path = FileName::Segment(number).path(dir);
     let file = env.fs.open(&path, OpenMode::ReadWrite)?;
-    // A crash in between leaves the hole, and the caller passes the same `whole_from` again.
+    // A crash before the sync below can leave the hole, and the caller passes the same `whole_from` again.
     wipe(&*file, gap, walk.began)?;
     fill(&*file, segment.header.key(), gap, walk.began)?;
     file.sync_data()

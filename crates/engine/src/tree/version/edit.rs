@@ -141,7 +141,7 @@ pub struct VersionEdit {
     pub last_seqno: Option<SeqNo>,
     /// The lowest log position that recovery needs.
     pub log_start: Option<u64>,
-    /// The WAL may have gaps before this position. The SSTables contain that data.
+    /// The WAL may have gaps before this position. The SSTables contain the data of the missing records.
     pub log_whole_from: Option<u64>,
     /// The last replicated command whose effect is in the SSTables.
     pub applied: Option<Applied>,

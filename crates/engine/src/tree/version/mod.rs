@@ -696,8 +696,9 @@ impl<T> Level<T> {
         }
     }
 
-    /// Returns the number of files whose `ends` value is below the key's eight-byte prefix, and that prefix. If the key
-    /// does not start with `common`, returns its final position as `Err`.
+    /// Returns the number of files whose `ends` value is below the key's eight bytes after `common`, and those bytes as
+    /// an integer. If the key does not start with `common`, it sorts before or after all files, and `Err` holds its
+    /// position.
     #[inline]
     fn look_up(&self, key: &[u8]) -> Result<(usize, u64), usize> {
         debug_assert!(self.sorted || self.files.is_empty());
@@ -719,7 +720,8 @@ impl<T> Level<T> {
     }
 
     /// Returns the position of the first file from `low` on that does not end before `key`, comparing full keys where
-    /// `ends` equals `wanted`, the key's prefix. No `ends` value from `low` on may be below `wanted`.
+    /// `ends` equals `wanted`, the key's eight bytes after `common`. No `ends` value from `low` on may be below
+    /// `wanted`.
     #[inline]
     fn break_ties(&self, low: usize, wanted: u64, key: &[u8]) -> usize {
         if self.ends.get(low) != Some(&wanted) {

@@ -312,7 +312,7 @@ impl<T, B> Staged<'_, T, B> {
     }
 }
 
-/// What the lock guards.
+/// The mutable state of a `VersionSet`, guarded by its mutex.
 struct Inner<T, B> {
     state: State<T, B>,
     /// `None` in read-only mode, and after a failure until a new manifest is started.
@@ -494,12 +494,13 @@ impl<T, B> VersionSet<T, B> {
         let mut is_logged = false;
         let result = self.log_and_apply(inner, &mut edit, &mut is_logged);
         if result.is_err() && !is_logged {
-            // No manifest lists the new files, and a retry writes fresh ones. Keep live files that the edit added by
-            // mistake.
+            // No manifest lists the new files, and a retry writes fresh ones. Delete the edit's files, except for
+            // already live files that it wrongly added again.
             let live = inner.live_files();
             for (file, class) in new_files(&edit) {
                 if !live.contains(&file) {
-                    // Delete now: no manifest reserves the number, so after the next open it may name another file.
+                    // Delete now instead of through the purger: no manifest reserves the file number, so a deferred
+                    // deletion could hit another file that gets this number after the next open.
                     let path = match class {
                         FileClass::Sstable => filenames::sstable_path(&self.dir, file),
                         FileClass::Blob => filenames::blob_path(&self.dir, file),
@@ -739,7 +740,7 @@ impl<T, B> VersionSet<T, B> {
         self.inner.lock().state.numbers.log_start.map(Lsn)
     }
 
-    /// The WAL may have gaps before this position. The SSTables contain that data.
+    /// The WAL may have gaps before this position. The SSTables contain the data of the missing records.
     pub fn log_whole_from(&self) -> Option<Lsn> {
         self.inner.lock().state.numbers.log_contiguous_from.map(Lsn)
     }
@@ -874,7 +875,8 @@ mod tests {
         }])
     }
 
-    /// An older build that did not know content-derived file numbers may have continued counting from one.
+    /// An older build that did not know content-derived file numbers may have advanced the file number counter past
+    /// such a number. Recovery must ignore that counter value.
     #[test]
     fn content_derived_file_ids_do_not_advance_the_counter() {
         let clock = Arc::new(ManualClock::new(7));

@@ -150,7 +150,7 @@ impl Content {
         self.len = len;
     }
 
-    /// Gives each of the first `len` bytes a page and grows the file to at least `len`.
+    /// Allocates the missing pages in the first `len` bytes and grows the file to at least `len`.
     pub(super) fn allocate(&mut self, len: u64, budget: &mut u64) -> Result<(), Full> {
         let pages = page_count(len);
         let missing = (0..pages)

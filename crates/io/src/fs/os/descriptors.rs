@@ -2,9 +2,9 @@
     unsafe_code,
     reason = "system calls that get and set the limit on open files"
 )]
-//! The process's limit on open files, and a small reserve of file descriptors for the store.
+//! The process's limit on open files, and a small reserve of file descriptors for the database.
 //!
-//! Client connections or the embedding program can use up all descriptors. The store could then neither open a WAL
+//! Client connections or the embedding program can use up all descriptors. The database could then neither open a WAL
 //! segment nor sync a directory. It therefore holds a few descriptors in reserve, and closes them one by one when an
 //! essential open fails.
 

@@ -1,5 +1,6 @@
 #![allow(unsafe_code, reason = "memory mappings and the SIGBUS handler")]
-//! Shared file mappings, for reading or for writing. `fdatasync` persists the stores.
+//! Shared file mappings, for reading or for writing. A *store* is a write to mapped memory. `fdatasync` persists
+//! stores.
 //!
 //! A mapping outlives its file handle. Written pages are periodically removed from the page tables but stay in the page
 //! cache, so that a mapped file does not count toward the process's memory.

@@ -65,12 +65,13 @@ pub(super) enum Next {
 /// Whether the log should switch early to a segment whose blocks are already written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum EarlySwitch {
-    /// The current segment is already written, or was current at open. The latter is excluded because a short-lived
-    /// process would otherwise zero-fill a segment on every run.
+    /// Do not switch: the current segment's blocks are already written, or it was current at open. A segment that was
+    /// current at open is kept because a short-lived process would otherwise zero-fill a segment on every run.
     No,
-    /// The log entered the current segment while it was rarely synced.
+    /// The log entered the current segment while it was rarely synced, so it will switch if syncs become frequent.
     Possible,
-    /// Switch as soon as a written next segment is ready. Requested only once: if that fails, syncs are merely slower.
+    /// Switch as soon as a next segment with written blocks is ready. Requested only once: if that fails, syncs are
+    /// merely slower.
     Wanted,
 }
 
@@ -152,7 +153,8 @@ impl Shared {
                 Next::Ready(next) => next.header.capacity >= required && is_usable(next),
                 _ => false,
             };
-            // The second segment is chained to the next one, so wait for it before discarding both.
+            // The segment after the next one is chained to the next one, so wait until it is prepared before discarding
+            // both.
             let is_busy = matches!(inner.second, AfterNext::Preparing) && !is_ready;
             if matches!(inner.next, Next::Preparing) || is_busy {
                 self.prepared.wait(&mut inner);
@@ -372,7 +374,8 @@ impl Shared {
             AfterNext::Ready(second) => Next::Ready(second),
         };
         let now = self.env.clock.monotonic();
-        // A segment left by renewal was filled before syncs became frequent, so its fill rate is outdated.
+        // A segment that the log leaves in an early switch was filled before syncs became frequent, so its fill rate is
+        // outdated.
         let is_filled = old.header.capacity >= self.options.segment_bytes
             && inner.position * 2 > old.header.capacity
             && inner.early_switch != EarlySwitch::Wanted;
