@@ -221,7 +221,7 @@ impl Server {
         let _ = stop.send(Phase::Draining);
         drop((alive, stopping));
         let draining = tokio::time::Instant::now();
-        // A stuck thread finishes no request, so waiting for it would only use up the time to close the database.
+        // A stuck thread never finishes its requests, so shorten the wait and leave time to close the database.
         let timeout = match core.is_stuck() {
             true => config.drain_timeout / 4,
             false => config.drain_timeout,

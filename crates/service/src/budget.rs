@@ -149,7 +149,7 @@ struct Balance {
     budget: Budget,
     /// Bytes per [`Usage`].
     bytes: [usize; 4],
-    /// The part of their sum that counts, rounded up. The overdraft covers what `reserved` does not.
+    /// The sum of `bytes` beyond `UNCOUNTED_BYTES`, rounded up. The overdraft covers what `reserved` does not.
     counted: usize,
     reserved: Vec<OwnedSemaphorePermit>,
     reserved_bytes: usize,

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of samples retained: one hour.
 const SAMPLES: usize = 720;
-/// Number of slow requests retained, and likewise of events.
+/// Maximum number of entries in each of the lists of slow requests and of events.
 const LINES: usize = 200;
 /// Number of latency buckets, which cover up to 2^32 µs.
 const BUCKETS: usize = 4 * 32;

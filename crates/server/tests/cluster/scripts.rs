@@ -245,7 +245,8 @@ impl Target<'_> {
     /// Runs every script, and fails if a reply differs. With `multi`, each command runs in a transaction.
     async fn check(&self, multi: bool) {
         if self.cluster.is_some() {
-            // The first hash raises the format version, which is refused once the nodes look like older builds.
+            // Write a hash to raise the format version now. The upgrade is refused once the nodes look like older
+            // builds.
             let mut first = Resp::connect(self.nodes[0]).await;
             assert_eq!(first.line("HSET upgrade a 1").await, Reply::Int(1));
         }

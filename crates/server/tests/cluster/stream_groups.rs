@@ -100,7 +100,7 @@ async fn a_group_without_counters_gains_them_while_it_is_used() {
     let server = Running::start_in(dir, |_| {}).await;
     let mut client = Resp::connect(server.resp.unwrap()).await;
     check(&mut client, "s", &owners).await;
-    // Each write counts 1,000 more entries, and changes entries on both sides of that boundary.
+    // Each write adds 1,000 more pending entries to the counters, and changes both counted and uncounted entries.
     let mut rng = Rng::new(1);
     for round in 0..6 {
         let mut ids: Vec<_> = (0..30).map(|_| 1 + rng.next_u64() % ENTRIES).collect();

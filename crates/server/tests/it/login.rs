@@ -1,4 +1,4 @@
-//! A login ends with its credential, and no secret is shown to anyone.
+//! Revoking a credential ends the logins that used it, and no secret is shown to anyone.
 #![allow(
     clippy::disallowed_methods,
     reason = "reads the administrator's secret"

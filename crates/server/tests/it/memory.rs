@@ -123,7 +123,8 @@ async fn replies_that_clients_do_not_read_count_against_the_budget() {
 async fn large_copies_are_complete() {
     let (server, mut client) = start().await;
     checks::check_copies_are_complete(&mut client).await;
-    // A script that restarts in another tier leaves the chunks of its first run. Only those may be collected.
+    // A script that restarts in another tier leaves the chunks of its first run behind. Garbage collection must not
+    // delete the chunks of its final run.
     let before = client.line("LRANGE script 0 -1").await;
     collect_garbage(&server);
     assert!(!before.items().is_empty() && client.line("LRANGE script 0 -1").await == before);

@@ -121,7 +121,7 @@ async fn sizes_and_indexes_are_validated() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nesting_is_limited_whatever_a_script_sets() {
-    // At the bottom of as many C calls as Lua allows, on the stack of an unoptimized build.
+    // Runs `body` under nearly as many nested C calls as Lua allows. This must fit the stack of an unoptimized build.
     let deep = |body: &str| {
         format!(
             "local function deep(n) if n == 0 then {body} end \
@@ -266,7 +266,8 @@ async fn struct_bit_and_msgpack_refuse_extreme_numbers() {
 async fn the_parser_takes_only_text_and_runs_no_lua_code() {
     all_return(&[
         ("return select(2, loadstring(string.dump(function() end)))", "attempt to load a binary chunk"),
-        // The reader has delivered everything before parsing starts, so its collections cannot free the chunk's name.
+        // `load` reads the whole source before parsing, so a garbage collection in the reader cannot free the chunk's
+        // name.
         (
             "local calls = 0 local f, e = load(function() calls = calls + 1 collectgarbage() \
              return calls <= 50 and ') ' or nil end, '=' .. ('n'):rep(8)) collectgarbage() return calls .. ' ' .. e",
@@ -464,7 +465,7 @@ async fn nested_replies_cross_into_a_script_and_back() {
             .await;
         assert_eq!(through_script, resp.run(&words).await, "{command}");
     }
-    // An incomplete `verbatim_string` is looked into before the table counts as an array.
+    // The encoder inspects an incomplete `verbatim_string` before it falls back to treating the table as an array.
     for wrapper in [
         "{t}",
         "{map = {k = t}}",
@@ -694,7 +695,7 @@ async fn script_load_cannot_fill_the_disk() {
             .error()
             .starts_with("OOM")
     );
-    // A program that restarts loads its scripts again.
+    // Loading a stored script again must succeed despite the limit, because programs do that at every start.
     let sha = reader.run(&["SCRIPT", "LOAD", &script(3)]).await.text();
     assert_eq!(reader.run(&["EVALSHA_RO", &sha, "0"]).await, Reply::Int(3));
 }

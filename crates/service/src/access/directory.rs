@@ -311,7 +311,8 @@ impl Access {
         for_commands.unwrap_or(caller)
     }
 
-    /// The caller with its current permissions. `None` if its login has ended, or if it never logged in and now has to.
+    /// The caller with its current permissions. `None` if its credential was revoked, or if it never logged in and now
+    /// has to.
     pub fn current_caller(&self, caller: &Caller) -> Option<Caller> {
         if !self.is_on() {
             return Some(Caller::UNRESTRICTED);
@@ -332,7 +333,7 @@ impl Access {
     /// Like [`Access::current_caller`], for a request in progress. `None` if the caller is up to date.
     ///
     /// # Errors
-    /// Unauthenticated: the login has ended.
+    /// Unauthenticated: the credential was revoked, or the server now requires one.
     pub fn renewed(&self, caller: &Caller) -> Result<Option<Caller>> {
         let is_current = match caller.login() {
             Some(login) => login.generation == self.generation(),

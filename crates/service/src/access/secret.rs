@@ -18,7 +18,7 @@ use crate::error::{Error, Result};
 
 /// Prefix of all tokens, so that people and secret scanners recognize them.
 const TOKEN_PREFIX: &str = "firn_";
-/// Maximum number of entries in a `PasswordCache` cache.
+/// Maximum number of entries in a `PasswordCache`.
 const MAX_VERIFIED: usize = 10_000;
 /// Prefix that marks a stored password hash as plain SHA-256.
 const SHA256: &str = "sha256:";
@@ -155,7 +155,7 @@ impl fmt::Debug for PasswordCache {
 
 impl Default for PasswordCache {
     fn default() -> Self {
-        // Without a random key the cache is disabled; see `note`.
+        // Without a random key the cache is disabled; see `insert`.
         let key = random().unwrap_or_default();
         let known = Mutex::default();
         Self { key, known }

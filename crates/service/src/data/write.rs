@@ -1,4 +1,4 @@
-//! Writes that read nothing, or bring their own conditions. Transactions are in [`crate::txn`].
+//! Blind writes, and writes with explicit conditions. Transactions are in [`crate::txn`].
 
 use firn_engine::{Commit, Durability};
 

@@ -56,7 +56,8 @@ impl Context {
             WaitKind::ReadGroup if is_wrong_type || first_type != Some("stream") => {
                 return Err(command_error("UNBLOCKED the stream key no longer exists"));
             }
-            // A source of another type may become a list again. A destination of another type fails the command.
+            // Keep waiting if the source has the wrong type, because it may become a list again. A destination of the
+            // wrong type fails the command.
             WaitKind::Move if is_wrong_type && first_type != Some("list") => match self.out.proto {
                 Proto::V2 => self.out.null(),
                 Proto::V3 => self.out.null_array(),

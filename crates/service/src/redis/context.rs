@@ -117,7 +117,8 @@ pub struct ErrorStats {
 }
 
 impl ErrorStats {
-    /// Ends a client's command. If its `error` is the script's last one, the front end counts that.
+    /// Ends a client's command. If it failed with the script's last error, removes that error from the counts, because
+    /// the front end counts it too.
     fn end_command(&mut self, error: Option<&[u8]>) {
         let last = std::mem::take(&mut self.last);
         if error.is_some_and(|error| error.starts_with(last.as_bytes()))
@@ -290,7 +291,8 @@ impl Context {
         self.clear_prefetch();
     }
 
-    /// Records that the event loop has had a turn, so that earlier work no longer counts against the next command.
+    /// Resets the work counter after the task has yielded, so that earlier work does not count against the next
+    /// command.
     #[inline]
     pub fn reset_work(&mut self) {
         self.meter.work = Work::default();
@@ -635,7 +637,8 @@ impl Context {
         let reply_at = self.out.bytes.len();
         let mut done = run(self, args);
         self.depth -= 1;
-        // A script consumes the replies of its commands, and a transaction counts its own.
+        // Charge only top-level replies here: a script consumes the replies of its commands, and a transaction charges
+        // its replies itself.
         let is_large = self.depth == 0 && self.out.bytes.len() > reply_at + UNCOUNTED_BYTES;
         if is_large && done.is_ok() {
             done = self.charge_finished_reply();

@@ -30,10 +30,10 @@ use crate::store::Node;
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval between tries to learn the outcome of a blocking command.
 const RESOLVE_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a leader that rejected version 2 of requests gets version 1.
+/// How long to send version 1 requests to a leader that has rejected version 2, in milliseconds.
 const OLD_LEADER_MS: u64 = 2_000;
 
-/// A request in the hands of this node, across its tries.
+/// The state of one forwarded request across its tries.
 struct Tries<'a> {
     request: &'a Arc<CommandRequest>,
     unblock: &'a Unblock,
@@ -86,8 +86,8 @@ impl Service {
         }
     }
 
-    /// Whether the leader should run a request. Scans and reads that wait for data save the leader's time by running
-    /// here. So do scripts that this node refuses to run, whatever the leader's setting.
+    /// Whether the leader should run a request. Scans and blocking reads run here, to take load off the leader. If
+    /// scripts are disabled on this node, they stay here too and are refused, whatever the leader's setting.
     fn prefers_leader(&self, request: &CommandRequest) -> bool {
         let commands = &request.commands;
         if commands.scripts().next().is_some() {
@@ -119,7 +119,7 @@ impl Service {
         let answer = loop {
             let answer = self.try_once(node, &mut tries).await;
             let is_open = matches!(answer, Ok(None) | Err(CommandError::Failed(_)));
-            // An idle client outlasts an outage, as long as a cached reply would.
+            // A blocked client keeps waiting through an outage, but only while a cached reply would still exist.
             let limit = request
                 .blocking
                 .filter(|_| !unblock.is_set())
@@ -193,8 +193,9 @@ impl Service {
                 }
             }
         }
-        // An old leader may still be running an earlier try, and its cached reply must fit this one. A blocking command
-        // that waits here takes its data with a write that can be lost like a forwarded request.
+        // Deduplicate in two cases. On a retry, an old leader may still be running an earlier try, whose cached reply
+        // must fit this one. For a blocking command, the outcome of the write that takes its data can be lost like that
+        // of a forwarded request.
         let delivery =
             Some(tries.delivery).filter(|delivery| delivery.is_retry || request.blocking.is_some());
         let origin = Origin {
@@ -258,7 +259,8 @@ impl Service {
     ) -> Result<Option<Bytes>, Error> {
         loop {
             let leader = node.status().leader;
-            // A script, a large command and whatever shares their attempt can take any time. The leader ends a wait.
+            // Scripts, large commands and requests in the same attempt can take any time. A blocking command cannot,
+            // because the leader limits its wait.
             let may_be_slow = !request.may_wait();
             let message = wire::encode_request(self.caller(), request, tries.delivery);
             let mut call = node.forward(message.into(), may_be_slow);
@@ -279,7 +281,8 @@ impl Service {
             };
             tries.delivery.is_retry = true;
             if request.may_wait() {
-                // The leader may be alive, so ask again. The retry learns the outcome, or prevents a later one.
+                // The leader may be alive, so ask again. The retry either learns the outcome of this try, or prevents
+                // this try from taking data later.
                 tries
                     .unresolved_since
                     .get_or_insert(self.clock().monotonic());

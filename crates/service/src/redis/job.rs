@@ -165,7 +165,8 @@ impl CommandJob {
                 }
             }
             if delivery.is_retry && request.may_wait() {
-                // This try only records that the earlier one must take nothing. The client may be gone by now.
+                // This retry only writes the deduplication record, which stops the earlier try from taking data. It
+                // takes no data itself, because the client may be gone by now.
                 return Ok(Some(self.still_blocked()));
             }
         }
@@ -261,7 +262,7 @@ impl CommandJob {
     fn block(&mut self, wait: WaitSpec) -> Step {
         self.run.is_blocked = true;
         let timeout = self.wait.insert(wait).timeout;
-        // A parked job has no result, so one that wrote, such as a new consumer, first completes.
+        // A parked job has no result. So a job that has written, for example to create a consumer, completes first.
         if !self.run.writes.is_empty() {
             return Step::Done;
         }
@@ -455,7 +456,7 @@ impl Job for CommandJob {
             return Ok(());
         };
         let answer = self.take_answer();
-        // An empty answer is reported as lost. The version of a write is not known yet.
+        // Cache an empty answer, which is reported as lost, if the reply is the write's version: that is not known yet.
         let mut cached = match self.context.answers_version() {
             true => Vec::new(),
             false => wire::encode_answer(&answer, delivery.is_version_1, notify::COMMAND),

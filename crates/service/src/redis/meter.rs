@@ -1,8 +1,9 @@
 //! Accounts for the work and the memory of commands.
 //!
-//! **Work** is counted, not timed: reading a clock costs more than a small command's accounting, and a busy machine
-//! would move commands that are short. A command on an event loop that has used up [`EVENT_LOOP_WORK`] is rolled back
-//! and runs again on the blocking pool. Consecutive commands share that amount, beyond an allowance for each.
+//! **Work** is counted, not timed: reading a clock costs more than a small command's accounting, and on a busy machine
+//! even short commands would exceed a time limit. A command on an event loop that has used up [`EVENT_LOOP_WORK`] is
+//! rolled back and runs again on the blocking pool. Consecutive commands share that amount, beyond an allowance for
+//! each.
 //!
 //! **Memory** is counted in an [`Account`] of the server's budget.
 
@@ -35,7 +36,7 @@ const EVENT_LOOP_WORK: usize = 1_000_000;
 /// the event loop.
 const ALLOWANCE: usize = 20_000;
 
-/// Work on an event loop. A scan counts on a copy, because it cannot use its context.
+/// Work done on an event loop, in nanoseconds. A scan updates a copy, because it cannot borrow its context.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Work(usize);
 

@@ -188,7 +188,7 @@ impl Service {
 
 pub(crate) fn dump(s: &mut Context, args: Args<'_>) -> CommandResult {
     let dumped = read(s, args.get(1))?.map(|object| dump::append_footer(object.encode()));
-    // The elements are freed by now.
+    // The elements are freed by now, so charge only the payload.
     let len = dumped.as_ref().map_or(0, Vec::len);
     s.memory().set(Usage::Intermediate, len)?;
     s.out.bulk_or_null(dumped.as_deref());
@@ -199,7 +199,7 @@ pub(crate) fn dump(s: &mut Context, args: Args<'_>) -> CommandResult {
 fn decode(s: &Context, payload: &[u8]) -> Result<Object, CommandError> {
     let limits = s.service().limits();
     let max_bytes = max_request(limits);
-    // The budget charges more for short elements than a transaction does.
+    // Allow three times the transaction limit, because the budget charges more for short elements than a transaction.
     let mut budget = Budget::new(max_bulk(limits), max_bytes.saturating_mul(3));
     budget.account = Some(s.memory());
     let object = dump::restore_within(payload, &mut budget);

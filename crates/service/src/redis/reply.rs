@@ -96,7 +96,8 @@ impl ReplyBuffer {
         let closed = || Error::new(Code::ShuttingDown, "the connection has closed");
         let stream = self.stream.as_mut().ok_or_else(closed)?;
         let part = self.bytes[stream.sent..].to_vec();
-        // A full buffer makes the connection stop before its next command, whose offsets would count the sent bytes.
+        // After the last part, pad the buffer beyond `FLUSH_BYTES` so that the connection flushes before its next
+        // command. That command's offsets would otherwise include bytes that were already sent.
         let len = match is_last {
             true => keep.max(FLUSH_BYTES + 1),
             false => keep,

@@ -310,7 +310,8 @@ impl<R> Command<R> {
     pub fn is_allowed_by(&self, rules: &[String]) -> bool {
         let mut rules = rules.iter().filter_map(|rule| rule.split_at_checked(1));
         let last = rules.rfind(|&(sign, name)| match name.strip_prefix('@') {
-            // A category of a newer build may contain any command.
+            // An unknown category, from a newer build, may contain any command. Fail closed: it matches only deny
+            // rules.
             Some(category) if !CATEGORIES.contains(&category) => sign != "+",
             _ => self.is_named_by(name),
         });

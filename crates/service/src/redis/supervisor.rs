@@ -57,7 +57,7 @@ impl Supervisor {
                 overdue += INTERVAL;
             }
             if overdue >= GRACE {
-                // If the instruction ever ends, so does the script.
+                // Set the kill flag, so that the script stops if the stuck instruction ever finishes.
                 killed.store(true, Ordering::Relaxed);
                 return command_error(if is_killed { KILLED } else { TOO_LONG });
             }

@@ -20,7 +20,7 @@ impl Session {
     /// Authenticates the connection. The first call starts the check, and the second applies its result.
     ///
     /// # Errors
-    /// A hold while the check is pending, or wrong credentials.
+    /// [`Wait::FrontEnd`] while the check is pending, or wrong credentials.
     pub fn log_in(&mut self, credentials: Credentials) -> Result<(), CommandError> {
         let Some(outcome) = self.logged_in.take() else {
             self.login = Some(credentials);
@@ -31,7 +31,8 @@ impl Session {
                 self.is_anonymous = false;
                 let service = self.shared.core.serve(caller);
                 self.serve(service);
-                // Users may have changed while the password was checked, and subscriptions were made as another user.
+                // Check again: users may have changed during the password check, and the new user may not be allowed to
+                // keep the existing subscriptions.
                 self.look_up_caller();
                 if let Some(reason) = self.revoked {
                     self.closing = true;
@@ -80,7 +81,8 @@ impl Session {
         self.serve(service);
     }
 
-    /// Whether users have changed since the login was checked. A command that has begun ends as its original caller.
+    /// Whether the login must be checked again because users have changed. `false` during a command, which finishes as
+    /// the caller that began it.
     #[inline]
     pub fn is_login_outdated(&self) -> bool {
         self.have_users_changed() && self.waiting.is_none() && self.executed.is_none()
@@ -103,7 +105,7 @@ impl Session {
     /// Whether the client still has to authenticate.
     #[inline]
     pub fn is_unauthenticated(&mut self) -> bool {
-        // An unauthenticated client has no pending writes.
+        // `check_login` is safe to call here, because an unauthenticated client has no pending writes.
         self.service().caller().is_unauthenticated() && {
             self.check_login();
             self.service().caller().is_unauthenticated()

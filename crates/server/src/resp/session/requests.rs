@@ -33,7 +33,8 @@ impl Session {
             }
     }
 
-    /// Adds a command to the pipeline, if it passes every check of a command and needs no work between commands.
+    /// Adds a command to the pipeline, if it passes the usual checks and the connection needs no per-command work such
+    /// as tracking. Returns whether it was added.
     pub(super) fn join_pipeline(&mut self, args: Args<'_>) -> bool {
         let Some(row) = self.table.find(args.get(0)) else {
             return false;
@@ -202,7 +203,7 @@ impl Session {
         failed
     }
 
-    /// Applies everything of a response but its replies, which must be written next.
+    /// Applies a response to the connection's state. The caller must write the response's replies next.
     fn accept(&mut self, response: &mut CommandResponse) {
         if let Some(ticket) = response.ack.take() {
             self.wait_for_ticket(ticket);

@@ -199,8 +199,8 @@ impl Trackers {
         is_new
     }
 
-    /// Records the version and expiry that a reader found after `note`. Returns `false` if the key has changed since,
-    /// so that the caller must read it again. If `is_last`, sends an invalidation instead.
+    /// Records the version and expiry that a reader found after `track_read`. Returns `false` if the key has changed
+    /// since, so that the caller must read it again. If `is_last`, sends an invalidation instead.
     pub(crate) fn refine(
         &self,
         (db, key): (usize, &[u8]),
@@ -374,7 +374,7 @@ mod tests {
             "the client has not read the key again"
         );
         assert_eq!(invalidated(&mut inbox_two), ["a"]);
-        // A change between `note` and `refine` is either seen by the read or causes a retry.
+        // A change between `track_read` and `refine` is either seen by the read or causes a retry.
         assert!(trackers.track_read(0, b"a", 1));
         trackers.changed(&[change(0, "a", 17)], 0);
         assert!(!trackers.refine((0, b"a"), 1, (16, None), false));

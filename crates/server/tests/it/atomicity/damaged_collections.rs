@@ -17,7 +17,7 @@ async fn start() -> (Running, Resp) {
     start_in(dir).await
 }
 
-/// The head of a collection as it is stored.
+/// The stored metadata of a collection.
 fn head(server: &Running, key: &str) -> Vec<u8> {
     let db = server.service.engine();
     let head = db.get_in(&db.default_namespace(), key.as_bytes());

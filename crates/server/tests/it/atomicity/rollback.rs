@@ -167,7 +167,7 @@ async fn errors_other_than_the_size_limit_change_nothing() {
     let too_long = "k".repeat(70_000);
     let before = stored(&server);
     for line in [
-        // The second stream has no such group, or is none.
+        // The second key has no such group, or is not a stream.
         "XREADGROUP GROUP group bob STREAMS x2 new > >".to_owned(),
         "XREADGROUP GROUP group bob STREAMS x2 str > >".to_owned(),
         "XREADGROUP GROUP group bob STREAMS x2 x1 > $".to_owned(),

@@ -1,4 +1,4 @@
-//! Everything that outlasts one request ends with the credential that started it.
+//! Revoking a credential ends the connections and streams that were opened with it.
 
 use bytes::Bytes;
 use firn_server::grpc::proto::WatchRequest;

@@ -21,7 +21,7 @@ async fn requests_are_small_until_the_client_has_logged_in() {
         assert_eq!(resp.reply().await, Reply::Error(expected));
         assert_eq!(resp.next().await, None);
     }
-    // The limits end with AUTH, also within one packet, and return with RESET.
+    // `AUTH` lifts the size limits of unauthenticated clients, even within one packet, and `RESET` restores them.
     s.ok("ACL SETUSER ada on nopass ~* +@all").await;
     let mut resp = s.connect().await;
     let set = encode(&[b"SET", b"a", &[b'v'; 20_000]]);

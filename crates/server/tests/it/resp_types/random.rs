@@ -176,7 +176,8 @@ const BULK_COMMANDS: &[&str] = &[
     "XGROUP CREATE k4 g 0",
     "XREADGROUP GROUP g F COUNT P STREAMS k4 >",
 ];
-/// The script that replaces `M`. It survives errors, because Redis would keep the writes before them.
+/// The script that replaces `M`. It catches errors, because Redis keeps the writes of a failed script and FirnDB does
+/// not.
 const SCRIPT_ON_THREE_KEYS: &str = "local function try(...) local r = redis.pcall(...) \
                                     return type(r) == 'table' and r.err and 'failed' or r end \
                                     return {try('smove', KEYS[1], KEYS[2], ARGV[1]), \

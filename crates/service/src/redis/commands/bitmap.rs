@@ -189,7 +189,7 @@ pub(crate) fn bitop(s: &mut Context, args: Args<'_>) -> CommandResult {
         b"not" => |_, _| {},
         _ => return Err(SYNTAX),
     };
-    // One source at a time: a request can name a large value a million times.
+    // Load one source at a time to bound memory: a request can name a large value a million times.
     let mut joined = bytes_of(s.fetch_string(args.get(3))?).0;
     let mut seen = BTreeSet::new();
     for key in args.from(4).iter() {

@@ -55,7 +55,7 @@ pub(crate) fn fetch(s: &mut Context, key: &[u8]) -> Result<Option<Fields>, Comma
 /// Loads a hash to add fields to it, or creates one.
 pub(crate) fn fetch_or_new(s: &mut Context, key: &[u8]) -> Result<Fields, CommandError> {
     let found = match fetch(s, key)? {
-        // New fields must not inherit the expiry of a hash that has ended.
+        // If all fields have expired, the hash counts as deleted, and new fields must not inherit the key's expiry.
         Some(hash) if hash.0.expiry.is_some() => unless_ended(s, hash)?,
         found => found,
     };

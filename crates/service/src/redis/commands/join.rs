@@ -248,7 +248,7 @@ impl<'c> Source<'c> {
         };
         s.spend(table.len() * 2 * cost::ELEMENT)?;
         s.memory().add(set.memory_bytes() + table.len() * 96)?;
-        // Without external inputs any order would do, and that of the names is the easiest to read.
+        // External inputs require subkey order. Without them any order works, so sort by name for a readable reply.
         let sort_key = |member: &[u8]| match external {
             0 => member.to_vec(),
             _ => row_of(member).0,

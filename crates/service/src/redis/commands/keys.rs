@@ -471,7 +471,8 @@ pub(crate) fn keys(s: &mut Context, args: Args<'_>) -> CommandResult {
     let end = Range::new(None, None, Some(prefix.clone())).end;
     s.ns.scope
         .need_range(Right::Read, &prefix, end.as_deref())?;
-    // One scan serves both passes of a streaming reply, because it fixes the time by which keys expire.
+    // Reuse one scan for both passes of a streaming reply. A scan checks expiry against a fixed time, so both passes
+    // see the same keys.
     let mut scan = snapshot.scan_keys(ScanOptions::prefix(&prefix).keys_only())?;
     s.write_items(ReplyBuffer::array, |_, items| {
         let mut matcher = glob::Matcher::new(pattern);

@@ -153,7 +153,7 @@ fn sort_with(s: &mut Context, args: Args<'_>, may_store: bool) -> CommandResult 
     let is_sorted = options.by.is_none_or(|by| by.contains(&b'*'));
     s.take_snapshot()?;
     let mut all = elements(s, args.get(1), &options, is_sorted)?;
-    // Patterns can name one large value for every element, and a request can have any number of them.
+    // Limit the total size: a pattern can fetch a large value per element, and a request can have many patterns.
     let (limit, mut bytes) = (max_request(s.service().limits()), 0);
     let memory = s.memory();
     let mut keep = |value: Option<Vec<u8>>| {

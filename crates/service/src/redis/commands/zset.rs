@@ -243,7 +243,7 @@ fn remove_range(s: &mut Context, args: Args<'_>, by: By, event: &'static str) ->
         s.out.int(0);
         return Ok(());
     };
-    // Many members are counted before they are collected, because removing all of them needs no list.
+    // Beyond this many members, the first pass only counts: if the range covers the whole set, no list is needed.
     const MAX_UNCOUNTED: u64 = 1_000;
     let (mut found, memory) = (Vec::new(), s.memory());
     for max_collected in [MAX_UNCOUNTED, u64::MAX] {

@@ -13,7 +13,7 @@ impl Context {
         self.meter.work.spend(nanos, self.may_block)
     }
 
-    /// Counts the bytes of a value that was read. The next [`Context::spend`] acts on them.
+    /// Counts the bytes of a value that was read as work. The next [`Context::spend`] checks the limit.
     #[inline]
     pub(crate) fn record_read(&mut self, found: Option<&KeyEntry>) {
         let len = found.map_or(0, |found| found.value.len());
@@ -35,7 +35,8 @@ impl Context {
             .raise(Usage::Replies, self.out.unsent_len().min(limit))?)
     }
 
-    /// Counts the replies that wait for the client. Returns `false` if they do not fit. It is too late to refuse them.
+    /// Charges unsent replies to the budget. Returns `false` if they do not fit; their commands can no longer be
+    /// failed.
     #[inline]
     pub fn hold_replies(&self) -> bool {
         self.out.unsent_len() <= UNCOUNTED_BYTES || self.charge_finished_reply().is_ok()

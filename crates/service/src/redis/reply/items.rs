@@ -110,7 +110,7 @@ impl Items {
             self.out.bytes[self.start..].rotate_right(keep - end);
             return Ok(());
         }
-        // Once a part is sent, a refusal would have to close the connection.
+        // Reserve memory for all parts now: once a part is sent, an error can only close the connection.
         let parts = PART_COPIES * (PART_BYTES + self.largest_bytes);
         self.memory.raise(Usage::Replies, keep + parts)?;
         let expected = std::mem::take(&mut self.count);
@@ -145,7 +145,7 @@ impl Context {
         header: impl FnOnce(&mut ReplyBuffer, usize),
         scan: impl FnMut(&mut Self, &mut Items) -> CommandResult,
     ) -> CommandResult {
-        // A snapshot is taken only after the client's writes were acknowledged.
+        // A snapshot implies that the client's writes are acknowledged, so the earlier replies may be sent too.
         let is_final = are_last && self.write_set.is_none() && self.snapshot.is_some();
         let stream = self.out.stream.as_ref().filter(|_| is_final);
         let can_stream = stream.is_some();

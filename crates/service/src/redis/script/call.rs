@@ -172,7 +172,7 @@ fn run(s: &mut Context, args: Args<'_>, allowed: Allowed) -> CommandResult {
 }
 
 fn may_run(s: &Context, command: &DataCommand, args: Args<'_>, allowed: Allowed) -> CommandResult {
-    // The search for a substring costs a fraction of the search for a word.
+    // Test for the substring first, because that is much cheaper than the whole-word search of `is`.
     let refused = if command.flags.text.contains("noscript") && command.is("noscript") {
         NOT_ALLOWED
     } else if !command.accepts_arity(args.len()) {
@@ -262,7 +262,7 @@ impl Arguments {
 /// Writes a whole number that fits 64 bits without an exponent, and any other with 17 digits.
 fn write_number(out: &mut Vec<u8>, number: f64) {
     let integer = number as i64;
-    // The cast saturates, and `i64::MAX` is no double.
+    // The cast saturates, so `i64::MAX` means overflow: no double has exactly that value.
     if integer != i64::MAX && (integer as f64).to_bits() == number.to_bits() {
         // Writing to a vector does not fail.
         let _ = write!(out, "{integer}");

@@ -20,7 +20,7 @@ use crate::redis::script::limits::{self, MAX_HEAP_BYTES, OUT_OF_MEMORY, STOPPED}
 
 // ---- the hook -----------------------------------------------------------------------------------
 
-/// Most instructions between two calls of the hook.
+/// Maximum instructions between two calls of the hook.
 const MAX_HOOK_INTERVAL: usize = 32;
 /// Calls are hooked too: `table.foreach` can call C functions without running an instruction, and each new coroutine
 /// starts counting instructions from zero.
@@ -128,7 +128,7 @@ pub(crate) fn compile(
         })
     };
     let message = match compiled {
-        // The reader ended early, and the part that it delivered may have been valid.
+        // A stop truncates the source, and the truncated source may have compiled, so discard the result.
         _ if limits::is_stopped() => STOPPED.to_owned(),
         Ok(Value::Function(function)) => return Ok(function),
         Ok(Value::String(message)) => message.to_string_lossy(),
@@ -194,7 +194,7 @@ const CHECKED_FUNCTIONS: &[(&str, &str, &[Check])] = {
     ]
 };
 
-/// Most results of one call: `LUAI_MAXCSTACK`.
+/// Maximum results of one call: `LUAI_MAXCSTACK`.
 pub(crate) const MAX_RESULTS: usize = 8_000;
 /// Size of a value in a table's array part.
 const VALUE_BYTES: usize = 16;
@@ -269,7 +269,7 @@ unsafe fn run_check(state: *mut lua_State, check: Check) -> Option<c_int> {
             Check::Comparator
                 if ffi::lua_gettop(state) > 0 && ffi::lua_isnoneornil(state, 2) != 0 =>
             {
-                // The hook sees a call for each comparison.
+                // Pass an explicit comparator, so that each comparison is a call that triggers the hook.
                 ffi::lua_settop(state, 1);
                 ffi::lua_pushcfunction(state, less_than);
             }

@@ -63,7 +63,7 @@ pub(crate) fn count_keys(table: &Table) -> Outcome<(i64, Option<i64>)> {
         }
     });
     visited.map_err(failed)?;
-    // Iterating also skips emptied slots, of which a table may have millions.
+    // Force a deadline check: one iteration step may skip millions of emptied slots.
     limits::charge_up_to(1, usize::MAX / 2);
     Ok((count, highest))
 }

@@ -181,7 +181,8 @@ fn new_library(vm: &Vm, code: &[u8]) -> Result<Rc<Library>, CommandError> {
     })
 }
 
-/// Runs the code of a library. A stored library gets the time of a script: a busy machine must not make it unusable.
+/// Runs the code of a library. A stored library gets the full script timeout instead of the load timeout, so that a
+/// busy machine cannot make it unusable.
 fn load_library(vm: &Vm, code: &[u8]) -> Result<Rc<Library>, CommandError> {
     let name = parse(code)?;
     let found = vm.load_library(code)?;

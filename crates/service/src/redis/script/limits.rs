@@ -28,8 +28,8 @@ pub(crate) const OUT_OF_MEMORY: &str = "not enough memory";
 pub(crate) const MAX_HEAP_BYTES: usize = 256 << 20;
 /// Longest run in a shared tier.
 const SHARED_TIMEOUT: Duration = Duration::from_millis(20);
-/// Most work in a shared tier, about a millisecond. A short timeout alone would restart scripts whenever the machine is
-/// busy, and make it busier.
+/// Maximum work units in a shared tier, about a millisecond. A short timeout alone would restart scripts whenever the
+/// machine is busy, and make it busier.
 const SHARED_WORK: usize = 20_000;
 /// Work between two reads of the clock. A unit is one hook event, one value, or [`BYTES_PER_UNIT`] bytes.
 const CLOCK_INTERVAL: usize = 64;
@@ -80,7 +80,7 @@ struct Run {
     tier: Tier,
     clock: Arc<dyn Clock>,
     deadline: Duration,
-    /// The reply at the deadline in the last tier.
+    /// The error reply if the script times out in the last tier.
     timeout_reply: &'static str,
     killed: Arc<AtomicBool>,
     /// Size of the heap when the run began.
@@ -227,7 +227,7 @@ pub(crate) fn charge_bytes(bytes: usize) -> bool {
     charge(1 + bytes / BYTES_PER_UNIT)
 }
 
-/// Counts work that usually costs `work` but may have cost `worst`, which decides when the clock is read.
+/// Charges `work` units to the work limit, and the worst-case cost `worst` toward the next deadline check.
 #[inline]
 pub(crate) fn charge_up_to(work: usize, worst: usize) -> bool {
     let charged = STATE.try_with(|state| {
@@ -241,8 +241,8 @@ pub(crate) fn charge_up_to(work: usize, worst: usize) -> bool {
 }
 
 /// Reports an error before a script or a client sees it. In a shared tier the script is restarted if the tier's heap
-/// limit may have caused the error. The message alone does not show that: Lua reports a stack that cannot grow in other
-/// words.
+/// limit may have caused the error. Heap growth is checked as well as the message, because Lua does not report a stack
+/// that cannot grow as out of memory.
 pub(crate) fn report_error(message: &[u8], heap_bytes: usize) {
     STATE.with(|state| {
         let restart = state.run.borrow().as_ref().and_then(|run| {

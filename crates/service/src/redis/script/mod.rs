@@ -159,7 +159,7 @@ fn known(s: &Context, id: &ScriptId, caches: bool) -> Result<Option<CachedScript
 }
 
 fn eval_cached(s: &mut Context, args: Args<'_>, writes: bool) -> CommandResult {
-    // With scripts turned off, this fails before NOSCRIPT would make the client send the source.
+    // If scripts are disabled, `run` fails first. A NOSCRIPT error would make the client send the source in vain.
     vm::run(s, Kind::Script, |vm, s| {
         let id = ScriptId::parse(args.get(1)).ok_or(NO_SCRIPT)?;
         let script = match vm.compiled(&id) {
@@ -229,12 +229,13 @@ pub(crate) fn load(s: &mut Context, args: Args<'_>) -> CommandResult {
     Vm::with(s, Kind::Script, |vm, _| vm.compile(&source).map(drop))?;
     let name = ScriptId::of(&source);
     let ns = s.service().create_system_namespace(SCRIPTS)?;
-    // Clients load their scripts at every start, also when the store is full.
+    // Check for space only if the script is new: clients reload their scripts at every start, even if the store is
+    // full.
     if s.service().row(&ns, name.as_bytes())?.is_none() {
         require_script_space(s, &ns, source.len())?;
         s.batch.put(&ns, name.as_bytes(), &source, None)?;
     }
-    // For a later command of this transaction. If the write fails, the script is cached as after `EVAL`.
+    // Cache the script now for later commands of this transaction. If the write fails, it stays cached as after `EVAL`.
     s.service().scripts().add(name, source);
     s.out.bulk(name.as_bytes());
     Ok(())
@@ -244,7 +245,7 @@ pub(crate) fn exists(s: &mut Context, args: Args<'_>) -> CommandResult {
     let names = args.from(2);
     s.out.array(names.len());
     for name in names.iter() {
-        // A follower runs this command too, and no `SCRIPT FLUSH` clears its cache.
+        // Do not cache the script: followers run this command too, and `SCRIPT FLUSH` does not clear their caches.
         let is_known = match ScriptId::parse(name) {
             Some(id) => known(s, &id, false)?.is_some(),
             None => false,

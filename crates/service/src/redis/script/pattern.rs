@@ -1,6 +1,6 @@
 //! Lua patterns. Matching can take exponential time, and Lua's own matcher cannot be interrupted.
 
-/// Most captures in a pattern.
+/// Maximum captures in a pattern.
 const MAX_CAPTURES: usize = 32;
 /// Deepest recursion of the matcher.
 const MAX_DEPTH: usize = 200;

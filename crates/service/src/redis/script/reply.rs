@@ -318,7 +318,8 @@ impl Walk<'_> {
         }
     }
 
-    /// Needs [`LEVEL_SLOTS`], of which `field` is the first, and leaves values in them.
+    /// Writes the table at `at`. Needs [`LEVEL_SLOTS`] stack slots, starting at index `field`, and leaves values in
+    /// them.
     unsafe fn table(&mut self, at: c_int, field: c_int, depth: usize) -> CommandResult {
         let thread = self.thread;
         // SAFETY: `at` is a table. At most three values are pushed, and each is read as the type that it has.
@@ -379,7 +380,7 @@ impl Walk<'_> {
                 count += 1;
                 charge(1)?;
             }
-            // Iterating also skips emptied slots, of which a table may have millions.
+            // Force a deadline check: one iteration step may skip millions of emptied slots.
             limits::charge_up_to(1, usize::MAX / 2);
             match is_map {
                 true => self.to.out.map(count),

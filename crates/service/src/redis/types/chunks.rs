@@ -79,7 +79,8 @@ impl ChunkWriter {
             }
             s.need_blocking_pool()?;
             let subkeys = s.service().make_rows_of(&s.ns)?;
-            // A `FLUSHDB` earlier in the transaction would be applied after the chunks. A simulated pool cannot wait.
+            // Use no chunks after a `FLUSHDB` in this transaction, which would be applied after them and delete them,
+            // or on a simulated pool, which cannot wait for their writes.
             if (s.write_set.as_ref()).is_some_and(|writes| writes.is_emptied(subkeys.id()))
                 || s.service().inner.parts.exec.is_stepped()
             {

@@ -376,7 +376,8 @@ impl Fields {
         let len = self.len();
         if count.saturating_mul(3) < len && self.0.external().is_some() {
             let (mut seen, mut found, memory) = (BTreeSet::new(), Vec::new(), s.memory());
-            // Two of three draws find a new element, unless few are wanted or the collection is damaged.
+            // At least two in three draws find a new element, unless `is_wanted` rejects most or the collection is
+            // damaged.
             for _ in 0..count.saturating_mul(4).saturating_add(32) {
                 if found.len() as u64 == count {
                     return Ok(found);

@@ -594,7 +594,7 @@ impl List {
     /// Writes the metadata, or deletes the list if it is empty.
     pub(crate) fn store(&mut self, s: &mut Context) -> CommandResult {
         if self.is_uneven && self.len() == 0 {
-            // A count that is too low must not take the remaining elements with it.
+            // Recount before deleting the list: a damaged count may be 0 while elements remain.
             self.repair(s)?;
         }
         if self.is_uneven && self.len() > 0 {

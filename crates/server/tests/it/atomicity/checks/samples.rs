@@ -3,8 +3,8 @@
 use super::{CommandLine, is_error, run, run_all, words};
 use crate::resp_client::{Reply, Resp};
 
-/// Keys that end in 1 have 128 elements or nearly, so that a few more move them out of their head. Keys that end in 2
-/// have a row for each element.
+/// Keys that end in 1 have 128 elements or nearly, so that a few more move them from inline storage to subkeys. Keys
+/// that end in 2 have a subkey for each element.
 pub(crate) const KEYS: [&str; 16] = [
     "str", "num", "hll", "hll2", "h1", "h2", "l1", "l2", "s1", "s2", "z1", "z2", "g2", "x1", "x2",
     "new",

@@ -331,7 +331,7 @@ pub(crate) fn xread(s: &mut Context, args: Args<'_>) -> CommandResult {
             }
             after => Some(Id::parse(after, 0)?),
         };
-        // The reply starts with the number of streams that have entries.
+        // Find the streams that have entries first, because the reply starts with their number.
         if let Some(stream) = stream.filter(|stream| after < Some(stream.last))
             && let Some(first) =
                 stream.end_id(s, after.map_or(Id::ZERO, Id::next), after.is_none())?

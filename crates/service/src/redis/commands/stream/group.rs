@@ -563,7 +563,7 @@ impl Stream {
         (from, to): (Id, Id),
         mut visit: impl FnMut(Id, Pending) -> Result<bool, CommandError>,
     ) -> CommandResult {
-        // Only tombstones follow the last pending entry.
+        // Stop after the known number of pending entries, to avoid scanning the tombstones that follow them.
         let (from, mut left) = (from.max(group.first()), group.counted().unwrap_or(u64::MAX));
         if from > to || left == 0 {
             return Ok(());

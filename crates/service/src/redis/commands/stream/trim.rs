@@ -139,7 +139,8 @@ fn whole_nodes(
         excess - by_count,
         s.service().encodings().stream_node_bytes(),
     );
-    // `XADD` measures the rest only when it has doubled, or if entries like the new one would fill a node.
+    // Measuring the `rest` entries takes a scan. `XADD` does that only if their number is a power of two, or if that
+    // many entries of the new one's size would fill a node.
     let may_fill = |bytes: u64| rest.is_power_of_two() || rest.saturating_mul(bytes) >= node_bytes;
     if rest == 0 || node_bytes == 0 || !added_bytes.is_none_or(may_fill) {
         return Ok(by_count);
