@@ -28,7 +28,7 @@ fn log_append(c: &mut Criterion) {
     const RECORD: [u8; 24] = [7; 24];
     /// Size of a record's frame in bytes, including the header.
     const FRAME: usize = 40;
-    /// Appends between two removals of old segments, which stand in for memtable flushes.
+    /// Old segments are removed after this many appends, as they would be after a memtable flush.
     const KEPT: u64 = 1 << 20;
     let dir = tempfile::tempdir().unwrap();
     let options = LogOptions::default();

@@ -30,7 +30,7 @@ pub const KV_CONSISTENCY: &str = "kv-consistency";
 pub const KV_EXPIRES_AT: &str = "kv-expires-at";
 /// Reply header of writes: the version (sequence number) of the write.
 pub const KV_VERSION: &str = "kv-version";
-/// Request header: a cursor that is too long for the query.
+/// Request header: a cursor that is too long for the query string.
 pub const KV_CURSOR: &str = "kv-cursor";
 
 /// An RFC 9457 problem document with FirnDB's extension members. Absent members are not serialized.

@@ -12,7 +12,8 @@ use std::time::Duration;
 
 /// How long a leader counts as new, and how long it waits for other nodes to upload the changes that it lacks.
 pub const HANDOVER_PERIOD: Duration = Duration::from_secs(15);
-/// Maximum time between two attempts that counts toward the wait. The rest of a longer gap was an outage.
+/// At most this much of the time between two upload attempts counts toward `HANDOVER_PERIOD`. The rest is treated as an
+/// outage of the destination.
 const MAX_COUNTED_GAP: Duration = Duration::from_secs(5);
 
 /// A server's current role in backing up its store.
@@ -41,8 +42,8 @@ pub(crate) struct Handover {
 }
 
 impl Handover {
-    /// Starts an attempt and returns the effective duty. `by_role` is the duty that follows from the cluster role
-    /// alone.
+    /// Starts an upload attempt and returns the effective backup role. `by_role` is the backup role that the node's
+    /// cluster role implies, ignoring any unfinished handover.
     pub(crate) fn role(&mut self, by_role: BackupRole) -> BackupRole {
         self.is_open |= matches!(
             by_role,

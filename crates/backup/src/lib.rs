@@ -27,8 +27,8 @@
 //!   next base reuses them. The log up to a base is uploaded before the base.
 //! * *During a log upload*: a segment exists completely or not at all. After a restart the server reads the last
 //!   segment, finds the same batches in its own log, and continues after them.
-//! * *Of a leader*: the new leader resumes like a restarted server. If both upload briefly, the slower one finds the
-//!   segment name taken and continues after that segment.
+//! * *During a leader change*: the new leader resumes like a restarted server. If the old and the new leader both
+//!   upload briefly, the slower one finds the segment name taken and continues after that segment.
 //! * *During pruning*: file lists are removed first, then the log, then unreferenced chunks. The next run removes any
 //!   leftovers.
 //! * *During a restore*: the target does not exist yet. Downloaded files stay next to it for the next attempt.

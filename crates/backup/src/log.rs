@@ -283,7 +283,7 @@ impl<'a> Segment<'a> {
                     // The key was overwritten later.
                     Some(entry) if entry.version > self.last => {}
                     Some(_) => return Ok(false),
-                    // The key may have been deleted later, which proves nothing.
+                    // A missing key proves nothing: it may have been deleted later.
                     None => {}
                 }
                 if seen.len() > MAX_COMPARED_KEYS {

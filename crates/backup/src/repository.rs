@@ -48,7 +48,7 @@ pub use crate::names::ChunkId;
 /// Name of the object that marks a destination as holding FirnDB backups.
 pub const HEADER: &str = "firn-backups";
 const HEADER_VERSION: u32 = 1;
-/// The length of [`HEADER`] with a key.
+/// Length of [`HEADER`] in bytes if the backups are encrypted.
 const MAX_HEADER_BYTES: u64 = 49;
 const VERSION: u16 = 1;
 /// Length of an object's header in bytes.
@@ -183,7 +183,7 @@ fn salt_of(object: &[u8]) -> Option<Salt> {
     (salt[..NONCE_AT - SALT_AT] != [0; 4]).then_some(salt)
 }
 
-/// A random salt that [`salt_of`] recognizes.
+/// A random salt with a nonzero first byte, so that [`salt_of`] can tell it from the zeros of earlier releases.
 fn new_salt() -> Result<Salt> {
     let mut salt: Salt = random()?;
     salt[0] |= 1;
@@ -286,7 +286,7 @@ impl Repository {
             }
             (None, None) => {
                 if let Some(name) = first_foreign_object(&*storage)? {
-                    // Another node may have claimed it meanwhile.
+                    // Another node may have claimed the destination meanwhile.
                     return match storage.get(HEADER)? {
                         Some(bytes) => Self::from_header(storage, &bytes, secret),
                         None => Err(Error::Usage(format!(
@@ -332,7 +332,7 @@ impl Repository {
 
     /// Opens backups without their [`HEADER`]. Returns `None` if the destination has no FirnDB objects.
     fn from_objects(storage: &Arc<dyn Storage>, secret: Option<&[u8]>) -> Result<Option<Self>> {
-        // One for each salt, because deriving a key is slow on purpose.
+        // Keep one candidate per salt, to derive each key only once: key derivation is deliberately slow.
         let mut candidates: Vec<Self> = Vec::new();
         let (mut found, mut refusal) = (None, None);
         find_sample(&**storage, &mut |name, object| {

@@ -41,7 +41,7 @@ pub struct RestorePoint {
     pub version: SeqNo,
     /// Time of that write, in Unix milliseconds.
     pub time_ms: u64,
-    /// Whether the log extends past the requested time. Otherwise it ends with this write.
+    /// Whether the log extends past the requested time. Otherwise the log ends with the write at `version`.
     pub is_reached: bool,
     /// One message for each newer base that was skipped because it is damaged.
     pub skipped: Vec<String>,
@@ -119,7 +119,8 @@ fn fetch(
             limiter.acquire(CHUNK_BYTES.min(file.len.saturating_sub(offset)))?;
             let content = read_chunk(repository, chunk_id)?;
             if limiter.is_limited() {
-                // A rate limit suggests a live store on the same disk, as in a test restore.
+                // A rate limit suggests a live store on the same disk, as in a test restore. Write in small steps, so
+                // that its fsyncs are not delayed.
                 io(out.write_gently(&content, offset))?;
             } else {
                 io(out.write_at(&content, offset))?;

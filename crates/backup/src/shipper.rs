@@ -1,10 +1,10 @@
 //! Continuous backup of a running server: uploads the log all the time, and a base periodically.
 //!
 //! Three threads call [`Shipper::send_log`], [`Shipper::send_base`] and [`Shipper::sample_time`]. In a cluster every
-//! node makes these calls, and the leader uploads. [`role`](crate::failover) describes leader changes.
+//! node makes these calls, and the leader uploads. [The failover module](crate::failover) describes leader changes.
 //!
 //! **A store continues only its own chain.** The server that starts a chain writes the chain's name into the store,
-//! where every node can read it. A restored store has no such entry. To resume, the sender reads the chain's last log
+//! where every node can read it. A restored store has no such entry. To resume, the shipper reads the chain's last log
 //! segment. It continues after that segment if the store's own log has identical batches, or if that log starts right
 //! after the segment and the store holds the values that the segment wrote. Otherwise it starts a new chain with a new
 //! base. This happens after a restore, after a cluster was recovered from one node, when the log was discarded before
@@ -43,7 +43,7 @@ const MAX_TIME_POLLS: usize = 40;
 pub trait Store: Send + Sync {
     /// The current database.
     fn db(&self) -> Db;
-    /// The duty that follows from this server's role in the cluster.
+    /// The backup role that this server's cluster role implies.
     fn role(&self) -> BackupRole;
     /// The time that decides expiry, in Unix milliseconds.
     fn time_ms(&self) -> u64;
@@ -66,8 +66,9 @@ pub struct Settings {
     pub destination: String,
     /// Maximum age of a write that has not been uploaded.
     pub lag: Duration,
-    /// Bytes of log that the store retains while uploads fail, and bytes that it retains for other readers. The store
-    /// must be opened with the larger value, until a sender reports which part of the log it needs.
+    /// WAL retention limits in bytes: the first applies while uploads fail, the second to other changefeed readers. The
+    /// store must be opened with the larger one, which applies until the shipper reports which part of the WAL it
+    /// needs.
     pub log_bytes: (u64, u64),
     /// Interval between bases.
     pub every: Duration,
@@ -152,7 +153,7 @@ impl fmt::Debug for Shipper {
 }
 
 impl Shipper {
-    /// Creates a sender without uploading anything. `open` is called later to open the destination.
+    /// Creates a shipper without uploading anything. `open` is called later to open the destination.
     pub fn new(
         env: Env,
         store: Arc<dyn Store>,
@@ -212,7 +213,7 @@ impl Shipper {
         }))
     }
 
-    /// The chain that the sender is appending to.
+    /// The chain that the shipper is appending to.
     pub fn chain(&self) -> Option<String> {
         self.cursor
             .lock()
@@ -282,7 +283,7 @@ impl Shipper {
             return Ok(());
         }
         if self.times.clock_went_back() {
-            // The uploaded records now have timestamps in the future.
+            // Start a new chain, because the uploaded records now have timestamps in the future.
             self.needs_new_chain.store(true, Ordering::Relaxed);
             *cursor = None;
         }
@@ -490,7 +491,7 @@ impl Shipper {
         }
         // Writes from now on go into the segment that starts at `log_from`, or a later one.
         let base_ms = self.status.lock().base_ms;
-        // The first base of a chain may be older than the last uploaded segment.
+        // The first base of a chain may be older than the last uploaded segment, so it needs the log from the start.
         let end = |cursor: &LogCursor| match base_ms {
             0 => (cursor.chain.clone(), cursor.first_version),
             _ => (cursor.chain.clone(), cursor.next()),

@@ -29,7 +29,7 @@ const SAMPLE_INTERVAL_MS: u64 = SAMPLE_INTERVAL.as_millis() as u64;
 /// Maximum number of samples. Beyond it, every second sample in the older half is dropped.
 const MAX_SAMPLES: usize = 65_536;
 const RECORD_BYTES: usize = 28;
-/// A smaller backward clock step is tolerated: version times stand still until the clock catches up.
+/// Largest backward step of the wall clock that is tolerated. Version timestamps do not advance until it catches up.
 const MAX_CLOCK_STEP_MS: u64 = 60_000;
 const HEAD_BYTES: usize = 12;
 /// Tolerance for comparing boot times, which shift when the wall clock is adjusted.
@@ -177,7 +177,8 @@ impl TimeIndex {
             && last.version < newest
             && is_same_boot
         {
-            // The process died before it sampled these versions. After a reboot, samples may be missing instead.
+            // The process died before it sampled these versions, so they were written within one interval of the last
+            // sample. That does not hold after a reboot, which may have lost unsynced samples.
             let at_ms = last.last_ms + SAMPLE_INTERVAL_MS;
             samples.push_back(Sample {
                 version: newest,

@@ -133,7 +133,7 @@ fn check_replaceable(repository: &Repository, name: String, len: u64) -> Result<
         len,
         modified_ms: 0,
     };
-    // A concurrent prune may have removed it.
+    // A missing object is fine too: a concurrent prune may have removed it.
     if !repository.retain_own(vec![object])?.is_empty()
         || repository.storage().get(&name)?.is_none()
     {

@@ -218,7 +218,7 @@ impl Client {
         }
     }
 
-    /// Returns a client with another timeout for each call that shares this client's connections.
+    /// Returns a client that shares this client's connections but has a different per-call timeout.
     #[must_use]
     pub fn deadline(&self, deadline: Duration) -> Self {
         Self {

@@ -100,12 +100,12 @@ impl Directory {
     fn write_temp_file(&self, bytes: &[u8]) -> Result<PathBuf> {
         let tmp = self.root.join(TMP);
         self.fs().create_dir_all(&tmp).map_err(failed)?;
-        // Leftovers cost only space.
+        // Ignore errors: leftover temporary files only waste space.
         let _ = self.clear_tmp();
         let path = self.root.join(temporary_name(self.env.entropy.next_u64()));
         let file = self.fs().open(&path, OpenMode::CreateNew).map_err(failed)?;
         let write = || -> firn_io::error::Result<()> {
-            // The store may be on the same disk.
+            // Write in small steps, so as not to delay the fsyncs of a store on the same disk.
             file.write_gently(bytes, 0)?;
             file.sync_data()?;
             // The file will not be read soon, and would evict pages that clients read.
@@ -217,7 +217,7 @@ impl Storage for Directory {
                 let entries = self.entries(&name)?.into_iter().rev();
                 left.extend(entries.filter_map(|entry| {
                     let inner = match name.is_empty() {
-                        // These are often readable only by root.
+                        // Skip entries such as `lost+found`, which are often readable only by root.
                         true if is_system_entry(&entry.name) => return None,
                         true => entry.name,
                         false => format!("{name}/{}", entry.name),

@@ -69,7 +69,7 @@ pub trait Storage: Send + Sync + Debug {
     fn get(&self, name: &str) -> Result<Option<Vec<u8>>>;
 
     /// Reads the first `len` bytes of each object, in the order of `names`. The result is empty for a missing object.
-    /// No object may be empty, because object stores refuse a range of one.
+    /// No object may be empty, because object stores reject range reads of empty objects.
     ///
     /// # Errors
     /// As [`put`](Self::put).

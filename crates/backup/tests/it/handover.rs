@@ -30,7 +30,7 @@ fn node_with_log_gap() -> Harness {
     harness
 }
 
-/// Uploads the log with this duty. Returns the resulting number of chains.
+/// Uploads the log in the given role. Returns the resulting number of chains.
 fn chains_after(harness: &Harness, role: BackupRole) -> usize {
     *harness.store.role.lock() = role;
     harness.sender.send_log(true).unwrap();

@@ -24,7 +24,7 @@ use firn_io::rng::{Rng, SeededEntropy};
 use parking_lot::Mutex;
 
 pub(crate) const START_MS: u64 = 1_800_000_000_000;
-/// The namespace of the sender's note. Restored stores have none.
+/// The namespace of the chain marker. Restored stores have none.
 const NOTES: &str = "\u{1}notes";
 pub(crate) const SECRET: &[u8] = b"a secret of a test, long enough";
 
@@ -105,7 +105,7 @@ impl Storage for Flaky {
     }
 }
 
-/// The database, as the sender sees it.
+/// The database, as the shipper sees it.
 pub(crate) struct BackupSource {
     pub(crate) db: Mutex<Db>,
     pub(crate) clock: Arc<ManualClock>,

@@ -321,7 +321,8 @@ fn log_is_kept_until_it_is_sent_or_too_long() {
     assert_eq!(write(4_000), (true, 2), "the log exceeded its limit");
 }
 
-/// A store is restored to before a mistake, then makes as many writes as the original, ending with the same one.
+/// A store is restored to a time before a bad write. It then reaches the original's version with an identical last
+/// write, so that only the earlier history differs.
 #[test]
 fn a_restored_store_does_not_continue_the_old_log() {
     let harness = Harness::new(9, None);

@@ -120,7 +120,7 @@ fn prune_removes_leftovers_and_no_lookalikes() {
         let foreign_base = BaseName {
             chain: names::chain(2, 2),
             version: SeqNo(1),
-            // As the newest backup it would push out the real one.
+            // If it counted as the newest backup, pruning would remove the real one.
             time_ms: harness.now_ms() + 1_000_000,
             log_from: SeqNo(1),
         };

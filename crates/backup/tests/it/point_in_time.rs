@@ -99,10 +99,10 @@ fn check(seed: u64) -> (usize, usize) {
             };
             harness.clock.advance(Duration::from_millis(150));
             if mode == CrashMode::DropUnsynced {
-                // A power loss may take the writes that were not backed up, or their timestamps.
+                // A power loss may lose the writes that were not backed up, or their timestamps.
                 let safe_ms = harness.sender.status().safe_ms;
                 points.retain(|point| point.0 < safe_ms);
-                // Machines take longer to start than processes.
+                // Advance the clock for the reboot, which takes longer than a process restart.
                 let later = harness.now_ms() + 100_000;
                 harness.clock.set_unix_ms(later);
             }

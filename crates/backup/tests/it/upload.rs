@@ -84,7 +84,7 @@ fn a_chunk_missing_from_the_storage_is_uploaded_again() {
 fn a_foreign_object_with_the_name_of_a_chunk_is_not_replaced() {
     let harness = Harness::new(3, None);
     let repository = harness.sender.repository().unwrap();
-    // As in a content-addressed store that holds the same file.
+    // Another content-addressed store with the same file could use the same object name.
     let (name, content) = (
         names::chunk(repository.chunk_id(&[3; FILE_BYTES])),
         vec![3; FILE_BYTES],

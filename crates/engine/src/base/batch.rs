@@ -222,8 +222,8 @@ impl WriteBatch {
     }
 
     /// Sets a key with a time to live of `ms` milliseconds, which ends at `expires_at_ms` by the caller's clock. A
-    /// writer with another clock recomputes the expiry from [`WriteBatch::ttls`]. A standalone database uses it
-    /// unchanged. Errors: a limit is exceeded.
+    /// cluster recomputes the expiry by its own clock from [`WriteBatch::ttls`]. A standalone database uses
+    /// `expires_at_ms` unchanged. Errors: a limit is exceeded.
     #[doc(hidden)]
     pub fn put_living(
         &mut self,

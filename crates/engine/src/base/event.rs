@@ -390,7 +390,7 @@ counters! {
     expired_dropped,
     /// Times that the compaction picker examined a namespace.
     trees_looked_at,
-    /// Deleted or expired keys that scans stepped over in long runs.
+    /// Deleted or expired keys that scans skipped. Only long stretches of such keys are counted.
     scan_skipped,
     /// Damaged blocks, records or files encountered, and unreadable SSTables.
     corruptions,

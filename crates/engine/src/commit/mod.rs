@@ -81,14 +81,15 @@ impl WriteOptions {
     }
 }
 
-/// How the caller of a write treats its conditions.
+/// How the caller of a write handles a failed condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Caller {
-    /// It may reveal a failed condition.
+    /// The caller may report the failure to a client, so the writes that caused it must be durable first.
     Plain,
-    /// It retries, so a failed condition need not wait for an fsync.
+    /// The caller retries, so a failed condition need not wait for an fsync.
     Optimistic {
-        /// A version at which all conditions hold, at any time.
+        /// A version at which all conditions are known to hold. They must not involve expiring keys, and are not
+        /// checked again if nothing was written since.
         holds_at: Option<SeqNo>,
     },
 }
@@ -145,7 +146,7 @@ impl Ticket {
             Ok(log) => log.request_sync(),
             Err(error) => return self.core.fail_acks(&error),
         }
-        // An append may have failed, and that error was reported only to its own writer.
+        // A failed append reports its error only to its own writer, so check here whether the WAL is poisoned.
         if let Some(text) = self.core.poisoned.lock().clone() {
             self.core.fail_acks(&Error::Poisoned(text));
         }
@@ -213,7 +214,7 @@ impl Core {
                 holds_at.filter(|at| *at == self.snapshots.published())
             }
         };
-        // While nothing has been written since all conditions held, `reads` stays empty and none is checked.
+        // If nothing was written since `holds_at`, the conditions still hold: `reads` stays empty and none is checked.
         let mut reads = self.prepare(batch, options, holds_at.is_none())?;
         let mut commit = self.commit.lock();
         if holds_at.is_some_and(|at| at != commit.last_seqno) {
@@ -376,7 +377,7 @@ impl Core {
         let mut seqno = numbers.first;
         let mut operations = batch.operations().map_while(|o| o.ok()).peekable();
         while let Some(id) = operations.peek().map(|o| o.namespace) {
-            // Present: checked above, and namespaces change under the commit lock only.
+            // The tree exists: that was checked earlier, and namespaces change only under the commit lock.
             let Some(tree) = trees.get(id) else { break };
             if tree.note_record(record.start) {
                 self.overview.note_need(record.start, id);
@@ -461,7 +462,7 @@ impl Core {
     }
 
     /// Enforces the memory and WAL budgets. Rotates the largest memtables if memory is over budget, or the memtable
-    /// that holds the oldest WAL record if the WAL is. The caller holds the commit lock.
+    /// that holds the oldest WAL record if the WAL is over budget. The caller holds the commit lock.
     fn rotate_for_budget(&self, commit: &CommitState) -> Result<bool> {
         let over_memory =
             self.memtables_bytes.load(Ordering::Relaxed) > self.settings.memtables_bytes;

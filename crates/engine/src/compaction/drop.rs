@@ -117,11 +117,11 @@ pub struct DropFilter<'a, B> {
     tombstones: &'a RangeTombstones,
     is_base_for: B,
     now_ms: u64,
-    /// The key of the last entry, if there was one, and the stripe of the last version of it.
+    /// The previous entry's key, valid once `started` is set. `stripe` is the stripe of that key's previous version.
     key: Vec<u8>,
     started: bool,
     stripe: Option<usize>,
-    /// The fragment that contains the key, or the next one.
+    /// Index of the range tombstone fragment that contains `key`, or else of the next fragment.
     fragment: usize,
 }
 

@@ -172,7 +172,7 @@ impl<'a> Outputs<'a> {
         self.add_plain(key, trailer, value)
     }
 
-    /// Adds an entry whose value is in a blob file. `trailer` may have the kind of the plain value.
+    /// Adds an entry whose value is in a blob file. The kind in `trailer` is replaced by the matching blob kind.
     pub fn add_pointer(
         &mut self,
         key: &[u8],

@@ -808,7 +808,7 @@ impl<'a, T, B> Picker<'a, T, B> {
     fn spares_reads(&self, plan: &Plan<T>) -> bool {
         let debt = self.options.read_debt;
         let stays = match plan.output_level == plan.level {
-            // The output remains as one run, so its share of the debt is not saved.
+            // Reads must still search the output run, so one file's share of the debt remains.
             true => debt / plan.files().count().max(1) as u64,
             false => 0,
         };

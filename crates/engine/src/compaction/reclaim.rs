@@ -6,7 +6,8 @@
 //! * SSTables written by older builds have no expiry statistics. They are scanned once, in the background.
 //!
 //! With an external log, the log's owner polls [`wants_cut`] instead of using timers. Memtables are then rotated
-//! between two log entries, on all nodes together, and compaction drops only values that had expired at a cut.
+//! between two log entries (a *cut*), on all nodes together, and compaction drops only values that had expired at a
+//! cut.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
@@ -59,7 +60,7 @@ pub fn set_alarm(core: &Arc<Core>) {
     let on_timer = move || {
         let Some(core) = weak.upgrade() else { return };
         core.overview.end_alarm(at);
-        // Ignore errors: without a WAL nothing was written, and the next delete retries.
+        // Ignore errors: rotation fails only without a WAL, when nothing was written. The next delete retries.
         let _ = rotate_for_deletes(&core);
         schedule(&core);
     };

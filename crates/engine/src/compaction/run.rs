@@ -228,7 +228,8 @@ pub fn run(core: &Arc<Core>, job: &Job) -> Result<()> {
     reclaim::know_ranges(core, levels.files(level).iter().filter(is_created));
     tree.update(|state| state.levels = core.versions.current(tree.id));
     core.reshaped(tree);
-    // Many of the deleted entries that scans skipped are gone now, so spare writers from maintaining those ranges.
+    // Forget the deleted ranges that scans recorded: many of their entries are gone now, and writers would have to keep
+    // updating the ranges.
     tree.voids.clear();
     let outputs: Vec<_> = levels.files(level).iter().filter(is_created).collect();
     warm(core, tree, plan, &outputs);

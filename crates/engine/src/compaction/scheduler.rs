@@ -98,7 +98,7 @@ fn submit_flush(core: &Arc<Core>, work: &mut WorkState, tree: &Arc<Tree>) -> boo
 
 fn run_flush(core: &Arc<Core>, tree: &Arc<Tree>) {
     let result = match core.closed.load(Ordering::Acquire) {
-        // The data is safe in the WAL.
+        // Skip the flush during close: the data is safe in the WAL.
         true => Ok(()),
         false => flush::flush_oldest(core, tree),
     };
@@ -147,7 +147,7 @@ fn run_compaction(core: &Arc<Core>, job: Job) {
     drop(job);
     work.compactions -= 1;
     finish(core, work, Task::Compaction, result);
-    // The job held its inputs until here.
+    // Dropping the job released its input tables, so rebalance the table and block caches.
     core.shrink_tables();
 }
 
@@ -388,8 +388,8 @@ fn try_restore_ballast(core: &Core) -> Result<bool> {
     Ok(true)
 }
 
-/// The ballast size in bytes: the configured size, capped at 1% of the disk or the space for a flush, whichever is
-/// larger, and at an eighth of the disk.
+/// The ballast size in bytes: the configured size, with two caps. One is an eighth of the disk. The other is 1% of the
+/// disk or the space for a flush, whichever is larger.
 fn ballast_bytes(core: &Core, total: u64) -> u64 {
     let configured_bytes = core.settings.given.ballast_bytes;
     if configured_bytes == 0 {

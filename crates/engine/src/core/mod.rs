@@ -51,13 +51,13 @@ use crate::tree::{BlobSlot, TableFile, TableSlot, Tree};
 
 /// The kind of log record that holds a batch. **Stored on disk.**
 pub const RECORD_BATCH: u8 = 1;
-/// The kind of log record that says that a namespace was dropped (see `feed`). **Stored on disk.**
+/// The kind of log record that says that a namespace was dropped (see `changefeed`). **Stored on disk.**
 pub const RECORD_DROP: u8 = 2;
 
 /// Tables are preloaded only while fewer than this are open, since each takes a file descriptor.
 pub const MAX_PRELOADED_TABLES: usize = 256;
-/// Immutable memtables of [`Settings::memtable_bytes`] that may wait for a flush before writers stall. Memtables are
-/// rotated at a smaller size, so the actual count can be one higher.
+/// How many immutable memtables of size [`Settings::memtable_bytes`] may wait for a flush before writers stall.
+/// Memtables are rotated at a smaller size, so the actual count can be one higher.
 pub const MAX_IMMUTABLES: usize = 2;
 
 /// [`Options`] with every default filled in.
@@ -67,7 +67,7 @@ pub struct Settings {
     pub given: Options,
     /// Budget in bytes for one memtable plus the writes that arrive during its flush.
     pub memtable_bytes: usize,
-    /// Size in bytes at which a memtable is rotated. A fast writer adds about half as much again during the flush. Not
+    /// Size in bytes at which a memtable is rotated. A fast writer adds about 50% of this size during the flush. Not
     /// used with an external log, where writers are slower and the memtables of all trees are rotated together.
     pub retire_bytes: usize,
     /// Total memtable bytes above which the largest memtable is flushed.
@@ -263,7 +263,7 @@ pub struct Core {
     pub work_done: Condvar,
     /// Slows writers down when background work is behind.
     pub pacer: Pacer,
-    /// Starts due background work. This is `work::schedule`, held as a pointer because that module is in a higher
+    /// Starts due background work. This is `scheduler::schedule`, held as a pointer because that module is in a higher
     /// layer. `None` if the database is read-only.
     pub schedule: Option<fn(&Arc<Self>)>,
     /// Acknowledgements that wait for the log (see `commit`).
@@ -542,7 +542,7 @@ impl Core {
         };
         self.overview.reshaped(tree.id, shape);
         if tree.is_dropped() {
-            // A concurrent drop may already have cleared the statistics, so undo the update.
+            // A concurrent namespace drop may already have cleared the statistics, so undo the update.
             self.overview
                 .reshaped(tree.id, CompactionBacklog::default());
         }
@@ -666,8 +666,8 @@ impl Core {
         self.jobs.store(jobs, Ordering::Relaxed);
     }
 
-    /// Runs a manifest change on the caller's thread and counts it as a compaction. Close waits for it, because another
-    /// process may own the directory afterwards.
+    /// Runs a manifest change on the caller's thread and counts it as a compaction. Closing the database then waits for
+    /// the change, because another process may own the directory after the close.
     ///
     /// The caller must run the scheduler afterwards, since a compaction may have waited for the slot. Fails if the
     /// database is closed.
@@ -720,7 +720,7 @@ impl Core {
     }
 
     /// Records and reports corruption, or a read error on an SSTable. Repair first checks whether the damage persists
-    /// (see `refill`).
+    /// (see `peer_repair`).
     pub fn note_error(&self, error: &Error) {
         let (path, offset, detail) = match error {
             Error::Corruption {

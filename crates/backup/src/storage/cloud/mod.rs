@@ -278,7 +278,7 @@ impl Storage for Cloud {
                     )));
                 }
                 last = name.to_owned();
-                // Some servers include the offset itself, or ignore it.
+                // Some servers list `after` itself, or ignore it and list from the start.
                 if after.is_some_and(|after| name <= after) {
                     continue;
                 }

@@ -108,7 +108,7 @@ fn an_idle_connection_times_out() {
         let (listener, port) = listen();
         let server = serve(listener, move |mut stream| {
             answer(&stream, half);
-            // Until the client closes.
+            // Block until the client closes the connection.
             let _ = stream.read(&mut [0]);
         });
         let error = timeout_error(&format!("http://127.0.0.1:{port}/"));

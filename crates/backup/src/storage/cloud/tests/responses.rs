@@ -192,7 +192,7 @@ fn google_gets_a_signed_token() {
         .lines()
         .next()
         .unwrap();
-    // Header, claims and signature: 256 bytes in base64.
+    // A JWT has a header, claims and a signature. The 256-byte signature takes 342 characters in base64.
     let parts: Vec<_> = token.split('.').collect();
     assert_eq!((parts.len(), parts[2].len()), (3, 342), "{token}");
 }

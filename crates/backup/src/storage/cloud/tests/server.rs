@@ -7,7 +7,7 @@ use crate::error::Error;
 use crate::storage::cloud::open;
 use crate::storage::{ObjectInfo, Storage};
 
-/// The address that the script names, and the variables it sets. The endpoint must be on this machine.
+/// The bucket address and environment variables that the test script sets. The endpoint must be on this machine.
 fn given() -> (String, Vec<(String, String)>) {
     let variables: Vec<_> = std::env::vars().collect();
     let get = |name| {
