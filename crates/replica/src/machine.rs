@@ -13,16 +13,16 @@
 //! ```
 //!
 //! The **format version** (see [`firn_engine::formats`]) is also raised by an entry. It is written to HOME before the
-//! engine stores data that requires it, and to the manifest, through which snapshots carry it. Both may be ahead of the
-//! durable position. That is safe because only committed entries are applied.
+//! engine stores data that requires it, and to the manifest, through which snapshots carry it. Both copies may be ahead
+//! of the last flushed entry. That is safe because only committed entries are applied.
 //!
-//! When its memtables are nearly full, the leader makes all nodes cut theirs after the same entry (see
+//! When its memtables are nearly full, the leader makes all nodes *cut* (rotate) theirs after the same entry (see
 //! [`crate::command`]). Blob files are then identical on all nodes, and a lagging node needs only those it lacks. A
 //! node also cuts on its own: if the leader's cut comes too late, for a snapshot that the last cut does not cover, and
 //! on close. Files are identical again from the next common cut on.
 //!
-//! The **mark** is the purge point: the last flushed entry, up to which the Raft log may be discarded. Advancing it
-//! costs at most one flush. On a full disk it still advances to the last successful flush.
+//! The **purge point** is the last flushed entry, up to which the Raft log may be discarded. Advancing it costs at most
+//! one flush. On a full disk it still advances to the last successful flush.
 //!
 //! A **snapshot** is a directory of hard links to the engine's files as of one entry, preferably that of the last cut.
 //! It is created on demand and is immutable. It is released after a period without transfers, since it pins deleted
@@ -60,7 +60,7 @@ use crate::types::{Entry, LogId, Membership, NodeId, Payload};
 
 const OWNER_VERSION: u8 = 1;
 
-/// At most the disk size divided by this is kept free.
+/// The free-space reserve is at most 1/`MAX_RESERVE_DIVISOR` of the disk size.
 const MAX_RESERVE_DIVISOR: u64 = 4;
 /// Interval between retries while the disk is full.
 const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(500);

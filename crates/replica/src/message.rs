@@ -9,15 +9,16 @@
 //! checksums and authentication belong to the transport; see [`crate::transport`]. **Different releases exchange these
 //! messages: never change or reuse a kind.**
 //!
-//! A snapshot transfer has four steps, each of which can be repeated. The *offer* lists the files, and its response
-//! says how much of each the receiver already has. Checksummed *chunks* carry the rest. *Install* activates the
-//! snapshot and is answered afterwards.
+//! Every step of a snapshot transfer can be repeated. The *offer* lists the files, and its response says how much of
+//! each the receiver already has. Checksummed *chunks* carry the rest. *Install* activates the snapshot and is answered
+//! afterwards.
 //!
 //! A node with a corrupt SSTable requests a *view* of the affected key range from its peers. The leader periodically
 //! sends each voter a *disk space* request, which announces the largest write that the cluster has disk space for and
 //! asks for the voter's own limit. Older builds refuse both requests as malformed, and are assumed to have space.
 //!
-//! A node announces its addresses to all peers at startup (*here*), and repeats this until the membership has them.
+//! A node announces its addresses to all peers at startup (*address update*), and repeats this until the membership has
+//! them.
 //!
 //! Time requests and forwarded writes with TTLs have their own kinds, which need protocol version 2. Older nodes are
 //! sent absolute expiry times instead of TTLs.

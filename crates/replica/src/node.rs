@@ -199,7 +199,7 @@ struct Inner {
     call_handler: Mutex<Option<CallHandler>>,
     /// The check that may delay forwarded writes.
     write_gate: Mutex<Option<WriteGate>>,
-    /// Per-peer queues of [`Node::broadcast`] broadcasts.
+    /// Per-peer queues of the calls sent by [`Node::broadcast`].
     broadcast_queues: Mutex<BTreeMap<NodeId, mpsc::Sender<(Peer, Bytes)>>>,
     /// A leader that a forwarded call failed to reach, and the monotonic time until which it is sent no calls.
     forward_backoff: Mutex<Option<(NodeId, Duration)>>,
@@ -572,7 +572,7 @@ impl Replicator for Node {
                 let attempt = || self.inner.submit(vec![write.clone()], source);
                 let late = Error::Unknown("timed out".into());
                 match self.retry(attempt, late).await {
-                    // The leader is alive, so the time limit starts over.
+                    // The leader's write gate delayed the write. The leader is alive, so retry with a new timeout.
                     Err(Error::Delayed) => source = Source::Delayed,
                     outcome => break outcome?,
                 }

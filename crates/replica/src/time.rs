@@ -128,7 +128,7 @@ impl ClusterTime {
         let reported =
             reported.map(|(time, received_at)| time.saturating_add(at.saturating_sub(received_at)));
         let begin = reported.max().or_else(|| {
-            // Of two middle values take the earlier, which expires nothing early.
+            // With an even number of samples, take the lower median, so that no value expires early.
             median(samples, Micros::MIN).map(|wall| wall.saturating_add(at))
         });
         if let Some(begin) = begin {

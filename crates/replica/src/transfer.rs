@@ -459,7 +459,8 @@ fn slot(file: &SnapshotFile) -> String {
     format!("{:016x}-{}", file.checksum, file.bytes)
 }
 
-/// Whether a transfer created this entry of the inbox: a file named by [`slot`], or the assembled snapshot.
+/// Whether a transfer created this entry of the `incoming` directory: a file named by [`slot`], or the assembled
+/// snapshot.
 fn is_from_transfer(entry: &firn_io::fs::DirEntry) -> bool {
     let is_slot = entry.name.split_once('-').is_some_and(|(checksum, bytes)| {
         checksum.len() == 16

@@ -36,7 +36,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// Initial and maximum backoff after a failure.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
-/// Maximum backoff for the log. It is short because a new leader waits only [`HANDOVER_PERIOD`] for the other nodes.
+/// Maximum backoff for log uploads. It is short because a new leader waits only [`HANDOVER_PERIOD`] for the other nodes
+/// to upload the changes that it lacks.
 const MAX_LOG_BACKOFF: Duration = Duration::from_secs(4);
 
 struct ServerStore {
@@ -148,7 +149,7 @@ impl Backups {
     ) -> Result<Option<Arc<Self>>, ConfigError> {
         let times = config.data_dir.join("TIMES");
         let Some(to) = config.backup.to.clone() else {
-            // New writes will not be sampled, so the recorded times become stale.
+            // Remove the time index. Without backups, new writes are not recorded in it, so it would become stale.
             firn_backup::time_index::remove(&*env.fs, &times);
             return Ok(None);
         };

@@ -103,7 +103,7 @@ impl Lines {
             self.dropped_lines.inc();
         }
         drop(state);
-        // Also after a drop: only the writing thread resets `dropped`.
+        // Wake the writer thread even if the line was dropped, because only that thread resets `dropped`.
         self.changed.notify_all();
     }
 
@@ -116,8 +116,8 @@ impl Lines {
         );
     }
 
-    /// Waits for lines and takes them, with the number dropped after them. If `unreported` drops are still unreported,
-    /// waits at most [`NOTICE_INTERVAL`].
+    /// Waits for lines and takes them, with the number dropped after them. If earlier drops still need a notice
+    /// (`unreported` is not 0), waits at most [`NOTICE_INTERVAL`].
     fn take(&self, unreported: u64) -> (Vec<Vec<u8>>, u64) {
         let idle = |state: &mut State| state.waiting.is_empty() && state.dropped == 0;
         let state = self.lock();
@@ -214,7 +214,8 @@ struct Line<'a> {
     is_audit: bool,
 }
 
-/// JSON allows three line breaks of Unicode inside strings, and some readers split lines at them.
+/// Escapes U+0085, U+2028 and U+2029. JSON allows these line breaks inside strings, but some readers split lines at
+/// them.
 fn escape_line_breaks(line: &[u8]) -> Cow<'_, [u8]> {
     let mut text = String::from_utf8_lossy(line);
     for (raw, escaped) in [

@@ -150,8 +150,8 @@ impl Index {
         self.slots.truncate(left);
     }
 
-    /// Returns the index of the newest entry after `after` that does not fit when `bytes` of the newest entries are
-    /// kept.
+    /// Returns the last index to purge so that the remaining entries take at most `bytes`. Examines only the entries
+    /// after `after`, and returns `None` if they all fit.
     pub(super) fn last_beyond(&self, bytes: u64, after: u64) -> Option<u64> {
         let mut remaining = bytes;
         for (i, slot) in self.slots.iter().enumerate().rev() {

@@ -263,8 +263,8 @@ impl Inner {
         if !is_full {
             return None;
         }
-        // Choose only nodes that have reported space, or leadership would rotate among full nodes. Older builds never
-        // report, so they qualify too.
+        // Choose only nodes that have reported free space. Otherwise leadership would rotate among full nodes. Older
+        // builds never report, so they qualify too.
         let supports_query = |id: &NodeId| {
             let reports_space = self.node_env.transport.negotiated_version(*id) >= Some(PROTOCOL);
             others.contains_key(id) || !reports_space

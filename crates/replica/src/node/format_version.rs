@@ -108,7 +108,7 @@ impl Inner {
         }
     }
 
-    /// Describes each member that does not support `format_version` or has not responded `max_age` this duration.
+    /// Describes each member that does not support `format_version` or has not responded within `max_age`.
     fn upgrade_blockers(&self, format_version: u16, max_age: Duration) -> Vec<String> {
         let status = self.status();
         let others = status.membership.nodes.iter();

@@ -57,7 +57,7 @@ impl Node {
 
     /// Forwards a call to the leader. Returns `None` if it was not executed because it was undeliverable or refused.
     ///
-    /// A call that `may_be_slow` outlasts the request timeout, unless this node loses sight of that leader.
+    /// A call that `may_be_slow` may exceed the request timeout, for as long as this node sees the same leader.
     ///
     /// # Errors
     /// The outcome of the call is unknown.
@@ -78,7 +78,8 @@ impl Node {
         let answer = match answer {
             Ok(answer) => answer,
             Err(TransportError::Unreachable(_)) => {
-                // Pre-release builds negotiate the same protocol version but do not support calls.
+                // Suspend calls for a while. The leader may run a pre-release build, which negotiates the same protocol
+                // version but does not support calls.
                 let now = self.inner.node_env.env.clock.monotonic();
                 *self.inner.forward_backoff.lock() = Some((leader.id, now + FORWARD_BACKOFF));
                 return Ok(None);
@@ -131,8 +132,8 @@ impl Node {
 }
 
 impl Inner {
-    /// Waits until the gate admits forwarded writes. Refuses them after a short time, because they occupy their
-    /// connection's window. Their sender then sends each write again by itself.
+    /// Waits until the gate admits forwarded writes. Refuses them after a short time, because waiting requests occupy
+    /// the connection's flow-control window. The sender then retries each write in a separate request.
     pub(super) async fn pass_write_gate(&self, writes: &[Write]) -> Result<()> {
         let gate = self.write_gate.lock().clone();
         let Some(admitted) = gate.and_then(|gate| gate(writes)) else {
@@ -143,7 +144,8 @@ impl Inner {
                 .is_some_and(|version| version < RETRY_VERSION)
         };
         if self.status().membership.nodes.keys().any(is_older) {
-            // The sender may time out while it retries, so the transaction loses its priority instead.
+            // An older sender may time out while it retries. Admit the writes after a bounded wait instead, although
+            // the transaction that they wait for then loses its priority.
             let _ = timeout(self.options.request_timeout / 4, admitted).await;
             return Ok(());
         }
@@ -154,7 +156,7 @@ impl Inner {
         timeout(limit, admitted).await.map_err(|_| Error::Delayed)
     }
 
-    /// Resolves when `delay` has passed and `leader` is not known to lead.
+    /// Resolves when `delay` has passed and this node no longer sees `leader` as the leader.
     async fn leader_lost_after(&self, leader: &Peer, delay: Duration) {
         sleep(delay).await;
         while matches!(self.leader(), Leader::Other(peer) if peer.id == leader.id) {

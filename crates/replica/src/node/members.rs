@@ -30,8 +30,8 @@ impl Inner {
         }
     }
 
-    /// Fails unless a majority of `voters` has responded `max_age` this duration. A short duration excludes nodes that
-    /// have just died.
+    /// Fails unless a majority of `voters` has responded within `max_age`. A short `max_age` excludes nodes that have
+    /// just died.
     pub(super) fn check_quorum_contact(
         &self,
         voters: &BTreeSet<NodeId>,
@@ -155,9 +155,9 @@ impl Inner {
         changed.map(drop).map_err(write_error)
     }
 
-    /// Completes a joint configuration that is unchanged since the previous check (`before`). Its change has failed or
-    /// its leader has died, and until it is completed every quorum needs majorities of both sets. Returns the ID of the
-    /// current joint configuration, if this node is the leader and there is one.
+    /// Completes a joint configuration that is unchanged since the previous check (`before`). The membership change has
+    /// then failed, or its leader has died. Until it is completed, every quorum needs majorities of both voter sets.
+    /// Returns the ID of the current joint configuration, if this node is the leader and there is one.
     pub(super) async fn finish_joint_config(&self, before: Option<LogId>) -> Option<LogId> {
         let joint = {
             let metrics = self.raft.metrics();

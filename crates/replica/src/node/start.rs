@@ -89,8 +89,9 @@ impl Node {
         node_env
             .transport
             .raise_min_version(machine.format_version());
-        // This process holds the directory now, so `started` is later than any response of the previous one. The wait
-        // equals a running follower's lease, so it tolerates the same clock drift.
+        // This process holds the directory now, so `started` is later than any response by which the previous process
+        // granted a lease. The wait before voting equals a running follower's lease, so it tolerates the same clock
+        // drift.
         let started = LocalInstant::of(process.as_ref());
         let log = machine.open_log(node_env.log_env.clone(), options.id, &options.log)?;
         let had_leader = log

@@ -42,10 +42,10 @@ type ResponseFuture = BoxFuture<'static, std::result::Result<Bytes, TransportErr
 pub(super) enum Source {
     /// A client of this node.
     Local,
-    /// Likewise, after the leader's write gate has refused them. They are forwarded in a request of their own, so that
-    /// writes of other keys do not wait with them.
+    /// A client of this node, retrying writes that the leader's write gate refused. They are forwarded in a request of
+    /// their own, so that writes of other keys do not wait with them.
     Delayed,
-    /// Another node. They are not forwarded again.
+    /// Another node. These writes are not forwarded again.
     Forwarded,
 }
 

@@ -89,7 +89,7 @@ impl RaftStateMachine<Types> for RaftMachine {
             // Do not stall on a full disk: the deletes that would free space come after these entries.
             while self.0.must_wait() && !self.0.is_out_of_space() {
                 let error = self.0.flush_error();
-                // Keep counting without an error, because it is cleared while the flush is retried.
+                // Once a flush has failed, count every poll, because the error is cleared during each retry.
                 stuck += u32::from(stuck > 0 || error.is_some());
                 if stuck > MAX_FAILED_FLUSH_POLLS
                     && let Some(error) = error

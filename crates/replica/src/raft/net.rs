@@ -375,8 +375,8 @@ fn vote_request(rpc: &RaftVoteRequest<Types>) -> VoteRequest {
 /// request follows soon.
 ///
 /// No request is delayed while another is unanswered. openraft credits a response to all earlier requests that end at
-/// the same entry, and dates it from the creation of the last of them. The response would then count as a more recent
-/// sign of life than it is.
+/// the same entry, and dates it from the creation of the last of them. With a delayed request, the follower's last
+/// contact would then appear more recent than it is.
 struct Lingering<S> {
     requests: S,
     /// Number of unanswered requests.

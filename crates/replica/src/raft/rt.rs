@@ -3,7 +3,7 @@
 //!
 //! A node runs on one thread with a current-thread runtime. In a simulation all nodes share one such thread with a
 //! paused clock. The order of tasks, timers and channel events then depends only on the seeds, and each node's clock
-//! runs at its own [`sim_control`].
+//! runs at its own rate (see [`sim_control`]).
 
 use std::cell::RefCell;
 use std::convert::Infallible;

@@ -122,7 +122,7 @@ impl Shape {
     }
 }
 
-/// Renders entries in a shape.
+/// Renders entries in the JSON format of a `Shape`.
 #[derive(Debug)]
 pub(crate) struct Rows {
     shape: Shape,

@@ -122,7 +122,8 @@ impl GrpcFrontend {
             ),
             Size::Body => (Code::BodyTooLarge, "limits.body_bytes", limits.body_bytes),
         };
-        // A connection opened before the first user was created has a stale caller, and open methods need no caller.
+        // Run methods that need no credentials as the unauthenticated caller. The connection's own caller is stale if
+        // the connection was opened before the first user was created.
         let anonymous_caller = (method.need == Requirement::Open)
             .then(|| frontend.core.serve(Caller::unauthenticated()));
         let (service, body_timeout) = (

@@ -1,8 +1,9 @@
 //! Streams the changefeed as gRPC messages.
 //!
-//! As with HTTP, a separate task ([`watch::tell`]) renders chunks and sends them to the reply. It ends when the client
-//! disconnects, the server stops or the feed fails. Each chunk is an encoded `WatchResponse`. At shutdown, the last
-//! message reports the progress and the status is `shutting_down`. If the feed fails, the status gives the cause.
+//! As with HTTP, a separate task ([`watch::stream_changes`]) renders chunks and sends them to the reply. It ends when
+//! the client disconnects, the server stops or the feed fails. Each chunk is an encoded `WatchResponse`. At shutdown,
+//! the last message reports the progress and the status is `shutting_down`. If the feed fails, the status gives the
+//! cause.
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -84,8 +84,8 @@ const DRAIN_TIME: Duration = Duration::from_secs(2);
 
 /// Reads a body of at most `limit` bytes. Each frame must arrive within `idle_timeout`.
 ///
-/// A client can draw this out, so the request fails if its login has ended or its user has lost a permission since the
-/// head was authenticated.
+/// A client can send the body slowly, so the caller is checked again afterwards. The request fails if its credential
+/// was revoked or its user has lost a permission since the headers were authenticated.
 pub(crate) async fn receive(
     service: &Service,
     body: &mut Upload,

@@ -1,7 +1,7 @@
 //! The changefeed over HTTP, as JSON lines or server-sent events.
 //!
-//! A separate task ([`watch::tell`]) sends chunks to the reply body. It ends when the client disconnects, the server
-//! stops or the feed fails. Besides changes, it sends:
+//! A separate task ([`watch::stream_changes`]) sends chunks to the reply body. It ends when the client disconnects, the
+//! server stops or the feed fails. Besides changes, it sends:
 //!
 //! | | NDJSON | SSE |
 //! |---|---|---|

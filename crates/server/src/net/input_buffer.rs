@@ -24,7 +24,8 @@ pub(crate) const BUFFER_INPUT_AFTER: Duration = Duration::from_millis(10);
 /// Size of each buffer chunk.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// Size of the first piece, which is not counted: a blocked client can send a `PING` however full the memory is.
+/// Size of the first chunk. It needs no memory reservation, so a blocked client can send a `PING` even when the memory
+/// budget is exhausted.
 const FIRST_CHUNK_BYTES: usize = 4 << 10;
 
 /// Interval between retries while no memory can be reserved.
@@ -145,8 +146,8 @@ impl InputBuffer {
         }
     }
 
-    /// Reads all that has arrived, to learn whether the client is still connected: the end of a stream is visible only
-    /// behind its last byte. Registers the task for further input.
+    /// Buffers all available input to learn whether the client is still connected, because EOF is visible only after
+    /// all earlier bytes are read. Registers the task for further input.
     pub(crate) fn poll_peer(&mut self, stream: &mut Stream, cx: &mut Context<'_>) -> Peer {
         loop {
             match self.poll_more(stream, cx) {
@@ -156,7 +157,7 @@ impl InputBuffer {
                 Poll::Pending => break,
             }
         }
-        // The runtime learns of readiness late, so ask the kernel.
+        // Tokio's cached readiness may be stale, so peek at the socket directly.
         match SockRef::from(stream.socket()).peek(&mut [MaybeUninit::uninit()]) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Peer::Connected,
             Ok(0) | Err(_) => Peer::Gone,

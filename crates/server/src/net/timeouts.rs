@@ -104,7 +104,8 @@ impl Activity {
         self.sized.store(sized, Ordering::Relaxed);
     }
 
-    /// Records that a request was authenticated. Until then nothing is read ahead on a server with users.
+    /// Records that a request was authenticated. With access control on, input is buffered during a blocked write only
+    /// after this call.
     pub(crate) fn authenticated(&self) {
         self.is_authenticated.store(true, Ordering::Relaxed);
     }

@@ -2,8 +2,9 @@
 //!
 //! A key pattern becomes a grant on a prefix in every numbered database, so patterns other than `PREFIX*` are rejected.
 //! Command rules apply to Redis commands. For other requests, a user may read if the rules allow all of `@read` except
-//! `@dangerous`, and likewise for writes. A user who may run every command on all keys has every permission.
-//! Administrative commands require the `admin` permission as well as a rule that allows them.
+//! `@dangerous`, and may write if they allow all of `@write` except `@dangerous`. A user who may run every command on
+//! all keys has every permission. Administrative commands require the `admin` permission as well as a rule that allows
+//! them.
 
 use std::collections::BTreeMap;
 
@@ -85,7 +86,7 @@ fn apply(
     position: usize,
     old_hashes: &[String],
 ) -> Result<(), String> {
-    // The rule is not repeated: it may be a password, with or without its `>`.
+    // Errors give the rule's position instead of its text, which may be a password, with or without its `>`.
     let rule_error = |detail: &str| {
         Err(format!(
             "ERR Error in ACL SETUSER modifier '(rule {position})': {detail}"
@@ -184,7 +185,7 @@ fn text(bytes: &[u8]) -> Result<&str, CommandError> {
         .map_err(|_| command_error("ERR user names and rules must be valid UTF-8"))
 }
 
-/// Blocks on a request for users. Must run on the blocking pool.
+/// Blocks until `work`, which lists or changes users, completes. Must run on the blocking pool.
 fn wait<T>(s: &Session, work: impl Future<Output = Result<T, Error>>) -> Result<T, CommandError> {
     if s.is_in_exec {
         return Err(command_error(
@@ -204,7 +205,8 @@ pub(crate) fn setuser(s: &mut Session, args: Args<'_>) -> CommandResult {
     let (service, table) = (s.service().clone(), s.table);
     let (is_password, (report, problems)) = (name.starts_with('>'), std::sync::mpsc::channel());
     let change = move |before: Option<User>| {
-        // The name was left out. Names are listed and logged, so the password must not become one.
+        // The client omitted the user name, so a `>password` rule took its place. Reject it, because user names are
+        // listed and logged.
         if before.is_none() && is_password {
             return Err(Error::invalid(
                 "the user name is missing before the password",

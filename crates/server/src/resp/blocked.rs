@@ -23,14 +23,14 @@ pub struct Blocked {
     pub counted: Option<BlockedClient>,
     /// Set if the wait must end before its timeout.
     pub ended: Option<Ended>,
-    /// Whether the command takes data, which it must not do during `CLIENT PAUSE`.
+    /// Whether the command consumes data, which it must not do during `CLIENT PAUSE`.
     pub writes: bool,
     /// The command, which may differ from what the client sent.
     command: CommandList,
     started_at: Instant,
-    /// The timeout, as far as it is known.
+    /// The command's timeout. `Duration::MAX` until the executor has reported it.
     timeout: Duration,
-    /// How the current request waits.
+    /// The wait parameters of the current request to the executor.
     pub request: Blocking,
 }
 

@@ -161,7 +161,7 @@ pub(crate) fn hello(s: &mut Session, args: Args<'_>) -> CommandResult {
                 at += 1;
             }
             _ => {
-                // A misplaced word may be the password.
+                // With access control on, do not echo the argument: it may be a misplaced password.
                 let option = match s.shared.core.access().is_on() {
                     true => format!("(argument {at})"),
                     false => text(args.get(at)),

@@ -27,7 +27,7 @@ pub enum ClientMessage {
     Drain,
     /// Close at once.
     Close,
-    /// Users have changed: check the login and the subscriptions.
+    /// Users have changed: recheck the connection's credential and subscriptions.
     CheckLogin,
     /// `CLIENT UNBLOCK`. The flag says whether to reply with an error.
     Unblock(bool),

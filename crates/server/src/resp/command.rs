@@ -108,7 +108,7 @@ pub(crate) fn allowed_for(table: &Table, caller: &Caller) -> Option<Allowed> {
     if caller.is_unrestricted() && user.commands.is_empty() {
         return None;
     }
-    // A rule that this build does not know may be a mistyped prohibition, so nothing is allowed.
+    // A rule that this build does not know may be a mistyped deny rule, so nothing is allowed.
     if caller.is_unauthenticated() || unknown_rule(table, &user.commands).is_some() {
         return Some(Allowed::default());
     }

@@ -56,7 +56,8 @@ pub struct RespTimeouts {
     pub write: Duration,
 }
 
-/// The write timeout for a reply that the memory budget cannot cover, such as one that the leader has sent.
+/// The write timeout for a reply that exceeds the memory budget but can no longer be refused, such as the leader's
+/// reply to a forwarded command.
 const OVER_BUDGET_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Why command execution stopped.
@@ -419,7 +420,7 @@ impl Socket {
                         self.messages.push(message.into());
                     }
                 }
-                // It only wakes the task, which compares the generation of the users.
+                // This message only wakes the task, which then checks whether users have changed.
                 Some(ClientMessage::CheckLogin) => {}
                 Some(ClientMessage::Drain) => self.leaving = true,
                 Some(ClientMessage::Unblock(with_error)) => self.unblock = Some(with_error),
@@ -543,7 +544,7 @@ impl Socket {
         }
     }
 
-    /// Waits for `time`. Fails if the client leaves, is killed, or its login ends.
+    /// Waits for `time`. Fails if the client disconnects or is killed, or if its access is revoked.
     async fn wait(&mut self, time: Duration, session: &mut Session) -> io::Result<()> {
         let mut timer = Some(Box::pin(tokio::time::sleep(time)));
         poll_fn(|cx| {
@@ -564,7 +565,8 @@ impl Socket {
         .await
     }
 
-    /// Fails if the client has left. If that cannot be known, refuses the blocking command and closes the session.
+    /// Fails if the client has disconnected. If the input buffer is too full to detect that, refuses the blocking
+    /// command and closes the session.
     async fn need_connected(&mut self, session: &mut Session) -> io::Result<()> {
         let peer = poll_fn(
             |cx| match self.input_buffer.poll_peer(&mut self.stream, cx) {

@@ -133,7 +133,7 @@ async fn begin(shared: &Shared) -> Result<Feed<Expiries>> {
             ..RangeQuery::default()
         };
         let expiries = Expiries::default();
-        // Most databases do not exist.
+        // Ignore errors: most numbered databases have never been created.
         let Ok(mut walk) = service.stream(query, ExistingKeys { db, expiries }).await else {
             continue;
         };

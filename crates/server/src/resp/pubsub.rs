@@ -231,8 +231,8 @@ pub(crate) fn numpat(s: &mut Session, _: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-/// Wakes every connection after users have changed. A connection closes if its login has ended, or if it subscribes to
-/// something that its user may no longer see.
+/// Wakes every connection after users have changed. A connection closes if its credential was revoked, or if it
+/// subscribes to something that its user may no longer see.
 pub(crate) fn close_forbidden(shared: &Shared) {
     for client in shared.clients.lock().values() {
         client.send(ClientMessage::CheckLogin);

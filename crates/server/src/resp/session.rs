@@ -56,7 +56,7 @@ const SHORT_REPLY: usize = 4 << 10;
 /// The result of a request.
 type Outcome = Result<CommandResponse, CommandError>;
 
-/// The request of the current command.
+/// The state of the current command's request to the executor.
 #[derive(Debug)]
 enum PendingCall {
     New(Arc<CommandRequest>),
@@ -119,13 +119,13 @@ pub struct Session {
     written: Option<u64>,
     /// Commands for the executor that have no reply yet.
     pipeline: CommandList,
-    /// The executor's request for the current command, which is `EXEC` or may block.
+    /// The request to the executor for the current command, which is `EXEC` or may block.
     waiting: Option<PendingCall>,
     /// Per-command stats that have not been added to the shared counters yet.
     pub counts: Vec<Count>,
     /// The commands that the client may run, or `None` for all commands.
     allowed: Option<Allowed>,
-    /// The generation of the users when the caller was last looked up.
+    /// The generation of the user database when the caller was last looked up.
     generation: u64,
     /// The client presented neither credentials nor a certificate of a user.
     is_anonymous: bool,
@@ -239,7 +239,7 @@ impl Session {
             self.flush_plain_writes()?;
             self.look_up_caller();
         }
-        // The replies of a committed transaction are still due.
+        // Close a revoked connection, unless it still has to send the replies of a committed transaction.
         if let Some(reason) = self.revoked.filter(|_| self.executed.is_none()) {
             (self.closing, self.blocked) = (true, None);
             self.out.error(reason);
@@ -482,7 +482,7 @@ impl Session {
         }
         self.client.record_command(*row);
         if self.executed.is_some() || self.waiting.is_some() {
-            // The command has run, so no check may prevent its replies.
+            // The command has already been submitted. Skip the checks, which could replace its replies with an error.
             return self.execute(*row, args, needs_transaction);
         }
         if let Err(refused) = self.need_command(*row) {
@@ -540,7 +540,8 @@ impl Session {
         Err(OUT_OF_MEMORY)
     }
 
-    /// Runs a command whose arity has been checked. `needs_transaction`: a blind write has turned out to read.
+    /// Runs a command whose arity has been checked. `needs_transaction` is set if a normally blind write must read
+    /// first, which sends it to the executor.
     fn execute(&mut self, row: u16, args: Args<'_>, needs_transaction: bool) -> CommandResult {
         let command = &self.table.rows[usize::from(row)];
         self.notify_flags = self.notify_flags_now();
@@ -657,7 +658,7 @@ impl Session {
             commit
         });
         match commit {
-            // A local write was recorded when it was submitted.
+            // Record the write for `NOLOOP`. A local write was already recorded when it was submitted.
             Ok(commit) => drop(
                 self.recent_writes
                     .as_ref()

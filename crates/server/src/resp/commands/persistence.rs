@@ -47,9 +47,9 @@ pub(crate) fn timeout(text: &[u8]) -> Result<u64, CommandError> {
 pub(crate) fn wait(s: &mut Session, args: Args<'_>) -> CommandResult {
     let replicas = int(args.get(1))?;
     let ms = timeout(args.get(2))?;
-    // An acknowledged write is already on a quorum. A client that asks for more replicas than have it, or for any on a
-    // standalone server, waits for its whole timeout, capped at one hour. As in Redis, `WAIT` does not block inside a
-    // transaction.
+    // An acknowledged write is already on a quorum. If fewer replicas have it than the client asks for (a standalone
+    // server has none), the client waits for its whole timeout, capped at one hour. As in Redis, `WAIT` does not block
+    // inside a transaction.
     if replicas <= 0 || s.is_in_exec {
         s.out.int(0);
         return Ok(());

@@ -15,9 +15,9 @@ use crate::resp::blocked::Ended;
 use crate::resp::session::Session;
 
 /// How long a blocked command may take to leave its queue after its client is gone. Then it is dropped, so that it
-/// takes nothing when a leader returns.
+/// consumes no element once a leader is available again.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(200);
-/// Likewise, for a command that has not yet looked for data.
+/// Replaces `LEAVE_TIMEOUT` for a command that has not yet made its first attempt to get data.
 const FIRST_TRY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs the session's request, and hands it the result.
@@ -96,7 +96,7 @@ async fn wait_blocked<T>(
     }
 }
 
-/// Returns `Some` if the wait must end, with `true` if the client has left.
+/// Returns `Some` if the wait must end, with `true` if the client has disconnected.
 fn must_end(
     session: &mut Session,
     socket: &mut Socket,

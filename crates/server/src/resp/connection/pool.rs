@@ -8,24 +8,25 @@ use tokio::sync::mpsc;
 use super::{Connection, Next, OUT_BYTES, Socket};
 use crate::resp::session::ReplyMode;
 
-// A streamed reply relies on the flush that follows it.
+// The connection must flush after a streamed reply, which forces that by leaving more than `FLUSH_BYTES` in the buffer.
 const _: () = assert!(OUT_BYTES <= FLUSH_BYTES);
 
-/// Moves the connection to the blocking pool until it has to wait again. The first command may stream its reply. A
-/// later one that needs to asks for another move.
+/// Moves the connection to the blocking pool until it has to wait again. Only the first command may stream its reply. A
+/// later command that needs to stream requests another move to the pool.
 pub(super) async fn run(
     mut connection: Box<Connection>,
     socket: &mut Socket,
 ) -> io::Result<(Box<Connection>, Next)> {
     let (sink, mut parts) = mpsc::channel(1);
-    // `CLIENT REPLY` may have no reply, so the next command would be taken for the first.
+    // Stream only if the first command is sure to reply, which `CLIENT REPLY` is not. Otherwise the next command's
+    // reply would be mistaken for the first.
     let has_reply = connection.has_request
         && connection.session.reply_mode == ReplyMode::On
         && !(connection.parser.args(&connection.buffer).get(0)).eq_ignore_ascii_case(b"client");
     let session = &mut connection.session;
     session.out.stream = has_reply.then(|| ReplyStream::new(sink, session.replies));
     if session.is_acked() {
-        // Subscribers must not wait for a slow reader.
+        // Publish pending events now, so that subscribers do not wait while this client reads a streamed reply.
         session.acked();
     }
     let mut moved = tokio::task::spawn_blocking(move || {

@@ -1,4 +1,4 @@
-//! Hides passwords and tokens in the commands that `MONITOR`, `SLOWLOG` and error messages repeat.
+//! Hides passwords and tokens in the commands that `MONITOR`, `SLOWLOG` and error messages echo.
 
 use firn_service::access::secret::is_token;
 use firn_service::redis::table::COMMANDS;
