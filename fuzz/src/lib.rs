@@ -80,7 +80,7 @@ pub const TARGETS: &[(&str, Target)] = &[
 const START_MS: u64 = 1_700_000_000_000;
 
 /// A deterministic, single-threaded environment on `disk`.
-fn world(disk: &MemFs) -> Env {
+fn sim_env(disk: &MemFs) -> Env {
     let clock = Arc::new(ManualClock::new(START_MS));
     Env {
         fs: Arc::new(disk.clone()),

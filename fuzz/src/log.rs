@@ -10,7 +10,7 @@ use firn_io::fs::Fs;
 use firn_io::fs::mem::MemFs;
 use firn_io::wal::{Log, LogOptions, Lsn, Tail, reader};
 
-use crate::{Input, checksum, disk_with, world};
+use crate::{Input, checksum, disk_with, sim_env};
 
 const DIR: &str = "/wal";
 /// Inputs omit a segment's trailing zeros. They are padded up to at most this size.
@@ -154,7 +154,7 @@ fn read_and_recover(disk: MemFs) {
         ..LogOptions::default()
     };
     let mut replayed = Vec::new();
-    let opened = Log::open(world(&disk), dir, options(), |record| {
+    let opened = Log::open(sim_env(&disk), dir, options(), |record| {
         replayed.push((record.start, record.kind, record.payload.to_vec()));
         Ok::<_, Error>(())
     });

@@ -17,7 +17,7 @@
 )]
 #![allow(
     clippy::disallowed_methods,
-    reason = "a tool, not the database: it has its own files and its own time"
+    reason = "a development tool, which may use the real file system and clock"
 )]
 
 use std::panic::catch_unwind;

@@ -9,7 +9,7 @@ use firn_engine::version::manifest::{self, read_current, set_current};
 use firn_engine::version::set::VersionSet;
 use firn_io::fs::mem::MemFs;
 
-use crate::{Input, checksum, disk_with, world};
+use crate::{Input, checksum, disk_with, sim_env};
 
 pub(crate) const ID: FileId = FileId(7);
 const DIR: &str = "/db";
@@ -48,7 +48,7 @@ fn recover(disk: MemFs) {
     let dir = Path::new(DIR);
     let _ = manifest::read(&disk, dir, ID, |_, _| Ok(()));
     let purger = || Arc::new(|_, _| {}) as firn_engine::version::Purger;
-    let recovered = VersionSet::<(), ()>::recover_manifest(world(&disk), dir, ID, purger());
+    let recovered = VersionSet::<(), ()>::recover_manifest(sim_env(&disk), dir, ID, purger());
     let Ok(state) = recovered else { return };
     for (id, _) in state.namespaces() {
         state
@@ -56,14 +56,14 @@ fn recover(disk: MemFs) {
             .check()
             .expect("an accepted version is consistent");
     }
-    set_current(&disk, dir, ID).expect("a disk in memory");
-    let Ok(written) = VersionSet::<(), ()>::open(world(&disk), dir, purger()) else {
+    set_current(&disk, dir, ID).expect("the in-memory disk cannot fail");
+    let Ok(written) = VersionSet::<(), ()>::open(sim_env(&disk), dir, purger()) else {
         return;
     };
     let namespaces = written.namespaces();
     assert_eq!(state.namespaces(), namespaces);
     drop(written);
-    let read = VersionSet::<(), ()>::open(world(&disk), dir, purger());
+    let read = VersionSet::<(), ()>::open(sim_env(&disk), dir, purger());
     let read = read.expect("a manifest that was just written");
     assert_eq!(read.namespaces(), namespaces);
     assert_eq!(read.live_files(), state.live_files());
@@ -85,7 +85,7 @@ pub fn version_edit(data: &[u8]) {
 pub fn current(data: &[u8]) {
     let (disk, _) = disk_with("/db/CURRENT", data);
     if let Ok(id) = read_current(&disk, Path::new(DIR)) {
-        set_current(&disk, Path::new(DIR), id).expect("a disk in memory");
+        set_current(&disk, Path::new(DIR), id).expect("the in-memory disk cannot fail");
         assert_eq!(read_current(&disk, Path::new(DIR)).ok(), Some(id));
     }
 }

@@ -28,7 +28,7 @@ use firn_replica::command::{CommandBuilder, Write};
 use firn_replica::transport::Class;
 use firn_replica::{message, types as replica};
 
-use crate::{manifest, put_bytes, table, world};
+use crate::{manifest, put_bytes, sim_env, table};
 
 /// An input and its name.
 pub type Seed = (&'static str, Vec<u8>);
@@ -56,7 +56,7 @@ fn backup_base() -> Vec<u8> {
 
 fn backup_log() -> Vec<u8> {
     let db =
-        Db::open_with(world(&MemFs::new()), "/db", Options::default()).expect("a new database");
+        Db::open_with(sim_env(&MemFs::new()), "/db", Options::default()).expect("a new database");
     let mut watch = db.watch(WatchOptions::default()).expect("a watch");
     let mut builder = SegmentBuilder::default();
     for key in [b"a", b"b"] {
@@ -309,7 +309,7 @@ fn dialects() -> Vec<Seed> {
 fn batch() -> Vec<u8> {
     // Take the encoded batch from a real WAL.
     let disk = MemFs::new();
-    let db = Db::open_with(world(&disk), "/db", options()).expect("a database");
+    let db = Db::open_with(sim_env(&disk), "/db", options()).expect("a database");
     let mut batch = WriteBatch::new();
     batch.put(NamespaceId(0), b"key", b"value").expect("short");
     batch
@@ -481,7 +481,7 @@ fn log_file(close: bool) -> Vec<u8> {
         segment_bytes: 4096,
         ..LogOptions::default()
     };
-    let (log, _) = Log::open(world(&disk), "/wal".as_ref(), options, |_| {
+    let (log, _) = Log::open(sim_env(&disk), "/wal".as_ref(), options, |_| {
         Ok::<_, Error>(())
     })
     .expect("a log");
@@ -728,7 +728,7 @@ fn manifest_file() -> Vec<u8> {
 fn real_manifest() -> Vec<u8> {
     let disk = MemFs::new();
     let db = Db::open_with(
-        world(&disk),
+        sim_env(&disk),
         "/db",
         Options {
             min_blob_bytes: 100,

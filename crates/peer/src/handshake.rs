@@ -374,11 +374,11 @@ mod tests {
             .negotiate_version(least)
         };
         assert_eq!(negotiate(1, 1, 1), Ok(1));
-        assert_eq!(negotiate(1, 0, 9), Ok(3));
+        assert_eq!(negotiate(1, 0, 9), Ok(4));
         assert_eq!(negotiate(2, 1, 2), Ok(2));
-        let error = negotiate(1, 4, 5).unwrap_err();
+        let error = negotiate(1, 98, 99).unwrap_err();
         assert_eq!(error.reason, Reason::Version);
-        assert!(error.text.contains("4 to 5"), "{error}");
+        assert!(error.text.contains("98 to 99"), "{error}");
         assert!(negotiate(1, 0, 0).is_err());
         let error = negotiate(2, 1, 1).unwrap_err();
         assert!(

@@ -510,7 +510,7 @@ mod tests {
             (data_dir.format_version(), data_dir.installed()),
             (2, Some(LogId { term: 3, index: 4 }))
         );
-        disk.write_file("/node/HOME", &golden(3, &[4, 0])).unwrap();
+        disk.write_file("/node/HOME", &golden(3, &[99, 0])).unwrap();
         let error = open(&disk).unwrap_err().to_string();
         assert!(error.contains("use a newer build"), "{error}");
     }

@@ -303,7 +303,7 @@ fn open_locked(
     if !read_only {
         if core.log.is_some() {
             listen_to_syncs(&core)?;
-            retire_replayed(&core)?;
+            rotate_replayed_memtables(&core)?;
         }
         if !is_full {
             // The database works without the ballast, but a full disk then leaves less space for deletes.
@@ -376,7 +376,7 @@ fn remove_orphans(env: &Env, dir: &Path, versions: &VersionSet<TableSlot, BlobSl
 
 /// Rotates all memtables for flushing if their total size has reached the memtable size limit. Replaying the WAL can
 /// load several times that limit.
-fn retire_replayed(core: &Core) -> Result<()> {
+fn rotate_replayed_memtables(core: &Core) -> Result<()> {
     if core.memtables_bytes.load(Ordering::Relaxed) < core.settings.memtable_bytes {
         return Ok(());
     }

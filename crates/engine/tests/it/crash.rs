@@ -13,7 +13,7 @@
 //!   its oldest version;
 //! * files that `verify` finds clean.
 //!
-//! `FIRN_CRASH_POINTS=n` takes `n` images, with further seeds, instead of a few thousand.
+//! `FIRN_CRASH_POINTS=n` checks `n` crash images, using as many seeds as that takes.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -68,7 +68,7 @@ struct Script<'a> {
     durable: u64,
     /// Index of the namespace that gets almost all writes for a while, so that its SSTables can get ahead of the
     /// durable WAL.
-    hot_key: Option<usize>,
+    hot_namespace: Option<usize>,
 }
 
 impl Script<'_> {
@@ -99,14 +99,14 @@ impl Script<'_> {
 
     fn batch(&mut self, operations: u64) {
         let sync = self.rng.one_in(self.durable);
-        let strays = self.rng.one_in(20);
+        let ignores_hot_namespace = self.rng.one_in(20);
         let mut next = self.state.clone();
         let mut batch = WriteBatch::new();
         let names: Vec<String> = self.state.keys().cloned().collect();
         for _ in 0..operations {
             let any = self.rng.index(names.len());
-            let hot_key = self.hot_key.filter(|_| !strays);
-            let name = &names[hot_key.map_or(any, |index| index % names.len())];
+            let hot_namespace = self.hot_namespace.filter(|_| !ignores_hot_namespace);
+            let name = &names[hot_namespace.map_or(any, |index| index % names.len())];
             let ns = self.db.namespace(name).unwrap();
             let map = next.get_mut(name).unwrap();
             let key = format!("key{:02}", self.rng.below(40)).into_bytes();
@@ -161,7 +161,7 @@ impl Script<'_> {
     fn run(&mut self) {
         self.create("other");
         for round in 0..6 {
-            self.hot_key = self.hot_key.map(|index| index + self.rng.index(2));
+            self.hot_namespace = self.hot_namespace.map(|index| index + self.rng.index(2));
             for _ in 0..25 {
                 let operations = if self.rng.one_in(5) { 12 } else { 1 };
                 self.batch(operations);
@@ -240,7 +240,7 @@ fn images(seed: u64, every: u64, options: &Options) -> (Vec<Image>, Arc<Mutex<Pr
         state: first_state(),
         rng,
         durable: if seed % 4 == 2 { 40 } else { 2 },
-        hot_key: (seed % 4 >= 2).then_some(0),
+        hot_namespace: (seed % 4 >= 2).then_some(0),
     }
     .run();
     drop(fixture);
@@ -304,7 +304,7 @@ fn check(seed: u64, image: Image, progress: &Progress, options: &Options) {
     drop(db);
     let reopened = fixture
         .open(options.clone())
-        .unwrap_or_else(|e| panic!("{context}: again: {e}"));
+        .unwrap_or_else(|e| panic!("{context}: the second open failed: {e}"));
     let mut expected = found;
     expected
         .get_mut("default")

@@ -145,9 +145,9 @@ impl Fs for OsFs {
     fn modified_ns(&self, path: &Path) -> Result<Option<u64>> {
         let found = on("look up", path, fs::metadata(path))?;
         let seconds = u64::try_from(found.mtime()).unwrap_or_default();
-        let below = u64::try_from(found.mtime_nsec()).unwrap_or_default();
+        let nanos = u64::try_from(found.mtime_nsec()).unwrap_or_default();
         Ok(Some(
-            seconds.saturating_mul(1_000_000_000).saturating_add(below),
+            seconds.saturating_mul(1_000_000_000).saturating_add(nanos),
         ))
     }
 
@@ -346,8 +346,8 @@ mod sys {
     /// Opens a file with `O_NOATIME`, because access time checks cost about 3% of a cached read. Only the file's owner
     /// may set the flag, so this falls back to a plain open.
     pub(super) fn open_to_read(options: &fs::OpenOptions, path: &Path) -> io::Result<fs::File> {
-        let mut quiet = options.clone();
-        match quiet.custom_flags(libc::O_NOATIME).open(path) {
+        let mut no_atime = options.clone();
+        match no_atime.custom_flags(libc::O_NOATIME).open(path) {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => options.open(path),
             opened => opened,
         }

@@ -208,7 +208,7 @@ fn payload_bytes(entry: &RaftEntry) -> usize {
 }
 
 /// Returns the target format version if `entry` is an upgrade.
-fn raises_to(entry: &RaftEntry) -> Option<u16> {
+fn upgrade_target(entry: &RaftEntry) -> Option<u16> {
     match &entry.payload {
         RaftPayload::Normal(data) => command::upgrade_target(&data.0),
         RaftPayload::Blank | RaftPayload::Membership(_) => None,
@@ -261,7 +261,7 @@ impl RaftPeer {
     async fn prepare(&self, rpc: AppendEntriesRequest<Types>) -> Prepared {
         // Raise the minimum protocol version before sending an upgrade entry. The entry may not be applied here yet,
         // and a recently added node may run a build that would halt on it.
-        let raised = rpc.entries.iter().filter_map(raises_to).max();
+        let raised = rpc.entries.iter().filter_map(upgrade_target).max();
         if let Some(format_version) = raised.filter(|_| !planted::is(Bug::BlindUpgrade)) {
             self.transport.raise_min_version(format_version);
         }
@@ -576,7 +576,9 @@ impl RaftNetworkV2<Types> for RaftPeer {
         // Retain the log after `last`, although the snapshot that is sent may be newer.
         let _sending = self.snapshot_transfers.begin(self.peer.id, last);
         let sent = async {
-            let failed = |error: Error| TransportError::Unreachable(format!("a snapshot: {error}"));
+            let failed = |error: Error| {
+                TransportError::Unreachable(format!("cannot get a snapshot to send: {error}"))
+            };
             let local_snapshot = self.machine.snapshot_with(wanted).await.map_err(failed)?;
             self.transport
                 .raise_min_version(self.machine.format_version());

@@ -267,7 +267,7 @@ settings! {
         limits.page_bytes bytes;
     "limits.inflight_bytes" "FIRN_LIMITS_INFLIGHT_BYTES" "--limits-inflight-bytes" "SIZE" "256MiB"
         "Memory limit for all in-flight request bodies, large replies and intermediate results of Redis commands. \
-         Beyond it, requests are rejected as overloaded. One command at a time may exceed it by as much again."
+         Beyond it, requests are rejected as overloaded. One command at a time may exceed it up to twice the limit."
         limits.inflight_bytes bytes;
     "limits.watches" "FIRN_LIMITS_WATCHES" "--limits-watches" "COUNT" "1000"
         "Maximum number of open watches. Further ones are rejected as overloaded."

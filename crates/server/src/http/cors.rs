@@ -13,8 +13,10 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderValue};
 
 /// Sent in a preflight before a page accesses a loopback or private network address.
-const PRIVATE_ASKED: HeaderName = HeaderName::from_static("access-control-request-private-network");
-const PRIVATE_ALLOWED: HeaderName = HeaderName::from_static("access-control-allow-private-network");
+const REQUEST_PRIVATE_NETWORK: HeaderName =
+    HeaderName::from_static("access-control-request-private-network");
+const ALLOW_PRIVATE_NETWORK: HeaderName =
+    HeaderName::from_static("access-control-allow-private-network");
 
 /// The origins in `cors_origins`. `*` matches any origin.
 #[derive(Clone, Debug, Default)]
@@ -53,8 +55,8 @@ impl AllowedOrigins {
         if let Some(names) = parts.headers.get(ACCESS_CONTROL_REQUEST_HEADERS) {
             headers.insert(ACCESS_CONTROL_ALLOW_HEADERS, names.clone());
         }
-        if parts.headers.contains_key(PRIVATE_ASKED) {
-            headers.insert(PRIVATE_ALLOWED, HeaderValue::from_static("true"));
+        if parts.headers.contains_key(REQUEST_PRIVATE_NETWORK) {
+            headers.insert(ALLOW_PRIVATE_NETWORK, HeaderValue::from_static("true"));
         }
         headers.insert(ACCESS_CONTROL_MAX_AGE, HeaderValue::from_static("600"));
         Some(headers)

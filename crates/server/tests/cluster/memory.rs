@@ -24,10 +24,8 @@ async fn a_follower_disconnects_a_stalled_client_whose_reply_exceeds_the_budget(
     let cluster = Cluster::configured(configure, |_| {}).await;
     let follower = (cluster.leader().await + 1) % 3;
     let mut client = cluster.resp(follower).await;
-    assert_eq!(
-        client.line("SETRANGE large 13000000 x").await.int(),
-        13_000_001
-    );
+    let value = "x".repeat(13_000_001);
+    assert_eq!(client.run(&["SET", "large", &value]).await.text(), "OK");
     let (budget, mut stalled) = (cluster.core(follower).budget(), Vec::new());
     // The first reply fits, and the second overdraws the budget.
     for counted in [10 << 20, 14 << 20, 14 << 20] {

@@ -293,7 +293,10 @@ async fn a_proxy_that_lost_the_server_is_a_broken_connection() {
     let client = Client::connect(&scripted(&[TOO_LARGE]).await).unwrap();
     let error = client.put("a", "x").await.unwrap_err();
     assert_eq!((error.code(), error.exit_code()), (None, 4));
-    assert!(error.to_string().ends_with("says proxy/1: much"), "{error}");
+    assert!(
+        error.to_string().ends_with("(server: proxy/1): much"),
+        "{error}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -35,7 +35,7 @@ pub struct Settings {
     pub is_required: bool,
     /// Digest of the secret of [`ADMIN`].
     pub admin: Option<Digest>,
-    /// Digest of the join token, with which nodes authenticate before they are members of one cluster.
+    /// Digest of the join token, with which a node authenticates before it has joined the cluster.
     pub join: Option<Digest>,
     /// Users from the users file. If set, the stored users are ignored.
     pub file: Option<UserSet>,
@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn a_credential_that_returns_does_not_revive_its_logins() {
+    fn re_adding_a_credential_does_not_restore_revoked_logins() {
         let access = Access::new(Settings::default());
         let users = || user_set(&[("ada", User::default()), ("bob", User::default())]);
         access.set(users());

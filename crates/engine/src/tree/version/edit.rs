@@ -584,7 +584,7 @@ pub(crate) mod tests {
         assert!(unknown(&[1, 7, 0]));
         assert!(unknown(&[1, 127, 0]));
         assert!(!unknown(&[1, 24, 1, 2]));
-        assert!(unknown(&[1, 24, 1, 4]), "a newer format version");
+        assert!(unknown(&[1, 24, 1, 99]), "a newer format version");
         assert!(!unknown(&[1, 0x81, 1, 2, 9, 9]));
         let mut file = vec![0; 6];
         file.extend([0, 1, b'a', 0, 0, 0, 0]);

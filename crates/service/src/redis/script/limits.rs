@@ -4,7 +4,8 @@
 //! in Rust whose length the script chooses. When `charge` returns `false` the script is stopped for good: the hook
 //! raises an error at every further instruction, so `pcall` cannot keep the script alive.
 //!
-//! A script never learns that a limit of a shared [`Tier`] was reached. It is restarted in the next tier.
+//! In a shared [`Tier`], other clients wait for the script. If it exceeds a limit there, it sees no error and is
+//! restarted in the next tier.
 //!
 //! The state is thread-local because the hook is a C function without a context argument.
 
@@ -19,7 +20,7 @@ use crate::redis::context::Context;
 use crate::redis::error::{CommandError, Wait, command_error};
 use crate::redis::supervisor::{KILLED, TIMEOUT, TOO_LONG};
 
-/// The message of a function that gives up because the script is stopped. Clients get the cause instead.
+/// Error that a library function raises once the script is stopped. The client gets the reason for the stop instead.
 pub(crate) const STOPPED: &str = "the script was stopped";
 /// Lua's own message for a failed allocation.
 pub(crate) const OUT_OF_MEMORY: &str = "not enough memory";
@@ -200,7 +201,7 @@ pub(crate) fn with_timeout<T>(
     result
 }
 
-/// Whether an error says that the script was stopped from outside, and so does not depend on the data that it read.
+/// Whether an error is a timeout or a `SCRIPT KILL`. A retry with newer data would not help.
 pub(crate) fn is_final(error: &str) -> bool {
     error == TOO_LONG || error == KILLED
 }
