@@ -34,12 +34,11 @@ impl Node {
     /// Upgrades the cluster to the newest format version that this build supports. Returns that version once this node
     /// has applied the upgrade. Leader only, and irreversible.
     pub async fn upgrade(&self) -> Result<u16> {
-        self.upgrade_to_at_least(formats::NEWEST).await
+        self.upgrade_to(formats::NEWEST).await
     }
 
-    /// Like [`Node::upgrade`], but to the newest format version that all members support, which must not be below
-    /// `needed`. Does nothing if the cluster already has the version `needed`.
-    pub async fn upgrade_to_at_least(&self, needed: u16) -> Result<u16> {
+    /// Like [`Node::upgrade`], but only to the version `needed`, so that builds which support it can still run.
+    pub async fn upgrade_to(&self, needed: u16) -> Result<u16> {
         let inner = Arc::clone(&self.inner);
         self.on_runtime(async move { inner.upgrade(needed).await })
             .await
@@ -67,18 +66,13 @@ impl Inner {
         if self.disk_space.is_full() {
             return Err(Error::DiskFull);
         }
-        let mut format_version = formats::NEWEST;
         if !planted::is(Bug::BlindUpgrade) {
             self.check_builds(needed).await?;
-            for id in self.status().membership.nodes.keys() {
-                format_version =
-                    format_version.min(self.member_version(*id).unwrap_or(needed).max(needed));
-            }
             // From here on, refuse any node that restarts with an older build.
-            self.node_env.transport.raise_min_version(format_version);
+            self.node_env.transport.raise_min_version(needed);
         }
         // Upgrade in one entry, so that a caller who is told that nothing was written can still downgrade to any build.
-        let raised = self.propose_upgrade(format_version).await;
+        let raised = self.propose_upgrade(needed).await;
         if matches!(raised, Err(Error::NotLeader { .. })) {
             self.node_env
                 .transport

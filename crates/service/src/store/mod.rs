@@ -96,7 +96,7 @@ pub trait Node: Replicator + fmt::Debug {
     fn is_leader(&self) -> bool;
     /// The timeout of requests to the cluster.
     fn request_timeout(&self) -> Duration;
-    /// Upgrades the cluster to the latest format version, if this node is the leader and all members support it.
+    /// Upgrades the cluster to the format version `needed`, if this node is the leader and all members support it.
     fn upgrade(&self, needed: u16) -> BoxFuture<'_, firn_replica::Result<u16>>;
     /// Whether another node is the leader and accepts forwarded requests.
     fn can_forward(&self) -> bool;
@@ -145,7 +145,7 @@ impl Node for firn_replica::Node {
     }
 
     fn upgrade(&self, needed: u16) -> BoxFuture<'_, firn_replica::Result<u16>> {
-        Box::pin(self.upgrade_to_at_least(needed))
+        Box::pin(self.upgrade_to(needed))
     }
 
     fn can_forward(&self) -> bool {
