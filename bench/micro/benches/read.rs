@@ -58,10 +58,16 @@ fn memtable_get(c: &mut Criterion) {
     let lookup_keys = lookup_keys();
     let mut group = c.benchmark_group("memtable get");
     group.bench_function("random", |b| {
-        each(b, &lookup_keys, |key| memtable.get(key, SeqNo::MAX).unwrap().1[0]);
+        each(b, &lookup_keys, |key| {
+            memtable.get(key, SeqNo::MAX).unwrap().1[0]
+        });
     });
-    group.bench_function("floor: BTreeMap", |b| each(b, &lookup_keys, |key| tree[key][0]));
-    group.bench_function("floor: hashbrown", |b| each(b, &lookup_keys, |key| hash[key][0]));
+    group.bench_function("floor: BTreeMap", |b| {
+        each(b, &lookup_keys, |key| tree[key][0])
+    });
+    group.bench_function("floor: hashbrown", |b| {
+        each(b, &lookup_keys, |key| hash[key][0])
+    });
     group.finish();
 }
 
@@ -135,7 +141,9 @@ fn block_seek(c: &mut Criterion) {
     group.bench_function("floor: binary search, one key", |b| {
         b.iter(|| find(black_box(&one)))
     });
-    group.bench_function("floor: binary search, random", |b| each(b, &lookup_keys, find));
+    group.bench_function("floor: binary search, random", |b| {
+        each(b, &lookup_keys, find)
+    });
     group.finish();
 
     let hashes: HashSet<u64> = (0..KEYS).map(|i| key_hash(&key(i))).collect();
