@@ -334,7 +334,7 @@ async fn small_collections_leave_their_tombstones_behind() {
 async fn long_members_are_in_order() {
     let (mut t, mut rng) = (Session::of(Running::start().await).await, Rng::new(7));
     let member = |n: usize| {
-        let tail = if n % 10 == 0 {
+        let tail = if n.is_multiple_of(10) {
             String::new()
         } else {
             (n % 10).to_string()
