@@ -872,6 +872,13 @@ impl Run {
         }
         // Let the clients run briefly on the healed cluster.
         sleep(Duration::from_millis(300)).await;
+        // A disk error from before the healing may have stopped a node only now. The final reads need a quorum.
+        for id in self.ids() {
+            if !unavailable.contains(&id) && self.has_failed(id) {
+                self.cluster.kill(id, None);
+                self.start(id).await?;
+            }
+        }
         load.stop().await;
         self.cluster.converge().await?;
         self.run_recovery_checks().await
