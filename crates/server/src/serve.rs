@@ -243,6 +243,11 @@ impl Server {
         if let Some(backups) = backups {
             backups.finish(Duration::from_secs(10)).await;
         }
+        let task_core = core.clone();
+        let removal = tokio::task::spawn_blocking(move || task_core.remove_temp_checkpoints());
+        if let Ok(Err(error)) = removal.await {
+            tracing::warn!(%error, "cannot remove temporary checkpoints; the next start will retry");
+        }
         // Data that is not flushed in time is recovered from the log.
         let remaining = config.drain_timeout.saturating_sub(draining.elapsed());
         if let Some(cluster) = cluster {

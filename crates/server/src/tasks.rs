@@ -76,7 +76,7 @@ async fn expire_fields(core: Core, mut phase: watch::Receiver<Phase>) {
     }
 }
 
-/// Garbage-collects unreachable collections and removes stale checkpoint copies.
+/// Garbage-collects unreachable collections and removes idle temporary checkpoints.
 async fn collect_garbage(core: Core, mut phase: watch::Receiver<Phase>) {
     const INTERVAL: Duration = Duration::from_secs(10);
     loop {
@@ -89,9 +89,9 @@ async fn collect_garbage(core: Core, mut phase: watch::Receiver<Phase>) {
             tracing::debug!(%error, "garbage collection of collections failed");
         }
         let task_core = core.clone();
-        let forget = move || task_core.forget_copies(false);
-        if let Err(error) = core.blocking(forget).await {
-            tracing::debug!(%error, "cannot remove a stale checkpoint copy");
+        let remove = move || task_core.remove_idle_checkpoints();
+        if let Err(error) = core.blocking(remove).await {
+            tracing::warn!(%error, "cannot remove an idle temporary checkpoint");
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Temporary checkpoints whose files a client downloads for a backup.
 //!
 //! Each is created in a scratch directory and takes space only for files that the store deletes in the meantime. It is
-//! removed after [`IDLE_TIMEOUT`] without a request. Those left by a crash are removed at the next start.
+//! removed after [`IDLE_TIMEOUT`] without a request, or when the server stops. Those left by a crash are removed at
+//! the next start.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -62,6 +63,11 @@ impl TempCheckpoints {
 
     pub(crate) fn take(&self, name: &str) -> Option<TempCheckpoint> {
         self.0.lock().remove(name)
+    }
+
+    /// Unregisters and returns all checkpoints.
+    pub(crate) fn take_all(&self) -> Vec<TempCheckpoint> {
+        std::mem::take(&mut *self.0.lock()).into_values().collect()
     }
 
     /// Unregisters and returns the checkpoints that have been idle for longer than [`IDLE_TIMEOUT`].

@@ -288,7 +288,7 @@ static LOCKED: Mutex<BTreeSet<(u64, u64)>> = Mutex::new(BTreeSet::new());
 
 #[derive(Debug)]
 struct OsLock {
-    /// Closing the file releases the lock.
+    /// `None` only while the lock is dropped.
     file: Option<fs::File>,
     id: (u64, u64),
 }
@@ -323,7 +323,11 @@ impl OsLock {
 impl Drop for OsLock {
     fn drop(&mut self) {
         let mut locked = LOCKED.lock();
-        self.file = None;
+        if let Some(file) = self.file.take() {
+            // Closing alone is not enough: a child process shares the descriptor, and with it the lock, from its fork
+            // until its exec. If unlocking fails, closing is all that is left to do.
+            let _ = file.unlock();
+        }
         locked.remove(&self.id);
     }
 }
@@ -685,6 +689,17 @@ mod tests {
         let refused = OsFs.lock(&path).unwrap_err();
         assert_eq!(refused.source.kind(), ErrorKind::WouldBlock);
         drop(file);
+        drop(OsFs.lock(&path).unwrap());
+    }
+
+    #[test]
+    fn a_dropped_lock_is_free_although_a_child_process_inherited_its_descriptor() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("LOCK");
+        let lock = OsLock::acquire(&path).unwrap();
+        // A duplicate shares the lock in the same way as a descriptor that was inherited through a fork.
+        let _inherited = lock.file.as_ref().unwrap().try_clone().unwrap();
+        drop(lock);
         drop(OsFs.lock(&path).unwrap());
     }
 }

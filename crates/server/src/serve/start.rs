@@ -147,9 +147,9 @@ impl Server {
             }
         }
         let task_core = core.clone();
-        let forget = move || task_core.forget_copies(true);
-        if let Err(error) = core.blocking(forget).await {
-            tracing::debug!(%error, "cannot remove old checkpoint copies");
+        let remove = move || task_core.remove_abandoned_checkpoints();
+        if let Err(error) = core.blocking(remove).await {
+            tracing::warn!(%error, "cannot remove temporary checkpoints of an earlier run");
         }
         load_users(&core, &config.data_dir).await?;
         let frontend = Arc::new(HttpFrontend {

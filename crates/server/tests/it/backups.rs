@@ -1,6 +1,7 @@
 //! Backups of a running server, and checkpoints whose files clients download.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use firn_backup::rate_limit::RateLimiter;
@@ -8,6 +9,9 @@ use firn_backup::restore::restore;
 use firn_backup::{Repository, catalog, storage};
 use firn_engine::{Db, Options};
 use firn_io::Env;
+use firn_io::fs::Fs;
+use firn_io::fs::os::OsFs;
+use firn_io::fs::scratch::ScratchDir;
 use firn_server::config::Config;
 
 use crate::support::{Running, until};
@@ -141,11 +145,16 @@ async fn checkpoint_files_are_fetched_in_parts() {
         .get(&format!("{path}/CURRENT?bytes=1"))
         .await
         .problem(404, "not_found");
-    // A checkpoint that is never deleted is removed at the next start at the latest.
+    // A checkpoint that the client does not delete is removed at shutdown.
     server.client.copy().await.unwrap();
+    assert!(checkpoint_exists());
     let dir = server.stop().await;
+    assert!(!checkpoint_exists());
+    // A checkpoint that a crash left is removed at the next start.
+    let fs: Arc<dyn Fs> = Arc::new(OsFs);
+    drop(ScratchDir::create(&fs, &checkpoint_dir.join(".copy-1")).unwrap());
     assert!(checkpoint_exists());
     let server = Running::start_in(dir, |_| {}).await;
-    crate::support::until("the checkpoint is removed", async || !checkpoint_exists()).await;
+    assert!(!checkpoint_exists());
     server.stop().await;
 }

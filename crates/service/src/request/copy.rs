@@ -119,18 +119,34 @@ impl Service {
 }
 
 impl Core {
-    /// Removes idle temporary checkpoints or, at startup, those left by an earlier process. Blocks.
+    /// Removes the temporary checkpoints that an earlier process left. Blocks.
     ///
     /// # Errors
     /// I/O.
-    pub fn forget_copies(&self, at_start: bool) -> Result<()> {
+    pub fn remove_abandoned_checkpoints(&self) -> Result<()> {
         let parts = &self.inner.parts;
-        if at_start {
-            return clear(&parts.fs, &parts.checkpoint_dir).map_err(disk);
-        }
-        for copied in self.inner.copies.idle(self.clock().monotonic()) {
-            copied.scratch.remove().map_err(disk)?;
-        }
-        Ok(())
+        clear(&parts.fs, &parts.checkpoint_dir).map_err(disk)
     }
+
+    /// Removes the temporary checkpoints that no client has used for ten minutes. Blocks.
+    ///
+    /// # Errors
+    /// I/O.
+    pub fn remove_idle_checkpoints(&self) -> Result<()> {
+        remove(self.inner.copies.idle(self.clock().monotonic()))
+    }
+
+    /// Removes all temporary checkpoints, at shutdown. Blocks.
+    ///
+    /// # Errors
+    /// I/O.
+    pub fn remove_temp_checkpoints(&self) -> Result<()> {
+        remove(self.inner.copies.take_all())
+    }
+}
+
+fn remove(checkpoints: Vec<TempCheckpoint>) -> Result<()> {
+    checkpoints
+        .iter()
+        .try_for_each(|checkpoint| checkpoint.scratch.remove().map_err(disk))
 }
