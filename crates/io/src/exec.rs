@@ -7,12 +7,13 @@
 //!
 //! Code that waits for background work must make progress with both executors: see [`Executor::run_one`].
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BinaryHeap, VecDeque};
 use std::fmt::{self, Debug};
 use std::iter;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -27,16 +28,52 @@ use crate::rng::Rng;
 /// With more runnable threads than CPUs, the kernel preempts a CPU-bound thread only on a timer tick, 100 to 1,000
 /// times a second. Yielding more often lowers the latency of other threads, but costs the caller part of its share
 /// against threads that never yield. Without contention the cost is one system call, under a microsecond. Does nothing
-/// in a [medium](Priority::Medium) job, because other threads wait for such a job to finish.
+/// in a [medium](Priority::Medium) job or while the job's [`Urgency`] is set, because other threads wait for such a job
+/// to finish.
 pub fn give_way() {
-    if !IS_MEDIUM.get() {
+    if should_yield() {
         thread::yield_now();
+    }
+}
+
+fn should_yield() -> bool {
+    let is_urgent = |urgency: &Option<Urgency>| urgency.as_ref().is_some_and(Urgency::is_set);
+    !IS_MEDIUM.get() && !URGENCY.with_borrow(is_urgent)
+}
+
+/// A shared flag that stops running jobs from [yielding](give_way) their CPU.
+#[derive(Clone, Debug, Default)]
+pub struct Urgency(Arc<AtomicBool>);
+
+impl Urgency {
+    /// Sets or clears the flag. This also affects jobs that are already running.
+    pub fn set(&self, is_urgent: bool) {
+        self.0.store(is_urgent, Ordering::Relaxed);
+    }
+
+    /// Whether the flag is set.
+    pub fn is_set(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    /// Runs `job` on this thread, under this flag.
+    pub fn run<T>(&self, job: impl FnOnce() -> T) -> T {
+        struct Restore(Option<Urgency>);
+        impl Drop for Restore {
+            fn drop(&mut self) {
+                URGENCY.set(self.0.take());
+            }
+        }
+        let _restore = Restore(URGENCY.replace(Some(self.clone())));
+        job()
     }
 }
 
 thread_local! {
     /// Whether this thread is running a medium-priority job.
     static IS_MEDIUM: Cell<bool> = const { Cell::new(false) };
+    /// The flag of the job that this thread is running.
+    static URGENCY: RefCell<Option<Urgency>> = const { RefCell::new(None) };
 }
 
 /// Job priority. When threads are scarce, higher priorities run first.
@@ -44,7 +81,7 @@ thread_local! {
 pub enum Priority {
     /// Work that callers wait for: WAL segment preparation, WAL fsync, memtable flush.
     High,
-    /// Work that saves more than it costs, such as a compaction triggered by read amplification.
+    /// Compactions that must not be starved: writers wait for them, or they save readers more than they cost.
     Medium,
     /// Work that can wait, such as all other compactions.
     Low,
@@ -129,7 +166,7 @@ enum WorkerClass {
     High,
     /// Medium-priority jobs, and high-priority jobs when no high-priority thread is idle.
     Medium,
-    /// Low-priority jobs, and other jobs when their own threads are busy.
+    /// Low-priority jobs, medium-priority jobs when their thread is busy, and a backlog of high-priority jobs.
     Low,
 }
 
@@ -168,7 +205,12 @@ impl PoolState {
 
     fn next(&mut self, role: WorkerClass) -> Option<(Priority, Job)> {
         let is_alone = self.low_threads == 0;
-        let takes_high = role == WorkerClass::High || self.idle_high == 0;
+        let takes_high = match role {
+            WorkerClass::High => true,
+            WorkerClass::Medium => self.idle_high == 0,
+            // On a busy machine this thread gets little CPU time, so it helps only with a backlog.
+            WorkerClass::Low => self.idle_high == 0 && self.high.len() > HIGH_THREADS,
+        };
         let takes_medium = match role {
             WorkerClass::High => is_alone,
             WorkerClass::Medium => true,
@@ -292,7 +334,8 @@ impl PoolShared {
 /// * A pool of size `n >= 2` has two threads reserved for high-priority jobs, which therefore never wait for a
 ///   compaction, one thread for medium-priority jobs, and `n - 1` for low-priority jobs. The low-priority threads have
 ///   a lower OS priority (nice +10 on Linux), so compactions use idle CPUs first and rarely preempt a writer. Medium
-///   and low threads also run higher-priority jobs while the threads for those are busy.
+///   and low threads also run higher-priority jobs while the threads for those are busy; low threads take a
+///   high-priority job only if more than two are queued.
 /// * A panic ends the job but not its thread, and is counted in [`ThreadPool::panics`]. Code that waits for the job
 ///   must detect the panic itself, for example with a drop guard in the job.
 /// * Dropping the pool waits for running jobs, joins the threads, then drops the queued jobs. If a job drops the last
@@ -593,6 +636,31 @@ mod tests {
             let _ = wait.recv();
         });
         (job, open)
+    }
+
+    #[test]
+    fn a_running_job_stops_yielding_when_it_becomes_urgent() {
+        let urgency = Urgency::default();
+        urgency.run(|| {
+            assert!(should_yield());
+            urgency.set(true);
+            assert!(!should_yield());
+        });
+        assert!(should_yield());
+    }
+
+    #[test]
+    fn a_low_priority_thread_takes_high_priority_jobs_only_from_a_backlog() {
+        let mut state = PoolState {
+            low_threads: 1,
+            ..PoolState::default()
+        };
+        for _ in 0..HIGH_THREADS {
+            state.queue(Priority::High, Box::new(|| {}));
+            assert!(state.next(WorkerClass::Low).is_none());
+        }
+        state.queue(Priority::High, Box::new(|| {}));
+        assert!(state.next(WorkerClass::Low).is_some());
     }
 
     #[test]

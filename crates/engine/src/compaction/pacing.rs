@@ -33,6 +33,8 @@ use parking_lot::Mutex;
 const L0_KNEE: f64 = 5.0;
 /// L0 file count at which pressure is 1, as a multiple of the compaction trigger.
 const L0_LIMIT: f64 = 9.0;
+/// L0 file count from which background work counts as behind, as a multiple of the compaction trigger.
+const L0_BEHIND: f64 = 3.0;
 /// The L0 trigger unless [`Pacer::with_l0_trigger`] says otherwise.
 const L0_TRIGGER: usize = 4;
 /// Compaction debt at which throttling begins, in memtable sizes: 64 GiB for memtables of 64 MiB.
@@ -169,6 +171,13 @@ impl Pacer {
     /// The current rate limit in bytes per second; 0 for no limit.
     pub fn rate(&self) -> u64 {
         self.rate.load(Ordering::Relaxed)
+    }
+
+    /// Whether writers are throttled at this load, or soon will be unless background work catches up.
+    pub(crate) fn is_behind(&self, load: &Load) -> bool {
+        self.pressure(load) > 0.0
+            || load.l0_files as f64 >= L0_BEHIND * self.l0_trigger
+            || load.waiting_memtable_bytes as f64 > WAITING_KNEE * self.memtable_bytes
     }
 
     #[cold]

@@ -51,8 +51,11 @@ pub fn schedule(core: &Arc<Core>) {
             }
         }
     }
-    let max_jobs = core.env.exec.threads().saturating_sub(1).max(1);
-    while work.compactions < max_jobs && work.compaction_paused == 0 && !work.compaction.must_rest()
+    update_pacing(core);
+    let is_behind = core.urgency.is_set();
+    while work.compactions < max_compactions(core.env.exec.threads(), is_behind, &work)
+        && work.compaction_paused == 0
+        && !work.compaction.must_rest()
     {
         let Some(job) = run::pick(core, work.flushes > 0) else {
             break;
@@ -60,17 +63,26 @@ pub fn schedule(core: &Arc<Core>) {
         work.compactions += 1;
         let core = Arc::clone(core);
         let exec = Arc::clone(&core.env.exec);
-        let priority = match job.spares_reads() {
+        let priority = match job.spares_reads() || is_behind {
             true => Priority::Medium,
             false => Priority::Low,
         };
-        work.prompt_compactions += usize::from(job.spares_reads());
-        exec.submit(priority, Box::new(move || run_compaction(&core, job)));
+        work.prompt_compactions += usize::from(priority == Priority::Medium);
+        exec.submit(
+            priority,
+            Box::new(move || run_compaction(&core, job, priority)),
+        );
     }
     core.note_jobs(&work);
-    update_pacing(core);
     drop(work);
     reclaim::set_alarm(core);
+}
+
+/// How many compactions may run at once. A low-priority thread cannot regain normal priority, and other programs can
+/// starve it. So while background work is behind and only low-priority compactions run, one more may start.
+fn max_compactions(threads: usize, is_behind: bool, work: &WorkState) -> usize {
+    let extra = is_behind && threads > 1 && work.prompt_compactions == 0;
+    threads.saturating_sub(1).max(1) + usize::from(extra)
 }
 
 /// Submits a flush of the tree's oldest immutable memtable. Returns `false` if a checkpoint holds it back.
@@ -100,7 +112,7 @@ fn run_flush(core: &Arc<Core>, tree: &Arc<Tree>) {
     let result = match core.closed.load(Ordering::Acquire) {
         // Skip the flush during close: the data is safe in the WAL.
         true => Ok(()),
-        false => flush::flush_oldest(core, tree),
+        false => core.urgency.run(|| flush::flush_oldest(core, tree)),
     };
     core.trim_after_job();
     let mut work = core.work.lock();
@@ -122,7 +134,7 @@ fn submit_cut(core: &Arc<Core>, work: &mut WorkState, external: &External) {
 }
 
 fn run_cut(core: &Arc<Core>) {
-    let result = flush_oldest(core);
+    let result = core.urgency.run(|| flush_oldest(core));
     core.trim_after_job();
     let mut work = core.work.lock();
     work.flushes -= 1;
@@ -132,8 +144,8 @@ fn run_cut(core: &Arc<Core>) {
     finish(core, work, Task::Flush, result);
 }
 
-fn run_compaction(core: &Arc<Core>, job: Job) {
-    let result = match run::run(core, &job) {
+fn run_compaction(core: &Arc<Core>, job: Job, priority: Priority) {
+    let result = match core.urgency.run(|| run::run(core, &job)) {
         // The namespace was dropped concurrently.
         Err(_) if job.is_obsolete() => Ok(()),
         result => result,
@@ -143,7 +155,7 @@ fn run_compaction(core: &Arc<Core>, job: Job) {
     // Release the inputs under the lock. Otherwise the picker could read the old levels, then see the inputs as free.
     job.release();
     core.overview.look_at(job.tree_id());
-    work.prompt_compactions -= usize::from(job.spares_reads());
+    work.prompt_compactions -= usize::from(priority == Priority::Medium);
     drop(job);
     work.compactions -= 1;
     finish(core, work, Task::Compaction, result);
@@ -420,7 +432,9 @@ pub fn place_ballast(core: &Core) -> Result<()> {
 
 /// Updates the write pacer with the current flush and compaction backlog.
 pub fn update_pacing(core: &Core) {
-    core.pacer.update(run::load(core));
+    let load = run::load(core);
+    core.urgency.set(core.pacer.is_behind(&load));
+    core.pacer.update(load);
 }
 
 /// Waits until no flush is due or running, and fails if a flush fails. Earlier errors are cleared first, so the result

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use firn_io::Env;
-use firn_io::exec::Priority;
+use firn_io::exec::{Priority, Urgency};
 use firn_io::wal::{Log, Lsn};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
@@ -263,6 +263,8 @@ pub struct Core {
     pub work_done: Condvar,
     /// Slows writers down when background work is behind.
     pub pacer: Pacer,
+    /// Set while background work is so far behind that writers wait for it, or soon will.
+    pub(crate) urgency: Urgency,
     /// Starts due background work. This is `scheduler::schedule`, held as a pointer because that module is in a higher
     /// layer. `None` if the database is read-only.
     pub schedule: Option<fn(&Arc<Self>)>,

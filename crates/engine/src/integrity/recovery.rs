@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use firn_io::Env;
-use firn_io::exec::{Executor, Priority};
+use firn_io::exec::{Executor, Priority, Urgency};
 use firn_io::fs::FileLock;
 use firn_io::wal::{self, Log, LogOptions};
 use parking_lot::{Condvar, Mutex};
@@ -237,6 +237,7 @@ fn open_locked(
     }
     let tables = TableCache::within(env.fs.most_open_files());
     let core = Arc::new(Core {
+        urgency: Urgency::default(),
         pacer: Pacer::new(Arc::clone(&env.clock), settings.memtable_bytes as u64)
             .with_l0_trigger(settings.given.l0_compaction_trigger),
         external,
