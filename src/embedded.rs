@@ -8,6 +8,7 @@ use firn_engine::{Db, Durability, Namespace};
 use firn_io::Env;
 use firn_io::clock::Clock;
 use firn_service::access::Settings;
+use firn_service::redis::Dumped;
 use firn_service::{Caller, Core, Parts, Service};
 
 use crate::exit::{Exit, Failure, Result};
@@ -43,8 +44,8 @@ fn failure(error: &firn_service::error::Error) -> Failure {
     Failure::new(Exit::Refused, error.detail.clone())
 }
 
-/// Returns the type name and `DUMP` payload of a key that holds a non-string value.
-pub(crate) fn dump(db: &Db, ns: &Namespace, key: &[u8]) -> Result<Option<(&'static str, Vec<u8>)>> {
+/// Reads a typed value: a collection's type name and `DUMP` payload, or `None` and the bytes of a segmented string.
+pub(crate) fn dump(db: &Db, ns: &Namespace, key: &[u8]) -> Result<Option<Dumped>> {
     let service = service(db);
     let scoped = service
         .scoped_namespace(ns.name())

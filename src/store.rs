@@ -290,10 +290,11 @@ impl Store {
         match self {
             Self::Embedded { db, ns } => {
                 let entry = db.get_entry(ns, key)?;
-                if let Some((kind, _)) = match &entry {
+                let dumped = match &entry {
                     Some(entry) if entry.value.is_typed() => embedded::dump(db, ns, key)?,
                     _ => None,
-                } {
+                };
+                if let Some((Some(kind), _)) = dumped {
                     let message = format!("the key holds a {kind}");
                     let advice =
                         "start a server on this directory and read the key with a Redis client";
@@ -302,7 +303,7 @@ impl Store {
                 Ok(entry.map(|entry| Item {
                     version: entry.version.0,
                     expires_at_ms: entry.expires_at_ms,
-                    value: entry.value.into_vec(),
+                    value: dumped.map_or_else(|| entry.value.into_vec(), |(_, value)| value),
                 }))
             }
             Self::Remote(client) => Ok(client.get(key)?.map(|entry| Item {
@@ -394,7 +395,7 @@ impl Store {
                         false => None,
                     };
                     let (kind, value) = match &dumped {
-                        Some((kind, value)) => (Some(*kind), &value[..]),
+                        Some((kind, value)) => (*kind, &value[..]),
                         None if range.keys_only => (None, &[][..]),
                         None => (None, scan.value()),
                     };

@@ -21,6 +21,7 @@ use crate::integrity::checkpoint;
 use crate::integrity::peer_repair::{self, Damage, RangeView, RepairOutcome};
 use crate::integrity::recovery;
 use crate::integrity::verify::{self, VerifyReport};
+use crate::read::part::{EntryPart, SelectPart};
 use crate::read::value::{Entry, Value};
 use crate::read::watch::{Watch, WatchOptions};
 use crate::read::{Scan, ScanOptions};
@@ -435,6 +436,23 @@ impl Db {
         self.core().get_at_least(&namespace.0, key, at_least)
     }
 
+    /// Like [`Db::get_entry_at_least`], for a part of the value.
+    #[doc(hidden)]
+    pub fn get_part(
+        &self,
+        namespace: &Namespace,
+        key: &[u8],
+        at_least: SeqNo,
+        select: SelectPart<'_>,
+    ) -> Result<Option<EntryPart>> {
+        let (core, tree) = (self.core(), &namespace.0);
+        core.check_tree(tree)?;
+        // Load the state first: any version that it has dropped was superseded by one that is already published.
+        let state = tree.state();
+        let snapshot = core.snapshots.published().max(at_least);
+        core.get_part_at(tree, &state, (key, snapshot), select)
+    }
+
     /// Reads several keys from one snapshot. The results are in the order of `keys`.
     pub fn multi_get(&self, namespace: &Namespace, keys: &[&[u8]]) -> Result<Vec<Option<Entry>>> {
         let core = self.core();
@@ -468,10 +486,22 @@ impl Db {
     /// Like [`Db::scan`], but also sees unacknowledged writes, as [`Db::get_entry_at_least`] does at [`SeqNo::MAX`].
     #[doc(hidden)]
     pub fn scan_newest(&self, namespace: &Namespace, options: ScanOptions) -> Result<Scan> {
+        self.scan_unpinned(namespace, SeqNo::MAX, options)
+    }
+
+    /// Scans at a version that no snapshot pins. A flush or compaction may have dropped entries that were overwritten
+    /// after `version`. The scan then omits those keys or returns older values, so the caller must verify the result.
+    #[doc(hidden)]
+    pub fn scan_unpinned(
+        &self,
+        namespace: &Namespace,
+        version: SeqNo,
+        options: ScanOptions,
+    ) -> Result<Scan> {
         let core = self.core();
         core.check_tree(&namespace.0)?;
         let state = namespace.0.pin_state();
-        core.scan_at(&namespace.0, state, SeqNo::MAX, None, options)
+        core.scan_at(&namespace.0, state, version, None, options)
     }
 
     /// Takes a consistent snapshot of all namespaces.
@@ -787,6 +817,19 @@ impl Snapshot {
         self.core.check_tree(&namespace.0)?;
         self.core
             .get_at(&namespace.0, &namespace.0.state(), key, self.seqno)
+    }
+
+    /// Like [`Snapshot::get_entry`], for a part of the value.
+    #[doc(hidden)]
+    pub fn get_part(
+        &self,
+        namespace: &Namespace,
+        key: &[u8],
+        select: SelectPart<'_>,
+    ) -> Result<Option<EntryPart>> {
+        let tree = &namespace.0;
+        self.core.check_tree(tree)?;
+        (self.core).get_part_at(tree, &tree.state(), (key, self.seqno), select)
     }
 
     /// Reads several keys. The results are in the order of `keys`.

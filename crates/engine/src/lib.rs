@@ -119,6 +119,10 @@ pub mod types {
 #[doc(hidden)]
 pub use crate::base::event::Counters;
 
+// For `firn-service`.
+#[doc(hidden)]
+pub use crate::read::part::{EntryPart, SelectPart};
+
 // For `firn-replica`, whose Raft log replaces the WAL.
 #[doc(hidden)]
 pub use crate::integrity::peer_repair::{Damage, RangeView, Refill, RepairOutcome, ViewEntry};

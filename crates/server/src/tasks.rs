@@ -78,16 +78,20 @@ async fn expire_fields(core: Core, mut phase: watch::Receiver<Phase>) {
 
 /// Garbage-collects unreachable collections and removes idle temporary checkpoints.
 async fn collect_garbage(core: Core, mut phase: watch::Receiver<Phase>) {
-    const INTERVAL: Duration = Duration::from_secs(10);
+    const MIN_PAUSE: Duration = Duration::from_secs(10);
+    /// A pass visits every large collection. Pausing this many times as long keeps it below 5 % of one CPU.
+    const PAUSE_FACTOR: u32 = 20;
+    let mut pause = MIN_PAUSE;
     loop {
         tokio::select! {
             () = reached(&mut phase, Phase::Draining) => return,
-            () = tokio::time::sleep(INTERVAL) => {}
+            () = tokio::time::sleep(pause) => {}
         }
-        let gc_core = core.clone();
+        let (gc_core, began) = (core.clone(), tokio::time::Instant::now());
         if let Err(error) = core.blocking(move || gc_core.collect_garbage()).await {
             tracing::debug!(%error, "garbage collection of collections failed");
         }
+        pause = MIN_PAUSE.max(began.elapsed() * PAUSE_FACTOR);
         let task_core = core.clone();
         let remove = move || task_core.remove_idle_checkpoints();
         if let Err(error) = core.blocking(remove).await {

@@ -1,37 +1,268 @@
-//! Caches the exact number of keys of namespaces, so that `DBSIZE` scans a namespace only after it may have changed.
+//! Counts the keys of a namespace exactly, at a cost that depends on the writes since the last count.
+//!
+//! The last count of a namespace is kept in *buckets*: consecutive key ranges, each with its number of keys and its
+//! earliest expiry time. The next count reads the changefeed since then, and scans only the buckets in which a key was
+//! written or has expired. If the changefeed no longer has those writes, it scans everything. Writers do no extra work.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Included, Unbounded};
 
-use firn_engine::SeqNo;
+use firn_engine::watch::{Step, WatchPosition};
+use firn_engine::{
+    Change, Db, Namespace, Result, ScanOptions, SeqNo, Snapshot, Watch, WatchOptions,
+};
 use parking_lot::Mutex;
 
-/// The result of counting a namespace's keys.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct KeyCount {
-    pub(crate) keys: u64,
-    /// The version of the store that was counted.
-    pub(crate) version: SeqNo,
-    /// The earliest expiry time of the counted keys, in Unix milliseconds.
-    pub(crate) first_expiry_ms: Option<u64>,
+/// A bucket ends after this many keys, or later if the key that would start the next one is long.
+const BUCKET_KEYS: u64 = 64;
+/// A namespace with fewer keys is scanned whole. That is cheaper than reading the changefeed, which may need an fsync.
+const MIN_INCREMENTAL_KEYS: u64 = 2_048;
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Bucket {
+    keys: u64,
+    /// The earliest expiry time of the keys, in Unix milliseconds.
+    first_expiry_ms: Option<u64>,
 }
 
-/// The latest count of each namespace, by its id.
+/// The last count of a namespace.
 #[derive(Debug, Default)]
-pub(crate) struct KeyCounts(Mutex<BTreeMap<u32, KeyCount>>);
+struct Count {
+    /// By their first key. The first bucket starts at the empty key, and each ends where the next one starts.
+    buckets: BTreeMap<Vec<u8>, Bucket>,
+    keys: u64,
+    /// No counted key expires before this time.
+    first_expiry_ms: Option<u64>,
+    /// The version of the store that was counted, and the time.
+    version: SeqNo,
+    time_ms: u64,
+    /// A position in the changefeed that is not after the first write that was not counted.
+    position: Option<WatchPosition>,
+}
+
+/// The last count of each namespace, by its id.
+#[derive(Debug, Default)]
+pub(crate) struct KeyCounts(Mutex<BTreeMap<u32, Count>>);
+
+fn earlier(a: Option<u64>, b: Option<u64>) -> Option<u64> {
+    a.into_iter().chain(b).min()
+}
+
+/// Opens a watch at the end of the changefeed, which also makes all earlier writes available to it.
+fn watch(db: &Db, namespace: &Namespace) -> Option<Watch> {
+    let options = WatchOptions::default().namespace(namespace.name());
+    db.watch(options).ok().map(Watch::internal)
+}
 
 impl KeyCounts {
-    /// The number of keys at `version` and `now_ms`, if it is known.
-    pub(crate) fn get(&self, namespace: u32, version: SeqNo, now_ms: u64) -> Option<u64> {
-        let count = *self.0.lock().get(&namespace)?;
-        let is_current =
-            count.version == version && count.first_expiry_ms.is_none_or(|at| now_ms < at);
-        is_current.then_some(count.keys)
+    /// The number of keys in `namespace`. `now_ms` returns the time by which keys expire. Blocks.
+    pub(crate) fn count(
+        &self,
+        db: &Db,
+        namespace: &Namespace,
+        now_ms: impl Fn() -> u64,
+    ) -> Result<u64> {
+        let mut counts = self.0.lock();
+        let id = namespace.id().0;
+        // After an error the count is not put back, because it may be half updated.
+        let updated = counts
+            .remove(&id)
+            .map(|last| last.update(db, namespace, now_ms()));
+        let count = match updated.transpose()?.flatten() {
+            Some(count) => count,
+            None => {
+                let existing: BTreeSet<_> = db.namespaces().iter().map(|ns| ns.id().0).collect();
+                counts.retain(|id, _| existing.contains(id));
+                Count::scan_all(db, namespace, now_ms())?
+            }
+        };
+        Ok(counts.entry(id).or_insert(count).keys)
+    }
+}
+
+impl Count {
+    fn scan_all(db: &Db, namespace: &Namespace, time_ms: u64) -> Result<Self> {
+        let is_large = db.approximate_count(namespace) >= MIN_INCREMENTAL_KEYS;
+        // Open the watch before taking the snapshot, so that no write falls between them.
+        let watch = is_large.then(|| watch(db, namespace)).flatten();
+        let snapshot = db.snapshot();
+        let mut count = Self {
+            version: snapshot.seqno(),
+            time_ms,
+            position: watch.map(|watch| watch.tell()),
+            ..Self::default()
+        };
+        count.rescan(&snapshot, namespace, Vec::new())?;
+        Ok(count)
     }
 
-    /// Stores a count, and drops those of earlier versions.
-    pub(crate) fn insert(&self, namespace: u32, count: KeyCount) {
-        let mut counts = self.0.lock();
-        counts.retain(|_, other| other.version >= count.version);
-        counts.insert(namespace, count);
+    /// Brings the count up to date. Returns `None` if everything must be scanned instead.
+    fn update(mut self, db: &Db, namespace: &Namespace, now_ms: u64) -> Result<Option<Self>> {
+        let snapshot = db.snapshot();
+        // Expired keys can reappear when the clock is set back.
+        if now_ms < self.time_ms || snapshot.seqno() < self.version {
+            return Ok(None);
+        }
+        let mut stale = BTreeSet::new();
+        if snapshot.seqno() > self.version {
+            let Some(written) = self.written_buckets(db, namespace, snapshot.seqno()) else {
+                return Ok(None);
+            };
+            stale = written;
+        }
+        if self.first_expiry_ms.is_some_and(|at| at <= now_ms) {
+            self.first_expiry_ms = None;
+            for (start, bucket) in &self.buckets {
+                if bucket.first_expiry_ms.is_some_and(|at| at <= now_ms) {
+                    stale.insert(start.clone());
+                } else {
+                    self.first_expiry_ms = earlier(self.first_expiry_ms, bucket.first_expiry_ms);
+                }
+            }
+        }
+        // In ascending order, because removing an empty bucket extends the one before it.
+        for start in stale {
+            self.rescan(&snapshot, namespace, start)?;
+        }
+        (self.version, self.time_ms) = (snapshot.seqno(), now_ms);
+        Ok(Some(self))
+    }
+
+    /// The first keys of the buckets that were written up to `version`. `None` if the changefeed cannot tell, or if
+    /// reading it would cost more than a scan.
+    fn written_buckets(
+        &mut self,
+        db: &Db,
+        namespace: &Namespace,
+        version: SeqNo,
+    ) -> Option<BTreeSet<Vec<u8>>> {
+        if self.keys < MIN_INCREMENTAL_KEYS || version.0 - self.version.0 > self.keys {
+            return None;
+        }
+        let (position, mut watch) = (self.position?, watch(db, namespace)?);
+        watch.seek(position);
+        let bucket_of = |key: &[u8]| {
+            let mut before = self.buckets.range::<[u8], _>((Unbounded, Included(key)));
+            before.next_back().map(|(start, _)| start)
+        };
+        let mut written = BTreeSet::new();
+        while watch.next_version() <= version {
+            let batch = match watch.step().ok()? {
+                Step::Batch(batch) => batch,
+                Step::Passed => continue,
+                Step::CaughtUp => return None,
+            };
+            for event in batch.events() {
+                match event.change {
+                    Change::Put { key, .. } | Change::Delete { key } => {
+                        written.insert(bucket_of(key)?);
+                    }
+                    Change::DeleteRange { start, end } => {
+                        let from = self.buckets.range::<Vec<u8>, _>(bucket_of(start)?..);
+                        let starts = from.map(|(start, _)| start);
+                        written.extend(starts.take_while(|start| start.as_slice() < end));
+                    }
+                    Change::DropNamespace => return None,
+                }
+            }
+        }
+        self.position = Some(watch.tell());
+        Some(written.into_iter().cloned().collect())
+    }
+
+    /// Counts the bucket that begins at `start` again. Splits it if it has grown, and removes it if it is empty.
+    fn rescan(
+        &mut self,
+        snapshot: &Snapshot,
+        namespace: &Namespace,
+        mut start: Vec<u8>,
+    ) -> Result<()> {
+        self.keys -= self.buckets.remove(&start).map_or(0, |bucket| bucket.keys);
+        let next = self.buckets.range::<Vec<u8>, _>(&start..).next();
+        let options = ScanOptions {
+            start: Included(start.clone()),
+            end: next.map_or(Unbounded, |(end, _)| Excluded(end.clone())),
+            ..ScanOptions::all().keys_only()
+        };
+        let (mut scan, mut bucket) = (snapshot.scan(namespace, options)?, Bucket::default());
+        while scan.next()? {
+            // Long first keys make larger buckets, so that they take at most about two bytes per key.
+            if bucket.keys >= BUCKET_KEYS.max(scan.key().len() as u64 / 2) {
+                let full = std::mem::replace(&mut start, scan.key().to_vec());
+                self.buckets.insert(full, std::mem::take(&mut bucket));
+            }
+            bucket.keys += 1;
+            self.keys += 1;
+            bucket.first_expiry_ms = earlier(bucket.first_expiry_ms, scan.expires_at_ms());
+            self.first_expiry_ms = earlier(self.first_expiry_ms, scan.expires_at_ms());
+        }
+        if bucket.keys > 0 || start.is_empty() {
+            self.buckets.insert(start, bucket);
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use firn_engine::{Options, WriteBatch, WriteOptions};
+    use firn_io::Env;
+    use firn_io::clock::{Clock, ManualClock};
+    use firn_io::rng::Rng;
+
+    use super::*;
+
+    #[test]
+    fn counts_stay_exact_and_scan_only_what_changed() {
+        let (dir, clock) = (
+            tempfile::tempdir().unwrap(),
+            Arc::new(ManualClock::new(1_000_000)),
+        );
+        let mut env = Env::os(2);
+        env.clock = clock.clone();
+        let db = Db::open_with(env, dir.path().join("db"), Options::default()).unwrap();
+        let (ns, other) = (
+            db.default_namespace(),
+            db.create_namespace("other").unwrap(),
+        );
+        let key = |n: u64| format!("k{n:05}").into_bytes();
+        let mut batch = WriteBatch::new();
+        for n in 0..10_000 {
+            batch.put(&ns, &key(2 * n), b"").unwrap();
+        }
+        db.write(batch, &WriteOptions::buffered()).unwrap();
+        let counts = KeyCounts::default();
+        let count = || counts.count(&db, &ns, || clock.unix_ms()).unwrap();
+        assert_eq!(count(), 10_000);
+        let mut rng = Rng::new(3);
+        for round in 0..100 {
+            let mut batch = WriteBatch::new();
+            for _ in 0..rng.next_u64() % 4 {
+                let n = rng.next_u64() % 21_000;
+                match rng.next_u64() % 6 {
+                    0 => batch.put(&ns, &key(n), b""),
+                    1 => batch.put(&other, &key(n), b""),
+                    2 => batch.delete(&ns, &key(n)),
+                    3 => batch.delete_range(&ns, &key(n), &key(n + 300)),
+                    4 => batch.put(&ns, b"", b""),
+                    _ => batch.put_expiring(&ns, &key(n), b"", clock.unix_ms() + 2_500),
+                }
+                .unwrap();
+            }
+            db.write(batch, &WriteOptions::buffered()).unwrap();
+            clock.advance(Duration::from_secs(1));
+            let all = db
+                .scan(&ns, ScanOptions::all())
+                .unwrap()
+                .into_iter()
+                .count();
+            let before = db.stats().counters.scan_entries;
+            assert_eq!(count(), all as u64, "round {round}");
+            let scanned = db.stats().counters.scan_entries - before;
+            assert!(scanned < 1_000, "round {round} scanned {scanned} keys");
+        }
     }
 }

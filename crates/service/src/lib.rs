@@ -17,6 +17,7 @@
 //! | [`expiry`] | expiry times and TTLs |
 //! | [`range`] | key ranges and their iterator |
 //! | [`store`] | a local database or a cluster node behind one interface |
+//! | `watch_index` | finds the watches that a change concerns |
 //! | [`txn`] | the transaction executor |
 //! | [`service`] | [`Core`], the shared state, and [`Service`], the core bound to one caller |
 //! | [`data`] | reads and writes with the caller's permissions |
@@ -25,7 +26,7 @@
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `error`, `message`, `limits`,
 //! `budget`, `pool`, `maxmemory`, `temp_checkpoints`, `cursors`, `key_counts`, `encodings`, `scripts`, `dedup`,
-//! `forwarding`, `access`, `expiry`, `range`, `store`, `txn`, `service`, `data`, `redis`, `request`.
+//! `forwarding`, `access`, `expiry`, `range`, `store`, `watch_index`, `txn`, `service`, `data`, `redis`, `request`.
 #![deny(missing_docs)]
 
 pub mod access;
@@ -50,6 +51,7 @@ pub mod service;
 pub mod store;
 pub(crate) mod temp_checkpoints;
 pub mod txn;
+pub(crate) mod watch_index;
 
 pub use access::Caller;
 pub use service::{

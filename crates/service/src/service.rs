@@ -45,6 +45,7 @@ use crate::scripts::Scripts;
 use crate::store::{DbRef, Node, ScopedNamespace, Store, is_system};
 use crate::temp_checkpoints::TempCheckpoints;
 use crate::txn::executor::Executor as TxnExecutor;
+use crate::watch_index::WatchIndex;
 
 pub use crate::store::Consistency;
 pub use crate::store::write::INLINE_WRITE_BYTES;
@@ -123,6 +124,7 @@ pub(crate) struct Inner {
     /// Receives the messages that clients of other nodes publish.
     pub(crate) listener: OnceLock<Listener>,
     pub(crate) watches: Watches,
+    pub(crate) watch_index: WatchIndex,
     access: Access,
     pub(crate) copies: TempCheckpoints,
 }
@@ -178,6 +180,7 @@ impl Core {
             forwarding: Forwarding::default(),
             listener: OnceLock::new(),
             watches: Watches::new(parts.limits.watches),
+            watch_index: WatchIndex::default(),
             access: Access::new(parts.access.clone()),
             copies: TempCheckpoints::default(),
             parts,

@@ -22,7 +22,8 @@ pub const OLDEST: u16 = 1;
 pub const NEWEST: u16 = 4;
 /// The format version that introduced typed values.
 pub const TYPED: u16 = 3;
-/// The format version that introduced rank indexes and counters in collections, which older builds would not update.
+/// The format version that introduced rank indexes and counters in collections, which older builds would not update,
+/// and segmented strings, which they cannot read.
 pub const INDEXED: u16 = 4;
 
 /// Returns an error message if this build does not support format version `level`.

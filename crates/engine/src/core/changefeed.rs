@@ -38,7 +38,7 @@
 //! record it finds. Batches refer to namespaces by id, so the name of a dropped namespace comes from its drop record
 //! later in the WAL.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -231,6 +231,8 @@ pub struct Feed {
     dropped: Mutex<BTreeMap<NamespaceId, (Arc<str>, u32)>>,
     /// The next sequence number of each open watch, by watch id.
     positions: Mutex<BTreeMap<u64, Arc<AtomicU64>>>,
+    /// The ids of the watches that statistics do not count.
+    internal: Mutex<BTreeSet<u64>>,
     next_watch: AtomicU64,
 }
 
@@ -325,6 +327,11 @@ impl Feed {
         (id, position)
     }
 
+    /// Excludes a watch from the number of open watches.
+    pub(crate) fn mark_internal(&self, watch: u64) {
+        self.internal.lock().insert(watch);
+    }
+
     /// Unregisters a watch.
     pub fn leave(&self, watch: u64) {
         if self.wakers.lock().remove(&watch).is_some() {
@@ -332,6 +339,7 @@ impl Feed {
         }
         let mut positions = self.positions.lock();
         positions.remove(&watch);
+        self.internal.lock().remove(&watch);
         if positions.is_empty() {
             // No watch is left to advance the ring.
             let mut ring = self.ring.lock();
@@ -347,7 +355,8 @@ impl Feed {
             .values()
             .map(|at| at.load(Ordering::Relaxed))
             .min();
-        (positions.len() as u64, lowest.map(SeqNo))
+        let open = positions.len() - self.internal.lock().len();
+        (open as u64, lowest.map(SeqNo))
     }
 
     /// The large record that starts at sequence number `first`, if another watch holds it.

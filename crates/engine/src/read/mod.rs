@@ -13,6 +13,7 @@
 //! read needs at that sequence number, and none of it can be freed during the read (see `snapshot`).
 
 pub mod multi_get;
+pub(crate) mod part;
 mod skip_deleted;
 pub mod value;
 pub mod watch;
@@ -214,14 +215,15 @@ impl Core {
         Ok((true, found))
     }
 
-    /// Reads `key` from the given state of `tree` at sequence number `snapshot`.
-    pub fn get_at(
+    /// Finds the stored version of `key` for a point read, and accounts for the read.
+    #[inline]
+    fn find<'a>(
         self: &Arc<Self>,
         tree: &Tree,
-        state: &TreeState,
+        state: &'a TreeState,
         key: &[u8],
         snapshot: SeqNo,
-    ) -> Result<Option<Entry>> {
+    ) -> Result<Option<StoredVersion<'a>>> {
         let count = self.observer.counters.reading.read();
         let mut probed = 0;
         let found = self
@@ -230,7 +232,20 @@ impl Core {
         if probed > 1 && count.is_multiple_of(SAMPLE_INTERVAL) {
             self.add_read_debt(tree, SAMPLE_INTERVAL * GET_DEBT_BYTES * (probed - 1));
         }
-        let Some(found) = found else { return Ok(None) };
+        Ok(found)
+    }
+
+    /// Reads `key` from the given state of `tree` at sequence number `snapshot`.
+    pub fn get_at(
+        self: &Arc<Self>,
+        tree: &Tree,
+        state: &TreeState,
+        key: &[u8],
+        snapshot: SeqNo,
+    ) -> Result<Option<Entry>> {
+        let Some(found) = self.find(tree, state, key, snapshot)? else {
+            return Ok(None);
+        };
         let now = Now::new(&self.env);
         let entry = self.materialize(&state.levels, key, found, &now);
         let entry = entry.inspect_err(|e| self.note_error(e))?;

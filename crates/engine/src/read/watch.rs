@@ -370,7 +370,20 @@ pub struct Watch {
     segment_reader: Option<Tail>,
     /// The feed's epoch at the start of the last step.
     seen_epoch: u64,
+    /// The value of `next` for the lag statistic.
     position: Arc<AtomicU64>,
+    /// Whether statistics leave out this watch and its events.
+    is_internal: bool,
+}
+
+/// The position of a watch in the log, for [`Watch::seek`].
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub struct WatchPosition {
+    /// The next version to examine.
+    pub next: SeqNo,
+    at: Lsn,
+    exact: bool,
 }
 
 impl std::fmt::Debug for Watch {
@@ -422,6 +435,7 @@ impl Watch {
             segment_reader: segment_reader.then(|| Tail::new(at)),
             seen_epoch: 0,
             position,
+            is_internal: false,
         })
     }
 
@@ -429,6 +443,73 @@ impl Watch {
     /// version resumes where this one is.
     pub fn next_version(&self) -> SeqNo {
         self.next
+    }
+
+    /// The current position.
+    #[doc(hidden)]
+    pub fn tell(&self) -> WatchPosition {
+        WatchPosition {
+            next: self.next,
+            at: self.at,
+            exact: self.exact,
+        }
+    }
+
+    /// Moves to a position that a watch on the same database has reached, without reading the records in between.
+    #[doc(hidden)]
+    pub fn seek(&mut self, to: WatchPosition) {
+        if to.next != self.next {
+            (self.next, self.at, self.exact) = (to.next, to.at, to.exact);
+            self.segment_reader = None;
+            self.position.store(self.next.0, Ordering::Relaxed);
+        }
+    }
+
+    /// Sets whether the lag statistic ignores this watch, because another one reads the log on its behalf.
+    #[doc(hidden)]
+    pub fn set_idle(&self, is_idle: bool) {
+        let next = if is_idle { u64::MAX } else { self.next.0 };
+        self.position.store(next, Ordering::Relaxed);
+    }
+
+    /// Leaves this watch out of the counts of watches and delivered events, because no client receives its events.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn internal(mut self) -> Self {
+        self.is_internal = true;
+        self.core.feed.mark_internal(self.id);
+        self
+    }
+
+    /// Opens an [internal](Self::internal) watch of the same database, without a filter, at this watch's position.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn fork_unfiltered(&self) -> Self {
+        let (id, position) = self.core.feed.enter(self.next);
+        let filter = Filter {
+            namespace: None,
+            start: Vec::new(),
+            end: None,
+        };
+        let watch = Self {
+            core: Arc::clone(&self.core),
+            id,
+            filter: Arc::new(filter),
+            next: self.next,
+            at: self.at,
+            exact: self.exact,
+            segment_reader: None,
+            seen_epoch: 0,
+            position,
+            is_internal: false,
+        };
+        watch.internal()
+    }
+
+    /// Identifies the open database. No other database has the same number while this watch exists.
+    #[doc(hidden)]
+    pub fn database_id(&self) -> usize {
+        Arc::as_ptr(&self.core).addr()
     }
 
     /// Returns the next batch without waiting for new commits. May read from disk.
@@ -448,7 +529,7 @@ impl Watch {
             }
             Err(error) => {
                 self.core.note_error(&error);
-                if matches!(error, Error::WatchTooOld { .. }) {
+                if matches!(error, Error::WatchTooOld { .. }) && !self.is_internal {
                     counters.watch_too_old.add(1);
                 }
                 return Err(error);
@@ -466,8 +547,10 @@ impl Watch {
         if events == 0 {
             return Ok(Step::Passed);
         }
-        counters.watch_batches.add(1);
-        counters.watch_events.add(events as u64);
+        if !self.is_internal {
+            counters.watch_batches.add(1);
+            counters.watch_events.add(events as u64);
+        }
         Ok(Step::Batch(batch))
     }
 

@@ -124,6 +124,10 @@ struct Renderer {
 }
 
 impl Sink for Renderer {
+    fn wants_values(&self) -> bool {
+        !self.keys_only
+    }
+
     fn change(&mut self, change: ChangeRef<'_>) -> Result<()> {
         let bytes = Bytes::copy_from_slice;
         let kind = match change.change {

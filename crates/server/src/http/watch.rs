@@ -190,6 +190,10 @@ impl Renderer {
 }
 
 impl Sink for Renderer {
+    fn wants_values(&self) -> bool {
+        !self.keys_only
+    }
+
     fn change(&mut self, change: ChangeRef<'_>) -> Result<()> {
         let before = self.out.len();
         if self.render(&change).is_err() {

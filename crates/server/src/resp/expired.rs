@@ -69,6 +69,10 @@ impl Expiries {
 }
 
 impl watch::Sink for Expiries {
+    fn wants_values(&self) -> bool {
+        false
+    }
+
     fn change(&mut self, change: ChangeRef<'_>) -> Result<()> {
         let Some(db) = database_of(change.namespace) else {
             return Ok(());

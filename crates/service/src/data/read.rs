@@ -2,34 +2,15 @@
 
 use std::ops::Bound;
 
-use firn_engine::{Entry, Namespace, Scan, ScanOptions, SeqNo, Snapshot};
+use firn_engine::{Entry, EntryPart, Namespace, Scan, ScanOptions, SelectPart, SeqNo, Snapshot};
 
 use crate::access::Right;
 use crate::data::system::rows_name;
 use crate::error::Result;
-use crate::key_counts::KeyCount;
 use crate::limits;
 use crate::range::{PendingEntry, RangeIter, is_empty};
 use crate::service::{Core, Service};
 use crate::store::{ScopedNamespace, find_namespace, read_error};
-
-/// A snapshot of a namespace.
-#[derive(Debug)]
-pub struct NamespaceSnapshot {
-    snapshot: Snapshot,
-    ns: ScopedNamespace,
-}
-
-impl NamespaceSnapshot {
-    /// Reads a key from the snapshot.
-    ///
-    /// # Errors
-    /// Permission denied, corruption, I/O.
-    pub fn get(&self, key: &[u8]) -> Result<Option<Entry>> {
-        self.ns.scope.need(Right::Read, key)?;
-        Ok(self.snapshot.get_entry(&self.ns.namespace, key)?)
-    }
-}
 
 /// A snapshot of a namespace and of its collections' subkeys, for commands that read more than one entry.
 #[derive(Debug)]
@@ -43,6 +24,11 @@ impl CollectionSnapshot {
     /// Reads a top-level key. The caller must have checked permissions.
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Entry>> {
         Ok(self.snapshot.get_entry(&self.namespace, key)?)
+    }
+
+    /// Like [`CollectionSnapshot::get`], for a part of the value.
+    pub(crate) fn get_part(&self, key: &[u8], select: SelectPart<'_>) -> Result<Option<EntryPart>> {
+        Ok(self.snapshot.get_part(&self.namespace, key, select)?)
     }
 
     /// Scans top-level keys.
@@ -71,6 +57,18 @@ impl Core {
     /// Reads the newest version of a key of a system namespace, published or not.
     pub(crate) fn row(&self, rows: &ScopedNamespace, key: &[u8]) -> Result<Option<Entry>> {
         self.inner.store.get(&rows.namespace, key, SeqNo::MAX)
+    }
+
+    /// Reads a part of a value, at the published version or at `at_least` if that is later. The caller must have
+    /// checked permissions.
+    pub(crate) fn read_part(
+        &self,
+        (ns, key): (&ScopedNamespace, &[u8]),
+        at_least: SeqNo,
+        select: SelectPart<'_>,
+    ) -> Result<Option<EntryPart>> {
+        limits::key(self.limits(), key)?;
+        (self.inner.store).get_part(&ns.namespace, key, at_least, select)
     }
 
     /// Scans the newest versions of subkeys, published or not.
@@ -122,19 +120,6 @@ impl Service {
         db.multi_get(&namespace, keys).map_err(read_error)
     }
 
-    /// Takes a snapshot of a namespace.
-    ///
-    /// # Errors
-    /// The namespace was dropped.
-    pub fn instant(&self, ns: &ScopedNamespace) -> Result<NamespaceSnapshot> {
-        let (db, namespace) = self.inner.store.pinned(&ns.namespace)?;
-        let scope = ns.scope.clone();
-        Ok(NamespaceSnapshot {
-            snapshot: db.snapshot(),
-            ns: ScopedNamespace { namespace, scope },
-        })
-    }
-
     /// Takes a snapshot of a namespace and of its collections' subkeys.
     ///
     /// # Errors
@@ -159,39 +144,15 @@ impl Service {
         Ok(db.approximate_count(&namespace))
     }
 
-    /// Counts the keys of a namespace. The scan is skipped if nothing was written or has expired since the last one.
+    /// Counts the keys of a namespace. Scans only where keys were written or have expired since the last count.
     ///
     /// # Errors
     /// Permission denied, namespace not found, corruption, I/O.
     pub(crate) fn exact_count(&self, ns: &ScopedNamespace) -> Result<u64> {
         ns.scope.need_range(Right::Read, &[], None)?;
         let (db, namespace) = self.inner.store.pinned(&ns.namespace)?;
-        let snapshot = db.snapshot();
-        let (counts, version) = (&self.inner.key_counts, snapshot.seqno());
-        if let Some(keys) = counts.get(ns.id(), version, self.time_ms()) {
-            return Ok(keys);
-        }
-        let mut scan = snapshot
-            .scan(&namespace, ScanOptions::all().keys_only())
-            .map_err(read_error)?;
-        let (mut keys, mut first_expiry_ms) = (0, None);
-        while scan.next().map_err(read_error)? {
-            keys += 1;
-            first_expiry_ms = scan
-                .expires_at_ms()
-                .into_iter()
-                .chain(first_expiry_ms)
-                .min();
-        }
-        counts.insert(
-            ns.id(),
-            KeyCount {
-                keys,
-                version,
-                first_expiry_ms,
-            },
-        );
-        Ok(keys)
+        let count = (self.inner.key_counts).count(&db, &namespace, || self.time_ms());
+        count.map_err(read_error)
     }
 
     /// Scans the published state of a range, or in a transaction the newest state merged with its `pending` writes.

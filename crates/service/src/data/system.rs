@@ -9,7 +9,7 @@ use crate::store::{ScopedNamespace, find_namespace};
 
 /// The name of the system namespace that holds the subkeys of another namespace's large collections. Namespace IDs are
 /// never reused.
-pub(super) fn rows_name(namespace: u32) -> String {
+pub(crate) fn rows_name(namespace: u32) -> String {
     format!("\u{1}rows/{namespace}")
 }
 

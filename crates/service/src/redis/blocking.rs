@@ -50,7 +50,7 @@ impl Context {
         let (is_wrong_type, kind) = (text.starts_with("WRONGTYPE"), wait.kind);
         let first_key = wait.keys.first().cloned().unwrap_or_default();
         let first_type = self
-            .view(&first_key)?
+            .view_metadata(&first_key)?
             .map(|found| type_name(&found.value, found.is_typed));
         match kind {
             WaitKind::ReadGroup if is_wrong_type || first_type != Some("stream") => {

@@ -22,7 +22,7 @@ use std::sync::atomic::AtomicBool;
 use firn_api::code::Code;
 use firn_api::limits::Limits;
 use firn_engine::key::SeqNo;
-use firn_engine::{Durability, formats};
+use firn_engine::{Durability, SelectPart, formats};
 
 use crate::access::Right;
 use crate::budget::{UNCOUNTED_BYTES, Usage};
@@ -31,9 +31,7 @@ use crate::error::Error;
 use crate::expiry::Expiry;
 use crate::redis::args::Args;
 use crate::redis::databases::{DATABASES, database_name};
-use crate::redis::error::{
-    CommandError, CommandResult, WRONG_TYPE, Wait, command_error_with, write_failure,
-};
+use crate::redis::error::{CommandError, CommandResult, Wait, command_error_with, write_failure};
 use crate::redis::event::{Event, notify};
 use crate::redis::meter::{Meter, Work, cost};
 use crate::redis::prefetch::Prefetch;
@@ -46,6 +44,7 @@ use crate::service::Service;
 use crate::store::ScopedNamespace;
 use crate::store::batch::Batch;
 use crate::store::ticket::Ticket;
+pub(crate) use crate::txn::write_set::KeyPart;
 use crate::txn::write_set::PendingWrite;
 pub use crate::txn::write_set::{Bytes, KeyEntry, WriteSet};
 
@@ -145,15 +144,6 @@ pub(crate) fn next_random(seed: &mut u64) -> u64 {
     z = (z ^ z >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     z = (z ^ z >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
     z ^ z >> 31
-}
-
-/// Fails with `WRONGTYPE` if the value is a collection.
-#[inline]
-fn string(found: Option<KeyEntry>) -> Result<Option<KeyEntry>, CommandError> {
-    match found {
-        Some(found) if found.is_typed => Err(WRONG_TYPE),
-        found => Ok(found),
-    }
 }
 
 /// Per-client state on which commands run.
@@ -397,32 +387,59 @@ impl Context {
         Ok(entry.map(KeyEntry::from))
     }
 
-    /// Reads a string for a read-only command.
-    #[inline]
-    pub fn view_string(&mut self, key: &[u8]) -> Result<Option<KeyEntry>, CommandError> {
-        self.view(key).and_then(string)
+    /// Like [`Context::view`], for the part of the value that `select` chooses.
+    pub(crate) fn view_part(
+        &mut self,
+        key: &[u8],
+        select: SelectPart<'_>,
+    ) -> Result<Option<KeyPart>, CommandError> {
+        if self.write_set.is_some() {
+            self.need_shown(key)?;
+            let found = self.read_part_in_txn(key, select)?;
+            self.record_existence(key, found.is_some());
+            return Ok(found);
+        }
+        self.ns.need(Right::Read, key)?;
+        let part = match &self.snapshot {
+            Some(snapshot) => snapshot.get_part(key, select)?,
+            None => self.service.read_part((&self.ns, key), self.last, select)?,
+        };
+        Ok(part.map(KeyPart::from))
     }
 
-    /// Reads a string and adds its key to the read set.
-    pub fn fetch_string(&mut self, key: &[u8]) -> Result<Option<KeyEntry>, CommandError> {
-        self.fetch(key).and_then(string)
+    /// Like [`Context::view`], but may leave out the bytes of a string. For its existence, type, expiry and version.
+    pub(crate) fn view_metadata(&mut self, key: &[u8]) -> Result<Option<KeyEntry>, CommandError> {
+        Ok(self.view_part(key, &|_| 0..0)?.map(|part| part.entry))
+    }
+
+    /// Like [`Context::fetch`], but may leave out the bytes of a string.
+    pub(crate) fn fetch_metadata(&mut self, key: &[u8]) -> Result<Option<KeyEntry>, CommandError> {
+        self.need_transaction()?;
+        self.view_metadata(key)
     }
 
     /// Reads a key of any type and adds it to the read set.
     pub fn fetch(&mut self, key: &[u8]) -> Result<Option<KeyEntry>, CommandError> {
-        let found = self.read_selected(key)?;
-        if self.notify_flags & notify::NEW != 0 {
-            let id = self.ns.id();
-            self.known_keys.push((id, key.to_vec(), found.is_some()));
-        }
+        self.need_shown(key)?;
+        let found = self.read_from(None, key)?;
+        self.record_existence(key, found.is_some());
         Ok(found)
     }
 
-    fn read_selected(&mut self, key: &[u8]) -> Result<Option<KeyEntry>, CommandError> {
+    /// Requires read permission if the running command's reply reveals the value of `key`.
+    #[inline]
+    fn need_shown(&self, key: &[u8]) -> CommandResult {
         if self.ns.is_limited() && self.shows_values {
             self.ns.need(Right::Read, key)?;
         }
-        self.read_from(None, key)
+        Ok(())
+    }
+
+    #[inline]
+    fn record_existence(&mut self, key: &[u8], exists: bool) {
+        if self.notify_flags & notify::NEW != 0 {
+            self.known_keys.push((self.ns.id(), key.to_vec(), exists));
+        }
     }
 
     /// Emits the `new` notification if `key` did not exist.
@@ -431,7 +448,7 @@ impl Context {
         let is_match = |(ns, known, _): &&(u32, Vec<u8>, bool)| *ns == id && known == key;
         let exists = match self.known_keys.iter().rfind(is_match) {
             Some((_, _, exists)) => *exists,
-            None => self.read_selected(key)?.is_some(),
+            None => self.fetch_metadata(key)?.is_some(),
         };
         if !exists {
             self.event(notify::NEW, "new", key);
@@ -510,9 +527,7 @@ impl Context {
 
     /// Deletes a key.
     pub fn delete(&mut self, key: &[u8]) -> CommandResult {
-        if self.notify_flags & notify::NEW != 0 {
-            self.known_keys.push((self.ns.id(), key.to_vec(), false));
-        }
+        self.record_existence(key, false);
         self.write(key, PendingWrite::DELETED)
     }
 

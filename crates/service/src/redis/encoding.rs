@@ -2,7 +2,7 @@
 //! the reply that they expect, based on thresholds that `CONFIG SET` can change.
 
 use crate::redis::args::integer;
-use crate::redis::context::Context;
+use crate::redis::context::{Context, KeyPart};
 use crate::redis::error::CommandError;
 use crate::redis::types::hash::Fields;
 use crate::redis::types::zset::{MemberRange, SortedSet};
@@ -37,7 +37,8 @@ fn is_compact(
 
 /// The encoding of the value at `key`.
 pub(crate) fn of(s: &mut Context, key: &[u8]) -> Result<Option<&'static str>, CommandError> {
-    let Some(found) = s.view(key)? else {
+    // A string of 64 bytes or more is `raw`, so the rest of it does not matter.
+    let Some(KeyPart { entry: found, .. }) = s.view_part(key, &|_| 0..64)? else {
         return Ok(None);
     };
     if !found.is_typed {
@@ -49,6 +50,7 @@ pub(crate) fn of(s: &mut Context, key: &[u8]) -> Result<Option<&'static str>, Co
     let core = s.service().clone();
     let limit = |at| core.encodings().limit(at);
     Ok(Some(match found.kind {
+        Type::String => "raw",
         Type::List => "quicklist",
         Type::Stream => "stream",
         Type::Hash => {

@@ -20,6 +20,7 @@
 //! | [`recent_writes`] | the versions that one client wrote |
 //! | `encoding` | `OBJECT ENCODING` |
 //! | `types` | storage of collections |
+//! | `string_value` | reads and changes of strings, whole or in parts |
 //! | `commands` | the commands, one module per group |
 //! | [`table`] | the command table |
 //! | [`script`] | Lua scripts |
@@ -58,6 +59,7 @@ pub(crate) mod scan_options;
 pub mod script;
 mod serve_forwarded;
 pub mod spec;
+pub(crate) mod string_value;
 mod supervisor;
 pub mod table;
 pub(crate) mod types;
@@ -69,5 +71,6 @@ pub use commands::strings::int;
 pub use context::{Context, Watched};
 pub use databases::{DATABASES, database_name};
 pub use multi::CommandList;
+pub use objects::Dumped;
 pub use request::{CommandRequest, CommandResponse, Form};
 pub use spec::{DataCommand, DataHandler};

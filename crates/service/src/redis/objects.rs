@@ -28,7 +28,7 @@ const DECODE_NANOS_PER_BYTE: usize = 40;
 
 /// Loads the whole value at `key`.
 pub(crate) fn read(s: &mut Context, key: &[u8]) -> Result<Option<Object>, CommandError> {
-    let Some(found) = s.view(key)? else {
+    let Some(found) = s.view_assembled(key)? else {
         return Ok(None);
     };
     if !found.is_typed {
@@ -38,6 +38,8 @@ pub(crate) fn read(s: &mut Context, key: &[u8]) -> Result<Option<Object>, Comman
         return Ok(None);
     };
     Ok(Some(match found.kind {
+        // The key was replaced between the two reads. The command now has a snapshot, so this does not recur.
+        Type::String => return read(s, key),
         Type::Hash => hash::object(s, &Fields(found))?,
         Type::Set => {
             let all = Fields(found).all(s)?;
@@ -147,42 +149,47 @@ impl SnapshotDumper {
         Self(Box::new(context))
     }
 
-    /// The `DUMP` payload of `key`.
-    pub(crate) fn dump(&mut self, key: &[u8]) -> Result<Vec<u8>, Error> {
+    /// Reads the typed value at `key`: a collection's type name and `DUMP` payload, or `None` and a string's bytes.
+    pub(crate) fn dump(&mut self, key: &[u8]) -> Result<Dumped, Error> {
         self.0.meter.release(Usage::Intermediate);
-        let object = read(&mut self.0, key).map_err(|stop| match stop {
+        let unreadable = |stop| match stop {
             CommandError::Failed(error) => *error,
-            _ => Error::new(Code::Corruption, "a collection cannot be read"),
-        })?;
+            _ => Error::new(
+                Code::Corruption,
+                "a collection or large string cannot be read: verify the store",
+            ),
+        };
+        let kind = self.0.view_metadata(key).map_err(unreadable)?;
+        let kind = kind.map(|found| type_name(&found.value, found.is_typed));
+        let object = read(&mut self.0, key).map_err(unreadable)?;
         let object =
             object.ok_or_else(|| Error::new(Code::Corruption, "a collection has no elements"))?;
+        if let Object::String(value) = object {
+            return Ok((None, value));
+        }
         let payload = dump::append_footer(object.encode());
         drop(object);
         self.0.memory().set(Usage::Intermediate, payload.len())?;
-        Ok(payload)
+        Ok((kind, payload))
     }
 }
 
+/// The type name and `DUMP` payload of a collection, or `None` and the bytes of a string.
+pub type Dumped = (Option<&'static str>, Vec<u8>);
+
 impl Service {
-    /// The type name and `DUMP` payload of the collection at `key`. `None` if the key is missing or holds a string.
+    /// Reads the typed value at `key`. Returns `None` if the key is missing or its value is not typed.
     ///
     /// # Errors
-    /// The engine cannot read the collection.
-    pub fn dumped(
-        &self,
-        scoped: &ScopedNamespace,
-        key: &[u8],
-    ) -> Result<Option<(&'static str, Vec<u8>)>, Error> {
+    /// The engine cannot read the value.
+    pub fn dumped(&self, scoped: &ScopedNamespace, key: &[u8]) -> Result<Option<Dumped>, Error> {
         let snapshot = self.freeze(scoped)?;
-        let head = snapshot.get(key)?.filter(|head| head.value.is_typed());
-        let Some(head) = head else {
+        if !snapshot.get(key)?.is_some_and(|head| head.value.is_typed()) {
             return Ok(None);
-        };
-        let kind = type_name(&head.value, true);
-        Ok(Some((
-            kind,
-            SnapshotDumper::new(self, scoped, snapshot).dump(key)?,
-        )))
+        }
+        SnapshotDumper::new(self, scoped, snapshot)
+            .dump(key)
+            .map(Some)
     }
 }
 
@@ -244,7 +251,7 @@ pub(crate) fn restore(s: &mut Context, args: Args<'_>) -> CommandResult {
         at += 1;
     }
     let key = args.get(1);
-    let old = s.fetch(key)?;
+    let old = s.fetch_metadata(key)?;
     if !replace && old.is_some() {
         return Err(command_error("BUSYKEY Target key name already exists."));
     }

@@ -12,6 +12,7 @@ use crate::access::Right;
 use crate::error::{Error, Result};
 use crate::expiry::Expiry;
 use crate::limits;
+use crate::redis::string_value::get_assembled;
 use crate::redis::types::type_name;
 use crate::service::{Consistency, Core, Service};
 use crate::store::batch::{Batch, OPERATION_BYTES};
@@ -207,7 +208,10 @@ fn need_string(entry: Option<&Entry>) -> Result<()> {
 impl Core {
     fn timed_get(&self, db: &Db, namespace: &Namespace, key: &[u8]) -> Result<Option<Entry>> {
         let begin = self.clock().monotonic();
-        let entry = db.get_entry(namespace, key)?;
+        let mut entry = db.get_entry(namespace, key)?;
+        if entry.as_ref().is_some_and(|entry| entry.value.is_typed()) {
+            entry = get_assembled((db, &db.snapshot()), namespace, key)?;
+        }
         self.note_read(self.clock().monotonic().saturating_sub(begin));
         need_string(entry.as_ref())?;
         Ok(entry)
@@ -224,7 +228,7 @@ impl Core {
         let (max, mut bytes) = (self.limits().body_bytes, 0);
         let mut found = Vec::with_capacity(keys.len());
         for key in keys {
-            let entry = snapshot.get_entry(namespace, key)?;
+            let entry = get_assembled((db, &snapshot), namespace, key)?;
             need_string(entry.as_ref()).map_err(|e| e.at(found.len()))?;
             bytes += entry.as_ref().map_or(0, |e| key.len() + e.value.len()) as u64;
             let within = limits::within(Code::LimitExceeded, "limits.body_bytes", max, bytes);

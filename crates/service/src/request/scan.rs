@@ -16,7 +16,6 @@ use crate::error::{Error, Result};
 use crate::limits;
 use crate::range::{EntryRef, Range, RangeIter};
 use crate::redis::objects::SnapshotDumper;
-use crate::redis::types::type_name;
 use crate::request::permit::Permit;
 use crate::service::{Consistency, Core, Service};
 use crate::store::ScopedNamespace;
@@ -59,7 +58,7 @@ pub struct RangeScan<S> {
     pub sink: S,
     query: RangeQuery,
     steps: Option<RangeIter<'static>>,
-    /// Serializes collections. `None` for a keys-only scan.
+    /// Reads collections and segmented strings. `None` for a keys-only scan.
     shown: Option<SnapshotDumper>,
     entries_left: u64,
     bytes_left: u64,
@@ -113,10 +112,10 @@ impl<S: Sink> RangeScan<S> {
             };
             let dumped;
             if entry.is_typed
-                && let (Some(value), Some(shown)) = (entry.value, &mut self.shown)
+                && let Some(shown) = &mut self.shown
             {
-                entry.kind = Some(type_name(value, true));
-                dumped = shown.dump(entry.key)?;
+                (entry.kind, dumped) = shown.dump(entry.key)?;
+                entry.is_typed = entry.kind.is_some();
                 entry.value = Some(&dumped);
             }
             let bytes = (entry.key.len() + entry.value.map_or(0, <[u8]>::len)) as u64;

@@ -8,14 +8,16 @@
 //!
 //! [`stream_changes`] is the loop that every front end uses. It calls [`Feed::fill`] and sends the result. Once caught
 //! up, it waits for [`Feed::changed`], [`Core::draining`] or the next heartbeat. The front end's [`StreamEncoder`]
-//! encodes the progress, end and error events. At most `limits.watches` feeds are open.
+//! encodes the progress, end and error events. It also subscribes the feed to the [index](crate::watch_index), so that
+//! the feed costs nothing while other keys change. At most `limits.watches` feeds are open.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
-use firn_engine::watch::{EventCursor, Step};
+use firn_engine::watch::{EventCursor, Step, WatchPosition};
 use firn_engine::{Change, SeqNo, Watch, WatchBatch, WatchOptions};
+use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::time::Instant;
 
@@ -23,10 +25,13 @@ use crate::access::Scope;
 use crate::error::{Error, Result};
 use crate::limits;
 use crate::range::Range;
+use crate::redis::string_value::value_at;
+use crate::redis::types::segments::is_segmented;
 use crate::redis::types::type_name;
 use crate::request::permit::Permit;
 use crate::service::{Consistency, Core, Service};
 use crate::store::is_system;
+use crate::watch_index::{Next, Subscription};
 
 /// The parameters of a watch.
 #[derive(Clone, Debug, Default)]
@@ -52,7 +57,7 @@ pub struct ChangeRef<'a> {
     pub namespace: &'a str,
     /// The change. For a collection the value is empty, and `kind` gives its type.
     pub change: Change<'a>,
-    /// The type name, if the change writes a collection.
+    /// The type name, if the change writes a collection, or a segmented string whose value is no longer available.
     pub kind: Option<&'static str>,
 }
 
@@ -65,6 +70,8 @@ pub trait Sink: Send + 'static {
     fn change(&mut self, change: ChangeRef<'_>) -> Result<()>;
     /// The number of bytes buffered in the sink.
     fn waiting_bytes(&self) -> usize;
+    /// Whether the sink uses the values of changes. If not, they may be empty.
+    fn wants_values(&self) -> bool;
 }
 
 /// A sink whose changes become chunks of a stream.
@@ -111,7 +118,10 @@ impl Heartbeat {
 pub struct Feed<S> {
     /// The receiver of the changes.
     pub sink: S,
+    core: Core,
     watch: Watch,
+    /// Set while the index tells this feed which batches to read.
+    subscription: Option<Subscription>,
     /// The partly delivered batch, and the position in it.
     batch: Option<(WatchBatch, EventCursor)>,
     /// All changes up to this version were delivered or filtered out. A watch that starts at the next version continues
@@ -167,11 +177,20 @@ impl<S: Sink> Feed<S> {
                         continue;
                     }
                     let (mut change, mut kind) = (event.change, None);
-                    if let Change::Put { value, .. } = &mut change
+                    let string;
+                    if let Change::Put { key, value, .. } = &mut change
                         && events.is_typed()
                     {
-                        kind = Some(type_name(value, true));
-                        *value = b"";
+                        string = match is_segmented(value, true) {
+                            true if self.sink.wants_values() => {
+                                let db = self.core.engine().clone();
+                                value_at(&db, (event.namespace, key), value, event.version)?
+                            }
+                            true => Some(Vec::new()),
+                            false => None,
+                        };
+                        kind = string.is_none().then(|| type_name(value, true));
+                        *value = string.as_deref().unwrap_or_default();
                     }
                     let more = events.clone().any(|next| !is_system(next.namespace));
                     self.sink.change(ChangeRef {
@@ -194,7 +213,7 @@ impl<S: Sink> Feed<S> {
             if self.sink.waiting_bytes() >= chunk_bytes || passed >= MAX_SKIPPED_BATCHES {
                 return Ok(false);
             }
-            match self.watch.step()? {
+            match self.step()? {
                 Step::Batch(batch) => {
                     let cursor = batch.events().place();
                     self.batch = Some((batch, cursor));
@@ -208,8 +227,54 @@ impl<S: Sink> Feed<S> {
         }
     }
 
+    /// Reads the next batch that may match.
+    fn step(&mut self) -> Result<Step> {
+        match self.subscription.as_ref().map(Subscription::next) {
+            None => {}
+            Some(Next::Batch(position)) => self.skip_to(position),
+            Some(Next::CaughtUp(position)) => {
+                self.skip_to(position);
+                return Ok(Step::CaughtUp);
+            }
+            Some(Next::Detached(position)) => {
+                self.skip_to(position);
+                self.subscription = None;
+            }
+        }
+        Ok(self.watch.step()?)
+    }
+
+    /// Advances over batches that do not match. No batch may be partly delivered.
+    fn skip_to(&mut self, position: WatchPosition) {
+        if position.next > self.watch.next_version() {
+            self.watch.seek(position);
+            self.progress = position.next.0 - 1;
+        }
+    }
+
+    /// The newest version up to which all changes were delivered. The feed must have caught up.
+    fn latest_progress(&mut self) -> u64 {
+        if let Some(position) = self.subscription.as_ref().map(Subscription::first_unread) {
+            self.skip_to(position);
+        }
+        self.progress
+    }
+
+    /// Subscribes a feed that has caught up to the index. Returns `false` if it has fallen behind again.
+    fn subscribe(&mut self, runtime: &Handle) -> bool {
+        if self.subscription.is_none() {
+            let filter = (self.permit.namespace.as_deref(), &self.permit.range);
+            let index = &self.core.inner.watch_index;
+            self.subscription = index.subscribe(&self.watch, filter, (self.core.pool(), runtime));
+        }
+        self.subscription.is_some()
+    }
+
     /// Resolves when there may be more than the last [`Feed::fill`] found.
     pub async fn changed(&self) {
+        if let Some(subscription) = &self.subscription {
+            return subscription.changed().await;
+        }
         let (sender, receiver) = oneshot::channel();
         self.watch.on_ready(Box::new(move || {
             let _ = sender.send(());
@@ -231,11 +296,12 @@ pub async fn stream_changes<S: StreamEncoder>(
     }
     let mut last_sent = Instant::now();
     loop {
-        let last_poll = Instant::now();
+        let runtime = Handle::current();
         // The semaphore is never closed.
         let permit = core.inner.watches.polling.acquire().await;
         let filling = core.run_blocking(move || {
             let outcome = feed.fill(CHUNK_BYTES);
+            let outcome = outcome.map(|caught_up| caught_up && feed.subscribe(&runtime));
             (feed, outcome)
         });
         // No result means that the server is shutting down. The stream closes without an end event.
@@ -283,22 +349,24 @@ pub async fn stream_changes<S: StreamEncoder>(
         if !caught_up {
             continue;
         }
+        feed.watch.rest();
+        feed.watch.set_idle(true);
         tokio::select! {
-            () = feed.changed() => {
-                let rest = core.inner.watches.backoff();
-                if sent == 0 && rest >= Duration::from_millis(1) {
-                    tokio::time::sleep_until(last_poll + rest).await;
-                }
-            }
+            () = feed.changed() => {}
             () = core.access().changed_since(generation) => {}
             () = chunks.closed() => return,
             () = core.draining() => {
-                feed.sink.end(feed.progress);
+                let progress = feed.latest_progress();
+                feed.sink.end(progress);
                 send(&mut feed, &chunks).await;
                 return;
             }
-            () = tokio::time::sleep_until(last_sent + heartbeat) => feed.sink.progress(feed.progress),
+            () = tokio::time::sleep_until(last_sent + heartbeat) => {
+                let progress = feed.latest_progress();
+                feed.sink.progress(progress);
+            }
         }
+        feed.watch.set_idle(false);
     }
 }
 
@@ -365,6 +433,8 @@ impl Service {
             let watch = watch.map_err(|error| service.explain_closed(error.into()))?;
             Ok(Feed {
                 sink,
+                core: Core::clone(&service),
+                subscription: None,
                 progress: watch.next_version().0 - 1,
                 watch,
                 batch: None,

@@ -27,7 +27,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use firn_api::code::Code;
 use firn_engine::{
-    Commit, DEFAULT_NAMESPACE, Db, Entry, Namespace, Outcome, Scan, ScanOptions, SeqNo,
+    Commit, DEFAULT_NAMESPACE, Db, Entry, EntryPart, Namespace, Outcome, Scan, ScanOptions,
+    SelectPart, SeqNo,
 };
 use firn_replica::node::{CallHandler, WriteGate};
 use firn_replica::transport::BoxFuture;
@@ -315,6 +316,22 @@ impl Store {
         }
         let (db, namespace) = self.pinned(namespace)?;
         db.get_entry(&namespace, key).map_err(read_error)
+    }
+
+    /// Like [`Store::get`], for a part of the value.
+    pub(crate) fn get_part(
+        &self,
+        namespace: &Namespace,
+        key: &[u8],
+        at_least: SeqNo,
+        select: SelectPart<'_>,
+    ) -> Result<Option<EntryPart>> {
+        if let Self::Local { db, .. } = self {
+            return Ok(db.get_part(namespace, key, at_least, select)?);
+        }
+        let (db, namespace) = self.pinned(namespace)?;
+        let part = db.get_part(&namespace, key, SeqNo::ZERO, select);
+        part.map_err(read_error)
     }
 
     /// Scans the newest versions of keys, published or not.

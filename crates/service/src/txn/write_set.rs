@@ -1,7 +1,8 @@
 //! The pending writes and cached reads of an attempt.
 //!
-//! A step sees the writes of earlier steps and its own. Reads are repeatable. Within a step, the last write of a key
-//! replaces earlier ones; `emit` then moves the step's writes to the batch.
+//! A step sees the writes of earlier steps and its own. Within a step, the last write of a key replaces earlier ones;
+//! `emit` then moves the step's writes to the batch. Reads of whole values are repeatable. A read of a part is not
+//! cached: if a second one finds another version, the batch has two conditions that cannot both hold.
 //!
 //! While a savepoint is open, each write adds a record to an undo log. A rollback therefore costs as much as the writes
 //! that it undoes, whatever the size of the transaction. Reads are never undone.
@@ -10,7 +11,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use firn_engine::{Entry, Value};
+use firn_engine::{Entry, EntryPart, Value};
 use firn_replica::planted::{self, Bug};
 
 use crate::access::Scope;
@@ -42,6 +43,31 @@ pub struct KeyEntry {
     pub expiry: Option<Expiry>,
     /// Its version; 0 if a transaction has written it and not yet submitted.
     pub version: u64,
+}
+
+/// An entry with a part of its value.
+#[derive(Debug)]
+pub(crate) struct KeyPart {
+    /// The entry. A typed value is always whole.
+    pub(crate) entry: KeyEntry,
+    /// The offset of `entry.value` in the whole value.
+    pub(crate) offset: usize,
+    /// The length of the whole value.
+    pub(crate) len: usize,
+}
+
+impl From<EntryPart> for KeyPart {
+    fn from(EntryPart { entry, offset, len }: EntryPart) -> Self {
+        let entry = entry.into();
+        Self { entry, offset, len }
+    }
+}
+
+impl From<KeyEntry> for KeyPart {
+    fn from(entry: KeyEntry) -> Self {
+        let (offset, len) = (0, entry.value.len());
+        Self { entry, offset, len }
+    }
 }
 
 /// A value from the engine, or from a transaction.
@@ -126,6 +152,8 @@ enum State {
     /// Nothing, because its only write was rolled back.
     Unknown,
     Read(Option<KeyEntry>),
+    /// This version is in the read set, but only a part of its value was read.
+    ReadPart(u64),
     /// Written by the running step.
     Dirty(PendingWrite),
     /// Written, and in the batch or covered by a range delete.
@@ -329,7 +357,9 @@ impl WriteSet {
                 Some(write.found(write.expiry.map_or(0, |_| now_ms())))
             }
             Some(State::Read(found)) => Some(found.clone()),
-            Some(State::Unknown) | None => space.is_range_deleted(key).then_some(None),
+            Some(State::Unknown | State::ReadPart(_)) | None => {
+                space.is_range_deleted(key).then_some(None)
+            }
         }
     }
 
@@ -345,7 +375,7 @@ impl WriteSet {
         {
             Some(State::Dirty(write) | State::Clean(write)) => write.value.is_none(),
             Some(State::Read(found)) => found.is_none(),
-            Some(State::Unknown) | None => false,
+            Some(State::Unknown | State::ReadPart(_)) | None => false,
         }
     }
 
@@ -370,6 +400,23 @@ impl WriteSet {
             usize::from(found.as_ref().is_none_or(|found| found.expiry.is_none()));
     }
 
+    /// Records that a part of a value was read. Returns `false` if this version of the key is already in the read set.
+    pub(crate) fn record_partial_read(
+        &mut self,
+        namespace: &ScopedNamespace,
+        key: &[u8],
+        found: &KeyEntry,
+    ) -> bool {
+        let slot = self.slot_index(namespace, key);
+        let state = &mut self.slots[slot].state;
+        if matches!(state, State::ReadPart(version) if *version == found.version) {
+            return false;
+        }
+        *state = State::ReadPart(found.version);
+        self.lasting_reads += usize::from(found.expiry.is_none());
+        true
+    }
+
     /// The attempt's writes within a range, in key order.
     pub(crate) fn within(&self, id: u32, range: &Bounds, now_ms: u64) -> Vec<PendingEntry<'_>> {
         let Some(space) = self.space(id).filter(|_| !crate::range::is_empty(range)) else {
@@ -381,7 +428,7 @@ impl WriteSet {
             .range::<[u8], _>((start.map(Vec::as_slice), end.map(Vec::as_slice)));
         let written = slots.filter_map(|(key, &slot)| match &self.slots[slot].state {
             State::Dirty(write) | State::Clean(write) => Some((&**key, write.entry(key, now_ms))),
-            State::Unknown | State::Read(_) => None,
+            State::Unknown | State::Read(_) | State::ReadPart(_) => None,
         });
         written.collect()
     }

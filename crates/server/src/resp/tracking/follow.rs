@@ -27,6 +27,10 @@ struct Changes {
 }
 
 impl Sink for Changes {
+    fn wants_values(&self) -> bool {
+        false
+    }
+
     fn change(&mut self, change: ChangeRef<'_>) -> Result<()> {
         let Some(db) = database_of(change.namespace) else {
             return Ok(());

@@ -1,14 +1,16 @@
 //! Bitmap commands. Bit 0 is the most significant bit of the first byte.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use crate::budget::Usage;
 use crate::redis::args::Args;
 use crate::redis::commands::strings::int;
-use crate::redis::context::{Context, KeyEntry, max_bulk};
+use crate::redis::context::{Context, max_bulk};
 use crate::redis::error::{CommandError, CommandResult, SYNTAX, command_error};
 use crate::redis::event::notify;
 use crate::redis::meter::cost;
+use crate::redis::string_value::StringEdit;
 
 const BAD_OFFSET: CommandError = command_error("ERR bit offset is not an integer or out of range");
 const BAD_TYPE: CommandError = command_error(
@@ -39,11 +41,9 @@ fn set_bit(value: &mut [u8], at: u64, bit: bool) {
     }
 }
 
-fn bytes_of(found: Option<KeyEntry>) -> (Vec<u8>, Option<crate::expiry::Expiry>) {
-    match found {
-        Some(found) => (found.value.into_vec(), found.expiry),
-        None => (Vec::new(), None),
-    }
+/// The bytes that hold the bits from `first` to `last`.
+fn bytes_of((first, last): (u64, u64)) -> Range<usize> {
+    (first / 8) as usize..(last / 8) as usize + 1
 }
 
 pub(crate) fn setbit(s: &mut Context, args: Args<'_>) -> CommandResult {
@@ -53,13 +53,14 @@ pub(crate) fn setbit(s: &mut Context, args: Args<'_>) -> CommandResult {
         b"1" => true,
         _ => return Err(command_error("ERR bit is not an integer or out of range")),
     };
-    let (mut value, expiry) = bytes_of(s.fetch_string(args.get(1))?);
-    let (old, needed_bytes) = (bit_of(&value, at), (at / 8) as usize + 1);
-    if old != bit || value.len() < needed_bytes {
-        s.spend(cost::bytes(needed_bytes))?;
-        value.resize(value.len().max(needed_bytes), 0);
-        set_bit(&mut value, at, bit);
-        s.put(args.get(1), &value, expiry)?;
+    let mut string = StringEdit::fetch(s, args.get(1), 1)?;
+    let (index, mut byte) = ((at / 8) as usize, [0]);
+    string.read(s, index, &mut byte)?;
+    let old = bit_of(&byte, at % 8);
+    if old != bit || string.len() <= index {
+        set_bit(&mut byte, at % 8, bit);
+        string.write(s, index, &byte)?;
+        string.store(s)?;
         s.event(notify::STRING, "setbit", args.get(1));
     }
     s.out.int(i64::from(old));
@@ -68,18 +69,22 @@ pub(crate) fn setbit(s: &mut Context, args: Args<'_>) -> CommandResult {
 
 pub(crate) fn getbit(s: &mut Context, args: Args<'_>) -> CommandResult {
     let at = offset(s, args.get(2), None)?;
-    let found = s.view_string(args.get(1))?;
-    let bit = found.is_some_and(|found| bit_of(&found.value, at));
+    let byte = s.view_string_part(args.get(1), &|_| bytes_of((at, at)))?;
+    let bit = byte.is_some_and(|byte| bit_of(&byte, at % 8));
     s.out.int(i64::from(bit));
     Ok(())
 }
 
-/// Parses a range into inclusive bit offsets. Returns `None` if the range is empty.
+/// Parses the range at argument `at` into inclusive bit offsets in a string of `bytes` bytes. Without that argument it
+/// is the whole string. Returns `None` if the range is empty.
 fn bits_between(
     args: Args<'_>,
     at: usize,
     bytes: usize,
 ) -> Result<Option<(u64, u64)>, CommandError> {
+    if args.len() <= at {
+        return Ok((bytes > 0).then(|| (0, bytes as u64 * 8 - 1)));
+    }
     let unit = match args.get(at + 2).to_ascii_lowercase().as_slice() {
         b"bit" => 1,
         b"byte" => 8,
@@ -105,26 +110,24 @@ fn bits_between(
     Ok((start <= end).then(|| ((start * unit) as u64, ((end + 1) * unit - 1) as u64)))
 }
 
+/// The bytes that [`bits_between`] selects, or none if the range is invalid.
+fn bytes_between(args: Args<'_>, at: usize, len: usize) -> Range<usize> {
+    let bits = bits_between(args, at, len).ok().flatten();
+    bits.map_or(0..0, bytes_of)
+}
+
 pub(crate) fn bitcount(s: &mut Context, args: Args<'_>) -> CommandResult {
     if args.len() == 3 || args.len() > 5 {
         return Err(SYNTAX);
     }
-    let found = s.view_string(args.get(1))?;
-    let value = found.as_ref().map_or(&[][..], |found| &found.value);
-    let range = match args.len() {
-        2 => (!value.is_empty()).then(|| (0, value.len() as u64 * 8 - 1)),
-        _ => bits_between(args, 2, value.len())?,
-    };
+    let part = s.view_string_part(args.get(1), &|len| bytes_between(args, 2, len))?;
+    let range = bits_between(args, 2, part.as_ref().map_or(0, |part| part.string_len))?;
     let mut count = 0;
-    if let Some((first, last)) = range {
-        let (from, to) = ((first / 8) as usize, (last / 8) as usize);
-        s.spend(cost::bytes(to - from))?;
-        count = value[from..=to]
-            .iter()
-            .map(|byte| u64::from(byte.count_ones()))
-            .sum();
-        let before = value[from].checked_shr(8 - (first % 8) as u32).unwrap_or(0);
-        let trailing_bits = value[to] & (0x7f_u8 >> (last % 8));
+    if let (Some((first, last)), Some(bytes)) = (range, part) {
+        s.spend(cost::bytes(bytes.len()))?;
+        count = bytes.iter().map(|byte| u64::from(byte.count_ones())).sum();
+        let before = bytes[0].checked_shr(8 - (first % 8) as u32).unwrap_or(0);
+        let trailing_bits = bytes[bytes.len() - 1] & (0x7f_u8 >> (last % 8));
         count -= u64::from(before.count_ones() + trailing_bits.count_ones());
     }
     s.out.number(count);
@@ -140,24 +143,21 @@ pub(crate) fn bitpos(s: &mut Context, args: Args<'_>) -> CommandResult {
     if args.len() > 6 {
         return Err(SYNTAX);
     }
-    let Some(found) = s.view_string(args.get(1))? else {
+    let Some(part) = s.view_string_part(args.get(1), &|len| bytes_between(args, 3, len))? else {
         // A missing key counts as an endless run of zeros.
-        bits_between(args, 3, 0).ok();
         s.out.int(if wanted { -1 } else { 0 });
         return Ok(());
     };
-    let value = &*found.value;
-    let range = match args.len() {
-        3 => (!value.is_empty()).then(|| (0, value.len() as u64 * 8 - 1)),
-        _ => bits_between(args, 3, value.len())?,
-    };
-    let Some((first, last)) = range else {
+    let Some((first, last)) = bits_between(args, 3, part.string_len)? else {
         s.out.int(-1);
         return Ok(());
     };
     // The search takes about a nanosecond per byte.
     s.spend(((last - first) / 8) as usize)?;
-    let (mut at, skippable_byte) = (first, if wanted { 0 } else { 0xff });
+    // Count bits from the first byte that was read.
+    let (value, base) = (&*part, first - first % 8);
+    let last = last - base;
+    let (mut at, skippable_byte) = (first - base, if wanted { 0 } else { 0xff });
     while at <= last && bit_of(value, at) != wanted {
         // Skip whole bytes that do not contain the wanted bit.
         at += match at % 8 == 0 && value[(at / 8) as usize] == skippable_byte {
@@ -167,9 +167,9 @@ pub(crate) fn bitpos(s: &mut Context, args: Args<'_>) -> CommandResult {
     }
     let is_found = at <= last;
     match is_found {
-        true => s.out.number(at),
+        true => s.out.number(base + at),
         // Without an explicit end, the string counts as padded with zeros.
-        false if !wanted && args.len() < 5 => s.out.count(value.len() * 8),
+        false if !wanted && args.len() < 5 => s.out.count(part.string_len * 8),
         false => s.out.int(-1),
     }
     Ok(())
@@ -190,7 +190,8 @@ pub(crate) fn bitop(s: &mut Context, args: Args<'_>) -> CommandResult {
         _ => return Err(SYNTAX),
     };
     // Load one source at a time to bound memory: a request can name a large value a million times.
-    let mut joined = bytes_of(s.fetch_string(args.get(3))?).0;
+    let first = s.fetch_string(args.get(3))?;
+    let mut joined = first.map_or_else(Vec::new, |found| found.value.into_vec());
     let mut seen = BTreeSet::new();
     for key in args.from(4).iter() {
         // A repeated source changes only the result of XOR.
@@ -214,7 +215,7 @@ pub(crate) fn bitop(s: &mut Context, args: Args<'_>) -> CommandResult {
     }
     let len = joined.len();
     let target = args.get(2);
-    let old = s.fetch(target)?;
+    let old = s.fetch_metadata(target)?;
     if let Some(old) = &old {
         s.delete_found(target, old)?;
     }
@@ -229,6 +230,9 @@ pub(crate) fn bitop(s: &mut Context, args: Args<'_>) -> CommandResult {
 }
 
 // ---- fields -------------------------------------------------------------------------------------
+
+/// A field of 64 bits spans nine bytes unless it starts at a byte boundary.
+const MAX_FIELD_BYTES: usize = 9;
 
 /// An integer field of `BITFIELD`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -269,8 +273,14 @@ impl Field {
         Ok(Self { signed, bits, at })
     }
 
-    fn get(self, value: &[u8]) -> i64 {
-        let bits = (0..u64::from(self.bits)).map(|i| bit_of(value, self.at + i));
+    /// The bytes of the string that hold the field: at most [`MAX_FIELD_BYTES`].
+    fn bytes(self) -> Range<usize> {
+        bytes_of((self.at, self.at + u64::from(self.bits) - 1))
+    }
+
+    /// Reads the field from its [`bytes`](Self::bytes).
+    fn get(self, bytes: &[u8]) -> i64 {
+        let bits = (0..u64::from(self.bits)).map(|i| bit_of(bytes, self.at % 8 + i));
         let number = bits.fold(0_u64, |number, bit| number << 1 | u64::from(bit));
         match self.signed {
             true => (number << (64 - self.bits)) as i64 >> (64 - self.bits),
@@ -278,10 +288,11 @@ impl Field {
         }
     }
 
-    fn set(self, value: &mut [u8], number: i64) {
+    /// Writes the field to its [`bytes`](Self::bytes).
+    fn set(self, bytes: &mut [u8], number: i64) {
         for i in 0..self.bits {
             let bit = number as u64 >> (self.bits - 1 - i) & 1 == 1;
-            set_bit(value, self.at + u64::from(i), bit);
+            set_bit(bytes, self.at % 8 + u64::from(i), bit);
         }
     }
 
@@ -352,18 +363,21 @@ fn operations(
 
 pub(crate) fn bitfield(s: &mut Context, args: Args<'_>) -> CommandResult {
     let operations = operations(s, args)?;
-    let (mut value, expiry) = bytes_of(s.fetch_string(args.get(1))?);
+    let mut string = StringEdit::fetch(s, args.get(1), operations.len() * MAX_FIELD_BYTES)?;
     // The value grows to hold every field that is written, even if that write then fails.
     let writes = operations
         .iter()
         .filter(|(_, operation, _)| *operation != Operation::Get);
-    let ends = writes.map(|(field, _, _)| (field.at + u64::from(field.bits)).div_ceil(8) as usize);
+    let ends = writes.map(|(field, _, _)| field.bytes().end);
     let needed_bytes = ends.max().unwrap_or(0);
-    let mut is_changed = value.len() < needed_bytes;
-    value.resize(value.len().max(needed_bytes), 0);
+    let mut is_changed = string.len() < needed_bytes;
+    string.grow(s, needed_bytes)?;
     s.out.array(operations.len());
     for (field, operation, overflow) in operations {
-        let old = field.get(&value);
+        let (range, mut buffer) = (field.bytes(), [0; MAX_FIELD_BYTES]);
+        let bytes = &mut buffer[..range.len()];
+        string.read(s, range.start, bytes)?;
+        let old = field.get(bytes);
         let (new, answer) = match operation {
             Operation::Get => (None, Some(old)),
             Operation::Set(number) => {
@@ -381,7 +395,10 @@ pub(crate) fn bitfield(s: &mut Context, args: Args<'_>) -> CommandResult {
             }
         };
         if let Some(new) = new {
-            field.set(&mut value, new);
+            if new != old {
+                field.set(bytes, new);
+                string.write(s, range.start, bytes)?;
+            }
             let is_set = matches!(operation, Operation::Set(_));
             is_changed |= !is_set || new != old;
         }
@@ -391,7 +408,7 @@ pub(crate) fn bitfield(s: &mut Context, args: Args<'_>) -> CommandResult {
         }
     }
     if is_changed {
-        s.put(args.get(1), &value, expiry)?;
+        string.store(s)?;
         s.event(notify::STRING, "setbit", args.get(1));
     }
     Ok(())
@@ -407,11 +424,14 @@ pub(crate) fn bitfield_ro(s: &mut Context, args: Args<'_>) -> CommandResult {
             "ERR BITFIELD_RO only supports the GET subcommand",
         ));
     }
-    let found = s.view_string(args.get(1))?;
-    let value = found.as_ref().map_or(&[][..], |found| &found.value);
+    // Read all fields from one version of the string, and check its type even if there are none.
+    s.take_snapshot()?;
+    s.string_len(args.get(1))?;
     s.out.array(operations.len());
-    operations
-        .iter()
-        .for_each(|(field, _, _)| s.out.int(field.get(value)));
+    for (field, _, _) in operations {
+        s.spend(cost::ACCESS)?;
+        let bytes = s.view_string_part(args.get(1), &|_| field.bytes())?;
+        s.out.int(field.get(bytes.as_deref().unwrap_or_default()));
+    }
     Ok(())
 }

@@ -13,6 +13,7 @@ use crate::redis::error::{
     CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, command_error, command_error_with,
 };
 use crate::redis::event::notify;
+use crate::redis::types::segments::{DAMAGED, Segmented, is_segmented};
 use crate::service::durability_name;
 
 const NOT_IN_MULTI: CommandError =
@@ -53,19 +54,33 @@ fn page(s: &mut Context, bounds: Bounds, page: Page) -> CommandResult {
     }
     let max_bytes = usize::try_from(limits.page_bytes).unwrap_or(usize::MAX);
     let ns = s.ns.clone();
+    // The indexes in `found` of segmented strings. Their segments must come from the same snapshot as the scan.
+    let mut segmented = Vec::new();
+    if !page.keys_only {
+        s.take_snapshot()?;
+    }
     let mut found: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
     let (mut bytes, mut more) = (0, false);
     scan_range(s, &ns, bounds, page.reverse, page.keys_only, |entry| {
         let value = entry.value.unwrap_or_default();
-        let size = entry.key.len() + value.len();
+        let string = is_segmented(value, entry.is_typed)
+            .then(|| Segmented::decode(entry.key, value, None).ok_or(DAMAGED))
+            .transpose()?;
+        let size = entry.key.len() + string.as_ref().map_or(value.len(), Segmented::len);
         if found.len() as u64 == page.limit || !found.is_empty() && bytes + size > max_bytes {
             more = true;
             return Ok(false);
         }
         bytes += size;
+        segmented.extend(string.map(|_| found.len()));
         found.push((entry.key.to_vec(), value.to_vec()));
         Ok(true)
     })?;
+    for index in segmented {
+        // Read the key again, so that a transaction depends on its version.
+        let string = s.view_string(&found[index].0)?;
+        found[index].1 = string.map_or_else(Vec::new, |string| string.value.into_vec());
+    }
     s.out.array(2);
     match found.last() {
         Some((key, _)) if more => s.out.bulk(&[b"(", key.as_slice()].concat()),
@@ -192,7 +207,7 @@ pub(crate) fn delprefix(s: &mut Context, args: Args<'_>) -> CommandResult {
 
 pub(crate) fn getv(s: &mut Context, args: Args<'_>) -> CommandResult {
     s.need_version(args.get(1))?;
-    match s.view(args.get(1))? {
+    match s.view_assembled(args.get(1))? {
         Some(found) => {
             s.out.array(2);
             s.out.int(i64::try_from(found.version).unwrap_or(i64::MAX));
@@ -230,7 +245,7 @@ pub(crate) fn cas(s: &mut Context, args: Args<'_>) -> CommandResult {
         _ => return Err(SYNTAX),
     }
     s.need_version(key)?;
-    let found = s.fetch(key)?;
+    let found = s.fetch_metadata(key)?;
     if found.as_ref().map_or(0, |f| f.version) != wanted {
         s.out.null();
         return Ok(());
@@ -245,7 +260,9 @@ pub(crate) fn cas(s: &mut Context, args: Args<'_>) -> CommandResult {
 pub(crate) fn cad(s: &mut Context, args: Args<'_>) -> CommandResult {
     let (key, wanted) = (args.get(1), version(args.get(2))?);
     s.need_version(key)?;
-    let found = s.fetch(key)?.filter(|f| f.version == wanted && wanted != 0);
+    let found = s
+        .fetch_metadata(key)?
+        .filter(|f| f.version == wanted && wanted != 0);
     if found.is_some() {
         s.delete(key)?;
         s.event(notify::GENERIC, "del", key);

@@ -41,7 +41,7 @@ pub(crate) fn del(s: &mut Context, args: Args<'_>) -> CommandResult {
             continue;
         }
         s.spend(cost::ACCESS)?;
-        if let Some(found) = s.fetch(key)? {
+        if let Some(found) = s.fetch_metadata(key)? {
             s.record_read(Some(&found));
             s.delete_found(key, &found)?;
             s.event(notify::GENERIC, "del", key);
@@ -53,29 +53,19 @@ pub(crate) fn del(s: &mut Context, args: Args<'_>) -> CommandResult {
 }
 
 pub(crate) fn exists(s: &mut Context, args: Args<'_>) -> CommandResult {
-    /// A key with a larger value is read only once, however often the request names it.
-    const MAX_REREAD_BYTES: usize = 4 << 10;
-    let (mut count, mut large) = (0, BTreeSet::new());
+    let mut count = 0;
     for key in args.from(1).iter() {
-        if large.contains(key) {
-            count += 1;
-            continue;
-        }
         s.spend(cost::ACCESS)?;
-        if let Some(found) = s.view(key)? {
-            s.record_read(Some(&found));
-            count += 1;
-            if found.value.len() > MAX_REREAD_BYTES {
-                large.insert(key);
-            }
-        }
+        let found = s.view_metadata(key)?;
+        s.record_read(found.as_ref());
+        count += i64::from(found.is_some());
     }
     s.out.int(count);
     Ok(())
 }
 
 pub(crate) fn type_of(s: &mut Context, args: Args<'_>) -> CommandResult {
-    let found = s.view(args.get(1))?;
+    let found = s.view_metadata(args.get(1))?;
     let name = found.map_or("none", |found| type_name(&found.value, found.is_typed));
     s.out.simple(name);
     Ok(())
@@ -144,13 +134,13 @@ fn expire_with(s: &mut Context, args: Args<'_>, unit: Unit, command: &str) -> Co
         )));
     };
     let key = args.get(1);
-    let changed = match s.fetch(key)? {
+    let changed = match s.fetch_metadata(key)? {
         Some(found) if options.allow(found.expiry, expiry) => {
             if expiry.at_ms <= now {
                 s.delete_found(key, &found)?;
                 s.event(notify::GENERIC, "del", key);
             } else {
-                s.put_found(key, &found, Some(expiry))?;
+                s.set_expiry(key, Some(expiry))?;
                 s.event(notify::GENERIC, "expire", key);
             }
             true
@@ -211,7 +201,7 @@ pub(crate) fn pexpireat(s: &mut Context, args: Args<'_>) -> CommandResult {
 
 fn expiry_of(s: &mut Context, args: Args<'_>, show: impl Fn(u64, u64) -> u64) -> CommandResult {
     let now = s.time_ms();
-    let answer = match s.view(args.get(1))? {
+    let answer = match s.view_metadata(args.get(1))? {
         None => -2,
         Some(found) => match found.expiry {
             None => -1,
@@ -240,9 +230,9 @@ pub(crate) fn pexpiretime(s: &mut Context, args: Args<'_>) -> CommandResult {
 
 pub(crate) fn persist(s: &mut Context, args: Args<'_>) -> CommandResult {
     let key = args.get(1);
-    let found = s.fetch(key)?.filter(|f| f.expiry.is_some());
-    if let Some(found) = &found {
-        s.put_found(key, found, None)?;
+    let found = s.fetch_metadata(key)?.filter(|f| f.expiry.is_some());
+    if found.is_some() {
+        s.set_expiry(key, None)?;
         s.event(notify::GENERIC, "persist", key);
     }
     s.out.int(i64::from(found.is_some()));
@@ -313,7 +303,7 @@ pub(crate) fn copy(s: &mut Context, args: Args<'_>) -> CommandResult {
         ));
     }
     let target = database_or_new(s, db)?;
-    let copied = match s.fetch(from)? {
+    let copied = match s.view_assembled(from)? {
         Some(found) => within(s, (target, db), |s, source_ns| {
             let copied = copy_into(s, source_ns, (from, to), &found, replace)?;
             if copied {
@@ -357,12 +347,14 @@ pub(crate) fn move_to(s: &mut Context, args: Args<'_>) -> CommandResult {
     }
     let target = database_or_new(s, db)?;
     let mut is_moved = false;
-    if let Some(found) = s.fetch(key)? {
+    if let Some(found) = s.view_assembled(key)? {
         is_moved = within(s, (target.clone(), db), |s, source_ns| {
             copy_into(s, source_ns, (key, key), &found, false)
         })?;
         if is_moved {
-            s.delete_found(key, &found)?;
+            if let Some(stored) = s.fetch_metadata(key)? {
+                s.delete_found(key, &stored)?;
+            }
             s.event(notify::GENERIC, "move_from", key);
             within(s, (target, db), |s, _| {
                 s.event(notify::GENERIC, "move_to", key);
@@ -376,7 +368,7 @@ pub(crate) fn move_to(s: &mut Context, args: Args<'_>) -> CommandResult {
 
 /// Prepares `key` to be overwritten by deleting any collection there. Returns `false` if it exists and not `replace`.
 fn prepare_target(s: &mut Context, key: &[u8], replace: bool) -> Result<bool, CommandError> {
-    match s.fetch(key)? {
+    match s.fetch_metadata(key)? {
         Some(_) if !replace => return Ok(false),
         Some(found) if found.is_typed => s.delete_found(key, &found)?,
         _ => {}
@@ -408,7 +400,8 @@ fn copy_into(
 
 // ---- scans --------------------------------------------------------------------------------------
 
-/// Visits the keys in a range until `visit` returns `false`. Inside a transaction, includes its own writes.
+/// Visits the keys in a range until `visit` returns `false`. Inside a transaction, includes its own writes. If
+/// the command has a snapshot, reads from that, and `ns` must be the selected database.
 pub(crate) fn scan_range(
     s: &Context,
     ns: &ScopedNamespace,
@@ -430,7 +423,10 @@ pub(crate) fn scan_range(
         keys_only,
     };
     let is_emptied = write_set.is_some_and(|write_set| write_set.is_emptied(ns.id()));
-    let mut steps = s.service().iter_range(ns, options, pending_writes)?;
+    let mut steps = match &s.snapshot {
+        Some(snapshot) => s.service().iter_snapshot(ns, options, snapshot)?,
+        None => s.service().iter_range(ns, options, pending_writes)?,
+    };
     if is_emptied {
         // The permission check above still applies: the pending writes may be another user's.
         steps = steps.without_stored();
@@ -634,10 +630,10 @@ pub(crate) fn flushall(s: &mut Context, args: Args<'_>) -> CommandResult {
 fn with_existing_key(
     s: &mut Context,
     args: Args<'_>,
-    answer: impl FnOnce(&mut Context, &[u8]) -> CommandResult,
+    answer: impl FnOnce(&mut Context) -> CommandResult,
 ) -> CommandResult {
-    match s.view(args.get(2))? {
-        Some(found) => answer(s, &found.value),
+    match s.view_metadata(args.get(2))? {
+        Some(_) => answer(s),
         None => {
             s.out.null();
             Ok(())
@@ -652,21 +648,21 @@ pub(crate) fn object_encoding(s: &mut Context, args: Args<'_>) -> CommandResult 
 }
 
 pub(crate) fn object_idletime(s: &mut Context, args: Args<'_>) -> CommandResult {
-    with_existing_key(s, args, |s, _| {
+    with_existing_key(s, args, |s| {
         s.out.int(0);
         Ok(())
     })
 }
 
 pub(crate) fn object_refcount(s: &mut Context, args: Args<'_>) -> CommandResult {
-    with_existing_key(s, args, |s, _| {
+    with_existing_key(s, args, |s| {
         s.out.int(1);
         Ok(())
     })
 }
 
 pub(crate) fn object_freq(s: &mut Context, args: Args<'_>) -> CommandResult {
-    with_existing_key(s, args, |_, _| {
+    with_existing_key(s, args, |_| {
         Err(command_error(
             "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when switching between policies at runtime LRU and LFU data will take some time to adjust.",
         ))

@@ -30,7 +30,7 @@ pub(crate) fn lcs(s: &mut Context, args: Args<'_>) -> CommandResult {
     s.take_snapshot()?;
     let mut both = Vec::new();
     for at in [1, 2] {
-        let found = s.view(args.get(at))?;
+        let found = s.view_assembled(args.get(at))?;
         if found.as_ref().is_some_and(|found| found.is_typed) {
             return Err(command_error(
                 "ERR The specified keys must contain string values",

@@ -3,7 +3,7 @@
 use crate::redis::args::Args;
 use crate::redis::commands::stream::Stream;
 use crate::redis::commands::strings::int;
-use crate::redis::context::Context;
+use crate::redis::context::{Context, KeyPart};
 use crate::redis::error::{CommandError, CommandResult, SYNTAX};
 use crate::redis::types::hash::Fields;
 use crate::redis::types::list::List;
@@ -47,6 +47,7 @@ fn subkey_bytes(s: &mut Context, found: Collection, samples: u64) -> Result<u64,
             }
             _ => 0,
         },
+        Type::String => return Ok(s.string_len(&found.key)? as u64),
         Type::Stream => {
             let stream = Stream::of(found);
             stream.each_size(s, samples, measure)?;
@@ -73,11 +74,14 @@ pub(crate) fn memory_usage(s: &mut Context, args: Args<'_>) -> CommandResult {
     };
     let key = args.get(2);
     s.take_snapshot()?;
-    let Some(found) = s.view(key)? else {
+    let Some(KeyPart {
+        entry: found, len, ..
+    }) = s.view_part(key, &|_| 0..0)?
+    else {
         s.out.null();
         return Ok(());
     };
-    let mut bytes = (key.len() + found.value.len()) as u64 + ENTRY_OVERHEAD_BYTES;
+    let mut bytes = (key.len() + len) as u64 + ENTRY_OVERHEAD_BYTES;
     if found.is_typed {
         let collection = Collection::of(key, &found)?;
         if collection.external().is_some() {

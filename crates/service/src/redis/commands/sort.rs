@@ -91,7 +91,10 @@ fn look_up(
     };
     let key = [&key[..star], element, &key[star + 1..]].concat();
     s.spend(cost::ACCESS)?;
-    let found = s.view(&key)?;
+    let found = match field {
+        Some(_) => s.view_metadata(&key)?,
+        None => s.view_assembled(&key)?,
+    };
     s.record_read(found.as_ref());
     match field {
         Some(field) => match found {

@@ -1,15 +1,17 @@
 //! String commands.
 
+use std::ops::Range;
+
 use crate::expiry::Expiry;
 use crate::redis::args::{Args, integer};
 use crate::redis::context::{Context, KeyEntry, max_bulk, max_request};
 use crate::redis::error::{
-    CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, WRONG_TYPE, command_error,
-    command_error_with,
+    CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, command_error, command_error_with,
 };
 use crate::redis::event::notify;
 use crate::redis::meter::cost;
 use crate::redis::number::Parsed;
+use crate::redis::string_value::StringEdit;
 
 const TOO_LONG: CommandError =
     command_error("ERR string exceeds maximum allowed size (proto-max-bulk-len)");
@@ -239,11 +241,11 @@ pub(crate) fn set(s: &mut Context, args: Args<'_>) -> CommandResult {
         return blind_set(s, key, value, expires_at);
     }
     s.need_transaction()?;
-    let found = s.fetch(key)?;
     let reads_old_value = options.get || matches!(options.condition, Some(c) if c.compares());
-    if reads_old_value && found.as_ref().is_some_and(|found| found.is_typed) {
-        return Err(WRONG_TYPE);
-    }
+    let found = match reads_old_value {
+        true => s.fetch_string(key)?,
+        false => s.fetch_metadata(key)?,
+    };
     let holds = options.condition.is_none_or(|c| c.holds(found.as_ref()));
     if options.get {
         s.out.bulk_or_null(found.as_ref().map(|f| &*f.value));
@@ -268,7 +270,7 @@ pub(crate) fn set(s: &mut Context, args: Args<'_>) -> CommandResult {
 
 pub(crate) fn setnx(s: &mut Context, args: Args<'_>) -> CommandResult {
     let (key, value) = (args.get(1), args.get(2));
-    let free = s.fetch(key)?.is_none();
+    let free = s.fetch_metadata(key)?.is_none();
     if free {
         s.put(key, value, None)?;
         set_events(s, key, false);
@@ -324,7 +326,7 @@ pub(crate) fn msetnx(s: &mut Context, args: Args<'_>) -> CommandResult {
     let count = pairs_of(pairs, "msetnx")?;
     let mut free = true;
     for i in 0..count {
-        if s.fetch(pairs.get(2 * i))?.is_some() {
+        if s.fetch_metadata(pairs.get(2 * i))?.is_some() {
             free = false;
             break;
         }
@@ -354,7 +356,7 @@ pub(crate) fn msetex(s: &mut Context, args: Args<'_>) -> CommandResult {
     let mut kept_expiries = Vec::with_capacity(count);
     let mut holds = true;
     for i in 0..count {
-        let found = s.fetch(args.get(2 + 2 * i))?;
+        let found = s.fetch_metadata(args.get(2 + 2 * i))?;
         holds &= options.condition.is_none_or(|c| c.holds(found.as_ref()));
         kept_expiries.push(found.and_then(|f| f.expiry).filter(|_| options.keep_ttl));
     }
@@ -373,9 +375,8 @@ pub(crate) fn msetex(s: &mut Context, args: Args<'_>) -> CommandResult {
 
 pub(crate) fn get(s: &mut Context, args: Args<'_>) -> CommandResult {
     let found = match s.take_prefetched(args.get(1)) {
-        Some(Some(found)) if found.is_typed => return Err(WRONG_TYPE),
-        Some(found) => found,
-        None => s.view_string(args.get(1))?,
+        Some(found) if !found.as_ref().is_some_and(|found| found.is_typed) => found,
+        _ => s.view_string(args.get(1))?,
     };
     s.out.bulk_or_null(found.as_ref().map(|f| &*f.value));
     Ok(())
@@ -395,34 +396,19 @@ pub(crate) fn mget(s: &mut Context, args: Args<'_>) -> CommandResult {
         }
         s.charge_replies()
     };
-    if s.write_set.is_some() {
-        s.out.array(keys.len());
-        for key in keys.iter() {
-            get_one(s, key)?;
-            check(s)?;
-        }
-        return Ok(());
-    }
-    s.need_acked()?;
-    if keys.len() > MAX_NONBLOCKING_KEYS {
+    if s.write_set.is_none() && keys.len() > MAX_NONBLOCKING_KEYS {
+        s.need_acked()?;
         s.need_blocking_pool()?;
     }
-    // Read all keys from one snapshot.
-    let instant = s.service().instant(&s.ns)?;
+    s.take_snapshot()?;
     s.out.array(keys.len());
     for key in keys.iter() {
         s.check_size(key, 0)?;
-        let entry = instant.get(key)?.filter(|entry| !entry.value.is_typed());
-        s.spend(cost::bytes(entry.as_ref().map_or(0, |e| e.value.len())))?;
-        s.out.bulk_or_null(entry.as_ref().map(|e| &*e.value));
+        let found = s.view_assembled(key)?.filter(|found| !found.is_typed);
+        s.spend(cost::bytes(found.as_ref().map_or(0, |f| f.value.len())))?;
+        s.out.bulk_or_null(found.as_ref().map(|f| &*f.value));
         check(s)?;
     }
-    Ok(())
-}
-
-fn get_one(s: &mut Context, key: &[u8]) -> CommandResult {
-    let found = s.fetch(key)?.filter(|found| !found.is_typed);
-    s.out.bulk_or_null(found.as_ref().map(|f| &*f.value));
     Ok(())
 }
 
@@ -460,11 +446,11 @@ pub(crate) fn getex(s: &mut Context, args: Args<'_>) -> CommandResult {
             s.event(notify::GENERIC, "del", key);
         }
         Some(_) => {
-            s.put(key, &found.value, expires_at)?;
+            s.set_expiry(key, expires_at)?;
             s.event(notify::GENERIC, "expire", key);
         }
         None if options.persist && found.expiry.is_some() => {
-            s.put(key, &found.value, None)?;
+            s.set_expiry(key, None)?;
             s.event(notify::GENERIC, "persist", key);
         }
         None => {}
@@ -473,24 +459,23 @@ pub(crate) fn getex(s: &mut Context, args: Args<'_>) -> CommandResult {
 }
 
 pub(crate) fn strlen(s: &mut Context, args: Args<'_>) -> CommandResult {
-    let len = s.view_string(args.get(1))?.map_or(0, |f| f.value.len());
+    let len = s.string_len(args.get(1))?;
     s.out.count(len);
     Ok(())
 }
 
 pub(crate) fn getrange(s: &mut Context, args: Args<'_>) -> CommandResult {
     let (start, end) = (int(args.get(2))?, int(args.get(3))?);
-    let found = s.view_string(args.get(1))?;
-    let value = found.as_ref().map_or(&[][..], |f| &f.value);
-    s.out.bulk_or_null(Some(part_of(value, start, end)));
+    let part = s.view_string_part(args.get(1), &|len| range_of(len, start, end))?;
+    s.out.bulk(part.as_deref().unwrap_or_default());
     Ok(())
 }
 
-/// The bytes in `start..=end`. Negative offsets count from the end.
-fn part_of(value: &[u8], start: i64, end: i64) -> &[u8] {
-    let len = value.len() as i64;
+/// The offsets of `start..=end` in a string of `len` bytes. Negative offsets count from the end.
+fn range_of(len: usize, start: i64, end: i64) -> Range<usize> {
+    let len = len as i64;
     if start < 0 && end < 0 && start > end {
-        return &[];
+        return 0..0;
     }
     let from = |at: i64| {
         if at < 0 {
@@ -501,9 +486,9 @@ fn part_of(value: &[u8], start: i64, end: i64) -> &[u8] {
     };
     let (start, end) = (from(start), from(end).min(len - 1));
     if start > end || len == 0 {
-        return &[];
+        return 0..0;
     }
-    &value[start as usize..=end as usize]
+    start as usize..end as usize + 1
 }
 
 // ---- change -------------------------------------------------------------------------------------
@@ -518,16 +503,13 @@ fn length(s: &Context, len: usize) -> CommandResult {
 
 pub(crate) fn append(s: &mut Context, args: Args<'_>) -> CommandResult {
     let (key, more) = (args.get(1), args.get(2));
-    let found = s.fetch_string(key)?;
-    let (mut value, expires_at) = match found {
-        Some(found) => (found.value.into_vec(), found.expiry),
-        None => (Vec::new(), None),
-    };
-    length(s, value.len() + more.len())?;
-    value.extend_from_slice(more);
-    s.put(key, &value, expires_at)?;
+    let mut string = StringEdit::fetch(s, key, more.len())?;
+    let old_len = string.len();
+    length(s, old_len + more.len())?;
+    string.write(s, old_len, more)?;
+    string.store(s)?;
     s.event(notify::STRING, "append", key);
-    s.out.count(value.len());
+    s.out.count(old_len + more.len());
     Ok(())
 }
 
@@ -537,25 +519,18 @@ pub(crate) fn setrange(s: &mut Context, args: Args<'_>) -> CommandResult {
     let Ok(offset) = usize::try_from(offset) else {
         return Err(command_error("ERR offset is out of range"));
     };
-    let found = s.fetch_string(key)?;
     if patch.is_empty() {
-        s.out.count(found.map_or(0, |f| f.value.len()));
+        let len = s.string_len(key)?;
+        s.out.count(len);
         return Ok(());
     }
-    let end = offset.saturating_add(patch.len());
-    length(s, end)?;
-    s.spend(cost::bytes(end))?;
-    let (mut value, expires_at) = match found {
-        Some(found) => (found.value.into_vec(), found.expiry),
-        None => (Vec::new(), None),
-    };
-    if value.len() < end {
-        value.resize(end, 0);
-    }
-    value[offset..end].copy_from_slice(patch);
-    s.put(key, &value, expires_at)?;
+    let mut string = StringEdit::fetch(s, key, patch.len())?;
+    length(s, offset.saturating_add(patch.len()))?;
+    string.write(s, offset, patch)?;
+    let len = string.len();
+    string.store(s)?;
     s.event(notify::STRING, "setrange", key);
-    s.out.count(value.len());
+    s.out.count(len);
     Ok(())
 }
 
@@ -673,9 +648,9 @@ mod tests {
             (i64::MIN, i64::MAX, "This is"),
             (-100, 1, "Th"),
         ] {
-            let part = part_of(b"This is", start, end);
+            let part = &b"This is"[range_of(7, start, end)];
             assert_eq!(std::str::from_utf8(part), Ok(expected), "{start} {end}");
         }
-        assert_eq!(part_of(b"", 0, -1), b"");
+        assert!(range_of(0, 0, -1).is_empty());
     }
 }

@@ -1,8 +1,8 @@
 //! A context as part of an attempt of the executor: its reads join the read set, and its writes the write set.
 
-use firn_engine::Condition;
+use firn_engine::{Condition, SelectPart, SeqNo};
 
-use super::{Context, ErrorStats, KeyEntry};
+use super::{Context, ErrorStats, KeyEntry, KeyPart};
 use crate::access::Right;
 use crate::limits;
 use crate::redis::error::{CommandError, CommandResult, Wait};
@@ -101,29 +101,73 @@ impl Context {
         ns: Option<&ScopedNamespace>,
         key: &[u8],
     ) -> Result<Option<KeyEntry>, CommandError> {
-        let ns = ns.unwrap_or(&self.ns);
-        if ns.is_limited() && ns.need(Right::Write, key).is_err() {
-            ns.need(Right::Read, key)?;
-        }
-        if let Some(known) = self
-            .write_set
-            .as_ref()
-            .and_then(|writes| writes.get(ns.id(), key, || self.time_ms()))
-        {
+        if let Some(known) = self.cached(ns.unwrap_or(&self.ns), key)? {
             return Ok(known);
         }
         limits::key(self.service.limits(), key)?;
-        let entry = self.service.row(ns, key)?;
-        let condition = entry.as_ref().map_or(Condition::Absent, |entry| {
-            Condition::VersionEquals(entry.version)
-        });
+        let entry = self.service.row(ns.unwrap_or(&self.ns), key)?;
         let found = entry.map(KeyEntry::from);
+        self.add_to_read_set(ns, key, &found)?;
+        Ok(found)
+    }
+
+    /// Like `read_from` in the selected database, for a part of the value.
+    pub(super) fn read_part_in_txn(
+        &mut self,
+        key: &[u8],
+        select: SelectPart<'_>,
+    ) -> Result<Option<KeyPart>, CommandError> {
+        if let Some(known) = self.cached(&self.ns, key)? {
+            return Ok(known.map(KeyPart::from));
+        }
+        let part = (self.service).read_part((&self.ns, key), SeqNo::MAX, select)?;
+        match (part.map(KeyPart::from), &mut self.write_set) {
+            (Some(part), Some(writes)) if part.entry.value.len() < part.len => {
+                if writes.record_partial_read(&self.ns, key, &part.entry) {
+                    let condition = Condition::VersionEquals(SeqNo(part.entry.version));
+                    self.batch.require(&self.ns, key, condition)?;
+                }
+                Ok(Some(part))
+            }
+            (part, _) => {
+                let found = part.map(|part| part.entry);
+                self.add_to_read_set(None, key, &found)?;
+                Ok(found.map(KeyPart::from))
+            }
+        }
+    }
+
+    /// Checks the permission to read a key in a transaction, and returns what the attempt knows about it.
+    #[inline]
+    fn cached(
+        &self,
+        ns: &ScopedNamespace,
+        key: &[u8],
+    ) -> Result<Option<Option<KeyEntry>>, CommandError> {
+        if ns.is_limited() && ns.need(Right::Write, key).is_err() {
+            ns.need(Right::Read, key)?;
+        }
+        let writes = self.write_set.as_ref();
+        Ok(writes.and_then(|writes| writes.get(ns.id(), key, || self.time_ms())))
+    }
+
+    #[inline]
+    fn add_to_read_set(
+        &mut self,
+        ns: Option<&ScopedNamespace>,
+        key: &[u8],
+        found: &Option<KeyEntry>,
+    ) -> CommandResult {
+        let ns = ns.unwrap_or(&self.ns);
         if let Some(writes) = &mut self.write_set {
             if !self.skips_read_set {
+                let condition = found.as_ref().map_or(Condition::Absent, |found| {
+                    Condition::VersionEquals(SeqNo(found.version))
+                });
                 self.batch.require(ns, key, condition)?;
             }
-            writes.record_read(ns, key, &found);
+            writes.record_read(ns, key, found);
         }
-        Ok(found)
+        Ok(())
     }
 }

@@ -1,4 +1,5 @@
-//! Decides whether a command may write the stored forms of format version 4: rank indexes and counters.
+//! Decides whether a command may write the stored forms of format version 4: rank indexes, counters and segmented
+//! strings.
 //!
 //! These forms only make commands faster, so their absence is never an error. A collection that already has one must
 //! keep it up to date without asking: the store had the version when the form was written, and a version is never

@@ -17,7 +17,7 @@
 //! subkey   := encoded owner key | id, big-endian | type-specific suffix -> type-specific value
 //! marker   := encoded owner key | id -> 0 u8 | 1 u8, the metadata's key bytes, if it differs from the owner
 //!
-//! type: 1 hash, 2 list, 3 set, 4 sorted set, 5 stream
+//! type: 1 hash, 2 list, 3 set, 4 sorted set, 5 stream, 6 segmented string
 //! ```
 //!
 //! The key encoding preserves order and is prefix-free: `00` is written as `00 ff`, and the terminator is `00 01`. A
@@ -33,6 +33,8 @@
 //! Sorted sets and lists find ranks with an index ([`ranked`]). A small collection with many deletions is moved to a
 //! new id now and then, away from its [`tombstones`].
 //!
+//! A large string that is changed in parts is stored like an external collection of [`segments`].
+//!
 //! Subkeys that start with two zero bytes are the [TTL index of hash fields](ttl_index).
 //!
 //! `RENAME` writes the metadata under the new key. The subkeys do not move, and the marker points to the new key.
@@ -47,6 +49,7 @@ mod long_members;
 mod position;
 mod rank_index;
 mod ranked;
+pub(crate) mod segments;
 pub(crate) mod stream;
 mod subkeys;
 mod tombstones;
@@ -97,6 +100,8 @@ pub(crate) enum Type {
     Set = 3,
     SortedSet = 4,
     Stream = 5,
+    /// A [segmented string](segments). Other strings are not typed values.
+    String = 6,
 }
 
 impl Type {
@@ -107,6 +112,7 @@ impl Type {
             3 => Self::Set,
             4 => Self::SortedSet,
             5 => Self::Stream,
+            6 => Self::String,
             _ => return None,
         })
     }
@@ -119,6 +125,7 @@ impl Type {
             Self::Set => "set",
             Self::SortedSet => "zset",
             Self::Stream => "stream",
+            Self::String => "string",
         }
     }
 }
@@ -284,7 +291,16 @@ impl Collection {
     }
 
     fn decode(key: &[u8], found: &KeyEntry) -> Option<Self> {
-        let mut r = Reader::new(&found.value);
+        Self::decode_value(key, &found.value, found.expiry, found.version)
+    }
+
+    fn decode_value(
+        key: &[u8],
+        value: &[u8],
+        expiry: Option<Expiry>,
+        version: u64,
+    ) -> Option<Self> {
+        let mut r = Reader::new(value);
         let kind = Type::from_u8(r.u8()?)?;
         let (meta, rows) = match r.u8()? {
             0 => (r.bytes()?, Rows::Inline(InlineTable::decode(&mut r)?)),
@@ -306,11 +322,11 @@ impl Collection {
         r.is_empty().then(|| Self {
             kind,
             key: key.to_vec(),
-            expiry: found.expiry,
+            expiry,
             meta: meta.to_vec(),
             rows,
             chunks: None,
-            deletions: Cell::new(Deletions::new(found.version)),
+            deletions: Cell::new(Deletions::new(version)),
         })
     }
 
@@ -689,23 +705,13 @@ impl Context {
     /// Deletes the destination of a `*STORE` command, after its result of `len` elements was computed: it may have been
     /// an input. Returns whether there is a result to store.
     pub(crate) fn clear_destination(&mut self, key: &[u8], len: u64) -> Result<bool, CommandError> {
-        if let Some(old) = self.fetch(key)? {
+        if let Some(old) = self.fetch_metadata(key)? {
             self.delete_found(key, &old)?;
             if len == 0 {
                 self.event(notify::GENERIC, "del", key);
             }
         }
         Ok(len > 0)
-    }
-
-    /// Rewrites a value with another expiry.
-    pub(crate) fn put_found(
-        &mut self,
-        key: &[u8],
-        found: &KeyEntry,
-        expiry: Option<Expiry>,
-    ) -> CommandResult {
-        self.put_as(key, &*found.value, expiry, found.is_typed)
     }
 }
 
