@@ -92,7 +92,11 @@ pub struct EntryRef<'a> {
 }
 
 /// A transaction's uncommitted write: the key and its entry, or `None` for a delete.
-pub(crate) type PendingEntry<'w> = (&'w [u8], Option<EntryRef<'w>>);
+type PendingEntry<'w> = (&'w [u8], Option<EntryRef<'w>>);
+
+/// Uncommitted writes in key order. They are read on demand, so a scan pays only for those that it reaches.
+pub(crate) type PendingWrites<'w> =
+    Box<dyn DoubleEndedIterator<Item = PendingEntry<'w>> + Send + Sync + 'w>;
 
 /// The position of the engine's scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,27 +114,40 @@ pub(crate) struct RangeIter<'w> {
     position: Position,
     reverse: bool,
     keys_only: bool,
-    /// The remaining uncommitted writes, with the next one at the end.
-    pending: Vec<PendingEntry<'w>>,
+    /// The next uncommitted write, and those after it.
+    next_pending: Option<PendingEntry<'w>>,
+    pending: Option<PendingWrites<'w>>,
 }
 
 impl<'w> RangeIter<'w> {
-    /// An iterator over uncommitted writes alone. `pending` must be sorted by key.
-    pub(crate) fn of_own(
-        mut pending: Vec<PendingEntry<'w>>,
+    /// An iterator over uncommitted writes alone.
+    pub(crate) fn from_pending_writes(
+        pending: Option<PendingWrites<'w>>,
         reverse: bool,
         keys_only: bool,
     ) -> Self {
-        if !reverse {
-            pending.reverse();
-        }
-        Self {
+        let mut iter = Self {
             scan: None,
             position: Position::End,
             reverse,
             keys_only,
+            next_pending: None,
             pending,
-        }
+        };
+        iter.take_pending();
+        iter
+    }
+
+    /// Returns the next uncommitted write, and loads the one after it.
+    fn take_pending(&mut self) -> Option<PendingEntry<'w>> {
+        let following = self
+            .pending
+            .as_mut()
+            .and_then(|pending| match self.reverse {
+                false => pending.next(),
+                true => pending.next_back(),
+            });
+        std::mem::replace(&mut self.next_pending, following)
     }
 
     /// Merges in the entries of `scan`.
@@ -169,7 +186,7 @@ impl<'w> RangeIter<'w> {
                 Position::Consumed | Position::End => None,
             };
             // An uncommitted write goes first if its key comes first, and replaces a stored entry with the same key.
-            let order = match (stored, self.pending.last()) {
+            let order = match (stored, self.next_pending.as_ref()) {
                 (None, None) => return Ok(None),
                 (None, Some(_)) => Ordering::Less,
                 (Some(_), None) => Ordering::Greater,
@@ -189,7 +206,7 @@ impl<'w> RangeIter<'w> {
                     expires_at_ms: scan.expires_at_ms(),
                 }));
             }
-            if let Some((_, Some(pending))) = self.pending.pop() {
+            if let Some((_, Some(pending))) = self.take_pending() {
                 let value = pending.value.filter(|_| !self.keys_only);
                 return Ok(Some(EntryRef { value, ..pending }));
             }

@@ -417,7 +417,10 @@ impl Core {
                 tombstones.extend(sets.into_iter().map(|set| (sources.len(), set)));
             }
             if has_tombstones || !memtable.is_empty() {
-                sources.push(Source::Memtable(memtable.iter()));
+                sources.push(Source::Memtable(match options.reverse {
+                    true => memtable.iter().reverse_at(snapshot),
+                    false => memtable.iter(),
+                }));
             }
         }
         let (range, bounds) = Bounds::take(options.start, options.end);

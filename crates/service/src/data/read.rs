@@ -8,7 +8,7 @@ use crate::access::Right;
 use crate::data::system::rows_name;
 use crate::error::Result;
 use crate::limits;
-use crate::range::{PendingEntry, RangeIter, is_empty};
+use crate::range::{PendingWrites, RangeIter, is_empty};
 use crate::service::{Core, Service};
 use crate::store::{ScopedNamespace, find_namespace, read_error};
 
@@ -163,14 +163,11 @@ impl Service {
         &self,
         ns: &ScopedNamespace,
         options: ScanOptions,
-        pending: Option<Vec<PendingEntry<'w>>>,
+        pending: Option<Option<PendingWrites<'w>>>,
     ) -> Result<RangeIter<'w>> {
         let is_in_txn = pending.is_some();
-        let steps = RangeIter::of_own(
-            pending.unwrap_or_default(),
-            options.reverse,
-            options.keys_only,
-        );
+        let steps =
+            RangeIter::from_pending_writes(pending.flatten(), options.reverse, options.keys_only);
         if is_empty(&(options.start.clone(), options.end.clone())) {
             // An empty range is not an error.
             return Ok(steps);
@@ -193,7 +190,7 @@ impl Service {
         options: ScanOptions,
         snapshot: &CollectionSnapshot,
     ) -> Result<RangeIter<'static>> {
-        let steps = RangeIter::of_own(Vec::new(), options.reverse, options.keys_only);
+        let steps = RangeIter::from_pending_writes(None, options.reverse, options.keys_only);
         if is_empty(&(options.start.clone(), options.end.clone())) {
             return Ok(steps);
         }

@@ -184,8 +184,6 @@ pub struct Context {
     pub(crate) events: Vec<Event>,
     /// Inside a transaction: the writes of earlier steps, and the read set as conditions.
     pub(crate) batch: Batch,
-    /// Keys that the command has read, and whether they existed. Kept only for `new` notifications.
-    known_keys: Vec<(u32, Vec<u8>, bool)>,
     /// How many commands are running: a script and its command are two. `MULTI` counts as one.
     depth: u32,
     /// Whether the running command's reply reveals values that it changes, which requires read permission.
@@ -245,7 +243,6 @@ impl Context {
             recent_writes: None,
             events: Vec::new(),
             batch: Batch::default(),
-            known_keys: Vec::new(),
             depth: 0,
             shows_values: false,
             snapshot: None,
@@ -395,9 +392,7 @@ impl Context {
     ) -> Result<Option<KeyPart>, CommandError> {
         if self.write_set.is_some() {
             self.need_shown(key)?;
-            let found = self.read_part_in_txn(key, select)?;
-            self.record_existence(key, found.is_some());
-            return Ok(found);
+            return self.read_part_in_txn(key, select);
         }
         self.ns.need(Right::Read, key)?;
         let part = match &self.snapshot {
@@ -421,9 +416,7 @@ impl Context {
     /// Reads a key of any type and adds it to the read set.
     pub fn fetch(&mut self, key: &[u8]) -> Result<Option<KeyEntry>, CommandError> {
         self.need_shown(key)?;
-        let found = self.read_from(None, key)?;
-        self.record_existence(key, found.is_some());
-        Ok(found)
+        self.read_from(None, key)
     }
 
     /// Requires read permission if the running command's reply reveals the value of `key`.
@@ -435,25 +428,11 @@ impl Context {
         Ok(())
     }
 
-    #[inline]
-    fn record_existence(&mut self, key: &[u8], exists: bool) {
-        if self.notify_flags & notify::NEW != 0 {
-            self.known_keys.push((self.ns.id(), key.to_vec(), exists));
-        }
-    }
-
     /// Emits the `new` notification if `key` did not exist.
     fn record_new(&mut self, key: &[u8]) -> CommandResult {
-        let id = self.ns.id();
-        let is_match = |(ns, known, _): &&(u32, Vec<u8>, bool)| *ns == id && known == key;
-        let exists = match self.known_keys.iter().rfind(is_match) {
-            Some((_, _, exists)) => *exists,
-            None => self.fetch_metadata(key)?.is_some(),
-        };
-        if !exists {
+        if self.fetch_metadata(key)?.is_none() {
             self.event(notify::NEW, "new", key);
         }
-        self.known_keys.push((id, key.to_vec(), true));
         Ok(())
     }
 
@@ -527,7 +506,6 @@ impl Context {
 
     /// Deletes a key.
     pub fn delete(&mut self, key: &[u8]) -> CommandResult {
-        self.record_existence(key, false);
         self.write(key, PendingWrite::DELETED)
     }
 

@@ -17,7 +17,7 @@ use firn_replica::planted::{self, Bug};
 use crate::access::Scope;
 use crate::error::Result;
 use crate::expiry::Expiry;
-use crate::range::{Bounds, EntryRef, PendingEntry};
+use crate::range::{Bounds, EntryRef, PendingWrites};
 use crate::store::ScopedNamespace;
 use crate::store::batch::Batch;
 
@@ -179,12 +179,40 @@ struct Space {
     ranges: Vec<(Vec<u8>, Option<Vec<u8>>)>,
     /// How many of `ranges` are in the batch.
     emitted_ranges: usize,
+    /// The union of `ranges`: the start and the end of ranges that neither overlap nor touch.
+    covered: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
 }
 
 impl Space {
     fn is_range_deleted(&self, key: &[u8]) -> bool {
-        let mut ranges = self.ranges.iter();
-        ranges.any(|(start, end)| **start <= *key && end.as_deref().is_none_or(|end| key < end))
+        let up_to_key = (Bound::Unbounded, Bound::Included(key));
+        let last = self.covered.range::<[u8], _>(up_to_key).next_back();
+        last.is_some_and(|(_, end)| end.as_deref().is_none_or(|end| key < end))
+    }
+
+    /// Adds a range to `covered`, joined with those that it overlaps or touches.
+    fn cover(&mut self, mut start: Vec<u8>, mut end: Option<Vec<u8>>) {
+        loop {
+            let upper = end.as_deref().map_or(Bound::Unbounded, Bound::Included);
+            let last = self
+                .covered
+                .range::<[u8], _>((Bound::Unbounded, upper))
+                .next_back();
+            let Some((other_start, other_end)) = last else {
+                break;
+            };
+            if other_end
+                .as_ref()
+                .is_some_and(|other_end| *other_end < start)
+            {
+                break;
+            }
+            let (other_start, other_end) = (other_start.clone(), other_end.clone());
+            self.covered.remove(&other_start);
+            start = start.min(other_start);
+            end = end.zip(other_end).map(|(a, b)| a.max(b));
+        }
+        self.covered.insert(start, end);
     }
 }
 
@@ -253,6 +281,7 @@ impl WriteSet {
 
     /// Ends a savepoint and undoes its writes.
     pub(crate) fn rollback(&mut self, savepoint: Savepoint) {
+        let mut has_lost_ranges = false;
         for undo in self.undo.drain(savepoint.undo_len..).rev() {
             match undo {
                 Undo::Slot(slot, state) => self.slots[slot].state = state,
@@ -260,6 +289,15 @@ impl WriteSet {
                     let space = &mut self.spaces[space];
                     space.ranges.pop();
                     space.emitted_ranges = space.emitted_ranges.min(space.ranges.len());
+                    has_lost_ranges = true;
+                }
+            }
+        }
+        if has_lost_ranges {
+            for space in &mut self.spaces {
+                space.covered.clear();
+                for (start, end) in space.ranges.clone() {
+                    space.cover(start, end);
                 }
             }
         }
@@ -287,6 +325,7 @@ impl WriteSet {
                 keys: BTreeMap::new(),
                 ranges: Vec::new(),
                 emitted_ranges: 0,
+                covered: BTreeMap::new(),
             });
             self.spaces.len() - 1
         })
@@ -330,9 +369,10 @@ impl WriteSet {
 
     /// Whether all keys of the namespace were deleted.
     pub(crate) fn is_emptied(&self, id: u32) -> bool {
-        let is_all = |(start, end): &(Vec<u8>, Option<Vec<u8>>)| start.is_empty() && end.is_none();
-        self.space(id)
-            .is_some_and(|space| space.ranges.iter().any(is_all))
+        let first = self
+            .space(id)
+            .and_then(|space| space.covered.first_key_value());
+        first.is_some_and(|(start, end)| start.is_empty() && end.is_none())
     }
 
     /// Whether a range delete of the attempt covers `key`.
@@ -417,20 +457,17 @@ impl WriteSet {
         true
     }
 
-    /// The attempt's writes within a range, in key order.
-    pub(crate) fn within(&self, id: u32, range: &Bounds, now_ms: u64) -> Vec<PendingEntry<'_>> {
-        let Some(space) = self.space(id).filter(|_| !crate::range::is_empty(range)) else {
-            return Vec::new();
-        };
+    /// The attempt's writes within a range, in key order. `None` if it has none in the namespace.
+    pub(crate) fn within(&self, id: u32, range: &Bounds, now_ms: u64) -> Option<PendingWrites<'_>> {
+        let space = self.space(id).filter(|_| !crate::range::is_empty(range))?;
         let (start, end) = (range.0.as_ref(), range.1.as_ref());
-        let slots = space
-            .keys
-            .range::<[u8], _>((start.map(Vec::as_slice), end.map(Vec::as_slice)));
-        let written = slots.filter_map(|(key, &slot)| match &self.slots[slot].state {
+        let bounds = (start.map(Vec::as_slice), end.map(Vec::as_slice));
+        let slots = space.keys.range::<[u8], _>(bounds);
+        let written = slots.filter_map(move |(key, &slot)| match &self.slots[slot].state {
             State::Dirty(write) | State::Clean(write) => Some((&**key, write.entry(key, now_ms))),
             State::Unknown | State::Read(_) | State::ReadPart(_) => None,
         });
-        written.collect()
+        Some(Box::new(written))
     }
 
     /// Records a write.
@@ -463,6 +500,7 @@ impl WriteSet {
         for slot in covered {
             self.set(slot, State::Clean(PendingWrite::DELETED));
         }
+        self.spaces[space].cover(start.clone(), end.clone());
         self.spaces[space].ranges.push((start, end));
         if self.savepoints > 0 {
             self.undo.push(Undo::Range(space));

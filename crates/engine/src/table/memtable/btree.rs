@@ -1297,6 +1297,21 @@ impl<const L: usize, const I: usize> Cursor<L, I> {
         }
     }
 
+    /// Moves to the last key before `key`, or the last of all without one. Selects its newest version at or below
+    /// `snapshot`, or its newest version if there is none.
+    pub(super) fn seek_version_before(&mut self, key: Option<&[u8]>, snapshot: SeqNo) {
+        let is_found = match key {
+            Some(key) => self.descend_from_root(Target::At(key)) && self.step_back(),
+            None => self.descend_from_root(Target::Last),
+        };
+        if is_found {
+            self.select_newest();
+            self.seek_version(snapshot);
+        } else {
+            self.current = None;
+        }
+    }
+
     /// Moves `position` to the previous key. Returns `false` if there is none.
     fn step_back(&mut self) -> bool {
         if self.position > 0 {

@@ -169,6 +169,7 @@ impl Memtable {
     pub fn iter(self: &Arc<Self>) -> MemtableIter {
         MemtableIter {
             cursor: Cursor::new(Arc::clone(&self.tree)),
+            only_at: None,
         }
     }
 
@@ -222,9 +223,19 @@ impl Memtable {
 #[derive(Debug)]
 pub struct MemtableIter {
     cursor: Cursor<LEAF, INNER>,
+    /// Set by [`MemtableIter::reverse_at`].
+    only_at: Option<SeqNo>,
 }
 
 impl MemtableIter {
+    /// Makes backward moves visit one version of each key: the newest at or below `snapshot`, or the newest of all if
+    /// there is none. Their cost then does not depend on how often a key was written. The iterator must not move
+    /// forward.
+    pub(crate) fn reverse_at(mut self, snapshot: SeqNo) -> Self {
+        self.only_at = Some(snapshot);
+        self
+    }
+
     /// Moves to the newest entry of the previous user key. REQUIRES: valid. Unlike [`prev`](InternalIterator::prev),
     /// this does not visit every version, so it suits a reverse search for visible versions.
     pub fn prev_key(&mut self) {
@@ -248,7 +259,10 @@ impl InternalIterator for MemtableIter {
         Ok(())
     }
     fn seek_to_last(&mut self) -> Result<()> {
-        self.cursor.seek_to_last();
+        match self.only_at {
+            Some(snapshot) => self.cursor.seek_version_before(None, snapshot),
+            None => self.cursor.seek_to_last(),
+        }
         Ok(())
     }
     fn seek(&mut self, key: &[u8]) -> Result<()> {
@@ -256,7 +270,10 @@ impl InternalIterator for MemtableIter {
         Ok(())
     }
     fn seek_before(&mut self, key: &[u8]) -> Result<()> {
-        self.cursor.seek_before(key);
+        match self.only_at {
+            Some(snapshot) => self.cursor.seek_version_before(Some(key), snapshot),
+            None => self.cursor.seek_before(key),
+        }
         Ok(())
     }
     #[inline]
@@ -266,7 +283,13 @@ impl InternalIterator for MemtableIter {
     }
     #[inline]
     fn prev(&mut self) -> Result<()> {
-        self.cursor.prev();
+        match self.only_at {
+            Some(snapshot) => {
+                self.cursor.prev_key();
+                self.cursor.seek_version(snapshot);
+            }
+            None => self.cursor.prev(),
+        }
         Ok(())
     }
     #[inline]

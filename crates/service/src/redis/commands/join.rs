@@ -1,7 +1,8 @@
 //! Unions, intersections and differences of sets and sorted sets, computed one member at a time.
 //!
 //! Both types store members in the order of their hashes, so a union merges its inputs. An intersection scans its
-//! smallest input and a difference its first one, and both look each member up in the others.
+//! smallest input and a difference its first one, and both look each member up in the others. A difference
+//! with many small inputs merges them instead.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -17,6 +18,8 @@ use crate::redis::types::{Collection, Rows, Type, prefix_bounds};
 
 /// Redis keeps up to this many integers in an intset, which has them in numeric order.
 const MAX_INTSET_LEN: u64 = 512;
+/// A step of a merge costs about as much as this many lookups in a small input.
+const LOOKUPS_PER_MERGE_STEP: u64 = 8;
 /// Memory for the pages of all inputs of a union.
 const UNION_PAGES_BYTES: usize = 2 * PAGE_BYTES;
 
@@ -136,8 +139,20 @@ impl Joined {
         };
         match self.join {
             Join::Union => self.merge(s, visit),
+            Join::Diff if self.is_merge_cheaper() => self.merge(s, visit),
             Join::Inter | Join::Diff => self.probe(s, visit),
         }
+    }
+
+    /// Whether reading all inputs of a difference costs less than looking up each member of the first in the others.
+    fn is_merge_cheaper(&self) -> bool {
+        let Some((first, others)) = self.inputs.split_first() else {
+            return false;
+        };
+        let total: u64 = self.inputs.iter().map(|input| input.set.len()).sum();
+        let lookups = first.set.len().saturating_mul(others.len() as u64);
+        // Only `probe` keeps the numeric order of an intset.
+        first.set.len() > MAX_INTSET_LEN && lookups / LOOKUPS_PER_MERGE_STEP > total
     }
 
     /// Counts the members of the result, up to `limit` unless that is 0.
@@ -204,7 +219,7 @@ impl Joined {
             while heap.peek().is_some_and(|next| next.0.0 == equal[0].0) {
                 equal.extend(heap.pop().map(|next| next.0));
             }
-            let mut found = None;
+            let mut found: Option<&[u8]> = None;
             scores.clear();
             for (_, at) in &equal {
                 if let Some((member, value)) = sources[*at].element() {
@@ -212,7 +227,9 @@ impl Joined {
                     found = Some(member);
                 }
             }
-            if let Some(member) = found
+            // A difference has the members that are in the first input and in no other.
+            let is_wanted = self.join == Join::Union || equal.len() == 1 && equal[0].1 == 0;
+            if let Some(member) = found.filter(|_| is_wanted)
                 && !visit(s, member, &mut scores)?
             {
                 break;

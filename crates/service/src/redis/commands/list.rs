@@ -412,30 +412,27 @@ pub(crate) fn lpos(s: &mut Context, args: Args<'_>) -> CommandResult {
         Some(0) => usize::MAX,
         Some(count) => count as usize,
     };
-    let mut found = Vec::new();
+    let mut found = Vec::<u64>::new();
     if let Some(list) = List::view(s, args.get(1))? {
         let (len, reverse) = (list.len(), rank < 0);
         let limit = if limit == 0 { len } else { limit.min(len) };
-        let (from, to) = if reverse {
-            (len - limit, len - 1)
-        } else {
-            (0, limit - 1)
-        };
-        let (mut all, mut at, memory) = (Vec::new(), from, s.memory());
-        let enough = wanted.saturating_add(rank.unsigned_abs() as usize - 1);
-        list.each(s, from, to, |element| {
+        let (mut seen, mut skip, memory) = (0_u64, rank.unsigned_abs() - 1, s.memory());
+        let visit = |element: &[u8]| -> Result<bool, CommandError> {
             if element == args.get(2) {
-                memory.add(2 * size_of::<u64>())?;
-                all.push(at);
+                if skip > 0 {
+                    skip -= 1;
+                } else {
+                    memory.add(2 * size_of::<u64>())?;
+                    found.push(if reverse { len - 1 - seen } else { seen });
+                }
             }
-            at += 1;
-            Ok(reverse || all.len() < enough)
-        })?;
-        if reverse {
-            all.reverse();
+            seen += 1;
+            Ok(found.len() < wanted && seen < limit)
+        };
+        match reverse {
+            true => list.each_from_end(s, visit)?,
+            false => list.each(s, 0, limit - 1, visit)?,
         }
-        let skip = rank.unsigned_abs() as usize - 1;
-        found = all.into_iter().skip(skip).take(wanted).collect();
     }
     if count.is_none() {
         match found.first() {

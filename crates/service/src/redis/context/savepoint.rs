@@ -20,7 +20,6 @@ pub(super) struct Savepoint {
     reply_bytes: usize,
     events: usize,
     script_event_bytes: [usize; 2],
-    known_keys: usize,
     answer_version: bool,
 }
 
@@ -38,7 +37,6 @@ impl Context {
             reply_bytes: self.out.bytes.len(),
             events: self.events.len(),
             script_event_bytes: self.script_event_bytes,
-            known_keys: self.known_keys.len(),
             answer_version: self.answer_version,
         }
     }
@@ -63,7 +61,6 @@ impl Context {
         self.out.bytes.truncate(savepoint.reply_bytes);
         self.events.truncate(savepoint.events);
         self.script_event_bytes = savepoint.script_event_bytes;
-        self.known_keys.truncate(savepoint.known_keys);
         self.answer_version = savepoint.answer_version;
         for at in self.newly_touched.drain(..) {
             self.watched[at].touched = false;

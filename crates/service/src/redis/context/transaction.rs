@@ -43,7 +43,6 @@ impl Context {
         &mut self,
         run: impl FnOnce(&mut Self) -> CommandResult,
     ) -> CommandResult {
-        self.known_keys.clear();
         (self.script_clock, self.script_event_bytes) = (None, [0; 2]);
         let (savepoint, reply_at) = (self.savepoint(), self.out.bytes.len());
         let done = run(self).and_then(|()| match &mut self.write_set {

@@ -367,6 +367,30 @@ impl List {
         Ok(())
     }
 
+    /// Visits the elements from the last to the first, until `visit` returns `false`.
+    pub(crate) fn each_from_end(
+        &self,
+        s: &mut Context,
+        mut visit: impl FnMut(&[u8]) -> Result<bool, CommandError>,
+    ) -> CommandResult {
+        let Rows::Inline(table) = &self.c.rows else {
+            let bounds = rows_between(self.first, self.end);
+            return self.c.walk(s, bounds, true, 1, |row, element| {
+                // As in `walk`: skip the row that a failed `LINSERT` of an earlier release left behind.
+                match self.is_uneven || row.len() == PLAIN_BYTES {
+                    true => visit(element),
+                    false => Ok(true),
+                }
+            });
+        };
+        for (_, element) in table.iter().rev() {
+            if !visit(element)? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     /// Replaces the element at an index, which counts from the end if it is negative. `false`: it is out of range.
     pub(crate) fn set(
         &mut self,

@@ -754,12 +754,12 @@ mod tests {
         external.rows = Rows::External(External::new(b"k", 0x0102, Some(b"o".to_vec()), 300));
         let mut indexed = Collection::new(b"k", Type::SortedSet);
         indexed.rows = Rows::External(External::new(b"k", 0x0102, None, 300));
-        indexed.replace_index(RankIndex::decode(&mut Reader::new(b"\x05\0\0")));
+        indexed.replace_index(RankIndex::decode(&mut Reader::new(b"\x05\0\0\x01s")));
         indexed.count_row(b"sa", 1);
         for (one, bytes) in [
             (
                 indexed,
-                &b"\x04\x02\x02\x01\0\0\0\0\0\0\0\xad\x02\0\x05\0\x04\x02\x02sa"[..],
+                &b"\x04\x02\x02\x01\0\0\0\0\0\0\0\xad\x02\0\x05\0\x04\x02\x02sa\x03sa\0"[..],
             ),
             (whole, b"\x01\0\0\x01\x01\x02f\0v"),
             (

@@ -3,9 +3,6 @@
 //! ```text
 //! 't' | node number u32, most significant byte first -> node
 //! ```
-//!
-//! Nodes sort after the elements, to keep reverse scans fast: such a scan reads every version of the key before its
-//! range, and nodes have many versions.
 
 use std::ops::Bound;
 
@@ -88,10 +85,15 @@ impl Collection {
     ) -> Ranks<'a, Subkeys<'a>> {
         Ranks {
             storage: self.subkeys(s, extent),
-            index: self.external().and_then(|e| e.index.as_ref()),
+            index: self.index(),
             len: self.external().map_or(0, |e| e.count),
             limits: LIMITS,
         }
+    }
+
+    /// The index, if the collection has one.
+    pub(super) fn index(&self) -> Option<&RankIndex> {
+        self.external()?.index.as_ref()
     }
 
     /// Replaces the index, and returns the previous one.

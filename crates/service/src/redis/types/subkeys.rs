@@ -113,12 +113,12 @@ impl Context {
         let steps = match (&self.snapshot, &scoped) {
             (Some(snapshot), _) => {
                 let scan = snapshot.scan(options(bounds))?;
-                scan.map(|scan| RangeIter::of_own(Vec::new(), reverse, keys_only).with(scan))
+                scan.map(|scan| RangeIter::from_pending_writes(None, reverse, keys_only).with(scan))
             }
             (None, Some(scoped)) => {
                 let write_set = self.write_set.as_ref();
-                let own = write_set.map_or_else(Vec::new, |o| o.within(scoped.id(), &bounds, 0));
-                let steps = RangeIter::of_own(own, reverse, keys_only);
+                let own = write_set.and_then(|o| o.within(scoped.id(), &bounds, 0));
+                let steps = RangeIter::from_pending_writes(own, reverse, keys_only);
                 Some(match write_set.is_some_and(|o| o.is_emptied(scoped.id())) {
                     true => steps,
                     false => steps.with(self.service().scan_rows(scoped, options(bounds))?),

@@ -58,7 +58,7 @@ impl Deletions {
 }
 
 impl Collection {
-    /// Whether the command should move the bounds in `meta` past the tombstones before the first element.
+    /// Whether the command should move the stored bounds past the tombstones at the ends of the collection.
     pub(super) fn should_update_bounds(&self) -> bool {
         self.deletions.get().draw(DELETIONS_PER_BOUND_UPDATE)
     }

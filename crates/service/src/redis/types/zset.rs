@@ -12,6 +12,7 @@
 //! The score subkeys have a [rank index](super::ranked).
 //!
 //! `meta` is a lower bound for the first score subkey, so that scans skip the tombstones of popped or trimmed members.
+//! The index has the corresponding upper bound.
 //! Members that differ only after their first 1 KiB are [sorted when they are read](super::long_members).
 
 use std::ops::Bound;
@@ -25,7 +26,7 @@ use crate::redis::types::hash::row_of;
 use crate::redis::types::long_members::{
     HEAD_BYTES, MAX_MEMBER_IN_KEY_BYTES, RUN_PREFIX_BYTES, Sorter, run_of,
 };
-use crate::redis::types::rank_index::END;
+use crate::redis::types::rank_index::{END, RankIndex};
 use crate::redis::types::ranked::Extent;
 use crate::redis::types::{Collection, Rows, Type, from_ordered, ordered};
 
@@ -130,7 +131,8 @@ fn read_sort_key(key: &[u8]) -> (&[u8], f64) {
 
 /// The range of the score subkeys.
 fn extent(set: &Collection) -> Extent {
-    (set.meta.as_slice().max(b"s").to_vec(), b"t".to_vec())
+    let end = set.index().and_then(RankIndex::upper_bound).unwrap_or(b"t");
+    (set.meta.as_slice().max(b"s").to_vec(), end.to_vec())
 }
 
 /// A sorted set.
@@ -469,13 +471,25 @@ impl SortedSet {
         Ok(())
     }
 
+    /// Moves both bounds past the tombstones before the first member and after the last.
+    fn update_bounds(&mut self, s: &mut Context) -> CommandResult {
+        if let Some(first) = self.0.ranks(s, extent(&self.0)).row_at(0)? {
+            self.0.meta = first;
+        }
+        if self.0.index().is_some()
+            && let Some(last) = self.0.ranks(s, extent(&self.0)).row_at(self.len() - 1)?
+            && let Some(mut index) = self.0.replace_index(None)
+        {
+            index.set_last_row(&last);
+            self.0.replace_index(Some(index));
+        }
+        Ok(())
+    }
+
     /// Writes the metadata, or deletes the sorted set if it is empty.
     pub(crate) fn store(&mut self, s: &mut Context) -> CommandResult {
-        if self.len() > 0
-            && self.0.should_update_bounds()
-            && let Some(first) = self.0.ranks(s, extent(&self.0)).row_at(0)?
-        {
-            self.0.meta = first;
+        if self.len() > 0 && self.0.should_update_bounds() {
+            self.update_bounds(s)?;
         }
         self.0.update_index(s, extent)?;
         self.0.store(s, self.len() == 0)

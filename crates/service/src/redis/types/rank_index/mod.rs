@@ -11,7 +11,7 @@
 //! together. So the upper levels are written once for about ten rows, and so is level 0 if the rows are close together.
 //!
 //! ```text
-//! index  := next node number varint | building u8 | change* as bytes        in the metadata
+//! index  := next node number varint | building u8 | change* as bytes | upper bound bytes        in the metadata
 //! change := number, zigzag varint | key bytes
 //! ```
 //!
@@ -21,6 +21,7 @@
 //! 2. A child's stored count, plus the changes whose keys are in its range, is the number of rows in that range.
 //! 3. Ranges move only while all changes are applied. So the key of a change may be any key in its bucket.
 //! 4. Sizes affect only speed. A collection without an index is one bucket of any size.
+//! 5. The upper bound is greater than every row, unless it is empty. It lets reverse scans skip tombstones.
 //!
 //! **Building.** A new index has one bucket with all rows. Each write splits a bounded number of rows off the front of
 //! the last bucket, for as long as `building` is set. A command that writes many rows may split as many, so a new
@@ -133,6 +134,8 @@ pub(crate) struct RankIndex {
     is_building: bool,
     /// Encoded changes that the nodes do not include yet.
     changes: Vec<u8>,
+    /// A key that is greater than every row, or empty.
+    upper_bound: Vec<u8>,
 }
 
 impl RankIndex {
@@ -142,6 +145,7 @@ impl RankIndex {
             next_node: r.varint_u32()?,
             is_building: r.u8().filter(|flag| *flag <= 1)? == 1,
             changes: r.bytes()?.to_vec(),
+            upper_bound: r.bytes()?.to_vec(),
         })
     }
 
@@ -150,10 +154,25 @@ impl RankIndex {
         put_varint_u64(out, self.next_node.into());
         put_u8(out, self.is_building.into());
         put_bytes(out, &self.changes);
+        put_bytes(out, &self.upper_bound);
     }
 
-    /// Records that `rows` rows were added to the bucket that contains `key`, or removed if it is negative.
+    /// A key that is greater than every row, if one is known.
+    pub(crate) fn upper_bound(&self) -> Option<&[u8]> {
+        Some(&self.upper_bound[..]).filter(|bound| !bound.is_empty())
+    }
+
+    /// Records that no row is greater than `row`.
+    pub(crate) fn set_last_row(&mut self, row: &[u8]) {
+        row.clone_into(&mut self.upper_bound);
+        self.upper_bound.push(0);
+    }
+
+    /// Records that the row `key` was added, or if `rows` is negative, that rows were removed from its bucket.
     pub(crate) fn record(&mut self, key: &[u8], rows: i64) {
+        if rows > 0 && self.upper_bound().is_some_and(|bound| key >= bound) {
+            self.set_last_row(key);
+        }
         put_varint_u64(&mut self.changes, (rows << 1 ^ rows >> 63) as u64);
         put_bytes(&mut self.changes, key);
     }

@@ -28,6 +28,7 @@ impl RankIndex {
             next_node: update.next_node,
             is_building,
             changes: Vec::new(),
+            upper_bound: Vec::new(),
         })
     }
 
