@@ -179,8 +179,8 @@ pub(crate) fn run(args: ClusterArgs) -> Result<()> {
             let warning = "this raises the format version: older builds will be rejected, and the only way back is to \
                 restore a copy";
             super::confirm(yes, warning)?;
-            let level = at_leader(&member, Client::upgrade)?;
-            note(format_args!("the cluster is at format version {level}"));
+            let version = at_leader(&member, Client::upgrade)?;
+            note(format_args!("the cluster is at format version {version}"));
             Ok(())
         }
         ClusterAction::Recover { data_dir, yes } => recover(&data_dir, yes),
@@ -199,9 +199,9 @@ fn prepare(config: &firn_server::config::Config, state: &str) -> Result<()> {
     Ok(())
 }
 
-/// Returns the address `http` with the scheme `https://` if the user's address `named` has it.
-fn with_scheme_of(named: &str, http: &str) -> String {
-    match named.starts_with("https://") {
+/// Returns the address `http` with the scheme `https://` if the user's address `server_address` has it.
+fn with_scheme_of(server_address: &str, http: &str) -> String {
+    match server_address.starts_with("https://") {
         true => format!("https://{http}"),
         false => http.to_owned(),
     }
@@ -212,15 +212,15 @@ fn at_leader<T>(
     member: &MemberArgs,
     request: impl Fn(&Client) -> std::result::Result<T, firn_client::Error>,
 ) -> Result<T> {
-    let named = store::server(member.server.as_ref());
-    let mut address = named.clone();
+    let server_address = store::server(member.server.as_ref());
+    let mut address = server_address.clone();
     for _ in 0..MAX_HOPS {
         let error = match request(&member.tls.connect(&address)?) {
             Ok(answer) => return Ok(answer),
             Err(error) => error,
         };
         match error.problem().and_then(|problem| problem.leader.clone()) {
-            Some(leader) => address = with_scheme_of(&named, &leader),
+            Some(leader) => address = with_scheme_of(&server_address, &leader),
             None if error.code() == Some(Code::RouteNotFound) => {
                 let message =
                     format!("{address} runs an older build that does not support this request");
@@ -241,7 +241,7 @@ fn index(index: Option<u64>) -> String {
     index.map_or("-".into(), |index| index.to_string())
 }
 
-fn print_members(known: &ClusterReply) -> Result<()> {
+fn print_members(status: &ClusterReply) -> Result<()> {
     let head = [
         "node",
         "role",
@@ -254,7 +254,7 @@ fn print_members(known: &ClusterReply) -> Result<()> {
     ];
     let mut table = output::Table::new(&head);
     let shown = |text: &str| if text.is_empty() { "-" } else { text }.to_owned();
-    for member in &known.members {
+    for member in &status.members {
         let last_contact = member.heard_ms.map_or("-".into(), |ms| format!("{ms}ms"));
         table.row([
             member.node.to_string(),
@@ -276,71 +276,74 @@ fn print_members(known: &ClusterReply) -> Result<()> {
 }
 
 /// Returns an upgrade hint if all nodes support a newer format version, or else an empty string.
-fn upgrade_hint(known: &ClusterReply) -> String {
-    let common = known.members.iter().map(|member| member.knows_level).min();
-    match common.flatten().filter(|&common| common > known.level) {
+fn upgrade_hint(status: &ClusterReply) -> String {
+    let common = status.members.iter().map(|member| member.knows_level).min();
+    match common.flatten().filter(|&common| common > status.level) {
         Some(common) => format!("; all nodes support {common}: run `firn cluster upgrade`"),
         None => String::new(),
     }
 }
 
 fn status(member: &MemberArgs, format: ReportFormat) -> Result<()> {
-    let known = member
+    let status = member
         .tls
         .connect(&store::server(member.server.as_ref()))?
         .cluster()?;
     if format == ReportFormat::Json {
-        output::print_json(&json!(known))?;
+        output::print_json(&json!(status))?;
     } else {
         let mut out = output::stdout();
-        let leader = known
+        let leader = status
             .leader
             .map_or("none".into(), |id| format!("node {id}"));
-        writeln!(out, "cluster    {}", known.cluster)?;
-        writeln!(out, "node       {}, {}", known.node, known.role)?;
-        writeln!(out, "leader     {leader}, term {}", known.term)?;
+        writeln!(out, "cluster    {}", status.cluster)?;
+        writeln!(out, "node       {}, {}", status.node, status.role)?;
+        writeln!(out, "leader     {leader}, term {}", status.term)?;
         writeln!(
             out,
             "entries    last {}, committed {}, applied {}",
-            index(known.last_index),
-            index(known.committed_index),
-            index(known.applied_index)
+            index(status.last_index),
+            index(status.committed_index),
+            index(status.applied_index)
         )?;
         writeln!(
             out,
             "format     version {}{}",
-            known.level,
-            upgrade_hint(&known)
+            status.level,
+            upgrade_hint(&status)
         )?;
-        let trouble = known.trouble.as_deref();
+        let trouble = status.trouble.as_deref();
         writeln!(out, "ready      {}", trouble.unwrap_or("yes"))?;
         writeln!(out)?;
         out.flush()?;
         drop(out);
-        print_members(&known)?;
+        print_members(&status)?;
     }
-    if known.trouble.is_some() {
+    if status.trouble.is_some() {
         return Err(Failure::silent(Exit::Unreachable));
     }
     Ok(())
 }
 
 fn members(member: &MemberArgs, format: ReportFormat) -> Result<()> {
-    let named = store::server(member.server.as_ref());
-    let mut known = member.tls.connect(&named)?.cluster()?;
+    let server_address = store::server(member.server.as_ref());
+    let mut status = member.tls.connect(&server_address)?.cluster()?;
     // Prefer the leader's view, which includes replication lag and contact times.
-    let leader = known.members.iter().find(|m| Some(m.node) == known.leader);
-    if let Some(leader) = leader.filter(|m| m.node != known.node && !m.http.is_empty())
-        && let address = with_scheme_of(&named, &leader.http)
+    let leader = status
+        .members
+        .iter()
+        .find(|m| Some(m.node) == status.leader);
+    if let Some(leader) = leader.filter(|m| m.node != status.node && !m.http.is_empty())
+        && let address = with_scheme_of(&server_address, &leader.http)
         && let Ok(client) = member.tls.connect(&address)
-        && let Ok(better) = client.cluster()
+        && let Ok(leader_status) = client.cluster()
     {
-        known = better;
+        status = leader_status;
     }
     if format == ReportFormat::Json {
-        return output::print_json(&json!(known.members));
+        return output::print_json(&json!(status.members));
     }
-    print_members(&known)
+    print_members(&status)
 }
 
 fn recover(dir: &Path, yes: bool) -> Result<()> {

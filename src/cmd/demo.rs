@@ -137,10 +137,10 @@ fn wait_until_ready(servers: &[&Server], clock: &SystemClock) -> Result<()> {
     for server in servers {
         let client = client(&server.http, Duration::from_secs(5))?;
         loop {
-            let known = client.cluster().ok();
-            let is_ready = known.is_some_and(|known| {
-                let votes = known.members.iter().filter(|m| m.role != "learner");
-                known.trouble.is_none() && votes.count() == NODES
+            let status = client.cluster().ok();
+            let is_ready = status.is_some_and(|status| {
+                let votes = status.members.iter().filter(|m| m.role != "learner");
+                status.trouble.is_none() && votes.count() == NODES
             });
             if is_ready {
                 break;
@@ -319,8 +319,8 @@ fn kill_and_restart_leader(
 ) -> Result<(u64, u64, u64)> {
     clock.sleep(args.time / 3);
     let leader_of = |address: &str| -> Result<(u64, Option<u64>)> {
-        let known = client(address, Duration::from_secs(5))?.cluster()?;
-        Ok((known.node, known.leader))
+        let status = client(address, Duration::from_secs(5))?.cluster()?;
+        Ok((status.node, status.leader))
     };
     let mut found = None;
     for (at, endpoint) in endpoints.iter().enumerate() {

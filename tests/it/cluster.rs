@@ -278,15 +278,15 @@ impl Cluster {
         for at in self.running() {
             let started_at = Instant::now();
             loop {
-                let known = self.ask(at).unwrap_or_default();
-                let members = known["members"].as_array().cloned().unwrap_or_default();
+                let status = self.ask(at).unwrap_or_default();
+                let members = status["members"].as_array().cloned().unwrap_or_default();
                 let voters = members.iter().filter(|m| m["role"] != "learner").count();
-                if known["trouble"].is_null() && voters == 3 {
+                if status["trouble"].is_null() && voters == 3 {
                     break;
                 }
                 assert!(
                     started_at.elapsed() < CLUSTER_TIMEOUT,
-                    "node {at} is not ready: {known}"
+                    "node {at} is not ready: {status}"
                 );
                 std::thread::sleep(Duration::from_millis(50));
             }
@@ -302,8 +302,8 @@ impl Cluster {
         let started_at = Instant::now();
         loop {
             for at in self.running().into_iter().filter(|&at| at != not) {
-                let known = self.ask(at).unwrap_or_default();
-                if known["role"] == "leader" && known["trouble"].is_null() {
+                let status = self.ask(at).unwrap_or_default();
+                if status["role"] == "leader" && status["trouble"].is_null() {
                     return at;
                 }
             }
@@ -583,9 +583,9 @@ impl Load {
         let (before, started_at) = (self.acks.load(Ordering::Relaxed), Instant::now());
         while self.acks.load(Ordering::Relaxed) < before + 10 {
             if started_at.elapsed() > CLUSTER_TIMEOUT / 2 {
-                let known = self.http.iter().map(|http| fetch_status(http));
-                let known: Vec<_> = known.map(Option::unwrap_or_default).collect();
-                panic!("no progress: {what}: {known:#?}");
+                let status = self.http.iter().map(|http| fetch_status(http));
+                let status: Vec<_> = status.map(Option::unwrap_or_default).collect();
+                panic!("no progress: {what}: {status:#?}");
             }
             std::thread::sleep(Duration::from_millis(10));
         }
@@ -901,8 +901,8 @@ fn a_surviving_node_recovers_the_cluster() {
     until("the excluded node reports no problem", || {
         cluster.ask(0)?["trouble"].as_str().map(drop)
     });
-    let known = cluster.ask(2).unwrap();
-    assert_eq!(known["members"].as_array().unwrap().len(), 2, "{known}");
+    let status = cluster.ask(2).unwrap();
+    assert_eq!(status["members"].as_array().unwrap().len(), 2, "{status}");
 }
 
 /// Versions are the same on all nodes, so a client can resume a watch on another node.

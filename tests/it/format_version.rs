@@ -152,9 +152,9 @@ fn a_database_keeps_its_format_version() {
     });
     let server = Server::start(&dir, &["--peer-addr", &free_address(), "--init-cluster"]);
     let mut connection = Connection::open(&server.address).unwrap();
-    let known = connection.request("GET", "/v1/cluster", b"").unwrap();
-    let known: serde_json::Value = serde_json::from_slice(&known.body).unwrap();
-    assert_eq!(known["level"], 2, "{known}");
+    let status = connection.request("GET", "/v1/cluster", b"").unwrap();
+    let status: serde_json::Value = serde_json::from_slice(&status.body).unwrap();
+    assert_eq!(status["level"], 2, "{status}");
 }
 
 mod compat {

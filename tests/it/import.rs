@@ -35,9 +35,9 @@ fn utf16(text: &str) -> Vec<u8> {
 }
 
 fn gzip(bytes: &[u8]) -> Vec<u8> {
-    let mut packed = GzEncoder::new(Vec::new(), Compression::fast());
-    packed.write_all(bytes).unwrap();
-    packed.finish().unwrap()
+    let mut compressed = GzEncoder::new(Vec::new(), Compression::fast());
+    compressed.write_all(bytes).unwrap();
+    compressed.finish().unwrap()
 }
 
 #[test]
@@ -75,9 +75,11 @@ fn compressed_files_are_decompressed() {
         let export = test_dir
             .run(&["export", "--format", format, "--data-dir", "d"])
             .ok();
-        let packed = gzip(&export);
-        stores(format, &[], &packed, "a\t1\n");
-        let cut = import(format, &[], &packed[..packed.len() - 9]).0.fails(2);
+        let compressed = gzip(&export);
+        stores(format, &[], &compressed, "a\t1\n");
+        let cut = import(format, &[], &compressed[..compressed.len() - 9])
+            .0
+            .fails(2);
         assert!(
             cut.stderr.contains("gzip: the file is cut short"),
             "{cut:?}"

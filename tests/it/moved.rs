@@ -14,8 +14,8 @@ use crate::process::TestDir;
 fn wait_until_known(at: &Node, nodes: &[Node]) {
     for node in nodes {
         until("the membership has an old address", || {
-            let known = at.json("/v1/cluster");
-            let mut members = known["members"].as_array()?.iter();
+            let status = at.json("/v1/cluster");
+            let mut members = status["members"].as_array()?.iter();
             let is_listed = |member: &&serde_json::Value| {
                 member["peer"] == node.peer.as_str() && member["http"] == node.http.as_str()
             };
@@ -95,10 +95,10 @@ fn another_node_cannot_take_over_a_node_id() {
     nodes[0].put("a", b"1");
     assert_ne!(other.ask("GET", "/readyz", b"").status, 200);
     for node in &nodes[..2] {
-        let known = node.json("/v1/cluster").to_string();
+        let status = node.json("/v1/cluster").to_string();
         assert!(
-            known.contains(&nodes[2].peer) && !known.contains(&other.peer),
-            "{known}"
+            status.contains(&nodes[2].peer) && !status.contains(&other.peer),
+            "{status}"
         );
     }
     other.kill();

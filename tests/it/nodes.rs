@@ -170,8 +170,8 @@ pub(crate) fn wait_until_all_ready(nodes: &[Node], voters: usize) {
     for node in nodes {
         node.wait_until_ready();
         until("a node is not a voter", || {
-            let known = node.json("/v1/cluster");
-            let members = known["members"].as_array()?;
+            let status = node.json("/v1/cluster");
+            let members = status["members"].as_array()?;
             let voting = members.iter().filter(|member| member["role"] != "learner");
             (voting.count() == voters).then_some(())
         });

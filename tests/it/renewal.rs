@@ -73,13 +73,13 @@ impl Node {
     fn wait_for_voters(&self, wanted: usize) {
         let started_at = Instant::now();
         loop {
-            let known = self.ask().unwrap_or_default();
-            let members = known["members"].as_array().cloned().unwrap_or_default();
+            let status = self.ask().unwrap_or_default();
+            let members = status["members"].as_array().cloned().unwrap_or_default();
             let voters = members.iter().filter(|m| m["role"] != "learner").count();
-            if known["trouble"].is_null() && voters == wanted {
+            if status["trouble"].is_null() && voters == wanted {
                 return;
             }
-            assert!(started_at.elapsed() < TIMEOUT, "not ready: {known}");
+            assert!(started_at.elapsed() < TIMEOUT, "not ready: {status}");
             std::thread::sleep(Duration::from_millis(20));
         }
     }

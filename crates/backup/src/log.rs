@@ -365,12 +365,12 @@ impl<'a> Segment<'a> {
         let mut known = None;
         for operation in BatchReader::new(payload).map_err(damaged)?.operations() {
             let op = operation.map_err(damaged)?;
-            let space = op.namespace;
-            if known != Some(space) {
-                let named = self.names.get(&space);
+            let namespace = op.namespace;
+            if known != Some(namespace) {
+                let named = self.names.get(&namespace);
                 let (name, _) = named.ok_or_else(|| damaged("a namespace has no name"))?;
-                self.space(db, space, name)?;
-                known = Some(space);
+                self.space(db, namespace, name)?;
+                known = Some(namespace);
             }
             let expiring = |value: &[u8]| {
                 let (at, value) = value.split_first_chunk::<8>().ok_or(())?;
@@ -378,18 +378,18 @@ impl<'a> Segment<'a> {
             };
             let short = |()| damaged("a value is truncated");
             match op.kind {
-                Kind::Delete => batch.delete(space, op.key)?,
-                Kind::RangeDelete => batch.delete_range(space, op.key, op.value)?,
+                Kind::Delete => batch.delete(namespace, op.key)?,
+                Kind::RangeDelete => batch.delete_range(namespace, op.key, op.value)?,
                 Kind::PutExpiring => {
                     let (at, value) = expiring(op.value).map_err(short)?;
-                    batch.put_expiring(space, op.key, &value, at)?
+                    batch.put_expiring(namespace, op.key, &value, at)?
                 }
                 Kind::PutTypedExpiring => {
                     let (at, value) = expiring(op.value).map_err(short)?;
-                    batch.put_typed(space, op.key, &value, Some((None, at)))?
+                    batch.put_typed(namespace, op.key, &value, Some((None, at)))?
                 }
-                Kind::PutTyped => batch.put_typed(space, op.key, op.value, None)?,
-                Kind::Put => batch.put(space, op.key, op.value)?,
+                Kind::PutTyped => batch.put_typed(namespace, op.key, op.value, None)?,
+                Kind::Put => batch.put(namespace, op.key, op.value)?,
                 _ => return Err(damaged("an operation has an unknown kind")),
             };
         }

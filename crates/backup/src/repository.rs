@@ -125,7 +125,7 @@ pub struct Repository {
 impl fmt::Debug for Repository {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Repository")
-            .field("place", &self.storage)
+            .field("storage", &self.storage)
             .field("is_encrypted", &self.key.is_some())
             .finish()
     }
@@ -191,7 +191,7 @@ fn new_salt() -> Result<Salt> {
 }
 
 fn is_encrypted(object: &[u8]) -> bool {
-    get_u16(object, 10).is_some_and(|form| form & ENCRYPTED != 0)
+    get_u16(object, 10).is_some_and(|flags| flags & ENCRYPTED != 0)
 }
 
 fn key_is_needless(storage: &dyn Storage) -> Error {
@@ -459,12 +459,12 @@ impl Repository {
 
     /// Fills in the header, then appends a checksum or encrypts the body. The body starts at offset
     /// [`OBJECT_HEADER_BYTES`].
-    fn seal(&self, name: &str, mut object: Vec<u8>, form: u16) -> Result<Vec<u8>> {
-        let form = form | if self.key.is_some() { ENCRYPTED } else { 0 };
+    fn seal(&self, name: &str, mut object: Vec<u8>, flags: u16) -> Result<Vec<u8>> {
+        let flags = flags | if self.key.is_some() { ENCRYPTED } else { 0 };
         object[..OBJECT_HEADER_BYTES].fill(0);
         object[..8].copy_from_slice(MAGIC);
         object[8..10].copy_from_slice(&VERSION.to_le_bytes());
-        object[10..12].copy_from_slice(&form.to_le_bytes());
+        object[10..12].copy_from_slice(&flags.to_le_bytes());
         match &self.key {
             None => {
                 let crc = mask(crc32c_append(crc32c(name.as_bytes()), &object));
@@ -493,13 +493,13 @@ impl Repository {
         if object.len() < OBJECT_HEADER_BYTES + CRC_BYTES || !object.starts_with(MAGIC) {
             return Err(wrong("not a backup object"));
         }
-        let form = get_u16(&object, 10).unwrap_or_default();
+        let flags = get_u16(&object, 10).unwrap_or_default();
         let is_known =
-            get_u16(&object, 8) == Some(VERSION) && form & !(COMPRESSED | ENCRYPTED) == 0;
+            get_u16(&object, 8) == Some(VERSION) && flags & !(COMPRESSED | ENCRYPTED) == 0;
         if !is_known {
             return Err(wrong("unsupported format: use a newer build"));
         }
-        match (&self.key, form & ENCRYPTED != 0) {
+        match (&self.key, flags & ENCRYPTED != 0) {
             (None, false) => {
                 let end = object.len() - CRC_BYTES;
                 let crc = mask(crc32c_append(crc32c(name.as_bytes()), &object[..end]));
@@ -534,27 +534,27 @@ impl Repository {
             }
             (_, false) => return Err(wrong("it is not encrypted, unlike the other backups")),
         }
-        if form & COMPRESSED == 0 {
+        if flags & COMPRESSED == 0 {
             object.drain(..OBJECT_HEADER_BYTES);
             return Ok(object);
         }
         let len = get_u32(&object, OBJECT_HEADER_BYTES).unwrap_or_default() as usize;
-        let packed = object.get(OBJECT_HEADER_BYTES + 4..).unwrap_or_default();
+        let compressed = object.get(OBJECT_HEADER_BYTES + 4..).unwrap_or_default();
         if len > MAX_DECOMPRESSED_BYTES {
             return Err(wrong("the decompressed size exceeds the limit of 1 GiB"));
         }
-        lz4_flex::block::decompress(packed, len).map_err(|error| wrong(&error.to_string()))
+        lz4_flex::block::decompress(compressed, len).map_err(|error| wrong(&error.to_string()))
     }
 
-    fn packed(&self, name: &str, body: &[u8]) -> Result<Vec<u8>> {
+    fn compress_and_seal(&self, name: &str, body: &[u8]) -> Result<Vec<u8>> {
         let mut object = vec![0; OBJECT_HEADER_BYTES];
         put_u32(&mut object, u32::try_from(body.len()).unwrap_or(u32::MAX));
         let begin = object.len();
         let max_len = lz4_flex::block::get_maximum_output_size(body.len());
         object.resize(begin + max_len, 0);
-        let packed = lz4_flex::block::compress_into(body, &mut object[begin..]);
-        let packed = packed.map_err(|error| damaged(name, &error.to_string()))?;
-        object.truncate(begin + packed);
+        let compressed = lz4_flex::block::compress_into(body, &mut object[begin..]);
+        let compressed = compressed.map_err(|error| damaged(name, &error.to_string()))?;
+        object.truncate(begin + compressed);
         self.seal(name, object, COMPRESSED)
     }
 
@@ -563,7 +563,7 @@ impl Repository {
     /// # Errors
     /// The destination failed.
     pub fn put(&self, name: &str, body: &[u8]) -> Result<u64> {
-        let object = self.packed(name, body)?;
+        let object = self.compress_and_seal(name, body)?;
         let len = object.len() as u64;
         self.storage.put(name, object)?;
         Ok(len)
@@ -574,7 +574,7 @@ impl Repository {
     /// # Errors
     /// The destination failed.
     pub fn create(&self, name: &str, body: &[u8]) -> Result<Option<u64>> {
-        let object = self.packed(name, body)?;
+        let object = self.compress_and_seal(name, body)?;
         let len = object.len() as u64;
         Ok(self.storage.create(name, object)?.then_some(len))
     }

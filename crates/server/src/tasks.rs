@@ -14,12 +14,12 @@ use crate::telemetry::history;
 pub(crate) fn spawn_all(frontend: &Arc<HttpFrontend>, phase: &watch::Receiver<Phase>) {
     tokio::spawn(collect_garbage(frontend.core.clone(), phase.clone()));
     tokio::spawn(expire_fields(frontend.core.clone(), phase.clone()));
-    tokio::spawn(remember(Arc::clone(frontend), phase.clone()));
+    tokio::spawn(record_history(Arc::clone(frontend), phase.clone()));
 }
 
 /// Samples metrics for the console, and records changes of leader or membership as events.
-async fn remember(frontend: Arc<HttpFrontend>, mut phase: watch::Receiver<Phase>) {
-    let (history, mut known) = (&frontend.metrics.history, None);
+async fn record_history(frontend: Arc<HttpFrontend>, mut phase: watch::Receiver<Phase>) {
+    let (history, mut previous) = (&frontend.metrics.history, None);
     loop {
         tokio::select! {
             () = reached(&mut phase, Phase::Draining) => return,
@@ -29,16 +29,21 @@ async fn remember(frontend: Arc<HttpFrontend>, mut phase: watch::Receiver<Phase>
         let Some(cluster) = &frontend.cluster else {
             continue;
         };
-        let now = cluster.describe();
-        let voters = now.members.iter().filter(|member| member.role != "learner");
-        let seen = (now.leader, voters.count(), now.members.len());
-        if known.is_some_and(|known| known != seen) || known.is_none() && seen.0.is_some() {
-            let (leader, voters, members) = seen;
-            let member = now
+        let status = cluster.describe();
+        let voters = status
+            .members
+            .iter()
+            .filter(|member| member.role != "learner");
+        let current = (status.leader, voters.count(), status.members.len());
+        if previous.is_some_and(|previous| previous != current)
+            || previous.is_none() && current.0.is_some()
+        {
+            let (leader, voters, members) = current;
+            let member = status
                 .members
                 .iter()
                 .find(|member| Some(member.node) == leader);
-            let is_leader = match (leader, member) {
+            let leader_text = match (leader, member) {
                 (Some(node), Some(member)) => {
                     format!("the leader is node {node} at {}", member.peer)
                 }
@@ -47,12 +52,12 @@ async fn remember(frontend: Arc<HttpFrontend>, mut phase: watch::Receiver<Phase>
             };
             let severity = if leader.is_some() { "info" } else { "warning" };
             let text = format!(
-                "{is_leader}, term {}; {members} members, {voters} voters",
-                now.term
+                "{leader_text}, term {}; {members} members, {voters} voters",
+                status.term
             );
             history.record_event(severity, text);
         }
-        known = Some(seen);
+        previous = Some(current);
     }
 }
 
@@ -61,10 +66,10 @@ async fn expire_fields(core: Core, mut phase: watch::Receiver<Phase>) {
     const INTERVAL: Duration = Duration::from_secs(1);
     let mut has_more = false;
     loop {
-        let rest = if has_more { Duration::ZERO } else { INTERVAL };
+        let delay = if has_more { Duration::ZERO } else { INTERVAL };
         tokio::select! {
             () = reached(&mut phase, Phase::Draining) => return,
-            () = tokio::time::sleep(rest) => {}
+            () = tokio::time::sleep(delay) => {}
         }
         has_more = match core.expire_fields().await {
             Ok(has_more) => has_more,

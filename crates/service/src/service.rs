@@ -124,7 +124,7 @@ pub(crate) struct Inner {
     pub(crate) listener: OnceLock<Listener>,
     pub(crate) watches: Watches,
     access: Access,
-    pub(crate) copies: TempCheckpoints,
+    pub(crate) temp_checkpoints: TempCheckpoints,
 }
 
 impl fmt::Debug for Core {
@@ -179,7 +179,7 @@ impl Core {
             listener: OnceLock::new(),
             watches: Watches::new(parts.limits.watches),
             access: Access::new(parts.access.clone()),
-            copies: TempCheckpoints::default(),
+            temp_checkpoints: TempCheckpoints::default(),
             parts,
         };
         Self {

@@ -39,7 +39,7 @@ pub(crate) fn dir_of(checkpoints: &Path, name: &str) -> PathBuf {
     checkpoints.join(format!("{PREFIX}{name}"))
 }
 
-/// Removes the scratch directories that an earlier process left: of copies, checkpoints, backups and test restores.
+/// Removes the scratch directories that an earlier process left behind for checkpoints, backups and test restores.
 pub(crate) fn clear(fs: &Arc<dyn Fs>, checkpoints: &Path) -> firn_io::error::Result<()> {
     if fs.exists(checkpoints)? {
         ScratchDir::remove_abandoned(fs, checkpoints)?;
@@ -48,17 +48,17 @@ pub(crate) fn clear(fs: &Arc<dyn Fs>, checkpoints: &Path) -> firn_io::error::Res
 }
 
 impl TempCheckpoints {
-    pub(crate) fn add(&self, copied: TempCheckpoint) {
-        let name = copied.reply.copy.clone();
-        self.0.lock().insert(name, copied);
+    pub(crate) fn add(&self, checkpoint: TempCheckpoint) {
+        let name = checkpoint.reply.copy.clone();
+        self.0.lock().insert(name, checkpoint);
     }
 
     /// Looks up a checkpoint by name and resets its idle time.
     pub(crate) fn get(&self, name: &str, now: Duration) -> Option<TempCheckpoint> {
-        let mut copies = self.0.lock();
-        let copied = copies.get_mut(name)?;
-        copied.last_used = now;
-        Some(copied.clone())
+        let mut checkpoints = self.0.lock();
+        let checkpoint = checkpoints.get_mut(name)?;
+        checkpoint.last_used = now;
+        Some(checkpoint.clone())
     }
 
     pub(crate) fn take(&self, name: &str) -> Option<TempCheckpoint> {
@@ -72,9 +72,10 @@ impl TempCheckpoints {
 
     /// Unregisters and returns the checkpoints that have been idle for longer than [`IDLE_TIMEOUT`].
     pub(crate) fn idle(&self, now: Duration) -> Vec<TempCheckpoint> {
-        let mut copies = self.0.lock();
-        let is_idle = |copied: &TempCheckpoint| now.saturating_sub(copied.last_used) > IDLE_TIMEOUT;
-        let idle = copies.extract_if(.., |_, copied| is_idle(copied));
-        idle.map(|(_, copied)| copied).collect()
+        let mut checkpoints = self.0.lock();
+        let is_idle =
+            |checkpoint: &TempCheckpoint| now.saturating_sub(checkpoint.last_used) > IDLE_TIMEOUT;
+        let idle = checkpoints.extract_if(.., |_, checkpoint| is_idle(checkpoint));
+        idle.map(|(_, checkpoint)| checkpoint).collect()
     }
 }

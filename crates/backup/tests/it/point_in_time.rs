@@ -10,25 +10,25 @@ use firn_io::rng::Rng;
 
 use crate::harness::{Harness, SECRET, State, state, version};
 
-const SPACES: [&str; 4] = ["default", "shop", "logs", "\u{1}rows/2"];
+const NAMESPACES: [&str; 4] = ["default", "shop", "logs", "\u{1}rows/2"];
 
 /// Writes a random batch, or creates or drops a namespace.
 fn write(db: &Db, rng: &mut Rng, now_ms: u64) {
     match rng.below(40) {
         0 => {
-            let name = SPACES[1 + rng.index(3)];
+            let name = NAMESPACES[1 + rng.index(3)];
             let _ = db.drop_namespace(name);
             return;
         }
         1 => {
-            let _ = db.create_namespace(SPACES[1 + rng.index(3)]);
+            let _ = db.create_namespace(NAMESPACES[1 + rng.index(3)]);
             return;
         }
         _ => {}
     }
     let mut batch = WriteBatch::new();
     for _ in 0..rng.between(1, 6) {
-        let space = db.namespace_or_create(SPACES[rng.index(4)]).unwrap();
+        let namespace = db.namespace_or_create(NAMESPACES[rng.index(4)]).unwrap();
         let key = format!("key{:03}", rng.below(300)).into_bytes();
         let len = if rng.below(12) == 0 {
             3_000
@@ -38,21 +38,21 @@ fn write(db: &Db, rng: &mut Rng, now_ms: u64) {
         let value: Vec<u8> = (0..len).map(|_| rng.next_u64() as u8).collect();
         let expires_at_ms = now_ms + rng.between(1, 60_000);
         match rng.below(10) {
-            0 => batch.delete(&space, &key),
+            0 => batch.delete(&namespace, &key),
             1 => {
                 let end = format!("key{:03}", rng.below(300)).into_bytes();
                 if key >= end {
                     continue;
                 }
-                batch.delete_range(&space, &key, &end)
+                batch.delete_range(&namespace, &key, &end)
             }
-            2 | 3 => batch.put_expiring(&space, &key, &value, expires_at_ms),
+            2 | 3 => batch.put_expiring(&namespace, &key, &value, expires_at_ms),
             4 => {
                 db.need_format_level(3).unwrap();
                 let expiry = (rng.below(2) == 0).then_some((None, expires_at_ms));
-                batch.put_typed(&space, &key, &value, expiry)
+                batch.put_typed(&namespace, &key, &value, expiry)
             }
-            _ => batch.put(&space, &key, &value),
+            _ => batch.put(&namespace, &key, &value),
         }
         .unwrap();
     }

@@ -407,7 +407,7 @@ fn open_tables(core: &Arc<Core>) {
 /// tables meanwhile.
 fn open_table_batch(core: &Arc<Core>, mut files: VecDeque<Weak<TableFile>>) {
     if files.is_empty() {
-        return know_ranges(core);
+        return load_range_tombstones(core);
     }
     let weak = Arc::downgrade(core);
     let open = move || {
@@ -438,15 +438,15 @@ fn open_table_batch(core: &Arc<Core>, mut files: VecDeque<Weak<TableFile>>) {
 }
 
 /// Loads the range tombstones of all files, so that the data they cover can be dropped without reading it.
-fn know_ranges(core: &Arc<Core>) {
-    let mut unknown = VecDeque::new();
+fn load_range_tombstones(core: &Arc<Core>) {
+    let mut unloaded = VecDeque::new();
     for tree in core.trees.load().iter() {
         let levels = Arc::clone(&tree.state().levels);
         let has_ranges = |file: &&Arc<TableFile>| file.meta.range_tombstone_count > 0;
         let files = levels.all_files().map(|(_, file)| file).filter(has_ranges);
-        unknown.extend(files.map(|file| (tree.id, Arc::downgrade(file))));
+        unloaded.extend(files.map(|file| (tree.id, Arc::downgrade(file))));
     }
-    load_range_batch(core, unknown);
+    load_range_batch(core, unloaded);
 }
 
 /// Submits a job that loads the range tombstones of the next few files and resubmits itself.

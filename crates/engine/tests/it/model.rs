@@ -43,14 +43,14 @@ fn option_sets() -> Vec<(&'static str, Options)> {
             },
         ),
         (
-            "every value a blob",
+            "all values in blob files",
             Options {
                 min_blob_bytes: 1,
                 ..tiny.clone()
             },
         ),
         (
-            "one restart each, positional log",
+            "restart interval 1, WAL without mmap",
             Options {
                 restart_interval: 1,
                 log_mapped: false,
@@ -58,14 +58,14 @@ fn option_sets() -> Vec<(&'static str, Options)> {
             },
         ),
         (
-            "one entry a block",
+            "64-byte blocks",
             Options {
                 block_bytes: 64,
                 ..tiny.clone()
             },
         ),
         (
-            "lazy",
+            "larger memtables, later L0 compaction",
             Options {
                 l0_compaction_trigger: 8,
                 memtable_bytes: Some(64 << 10),
@@ -73,7 +73,7 @@ fn option_sets() -> Vec<(&'static str, Options)> {
             },
         ),
         (
-            "roomy",
+            "defaults, no ballast",
             Options {
                 ballast_bytes: 0,
                 ..Options::default()
@@ -359,7 +359,7 @@ impl Run {
         }
         assert!(
             !scan.next().unwrap(),
-            "the scan goes on at {:?}",
+            "the scan has an extra key {:?}",
             scan.key().escape_ascii().to_string()
         );
     }
@@ -557,7 +557,7 @@ fn a_buffered_write_after_a_durable_one_is_visible_once_acknowledged() {
     let mut first = WriteBatch::new();
     first.put(&ns, b"a", b"1").unwrap();
     let first = db.submit(first, &WriteOptions::sync()).unwrap();
-    assert_eq!(db.get(b"a").unwrap(), None, "seen before it is durable");
+    assert_eq!(db.get(b"a").unwrap(), None, "visible before it is durable");
     let mut second = WriteBatch::new();
     second.put(&ns, b"b", b"2").unwrap();
     let options = WriteOptions {

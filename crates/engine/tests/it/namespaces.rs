@@ -19,9 +19,11 @@ fn options() -> Options {
 fn make(fixture: &Fixture, count: u64) -> firn_engine::Db {
     let db = fixture.open(options()).unwrap();
     for number in 0..count {
-        let space = db.create_namespace(&format!("space{number}")).unwrap();
+        let namespace = db.create_namespace(&format!("space{number}")).unwrap();
         let mut batch = WriteBatch::new();
-        batch.put(&space, b"key", &number.to_le_bytes()).unwrap();
+        batch
+            .put(&namespace, b"key", &number.to_le_bytes())
+            .unwrap();
         db.write(batch, &WriteOptions::buffered()).unwrap();
     }
     db
@@ -40,8 +42,8 @@ fn cost_is_linear_in_the_number_of_namespaces() {
         let db = fixture.open(options()).unwrap();
         db.wait_idle().unwrap();
         for number in 0..count {
-            let space = db.namespace(&format!("space{number}")).unwrap();
-            let found = db.get_in(&space, b"key").unwrap();
+            let namespace = db.namespace(&format!("space{number}")).unwrap();
+            let found = db.get_in(&namespace, b"key").unwrap();
             assert_eq!(found.as_deref(), Some(&number.to_le_bytes()[..]));
         }
         (trees_visited + db.stats().counters.trees_looked_at, memory)
@@ -66,8 +68,8 @@ fn a_close_ends_in_time_and_loses_nothing() {
     assert_eq!(db.stats().counters.flushes, before);
     let db = fixture.open(options()).unwrap();
     for number in 0..200u64 {
-        let space = db.namespace(&format!("space{number}")).unwrap();
-        let found = db.get_in(&space, b"key").unwrap();
+        let namespace = db.namespace(&format!("space{number}")).unwrap();
+        let found = db.get_in(&namespace, b"key").unwrap();
         assert_eq!(found.as_deref(), Some(&number.to_le_bytes()[..]));
     }
     db.close().unwrap();

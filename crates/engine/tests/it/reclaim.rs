@@ -23,12 +23,14 @@ fn advance_time(fixture: &Fixture, seconds: u64) {
 
 /// Puts keys with an optional expiry time.
 fn fill(db: &Db, keys: std::ops::Range<u64>, value: &[u8], expires_at_ms: Option<u64>) {
-    let space = db.default_namespace();
+    let namespace = db.default_namespace();
     for number in keys {
         let mut batch = WriteBatch::new();
         match expires_at_ms {
-            Some(at) => batch.put_expiring(&space, &key(number), value, at).unwrap(),
-            None => batch.put(&space, &key(number), value).unwrap(),
+            Some(at) => batch
+                .put_expiring(&namespace, &key(number), value, at)
+                .unwrap(),
+            None => batch.put(&namespace, &key(number), value).unwrap(),
         };
         db.write(batch, &WriteOptions::buffered()).unwrap();
     }
@@ -76,21 +78,21 @@ fn expired_tables_are_removed_without_being_read() {
 fn half_expired_tables_are_rewritten() {
     let fixture = Fixture::new(3);
     let db = fixture.open(tiny()).unwrap();
-    let space = db.default_namespace();
+    let namespace = db.default_namespace();
     for number in 0..2000 {
         let mut batch = WriteBatch::new();
         let expires = START_MS + [5_000, 1 << 40][usize::from(number % 4 == 0)];
         batch
-            .put_expiring(&space, &key(number), &[7; 100], expires)
+            .put_expiring(&namespace, &key(number), &[7; 100], expires)
             .unwrap();
         db.write(batch, &WriteOptions::buffered()).unwrap();
     }
-    db.compact_range(&space, None, None).unwrap();
+    db.compact_range(&namespace, None, None).unwrap();
     let before = db.stats().disk_bytes;
     advance_time(&fixture, 30);
     let after = db.stats().disk_bytes;
     assert!(after < before / 2, "{after} of {before}");
-    let scan = db.scan(&space, ScanOptions::all()).unwrap();
+    let scan = db.scan(&namespace, ScanOptions::all()).unwrap();
     assert_eq!(scan.into_iter().count(), 500);
     // No further compactions follow.
     let compactions = db.stats().counters.compactions;
@@ -103,9 +105,9 @@ fn half_expired_tables_are_rewritten() {
 fn expired_values_keep_hiding_older_values() {
     let fixture = Fixture::new(3);
     let db = fixture.open(tiny()).unwrap();
-    let space = db.default_namespace();
+    let namespace = db.default_namespace();
     fill(&db, 0..500, &[1; 100], None);
-    db.compact_range(&space, None, None).unwrap();
+    db.compact_range(&namespace, None, None).unwrap();
     let snapshot = db.snapshot();
     fill(&db, 100..400, &[2; 100], Some(START_MS + 2_000));
     db.flush().unwrap();
@@ -115,11 +117,11 @@ fn expired_values_keep_hiding_older_values() {
             let found = db.get(&key(number)).unwrap().is_some();
             assert_eq!(found, !(100..400).contains(&number), "{number}");
         }
-        let scan = db.scan(&space, ScanOptions::all()).unwrap();
+        let scan = db.scan(&namespace, ScanOptions::all()).unwrap();
         assert_eq!(scan.into_iter().count(), 200);
     };
     check(&db);
-    assert!(snapshot.get(&space, &key(200)).unwrap().is_some());
+    assert!(snapshot.get(&namespace, &key(200)).unwrap().is_some());
     drop(snapshot);
     check(&db);
     db.close().unwrap();
@@ -131,16 +133,18 @@ fn deletes_reclaim_space_without_further_writes() {
     for ranges in [true, false] {
         let fixture = Fixture::new(3);
         let db = fixture.open(tiny()).unwrap();
-        let space = db.default_namespace();
+        let namespace = db.default_namespace();
         fill(&db, 0..5000, &[7; 200], None);
-        db.compact_range(&space, None, None).unwrap();
+        db.compact_range(&namespace, None, None).unwrap();
         let before = db.stats().disk_bytes;
         let mut batch = WriteBatch::new();
         if ranges {
-            batch.delete_range(&space, &key(10), &key(4990)).unwrap();
+            batch
+                .delete_range(&namespace, &key(10), &key(4990))
+                .unwrap();
         } else {
             for number in 10..4990 {
-                batch.delete(&space, &key(number)).unwrap();
+                batch.delete(&namespace, &key(number)).unwrap();
             }
         }
         let read_before = db.stats().counters.compaction_read_bytes;
@@ -156,7 +160,7 @@ fn deletes_reclaim_space_without_further_writes() {
             let read = stats.counters.compaction_read_bytes - read_before;
             assert!(read < before / 10, "{read} of {before}");
         }
-        let scan = db.scan(&space, ScanOptions::all()).unwrap();
+        let scan = db.scan(&namespace, ScanOptions::all()).unwrap();
         assert_eq!(scan.into_iter().count(), 20);
         // A single delete frees too little to justify a flush.
         let flushes = db.stats().counters.flushes;
@@ -172,12 +176,14 @@ fn deletes_reclaim_space_without_further_writes() {
 fn a_deleted_range_is_reclaimed_after_a_restart() {
     let fixture = Fixture::new(3);
     let db = fixture.open(tiny()).unwrap();
-    let space = db.default_namespace();
+    let namespace = db.default_namespace();
     fill(&db, 0..5000, &[7; 200], None);
-    db.compact_range(&space, None, None).unwrap();
+    db.compact_range(&namespace, None, None).unwrap();
     let before = db.stats().disk_bytes;
     let mut batch = WriteBatch::new();
-    batch.delete_range(&space, &key(10), &key(4990)).unwrap();
+    batch
+        .delete_range(&namespace, &key(10), &key(4990))
+        .unwrap();
     db.write(batch, &WriteOptions::sync()).unwrap();
     db.close().unwrap();
     let fixture = Fixture::on(fixture.disk.fork(), 4);
@@ -194,12 +200,12 @@ fn expired_data_in_one_of_many_namespaces_is_reclaimed() {
     let fixture = Fixture::new(3);
     let db = fixture.open(tiny()).unwrap();
     for number in 0..NAMESPACES {
-        let space = db.create_namespace(&format!("{number}")).unwrap();
+        let namespace = db.create_namespace(&format!("{number}")).unwrap();
         let mut batch = WriteBatch::new();
         match number + 1 == NAMESPACES {
-            false => batch.put(&space, b"key", b"value").unwrap(),
+            false => batch.put(&namespace, b"key", b"value").unwrap(),
             true => batch
-                .put_expiring(&space, b"key", &[7; 400], START_MS + 1000)
+                .put_expiring(&namespace, b"key", &[7; 400], START_MS + 1000)
                 .unwrap(),
         };
         db.write(batch, &WriteOptions::buffered()).unwrap();
@@ -216,16 +222,16 @@ fn expired_data_in_one_of_many_namespaces_is_reclaimed() {
 fn files_under_a_range_delete_wait_for_snapshots() {
     let fixture = Fixture::new(3);
     let db = fixture.open(tiny()).unwrap();
-    let space = db.default_namespace();
+    let namespace = db.default_namespace();
     fill(&db, 0..3000, &[7; 200], None);
-    db.compact_range(&space, None, None).unwrap();
+    db.compact_range(&namespace, None, None).unwrap();
     let before = db.stats().disk_bytes;
     let snapshot = db.snapshot();
     let mut batch = WriteBatch::new();
-    batch.delete_range(&space, b"", b"z").unwrap();
+    batch.delete_range(&namespace, b"", b"z").unwrap();
     db.write(batch, &WriteOptions::sync()).unwrap();
     advance_time(&fixture, 30);
-    let seen = snapshot.scan(&space, ScanOptions::all()).unwrap();
+    let seen = snapshot.scan(&namespace, ScanOptions::all()).unwrap();
     assert_eq!(seen.into_iter().count(), 3000);
     // Let work triggered by the scan finish, so that only the snapshot's release can trigger the next compaction.
     advance_time(&fixture, 1);
@@ -250,7 +256,7 @@ fn the_first_key_after_many_deleted_ones_costs_few_steps() {
                 ..Options::default()
             };
             let db = fixture.open(options).unwrap();
-            let space = db.default_namespace();
+            let namespace = db.default_namespace();
             let queue_key = |n: u64| {
                 key(if reverse {
                     10 * KEYS - n
@@ -273,11 +279,11 @@ fn the_first_key_after_many_deleted_ones_costs_few_steps() {
                 let taken = queue_key(n);
                 if by_range {
                     let end = [&taken[..], &[0]].concat();
-                    batch.delete_range(&space, &taken, &end).unwrap();
+                    batch.delete_range(&namespace, &taken, &end).unwrap();
                 } else {
-                    batch.delete(&space, &taken).unwrap();
+                    batch.delete(&namespace, &taken).unwrap();
                 }
-                batch.put(&space, &queue_key(n + 100), b"job").unwrap();
+                batch.put(&namespace, &queue_key(n + 100), b"job").unwrap();
                 db.write(batch, &WriteOptions::buffered()).unwrap();
             }
             let stats = db.stats().counters;
@@ -297,15 +303,17 @@ fn a_scan_does_not_cross_a_deleted_range_outside_its_bounds() {
         ..Options::default()
     };
     let db = fixture.open(options).unwrap();
-    let space = db.default_namespace();
+    let namespace = db.default_namespace();
     fill(&db, 0..2_000, b"", None);
     let mut batch = WriteBatch::new();
-    batch.delete_range(&space, &key(0), &key(1_000)).unwrap();
-    (batch.delete_range(&space, &key(1_002), &key(2_000))).unwrap();
+    batch
+        .delete_range(&namespace, &key(0), &key(1_000))
+        .unwrap();
+    (batch.delete_range(&namespace, &key(1_002), &key(2_000))).unwrap();
     db.write(batch, &WriteOptions::buffered()).unwrap();
     let range = ScanOptions::range(key(990), key(1_010));
     for options in [range.clone(), range.reverse()] {
-        assert_eq!(db.scan(&space, options).unwrap().into_iter().count(), 2);
+        assert_eq!(db.scan(&namespace, options).unwrap().into_iter().count(), 2);
     }
     let stats = db.stats().counters;
     assert_eq!((stats.flushes, stats.scan_skipped), (0, 0));
@@ -322,10 +330,10 @@ fn scans_of_recent_snapshots_record_deleted_ranges() {
         ..Options::default()
     };
     let db = fixture.open(options).unwrap();
-    let space = db.default_namespace();
+    let namespace = db.default_namespace();
     for n in 0..KEYS {
         db.put(&key(n), b"job").unwrap();
-        let mut scan = db.snapshot().scan(&space, ScanOptions::all()).unwrap();
+        let mut scan = db.snapshot().scan(&namespace, ScanOptions::all()).unwrap();
         assert!(scan.next().unwrap() && scan.key() == key(n));
         db.delete(&key(n)).unwrap();
     }
@@ -347,15 +355,15 @@ fn a_scan_with_concurrent_writers_searches_for_a_range_end_once() {
         ..Options::default()
     };
     let db = fixture.open(options).unwrap();
-    let space = db.default_namespace();
+    let namespace = db.default_namespace();
     fill(&db, 0..KEYS + 1, b"", None);
     for number in 0..KEYS {
         let mut batch = WriteBatch::new();
-        batch.delete(&space, &key(number)).unwrap();
+        batch.delete(&namespace, &key(number)).unwrap();
         db.write(batch, &WriteOptions::buffered()).unwrap();
     }
     let before = db.stats().counters.scans;
-    let mut scan = db.scan(&space, ScanOptions::all()).unwrap();
+    let mut scan = db.scan(&namespace, ScanOptions::all()).unwrap();
     db.put(b"zebra", b"").unwrap();
     assert!(scan.next().unwrap());
     assert_eq!(scan.key(), key(KEYS));
@@ -400,7 +408,7 @@ proptest! {
         let fixture = Fixture::new(3);
         let options = Options { memtable_bytes: Some(1 << 20), ..tiny() };
         let db = fixture.open(options).unwrap();
-        let space = db.default_namespace();
+        let namespace = db.default_namespace();
         // When each key expires.
         let mut model: BTreeMap<u64, u64> = BTreeMap::new();
         let mut pinned = None;
@@ -409,24 +417,24 @@ proptest! {
             let mut batch = WriteBatch::new();
             match step {
                 Step::Put(at, count) => for n in at..at + count {
-                    batch.put(&space, &key(n), b"v").unwrap();
+                    batch.put(&namespace, &key(n), b"v").unwrap();
                     model.insert(n, u64::MAX);
                 }
                 Step::Expire(at, count, after) => for n in at..at + count {
                     let expires = now + after * 1000;
-                    batch.put_expiring(&space, &key(n), b"v", expires).unwrap();
+                    batch.put_expiring(&namespace, &key(n), b"v", expires).unwrap();
                     model.insert(n, expires);
                 }
                 Step::Delete(at, count) => for n in at..at + count {
-                    batch.delete(&space, &key(n)).unwrap();
+                    batch.delete(&namespace, &key(n)).unwrap();
                     model.remove(&n);
                 }
                 Step::DeleteRange(at, count) => {
-                    batch.delete_range(&space, &key(at), &key(at + count)).unwrap();
+                    batch.delete_range(&namespace, &key(at), &key(at + count)).unwrap();
                     model.retain(|n, _| !(at..at + count).contains(n));
                 }
                 Step::Flush => db.flush().unwrap(),
-                Step::Compact => db.compact_range(&space, None, None).unwrap(),
+                Step::Compact => db.compact_range(&namespace, None, None).unwrap(),
                 Step::Pass(seconds) => {
                     advance_time(&fixture, seconds);
                     now += seconds * 1000;
@@ -453,14 +461,14 @@ proptest! {
                         false => ScanOptions { start: bound, ..ScanOptions::all() },
                         true => ScanOptions { end: bound, ..ScanOptions::all() }.reverse(),
                     };
-                    check(&mut db.scan(&space, options.clone()).unwrap(), &model);
+                    check(&mut db.scan(&namespace, options.clone()).unwrap(), &model);
                     let all = ScanOptions { reverse, ..ScanOptions::all() };
-                    let mut sought = db.scan(&space, all).unwrap();
+                    let mut sought = db.scan(&namespace, all).unwrap();
                     sought.next().unwrap();
                     sought.seek(&key(at)).unwrap();
                     check(&mut sought, &model);
                     if let Some((snapshot, model)) = &pinned {
-                        check(&mut snapshot.scan(&space, options).unwrap(), model);
+                        check(&mut snapshot.scan(&namespace, options).unwrap(), model);
                     }
                 }
             }

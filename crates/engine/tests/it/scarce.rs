@@ -116,9 +116,9 @@ fn a_database_opens_on_a_full_disk() {
 fn a_namespace_is_dropped_on_a_full_disk() {
     let (fixture, faults) = faulty(4);
     let db = fixture.open(tiny()).unwrap();
-    let space = db.create_namespace("space").unwrap();
+    let namespace = db.create_namespace("space").unwrap();
     let mut batch = WriteBatch::new();
-    batch.put(&space, b"key", b"value").unwrap();
+    batch.put(&namespace, b"key", b"value").unwrap();
     db.write(batch, &WriteOptions::sync()).unwrap();
     let full = Rule::new(Fault::NoSpace).on(OpKind::Write);
     faults.add_rule(full.path_contains("MANIFEST"));
@@ -131,8 +131,8 @@ fn a_namespace_is_dropped_on_a_full_disk() {
     faults.clear_rules();
     advance_time(&fixture, Duration::from_secs(3));
     db.create_namespace("space").unwrap();
-    let space = db.namespace("space").unwrap();
-    assert!(db.get_in(&space, b"key").unwrap().is_none());
+    let namespace = db.namespace("space").unwrap();
+    assert!(db.get_in(&namespace, b"key").unwrap().is_none());
 }
 
 #[test]
@@ -291,12 +291,12 @@ fn close_waits_for_files_that_are_being_removed() {
             db.write(batch, &WriteOptions::buffered()).unwrap();
         }
         db.flush().unwrap();
-        let space = db.default_namespace();
-        db.compact_range(&space, None, None).unwrap();
+        let namespace = db.default_namespace();
+        db.compact_range(&namespace, None, None).unwrap();
         db.close().unwrap();
         is_closed.store(true, Ordering::SeqCst);
         // Dropping the pool joins its threads, so a deletion that outlived `close` has ended by the assertion.
-        drop((space, db));
+        drop((namespace, db));
         drop(into_sole_owner(pool));
         assert!(!is_late.load(Ordering::SeqCst), "round {round}");
         is_closed.store(false, Ordering::SeqCst);

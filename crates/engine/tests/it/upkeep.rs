@@ -24,10 +24,10 @@ fn key(number: u64) -> Vec<u8> {
 
 /// Puts `keys` keys.
 fn fill(db: &Db, keys: u64) {
-    let space = db.default_namespace();
+    let namespace = db.default_namespace();
     for number in 0..keys {
         let mut batch = WriteBatch::new();
-        batch.put(&space, &key(number), &[7; 100]).unwrap();
+        batch.put(&namespace, &key(number), &[7; 100]).unwrap();
         db.write(batch, &WriteOptions::buffered()).unwrap();
     }
 }
@@ -76,9 +76,9 @@ fn reads_trigger_a_compaction_of_l0_runs() {
         ..tiny()
     };
     let db = fixture.open(options).unwrap();
-    let space = db.default_namespace();
+    let namespace = db.default_namespace();
     fill(&db, 30_000);
-    db.compact_range(&space, None, None).unwrap();
+    db.compact_range(&namespace, None, None).unwrap();
     let files = |level: usize| {
         let levels = db.stats().levels;
         let mut levels = levels.iter().filter(|l| l.level == level);
@@ -90,19 +90,19 @@ fn reads_trigger_a_compaction_of_l0_runs() {
     let change = |round: u8| {
         let mut batch = WriteBatch::new();
         for number in (0..30_000).step_by(50 + usize::from(round)) {
-            batch.put(&space, &key(number), &[round; 10]).unwrap();
+            batch.put(&namespace, &key(number), &[round; 10]).unwrap();
         }
         let numbers = 1000 * u64::from(round)..1000 * u64::from(round) + 100;
         batch
-            .delete_range(&space, &key(numbers.start), &key(numbers.end))
+            .delete_range(&namespace, &key(numbers.start), &key(numbers.end))
             .unwrap();
-        batch.delete(&space, &key(numbers.end + 7)).unwrap();
+        batch.delete(&namespace, &key(numbers.end + 7)).unwrap();
         batch
-            .put(&space, &key(numbers.start + 5), &[round; 2000])
+            .put(&namespace, &key(numbers.start + 5), &[round; 2000])
             .unwrap();
         let expires = if round == 1 { 1_000 } else { 1 << 50 };
         batch
-            .put_expiring(&space, &key(numbers.end + 9), b"soon", expires)
+            .put_expiring(&namespace, &key(numbers.end + 9), b"soon", expires)
             .unwrap();
         db.write(batch, &WriteOptions::sync()).unwrap();
         db.flush().unwrap();
@@ -112,15 +112,15 @@ fn reads_trigger_a_compaction_of_l0_runs() {
     change(2);
     change(1);
     let all = |scan: firn_engine::Scan| scan.into_iter().map(Result::unwrap).collect::<Vec<_>>();
-    let now = || all(db.scan(&space, ScanOptions::all()).unwrap());
-    let scan_snapshot = || all(snapshot.scan(&space, ScanOptions::all()).unwrap());
+    let now = || all(db.scan(&namespace, ScanOptions::all()).unwrap());
+    let scan_snapshot = || all(snapshot.scan(&namespace, ScanOptions::all()).unwrap());
     let before = (now(), scan_snapshot());
     assert_ne!(before.0, before.1);
     assert_eq!(files(0), 3);
     let read = |what: &str| {
         for _ in 0..100 {
             for _ in 0..64 {
-                let mut scan = db.scan(&space, ScanOptions::all()).unwrap();
+                let mut scan = db.scan(&namespace, ScanOptions::all()).unwrap();
                 assert!(scan.next().unwrap());
             }
             fixture.step(u64::MAX);
@@ -141,7 +141,7 @@ fn reads_trigger_a_compaction_of_l0_runs() {
     assert_eq!(files(0), 1);
     assert!((now(), scan_snapshot()) == before);
     assert!(db.verify().unwrap().is_clean());
-    db.compact_range(&space, None, None).unwrap();
+    db.compact_range(&namespace, None, None).unwrap();
     assert_eq!(files(0), 0);
     assert!((now(), scan_snapshot()) == before);
 }
@@ -156,7 +156,7 @@ fn cached_blocks_are_cached_again_after_a_compaction() {
         ..tiny()
     };
     let db = fixture.open(options).unwrap();
-    let space = db.default_namespace();
+    let namespace = db.default_namespace();
     let read = |keys: std::ops::Range<u64>| {
         let before = db.stats().counters.cache_misses;
         for number in keys {
@@ -165,7 +165,7 @@ fn cached_blocks_are_cached_again_after_a_compaction() {
         db.stats().counters.cache_misses - before
     };
     fill(&db, 2000);
-    db.compact_range(&space, None, None).unwrap();
+    db.compact_range(&namespace, None, None).unwrap();
     assert!(read(500..1000) > 100);
     assert_eq!(read(500..1000), 0);
     for number in (0..2000).step_by(100) {
@@ -173,7 +173,7 @@ fn cached_blocks_are_cached_again_after_a_compaction() {
     }
     db.flush().unwrap();
     let blocks = db.stats().memory.block_cache;
-    db.compact_range(&space, None, None).unwrap();
+    db.compact_range(&namespace, None, None).unwrap();
     let after = db.stats().memory.block_cache;
     assert!(after.abs_diff(blocks) < blocks / 10, "{blocks}, {after}");
     assert!(read(500..1000) < 10);
@@ -186,13 +186,13 @@ fn reads_across_several_tables_trigger_a_compaction() {
     for scans in [true, false] {
         let fixture = Fixture::new(7);
         let db = two_tables(&fixture);
-        let space = db.default_namespace();
+        let namespace = db.default_namespace();
         let sources = || db.stats().levels.iter().map(|l| l.files).sum::<u64>();
         assert_eq!(sources(), 2);
         let read = |times: usize| {
             for _ in 0..times {
                 if scans {
-                    let mut scan = db.scan(&space, ScanOptions::all()).unwrap();
+                    let mut scan = db.scan(&namespace, ScanOptions::all()).unwrap();
                     assert!(scan.next().unwrap());
                 } else {
                     assert!(db.get(&key(2)).unwrap().is_some());
@@ -208,7 +208,7 @@ fn reads_across_several_tables_trigger_a_compaction() {
         read(1 << 14);
         assert_eq!(db.stats().counters.compactions, compactions);
         assert_eq!(
-            db.scan(&space, ScanOptions::all())
+            db.scan(&namespace, ScanOptions::all())
                 .unwrap()
                 .into_iter()
                 .count(),
@@ -307,8 +307,8 @@ fn a_stall_over_many_small_memtables_ends() {
     let db = fixture.open(options).unwrap();
     let mut batch = WriteBatch::new();
     for number in 0..40 {
-        let space = db.create_namespace(&format!("space{number}")).unwrap();
-        batch.put(&space, b"key", &[7; 4000]).unwrap();
+        let namespace = db.create_namespace(&format!("space{number}")).unwrap();
+        batch.put(&namespace, b"key", &[7; 4000]).unwrap();
     }
     db.write(batch, &WriteOptions::sync()).unwrap();
     // No single memtable is full, but the total is over budget: several must be flushed to end the stall.
@@ -343,11 +343,13 @@ fn a_manual_flush_does_not_return_an_earlier_error() {
 fn a_failing_compaction_does_not_block_flushes() {
     let (fixture, faults) = faulty(2);
     let db = fixture.open(tiny()).unwrap();
-    let space = db.create_namespace("space").unwrap();
+    let namespace = db.create_namespace("space").unwrap();
     faults.add_rule(Rule::new(Fault::Io).on(OpKind::Read).path_ends(".sst"));
     for number in 0..1500u64 {
         let mut batch = WriteBatch::new();
-        batch.put(&space, &key(number % 100), &[7; 200]).unwrap();
+        batch
+            .put(&namespace, &key(number % 100), &[7; 200])
+            .unwrap();
         db.write(batch, &WriteOptions::sync())
             .unwrap_or_else(|e| panic!("put {number}: {e}"));
         fixture.step(2);
@@ -393,8 +395,8 @@ fn free_space_by(delete: impl Fn(&Fixture, &Db, u64)) {
 fn a_range_delete_frees_space_on_a_full_disk() {
     free_space_by(|_, db, _| {
         let mut batch = WriteBatch::new();
-        let space = db.default_namespace();
-        batch.delete_range(&space, &[], &[0xff]).unwrap();
+        let namespace = db.default_namespace();
+        batch.delete_range(&namespace, &[], &[0xff]).unwrap();
         db.write(batch, &WriteOptions::sync()).unwrap();
     });
 }
@@ -415,9 +417,9 @@ fn a_few_deletes_free_space_on_a_full_disk() {
 fn a_failed_namespace_drop_keeps_the_data() {
     let (fixture, faults) = faulty(4);
     let db = fixture.open(tiny()).unwrap();
-    let space = db.create_namespace("space").unwrap();
+    let namespace = db.create_namespace("space").unwrap();
     let mut batch = WriteBatch::new();
-    batch.put(&space, b"key", b"value").unwrap();
+    batch.put(&namespace, b"key", b"value").unwrap();
     db.write(batch, &WriteOptions::sync()).unwrap();
     faults.add_rule(
         Rule::new(Fault::Io)
@@ -439,16 +441,16 @@ fn a_failed_namespace_drop_keeps_the_data() {
     {
         let crashed = Fixture::on(fixture.disk.fork(), 4);
         let db = crashed.open(tiny()).unwrap();
-        if let Ok(space) = db.namespace("space") {
-            let found = db.get_in(&space, b"key").unwrap();
+        if let Ok(namespace) = db.namespace("space") {
+            let found = db.get_in(&namespace, b"key").unwrap();
             assert_eq!(found.as_deref(), Some(&b"value"[..]));
         }
     }
     // The drop can be retried.
     db.drop_namespace("space").unwrap();
     db.create_namespace("space").unwrap();
-    let space = db.namespace("space").unwrap();
-    assert!(db.get_in(&space, b"key").unwrap().is_none());
+    let namespace = db.namespace("space").unwrap();
+    assert!(db.get_in(&namespace, b"key").unwrap().is_none());
 }
 
 /// Blocks a compaction until the database starts closing.
@@ -493,8 +495,8 @@ fn close_waits_for_a_manual_compaction() {
     db.set_listener(listener.clone());
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            let space = db.default_namespace();
-            match db.compact_range(&space, None, None) {
+            let namespace = db.default_namespace();
+            match db.compact_range(&namespace, None, None) {
                 Ok(()) | Err(Error::Closed(_)) => {}
                 Err(error) => panic!("{error}"),
             }
@@ -614,13 +616,13 @@ fn existing_and_new_tables_are_mapped_on_request() {
     let dir = tempfile::tempdir().unwrap();
     let db = Db::open(dir.path(), Options::default()).unwrap();
     let add_table = |name: &str| {
-        let space = db.namespace_or_create(name).unwrap();
+        let namespace = db.namespace_or_create(name).unwrap();
         let mut batch = WriteBatch::new();
-        batch.put(&space, b"key", b"value").unwrap();
+        batch.put(&namespace, b"key", b"value").unwrap();
         db.write(batch, &WriteOptions::buffered()).unwrap();
         db.flush().unwrap();
         db.wait_idle().unwrap();
-        assert_eq!(&*db.get_in(&space, b"key").unwrap().unwrap(), b"value");
+        assert_eq!(&*db.get_in(&namespace, b"key").unwrap().unwrap(), b"value");
     };
     let mapped = || {
         let maps = OsFs::new().open(Path::new("/proc/self/maps"), OpenMode::Read);

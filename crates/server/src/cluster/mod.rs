@@ -160,14 +160,14 @@ pub fn bootstrap(
     options: &Options,
 ) -> std::result::Result<Identity, firn_replica::Error> {
     let failed = firn_replica::Error::Failed;
-    let known = Identity::read(env, dir).map_err(failed)?;
-    let identity = known.unwrap_or_else(|| Identity {
+    let stored = Identity::read(env, dir).map_err(failed)?;
+    let identity = stored.unwrap_or_else(|| Identity {
         cluster: cluster.unwrap_or_else(|| ClusterId::random(env)),
         node: FIRST_NODE,
     });
     // After a crash between adopting and writing the identity, the next call completes the bootstrap.
     firn_replica::adopt::adopt(env, dir, identity.node, member.clone(), options)?;
-    if known.is_none() {
+    if stored.is_none() {
         identity.write(env, dir).map_err(failed)?;
     }
     Ok(identity)

@@ -68,29 +68,29 @@ settings! {
         "RESP (Redis protocol) listen address, or off. Port 0 picks a free port."
         resp address_or_off;
     "insecure" "FIRN_INSECURE" "--insecure" "BOOL" "false"
-        "Permission to listen on non-loopback addresses without authentication."
+        "Allows listening on non-loopback addresses without TLS and without authentication."
         insecure boolean;
     "access_control" "FIRN_ACCESS_CONTROL" "--access-control" "BOOL" "false"
-        "Mandatory authentication, even before any user exists. The password of the user admin is in the file \
+        "Requires authentication, even before any user exists. The password of the user admin is in the file \
          admin-secret in the data directory. Once users exist, authentication is always required."
         access_control boolean;
     "no_access_control" "FIRN_NO_ACCESS_CONTROL" "--no-access-control" "BOOL" "false"
-        "Permission to listen on non-loopback addresses without access control. If users exist, authentication \
+        "Allows listening on non-loopback addresses without turning on access_control. If users exist, authentication \
          is still required."
         no_access_control boolean;
     "users_file" "FIRN_USERS_FILE" "--users-file" "FILE" ""
-        "TOML file of users and roles, for generated deployments. Stored users and roles are then ignored. \
-         Reloaded on SIGHUP."
+        "TOML file of users and roles, for deployments that manage them as configuration. Stored users and roles are \
+         then ignored. Reloaded on SIGHUP."
         users_file optional_path;
     "cors_origins" "FIRN_CORS_ORIGINS" "--cors-origins" "ORIGINS" ""
         "Comma-separated origins whose web pages may use the HTTP API (CORS), such as https://app.example.com, \
          or * for any. Authentication still applies."
         cors_origins origins;
     "metrics_open" "FIRN_METRICS_OPEN" "--metrics-open" "BOOL" "false"
-        "Access to /metrics without credentials."
+        "Allows reading /metrics without credentials."
         metrics_open boolean;
     "no_scripts" "FIRN_NO_SCRIPTS" "--no-scripts" "BOOL" "false"
-        "Switch that disables Lua scripts and functions. In a cluster, set it on every node."
+        "Disables Lua scripts and functions. In a cluster, set it on every node."
         no_scripts boolean;
     "dialect_user" "FIRN_DIALECT_USER" "--dialect-user" "NAME" ""
         "User for requests without credentials on dialect listeners."
@@ -113,15 +113,15 @@ settings! {
          the system's CAs are used."
         tls_ca optional_path;
     "no_tls" "FIRN_NO_TLS" "--no-tls" "BOOL" "false"
-        "Permission to serve remote clients without TLS. Connections between nodes still require peer_cert."
+        "Allows serving remote clients without TLS. Connections between nodes still require peer_cert."
         no_tls boolean;
     "peer_addr" "FIRN_PEER_ADDR" "--peer-addr" "ADDR" ""
         "Listen address for the other nodes of the cluster. Without it the server is standalone."
         peer_addr optional_address;
     "init_cluster" "FIRN_INIT_CLUSTER" "--init-cluster" "BOOL" "false"
-        "Cluster bootstrap: a data directory that is not a node yet becomes the first node of a new cluster \
-         and keeps its data. With join, this happens only after all listed nodes report that they belong to no \
-         cluster, and on only one of the nodes that wait for each other."
+        "Bootstraps a new cluster with this server as its first node, keeping its data. Has no effect once the data \
+         directory belongs to a cluster. With join, the server first waits until all listed nodes report that they \
+         belong to no cluster. If several nodes list each other, only one of them bootstraps."
         init_cluster boolean;
     "join" "FIRN_JOIN" "--join" "ADDRS" ""
         "Comma-separated HTTP addresses of other nodes. A new node joins their cluster. An existing node uses \
@@ -228,8 +228,9 @@ settings! {
          of new writes."
         backup.rate bytes;
     "backup.log_bytes" "FIRN_BACKUP_LOG_BYTES" "--backup-log-bytes" "SIZE" "1GiB"
-        "Size of the log retained while the backup destination is unreachable. Beyond it, all files are \
-         compared again and point-in-time restore has a gap. A cluster uses changefeed.bytes instead."
+        "Size of the log retained while the backup destination is unreachable. Beyond it, point-in-time restore has a \
+         gap, and backups resume with a new incremental upload of the data files. A cluster uses changefeed.bytes \
+         instead."
         backup.log_bytes bytes;
     "backup.rehearse" "FIRN_BACKUP_REHEARSE" "--backup-rehearse" "DURATION" "0s"
         "Interval between test restores, which restore the newest backup next to the data directory, verify it \
@@ -267,7 +268,8 @@ settings! {
         limits.page_bytes bytes;
     "limits.inflight_bytes" "FIRN_LIMITS_INFLIGHT_BYTES" "--limits-inflight-bytes" "SIZE" "256MiB"
         "Memory limit for all in-flight request bodies, large replies and intermediate results of Redis commands. \
-         Beyond it, requests are rejected as overloaded. One command at a time may exceed it up to twice the limit."
+         Beyond it, requests are rejected as overloaded. One command at a time may exceed the limit, and use up to \
+         twice as much."
         limits.inflight_bytes bytes;
     "limits.watches" "FIRN_LIMITS_WATCHES" "--limits-watches" "COUNT" "1000"
         "Maximum number of open watches. Further ones are rejected as overloaded."

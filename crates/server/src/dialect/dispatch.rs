@@ -58,15 +58,15 @@ impl DialectHandler {
         };
         let is_metrics = parts.uri.path() == "/metrics" && !frontend.has_open_metrics;
         let is_open = self.dialect.is_health(parts.uri.path()) && !is_metrics;
-        let known = match &admitted {
+        let identified = match &admitted {
             // Browsers send CORS preflight requests without credentials.
             Ok(()) if !is_open && parts.method != http::Method::OPTIONS => {
-                let known = frontend.identify(&parts.headers, &client).await;
-                known.inspect(|_| running.authenticated())
+                let identified = frontend.identify(&parts.headers, &client).await;
+                identified.inspect(|_| running.authenticated())
             }
             _ => Ok(None),
         };
-        let (handler, known) = match &known {
+        let (handler, identified) = match &identified {
             Ok(handler) => (handler.as_deref().unwrap_or(frontend), Ok(())),
             Err(error) => (frontend, Err(error.clone())),
         };
@@ -79,7 +79,7 @@ impl DialectHandler {
             op: "other",
         };
         let refused = admitted
-            .and(known)
+            .and(identified)
             .and_then(|()| coding::check(&parts))
             .and_then(|()| coding::check_content(&parts));
         let answer = match refused {

@@ -37,9 +37,9 @@ use crate::metrics;
 const FAILED: &str = "Internal Server Error";
 
 pub(super) async fn handle(call: &mut Call<'_>) -> DialectReply {
-    let asked = call.parts.headers.get(ACCESS_CONTROL_REQUEST_METHOD);
+    let requested = call.parts.headers.get(ACCESS_CONTROL_REQUEST_METHOD);
     let from_page = call.parts.headers.contains_key(ORIGIN);
-    let mut answer = match asked {
+    let mut answer = match requested {
         Some(method) if from_page && call.method() == Method::OPTIONS => {
             let mut reply = empty(StatusCode::OK);
             let headers = reply.headers_mut();

@@ -59,11 +59,11 @@ impl GrpcFrontend {
                 Some(time) => Instant::now().checked_add(time),
                 None => None,
             };
-            let known = match method.need {
+            let identified = match method.need {
                 Requirement::Open => None,
                 _ => frontend.identify(&parts.headers, &client).await?,
             };
-            let frontend = known.as_ref().unwrap_or(frontend);
+            let frontend = identified.as_ref().unwrap_or(frontend);
             method.need.check(frontend.service.caller())?;
             let work = self.dispatch(frontend, parts, body, method, &running);
             match deadline {

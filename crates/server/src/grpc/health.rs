@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use tokio::sync::mpsc;
+use tonic::Status;
 use tonic::codegen::Service as _;
 use tonic::codegen::tokio_stream::Stream;
-use tonic::{Request as Call, Response as Answer, Status};
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
@@ -74,17 +74,20 @@ fn message(status: ServingStatus) -> HealthCheckResponse {
 impl Health for Probe {
     async fn check(
         &self,
-        call: Call<HealthCheckRequest>,
-    ) -> Result<Answer<HealthCheckResponse>, Status> {
+        call: tonic::Request<HealthCheckRequest>,
+    ) -> Result<tonic::Response<HealthCheckResponse>, Status> {
         if !is_known(&call.get_ref().service) {
             return Err(Status::not_found("there is no such service"));
         }
-        Ok(Answer::new(message(status(&self.0).await)))
+        Ok(tonic::Response::new(message(status(&self.0).await)))
     }
 
     type WatchStream = Changes;
 
-    async fn watch(&self, call: Call<HealthCheckRequest>) -> Result<Answer<Changes>, Status> {
+    async fn watch(
+        &self,
+        call: tonic::Request<HealthCheckRequest>,
+    ) -> Result<tonic::Response<Changes>, Status> {
         let (sender, changes) = mpsc::channel(1);
         let frontend = Arc::clone(&self.0);
         let known = is_known(&call.get_ref().service);
@@ -110,7 +113,7 @@ impl Health for Probe {
                 }
             }
         });
-        Ok(Answer::new(Changes(changes)))
+        Ok(tonic::Response::new(Changes(changes)))
     }
 }
 

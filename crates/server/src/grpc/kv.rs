@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_api::code::Code;
-use firn_engine::Durability as Level;
+use firn_engine::Durability as EngineDurability;
 use firn_service::error::{Error, Result};
-use firn_service::expiry::{Expiry as When, checked_expiry};
+use firn_service::expiry::{Expiry as ServiceExpiry, checked_expiry};
 use firn_service::range::Range;
 use firn_service::request::batch::{Action, Op};
 use firn_service::request::kv::{Condition, Write};
@@ -48,11 +48,11 @@ pub(crate) fn consistency(number: i32) -> Result<Consistency> {
     })
 }
 
-fn durability(service: &Service, number: i32) -> Result<Level> {
+fn durability(service: &Service, number: i32) -> Result<EngineDurability> {
     Ok(match Durability::try_from(number) {
         Ok(Durability::Unspecified) => service.default_durability(),
-        Ok(Durability::Sync) => Level::Sync,
-        Ok(Durability::Buffered) => Level::Buffered,
+        Ok(Durability::Sync) => EngineDurability::Sync,
+        Ok(Durability::Buffered) => EngineDurability::Buffered,
         Err(_) => {
             return Err(Error::invalid(format!(
                 "durability: {number} is neither sync (1) nor buffered (2)"
@@ -61,10 +61,10 @@ fn durability(service: &Service, number: i32) -> Result<Level> {
     })
 }
 
-fn durability_to_proto(level: Level) -> i32 {
+fn durability_to_proto(level: EngineDurability) -> i32 {
     let named = match level {
-        Level::Sync => Durability::Sync,
-        Level::Buffered => Durability::Buffered,
+        EngineDurability::Sync => Durability::Sync,
+        EngineDurability::Buffered => Durability::Buffered,
     };
     named.into()
 }
@@ -88,7 +88,7 @@ fn condition(asked: Option<ProtoCondition>) -> Result<Option<Condition>> {
     }))
 }
 
-fn expiry(service: &Service, asked: Option<Expiry>) -> Result<Option<When>> {
+fn expiry(service: &Service, asked: Option<Expiry>) -> Result<Option<ServiceExpiry>> {
     Ok(match asked {
         None => None,
         Some(Expiry::TtlMs(ms)) => Some(
@@ -233,11 +233,11 @@ fn operation(service: &Service, op: ProtoOp) -> Result<Op> {
     let condition = condition(op.condition)?;
     let (key, action) = match op.kind {
         Some(OpKind::Put(it)) => {
-            let asked = it.expiry.map(|asked| match asked {
+            let requested = it.expiry.map(|requested| match requested {
                 put::Expiry::TtlMs(ms) => Expiry::TtlMs(ms),
                 put::Expiry::ExpiresAtMs(ms) => Expiry::ExpiresAtMs(ms),
             });
-            let expiry = expiry(service, asked)?;
+            let expiry = expiry(service, requested)?;
             let value = it.value;
             let action = Action::Put { value, expiry };
             (it.key, action)

@@ -16,9 +16,9 @@ use firn_service::range::EntryRef;
 use firn_service::request::scan::{RangeQuery, RangeScan, Sink};
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
 use tokio::task::JoinHandle;
+use tonic::Status;
 use tonic::codegen::tokio_stream::Stream;
 use tonic::server::{Grpc, ServerStreamingService};
-use tonic::{Request as Call, Response as Answer, Status};
 
 use crate::grpc::codec::Rendered;
 use crate::grpc::proto::RangeRequest;
@@ -62,9 +62,9 @@ struct Method {
 impl ServerStreamingService<RangeRequest> for Method {
     type Response = Bytes;
     type ResponseStream = Chunks;
-    type Future = tonic::codegen::BoxFuture<Answer<Chunks>, Status>;
+    type Future = tonic::codegen::BoxFuture<tonic::Response<Chunks>, Status>;
 
-    fn call(&mut self, call: Call<RangeRequest>) -> Self::Future {
+    fn call(&mut self, call: tonic::Request<RangeRequest>) -> Self::Future {
         let (frontend, running) = (Arc::clone(&self.frontend), Arc::clone(&self.running));
         Box::pin(async move {
             match open(&frontend, call.into_inner()).await {
@@ -72,7 +72,7 @@ impl ServerStreamingService<RangeRequest> for Method {
                     // Counted as cancelled unless the stream reaches its end.
                     running.set_code("cancelled");
                     let state = State::Rendering(fill(Box::new(walk), &running));
-                    Ok(Answer::new(Chunks { state, running }))
+                    Ok(tonic::Response::new(Chunks { state, running }))
                 }
                 Err(error) => {
                     running.set_code(error.code.name());

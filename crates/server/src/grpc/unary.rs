@@ -168,18 +168,18 @@ mod tests {
 
     #[test]
     fn a_request_is_one_whole_message() {
-        let asked = GetRequest {
+        let request = GetRequest {
             key: Bytes::from_static(b"k"),
             ..GetRequest::default()
         };
-        let message = asked.encode_to_vec();
+        let message = request.encode_to_vec();
         let len = message.len() as u32;
         let none = HeaderMap::new();
         let of = |headers: &HeaderMap, body: Bytes| {
             let read: Result<GetRequest, _> = read(headers, body);
             read.map_err(|status| (status.code(), status.message().to_owned()))
         };
-        assert_eq!(of(&none, framed(0, len, &message)), Ok(asked.clone()));
+        assert_eq!(of(&none, framed(0, len, &message)), Ok(request.clone()));
         let twice = [&message[..], &framed(0, len, &message)].concat();
         for (body, named) in [
             (Bytes::new(), "0 bytes"),
@@ -198,7 +198,7 @@ mod tests {
         assert!(detail.contains("compressed"), "{detail}");
         let mut headers = HeaderMap::new();
         headers.insert(ENCODING, HeaderValue::from_static("identity"));
-        assert_eq!(of(&headers, framed(0, len, &message)), Ok(asked));
+        assert_eq!(of(&headers, framed(0, len, &message)), Ok(request));
         headers.insert(ENCODING, HeaderValue::from_static("gzip"));
         let (code, detail) = of(&headers, framed(0, len, &message)).unwrap_err();
         assert_eq!(code, tonic::Code::Unimplemented);

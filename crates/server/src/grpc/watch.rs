@@ -18,9 +18,9 @@ use firn_service::request::watch::{self, ChangeRef, Heartbeat, Sink, StreamEncod
 use prost::Message as _;
 use prost::encoding::{WireType, encode_key, encode_varint};
 use tokio::sync::mpsc;
+use tonic::Status;
 use tonic::codegen::tokio_stream::Stream;
 use tonic::server::{Grpc, ServerStreamingService};
-use tonic::{Request as Call, Response as Answer, Status};
 
 use crate::grpc::codec::Rendered;
 use crate::grpc::proto::watch_event::{self, Delete, DeleteRange, DropNamespace, Put};
@@ -56,16 +56,16 @@ struct Method {
 impl ServerStreamingService<WatchRequest> for Method {
     type Response = Bytes;
     type ResponseStream = WatchStream;
-    type Future = tonic::codegen::BoxFuture<Answer<WatchStream>, Status>;
+    type Future = tonic::codegen::BoxFuture<tonic::Response<WatchStream>, Status>;
 
-    fn call(&mut self, call: Call<WatchRequest>) -> Self::Future {
+    fn call(&mut self, call: tonic::Request<WatchRequest>) -> Self::Future {
         let (frontend, running) = (Arc::clone(&self.frontend), Arc::clone(&self.running));
         Box::pin(async move {
             match open(&frontend, call.into_inner()).await {
                 Ok(chunks) => {
                     // A client disconnect is the normal end of a watch.
                     running.set_code("ok");
-                    Ok(Answer::new(WatchStream { chunks, running }))
+                    Ok(tonic::Response::new(WatchStream { chunks, running }))
                 }
                 Err(error) => {
                     running.set_code(error.code.name());

@@ -122,7 +122,7 @@ pub(crate) async fn temp_checkpoint_file(
 ) -> Result<Reply> {
     let params = Params::parse(query, &["offset", "bytes"])?;
     let Some(file) = file else {
-        frontend.service.forget_copy(name).await?;
+        frontend.service.remove_temp_checkpoint(name).await?;
         return Ok(empty(StatusCode::NO_CONTENT));
     };
     let part = (

@@ -54,9 +54,9 @@ pub(crate) async fn admit(
 ) -> Result<Reply> {
     Params::parse(parts.uri.query(), &[])?;
     let cluster = cluster(frontend)?;
-    let known = parts.headers.get(FORMAT_VERSION_HEADER);
-    let known = known.and_then(|known| known.to_str().ok()?.parse().ok());
-    cluster.check_joiner_version(known.unwrap_or(formats::OLDEST))?;
+    let max_version = parts.headers.get(FORMAT_VERSION_HEADER);
+    let max_version = max_version.and_then(|max_version| max_version.to_str().ok()?.parse().ok());
+    cluster.check_joiner_version(max_version.unwrap_or(formats::OLDEST))?;
     let (asked, _room): (JoinBody, _) = frontend.json_body(body, |_, asked| Ok(asked)).await?;
     let member = Member {
         address: asked.peer,

@@ -5,7 +5,7 @@ use firn_api::http::{CommandArg, CommandBody};
 use firn_api::text;
 use firn_service::Core;
 use firn_service::error::{Error, Result};
-use firn_service::redis::value::Reply as Answer;
+use firn_service::redis::value::Reply as RedisReply;
 use http::StatusCode;
 
 use crate::http::body::Upload;
@@ -56,7 +56,7 @@ fn bytes_of(word: CommandArg) -> Result<Vec<u8>> {
     }
 }
 
-fn push_list(out: &mut Vec<u8>, items: &[Answer]) {
+fn push_list(out: &mut Vec<u8>, items: &[RedisReply]) {
     out.push(b'[');
     for (index, item) in items.iter().enumerate() {
         if index > 0 {
@@ -69,23 +69,23 @@ fn push_list(out: &mut Vec<u8>, items: &[Answer]) {
 
 /// Writes a reply as JSON. UTF-8 becomes a string, other bytes `{"b64":..}`, and a map an object if all its keys are
 /// UTF-8.
-fn push(out: &mut Vec<u8>, reply: &Answer) {
+fn push(out: &mut Vec<u8>, reply: &RedisReply) {
     match reply {
-        Answer::Null => out.extend_from_slice(b"null"),
-        Answer::Status(text) => text::push_json_string(out, text),
-        Answer::Error(text) => {
+        RedisReply::Null => out.extend_from_slice(b"null"),
+        RedisReply::Status(text) => text::push_json_string(out, text),
+        RedisReply::Error(text) => {
             out.extend_from_slice(b"{\"error\":");
             text::push_json_string(out, text);
             out.push(b'}');
         }
-        Answer::Integer(number) => out.extend_from_slice(number.to_string().as_bytes()),
+        RedisReply::Integer(number) => out.extend_from_slice(number.to_string().as_bytes()),
         // JSON has no infinity.
-        Answer::Double(number) if !number.is_finite() => {
+        RedisReply::Double(number) if !number.is_finite() => {
             text::push_json_string(out, &number.to_string());
         }
-        Answer::Double(number) => out.extend_from_slice(number.to_string().as_bytes()),
-        Answer::Boolean(is_true) => out.extend_from_slice(is_true.to_string().as_bytes()),
-        Answer::Bytes(bytes) => match std::str::from_utf8(bytes) {
+        RedisReply::Double(number) => out.extend_from_slice(number.to_string().as_bytes()),
+        RedisReply::Boolean(is_true) => out.extend_from_slice(is_true.to_string().as_bytes()),
+        RedisReply::Bytes(bytes) => match std::str::from_utf8(bytes) {
             Ok(text) => text::push_json_string(out, text),
             Err(_) => {
                 out.extend_from_slice(b"{\"b64\":\"");
@@ -93,16 +93,16 @@ fn push(out: &mut Vec<u8>, reply: &Answer) {
                 out.extend_from_slice(b"\"}");
             }
         },
-        Answer::List(items) => push_list(out, items),
-        Answer::Map(pairs) => {
+        RedisReply::List(items) => push_list(out, items),
+        RedisReply::Map(pairs) => {
             let names = pairs.iter().map(|(name, _)| match name {
-                Answer::Bytes(name) => std::str::from_utf8(name).ok(),
-                Answer::Status(name) => Some(name.as_str()),
+                RedisReply::Bytes(name) => std::str::from_utf8(name).ok(),
+                RedisReply::Status(name) => Some(name.as_str()),
                 _ => None,
             });
             let Some(names) = names.collect::<Option<Vec<_>>>() else {
                 let pairs = pairs.iter();
-                let pairs = pairs.map(|(a, b)| Answer::List(vec![a.clone(), b.clone()]));
+                let pairs = pairs.map(|(a, b)| RedisReply::List(vec![a.clone(), b.clone()]));
                 return push_list(out, &pairs.collect::<Vec<_>>());
             };
             out.push(b'{');
@@ -125,17 +125,17 @@ mod tests {
 
     #[test]
     fn replies_are_json() {
-        let bytes = |bytes: &[u8]| Answer::Bytes(bytes.to_vec());
-        let reply = Answer::List(vec![
+        let bytes = |bytes: &[u8]| RedisReply::Bytes(bytes.to_vec());
+        let reply = RedisReply::List(vec![
             bytes(b"a\"b"),
             bytes(b"\xff"),
-            Answer::Double(f64::INFINITY),
-            Answer::Double(1.5),
-            Answer::Null,
-            Answer::Boolean(true),
-            Answer::Error("ERR no".into()),
-            Answer::Map(vec![(bytes(b"f"), Answer::Integer(-1))]),
-            Answer::Map(vec![(bytes(b"\xfe"), Answer::Status("OK".into()))]),
+            RedisReply::Double(f64::INFINITY),
+            RedisReply::Double(1.5),
+            RedisReply::Null,
+            RedisReply::Boolean(true),
+            RedisReply::Error("ERR no".into()),
+            RedisReply::Map(vec![(bytes(b"f"), RedisReply::Integer(-1))]),
+            RedisReply::Map(vec![(bytes(b"\xfe"), RedisReply::Status("OK".into()))]),
         ]);
         let mut out = Vec::new();
         push(&mut out, &reply);

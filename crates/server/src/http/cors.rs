@@ -47,10 +47,10 @@ impl AllowedOrigins {
         parts: &Parts,
         methods: Option<HeaderValue>,
     ) -> Option<HeaderMap> {
-        let asked = parts.headers.get(ACCESS_CONTROL_REQUEST_METHOD)?;
+        let requested = parts.headers.get(ACCESS_CONTROL_REQUEST_METHOD)?;
         self.allowed(parts)?;
         let mut headers = HeaderMap::new();
-        let methods = methods.unwrap_or_else(|| asked.clone());
+        let methods = methods.unwrap_or_else(|| requested.clone());
         headers.insert(ACCESS_CONTROL_ALLOW_METHODS, methods);
         if let Some(names) = parts.headers.get(ACCESS_CONTROL_REQUEST_HEADERS) {
             headers.insert(ACCESS_CONTROL_ALLOW_HEADERS, names.clone());

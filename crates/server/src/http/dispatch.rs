@@ -121,9 +121,9 @@ impl RequestHandler {
         if is_open {
             return self.dispatch(parts, body, running).await;
         }
-        let known = self.identify(&parts.headers, client).await?;
+        let identified = self.identify(&parts.headers, client).await?;
         running.authenticated();
-        let handler = known.as_deref().unwrap_or(self);
+        let handler = identified.as_deref().unwrap_or(self);
         if let Some(need) = need {
             need.check(handler.service.caller())?;
         }

@@ -74,8 +74,8 @@ pub(crate) async fn put(
     parts: &Parts,
     body: &mut Upload,
 ) -> Result<Reply> {
-    let known = ["ttl", "expires_at", "durability", "key_enc"];
-    let params = Params::parse(parts.uri.query(), &known)?;
+    let allowed_params = ["ttl", "expires_at", "durability", "key_enc"];
+    let params = Params::parse(parts.uri.query(), &allowed_params)?;
     let durability = params.durability(&frontend.service)?;
     let expiry = match (params.ttl()?, params.parsed("expires_at", unix_seconds)?) {
         (Some(_), Some(_)) => return Err(Error::invalid("ttl and expires_at exclude each other")),

@@ -128,38 +128,38 @@ impl<'a> Params<'a> {
 
     /// The durability asked for, or the server's default.
     pub(crate) fn durability(&self, service: &Core) -> Result<Durability> {
-        let asked = self.parsed("durability", |text| match text {
+        let requested = self.parsed("durability", |text| match text {
             "sync" => Ok(Durability::Sync),
             "buffered" => Ok(Durability::Buffered),
             _ => Err(format!("{text:?} is neither sync nor buffered")),
         });
-        Ok(asked?.unwrap_or_else(|| service.default_durability()))
+        Ok(requested?.unwrap_or_else(|| service.default_durability()))
     }
 
     pub(crate) fn consistency(&self) -> Result<Consistency> {
-        let asked = self.parsed("consistency", |text| {
+        let requested = self.parsed("consistency", |text| {
             Consistency::parse(text)
                 .ok_or_else(|| format!("{text:?} is not one of linearizable, lease, stale"))
         });
-        Ok(asked?.unwrap_or_default())
+        Ok(requested?.unwrap_or_default())
     }
 
     pub(crate) fn enc(&self) -> Result<text::Enc> {
-        let asked = self.parsed("enc", |text| {
+        let requested = self.parsed("enc", |text| {
             text::Enc::parse(text)
                 .ok_or_else(|| format!("{text:?} is not one of auto, utf8, base64"))
         });
-        Ok(asked?.unwrap_or_default())
+        Ok(requested?.unwrap_or_default())
     }
 
     /// Whether keys in path and query are base64url.
     pub(crate) fn keys_are_base64(&self) -> Result<bool> {
-        let asked = self.parsed("key_enc", |text| match text {
+        let requested = self.parsed("key_enc", |text| match text {
             "percent" => Ok(false),
             "base64url" => Ok(true),
             _ => Err(format!("{text:?} is neither percent nor base64url")),
         });
-        Ok(asked?.unwrap_or(false))
+        Ok(requested?.unwrap_or(false))
     }
 
     /// `start`, `end` and `prefix`.

@@ -13,7 +13,7 @@ use crate::http::{Reply, RequestHandler, empty, json_bytes, kv, written};
 
 /// `GET`: a page; with `Accept: application/x-ndjson` a stream that ends with a trailer line.
 pub(crate) async fn get(frontend: &RequestHandler, ns: &str, parts: &Parts) -> Result<Reply> {
-    let known = [
+    let allowed_params = [
         "start",
         "end",
         "prefix",
@@ -26,7 +26,7 @@ pub(crate) async fn get(frontend: &RequestHandler, ns: &str, parts: &Parts) -> R
         "key_enc",
         "consistency",
     ];
-    let params = Params::parse(parts.uri.query(), &known)?;
+    let params = Params::parse(parts.uri.query(), &allowed_params)?;
     let consistency = params.consistency()?;
     let enc = params.enc()?;
     let cursor = match (params.text("cursor")?, parts.headers.get(KV_CURSOR)) {
@@ -83,8 +83,8 @@ pub(crate) async fn delete(
     ns: &str,
     query: Option<&str>,
 ) -> Result<Reply> {
-    let known = ["start", "end", "prefix", "all", "durability", "key_enc"];
-    let params = Params::parse(query, &known)?;
+    let allowed_params = ["start", "end", "prefix", "all", "durability", "key_enc"];
+    let params = Params::parse(query, &allowed_params)?;
     let durability = params.durability(&frontend.service)?;
     let bounded = ["start", "end", "prefix"]
         .iter()

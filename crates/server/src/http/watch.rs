@@ -40,7 +40,7 @@ pub(crate) async fn get(
     ns: Option<Cow<'_, str>>,
     parts: &Parts,
 ) -> Result<Reply> {
-    let known = [
+    let allowed_params = [
         "ns",
         "all_ns",
         "start",
@@ -52,7 +52,7 @@ pub(crate) async fn get(
         "enc",
         "key_enc",
     ];
-    let params = Params::parse(parts.uri.query(), &known)?;
+    let params = Params::parse(parts.uri.query(), &allowed_params)?;
     let all = params.flag("all_ns")?;
     let namespace = match (ns.as_deref(), params.text("ns")?) {
         (Some(_), Some(_)) => return Err(Error::invalid("the namespace is given twice")),

@@ -373,7 +373,7 @@ impl Session {
         }
         let is_pushed = std::mem::take(&mut self.is_pushed);
         if self.out.bytes.get(before) == Some(&b'-') {
-            self.shared.note_error(&self.out.bytes[before..]);
+            self.shared.record_error_reply(&self.out.bytes[before..]);
         }
         if self.client.db.load(Ordering::Relaxed) != self.db {
             self.client.db.store(self.db, Ordering::Relaxed);

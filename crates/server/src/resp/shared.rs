@@ -311,7 +311,7 @@ impl Shared {
     }
 
     /// Counts an error by its code.
-    pub fn note_error(&self, reply: &[u8]) {
+    pub fn record_error_reply(&self, reply: &[u8]) {
         let end = reply.iter().position(|byte| matches!(byte, b' ' | b'\r'));
         let code = String::from_utf8_lossy(&reply[1..end.unwrap_or(1).max(1)]);
         self.record_errors(&code, 1);

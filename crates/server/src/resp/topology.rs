@@ -54,10 +54,10 @@ fn view(shared: &Shared) -> View {
             replicas: Vec::new(),
         };
     };
-    let known = cluster.describe();
-    let last = known.last_index.unwrap_or(0);
-    let others = known.members.iter();
-    let others = others.filter(|m| m.node != known.node && !m.resp.is_empty());
+    let status = cluster.describe();
+    let last = status.last_index.unwrap_or(0);
+    let others = status.members.iter();
+    let others = others.filter(|m| m.node != status.node && !m.resp.is_empty());
     let replicas = others.map(|member| {
         let (host, port) = split(&member.resp);
         Replica {
@@ -69,10 +69,10 @@ fn view(shared: &Shared) -> View {
         }
     });
     View {
-        id: node_id(known.node),
-        offset: known.applied_index.unwrap_or(0),
-        is_healthy: known.trouble.is_none(),
-        term: known.term,
+        id: node_id(status.node),
+        offset: status.applied_index.unwrap_or(0),
+        is_healthy: status.trouble.is_none(),
+        term: status.term,
         replicas: replicas.collect(),
     }
 }
@@ -123,15 +123,15 @@ pub(crate) fn info_replication(shared: &Shared, page: &mut String) {
         shared.run_id, view.offset
     );
     if let Some(cluster) = &shared.cluster {
-        let known = cluster.describe();
+        let status = cluster.describe();
         let _ = write!(
             page,
             "raft_cluster:{}\r\nraft_node:{}\r\nraft_role:{}\r\nraft_leader:{}\r\nraft_term:{}\r\n",
-            known.cluster,
-            known.node,
-            known.role,
-            known.leader.unwrap_or(0),
-            known.term
+            status.cluster,
+            status.node,
+            status.role,
+            status.leader.unwrap_or(0),
+            status.term
         );
     }
 }

@@ -33,8 +33,8 @@ pub(super) async fn node_failed(cluster: Option<Arc<Cluster>>) -> String {
 
 /// Rejects a cluster node's directory for standalone use: the server would see it as empty or miss its newest writes.
 pub(super) fn check_standalone(env: &Env, dir: &Path) -> Result<(), ServeError> {
-    let known = Identity::read(env, dir).map_err(|detail| misconfigured("data_dir", detail))?;
-    if let Some(Identity { cluster, node }) = known {
+    let stored = Identity::read(env, dir).map_err(|detail| misconfigured("data_dir", detail))?;
+    if let Some(Identity { cluster, node }) = stored {
         let detail = format!(
             "{} is node {node} of cluster {cluster}: start it with --peer-addr (peer_addr), as before; a \
              standalone server would not see all of the node's data",
@@ -64,17 +64,17 @@ async fn identify(
     bootstrap: &Bootstrap,
 ) -> Result<(Identity, bool), ServeError> {
     let dir = &config.data_dir;
-    let known = Identity::read(env, dir).map_err(|detail| misconfigured("data_dir", detail))?;
-    let mut is_first = known.is_some_and(|known| known.node == cluster::FIRST_NODE);
+    let stored = Identity::read(env, dir).map_err(|detail| misconfigured("data_dir", detail))?;
+    let mut is_first = stored.is_some_and(|stored| stored.node == cluster::FIRST_NODE);
     let found = || {
         let (env, dir, engine) = (env.clone(), dir.clone(), engine.clone());
         let (name, member) = (config.cluster_id, member.clone());
         tokio::task::spawn_blocking(move || cluster::bootstrap(&env, &dir, name, &member, &engine))
     };
-    let identity = match known {
+    let identity = match stored {
         // Complete a bootstrap that a crash may have interrupted.
         Some(_) if is_first => found().await.map_err(io::Error::other)??,
-        Some(known) => known,
+        Some(stored) => stored,
         None => {
             warn_if_above_database(env, dir)?;
             Identity::check_claim(env, dir).map_err(|detail| misconfigured("data_dir", detail))?;
@@ -210,13 +210,13 @@ pub(super) async fn start_node(
         cause,
     })?;
     let member = advertised_member(&bound);
-    let known = Identity::read(env, &config.data_dir);
-    let known = known.map_err(|detail| misconfigured("data_dir", detail))?;
+    let stored = Identity::read(env, &config.data_dir);
+    let stored = stored.map_err(|detail| misconfigured("data_dir", detail))?;
     let bootstrap = Bootstrap::new(env, config, &member.address, tls);
-    let is_new = known.is_none();
+    let is_new = stored.is_none();
     let starting = start_as(env, config, engine, wiring, member, (&bootstrap, is_new));
     let starting = Box::pin(starting);
-    if known.is_some() || config.join.is_empty() {
+    if stored.is_some() || config.join.is_empty() {
         return Ok((starting.await?, http));
     }
     let listener = http.listen().map_err(|cause| ServeError::Bind {

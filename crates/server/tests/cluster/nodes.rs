@@ -706,9 +706,9 @@ async fn a_standalone_server_becomes_a_cluster_that_grows_and_shrinks() {
         let got = cluster.send(at, "GET", "/v1/keys/old", &[], b"").await;
         assert_eq!(&*got.body, b"kept");
     }
-    let known = cluster.send(1, "GET", "/v1/cluster", &[], b"").await.json();
-    assert_eq!(known["members"].as_array().unwrap().len(), 3);
-    assert_eq!(known["node"], cluster.node(1).identity().node);
+    let status = cluster.send(1, "GET", "/v1/cluster", &[], b"").await.json();
+    assert_eq!(status["members"].as_array().unwrap().len(), 3);
+    assert_eq!(status["node"], cluster.node(1).identity().node);
     // A follower's error names the leader.
     let leader = cluster.leader().await;
     let other = (leader + 1) % 3;
@@ -754,11 +754,11 @@ async fn a_standalone_server_becomes_a_cluster_that_grows_and_shrinks() {
     cluster.ready(&[0, 1, 2]).await;
     let new_node = cluster.node(lost).identity().node;
     assert!(new_node > lost_node && new_node > 3, "{new_node}");
-    let known = cluster
+    let status = cluster
         .send(leader, "GET", "/v1/cluster", &[], b"")
         .await
         .json();
-    assert_eq!(known["members"].as_array().unwrap().len(), 3);
+    assert_eq!(status["members"].as_array().unwrap().len(), 3);
     // Invalid requests.
     for (path, body, part) in [
         ("promote", "{\"node\":99}", "not a member"),

@@ -121,11 +121,11 @@ async fn every_protocol_requires_authentication() {
     );
     assert!(resp.line("MULTI").await.error().starts_with("NOAUTH"));
     let rpc = Rpc::to(&server).await;
-    let asked = || Request::new(Bytes::new());
-    let refused = rpc.raw("/firn.v1.KV/Get", asked()).await.unwrap_err();
+    let request = || Request::new(Bytes::new());
+    let refused = rpc.raw("/firn.v1.KV/Get", request()).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unauthenticated);
     assert!(
-        rpc.raw("/grpc.health.v1.Health/Check", asked())
+        rpc.raw("/grpc.health.v1.Health/Check", request())
             .await
             .is_ok()
     );

@@ -148,12 +148,12 @@ async fn conditions_and_expiry() {
     let server = Running::start().await;
     let rpc = Rpc::to(&server).await;
     let put = async |condition, expiry| -> Result<PutResponse, Status> {
-        let asked = PutRequest {
+        let request = PutRequest {
             condition,
             expiry,
             ..put_of(b"k", b"v")
         };
-        rpc.call("/firn.v1.KV/Put", asked).await
+        rpc.call("/firn.v1.KV/Put", request).await
     };
     let exists = condition(condition::Kind::Exists(true));
     let details = refused(
@@ -213,11 +213,11 @@ async fn batches_are_all_or_nothing() {
         }))
     };
     let batch = async |ops| -> Result<BatchResponse, Status> {
-        let asked = BatchRequest {
+        let request = BatchRequest {
             ops,
             ..BatchRequest::default()
         };
-        rpc.call("/firn.v1.KV/Batch", asked).await
+        rpc.call("/firn.v1.KV/Batch", request).await
     };
     let check = Op {
         condition: condition(condition::Kind::Absent(true)),
@@ -346,7 +346,7 @@ async fn ranges_are_paged_and_streamed_in_both_directions() {
     assert!(entries.iter().all(|e| e.value.len() == 4_000));
 
     for reverse in [false, true] {
-        let mut asked = RangeRequest {
+        let mut request = RangeRequest {
             range: bounds("k10", "k20"),
             reverse,
             keys_only: true,
@@ -355,7 +355,7 @@ async fn ranges_are_paged_and_streamed_in_both_directions() {
         };
         let (mut keys, mut pages) = (Vec::new(), 0);
         loop {
-            let (entries, cursor) = rpc.range(asked.clone()).await.unwrap();
+            let (entries, cursor) = rpc.range(request.clone()).await.unwrap();
             assert!(entries.iter().all(|e| e.value.is_empty()));
             keys.extend(
                 entries
@@ -366,7 +366,7 @@ async fn ranges_are_paged_and_streamed_in_both_directions() {
             if cursor.is_empty() {
                 break;
             }
-            asked.cursor = cursor;
+            request.cursor = cursor;
         }
         let mut expected: Vec<_> = (10..20).map(|i| format!("k{i}")).collect();
         if reverse {
@@ -416,12 +416,12 @@ async fn ranges_are_paged_and_streamed_in_both_directions() {
     );
 
     let delete = async |range, everything| -> Result<DeleteRangeResponse, Status> {
-        let asked = DeleteRangeRequest {
+        let request = DeleteRangeRequest {
             range,
             all: everything,
             ..DeleteRangeRequest::default()
         };
-        rpc.call("/firn.v1.KV/DeleteRange", asked).await
+        rpc.call("/firn.v1.KV/DeleteRange", request).await
     };
     for (range, everything) in [
         (None, false),
@@ -460,13 +460,13 @@ async fn namespaces_and_administration() {
         .unwrap();
     let names: Vec<_> = list.namespaces.into_iter().map(|ns| ns.name).collect();
     assert_eq!(names, ["app", "default"]);
-    let asked = GetNamespaceRequest { name: "app".into() };
+    let request = GetNamespaceRequest { name: "app".into() };
     let path = "/firn.v1.Namespaces/Get";
-    let info: Namespace = rpc.call(path, asked.clone()).await.unwrap();
+    let info: Namespace = rpc.call(path, request.clone()).await.unwrap();
     assert_eq!(info.name, "app");
     let drop = DropNamespaceRequest { name: "app".into() };
     let _: DropNamespaceResponse = rpc.call("/firn.v1.Namespaces/Drop", drop).await.unwrap();
-    let gone: Result<Namespace, _> = rpc.call(path, asked).await;
+    let gone: Result<Namespace, _> = rpc.call(path, request).await;
     refused(gone, Code::NotFound, "namespace_not_found");
 
     rpc.put(b"a", b"1").await;
@@ -546,12 +546,12 @@ async fn malformed_and_unknown_requests_are_client_errors() {
         refused(outcome, Code::NotFound, "not_found");
     }
     let put = |change: &dyn Fn(&mut PutRequest)| {
-        let mut asked = put_of(b"k", b"v");
-        change(&mut asked);
-        asked
+        let mut message = put_of(b"k", b"v");
+        change(&mut message);
+        message
     };
     let false_ = condition(condition::Kind::Absent(false));
-    for (asked, field) in [
+    for (message, field) in [
         (put(&|p| p.durability = 7), "durability"),
         (put(&|p| p.durability = -1), "durability"),
         (put(&|p| p.condition = false_), "condition"),
@@ -562,7 +562,7 @@ async fn malformed_and_unknown_requests_are_client_errors() {
             "expires_at_ms",
         ),
     ] {
-        let outcome: Result<PutResponse, _> = rpc.call("/firn.v1.KV/Put", asked).await;
+        let outcome: Result<PutResponse, _> = rpc.call("/firn.v1.KV/Put", message).await;
         let details = refused(outcome, Code::InvalidArgument, "invalid_argument");
         let violation = &details.bad_request().unwrap().field_violations[0];
         assert_eq!(violation.field, field);

@@ -21,8 +21,8 @@ async fn limits_are_named_with_their_values() {
     .await;
     let rpc = Rpc::to(&server).await;
     let put = async |key: usize, value: usize| -> Result<PutResponse, Status> {
-        let asked = put_of(&vec![1; key], &vec![2; value]);
-        rpc.call("/firn.v1.KV/Put", asked).await
+        let request = put_of(&vec![1; key], &vec![2; value]);
+        rpc.call("/firn.v1.KV/Put", request).await
     };
     put(100, 1_000).await.unwrap();
     let details = refused(put(101, 1).await, Code::InvalidArgument, "key_too_large");
@@ -60,11 +60,11 @@ async fn limits_are_named_with_their_values() {
         ..Op::default()
     };
     let batch = async |ops| -> Result<BatchResponse, Status> {
-        let asked = BatchRequest {
+        let request = BatchRequest {
             ops,
             ..BatchRequest::default()
         };
-        rpc.call("/firn.v1.KV/Batch", asked).await
+        rpc.call("/firn.v1.KV/Batch", request).await
     };
     let (path, code) = ("/firn.v1.KV/MultiGet", Code::InvalidArgument);
     refused(batch(vec![op(1); 4]).await, code, "limit_exceeded");

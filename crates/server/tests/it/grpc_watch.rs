@@ -155,12 +155,12 @@ async fn changes_come_in_order_filtered_and_from_any_version() {
 async fn filtered_changes_are_reported_as_progress() {
     let server = Running::start().await;
     let rpc = Rpc::to(&server).await;
-    let asked = WatchRequest {
+    let request = WatchRequest {
         range: prefix("quiet"),
         heartbeat_ms: Some(100),
         ..from(1)
     };
-    let mut watch = Watch::open(&rpc, asked.clone()).await.unwrap();
+    let mut watch = Watch::open(&rpc, request.clone()).await.unwrap();
     let busy = async {
         for key in 0_u64.. {
             server.client.put(key.to_string(), "").await.unwrap();
@@ -176,11 +176,11 @@ async fn filtered_changes_are_reported_as_progress() {
         () = busy => unreachable!(),
         () = received => {}
     }
-    let asked = WatchRequest {
+    let request = WatchRequest {
         from_version: Some(watch.progress + 1),
-        ..asked
+        ..request
     };
-    let mut later = Watch::open(&rpc, asked).await.unwrap();
+    let mut later = Watch::open(&rpc, request).await.unwrap();
     server.client.put("quiet", "1").await.unwrap();
     for watch in [&mut watch, &mut later] {
         while watch.message().await.unwrap().unwrap().events.is_empty() {}

@@ -57,8 +57,8 @@ async fn a_client_has_one_burst_and_rate_across_all_protocols() {
         assert_eq!(server.get("/readyz").await.status, 200);
     }
     let path = "/grpc.health.v1.Health/Check";
-    let asked = tonic_health::pb::HealthCheckRequest::default();
-    let _: tonic_health::pb::HealthCheckResponse = rpc.call(path, asked).await.unwrap();
+    let request = tonic_health::pb::HealthCheckRequest::default();
+    let _: tonic_health::pb::HealthCheckResponse = rpc.call(path, request).await.unwrap();
     clock.advance(Duration::from_millis(499));
     assert_eq!(server.get("/v1/keys/a").await.status, 429);
     clock.advance(Duration::from_millis(1));

@@ -107,11 +107,11 @@ async fn every_protocol_supports_tls() {
 
     let grpc = tunnel(server.address, &tls, HTTP).await;
     let rpc = Rpc::at(&format!("http://{grpc}")).await;
-    let asked = GetRequest {
+    let message = GetRequest {
         key: b"a".to_vec().into(),
         ..GetRequest::default()
     };
-    let got: GetResponse = rpc.call("/firn.v1.KV/Get", asked).await.unwrap();
+    let got: GetResponse = rpc.call("/firn.v1.KV/Get", message).await.unwrap();
     assert_eq!(got.value, "1");
 
     let resp = tunnel(server.resp.unwrap(), &tls, &[]).await;

@@ -20,7 +20,8 @@ fn disk(error: firn_io::error::Error) -> Error {
 }
 
 fn missing(name: &str) -> Error {
-    let detail = format!("copy {name:?} does not exist, or expired after ten idle minutes");
+    let detail =
+        format!("temporary checkpoint {name:?} does not exist, or expired after ten idle minutes");
     Error::new(Code::NotFound, detail)
 }
 
@@ -60,7 +61,7 @@ impl Service {
                 level: db.format_level(),
                 files,
             };
-            service.inner.copies.add(TempCheckpoint {
+            service.inner.temp_checkpoints.add(TempCheckpoint {
                 dir,
                 scratch: Arc::new(scratch),
                 reply: reply.clone(),
@@ -82,19 +83,30 @@ impl Service {
         (from, bytes): (u64, u64),
     ) -> Result<Vec<u8>> {
         self.caller().require_global(Right::Admin)?;
-        let copied = self.inner.copies.get(name, self.clock().monotonic());
-        let copied = copied.ok_or_else(|| missing(name))?;
+        let checkpoint = self
+            .inner
+            .temp_checkpoints
+            .get(name, self.clock().monotonic());
+        let checkpoint = checkpoint.ok_or_else(|| missing(name))?;
         // Accept only listed names, so that no other file can be read.
-        let found = copied.reply.files.iter().find(|known| known.name == file);
-        let known = found
-            .ok_or_else(|| Error::new(Code::NotFound, format!("the copy has no file {file:?}")))?;
-        if bytes > MAX_READ_BYTES || from.checked_add(bytes).is_none_or(|end| end > known.bytes) {
+        let found = checkpoint
+            .reply
+            .files
+            .iter()
+            .find(|listed| listed.name == file);
+        let listed = found.ok_or_else(|| {
+            Error::new(
+                Code::NotFound,
+                format!("the checkpoint has no file {file:?}"),
+            )
+        })?;
+        if bytes > MAX_READ_BYTES || from.checked_add(bytes).is_none_or(|end| end > listed.bytes) {
             return Err(Error::invalid(format!(
                 "invalid range: {file} has {} bytes, and one read is limited to {MAX_READ_BYTES}",
-                known.bytes
+                listed.bytes
             )));
         }
-        let path = copied.dir.join(file);
+        let path = checkpoint.dir.join(file);
         let service = self.clone();
         self.blocking(move || {
             let file = service.inner.parts.fs.open(&path, OpenMode::Read);
@@ -110,10 +122,14 @@ impl Service {
     ///
     /// # Errors
     /// Permission denied; unknown checkpoint; I/O.
-    pub async fn forget_copy(&self, name: &str) -> Result<()> {
+    pub async fn remove_temp_checkpoint(&self, name: &str) -> Result<()> {
         self.caller().require_global(Right::Admin)?;
-        let copied = self.inner.copies.take(name).ok_or_else(|| missing(name))?;
-        self.blocking(move || copied.scratch.remove().map_err(disk))
+        let checkpoint = self
+            .inner
+            .temp_checkpoints
+            .take(name)
+            .ok_or_else(|| missing(name))?;
+        self.blocking(move || checkpoint.scratch.remove().map_err(disk))
             .await
     }
 }
@@ -133,7 +149,7 @@ impl Core {
     /// # Errors
     /// I/O.
     pub fn remove_idle_checkpoints(&self) -> Result<()> {
-        remove(self.inner.copies.idle(self.clock().monotonic()))
+        remove(self.inner.temp_checkpoints.idle(self.clock().monotonic()))
     }
 
     /// Removes all temporary checkpoints, at shutdown. Blocks.
@@ -141,7 +157,7 @@ impl Core {
     /// # Errors
     /// I/O.
     pub fn remove_temp_checkpoints(&self) -> Result<()> {
-        remove(self.inner.copies.take_all())
+        remove(self.inner.temp_checkpoints.take_all())
     }
 }
 

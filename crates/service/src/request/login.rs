@@ -114,7 +114,7 @@ impl Core {
         let permit = self.access().refresh_queue.enter(()).await;
         let core = self.clone();
         let refresh = move || {
-            let _turn = permit;
+            let _permit = permit;
             core.refresh_access()
         };
         // After an error the users that were loaded last stay in force.
@@ -179,7 +179,7 @@ impl Core {
         // A separate task holds the permits and counts the failure, even if the client cancels its request.
         let (core, attempt) = (self.clone(), attempt.clone());
         let check = tokio::spawn(async move {
-            let _turn = permit;
+            let _permit = permit;
             core.check_password(&attempt).await
         });
         check.await.map_err(|_| Error::shutting_down())?
@@ -248,7 +248,7 @@ impl Core {
         if simulated_micros().is_none() {
             // Names with recent failed logins wait in a separate queue, so that other users can overtake them.
             let is_guessed = access.failures.has_any(&attempt.identity());
-            let _turn = access
+            let _permit = access
                 .address_queues
                 .enter((attempt.from.clone(), is_guessed))
                 .await;

@@ -28,7 +28,7 @@ const CHANGED: &[u8] = b"changed";
 const USER: &str = "user/";
 const ROLE: &str = "role/";
 /// The format version that introduced users. An older build would ignore them and admit every client.
-const LEVEL: u16 = 2;
+const USERS_FORMAT_VERSION: u16 = 2;
 /// How long a client waits for the node to load its users.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -117,8 +117,8 @@ impl Core {
             return Ok(false);
         }
         // Serialize reloads, so that an older read cannot overwrite a newer one.
-        let _turn = access.refreshing.lock();
-        let now = {
+        let _guard = access.refreshing.lock();
+        let stored_version = {
             let db = self.engine();
             match db.namespace(USERS) {
                 Ok(namespace) => {
@@ -129,7 +129,7 @@ impl Core {
                 Err(error) => return Err(read_error(error)),
             }
         };
-        if now == access.loaded.load(Ordering::Acquire) {
+        if stored_version == access.loaded.load(Ordering::Acquire) {
             return Ok(false);
         }
         let (version, user_set, markers) = self.stored_users()?;
@@ -193,7 +193,7 @@ impl Service {
                 }
                 None => drop(user_set.user.remove(&own_name)),
             }
-            service.need_admin_in(&user_set)?;
+            service.require_admin_in(&user_set)?;
             Ok(after)
         };
         let own_name = name.to_owned();
@@ -219,7 +219,7 @@ impl Service {
                 Some(role) => drop(user_set.role.insert(own_name.clone(), role.clone())),
                 None => drop(user_set.role.remove(&own_name)),
             }
-            service.need_admin_in(&user_set)?;
+            service.require_admin_in(&user_set)?;
             Ok(after)
         };
         self.change_record(&format!("{ROLE}{name}"), |_| BTreeSet::new(), change)
@@ -227,7 +227,7 @@ impl Service {
     }
 
     /// Rejects a set of users in which none could manage users.
-    fn need_admin_in(&self, user_set: &UserSet) -> Result<()> {
+    fn require_admin_in(&self, user_set: &UserSet) -> Result<()> {
         let access = self.access();
         if user_set.user.is_empty() || access.has_administrator() || user_set.has_admin() {
             return Ok(());
@@ -256,7 +256,7 @@ impl Service {
             return Err(Error::new(Code::Unsupported, detail));
         }
         let core = Core::clone(self);
-        self.blocking(move || Ok(core.engine().need_format_level(LEVEL)?))
+        self.blocking(move || Ok(core.engine().need_format_level(USERS_FORMAT_VERSION)?))
             .await?;
         self.read_barrier(false, None).await?;
         let users = self.ensure_system_namespace(USERS).await?;

@@ -44,7 +44,7 @@ fn an_idle_cluster_reclaims_space() {
             };
             let (mut cluster, leader) = booted_with(47, 3, settings).await;
             let node = cluster.node(leader);
-            let space = NamespaceId(0);
+            let namespace = NamespaceId(0);
             for n in 0..VALUES {
                 let mut batch = WriteBatch::new();
                 // Values that compress poorly.
@@ -53,8 +53,8 @@ fn an_idle_cluster_reclaims_space() {
                     .collect();
                 let key = format!("{n:08}").into_bytes();
                 match expires {
-                    true => batch.put_expiring(space, &key, &value, EPOCH_MS + 40_000),
-                    false => batch.put(space, &key, &value),
+                    true => batch.put_expiring(namespace, &key, &value, EPOCH_MS + 40_000),
+                    false => batch.put(namespace, &key, &value),
                 }
                 .unwrap();
                 node.propose(Write::batch(&mut batch)).await.unwrap();
@@ -64,7 +64,7 @@ fn an_idle_cluster_reclaims_space() {
             if !expires {
                 let mut batch = WriteBatch::new();
                 let end = format!("{:08}", VALUES - 1).into_bytes();
-                batch.delete_range(space, b"", &end).unwrap();
+                batch.delete_range(namespace, b"", &end).unwrap();
                 node.propose(Write::batch(&mut batch)).await.unwrap();
             }
             sleep(Duration::from_secs(90)).await;

@@ -211,11 +211,11 @@ fn concurrent_acknowledged_writes_survive_a_power_loss() {
         ..Options::default()
     };
     let db = Db::open_with(env, Path::new("/db"), options).unwrap();
-    let space = db.default_namespace();
+    let namespace = db.default_namespace();
     let key = |thread: u32, number: u32| format!("{thread}/{number}").into_bytes();
     let increment = |db: &Db| {
         loop {
-            let old = db.get_entry(&space, b"sum").unwrap();
+            let old = db.get_entry(&namespace, b"sum").unwrap();
             let (sum, condition) = match &old {
                 Some(entry) => {
                     let sum = u32::from_le_bytes((*entry.value).try_into().unwrap());
@@ -234,12 +234,12 @@ fn concurrent_acknowledged_writes_survive_a_power_loss() {
     };
     std::thread::scope(|scope| {
         for thread in 0..THREADS {
-            let (db, space) = (&db, &space);
+            let (db, namespace) = (&db, &namespace);
             scope.spawn(move || {
                 for number in 0..WRITES {
                     let (key, value) = (key(thread, number), [thread as u8; 100]);
                     let written = db.put(&key, &value).unwrap();
-                    let entry = db.get_entry(space, &key).unwrap().unwrap();
+                    let entry = db.get_entry(namespace, &key).unwrap().unwrap();
                     assert_eq!((entry.version, &*entry.value), (written, &value[..]));
                     if number % 10 == 0 {
                         increment(db);

@@ -213,13 +213,13 @@ fn info_keyspace(shared: &Shared, caller: &Caller, page: &mut String) {
 pub(crate) fn info(s: &mut Session, args: Args<'_>) -> CommandResult {
     /// Sections that the default output omits.
     const EXTRA: [&str; 1] = ["commandstats"];
-    let asked: Vec<_> = args
+    let requested: Vec<_> = args
         .from(1)
         .iter()
         .map(|name| String::from_utf8_lossy(name).to_lowercase())
         .collect();
-    let has = |name: &str| asked.iter().any(|asked| asked == name);
-    let default = asked.is_empty() || has("default");
+    let has = |name: &str| requested.iter().any(|requested| requested == name);
+    let default = requested.is_empty() || has("default");
     let everything = has("all") || has("everything");
     let mut page = String::new();
     for (name, title, write) in SECTIONS {

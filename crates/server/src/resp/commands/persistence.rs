@@ -26,13 +26,13 @@ pub(crate) fn readwrite(s: &mut Session, _: Args<'_>) -> CommandResult {
 
 /// A lower bound on the number of other nodes that have this connection's writes on disk.
 fn copies(s: &Session, cluster: &Cluster) -> i64 {
-    let known = cluster.describe();
-    let voters = known.members.iter().filter(|m| m.role != "learner");
+    let status = cluster.describe();
+    let voters = status.members.iter().filter(|m| m.role != "learner");
     let majority = voters.clone().count() / 2;
     let written = s.written().unwrap_or(0);
-    let last = known.last_index.unwrap_or(0);
+    let last = status.last_index.unwrap_or(0);
     let has = |m: &&MemberReply| m.lag.is_some_and(|lag| last.saturating_sub(lag) >= written);
-    let counted = voters.filter(|m| m.node != known.node).filter(has).count();
+    let counted = voters.filter(|m| m.node != status.node).filter(has).count();
     i64::try_from(counted.max(majority)).unwrap_or(i64::MAX)
 }
 

@@ -18,16 +18,16 @@ async fn start() -> (Running, Resp) {
 }
 
 /// The stored metadata of a collection.
-fn head(server: &Running, key: &str) -> Vec<u8> {
+fn metadata(server: &Running, key: &str) -> Vec<u8> {
     let db = server.service.engine();
-    let head = db.get_in(&db.default_namespace(), key.as_bytes());
-    head.unwrap().unwrap().to_vec()
+    let metadata = db.get_in(&db.default_namespace(), key.as_bytes());
+    metadata.unwrap().unwrap().to_vec()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_only_user_sees_every_element() {
     let (server, mut admin) = start().await;
-    let before = head(&server, "right");
+    let before = metadata(&server, "right");
     assert_eq!(admin.line("ACL SETUSER boss on >boss ~* +@all").await, ok());
     assert_eq!(admin.line("AUTH boss boss").await, ok());
     assert_eq!(
@@ -50,7 +50,7 @@ async fn a_read_only_user_sees_every_element() {
         "0",
     ];
     assert_eq!(reader.run(&in_script).await, Reply::Int(200));
-    assert_eq!(head(&server, "right"), before);
+    assert_eq!(metadata(&server, "right"), before);
     server.stop().await;
 }
 
@@ -75,7 +75,7 @@ async fn a_write_stores_the_repair_in_the_format_of_earlier_releases() {
         &[1, 1],
     ]
     .concat();
-    assert!(head(&server, "right").ends_with(&tail));
+    assert!(metadata(&server, "right").ends_with(&tail));
     server.stop().await;
 }
 
@@ -100,10 +100,10 @@ async fn copies_of_damaged_lists_have_every_element() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn short_row_keys_keep_their_order() {
+async fn short_subkeys_keep_their_order() {
     let (server, mut client) = start().await;
     let mut expected = damaged::lists().remove(0).1;
-    // Inserts on both sides of the short row, until no position is free next to it.
+    // Inserts on both sides of the short subkey, until no position is free next to it.
     for n in 0..20 {
         let (side, offset) = [("BEFORE", 0), ("AFTER", 1)][n % 2];
         client.line(&format!("LINSERT short {side} new n{n}")).await;

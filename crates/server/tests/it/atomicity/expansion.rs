@@ -26,12 +26,12 @@ fn restore(body: Vec<u8>) -> CommandLine {
 async fn a_payload_is_not_expanded_beyond_what_a_transaction_can_write() {
     let (server, mut client) = start().await;
     // A set that repeats one compressed member: a literal byte, and 900 references of 264 bytes to it.
-    let packed = [vec![0, b'a'], [0xe0, 0xff, 0].repeat(900)].concat();
+    let compressed = [vec![0, b'a'], [0xe0, 0xff, 0].repeat(900)].concat();
     let member = [
         vec![0xc3],
-        length(packed.len()),
+        length(compressed.len()),
         length(1 + 900 * 264),
-        packed,
+        compressed,
     ]
     .concat();
     let set = |members: usize| [vec![2], length(members), member.repeat(members)].concat();
