@@ -91,7 +91,7 @@ pub(crate) fn run(args: &ImportArgs) -> Result<()> {
         Some(kind) => kind,
         None => detect::detect_format(&args.path)?,
     };
-    let reads_directory = kind == ImportFormat::Dir || kind.system().is_some();
+    let reads_directory = kind == ImportFormat::Dir || kind.legacy_format().is_some();
     let refused = if reads_directory && args.path == Path::new("-") {
         "this format cannot be read from stdin: pass a directory"
     } else if args.repeat.is_some() && kind != ImportFormat::Dir {
@@ -194,7 +194,7 @@ impl<'a> Importer<'a> {
     fn feed(&mut self) -> Result<()> {
         let args = self.args;
         let prefix = args.prefix.as_bytes();
-        match (self.kind, self.kind.system()) {
+        match (self.kind, self.kind.legacy_format()) {
             (ImportFormat::Dir, _) => self.dir(&args.path, prefix, args.repeat.unwrap_or(1)),
             (_, Some(system)) => legacy::read(system, &args.path, &mut |path, change| {
                 let entry = change.map(|change| {

@@ -51,7 +51,7 @@ pub(crate) struct ScanArgs {
 }
 
 pub(crate) fn run(args: &ScanArgs) -> Result<()> {
-    let asked = RangeArgs {
+    let range_args = RangeArgs {
         prefix: args.begins.clone().or_else(|| args.range.prefix.clone()),
         ..args.range.clone()
     };
@@ -59,7 +59,7 @@ pub(crate) fn run(args: &ScanArgs) -> Result<()> {
         reverse: args.reverse,
         keys_only: args.keys_only || args.count,
         limit: args.limit,
-        ..super::range_of(&asked, args.keys)?
+        ..super::range_of(&range_args, args.keys)?
     };
     let separator = unescape(
         args.separator

@@ -42,8 +42,8 @@ fn nodes_that_are_started_together_are_one_cluster() {
     assert_eq!(refused.status, 503);
     assert_eq!(nodes[0].ask("GET", "/livez", b"").status, 200);
     // An older build sends this join request, and takes 409 to mean that the node is not a member.
-    let asked = nodes[0].ask("POST", "/v1/cluster/members", b"{\"peer\":\"127.0.0.1:1\"}");
-    assert_eq!(asked.status, 409);
+    let response = nodes[0].ask("POST", "/v1/cluster/members", b"{\"peer\":\"127.0.0.1:1\"}");
+    assert_eq!(response.status, 409);
     nodes[2].start();
     wait_until_all_ready(&nodes, 3);
     assert_eq!(clusters(&nodes).len(), 1);
@@ -98,7 +98,7 @@ fn a_removed_node_reports_its_removal() {
     ];
     // On a busy machine the leader may not have heard from the other voter recently enough.
     let mut runs = (0..100).map(|_| test_dir.run(&remove));
-    runs.find(|ended| !ended.stderr.contains("can be reached"))
+    runs.find(|output| !output.stderr.contains("can be reached"))
         .unwrap()
         .ok();
     nodes[2].start();

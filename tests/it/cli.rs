@@ -75,9 +75,9 @@ fn values_round_trip_byte_for_byte() {
 fn a_missing_key_is_exit_code_one() {
     let test_dir = TestDir::new();
     test_dir.run(&["put", "--data-dir", "d", "a", "1"]).ok();
-    let ended = test_dir.run(&["get", "--data-dir", "d", "b"]).fails(1);
-    assert!(ended.stdout.is_empty());
-    assert!(ended.stderr.contains("no key b"), "{}", ended.stderr);
+    let output = test_dir.run(&["get", "--data-dir", "d", "b"]).fails(1);
+    assert!(output.stdout.is_empty());
+    assert!(output.stderr.contains("no key b"), "{}", output.stderr);
     test_dir
         .run(&["del", "--data-dir", "d", "a", "never-there"])
         .ok();
@@ -145,8 +145,8 @@ fn scans() {
         .run_with(&["import", "--data-dir", "d", "--from", "lines"], lines)
         .ok();
     let scan = |args: &[&str]| {
-        let ended = test_dir.run(&[&["scan", "--data-dir", "d"], args].concat());
-        String::from_utf8(ended.ok()).unwrap()
+        let output = test_dir.run(&[&["scan", "--data-dir", "d"], args].concat());
+        String::from_utf8(output.ok()).unwrap()
     };
     assert_eq!(scan(&[]).as_bytes(), lines);
     assert_eq!(scan(&["--prefix", "b/"]), "b/1\t2\nb/2\t3\n");
@@ -275,10 +275,10 @@ fn exports_round_trip() {
         assert_eq!(fs::read(test_dir.path("out")).unwrap(), export);
         // A truncated export is refused, or reported as having no trailer.
         let cut = &export[..export.len() - 10];
-        let ended = test_dir.run_with(&["import", "--data-dir", "cut", "--from", kind], cut);
+        let output = test_dir.run_with(&["import", "--data-dir", "cut", "--from", kind], cut);
         assert!(
-            ended.code != 0 || ended.stderr.contains("no trailer"),
-            "{ended:?}"
+            output.code != 0 || output.stderr.contains("no trailer"),
+            "{output:?}"
         );
     }
     assert!(partials(&test_dir).is_empty());
@@ -358,13 +358,15 @@ Version: 3
 fn stanzas_round_trip_byte_for_byte() {
     let test_dir = TestDir::new();
     let import = ["import", "--data-dir", "d", "--from", "deb822", "-"];
-    let ended = test_dir.run_with(&import, STANZAS.as_bytes());
+    let output = test_dir.run_with(&import, STANZAS.as_bytes());
     assert!(
-        ended.stderr.contains("1 duplicate keys, the first is zlib"),
+        output
+            .stderr
+            .contains("1 duplicate keys, the first is zlib"),
         "{}",
-        ended.stderr
+        output.stderr
     );
-    ended.ok();
+    output.ok();
     let values = test_dir
         .run(&["scan", "--data-dir", "d", "--values", "--separator", "\\n"])
         .ok();
@@ -387,8 +389,8 @@ fn stanzas_round_trip_byte_for_byte() {
     // A stanza without the key field fails the import, or is skipped with `--skip-bad`.
     let bad = "Package: a\n\nNo: key\n\nPackage: b\n";
     let import = ["import", "--data-dir", "e", "--from", "deb822"];
-    let ended = test_dir.run_with(&import, bad.as_bytes()).fails(2);
-    assert!(ended.stderr.contains("line 3"), "{}", ended.stderr);
+    let output = test_dir.run_with(&import, bad.as_bytes()).fails(2);
+    assert!(output.stderr.contains("line 3"), "{}", output.stderr);
     // If the first stanza lacks the key field, the error suggests `--key`.
     let other = test_dir.run_with(&import, b"Name: a\nOf: b\n").fails(2);
     assert!(other.stderr.contains("--key"), "{}", other.stderr);
@@ -453,13 +455,13 @@ fn links_are_imported_and_other_files_are_reported() {
         .arg(test_dir.path("tree/pipe"))
         .status();
     assert!(created.unwrap().success());
-    let ended = test_dir.run(&["import", "--data-dir", "d", "--from", "dir", "tree"]);
+    let output = test_dir.run(&["import", "--data-dir", "d", "--from", "dir", "tree"]);
     assert!(
-        ended.stderr.contains("3 paths") && ended.stderr.contains("tree/broken"),
+        output.stderr.contains("3 paths") && output.stderr.contains("tree/broken"),
         "{}",
-        ended.stderr
+        output.stderr
     );
-    ended.ok();
+    output.ok();
     assert_eq!(
         test_dir.run(&["scan", "--data-dir", "d"]).ok(),
         b"link\t1\n"
@@ -480,35 +482,35 @@ fn damaged_files_of_other_systems_are_reported() {
     let file = [&good[..], b"1700000001;1;9;x;cut\n", rest].concat();
     fs::write(test_dir.path("old/1.dat"), &file).unwrap();
     let import = ["import", "--data-dir", "d", "--from", "001", "old", "-q"];
-    let ended = test_dir.run(&import).fails(5);
+    let output = test_dir.run(&import).fails(5);
     assert!(
-        ended.stderr.contains("1.dat: bytes 19 to 40 are damaged"),
+        output.stderr.contains("1.dat: bytes 19 to 40 are damaged"),
         "{}",
-        ended.stderr
+        output.stderr
     );
     assert_eq!(test_dir.run(&["scan", "--data-dir", "d"]).ok(), b"a\t1\n");
-    let ended = test_dir.run(&[&import[..], &["--skip-bad"]].concat());
-    assert!(ended.stderr.contains("are damaged"), "{}", ended.stderr);
-    ended.ok();
+    let output = test_dir.run(&[&import[..], &["--skip-bad"]].concat());
+    assert!(output.stderr.contains("are damaged"), "{}", output.stderr);
+    output.ok();
     assert_eq!(
         test_dir.run(&["scan", "--data-dir", "d"]).ok(),
         b"a\t1\nb\t2\n"
     );
     // An incomplete last record is reported, but does not fail the import.
     fs::write(test_dir.path("old/1.dat"), &file[..35]).unwrap();
-    let ended = test_dir.run(&import);
+    let output = test_dir.run(&import);
     assert!(
-        ended.stderr.contains("incomplete last record at byte 19"),
+        output.stderr.contains("incomplete last record at byte 19"),
         "{}",
-        ended.stderr
+        output.stderr
     );
-    ended.ok();
+    output.ok();
     // The error for an oversized record names its file.
     let key = "k".repeat(70_000);
     let long = format!("1700000000;{};1;{key};1\n", key.len());
     fs::write(test_dir.path("old/1.dat"), long).unwrap();
-    let ended = test_dir.run(&import).fails(4);
-    assert!(ended.stderr.contains("in old/1.dat"), "{}", ended.stderr);
+    let output = test_dir.run(&import).fails(4);
+    assert!(output.stderr.contains("in old/1.dat"), "{}", output.stderr);
 }
 
 #[test]
@@ -559,13 +561,13 @@ fn imports_resume_and_dry_run() {
     assert!(!test_dir.path("d").exists());
     with(&["--skip", "2"]).ok();
     assert_eq!(test_dir.run(&["scan", "--data-dir", "d"]).ok(), b"c\t3\n");
-    let ended = test_dir.run_with(&import, b"a\t1\nno tab\nc\t3\n").fails(2);
-    assert!(ended.stderr.contains("line 2"), "{}", ended.stderr);
-    let ended = test_dir.run_with(&[&import[..], &["--quiet"]].concat(), b"a\t1\n");
-    assert!(ended.stderr.is_empty(), "{}", ended.stderr);
+    let output = test_dir.run_with(&import, b"a\t1\nno tab\nc\t3\n").fails(2);
+    assert!(output.stderr.contains("line 2"), "{}", output.stderr);
+    let output = test_dir.run_with(&[&import[..], &["--quiet"]].concat(), b"a\t1\n");
+    assert!(output.stderr.is_empty(), "{}", output.stderr);
     let long = [b"k".repeat(70_000), b"\tv\n".to_vec()].concat();
-    let ended = test_dir.run_with(&import, &long).fails(4);
-    assert!(ended.stderr.contains("key_bytes"), "{}", ended.stderr);
+    let output = test_dir.run_with(&import, &long).fails(4);
+    assert!(output.stderr.contains("key_bytes"), "{}", output.stderr);
 }
 
 /// An import that ends early stores the complete records and prints how to resume.
@@ -576,9 +578,9 @@ fn a_failed_import_explains_how_to_resume() {
         let all = [&["import", "--data-dir", dir, "--from", kind], args].concat();
         test_dir.run_with(&all, input)
     };
-    let message = |ended: crate::process::ProcessOutput, stored: u64, skip: u64| {
+    let message = |output: crate::process::ProcessOutput, stored: u64, skip: u64| {
         let message = format!("{stored} entries are stored; to resume, pass --skip {skip}\n");
-        assert!(ended.stderr.contains(&message), "{}", ended.stderr);
+        assert!(output.stderr.contains(&message), "{}", output.stderr);
     };
     message(
         import("a", "lines", &[], b"a\t1\nbad\nc\t3\n").fails(2),
@@ -595,13 +597,13 @@ fn a_failed_import_explains_how_to_resume() {
         test_dir.run(&["scan", "--data-dir", "b"]).ok(),
         b"b\t2\nd\t4\n"
     );
-    let ended = import("n", "lines", &["--dry-run"], bad).fails(2);
+    let output = import("n", "lines", &["--dry-run"], bad).fails(2);
     assert!(
-        ended
+        output
             .stderr
             .contains("stop after 2 entries; nothing was stored"),
         "{}",
-        ended.stderr
+        output.stderr
     );
     // A truncated dump, and a wrong trailer.
     let dump = test_dir
@@ -619,8 +621,8 @@ fn a_failed_import_explains_how_to_resume() {
     let short = b"{\"key\":\"a\",\"value\":\"1\"}\n{\"end\":true,\"count\":2}\n";
     message(import("t", "ndjson", &[], short).fails(5), 1, 1);
     // A missing directory yields no records, so there is no resume hint.
-    let ended = import("x", "dir", &["nowhere"], b"").fails(2);
-    assert!(!ended.stderr.contains("to resume"), "{}", ended.stderr);
+    let output = import("x", "dir", &["nowhere"], b"").fails(2);
+    assert!(!output.stderr.contains("to resume"), "{}", output.stderr);
 }
 
 /// A signal stops an import immediately, and the records reported as stored are stored.
@@ -661,15 +663,15 @@ fn an_interrupted_import_explains_how_to_resume() {
 #[test]
 fn flags_of_other_formats_are_refused() {
     let test_dir = TestDir::new();
-    for (args, words) in [
+    for (args, expected) in [
         (&["--from", "kv-json"][..], "pass a directory"),
         (&["--format", "dir", "-"], "pass a directory"),
         (&["--from", "lines", "--repeat", "2"], "--repeat requires"),
         (&["--from", "lines", "--key", "x"], "--key requires"),
     ] {
         let all = [&["import", "--data-dir", "d"], args].concat();
-        let ended = test_dir.run(&all).fails(2);
-        assert!(ended.stderr.contains(words), "{}", ended.stderr);
+        let output = test_dir.run(&all).fails(2);
+        assert!(output.stderr.contains(expected), "{}", output.stderr);
     }
 }
 
@@ -698,9 +700,9 @@ fn batches_are_atomic() {
     );
     batch("{\"op\":\"delete_range\"}\n{\"op\":\"put\",\"key\":\"z\",\"value\":\"\"}\n").ok();
     assert_eq!(test_dir.run(&["scan", "--data-dir", "d"]).ok(), b"z\t\n");
-    let ended =
+    let output =
         batch("{\"op\":\"put\",\"key\":\"a\",\"value\":\"1\"}\n{\"op\":\"steal\",\"key\":\"a\"}\n");
-    assert!(ended.fails(2).stderr.contains("line 2"));
+    assert!(output.fails(2).stderr.contains("line 2"));
     batch("not json\n").fails(2);
 }
 
@@ -713,11 +715,11 @@ fn ranges_are_deleted_only_with_yes() {
         .ok();
     let del = |args: &[&str]| test_dir.run(&[&["del", "--data-dir", "d"], args].concat());
     del(&["--prefix", "b/"]).fails(2);
-    let ended = del(&["--prefix", "b/", "--dry-run"]);
+    let output = del(&["--prefix", "b/", "--dry-run"]);
     assert!(
-        ended.stderr.contains("2 keys would be deleted"),
+        output.stderr.contains("2 keys would be deleted"),
         "{}",
-        ended.stderr
+        output.stderr
     );
     assert_eq!(
         test_dir.run(&["scan", "--data-dir", "d", "--count"]).ok(),
@@ -879,17 +881,17 @@ fn the_load_generator_reports() {
         "1000",
         "--quiet",
     ];
-    let ended = test_dir.run(&rate);
+    let output = test_dir.run(&rate);
     assert!(
-        ended.text().contains("open loop, 1,000 operations/s"),
-        "{ended:?}"
+        output.text().contains("open loop, 1,000 operations/s"),
+        "{output:?}"
     );
     // The command leaves no files in the working directory.
     assert_eq!(fs::read_dir(test_dir.dir.path()).unwrap().count(), 0);
 }
 
 #[test]
-fn the_configuration_is_one_table() {
+fn flags_override_the_environment_which_overrides_the_file() {
     let test_dir = TestDir::new();
     fs::write(
         test_dir.path("firn.toml"),
@@ -924,10 +926,10 @@ fn the_configuration_is_one_table() {
     );
     assert_eq!(print(&[], &[("FIRN_MEMROY", "1GiB")]).0, Some(2));
     fs::write(test_dir.path("bad.toml"), "memroy = \"64MiB\"\n").unwrap();
-    let ended = test_dir
+    let result = test_dir
         .run(&["config", "check", "--config", "bad.toml"])
         .fails(2);
-    assert!(ended.stderr.contains("memroy"), "{}", ended.stderr);
+    assert!(result.stderr.contains("memroy"), "{}", result.stderr);
     test_dir
         .run(&["config", "check", "--config", "not-there.toml"])
         .fails(2);
@@ -970,15 +972,15 @@ fn generated_pages() {
 #[test]
 fn doctor_runs_its_checks() {
     let test_dir = TestDir::new();
-    let ended = test_dir.run(&["doctor", "--data-dir", "not/yet/there", "--format", "json"]);
-    assert!(ended.code == 0 || ended.code == 1, "{ended:?}");
-    let findings: serde_json::Value = serde_json::from_slice(&ended.stdout).unwrap();
+    let output = test_dir.run(&["doctor", "--data-dir", "not/yet/there", "--format", "json"]);
+    assert!(output.code == 0 || output.code == 1, "{output:?}");
+    let findings: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     let advised = findings
         .as_array()
         .unwrap()
         .iter()
         .any(|f| !f["advice"].is_null());
-    assert_eq!(advised, ended.code == 1);
+    assert_eq!(advised, output.code == 1);
     assert!(findings.as_array().unwrap().len() >= 4);
     assert_eq!(fs::read_dir(test_dir.dir.path()).unwrap().count(), 0);
     test_dir.run(&["doctor", "--memory", "900TiB"]).fails(1);
@@ -988,8 +990,8 @@ fn doctor_runs_its_checks() {
 fn no_server_is_exit_code_three() {
     let test_dir = TestDir::new();
     let address = free_address();
-    let ended = test_dir.run(&["get", "k", "--server", &address]).fails(3);
-    assert!(ended.stderr.contains("firn serve"), "{}", ended.stderr);
+    let output = test_dir.run(&["get", "k", "--server", &address]).fails(3);
+    assert!(output.stderr.contains("firn serve"), "{}", output.stderr);
     test_dir.run(&["health", "--server", &address]).fails(3);
 }
 
@@ -997,19 +999,19 @@ fn no_server_is_exit_code_three() {
 fn a_zero_ttl_is_refused() {
     let test_dir = TestDir::new();
     let put = ["put", "--data-dir", "d", "k", "v", "--ttl", "0s"];
-    let ended = test_dir.run(&put).fails(2);
-    assert!(ended.stderr.contains("more than 0"), "{}", ended.stderr);
+    let output = test_dir.run(&put).fails(2);
+    assert!(output.stderr.contains("more than 0"), "{}", output.stderr);
 }
 
 #[test]
 fn json_errors_report_only_the_line_in_the_file() {
     let test_dir = TestDir::new();
     let input = b"{\"op\":\"put\",\"key\":\"a\",\"value\":\"1\"}\n{\"op\":\n";
-    let ended = test_dir
+    let output = test_dir
         .run_with(&["batch", "--data-dir", "d"], input)
         .fails(2);
-    assert!(ended.stderr.contains("line 2: "), "{}", ended.stderr);
-    assert!(!ended.stderr.contains("line 1"), "{}", ended.stderr);
+    assert!(output.stderr.contains("line 2: "), "{}", output.stderr);
+    assert!(!output.stderr.contains("line 1"), "{}", output.stderr);
 }
 
 #[test]
@@ -1017,15 +1019,15 @@ fn a_tilde_is_expanded_in_flags_and_variables() {
     let test_dir = TestDir::new();
     std::fs::write(test_dir.path("firn.toml"), "http = \"127.0.0.1:1\"\n").unwrap();
     let run = |args: &[&str]| {
-        let ended = child::output(
+        let output = child::output(
             command()
                 .args(args)
                 .current_dir(test_dir.path(""))
                 .env("HOME", test_dir.path(""))
                 .env("FIRN_CONFIG", "\"~/firn.toml\"\r"),
         );
-        assert!(ended.status.success(), "{ended:?}");
-        String::from_utf8(ended.stdout).unwrap()
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
     };
     run(&["put", "--data-dir=~/d", "a", "1"]);
     assert!(test_dir.path("d/CURRENT").exists() && !test_dir.path("~").exists());

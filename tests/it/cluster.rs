@@ -227,7 +227,7 @@ impl Cluster {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
         let started = Server::of(pipes.spawn().unwrap());
-        self.servers[at] = Some(started.unwrap_or_else(|ended| panic!("{ended:?}")));
+        self.servers[at] = Some(started.unwrap_or_else(|output| panic!("{output:?}")));
     }
 
     fn kill(&mut self, at: usize) {
@@ -938,10 +938,10 @@ fn a_watch_resumes_on_another_node() {
     let first = watch(leader, 1, 10);
     assert_eq!(first, watch(left, 1, 10));
     let ahead = ["watch", "--server", &cluster.http[left], "--from", "1000"];
-    let ended = cluster.test_dir.run(&ahead).fails(2);
+    let output = cluster.test_dir.run(&ahead).fails(2);
     assert!(
-        ended.stderr.contains("beyond the next version"),
-        "{ended:?}"
+        output.stderr.contains("beyond the next version"),
+        "{output:?}"
     );
     cluster.servers[leader].take().unwrap().kill();
     put(left, 10);
@@ -956,8 +956,8 @@ fn cluster_commands_report_errors() {
     let none = ["cluster", "status", "--server", "127.0.0.1:1"];
     test_dir.run(&none).fails(3);
     let alone = ["serve", "--data-dir", "x", "--join", "127.0.0.1:1"];
-    let ended = test_dir.run(&alone).fails(2);
-    assert!(ended.stderr.contains("peer_addr"), "{ended:?}");
+    let output = test_dir.run(&alone).fails(2);
+    assert!(output.stderr.contains("peer_addr"), "{output:?}");
     let join = [
         "cluster",
         "join",
@@ -966,8 +966,8 @@ fn cluster_commands_report_errors() {
         "--peer-addr",
         "127.0.0.1:7",
     ];
-    let ended = test_dir.run(&join).fails(2);
-    assert!(ended.stderr.contains("--join"), "{ended:?}");
+    let output = test_dir.run(&join).fails(2);
+    assert!(output.stderr.contains("--join"), "{output:?}");
     let picked = [
         "cluster",
         "init",
@@ -976,11 +976,14 @@ fn cluster_commands_report_errors() {
         "--peer-addr",
         "127.0.0.1:0",
     ];
-    let ended = test_dir.run(&picked).fails(2);
-    assert!(ended.stderr.contains("port 0 is not allowed"), "{ended:?}");
+    let output = test_dir.run(&picked).fails(2);
+    assert!(
+        output.stderr.contains("port 0 is not allowed"),
+        "{output:?}"
+    );
     let recover = ["cluster", "recover", "--data-dir", "x", "--yes"];
-    let ended = test_dir.run(&recover).fails(4);
-    assert!(ended.stderr.contains("of a cluster node"), "{ended:?}");
+    let output = test_dir.run(&recover).fails(4);
+    assert!(output.stderr.contains("of a cluster node"), "{output:?}");
     let init = [
         "cluster",
         "init",
@@ -1001,8 +1004,8 @@ fn cluster_commands_report_errors() {
         "a repeated init must return the same cluster"
     );
     let other = [&init[..], &["--cluster-id", "00000000000000ab"]].concat();
-    let ended = test_dir.run(&other).fails(2);
-    assert!(ended.stderr.contains("belongs to cluster"), "{ended:?}");
+    let output = test_dir.run(&other).fails(2);
+    assert!(output.stderr.contains("belongs to cluster"), "{output:?}");
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let taken = taken.local_addr().unwrap().to_string();
     let serve = [
@@ -1014,12 +1017,12 @@ fn cluster_commands_report_errors() {
         "--resp",
         "off",
     ];
-    let ended = test_dir.run(&[&serve[..], &["--init-cluster", "--peer-addr", &taken]].concat());
-    let ended = ended.fails(2);
-    assert!(ended.stderr.contains(&taken), "{ended:?}");
+    let output = test_dir.run(&[&serve[..], &["--init-cluster", "--peer-addr", &taken]].concat());
+    let output = output.fails(2);
+    assert!(output.stderr.contains(&taken), "{output:?}");
     let tls = [&init[..], &["--peer-cert", "c.pem"]].concat();
-    let ended = test_dir.run(&tls).fails(2);
-    assert!(ended.stderr.contains("set together"), "{ended:?}");
+    let output = test_dir.run(&tls).fails(2);
+    assert!(output.stderr.contains("set together"), "{output:?}");
 }
 
 /// How long each fault of an ignored scenario lasts: `FIRN_CLUSTER_SECONDS`, by default one second.

@@ -412,8 +412,8 @@ fn no_database_is_created_over_foreign_files() {
             "backup dest",
             "bench --keys 10",
         ] {
-            let ended = run(&test_dir, &format!("{line} --data-dir d{at}")).fails(2);
-            assert!(ended.stderr.contains("database"), "{ended:?}");
+            let output = run(&test_dir, &format!("{line} --data-dir d{at}")).fails(2);
+            assert!(output.stderr.contains("database"), "{output:?}");
         }
         let refused = Server::try_start(&dir, &[]).err().unwrap();
         assert!(

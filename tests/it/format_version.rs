@@ -50,7 +50,7 @@ fn refused(build: &Path, dir: &Path, flags: &[&str]) -> ProcessOutput {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
     match Server::of(pipes.spawn().unwrap()) {
-        Err(ended) => ended,
+        Err(output) => output,
         Ok(server) => panic!("the server unexpectedly started: {}", server.ready_line),
     }
 }
@@ -129,10 +129,10 @@ fn a_request_to_an_older_build_gets_a_version_error() {
         asked
     });
     let upgrade = ["cluster", "upgrade", "--yes", "--server", &address];
-    let ended = TestDir::new().run(&upgrade).fails(2);
+    let output = TestDir::new().run(&upgrade).fails(2);
     assert!(older.join().unwrap() > 0);
-    assert!(ended.stderr.contains(&address), "{ended:?}");
-    assert!(ended.stderr.contains("an older build"), "{ended:?}");
+    assert!(output.stderr.contains(&address), "{output:?}");
+    assert!(output.stderr.contains("an older build"), "{output:?}");
 }
 
 fn with_database(dir: &Path, change: impl FnOnce(&firn_engine::Db)) {
@@ -171,13 +171,13 @@ mod compat {
         put_and_get(&cluster, "a");
         cluster.transfer_lead_to(1);
         put_and_get(&cluster, "b");
-        let ended = upgrade(&cluster, 1).fails(2);
+        let output = upgrade(&cluster, 1).fails(2);
         for part in [
             "stays at format version 1",
             "supports only format version 1",
             &cluster.peer[2],
         ] {
-            assert!(ended.stderr.contains(part), "{ended:?}");
+            assert!(output.stderr.contains(part), "{output:?}");
         }
         for at in [0, 2] {
             cluster.change_build(at, None);
@@ -192,18 +192,18 @@ mod compat {
         cluster.stop(2);
         let home_file = std::fs::read(cluster.dir(2).join("HOME")).unwrap();
         let peer = cluster.peer[2].clone();
-        let ended = refused(&old, &cluster.dir(2), &["--peer-addr", &peer]);
+        let output = refused(&old, &cluster.dir(2), &["--peer-addr", &peer]);
         let reason = "HOME at offset 0: its format is not known to this build";
-        assert!(ended.stderr.contains(reason), "{ended:?}");
+        assert!(output.stderr.contains(reason), "{output:?}");
         assert_eq!(
             std::fs::read(cluster.dir(2).join("HOME")).unwrap(),
             home_file
         );
         // It cannot join as a new node either.
         let flags = ["--peer-addr", &peer, "--join", &cluster.http[0]];
-        let ended = refused(&old, &cluster.test_dir.path("new"), &flags);
+        let output = refused(&old, &cluster.test_dir.path("new"), &flags);
         let advice = "start it with the same build";
-        assert!(ended.stderr.contains(advice), "{ended:?}");
+        assert!(output.stderr.contains(advice), "{output:?}");
         cluster.start(2, &[]);
         put_and_get(&cluster, "d");
     }
@@ -221,7 +221,7 @@ mod compat {
         let value = child::succeed(get.args(["get", "k", "--data-dir"]).arg(&dir));
         assert_eq!(value.trim_ascii(), b"v");
         with_database(&dir, |db| db.need_format_level(2).unwrap());
-        let ended = refused(&old, &dir, &[]);
-        assert!(ended.stderr.contains("unsupported format"), "{ended:?}");
+        let output = refused(&old, &dir, &[]);
+        assert!(output.stderr.contains("unsupported format"), "{output:?}");
     }
 }

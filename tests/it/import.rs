@@ -11,22 +11,22 @@ use crate::process::{ProcessOutput, TestDir};
 fn import(kind: &str, more: &[&str], input: &[u8]) -> (ProcessOutput, String) {
     let test_dir = TestDir::new();
     let args = [&["import", "--format", kind, "--data-dir", "d"], more].concat();
-    let ended = test_dir.run_with(&args, input);
+    let output = test_dir.run_with(&args, input);
     let stored = test_dir.run(&["scan", "--data-dir", "d"]).stdout;
-    (ended, String::from_utf8(stored).unwrap())
+    (output, String::from_utf8(stored).unwrap())
 }
 
 #[track_caller]
 fn stores(kind: &str, more: &[&str], input: &[u8], want: &str) {
-    let (ended, stored) = import(kind, more, input);
-    assert_eq!((ended.code, stored.as_str()), (0, want), "{ended:?}");
+    let (output, stored) = import(kind, more, input);
+    assert_eq!((output.code, stored.as_str()), (0, want), "{output:?}");
 }
 
 #[track_caller]
 fn refuses(kind: &str, more: &[&str], input: &[u8], message: &str) {
-    let (ended, stored) = import(kind, more, input);
-    assert!(ended.stderr.contains(message), "{}", ended.stderr);
-    assert_eq!((ended.code, stored.as_str()), (2, ""));
+    let (output, stored) = import(kind, more, input);
+    assert!(output.stderr.contains(message), "{}", output.stderr);
+    assert_eq!((output.code, stored.as_str()), (2, ""));
 }
 
 fn utf16(text: &str) -> Vec<u8> {
@@ -218,13 +218,13 @@ fn redis_values_are_imported() {
     file.extend(b"\x01\x01l\x02\x01x\x01y\xfe\x01\0\x01c\x011\xff");
     let crc = firn_service::redis::dump::crc64(0, &file);
     file.extend(crc.to_le_bytes());
-    let (ended, stored) = import("rdb", &[], &file);
+    let (output, stored) = import("rdb", &[], &file);
     assert_eq!(
-        (ended.code, stored.as_str()),
+        (output.code, stored.as_str()),
         (0, "a\t7\nb\thello\nl\t(list)\n"),
-        "{ended:?}"
+        "{output:?}"
     );
-    assert!(ended.stderr.contains("--db 1"));
+    assert!(output.stderr.contains("--db 1"));
     stores("rdb", &["--db", "1"], &file, "c\t1\n");
     refuses("ndjson", &[], &file, "--format rdb");
     let test_dir = TestDir::new();
@@ -239,8 +239,8 @@ fn redis_values_are_imported() {
     // An append-only file, with or without an RDB preamble, is refused: its newest writes are stored as commands.
     let commands = b"*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n";
     for file in [&[&file[..], commands].concat()[..], commands] {
-        let (ended, _) = self::import("rdb", &[], file);
-        assert!(ended.fails(2).stderr.contains("BGSAVE"));
+        let (output, _) = self::import("rdb", &[], file);
+        assert!(output.fails(2).stderr.contains("BGSAVE"));
     }
     let at = file.len() - 12;
     file[at] ^= 1;

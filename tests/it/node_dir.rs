@@ -50,10 +50,10 @@ fn only_the_node_opens_its_directory() {
 
     for dir in ["n1", "n2"] {
         for command in commands(dir) {
-            let ended = test_dir.run(&command);
-            assert_eq!(ended.code, 2, "{command:?}: {ended:?}");
-            let names_cause = ended.stderr.contains("node") && ended.stderr.contains("cluster");
-            assert!(names_cause, "{command:?}: {ended:?}");
+            let output = test_dir.run(&command);
+            assert_eq!(output.code, 2, "{command:?}: {output:?}");
+            let names_cause = output.stderr.contains("node") && output.stderr.contains("cluster");
+            assert!(names_cause, "{command:?}: {output:?}");
         }
         let clean = test_dir.run(&["verify", "--data-dir", dir]);
         assert!(clean.text().starts_with("clean"), "{dir}: {clean:?}");
@@ -70,15 +70,15 @@ fn only_the_node_opens_its_directory() {
         .iter()
         .filter(|command| command[0] != "verify")
     {
-        let ended = test_dir.run(command).fails(2);
-        assert!(ended.stderr.contains("a node of a cluster"), "{ended:?}");
+        let output = test_dir.run(command).fails(2);
+        assert!(output.stderr.contains("a node of a cluster"), "{output:?}");
     }
     // A database in the nodes' parent directory is allowed, with a warning because it may be a mistake.
-    let ended = test_dir.run(&["put", "a", "2", "--data-dir", "."]);
-    assert_eq!(ended.code, 0, "{ended:?}");
+    let output = test_dir.run(&["put", "a", "2", "--data-dir", "."]);
+    assert_eq!(output.code, 0, "{output:?}");
     assert!(
-        ended.stderr.contains("an existing database is in"),
-        "{ended:?}"
+        output.stderr.contains("an existing database is in"),
+        "{output:?}"
     );
     // A checkpoint is a standalone database.
     for (key, value) in [("old", "1"), ("a", "1")] {

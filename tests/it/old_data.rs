@@ -265,7 +265,7 @@ fn start(binary: Option<&Path>, dir: &Path, flags: &[&str]) -> Server {
         flags.extend(["--peer-addr", &peer]);
     }
     let started = Server::of(spawn_through(command_of(binary), dir, &flags));
-    started.unwrap_or_else(|ended| panic!("{}: {ended:?}", dir.display()))
+    started.unwrap_or_else(|output| panic!("{}: {output:?}", dir.display()))
 }
 
 fn create_users(binary: &Path, server: &Server) {

@@ -118,7 +118,7 @@ impl Server {
     pub(crate) fn start(dir: &Path, extra: &[&str]) -> Self {
         match Self::try_start(dir, extra) {
             Ok(server) => server,
-            Err(ended) => panic!("the server did not start: {ended:?}"),
+            Err(output) => panic!("the server did not start: {output:?}"),
         }
     }
 

@@ -43,7 +43,7 @@ fn start(dir: &Path, peer: &str, extra_args: &[&str]) -> Node {
         }
     });
     let server = Server::of(child);
-    let server = server.unwrap_or_else(|ended| panic!("{ended:?} {:?}", log.iter().last()));
+    let server = server.unwrap_or_else(|output| panic!("{output:?} {:?}", log.iter().last()));
     Node {
         server,
         log,

@@ -111,22 +111,22 @@ fn a_second_signal_ends_it_at_once() {
 fn one_process_holds_a_directory() {
     let test_dir = TestDir::new();
     let server = Server::start(&test_dir.path("d"), &[]);
-    let ended = match Server::try_start(&test_dir.path("d"), &[]) {
+    let output = match Server::try_start(&test_dir.path("d"), &[]) {
         Ok(_) => panic!("two servers on one directory"),
-        Err(ended) => ended,
+        Err(output) => output,
     };
-    assert_eq!(ended.code, 4, "{ended:?}");
+    assert_eq!(output.code, 4, "{output:?}");
     assert!(
-        ended.stderr.contains("held open by another process"),
-        "{ended:?}"
+        output.stderr.contains("held open by another process"),
+        "{output:?}"
     );
-    let ended = test_dir.run(&["put", "--data-dir", "d", "k", "v"]).fails(4);
-    assert!(ended.stderr.contains("--server"), "{}", ended.stderr);
+    let output = test_dir.run(&["put", "--data-dir", "d", "k", "v"]).fails(4);
+    assert!(output.stderr.contains("--server"), "{}", output.stderr);
     // A reader would race with the server's compactions, and mistake deleted files for corruption.
     for reader in [&["get", "k"][..], &["scan"], &["export"], &["inspect"]] {
         let args = [reader, &["--data-dir", "d"]].concat();
-        let ended = test_dir.run(&args).fails(4);
-        assert!(ended.stderr.contains("--server"), "{}", ended.stderr);
+        let output = test_dir.run(&args).fails(4);
+        assert!(output.stderr.contains("--server"), "{}", output.stderr);
     }
     server.kill();
     test_dir.run(&["put", "--data-dir", "d", "k", "v"]).ok();
@@ -138,9 +138,9 @@ fn a_port_in_use_is_reported() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
     let args = ["serve", "--data-dir", "d", "--http", &address];
-    let ended = test_dir.run(&args);
-    assert_ne!(ended.code, 0);
-    assert!(ended.stderr.contains("--http"), "{ended:?}");
+    let output = test_dir.run(&args);
+    assert_ne!(output.code, 0);
+    assert!(output.stderr.contains("--http"), "{output:?}");
 }
 
 #[test]
@@ -273,8 +273,8 @@ fn a_truncated_stream_fails_the_export() {
             String::from_utf8(head).unwrap()
         });
         let export = ["export", "--server", &address, "--output", "out"];
-        let ended = test_dir.run(&export).fails(3);
-        assert!(!test_dir.path("out").exists(), "{}", ended.stderr);
+        let output = test_dir.run(&export).fails(3);
+        assert!(!test_dir.path("out").exists(), "{}", output.stderr);
         let head = server.join().unwrap();
         assert!(head.contains("accept: application/x-ndjson"), "{head}");
     }
@@ -296,22 +296,22 @@ fn oversized_entries_can_be_skipped() {
             .run(&["scan", "--server", &server.address, "--keys"])
             .ok()
     };
-    let ended = with(&[]).fails(4);
+    let output = with(&[]).fails(4);
     let (message, key) = (
         "1 entries are stored; to resume, pass --skip 1",
         "the key is b",
     );
     assert!(
-        ended.stderr.contains(message) && ended.stderr.contains(key),
+        output.stderr.contains(message) && output.stderr.contains(key),
         "{}",
-        ended.stderr
+        output.stderr
     );
     assert_eq!(scan(), b"a\n");
     for args in [&["--skip-bad"][..], &["--skip-bad", "--batch-size", "1"]] {
-        let ended = with(args);
+        let output = with(args);
         let message = "2 bad entries skipped";
-        assert!(ended.stderr.contains(message), "{}", ended.stderr);
-        ended.ok();
+        assert!(output.stderr.contains(message), "{}", output.stderr);
+        output.ok();
         assert_eq!(scan(), b"a\nc\n");
     }
 }
@@ -353,8 +353,8 @@ fn a_ttl_uses_the_server_clock() {
             }
             text
         });
-        let ended = test_dir.run_with(&[args, &["--server", &address]].concat(), input);
-        assert_ne!(ended.code, 0);
+        let output = test_dir.run_with(&[args, &["--server", &address]].concat(), input);
+        assert_ne!(output.code, 0);
         let text = reader.join().unwrap();
         assert!(!text.contains("expires"), "{text}");
     }
@@ -422,13 +422,13 @@ fn changes_are_watched_from_a_version_on() {
         let all = [&["watch", "--server", address, "--from", "1"], more].concat();
         test_dir.run(&all)
     };
-    let ended = watch(&["--limit", "2", "--prefix", "user/"]);
+    let output = watch(&["--limit", "2", "--prefix", "user/"]);
     assert!(
-        ended.stderr.contains("resume with --from 4"),
+        output.stderr.contains("resume with --from 4"),
         "{}",
-        ended.stderr
+        output.stderr
     );
-    let lines = String::from_utf8(ended.ok()).unwrap();
+    let lines = String::from_utf8(output.ok()).unwrap();
     assert_eq!(
         lines,
         "2\tput\tdefault\tuser/b\t2\n3\tput\tdefault\tuser/c\t3\n"
@@ -457,11 +457,11 @@ fn a_refused_watch_suggests_a_valid_version() {
     let node = ["--peer-addr", &peer, "--init-cluster"];
     let mut server = Server::start(&dir, &node);
     let refused = |server: &Server, from: &str, code: i32| {
-        let ended = test_dir
+        let output = test_dir
             .run(&["watch", "--server", &server.address, "--from", from])
             .fails(code);
-        assert!(!ended.stderr.contains("resume with"), "{ended:?}");
-        ended.stderr
+        assert!(!output.stderr.contains("resume with"), "{output:?}");
+        output.stderr
     };
     // A new store, which has no version yet.
     let refusal = refused(&server, "99", 2);

@@ -57,9 +57,9 @@ fn one_variable_names_the_server_for_all_verbs() {
 #[test]
 fn names_are_escaped_for_the_terminal() {
     let name = "no\u{1b}[31mne";
-    let ended = TestDir::new().run(&["verify", name]).fails(2);
-    assert!(ended.stderr.contains("no\\u{1b}[31mne"), "{ended:?}");
-    assert!(!ended.stderr.contains('\u{1b}'), "{ended:?}");
+    let output = TestDir::new().run(&["verify", name]).fails(2);
+    assert!(output.stderr.contains("no\\u{1b}[31mne"), "{output:?}");
+    assert!(!output.stderr.contains('\u{1b}'), "{output:?}");
 }
 
 #[test]
@@ -200,10 +200,10 @@ fn a_second_signal_ends_a_benchmark_at_once() {
         (names.filter(|name| name == b"firn-signals\n").count() == 2).then_some(())
     });
     child::signal(&bench, "INT");
-    let ended = bench.output_or_kill();
-    assert_eq!(ended.status.code(), Some(130));
+    let output = bench.output_or_kill();
+    assert_eq!(output.status.code(), Some(130));
     // This message shows that the second signal ended the process. A cleanup timeout prints a different one.
-    let stderr = String::from_utf8_lossy(&ended.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(
         stderr.contains("may still exist; remove it with: firn ns drop firn-bench-"),
         "{stderr}"

@@ -170,8 +170,8 @@ impl Watch {
             }
             // The server's first line reports the start position, so no change is discarded here.
             let advanced = self.advance().await;
-            if let Err(stop) = advanced {
-                self.back_off(stop).await?;
+            if let Err(failure) = advanced {
+                self.back_off(failure).await?;
             }
         }
     }
@@ -182,20 +182,20 @@ impl Watch {
     /// The server rejected the watch or was unreachable for [`WatchOptions::patience`]. The call can be retried.
     pub async fn next(&mut self) -> Result<WatchEvent> {
         loop {
-            let stop = match self.advance().await {
+            let failure = match self.advance().await {
                 Ok(Some(event)) => return Ok(event),
                 Ok(None) => continue,
-                Err(stop) => stop,
+                Err(failure) => failure,
             };
-            self.back_off(stop).await?;
+            self.back_off(failure).await?;
         }
     }
 
     /// Sleeps for the reconnection backoff. Fails if the error is permanent or the server has been unreachable too
     /// long.
-    async fn back_off(&mut self, stop: WatchFailure) -> Result<()> {
+    async fn back_off(&mut self, failure: WatchFailure) -> Result<()> {
         self.lines = None;
-        let failed = match stop {
+        let failed = match failure {
             WatchFailure::Fatal(error) => return Err(error),
             WatchFailure::Retry(failed) => failed,
         };

@@ -50,7 +50,7 @@ pub enum ImportFormat {
 
 impl ImportFormat {
     /// The legacy server that wrote this format, if any.
-    pub fn system(self) -> Option<LegacyFormat> {
+    pub fn legacy_format(self) -> Option<LegacyFormat> {
         Some(match self {
             Self::KvJson => LegacyFormat::KvJson,
             Self::PutRead => LegacyFormat::PutRead,

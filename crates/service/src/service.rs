@@ -244,11 +244,11 @@ impl Core {
         self.effective_durability(self.inner.parts.durability)
     }
 
-    /// The effective durability of a write that requests `asked`. A cluster always syncs a write on a quorum before it
-    /// acknowledges it.
-    pub fn effective_durability(&self, asked: Durability) -> Durability {
+    /// The effective durability of a write, given the `requested` one. A cluster always syncs a write on a quorum
+    /// before it acknowledges it.
+    pub fn effective_durability(&self, requested: Durability) -> Durability {
         match &self.inner.store {
-            Store::Local { .. } => asked,
+            Store::Local { .. } => requested,
             Store::Node(_) => Durability::Sync,
         }
     }

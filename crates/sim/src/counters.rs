@@ -224,7 +224,8 @@ type ActionResult = Result<Vec<(&'static str, i64, bool)>, String>;
 
 async fn run_action(core: &firn_service::Core, what: u64) -> ActionResult {
     let service = core.serve(Caller::UNRESTRICTED);
-    let refused = |stop: CommandError| format!("a user with all permissions was denied: {stop:?}");
+    let refused =
+        |error: CommandError| format!("a user with all permissions was denied: {error:?}");
     if what == 0 {
         let grants = vec![Grant::parse("write:default/guest.").expect("a permission")];
         let restricted = core.serve(Caller::of("guest", Arc::new(User::default()), grants));

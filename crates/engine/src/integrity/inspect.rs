@@ -6,8 +6,8 @@
 //! tombstones; the records of a blob file or WAL segment. Damage is reported as an item, not as an error, and the walk
 //! continues where possible.
 //!
-//! Files are recognized by name (see `names`). The numbers of blob files, manifests and WAL segments are part of their
-//! checksums, so a renamed file appears damaged.
+//! Files are recognized by name (see `filenames`). The numbers of blob files, manifests and WAL segments are part of
+//! their checksums, so a renamed file appears damaged.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -401,10 +401,10 @@ fn directory(env: &Env, dir: &Path) -> Result<Directory> {
             .push(Problem::of(error, &dir.join(filenames::CURRENT))),
     }
     for entry in env.fs.list(dir)?.into_iter().filter(|entry| !entry.is_dir) {
-        let named = |id: &FileId| live.as_ref().is_none_or(|live| live.contains(id));
+        let is_live = |id: &FileId| live.as_ref().is_none_or(|live| live.contains(id));
         let (role, in_use) = match (filenames::parse(&entry.name), entry.name.as_str()) {
-            (Some(FileKind::Sstable(id)), _) => (FileRole::Sstable, named(&id)),
-            (Some(FileKind::Blob(id)), _) => (FileRole::Blob, named(&id)),
+            (Some(FileKind::Sstable(id)), _) => (FileRole::Sstable, is_live(&id)),
+            (Some(FileKind::Blob(id)), _) => (FileRole::Blob, is_live(&id)),
             (Some(FileKind::Manifest(id)), _) => (FileRole::Manifest, out.manifest == Some(id)),
             (None, filenames::CURRENT) => (FileRole::Current, true),
             (None, filenames::CURRENT_TMP) => (FileRole::Current, false),

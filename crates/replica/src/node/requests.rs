@@ -20,7 +20,7 @@ use crate::node::Inner;
 use crate::node::reads::PendingRead;
 use crate::node::writes::Source;
 use crate::raft::config::{self, RaftLogId, log_id, raft_log_id, raft_vote, vote};
-use crate::raft::errors::{raft_vote_request, refusal, vote_answer};
+use crate::raft::errors::{raft_vote_request, refusal, vote_response};
 use crate::raft::machine::raft_snapshot;
 use crate::raft::rt::LocalInstant;
 use crate::replicator::Role;
@@ -45,12 +45,12 @@ impl Inner {
                 Err(error) => failed(error.to_string()),
             },
             Request::Vote(request) => match self.raft.vote(raft_vote_request(&request)).await {
-                Ok(answer) => vote_answer(&answer),
+                Ok(answer) => vote_response(&answer),
                 Err(error) => failed(error.to_string()),
             },
             Request::PreVote(request) => {
                 match self.raft.pre_vote(raft_vote_request(&request)).await {
-                    Ok(answer) => vote_answer(&answer),
+                    Ok(answer) => vote_response(&answer),
                     Err(error) => failed(error.to_string()),
                 }
             }

@@ -89,7 +89,7 @@ pub(crate) fn raft_vote_request(request: &VoteRequest) -> RaftVoteRequest<Types>
 }
 
 /// Converts openraft's vote response to a wire message.
-pub(crate) fn vote_answer(answer: &openraft::raft::VoteResponse<Types>) -> Response {
+pub(crate) fn vote_response(answer: &openraft::raft::VoteResponse<Types>) -> Response {
     Response::Vote(VoteResponse {
         vote: vote(&answer.vote),
         granted: answer.vote_granted,

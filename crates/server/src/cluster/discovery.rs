@@ -227,10 +227,11 @@ async fn search(
     let mut addresses: BTreeSet<&str> = join.iter().map(String::as_str).collect();
     addresses.extend(members.values().map(|member| &*member.http));
     let is_other = |address: &&str| !address.is_empty() && *address != own_addresses.http;
-    let asked = addresses.into_iter().filter(is_other);
+    let requests = addresses.into_iter().filter(is_other);
     let client = cluster.client();
-    let asked = asked.map(|at| client.get::<ClusterReply>(at, "/v1/cluster", REQUEST_TIMEOUT));
-    let replies = join_all(asked).await;
+    let requests =
+        requests.map(|at| client.get::<ClusterReply>(at, "/v1/cluster", REQUEST_TIMEOUT));
+    let replies = join_all(requests).await;
     let ours = cluster.identity.cluster.to_string();
     let (mut leader, mut is_known) = (None, false);
     let transport = cluster.network.transport();

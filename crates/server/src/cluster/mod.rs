@@ -664,11 +664,11 @@ async fn probe(weak: Weak<Cluster>) {
             let peer = member.map(|member| member.address.as_str());
             tracing::info!(leader, peer, term = status.term, "the cluster has a leader");
         }
-        let asked = timeout(
+        let probe = timeout(
             PROBE_TIMEOUT,
             cluster.node.read_barrier(ReadLevel::Linearizable),
         );
-        let trouble = match (asked.await, status.failure) {
+        let trouble = match (probe.await, status.failure) {
             (_, Some(failure)) => Some(failure),
             (Ok(Ok(_)), None) => None,
             (Ok(Err(error)), None) => Some(error.to_string()),

@@ -35,26 +35,26 @@ pub(crate) async fn list(
 
 pub(crate) async fn info(
     frontend: &RequestHandler,
-    asked: GetNamespaceRequest,
+    request: GetNamespaceRequest,
 ) -> Result<Namespace> {
     Ok(namespace(
-        frontend.service.namespace_info(&asked.name).await?,
+        frontend.service.namespace_info(&request.name).await?,
     ))
 }
 
 pub(crate) async fn create(
     frontend: &RequestHandler,
-    asked: CreateNamespaceRequest,
+    request: CreateNamespaceRequest,
 ) -> Result<CreateNamespaceResponse> {
-    let created = frontend.service.create_namespace(&asked.name).await?;
+    let created = frontend.service.create_namespace(&request.name).await?;
     Ok(CreateNamespaceResponse { created })
 }
 
 pub(crate) async fn remove(
     frontend: &RequestHandler,
-    asked: DropNamespaceRequest,
+    request: DropNamespaceRequest,
 ) -> Result<DropNamespaceResponse> {
-    frontend.service.drop_namespace(&asked.name).await?;
+    frontend.service.drop_namespace(&request.name).await?;
     Ok(DropNamespaceResponse {})
 }
 
@@ -65,21 +65,21 @@ pub(crate) async fn flush(frontend: &RequestHandler, _: FlushRequest) -> Result<
 
 pub(crate) async fn compact(
     frontend: &RequestHandler,
-    asked: CompactRequest,
+    request: CompactRequest,
 ) -> Result<CompactResponse> {
-    let range = kv::some_range(asked.range)?;
+    let range = kv::some_range(request.range)?;
     frontend
         .service
-        .compact(kv::namespace(&asked.namespace), range)
+        .compact(kv::namespace(&request.namespace), range)
         .await?;
     Ok(CompactResponse {})
 }
 
 pub(crate) async fn checkpoint(
     frontend: &RequestHandler,
-    asked: CheckpointRequest,
+    request: CheckpointRequest,
 ) -> Result<CheckpointResponse> {
-    let name = (!asked.name.is_empty()).then_some(asked.name);
+    let name = (!request.name.is_empty()).then_some(request.name);
     let path = frontend.service.checkpoint(name).await?;
     Ok(CheckpointResponse { path })
 }

@@ -10,10 +10,10 @@ use crate::http::RequestHandler;
 
 pub(crate) async fn command(
     frontend: &RequestHandler,
-    asked: CommandRequest,
+    request: CommandRequest,
 ) -> Result<CommandResponse> {
-    let words = asked.words.into_iter().map(Vec::from).collect();
-    let namespace = kv::namespace(&asked.namespace);
+    let words = request.words.into_iter().map(Vec::from).collect();
+    let namespace = kv::namespace(&request.namespace);
     let reply = frontend.for_commands().command(namespace, &[words]).await?;
     Ok(CommandResponse {
         reply: reply.into_iter().next().map(value),

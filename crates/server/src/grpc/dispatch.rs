@@ -59,12 +59,12 @@ impl GrpcFrontend {
                 Some(time) => Instant::now().checked_add(time),
                 None => None,
             };
-            let identified = match method.need {
+            let identified = match method.requirement {
                 Requirement::Open => None,
                 _ => frontend.identify(&parts.headers, &client).await?,
             };
             let frontend = identified.as_ref().unwrap_or(frontend);
-            method.need.check(frontend.service.caller())?;
+            method.requirement.check(frontend.service.caller())?;
             let work = self.dispatch(frontend, parts, body, method, &running);
             match deadline {
                 None => work.await,
@@ -105,7 +105,7 @@ impl GrpcFrontend {
         }
         let limits = frontend.core.limits();
         let (code, name, limit) = match method.size {
-            _ if method.need == Requirement::Open => (
+            _ if method.requirement == Requirement::Open => (
                 Code::BodyTooLarge,
                 "the request size limit of this method",
                 MAX_OPEN_BYTES,
@@ -124,7 +124,7 @@ impl GrpcFrontend {
         };
         // Run methods that need no credentials as the unauthenticated caller. The connection's own caller is stale if
         // the connection was opened before the first user was created.
-        let anonymous_caller = (method.need == Requirement::Open)
+        let anonymous_caller = (method.requirement == Requirement::Open)
             .then(|| frontend.core.serve(Caller::unauthenticated()));
         let (service, body_timeout) = (
             anonymous_caller.as_ref().unwrap_or(&frontend.service),
@@ -155,8 +155,8 @@ impl GrpcFrontend {
             running,
         };
         match method.run {
-            Dispatch::Get => call.unary(|asked| kv::get(frontend, asked)).await,
-            Dispatch::Put => call.unary(|asked| kv::put(frontend, asked)).await,
+            Dispatch::Get => call.unary(|request| kv::get(frontend, request)).await,
+            Dispatch::Put => call.unary(|request| kv::put(frontend, request)).await,
             Dispatch::Boxed(run) | Dispatch::LongLived(run) => run(frontend, call).await,
             Dispatch::Reflection(_) => {
                 let detail = "this method requires a request stream";

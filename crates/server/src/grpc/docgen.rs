@@ -7,11 +7,13 @@ use firn_service::access::Requirement;
 use crate::grpc::table::{METHODS, Size};
 
 const HEAD: &str =
-    "| Method | Permission | The same over HTTP | Name in metrics | Largest request |\n";
+    "| Method | Permission | HTTP equivalent | Name in metrics | Largest request |\n";
 
 /// Returns every method with its required permission.
 pub fn permissions() -> impl Iterator<Item = (&'static str, Requirement)> {
-    METHODS.iter().map(|method| (method.path, method.need))
+    METHODS
+        .iter()
+        .map(|method| (method.path, method.requirement))
 }
 
 /// Returns the table as Markdown.
@@ -20,10 +22,14 @@ pub fn table() -> String {
     for method in METHODS {
         let size = match method.size {
             Size::Small => "256 KiB",
-            Size::Value => "`limits.value_bytes` and the key",
+            Size::Value => "`limits.value_bytes` plus the key",
             Size::Body => "`limits.body_bytes`",
         };
-        let (path, need, op) = (method.path.trim_start_matches('/'), method.need, method.op);
+        let (path, need, op) = (
+            method.path.trim_start_matches('/'),
+            method.requirement,
+            method.op,
+        );
         let http = match method.http {
             "" => String::new(),
             http => format!(" `{http}`"),

@@ -69,11 +69,11 @@ fn durability_to_proto(level: EngineDurability) -> i32 {
     named.into()
 }
 
-fn condition(asked: Option<ProtoCondition>) -> Result<Option<Condition>> {
-    let Some(asked) = asked else {
+fn condition(requested: Option<ProtoCondition>) -> Result<Option<Condition>> {
+    let Some(requested) = requested else {
         return Ok(None);
     };
-    Ok(Some(match asked.kind {
+    Ok(Some(match requested.kind {
         Some(ConditionKind::Absent(true)) => Condition::Absent,
         Some(ConditionKind::Exists(true)) => Condition::Exists,
         Some(ConditionKind::Version(version)) => Condition::Version(version),
@@ -88,8 +88,8 @@ fn condition(asked: Option<ProtoCondition>) -> Result<Option<Condition>> {
     }))
 }
 
-fn expiry(service: &Service, asked: Option<Expiry>) -> Result<Option<ServiceExpiry>> {
-    Ok(match asked {
+fn expiry(service: &Service, requested: Option<Expiry>) -> Result<Option<ServiceExpiry>> {
+    Ok(match requested {
         None => None,
         Some(Expiry::TtlMs(ms)) => Some(
             service
@@ -103,15 +103,15 @@ fn expiry(service: &Service, asked: Option<Expiry>) -> Result<Option<ServiceExpi
 }
 
 /// Converts a `KeyRange`. Absent fields leave the range unbounded.
-pub(crate) fn range(asked: Option<KeyRange>) -> Range {
-    let KeyRange { start, end, prefix } = asked.unwrap_or_default();
+pub(crate) fn range(requested: Option<KeyRange>) -> Range {
+    let KeyRange { start, end, prefix } = requested.unwrap_or_default();
     let owned = |bytes: Option<Bytes>| bytes.map(Vec::from);
     Range::new(owned(start), owned(end), owned(prefix))
 }
 
 /// Converts a `KeyRange` and rejects an empty range.
-pub(crate) fn some_range(asked: Option<KeyRange>) -> Result<Range> {
-    let range = range(asked);
+pub(crate) fn some_range(requested: Option<KeyRange>) -> Result<Range> {
+    let range = range(requested);
     if range.is_empty() {
         let detail = "range: the start is not before the end";
         return Err(Error::invalid(detail));
@@ -128,11 +128,11 @@ fn is_bounded(KeyRange { start, end, prefix }: &KeyRange) -> bool {
         .any(|bound| bound.as_ref().is_some_and(|bytes| !bytes.is_empty()))
 }
 
-pub(crate) async fn get(frontend: &RequestHandler, asked: GetRequest) -> Result<GetResponse> {
-    let level = consistency(asked.consistency)?;
+pub(crate) async fn get(frontend: &RequestHandler, request: GetRequest) -> Result<GetResponse> {
+    let level = consistency(request.consistency)?;
     let found = frontend
         .service
-        .get(namespace(&asked.namespace), asked.key, level);
+        .get(namespace(&request.namespace), request.key, level);
     let Some(entry) = found.await? else {
         return Err(Error::new(Code::NotFound, "the key does not exist"));
     };
@@ -143,16 +143,16 @@ pub(crate) async fn get(frontend: &RequestHandler, asked: GetRequest) -> Result<
     })
 }
 
-pub(crate) async fn put(frontend: &RequestHandler, asked: PutRequest) -> Result<PutResponse> {
+pub(crate) async fn put(frontend: &RequestHandler, request: PutRequest) -> Result<PutResponse> {
     let service = &frontend.service;
     let write = Write {
-        key: asked.key,
-        value: Some(asked.value),
-        expiry: expiry(service, asked.expiry)?,
-        condition: condition(asked.condition)?,
-        durability: durability(service, asked.durability)?,
+        key: request.key,
+        value: Some(request.value),
+        expiry: expiry(service, request.expiry)?,
+        condition: condition(request.condition)?,
+        durability: durability(service, request.durability)?,
     };
-    let done = service.write(namespace(&asked.namespace), write).await?;
+    let done = service.write(namespace(&request.namespace), write).await?;
     Ok(PutResponse {
         version: done.version,
         durability: durability_to_proto(done.durability),
@@ -161,23 +161,23 @@ pub(crate) async fn put(frontend: &RequestHandler, asked: PutRequest) -> Result<
 
 pub(crate) async fn delete(
     frontend: &RequestHandler,
-    asked: DeleteRequest,
+    request: DeleteRequest,
 ) -> Result<DeleteResponse> {
-    let condition = condition(asked.condition)?;
+    let condition = condition(request.condition)?;
     if condition == Some(Condition::Absent) {
         let detail = "condition: absent cannot be used with a delete";
         return Err(Error::invalid(detail));
     }
     let write = Write {
-        key: asked.key,
+        key: request.key,
         value: None,
         expiry: None,
         condition,
-        durability: durability(&frontend.service, asked.durability)?,
+        durability: durability(&frontend.service, request.durability)?,
     };
     let done = frontend
         .service
-        .write(namespace(&asked.namespace), write)
+        .write(namespace(&request.namespace), write)
         .await?;
     Ok(DeleteResponse {
         version: done.version,
@@ -187,13 +187,13 @@ pub(crate) async fn delete(
 
 pub(crate) async fn multi_get(
     frontend: &RequestHandler,
-    asked: MultiGetRequest,
+    request: MultiGetRequest,
 ) -> Result<MultiGetResponse> {
-    let level = consistency(asked.consistency)?;
-    let keys = asked.keys.into_iter().map(Vec::from).collect();
+    let level = consistency(request.consistency)?;
+    let keys = request.keys.into_iter().map(Vec::from).collect();
     let entries = frontend
         .service
-        .multi_get(namespace(&asked.namespace), keys, level)
+        .multi_get(namespace(&request.namespace), keys, level)
         .await?;
     let found = entries.into_iter().map(|(key, entry)| Found {
         entry: entry.map(|entry| Entry {
@@ -209,18 +209,21 @@ pub(crate) async fn multi_get(
     })
 }
 
-pub(crate) async fn batch(frontend: &RequestHandler, asked: BatchRequest) -> Result<BatchResponse> {
+pub(crate) async fn batch(
+    frontend: &RequestHandler,
+    request: BatchRequest,
+) -> Result<BatchResponse> {
     let service = &frontend.service;
-    let durability = durability(service, asked.durability)?;
+    let durability = durability(service, request.durability)?;
     let max_ops = service.limits().batch_ops;
     let name = "limits.batch_ops";
-    firn_service::limits::within(Code::LimitExceeded, name, max_ops, asked.ops.len() as u64)?;
-    let mut ops = Vec::with_capacity(asked.ops.len());
-    for (index, op) in asked.ops.into_iter().enumerate() {
+    firn_service::limits::within(Code::LimitExceeded, name, max_ops, request.ops.len() as u64)?;
+    let mut ops = Vec::with_capacity(request.ops.len());
+    for (index, op) in request.ops.into_iter().enumerate() {
         ops.push(operation(service, op).map_err(|e| e.at(index))?);
     }
     let done = service
-        .batch(namespace(&asked.namespace), ops, durability)
+        .batch(namespace(&request.namespace), ops, durability)
         .await?;
     let versions = done.versions.into_iter().map(Option::unwrap_or_default);
     Ok(BatchResponse {
@@ -274,18 +277,18 @@ fn operation(service: &Service, op: ProtoOp) -> Result<Op> {
 
 pub(crate) async fn delete_range(
     frontend: &RequestHandler,
-    asked: DeleteRangeRequest,
+    request: DeleteRangeRequest,
 ) -> Result<DeleteRangeResponse> {
-    let durability = durability(&frontend.service, asked.durability)?;
-    if asked.range.as_ref().is_some_and(is_bounded) == asked.all {
+    let durability = durability(&frontend.service, request.durability)?;
+    if request.range.as_ref().is_some_and(is_bounded) == request.all {
         let detail =
             "range: give start, end or prefix, or all to delete every key of the namespace";
         return Err(Error::invalid(detail));
     }
-    let range = some_range(asked.range)?;
+    let range = some_range(request.range)?;
     let done = frontend
         .service
-        .delete_range(namespace(&asked.namespace), range, durability)
+        .delete_range(namespace(&request.namespace), range, durability)
         .await?;
     Ok(DeleteRangeResponse {
         version: done.versions.first().copied().flatten().unwrap_or_default(),

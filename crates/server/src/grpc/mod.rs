@@ -158,15 +158,15 @@ impl BufferedCall<'_> {
         F: FnOnce(M) -> Fut,
         Fut: Future<Output = Result<R>>,
     {
-        let asked = match unary::read(&self.parts.headers, self.bytes) {
-            Ok(asked) => asked,
+        let request = match unary::read(&self.parts.headers, self.bytes) {
+            Ok(request) => request,
             Err(refused) => {
                 self.running.set_code(Code::InvalidArgument.name());
                 return refused.into_http();
             }
         };
         drop(self.parts);
-        match handler(asked).await {
+        match handler(request).await {
             Ok(answer) => {
                 self.running.set_code("ok");
                 unary::reply(&answer)

@@ -83,16 +83,16 @@ impl ServerStreamingService<RangeRequest> for Method {
     }
 }
 
-async fn open(frontend: &RequestHandler, asked: RangeRequest) -> Result<RangeScan<ProtoSink>> {
-    let consistency = kv::consistency(asked.consistency)?;
+async fn open(frontend: &RequestHandler, request: RangeRequest) -> Result<RangeScan<ProtoSink>> {
+    let consistency = kv::consistency(request.consistency)?;
     let query = RangeQuery {
-        namespace: kv::namespace(&asked.namespace).to_owned(),
-        range: kv::range(asked.range),
-        reverse: asked.reverse,
-        keys_only: asked.keys_only,
-        limit: asked.limit,
-        max_bytes: asked.max_bytes,
-        cursor: (!asked.cursor.is_empty()).then_some(asked.cursor),
+        namespace: kv::namespace(&request.namespace).to_owned(),
+        range: kv::range(request.range),
+        reverse: request.reverse,
+        keys_only: request.keys_only,
+        limit: request.limit,
+        max_bytes: request.max_bytes,
+        cursor: (!request.cursor.is_empty()).then_some(request.cursor),
         consistency,
     };
     frontend.service.stream(query, ProtoSink::default()).await

@@ -44,7 +44,7 @@ pub(crate) enum Dispatch {
 pub(crate) struct Method {
     pub(crate) path: &'static str,
     /// The required permission.
-    pub(crate) need: Requirement,
+    pub(crate) requirement: Requirement,
     /// The `op` label in metrics.
     pub(crate) op: &'static str,
     pub(crate) size: Size,
@@ -64,16 +64,16 @@ impl Method {
 macro_rules! unary {
     ($handler:path) => {
         Dispatch::Boxed(|frontend, call| {
-            Box::pin(call.unary(move |asked| $handler(frontend, asked)))
+            Box::pin(call.unary(move |request| $handler(frontend, request)))
         })
     };
 }
 
 macro_rules! methods {
-    ($($path:literal ($need:expr) $op:literal $size:ident $http:literal $run:expr;)*) => {
+    ($($path:literal ($requirement:expr) $op:literal $size:ident $http:literal $run:expr;)*) => {
         /// Every method.
         pub(crate) const METHODS: &[Method] = &[$(Method {
-            path: $path, need: $need, op: $op, size: Size::$size, http: $http, run: $run,
+            path: $path, requirement: $requirement, op: $op, size: Size::$size, http: $http, run: $run,
         },)*];
     };
 }
@@ -157,7 +157,12 @@ mod tests {
             let target = Target::parse(path).unwrap();
             let verb = http::Method::from_bytes(verb.as_bytes()).unwrap();
             assert!(target.methods().contains(&verb), "{}", method.path);
-            assert_eq!(method.need, target.need(&verb), "{}", method.path);
+            assert_eq!(
+                method.requirement,
+                target.requirement(&verb),
+                "{}",
+                method.path
+            );
             assert_eq!(method.op, target.op(&verb), "{}", method.path);
         }
     }

@@ -78,29 +78,29 @@ impl ServerStreamingService<WatchRequest> for Method {
 
 async fn open(
     frontend: &RequestHandler,
-    asked: WatchRequest,
+    request: WatchRequest,
 ) -> Result<mpsc::Receiver<Result<Bytes>>> {
-    if asked.all_namespaces && !asked.namespace.is_empty() {
+    if request.all_namespaces && !request.namespace.is_empty() {
         let detail = "all_namespaces: cannot be combined with a namespace";
         return Err(Error::invalid(detail));
     }
-    let range = kv::range(asked.range);
+    let range = kv::range(request.range);
     if range.is_empty() {
         let detail = "range: the start is not before the end";
         return Err(Error::invalid(detail));
     }
-    let heartbeat = Heartbeat::every(asked.heartbeat_ms.map(Duration::from_millis))
+    let heartbeat = Heartbeat::every(request.heartbeat_ms.map(Duration::from_millis))
         .map_err(|e| e.about("heartbeat_ms"))?;
     let renderer = Renderer {
         out: Vec::new(),
-        keys_only: asked.keys_only,
+        keys_only: request.keys_only,
         last_version: 0,
         ended: None,
     };
     let query = WatchQuery {
-        namespace: (!asked.all_namespaces).then(|| kv::namespace(&asked.namespace).to_owned()),
+        namespace: (!request.all_namespaces).then(|| kv::namespace(&request.namespace).to_owned()),
         range,
-        from: asked.from_version,
+        from: request.from_version,
     };
     let feed = frontend.service.watch(query, renderer).await?;
     let (chunks, received) = mpsc::channel(1);

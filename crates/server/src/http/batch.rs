@@ -35,7 +35,7 @@ pub(crate) async fn batch(
         ops.map(|(index, op)| translate(service, op).map_err(|e| e.at(index)))
             .collect()
     };
-    let (ops, _room) = frontend.json_body(body, translate_all).await?;
+    let (ops, _reservation) = frontend.json_body(body, translate_all).await?;
     let done = frontend.service.batch(ns, ops, durability).await?;
     let last = done
         .versions
@@ -170,7 +170,7 @@ pub(crate) async fn mget(
         })
         .collect()
     };
-    let (keys, _room) = frontend.json_body(body, decode).await?;
+    let (keys, _reservation) = frontend.json_body(body, decode).await?;
     let entries = frontend.service.multi_get(ns, keys, consistency).await?;
     let bytes = |(key, entry): &(Vec<u8>, Option<Entry>)| {
         key.len() + entry.as_ref().map_or(0, |entry| entry.value.len())

@@ -36,7 +36,8 @@ pub(crate) async fn claim(
 ) -> Result<Reply> {
     Params::parse(query, &[])?;
     let cluster = cluster(frontend)?;
-    let (_, _room): (ClaimBody, _) = frontend.json_body(body, |_, asked| Ok(asked)).await?;
+    let (_, _reservation): (ClaimBody, _) =
+        frontend.json_body(body, |_, request| Ok(request)).await?;
     let reply = ClaimReply {
         member: true,
         yields: false,
@@ -57,13 +58,14 @@ pub(crate) async fn admit(
     let max_version = parts.headers.get(FORMAT_VERSION_HEADER);
     let max_version = max_version.and_then(|max_version| max_version.to_str().ok()?.parse().ok());
     cluster.check_joiner_version(max_version.unwrap_or(formats::OLDEST))?;
-    let (asked, _room): (JoinBody, _) = frontend.json_body(body, |_, asked| Ok(asked)).await?;
+    let (request, _reservation): (JoinBody, _) =
+        frontend.json_body(body, |_, request| Ok(request)).await?;
     let member = Member {
-        address: asked.peer,
-        http: asked.http,
-        resp: asked.resp,
+        address: request.peer,
+        http: request.http,
+        resp: request.resp,
     };
-    let node = cluster.admit(member, asked.node).await?;
+    let node = cluster.admit(member, request.node).await?;
     let cluster = cluster.identity().cluster.to_string();
     Ok(json(StatusCode::CREATED, &JoinReply { cluster, node }))
 }
@@ -84,22 +86,23 @@ pub(crate) async fn change(
 ) -> Result<Reply> {
     Params::parse(query, &[])?;
     let cluster = cluster(frontend)?;
-    let (asked, _room): (NodeBody, _) = frontend.json_body(body, |_, asked| Ok(asked)).await?;
-    if asked.force && !matches!(target, Target::Remove) {
+    let (request, _reservation): (NodeBody, _) =
+        frontend.json_body(body, |_, request| Ok(request)).await?;
+    if request.force && !matches!(target, Target::Remove) {
         return Err(Error::invalid("force is only allowed for remove"));
     }
     if matches!(target, Target::Transfer) {
-        let node = Some(cluster.transfer(asked.node).await?);
+        let node = Some(cluster.transfer(request.node).await?);
         let force = false;
         return Ok(json(StatusCode::OK, &NodeBody { node, force }));
     }
-    let Some(node) = asked.node else {
+    let Some(node) = request.node else {
         return Err(Error::invalid("node: a node ID is required"));
     };
     match target {
         Target::Promote => cluster.promote(node).await?,
         Target::Demote => cluster.demote(node).await?,
-        _ => cluster.remove(node, asked.force).await?,
+        _ => cluster.remove(node, request.force).await?,
     }
     Ok(empty(StatusCode::NO_CONTENT))
 }

@@ -29,7 +29,7 @@ pub(crate) async fn command(
         let commands = commands.into_iter().map(words).collect::<Result<_>>()?;
         Ok((is_single, commands))
     };
-    let ((is_single, commands), _room) = frontend.any_json_body(body, decode).await?;
+    let ((is_single, commands), _reservation) = frontend.any_json_body(body, decode).await?;
     let replies = frontend.for_commands().command(ns, &commands).await?;
     let render = move || {
         let mut out = Vec::new();

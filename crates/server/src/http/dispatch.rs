@@ -111,7 +111,7 @@ impl RequestHandler {
                 return Ok(reply);
             }
         }
-        let need = target.map(|target| target.need(&parts.method));
+        let need = target.map(|target| target.requirement(&parts.method));
         let is_open = match need {
             Some(Requirement::Open) => true,
             // Operators need metrics while a node is catching up and has not loaded its users yet.

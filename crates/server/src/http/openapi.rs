@@ -822,7 +822,7 @@ fn need(operation: &Operation) -> Requirement {
     let target = Target::parse(operation.path);
     // A test checks that every operation has a target.
     target.map_or(Requirement::Admin, |target| {
-        target.need(&method.unwrap_or_default())
+        target.requirement(&method.unwrap_or_default())
     })
 }
 

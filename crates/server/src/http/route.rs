@@ -182,7 +182,7 @@ impl<'a> Target<'a> {
     }
 
     /// Returns the permission that the request requires.
-    pub(crate) fn need(&self, method: &Method) -> Requirement {
+    pub(crate) fn requirement(&self, method: &Method) -> Requirement {
         let writes = matches!(*method, Method::PUT | Method::DELETE);
         match self {
             // The console holds no data. It fetches everything with its user's credentials.

@@ -81,9 +81,9 @@ pub(crate) async fn answer(
             let name = name(raw)?;
             match parts.method {
                 Method::PUT => {
-                    let (asked, _room): (RoleBody, _) =
-                        frontend.json_body(body, |_, asked| Ok(asked)).await?;
-                    let grants = grants(asked.grants)?;
+                    let (request, _reservation): (RoleBody, _) =
+                        frontend.json_body(body, |_, request| Ok(request)).await?;
+                    let grants = grants(request.grants)?;
                     let change = move |_| {
                         Ok(Some(Role {
                             grants: grants.clone(),
@@ -128,13 +128,13 @@ pub(crate) async fn answer(
 
 /// Creates or updates a user. Omitted fields keep their values. A requested token is returned only in this reply.
 async fn put(frontend: &RequestHandler, name: &str, body: &mut Upload) -> Result<Reply> {
-    let parsed = frontend.json_body(body, |_, asked| Ok(asked)).await;
-    let (asked, _room): (UserBody, _) = parsed.map_err(|error| Error {
+    let parsed = frontend.json_body(body, |_, request| Ok(request)).await;
+    let (request, _reservation): (UserBody, _) = parsed.map_err(|error| Error {
         detail: secret::without_value(&error.detail),
         ..error
     })?;
-    let grants = asked.grants.map(grants).transpose()?;
-    let password = match asked.password {
+    let grants = request.grants.map(grants).transpose()?;
+    let password = match request.password {
         Some(password) if password.is_empty() => {
             return Err(Error::invalid(
                 "password: cannot be empty; use nopass for a user without a password",
@@ -149,7 +149,7 @@ async fn put(frontend: &RequestHandler, name: &str, body: &mut Upload) -> Result
         }
         None => None,
     };
-    let token = match &asked.new_token {
+    let token = match &request.new_token {
         Some(_) => Some(secret::new_token()?),
         None => None,
     };
@@ -158,30 +158,30 @@ async fn put(frontend: &RequestHandler, name: &str, body: &mut Upload) -> Result
         .map(|token| secret::Digest::of(token.as_bytes()).to_string());
     let change = move |before: Option<User>| {
         let mut user = before.unwrap_or_default();
-        user.enabled = asked.enabled.unwrap_or(user.enabled);
-        if asked.nopass == Some(true) {
+        user.enabled = request.enabled.unwrap_or(user.enabled);
+        if request.nopass == Some(true) {
             user.nopass = true;
             user.passwords.clear();
         }
-        user.nopass &= asked.nopass != Some(false);
+        user.nopass &= request.nopass != Some(false);
         if let Some(hash) = &password {
             user.nopass = false;
             user.passwords = vec![hash.clone()];
         }
-        user.roles = asked.roles.clone().unwrap_or(user.roles);
+        user.roles = request.roles.clone().unwrap_or(user.roles);
         if let Some(grants) = &grants {
             // Grants replace all of the user's permissions, including rules from ACL SETUSER.
             user.grants = grants.clone();
             (user.keys, user.commands) = (Vec::new(), Vec::new());
             (user.over_resp, user.elsewhere) = (Vec::new(), Vec::new());
         }
-        user.channels = asked.channels.clone().unwrap_or(user.channels);
-        if let Some(label) = &asked.delete_token
+        user.channels = request.channels.clone().unwrap_or(user.channels);
+        if let Some(label) = &request.delete_token
             && user.tokens.remove(label).is_none()
         {
             return Err(missing("token", label));
         }
-        if let (Some(label), Some(digest)) = (&asked.new_token, &digest) {
+        if let (Some(label), Some(digest)) = (&request.new_token, &digest) {
             user.tokens.insert(label.clone(), digest.clone());
         }
         Ok(Some(user))

@@ -32,7 +32,7 @@ pub(crate) struct Handshake {
     tls: Option<Arc<Tls>>,
     alpn: &'static [&'static [u8]],
     /// The error sent to a plaintext client on a TLS port.
-    plain: String,
+    plaintext_error: String,
     time_limit: Duration,
 }
 
@@ -40,13 +40,13 @@ impl Handshake {
     pub(crate) fn new(
         tls: Option<Arc<Tls>>,
         alpn: &'static [&'static [u8]],
-        plain: String,
+        plaintext_error: String,
         config: &Config,
     ) -> Arc<Self> {
         Arc::new(Self {
             tls,
             alpn,
-            plain,
+            plaintext_error,
             time_limit: config.timeouts().header,
         })
     }
@@ -58,14 +58,19 @@ impl Handshake {
         };
         // Boxed, so that the future stays small for plaintext connections.
         let handshake = timeout(self.time_limit, Box::pin(self.encrypt(tls, stream))).await;
-        let late = |_| io::Error::new(io::ErrorKind::TimedOut, "see limits.header_timeout");
-        handshake.map_err(late)?
+        let timed_out = |_| {
+            io::Error::new(
+                io::ErrorKind::TimedOut,
+                "the TLS handshake exceeded limits.header_timeout",
+            )
+        };
+        handshake.map_err(timed_out)?
     }
 
     async fn encrypt(&self, tls: &Tls, mut stream: TcpStream) -> io::Result<Stream> {
         let mut first = [0];
         if stream.peek(&mut first).await? == 1 && first[0] != HANDSHAKE_RECORD {
-            send_and_close(&mut stream, self.plain.as_bytes()).await;
+            send_and_close(&mut stream, self.plaintext_error.as_bytes()).await;
             let detail = "the client did not use TLS";
             return Err(io::Error::new(io::ErrorKind::InvalidData, detail));
         }
@@ -92,9 +97,9 @@ impl Handshake {
 
 /// Sends a final message and waits briefly for the client to close. Closing with unread input would reset the
 /// connection and could destroy the message.
-async fn send_and_close(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), words: &[u8]) {
+async fn send_and_close(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), message: &[u8]) {
     let exchange = async {
-        stream.write_all(words).await?;
+        stream.write_all(message).await?;
         stream.shutdown().await?;
         let mut rest = [0; 1024];
         while stream.read(&mut rest).await? > 0 {}

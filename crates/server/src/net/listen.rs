@@ -95,7 +95,7 @@ pub(crate) struct ConnectionLimiter {
 }
 
 impl ConnectionLimiter {
-    /// Creates a gate that sends `refusal` to clients once `max_connections` connections are open.
+    /// Creates a limiter that sends `refusal` to clients once `max_connections` connections are open.
     pub(crate) fn new(metrics: &Arc<Metrics>, max_connections: u64, refusal: &str) -> Self {
         Self {
             metrics: Arc::clone(metrics),

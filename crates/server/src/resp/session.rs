@@ -106,7 +106,7 @@ pub struct Session {
     /// When the last command ended.
     clock: Duration,
     /// The key for the rate limit.
-    rated_as: Option<rate_limit::Client>,
+    rate_limit_key: Option<rate_limit::Client>,
     /// Whether the current command has been counted against the rate limit.
     admitted: bool,
     /// Whether this node has passed a read barrier since the last input arrived.
@@ -165,7 +165,7 @@ impl Session {
     pub fn new(shared: Arc<Shared>, client: Arc<Client>, table: &'static Table) -> Self {
         let service = shared.core.serve(Caller::unauthenticated());
         let address = client.address.parse::<SocketAddr>();
-        let rated_as = address
+        let rate_limit_key = address
             .ok()
             .map(|address| rate_limit::Client::at(address.ip()));
         let mut session = Self {
@@ -182,7 +182,7 @@ impl Session {
             subscriptions: Subscriptions::default(),
             closing: false,
             waiting_since: None,
-            rated_as,
+            rate_limit_key,
             admitted: false,
             fresh: false,
             unreadable: None,
@@ -267,7 +267,7 @@ impl Session {
         }
         let mut row = row.unwrap_or(u16::MAX);
         let before = self.out.bytes.len();
-        if let (Some(client), false) = (&self.rated_as, self.admitted)
+        if let (Some(client), false) = (&self.rate_limit_key, self.admitted)
             && let Err(error) = self.shared.core.admit(client)
         {
             // The commands after a rejected MULTI must not run outside a transaction.
@@ -303,7 +303,9 @@ impl Session {
             Err(error) => {
                 self.out.bytes.truncate(before);
                 match &error {
-                    CommandError::Failed(error) if self.is_lost(error) => self.lose(error),
+                    CommandError::Failed(error) if self.is_outcome_unknown(error) => {
+                        self.close_without_reply(error);
+                    }
                     _ => self.write_error(error),
                 }
                 self.end_exec(args);
@@ -665,9 +667,9 @@ impl Session {
                     .filter(|_| !is_local)
                     .inspect(|recent_writes| recent_writes.record(commit)),
             ),
-            Err(error) if !is_local && self.is_lost(&error) => {
+            Err(error) if !is_local && self.is_outcome_unknown(&error) => {
                 self.forget_unacked();
-                self.lose(&error);
+                self.close_without_reply(&error);
             }
             Err(error) => {
                 self.ack_failed(&error);
@@ -679,11 +681,11 @@ impl Session {
 
     /// Whether the outcome of a write is unknown because the leader failed. The connection then closes without a reply:
     /// Redis clients take an error reply as a definite failure, but treat a lost connection as an unknown outcome.
-    fn is_lost(&self, error: &Error) -> bool {
+    fn is_outcome_unknown(&self, error: &Error) -> bool {
         error.code == Code::OutcomeUnknown && self.service().needs_read_barrier()
     }
 
-    fn lose(&mut self, error: &Error) {
+    fn close_without_reply(&mut self, error: &Error) {
         error.log("connection ended");
         self.closing = true;
     }

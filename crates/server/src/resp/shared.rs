@@ -97,14 +97,14 @@ pub struct Shared {
     /// When `SAVE` last ended, in Unix seconds.
     pub last_save: AtomicU64,
     /// The newest version at the last `SAVE`.
-    pub saved: AtomicU64,
+    pub last_saved_version: AtomicU64,
     /// The values of the parameters that have no effect here.
     pub ignored_parameters: Mutex<BTreeMap<&'static str, String>>,
     /// Total accepted connections.
     pub accepted: AtomicU64,
     /// Total processed commands.
     pub commands: AtomicU64,
-    /// The names of the commands, by row.
+    /// The names of the commands, indexed by their row in the command table.
     pub names: Vec<&'static str>,
     next_client: AtomicU64,
     /// The first version written after `expired` notifications were enabled.
@@ -124,7 +124,7 @@ pub struct Shared {
 /// One connection's pending stats for a command.
 #[derive(Clone, Copy, Debug)]
 pub struct Count {
-    /// The row, and the number of calls by outcome.
+    /// The command's row in the command table, and the number of calls by outcome.
     pub calls: CallStats,
     /// Total duration, in nanoseconds.
     pub ns: u64,
@@ -203,7 +203,7 @@ impl Shared {
         let limits = core.limits();
         let (max_bulk, max_request) = (max_bulk(limits), max_request(limits));
         let (monotonic, unix_ms) = (core.clock().monotonic(), core.clock().unix_ms());
-        let saved = core.engine_stats().last_seqno.0;
+        let last_saved_version = core.engine_stats().last_seqno.0;
         let run_id: String = (0..5)
             .map(|_| format!("{:08x}", entropy.next_u64() as u32))
             .collect();
@@ -227,7 +227,7 @@ impl Shared {
             port,
             run_id,
             last_save: AtomicU64::new(unix_ms / 1_000),
-            saved: AtomicU64::new(saved),
+            last_saved_version: AtomicU64::new(last_saved_version),
             ignored_parameters: Mutex::new(
                 IGNORED_PARAMETERS
                     .map(|(name, value)| (name, value.to_owned()))
@@ -362,7 +362,7 @@ impl Shared {
         let now = self.core.clock().unix_ms() / 1_000;
         self.last_save.store(now, Ordering::Relaxed);
         let newest = self.core.engine_stats().last_seqno.0;
-        self.saved.store(newest, Ordering::Relaxed);
+        self.last_saved_version.store(newest, Ordering::Relaxed);
     }
 
     // ---- events ---------------------------------------------------------------------------------
@@ -434,7 +434,7 @@ impl Shared {
                     .show(now, event.db, "lua", redact::script_args(args.args()));
                 continue;
             }
-            let send_invalidations = |channel: &[u8], text: &[u8]| {
+            let publish_notification = |channel: &[u8], text: &[u8]| {
                 self.broker.publish(Message {
                     channel,
                     text,
@@ -444,11 +444,11 @@ impl Shared {
             if flags & notify::KEYSPACE != 0 {
                 let mut channel = format!("__keyspace@{}__:", event.db).into_bytes();
                 channel.extend_from_slice(&event.key);
-                send_invalidations(&channel, event.name.as_bytes());
+                publish_notification(&channel, event.name.as_bytes());
             }
             if flags & notify::KEYEVENT != 0 {
                 let channel = format!("__keyevent@{}__:{}", event.db, event.name);
-                send_invalidations(channel.as_bytes(), &event.key);
+                publish_notification(channel.as_bytes(), &event.key);
             }
         }
     }

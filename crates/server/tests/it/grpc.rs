@@ -742,19 +742,19 @@ async fn reflection_lists_the_services() {
             host: String::new(),
             message_request: Some(request),
         };
-        let asked = [
+        let message = [
             send_request(MessageRequest::ListServices(String::new())),
             send_request(MessageRequest::FileContainingSymbol("firn.v1.KV".into())),
             send_request(MessageRequest::FileContainingSymbol(
                 "firn.v1.Nonsense".into(),
             )),
         ];
-        let asked = asked.map(|request| Bytes::from(request.encode_to_vec()));
+        let message = message.map(|request| Bytes::from(request.encode_to_vec()));
         let mut grpc = tonic::client::Grpc::new(rpc.0.clone());
         grpc.ready().await.unwrap();
         let path = format!("/grpc.reflection.{version}.ServerReflection/ServerReflectionInfo");
         let path = PathAndQuery::try_from(path).unwrap();
-        let requests = Request::new(tokio_stream::iter(asked));
+        let requests = Request::new(tokio_stream::iter(message));
         let mut replies = grpc
             .streaming(requests, path, Raw)
             .await

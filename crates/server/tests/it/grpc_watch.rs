@@ -20,8 +20,8 @@ struct Watch {
 }
 
 impl Watch {
-    async fn open(rpc: &Rpc, asked: WatchRequest) -> Result<Self, Status> {
-        let request = Request::new(asked.encode_to_vec().into());
+    async fn open(rpc: &Rpc, message: WatchRequest) -> Result<Self, Status> {
+        let request = Request::new(message.encode_to_vec().into());
         let stream = rpc.stream(PATH, request).await?;
         let mut watch = Self {
             stream,
@@ -39,7 +39,7 @@ impl Watch {
     /// Returns the next message and checks that versions only increase.
     async fn message(&mut self) -> Result<Option<WatchResponse>, Status> {
         let next_message = tokio::time::timeout(Duration::from_secs(30), self.stream.message());
-        let Some(message) = next_message.await.expect("nothing came")? else {
+        let Some(message) = next_message.await.expect("timed out")? else {
             return Ok(None);
         };
         let message = WatchResponse::decode(message).unwrap();
@@ -199,7 +199,7 @@ async fn invalid_watches_are_refused() {
     .await;
     let rpc = Rpc::to(&server).await;
     let wrong = Code::InvalidArgument;
-    for (asked, field) in [
+    for (request, field) in [
         (from(9), ""),
         (
             WatchRequest {
@@ -235,7 +235,7 @@ async fn invalid_watches_are_refused() {
             "range",
         ),
     ] {
-        let outcome = Watch::open(&rpc, asked).await.map(|_| ());
+        let outcome = Watch::open(&rpc, request).await.map(|_| ());
         let details = refused(outcome, wrong, "invalid_argument");
         assert_eq!(
             details.bad_request().unwrap().field_violations[0].field,

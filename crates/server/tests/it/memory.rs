@@ -73,7 +73,8 @@ async fn oversized_buffered_replies_name_the_limit() {
     server.stop().await;
 }
 
-/// Starts a server whose budget has room for one reply of the value under `large`, and for one more as the overdraft.
+/// Starts a server whose memory budget fits one reply with the value of the key `large`. A second such reply is still
+/// allowed, because one request at a time may exceed the budget.
 async fn start_with_large_value() -> (Running, Resp) {
     let server = Running::start_with(|config| {
         config.limits.value_bytes = 24 << 20;
@@ -123,8 +124,8 @@ async fn replies_that_clients_do_not_read_count_against_the_budget() {
 async fn large_copies_are_complete() {
     let (server, mut client) = start().await;
     checks::check_copies_are_complete(&mut client).await;
-    // A script that restarts in another tier leaves the chunks of its first run behind. Garbage collection must not
-    // delete the chunks of its final run.
+    // A slow script is restarted on the blocking pool, and leaves the chunks of its first run behind. Garbage
+    // collection must not delete the chunks of its final run.
     let before = client.line("LRANGE script 0 -1").await;
     collect_garbage(&server);
     assert!(!before.items().is_empty() && client.line("LRANGE script 0 -1").await == before);

@@ -204,7 +204,7 @@ async fn fields_that_expire_are_deleted() {
 async fn replaced_field_ttls_leave_no_index_entries() {
     let server = Running::start().await;
     let mut client = Resp::connect(server.resp.unwrap()).await;
-    let rows = || {
+    let index_entries = || {
         let db = server.service.engine();
         let all = db.namespaces().into_iter();
         let all = all.filter(|ns| ns.name().starts_with("\u{1}rows/"));
@@ -221,7 +221,7 @@ async fn replaced_field_ttls_leave_no_index_entries() {
         client.line("HSET h f v").await;
         let expire = format!("HEXPIRE h {seconds} FIELDS 1 f");
         client.line(&expire).await;
-        assert_eq!(rows(), 1);
+        assert_eq!(index_entries(), 1);
     }
     for line in [
         "HPERSIST h FIELDS 1 f",
@@ -229,9 +229,9 @@ async fn replaced_field_ttls_leave_no_index_entries() {
         "HDEL h f",
     ] {
         client.line("HSETEX h EX 1000 FIELDS 1 f v").await;
-        assert_eq!(rows(), 1, "before {line}");
+        assert_eq!(index_entries(), 1, "before {line}");
         client.line(line).await;
-        assert_eq!(rows(), 0, "{line}");
+        assert_eq!(index_entries(), 0, "{line}");
     }
     server.stop().await;
 }

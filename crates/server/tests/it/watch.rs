@@ -44,7 +44,7 @@ impl Lines {
     async fn more(&mut self) -> bool {
         let reading = self.stream.read_buf(&mut self.raw);
         let read = tokio::time::timeout(Duration::from_secs(30), reading).await;
-        read.expect("nothing came").unwrap() > 0
+        read.expect("timed out").unwrap() > 0
     }
 
     /// The next line; `None` at the orderly end of the stream.

@@ -221,14 +221,14 @@ mod tests {
     use proptest::prelude::*;
 
     /// Tables cut out of one sorted list.
-    struct Cut {
+    struct TestRun {
         tables: Vec<Vec<Entry>>,
         bounds: Vec<(Vec<u8>, Vec<u8>, bool)>,
         opened: usize,
         broken: Option<usize>,
     }
 
-    impl RunSource for Cut {
+    impl RunSource for TestRun {
         type Iter = VecIter;
         fn len(&self) -> usize {
             self.tables.len()
@@ -249,8 +249,8 @@ mod tests {
     }
 
     /// Splits `entries` into tables at the keys in `cuts`. A table may be empty.
-    fn cut(entries: &[Entry], cuts: &[Vec<u8>], exclusive: bool) -> Cut {
-        let mut run = Cut {
+    fn split_into_tables(entries: &[Entry], cuts: &[Vec<u8>], exclusive: bool) -> TestRun {
+        let mut run = TestRun {
             tables: vec![],
             bounds: vec![],
             opened: 0,
@@ -280,7 +280,7 @@ mod tests {
     fn tables_are_opened_lazily() {
         let entries: Vec<_> = (0..100u8).map(|i| entry(&[i], 1, b"v")).collect();
         let cuts: Vec<_> = (1..10u8).map(|i| vec![i * 10]).collect();
-        let mut iter = ConcatIter::new(cut(&entries, &cuts, false));
+        let mut iter = ConcatIter::new(split_into_tables(&entries, &cuts, false));
         assert!(!iter.valid());
         iter.seek(&[55]).unwrap();
         assert_eq!(iter.key(), [55]);
@@ -303,7 +303,7 @@ mod tests {
     #[test]
     fn an_error_invalidates_and_a_later_seek_succeeds() {
         let entries: Vec<_> = (0..30u8).map(|i| entry(&[i], 1, b"v")).collect();
-        let mut iter = ConcatIter::new(cut(&entries, &[vec![10], vec![20]], false));
+        let mut iter = ConcatIter::new(split_into_tables(&entries, &[vec![10], vec![20]], false));
         iter.source.broken = Some(1);
         iter.seek(&[9]).unwrap();
         assert!(iter.next().is_err());
@@ -316,7 +316,7 @@ mod tests {
 
     #[test]
     fn no_tables() {
-        let run = Cut {
+        let run = TestRun {
             tables: vec![],
             bounds: vec![],
             opened: 0,
@@ -343,7 +343,7 @@ mod tests {
             moves in Moves::strategy(60),
         ) {
             let cuts: Vec<_> = cuts.into_iter().collect();
-            let mut iter = ConcatIter::new(cut(&entries, &cuts, exclusive));
+            let mut iter = ConcatIter::new(split_into_tables(&entries, &cuts, exclusive));
             walk_like_model(&mut iter, &entries, &moves)?;
         }
     }

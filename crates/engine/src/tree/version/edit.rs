@@ -20,7 +20,7 @@
 //!          21 end of snapshot    (empty)
 //!          22 applied state      bytes, opaque state of the replicated log
 //!          24 format version     varint (see `formats`); absent: 1
-//!         128 log whole from     varint
+//!         128 log complete from  varint
 //! file      number, file bytes, raw bytes, entries, tombstones, range tombstones varint
 //!           | smallest bytes | largest bytes | flags u8 (1: the largest is exclusive)
 //!           | min seqno, max seqno varint | n varint, n times: blob number, count, bytes varint
@@ -60,8 +60,8 @@ mod tag {
     pub(super) const NEXT_NAMESPACE: u32 = 20;
     pub(super) const SNAPSHOT_END: u32 = 21;
     pub(super) const APPLIED_STATE: u32 = 22;
-    pub(super) const FORMAT_LEVEL: u32 = 24;
-    pub(super) const LOG_WHOLE_FROM: u32 = 128;
+    pub(super) const FORMAT_VERSION: u32 = 24;
+    pub(super) const LOG_COMPLETE_FROM: u32 = 128;
     pub(super) const FIRST_OPTIONAL: u32 = 128;
     /// Tag of a field inside an SSTable's metadata.
     pub(super) const FILE_EXPIRY: u32 = 128;
@@ -332,8 +332,8 @@ impl VersionEdit {
                 tag::NEXT_NAMESPACE,
                 self.next_namespace.map(|id| u64::from(id.0)),
             ),
-            (tag::FORMAT_LEVEL, self.format_level.map(u64::from)),
-            (tag::LOG_WHOLE_FROM, self.log_whole_from),
+            (tag::FORMAT_VERSION, self.format_level.map(u64::from)),
+            (tag::LOG_COMPLETE_FROM, self.log_whole_from),
         ];
         for (tag, number) in numbers {
             if let Some(number) = number {
@@ -437,7 +437,7 @@ impl VersionEdit {
             tag::NEXT_FILE => self.next_file = Some(FileId(r.varint_u64()?)),
             tag::LAST_SEQNO => self.last_seqno = Some(SeqNo(r.varint_u64()?)),
             tag::LOG_START => self.log_start = Some(r.varint_u64()?),
-            tag::LOG_WHOLE_FROM => self.log_whole_from = Some(r.varint_u64()?),
+            tag::LOG_COMPLETE_FROM => self.log_whole_from = Some(r.varint_u64()?),
             tag::NEXT_NAMESPACE => self.next_namespace = Some(NamespaceId(r.varint_u32()?)),
             tag::APPLIED => {
                 self.applied = Some(Applied {
@@ -446,7 +446,7 @@ impl VersionEdit {
                 });
             }
             tag::APPLIED_STATE => self.applied_state = Some(r.take(r.remaining())?.into()),
-            tag::FORMAT_LEVEL => {
+            tag::FORMAT_VERSION => {
                 let level = u16::try_from(r.varint_u64()?).ok()?;
                 if let Some(detail) = formats::unknown(level) {
                     return Some(Err(DecodeError::Unknown(detail)));

@@ -125,7 +125,7 @@ fn human(bytes: u64) -> String {
 fn info_persistence(shared: &Shared, page: &mut String) {
     let stats = shared.core.engine_stats();
     let ok = stats.poisoned.is_none();
-    let saved = shared.saved.load(Ordering::Relaxed);
+    let saved = shared.last_saved_version.load(Ordering::Relaxed);
     lines! { page,
         "loading": 0,
         "async_loading": 0,

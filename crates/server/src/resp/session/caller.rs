@@ -51,7 +51,7 @@ impl Session {
 
     /// Takes the credentials that [`Wait::FrontEnd`] waits for, with the client's address.
     pub fn take_login(&mut self) -> Option<(Credentials, rate_limit::Client)> {
-        let from = self.rated_as.clone();
+        let from = self.rate_limit_key.clone();
         let from = from
             .unwrap_or_else(|| rate_limit::Client::Identity(self.client.address.as_str().into()));
         Some((self.login.take()?, from))

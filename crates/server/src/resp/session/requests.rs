@@ -1,8 +1,9 @@
 //! A connection's requests to the executor.
 //!
-//! Consecutive commands that read and then write are collected in a pipeline, and are sent as one request. Plain writes
-//! and point reads join a pipeline that has begun. `EXEC` and blocking commands are requests of their own: the command
-//! starts the request, waits for [`Wait::Outcome`], and takes the response when it is run again.
+//! Consecutive read-modify-write commands are collected in a pipeline, and are sent as one request. Blind writes and
+//! point reads are added only to a pipeline that already has commands. `EXEC` and blocking commands are requests of
+//! their own: the handler starts the request and returns [`Wait::Outcome`]. When the response arrives, the handler is
+//! called again and takes it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,7 +61,7 @@ impl Session {
             && !self.shared.pause.is_on()
             && !self.shared.core.is_full()
             && self
-                .rated_as
+                .rate_limit_key
                 .as_ref()
                 .is_none_or(|client| self.shared.core.admit(client).is_ok());
         if joins {
@@ -98,7 +99,7 @@ impl Session {
         }
     }
 
-    /// Starts the request of the current command, and returns the wait that the command must end with.
+    /// Starts the request of the current command. Returns the [`Wait`] that its handler must return as an error.
     pub(crate) fn start_call(
         &mut self,
         make: impl FnOnce(&Self) -> CommandRequest,
@@ -184,8 +185,8 @@ impl Session {
     fn fail_pipeline(&mut self, commands: &CommandList, error: &CommandError) -> usize {
         let mut reply = firn_service::redis::reply::ReplyBuffer::new();
         match error {
-            CommandError::Failed(error) if self.is_lost(error) => {
-                self.lose(error);
+            CommandError::Failed(error) if self.is_outcome_unknown(error) => {
+                self.close_without_reply(error);
                 return commands.len();
             }
             error => error.write_to(&mut reply),
@@ -227,7 +228,7 @@ impl Session {
         }
     }
 
-    /// Notes the watched keys that were absent and exist now, so that deleting them again does not hide the change.
+    /// Marks watched keys that were absent and exist now as changed, so that a later delete does not hide the change.
     fn record_created_watched_keys(&mut self) {
         for at in 0..self.watched.len() {
             let watched = &self.watched[at];

@@ -8,7 +8,7 @@ use crate::storage::cloud::open;
 use crate::storage::{ObjectInfo, Storage};
 
 /// The bucket address and environment variables that the test script sets. The endpoint must be on this machine.
-fn given() -> (String, Vec<(String, String)>) {
+fn bucket_and_env() -> (String, Vec<(String, String)>) {
     let variables: Vec<_> = std::env::vars().collect();
     let get = |name| {
         let found = variables.iter().find(|(key, _)| key == name);
@@ -83,9 +83,9 @@ fn exercise(storage: &Arc<dyn Storage>) {
 }
 
 #[test]
-#[ignore = "needs a server of tests/backup"]
+#[ignore = "needs the object store that tests/backup/s3.sh or azure.sh starts"]
 fn all_calls_work() {
-    let (bucket, variables) = given();
+    let (bucket, variables) = bucket_and_env();
     let storage = open(&format!("{bucket}/some/path"), &variables).unwrap();
     exercise(&storage);
     // Exactly one of several concurrent creators succeeds.
@@ -105,10 +105,10 @@ fn all_calls_work() {
 }
 
 #[test]
-#[ignore = "needs a server of tests/backup"]
+#[ignore = "needs the object store that tests/backup/s3.sh or azure.sh starts"]
 fn rejections_are_reported() {
-    let (bucket, given) = given();
-    let storage = open(&format!("{bucket}-missing/path"), &given).unwrap();
+    let (bucket, env) = bucket_and_env();
+    let storage = open(&format!("{bucket}-missing/path"), &env).unwrap();
     for outcome in [
         storage.get("x").map(drop),
         storage.put("x", vec![1]),
@@ -125,10 +125,10 @@ fn rejections_are_reported() {
         false => &["AZURE_STORAGE_KEY"],
     };
     for wrong in wrong {
-        let mut given = given.clone();
-        given.retain(|(name, _)| name != *wrong);
-        given.extend(variables(&[(wrong, "d3Jvbmc=")]));
-        let storage = open(&bucket, &given).unwrap();
+        let mut env = env.clone();
+        env.retain(|(name, _)| name != *wrong);
+        env.extend(variables(&[(wrong, "d3Jvbmc=")]));
+        let storage = open(&bucket, &env).unwrap();
         for outcome in [
             storage.get("x").map(drop),
             storage.put("x", vec![1; 20 << 20]),

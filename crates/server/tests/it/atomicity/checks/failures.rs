@@ -76,8 +76,9 @@ pub(crate) fn dumps(keys: &[&str]) -> Vec<CommandLine> {
         .collect()
 }
 
-/// Runs one of [`samples::WRITES`] with more and more room until it succeeds. After each failure, `state` must be as
-/// before and the room must be free again. Returns the number of failures.
+/// Runs one of [`samples::WRITES`] in a transaction that is almost at its size limit, and leaves it more bytes each
+/// time until it succeeds. After each failure, `state` must be unchanged and those bytes must be available again.
+/// Returns the number of failures.
 pub(crate) async fn fail_at_each_limit<S: PartialEq>(
     client: &mut Resp,
     mode: Mode,
