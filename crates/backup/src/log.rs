@@ -92,7 +92,7 @@ impl SegmentBuilder {
     pub fn finish(self, level: u16, listed: Option<(u64, &Namespaces)>) -> Vec<u8> {
         let mut names: BTreeMap<NamespaceId, (&str, bool)> = BTreeMap::new();
         names.extend(self.names.iter().map(|(id, name)| (*id, (&**name, false))));
-        let all = listed.into_iter().flat_map(|(_, spaces)| spaces);
+        let all = listed.into_iter().flat_map(|(_, namespaces)| namespaces);
         names.extend(all.map(|(id, name)| (*id, (&**name, true))));
         let mut out = Vec::with_capacity(self.records.len() + 64);
         put_u8(&mut out, VERSION);
@@ -269,11 +269,14 @@ impl<'a> Segment<'a> {
                 let (true, Some(value)) = (seen.insert((op.namespace, op.key)), value) else {
                     continue;
                 };
-                let spaces = db.namespaces();
-                let Some(space) = spaces.iter().find(|space| space.id() == op.namespace) else {
+                let namespaces = db.namespaces();
+                let Some(namespace) = namespaces
+                    .iter()
+                    .find(|namespace| namespace.id() == op.namespace)
+                else {
                     continue;
                 };
-                match db.get_entry(space, op.key)? {
+                match db.get_entry(namespace, op.key)? {
                     Some(entry) if entry.version.0 == version => {
                         if *entry.value != *value {
                             return Ok(false);

@@ -202,8 +202,8 @@ fn assemble_database(env: &Env, list: &Base, files: &Path, store: &Path) -> Resu
 
 /// Postpones the expiry of every entry by `by_ms`.
 fn shift_expiry(db: &Db, by_ms: u64) -> Result<()> {
-    for space in db.namespaces() {
-        let mut scan = db.scan(&space, ScanOptions::all())?;
+    for namespace in db.namespaces() {
+        let mut scan = db.scan(&namespace, ScanOptions::all())?;
         let mut batch = WriteBatch::new();
         while scan.next()? {
             let Some(at_ms) = scan.expires_at_ms() else {
@@ -211,9 +211,9 @@ fn shift_expiry(db: &Db, by_ms: u64) -> Result<()> {
             };
             let at_ms = at_ms.saturating_add(by_ms);
             if scan.is_typed() {
-                batch.put_typed(&space, scan.key(), scan.value(), Some((None, at_ms)))?;
+                batch.put_typed(&namespace, scan.key(), scan.value(), Some((None, at_ms)))?;
             } else {
-                batch.put_expiring(&space, scan.key(), scan.value(), at_ms)?;
+                batch.put_expiring(&namespace, scan.key(), scan.value(), at_ms)?;
             }
             if batch.encoded_len() > WRITE_BATCH_BYTES {
                 db.write_reusing(&mut batch, &unlimited_stall())?;

@@ -437,20 +437,20 @@ impl Shipper {
     fn send_segment(&self, cursor: &mut LogCursor) -> Result<Option<bool>> {
         let db = self.store.db();
         let ready = cursor.ready.take().unwrap_or_else(|| {
-            let spaces = db.namespaces();
-            let spaces = spaces
+            let namespaces = db.namespaces();
+            let namespaces = namespaces
                 .iter()
-                .map(|space| (space.id(), space.name().to_owned()));
-            let spaces: Namespaces = spaces.collect();
-            let is_same = spaces == cursor.listed;
-            let listed = (!is_same).then(|| (self.store.time_ms(), &spaces));
+                .map(|namespace| (namespace.id(), namespace.name().to_owned()));
+            let namespaces: Namespaces = namespaces.collect();
+            let is_same = namespaces == cursor.listed;
+            let listed = (!is_same).then(|| (self.store.time_ms(), &namespaces));
             let builder = std::mem::take(&mut cursor.builder);
             let ready = PendingSegment {
                 first: builder.first().unwrap_or_default(),
                 last: builder.last(),
                 body: builder.finish(db.format_level(), listed),
             };
-            cursor.listed = spaces;
+            cursor.listed = namespaces;
             ready
         });
         let name = names::log(&cursor.chain, ready.first);

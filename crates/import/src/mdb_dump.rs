@@ -17,7 +17,7 @@ use crate::text::hex_decode;
 
 pub(crate) fn read(mut input: Input, on_entry: &mut OnEntry<'_>) -> Result<()> {
     let (mut line, mut number) = (Vec::new(), 0);
-    let (mut is_print, mut is_head, mut databases) = (false, true, 0);
+    let (mut is_print, mut in_header, mut databases) = (false, true, 0);
     let mut key = None;
     while next_line(&mut input, &mut line, &mut number)? > 0 {
         let text = line.strip_suffix(b"\n").unwrap_or(&line);
@@ -25,16 +25,16 @@ pub(crate) fn read(mut input: Input, on_entry: &mut OnEntry<'_>) -> Result<()> {
         let line_error = |detail: &str| Failure::usage(format!("line {number}: {detail}"));
         match text {
             b"" => {}
-            b"HEADER=END" => is_head = false,
+            b"HEADER=END" => in_header = false,
             b"DATA=END" => {
                 if key.is_some() {
                     return Err(line_error("a key without a value"));
                 }
-                is_head = true;
+                in_header = true;
             }
             b"format=print" => is_print = true,
             b"format=bytevalue" => is_print = false,
-            _ if is_head => {
+            _ if in_header => {
                 databases += u32::from(text.starts_with(b"VERSION="));
                 if databases > 1 {
                     return Err(line_error(
@@ -47,7 +47,7 @@ pub(crate) fn read(mut input: Input, on_entry: &mut OnEntry<'_>) -> Result<()> {
                     .strip_prefix(b" ")
                     .ok_or_else(|| line_error("expected a space before the data"))?;
                 let bytes = match is_print {
-                    true => printed(digits),
+                    true => decode_print_format(digits),
                     false => hex_decode(digits),
                 };
                 let bytes = bytes.ok_or_else(|| {
@@ -60,7 +60,7 @@ pub(crate) fn read(mut input: Input, on_entry: &mut OnEntry<'_>) -> Result<()> {
             }
         }
     }
-    if !is_head || databases == 0 {
+    if !in_header || databases == 0 {
         let message = "the dump has no DATA=END line: it was cut short";
         return Err(Failure::new(Cause::Corruption, message));
     }
@@ -68,7 +68,7 @@ pub(crate) fn read(mut input: Input, on_entry: &mut OnEntry<'_>) -> Result<()> {
 }
 
 /// Decodes the `print` format, in which `\\` is a backslash and `\xx` is a byte in hexadecimal.
-fn printed(text: &[u8]) -> Option<Vec<u8>> {
+fn decode_print_format(text: &[u8]) -> Option<Vec<u8>> {
     let mut out = Vec::with_capacity(text.len());
     let mut bytes = text.iter().copied();
     while let Some(byte) = bytes.next() {

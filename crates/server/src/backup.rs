@@ -125,7 +125,7 @@ impl Status {
 pub struct Backups {
     env: Env,
     config: Config,
-    sender: Shipper,
+    shipper: Shipper,
     stopped: Arc<AtomicBool>,
     /// Runs base uploads and test restores at low priority.
     threads: ThreadPool,
@@ -201,7 +201,7 @@ impl Backups {
             Ok(repository)
         };
         Ok(Some(Arc::new(Self {
-            sender: Shipper::new(env.clone(), store, settings, limiter, Box::new(open)),
+            shipper: Shipper::new(env.clone(), store, settings, limiter, Box::new(open)),
             env: env.clone(),
             config: config.clone(),
             stopped,
@@ -215,7 +215,7 @@ impl Backups {
 
     /// The current backup status.
     pub fn status(&self) -> Status {
-        let (sent, now_ms) = (self.sender.status(), self.core.time_ms());
+        let (sent, now_ms) = (self.shipper.status(), self.core.time_ms());
         let since = |ms: u64| Duration::from_millis(now_ms.saturating_sub(ms));
         // Until the lag is known, report the uptime instead.
         let up = self.env.clock.monotonic().saturating_sub(self.started_at);
@@ -250,25 +250,25 @@ impl Backups {
         loop {
             tokio::select! {
                 () = reached(&mut phase, Phase::Aborting) => return,
-                _ = ticker.tick() => self.sender.sample_time(),
+                _ = ticker.tick() => self.shipper.sample_time(),
             }
         }
     }
 
     async fn send_log(self: Arc<Self>, mut phase: watch::Receiver<Phase>) {
-        let rest = (self.config.backup.lag / 8).clamp(Duration::from_millis(50), POLL_INTERVAL);
+        let delay = (self.config.backup.lag / 8).clamp(Duration::from_millis(50), POLL_INTERVAL);
         let mut backoff = Backoff::new("log upload failed");
         let mut broken_chains = 0;
         loop {
-            let pause = backoff.pause().unwrap_or(rest).min(MAX_LOG_BACKOFF);
+            let pause = backoff.pause().unwrap_or(delay).min(MAX_LOG_BACKOFF);
             tokio::select! {
                 () = reached(&mut phase, Phase::Draining) => return,
                 () = tokio::time::sleep(pause) => {}
             }
             let this = Arc::clone(&self);
-            let sent = tokio::task::spawn_blocking(move || this.sender.send_log(false)).await;
+            let sent = tokio::task::spawn_blocking(move || this.shipper.send_log(false)).await;
             backoff.record(sent.unwrap_or(Err(Error::Cancelled)));
-            let before = std::mem::replace(&mut broken_chains, self.sender.status().broken_chains);
+            let before = std::mem::replace(&mut broken_chains, self.shipper.status().broken_chains);
             if broken_chains > before {
                 tracing::warn!(
                     "started a new backup chain because this server's log does not continue the previous one; \
@@ -292,7 +292,7 @@ impl Backups {
             }
             let (this, (done, mut ended)) = (Arc::clone(&self), oneshot::channel());
             let job = move || {
-                let sent = this.sender.send_base(false);
+                let sent = this.shipper.send_base(false);
                 if let Ok(true) = sent {
                     tracing::info!("backup complete");
                 }
@@ -318,7 +318,7 @@ impl Backups {
         let now = self.env.clock.monotonic();
         let is_due =
             |last: Option<Duration>| last.is_none_or(|last| now.saturating_sub(last) >= every);
-        let status = self.sender.status();
+        let status = self.shipper.status();
         if every.is_zero()
             || !status.sends
             || status.base_ms == 0
@@ -347,15 +347,15 @@ impl Backups {
             Arc::clone(&self.stopped),
         );
         let dir = self.config.checkpoint_dir().join(".rehearsal");
-        let (repository, chain) = (self.sender.repository()?, self.sender.chain());
+        let (repository, chain) = (self.shipper.repository()?, self.shipper.chain());
         test_restore(&self.env, &dir, (&repository, chain.as_deref()), &limiter)
     }
 
     /// Uploads the rest of the log at shutdown, waiting at most `timeout`.
     pub(crate) async fn finish(self: Arc<Self>, timeout: Duration) {
         let last = tokio::task::spawn_blocking(move || {
-            self.sender.sample_time();
-            self.sender.send_log(true)
+            self.shipper.sample_time();
+            self.shipper.send_log(true)
         });
         match tokio::time::timeout(timeout, last).await {
             Ok(Ok(Ok(()))) => {}

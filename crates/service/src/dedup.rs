@@ -8,7 +8,7 @@
 //! The node that executes a request first checks that the slot holds neither this sequence number nor a later one, and
 //! writes on the condition that the slot is unchanged. It is therefore harmless if the old leader is still alive and
 //! forwards its write or executes the request again, even after the slot is reused. A retried request is recorded even
-//! if it writes nothing, because the old leader might otherwise find something to write later.
+//! if it writes nothing, because a delayed execution on the old leader could otherwise still write.
 //!
 //! A slot is reused when its request has finished, and its entry expires some time after its last use. A restarted node
 //! uses new slots.
@@ -75,10 +75,10 @@ impl RequestId {
     }
 
     /// The value to store: the sequence number followed by the reply.
-    pub(crate) fn value(&self, answer: &[u8]) -> Vec<u8> {
-        let mut value = Vec::with_capacity(8 + answer.len());
+    pub(crate) fn value(&self, reply: &[u8]) -> Vec<u8> {
+        let mut value = Vec::with_capacity(8 + reply.len());
         put_u64(&mut value, self.number);
-        value.extend_from_slice(answer);
+        value.extend_from_slice(reply);
         value
     }
 

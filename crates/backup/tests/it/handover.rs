@@ -22,7 +22,7 @@ fn backed_up() -> Harness {
 fn node_with_log_gap() -> Harness {
     let harness = backed_up();
     *harness.store.role.lock() = BackupRole::Idle;
-    harness.sender.send_log(true).unwrap();
+    harness.shipper.send_log(true).unwrap();
     for at in 0..3_000 {
         put(&harness, &format!("key{at}"));
     }
@@ -33,7 +33,7 @@ fn node_with_log_gap() -> Harness {
 /// Uploads the log in the given role. Returns the resulting number of chains.
 fn chains_after(harness: &Harness, role: BackupRole) -> usize {
     *harness.store.role.lock() = role;
-    harness.sender.send_log(true).unwrap();
+    harness.shipper.send_log(true).unwrap();
     catalog::chains(&harness.repository(None)).unwrap().len()
 }
 
@@ -41,7 +41,7 @@ fn chains_after(harness: &Harness, role: BackupRole) -> usize {
 fn outage(harness: &Harness, role: BackupRole) {
     *harness.store.role.lock() = role;
     harness.storage.failures.store(100, Ordering::Relaxed);
-    assert!(harness.sender.send_log(true).is_err());
+    assert!(harness.shipper.send_log(true).is_err());
     harness.clock.advance(4 * HANDOVER_PERIOD);
     harness.storage.failures.store(0, Ordering::Relaxed);
 }
@@ -65,9 +65,9 @@ fn repeated_elections_do_not_stop_backups() {
         assert_eq!(chains_after(&harness, role), 1);
         harness.clock.advance(HANDOVER_PERIOD / 3);
     }
-    assert_eq!(harness.sender.status().broken_chains, 0);
+    assert_eq!(harness.shipper.status().broken_chains, 0);
     assert_eq!(chains_after(&harness, NEW_LEADER), 2);
-    assert_eq!(harness.sender.status().broken_chains, 1);
+    assert_eq!(harness.shipper.status().broken_chains, 1);
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn the_log_is_uploaded_before_the_next_base() {
         state(&harness.db(), harness.now_ms()),
     );
     put(&harness, "c");
-    harness.sender.send_base(true).unwrap();
+    harness.shipper.send_base(true).unwrap();
     // The store is lost here.
     assert_eq!(
         harness.at(&harness.repository(None), at_ms).unwrap().0,
@@ -143,7 +143,7 @@ fn a_restore_point_before_the_first_base_of_a_new_chain_does_not_use_the_old_cha
     let harness = backed_up();
     // The store forgets its chain after its whole log is uploaded, so the next chain starts without a gap.
     harness.store.set_chain_marker(b"").unwrap();
-    harness.sender.send_log(true).unwrap();
+    harness.shipper.send_log(true).unwrap();
     chains_after(&harness, BackupRole::Idle);
     let (idle_ms, idle) = (
         harness.now_ms() + 500,

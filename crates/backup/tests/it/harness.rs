@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 
 pub(crate) const START_MS: u64 = 1_800_000_000_000;
 /// The namespace of the chain marker. Restored stores have none.
-const NOTES: &str = "\u{1}notes";
+const MARKER_NAMESPACE: &str = "\u{1}notes";
 pub(crate) const SECRET: &[u8] = b"a secret of a test, long enough";
 
 /// A destination that fails randomly, before or after it executes a call.
@@ -127,17 +127,19 @@ impl Store for BackupSource {
 
     fn chain_marker(&self) -> Result<Option<Vec<u8>>> {
         let db = self.db();
-        let Ok(notes) = db.namespace(NOTES) else {
+        let Ok(namespace) = db.namespace(MARKER_NAMESPACE) else {
             return Ok(None);
         };
-        Ok(db.get_in(&notes, b"chain")?.map(|marker| marker.into_vec()))
+        Ok(db
+            .get_in(&namespace, b"chain")?
+            .map(|marker| marker.into_vec()))
     }
 
     fn set_chain_marker(&self, marker: &[u8]) -> Result<()> {
         let db = self.db();
-        let notes = db.namespace_or_create(NOTES)?;
+        let namespace = db.namespace_or_create(MARKER_NAMESPACE)?;
         let mut batch = WriteBatch::new();
-        batch.put(&notes, b"chain", marker)?;
+        batch.put(&namespace, b"chain", marker)?;
         db.write(batch, &WriteOptions::sync())?;
         Ok(())
     }
@@ -149,7 +151,7 @@ pub(crate) struct Harness {
     pub(crate) repository_disk: MemFs,
     pub(crate) storage: Arc<Flaky>,
     pub(crate) store: Arc<BackupSource>,
-    pub(crate) sender: Shipper,
+    pub(crate) shipper: Shipper,
     seed: u64,
 }
 
@@ -182,14 +184,18 @@ pub(crate) type State = BTreeMap<(String, Vec<u8>), (Vec<u8>, bool, Option<u64>)
 
 pub(crate) fn state(db: &Db, now_ms: u64) -> State {
     let mut state = State::new();
-    for space in db.namespaces().iter().filter(|space| space.name() != NOTES) {
+    for namespace in db
+        .namespaces()
+        .iter()
+        .filter(|namespace| namespace.name() != MARKER_NAMESPACE)
+    {
         // Record empty namespaces too.
-        state.insert((space.name().into(), Vec::new()), Default::default());
-        let mut scan = db.scan(space, ScanOptions::all()).unwrap();
+        state.insert((namespace.name().into(), Vec::new()), Default::default());
+        let mut scan = db.scan(namespace, ScanOptions::all()).unwrap();
         while scan.next().unwrap() {
             let ttl_ms = scan.expires_at_ms().map(|at| at - now_ms);
             let entry = (scan.value().to_vec(), scan.is_typed(), ttl_ms);
-            state.insert((space.name().into(), scan.key().to_vec()), entry);
+            state.insert((namespace.name().into(), scan.key().to_vec()), entry);
         }
     }
     state
@@ -239,15 +245,15 @@ impl Harness {
         };
         let shared_storage = Arc::clone(&storage);
         let open = move |is_new| Repository::open(Arc::clone(&shared_storage) as _, secret, is_new);
-        let (stored, sent) = (Arc::clone(&store) as _, limiter(&clock));
-        let sender = Shipper::new(node_env, stored, settings, sent, Box::new(open));
+        let (source, rate_limiter) = (Arc::clone(&store) as _, limiter(&clock));
+        let shipper = Shipper::new(node_env, source, settings, rate_limiter, Box::new(open));
         Self {
             disk,
             clock,
             repository_disk,
             storage,
             store,
-            sender,
+            shipper,
             seed,
         }
     }
@@ -289,7 +295,7 @@ impl Harness {
             (Path::new("/db"), &options()),
             &limiter(&self.clock),
             &|_| {},
-            &mut |db, _| Ok(db.drop_namespace(NOTES)?),
+            &mut |db, _| Ok(db.drop_namespace(MARKER_NAMESPACE)?),
         )?;
         Ok((disk, done))
     }

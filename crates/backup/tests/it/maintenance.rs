@@ -18,16 +18,16 @@ const HOUR: Duration = Duration::from_secs(3_600);
 
 pub(crate) fn put(harness: &Harness, key: &str) {
     harness.db().put(key.as_bytes(), &[7; 900]).unwrap();
-    harness.sender.sample_time();
+    harness.shipper.sample_time();
     harness.clock.advance(Duration::from_secs(1));
 }
 
 /// Uploads the log, then a base.
 pub(crate) fn send(harness: &Harness) {
-    harness.sender.send_log(true).unwrap();
+    harness.shipper.send_log(true).unwrap();
     // A real server samples the time continuously.
-    harness.sender.sample_time();
-    harness.sender.send_base(true).unwrap();
+    harness.shipper.sample_time();
+    harness.shipper.send_base(true).unwrap();
 }
 
 fn names(repository: &Repository, folder: &str) -> Vec<String> {
@@ -46,9 +46,9 @@ fn pruning_keeps_the_oldest_restore_point_of_the_retention_period() {
     let mut states = Vec::new();
     for hour in 0..96 {
         put(&harness, &format!("key{hour}"));
-        harness.sender.send_log(true).unwrap();
+        harness.shipper.send_log(true).unwrap();
         if hour % 12 == 0 {
-            assert!(harness.sender.send_base(false).unwrap());
+            assert!(harness.shipper.send_base(false).unwrap());
             harness
                 .db()
                 .compact_range(&harness.db().default_namespace(), None, None)
@@ -96,7 +96,7 @@ fn pruning_keeps_the_oldest_restore_point_of_the_retention_period() {
     );
     // The server continues the same chain.
     put(&harness, "last");
-    harness.sender.send_log(true).unwrap();
+    harness.shipper.send_log(true).unwrap();
     assert_eq!(catalog::chains(&repository).unwrap().len(), 1);
 }
 
@@ -107,14 +107,14 @@ fn a_second_base_uploads_only_new_chunks() {
         put(&harness, &format!("key{at}"));
     }
     harness.db().flush().unwrap();
-    harness.sender.send_log(true).unwrap();
-    harness.sender.send_base(true).unwrap();
-    let first = harness.sender.status().sent_bytes;
+    harness.shipper.send_log(true).unwrap();
+    harness.shipper.send_base(true).unwrap();
+    let first = harness.shipper.status().sent_bytes;
     put(&harness, "one more");
-    harness.sender.send_log(true).unwrap();
-    let before = harness.sender.status().sent_bytes;
-    harness.sender.send_base(true).unwrap();
-    let second = harness.sender.status().sent_bytes - before;
+    harness.shipper.send_log(true).unwrap();
+    let before = harness.shipper.status().sent_bytes;
+    harness.shipper.send_base(true).unwrap();
+    let second = harness.shipper.status().sent_bytes - before;
     assert!(first > 20_000 && second < first / 4, "{first} {second}");
 }
 
@@ -124,10 +124,10 @@ fn damage_is_found_and_never_restored() {
     for at in 0..50 {
         put(&harness, &format!("key{at}"));
     }
-    harness.sender.send_log(true).unwrap();
-    harness.sender.send_base(true).unwrap();
+    harness.shipper.send_log(true).unwrap();
+    harness.shipper.send_base(true).unwrap();
     put(&harness, "log");
-    harness.sender.send_log(true).unwrap();
+    harness.shipper.send_log(true).unwrap();
     let repository = harness.repository(None);
     let base = catalog::choose(&repository, None, None).unwrap();
     let later_segments = catalog::log_after(&repository, &base[0]).unwrap();
@@ -180,8 +180,8 @@ fn damage_is_found_and_never_restored() {
 fn encrypted_backups_require_their_key() {
     let harness = Harness::new(4, Some(SECRET));
     put(&harness, "key");
-    harness.sender.send_log(true).unwrap();
-    harness.sender.send_base(true).unwrap();
+    harness.shipper.send_log(true).unwrap();
+    harness.shipper.send_base(true).unwrap();
     let open = |secret: Option<&[u8]>| {
         let opened = Repository::open(harness.storage.clone(), secret, true);
         opened.map(drop).map_err(|error| error.to_string())
@@ -219,10 +219,10 @@ fn another_store_starts_its_own_chain() {
     for key in ["a", "b", "c"] {
         put(&harness, key);
     }
-    harness.sender.send_log(true).unwrap();
-    harness.sender.send_base(true).unwrap();
+    harness.shipper.send_log(true).unwrap();
+    harness.shipper.send_base(true).unwrap();
     put(&harness, "d");
-    harness.sender.send_log(true).unwrap();
+    harness.shipper.send_log(true).unwrap();
     let repository = harness.repository(None);
     // A second store with a similar number of writes but different data.
     let other = Harness::on(
@@ -235,14 +235,14 @@ fn another_store_starts_its_own_chain() {
     for key in ["x", "y", "z", "v", "w"] {
         put(&other, key);
     }
-    other.sender.send_log(true).unwrap();
-    other.sender.send_base(true).unwrap();
+    other.shipper.send_log(true).unwrap();
+    other.shipper.send_base(true).unwrap();
     assert_eq!(catalog::chains(&repository).unwrap().len(), 2);
     // While both stores keep writing, a restore time is ambiguous.
     harness.clock.advance(HOUR);
     for (one, key) in [(&harness, "e"), (&other, "u")] {
         put(one, key);
-        one.sender.send_log(true).unwrap();
+        one.shipper.send_log(true).unwrap();
     }
     let error = catalog::choose(&repository, Some(harness.now_ms()), None).unwrap_err();
     assert!(
@@ -261,16 +261,16 @@ fn another_store_starts_its_own_chain() {
 fn a_restarted_server_continues_its_chain() {
     let mut harness = Harness::new(7, None);
     put(&harness, "a");
-    harness.sender.send_log(true).unwrap();
-    harness.sender.send_base(true).unwrap();
+    harness.shipper.send_log(true).unwrap();
+    harness.shipper.send_base(true).unwrap();
     for key in ["b", "c", "d"] {
         put(&harness, key);
-        harness.sender.send_log(true).unwrap();
+        harness.shipper.send_log(true).unwrap();
         put(&harness, &format!("{key} unsent"));
         harness = harness.crash(CrashMode::KeepAll, None);
-        harness.sender.send_log(true).unwrap();
+        harness.shipper.send_log(true).unwrap();
         assert!(
-            !harness.sender.send_base(false).unwrap(),
+            !harness.shipper.send_base(false).unwrap(),
             "a recent base exists"
         );
     }
@@ -280,11 +280,11 @@ fn a_restarted_server_continues_its_chain() {
     *harness.store.role.lock() = BackupRole::Idle;
     put(&harness, "e");
     let logs = names(&repository, "chains").len();
-    harness.sender.send_log(true).unwrap();
-    assert!(!harness.sender.send_base(true).unwrap());
+    harness.shipper.send_log(true).unwrap();
+    assert!(!harness.shipper.send_base(true).unwrap());
     assert_eq!(names(&repository, "chains").len(), logs);
     *harness.store.role.lock() = BackupRole::Uploader { is_new: false };
-    harness.sender.send_log(true).unwrap();
+    harness.shipper.send_log(true).unwrap();
     let base = catalog::choose(&repository, None, None).unwrap();
     let (found, _) = harness.restored(&repository, &base, None).unwrap();
     assert_eq!(found, state(&harness.db(), harness.now_ms()));
@@ -294,8 +294,8 @@ fn a_restarted_server_continues_its_chain() {
 fn log_is_kept_until_it_is_sent_or_too_long() {
     let harness = Harness::new(8, None);
     put(&harness, "a");
-    harness.sender.send_log(true).unwrap();
-    harness.sender.send_base(true).unwrap();
+    harness.shipper.send_log(true).unwrap();
+    harness.shipper.send_base(true).unwrap();
     let repository = harness.repository(None);
     let write = |many: usize| {
         harness.storage.failures.store(100, Ordering::Relaxed);
@@ -304,17 +304,17 @@ fn log_is_kept_until_it_is_sent_or_too_long() {
             harness.clock.advance(HOUR);
             if at % 50 == 0 {
                 harness.db().flush().unwrap();
-                let _ = harness.sender.send_log(true);
+                let _ = harness.shipper.send_log(true);
             }
         }
-        assert!(harness.sender.send_log(true).is_err());
-        let status = harness.sender.status();
+        assert!(harness.shipper.send_log(true).is_err());
+        let status = harness.shipper.status();
         assert!(status.error.unwrap().contains("the connection broke"));
         assert!(status.safe_ms + (many as u64) * 3_600_000 < harness.now_ms() + 5_000);
         harness.storage.failures.store(0, Ordering::Relaxed);
-        harness.sender.send_log(true).unwrap();
-        harness.sender.send_log(true).unwrap();
-        let is_new = harness.sender.send_base(false).unwrap();
+        harness.shipper.send_log(true).unwrap();
+        harness.shipper.send_log(true).unwrap();
+        let is_new = harness.shipper.send_base(false).unwrap();
         (is_new, catalog::chains(&repository).unwrap().len())
     };
     assert_eq!(write(400), (true, 1), "log of 400 KB was kept for weeks");
@@ -332,7 +332,7 @@ fn a_restored_store_does_not_continue_the_old_log() {
     harness.clock.advance(HOUR);
     put(&harness, "mistake");
     put(&harness, "same");
-    harness.sender.send_log(true).unwrap();
+    harness.shipper.send_log(true).unwrap();
     let repository = harness.repository(None);
     let bases = catalog::choose(&repository, Some(before_ms), None).unwrap();
     let disk = harness
@@ -366,7 +366,7 @@ fn a_gap_between_two_chains_is_reported() {
     put(&harness, "a");
     send(&harness);
     put(&harness, "b");
-    harness.sender.send_log(true).unwrap();
+    harness.shipper.send_log(true).unwrap();
     let repository = harness.repository(None);
     harness.storage.failures.store(100, Ordering::Relaxed);
     for at in 0..3_000 {
@@ -378,11 +378,11 @@ fn a_gap_between_two_chains_is_reported() {
     let lost_ms = harness.now_ms() - 1_000_000;
     harness.storage.failures.store(0, Ordering::Relaxed);
     for _ in 0..3 {
-        harness.sender.send_log(true).unwrap();
+        harness.shipper.send_log(true).unwrap();
     }
-    harness.sender.send_base(false).unwrap();
+    harness.shipper.send_base(false).unwrap();
     put(&harness, "c");
-    harness.sender.send_log(true).unwrap();
+    harness.shipper.send_log(true).unwrap();
     let error = catalog::choose(&repository, Some(lost_ms), None)
         .unwrap_err()
         .to_string();
@@ -403,10 +403,10 @@ fn a_clock_that_was_ahead_does_not_stop_backups() {
         .clock
         .set_unix_ms(harness.now_ms() - year.as_millis() as u64);
     put(&harness, "b");
-    harness.sender.send_log(true).unwrap();
-    assert!(harness.sender.send_base(false).unwrap(), "a base is due");
+    harness.shipper.send_log(true).unwrap();
+    assert!(harness.shipper.send_base(false).unwrap(), "a base is due");
     put(&harness, "c");
-    harness.sender.send_log(true).unwrap();
+    harness.shipper.send_log(true).unwrap();
     let repository = harness.repository(None);
     let (found, _) = harness.at(&repository, harness.now_ms()).unwrap();
     assert_eq!(found, state(&harness.db(), harness.now_ms()));
@@ -422,13 +422,13 @@ fn an_unmounted_destination_is_not_initialized_again() {
     harness.repository_disk.rename(mounted, unmounted).unwrap();
     for _ in 0..2 {
         put(&harness, "b");
-        let error = harness.sender.send_log(true).unwrap_err().to_string();
+        let error = harness.shipper.send_log(true).unwrap_err().to_string();
         assert!(error.contains("is it mounted?"), "{error}");
-        assert!(harness.sender.send_base(true).map_or(true, |sent| !sent));
+        assert!(harness.shipper.send_base(true).map_or(true, |sent| !sent));
         harness = harness.crash(CrashMode::KeepAll, None);
     }
     harness.repository_disk.rename(unmounted, mounted).unwrap();
-    harness.sender.send_log(true).unwrap();
+    harness.shipper.send_log(true).unwrap();
     assert_eq!(catalog::chains(&repository).unwrap().len(), 1);
     let (found, _) = harness
         .restored(

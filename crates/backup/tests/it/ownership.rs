@@ -78,7 +78,7 @@ fn a_damaged_header_is_reported_and_not_replaced() {
 #[test]
 fn golden_head_of_an_encrypted_object() {
     let harness = Harness::new(3, Some(SECRET));
-    let repository = harness.sender.repository().unwrap();
+    let repository = harness.shipper.repository().unwrap();
     let header = harness.storage.get(HEADER).unwrap().unwrap();
     let head = || {
         repository.put("object", b"body").unwrap();
@@ -126,7 +126,7 @@ fn prune_removes_leftovers_and_no_lookalikes() {
         };
         let lookalikes = [
             (
-                names::log(&harness.sender.chain().unwrap(), SeqNo(0)),
+                names::log(&harness.shipper.chain().unwrap(), SeqNo(0)),
                 FOREIGN.to_vec(),
             ),
             (foreign_base.object(), FOREIGN.to_vec()),

@@ -76,7 +76,7 @@ fn check(seed: u64) -> (usize, usize) {
     for step in 0..600 {
         let db = harness.db();
         write(&db, &mut rng, harness.now_ms());
-        harness.sender.sample_time();
+        harness.shipper.sample_time();
         if rng.below(12) == 0 {
             points.push((harness.now_ms(), version(&db), state(&db, harness.now_ms())));
         }
@@ -85,11 +85,11 @@ fn check(seed: u64) -> (usize, usize) {
             .advance(Duration::from_millis(rng.between(1, 400)));
         if rng.below(4) == 0 {
             // Failures are temporary: the next call resumes.
-            let _ = harness.sender.send_log(false);
+            let _ = harness.shipper.send_log(false);
         }
         if rng.below(60) == 0 {
             let mut attempts = 0..20;
-            attempts.any(|_| matches!(harness.sender.send_base(true), Ok(true)));
+            attempts.any(|_| matches!(harness.shipper.send_base(true), Ok(true)));
         }
         drop(db);
         if step > 100 && rng.below(80) == 0 {
@@ -100,7 +100,7 @@ fn check(seed: u64) -> (usize, usize) {
             harness.clock.advance(Duration::from_millis(150));
             if mode == CrashMode::DropUnsynced {
                 // A power loss may lose the writes that were not backed up, or their timestamps.
-                let safe_ms = harness.sender.status().safe_ms;
+                let safe_ms = harness.shipper.status().safe_ms;
                 points.retain(|point| point.0 < safe_ms);
                 // Advance the clock for the reboot, which takes longer than a process restart.
                 let later = harness.now_ms() + 100_000;
@@ -112,13 +112,13 @@ fn check(seed: u64) -> (usize, usize) {
                 .failures
                 .store(seed % 3 * 10, Ordering::Relaxed);
             harness.clock.advance(Duration::from_millis(150));
-            harness.sender.sample_time();
+            harness.shipper.sample_time();
         }
     }
     harness.storage.failures.store(0, Ordering::Relaxed);
     harness.db().sync().unwrap();
-    harness.sender.send_log(true).unwrap();
-    harness.sender.send_base(true).unwrap();
+    harness.shipper.send_log(true).unwrap();
+    harness.shipper.send_base(true).unwrap();
     let repository = harness.repository(secret.map(|secret| secret as _));
     let mut restored = 0;
     for (at_ms, version, state) in &points {

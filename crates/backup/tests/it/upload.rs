@@ -60,7 +60,7 @@ fn back_up(harness: &Harness, repository: &Repository, unreadable: Option<u64>) 
 #[test]
 fn a_failed_backup_resumes() {
     let harness = Harness::new(1, None);
-    let repository = harness.sender.repository().unwrap();
+    let repository = harness.shipper.repository().unwrap();
     assert!(back_up(&harness, &repository, Some(4)).is_err());
     assert_eq!(back_up(&harness, &repository, None).unwrap(), 2);
 }
@@ -68,7 +68,7 @@ fn a_failed_backup_resumes() {
 #[test]
 fn a_chunk_missing_from_the_storage_is_uploaded_again() {
     let harness = Harness::new(2, None);
-    let repository = harness.sender.repository().unwrap();
+    let repository = harness.shipper.repository().unwrap();
     assert_eq!(back_up(&harness, &repository, None).unwrap(), 5);
     assert_eq!(back_up(&harness, &repository, None).unwrap(), 0);
     let lost = names::chunk(repository.chunk_id(&[3; FILE_BYTES]));
@@ -83,7 +83,7 @@ fn a_chunk_missing_from_the_storage_is_uploaded_again() {
 #[test]
 fn a_foreign_object_with_the_name_of_a_chunk_is_not_replaced() {
     let harness = Harness::new(3, None);
-    let repository = harness.sender.repository().unwrap();
+    let repository = harness.shipper.repository().unwrap();
     // Another content-addressed store with the same file could use the same object name.
     let (name, content) = (
         names::chunk(repository.chunk_id(&[3; FILE_BYTES])),

@@ -554,11 +554,11 @@ fn walk_table(
             flow = each(Item::RangeTombstone(tombstone.to_owned()));
         }
     }
-    let mut walk = SalvageIter::new(parts);
+    let mut iter = SalvageIter::new(parts);
     let mut block = None;
     while flow.is_continue() {
         let mut damage = Vec::new();
-        let more = walk.next(&mut |error| damage.push(error));
+        let more = iter.next(&mut |error| damage.push(error));
         for error in damage {
             if flow.is_continue() {
                 flow = each(Item::Problem(Problem::of(error, path)));
@@ -567,22 +567,22 @@ fn walk_table(
         if !more || flow.is_break() {
             break;
         }
-        if block != Some(walk.offset()) {
-            block = Some(walk.offset());
+        if block != Some(iter.offset()) {
+            block = Some(iter.offset());
             flow = each(Item::Block {
-                number: walk.number(),
-                offset: walk.offset(),
+                number: iter.number(),
+                offset: iter.offset(),
             });
         }
-        if let Some(kind) = walk.trailer().kind()
+        if let Some(kind) = iter.trailer().kind()
             && flow.is_continue()
         {
-            let seqno = walk.trailer().seqno();
+            let seqno = iter.trailer().seqno();
             flow = each(Item::Entry {
-                key: walk.key(),
+                key: iter.key(),
                 seqno,
                 kind,
-                value: walk.value(),
+                value: iter.value(),
             });
         }
     }

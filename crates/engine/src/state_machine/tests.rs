@@ -696,10 +696,10 @@ fn deletes_in_any_namespace_request_a_flush() {
         cut(&node);
         assert!(!eventually_wants_cut());
         // Delete in both namespaces in the first round, then in one per round.
-        for (at, space) in namespace_ids.into_iter().enumerate() {
+        for (at, namespace) in namespace_ids.into_iter().enumerate() {
             if round == 0 || round == at + 1 {
                 let mut batch = WriteBatch::new();
-                batch.delete_range(space, b"", b"z").unwrap();
+                batch.delete_range(namespace, b"", b"z").unwrap();
                 apply_step(Step::Write(Vec::new(), batch));
             }
         }

@@ -274,10 +274,10 @@ fn a_table_with_the_wrong_identity_is_discarded() {
         db.create_namespace("other").unwrap(),
     ];
     let mut paths = Vec::new();
-    for (space, from) in namespaces.iter().zip([0, 100]) {
+    for (namespace, from) in namespaces.iter().zip([0, 100]) {
         let mut batch = WriteBatch::new();
         for number in from..from + 20 {
-            batch.put(space.id(), &key(number), b"value").unwrap();
+            batch.put(namespace.id(), &key(number), b"value").unwrap();
         }
         db.write(batch, &WriteOptions::default()).unwrap();
         db.flush().unwrap();

@@ -22,11 +22,11 @@ struct Reported {
     version: u64,
     commit: u64,
     namespace: String,
-    change: Owned,
+    change: OwnedChange,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Owned {
+enum OwnedChange {
     Put(Vec<u8>, Vec<u8>, Option<u64>),
     Delete(Vec<u8>),
     DeleteRange(Vec<u8>, Vec<u8>),
@@ -39,17 +39,19 @@ fn reported(batch: &WatchBatch) -> Vec<Reported> {
             key,
             value,
             expires_at_ms,
-        } => Owned::Put(key.to_vec(), value.to_vec(), expires_at_ms),
-        Change::Delete { key } => Owned::Delete(key.to_vec()),
-        Change::DeleteRange { start, end } => Owned::DeleteRange(start.to_vec(), end.to_vec()),
-        Change::DropNamespace => Owned::Drop,
+        } => OwnedChange::Put(key.to_vec(), value.to_vec(), expires_at_ms),
+        Change::Delete { key } => OwnedChange::Delete(key.to_vec()),
+        Change::DeleteRange { start, end } => {
+            OwnedChange::DeleteRange(start.to_vec(), end.to_vec())
+        }
+        Change::DropNamespace => OwnedChange::Drop,
     };
-    let mut walk = batch.events();
-    while let Some(event) = walk.next() {
-        let after = batch.events_at(walk.place()).next();
+    let mut iter = batch.events();
+    while let Some(event) = iter.next() {
+        let after = batch.events_at(iter.place()).next();
         assert_eq!(
             after,
-            walk.clone().next(),
+            iter.clone().next(),
             "the cursor resumes at the wrong position after {event:?}"
         );
     }
@@ -84,7 +86,7 @@ fn from(version: u64) -> WatchOptions {
 }
 
 /// Options that retain the whole WAL.
-fn kept() -> Options {
+fn retain_all() -> Options {
     Options {
         changefeed_bytes: 1 << 40,
         changefeed_age: Duration::MAX,
@@ -121,18 +123,18 @@ impl History {
             let change = match self.rng.below(8) {
                 0 => {
                     batch.delete(&ns, &key).unwrap();
-                    Owned::Delete(key)
+                    OwnedChange::Delete(key)
                 }
                 1 => {
                     let end = [&key[..], b"5"].concat();
                     batch.delete_range(&ns, &key, &end).unwrap();
-                    Owned::DeleteRange(key, end)
+                    OwnedChange::DeleteRange(key, end)
                 }
                 2 => {
                     batch
                         .put_expiring(&ns, &key, b"soon", 5_000_000_000_000)
                         .unwrap();
-                    Owned::Put(key, b"soon".to_vec(), Some(5_000_000_000_000))
+                    OwnedChange::Put(key, b"soon".to_vec(), Some(5_000_000_000_000))
                 }
                 _ => {
                     // Some values go to blob files; the changefeed must still deliver them in full.
@@ -144,7 +146,7 @@ impl History {
                     let mut value = vec![0; len as usize];
                     self.rng.fill_bytes(&mut value);
                     batch.put(&ns, &key, &value).unwrap();
-                    Owned::Put(key, value, None)
+                    OwnedChange::Put(key, value, None)
                 }
             };
             events.push((name, change));
@@ -175,7 +177,7 @@ impl History {
                 version,
                 commit: version,
                 namespace: name,
-                change: Owned::Drop,
+                change: OwnedChange::Drop,
             });
         } else {
             self.db.create_namespace(&name).unwrap();
@@ -194,9 +196,11 @@ impl History {
                 .as_ref()
                 .is_none_or(|ns| *ns == reported.namespace);
             let touched = match &reported.change {
-                Owned::Put(key, ..) | Owned::Delete(key) => *key >= start && before_end(key),
-                Owned::DeleteRange(from, to) => *to > start && before_end(from),
-                Owned::Drop => true,
+                OwnedChange::Put(key, ..) | OwnedChange::Delete(key) => {
+                    *key >= start && before_end(key)
+                }
+                OwnedChange::DeleteRange(from, to) => *to > start && before_end(from),
+                OwnedChange::Drop => true,
             };
             reported.version >= first && named && touched
         };
@@ -210,7 +214,7 @@ impl History {
 fn a_watch_reports_exactly_what_was_committed() {
     for seed in 0..12 {
         let mut fixture = Fixture::new(seed);
-        let mut history = History::new(fixture.open(kept()).unwrap(), seed);
+        let mut history = History::new(fixture.open(retain_all()).unwrap(), seed);
         let mut watches: Vec<(WatchOptions, Option<Watch>, Vec<Reported>)> = Vec::new();
         for step in 0..400 {
             match history.rng.below(40) {
@@ -245,7 +249,7 @@ fn a_watch_reports_exactly_what_was_committed() {
                     }
                     // Fork the disk first: a killed process would not run its shutdown code.
                     fixture = Fixture::on(fixture.disk.fork(), seed);
-                    let db = fixture.open(kept()).unwrap();
+                    let db = fixture.open(retain_all()).unwrap();
                     for ((options, watch, _), position) in watches.iter_mut().zip(positions) {
                         let options = WatchOptions {
                             from: Some(position),
@@ -296,7 +300,7 @@ fn a_watch_without_a_start_version_reports_only_later_commits() {
     assert_eq!(events.len(), 1);
     assert_eq!(
         events[0].change,
-        Owned::Put(b"after".to_vec(), b"1".to_vec(), None)
+        OwnedChange::Put(b"after".to_vec(), b"1".to_vec(), None)
     );
     let beyond = db.watch(from(4)).unwrap_err();
     assert!(
@@ -328,7 +332,7 @@ fn the_start_position_of_a_watch_survives_power_loss() {
 #[test]
 fn idle_watches_share_large_records() {
     let fixture = Fixture::new(1);
-    let db = fixture.open(kept()).unwrap();
+    let db = fixture.open(retain_all()).unwrap();
     for round in 0..3 {
         let mut batch = WriteBatch::new();
         for key in 0..100_u8 {
@@ -357,7 +361,7 @@ fn idle_watches_share_large_records() {
     assert_eq!(
         db.stats().counters.watch_records - read,
         3,
-        "copied once each"
+        "each record is read only once"
     );
     let left: Vec<_> = watches.iter_mut().map(all).collect();
     assert!(
@@ -463,18 +467,18 @@ fn retention_by_bytes_and_an_error_for_older_versions() {
         }
     }
     assert_eq!(db.stats().counters.watch_too_old, 2);
-    let until_now = |db: &Db, first: SeqNo| {
+    let assert_all_versions_from = |db: &Db, first: SeqNo| {
         let versions: Vec<_> = all(&mut db.watch(from(first.0)).unwrap())
             .iter()
             .map(|t| t.version)
             .collect();
         assert_eq!(versions, (first.0..=1200).collect::<Vec<_>>());
     };
-    until_now(&db, oldest);
+    assert_all_versions_from(&db, oldest);
     db.close().unwrap();
     drop((slow, db));
     let db = fixture.open(options).unwrap();
-    until_now(&db, oldest);
+    assert_all_versions_from(&db, oldest);
 }
 
 #[test]
@@ -502,7 +506,7 @@ fn retention_by_age_and_disabled_retention() {
 #[test]
 fn a_full_disk_overrides_changefeed_retention() {
     let fixture = Fixture::new(1);
-    let db = fixture.open(kept()).unwrap();
+    let db = fixture.open(retain_all()).unwrap();
     fill(&db, 40);
     let kept = db.stats().watch.kept_bytes;
     assert!(kept > 100 << 10);
@@ -526,7 +530,7 @@ fn a_full_disk_overrides_changefeed_retention() {
 #[test]
 fn a_slow_reader_reads_the_segments_and_misses_nothing() {
     let fixture = Fixture::new(1);
-    let db = fixture.open(kept()).unwrap();
+    let db = fixture.open(retain_all()).unwrap();
     let mut slow = db.watch(from(1)).unwrap();
     let mut fast = db.watch(from(1)).unwrap();
     let (mut slow_events, mut fast_events) = (Vec::new(), Vec::new());
@@ -546,7 +550,7 @@ fn a_slow_reader_reads_the_segments_and_misses_nothing() {
 #[test]
 fn a_dropped_namespace_is_reported_and_its_name_survives() {
     let fixture = Fixture::new(1);
-    let db = fixture.open(kept()).unwrap();
+    let db = fixture.open(retain_all()).unwrap();
     let mut watch = db.watch(from(1)).unwrap();
     let ns = db.create_namespace("gone").unwrap();
     let mut named = db.watch(from(1).namespace("gone").prefix(b"x")).unwrap();
@@ -565,7 +569,7 @@ fn a_dropped_namespace_is_reported_and_its_name_survives() {
         summaries,
         [(1, "gone"), (2, "default"), (3, "gone"), (4, "default")]
     );
-    assert_eq!(events[2].change, Owned::Drop);
+    assert_eq!(events[2].change, OwnedChange::Drop);
     assert_eq!(
         all(&mut named),
         [events[2].clone()],
@@ -580,7 +584,7 @@ fn a_dropped_namespace_is_reported_and_its_name_survives() {
     fill(&db, 20);
     db.close().unwrap();
     drop((watch, named, db));
-    let db = fixture.open(kept()).unwrap();
+    let db = fixture.open(retain_all()).unwrap();
     let mut second_watch = db.watch(from(1)).unwrap();
     let mut got = all(&mut second_watch);
     got.truncate(4);
@@ -604,7 +608,7 @@ fn a_reported_drop_is_completed() {
     faults.add_rule(rule.path_contains("MANIFEST"));
     assert!(db.drop_namespace("gone").is_err());
     let events = all(&mut watch);
-    assert_eq!(events.last().unwrap().change, Owned::Drop);
+    assert_eq!(events.last().unwrap().change, OwnedChange::Drop);
     let after = Fixture::on(fixture.disk.crash(1, CrashMode::DropUnsynced), 2);
     for _ in 0..2 {
         let db = after.open(tiny()).unwrap();
@@ -641,7 +645,7 @@ fn a_failed_read_ends_the_watch_and_it_can_resume() {
     let disk = MemFs::new();
     let faults = Arc::new(FaultFs::new(Arc::new(disk.clone()) as Arc<dyn Fs>, 1));
     let fixture = Fixture::with_fs(disk, faults.clone(), 1);
-    let db = fixture.open(kept()).unwrap();
+    let db = fixture.open(retain_all()).unwrap();
     fill(&db, 40);
     let mut watch = db.watch(from(1)).unwrap();
     let mut got = take(&mut watch, 10).unwrap();
@@ -664,7 +668,7 @@ fn a_failed_read_ends_the_watch_and_it_can_resume() {
 #[test]
 fn corruption_in_the_retained_wal_is_reported() {
     let fixture = Fixture::new(1);
-    let db = fixture.open(kept()).unwrap();
+    let db = fixture.open(retain_all()).unwrap();
     fill(&db, 40);
     let mut segments: Vec<_> = fixture
         .disk
@@ -730,7 +734,7 @@ fn watches_on_threads_see_every_write_once() {
                     for reported in reported(&batch.unwrap()) {
                         assert_eq!(reported.version, next);
                         next += 1;
-                        let Owned::Put(key, ..) = reported.change else {
+                        let OwnedChange::Put(key, ..) = reported.change else {
                             panic!()
                         };
                         assert!(

@@ -192,8 +192,8 @@ pub(crate) async fn range(service: &Service, query: RangeQuery, shape: Shape) ->
         out: begin.to_vec(),
         first: true,
     };
-    let walk = Box::new(service.stream(query, sink).await?);
-    let filled = service.blocking(move || Ok(fill_now(walk))).await?;
+    let scan = Box::new(service.stream(query, sink).await?);
+    let filled = service.blocking(move || Ok(fill_now(scan))).await?;
     let (chunk, rest) = take(filled)?;
     // The original store always sent this format with chunked encoding.
     if rest.is_none() && shape != Shape::Values {
@@ -218,21 +218,21 @@ pub(crate) fn empty_range(shape: Shape) -> ReplyBody {
 
 type RenderedChunk = (Box<RangeScan<Rows>>, Result<()>);
 
-fn fill_now(mut walk: Box<RangeScan<Rows>>) -> RenderedChunk {
-    let outcome = walk.fill(CHUNK_BYTES);
-    (walk, outcome)
+fn fill_now(mut scan: Box<RangeScan<Rows>>) -> RenderedChunk {
+    let outcome = scan.fill(CHUNK_BYTES);
+    (scan, outcome)
 }
 
 /// Takes the rendered bytes from a scan, and returns the scan too if it is not finished.
-fn take((mut walk, outcome): RenderedChunk) -> Result<(Bytes, Option<Box<RangeScan<Rows>>>)> {
+fn take((mut scan, outcome): RenderedChunk) -> Result<(Bytes, Option<Box<RangeScan<Rows>>>)> {
     outcome?;
-    let mut chunk = std::mem::take(&mut walk.sink.out);
-    if walk.is_done() {
-        chunk.extend_from_slice(walk.sink.shape.delimiters().1);
+    let mut chunk = std::mem::take(&mut scan.sink.out);
+    if scan.is_done() {
+        chunk.extend_from_slice(scan.sink.shape.delimiters().1);
         return Ok((chunk.into(), None));
     }
-    walk.sink.out = Vec::with_capacity(CHUNK_BYTES + 4096);
-    Ok((chunk.into(), Some(walk)))
+    scan.sink.out = Vec::with_capacity(CHUNK_BYTES + 4096);
+    Ok((chunk.into(), Some(scan)))
 }
 
 /// The remainder of a range being streamed. It occupies no thread while the socket is full, and dropping it frees the
@@ -262,8 +262,8 @@ impl Chunks for Stream {
             }
             match std::mem::replace(&mut self.state, State::Done) {
                 State::Done => return Poll::Ready(Ok(Bytes::new())),
-                State::Idle(walk) => {
-                    let job = spawn_counted(request, move || fill_now(walk));
+                State::Idle(scan) => {
+                    let job = spawn_counted(request, move || fill_now(scan));
                     self.state = State::Rendering(job);
                 }
                 State::Rendering(mut job) => {

@@ -68,10 +68,10 @@ impl ServerStreamingService<RangeRequest> for Method {
         let (frontend, running) = (Arc::clone(&self.frontend), Arc::clone(&self.running));
         Box::pin(async move {
             match open(&frontend, call.into_inner()).await {
-                Ok(walk) => {
+                Ok(scan) => {
                     // Counted as cancelled unless the stream reaches its end.
                     running.set_code("cancelled");
-                    let state = State::Rendering(fill(Box::new(walk), &running));
+                    let state = State::Rendering(fill(Box::new(scan), &running));
                     Ok(tonic::Response::new(Chunks { state, running }))
                 }
                 Err(error) => {
@@ -163,10 +163,10 @@ enum State {
 /// A scan and the result of rendering its latest chunk.
 type RenderedChunk = (Box<RangeScan<ProtoSink>>, Result<()>);
 
-fn fill(mut walk: Box<RangeScan<ProtoSink>>, running: &Arc<Request>) -> JoinHandle<RenderedChunk> {
+fn fill(mut scan: Box<RangeScan<ProtoSink>>, running: &Arc<Request>) -> JoinHandle<RenderedChunk> {
     spawn_counted(Some(running), move || {
-        let outcome = walk.fill(CHUNK_BYTES);
-        (walk, outcome)
+        let outcome = scan.fill(CHUNK_BYTES);
+        (scan, outcome)
     })
 }
 
@@ -189,22 +189,22 @@ impl Stream for Chunks {
                     return Poll::Pending;
                 };
                 // The job is cancelled only when the runtime shuts down.
-                let Ok((mut walk, outcome)) = finished else {
+                let Ok((mut scan, outcome)) = finished else {
                     return self.fail(&Error::shutting_down());
                 };
                 if let Err(error) = outcome {
                     return self.fail(&error);
                 }
-                let mut chunk = std::mem::take(&mut walk.sink.out);
-                if walk.is_done() {
+                let mut chunk = std::mem::take(&mut scan.sink.out);
+                if scan.is_done() {
                     self.running.set_code("ok");
-                    if let Some(cursor) = walk.next_cursor() {
+                    if let Some(cursor) = scan.next_cursor() {
                         push_bytes(NEXT_CURSOR, cursor.as_bytes(), &mut chunk);
                     }
                     // An empty range is an empty stream.
                     return Poll::Ready((!chunk.is_empty()).then(|| Ok(chunk.into())));
                 }
-                self.state = State::Rendering(fill(walk, &self.running));
+                self.state = State::Rendering(fill(scan, &self.running));
                 Poll::Ready(Some(Ok(chunk.into())))
             }
         }

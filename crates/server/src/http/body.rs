@@ -271,9 +271,9 @@ impl ReplyBody {
         }
     }
 
-    pub(crate) fn stream(walk: RangeScan<JsonSink>, path: &str) -> Self {
+    pub(crate) fn stream(scan: RangeScan<JsonSink>, path: &str) -> Self {
         let stream = EntryStream {
-            state: State::Idle(Box::new(walk)),
+            state: State::Idle(Box::new(scan)),
             path: path.into(),
         };
         Self {
@@ -432,17 +432,17 @@ impl EntryStream {
         loop {
             match std::mem::replace(&mut self.state, State::Done) {
                 State::Done => return Poll::Ready(Bytes::new()),
-                State::Idle(walk) => self.state = State::Rendering(fill(walk, request)),
+                State::Idle(scan) => self.state = State::Rendering(fill(scan, request)),
                 State::Rendering(mut job) => {
                     let Poll::Ready(finished) = Pin::new(&mut job).poll(cx) else {
                         self.state = State::Rendering(job);
                         return Poll::Pending;
                     };
                     // The job is cancelled only when the runtime shuts down. The stream ends without its trailer line.
-                    let Ok((mut walk, outcome)) = finished else {
+                    let Ok((mut scan, outcome)) = finished else {
                         return Poll::Ready(Bytes::new());
                     };
-                    let mut chunk = std::mem::take(&mut walk.sink.out);
+                    let mut chunk = std::mem::take(&mut scan.sink.out);
                     match outcome {
                         Err(error) => {
                             // The status was already sent, so the last line reports the error in place of the trailer
@@ -452,10 +452,10 @@ impl EntryStream {
                             chunk.extend_from_slice(line.to_string().as_bytes());
                             chunk.push(b'\n');
                         }
-                        Ok(()) if walk.is_done() => push_end(&mut chunk, &walk),
+                        Ok(()) if scan.is_done() => push_end(&mut chunk, &scan),
                         Ok(()) => {
-                            walk.sink.out = Vec::with_capacity(CHUNK_BYTES + 4096);
-                            self.state = State::Rendering(fill(walk, request));
+                            scan.sink.out = Vec::with_capacity(CHUNK_BYTES + 4096);
+                            self.state = State::Rendering(fill(scan, request));
                         }
                     }
                     return Poll::Ready(chunk.into());
@@ -466,12 +466,12 @@ impl EntryStream {
 }
 
 fn fill(
-    mut walk: Box<RangeScan<JsonSink>>,
+    mut scan: Box<RangeScan<JsonSink>>,
     request: Option<&Arc<Request>>,
 ) -> JoinHandle<RenderedChunk> {
     spawn_counted(request, move || {
-        let outcome = walk.fill(CHUNK_BYTES);
-        (walk, outcome)
+        let outcome = scan.fill(CHUNK_BYTES);
+        (scan, outcome)
     })
 }
 
@@ -487,18 +487,18 @@ pub(crate) fn spawn_counted<T: Send + 'static>(
     })
 }
 
-fn push_end(out: &mut Vec<u8>, walk: &RangeScan<JsonSink>) {
+fn push_end(out: &mut Vec<u8>, scan: &RangeScan<JsonSink>) {
     out.extend_from_slice(b"{\"end\":true,");
-    push_count(out, walk);
+    push_count(out, scan);
     out.extend_from_slice(b"}\n");
 }
 
 /// `"count":3,"next_cursor":null`
-pub(crate) fn push_count(out: &mut Vec<u8>, walk: &RangeScan<JsonSink>) {
+pub(crate) fn push_count(out: &mut Vec<u8>, scan: &RangeScan<JsonSink>) {
     out.extend_from_slice(b"\"count\":");
-    text::push_number(out, walk.count());
+    text::push_number(out, scan.count());
     out.extend_from_slice(b",\"next_cursor\":");
-    match walk.next_cursor() {
+    match scan.next_cursor() {
         Some(cursor) => text::push_json_string(out, cursor),
         None => out.extend_from_slice(b"null"),
     }

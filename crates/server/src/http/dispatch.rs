@@ -40,7 +40,7 @@ impl RequestHandler {
         let (core, metrics) = (self.core.clone(), Arc::clone(&self.metrics));
         let (slow, client) = (self.slow_request, activity.client());
         let running = Request::begin(core, metrics, activity, "http", slow, parts.uri.clone());
-        let (admitted, allowance) = rate::admit(&self.service, parts.uri.path(), &client);
+        let (admitted, bucket) = rate::admit(&self.service, parts.uri.path(), &client);
         let answer = match admitted {
             Ok(()) => self.recognize(&parts, &mut body, &running, &client).await,
             Err(refused) => Err(refused),
@@ -80,8 +80,8 @@ impl RequestHandler {
             headers.or_insert(HeaderValue::from_static("no-cache"));
         }
         self.pages.add_headers(&parts, reply.headers_mut());
-        if let Some(allowance) = allowance {
-            rate::describe(allowance, self.service.limits(), reply.headers_mut());
+        if let Some(bucket) = bucket {
+            rate::describe(bucket, self.service.limits(), reply.headers_mut());
         }
         running.add_client_wait(body.client_wait());
         running.reply_started();

@@ -50,12 +50,12 @@ pub(crate) async fn get(frontend: &RequestHandler, ns: &str, parts: &Parts) -> R
         consistency,
     };
     let mut reply = if kv::accepts(parts, NDJSON) {
-        let walk = frontend.service.stream(query, JsonSink::lines(enc)).await?;
+        let scan = frontend.service.stream(query, JsonSink::lines(enc)).await?;
         // A HEAD reply has no body, so the range is not scanned.
         let body = if parts.method == Method::HEAD {
             ReplyBody::empty()
         } else {
-            ReplyBody::stream(walk, parts.uri.path())
+            ReplyBody::stream(scan, parts.uri.path())
         };
         let mut reply = Reply::new(body);
         reply
@@ -64,10 +64,10 @@ pub(crate) async fn get(frontend: &RequestHandler, ns: &str, parts: &Parts) -> R
         reply
     } else {
         let sink = JsonSink::list(b"{\"entries\":[".to_vec(), enc);
-        let mut walk = frontend.service.page(query, sink).await?;
-        let mut out = std::mem::take(&mut walk.sink.out);
+        let mut scan = frontend.service.page(query, sink).await?;
+        let mut out = std::mem::take(&mut scan.sink.out);
         out.extend_from_slice(b"],");
-        push_count(&mut out, &walk);
+        push_count(&mut out, &scan);
         out.push(b'}');
         json_bytes(StatusCode::OK, out)
     };

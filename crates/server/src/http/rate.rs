@@ -30,15 +30,15 @@ pub(crate) fn admit(
         return (Ok(()), None);
     }
     match service.admit(client) {
-        Ok(allowance) => (Ok(()), allowance),
+        Ok(bucket) => (Ok(()), bucket),
         Err(refused) => {
-            let spent = spent(&refused, service.limits());
-            (Err(refused), Some(spent))
+            let empty_bucket = empty_bucket(&refused, service.limits());
+            (Err(refused), Some(empty_bucket))
         }
     }
 }
 
-fn spent(refused: &Error, limits: &Limits) -> BucketState {
+fn empty_bucket(refused: &Error, limits: &Limits) -> BucketState {
     let burst = burst(limits);
     let full = f64::from(burst) / limits.rate.max(1) as f64;
     BucketState {
@@ -59,11 +59,11 @@ fn burst(limits: &Limits) -> u32 {
 }
 
 /// Adds the headers that report the client's remaining quota.
-pub(crate) fn describe(allowance: BucketState, limits: &Limits, headers: &mut HeaderMap) {
-    let window = u64::from(allowance.burst).div_ceil(limits.rate.max(1));
-    let policy = format!("\"client\";q={};w={}", allowance.burst, window.max(1));
-    let reset = allowance.full_in.as_secs_f64().ceil() as u64;
-    let state = format!("\"client\";r={};t={reset}", allowance.remaining);
+pub(crate) fn describe(bucket: BucketState, limits: &Limits, headers: &mut HeaderMap) {
+    let window = u64::from(bucket.burst).div_ceil(limits.rate.max(1));
+    let policy = format!("\"client\";q={};w={}", bucket.burst, window.max(1));
+    let reset = bucket.full_in.as_secs_f64().ceil() as u64;
+    let state = format!("\"client\";r={};t={reset}", bucket.remaining);
     for (name, text) in [(RATE_LIMIT_POLICY, policy), (RATE_LIMIT, state)] {
         if let Ok(value) = HeaderValue::try_from(text) {
             headers.insert(name, value);

@@ -79,9 +79,9 @@ impl watch::Sink for Expiries {
             } => self.record_expiry((db, key.to_vec()), expires_at_ms),
             Change::Delete { key } => self.record_expiry((db, key.to_vec()), None),
             Change::DeleteRange { start, end } => {
-                self.forget(|(of, key)| *of == db && key[..] >= *start && key[..] < *end);
+                self.forget(|(key_db, key)| *key_db == db && key[..] >= *start && key[..] < *end);
             }
-            Change::DropNamespace => self.forget(|(of, _)| *of == db),
+            Change::DropNamespace => self.forget(|(key_db, _)| *key_db == db),
         }
         self.bytes += 64;
         Ok(())
@@ -134,13 +134,13 @@ async fn begin(shared: &Shared) -> Result<Feed<Expiries>> {
         };
         let expiries = Expiries::default();
         // Ignore errors: most numbered databases have never been created.
-        let Ok(mut walk) = service.stream(query, ExistingKeys { db, expiries }).await else {
+        let Ok(mut scan) = service.stream(query, ExistingKeys { db, expiries }).await else {
             continue;
         };
-        walk = service
-            .blocking(move || walk.fill(usize::MAX).map(|()| walk))
+        scan = service
+            .blocking(move || scan.fill(usize::MAX).map(|()| scan))
             .await?;
-        for (at, key) in walk.sink.expiries.due {
+        for (at, key) in scan.sink.expiries.due {
             feed.sink.record_expiry(key, Some(at));
         }
     }
@@ -169,10 +169,10 @@ async fn follow(shared: &Shared, mut feed: Feed<Expiries>) -> Result<()> {
         });
         shared.publish_events(&events.collect::<Vec<_>>());
         let next = feed.sink.due.first().map_or(u64::MAX, |(at, _)| *at);
-        let rest = Duration::from_millis(next.saturating_sub(core.clock().unix_ms()).max(1));
+        let delay = Duration::from_millis(next.saturating_sub(core.clock().unix_ms()).max(1));
         tokio::select! {
             () = feed.changed() => {}
-            () = tokio::time::sleep(rest.min(POLL_INTERVAL)) => {}
+            () = tokio::time::sleep(delay.min(POLL_INTERVAL)) => {}
         }
     }
     Ok(())

@@ -228,8 +228,8 @@ async fn serve_http2(
     tokio::pin!(connection);
     let mut stall_check = tokio::time::interval(timeouts.write.max(Duration::from_millis(1)));
     stall_check.reset();
-    let rest = tokio::time::sleep(timeouts.idle);
-    tokio::pin!(rest);
+    let idle_timer = tokio::time::sleep(timeouts.idle);
+    tokio::pin!(idle_timer);
     let mut last_idle_counter = activity.idle_counter();
     let (mut awaited, mut leaving) = (Phase::Draining, false);
     loop {
@@ -249,7 +249,7 @@ async fn serve_http2(
                     tracing::debug!(stalled, "dropped replies that the client did not read in time");
                 }
             }
-            () = rest.as_mut() => {
+            () = idle_timer.as_mut() => {
                 let now = activity.idle_counter();
                 let idle = now.is_some() && now == last_idle_counter;
                 last_idle_counter = now;
@@ -262,7 +262,7 @@ async fn serve_http2(
                     connection.as_mut().graceful_shutdown();
                     next = timeouts.header;
                 }
-                rest.as_mut().reset(tokio::time::Instant::now() + next);
+                idle_timer.as_mut().reset(tokio::time::Instant::now() + next);
             }
         }
     }

@@ -1,6 +1,6 @@
 //! A failed command changes nothing, no command loses an element, and no argument stops the server.
 //!
-//! `checks` holds what `cluster/atomicity.rs` runs through a follower too.
+//! The module `checks` is shared with `cluster/atomicity.rs`, which runs the same checks through a follower.
 
 mod checks;
 mod damaged_collections;

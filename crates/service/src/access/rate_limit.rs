@@ -211,10 +211,10 @@ mod tests {
     fn a_burst_is_admitted_at_once_and_refills() {
         let (rate, clock) = rate(limits(10, 4));
         for left in (0..4).rev() {
-            let allowance = rate.admit(&host(1)).unwrap();
-            assert_eq!((allowance.burst, allowance.remaining), (4, left));
+            let bucket = rate.admit(&host(1)).unwrap();
+            assert_eq!((bucket.burst, bucket.remaining), (4, left));
             let missing = u64::from(4 - left);
-            assert_eq!(allowance.full_in, Duration::from_millis(100 * missing));
+            assert_eq!(bucket.full_in, Duration::from_millis(100 * missing));
         }
         let refused = rate.admit(&host(1)).unwrap_err();
         assert_eq!(refused.code, Code::RateLimited);

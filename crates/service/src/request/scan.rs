@@ -172,11 +172,11 @@ impl Service {
         self.inner.store.scan_barrier(query.consistency).await?;
         let service = self.clone();
         self.blocking(move || {
-            let mut walk = service.walk(query, sink)?;
-            while !walk.is_done() {
-                walk.fill(usize::MAX)?;
+            let mut scan = service.walk(query, sink)?;
+            while !scan.is_done() {
+                scan.fill(usize::MAX)?;
             }
-            Ok(walk)
+            Ok(scan)
         })
         .await
     }
@@ -196,8 +196,8 @@ impl Service {
             (Core::clone(self), permit)
         });
         let service = self.clone();
-        let walk = self.blocking(move || service.walk(query, sink)).await?;
-        Ok(RangeScan { permit, ..walk })
+        let scan = self.blocking(move || service.walk(query, sink)).await?;
+        Ok(RangeScan { permit, ..scan })
     }
 
     fn walk<S: Sink>(&self, query: RangeQuery, sink: S) -> Result<RangeScan<S>> {

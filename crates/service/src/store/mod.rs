@@ -186,7 +186,7 @@ pub(crate) enum Store {
 #[derive(Debug)]
 pub enum DbRef<'a> {
     /// The database of a standalone server.
-    Own(&'a Db),
+    Local(&'a Db),
     /// The current database of a cluster node.
     Node(Db),
 }
@@ -197,7 +197,7 @@ impl Deref for DbRef<'_> {
     #[inline]
     fn deref(&self) -> &Db {
         match self {
-            Self::Own(db) => db,
+            Self::Local(db) => db,
             Self::Node(db) => db,
         }
     }
@@ -252,7 +252,7 @@ impl Store {
     #[inline]
     pub(crate) fn db(&self) -> DbRef<'_> {
         match self {
-            Self::Local { db, .. } => DbRef::Own(db),
+            Self::Local { db, .. } => DbRef::Local(db),
             Self::Node(node) => DbRef::Node(node.db()),
         }
     }
@@ -271,10 +271,10 @@ impl Store {
 
     pub(crate) fn namespace_in(&self, db: &DbRef<'_>, name: &str) -> Result<Namespace> {
         match (db, self) {
-            (DbRef::Own(_), Self::Local { default, .. }) if name == DEFAULT_NAMESPACE => {
+            (DbRef::Local(_), Self::Local { default, .. }) if name == DEFAULT_NAMESPACE => {
                 Ok(default.clone())
             }
-            (DbRef::Own(db), _) => Ok(db.namespace(name)?),
+            (DbRef::Local(db), _) => Ok(db.namespace(name)?),
             (DbRef::Node(db), _) => db.namespace(name).map_err(read_error),
         }
     }
@@ -293,7 +293,7 @@ impl Store {
     /// Resolves a namespace handle against the current database, which a Raft snapshot may have replaced.
     pub(crate) fn pinned(&self, namespace: &Namespace) -> Result<(DbRef<'_>, Namespace)> {
         match self {
-            Self::Local { db, .. } => Ok((DbRef::Own(db), namespace.clone())),
+            Self::Local { db, .. } => Ok((DbRef::Local(db), namespace.clone())),
             Self::Node(node) => {
                 let db = node.db();
                 let namespace = db.namespace(namespace.name()).map_err(read_error)?;

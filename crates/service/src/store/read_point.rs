@@ -26,7 +26,7 @@ impl Store {
         attempt: usize,
     ) -> Result<ReadPoint<'_>> {
         let (db, barrier) = match self {
-            Self::Local { db, .. } => (DbRef::Own(db), None),
+            Self::Local { db, .. } => (DbRef::Local(db), None),
             Self::Node(node) => {
                 let level = match attempt {
                     MAX_LEASE_ATTEMPTS.. => ReadLevel::Linearizable,

@@ -81,12 +81,12 @@ fn an_isolated_leader_does_not_propose_queued_writes() {
             sleep(Duration::from_millis(1)).await;
         }
         let other = cluster.node(follower_of(&cluster, old));
-        let leader_write = async {
+        let new_leader_is_elected = async {
             while other.status().leader.is_none_or(|leader| leader == old) {
                 sleep(Duration::from_millis(10)).await;
             }
         };
-        timeout(Duration::from_secs(10), leader_write)
+        timeout(Duration::from_secs(10), new_leader_is_elected)
             .await
             .unwrap();
         cluster.heal();
@@ -144,7 +144,7 @@ fn abandoned_writes_are_not_proposed() {
 const HELD: Duration = Duration::from_secs(45);
 
 #[test]
-fn a_forwarded_write_outwaits_the_gate_and_delays_no_other_write() {
+fn a_forwarded_write_waits_for_the_write_gate_and_delays_no_other_write() {
     simulate(async {
         let (cluster, leader) = booted(9, 3).await;
         let (held, until) = (put(b"held", b"v", None), Instant::now() + HELD);

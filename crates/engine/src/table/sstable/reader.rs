@@ -622,27 +622,27 @@ impl Table {
         if !parts.errors.is_empty() {
             return Err(parts.errors.swap_remove(0));
         }
-        let mut walk = SalvageIter::new(parts);
+        let mut iter = SalvageIter::new(parts);
         let mut error = None;
         let mut reported = 0;
         while error.is_none()
-            && walk.next(&mut |e| {
+            && iter.next(&mut |e| {
                 error.get_or_insert(e);
             })
         {
-            if walk.bytes() > reported {
-                progress(walk.bytes() - reported);
-                reported = walk.bytes();
+            if iter.bytes() > reported {
+                progress(iter.bytes() - reported);
+                reported = iter.bytes();
             }
         }
         if let Some(error) = error {
             return Err(error);
         }
-        progress(walk.bytes() - reported);
+        progress(iter.bytes() - reported);
         Ok(TableCheck {
-            entries: walk.entries(),
-            blocks: walk.blocks(),
-            bytes: walk.bytes(),
+            entries: iter.entries(),
+            blocks: iter.blocks(),
+            bytes: iter.bytes(),
         })
     }
 }

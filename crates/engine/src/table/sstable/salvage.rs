@@ -662,13 +662,13 @@ mod tests {
             .blocks
             .last()
             .map_or(0, |&(offset, len)| offset + len as u64);
-        let mut walk = SalvageIter::new(parts);
+        let mut iter = SalvageIter::new(parts);
         let mut items = Vec::new();
-        while walk.next(&mut |_| problems += 1) {
-            items.push((walk.key().to_vec(), walk.trailer(), walk.value().to_vec()));
+        while iter.next(&mut |_| problems += 1) {
+            items.push((iter.key().to_vec(), iter.trailer(), iter.value().to_vec()));
         }
         assert!(
-            !walk.next(&mut |_| problems += 1000),
+            !iter.next(&mut |_| problems += 1000),
             "an exhausted iterator stays exhausted"
         );
         Read {

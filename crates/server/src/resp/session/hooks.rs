@@ -71,11 +71,11 @@ impl Session {
     /// Registers the keys that a command will read, for tracking.
     #[cold]
     pub(crate) fn record_reads(&mut self, command: &Command, args: Args<'_>) -> CommandResult {
-        let notes = self
+        let is_tracking = self
             .tracking
             .as_ref()
             .is_some_and(TrackingOptions::tracks_reads);
-        if !notes || !(command.is("readonly") || command.group == "scripting") {
+        if !is_tracking || !(command.is("readonly") || command.group == "scripting") {
             return Ok(());
         }
         let mut keys = command.key_positions(args).peekable();
