@@ -30,7 +30,7 @@ fn main() -> ExitCode {
         note: crate::output::note,
         complain: crate::output::warn,
     });
-    match crate::cmd::run(cli.verb) {
+    match crate::cmd::run(cli.command) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(),
     }

@@ -47,7 +47,7 @@ pub(crate) struct Cli {
     #[arg(long, short, global = true)]
     pub(crate) quiet: bool,
     #[command(subcommand)]
-    pub(crate) verb: CliCommand,
+    pub(crate) command: CliCommand,
 }
 
 #[derive(Debug, Subcommand)]
@@ -90,7 +90,7 @@ mod tests {
     use clap::CommandFactory;
 
     #[test]
-    fn the_table_is_consistent() {
+    fn the_argument_definitions_are_consistent() {
         super::Cli::command().debug_assert();
     }
 }

@@ -54,9 +54,9 @@ pub(crate) fn man(args: &ManArgs) -> Result<()> {
     let mut command = Cli::command();
     command.build();
     let mut pages = vec![command.clone().display_name("firn")];
-    for verb in command.get_subcommands().filter(is_shown) {
-        let name = format!("firn-{}", verb.get_name());
-        pages.push(verb.clone().display_name(name));
+    for subcommand in command.get_subcommands().filter(is_shown) {
+        let name = format!("firn-{}", subcommand.get_name());
+        pages.push(subcommand.clone().display_name(name));
     }
     for page in pages {
         let man = clap_mangen::Man::new(page);
@@ -81,8 +81,8 @@ pub(crate) fn reference(args: &ReferenceArgs) -> Result<()> {
 }
 
 /// Whether a subcommand is documented. Hidden subcommands and `help` are not.
-fn is_shown(verb: &&Command) -> bool {
-    !verb.is_hide_set() && verb.get_name() != "help"
+fn is_shown(subcommand: &&Command) -> bool {
+    !subcommand.is_hide_set() && subcommand.get_name() != "help"
 }
 
 fn settings() -> std::result::Result<String, std::fmt::Error> {
@@ -141,8 +141,13 @@ fn markdown() -> std::result::Result<String, std::fmt::Error> {
         out,
         "\nData goes to stdout, messages to stderr. `--quiet` silences messages; `NO_COLOR` is honoured."
     )?;
-    for verb in root.get_subcommands().filter(is_shown) {
-        section(verb, &format!("firn {}", verb.get_name()), 2, &mut out)?;
+    for subcommand in root.get_subcommands().filter(is_shown) {
+        section(
+            subcommand,
+            &format!("firn {}", subcommand.get_name()),
+            2,
+            &mut out,
+        )?;
     }
     Ok(out)
 }
@@ -185,8 +190,13 @@ fn section(
     if let Some(examples) = command.get_after_help() {
         writeln!(out, "\n```\n{examples}\n```")?;
     }
-    for verb in command.get_subcommands().filter(is_shown) {
-        section(verb, &format!("{path} {}", verb.get_name()), depth + 1, out)?;
+    for subcommand in command.get_subcommands().filter(is_shown) {
+        section(
+            subcommand,
+            &format!("{path} {}", subcommand.get_name()),
+            depth + 1,
+            out,
+        )?;
     }
     Ok(())
 }

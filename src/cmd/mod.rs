@@ -38,8 +38,8 @@ mod watch;
 pub(crate) use crate::cmd::doctor::machine;
 
 /// Runs a subcommand.
-pub(crate) fn run(verb: CliCommand) -> Result<()> {
-    match verb {
+pub(crate) fn run(command: CliCommand) -> Result<()> {
+    match command {
         CliCommand::Serve(args) => serve::run(args),
         CliCommand::Get(args) => get::run(&args),
         CliCommand::Put(args) => put::run(args),

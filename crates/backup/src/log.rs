@@ -89,14 +89,14 @@ impl SegmentBuilder {
 
     /// Serializes the segment. `listed` is a time and all namespaces at that time, if they changed since the last
     /// segment.
-    pub fn finish(self, level: u16, listed: Option<(u64, &Namespaces)>) -> Vec<u8> {
+    pub fn finish(self, format_version: u16, listed: Option<(u64, &Namespaces)>) -> Vec<u8> {
         let mut names: BTreeMap<NamespaceId, (&str, bool)> = BTreeMap::new();
         names.extend(self.names.iter().map(|(id, name)| (*id, (&**name, false))));
         let all = listed.into_iter().flat_map(|(_, namespaces)| namespaces);
         names.extend(all.map(|(id, name)| (*id, (&**name, true))));
         let mut out = Vec::with_capacity(self.records.len() + 64);
         put_u8(&mut out, VERSION);
-        put_varint_u64(&mut out, level.into());
+        put_varint_u64(&mut out, format_version.into());
         put_varint_u64(&mut out, self.first.unwrap_or_default().0);
         put_varint_u64(&mut out, self.last.0);
         put_u64(&mut out, listed.map_or(0, |(ms, _)| ms));

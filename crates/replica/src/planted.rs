@@ -32,11 +32,11 @@ pub enum Bug {
     /// A log truncation is not persisted.
     UnloggedTruncate,
     /// The node that receives a write computes its expiry time from the local wall clock.
-    WallMoments,
+    WallClockExpiry,
     /// The leader assumes that a follower still has a log tail that it has lost.
-    ForgottenLoss,
+    IgnoredLogLoss,
     /// A node whose disk was full once rejects puts forever.
-    FullForGood,
+    StuckDiskFull,
     /// The cluster is upgraded without checking which builds the other nodes run.
     BlindUpgrade,
     /// A retried optimistic transaction commits without validating its read set.
@@ -73,9 +73,9 @@ impl Bug {
         Self::TwiceForwarded,
         Self::EagerPurge,
         Self::UnloggedTruncate,
-        Self::WallMoments,
-        Self::ForgottenLoss,
-        Self::FullForGood,
+        Self::WallClockExpiry,
+        Self::IgnoredLogLoss,
+        Self::StuckDiskFull,
         Self::BlindUpgrade,
         Self::DroppedCondition,
         Self::HalfTransaction,

@@ -42,8 +42,9 @@ enum Op {
     Get,
     /// Runs [`AUDIT`].
     Audit,
-    /// Creates another key with `FIRN.CAS`, after which the server ends its response to a pipeline.
-    Cut,
+    /// Creates another key with `FIRN.CAS`. The executor stops a pipeline after this command, so the remaining commands
+    /// are sent in a new request.
+    Cas,
 }
 
 /// A command and its outcome. Times are logical, and the commands of a pipeline share them.
@@ -58,16 +59,16 @@ struct Call {
 impl Call {
     /// Checks the outcome against the key's final value, and returns the length that the command saw before it ran and
     /// the length that it left. `None`: the outcome shows no length.
-    fn lengths(&self, last: &str) -> Result<Option<(usize, usize)>, &'static str> {
+    fn lengths(&self, final_value: &str) -> Result<Option<(usize, usize)>, &'static str> {
         let number = |text: &str| text.parse::<usize>().map_err(|_| "not a number");
-        let read = |length| match length <= last.len() {
+        let read = |length| match length <= final_value.len() {
             true => Ok(Some((length, length))),
             false => Err("a read saw a write that is lost"),
         };
         match (&self.op, &self.outcome) {
             (_, Outcome::Error(text)) if text.contains("UNBALANCED") => Err("money was lost"),
             (Op::Append(token), outcome) => {
-                let tokens = last.as_bytes().chunks(TOKEN_BYTES).enumerate();
+                let tokens = final_value.as_bytes().chunks(TOKEN_BYTES).enumerate();
                 let mut ends = tokens
                     .filter(|(_, found)| *found == token.as_bytes())
                     .map(|(index, _)| (index + 1) * TOKEN_BYTES);
@@ -82,7 +83,7 @@ impl Call {
                     _ => Err("a refused write took effect"),
                 }
             }
-            (Op::Get, Outcome::Reply(reply)) => match last.starts_with(&reply.concat()) {
+            (Op::Get, Outcome::Reply(reply)) => match final_value.starts_with(&reply.concat()) {
                 true => read(reply.concat().len()),
                 false => Err("a read saw a write that is lost"),
             },
@@ -92,17 +93,17 @@ impl Call {
                 // The script could not read, for example because of a disk fault.
                 None => Ok(None),
             },
-            (Op::Cut, Outcome::Reply(reply)) if reply.is_empty() => Err("a write ran twice"),
+            (Op::Cas, Outcome::Reply(reply)) if reply.is_empty() => Err("a write ran twice"),
             _ => Ok(None),
         }
     }
 }
 
 /// Checks the calls for one key against its final value. The commands of a pipeline must be in their order.
-fn check(calls: &[Call], last: &str) -> Result<(), String> {
+fn check(calls: &[Call], final_value: &str) -> Result<(), String> {
     let mut seen: Vec<(&Call, usize, usize)> = Vec::new();
     for call in calls {
-        let lengths = call.lengths(last);
+        let lengths = call.lengths(final_value);
         let lengths = lengths.map_err(|reason| format!("{reason}: {call:?}"))?;
         seen.extend(lengths.map(|(before, after)| (call, before, after)));
     }
@@ -122,9 +123,9 @@ fn check(calls: &[Call], last: &str) -> Result<(), String> {
             |call: &Call| matches!(&call.op, Op::Append(token) if token.as_bytes() == found);
         calls.iter().any(is_match)
     };
-    match last.as_bytes().chunks(TOKEN_BYTES).all(is_sent) {
+    match final_value.as_bytes().chunks(TOKEN_BYTES).all(is_sent) {
         true => Ok(()),
-        false => Err(format!("no client wrote a part of {last}")),
+        false => Err(format!("no client wrote a part of {final_value}")),
     }
 }
 
@@ -150,7 +151,7 @@ impl Shared {
             9 | 10 => (Op::Audit, command(&["eval", AUDIT, "0", key])),
             _ => {
                 let key = format!("cut.{token}");
-                (Op::Cut, command(&["firn.cas", &key, "0", "x"]))
+                (Op::Cas, command(&["firn.cas", &key, "0", "x"]))
             }
         }
     }
@@ -220,8 +221,8 @@ impl HotKeys {
         let history = std::mem::take(&mut *self.shared.calls.lock());
         let (mut rng, mut replies) = (Rng::new(!self.seed), 0);
         for (key, calls) in history {
-            let last = final_read(nodes, &mut rng, command(&["get", &key])).await?;
-            check(&calls, &last.concat()).map_err(|reason| format!("{key}: {reason}"))?;
+            let final_value = final_read(nodes, &mut rng, command(&["get", &key])).await?;
+            check(&calls, &final_value.concat()).map_err(|reason| format!("{key}: {reason}"))?;
             let has_reply = |call: &&Call| matches!(call.outcome, Outcome::Reply(_));
             replies += calls.iter().filter(has_reply).count() as u64;
         }
@@ -246,7 +247,7 @@ mod tests {
         };
         let (one, both) = ("00001", "0000100002");
         // The first call runs from time 1 to 3. The second begins at 1 (same pipeline), 2 (concurrent) or 4 (later).
-        for (op, outcome, begin, last, is_valid) in [
+        for (op, outcome, begin, final_value, is_valid) in [
             (append(), reply("10"), 4, both, true),
             (append(), reply("10"), 4, one, false),
             (append(), reply("15"), 4, both, false),
@@ -266,7 +267,11 @@ mod tests {
         ] {
             let first = call(Op::Append(one.into()), reply("5"), 1);
             let calls = [first, call(op, outcome, begin)];
-            assert_eq!(check(&calls, last).is_ok(), is_valid, "{calls:?}, {last}");
+            assert_eq!(
+                check(&calls, final_value).is_ok(),
+                is_valid,
+                "{calls:?}, {final_value}"
+            );
         }
     }
 }

@@ -248,7 +248,7 @@ impl Shard {
             free: Vec::new(),
             index: vec![FREE; 64],
             queue: VecDeque::new(),
-            ghosts: no_ghosts(64),
+            ghosts: empty_ghost_table(64),
             random: AtomicU16::new(0),
         }
     }
@@ -412,7 +412,7 @@ impl Shard {
             self.index_insert((entry >> 32) as u32, entry as u32 - 1);
         }
         // Keep about as many fingerprints as entries.
-        self.ghosts = no_ghosts(len / 2);
+        self.ghosts = empty_ghost_table(len / 2);
     }
 
     /// Inserts a block and returns its slot, or `None` if it exceeds the capacity. Evicted blocks are appended to
@@ -550,7 +550,7 @@ impl Shard {
     }
 }
 
-fn no_ghosts(count: usize) -> Vec<[AtomicU16; GHOST_ROW]> {
+fn empty_ghost_table(count: usize) -> Vec<[AtomicU16; GHOST_ROW]> {
     (0..count.div_ceil(GHOST_ROW))
         .map(|_| Default::default())
         .collect()

@@ -44,7 +44,7 @@ impl TraceLog {
     }
 
     /// Runs the pending background jobs, then starts a new section of the trace.
-    fn part(&self, heading: &str) {
+    fn section(&self, heading: &str) {
         self.fixture.exec.run_all();
         self.trace.note(format!("# {heading}"));
     }
@@ -82,69 +82,69 @@ fn golden_order() {
     trace_log.trace.note("# create a database");
     let db = trace_log.open();
 
-    trace_log.part("put, sync");
+    trace_log.section("put, sync");
     db.put(b"key", b"value").unwrap();
 
-    trace_log.part("create a namespace");
+    trace_log.section("create a namespace");
     db.create_namespace("other").unwrap();
 
-    trace_log.part("batch over two namespaces, sync");
+    trace_log.section("batch over two namespaces, sync");
     let mut batch = WriteBatch::new();
     batch.put(&db.default_namespace(), b"a", b"1").unwrap();
     let other = db.namespace("other").unwrap();
     batch.put(&other, b"b", b"2").unwrap();
     db.write(batch, &WriteOptions::sync()).unwrap();
 
-    trace_log.part("put, buffered");
+    trace_log.section("put, buffered");
     let mut batch = WriteBatch::new();
     batch.put(&db.default_namespace(), b"c", b"3").unwrap();
     db.write(batch, &WriteOptions::buffered()).unwrap();
 
-    trace_log.part("the background sync");
+    trace_log.section("the background sync");
     trace_log.fixture.clock.advance(Duration::from_secs(2));
 
-    trace_log.part("flush");
+    trace_log.section("flush");
     fill(&db, "default", 0..100);
     db.flush().unwrap();
 
-    trace_log.part("flush with a value for a blob file");
+    trace_log.section("flush with a value for a blob file");
     db.put(b"large", &[b'x'; 2000]).unwrap();
     db.flush().unwrap();
 
-    trace_log.part("compaction that merges");
+    trace_log.section("compaction that rewrites files");
     fill(&db, "default", 0..100);
     db.flush().unwrap();
     let all = (None, None);
     db.compact_range(&db.default_namespace(), all.0, all.1)
         .unwrap();
 
-    trace_log.part("compaction that moves");
+    trace_log.section("compaction by trivial move");
     for key in [b"x", b"y", b"z"] {
         db.put(key, b"behind all others").unwrap();
         db.flush().unwrap();
     }
 
-    trace_log.part("checkpoint");
+    trace_log.section("checkpoint");
     db.checkpoint(Path::new("/checkpoint")).unwrap();
 
-    trace_log.part("drop a namespace");
+    trace_log.section("drop a namespace");
     drop(other);
     db.drop_namespace("other").unwrap();
 
     trace_log.fixture.exec.run_all();
     let lines = trace_log.trace.take();
     let roll = roll_the_manifest(&trace_log, &db);
-    let lines = lines + "# an edit for which the manifest is too long\n" + &roll;
+    let lines = lines + "# manifest rollover\n" + &roll;
 
-    trace_log.part("clean close");
+    trace_log.section("clean close");
     db.put(b"key", b"last").unwrap();
     db.close().unwrap();
     drop(db);
 
-    trace_log.part("open");
+    trace_log.section("open");
     let db = trace_log.open();
 
-    trace_log.part("put, sync; then the process is killed");
+    trace_log.section("put, sync; then the process is killed");
     db.put(b"key", b"value").unwrap();
     let lines = lines + &trace_log.trace.take();
     // Fork the disk first: a killed process would not run its shutdown code.
@@ -154,7 +154,7 @@ fn golden_order() {
     let trace_log = TraceLog::on(disk);
     trace_log.trace.note("# open after a kill");
     let db = trace_log.open();
-    trace_log.part("put, buffered; then the power fails");
+    trace_log.section("put, buffered; then the power fails");
     let mut batch = WriteBatch::new();
     batch.put(&db.default_namespace(), b"lost", b"3").unwrap();
     db.write(batch, &WriteOptions::buffered()).unwrap();
@@ -167,7 +167,7 @@ fn golden_order() {
     let db = trace_log.open();
     assert_eq!(db.get(b"key").unwrap().as_deref(), Some(&b"value"[..]));
     assert!(db.get(b"lost").unwrap().is_none());
-    trace_log.part("end");
+    trace_log.section("end");
     let lines = lines + &trace_log.trace.take();
 
     if std::env::var_os("UPDATE").is_some() {

@@ -67,7 +67,7 @@ pub(super) struct DiskSpace {
     reserve_log_bytes: Arc<AtomicU64>,
     /// The log's count of out-of-space errors at the last poll.
     shortages: AtomicU64,
-    /// Used only by [`Bug::FullForGood`].
+    /// Used only by [`Bug::StuckDiskFull`].
     was_full: AtomicBool,
 }
 
@@ -144,7 +144,7 @@ impl Inner {
                 .disk_space
                 .was_full
                 .fetch_or(is_full, Ordering::Relaxed);
-            let is_full = is_full || was_full && planted::is(Bug::FullForGood);
+            let is_full = is_full || was_full && planted::is(Bug::StuckDiskFull);
             let own = match is_full {
                 true => 0,
                 false => left / SAFETY_FACTOR,

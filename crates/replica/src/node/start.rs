@@ -67,7 +67,7 @@ impl Node {
         if planted::is(Bug::LeaderRestore) {
             settings.enable_leader_restore = Some(true);
         }
-        if planted::is(Bug::ForgottenLoss) {
+        if planted::is(Bug::IgnoredLogLoss) {
             settings.allow_log_reversion = Some(false);
         }
         let runtime = Handle::current();

@@ -141,7 +141,7 @@ impl Writes {
 impl Inner {
     /// Queues writes and waits for their outcomes.
     pub(super) async fn submit(&self, mut writes: Vec<Write>, source: Source) -> Proposed {
-        if planted::is(Bug::WallMoments) {
+        if planted::is(Bug::WallClockExpiry) {
             let wall_ms = self.time.wall_ms();
             writes = writes
                 .iter()

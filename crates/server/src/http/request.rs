@@ -90,7 +90,7 @@ impl Request {
         outcome.processing_time = Some(elapsed.saturating_sub(outcome.client_wait));
     }
 
-    /// Records that the sender of the request is known.
+    /// Records that the client has authenticated.
     pub(crate) fn authenticated(&self) {
         self.activity.authenticated();
     }

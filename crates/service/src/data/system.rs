@@ -58,9 +58,9 @@ impl Core {
         self.system_namespace(name)?.ok_or_else(dropped)
     }
 
-    /// Upgrades the store to format version `level` before data that requires it is written. Blocks.
-    pub(crate) fn require_format_version(&self, level: u16) -> Result<()> {
-        self.inner.store.require_format_version(level)
+    /// Upgrades the store to format version `version` before data that requires it is written. Blocks.
+    pub(crate) fn require_format_version(&self, version: u16) -> Result<()> {
+        self.inner.store.require_format_version(version)
     }
 }
 

@@ -51,11 +51,11 @@ impl Store {
         }
     }
 
-    /// Raises the format version to `level`. A cluster is upgraded only if all members support the version. Blocks.
-    pub(crate) fn require_format_version(&self, level: u16) -> Result<()> {
-        let raised = self.db().need_format_level(level);
+    /// Raises the format version to `version`. A cluster is upgraded only if all members support the version. Blocks.
+    pub(crate) fn require_format_version(&self, version: u16) -> Result<()> {
+        let raised = self.db().need_format_level(version);
         if let (Err(EngineError::FormatLevel { .. }), Self::Node(node)) = (&raised, self) {
-            match Handle::current().block_on(node.upgrade(level)) {
+            match Handle::current().block_on(node.upgrade(version)) {
                 // Return the engine's error, which explains how to upgrade the cluster.
                 Err(ReplicaError::NotLeader { .. }) => {}
                 upgraded => return Ok(upgraded.map(drop)?),

@@ -40,9 +40,9 @@ fn s42_planted_bugs_are_found() {
         (Bug::FlushAhead, &[SlowLog, PowerCut, Snapshot], 100),
         (Bug::EagerPurge, &[], 60),
         (Bug::UnloggedTruncate, &[], 60),
-        (Bug::WallMoments, &[WallJump, Kill], 40),
-        (Bug::ForgottenLoss, &[ShortLog, Kill], 20),
-        (Bug::FullForGood, &[FullDisks, Kill], 20),
+        (Bug::WallClockExpiry, &[WallJump, Kill], 40),
+        (Bug::IgnoredLogLoss, &[ShortLog, Kill], 20),
+        (Bug::StuckDiskFull, &[FullDisks, Kill], 20),
         (Bug::BlindUpgrade, &[Builds, Transfer], 20),
     ]);
 }
