@@ -99,15 +99,15 @@ pub(crate) fn push_json(
 }
 
 /// Appends an entry of a scan.
-pub(crate) fn push_scan_entry(out: &mut Vec<u8>, seen: ScanEntry<'_>, with_value: bool) {
-    let value = with_value.then_some(seen.value);
-    let (version, expires) = (seen.version, seen.expires_at_ms);
+pub(crate) fn push_scan_entry(out: &mut Vec<u8>, entry: ScanEntry<'_>, with_value: bool) {
+    let value = with_value.then_some(entry.value);
+    let (version, expires) = (entry.version, entry.expires_at_ms);
     // reason: only the encoding `Utf8` can fail.
     let _ = firn_api::http::push_typed_entry(
         out,
-        seen.key,
+        entry.key,
         value,
-        seen.kind,
+        entry.kind,
         version,
         expires,
         Enc::Auto,

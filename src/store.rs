@@ -398,14 +398,14 @@ impl Store {
                         None if range.keys_only => (None, &[][..]),
                         None => (None, scan.value()),
                     };
-                    let seen = ScanEntry {
+                    let scanned = ScanEntry {
                         key: scan.key(),
                         value,
                         kind,
                         version: scan.version().0,
                         expires_at_ms: scan.expires_at_ms(),
                     };
-                    if !visit(seen)? {
+                    if !visit(scanned)? {
                         break;
                     }
                     left -= 1;
@@ -432,14 +432,14 @@ impl Store {
                     } else {
                         &entry.value[..]
                     };
-                    let seen = ScanEntry {
+                    let scanned = ScanEntry {
                         key: &entry.key,
                         value,
                         kind: scan.kind(),
                         version: entry.version,
                         expires_at_ms: entry.expires_at_ms,
                     };
-                    if !visit(seen)? {
+                    if !visit(scanned)? {
                         break;
                     }
                     left -= 1;
@@ -462,8 +462,8 @@ impl Store {
             ..range.clone()
         };
         let mut end = None;
-        self.scan(&last, &mut |seen| {
-            let mut after = seen.key.to_vec();
+        self.scan(&last, &mut |entry| {
+            let mut after = entry.key.to_vec();
             after.push(0);
             end = Some(after);
             Ok(false)

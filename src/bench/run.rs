@@ -86,7 +86,7 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
             }
             _ => {
                 return Err(Failure::usage(
-                    "this mix would overwrite or delete keys of the namespace default: leave out --no-load to use a \
+                    "this mix would overwrite or delete keys in the default namespace: leave out --no-load to use a \
                      temporary namespace, or name a namespace with --ns",
                 ));
             }
@@ -423,9 +423,9 @@ impl<'a> Run<'a> {
         loop {
             let before = tally.ops;
             let mut more = true;
-            self.target.0.scan(&range, &mut |seen| {
+            self.target.0.scan(&range, &mut |entry| {
                 tally.ops += 1;
-                tally.bytes += (seen.key.len() + seen.value.len()) as u64;
+                tally.bytes += (entry.key.len() + entry.value.len()) as u64;
                 left -= 1;
                 if tally.ops - measured == RUN {
                     let now = host::now();
@@ -496,14 +496,14 @@ impl Worker<'_, '_> {
             }
             Mix::YcsbF => share(&mut self.random, 50, Step::Get, Step::Modify),
         };
-        let keys = match operation {
+        let key_number = match operation {
             Step::Insert => self.run.keys.fetch_add(1, Ordering::Relaxed),
             _ => {
                 let keys = self.run.keys.load(Ordering::Relaxed);
                 self.run.chooser.next(&mut self.random, keys)
             }
         };
-        write_key(&mut self.key, keys);
+        write_key(&mut self.key, key_number);
         match operation {
             Step::Get => self.get(tally),
             Step::Put | Step::Insert => self.put(tally),
@@ -642,9 +642,9 @@ impl Worker<'_, '_> {
                     ..Range::default()
                 };
                 let mut any = false;
-                store.scan(&range, &mut |seen| {
+                store.scan(&range, &mut |entry| {
                     any = true;
-                    tally.bytes += (seen.key.len() + seen.value.len()) as u64;
+                    tally.bytes += (entry.key.len() + entry.value.len()) as u64;
                     Ok(true)
                 })?;
                 tally.found += u64::from(any);

@@ -65,26 +65,26 @@ fn write(
     match format {
         ExportFormat::Dump => {
             let mut writer = dump::Writer::new(out)?;
-            store.scan(range, &mut |seen| {
+            store.scan(range, &mut |entry| {
                 writer.entry(
-                    seen.key,
-                    seen.value,
-                    seen.kind.is_some(),
-                    seen.expires_at_ms,
+                    entry.key,
+                    entry.value,
+                    entry.kind.is_some(),
+                    entry.expires_at_ms,
                 )?;
-                progress.advance(1, (seen.key.len() + seen.value.len()) as u64, 0);
+                progress.advance(1, (entry.key.len() + entry.value.len()) as u64, 0);
                 Ok(true)
             })?;
             writer.finish()
         }
         ExportFormat::Ndjson => {
             let mut line = Vec::new();
-            store.scan(range, &mut |seen| {
+            store.scan(range, &mut |entry| {
                 line.clear();
-                output::push_scan_entry(&mut line, seen, true);
+                output::push_scan_entry(&mut line, entry, true);
                 line.push(b'\n');
                 out.write_all(&line)?;
-                progress.advance(1, (seen.key.len() + seen.value.len()) as u64, 0);
+                progress.advance(1, (entry.key.len() + entry.value.len()) as u64, 0);
                 Ok(true)
             })?;
             writeln!(out, "{{\"end\":true,\"count\":{}}}", progress.entries)?;

@@ -76,8 +76,8 @@ pub(crate) fn run(args: &ScanArgs) -> Result<()> {
         })?;
         writeln!(out, "{entries}")?;
     } else if args.values {
-        store.scan(&range, &mut |seen| {
-            out.write_all(seen.value)?;
+        store.scan(&range, &mut |entry| {
+            out.write_all(entry.value)?;
             out.write_all(&separator)?;
             Ok(true)
         })?;
@@ -97,18 +97,18 @@ fn print(
 ) -> Result<()> {
     let keys_only = range.keys_only;
     match format {
-        Format::Raw => store.scan(range, &mut |seen| {
-            out.write_all(seen.key)?;
-            out.write_all(seen.value)?;
+        Format::Raw => store.scan(range, &mut |entry| {
+            out.write_all(entry.key)?;
+            out.write_all(entry.value)?;
             out.write_all(separator)?;
             Ok(true)
         }),
-        Format::Text => store.scan(range, &mut |seen| {
-            let key = escape(seen.key);
-            match seen.kind {
+        Format::Text => store.scan(range, &mut |entry| {
+            let key = escape(entry.key);
+            match entry.kind {
                 _ if keys_only => writeln!(out, "{key}")?,
                 Some(kind) => writeln!(out, "{key}\t({kind})")?,
-                None => writeln!(out, "{key}\t{}", escape(seen.value))?,
+                None => writeln!(out, "{key}\t{}", escape(entry.value))?,
             }
             Ok(true)
         }),
@@ -116,17 +116,17 @@ fn print(
             // Truncate long values to keep the table readable.
             const MAX_VALUE_CHARS: usize = 60;
             let mut table = output::Table::new(&["key", "value", "version", "expires_at_ms"]);
-            store.scan(range, &mut |seen| {
-                let mut shown = match seen.kind {
+            store.scan(range, &mut |entry| {
+                let mut shown = match entry.kind {
                     Some(kind) => format!("({kind})"),
-                    None => escape(seen.value),
+                    None => escape(entry.value),
                 };
                 if let Some((at, _)) = shown.char_indices().nth(MAX_VALUE_CHARS) {
                     shown.truncate(at);
                     shown.push_str("...");
                 }
-                let expires = seen.expires_at_ms.map_or("-".into(), |ms| ms.to_string());
-                let cells = [escape(seen.key), shown, seen.version.to_string(), expires];
+                let expires = entry.expires_at_ms.map_or("-".into(), |ms| ms.to_string());
+                let cells = [escape(entry.key), shown, entry.version.to_string(), expires];
                 table.row_to(out, cells)?;
                 Ok(true)
             })?;
@@ -136,11 +136,11 @@ fn print(
             let mut line = Vec::new();
             let mut first = true;
             out.write_all(b"[")?;
-            store.scan(range, &mut |seen| {
+            store.scan(range, &mut |entry| {
                 line.clear();
                 line.extend_from_slice(if first { b"\n  " } else { b",\n  " });
                 first = false;
-                output::push_scan_entry(&mut line, seen, !keys_only);
+                output::push_scan_entry(&mut line, entry, !keys_only);
                 out.write_all(&line)?;
                 Ok(true)
             })?;
@@ -149,9 +149,9 @@ fn print(
         Format::Ndjson => {
             let mut line = Vec::new();
             let mut entries = 0_u64;
-            store.scan(range, &mut |seen| {
+            store.scan(range, &mut |entry| {
                 line.clear();
-                output::push_scan_entry(&mut line, seen, !keys_only);
+                output::push_scan_entry(&mut line, entry, !keys_only);
                 line.push(b'\n');
                 out.write_all(&line)?;
                 entries += 1;

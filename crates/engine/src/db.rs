@@ -557,7 +557,7 @@ impl Db {
         self.core().keep_log(from, (max_bytes, others))
     }
 
-    // ---- upkeep ---------------------------------------------------------------------------------
+    // ---- maintenance ----------------------------------------------------------------------------
 
     /// Writes all memtables to SSTables and waits for it.
     pub fn flush(&self) -> Result<()> {

@@ -186,8 +186,8 @@ impl Listener {
                 let time_limit = acceptor.options.handshake_timeout;
                 let handshake = timeout(time_limit, acceptor.handshake(stream, from)).await;
                 drop(permit);
-                let late = |_| Err(format!("no hello within {} ms", time_limit.as_millis()));
-                match handshake.unwrap_or_else(late) {
+                let timed_out = |_| Err(format!("no hello within {} ms", time_limit.as_millis()));
+                match handshake.unwrap_or_else(timed_out) {
                     Ok(connection) => acceptor.serve_connection(connection, from).await,
                     Err(error) => acceptor.log_refusal(from, &error),
                 }

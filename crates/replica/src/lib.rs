@@ -6,7 +6,7 @@
 //! ```text
 //!  propose, read_barrier, change_members, transfer, status        replicator
 //!                     │
-//!                   node ── queues, batches, retries, upkeep ──── transport ──► other nodes
+//!                   node ── queues, batches, retries, maintenance ── transport ──► other nodes
 //!                     │
 //!              raft (adapters for the openraft library)
 //!            ┌────────┴─────────┐

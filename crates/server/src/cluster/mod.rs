@@ -184,7 +184,7 @@ pub fn recover(
     options: &Options,
 ) -> std::result::Result<(Identity, Recovered), firn_replica::Error> {
     let failed = firn_replica::Error::Failed;
-    let Some(known) = Identity::read(env, dir).map_err(failed)? else {
+    let Some(stored) = Identity::read(env, dir).map_err(failed)? else {
         let detail = format!(
             "{}: not the data directory of a cluster node",
             dir.display()
@@ -193,7 +193,7 @@ pub fn recover(
     };
     let identity = Identity {
         cluster: ClusterId::random(env),
-        ..known
+        ..stored
     };
     // Write the new ID first: after a crash between the two steps the node reaches no old member, and recovery can be
     // repeated.
@@ -210,7 +210,7 @@ pub fn start(
     env: Env,
     log_env: Env,
     options: NodeOptions,
-    (identity, own_addresses, ask): (Identity, OwnAddresses, NodeClient),
+    (identity, own_addresses, client): (Identity, OwnAddresses, NodeClient),
     network: Arc<dyn Network>,
 ) -> std::result::Result<Cluster, firn_replica::Error> {
     let node_env = NodeEnv {
@@ -236,7 +236,7 @@ pub fn start(
         network,
         identity,
         own_addresses,
-        client: ask,
+        client,
         unready_reason: Mutex::new(Some("the node has just started".into())),
         removed: Mutex::default(),
         failure: watch::Sender::new(None),
@@ -293,7 +293,7 @@ impl Cluster {
             match self.node.initialize(members).await {
                 // Already initialized: the node had not loaded its log yet when `status` was read.
                 Err(firn_replica::Error::InvalidArgument(_)) => {}
-                started_at => return started_at,
+                result => return result,
             }
         }
         Ok(())
@@ -307,8 +307,8 @@ impl Cluster {
 
     /// Returns why the node is not ready, or `None` if it is ready.
     pub fn unready_reason(&self) -> Option<String> {
-        let trouble = self.unready_reason.lock().clone()?;
-        Some(self.removed.lock().clone().unwrap_or(trouble))
+        let unready_reason = self.unready_reason.lock().clone()?;
+        Some(self.removed.lock().clone().unwrap_or(unready_reason))
     }
 
     fn is_unready(&self) -> bool {
@@ -367,12 +367,12 @@ impl Cluster {
                 // The membership may not have this node's current addresses yet.
                 let own_addresses = is_self.then(|| self.own_addresses.to_advertise(Some(member)));
                 let member = own_addresses.as_ref().unwrap_or(member);
-                let has = if is_self {
+                let matched_index = if is_self {
                     status.last_index
                 } else {
                     status.progress.get(&id).copied().flatten()
                 };
-                let lag = status.last_index.zip(has);
+                let lag = status.last_index.zip(matched_index);
                 let contact = status.last_contact.get(&id).copied().flatten();
                 let is_leader = status.role == Role::Leader;
                 MemberReply {
@@ -390,7 +390,7 @@ impl Cluster {
                     resp: member.resp.clone(),
                     lag: lag
                         .filter(|_| is_leader)
-                        .map(|(last, has)| last.saturating_sub(has)),
+                        .map(|(last, matched_index)| last.saturating_sub(matched_index)),
                     heard_ms: contact
                         .filter(|_| is_leader && !is_self)
                         .map(|ago| u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)),
@@ -446,8 +446,8 @@ impl Cluster {
             }
         };
         let changed = timeout(CHANGE_TIMEOUT, work).await;
-        let late = || firn_replica::Error::Unknown("the membership change timed out".into());
-        let changed = changed.unwrap_or_else(|_| Err(late()));
+        let timed_out = || firn_replica::Error::Unknown("the membership change timed out".into());
+        let changed = changed.unwrap_or_else(|_| Err(timed_out()));
         changed.map_err(|error| match error {
             firn_replica::Error::NotLeader { leader } => self.not_leader(leader),
             error => error.into(),
@@ -471,11 +471,12 @@ impl Cluster {
                 let detail = format!("{name} has {} bytes, more than {max_bytes}", address.len());
                 return Err(Error::invalid(detail));
             }
-            let is_some = |(host, port): (&str, &str)| {
+            let is_host_and_port = |(host, port): (&str, &str)| {
                 !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
             };
             let is_needed = name == "peer";
-            if (is_needed || !address.is_empty()) && !address.rsplit_once(':').is_some_and(is_some)
+            if (is_needed || !address.is_empty())
+                && !address.rsplit_once(':').is_some_and(is_host_and_port)
             {
                 let detail = format!("{name}: {address:?} is not an address: write host:port");
                 return Err(Error::invalid(detail));
@@ -483,13 +484,13 @@ impl Cluster {
         }
         let nodes = &status.membership.nodes;
         let before = nodes.iter().find(|(_, m)| m.address == member.address);
-        if let Some((&id, known)) = before {
+        if let Some((&id, existing)) = before {
             if requested_id == Some(id) {
                 let detail = "this node had that ID before its disk was lost, and IDs cannot be reused: omit \
                     node_id";
                 return Err(Error::invalid(format!("node_id {id}: {detail}")));
             }
-            self.remove_replaced(id, known).await?;
+            self.remove_replaced(id, existing).await?;
         }
         let above = |last: Option<u64>| last.map_or(1, |last| last + 1);
         let free = above(status.last_index).max(above(nodes.keys().next_back().copied()));
@@ -505,20 +506,23 @@ impl Cluster {
 
     /// Removes member `id`, whose peer address a joining node now uses, if the member has lost its data. The evidence
     /// is that the node at its HTTP address belongs to no cluster and reports the same peer address.
-    async fn remove_replaced(&self, id: u64, known: &Member) -> Result<()> {
-        let is_gone =
-            id != self.identity.node && self.client.is_unjoined(&known.http, &known.address).await;
+    async fn remove_replaced(&self, id: u64, existing: &Member) -> Result<()> {
+        let is_gone = id != self.identity.node
+            && self
+                .client
+                .is_unjoined(&existing.http, &existing.address)
+                .await;
         if !is_gone {
             let detail = format!(
                 "node {id} is at {} already; if its disk was lost, remove it first, and it will rejoin under a \
                  new ID",
-                known.address
+                existing.address
             );
             return Err(Error::invalid(detail));
         }
         tracing::warn!(
             node = id,
-            peer = known.address,
+            peer = existing.address,
             "the node's data directory is empty: removing it so that it can rejoin under a new ID"
         );
         self.remove(id, false).await.map_err(|error| Error {
@@ -608,17 +612,17 @@ impl Cluster {
         })
     }
 
-    /// Checks that a joining node, which supports format versions up to `known`, supports the cluster's version.
+    /// Checks that a joining node, which supports format versions up to `max_version`, supports the cluster's version.
     ///
     /// # Errors
     /// The cluster uses a newer format version.
-    pub fn check_joiner_version(&self, known: u16) -> Result<()> {
-        let level = self.node.format_version();
-        if known >= level {
+    pub fn check_joiner_version(&self, max_version: u16) -> Result<()> {
+        let version = self.node.format_version();
+        if max_version >= version {
             return Ok(());
         }
         Err(Error::invalid(format!(
-            "the cluster uses format version {level}, but the new node supports only up to {known}: start it \
+            "the cluster uses format version {version}, but the new node supports only up to {max_version}: start it \
              with the same build as the other nodes (a request without the header {FORMAT_VERSION_HEADER} implies \
              version {})",
             formats::OLDEST
@@ -668,7 +672,7 @@ async fn probe(weak: Weak<Cluster>) {
             PROBE_TIMEOUT,
             cluster.node.read_barrier(ReadLevel::Linearizable),
         );
-        let trouble = match (probe.await, status.failure) {
+        let unready_reason = match (probe.await, status.failure) {
             (_, Some(failure)) => Some(failure),
             (Ok(Ok(_)), None) => None,
             (Ok(Err(error)), None) => Some(error.to_string()),
@@ -677,8 +681,8 @@ async fn probe(weak: Weak<Cluster>) {
                 Some(_) => "the leader does not answer, or this node is behind".into(),
             }),
         };
-        let before = std::mem::replace(&mut *cluster.unready_reason.lock(), trouble.clone());
-        match (&before, &trouble) {
+        let before = std::mem::replace(&mut *cluster.unready_reason.lock(), unready_reason.clone());
+        match (&before, &unready_reason) {
             (Some(_), None) => tracing::info!("ready"),
             (None, Some(detail)) => tracing::warn!(detail, "not ready"),
             _ => {}

@@ -16,7 +16,7 @@ use firn_api::code::Code;
 use http::{HeaderValue, Method, StatusCode};
 
 use crate::dialect::form::{BadEscape, Params, decode};
-use crate::dialect::render::{Shape, push_page_safe, push_pair};
+use crate::dialect::render::{Shape, push_html_safe, push_pair};
 use crate::dialect::{Call, DialectReply, plain};
 use crate::http::{empty, json_bytes};
 use firn_api::lenient_json::{Json, Kind, SyntaxError, Utf8};
@@ -61,7 +61,7 @@ pub(super) async fn handle(call: &mut Call<'_>) -> DialectReply {
     let Some(decoded) = decode(path, false) else {
         return plain::bad_request(
             Code::InvalidEncoding,
-            "400 Bad Request: a % in the path is no escape",
+            "400 Bad Request: invalid percent-encoding in the path",
         );
     };
     if path == "/kv/batch" {
@@ -107,7 +107,7 @@ async fn get(call: &mut Call<'_>, key: Vec<u8>) -> DialectReply {
                 Err(error) => return plain::service_error(&error, FAILED_READ),
             };
             let mut body = Vec::with_capacity(key.len() + value.len() + 24);
-            push_pair(&mut body, &key, &value, push_page_safe);
+            push_pair(&mut body, &key, &value, push_html_safe);
             drop(reservation);
             body.push(b'\n');
             DialectReply::ok(json_bytes(StatusCode::OK, body))
@@ -139,7 +139,7 @@ async fn put(call: &mut Call<'_>, key: Vec<u8>) -> DialectReply {
     };
     // Data after the JSON value is ignored.
     let read = fields(&mut Json::new(&body, Utf8::EachByte), ["value"]);
-    call.forget(body);
+    call.free_body(body);
     match read {
         Err(_) | Ok(Err(WrongType)) => not_json(),
         Ok(Ok([value])) if value.is_empty() => {
@@ -171,7 +171,7 @@ async fn batch(call: &mut Call<'_>) -> DialectReply {
             Ok(())
         }),
     };
-    call.forget(body);
+    call.free_body(body);
     if read.is_err() || wrong {
         return not_json();
     }

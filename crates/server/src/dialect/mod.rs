@@ -197,7 +197,7 @@ impl<'a> Call<'a> {
     }
 
     /// Frees the raw body after parsing. Its memory reservation now covers the parsed form.
-    fn forget(&mut self, body: Bytes) {
+    fn free_body(&mut self, body: Bytes) {
         drop(body);
         if let Some(received) = &mut self.received {
             received.take();

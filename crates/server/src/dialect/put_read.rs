@@ -102,7 +102,7 @@ async fn put(call: &mut Call<'_>) -> DialectReply {
     };
     // Data after the JSON value is ignored.
     let read = entry(&mut Json::new(&body, Utf8::EachByte));
-    call.forget(body);
+    call.free_body(body);
     let Ok(Ok((key, data))) = read else {
         return plain::bad_request(Code::InvalidJson, "Invalid request body");
     };
@@ -166,7 +166,7 @@ async fn batch(call: &mut Call<'_>) -> DialectReply {
         }),
     };
     let read = read.and_then(|()| json.end());
-    call.forget(body);
+    call.free_body(body);
     if read.is_err() || wrong {
         return plain::bad_request(Code::InvalidJson, "Invalid JSON format");
     }

@@ -153,7 +153,7 @@ async fn batch(call: &mut Call<'_>) -> DialectReply {
     let uneven = || status_only(Code::InvalidArgument, StatusCode::BAD_REQUEST);
     let check_count = |count| call.fits_batch(count);
     let read = lists(&mut Json::new(&body, Utf8::Refuse), &check_count);
-    call.forget(body);
+    call.free_body(body);
     match read {
         Err(_) | Ok(Lists::WrongShape) => broken(),
         Ok(Lists::Null) => uneven(),

@@ -22,7 +22,7 @@ use crate::http::request::Request;
 
 /// Writes a JSON string that is safe to embed in HTML: `<`, `>`, `&`, U+2028 and U+2029 are escaped. Invalid UTF-8
 /// becomes U+FFFD.
-pub(crate) fn push_page_safe(out: &mut Vec<u8>, bytes: &[u8]) {
+pub(crate) fn push_html_safe(out: &mut Vec<u8>, bytes: &[u8]) {
     push_escaped(out, bytes, |out, c| {
         match c {
             '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => {
@@ -146,12 +146,12 @@ impl Sink for Rows {
         let out = &mut self.out;
         match self.shape {
             Shape::Object => {
-                push_page_safe(out, key);
+                push_html_safe(out, key);
                 out.push(b':');
-                push_page_safe(out, value);
+                push_html_safe(out, value);
             }
             Shape::Base64Object => {
-                push_page_safe(out, key);
+                push_html_safe(out, key);
                 out.extend_from_slice(b":\"");
                 out.extend_from_slice(text::base64_encode(value).as_bytes());
                 out.push(b'"');
@@ -325,7 +325,7 @@ mod tests {
     fn each_writer_applies_its_own_escapes() {
         let text = "<&>'\"+`\\/\u{e9}\u{1f600}\u{2028}\u{7f}\u{8}\u{1}\n";
         assert_eq!(
-            pushed(push_page_safe, text.as_bytes()),
+            pushed(push_html_safe, text.as_bytes()),
             "\"\\u003c\\u0026\\u003e'\\\"+`\\\\/\u{e9}\u{1f600}\\u2028\u{7f}\\b\\u0001\\n\""
         );
         assert_eq!(
@@ -343,7 +343,7 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_text_renders_as_valid_json(text in any::<String>()) {
-            for push in [push_page_safe as Push, push_ascii, push_plain] {
+            for push in [push_html_safe as Push, push_ascii, push_plain] {
                 let json = pushed(push, text.as_bytes());
                 prop_assert_eq!(&serde_json::from_str::<String>(&json).unwrap(), &text);
             }

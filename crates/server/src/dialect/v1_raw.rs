@@ -98,7 +98,7 @@ async fn route(call: &mut Call<'_>) -> DialectReply {
             }
             Ok(None) => plain::route_not_found(),
             Err(()) => {
-                let message = "400 Bad Request: a % in the path is no escape";
+                let message = "400 Bad Request: invalid percent-encoding in the path";
                 plain::bad_request(Code::InvalidEncoding, message)
             }
         },

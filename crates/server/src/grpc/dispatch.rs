@@ -43,7 +43,7 @@ impl GrpcFrontend {
             let Some(method) = method else {
                 let detail = format!(
                     "there is no method {:?}; use reflection to list the methods",
-                    cut(parts.uri.path())
+                    truncate(parts.uri.path())
                 );
                 return Err(Error::new(Code::RouteNotFound, detail));
             };
@@ -95,9 +95,9 @@ impl GrpcFrontend {
         method: &Method,
         running: &Arc<Request>,
     ) -> Result<Reply> {
-        if let Dispatch::Reflection(of) = method.run {
+        if let Dispatch::Reflection(get_service) = method.run {
             let missing = || Error::new(Code::Internal, "the descriptors cannot be read");
-            let reflection = of(self).ok_or_else(missing)?;
+            let reflection = get_service(self).ok_or_else(missing)?;
             let body = LimitedRequestStream::new(body, frontend.body_timeout);
             let reply = reflection(http::Request::from_parts(parts, body)).await;
             running.set_code("ok");
@@ -117,7 +117,7 @@ impl GrpcFrontend {
             ),
             Size::Value => (
                 Code::ValueTooLarge,
-                "limits.value_bytes with the key",
+                "limits.value_bytes plus the key",
                 limits.value_bytes + limits.key_bytes + FRAMING_BYTES,
             ),
             Size::Body => (Code::BodyTooLarge, "limits.body_bytes", limits.body_bytes),
@@ -167,7 +167,7 @@ impl GrpcFrontend {
 }
 
 /// Truncates a path for use in an error message.
-fn cut(path: &str) -> &str {
+fn truncate(path: &str) -> &str {
     let mut end = path.len().min(128);
     while !path.is_char_boundary(end) {
         end -= 1;

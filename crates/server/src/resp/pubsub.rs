@@ -72,7 +72,7 @@ fn confirm(s: &mut Session, kind: Kind, word: &str, name: Option<&[u8]>) {
     });
 }
 
-fn join(s: &mut Session, args: Args<'_>, kind: Kind) -> CommandResult {
+fn add_subscriptions(s: &mut Session, args: Args<'_>, kind: Kind) -> CommandResult {
     let names = args.from(1);
     if kind.client_names(&mut s.subscriptions).len() + names.len() > MAX_SUBSCRIPTIONS {
         return Err(command_error_with(format!(
@@ -93,7 +93,7 @@ fn join(s: &mut Session, args: Args<'_>, kind: Kind) -> CommandResult {
     Ok(())
 }
 
-fn part(s: &mut Session, args: Args<'_>, kind: Kind) -> CommandResult {
+fn remove_subscriptions(s: &mut Session, args: Args<'_>, kind: Kind) -> CommandResult {
     let word = kind.words().1;
     let names: Vec<Vec<u8>> = if args.len() > 1 {
         args.from(1).iter().map(<[u8]>::to_vec).collect()
@@ -117,11 +117,11 @@ fn part(s: &mut Session, args: Args<'_>, kind: Kind) -> CommandResult {
 }
 
 pub(crate) fn subscribe(s: &mut Session, args: Args<'_>) -> CommandResult {
-    join(s, args, Kind::Channels)
+    add_subscriptions(s, args, Kind::Channels)
 }
 
 pub(crate) fn psubscribe(s: &mut Session, args: Args<'_>) -> CommandResult {
-    join(s, args, Kind::Patterns)
+    add_subscriptions(s, args, Kind::Patterns)
 }
 
 pub(crate) fn ssubscribe(s: &mut Session, args: Args<'_>) -> CommandResult {
@@ -130,19 +130,19 @@ pub(crate) fn ssubscribe(s: &mut Session, args: Args<'_>) -> CommandResult {
             "ERR SSUBSCRIBE isn't allowed for a DENY BLOCKING client",
         ));
     }
-    join(s, args, Kind::Shards)
+    add_subscriptions(s, args, Kind::Shards)
 }
 
 pub(crate) fn unsubscribe(s: &mut Session, args: Args<'_>) -> CommandResult {
-    part(s, args, Kind::Channels)
+    remove_subscriptions(s, args, Kind::Channels)
 }
 
 pub(crate) fn punsubscribe(s: &mut Session, args: Args<'_>) -> CommandResult {
-    part(s, args, Kind::Patterns)
+    remove_subscriptions(s, args, Kind::Patterns)
 }
 
 pub(crate) fn sunsubscribe(s: &mut Session, args: Args<'_>) -> CommandResult {
-    part(s, args, Kind::Shards)
+    remove_subscriptions(s, args, Kind::Shards)
 }
 
 /// Removes all subscriptions of the connection.

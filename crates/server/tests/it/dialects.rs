@@ -129,7 +129,7 @@ impl Case {
         let reason = self.why.as_deref().unwrap_or_default();
         match (&self.ours, self.skip || self.absent) {
             (_, true) => ("not reproduced", reason),
-            (Some(_), _) => ("decided otherwise", reason),
+            (Some(_), _) => ("changed", reason),
             _ => ("as before", reason),
         }
     }
@@ -790,7 +790,7 @@ fn any_request_is_answered() {
     });
 }
 
-const BEGIN: &str = "<!-- Below is printed from the cases by a test. -->\n";
+const BEGIN: &str = "<!-- A test generates the tables below from the cases. -->\n";
 
 #[test]
 #[allow(clippy::disallowed_methods, reason = "reads and writes the docs page")]
@@ -801,7 +801,7 @@ fn the_page_lists_every_case() {
         .split_once(BEGIN)
         .expect("the line that begins the tables");
     let mut out = format!("{text}{BEGIN}");
-    let columns = ["as before", "decided otherwise", "not reproduced"];
+    let columns = ["as before", "changed", "not reproduced"];
     out.push_str(&format!(
         "\n| dialect | {} |\n|---|---|---|---|\n",
         columns.join(" | ")

@@ -178,7 +178,7 @@ type BuiltClient = (
 );
 
 /// Converts the library's configuration errors.
-fn refused(url: &Url) -> impl Fn(object_store::Error) -> Error {
+fn config_error(url: &Url) -> impl Fn(object_store::Error) -> Error {
     let url = url.to_string();
     move |error| {
         let source = std::error::Error::source(&error).map(ToString::to_string);
@@ -218,8 +218,8 @@ fn s3(url: &Url, variables: Variables<'_>) -> Result<BuiltClient> {
         }
     }
     let single = builder.clone().with_disable_bulk_delete(true).build();
-    let store = builder.build().map_err(refused(url))?;
-    let single = single.map_err(refused(url))?;
+    let store = builder.build().map_err(config_error(url))?;
+    let single = single.map_err(config_error(url))?;
     Ok((Arc::new(store), Some(Arc::new(single)), NAMES))
 }
 
@@ -279,7 +279,7 @@ fn google(url: &Url, variables: Variables<'_>) -> Result<BuiltClient> {
             }
         }
     }
-    let store = builder.build().map_err(refused(url))?;
+    let store = builder.build().map_err(config_error(url))?;
     Ok((Arc::new(store), None, NAMES))
 }
 
@@ -329,10 +329,10 @@ fn azure_settings(variables: Variables<'_>) -> Vec<(Azure, String)> {
         .iter()
         .filter_map(|(name, key)| Some((*key, variables.get(name)?.to_owned())));
     settings.extend(named);
-    let explicit_endpoint = variables
+    let from_variables = variables
         .settings("AZURE_")
         .map(|(key, value)| (key, value.to_owned()));
-    settings.extend(explicit_endpoint);
+    settings.extend(from_variables);
     settings
 }
 
@@ -355,7 +355,7 @@ fn azure(url: &Url, variables: Variables<'_>) -> Result<BuiltClient> {
              AZURE_CREDENTIAL_TYPE=managed_identity to use the identity of this Azure machine"
         )));
     }
-    let store = builder.build().map_err(refused(url))?;
+    let store = builder.build().map_err(config_error(url))?;
     Ok((Arc::new(store), None, NAMES))
 }
 
