@@ -165,7 +165,7 @@ fn text(event: &WatchEvent, keys_only: bool) -> String {
 }
 
 fn json(event: WatchEvent, keys_only: bool) -> Result<String> {
-    let member = |bytes: &[u8]| match std::str::from_utf8(bytes) {
+    let text_or_base64 = |bytes: &[u8]| match std::str::from_utf8(bytes) {
         Ok(text) => (Some(text.to_owned()), None),
         Err(_) => (None, Some(base64_encode(bytes))),
     };
@@ -182,20 +182,20 @@ fn json(event: WatchEvent, keys_only: bool) -> Result<String> {
             value,
             expires_at_ms,
         } => {
-            (line.key, line.key_b64) = member(&key);
+            (line.key, line.key_b64) = text_or_base64(&key);
             if !keys_only {
-                (line.value, line.value_b64) = member(&value);
+                (line.value, line.value_b64) = text_or_base64(&value);
             }
             line.expires_at_ms = expires_at_ms;
             "put"
         }
         Change::Delete { key } => {
-            (line.key, line.key_b64) = member(&key);
+            (line.key, line.key_b64) = text_or_base64(&key);
             "delete"
         }
         Change::DeleteRange { start, end } => {
-            (line.start, line.start_b64) = member(&start);
-            (line.to, line.to_b64) = member(&end);
+            (line.start, line.start_b64) = text_or_base64(&start);
+            (line.to, line.to_b64) = text_or_base64(&end);
             "delete_range"
         }
         _ => "drop_namespace",

@@ -89,7 +89,7 @@ pub struct Listener {
     pub(crate) listener: TcpListener,
     pub(crate) address: SocketAddr,
     pub(crate) options: Arc<PeerOptions>,
-    pub(crate) known: Arc<Incarnations>,
+    pub(crate) incarnations: Arc<Incarnations>,
     pub(crate) versions: Arc<PeerVersions>,
     pub(crate) registry: Arc<Registry>,
     pub(crate) closed: watch::Receiver<bool>,
@@ -108,7 +108,7 @@ type ConnectionTable = Mutex<BTreeMap<(NodeId, Class), Arc<Notify>>>;
 
 struct Acceptor {
     options: Arc<PeerOptions>,
-    known: Arc<Incarnations>,
+    incarnations: Arc<Incarnations>,
     versions: Arc<PeerVersions>,
     registry: Arc<Registry>,
     handler: Arc<dyn Handler>,
@@ -148,7 +148,7 @@ impl Listener {
     pub async fn serve(self, handler: Arc<dyn Handler>) {
         let acceptor = Arc::new(Acceptor {
             options: self.options,
-            known: self.known,
+            incarnations: self.incarnations,
             versions: self.versions,
             registry: self.registry,
             handler,
@@ -307,9 +307,9 @@ impl Acceptor {
             );
             return Err(Refusal::new(Reason::Incarnation, text));
         }
-        if self.known.incarnation(hello.from) != Some(hello.incarnation) {
-            let known = Arc::clone(&self.known);
-            let check = move || known.check(hello.from, hello.incarnation);
+        if self.incarnations.incarnation(hello.from) != Some(hello.incarnation) {
+            let incarnations = Arc::clone(&self.incarnations);
+            let check = move || incarnations.check(hello.from, hello.incarnation);
             let checked = tokio::task::spawn_blocking(check).await;
             let checked = checked.unwrap_or_else(|error| Err(error.to_string()));
             checked.map_err(|text| Refusal::new(Reason::Incarnation, text))?;

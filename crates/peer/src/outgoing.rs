@@ -109,7 +109,7 @@ struct Channel {
 /// All outgoing lanes of this node.
 pub(crate) struct ChannelPool {
     options: Arc<PeerOptions>,
-    known: Arc<Incarnations>,
+    incarnations: Arc<Incarnations>,
     versions: Arc<PeerVersions>,
     entropy: Arc<dyn Entropy>,
     runtime: Handle,
@@ -132,14 +132,14 @@ fn unreachable<T>(detail: impl Into<String>) -> Result<T, TransportError> {
 impl ChannelPool {
     pub(crate) fn new(
         options: Arc<PeerOptions>,
-        (known, versions): (Arc<Incarnations>, Arc<PeerVersions>),
+        (incarnations, versions): (Arc<Incarnations>, Arc<PeerVersions>),
         entropy: Arc<dyn Entropy>,
         registry: Arc<Registry>,
         (runtime, closed): (Handle, watch::Receiver<bool>),
     ) -> Self {
         Self {
             options,
-            known,
+            incarnations,
             versions,
             entropy,
             runtime,
@@ -152,12 +152,12 @@ impl ChannelPool {
 
     fn lane(&self, to: &Peer, class: Class) -> Arc<Channel> {
         let mut lanes = self.lanes.lock();
-        let known = lanes.get(&(to.id, class));
-        if let Some(lane) = known.filter(|lane| lane.peer.address == to.address) {
+        let existing = lanes.get(&(to.id, class));
+        if let Some(lane) = existing.filter(|lane| lane.peer.address == to.address) {
             return Arc::clone(lane);
         }
         let order = self.address_book.add_from_membership(to.id, &to.address);
-        if let Some(lane) = known {
+        if let Some(lane) = existing {
             // This caller may still have an older address. Keep the lane with the newer one.
             if order < lane.order {
                 return Arc::clone(lane);
@@ -522,17 +522,17 @@ impl ChannelPool {
                         welcome.version
                     ));
                 }
-                let known = self.known.incarnation(welcome.node);
-                if known.is_none() && !target.in_membership && options.tls.is_none() {
+                let recorded = self.incarnations.incarnation(welcome.node);
+                if recorded.is_none() && !target.in_membership && options.tls.is_none() {
                     return Err(format!(
                         "cannot verify node {} without a certificate: it has never connected, and \
                          the membership lists another address for it",
                         welcome.node
                     ));
                 }
-                if known != Some(welcome.incarnation) {
-                    let (known, node) = (Arc::clone(&self.known), welcome.node);
-                    let check = move || known.check(node, welcome.incarnation);
+                if recorded != Some(welcome.incarnation) {
+                    let (incarnations, node) = (Arc::clone(&self.incarnations), welcome.node);
+                    let check = move || incarnations.check(node, welcome.incarnation);
                     let checked = tokio::task::spawn_blocking(check).await;
                     checked.map_err(|error| error.to_string())??;
                 }

@@ -22,7 +22,7 @@ use crate::versions::PeerVersions;
 /// A node's connections to its peers. Implements [`Transport`].
 pub struct Peers {
     options: Arc<PeerOptions>,
-    known: Arc<Incarnations>,
+    incarnations: Arc<Incarnations>,
     versions: Arc<PeerVersions>,
     registry: Arc<Registry>,
     lanes: Arc<ChannelPool>,
@@ -52,20 +52,20 @@ impl Peers {
         runtime: Handle,
     ) -> Result<Arc<Self>, PeerError> {
         let options = Arc::new(options);
-        let known = Arc::new(Incarnations::open(Arc::clone(&env.fs), root.to_path_buf())?);
+        let incarnations = Arc::new(Incarnations::open(Arc::clone(&env.fs), root.to_path_buf())?);
         let versions = Arc::<PeerVersions>::default();
         let registry = Arc::<Registry>::default();
         let (close, closed) = watch::channel(false);
         let lanes = ChannelPool::new(
             Arc::clone(&options),
-            (Arc::clone(&known), Arc::clone(&versions)),
+            (Arc::clone(&incarnations), Arc::clone(&versions)),
             Arc::clone(&env.entropy),
             Arc::clone(&registry),
             (runtime, closed),
         );
         Ok(Arc::new(Self {
             options,
-            known,
+            incarnations,
             versions,
             registry,
             lanes: Arc::new(lanes),
@@ -92,7 +92,7 @@ impl Peers {
             listener,
             address,
             options: Arc::clone(&self.options),
-            known: Arc::clone(&self.known),
+            incarnations: Arc::clone(&self.incarnations),
             versions: Arc::clone(&self.versions),
             registry: Arc::clone(&self.registry),
             closed: self.close.subscribe(),

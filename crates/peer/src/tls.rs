@@ -307,7 +307,7 @@ impl LoadedFiles {
             let own = ParsedCertificate::try_from(own)?;
             verify_server_cert_signed_by_trust_anchor(&own, roots, intermediates, now, algorithms)
         };
-        let (verified, role) = match (files, &self.servers) {
+        let (verified, remote_side) = match (files, &self.servers) {
             (Files::Node(files), Some(roots)) => {
                 let as_client = || self.clients.verify_client_cert(own, intermediates, now);
                 let verified = as_server(roots).and_then(|()| as_client().map(drop));
@@ -336,7 +336,7 @@ impl LoadedFiles {
         verified.map_err(|error| {
             file_error(
                 files.own().0,
-                format!("{role} would reject this certificate: {error}"),
+                format!("{remote_side} would reject this certificate: {error}"),
             )
         })
     }

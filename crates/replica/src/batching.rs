@@ -49,7 +49,7 @@ pub(crate) struct Batcher {
     /// Successful attempts since a failure last occurred or was cancelled.
     streak: u32,
     /// Value of `streak` that cancels a failure.
-    needed: u32,
+    required_streak: u32,
     /// Entries to propose without delay before the next attempt.
     backoff_entries: u32,
 }
@@ -62,7 +62,7 @@ impl Default for Batcher {
             limit: usize::MAX,
             failures: 0,
             streak: 0,
-            needed: MIN_STREAK,
+            required_streak: MIN_STREAK,
             backoff_entries: 0,
         }
     }
@@ -82,7 +82,7 @@ impl Batcher {
         idle: Duration,
     ) -> Option<(usize, Duration)> {
         if idle > IDLE_RESET {
-            (self.expected_batch, self.limit, self.needed) = (0, usize::MAX, MIN_STREAK);
+            (self.expected_batch, self.limit, self.required_streak) = (0, usize::MAX, MIN_STREAK);
         }
         let expected_batch = self.expected_batch.min(self.limit);
         let is_wanted = self.backoff_entries == 0
@@ -96,7 +96,7 @@ impl Batcher {
         let expected_batch = self.expected_batch.min(self.limit);
         self.limit = queued;
         self.streak = 0;
-        self.needed = (self.needed * 4).min(MAX_STREAK);
+        self.required_streak = (self.required_streak * 4).min(MAX_STREAK);
         if queued * 4 < expected_batch * 3 {
             self.fail();
             // The delayed entry itself does not count toward the backoff.
@@ -125,9 +125,9 @@ impl Batcher {
             return self.fail();
         }
         self.streak += 1;
-        if self.streak >= self.needed {
+        if self.streak >= self.required_streak {
             self.streak = 0;
-            self.needed = (self.needed / 2).max(MIN_STREAK);
+            self.required_streak = (self.required_streak / 2).max(MIN_STREAK);
             self.failures = self.failures.saturating_sub(1);
             self.limit = self.limit.saturating_add(1 + self.limit / 8);
         }
@@ -166,13 +166,13 @@ mod tests {
     /// Results of a simulated run.
     struct Run {
         entries: usize,
-        held: usize,
+        delayed_entries: usize,
         /// Latency of each write, from arrival to response.
         latencies: Vec<Time>,
     }
 
     impl Run {
-        fn writes_an_entry(&self) -> f64 {
+        fn writes_per_entry(&self) -> f64 {
             self.latencies.len() as f64 / self.entries as f64
         }
 
@@ -195,7 +195,7 @@ mod tests {
         let mut returning = Vec::new();
         let mut run = Run {
             entries: 0,
-            held: 0,
+            delayed_entries: 0,
             latencies: Vec::new(),
         };
         let (mut delayed_batch, mut done) = (None, 0);
@@ -227,7 +227,7 @@ mod tests {
                         .batch_target(queued, idle)
                         .filter(|_| batching_enabled);
                     if let Some((expected_batch, limit)) = wanted {
-                        run.held += 1;
+                        run.delayed_entries += 1;
                         // Worst case for a timer with millisecond granularity.
                         delayed_batch = Some((expected_batch, now + 2 * limit.as_micros() as Time));
                         continue;
@@ -245,13 +245,13 @@ mod tests {
         run
     }
 
-    /// Poisson arrivals with a mean of `a_millisecond` per millisecond.
-    fn poisson(a_millisecond: f64, end: Time) -> VecDeque<Time> {
+    /// Poisson arrivals with a mean of `rate_per_ms` per millisecond.
+    fn poisson(rate_per_ms: f64, end: Time) -> VecDeque<Time> {
         let mut rng = Rng::new(7);
         let mut at = 0.0;
         let arrivals = std::iter::from_fn(|| {
             let uniform = (rng.below(1 << 30) + 1) as f64 / (1_u64 << 30) as f64;
-            at -= uniform.ln() * 1000.0 / a_millisecond;
+            at -= uniform.ln() * 1000.0 / rate_per_ms;
             Some(at as Time)
         });
         arrivals.take_while(|&at| at < end).collect()
@@ -276,10 +276,10 @@ mod tests {
             let (with, without) = (run_clients(true), run_clients(false));
             let limit = clients as f64;
             assert!(
-                with.writes_an_entry() > 0.9 * limit && without.writes_an_entry() < 0.7 * limit,
+                with.writes_per_entry() > 0.9 * limit && without.writes_per_entry() < 0.7 * limit,
                 "{clients}: {} and {}",
-                with.writes_an_entry(),
-                without.writes_an_entry()
+                with.writes_per_entry(),
+                without.writes_per_entry()
             );
             // Batching must not come close to doubling latency, which would hurt machines with spare CPU.
             assert!(
@@ -293,9 +293,9 @@ mod tests {
 
     #[test]
     fn independent_arrivals_are_rarely_delayed() {
-        for a_millisecond in [1.0, 4.0, 16.0, 64.0] {
+        for rate_per_ms in [1.0, 4.0, 16.0, 64.0] {
             let run = |batching_enabled| {
-                let arrivals = poisson(a_millisecond, 5_000_000);
+                let arrivals = poisson(rate_per_ms, 5_000_000);
                 run(
                     &mut Batcher::default(),
                     batching_enabled,
@@ -306,9 +306,9 @@ mod tests {
             };
             let (with, without) = (run(true), run(false));
             assert!(
-                with.held * 50 < with.entries && with.mean() < 1.1 * without.mean(),
-                "{a_millisecond} a ms: {} of {} entries, {} and {} us",
-                with.held,
+                with.delayed_entries * 50 < with.entries && with.mean() < 1.1 * without.mean(),
+                "{rate_per_ms} per ms: {} of {} entries, {} and {} us",
+                with.delayed_entries,
                 with.entries,
                 with.mean(),
                 without.mean()
@@ -319,10 +319,10 @@ mod tests {
     /// Mixes closed-loop clients with open-loop arrivals, which the leader should not wait for.
     #[test]
     fn occasional_writers_do_not_delay_the_others() {
-        for (clients, a_millisecond) in [(8, 0.5), (16, 0.5), (16, 4.0), (64, 4.0), (8, 16.0)] {
+        for (clients, rate_per_ms) in [(8, 0.5), (16, 0.5), (16, 4.0), (64, 4.0), (8, 16.0)] {
             let run = |batching_enabled| {
                 let (mut rng, mut last) = (Rng::new(clients), 0);
-                let mut arrivals = poisson(a_millisecond, 2_000_000);
+                let mut arrivals = poisson(rate_per_ms, 2_000_000);
                 (0..clients).for_each(|_| arrivals.push_front(0));
                 // Model the closed-loop clients: at most `clients` of each entry's responses trigger another write.
                 let mut left = clients;
@@ -344,8 +344,8 @@ mod tests {
             let (with, without) = (run(true), run(false));
             assert!(
                 with.mean() < 1.4 * without.mean(),
-                "{clients} and {a_millisecond} a ms: {} of {} entries, {} and {} us",
-                with.held,
+                "{clients} and {rate_per_ms} per ms: {} of {} entries, {} and {} us",
+                with.delayed_entries,
                 with.entries,
                 with.mean(),
                 without.mean()
@@ -365,7 +365,7 @@ mod tests {
                 next_arrival,
                 100_000,
             );
-            assert_eq!(run.held, 0);
+            assert_eq!(run.delayed_entries, 0);
         }
     }
 

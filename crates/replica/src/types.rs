@@ -175,10 +175,10 @@ impl Membership {
     pub(crate) fn get(r: &mut Reader<'_>) -> Option<Self> {
         let mut membership = Self::default();
         let sets = r.varint_u64().filter(|&count| count <= 2)?;
-        let few = |count: &u64| *count <= MAX_NODES as u64;
+        let within_limit = |count: &u64| *count <= MAX_NODES as u64;
         for _ in 0..sets {
             let mut set = BTreeSet::new();
-            for _ in 0..r.varint_u64().filter(few)? {
+            for _ in 0..r.varint_u64().filter(within_limit)? {
                 let id = r.varint_u64()?;
                 if set.last().is_some_and(|&last| last >= id) {
                     return None;
@@ -190,7 +190,7 @@ impl Membership {
             }
             membership.voters.push(set);
         }
-        for _ in 0..r.varint_u64().filter(few)? {
+        for _ in 0..r.varint_u64().filter(within_limit)? {
             let id = r.varint_u64()?;
             let member = Member::get(r)?;
             let last = membership.nodes.last_key_value();
@@ -199,12 +199,12 @@ impl Membership {
             }
             membership.nodes.insert(id, member);
         }
-        let known = |id| membership.nodes.contains_key(id);
+        let is_member = |id| membership.nodes.contains_key(id);
         membership
             .voters
             .iter()
             .flatten()
-            .all(known)
+            .all(is_member)
             .then_some(membership)
     }
 }

@@ -46,7 +46,7 @@ pub struct Metrics {
     requests: Family<RequestLabels, Counter>,
     durations: Family<OpLabels, Histogram, fn() -> Histogram>,
     /// Cache of the label sets used so far, searched without hashing.
-    known: RwLock<Vec<(RequestLabels, Counter, Histogram)>>,
+    label_cache: RwLock<Vec<(RequestLabels, Counter, Histogram)>>,
     /// Requests that are being served.
     pub in_flight: Gauge,
     /// Open connections.
@@ -115,7 +115,7 @@ impl Metrics {
             process,
             requests,
             durations,
-            known: RwLock::default(),
+            label_cache: RwLock::default(),
             in_flight,
             connections,
             refused_connections,
@@ -145,8 +145,11 @@ impl Metrics {
         let labels = RequestLabels { proto, op, code };
         let seconds = elapsed.as_secs_f64();
         {
-            let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
-            if let Some((_, count, duration)) = known.iter().find(|row| row.0 == labels) {
+            let label_cache = self
+                .label_cache
+                .read()
+                .unwrap_or_else(PoisonError::into_inner);
+            if let Some((_, count, duration)) = label_cache.iter().find(|row| row.0 == labels) {
                 count.inc();
                 duration.observe(seconds);
                 return;
@@ -159,9 +162,12 @@ impl Metrics {
             .clone();
         count.inc();
         duration.observe(seconds);
-        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
-        if known.iter().all(|row| row.0 != labels) {
-            known.push((labels, count, duration));
+        let mut label_cache = self
+            .label_cache
+            .write()
+            .unwrap_or_else(PoisonError::into_inner);
+        if label_cache.iter().all(|row| row.0 != labels) {
+            label_cache.push((labels, count, duration));
         }
     }
 
@@ -507,40 +513,40 @@ impl Collector for BackupCollector {
 
 /// Encodes the Raft metrics of a cluster node.
 fn encode_raft(to: &mut DescriptorEncoder<'_>, cluster: &Cluster) -> fmt::Result {
-    let (known, counts) = (cluster.describe(), cluster.node().stats());
+    let (status, counts) = (cluster.describe(), cluster.node().stats());
     let mut gauge = |name: &str, help: &str, value: u64| {
         to.encode_descriptor(name, help, None, MetricType::Gauge)?
             .encode_gauge(&value)
     };
-    gauge("raft_node", "ID of this node", known.node)?;
-    gauge("raft_term", "Current Raft term", known.term)?;
-    let leader = known.leader.unwrap_or(0);
+    gauge("raft_node", "ID of this node", status.node)?;
+    gauge("raft_term", "Current Raft term", status.term)?;
+    let leader = status.leader.unwrap_or(0);
     gauge(
         "raft_leader",
         "ID of the leader, or 0 if none is known",
         leader,
     )?;
-    let is_leader = u64::from(known.leader == Some(known.node));
+    let is_leader = u64::from(status.leader == Some(status.node));
     gauge("raft_is_leader", "1 on the leader", is_leader)?;
     let help = "1 while the node can serve reads: it has a leader with a quorum and is up to date";
-    gauge("raft_ready", help, u64::from(known.trouble.is_none()))?;
+    gauge("raft_ready", help, u64::from(status.trouble.is_none()))?;
     gauge(
         "raft_members",
         "Number of cluster members",
-        known.members.len() as u64,
+        status.members.len() as u64,
     )?;
     let index = |index: Option<u64>| index.unwrap_or(0);
     gauge(
         "raft_last_index",
         "Index of the last Raft log entry",
-        index(known.last_index),
+        index(status.last_index),
     )?;
     let help = "Index of the last entry known to be committed";
-    gauge("raft_committed_index", help, index(known.committed_index))?;
+    gauge("raft_committed_index", help, index(status.committed_index))?;
     gauge(
         "raft_applied_index",
         "Index of the last entry applied to the state machine",
-        index(known.applied_index),
+        index(status.applied_index),
     )?;
     gauge(
         "raft_proposals_waiting",
@@ -598,15 +604,15 @@ fn encode_raft(to: &mut DescriptorEncoder<'_>, cluster: &Cluster) -> fmt::Result
     let help = "Raft role of this node";
     let mut metric = to.encode_descriptor("raft_role", help, None, MetricType::Gauge)?;
     for role in ["leader", "follower", "candidate", "learner", "stopped"] {
-        let is = u64::from(known.role == role);
+        let is = u64::from(status.role == role);
         metric.encode_family(&[("role", role)])?.encode_gauge(&is)?;
     }
     if is_leader == 1 {
         let help = "Log entries by which a node lags behind the leader";
         let mut metric = to.encode_descriptor("raft_lag_entries", help, None, MetricType::Gauge)?;
-        for member in &known.members {
+        for member in &status.members {
             // The lag is unknown for a node that has not responded since this node became leader.
-            let Some(lag) = member.lag.filter(|_| member.node != known.node) else {
+            let Some(lag) = member.lag.filter(|_| member.node != status.node) else {
                 continue;
             };
             let labels = [

@@ -179,11 +179,11 @@ impl Core {
         done: &mut GroupResult,
     ) {
         let Write { batch, reads, .. } = write;
-        let placed = self.append_locked(commit, batch, reads, Durability::Sync);
-        done.results.push(placed.map(|(placed, rotated)| {
+        let result = self.append_locked(commit, batch, reads, Durability::Sync);
+        done.results.push(result.map(|(appended, rotated)| {
             done.rotated |= rotated;
-            done.end = Some(placed.lsn);
-            placed.commit
+            done.end = Some(appended.lsn);
+            appended.commit
         }));
     }
 }

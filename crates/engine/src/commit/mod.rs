@@ -100,7 +100,7 @@ pub(crate) enum Caller {
 #[must_use = "the write is not acknowledged until the ticket is waited on"]
 pub struct Ticket {
     core: Arc<Core>,
-    placed: Appended,
+    appended: Appended,
 }
 
 /// The position of a batch in the commit order.
@@ -116,24 +116,24 @@ struct Appended {
 impl Ticket {
     /// The sequence numbers of the batch.
     pub fn commit(&self) -> Commit {
-        self.placed.commit
+        self.appended.commit
     }
 
     /// Whether the write has been acknowledged.
     pub fn is_acked(&self) -> bool {
-        self.placed.acked || self.core.snapshots.published() >= self.placed.commit.last
+        self.appended.acked || self.core.snapshots.published() >= self.appended.commit.last
     }
 
     /// Waits for the acknowledgement. Fails if the WAL failed, in which case the write may or may not survive
     /// ([`Error::is_outcome_unknown`]).
     pub fn wait(self) -> Result<Commit> {
-        self.core.wait_for_ack(&self.placed)
+        self.core.wait_for_ack(&self.appended)
     }
 
     /// Runs `done` once the write is acknowledged or has failed. It runs on this thread if the outcome is already
     /// known, otherwise on the thread that syncs the WAL. `done` must not block.
     pub fn on_ack(self, done: Box<dyn FnOnce(Result<Commit>) + Send>) {
-        let commit = self.placed.commit;
+        let commit = self.appended.commit;
         if self.is_acked() {
             return done(Ok(commit));
         }
@@ -163,21 +163,21 @@ impl Core {
         if options.durability == Durability::Sync && !batch.is_empty() {
             return self.write_durably(batch, options);
         }
-        let placed = self.append_batch(batch, options, Caller::Plain)?;
+        let appended = self.append_batch(batch, options, Caller::Plain)?;
         if options.durability == Durability::Buffered {
             // `submit` does not yield: its callers must not wait, and may hold locks.
-            self.maybe_yield(placed.commit);
+            self.maybe_yield(appended.commit);
         }
-        self.wait_for_ack(&placed)
+        self.wait_for_ack(&appended)
     }
 
-    fn wait_for_ack(&self, placed: &Appended) -> Result<Commit> {
-        if !placed.acked && self.snapshots.published() < placed.commit.last {
-            let durable = self.make_durable(self.log()?, placed.lsn);
+    fn wait_for_ack(&self, appended: &Appended) -> Result<Commit> {
+        if !appended.acked && self.snapshots.published() < appended.commit.last {
+            let durable = self.make_durable(self.log()?, appended.lsn);
             durable.map_err(Error::with_unknown_outcome)?;
-            debug_assert!(self.snapshots.published() >= placed.commit.last);
+            debug_assert!(self.snapshots.published() >= appended.commit.last);
         }
-        Ok(placed.commit)
+        Ok(appended.commit)
     }
 
     /// Appends a batch to the WAL and inserts it into the memtables, without waiting for an fsync.
@@ -195,10 +195,10 @@ impl Core {
         options: &WriteOptions,
         caller: Caller,
     ) -> Result<Ticket> {
-        let placed = self.append_batch(batch, options, caller)?;
+        let appended = self.append_batch(batch, options, caller)?;
         Ok(Ticket {
             core: Arc::clone(self),
-            placed,
+            appended,
         })
     }
 
@@ -224,17 +224,17 @@ impl Core {
         }
         let result = self.append_locked(&mut commit, batch, &reads, options.durability);
         drop(commit);
-        let (placed, rotated) = result.map_err(|error| match error {
+        let (appended, needs_scheduling) = result.map_err(|error| match error {
             Error::ConditionFailed { .. } if caller != Caller::Plain => error,
             error => self.on_rejected(batch, error),
         })?;
-        if rotated {
+        if needs_scheduling {
             scheduler::schedule(self);
         }
         if options.durability == Durability::Buffered {
             self.arm_background_sync();
         }
-        Ok(placed)
+        Ok(appended)
     }
 
     /// The steps before the commit lock: checks the database state, reads condition keys and applies backpressure.
@@ -267,12 +267,12 @@ impl Core {
         self.check_conditions(batch.requirements(), reads)?;
         if batch.is_empty() {
             let last = commit.last_seqno;
-            let placed = Appended {
+            let appended = Appended {
                 commit: Commit { first: last, last },
                 lsn: self.log()?.appended(),
                 acked: commit.unpublished.is_empty(),
             };
-            return Ok((placed, false));
+            return Ok((appended, false));
         }
         self.append_and_insert(commit, batch, durability)
     }
@@ -305,8 +305,9 @@ impl Core {
     /// never did would starve them.
     #[inline]
     fn maybe_yield(&self, commit: Commit) {
-        let is_over = commit.first.0 / YIELD_OPERATIONS != (commit.last.0 + 1) / YIELD_OPERATIONS;
-        if is_over && self.jobs.load(Ordering::Relaxed) > 0 {
+        let crosses_interval =
+            commit.first.0 / YIELD_OPERATIONS != (commit.last.0 + 1) / YIELD_OPERATIONS;
+        if crosses_interval && self.jobs.load(Ordering::Relaxed) > 0 {
             let now = self.env.clock.monotonic().as_micros() as u64;
             let before = self.turn_ended_micros.swap(now, Ordering::Relaxed);
             if now.saturating_sub(before) < YIELD_WINDOW.as_micros() as u64 {
@@ -340,13 +341,14 @@ impl Core {
         if sync && batch.encoded_len() >= EARLY_SYNC_BYTES {
             log.start_sync(start);
         }
-        let (acked, rotated) = self.insert(commit, &trees, batch, numbers, &(start..lsn), sync)?;
-        let placed = Appended {
+        let (acked, needs_scheduling) =
+            self.insert(commit, &trees, batch, numbers, &(start..lsn), sync)?;
+        let appended = Appended {
             commit: numbers,
             lsn,
             acked,
         };
-        Ok((placed, rotated))
+        Ok((appended, needs_scheduling))
     }
 
     /// Checks that the batch's namespaces exist and, unless it only deletes, that the disk is not full.
@@ -373,7 +375,7 @@ impl Core {
         sync: bool,
     ) -> Result<(bool, bool)> {
         commit.last_seqno = numbers.last;
-        let mut rotated = false;
+        let mut needs_scheduling = false;
         let mut seqno = numbers.first;
         let mut operations = batch.operations().map_while(|o| o.ok()).peekable();
         while let Some(id) = operations.peek().map(|o| o.namespace) {
@@ -386,14 +388,14 @@ impl Core {
             let memtable = &state.active;
             let before = memtable.memory_bytes();
             let mut deletes = false;
-            let fills = tree.voids.any();
+            let has_deleted_ranges = tree.voids.any();
             while let Some(operation) = operations.next_if(|o| o.namespace == id) {
                 deletes |= matches!(operation.kind, Kind::Delete | Kind::RangeDelete);
                 if operation.kind == Kind::RangeDelete {
                     memtable.add_range_tombstone(operation.key, operation.value, seqno);
                 } else {
                     memtable.insert(operation.key, seqno, operation.kind, operation.value);
-                    if fills && operation.kind != Kind::Delete {
+                    if has_deleted_ranges && operation.kind != Kind::Delete {
                         tree.voids.fill(operation.key);
                     }
                 }
@@ -402,7 +404,7 @@ impl Core {
             let after = memtable.memory_bytes();
             drop(state);
             // The first delete in a memtable needs the scheduler too, to arm the reclaim timer.
-            rotated |= deletes && self.note_deletes(tree);
+            needs_scheduling |= deletes && self.note_deletes(tree);
             if after != before {
                 self.memtables_bytes
                     .fetch_add(after - before, Ordering::Relaxed);
@@ -414,19 +416,19 @@ impl Core {
                     last_seqno: SeqNo(seqno.0 - 1),
                     ..Default::default()
                 };
-                rotated |= self.rotate(&so_far, tree)?;
+                needs_scheduling |= self.rotate(&so_far, tree)?;
             }
         }
         let published = self.snapshots.number();
         let acked = commit
             .unpublished
             .place(published, numbers.last, record.end, sync);
-        rotated |= self.rotate_for_budget(commit)?;
+        needs_scheduling |= self.rotate_for_budget(commit)?;
         let counters = &self.observer.counters;
         counters.writes.add(1);
         counters.write_ops.add(batch.len() as u64);
         counters.write_bytes.add(batch.encoded_len() as u64);
-        Ok((acked, rotated))
+        Ok((acked, needs_scheduling))
     }
 
     /// Logs a namespace drop with its own sequence number. The drop takes effect once it is durable. The caller holds
@@ -538,9 +540,9 @@ impl Core {
         let trees = self.trees.load();
         for (index, (requirement, read)) in requirements.iter().zip(reads).enumerate() {
             let state = find(&trees, requirement.namespace)?.pin_state();
-            let settled = Arc::ptr_eq(&state.levels, &read.state.levels)
+            let is_unchanged = Arc::ptr_eq(&state.levels, &read.state.levels)
                 && !self.memtables_know(&state, &requirement.key);
-            let version = if settled {
+            let version = if is_unchanged {
                 read.version
             } else {
                 self.version_at(&state, &requirement.key, SeqNo::MAX)?

@@ -5,11 +5,11 @@
 //!
 //! | Request | Dialect |
 //! |---|---|
-//! | `POST /batchput` | `query` if `TrackingMode` and `Values` (or in lower case) are both arrays, else `put-read` |
+//! | `POST /batchput` | `query` if `Keys` and `Values` (or in lower case) are both arrays, else `put-read` |
 //! | `POST /kv/put` | `kv-verbs` if the body has a `key` that is not null, or is a form; else `kv-json` |
 //! | `POST /kv/batch-put` | `kv-json` if the body has a `value` and no `items`, else `kv-verbs` |
-//! | `GET /kv/read/{key}`, `DELETE /kv/delete/{key}` | `kv-verbs`; with one segment `kv-json` |
-//! | `GET /kv/read-range` with `start` or `end` | `kv-verbs`; without `kv-json` |
+//! | `GET /kv/read/{key}`, `DELETE /kv/delete/{key}` | `kv-verbs`; `kv-json` if the path has no `{key}` |
+//! | `GET /kv/read-range` with `start` or `end` | `kv-verbs`; `kv-json` if it has neither |
 //! | any other `/kv/...` | `kv-json`; in another letter case, such as `/KV/PUT`, `kv-verbs` |
 //! | `/` | `query` if there is a `key` or the method writes, else `kv-verbs` |
 //!
@@ -30,7 +30,7 @@ pub(super) async fn handle(call: &mut Call<'_>) -> DialectReply {
         "/batchput" if post => {
             return match Members::of(call).await {
                 Err(refused) => refused,
-                Ok(members) if members.lists() => query::handle(call).await,
+                Ok(members) if members.has_key_and_value_arrays() => query::handle(call).await,
                 Ok(_) => put_read::handle(call).await,
             };
         }
@@ -53,7 +53,7 @@ pub(super) async fn handle(call: &mut Call<'_>) -> DialectReply {
         return query::handle(call).await;
     }
     if path == "/kv" || path.starts_with("/kv/") {
-        return match verbs(call).await {
+        return match is_kv_verbs(call).await {
             Err(refused) => refused,
             Ok(true) => kv_verbs::handle(call).await,
             Ok(false) => kv_json::handle(call).await,
@@ -67,7 +67,7 @@ pub(super) async fn handle(call: &mut Call<'_>) -> DialectReply {
 }
 
 /// Returns whether a path under `/kv` belongs to `kv-verbs`.
-async fn verbs(call: &mut Call<'_>) -> Result<bool, DialectReply> {
+async fn is_kv_verbs(call: &mut Call<'_>) -> Result<bool, DialectReply> {
     let rest = call.path().strip_prefix("/kv/").unwrap_or_default();
     let rest = rest.strip_suffix('/').unwrap_or(rest);
     let (first, key) = rest.split_once('/').unwrap_or((rest, ""));
@@ -139,7 +139,7 @@ impl Members {
         })
     }
 
-    fn lists(&self) -> bool {
+    fn has_key_and_value_arrays(&self) -> bool {
         self.keys && self.values
     }
 }

@@ -6,7 +6,7 @@
 //! | `GET /?key=k` | 200 and the bytes; 404 |
 //! | `DELETE /?key=k` | 200, whether or not the key existed |
 //! | `GET /range?start=a&end=b` | 200 `["1","2"]`: values in key order, both ends inclusive |
-//! | `POST /batchput` `{"TrackingMode":["a"],"Values":["1"]}` | 200, all or nothing; lower case names too |
+//! | `POST /batchput` `{"Keys":["a"],"Values":["1"]}` | 200, all or nothing; lower case names too |
 //!
 //! Error responses have no body: 400 (with `Connection: close`) means that the key is missing, and 500 that a batch is
 //! malformed. Errors that the original store did not have include a message.

@@ -235,8 +235,8 @@ async fn an_idle_connection_gets_goaway() {
         .await
         .unwrap();
     let mut bytes = Vec::new();
-    let cut = tokio::time::timeout(Duration::from_secs(30), mute.read_to_end(&mut bytes)).await;
-    cut.unwrap().unwrap();
+    let closed = tokio::time::timeout(Duration::from_secs(30), mute.read_to_end(&mut bytes)).await;
+    closed.unwrap().unwrap();
     server.stop().await;
 }
 
@@ -291,9 +291,9 @@ async fn cancelled_calls_do_not_end_other_calls() {
     let mut stream = server.connect().await;
     stream.write_all(&input).await.unwrap();
     loop {
-        let mut begin = [0; 9];
-        stream.read_exact(&mut begin).await.unwrap();
-        let [a, b, c, kind, _, id @ ..] = begin;
+        let mut frame_header = [0; 9];
+        stream.read_exact(&mut frame_header).await.unwrap();
+        let [a, b, c, kind, _, id @ ..] = frame_header;
         let mut body = vec![0; u32::from_be_bytes([0, a, b, c]) as usize];
         stream.read_exact(&mut body).await.unwrap();
         assert_ne!(kind, GOAWAY, "{}", body.escape_ascii());

@@ -36,9 +36,9 @@ fn pick_of(files: &[(usize, FileMeta)]) -> Option<Plan> {
     pick(&build(files).unwrap(), &options(), SeqNo(1000))
 }
 
-fn wide(id: u64, level_one_bytes: u64) -> FileMeta {
+fn wide(id: u64, file_bytes: u64) -> FileMeta {
     FileMeta {
-        file_bytes: level_one_bytes,
+        file_bytes,
         ..meta(id, "a", "z", (1, 1))
     }
 }
@@ -337,31 +337,31 @@ fn read_debt_triggers_a_compaction_once_it_exceeds_the_cost() {
         (6, sized(100 << 20, meta(1, "b", "y", (1, 1)))),
     ];
     // First the two L0 files are merged into one, which halves the read cost.
-    let joined = 2 * (JOB_BYTES + (20 << 20));
+    let intra_l0_debt = 2 * (JOB_BYTES + (20 << 20));
     assert!(pick_for(&files, 0).is_none());
-    assert!(pick_for(&files, joined - 2).is_none());
-    let plan = pick_for(&files, joined).unwrap();
+    assert!(pick_for(&files, intra_l0_debt - 2).is_none());
+    let plan = pick_for(&files, intra_l0_debt).unwrap();
     assert_eq!((plan.reason, plan.kind), (Reason::Reads, PlanKind::Merge));
     assert_eq!((plan.output_level, ids(&plan)), (0, vec![(0, vec![9, 8])]));
     assert!(!plan.bottommost && plan.grandparents.is_empty());
-    assert_eq!(plan.debt_after(joined), joined / 2);
+    assert_eq!(plan.debt_after(intra_l0_debt), intra_l0_debt / 2);
     // No intra-L0 compaction if a file overlaps no other, or if L0 is large.
     let mut apart = files.clone();
     apart[0].1.largest = b"b"[..].into();
-    assert!(pick_for(&apart, joined).is_none());
-    let extreme = PickOptions {
+    assert!(pick_for(&apart, intra_l0_debt).is_none());
+    let small_base = PickOptions {
         base_bytes: 38 << 20,
         sstable_bytes: 1 << 40,
-        read_debt: joined,
+        read_debt: intra_l0_debt,
         ..options()
     };
-    let mut much = files.clone();
-    much[2].1.file_bytes = 30 << 20;
-    assert_eq!(pick_for(&much, joined).unwrap().output_level, 0);
-    assert!(pick(&build(&much).unwrap(), &extreme, SeqNo::MAX).is_none());
-    let price = JOB_BYTES + (120 << 20);
-    assert_eq!(pick_for(&files, price - 1).unwrap().output_level, 0);
-    let plan = pick_for(&files, price).unwrap();
+    let mut large_l0 = files.clone();
+    large_l0[2].1.file_bytes = 30 << 20;
+    assert_eq!(pick_for(&large_l0, intra_l0_debt).unwrap().output_level, 0);
+    assert!(pick(&build(&large_l0).unwrap(), &small_base, SeqNo::MAX).is_none());
+    let cost = JOB_BYTES + (120 << 20);
+    assert_eq!(pick_for(&files, cost - 1).unwrap().output_level, 0);
+    let plan = pick_for(&files, cost).unwrap();
     assert_eq!(ids(&plan), [(0, vec![9, 8]), (6, vec![1])]);
     // A single run cannot be improved.
     assert!(pick_for(&files[..1], u64::MAX).is_none());
@@ -371,8 +371,8 @@ fn read_debt_triggers_a_compaction_once_it_exceeds_the_cost() {
     files[0].0 = 5;
     files[0].1.largest = b"b"[..].into();
     files[1].0 = 5;
-    assert!(pick_for(&files, price - 1).is_none());
-    let plan = pick_for(&files, price).unwrap();
+    assert!(pick_for(&files, cost - 1).is_none());
+    let plan = pick_for(&files, cost).unwrap();
     assert_eq!((plan.level, plan.output_level), (5, 6));
 }
 
@@ -405,7 +405,7 @@ fn a_full_l0_is_compacted_at_once_when_read_debt_exceeds_the_cost() {
         .collect();
     files.reverse();
     let bytes: u64 = files.iter().map(|(_, file)| file.file_bytes).sum();
-    let price = JOB_BYTES + bytes;
+    let cost = JOB_BYTES + bytes;
     let pick_for = |debt| {
         let options = PickOptions {
             read_debt: debt,
@@ -415,8 +415,8 @@ fn a_full_l0_is_compacted_at_once_when_read_debt_exceeds_the_cost() {
         assert_eq!(plan.reason, Reason::L0);
         plan.spares_reads
     };
-    assert!(pick_for(price));
-    assert!(!pick_for(price - 1));
+    assert!(pick_for(cost));
+    assert!(!pick_for(cost - 1));
 }
 
 #[test]

@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests")]
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize as Plain, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicUsize as StdAtomicUsize, Ordering::SeqCst};
 
 use firn_io::clock::ManualClock;
 
@@ -13,7 +13,7 @@ fn serve(threads: usize, rounds: usize) {
     loom::model(move || {
         let group: Arc<Group<(usize, usize)>> = Arc::default();
         let is_busy = Arc::new(AtomicBool::new(false));
-        let worked = Arc::new(Plain::new(0));
+        let worked = Arc::new(StdAtomicUsize::new(0));
         let run = {
             let (group, worked) = (Arc::clone(&group), Arc::clone(&worked));
             let clock = ManualClock::new(0);

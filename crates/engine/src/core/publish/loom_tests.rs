@@ -3,8 +3,8 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests")]
 
 use std::sync::Arc;
-use std::sync::Mutex as Plain;
-use std::sync::atomic::{AtomicU64 as PlainU64, Ordering::SeqCst};
+use std::sync::Mutex as StdMutex;
+use std::sync::atomic::{AtomicU64 as StdAtomicU64, Ordering::SeqCst};
 
 use super::*;
 
@@ -36,11 +36,11 @@ struct Harness {
     synced: AtomicU64,
     /// Which sync fails, counted from 1.
     fails: Option<u64>,
-    syncs: PlainU64,
-    durable: PlainU64,
+    syncs: StdAtomicU64,
+    durable: StdAtomicU64,
     /// For each batch, the WAL position that must be durable before the batch is visible.
-    needs: Plain<Vec<u64>>,
-    results: Plain<Vec<(u64, bool)>>,
+    needs: StdMutex<Vec<u64>>,
+    results: StdMutex<Vec<(u64, bool)>>,
 }
 
 impl Harness {
@@ -54,10 +54,10 @@ impl Harness {
             appended: AtomicU64::new(0),
             synced: AtomicU64::new(0),
             fails,
-            syncs: PlainU64::new(0),
-            durable: PlainU64::new(0),
-            needs: Plain::default(),
-            results: Plain::default(),
+            syncs: StdAtomicU64::new(0),
+            durable: StdAtomicU64::new(0),
+            needs: StdMutex::default(),
+            results: StdMutex::default(),
         })
     }
 

@@ -984,11 +984,11 @@ impl<T, B> VersionBuilder<T, B> {
         }
         meta.check()?;
         let id = meta.id;
-        let there = |n: usize| match &self.levels[n] {
+        let is_in_level = |n: usize| match &self.levels[n] {
             Some(files) => files.contains_key(&id),
             None => self.base.levels[n].files.iter().any(|f| f.meta.id == id),
         };
-        if let Some(n) = (0..LEVELS).find(|&n| there(n)) {
+        if let Some(n) = (0..LEVELS).find(|&n| is_in_level(n)) {
             return Err(format!("SSTable {id} is already in L{n}"));
         }
         let file = match self.removed.remove(&id) {
