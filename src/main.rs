@@ -28,7 +28,7 @@ fn main() -> ExitCode {
     crate::output::set_quiet(cli.quiet);
     firn_import::messages::set_printer(firn_import::messages::Printer {
         note: crate::output::note,
-        complain: crate::output::warn,
+        warn: crate::output::warn,
     });
     match crate::cmd::run(cli.command) {
         Ok(()) => ExitCode::SUCCESS,

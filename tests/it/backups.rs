@@ -109,7 +109,7 @@ fn a_manual_backup_is_restored() {
     drop(restored);
 
     // Restore an old version of one key into a separate namespace of the running store.
-    let back = [
+    let restore_args = [
         "restore",
         "there",
         "--at",
@@ -119,7 +119,9 @@ fn a_manual_backup_is_restored() {
         "--ns",
         "rescued",
     ];
-    test_dir.run(&[&back[..], &at[..], &key[..]].concat()).ok();
+    test_dir
+        .run(&[&restore_args[..], &at[..], &key[..]].concat())
+        .ok();
     let get = |ns: &str| {
         test_dir
             .run(&[&["get", "a", "--ns", ns], &at[..]].concat())

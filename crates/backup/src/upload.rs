@@ -36,7 +36,7 @@ pub trait Files: Sync {
     fn read(&self, file: &FileId, offset: u64, len: usize, into: &mut Vec<u8>) -> Result<()>;
 }
 
-fn disk(error: firn_io::error::Error) -> Error {
+fn io_error(error: firn_io::error::Error) -> Error {
     Error::Engine(error.into())
 }
 
@@ -52,11 +52,11 @@ pub struct LocalFiles<'a> {
 impl Files for LocalFiles<'_> {
     fn list(&self) -> Result<Vec<FileId>> {
         let fs = &self.env.fs;
-        let entries = fs.list(self.dir).map_err(disk)?;
+        let entries = fs.list(self.dir).map_err(io_error)?;
         let files = entries.into_iter().filter(|entry| !entry.is_dir);
         let files = files.map(|entry| {
             let path = self.dir.join(&entry.name);
-            let modified = fs.modified_ns(&path).map_err(disk)?;
+            let modified = fs.modified_ns(&path).map_err(io_error)?;
             Ok(FileId {
                 name: entry.name,
                 len: entry.len,
@@ -68,11 +68,12 @@ impl Files for LocalFiles<'_> {
 
     fn read(&self, file: &FileId, offset: u64, len: usize, into: &mut Vec<u8>) -> Result<()> {
         let path = self.dir.join(&file.name);
-        let file = self.env.fs.open(&path, OpenMode::Read).map_err(disk)?;
+        let file = self.env.fs.open(&path, OpenMode::Read).map_err(io_error)?;
         let begin = into.len();
         into.resize(begin + len, 0);
         // Do not evict these pages from the page cache: the file is a hard link to one that clients read.
-        file.read_exact_at(&mut into[begin..], offset).map_err(disk)
+        file.read_exact_at(&mut into[begin..], offset)
+            .map_err(io_error)
     }
 }
 

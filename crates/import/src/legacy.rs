@@ -23,7 +23,7 @@ use firn_engine::options::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
 use crate::error::{Cause, Failure, Result};
 use crate::files;
-use crate::messages::{complain, note};
+use crate::messages::{note, warn};
 use crate::text::count;
 
 /// The legacy server that wrote the files.
@@ -123,7 +123,7 @@ fn numbers(name: &str) -> Vec<u128> {
 /// Warns that a file ends in a torn record at offset `at`.
 fn warn_torn(path: &Path, at: u64) {
     let name = path.display();
-    complain(format_args!(
+    warn(format_args!(
         "{name}: skipped the incomplete last record at byte {at}"
     ));
 }

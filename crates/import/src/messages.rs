@@ -9,7 +9,7 @@ pub struct Printer {
     /// Prints an informational message.
     pub note: fn(Arguments<'_>),
     /// Prints a warning that data was left out.
-    pub complain: fn(Arguments<'_>),
+    pub warn: fn(Arguments<'_>),
 }
 
 static PRINTER: OnceLock<Printer> = OnceLock::new();
@@ -25,8 +25,8 @@ pub(crate) fn note(message: Arguments<'_>) {
     }
 }
 
-pub(crate) fn complain(message: Arguments<'_>) {
+pub(crate) fn warn(message: Arguments<'_>) {
     if let Some(printer) = PRINTER.get() {
-        (printer.complain)(message);
+        (printer.warn)(message);
     }
 }

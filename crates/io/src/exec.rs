@@ -143,7 +143,7 @@ impl PoolState {
     }
 
     /// Moves due timers into the queues. Returns whether any were due.
-    fn fire(&mut self) -> bool {
+    fn queue_due_timers(&mut self) -> bool {
         if self.timers.is_empty() {
             return false;
         }
@@ -227,7 +227,7 @@ impl PoolShared {
     fn work(&self, role: WorkerClass) {
         let mut state = self.state.lock();
         while !state.closed {
-            let fired = state.fire();
+            let fired = state.queue_due_timers();
             let job = state.next(role);
             // This thread may be about to become busy, and the remaining jobs may need another worker class. Wake other
             // threads to run them and to take over waiting for the next timer.
@@ -714,13 +714,13 @@ mod tests {
     fn a_timer_fires_regardless_of_which_threads_are_busy() {
         let pool = ThreadPool::new(2);
         for round in 0..200_u64 {
-            let (fired, see) = channel::<()>();
-            let see = Arc::new(Mutex::new(see));
+            let (fired, fires) = channel::<()>();
+            let fires = Arc::new(Mutex::new(fires));
             let (done, all) = channel();
             let wait = || {
-                let (see, done) = (Arc::clone(&see), done.clone());
+                let (fires, done) = (Arc::clone(&fires), done.clone());
                 Box::new(move || {
-                    let received = see.lock().recv_timeout(LIMIT);
+                    let received = fires.lock().recv_timeout(LIMIT);
                     done.send(received.is_ok()).unwrap();
                 })
             };

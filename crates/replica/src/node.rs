@@ -514,7 +514,7 @@ impl Inner {
             }
         }
         for pending in self.reads.items.lock().drain(..) {
-            let _ = pending.handle_request.send(Err(error()));
+            let _ = pending.answer.send(Err(error()));
         }
     }
 

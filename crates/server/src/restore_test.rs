@@ -14,7 +14,7 @@ use firn_io::fs::scratch::ScratchDir;
 /// Memory budget of the temporary store.
 const MEMORY_BYTES: usize = 32 << 20;
 
-fn disk(error: firn_io::error::Error) -> Error {
+fn io_error(error: firn_io::error::Error) -> Error {
     Error::Engine(error.into())
 }
 
@@ -29,12 +29,12 @@ pub(crate) fn test_restore(
     limiter: &RateLimiter,
 ) -> Result<String> {
     let bases = catalog::choose(repository, None, chain)?;
-    let scratch = ScratchDir::create(&env.fs, name).map_err(disk)?;
+    let scratch = ScratchDir::create(&env.fs, name).map_err(io_error)?;
     let dir = &scratch.path();
     let restored = check_disk_space(env, dir, repository, &bases)
         .and_then(|()| restore_in(env, dir, (repository, &bases), limiter));
     // Free the space whether or not the restore succeeded.
-    scratch.remove().map_err(disk)?;
+    scratch.remove().map_err(io_error)?;
     restored
 }
 
@@ -50,7 +50,7 @@ fn check_disk_space(
     let list = Base::decode(&repository.get_required(&base.object())?);
     // Allow a quarter more for the replayed log.
     let needed = list.map_or(0, |list| list.bytes() + list.bytes() / 4);
-    let available = env.fs.space(dir).map_err(disk)?.available;
+    let available = env.fs.space(dir).map_err(io_error)?.available;
     if needed > available {
         let detail =
             format!("not enough disk space: {needed} bytes required, {available} available");

@@ -33,7 +33,7 @@ pub struct CompactionBacklog {
 
 #[derive(Debug, Default)]
 struct Inner {
-    shapes: BTreeMap<NamespaceId, CompactionBacklog>,
+    backlogs: BTreeMap<NamespaceId, CompactionBacklog>,
     /// Maps an L0 file count to the number of trees with that count.
     l0_files: BTreeMap<usize, usize>,
     debt_bytes: u64,
@@ -45,12 +45,12 @@ struct Inner {
     /// Each tree's entries in `by_time` and `by_seqno`. A tree has at most one entry in each.
     deferrals: BTreeMap<NamespaceId, NextCheck>,
     /// Trees with immutable memtables, with the size of those memtables in bytes.
-    retired: BTreeMap<NamespaceId, (Arc<Tree>, u64)>,
+    with_immutables: BTreeMap<NamespaceId, (Arc<Tree>, u64)>,
     immutable_bytes: u64,
-    /// Trees in `retired` for which no flush has been submitted since their last rotation or flush.
+    /// Trees in `with_immutables` for which no flush has been submitted since their last rotation or flush.
     due: Vec<Arc<Tree>>,
     /// Number of memtables per (position of the oldest WAL record, tree).
-    needs: BTreeMap<(Lsn, NamespaceId), usize>,
+    wal_pins: BTreeMap<(Lsn, NamespaceId), usize>,
     /// Trees whose active memtable contains deletes, ordered by the time of the first. No duplicates.
     deleting: VecDeque<(Duration, NamespaceId)>,
     /// When the pending timer fires, on the monotonic clock.
@@ -78,10 +78,10 @@ impl Inner {
         }
     }
 
-    fn set_shape(&mut self, id: NamespaceId, shape: CompactionBacklog) {
+    fn set_backlog(&mut self, id: NamespaceId, shape: CompactionBacklog) {
         let before = match shape == CompactionBacklog::default() {
-            true => self.shapes.remove(&id),
-            false => self.shapes.insert(id, shape),
+            true => self.backlogs.remove(&id),
+            false => self.backlogs.insert(id, shape),
         };
         let before = before.unwrap_or_default();
         self.debt_bytes = self.debt_bytes - before.debt_bytes + shape.debt_bytes;
@@ -96,7 +96,7 @@ impl Inner {
         }
     }
 
-    fn set_retired(&mut self, tree: &Arc<Tree>) {
+    fn update_immutables(&mut self, tree: &Arc<Tree>) {
         let state = tree.state();
         let bytes = state
             .immutables
@@ -104,21 +104,22 @@ impl Inner {
             .map(|i| i.memtable.memory_bytes() as u64);
         let bytes: u64 = bytes.sum();
         let before = match state.immutables.is_empty() || tree.is_dropped() {
-            true => self.retired.remove(&tree.id),
+            true => self.with_immutables.remove(&tree.id),
             false => {
                 self.due.push(Arc::clone(tree));
                 self.immutable_bytes += bytes;
-                self.retired.insert(tree.id, (Arc::clone(tree), bytes))
+                self.with_immutables
+                    .insert(tree.id, (Arc::clone(tree), bytes))
             }
         };
         self.immutable_bytes -= before.map_or(0, |(_, bytes)| bytes);
     }
 
     fn unpin_wal(&mut self, lsn: Lsn, id: NamespaceId) {
-        if let Some(memtables) = self.needs.get_mut(&(lsn, id)) {
+        if let Some(memtables) = self.wal_pins.get_mut(&(lsn, id)) {
             *memtables -= 1;
             if *memtables == 0 {
-                self.needs.remove(&(lsn, id));
+                self.wal_pins.remove(&(lsn, id));
             }
         }
     }
@@ -130,7 +131,7 @@ impl ScheduleState {
     /// Records a change to a tree's levels and makes the tree a compaction candidate.
     pub fn reshaped(&self, id: NamespaceId, shape: CompactionBacklog) {
         let mut inner = self.0.lock();
-        inner.set_shape(id, shape);
+        inner.set_backlog(id, shape);
         inner.add_candidate(id);
     }
 
@@ -201,7 +202,7 @@ impl ScheduleState {
 
     /// Updates a tree's entry after a memtable rotation or a finished flush.
     pub fn note_retired(&self, tree: &Arc<Tree>) {
-        self.0.lock().set_retired(tree);
+        self.0.lock().update_immutables(tree);
     }
 
     /// Takes the trees that have become due for a flush since the last call.
@@ -216,7 +217,11 @@ impl ScheduleState {
 
     /// Whether any tree with immutable memtables satisfies the predicate `is`.
     pub fn any_retired(&self, mut is: impl FnMut(&Tree) -> bool) -> bool {
-        self.0.lock().retired.values().any(|(tree, _)| is(tree))
+        self.0
+            .lock()
+            .with_immutables
+            .values()
+            .any(|(tree, _)| is(tree))
     }
 
     /// Total size of all immutable memtables, in bytes.
@@ -228,7 +233,7 @@ impl ScheduleState {
 
     /// Records that a memtable needs the WAL from `lsn` on.
     pub fn note_need(&self, lsn: Lsn, id: NamespaceId) {
-        *self.0.lock().needs.entry((lsn, id)).or_default() += 1;
+        *self.0.lock().wal_pins.entry((lsn, id)).or_default() += 1;
     }
 
     /// Records that the memtable whose first record is at `lsn` no longer needs the WAL.
@@ -241,7 +246,7 @@ impl ScheduleState {
     pub fn oldest_need(&self, without: Option<(Lsn, NamespaceId)>) -> Option<(Lsn, NamespaceId)> {
         let inner = self.0.lock();
         let mut needs = inner
-            .needs
+            .wal_pins
             .iter()
             .map(|(need, memtables)| (*need, *memtables));
         let counts =
@@ -252,7 +257,7 @@ impl ScheduleState {
     /// Whether memtables of more than one tree need the WAL.
     pub fn do_several_need(&self) -> bool {
         let inner = self.0.lock();
-        let mut ids = inner.needs.keys().map(|(_, id)| *id);
+        let mut ids = inner.wal_pins.keys().map(|(_, id)| *id);
         let first = ids.next();
         ids.any(|id| Some(id) != first)
     }
@@ -299,9 +304,9 @@ impl ScheduleState {
     /// Removes the compaction and flush state of a dropped tree. Its WAL positions remain registered.
     pub fn forget(&self, tree: &Arc<Tree>) {
         let mut inner = self.0.lock();
-        inner.set_shape(tree.id, CompactionBacklog::default());
+        inner.set_backlog(tree.id, CompactionBacklog::default());
         inner.cancel_deferral(tree.id);
-        inner.set_retired(tree);
+        inner.update_immutables(tree);
     }
 
     /// Releases the WAL positions of a dropped tree.

@@ -64,10 +64,10 @@ async fn requests_of_a_class_begin_in_the_order_of_the_calls() {
 #[tokio::test]
 async fn classes_do_not_wait_for_each_other() {
     let gate = Arc::new(Semaphore::new(0));
-    let closed = Arc::clone(&gate);
+    let handler_gate = Arc::clone(&gate);
     let server = TestPeer::new(options(2));
     let handler = FnHandler(move |request: Bytes| -> BoxFuture<'static, Bytes> {
-        let gate = Arc::clone(&closed);
+        let gate = Arc::clone(&handler_gate);
         Box::pin(async move {
             if request[0] == b'b' {
                 gate.acquire().await.unwrap().forget();
@@ -110,10 +110,10 @@ async fn queued_and_in_flight_requests_are_limited() {
     server_options.log = limits;
     let gate = Arc::new(Semaphore::new(0));
     let started = Arc::new(AtomicU64::new(0));
-    let (closed, counted) = (Arc::clone(&gate), Arc::clone(&started));
+    let (handler_gate, counted) = (Arc::clone(&gate), Arc::clone(&started));
     let server = TestPeer::new(server_options);
     let handler = FnHandler(move |request: Bytes| -> BoxFuture<'static, Bytes> {
-        let gate = Arc::clone(&closed);
+        let gate = Arc::clone(&handler_gate);
         counted.fetch_add(1, Ordering::SeqCst);
         Box::pin(async move {
             gate.acquire().await.unwrap().forget();

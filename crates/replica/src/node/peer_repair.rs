@@ -60,8 +60,8 @@ pub(super) async fn refill(inner: Arc<Inner>) {
         }
         attempt += 1;
         // Errors can be ignored: the corruption has been reported and stays recorded for the next attempt.
-        let all = inner.repair_all(db, attempt, &mut oversized).await;
-        backoff.record_result(all.unwrap_or(false));
+        let all_repaired = inner.repair_all(db, attempt, &mut oversized).await;
+        backoff.record_result(all_repaired.unwrap_or(false));
     }
 }
 
@@ -89,8 +89,8 @@ impl RepairBackoff {
         true
     }
 
-    fn record_result(&mut self, all: bool) {
-        self.delay = match all {
+    fn record_result(&mut self, all_repaired: bool) {
+        self.delay = match all_repaired {
             true => CHECK_INTERVAL,
             false => (self.delay * 2).clamp(CHECK_INTERVAL, MAX_BACKOFF),
         };
@@ -103,12 +103,12 @@ struct OversizedRepairs(Vec<(Damage, usize)>);
 
 impl OversizedRepairs {
     /// Removes the corruptions that are gone or due for a retry.
-    fn keep(&mut self, damages: &[Damage], attempt: usize) {
+    fn prune(&mut self, damages: &[Damage], attempt: usize) {
         self.0
             .retain(|(damage, due)| *due > attempt && damages.contains(damage));
     }
 
-    fn has(&self, damage: &Damage) -> bool {
+    fn contains(&self, damage: &Damage) -> bool {
         self.0.iter().any(|(other, _)| other == damage)
     }
 
@@ -120,7 +120,7 @@ impl OversizedRepairs {
 /// Why a repair failed.
 enum RepairError {
     /// No peer could supply the data.
-    Known,
+    NoPeer,
     TooLarge,
     /// The wait for the engine timed out in this state.
     TimedOut(RepairOutcome),
@@ -137,7 +137,7 @@ impl RepairError {
     /// A message for the operator. `None` if the node is closed.
     fn reason(&self) -> Option<String> {
         Some(match self {
-            Self::Known => {
+            Self::NoPeer => {
                 "no other node is reachable, up to date and able to read the key range".into()
             }
             Self::TooLarge => {
@@ -167,17 +167,17 @@ impl Inner {
     ) -> Result<bool> {
         let engine = db.clone();
         let damages = self.run_blocking(move |_| Ok(engine.damages()?)).await?;
-        oversized.keep(&damages, attempt);
-        let mut all = true;
+        oversized.prune(&damages, attempt);
+        let mut all_repaired = true;
         for damage in damages {
-            if oversized.has(&damage) {
-                all = false;
+            if oversized.contains(&damage) {
+                all_repaired = false;
                 continue;
             }
             let Err(repair_error) = self.repair_one(&db, &damage, attempt).await else {
                 continue;
             };
-            all = false;
+            all_repaired = false;
             if let Some(reason) = repair_error.reason() {
                 db.note_not_refilled(&damage, &reason);
             }
@@ -190,7 +190,7 @@ impl Inner {
                 _ => {}
             }
         }
-        Ok(all)
+        Ok(all_repaired)
     }
 
     async fn repair_one(
@@ -238,7 +238,7 @@ impl Inner {
             let mut rest = range.clone();
             loop {
                 let view = self.view(damage, rest.clone(), &mut others).await;
-                let view = view.ok_or(RepairError::Known)?;
+                let view = view.ok_or(RepairError::NoPeer)?;
                 let entries = view.entries.iter();
                 // Include the memory overhead of each entry.
                 let size = |e: &ViewEntry| e.key.len() + e.value.len() + 2 * size_of::<ViewEntry>();
@@ -307,7 +307,7 @@ impl Inner {
     }
 
     /// Handles a view request from another node.
-    pub(super) async fn answer_view(self: &Arc<Self>, request: ReadRangeRequest) -> Response {
+    pub(super) async fn handle_read_range(self: &Arc<Self>, request: ReadRangeRequest) -> Response {
         let db = self.machine.db();
         let view = self.run_blocking(move |_| {
             let view = db.view(request.namespace, request.range, RESPONSE_BYTES)?;
@@ -359,11 +359,11 @@ mod tests {
         oversized.add(damage(2), 4);
         oversized.add(damage(3), 4);
         for attempt in 4..3 + OVERSIZED_SKIP_ATTEMPTS {
-            oversized.keep(&damages, attempt);
-            assert!(oversized.has(&damage(1)) && oversized.has(&damage(2)));
-            assert!(!oversized.has(&damage(3)), "the damage is gone");
+            oversized.prune(&damages, attempt);
+            assert!(oversized.contains(&damage(1)) && oversized.contains(&damage(2)));
+            assert!(!oversized.contains(&damage(3)), "the damage is gone");
         }
-        oversized.keep(&damages, 3 + OVERSIZED_SKIP_ATTEMPTS);
-        assert!(!oversized.has(&damage(1)) && oversized.has(&damage(2)));
+        oversized.prune(&damages, 3 + OVERSIZED_SKIP_ATTEMPTS);
+        assert!(!oversized.contains(&damage(1)) && oversized.contains(&damage(2)));
     }
 }

@@ -18,7 +18,7 @@ use crate::transport::{Class, Peer};
 
 pub(super) struct PendingRead {
     pub(super) is_forwarded: bool,
-    pub(super) handle_request: oneshot::Sender<Result<u64>>,
+    pub(super) answer: oneshot::Sender<Result<u64>>,
 }
 
 impl Node {
@@ -34,7 +34,7 @@ impl Node {
         let (answer, answered) = oneshot::channel();
         self.inner.reads.push(PendingRead {
             is_forwarded: false,
-            handle_request: answer,
+            answer,
         });
         let index = answered.await.unwrap_or(Err(Error::Closed))?;
         Ok((index, None))
@@ -129,7 +129,7 @@ pub(super) async fn serve_read_indexes(inner: Arc<Inner>) {
                 Err(_) => Err(Error::NoQuorum),
             };
             // The caller may have dropped the receiver.
-            let _ = read.handle_request.send(outcome);
+            let _ = read.answer.send(outcome);
         }
     }
 }

@@ -59,7 +59,7 @@ impl Inner {
                 let (answer, answered) = oneshot::channel();
                 self.reads.push(PendingRead {
                     is_forwarded: true,
-                    handle_request: answer,
+                    answer,
                 });
                 match answered.await.unwrap_or(Err(Error::Closed)) {
                     Ok(index) => Response::ReadIndex(index),
@@ -92,7 +92,7 @@ impl Inner {
                 let installed = self.inbox.install(vote, last, install).await;
                 installed.unwrap_or_else(Response::Refused)
             }
-            Request::ReadRange(range) => self.answer_view(range).await,
+            Request::ReadRange(range) => self.handle_read_range(range).await,
             Request::AddressUpdate(node, member) => {
                 Response::AddressUpdate(self.handle_address_update(node, member).await)
             }

@@ -96,23 +96,23 @@ fn translate(service: &Core, op: BatchOp) -> Result<Op> {
         }
         Ok(())
     };
-    let (puts, ranges) = (op.op == "put", op.op == "delete_range");
+    let (is_put, is_range_delete) = (op.op == "put", op.op == "delete_range");
     let keyed = matches!(op.op.as_str(), "put" | "delete" | "check");
-    if !keyed && !ranges {
+    if !keyed && !is_range_delete {
         let detail = format!(
             "op {:?} is not one of put, delete, delete_range, check",
             op.op
         );
         return Err(Error::invalid(detail));
     }
-    check_field("value", value.is_some(), puts)?;
-    check_field("expiry", expires.is_some(), puts)?;
+    check_field("value", value.is_some(), is_put)?;
+    check_field("expiry", expires.is_some(), is_put)?;
     check_field("key", key.is_some(), keyed)?;
     check_field("condition", condition.is_some(), keyed)?;
     check_field(
         "start, end or prefix",
         start.is_some() || end.is_some() || prefix.is_some(),
-        ranges,
+        is_range_delete,
     )?;
     let needs = |name: &str| Error::invalid(format!("{} needs {name}", op.op));
     let action = match op.op.as_str() {
@@ -140,7 +140,7 @@ fn translate(service: &Core, op: BatchOp) -> Result<Op> {
     };
     let key = match key {
         Some(key) => Bytes::from(key),
-        None if ranges => Bytes::new(),
+        None if is_range_delete => Bytes::new(),
         None => return Err(needs("key or key_b64")),
     };
     Ok(Op {

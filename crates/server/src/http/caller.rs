@@ -59,11 +59,11 @@ impl RequestHandler {
     /// listener's user.
     fn uncredentialed(&self) -> Option<Caller> {
         let access = self.core.access();
-        let certified = self
-            .certified
+        let by_certificate = self
+            .certificate_name
             .as_deref()
             .and_then(|name| access.log_in_by_name(name));
-        certified.or_else(|| access.without_credentials(self.user.as_deref()))
+        by_certificate.or_else(|| access.without_credentials(self.user.as_deref()))
     }
 
     /// Authenticates a request and returns the handler for its caller. Returns `None` if access control is off and

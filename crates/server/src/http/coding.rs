@@ -71,31 +71,37 @@ mod tests {
 
     #[test]
     fn partial_and_encoded_bodies_are_refused() {
-        let by = |method: Method, name, value| {
+        let check_with = |method: Method, name, value| {
             let mut request = http::Request::new(());
             *request.method_mut() = method;
             let value = HeaderValue::from_static(value);
             request.headers_mut().append(name, value);
             check_content(&request.into_parts().0).map_err(|error| error.code)
         };
-        let of = |name, value| by(Method::PUT, name, value);
+        let check_put = |name, value| check_with(Method::PUT, name, value);
         assert_eq!(
-            of(CONTENT_RANGE, "bytes 5-9/10"),
+            check_put(CONTENT_RANGE, "bytes 5-9/10"),
             Err(Code::InvalidArgument)
         );
-        assert_eq!(by(Method::GET, CONTENT_ENCODING, "gzip"), Ok(()));
-        assert_eq!(by(Method::DELETE, CONTENT_RANGE, "bytes 5-9/10"), Ok(()));
+        assert_eq!(check_with(Method::GET, CONTENT_ENCODING, "gzip"), Ok(()));
+        assert_eq!(
+            check_with(Method::DELETE, CONTENT_RANGE, "bytes 5-9/10"),
+            Ok(())
+        );
         for good in ["", "identity", "Identity, ", "UTF-8"] {
-            assert_eq!(of(CONTENT_ENCODING, good), Ok(()));
+            assert_eq!(check_put(CONTENT_ENCODING, good), Ok(()));
         }
         for bad in ["gzip", "identity, br", "nonsense"] {
-            assert_eq!(of(CONTENT_ENCODING, bad), Err(Code::UnsupportedEncoding));
+            assert_eq!(
+                check_put(CONTENT_ENCODING, bad),
+                Err(Code::UnsupportedEncoding)
+            );
         }
     }
 
     #[test]
     fn only_chunked_transfer_encoding_is_accepted() {
-        let of = |values: &[&'static str]| {
+        let is_accepted = |values: &[&'static str]| {
             let mut request = http::Request::new(());
             for value in values {
                 let value = HeaderValue::from_static(value);
@@ -103,7 +109,7 @@ mod tests {
             }
             check(&request.into_parts().0).is_ok()
         };
-        assert!(of(&[]) && of(&["chunked"]) && of(&[" Chunked "]));
+        assert!(is_accepted(&[]) && is_accepted(&["chunked"]) && is_accepted(&[" Chunked "]));
         for bad in [
             &["gzip, chunked"][..],
             &["gzip", "chunked"],
@@ -111,7 +117,7 @@ mod tests {
             &["identity"],
             &[""],
         ] {
-            assert!(!of(bad), "{bad:?}");
+            assert!(!is_accepted(bad), "{bad:?}");
         }
     }
 }

@@ -79,7 +79,7 @@ pub(crate) struct RequestHandler {
     pub(crate) service: Service,
     frontend: Arc<HttpFrontend>,
     /// The name in the client's certificate.
-    certified: Option<Arc<str>>,
+    certificate_name: Option<Arc<str>>,
     /// The listener's user for requests without credentials, if it has one.
     user: Option<Arc<str>>,
     cached_login: Mutex<Option<CachedLogin>>,
@@ -119,7 +119,7 @@ impl RequestHandler {
         Self {
             service: frontend.core.serve(caller),
             frontend: Arc::clone(frontend),
-            certified: None,
+            certificate_name: None,
             user: None,
             cached_login: Mutex::default(),
         }
@@ -128,7 +128,7 @@ impl RequestHandler {
     /// Creates the handler for a new connection. Each request authenticates itself.
     pub(crate) fn unauthenticated(
         frontend: &Arc<HttpFrontend>,
-        certified: Option<Arc<str>>,
+        certificate_name: Option<Arc<str>>,
         user: Option<Arc<str>>,
     ) -> Self {
         // Without access control, every client has all permissions.
@@ -137,7 +137,7 @@ impl RequestHandler {
             false => Caller::UNRESTRICTED,
         };
         Self {
-            certified,
+            certificate_name,
             user,
             ..Self::new(frontend, caller)
         }

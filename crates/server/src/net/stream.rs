@@ -29,7 +29,7 @@ impl Stream {
     }
 
     /// Returns the first DNS name in the client certificate, if the client sent one.
-    pub fn certified(&self) -> Option<Arc<str>> {
+    pub fn certificate_name(&self) -> Option<Arc<str>> {
         match self {
             Self::Plain(_) => None,
             Self::Tls(stream) => client_cert_name(stream.get_ref().1),

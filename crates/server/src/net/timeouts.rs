@@ -73,9 +73,9 @@ impl Default for Activity {
 }
 
 impl Activity {
-    /// Creates the state for a connection from `peer`. `certified` is the name in the client certificate
-    /// ([`Stream::certified`]).
-    pub fn of(peer: IpAddr, certified: Option<Arc<str>>) -> Self {
+    /// Creates the state for a connection from `peer`. `certificate_name` is the name in the client certificate
+    /// ([`Stream::certificate_name`]).
+    pub fn of(peer: IpAddr, certificate_name: Option<Arc<str>>) -> Self {
         let (phase, open, progress) = (AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0));
         Self {
             phase,
@@ -85,7 +85,7 @@ impl Activity {
             sized: AtomicBool::new(false),
             is_authenticated: AtomicBool::new(false),
             peer,
-            certificate_name: certified,
+            certificate_name,
         }
     }
 

@@ -9,11 +9,11 @@ use crate::resp::parse::Args;
 use crate::resp::shared::Shared;
 
 /// The user that the client's certificate names.
-pub(crate) fn certified(shared: &Shared, client: &Client) -> Option<Caller> {
+pub(crate) fn log_in_by_certificate(shared: &Shared, client: &Client) -> Option<Caller> {
     shared
         .core
         .access()
-        .log_in_by_name(client.certified.as_deref()?)
+        .log_in_by_name(client.certificate_name.as_deref()?)
 }
 
 /// Whether a caller may use the channels among the arguments of a command.

@@ -53,7 +53,7 @@ pub struct Client {
     /// The local address.
     pub local: String,
     /// The name in the client's TLS certificate.
-    pub certified: Option<Arc<str>>,
+    pub certificate_name: Option<Arc<str>>,
     /// The connection time, on the monotonic clock.
     pub since: Duration,
     mailbox: UnboundedSender<ClientMessage>,
@@ -82,7 +82,7 @@ impl Client {
     pub fn new(
         id: u64,
         (address, local): (String, String),
-        certified: Option<Arc<str>>,
+        certificate_name: Option<Arc<str>>,
         since: Duration,
         mailbox: UnboundedSender<ClientMessage>,
     ) -> Self {
@@ -90,7 +90,7 @@ impl Client {
             id,
             address,
             local,
-            certified,
+            certificate_name,
             since,
             mailbox,
             queued_bytes: AtomicUsize::new(0),

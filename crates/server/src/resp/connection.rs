@@ -210,8 +210,8 @@ pub(crate) async fn serve_connection(
     let ends = (name(socket.peer_addr()), name(socket.local_addr()));
     let (mailbox, inbox) = mpsc::unbounded_channel();
     let now = shared.core.clock().monotonic();
-    let (id, certified) = (shared.next_client(), stream.certified());
-    let client = Arc::new(Client::new(id, ends, certified, now, mailbox));
+    let (id, certificate_name) = (shared.next_client(), stream.certificate_name());
+    let client = Arc::new(Client::new(id, ends, certificate_name, now, mailbox));
     shared.clients.lock().insert(client.id, Arc::clone(&client));
     let registration = Registration {
         shared: Arc::clone(&shared),

@@ -77,13 +77,13 @@ pub(super) fn connection_runtime(
     connection_threads: ConnectionThreads,
 ) -> Handle {
     let processors = std::thread::available_parallelism().map_or(usize::MAX, NonZero::get);
-    let at_node = match connection_threads {
+    let use_node_thread = match connection_threads {
         ConnectionThreads::Auto => processors <= MAX_CPUS_FOR_SHARED_THREAD,
         ConnectionThreads::Runtime => false,
         ConnectionThreads::Node => true,
     };
     let sockets = cluster.map(|cluster| cluster.network().sockets());
-    let node = sockets.flatten().filter(|_| at_node);
+    let node = sockets.flatten().filter(|_| use_node_thread);
     node.unwrap_or_else(Handle::current)
 }
 
@@ -131,10 +131,10 @@ pub(super) async fn serve_connection(
         .and_then(|dialect_handler| dialect_handler.user.clone());
     let handler = Arc::new(RequestHandler::unauthenticated(
         &frontend,
-        stream.certified(),
+        stream.certificate_name(),
         user,
     ));
-    let activity = Arc::new(Activity::of(peer.ip(), stream.certified()));
+    let activity = Arc::new(Activity::of(peer.ip(), stream.certificate_name()));
     let mut io = TimeoutStream::new(
         stream,
         Arc::clone(&activity),
@@ -231,7 +231,7 @@ async fn serve_http2(
     let idle_timer = tokio::time::sleep(timeouts.idle);
     tokio::pin!(idle_timer);
     let mut last_idle_counter = activity.idle_counter();
-    let (mut awaited, mut leaving) = (Phase::Draining, false);
+    let (mut awaited, mut sent_goaway) = (Phase::Draining, false);
     loop {
         tokio::select! {
             ended = streams.drive(connection.as_mut()) => return ended,
@@ -240,7 +240,7 @@ async fn serve_http2(
                     return Ok(());
                 }
                 awaited = Phase::Aborting;
-                leaving = true;
+                sent_goaway = true;
                 connection.as_mut().graceful_shutdown();
             }
             _ = stall_check.tick() => {
@@ -254,11 +254,11 @@ async fn serve_http2(
                 let idle = now.is_some() && now == last_idle_counter;
                 last_idle_counter = now;
                 let mut next = timeouts.idle;
-                if idle && leaving {
+                if idle && sent_goaway {
                     // The client got a GOAWAY and did not close in time.
                     return Ok(());
                 } else if idle {
-                    leaving = true;
+                    sent_goaway = true;
                     connection.as_mut().graceful_shutdown();
                     next = timeouts.header;
                 }

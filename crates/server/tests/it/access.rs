@@ -55,7 +55,7 @@ async fn send(
 }
 
 /// Creates a user whose password is the user name.
-async fn make(server: &Running, admin: &str, name: &str, grants: &[&str]) -> String {
+async fn create_user(server: &Running, admin: &str, name: &str, grants: &[&str]) -> String {
     let body = serde_json::json!({ "password": name, "grants": grants }).to_string();
     let created = send(
         server,
@@ -182,7 +182,7 @@ async fn permissions_hold_for_keys_ranges_and_batches() {
         let created = send(&server, &admin, "PUT", &format!("/v1/ns/{name}"), b"").await;
         assert_eq!(created.status, 201);
     }
-    let app = make(
+    let app = create_user(
         &server,
         &admin,
         "app",
@@ -248,7 +248,7 @@ async fn permissions_hold_for_keys_ranges_and_batches() {
 #[tokio::test(flavor = "multi_thread")]
 async fn permissions_hold_over_resp_and_grpc() {
     let (server, admin) = start_with_access_control(|_| {}).await;
-    make(
+    create_user(
         &server,
         &admin,
         "app",
@@ -348,19 +348,22 @@ async fn permissions_hold_over_resp_and_grpc() {
 #[tokio::test(flavor = "multi_thread")]
 async fn acl_commands_manage_users() {
     let (server, admin) = start_with_access_control(|_| {}).await;
-    let mut boss = Resp::connect(server.resp.unwrap()).await;
+    let mut admin_conn = Resp::connect(server.resp.unwrap()).await;
     let secret =
         std::fs::read_to_string(server.dir.path().join("data").join(ADMIN_SECRET)).unwrap();
-    assert_eq!(boss.run(&["AUTH", "admin", secret.trim()]).await, ok());
-    let created = boss
+    assert_eq!(
+        admin_conn.run(&["AUTH", "admin", secret.trim()]).await,
+        ok()
+    );
+    let created = admin_conn
         .line("ACL SETUSER bob on >pw ~bob:* &news +@all -@dangerous")
         .await;
     assert_eq!(created, ok());
     assert_eq!(
-        boss.line("ACL USERS").await,
+        admin_conn.line("ACL USERS").await,
         Reply::Array(vec![bulk("bob")])
     );
-    let line = boss.line("ACL LIST").await.items()[0].text();
+    let line = admin_conn.line("ACL LIST").await.items()[0].text();
     assert!(
         line.starts_with("user bob on ~bob:* &news +@all -@dangerous"),
         "{line}"
@@ -377,7 +380,7 @@ async fn acl_commands_manage_users() {
             .starts_with("NOPERM User bob")
     );
     assert!(matches!(bob.line("SUBSCRIBE news").await, Reply::Push(_)));
-    let slow = boss.line("SLOWLOG GET 100").await;
+    let slow = admin_conn.line("SLOWLOG GET 100").await;
     assert!(
         !format!("{slow:?}").contains(&format!("{:?}", b"pw".to_vec())),
         "{slow:?}"
@@ -398,13 +401,13 @@ async fn acl_commands_manage_users() {
     );
     // A deleted user loses access at once. That includes a `MONITOR` client, although it sends no more commands.
     let eve = ["ACL", "SETUSER", "eve", "on", ">secret", "~*", "+@all"];
-    assert_eq!(boss.run(&eve).await, ok());
+    assert_eq!(admin_conn.run(&eve).await, ok());
     let mut monitor = Resp::connect(server.resp.unwrap()).await;
     assert_eq!(monitor.line("AUTH eve secret").await, ok());
     assert_eq!(monitor.line("MONITOR").await, ok());
-    assert_eq!(boss.line("ACL DELUSER eve").await, Reply::Int(1));
+    assert_eq!(admin_conn.line("ACL DELUSER eve").await, Reply::Int(1));
     while monitor.next().await.is_some() {}
-    assert_eq!(boss.line("ACL DELUSER bob").await, Reply::Int(1));
+    assert_eq!(admin_conn.line("ACL DELUSER bob").await, Reply::Int(1));
     assert_eq!(bob.next().await, None);
     assert_eq!(
         send(&server, &bob_auth, "GET", "/v1/keys/bob:1", b"")
@@ -412,9 +415,9 @@ async fn acl_commands_manage_users() {
             .status,
         401
     );
-    let refused = boss.line("ACL SETUSER bob ~b[ou]b*").await;
+    let refused = admin_conn.line("ACL SETUSER bob ~b[ou]b*").await;
     assert!(refused.error().contains("PREFIX*"), "{refused:?}");
-    assert_eq!(boss.line("ACL USERS").await, Reply::Array(vec![]));
+    assert_eq!(admin_conn.line("ACL USERS").await, Reply::Array(vec![]));
     drop(admin);
     server.stop().await;
 }
@@ -479,7 +482,7 @@ async fn a_dialect_has_a_user_for_clients_without_credentials() {
             .status
     };
     assert_eq!(put().await, 401, "there is no such user yet");
-    make(&server, &admin, "old", &["write:default/old:"]).await;
+    create_user(&server, &admin, "old", &["write:default/old:"]).await;
     assert_eq!(put().await / 100, 2);
     let read = support::request(to, "GET", "/kv/old:1", &[], b"").await;
     assert_eq!(read.status, 403);
@@ -534,7 +537,7 @@ async fn users_may_come_from_a_file() {
 #[tokio::test(flavor = "multi_thread")]
 async fn open_connections_end_when_their_user_is_deleted() {
     let (server, admin) = start_with_access_control(|_| {}).await;
-    let ada = make(&server, &admin, "ada", &["read", "write"]).await;
+    let ada = create_user(&server, &admin, "ada", &["read", "write"]).await;
     let body = b"{\"channels\":[\"news\"]}";
     let created = send(&server, &admin, "PUT", "/v1/users/ada", body).await;
     assert_eq!(created.status, 204);
@@ -556,9 +559,9 @@ async fn open_connections_end_when_their_user_is_deleted() {
     let mut first = [0; 12];
     watch.read_exact(&mut first).await.unwrap();
     assert_eq!(&first, b"HTTP/1.1 200");
-    let cut = b"{\"grants\":[\"read:default/a\"],\"channels\":[]}";
+    let narrowed = b"{\"grants\":[\"read:default/a\"],\"channels\":[]}";
     assert_eq!(
-        send(&server, &admin, "PUT", "/v1/users/ada", cut)
+        send(&server, &admin, "PUT", "/v1/users/ada", narrowed)
             .await
             .status,
         204
@@ -589,12 +592,12 @@ async fn open_connections_end_when_their_user_is_deleted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn creating_the_first_user_causes_no_lockout() {
     let server = Running::start().await;
-    for authorization in [
+    for body in [
         &b"{\"password\":\"x\",\"grants\":[\"read\"]}"[..],
         b"{\"grants\":[\"admin\"]}",
         b"{\"password\":\"x\",\"grants\":[\"admin\"],\"enabled\":false}",
     ] {
-        let refused = server.put("/v1/users/app", authorization).await;
+        let refused = server.put("/v1/users/app", body).await;
         let problem = refused.problem(400, "invalid_argument");
         let detail = problem["detail"].as_str().unwrap();
         assert!(detail.contains("--access-control"), "{problem}");
@@ -622,11 +625,11 @@ async fn creating_the_first_user_causes_no_lockout() {
 #[tokio::test(flavor = "multi_thread")]
 async fn write_only_users_learn_no_values() {
     let (server, admin) = start_with_access_control(|_| {}).await;
-    make(&server, &admin, "pen", &["write"]).await;
-    let mut pen = resp(&server, "pen").await;
-    assert_eq!(pen.line("SET a 1").await, ok());
-    assert_eq!(pen.line("SET a 2 NX").await, Reply::Null);
-    assert_eq!(pen.line("DEL b").await, Reply::Int(0));
+    create_user(&server, &admin, "writer", &["write"]).await;
+    let mut writer = resp(&server, "writer").await;
+    assert_eq!(writer.line("SET a 1").await, ok());
+    assert_eq!(writer.line("SET a 2 NX").await, Reply::Null);
+    assert_eq!(writer.line("DEL b").await, Reply::Int(0));
     for line in [
         "GET a",
         "SET a 2 GET",
@@ -636,7 +639,7 @@ async fn write_only_users_learn_no_values() {
         "DELIFEQ a 1",
         "APPEND a",
     ] {
-        let refused = pen.line(line).await;
+        let refused = writer.line(line).await;
         assert!(
             !matches!(refused, Reply::Int(_) | Reply::Bulk(_)),
             "{line}: {refused:?}"
@@ -649,8 +652,8 @@ async fn write_only_users_learn_no_values() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_last_administrator_cannot_be_removed() {
     let server = Running::start().await;
-    let ada = make(&server, "", "ada", &["admin"]).await;
-    let single_response = send(
+    let ada = create_user(&server, "", "ada", &["admin"]).await;
+    let refused = send(
         &server,
         &ada,
         "PUT",
@@ -658,9 +661,9 @@ async fn the_last_administrator_cannot_be_removed() {
         br#"{"grants":["read"]}"#,
     )
     .await;
-    single_response.problem(400, "invalid_argument");
+    refused.problem(400, "invalid_argument");
     for _ in 0..5 {
-        let eve = make(&server, &ada, "eve", &["admin"]).await;
+        let eve = create_user(&server, &ada, "eve", &["admin"]).await;
         let (one, other) = tokio::join!(
             send(&server, &ada, "DELETE", "/v1/users/eve", b""),
             send(&server, &eve, "DELETE", "/v1/users/ada", b""),
@@ -672,7 +675,7 @@ async fn the_last_administrator_cannot_be_removed() {
             "{statuses:?}"
         );
         if other.status == 204 {
-            make(&server, &eve, "ada", &["admin"]).await;
+            create_user(&server, &eve, "ada", &["admin"]).await;
         }
     }
     server.stop().await;

@@ -45,7 +45,7 @@ pub(crate) async fn start(
 }
 
 /// Creates a client TLS configuration that trusts the CA `trusted` and has a certificate from it for `name`.
-pub(crate) fn end(dir: &Path, trusted: &Authority, name: &str) -> (Arc<Tls>, TlsFiles) {
+pub(crate) fn client_tls(dir: &Path, trusted: &Authority, name: &str) -> (Arc<Tls>, TlsFiles) {
     let files = issue(dir, trusted, &[trusted], name);
     (Tls::load(&Env::os(1), files.clone()).unwrap(), files)
 }
@@ -60,10 +60,10 @@ pub(crate) async fn tunnel(
     let address = listener.local_addr().unwrap();
     let tls = Arc::clone(tls);
     tokio::spawn(async move {
-        while let Ok((mut near, _)) = listener.accept().await {
+        while let Ok((mut downstream, _)) = listener.accept().await {
             let upstream = TcpStream::connect(to).await.unwrap();
             let mut upstream = tls.connect(&to.to_string(), alpn, upstream).await.unwrap();
-            tokio::spawn(async move { copy_bidirectional(&mut near, &mut upstream).await });
+            tokio::spawn(async move { copy_bidirectional(&mut downstream, &mut upstream).await });
         }
     });
     address
@@ -79,7 +79,7 @@ async fn every_protocol_supports_tls() {
         }];
     })
     .await;
-    let (tls, _) = end(dir.path(), &ca, "client");
+    let (tls, _) = client_tls(dir.path(), &ca, "client");
 
     let http = tunnel(server.address, &tls, HTTP1).await;
     let reply = request(http, "PUT", "/v1/keys/a", &[], b"1").await;
@@ -133,7 +133,7 @@ async fn every_protocol_supports_tls() {
 async fn long_pipelines_are_answered() {
     let (ca, dir) = (authority(1), tempfile::tempdir().unwrap());
     let server = start(&ca, |_| {}).await;
-    let (tls, _) = end(dir.path(), &ca, "client");
+    let (tls, _) = client_tls(dir.path(), &ca, "client");
     pipeline_of_http(tunnel(server.address, &tls, HTTP1).await).await;
     pipeline_of_resp(tunnel(server.resp.unwrap(), &tls, &[]).await).await;
     server.stop().await;
@@ -168,7 +168,7 @@ fn without_timeouts(config: &mut firn_server::config::Config) {
 #[tokio::test(flavor = "multi_thread")]
 async fn tls_on_a_plain_text_port_gets_an_error() {
     let (ca, dir) = (authority(1), tempfile::tempdir().unwrap());
-    let (tls, files) = end(dir.path(), &ca, "client");
+    let (tls, files) = client_tls(dir.path(), &ca, "client");
     let server = Running::start_with(without_timeouts).await;
     for frontend in [server.address, server.resp.unwrap()] {
         let stream = TcpStream::connect(frontend).await.unwrap();
@@ -189,7 +189,7 @@ async fn a_slow_handshake_blocks_no_other_client_and_times_out() {
     let (ca, dir) = (authority(1), tempfile::tempdir().unwrap());
     let limit = crate::support::SHORT_TIMEOUT;
     let server = start(&ca, |config| config.header_timeout = limit).await;
-    let (tls, _) = end(dir.path(), &ca, "client");
+    let (tls, _) = client_tls(dir.path(), &ca, "client");
     let started_at = Instant::now();
     let mut slow = Vec::new();
     for frontend in [server.address, server.resp.unwrap()] {
@@ -226,7 +226,7 @@ async fn a_stop_does_not_wait_for_handshakes() {
         TcpStream::connect(resp).await.unwrap(),
     ];
     // Wait until the server has accepted both. The request for the metrics is the third connection.
-    let (tls, _) = end(dir.path(), &ca, "client");
+    let (tls, _) = client_tls(dir.path(), &ca, "client");
     let http = tunnel(http, &tls, HTTP1).await;
     let accepted = async {
         loop {
@@ -275,10 +275,10 @@ async fn new_connections_see_renewed_certificates() {
 async fn certificates_of_clients_are_verified() {
     let (ours, theirs) = (authority(1), authority(2));
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-    let known = dirs[0].path().join("ca.crt");
+    let client_ca = dirs[0].path().join("ca.crt");
     let files = |at: usize, by: &Authority| issue(dirs[at].path(), by, &[by], "ada");
     let (ada, untrusted) = (files(0, &ours), files(1, &theirs));
-    let server = start(&ours, |config| config.tls_client_ca = Some(known)).await;
+    let server = start(&ours, |config| config.tls_client_ca = Some(client_ca)).await;
     let send_request = async |files: Option<&TlsFiles>| {
         let mut client = Client::builder(&format!("https://{}", server.address)).ca(ours.pem());
         if let Some(files) = files {

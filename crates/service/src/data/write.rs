@@ -53,13 +53,13 @@ impl Service {
         };
         let executor = self.executor();
         executor.reservations.admit(&mut batch, None).await;
-        let submit = WriteMode {
+        let mode = WriteMode {
             holds_at: None,
             durability,
             is_optimistic: false,
             may_block: bytes > INLINE_WRITE_BYTES || has_conditions,
         };
-        let receipt = executor.write(&mut Some(batch), submit).await?;
+        let receipt = executor.write(&mut Some(batch), mode).await?;
         match receipt.ack {
             Some(ticket) => Ticket::Own(ticket).acked().await?.commit,
             None => Ok(receipt.commit),

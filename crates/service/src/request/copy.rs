@@ -15,7 +15,7 @@ use crate::temp_checkpoints::{TempCheckpoint, clear, dir_of};
 /// Maximum size of one read, in bytes.
 const MAX_READ_BYTES: u64 = 16 << 20;
 
-fn disk(error: firn_io::error::Error) -> Error {
+fn io_error(error: firn_io::error::Error) -> Error {
     firn_engine::Error::from(error).into()
 }
 
@@ -36,9 +36,9 @@ impl Service {
         self.blocking(move || {
             let parts = &service.inner.parts;
             let (fs, dir) = (&parts.fs, &parts.checkpoint_dir);
-            fs.create_dir_all(dir).map_err(disk)?;
+            fs.create_dir_all(dir).map_err(io_error)?;
             let name = format!("{:016x}", parts.entropy.next_u64());
-            let scratch = ScratchDir::create(fs, &dir_of(dir, &name)).map_err(disk)?;
+            let scratch = ScratchDir::create(fs, &dir_of(dir, &name)).map_err(io_error)?;
             let dir = scratch.path().join("db");
             let db = service.engine().clone();
             let version = db.checkpoint_version(&dir).inspect_err(|_| {
@@ -46,8 +46,8 @@ impl Service {
                 let _ = scratch.remove();
             })?;
             let mut files = Vec::new();
-            for entry in fs.list(&dir).map_err(disk)? {
-                let modified = fs.modified_ns(&dir.join(&entry.name)).map_err(disk)?;
+            for entry in fs.list(&dir).map_err(io_error)? {
+                let modified = fs.modified_ns(&dir.join(&entry.name)).map_err(io_error)?;
                 files.push(CopyFile {
                     name: entry.name,
                     bytes: entry.len,
@@ -112,7 +112,7 @@ impl Service {
             let file = service.inner.parts.fs.open(&path, OpenMode::Read);
             let mut part = vec![0; bytes as usize];
             file.and_then(|file| file.read_exact_at(&mut part, from))
-                .map_err(disk)?;
+                .map_err(io_error)?;
             Ok(part)
         })
         .await
@@ -129,7 +129,7 @@ impl Service {
             .temp_checkpoints
             .take(name)
             .ok_or_else(|| missing(name))?;
-        self.blocking(move || checkpoint.scratch.remove().map_err(disk))
+        self.blocking(move || checkpoint.scratch.remove().map_err(io_error))
             .await
     }
 }
@@ -141,7 +141,7 @@ impl Core {
     /// I/O.
     pub fn remove_abandoned_checkpoints(&self) -> Result<()> {
         let parts = &self.inner.parts;
-        clear(&parts.fs, &parts.checkpoint_dir).map_err(disk)
+        clear(&parts.fs, &parts.checkpoint_dir).map_err(io_error)
     }
 
     /// Removes the temporary checkpoints that no client has used for ten minutes. Blocks.
@@ -164,5 +164,5 @@ impl Core {
 fn remove(checkpoints: Vec<TempCheckpoint>) -> Result<()> {
     checkpoints
         .iter()
-        .try_for_each(|checkpoint| checkpoint.scratch.remove().map_err(disk))
+        .try_for_each(|checkpoint| checkpoint.scratch.remove().map_err(io_error))
 }

@@ -5,7 +5,7 @@ use firn_service::Caller;
 use firn_service::access::{Credentials, Right, rate_limit};
 use firn_service::error::Error;
 
-use crate::resp::auth::{certified, may_use, may_use_all};
+use crate::resp::auth::{log_in_by_certificate, may_use, may_use_all};
 use crate::resp::command::{Command, allowed_for};
 use crate::resp::parse::Args;
 use crate::resp::session::{CommandError, Session, Wait, command_error, command_error_with};
@@ -66,9 +66,9 @@ impl Session {
     pub fn forget_caller(&mut self) {
         let access = self.shared.core.access();
         self.generation = access.generation();
-        let certified = certified(&self.shared, &self.client);
-        self.is_anonymous = certified.is_none();
-        let caller = certified.or_else(|| access.without_credentials(None));
+        let by_certificate = log_in_by_certificate(&self.shared, &self.client);
+        self.is_anonymous = by_certificate.is_none();
+        let caller = by_certificate.or_else(|| access.without_credentials(None));
         self.become_caller(caller.unwrap_or_else(Caller::unauthenticated));
     }
 

@@ -82,7 +82,7 @@ async fn disconnect_is_detected_after_further_input() {
 async fn disconnect_is_detected_with_tls() {
     let (ca, dir) = (authority(1), tempfile::tempdir().unwrap());
     let server = tls::start(&ca, |_| {}).await;
-    let (client, _) = tls::end(dir.path(), &ca, "client");
+    let (client, _) = tls::client_tls(dir.path(), &ca, "client");
     let address = tls::tunnel(server.resp.unwrap(), &client, &[]).await;
     leave_during_each_command(&server, address).await;
     server.stop().await;
