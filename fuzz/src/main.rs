@@ -44,7 +44,7 @@ fn main() -> ExitCode {
             Ok(())
         }
         ["seeds"] => write_seeds().map_err(|error| error.to_string()),
-        [name, file] if target(name).is_some() && Path::new(file).is_file() => one(name, file),
+        [name, file] if target(name).is_some() && Path::new(file).is_file() => run_file(name, file),
         _ => Plan::parse(&words).and_then(|plan| plan.run()),
     };
     match result {
@@ -64,7 +64,7 @@ fn fuzz_dir() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
 }
 
-fn one(name: &str, file: &str) -> Result<(), String> {
+fn run_file(name: &str, file: &str) -> Result<(), String> {
     let bytes = fs::read(file).map_err(|error| format!("{file}: {error}"))?;
     if let Some(target) = target(name) {
         target(&bytes);

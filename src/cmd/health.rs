@@ -39,7 +39,7 @@ pub(crate) fn run(args: &HealthArgs) -> Result<()> {
     match client.ready() {
         // Legacy dialects have no readiness route, so any status below 500 counts as ready.
         Err(error) if !is_native && error.problem().is_some_and(|p| p.status < 500) => {}
-        asked => asked?,
+        result => result?,
     }
     note(format_args!("ready"));
     Ok(())

@@ -39,7 +39,7 @@ fn upgrade(cluster: &Cluster, at: usize) -> ProcessOutput {
 }
 
 /// Starts a server of another build that must refuse to run, and returns its result.
-fn refused(build: &Path, dir: &Path, flags: &[&str]) -> ProcessOutput {
+fn expect_startup_failure(build: &Path, dir: &Path, flags: &[&str]) -> ProcessOutput {
     let mut command = command_of(Some(build));
     command.arg("serve").arg("--data-dir").arg(dir);
     command
@@ -121,12 +121,12 @@ fn a_request_to_an_older_build_gets_a_version_error() {
     let address = listener.local_addr().unwrap().to_string();
     let older = std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
-        let asked = stream.read(&mut [0; 4096]).unwrap();
+        let request_len = stream.read(&mut [0; 4096]).unwrap();
         let body = r#"{"type":"","title":"","status":404,"detail":"","code":"route_not_found"}"#;
         let len = body.len();
         let head = format!("HTTP/1.1 404 Not Found\r\ncontent-length: {len}\r\n\r\n");
         stream.write_all((head + body).as_bytes()).unwrap();
-        asked
+        request_len
     });
     let upgrade = ["cluster", "upgrade", "--yes", "--server", &address];
     let output = TestDir::new().run(&upgrade).fails(2);
@@ -192,7 +192,7 @@ mod compat {
         cluster.stop(2);
         let home_file = std::fs::read(cluster.dir(2).join("HOME")).unwrap();
         let peer = cluster.peer[2].clone();
-        let output = refused(&old, &cluster.dir(2), &["--peer-addr", &peer]);
+        let output = expect_startup_failure(&old, &cluster.dir(2), &["--peer-addr", &peer]);
         let reason = "HOME at offset 0: its format is not known to this build";
         assert!(output.stderr.contains(reason), "{output:?}");
         assert_eq!(
@@ -201,7 +201,7 @@ mod compat {
         );
         // It cannot join as a new node either.
         let flags = ["--peer-addr", &peer, "--join", &cluster.http[0]];
-        let output = refused(&old, &cluster.test_dir.path("new"), &flags);
+        let output = expect_startup_failure(&old, &cluster.test_dir.path("new"), &flags);
         let advice = "start it with the same build";
         assert!(output.stderr.contains(advice), "{output:?}");
         cluster.start(2, &[]);
@@ -221,7 +221,7 @@ mod compat {
         let value = child::succeed(get.args(["get", "k", "--data-dir"]).arg(&dir));
         assert_eq!(value.trim_ascii(), b"v");
         with_database(&dir, |db| db.need_format_level(2).unwrap());
-        let output = refused(&old, &dir, &[]);
+        let output = expect_startup_failure(&old, &dir, &[]);
         assert!(output.stderr.contains("unsupported format"), "{output:?}");
     }
 }

@@ -501,7 +501,7 @@ impl KillTest {
         if is_graceful {
             self.counts.stops += 1;
             if code != 0 {
-                return Err(format!("asked to stop, it ended with code {code}"));
+                return Err(format!("it exited with code {code} after a request to stop"));
             }
         } else {
             self.counts.kills += 1;
@@ -536,7 +536,7 @@ impl KillTest {
         server.signal("TERM");
         let code = server.wait();
         if code != 0 {
-            return Err(format!("asked to stop, it ended with code {code}"));
+            return Err(format!("it exited with code {code} after a request to stop"));
         }
         self.verify("d")
     }

@@ -62,10 +62,10 @@ fn memtable_get(c: &mut Criterion) {
             memtable.get(key, SeqNo::MAX).unwrap().1[0]
         });
     });
-    group.bench_function("floor: BTreeMap", |b| {
+    group.bench_function("baseline: BTreeMap", |b| {
         each(b, &lookup_keys, |key| tree[key][0])
     });
-    group.bench_function("floor: hashbrown", |b| {
+    group.bench_function("baseline: hashbrown", |b| {
         each(b, &lookup_keys, |key| hash[key][0])
     });
     group.finish();
@@ -100,7 +100,7 @@ fn hot_get(c: &mut Criterion) {
     });
     let hash: HashMap<[u8; 16], Box<[u8]>> =
         (0..KEYS).map(|i| (key(i), Box::from(VALUE))).collect();
-    group.bench_function("floor: hashbrown", |b| {
+    group.bench_function("baseline: hashbrown", |b| {
         b.iter(|| hash[black_box(&stored)][0]);
     });
     group.finish();
@@ -138,10 +138,10 @@ fn block_seek(c: &mut Criterion) {
     group.bench_function("one key", |b| b.iter(|| get(black_box(&one))));
     group.bench_function("random", |b| each(b, &lookup_keys, get));
     let find = |key: &[u8; 16]| sorted.binary_search(key).is_ok();
-    group.bench_function("floor: binary search, one key", |b| {
+    group.bench_function("baseline: binary search, one key", |b| {
         b.iter(|| find(black_box(&one)))
     });
-    group.bench_function("floor: binary search, random", |b| {
+    group.bench_function("baseline: binary search, random", |b| {
         each(b, &lookup_keys, find)
     });
     group.finish();
@@ -155,7 +155,7 @@ fn block_seek(c: &mut Criterion) {
             let mut hashes = lookup_keys.iter().cycle();
             b.iter(|| table.may_contain(*hashes.next().unwrap()));
         });
-        group.bench_function(format!("floor: hashbrown, {name}"), |b| {
+        group.bench_function(format!("baseline: hashbrown, {name}"), |b| {
             let mut lookup_keys = lookup_keys.iter().cycle();
             b.iter(|| hashes.contains(lookup_keys.next().unwrap()));
         });
@@ -190,7 +190,7 @@ fn merge_step(c: &mut Criterion) {
             MergingIter::new(memtables.iter().map(Memtable::iter).collect()),
         );
     });
-    group.bench_function("floor: one memtable", |b| step(b, combined.iter()));
+    group.bench_function("baseline: one memtable", |b| step(b, combined.iter()));
     group.finish();
 }
 
@@ -220,7 +220,7 @@ fn cache_hit(c: &mut Criterion) {
             cache.get(FileId(2), i * BLOCK_BYTES, hint).unwrap()
         });
     });
-    group.bench_function("floor: hashbrown", |b| {
+    group.bench_function("baseline: hashbrown", |b| {
         let mut lookup_keys = lookup_keys.iter().cycle();
         b.iter(|| Arc::clone(&hash[&(FileId(2), *lookup_keys.next().unwrap() * BLOCK_BYTES)]));
     });

@@ -68,7 +68,7 @@ fn log_append(c: &mut Criterion) {
     let mut ring = vec![0_u8; 8 << 20];
     let mut at = 0;
     let frame = [7_u8; FRAME];
-    group.bench_function("floor: copy 40 bytes", |b| {
+    group.bench_function("baseline: copy 40 bytes", |b| {
         b.iter(|| {
             at = if at + 2 * FRAME > ring.len() {
                 0
@@ -78,7 +78,7 @@ fn log_append(c: &mut Criterion) {
             ring[at..at + FRAME].copy_from_slice(black_box(&frame));
         });
     });
-    group.bench_function("floor: crc32c of 40 bytes", |b| {
+    group.bench_function("baseline: crc32c of 40 bytes", |b| {
         b.iter(|| crc32c::crc32c(black_box(&frame)));
     });
     group.finish();
@@ -128,7 +128,7 @@ fn memtable_insert(c: &mut Criterion) {
                 })
             });
         });
-        group.bench_function(format!("floor: BTreeMap, {name}"), |b| {
+        group.bench_function(format!("baseline: BTreeMap, {name}"), |b| {
             b.iter_custom(|n| {
                 inserts(n, MAX, BTreeMap::new, |map, i| {
                     map.insert(keys[i as usize], Box::<[u8]>::from(VALUE));

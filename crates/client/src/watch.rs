@@ -128,7 +128,7 @@ pub struct Watch {
     /// The next version to deliver. `None` until the server's first line, unless the options set `from`.
     next: Option<u64>,
     lines: Option<Lines>,
-    pause: Duration,
+    backoff: Duration,
     /// Total backoff since the last successful line. Approximates how long the server has been unreachable.
     unreachable_for: Duration,
 }
@@ -147,7 +147,7 @@ impl Watch {
             client,
             options,
             lines: None,
-            pause: INITIAL_BACKOFF,
+            backoff: INITIAL_BACKOFF,
             unreachable_for: Duration::ZERO,
         }
     }
@@ -200,11 +200,11 @@ impl Watch {
             WatchFailure::Retry(failed) => failed,
         };
         if self.unreachable_for >= self.options.patience {
-            (self.unreachable_for, self.pause) = (Duration::ZERO, INITIAL_BACKOFF);
+            (self.unreachable_for, self.backoff) = (Duration::ZERO, INITIAL_BACKOFF);
             return Err(failed.error);
         }
-        let pause = failed.retry_after.unwrap_or(self.pause).max(self.pause);
-        self.pause = (self.pause * 2).min(MAX_BACKOFF);
+        let pause = failed.retry_after.unwrap_or(self.backoff).max(self.backoff);
+        self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
         self.unreachable_for += pause;
         tokio::time::sleep(with_jitter(pause)).await;
         Ok(())
@@ -216,7 +216,7 @@ impl Watch {
             return self.connect().await.map(|()| None);
         };
         match lines.next(IDLE_TIMEOUT).await {
-            Ok(Some(line)) => self.take(&line),
+            Ok(Some(line)) => self.handle_line(&line),
             Ok(None) => {
                 let error = Error::new(ErrorKind::Unknown, "the stream ended unexpectedly");
                 Err(WatchFailure::Retry(error.into()))
@@ -228,10 +228,14 @@ impl Watch {
         }
     }
 
-    fn take(&mut self, line: &[u8]) -> std::result::Result<Option<WatchEvent>, WatchFailure> {
-        let broken = |detail: String| WatchFailure::Fatal(Error::new(ErrorKind::Protocol, detail));
+    fn handle_line(
+        &mut self,
+        line: &[u8],
+    ) -> std::result::Result<Option<WatchEvent>, WatchFailure> {
+        let protocol_error =
+            |detail: String| WatchFailure::Fatal(Error::new(ErrorKind::Protocol, detail));
         let line: WatchLine = serde_json::from_slice(line)
-            .map_err(|e| broken(format!("invalid line in the watch stream: {e}")))?;
+            .map_err(|e| protocol_error(format!("invalid line in the watch stream: {e}")))?;
         if let Some(problem) = line.error {
             let error = Error::api(problem);
             return Err(match error.code() {
@@ -239,7 +243,7 @@ impl Watch {
                 _ => WatchFailure::Fatal(error),
             });
         }
-        (self.pause, self.unreachable_for) = (INITIAL_BACKOFF, Duration::ZERO);
+        (self.backoff, self.unreachable_for) = (INITIAL_BACKOFF, Duration::ZERO);
         if let Some(progress) = line.progress {
             self.next = self.next.max(Some(progress.saturating_add(1)));
         }
@@ -251,15 +255,17 @@ impl Watch {
             return Ok(None);
         };
         let (Some(version), Some(namespace)) = (line.version, line.ns) else {
-            return Err(broken("a watch event has no version or namespace".into()));
+            return Err(protocol_error(
+                "a watch event has no version or namespace".into(),
+            ));
         };
         let member = |name: &str, text: Option<String>, b64: Option<String>| match (text, b64) {
             (Some(text), None) => Ok(Some(Bytes::from(text))),
             (text, b64) => bytes_member(name, text.as_deref(), b64.as_deref())
                 .map(|bytes| bytes.map(Bytes::from))
-                .map_err(broken),
+                .map_err(protocol_error),
         };
-        let missing = |name: &str| broken(format!("a watch event lacks {name}"));
+        let missing = |name: &str| protocol_error(format!("a watch event lacks {name}"));
         let key = member("key", line.key, line.key_b64)?;
         let change = match op {
             "put" => Change::Put {

@@ -59,9 +59,9 @@ impl ClockOffset {
     /// Whether the current offset differs enough from the saved one to rewrite the file.
     pub(crate) fn has_changed(&self, wall_ms: u64, time_ms: u64) -> bool {
         let offset_ms = wall_ms.saturating_sub(time_ms);
-        let kept = self.saved_ms.load(Ordering::Relaxed);
-        offset_ms > kept + MIN_CHANGE_MS
-            || offset_ms + MIN_CHANGE_MS.max(kept / SHRINK_DIVISOR) < kept
+        let saved_ms = self.saved_ms.load(Ordering::Relaxed);
+        offset_ms > saved_ms + MIN_CHANGE_MS
+            || offset_ms + MIN_CHANGE_MS.max(saved_ms / SHRINK_DIVISOR) < saved_ms
     }
 
     /// Saves the current offset durably. On error the previous offset stays in effect.

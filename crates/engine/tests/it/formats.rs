@@ -13,7 +13,7 @@ use crate::fixture::{DIR, Fixture, tiny};
 
 const LATER: u16 = formats::NEWEST + 1;
 
-fn level_at(disk: &MemFs, dir: &str) -> u16 {
+fn format_version_of(disk: &MemFs, dir: &str) -> u16 {
     let fixture = Fixture::on(disk.clone(), 1);
     let db = Db::open_with(fixture.env.clone(), dir, tiny()).unwrap();
     let level = db.format_level();
@@ -34,17 +34,17 @@ fn the_format_version_is_raised_on_first_use_and_kept_by_copies() {
     db.need_format_level(2).unwrap();
     assert_eq!(db.format_level(), 2);
     let after = disk.crash(1, CrashMode::DropUnsynced);
-    assert_eq!(level_at(&after, DIR), 2);
+    assert_eq!(format_version_of(&after, DIR), 2);
     // The version survives the manifest rewrite of each open.
-    assert_eq!(level_at(&after, DIR), 2);
+    assert_eq!(format_version_of(&after, DIR), 2);
     db.checkpoint(Path::new("/copy")).unwrap();
-    assert_eq!(level_at(&disk, "/copy"), 2);
+    assert_eq!(format_version_of(&disk, "/copy"), 2);
     db.close().unwrap();
     let current = Path::new(DIR).join("CURRENT");
     fixture.env.fs.remove_file(&current).unwrap();
     let report = repair_dir(&fixture.env, Path::new(DIR), &tiny(), &mut |_| {}).unwrap();
     assert!(report.changed);
-    assert_eq!(level_at(&disk, DIR), 2);
+    assert_eq!(format_version_of(&disk, DIR), 2);
 }
 
 /// After a power loss at any disk operation, the database has the old or the new format version and all its data.

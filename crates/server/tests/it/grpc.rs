@@ -19,8 +19,8 @@ use crate::rpc::{Raw, Rpc};
 use crate::support::Running;
 
 impl Rpc {
-    pub(crate) async fn range(&self, asked: RangeRequest) -> Result<(Vec<Entry>, String), Status> {
-        let request = Request::new(asked.encode_to_vec().into());
+    pub(crate) async fn range(&self, message: RangeRequest) -> Result<(Vec<Entry>, String), Status> {
+        let request = Request::new(message.encode_to_vec().into());
         let mut stream = self.stream("/firn.v1.KV/Range", request).await?;
         let (mut entries, mut cursor) = (Vec::new(), String::new());
         while let Some(message) = stream.message().await? {

@@ -40,7 +40,7 @@ impl fmt::Debug for ChunkPool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ChunkPool")
             .field("chunks", &self.state.lock().chunks.len())
-            .field("most", &self.max_chunks)
+            .field("max_chunks", &self.max_chunks)
             .finish_non_exhaustive()
     }
 }
@@ -137,25 +137,25 @@ mod tests {
         assert_eq!(held(&pool), 4);
         let taken = pool.take().unwrap();
         assert_eq!(held(&pool), 3);
-        let pass = || {
+        let run_trim = || {
             clock.advance(TRIM_INTERVAL);
             while exec.run_one() {}
         };
         // Chunks added since the last trim are kept.
-        pass();
+        run_trim();
         assert_eq!(held(&pool), 3);
         // One of the three was needed.
         let other = pool.take().unwrap();
         pool.release(vec![other]);
-        pass();
+        run_trim();
         assert_eq!(held(&pool), 1);
-        pass();
+        run_trim();
         assert_eq!(held(&pool), 0);
         // An empty pool stops its timer, and `release` restarts it.
         assert!(!pool.state.lock().armed);
         pool.release(vec![taken]);
-        pass();
-        pass();
+        run_trim();
+        run_trim();
         assert_eq!(held(&pool), 0);
     }
 }

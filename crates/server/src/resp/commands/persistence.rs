@@ -25,14 +25,18 @@ pub(crate) fn readwrite(s: &mut Session, _: Args<'_>) -> CommandResult {
 }
 
 /// A lower bound on the number of other nodes that have this connection's writes on disk.
-fn copies(s: &Session, cluster: &Cluster) -> i64 {
+fn acked_replicas(s: &Session, cluster: &Cluster) -> i64 {
     let status = cluster.describe();
     let voters = status.members.iter().filter(|m| m.role != "learner");
     let majority = voters.clone().count() / 2;
     let written = s.written().unwrap_or(0);
     let last = status.last_index.unwrap_or(0);
-    let has = |m: &&MemberReply| m.lag.is_some_and(|lag| last.saturating_sub(lag) >= written);
-    let counted = voters.filter(|m| m.node != status.node).filter(has).count();
+    let has_writes =
+        |m: &&MemberReply| m.lag.is_some_and(|lag| last.saturating_sub(lag) >= written);
+    let counted = voters
+        .filter(|m| m.node != status.node)
+        .filter(has_writes)
+        .count();
     i64::try_from(counted.max(majority)).unwrap_or(i64::MAX)
 }
 
@@ -56,18 +60,18 @@ pub(crate) fn wait(s: &mut Session, args: Args<'_>) -> CommandResult {
     }
     const HOUR_MS: u64 = 3_600_000;
     let ms = if ms == 0 { HOUR_MS } else { ms.min(HOUR_MS) };
-    let mut have = 0;
+    let mut acked = 0;
     if let Some(cluster) = s.shared.cluster.clone() {
         if !s.is_acked() {
             return Err(Wait::Ack.into());
         }
-        have = copies(s, &cluster);
-        if have >= replicas {
-            s.out.int(have);
+        acked = acked_replicas(s, &cluster);
+        if acked >= replicas {
+            s.out.int(acked);
             return Ok(());
         }
     }
-    s.delay = Some((Duration::from_millis(ms), have));
+    s.delay = Some((Duration::from_millis(ms), acked));
     Err(Wait::FrontEnd.into())
 }
 
@@ -81,10 +85,10 @@ pub(crate) fn waitaof(s: &mut Session, args: Args<'_>) -> CommandResult {
     }
     s.service().sync_now()?;
     let cluster = s.shared.cluster.clone();
-    let have = cluster.map_or(0, |cluster| copies(s, &cluster));
+    let acked = cluster.map_or(0, |cluster| acked_replicas(s, &cluster));
     s.out.array(2);
     s.out.int(1);
-    s.out.int(have);
+    s.out.int(acked);
     Ok(())
 }
 
