@@ -65,16 +65,16 @@ pub(crate) fn command(db: &Db, ns: &Namespace, words: &[&[u8]]) -> Result<()> {
 /// Runs the service's post-restore steps on a restored store. Returns whether the backup contained users.
 pub(crate) fn post_restore(
     db: &Db,
-    era: &RestoreTime,
+    restore_time: &RestoreTime,
     with_users: bool,
 ) -> std::result::Result<bool, String> {
-    let core = core(db, Arc::clone(&era.clock));
+    let core = core(db, Arc::clone(&restore_time.clock));
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|error| error.to_string())?;
-    let renewed = runtime.block_on(core.post_restore(era.elapsed_ms, with_users));
-    renewed.map_err(|error| error.detail)
+    let had_users = runtime.block_on(core.post_restore(restore_time.elapsed_ms, with_users));
+    had_users.map_err(|error| error.detail)
 }
 
 #[cfg(test)]
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     /// A stream with deleted entries and a consumer group that has a pending entry.
-    fn log(text: &dyn Fn(u32) -> Vec<u8>) -> StreamObject {
+    fn sample_stream(text: &dyn Fn(u32) -> Vec<u8>) -> StreamObject {
         let pending = PendingObject {
             id: (5, 0),
             consumer: b"ann".to_vec(),
@@ -129,7 +129,7 @@ mod tests {
                 (text(1), text(2), Some(9_000_000_000_000)),
                 (text(3), text(4), None),
             ]),
-            Object::Stream(Box::new(log(&text))),
+            Object::Stream(Box::new(sample_stream(&text))),
         ];
         for (n, object) in objects.iter().enumerate() {
             let key = format!("key {n}").into_bytes();
@@ -160,8 +160,10 @@ mod tests {
                 }
                 Object::Stream(mut all) => {
                     // The commands do not restore the consumers' activity times.
-                    for (_, seen, got) in all.groups.iter_mut().flat_map(|g| &mut g.consumers) {
-                        (*seen, *got) = (0, None);
+                    for (_, seen_ms, active_ms) in
+                        all.groups.iter_mut().flat_map(|g| &mut g.consumers)
+                    {
+                        (*seen_ms, *active_ms) = (0, None);
                     }
                     Object::Stream(all)
                 }

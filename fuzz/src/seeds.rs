@@ -145,7 +145,7 @@ pub fn all() -> Vec<(&'static str, Vec<Seed>)> {
         ("replica_entry", replica_entries()),
         ("replica_command", vec![("two", replica_command())]),
         ("replica_message", replica_messages()),
-        ("peer", peer_words()),
+        ("peer", peer_messages()),
         ("dialects", dialects()),
         ("grpc", messages()),
         ("resp", commands()),
@@ -415,7 +415,7 @@ fn replica_messages() -> Vec<Seed> {
     ]
 }
 
-fn peer_words() -> Vec<Seed> {
+fn peer_messages() -> Vec<Seed> {
     let frame = |kind, stream, id, body: Vec<u8>| {
         let body = body.into();
         Frame {
@@ -445,11 +445,11 @@ fn peer_words() -> Vec<Seed> {
         requests: 64,
     };
     let refusal = b"\x02node 1 belongs to another cluster".to_vec();
-    let request_parts = [
+    let request_frames = [
         frame(peer::Kind::Request, 2, 0, b"some request".to_vec()),
         frame(peer::Kind::Ping, 2, 1, Vec::new()),
     ];
-    let reported = [
+    let response_frames = [
         frame(peer::Kind::Response, 2, 0, b"some answer".to_vec()),
         frame(peer::Kind::Pong, 2, 1, Vec::new()),
         frame(peer::Kind::Credit, 2, 0, 12_u64.to_le_bytes().to_vec()),
@@ -460,8 +460,8 @@ fn peer_words() -> Vec<Seed> {
         ("refusal", refusal.clone()),
         ("called", frame(peer::Kind::Hello, 0, 0, hello.encode())),
         ("refused", frame(peer::Kind::Refusal, 0, 0, refusal)),
-        ("ask", request_parts.concat()),
-        ("told", reported.concat()),
+        ("ask", request_frames.concat()),
+        ("told", response_frames.concat()),
     ]
 }
 

@@ -195,9 +195,9 @@ fn make(
     }
     let line = ByteProgress::new("restore");
     let mut had_users = false;
-    let mut finish = |db: &Db, era: &RestoreTime| {
-        let renewed = embedded::post_restore(db, era, args.with_users);
-        had_users = renewed.map_err(BackupError::Usage)?;
+    let mut finish = |db: &Db, restore_time: &RestoreTime| {
+        let result = embedded::post_restore(db, restore_time, args.with_users);
+        had_users = result.map_err(BackupError::Usage)?;
         Ok(())
     };
     let done = restore(

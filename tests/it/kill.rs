@@ -501,7 +501,9 @@ impl KillTest {
         if is_graceful {
             self.counts.stops += 1;
             if code != 0 {
-                return Err(format!("it exited with code {code} after a request to stop"));
+                return Err(format!(
+                    "it exited with code {code} after a request to stop"
+                ));
             }
         } else {
             self.counts.kills += 1;
@@ -536,7 +538,9 @@ impl KillTest {
         server.signal("TERM");
         let code = server.wait();
         if code != 0 {
-            return Err(format!("it exited with code {code} after a request to stop"));
+            return Err(format!(
+                "it exited with code {code} after a request to stop"
+            ));
         }
         self.verify("d")
     }

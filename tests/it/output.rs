@@ -8,7 +8,7 @@ use crate::http::Connection;
 use crate::process::{Server, TestDir, command, spawn};
 
 /// The number of dropped log lines, from the server's metrics.
-fn lost(http: &mut Connection) -> u64 {
+fn dropped_log_lines(http: &mut Connection) -> u64 {
     let page = http.request("GET", "/metrics", b"").unwrap().body;
     let page = String::from_utf8(page).unwrap();
     let mut lines = page.lines();
@@ -17,7 +17,7 @@ fn lost(http: &mut Connection) -> u64 {
 }
 
 /// Overflows the pipe and the server's log buffer, and checks that requests still succeed.
-fn work(server: &Server) {
+fn overflow_log(server: &Server) {
     let mut http = Connection::open(&server.address).unwrap();
     let long = format!("/v1/keys/{}", "x".repeat(50_000));
     for _ in 0..30 {
@@ -28,7 +28,7 @@ fn work(server: &Server) {
     assert_eq!(flushed.unwrap().status, 204);
     assert_eq!(http.request("GET", "/readyz", b"").unwrap().status, 200);
     // The logger may not have counted the dropped lines yet.
-    while lost(&mut http) == 0 {
+    while dropped_log_lines(&mut http) == 0 {
         std::thread::yield_now();
     }
 }
@@ -41,7 +41,7 @@ fn an_unwritable_log_does_not_affect_requests() {
     let mut child = spawn(&test_dir.path("d"), &args);
     drop(child.stderr.take());
     let mut server = Server::of(child).unwrap();
-    work(&server);
+    overflow_log(&server);
     server.signal("TERM");
     assert_eq!(server.wait(), 0);
     // The log's disk is full.
@@ -55,7 +55,7 @@ fn an_unwritable_log_does_not_affect_requests() {
         .stderr(full)
         .spawn();
     let mut server = Server::of(child.unwrap()).unwrap();
-    work(&server);
+    overflow_log(&server);
     server.signal("TERM");
     assert_eq!(server.wait(), 0);
 }
@@ -70,13 +70,13 @@ fn an_unread_log_blocks_no_requests() {
         (Server::of(child).unwrap(), log)
     };
     let (mut server, log) = start();
-    work(&server);
+    overflow_log(&server);
     server.signal("TERM");
     assert_eq!(server.wait(), 0);
     drop(log);
     // A reader that resumes gets a warning about the dropped lines.
     let (server, log) = start();
-    work(&server);
+    overflow_log(&server);
     let mut lines = BufReader::new(log).lines().map(Result::unwrap);
     let notice = lines.find(|line| line.contains("log lines are missing here"));
     assert!(notice.is_some_and(|line| line.contains("WARN")));

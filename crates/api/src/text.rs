@@ -57,7 +57,7 @@ pub fn is_utf16(text: &[u8]) -> bool {
 /// A message that describes the encoding problem and how to fix it.
 pub fn decode_saved(text: &[u8]) -> Result<String, String> {
     let encoding_error = |what: &str| Err(format!("{what}: save it as UTF-8"));
-    let Some(number) = utf16_order(text) else {
+    let Some(decode_unit) = utf16_order(text) else {
         return match std::str::from_utf8(without_mark(text)) {
             Ok(text) => Ok(text.into()),
             Err(_) if is_utf16(text) => {
@@ -71,8 +71,8 @@ pub fn decode_saved(text: &[u8]) -> Result<String, String> {
         };
     };
     let (pairs, rest) = text.as_chunks::<2>();
-    let numbers = pairs[1..].iter().map(|&pair| number(pair));
-    match char::decode_utf16(numbers).collect::<Result<String, _>>() {
+    let units = pairs[1..].iter().map(|&pair| decode_unit(pair));
+    match char::decode_utf16(units).collect::<Result<String, _>>() {
         Ok(text) if rest.is_empty() => Ok(text),
         _ => encoding_error("the text is invalid UTF-16"),
     }
@@ -235,8 +235,8 @@ mod tests {
     fn byte_order_marks_and_line_endings_are_accepted() {
         let text = "a = \"\u{e9}\u{1f600}\"\n";
         let utf16 = |order: fn(u16) -> [u8; 2]| {
-            let numbers = std::iter::once(0xfeff).chain(text.encode_utf16());
-            numbers.flat_map(order).collect::<Vec<u8>>()
+            let units = std::iter::once(0xfeff).chain(text.encode_utf16());
+            units.flat_map(order).collect::<Vec<u8>>()
         };
         let little_endian = utf16(|n| [n as u8, (n >> 8) as u8]);
         let big = utf16(|n| [(n >> 8) as u8, n as u8]);

@@ -293,7 +293,7 @@ pub fn restore(
         Some(at_ms) => at_ms.min(now_ms),
         None => end_ms(repository, base)?,
     };
-    let era = RestoreTime {
+    let restore_time = RestoreTime {
         clock: Arc::new(FrozenClock {
             at_ms,
             inner: Arc::clone(&env.clock),
@@ -301,7 +301,7 @@ pub fn restore(
         elapsed_ms: now_ms.saturating_sub(at_ms),
     };
     let frozen_env = Env {
-        clock: Arc::clone(&era.clock),
+        clock: Arc::clone(&restore_time.clock),
         ..env.clone()
     };
     let options = Options {
@@ -310,8 +310,8 @@ pub fn restore(
     };
     let db = Db::open_with(frozen_env, &store, options)?;
     let restored_ms = replay_log(repository, &db, base, until_ms, limiter)?;
-    shift_expiry(&db, era.elapsed_ms)?;
-    finish(&db, &era)?;
+    shift_expiry(&db, restore_time.elapsed_ms)?;
+    finish(&db, &restore_time)?;
     db.flush()?;
     db.close()?;
     drop(db);

@@ -208,7 +208,7 @@ struct Inner {
     /// Whether this node has proposed a value with a TTL. Cluster time must not jump after that.
     has_ttls: AtomicBool,
     /// Monotonic time until which reads do not wait for a time entry, because the last one could not be written.
-    time_stuck: Mutex<Duration>,
+    time_entry_backoff_until: Mutex<Duration>,
     /// Until this instant, a leader may hold a lease that this node granted before it restarted.
     restart_lease_until: Option<LocalInstant>,
     is_closed: AtomicBool,

@@ -47,8 +47,8 @@ pub fn warm(core: &Core, tree: &Tree, plan: &Plan<TableSlot>, outputs: &[&Arc<Ta
         if block == table.index().len() || last.replace((at, block)) == Some((at, block)) {
             continue;
         }
-        let is_over = core.closed.load(Ordering::Relaxed) || tree.is_dropped();
-        if is_over || table.warm(block).is_err() {
+        let should_stop = core.closed.load(Ordering::Relaxed) || tree.is_dropped();
+        if should_stop || table.warm(block).is_err() {
             return;
         }
     }

@@ -188,9 +188,9 @@ fn open_locked(
         None => None,
     };
     let (log, report) = if external.is_some() {
-        let own = wal_check::check(&env, &wal_dir, &versions)?;
+        let wal_report = wal_check::check(&env, &wal_dir, &versions)?;
         remove_orphans(&env, dir, &versions)?;
-        (None, own)
+        (None, wal_report)
     } else if read_only
         && (is_replica_state || log_options.from.is_none())
         && !env.fs.exists(&wal_dir)?

@@ -193,7 +193,7 @@ impl Inner {
     }
 
     /// Handles a call from another node.
-    pub(super) async fn answer_call(&self, call: Bytes) -> Response {
+    pub(super) async fn handle_forwarded_call(&self, call: Bytes) -> Response {
         let serve = self.call_handler.lock().clone();
         let Some(serve) = serve else {
             return Response::Refused(Refusal::NotLeader(None));

@@ -96,9 +96,9 @@ impl Inner {
             Request::AddressUpdate(node, member) => {
                 Response::AddressUpdate(self.handle_address_update(node, member).await)
             }
-            Request::Time(sample) => self.answer_time(sample).await,
+            Request::Time(sample) => self.handle_time_request(sample).await,
             Request::DiskSpace(cluster) => self.handle_space_request(cluster),
-            Request::Forward(call) => self.answer_call(call).await,
+            Request::Forward(call) => self.handle_forwarded_call(call).await,
         }
     }
 

@@ -38,7 +38,7 @@ impl Inner {
     }
 
     /// Handles a time request. `leader_time` is the sender's cluster time, if it knows it.
-    pub(super) async fn answer_time(&self, leader_time: Option<u64>) -> Response {
+    pub(super) async fn handle_time_request(&self, leader_time: Option<u64>) -> Response {
         // The current leader ignores a stale leader's time.
         if let Some(time_ms) = leader_time
             && !matches!(self.leader(), Leader::Me)
@@ -81,9 +81,9 @@ impl Inner {
     }
 
     /// Samples the clocks of all voters, and sends them cluster time if this node knows it. Returns `None` without a
-    /// quorum. Older builds count toward the quorum but give no sample. If `waits` is set, waits briefly for more
-    /// responses after reaching a quorum.
-    async fn sample_clocks(&self, waits: bool) -> Option<Vec<ClockSample>> {
+    /// quorum. Older builds count toward the quorum but give no sample. If `wait_for_more` is set, waits briefly for
+    /// more responses after reaching a quorum.
+    async fn sample_clocks(&self, wait_for_more: bool) -> Option<Vec<ClockSample>> {
         let status = self.status();
         let voters: BTreeSet<NodeId> = status.membership.voters.iter().flatten().copied().collect();
         let request: bytes::Bytes = Request::Time(self.time.now_ms()).encode().into();
@@ -104,7 +104,7 @@ impl Inner {
         let has_majority = |answers: usize| answers > voters.len() / 2;
         loop {
             let max_wait = match has_majority(answers) {
-                true if waits => self.options.timing.heartbeat,
+                true if wait_for_more => self.options.timing.heartbeat,
                 true => break,
                 false => time_limit,
             };
@@ -190,18 +190,18 @@ impl Inner {
     /// Whether the state machine's time is recent enough for a read on the leader. Proposes a time entry early if it
     /// soon will not be.
     pub(super) fn is_time_fresh(&self) -> bool {
-        let lateness = self.time_lag();
-        if lateness >= TIME_STEP && lateness < MAX_READ_LAG {
+        let lag = self.time_lag();
+        if lag >= TIME_STEP && lag < MAX_READ_LAG {
             self.propose_time_entry(TIME_STEP);
         }
-        lateness < MAX_READ_LAG
+        lag < MAX_READ_LAG
     }
 
     /// Returns a read index of at least `index` at which expired values are no longer visible. Commits a time entry
     /// first if necessary.
     pub(super) async fn fresh_read_index(&self, index: u64) -> u64 {
         let now = || self.node_env.env.clock.monotonic();
-        if self.is_time_fresh() || now() < *self.time_stuck.lock() {
+        if self.is_time_fresh() || now() < *self.time_entry_backoff_until.lock() {
             return index;
         }
         let time_limit = self.options.timing.election_max;
@@ -209,7 +209,7 @@ impl Inner {
             Ok(Ok((id, _))) => index.max(id.index),
             // A leader that cannot write still serves reads. Spare later reads the same wait.
             _ => {
-                *self.time_stuck.lock() = now() + TIME_ENTRY_BACKOFF;
+                *self.time_entry_backoff_until.lock() = now() + TIME_ENTRY_BACKOFF;
                 index
             }
         }

@@ -46,13 +46,13 @@ pub(crate) fn route_not_found() -> DialectReply {
     )
 }
 
-/// Builds the reply for a service error. Internal errors use `words`, the original store's message. Errors that the
-/// original store did not have (disk full, overload, limits) keep their own status and message.
-pub(crate) fn service_error(error: &Error, words: &str) -> DialectReply {
+/// Builds the reply for a service error. Internal errors use `internal_message`, the original store's message. Errors
+/// that the original store did not have (disk full, overload, limits) keep their own status and message.
+pub(crate) fn service_error(error: &Error, internal_message: &str) -> DialectReply {
     error.log("request failed");
     let status = error.code.http_status();
     let message = match status {
-        500 => words,
+        500 => internal_message,
         _ => error.detail.as_str(),
     };
     let status = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);

@@ -19,7 +19,10 @@ use crate::rpc::{Raw, Rpc};
 use crate::support::Running;
 
 impl Rpc {
-    pub(crate) async fn range(&self, message: RangeRequest) -> Result<(Vec<Entry>, String), Status> {
+    pub(crate) async fn range(
+        &self,
+        message: RangeRequest,
+    ) -> Result<(Vec<Entry>, String), Status> {
         let request = Request::new(message.encode_to_vec().into());
         let mut stream = self.stream("/firn.v1.KV/Range", request).await?;
         let (mut entries, mut cursor) = (Vec::new(), String::new());

@@ -109,9 +109,9 @@ impl Service {
         let mut offsets = Vec::with_capacity(resolved.len());
         let mut next = 0_u64;
         for (op, _) in &resolved {
-            let width = op.action.width();
-            offsets.push((width > 0).then_some(next));
-            next += width;
+            let engine_ops = op.action.engine_ops();
+            offsets.push((engine_ops > 0).then_some(next));
+            next += engine_ops;
         }
         if next == 0 {
             return Err(Error::invalid(
@@ -199,7 +199,7 @@ impl Service {
 
 impl Action {
     /// The number of engine operations that the action takes.
-    fn width(&self) -> u64 {
+    fn engine_ops(&self) -> u64 {
         match self {
             Self::Put { .. } | Self::Delete => 1,
             Self::DeleteRange(range) if range.end.is_none() => 2,
