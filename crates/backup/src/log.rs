@@ -89,14 +89,14 @@ impl SegmentBuilder {
 
     /// Serializes the segment. `listed` is a time and all namespaces at that time, if they changed since the last
     /// segment.
-    pub fn finish(self, level: u16, listed: Option<(u64, &Namespaces)>) -> Vec<u8> {
+    pub fn finish(self, format_version: u16, listed: Option<(u64, &Namespaces)>) -> Vec<u8> {
         let mut names: BTreeMap<NamespaceId, (&str, bool)> = BTreeMap::new();
         names.extend(self.names.iter().map(|(id, name)| (*id, (&**name, false))));
-        let all = listed.into_iter().flat_map(|(_, spaces)| spaces);
+        let all = listed.into_iter().flat_map(|(_, namespaces)| namespaces);
         names.extend(all.map(|(id, name)| (*id, (&**name, true))));
         let mut out = Vec::with_capacity(self.records.len() + 64);
         put_u8(&mut out, VERSION);
-        put_varint_u64(&mut out, level.into());
+        put_varint_u64(&mut out, format_version.into());
         put_varint_u64(&mut out, self.first.unwrap_or_default().0);
         put_varint_u64(&mut out, self.last.0);
         put_u64(&mut out, listed.map_or(0, |(ms, _)| ms));
@@ -269,11 +269,14 @@ impl<'a> Segment<'a> {
                 let (true, Some(value)) = (seen.insert((op.namespace, op.key)), value) else {
                     continue;
                 };
-                let spaces = db.namespaces();
-                let Some(space) = spaces.iter().find(|space| space.id() == op.namespace) else {
+                let namespaces = db.namespaces();
+                let Some(namespace) = namespaces
+                    .iter()
+                    .find(|namespace| namespace.id() == op.namespace)
+                else {
                     continue;
                 };
-                match db.get_entry(space, op.key)? {
+                match db.get_entry(namespace, op.key)? {
                     Some(entry) if entry.version.0 == version => {
                         if *entry.value != *value {
                             return Ok(false);
@@ -365,12 +368,12 @@ impl<'a> Segment<'a> {
         let mut known = None;
         for operation in BatchReader::new(payload).map_err(damaged)?.operations() {
             let op = operation.map_err(damaged)?;
-            let space = op.namespace;
-            if known != Some(space) {
-                let named = self.names.get(&space);
+            let namespace = op.namespace;
+            if known != Some(namespace) {
+                let named = self.names.get(&namespace);
                 let (name, _) = named.ok_or_else(|| damaged("a namespace has no name"))?;
-                self.space(db, space, name)?;
-                known = Some(space);
+                self.space(db, namespace, name)?;
+                known = Some(namespace);
             }
             let expiring = |value: &[u8]| {
                 let (at, value) = value.split_first_chunk::<8>().ok_or(())?;
@@ -378,18 +381,18 @@ impl<'a> Segment<'a> {
             };
             let short = |()| damaged("a value is truncated");
             match op.kind {
-                Kind::Delete => batch.delete(space, op.key)?,
-                Kind::RangeDelete => batch.delete_range(space, op.key, op.value)?,
+                Kind::Delete => batch.delete(namespace, op.key)?,
+                Kind::RangeDelete => batch.delete_range(namespace, op.key, op.value)?,
                 Kind::PutExpiring => {
                     let (at, value) = expiring(op.value).map_err(short)?;
-                    batch.put_expiring(space, op.key, &value, at)?
+                    batch.put_expiring(namespace, op.key, &value, at)?
                 }
                 Kind::PutTypedExpiring => {
                     let (at, value) = expiring(op.value).map_err(short)?;
-                    batch.put_typed(space, op.key, &value, Some((None, at)))?
+                    batch.put_typed(namespace, op.key, &value, Some((None, at)))?
                 }
-                Kind::PutTyped => batch.put_typed(space, op.key, op.value, None)?,
-                Kind::Put => batch.put(space, op.key, op.value)?,
+                Kind::PutTyped => batch.put_typed(namespace, op.key, op.value, None)?,
+                Kind::Put => batch.put(namespace, op.key, op.value)?,
                 _ => return Err(damaged("an operation has an unknown kind")),
             };
         }

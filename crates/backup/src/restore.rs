@@ -202,8 +202,8 @@ fn assemble_database(env: &Env, list: &Base, files: &Path, store: &Path) -> Resu
 
 /// Postpones the expiry of every entry by `by_ms`.
 fn shift_expiry(db: &Db, by_ms: u64) -> Result<()> {
-    for space in db.namespaces() {
-        let mut scan = db.scan(&space, ScanOptions::all())?;
+    for namespace in db.namespaces() {
+        let mut scan = db.scan(&namespace, ScanOptions::all())?;
         let mut batch = WriteBatch::new();
         while scan.next()? {
             let Some(at_ms) = scan.expires_at_ms() else {
@@ -211,9 +211,9 @@ fn shift_expiry(db: &Db, by_ms: u64) -> Result<()> {
             };
             let at_ms = at_ms.saturating_add(by_ms);
             if scan.is_typed() {
-                batch.put_typed(&space, scan.key(), scan.value(), Some((None, at_ms)))?;
+                batch.put_typed(&namespace, scan.key(), scan.value(), Some((None, at_ms)))?;
             } else {
-                batch.put_expiring(&space, scan.key(), scan.value(), at_ms)?;
+                batch.put_expiring(&namespace, scan.key(), scan.value(), at_ms)?;
             }
             if batch.encoded_len() > WRITE_BATCH_BYTES {
                 db.write_reusing(&mut batch, &unlimited_stall())?;
@@ -293,7 +293,7 @@ pub fn restore(
         Some(at_ms) => at_ms.min(now_ms),
         None => end_ms(repository, base)?,
     };
-    let era = RestoreTime {
+    let restore_time = RestoreTime {
         clock: Arc::new(FrozenClock {
             at_ms,
             inner: Arc::clone(&env.clock),
@@ -301,7 +301,7 @@ pub fn restore(
         elapsed_ms: now_ms.saturating_sub(at_ms),
     };
     let frozen_env = Env {
-        clock: Arc::clone(&era.clock),
+        clock: Arc::clone(&restore_time.clock),
         ..env.clone()
     };
     let options = Options {
@@ -310,8 +310,8 @@ pub fn restore(
     };
     let db = Db::open_with(frozen_env, &store, options)?;
     let restored_ms = replay_log(repository, &db, base, until_ms, limiter)?;
-    shift_expiry(&db, era.elapsed_ms)?;
-    finish(&db, &era)?;
+    shift_expiry(&db, restore_time.elapsed_ms)?;
+    finish(&db, &restore_time)?;
     db.flush()?;
     db.close()?;
     drop(db);

@@ -126,7 +126,7 @@ pub(crate) struct Inner {
     pub(crate) watches: Watches,
     pub(crate) watch_index: WatchIndex,
     access: Access,
-    pub(crate) copies: TempCheckpoints,
+    pub(crate) temp_checkpoints: TempCheckpoints,
 }
 
 impl fmt::Debug for Core {
@@ -182,7 +182,7 @@ impl Core {
             watches: Watches::new(parts.limits.watches),
             watch_index: WatchIndex::default(),
             access: Access::new(parts.access.clone()),
-            copies: TempCheckpoints::default(),
+            temp_checkpoints: TempCheckpoints::default(),
             parts,
         };
         Self {
@@ -247,11 +247,11 @@ impl Core {
         self.effective_durability(self.inner.parts.durability)
     }
 
-    /// The effective durability of a write that requests `asked`. A cluster always syncs a write on a quorum before it
-    /// acknowledges it.
-    pub fn effective_durability(&self, asked: Durability) -> Durability {
+    /// The effective durability of a write, given the `requested` one. A cluster always syncs a write on a quorum
+    /// before it acknowledges it.
+    pub fn effective_durability(&self, requested: Durability) -> Durability {
         match &self.inner.store {
-            Store::Local { .. } => asked,
+            Store::Local { .. } => requested,
             Store::Node(_) => Durability::Sync,
         }
     }

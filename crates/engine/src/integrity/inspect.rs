@@ -6,8 +6,8 @@
 //! tombstones; the records of a blob file or WAL segment. Damage is reported as an item, not as an error, and the walk
 //! continues where possible.
 //!
-//! Files are recognized by name (see `names`). The numbers of blob files, manifests and WAL segments are part of their
-//! checksums, so a renamed file appears damaged.
+//! Files are recognized by name (see `filenames`). The numbers of blob files, manifests and WAL segments are part of
+//! their checksums, so a renamed file appears damaged.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -401,10 +401,10 @@ fn directory(env: &Env, dir: &Path) -> Result<Directory> {
             .push(Problem::of(error, &dir.join(filenames::CURRENT))),
     }
     for entry in env.fs.list(dir)?.into_iter().filter(|entry| !entry.is_dir) {
-        let named = |id: &FileId| live.as_ref().is_none_or(|live| live.contains(id));
+        let is_live = |id: &FileId| live.as_ref().is_none_or(|live| live.contains(id));
         let (role, in_use) = match (filenames::parse(&entry.name), entry.name.as_str()) {
-            (Some(FileKind::Sstable(id)), _) => (FileRole::Sstable, named(&id)),
-            (Some(FileKind::Blob(id)), _) => (FileRole::Blob, named(&id)),
+            (Some(FileKind::Sstable(id)), _) => (FileRole::Sstable, is_live(&id)),
+            (Some(FileKind::Blob(id)), _) => (FileRole::Blob, is_live(&id)),
             (Some(FileKind::Manifest(id)), _) => (FileRole::Manifest, out.manifest == Some(id)),
             (None, filenames::CURRENT) => (FileRole::Current, true),
             (None, filenames::CURRENT_TMP) => (FileRole::Current, false),
@@ -554,11 +554,11 @@ fn walk_table(
             flow = each(Item::RangeTombstone(tombstone.to_owned()));
         }
     }
-    let mut walk = SalvageIter::new(parts);
+    let mut iter = SalvageIter::new(parts);
     let mut block = None;
     while flow.is_continue() {
         let mut damage = Vec::new();
-        let more = walk.next(&mut |error| damage.push(error));
+        let more = iter.next(&mut |error| damage.push(error));
         for error in damage {
             if flow.is_continue() {
                 flow = each(Item::Problem(Problem::of(error, path)));
@@ -567,22 +567,22 @@ fn walk_table(
         if !more || flow.is_break() {
             break;
         }
-        if block != Some(walk.offset()) {
-            block = Some(walk.offset());
+        if block != Some(iter.offset()) {
+            block = Some(iter.offset());
             flow = each(Item::Block {
-                number: walk.number(),
-                offset: walk.offset(),
+                number: iter.number(),
+                offset: iter.offset(),
             });
         }
-        if let Some(kind) = walk.trailer().kind()
+        if let Some(kind) = iter.trailer().kind()
             && flow.is_continue()
         {
-            let seqno = walk.trailer().seqno();
+            let seqno = iter.trailer().seqno();
             flow = each(Item::Entry {
-                key: walk.key(),
+                key: iter.key(),
                 seqno,
                 kind,
-                value: walk.value(),
+                value: iter.value(),
             });
         }
     }

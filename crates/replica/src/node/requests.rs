@@ -20,7 +20,7 @@ use crate::node::Inner;
 use crate::node::reads::PendingRead;
 use crate::node::writes::Source;
 use crate::raft::config::{self, RaftLogId, log_id, raft_log_id, raft_vote, vote};
-use crate::raft::errors::{raft_vote_request, refusal, vote_answer};
+use crate::raft::errors::{raft_vote_request, refusal, vote_response};
 use crate::raft::machine::raft_snapshot;
 use crate::raft::rt::LocalInstant;
 use crate::replicator::Role;
@@ -45,12 +45,12 @@ impl Inner {
                 Err(error) => failed(error.to_string()),
             },
             Request::Vote(request) => match self.raft.vote(raft_vote_request(&request)).await {
-                Ok(answer) => vote_answer(&answer),
+                Ok(answer) => vote_response(&answer),
                 Err(error) => failed(error.to_string()),
             },
             Request::PreVote(request) => {
                 match self.raft.pre_vote(raft_vote_request(&request)).await {
-                    Ok(answer) => vote_answer(&answer),
+                    Ok(answer) => vote_response(&answer),
                     Err(error) => failed(error.to_string()),
                 }
             }
@@ -59,7 +59,7 @@ impl Inner {
                 let (answer, answered) = oneshot::channel();
                 self.reads.push(PendingRead {
                     is_forwarded: true,
-                    handle_request: answer,
+                    answer,
                 });
                 match answered.await.unwrap_or(Err(Error::Closed)) {
                     Ok(index) => Response::ReadIndex(index),
@@ -92,13 +92,13 @@ impl Inner {
                 let installed = self.inbox.install(vote, last, install).await;
                 installed.unwrap_or_else(Response::Refused)
             }
-            Request::ReadRange(range) => self.answer_view(range).await,
+            Request::ReadRange(range) => self.handle_read_range(range).await,
             Request::AddressUpdate(node, member) => {
                 Response::AddressUpdate(self.handle_address_update(node, member).await)
             }
-            Request::Time(sample) => self.answer_time(sample).await,
+            Request::Time(sample) => self.handle_time_request(sample).await,
             Request::DiskSpace(cluster) => self.handle_space_request(cluster),
-            Request::Forward(call) => self.answer_call(call).await,
+            Request::Forward(call) => self.handle_forwarded_call(call).await,
         }
     }
 

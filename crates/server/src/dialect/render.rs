@@ -22,7 +22,7 @@ use crate::http::request::Request;
 
 /// Writes a JSON string that is safe to embed in HTML: `<`, `>`, `&`, U+2028 and U+2029 are escaped. Invalid UTF-8
 /// becomes U+FFFD.
-pub(crate) fn push_page_safe(out: &mut Vec<u8>, bytes: &[u8]) {
+pub(crate) fn push_html_safe(out: &mut Vec<u8>, bytes: &[u8]) {
     push_escaped(out, bytes, |out, c| {
         match c {
             '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => {
@@ -146,12 +146,12 @@ impl Sink for Rows {
         let out = &mut self.out;
         match self.shape {
             Shape::Object => {
-                push_page_safe(out, key);
+                push_html_safe(out, key);
                 out.push(b':');
-                push_page_safe(out, value);
+                push_html_safe(out, value);
             }
             Shape::Base64Object => {
-                push_page_safe(out, key);
+                push_html_safe(out, key);
                 out.extend_from_slice(b":\"");
                 out.extend_from_slice(text::base64_encode(value).as_bytes());
                 out.push(b'"');
@@ -192,8 +192,8 @@ pub(crate) async fn range(service: &Service, query: RangeQuery, shape: Shape) ->
         out: begin.to_vec(),
         first: true,
     };
-    let walk = Box::new(service.stream(query, sink).await?);
-    let filled = service.blocking(move || Ok(fill_now(walk))).await?;
+    let scan = Box::new(service.stream(query, sink).await?);
+    let filled = service.blocking(move || Ok(fill_now(scan))).await?;
     let (chunk, rest) = take(filled)?;
     // The original store always sent this format with chunked encoding.
     if rest.is_none() && shape != Shape::Values {
@@ -218,21 +218,21 @@ pub(crate) fn empty_range(shape: Shape) -> ReplyBody {
 
 type RenderedChunk = (Box<RangeScan<Rows>>, Result<()>);
 
-fn fill_now(mut walk: Box<RangeScan<Rows>>) -> RenderedChunk {
-    let outcome = walk.fill(CHUNK_BYTES);
-    (walk, outcome)
+fn fill_now(mut scan: Box<RangeScan<Rows>>) -> RenderedChunk {
+    let outcome = scan.fill(CHUNK_BYTES);
+    (scan, outcome)
 }
 
 /// Takes the rendered bytes from a scan, and returns the scan too if it is not finished.
-fn take((mut walk, outcome): RenderedChunk) -> Result<(Bytes, Option<Box<RangeScan<Rows>>>)> {
+fn take((mut scan, outcome): RenderedChunk) -> Result<(Bytes, Option<Box<RangeScan<Rows>>>)> {
     outcome?;
-    let mut chunk = std::mem::take(&mut walk.sink.out);
-    if walk.is_done() {
-        chunk.extend_from_slice(walk.sink.shape.delimiters().1);
+    let mut chunk = std::mem::take(&mut scan.sink.out);
+    if scan.is_done() {
+        chunk.extend_from_slice(scan.sink.shape.delimiters().1);
         return Ok((chunk.into(), None));
     }
-    walk.sink.out = Vec::with_capacity(CHUNK_BYTES + 4096);
-    Ok((chunk.into(), Some(walk)))
+    scan.sink.out = Vec::with_capacity(CHUNK_BYTES + 4096);
+    Ok((chunk.into(), Some(scan)))
 }
 
 /// The remainder of a range being streamed. It occupies no thread while the socket is full, and dropping it frees the
@@ -262,8 +262,8 @@ impl Chunks for Stream {
             }
             match std::mem::replace(&mut self.state, State::Done) {
                 State::Done => return Poll::Ready(Ok(Bytes::new())),
-                State::Idle(walk) => {
-                    let job = spawn_counted(request, move || fill_now(walk));
+                State::Idle(scan) => {
+                    let job = spawn_counted(request, move || fill_now(scan));
                     self.state = State::Rendering(job);
                 }
                 State::Rendering(mut job) => {
@@ -325,7 +325,7 @@ mod tests {
     fn each_writer_applies_its_own_escapes() {
         let text = "<&>'\"+`\\/\u{e9}\u{1f600}\u{2028}\u{7f}\u{8}\u{1}\n";
         assert_eq!(
-            pushed(push_page_safe, text.as_bytes()),
+            pushed(push_html_safe, text.as_bytes()),
             "\"\\u003c\\u0026\\u003e'\\\"+`\\\\/\u{e9}\u{1f600}\\u2028\u{7f}\\b\\u0001\\n\""
         );
         assert_eq!(
@@ -343,7 +343,7 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_text_renders_as_valid_json(text in any::<String>()) {
-            for push in [push_page_safe as Push, push_ascii, push_plain] {
+            for push in [push_html_safe as Push, push_ascii, push_plain] {
                 let json = pushed(push, text.as_bytes());
                 prop_assert_eq!(&serde_json::from_str::<String>(&json).unwrap(), &text);
             }

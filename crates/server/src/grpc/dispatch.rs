@@ -43,7 +43,7 @@ impl GrpcFrontend {
             let Some(method) = method else {
                 let detail = format!(
                     "there is no method {:?}; use reflection to list the methods",
-                    cut(parts.uri.path())
+                    truncate(parts.uri.path())
                 );
                 return Err(Error::new(Code::RouteNotFound, detail));
             };
@@ -59,12 +59,12 @@ impl GrpcFrontend {
                 Some(time) => Instant::now().checked_add(time),
                 None => None,
             };
-            let known = match method.need {
+            let identified = match method.requirement {
                 Requirement::Open => None,
                 _ => frontend.identify(&parts.headers, &client).await?,
             };
-            let frontend = known.as_ref().unwrap_or(frontend);
-            method.need.check(frontend.service.caller())?;
+            let frontend = identified.as_ref().unwrap_or(frontend);
+            method.requirement.check(frontend.service.caller())?;
             let work = self.dispatch(frontend, parts, body, method, &running);
             match deadline {
                 None => work.await,
@@ -95,9 +95,9 @@ impl GrpcFrontend {
         method: &Method,
         running: &Arc<Request>,
     ) -> Result<Reply> {
-        if let Dispatch::Reflection(of) = method.run {
+        if let Dispatch::Reflection(get_service) = method.run {
             let missing = || Error::new(Code::Internal, "the descriptors cannot be read");
-            let reflection = of(self).ok_or_else(missing)?;
+            let reflection = get_service(self).ok_or_else(missing)?;
             let body = LimitedRequestStream::new(body, frontend.body_timeout);
             let reply = reflection(http::Request::from_parts(parts, body)).await;
             running.set_code("ok");
@@ -105,7 +105,7 @@ impl GrpcFrontend {
         }
         let limits = frontend.core.limits();
         let (code, name, limit) = match method.size {
-            _ if method.need == Requirement::Open => (
+            _ if method.requirement == Requirement::Open => (
                 Code::BodyTooLarge,
                 "the request size limit of this method",
                 MAX_OPEN_BYTES,
@@ -117,14 +117,14 @@ impl GrpcFrontend {
             ),
             Size::Value => (
                 Code::ValueTooLarge,
-                "limits.value_bytes with the key",
+                "limits.value_bytes plus the key",
                 limits.value_bytes + limits.key_bytes + FRAMING_BYTES,
             ),
             Size::Body => (Code::BodyTooLarge, "limits.body_bytes", limits.body_bytes),
         };
         // Run methods that need no credentials as the unauthenticated caller. The connection's own caller is stale if
         // the connection was opened before the first user was created.
-        let anonymous_caller = (method.need == Requirement::Open)
+        let anonymous_caller = (method.requirement == Requirement::Open)
             .then(|| frontend.core.serve(Caller::unauthenticated()));
         let (service, body_timeout) = (
             anonymous_caller.as_ref().unwrap_or(&frontend.service),
@@ -155,8 +155,8 @@ impl GrpcFrontend {
             running,
         };
         match method.run {
-            Dispatch::Get => call.unary(|asked| kv::get(frontend, asked)).await,
-            Dispatch::Put => call.unary(|asked| kv::put(frontend, asked)).await,
+            Dispatch::Get => call.unary(|request| kv::get(frontend, request)).await,
+            Dispatch::Put => call.unary(|request| kv::put(frontend, request)).await,
             Dispatch::Boxed(run) | Dispatch::LongLived(run) => run(frontend, call).await,
             Dispatch::Reflection(_) => {
                 let detail = "this method requires a request stream";
@@ -167,7 +167,7 @@ impl GrpcFrontend {
 }
 
 /// Truncates a path for use in an error message.
-fn cut(path: &str) -> &str {
+fn truncate(path: &str) -> &str {
     let mut end = path.len().min(128);
     while !path.is_char_boundary(end) {
         end -= 1;

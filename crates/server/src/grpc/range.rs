@@ -16,9 +16,9 @@ use firn_service::range::EntryRef;
 use firn_service::request::scan::{RangeQuery, RangeScan, Sink};
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
 use tokio::task::JoinHandle;
+use tonic::Status;
 use tonic::codegen::tokio_stream::Stream;
 use tonic::server::{Grpc, ServerStreamingService};
-use tonic::{Request as Call, Response as Answer, Status};
 
 use crate::grpc::codec::Rendered;
 use crate::grpc::proto::RangeRequest;
@@ -62,17 +62,17 @@ struct Method {
 impl ServerStreamingService<RangeRequest> for Method {
     type Response = Bytes;
     type ResponseStream = Chunks;
-    type Future = tonic::codegen::BoxFuture<Answer<Chunks>, Status>;
+    type Future = tonic::codegen::BoxFuture<tonic::Response<Chunks>, Status>;
 
-    fn call(&mut self, call: Call<RangeRequest>) -> Self::Future {
+    fn call(&mut self, call: tonic::Request<RangeRequest>) -> Self::Future {
         let (frontend, running) = (Arc::clone(&self.frontend), Arc::clone(&self.running));
         Box::pin(async move {
             match open(&frontend, call.into_inner()).await {
-                Ok(walk) => {
+                Ok(scan) => {
                     // Counted as cancelled unless the stream reaches its end.
                     running.set_code("cancelled");
-                    let state = State::Rendering(fill(Box::new(walk), &running));
-                    Ok(Answer::new(Chunks { state, running }))
+                    let state = State::Rendering(fill(Box::new(scan), &running));
+                    Ok(tonic::Response::new(Chunks { state, running }))
                 }
                 Err(error) => {
                     running.set_code(error.code.name());
@@ -83,16 +83,16 @@ impl ServerStreamingService<RangeRequest> for Method {
     }
 }
 
-async fn open(frontend: &RequestHandler, asked: RangeRequest) -> Result<RangeScan<ProtoSink>> {
-    let consistency = kv::consistency(asked.consistency)?;
+async fn open(frontend: &RequestHandler, request: RangeRequest) -> Result<RangeScan<ProtoSink>> {
+    let consistency = kv::consistency(request.consistency)?;
     let query = RangeQuery {
-        namespace: kv::namespace(&asked.namespace).to_owned(),
-        range: kv::range(asked.range),
-        reverse: asked.reverse,
-        keys_only: asked.keys_only,
-        limit: asked.limit,
-        max_bytes: asked.max_bytes,
-        cursor: (!asked.cursor.is_empty()).then_some(asked.cursor),
+        namespace: kv::namespace(&request.namespace).to_owned(),
+        range: kv::range(request.range),
+        reverse: request.reverse,
+        keys_only: request.keys_only,
+        limit: request.limit,
+        max_bytes: request.max_bytes,
+        cursor: (!request.cursor.is_empty()).then_some(request.cursor),
         consistency,
     };
     frontend.service.stream(query, ProtoSink::default()).await
@@ -163,10 +163,10 @@ enum State {
 /// A scan and the result of rendering its latest chunk.
 type RenderedChunk = (Box<RangeScan<ProtoSink>>, Result<()>);
 
-fn fill(mut walk: Box<RangeScan<ProtoSink>>, running: &Arc<Request>) -> JoinHandle<RenderedChunk> {
+fn fill(mut scan: Box<RangeScan<ProtoSink>>, running: &Arc<Request>) -> JoinHandle<RenderedChunk> {
     spawn_counted(Some(running), move || {
-        let outcome = walk.fill(CHUNK_BYTES);
-        (walk, outcome)
+        let outcome = scan.fill(CHUNK_BYTES);
+        (scan, outcome)
     })
 }
 
@@ -189,22 +189,22 @@ impl Stream for Chunks {
                     return Poll::Pending;
                 };
                 // The job is cancelled only when the runtime shuts down.
-                let Ok((mut walk, outcome)) = finished else {
+                let Ok((mut scan, outcome)) = finished else {
                     return self.fail(&Error::shutting_down());
                 };
                 if let Err(error) = outcome {
                     return self.fail(&error);
                 }
-                let mut chunk = std::mem::take(&mut walk.sink.out);
-                if walk.is_done() {
+                let mut chunk = std::mem::take(&mut scan.sink.out);
+                if scan.is_done() {
                     self.running.set_code("ok");
-                    if let Some(cursor) = walk.next_cursor() {
+                    if let Some(cursor) = scan.next_cursor() {
                         push_bytes(NEXT_CURSOR, cursor.as_bytes(), &mut chunk);
                     }
                     // An empty range is an empty stream.
                     return Poll::Ready((!chunk.is_empty()).then(|| Ok(chunk.into())));
                 }
-                self.state = State::Rendering(fill(walk, &self.running));
+                self.state = State::Rendering(fill(scan, &self.running));
                 Poll::Ready(Some(Ok(chunk.into())))
             }
         }

@@ -40,7 +40,7 @@ impl RequestHandler {
         let (core, metrics) = (self.core.clone(), Arc::clone(&self.metrics));
         let (slow, client) = (self.slow_request, activity.client());
         let running = Request::begin(core, metrics, activity, "http", slow, parts.uri.clone());
-        let (admitted, allowance) = rate::admit(&self.service, parts.uri.path(), &client);
+        let (admitted, bucket) = rate::admit(&self.service, parts.uri.path(), &client);
         let answer = match admitted {
             Ok(()) => self.recognize(&parts, &mut body, &running, &client).await,
             Err(refused) => Err(refused),
@@ -80,8 +80,8 @@ impl RequestHandler {
             headers.or_insert(HeaderValue::from_static("no-cache"));
         }
         self.pages.add_headers(&parts, reply.headers_mut());
-        if let Some(allowance) = allowance {
-            rate::describe(allowance, self.service.limits(), reply.headers_mut());
+        if let Some(bucket) = bucket {
+            rate::describe(bucket, self.service.limits(), reply.headers_mut());
         }
         running.add_client_wait(body.client_wait());
         running.reply_started();
@@ -111,7 +111,7 @@ impl RequestHandler {
                 return Ok(reply);
             }
         }
-        let need = target.map(|target| target.need(&parts.method));
+        let need = target.map(|target| target.requirement(&parts.method));
         let is_open = match need {
             Some(Requirement::Open) => true,
             // Operators need metrics while a node is catching up and has not loaded its users yet.
@@ -121,9 +121,9 @@ impl RequestHandler {
         if is_open {
             return self.dispatch(parts, body, running).await;
         }
-        let known = self.identify(&parts.headers, client).await?;
+        let identified = self.identify(&parts.headers, client).await?;
         running.authenticated();
-        let handler = known.as_deref().unwrap_or(self);
+        let handler = identified.as_deref().unwrap_or(self);
         if let Some(need) = need {
             need.check(handler.service.caller())?;
         }

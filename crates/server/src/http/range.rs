@@ -13,7 +13,7 @@ use crate::http::{Reply, RequestHandler, empty, json_bytes, kv, written};
 
 /// `GET`: a page; with `Accept: application/x-ndjson` a stream that ends with a trailer line.
 pub(crate) async fn get(frontend: &RequestHandler, ns: &str, parts: &Parts) -> Result<Reply> {
-    let known = [
+    let allowed_params = [
         "start",
         "end",
         "prefix",
@@ -26,7 +26,7 @@ pub(crate) async fn get(frontend: &RequestHandler, ns: &str, parts: &Parts) -> R
         "key_enc",
         "consistency",
     ];
-    let params = Params::parse(parts.uri.query(), &known)?;
+    let params = Params::parse(parts.uri.query(), &allowed_params)?;
     let consistency = params.consistency()?;
     let enc = params.enc()?;
     let cursor = match (params.text("cursor")?, parts.headers.get(KV_CURSOR)) {
@@ -50,12 +50,12 @@ pub(crate) async fn get(frontend: &RequestHandler, ns: &str, parts: &Parts) -> R
         consistency,
     };
     let mut reply = if kv::accepts(parts, NDJSON) {
-        let walk = frontend.service.stream(query, JsonSink::lines(enc)).await?;
+        let scan = frontend.service.stream(query, JsonSink::lines(enc)).await?;
         // A HEAD reply has no body, so the range is not scanned.
         let body = if parts.method == Method::HEAD {
             ReplyBody::empty()
         } else {
-            ReplyBody::stream(walk, parts.uri.path())
+            ReplyBody::stream(scan, parts.uri.path())
         };
         let mut reply = Reply::new(body);
         reply
@@ -64,10 +64,10 @@ pub(crate) async fn get(frontend: &RequestHandler, ns: &str, parts: &Parts) -> R
         reply
     } else {
         let sink = JsonSink::list(b"{\"entries\":[".to_vec(), enc);
-        let mut walk = frontend.service.page(query, sink).await?;
-        let mut out = std::mem::take(&mut walk.sink.out);
+        let mut scan = frontend.service.page(query, sink).await?;
+        let mut out = std::mem::take(&mut scan.sink.out);
         out.extend_from_slice(b"],");
-        push_count(&mut out, &walk);
+        push_count(&mut out, &scan);
         out.push(b'}');
         json_bytes(StatusCode::OK, out)
     };
@@ -83,8 +83,8 @@ pub(crate) async fn delete(
     ns: &str,
     query: Option<&str>,
 ) -> Result<Reply> {
-    let known = ["start", "end", "prefix", "all", "durability", "key_enc"];
-    let params = Params::parse(query, &known)?;
+    let allowed_params = ["start", "end", "prefix", "all", "durability", "key_enc"];
+    let params = Params::parse(query, &allowed_params)?;
     let durability = params.durability(&frontend.service)?;
     let bounded = ["start", "end", "prefix"]
         .iter()

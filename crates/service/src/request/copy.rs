@@ -15,12 +15,13 @@ use crate::temp_checkpoints::{TempCheckpoint, clear, dir_of};
 /// Maximum size of one read, in bytes.
 const MAX_READ_BYTES: u64 = 16 << 20;
 
-fn disk(error: firn_io::error::Error) -> Error {
+fn io_error(error: firn_io::error::Error) -> Error {
     firn_engine::Error::from(error).into()
 }
 
 fn missing(name: &str) -> Error {
-    let detail = format!("copy {name:?} does not exist, or expired after ten idle minutes");
+    let detail =
+        format!("temporary checkpoint {name:?} does not exist, or expired after ten idle minutes");
     Error::new(Code::NotFound, detail)
 }
 
@@ -35,9 +36,9 @@ impl Service {
         self.blocking(move || {
             let parts = &service.inner.parts;
             let (fs, dir) = (&parts.fs, &parts.checkpoint_dir);
-            fs.create_dir_all(dir).map_err(disk)?;
+            fs.create_dir_all(dir).map_err(io_error)?;
             let name = format!("{:016x}", parts.entropy.next_u64());
-            let scratch = ScratchDir::create(fs, &dir_of(dir, &name)).map_err(disk)?;
+            let scratch = ScratchDir::create(fs, &dir_of(dir, &name)).map_err(io_error)?;
             let dir = scratch.path().join("db");
             let db = service.engine().clone();
             let version = db.checkpoint_version(&dir).inspect_err(|_| {
@@ -45,8 +46,8 @@ impl Service {
                 let _ = scratch.remove();
             })?;
             let mut files = Vec::new();
-            for entry in fs.list(&dir).map_err(disk)? {
-                let modified = fs.modified_ns(&dir.join(&entry.name)).map_err(disk)?;
+            for entry in fs.list(&dir).map_err(io_error)? {
+                let modified = fs.modified_ns(&dir.join(&entry.name)).map_err(io_error)?;
                 files.push(CopyFile {
                     name: entry.name,
                     bytes: entry.len,
@@ -60,7 +61,7 @@ impl Service {
                 level: db.format_level(),
                 files,
             };
-            service.inner.copies.add(TempCheckpoint {
+            service.inner.temp_checkpoints.add(TempCheckpoint {
                 dir,
                 scratch: Arc::new(scratch),
                 reply: reply.clone(),
@@ -82,25 +83,36 @@ impl Service {
         (from, bytes): (u64, u64),
     ) -> Result<Vec<u8>> {
         self.caller().require_global(Right::Admin)?;
-        let copied = self.inner.copies.get(name, self.clock().monotonic());
-        let copied = copied.ok_or_else(|| missing(name))?;
+        let checkpoint = self
+            .inner
+            .temp_checkpoints
+            .get(name, self.clock().monotonic());
+        let checkpoint = checkpoint.ok_or_else(|| missing(name))?;
         // Accept only listed names, so that no other file can be read.
-        let found = copied.reply.files.iter().find(|known| known.name == file);
-        let known = found
-            .ok_or_else(|| Error::new(Code::NotFound, format!("the copy has no file {file:?}")))?;
-        if bytes > MAX_READ_BYTES || from.checked_add(bytes).is_none_or(|end| end > known.bytes) {
+        let found = checkpoint
+            .reply
+            .files
+            .iter()
+            .find(|listed| listed.name == file);
+        let listed = found.ok_or_else(|| {
+            Error::new(
+                Code::NotFound,
+                format!("the checkpoint has no file {file:?}"),
+            )
+        })?;
+        if bytes > MAX_READ_BYTES || from.checked_add(bytes).is_none_or(|end| end > listed.bytes) {
             return Err(Error::invalid(format!(
                 "invalid range: {file} has {} bytes, and one read is limited to {MAX_READ_BYTES}",
-                known.bytes
+                listed.bytes
             )));
         }
-        let path = copied.dir.join(file);
+        let path = checkpoint.dir.join(file);
         let service = self.clone();
         self.blocking(move || {
             let file = service.inner.parts.fs.open(&path, OpenMode::Read);
             let mut part = vec![0; bytes as usize];
             file.and_then(|file| file.read_exact_at(&mut part, from))
-                .map_err(disk)?;
+                .map_err(io_error)?;
             Ok(part)
         })
         .await
@@ -110,10 +122,14 @@ impl Service {
     ///
     /// # Errors
     /// Permission denied; unknown checkpoint; I/O.
-    pub async fn forget_copy(&self, name: &str) -> Result<()> {
+    pub async fn remove_temp_checkpoint(&self, name: &str) -> Result<()> {
         self.caller().require_global(Right::Admin)?;
-        let copied = self.inner.copies.take(name).ok_or_else(|| missing(name))?;
-        self.blocking(move || copied.scratch.remove().map_err(disk))
+        let checkpoint = self
+            .inner
+            .temp_checkpoints
+            .take(name)
+            .ok_or_else(|| missing(name))?;
+        self.blocking(move || checkpoint.scratch.remove().map_err(io_error))
             .await
     }
 }
@@ -125,7 +141,7 @@ impl Core {
     /// I/O.
     pub fn remove_abandoned_checkpoints(&self) -> Result<()> {
         let parts = &self.inner.parts;
-        clear(&parts.fs, &parts.checkpoint_dir).map_err(disk)
+        clear(&parts.fs, &parts.checkpoint_dir).map_err(io_error)
     }
 
     /// Removes the temporary checkpoints that no client has used for ten minutes. Blocks.
@@ -133,7 +149,7 @@ impl Core {
     /// # Errors
     /// I/O.
     pub fn remove_idle_checkpoints(&self) -> Result<()> {
-        remove(self.inner.copies.idle(self.clock().monotonic()))
+        remove(self.inner.temp_checkpoints.idle(self.clock().monotonic()))
     }
 
     /// Removes all temporary checkpoints, at shutdown. Blocks.
@@ -141,12 +157,12 @@ impl Core {
     /// # Errors
     /// I/O.
     pub fn remove_temp_checkpoints(&self) -> Result<()> {
-        remove(self.inner.copies.take_all())
+        remove(self.inner.temp_checkpoints.take_all())
     }
 }
 
 fn remove(checkpoints: Vec<TempCheckpoint>) -> Result<()> {
     checkpoints
         .iter()
-        .try_for_each(|checkpoint| checkpoint.scratch.remove().map_err(disk))
+        .try_for_each(|checkpoint| checkpoint.scratch.remove().map_err(io_error))
 }
