@@ -178,7 +178,7 @@ fn shown(path: &Path) -> String {
 }
 
 fn sources() -> Vec<PathBuf> {
-    ["crates", "src", "tests", "xtask", "fuzz"]
+    ["crates", "src", "tests", "xtask", "fuzz", "bench/workloads"]
         .iter()
         .flat_map(|dir| files(&root().join(dir), ".rs"))
         .collect()

@@ -10,6 +10,7 @@
 //! `docs/file-format.md` instead of using the real encoders, so they test that page too.
 
 mod backup;
+mod collections;
 mod http;
 mod log;
 mod manifest;
@@ -33,6 +34,7 @@ use firn_io::fs::{File, Fs, OpenMode};
 use firn_io::rng::SeededEntropy;
 
 pub use crate::backup::{backup_base, backup_log, backup_times};
+pub use crate::collections::collections;
 pub use crate::http::{dialects, grpc, http, text};
 pub use crate::log::{batch, log_frames, log_segment};
 pub use crate::manifest::{current, manifest, manifest_edits, version_edit};
@@ -71,6 +73,7 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("resp", resp),
     ("script", script),
     ("rank_index", rank_index),
+    ("collections", collections),
     ("backup_base", backup_base),
     ("backup_log", backup_log),
     ("backup_times", backup_times),

@@ -94,6 +94,7 @@ pub fn all() -> Vec<(&'static str, Vec<Seed>)> {
         ("backup_base", vec![("small", backup_base())]),
         ("backup_log", vec![("small", backup_log())]),
         ("rank_index", vec![("two_levels", crate::ranks::seed())]),
+        ("collections", crate::collections::seeds()),
         ("backup_times", vec![("two", backup_times())]),
         (
             "log_segment",

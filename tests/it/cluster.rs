@@ -144,7 +144,7 @@ pub(crate) struct Cluster {
     pub(crate) test_dir: TestDir,
     pub(crate) http: Vec<String>,
     pub(crate) peer: Vec<String>,
-    resp: Vec<String>,
+    pub(crate) resp: Vec<String>,
     pub(crate) servers: Vec<Option<Server>>,
     network: Option<TestNetwork>,
     /// Mount points of the nodes' separate file systems.
@@ -230,7 +230,7 @@ impl Cluster {
         self.servers[at] = Some(started.unwrap_or_else(|output| panic!("{output:?}")));
     }
 
-    fn kill(&mut self, at: usize) {
+    pub(crate) fn kill(&mut self, at: usize) {
         self.servers[at].take().unwrap().kill();
     }
 

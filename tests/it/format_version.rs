@@ -100,6 +100,28 @@ fn a_cluster_is_raised_when_all_nodes_support_the_next_version() {
     put_and_get(&cluster, "b");
 }
 
+/// The previous release supports format version 3, and can still run on such a cluster.
+#[test]
+fn collections_and_large_strings_raise_a_cluster_only_to_version_3() {
+    let cluster = cluster_at_format_version_1();
+    let leader = cluster.leader();
+    let mut connection = Connection::open(&cluster.http[leader]).unwrap();
+    let fill = r#"["EVAL", "for i = 1, 300 do redis.call('ZADD', 'z', i, i) end", 0]"#;
+    for command in [
+        fill,
+        r#"["SETBIT", "b", 1000000, 1]"#,
+        r#"["EXPIRE", "b", 1000]"#,
+    ] {
+        until("the command is refused", || {
+            let reply = connection.request("POST", "/v1/command", command.as_bytes());
+            (reply.unwrap().status == 200).then_some(())
+        });
+    }
+    assert_eq!(cluster.ask(leader).unwrap()["level"], 3);
+    let bitmap = connection.request("GET", "/v1/keys/b", b"").unwrap();
+    assert_eq!(bitmap.body.len(), 125_001);
+}
+
 /// An existing cluster keeps its format version, so that it can be rolled back to an older build.
 #[test]
 fn only_a_new_cluster_is_raised_automatically() {

@@ -21,6 +21,7 @@ mod child;
 mod cli;
 mod cluster;
 mod deploy;
+mod differential;
 mod few_files;
 mod foreign_files;
 mod format_version;
@@ -37,8 +38,13 @@ mod old_data;
 mod output;
 mod process;
 mod readme;
+#[path = "../../crates/server/tests/it/redis.rs"]
+mod redis;
 mod releases;
 mod renewal;
+#[allow(dead_code, reason = "shared with the tests of the server")]
+#[path = "../../crates/server/tests/it/resp_client.rs"]
+mod resp_client;
 mod serve;
 mod terminal;
 mod tls;

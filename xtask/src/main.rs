@@ -80,6 +80,8 @@ Third-party clients (need python3 and a package registry):
 Other:
   test [ARGS]     Run `cargo test`
   bench [ARGS]    Run `firn bench` in a release build
+  workloads growth|soak FIRN
+                  Check that the cost of Redis commands grows neither with the data nor with time
   package [--binary FILE] [--image]
                   Build a tarball and a Debian package in target/package. --image also builds the
                   container image (needs Docker)
@@ -113,6 +115,11 @@ fn main() -> ExitCode {
         Some("http-fuzz") => clients::http_fuzz(&words),
         Some("test") => cargo("test", &["test"], rest),
         Some("bench") => cargo("bench", &["run", "--release", "--", "bench"], rest),
+        Some("workloads") => cargo(
+            "workloads",
+            &["run", "--package", "firn-workloads", "--"],
+            rest,
+        ),
         Some("package") => package::package(rest),
         Some("help" | "--help" | "-h") => {
             print!("{HELP}");

@@ -44,7 +44,7 @@ pub enum Bug {
     /// Only the first key of a transaction's write set is written.
     HalfTransaction,
     /// A forwarded request runs without the original caller's permission checks.
-    ForgottenCaller,
+    UnrestrictedCaller,
     /// The jobs of a group get their results before the group's batch commits.
     EarlyReply,
     /// The write set of a failed attempt is kept for the next attempt.
@@ -79,7 +79,7 @@ impl Bug {
         Self::BlindUpgrade,
         Self::DroppedCondition,
         Self::HalfTransaction,
-        Self::ForgottenCaller,
+        Self::UnrestrictedCaller,
         Self::EarlyReply,
         Self::KeptWriteSet,
         Self::DirtyRead,

@@ -80,11 +80,11 @@ impl Store for ServerStore {
     }
 
     fn chain_marker(&self) -> Result<Option<Vec<u8>>, Error> {
-        self.core.backup_note().map_err(failed)
+        self.core.backup_marker().map_err(failed)
     }
 
     fn set_chain_marker(&self, marker: &[u8]) -> Result<(), Error> {
-        self.core.set_backup_note(marker).map_err(failed)
+        self.core.set_backup_marker(marker).map_err(failed)
     }
 }
 

@@ -23,7 +23,7 @@ struct State {
 
 impl Cursors {
     /// Stores the key after which a scan resumes. Returns a nonzero cursor derived from `random`.
-    pub(crate) fn remember(&self, after: Vec<u8>, random: u64) -> u64 {
+    pub(crate) fn insert(&self, after: Vec<u8>, random: u64) -> u64 {
         let id = (random >> 1).max(1);
         let mut state = self.0.lock();
         state.bytes += after.len();

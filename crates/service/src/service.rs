@@ -412,8 +412,8 @@ impl Core {
     }
 
     /// Records a write stall.
-    pub fn note_stall(&self, pause: Duration) {
-        self.inner.executor.note_stall(pause);
+    pub fn record_stall(&self, pause: Duration) {
+        self.inner.executor.record_stall(pause);
     }
 
     /// The number of write stalls in the service, and their total duration in microseconds. The engine counts only the
@@ -428,7 +428,7 @@ impl Core {
     }
 
     /// Records the duration of a read, which determines where the next reads run.
-    pub fn note_read(&self, elapsed: Duration) {
+    pub fn record_read_time(&self, elapsed: Duration) {
         self.inner.read_cost.record(elapsed);
     }
 

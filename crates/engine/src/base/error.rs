@@ -225,9 +225,8 @@ impl fmt::Display for Error {
             Self::UnsupportedFormat(detail) => write!(f, "unsupported format: {detail}"),
             Self::FormatLevel { needs, has } => write!(
                 f,
-                "this operation requires format version {needs} and the cluster is at {has}: once \
-                 every node runs a build that supports version {needs}, run `firn cluster \
-                 upgrade`"
+                "this operation requires format version {needs} and the cluster is at {has}: install \
+                 this build on every node, then run `firn cluster upgrade`"
             ),
             Self::Io(e) => write!(f, "{e}"),
             Self::DiskFull(detail) => write!(f, "disk full: {detail}"),

@@ -420,7 +420,7 @@ pub(crate) fn dryrun(s: &mut Session, args: Args<'_>) -> CommandResult {
         )));
     };
     let mut command = &s.table.rows[usize::from(row)];
-    if command.how == ExecMode::Container
+    if command.exec_mode == ExecMode::Container
         && let Some(sub) = s.table.find_sub(command.name, inner.get(1))
     {
         command = &s.table.rows[usize::from(sub)];

@@ -84,7 +84,7 @@ pub(crate) fn run(s: &mut Session, row: u16, args: Args<'_>) -> CommandResult {
 fn begin(s: &mut Session, row: u16, args: Args<'_>) -> Result<Option<Blocked>, CommandError> {
     let (command, before) = (&s.table.rows[usize::from(row)], s.out.bytes.len());
     let mut retry_with = None;
-    if command.how == ExecMode::Read {
+    if command.exec_mode == ExecMode::Read {
         s.read(command, args)?;
         let Some(wait) = s.take_wait(before) else {
             return Ok(None);

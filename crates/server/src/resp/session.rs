@@ -258,7 +258,7 @@ impl Session {
             self.paused = Some(pause);
             return Err(Wait::FrontEnd);
         }
-        let blind = command.is_some_and(|c| c.how == ExecMode::Blind) && self.queue.is_none();
+        let blind = command.is_some_and(|c| c.exec_mode == ExecMode::Blind) && self.queue.is_none();
         if !blind {
             self.flush_plain_writes()?;
         }
@@ -348,7 +348,7 @@ impl Session {
             self.waiting_since = None;
             return None;
         }
-        self.service().note_stall(pause);
+        self.service().record_stall(pause);
         Some(Wait::Backpressure(pause))
     }
 
@@ -402,9 +402,9 @@ impl Session {
         });
         if let Some(command) = self.table.rows.get(usize::from(row)) {
             // The duration of a long reply or of a wait says nothing about disk latency.
-            let is_point_read = command.how == ExecMode::Read && !command.flags.blocks;
+            let is_point_read = command.exec_mode == ExecMode::Read && !command.flags.blocks;
             if is_point_read && ran_for.is_none() && self.out.bytes.len() < before + SHORT_REPLY {
-                self.service().note_read(elapsed);
+                self.service().record_read_time(elapsed);
             }
             let (ok, bad) = (u32::from(!failed), u32::from(failed));
             let ns = elapsed.as_nanos() as u64;
@@ -469,7 +469,7 @@ impl Session {
             return Err(wrong_arity(command));
         }
         // Dispatch to the subcommand. The container itself handles only `HELP` and calls without a subcommand.
-        if args.len() > 1 && command.how == ExecMode::Container {
+        if args.len() > 1 && command.exec_mode == ExecMode::Container {
             if let Some(sub) = self.table.find_sub(command.name, args.get(1)) {
                 *row = sub;
                 command = &self.table.rows[usize::from(sub)];
@@ -549,7 +549,7 @@ impl Session {
         self.notify_flags = self.notify_flags_now();
         if self.service().needs_read_barrier() {
             self.look_up_namespace();
-            if matches!(command.how, ExecMode::Read | ExecMode::BlockingPool)
+            if matches!(command.exec_mode, ExecMode::Read | ExecMode::BlockingPool)
                 && self.blocked.is_none()
             {
                 self.require_barrier()?;
@@ -558,7 +558,7 @@ impl Session {
         if self.tracking.is_some() {
             self.record_reads(command, args)?;
         }
-        match command.how {
+        match command.exec_mode {
             _ if command.flags.blocks => blocked::run(self, row, args),
             ExecMode::Direct | ExecMode::Container => self.run_row(command, args),
             ExecMode::Blind if !needs_transaction => self.run_row(command, args),
@@ -647,7 +647,7 @@ impl Session {
         let Some(ticket) = self.take_ticket() else {
             return;
         };
-        let is_local = matches!(ticket, Ticket::Own(_));
+        let is_local = matches!(ticket, Ticket::Local(_));
         if is_local && !ticket.is_acked() {
             // Let other ready connections submit their writes, so that they share the fsync.
             tokio::task::yield_now().await;

@@ -13,11 +13,11 @@ use crate::resp::commands::{self, command, config, info, persistence, slowlog};
 use crate::resp::{acl, client, pubsub, topology, tracking, txn};
 
 macro_rules! commands {
-    ($($name:literal $arity:literal $flags:literal $how:ident $($channels:ident)?
+    ($($name:literal $arity:literal $flags:literal $exec_mode:ident $($channels:ident)?
        ($first:literal $last:literal $step:literal)
        $group:literal $since:literal $syntax:literal $summary:literal $run:path;)*) => {
         const ROWS: &[Command] = &[$(Command {
-            name: $name, arity: $arity, flags: Flags::of($flags), how: ExecMode::$how, key_access: KeyAccess::Nothing,
+            name: $name, arity: $arity, flags: Flags::of($flags), exec_mode: ExecMode::$exec_mode, key_access: KeyAccess::Nothing,
             keys: ($first, $last, $step), group: $group, since: $since, syntax: $syntax,
             summary: $summary,
             run: [$(CommandHandler::Channels(Channels::$channels, $run),)? CommandHandler::Session($run)][0],
@@ -284,9 +284,11 @@ mod tests {
                 );
             }
             // Commands that latch or prefetch keys must declare their positions.
-            let is_transactional = matches!(command.how, ExecMode::Modify | ExecMode::Blind);
-            let uses_blocking_pool =
-                matches!(command.how, ExecMode::BlockingPool | ExecMode::RangeWrite);
+            let is_transactional = matches!(command.exec_mode, ExecMode::Modify | ExecMode::Blind);
+            let uses_blocking_pool = matches!(
+                command.exec_mode,
+                ExecMode::BlockingPool | ExecMode::RangeWrite
+            );
             // A read-only script is a transaction too: its read set is validated.
             let is_script = command.group == "scripting";
             assert!(is_transactional == (command.flags.writes && !uses_blocking_pool) || is_script);

@@ -173,7 +173,7 @@ fn finish_exec(s: &mut Session, executed: Executed) -> CommandResult {
             continue;
         }
         let reply_at = s.out.bytes.len();
-        let run = match command.how {
+        let run = match command.exec_mode {
             ExecMode::BlockingPool => s.need_acked().and_then(|()| s.need_blocking_pool()),
             _ => Ok(()),
         };

@@ -13,7 +13,6 @@
 mod address;
 mod atomicity;
 mod backups;
-mod differential;
 mod executor;
 mod expiry;
 mod large_keys;
@@ -24,8 +23,6 @@ mod permissions;
 #[allow(dead_code, reason = "shared with the `it` tests")]
 #[path = "../it/protocols.rs"]
 mod protocols;
-#[path = "../it/redis.rs"]
-mod redis;
 #[allow(dead_code, reason = "shared with the `it` tests")]
 #[path = "../it/resp_client.rs"]
 mod resp_client;

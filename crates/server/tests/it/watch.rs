@@ -12,7 +12,7 @@ use tokio::net::{TcpListener, TcpStream};
 use crate::support::{Running, until};
 
 /// A streamed response, read line by line as it arrives.
-struct Lines {
+pub(crate) struct Lines {
     stream: TcpStream,
     head: String,
     raw: Vec<u8>,
@@ -20,7 +20,7 @@ struct Lines {
 }
 
 impl Lines {
-    async fn open(server: &Running, target: &str, headers: &str) -> Self {
+    pub(crate) async fn open(server: &Running, target: &str, headers: &str) -> Self {
         let mut stream = server.connect().await;
         let head = format!("GET {target} HTTP/1.1\r\nhost: localhost\r\n{headers}\r\n");
         stream.write_all(head.as_bytes()).await.unwrap();
@@ -77,7 +77,7 @@ impl Lines {
     }
 
     /// Returns the next line that is not a progress message.
-    async fn change(&mut self) -> Value {
+    pub(crate) async fn change(&mut self) -> Value {
         loop {
             let line: Value = serde_json::from_str(&self.next().await.unwrap()).unwrap();
             if line.get("progress").is_none() {
@@ -469,4 +469,50 @@ async fn a_scan_plus_watched_changes_equals_the_current_state() {
         assert_eq!(state, expected);
     }
     server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_of_many_watches_gets_exactly_its_changes() {
+    let server = Running::start().await;
+    let mut watches = Vec::new();
+    for n in 0..50 {
+        let target = format!("/v1/watch?prefix=k{n:02}/&heartbeat=100ms");
+        watches.push(Lines::open(&server, &target, "").await);
+    }
+    assert_eq!(server.metric("firn_watches").await, 50);
+    for round in 0..4 {
+        // Every third watch has two keys in the batch.
+        let put = |batch: Batch, n| batch.put(format!("k{n:02}/{round}"), "v");
+        let batch = (0..50)
+            .step_by(3)
+            .flat_map(|n| [n, n])
+            .fold(Batch::new(), put);
+        server.client.batch(batch).await.unwrap();
+    }
+    server
+        .client
+        .batch(Batch::new().delete_prefix("k"))
+        .await
+        .unwrap();
+    let last = server.client.put("other", "v").await.unwrap().version;
+    for (n, lines) in watches.iter_mut().enumerate() {
+        for round in (0..4)
+            .filter(|_| n % 3 == 0)
+            .flat_map(|round| [round, round])
+        {
+            assert_eq!(lines.change().await["key"], format!("k{n:02}/{round}"));
+        }
+        assert_eq!(lines.change().await["op"], "delete_range");
+        // Heartbeats also report the progress over changes that the watch never read.
+        loop {
+            let line: Value = serde_json::from_str(&lines.next().await.unwrap()).unwrap();
+            if line["progress"].as_u64().unwrap() == last {
+                break;
+            }
+        }
+    }
+    until("idle watches do not lag", async || {
+        server.metric("firn_watch_lag_versions").await == 0
+    })
+    .await;
 }

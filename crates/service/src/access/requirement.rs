@@ -26,7 +26,7 @@ pub enum Requirement {
     Keys(&'static [Right]),
     /// `write` on the keys, and `read` if an option reveals their values.
     KeysReadIfRequested,
-    /// One set of permissions on the first key, and another on the second.
+    /// One set of permissions on the first key, and another on the other keys.
     Pair(&'static [Right], &'static [Right]),
     /// This permission on all keys in the request's range.
     Range(Right),
@@ -72,7 +72,7 @@ impl fmt::Display for Requirement {
             }
             Self::Pair(first, second) => {
                 let (first, second) = (names(first), names(second));
-                write!(f, "{first} on the first key, {second} on the second")
+                write!(f, "{first} on the first key, {second} on the others")
             }
             Self::Range(right) => write!(f, "`{right}` on the range"),
             Self::Channels => f.write_str("the channels"),

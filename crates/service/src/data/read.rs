@@ -5,7 +5,7 @@ use std::ops::Bound;
 use firn_engine::{Entry, EntryPart, Namespace, Scan, ScanOptions, SelectPart, SeqNo, Snapshot};
 
 use crate::access::Right;
-use crate::data::system::rows_name;
+use crate::data::system::subkey_namespace_name;
 use crate::error::Result;
 use crate::limits;
 use crate::range::{PendingWrites, RangeIter, is_empty};
@@ -72,7 +72,11 @@ impl Core {
     }
 
     /// Scans the newest versions of subkeys, published or not.
-    pub(crate) fn scan_rows(&self, rows: &ScopedNamespace, options: ScanOptions) -> Result<Scan> {
+    pub(crate) fn scan_subkeys(
+        &self,
+        rows: &ScopedNamespace,
+        options: ScanOptions,
+    ) -> Result<Scan> {
         self.inner.store.scan_newest(&rows.namespace, options)
     }
 
@@ -124,9 +128,9 @@ impl Service {
     ///
     /// # Errors
     /// The namespace was dropped.
-    pub(crate) fn freeze(&self, ns: &ScopedNamespace) -> Result<CollectionSnapshot> {
+    pub(crate) fn snapshot_of(&self, ns: &ScopedNamespace) -> Result<CollectionSnapshot> {
         let (db, namespace) = self.inner.store.pinned(&ns.namespace)?;
-        let rows = find_namespace(&db, &rows_name(ns.id()))?;
+        let rows = find_namespace(&db, &subkey_namespace_name(ns.id()))?;
         Ok(CollectionSnapshot {
             snapshot: db.snapshot(),
             namespace,
@@ -166,36 +170,36 @@ impl Service {
         pending: Option<Option<PendingWrites<'w>>>,
     ) -> Result<RangeIter<'w>> {
         let is_in_txn = pending.is_some();
-        let steps =
+        let iter =
             RangeIter::from_pending_writes(pending.flatten(), options.reverse, options.keys_only);
         if is_empty(&(options.start.clone(), options.end.clone())) {
             // An empty range is not an error.
-            return Ok(steps);
+            return Ok(iter);
         }
         need_bounds(ns, &options)?;
         if is_in_txn {
-            return Ok(steps.with(self.inner.store.scan_newest(&ns.namespace, options)?));
+            return Ok(iter.with(self.inner.store.scan_newest(&ns.namespace, options)?));
         }
         let (db, namespace) = self.inner.store.pinned(&ns.namespace)?;
-        Ok(steps.with(db.scan(&namespace, options).map_err(read_error)?))
+        Ok(iter.with(db.scan(&namespace, options).map_err(read_error)?))
     }
 
     /// Scans a range in `snapshot`.
     ///
     /// # Errors
     /// As [`Service::iter_range`].
-    pub(crate) fn iter_snapshot(
+    pub(crate) fn iter_snapshot<'w>(
         &self,
         ns: &ScopedNamespace,
         options: ScanOptions,
         snapshot: &CollectionSnapshot,
-    ) -> Result<RangeIter<'static>> {
-        let steps = RangeIter::from_pending_writes(None, options.reverse, options.keys_only);
+    ) -> Result<RangeIter<'w>> {
+        let iter = RangeIter::from_pending_writes(None, options.reverse, options.keys_only);
         if is_empty(&(options.start.clone(), options.end.clone())) {
-            return Ok(steps);
+            return Ok(iter);
         }
         need_bounds(ns, &options)?;
-        Ok(steps.with(snapshot.scan_keys(options)?))
+        Ok(iter.with(snapshot.scan_keys(options)?))
     }
 }
 

@@ -9,29 +9,32 @@ use crate::store::{ScopedNamespace, find_namespace};
 
 /// The name of the system namespace that holds the subkeys of another namespace's large collections. Namespace IDs are
 /// never reused.
-pub(crate) fn rows_name(namespace: u32) -> String {
+pub(crate) fn subkey_namespace_name(namespace: u32) -> String {
     format!("\u{1}rows/{namespace}")
 }
 
 /// The ID of the namespace that owns the subkey namespace `name`.
-pub(crate) fn namespace_of_rows(name: &str) -> Option<u32> {
+pub(crate) fn owner_of_subkey_namespace(name: &str) -> Option<u32> {
     name.strip_prefix("\u{1}rows/")?.parse().ok()
 }
 
 impl Core {
     /// Drops the subkey namespace of a dropped namespace. Blocks.
-    pub(crate) fn drop_rows(&self, name: &str) -> Result<()> {
+    pub(crate) fn drop_subkey_namespace(&self, name: &str) -> Result<()> {
         self.inner.store.drop_namespace_blocking(name)
     }
 
     /// The subkey namespace of `owner`, if it exists.
     pub(crate) fn subkeys_of(&self, owner: &ScopedNamespace) -> Result<Option<ScopedNamespace>> {
-        self.system_namespace(&rows_name(owner.id()))
+        self.system_namespace(&subkey_namespace_name(owner.id()))
     }
 
     /// The subkey namespace of `owner`, created if it is missing. Blocks.
-    pub(crate) fn make_rows_of(&self, owner: &ScopedNamespace) -> Result<ScopedNamespace> {
-        self.create_system_namespace(&rows_name(owner.id()))
+    pub(crate) fn create_subkey_namespace(
+        &self,
+        owner: &ScopedNamespace,
+    ) -> Result<ScopedNamespace> {
+        self.create_system_namespace(&subkey_namespace_name(owner.id()))
     }
 
     /// Looks up a system namespace. `None` means that it does not exist, never that the lookup failed.

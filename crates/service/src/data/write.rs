@@ -61,7 +61,7 @@ impl Service {
         };
         let receipt = executor.write(&mut Some(batch), mode).await?;
         match receipt.ack {
-            Some(ticket) => Ticket::Own(ticket).acked().await?.commit,
+            Some(ticket) => Ticket::Local(ticket).acked().await?.commit,
             None => Ok(receipt.commit),
         }
     }

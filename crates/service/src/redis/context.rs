@@ -205,7 +205,7 @@ pub struct Context {
     /// Planted bug for tests: reads are not added to the read set.
     pub(crate) skips_read_set: bool,
     /// Whether the running command replies with the version that it writes.
-    answer_version: bool,
+    reply_with_version: bool,
     /// Whether the running command's result depends on more than its read set.
     pub(crate) needs_fresh_state: AtomicBool,
     /// The wait that the last command declared.
@@ -253,7 +253,7 @@ impl Context {
             has_typed: false,
             subkey_namespace_cache: None,
             skips_read_set: false,
-            answer_version: false,
+            reply_with_version: false,
             needs_fresh_state: AtomicBool::new(false),
             wait: None,
             meter: Meter::default(),
@@ -535,7 +535,7 @@ impl Context {
         }
     }
 
-    fn note_write(&mut self, key: &[u8]) {
+    fn touch_watched_key(&mut self, key: &[u8]) {
         for (at, watched) in self.watched.iter_mut().enumerate() {
             if !watched.touched && watched.key == key && watched.ns.id() == self.ns.id() {
                 watched.touched = true;
@@ -563,13 +563,13 @@ impl Context {
     }
 
     /// Whether the running command replies with the version that it writes.
-    pub(crate) fn answers_version(&self) -> bool {
-        self.answer_version
+    pub(crate) fn replies_with_version(&self) -> bool {
+        self.reply_with_version
     }
 
     /// Makes the version of this write the command's reply.
-    pub fn answer_version(&mut self) {
-        self.answer_version = true;
+    pub fn reply_with_version(&mut self) {
+        self.reply_with_version = true;
     }
 
     /// A random number.

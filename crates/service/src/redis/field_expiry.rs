@@ -10,7 +10,7 @@ use firn_engine::types::NamespaceId;
 use firn_engine::{Durability, ScanOptions};
 
 use crate::access::{Caller, Scope};
-use crate::data::system::namespace_of_rows;
+use crate::data::system::owner_of_subkey_namespace;
 use crate::error::Result;
 use crate::redis::types::ttl_index;
 use crate::service::Core;
@@ -84,7 +84,7 @@ impl Core {
         let db = self.engine();
         let (namespaces, mut all) = (db.namespaces(), Vec::new());
         for rows in &namespaces {
-            let id = namespace_of_rows(rows.name()).map(NamespaceId);
+            let id = owner_of_subkey_namespace(rows.name()).map(NamespaceId);
             let Some(owner) = namespaces.iter().find(|ns| Some(ns.id()) == id) else {
                 continue;
             };

@@ -21,7 +21,7 @@ use crate::forwarding::Unblock;
 use crate::redis::error::CommandError;
 use crate::redis::local::Origin;
 use crate::redis::multi::CommandList;
-use crate::redis::request::{Answer, CommandRequest, CommandResponse, Delivery, Form};
+use crate::redis::request::{AttemptResult, CommandRequest, CommandResponse, Delivery, Form};
 use crate::redis::wire;
 use crate::service::Service;
 use crate::store::Node;
@@ -103,7 +103,7 @@ impl Service {
         node: &dyn Node,
         request: &Arc<CommandRequest>,
         unblock: &Unblock,
-    ) -> Answer {
+    ) -> AttemptResult {
         let slot = self.inner.forwarding.slots.take();
         let can_dedup = node.db().format_level() >= dedup::FORMAT_VERSION;
         let id = can_dedup.then(|| slot.call(|| self.random()));
@@ -152,7 +152,7 @@ impl Service {
     }
 
     /// Sends the request to the leader, or runs it here if the leader does not accept it.
-    async fn try_once(&self, node: &dyn Node, tries: &mut Tries<'_>) -> Answer {
+    async fn try_once(&self, node: &dyn Node, tries: &mut Tries<'_>) -> AttemptResult {
         let (request, forwarding) = (tries.request, &self.inner.forwarding);
         let now_ms = self.clock().monotonic().as_millis() as u64;
         if !tries.delivery.is_retry {
@@ -236,7 +236,7 @@ impl Service {
         }))
     }
 
-    fn record_completed_scripts(&self, request: &CommandRequest, answer: &Answer) {
+    fn record_completed_scripts(&self, request: &CommandRequest, answer: &AttemptResult) {
         let ran = match answer {
             Ok(Some(response)) if request.form == Form::Pipeline => response.ends.len(),
             Err(CommandError::Error(_)) if request.form == Form::Pipeline => 1,
@@ -352,7 +352,11 @@ impl Service {
 }
 
 /// Converts the answer to the first command of a pipeline, which was `sent` alone, to an answer to the pipeline.
-fn as_answer_to(request: &CommandRequest, sent: &CommandRequest, answer: Answer) -> Answer {
+fn as_answer_to(
+    request: &CommandRequest,
+    sent: &CommandRequest,
+    answer: AttemptResult,
+) -> AttemptResult {
     match answer {
         Ok(Some(response)) if request.form != sent.form => Ok(Some(CommandResponse {
             ends: vec![response.reply.len()],

@@ -18,7 +18,7 @@ use firn_engine::{Condition, Durability, ScanOptions};
 use firn_io::codec::Reader;
 
 use crate::access::Scope;
-use crate::data::system::namespace_of_rows;
+use crate::data::system::owner_of_subkey_namespace;
 use crate::error::Result;
 use crate::redis::types::{Collection, chunks, read_prefix, unfinished};
 use crate::service::Core;
@@ -42,7 +42,7 @@ impl Core {
         let mut collected = 0;
         let all = self.engine().namespaces();
         for rows in &all {
-            let Some(id) = namespace_of_rows(rows.name()) else {
+            let Some(id) = owner_of_subkey_namespace(rows.name()) else {
                 continue;
             };
             let scoped = |namespace: &firn_engine::Namespace| ScopedNamespace {
@@ -54,7 +54,7 @@ impl Core {
                 Some(owner) => {
                     collected += self.collect_namespace(&scoped(owner), &scoped(rows))?
                 }
-                None => self.drop_rows(rows.name())?,
+                None => self.drop_subkey_namespace(rows.name())?,
             }
         }
         Ok(collected)

@@ -17,7 +17,9 @@ use crate::redis::context::Context;
 use crate::redis::error::{CommandError, CommandResult, Wait};
 use crate::redis::event::notify;
 use crate::redis::prefetch;
-use crate::redis::request::{Answer, Blocked, CommandRequest, CommandResponse, Delivery, Form};
+use crate::redis::request::{
+    AttemptResult, Blocked, CommandRequest, CommandResponse, Delivery, Form,
+};
 use crate::redis::script::limits;
 use crate::redis::spec::{DataCommand, ExecMode};
 use crate::redis::table::COMMANDS;
@@ -49,7 +51,7 @@ struct Run {
     /// The positions of the job's writes in the attempt's batch.
     writes: Range<usize>,
     /// Set if the result is not the replies.
-    answer: Option<Answer>,
+    answer: Option<AttemptResult>,
     is_duplicate: bool,
     is_blocked: bool,
     /// The result holds without validation.
@@ -236,7 +238,7 @@ impl CommandJob {
             && context.out.bytes.len() < reply_at + SHORT_REPLY
             && let Some(reads) = point_reads(command)
         {
-            context.service().note_read(took / reads);
+            context.service().record_read_time(took / reads);
         }
         run.durations.push(took);
         run.steps += 1;
@@ -251,7 +253,7 @@ impl CommandJob {
         run.ends.push(context.out.bytes.len());
         // A version is appended to the replies after the commit, so its command must be the last.
         let must_end =
-            context.answers_version() || context.out.bytes.len() >= MAX_PIPELINE_REPLY_BYTES;
+            context.replies_with_version() || context.out.bytes.len() >= MAX_PIPELINE_REPLY_BYTES;
         match run.steps < self.request.commands.len() && !must_end && !self.is_too_slow {
             true => Step::More,
             false => Step::Done,
@@ -296,7 +298,7 @@ impl CommandJob {
     }
 
     /// Moves the result of the last run out of the job.
-    fn take_answer(&mut self) -> Answer {
+    fn take_answer(&mut self) -> AttemptResult {
         self.run.answer.take().unwrap_or_else(|| {
             Ok(Some(CommandResponse {
                 blocked: self.run.is_blocked.then(|| self.blocked()),
@@ -310,14 +312,17 @@ impl CommandJob {
     }
 
     /// The result of the job, after the executor has given it back.
-    pub(super) async fn into_answer(mut self: Box<Self>, receipt: Option<Receipt>) -> Answer {
+    pub(super) async fn into_answer(
+        mut self: Box<Self>,
+        receipt: Option<Receipt>,
+    ) -> AttemptResult {
         let Some(Receipt { commit, index, ack }) = receipt else {
             return match self.run.is_final {
                 true => self.take_answer(),
                 false => Ok(self.is_parked.then(|| self.still_blocked())),
             };
         };
-        let ack = ack.map(Ticket::Own);
+        let ack = ack.map(Ticket::Local);
         let mut response = match self.take_answer() {
             Ok(Some(response)) => response,
             other => {
@@ -333,7 +338,10 @@ impl CommandJob {
             first: SeqNo(commit.first.0 + writes.start as u64),
             last: SeqNo(commit.first.0 + writes.end as u64 - 1),
         });
-        if let Some(own) = response.commit.filter(|_| self.context.answers_version()) {
+        if let Some(own) = response
+            .commit
+            .filter(|_| self.context.replies_with_version())
+        {
             self.context.out.number(own.last.0);
             response.reply.append(&mut self.context.out.bytes);
             if let Some(end) = response.ends.last_mut() {
@@ -397,7 +405,7 @@ impl CommandJob {
 
 /// How many point reads a command costs, if its duration says something about disk latency.
 fn point_reads(command: &DataCommand) -> Option<u32> {
-    match (command.how, command.group) {
+    match (command.exec_mode, command.group) {
         (_, "scripting") => None,
         (ExecMode::Read, _) | (ExecMode::Modify, "string") => Some(1),
         (ExecMode::Modify, _) => Some(READS_PER_COLLECTION_UPDATE),
@@ -457,7 +465,7 @@ impl Job for CommandJob {
         };
         let answer = self.take_answer();
         // Cache an empty answer, which is reported as lost, if the reply is the write's version: that is not known yet.
-        let mut cached = match self.context.answers_version() {
+        let mut cached = match self.context.replies_with_version() {
             true => Vec::new(),
             false => wire::encode_answer(&answer, delivery.is_version_1, notify::COMMAND),
         };

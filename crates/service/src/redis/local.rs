@@ -13,7 +13,7 @@ use crate::error::Result;
 use crate::forwarding::Unblock;
 use crate::redis::error::CommandError;
 use crate::redis::job::CommandJob;
-use crate::redis::request::{Answer, CommandRequest, Delivery};
+use crate::redis::request::{AttemptResult, CommandRequest, Delivery};
 use crate::redis::supervisor::Supervisor;
 use crate::service::Service;
 use crate::store::write::Receipt;
@@ -53,7 +53,7 @@ impl Service {
         request: &Arc<CommandRequest>,
         origin: Origin,
         unblock: &Unblock,
-    ) -> Answer {
+    ) -> AttemptResult {
         let mut job = Box::new(CommandJob::new(self, request));
         job.prefers_leader = origin.prefers_leader;
         job.start_by = origin.max_wait.map(|wait| self.clock().monotonic() + wait);

@@ -139,7 +139,9 @@ impl CommandList {
     pub(crate) fn scans(&self) -> bool {
         let mut commands = self.commands();
         commands.any(|(command, _)| {
-            command.is_some_and(|c| matches!(c.how, ExecMode::BlockingPool | ExecMode::RangeWrite))
+            command.is_some_and(|c| {
+                matches!(c.exec_mode, ExecMode::BlockingPool | ExecMode::RangeWrite)
+            })
         })
     }
 

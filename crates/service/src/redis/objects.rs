@@ -85,7 +85,7 @@ pub(crate) fn write(
         Object::String(value) => s.put(key, value, expiry),
         Object::List(all) => {
             let mut list = List::new(key);
-            list.c.expiry = expiry;
+            list.collection.expiry = expiry;
             for element in all {
                 list.push(s, End::Right, element)?;
             }
@@ -152,7 +152,7 @@ impl SnapshotDumper {
     /// Reads the typed value at `key`: a collection's type name and `DUMP` payload, or `None` and a string's bytes.
     pub(crate) fn dump(&mut self, key: &[u8]) -> Result<Dumped, Error> {
         self.0.meter.release(Usage::Intermediate);
-        let unreadable = |stop| match stop {
+        let unreadable = |failure| match failure {
             CommandError::Failed(error) => *error,
             _ => Error::new(
                 Code::Corruption,
@@ -183,7 +183,7 @@ impl Service {
     /// # Errors
     /// The engine cannot read the value.
     pub fn dumped(&self, scoped: &ScopedNamespace, key: &[u8]) -> Result<Option<Dumped>, Error> {
-        let snapshot = self.freeze(scoped)?;
+        let snapshot = self.snapshot_of(scoped)?;
         if !snapshot.get(key)?.is_some_and(|head| head.value.is_typed()) {
             return Ok(None);
         }

@@ -6,7 +6,7 @@ use firn_engine::types::NamespaceId;
 use firn_engine::{Durability, Error as EngineError, ScanOptions};
 
 use crate::access::{Caller, USERS};
-use crate::data::system::namespace_of_rows;
+use crate::data::system::owner_of_subkey_namespace;
 use crate::dedup::REPLY_NAMESPACE;
 use crate::error::Result;
 use crate::redis::types::ttl_index;
@@ -17,32 +17,32 @@ use crate::store::read_error;
 
 /// The system namespace that records the location of the store's backups.
 const BACKUPS: &str = "\u{1}backups";
-const NOTE: &[u8] = b"note";
+const MARKER_KEY: &[u8] = b"note";
 /// Number of fields whose expiry is extended per batch.
 const BATCH_SIZE: usize = 1_000;
 
 impl Core {
-    /// The record written by [`set_backup_note`](Self::set_backup_note). A restored store has none.
+    /// The record written by [`set_backup_marker`](Self::set_backup_note). A restored store has none.
     ///
     /// # Errors
     /// The store cannot be read.
-    pub fn backup_note(&self) -> Result<Option<Vec<u8>>> {
+    pub fn backup_marker(&self) -> Result<Option<Vec<u8>>> {
         let Some(scoped) = self.system_namespace(BACKUPS)? else {
             return Ok(None);
         };
         let (db, namespace) = self.inner.store.pinned(&scoped.namespace)?;
-        let note = db.get_in(&namespace, NOTE).map_err(read_error)?;
-        Ok(note.map(|note| note.into_vec()))
+        let marker = db.get_in(&namespace, MARKER_KEY).map_err(read_error)?;
+        Ok(marker.map(|marker| marker.into_vec()))
     }
 
     /// Records the location of the backups in the store itself, replicated to all nodes. Blocks.
     ///
     /// # Errors
     /// The store cannot be written.
-    pub fn set_backup_note(&self, note: &[u8]) -> Result<()> {
+    pub fn set_backup_marker(&self, marker: &[u8]) -> Result<()> {
         let scoped = self.create_system_namespace(BACKUPS)?;
         let mut batch = Batch::default();
-        batch.put(&scoped, NOTE, note, None)?;
+        batch.put(&scoped, MARKER_KEY, marker, None)?;
         let ticket = self.submit(&mut batch, Durability::Sync)?;
         ticket.wait()?.commit.map(drop)
     }
@@ -68,7 +68,7 @@ impl Core {
         }
         let namespaces = db.namespaces();
         for rows in &namespaces {
-            let id = namespace_of_rows(rows.name()).map(NamespaceId);
+            let id = owner_of_subkey_namespace(rows.name()).map(NamespaceId);
             let Some(owner) = namespaces.iter().find(|ns| Some(ns.id()) == id) else {
                 continue;
             };

@@ -53,7 +53,7 @@ pub struct ReplyStream {
 }
 
 impl ReplyStream {
-    /// Lets the reply that follows the client's first `replies` stream to `sink`.
+    /// Creates a stream that sends one reply to `sink`. `replies` is the number of replies that precede it.
     pub fn new(sink: Sender<Vec<u8>>, replies: u64) -> Self {
         Self {
             sink,

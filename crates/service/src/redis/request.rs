@@ -153,7 +153,7 @@ impl CommandResponse {
 }
 
 /// The result of one try to run a request. `None`: no command has run, and the request must be tried again.
-pub(crate) type Answer = Result<Option<CommandResponse>, CommandError>;
+pub(crate) type AttemptResult = Result<Option<CommandResponse>, CommandError>;
 
 /// The identity of a forwarded request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

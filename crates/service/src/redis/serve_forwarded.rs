@@ -17,7 +17,7 @@ use crate::error::Error;
 use crate::forwarding::Unblock;
 use crate::message::Message;
 use crate::redis::local::Origin;
-use crate::redis::request::{Answer, CommandResponse};
+use crate::redis::request::{AttemptResult, CommandResponse};
 use crate::redis::wire::{self, Header};
 use crate::service::Core;
 
@@ -126,13 +126,13 @@ impl Core {
         wire::encode_answer(&answer, is_version_1, 0)
     }
 
-    async fn run_forwarded(&self, message: &[u8], unblock: &Unblock) -> Answer {
+    async fn run_forwarded(&self, message: &[u8], unblock: &Unblock) -> AttemptResult {
         let refuse = |detail| Error::new(Code::NoLeader, detail);
         let decoded = wire::decode_request(self, message);
         let (mut caller, request, delivery) = decoded.ok_or_else(|| {
             refuse("cannot decode the forwarded request: its sender runs another build")
         })?;
-        if planted::is(Bug::ForgottenCaller) {
+        if planted::is(Bug::UnrestrictedCaller) {
             caller = Caller::UNRESTRICTED;
         }
         let node = self.inner.store.node().filter(|node| node.is_leader());

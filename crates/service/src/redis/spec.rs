@@ -154,7 +154,7 @@ pub struct Command<R> {
     /// The command flags.
     pub flags: Flags,
     /// The execution mode.
-    pub how: ExecMode,
+    pub exec_mode: ExecMode,
     /// What the command reveals about existing values, if it writes.
     pub key_access: KeyAccess,
     /// First and last key, and the step between keys.
@@ -186,7 +186,7 @@ impl<R> Command<R> {
             name: self.name,
             arity: self.arity,
             flags: self.flags,
-            how: self.how,
+            exec_mode: self.exec_mode,
             key_access: self.key_access,
             keys: self.keys,
             group: self.group,
@@ -344,7 +344,10 @@ impl<R> Command<R> {
 
     /// The permission that the command requires, as enforced and documented.
     pub fn need(&self) -> Requirement {
-        let uses_blocking_pool = matches!(self.how, ExecMode::BlockingPool | ExecMode::RangeWrite);
+        let uses_blocking_pool = matches!(
+            self.exec_mode,
+            ExecMode::BlockingPool | ExecMode::RangeWrite
+        );
         let has_keys = self.keys.0 > 0;
         match self.rights(false) {
             _ if self.flags.is_open => Requirement::Open,

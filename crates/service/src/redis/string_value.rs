@@ -8,7 +8,7 @@ use std::ops::Range;
 use firn_api::code::Code;
 use firn_engine::{Db, Entry, Namespace, SelectPart, SeqNo, Snapshot};
 
-use crate::data::system::rows_name;
+use crate::data::system::subkey_namespace_name;
 use crate::error::Error;
 use crate::expiry::Expiry;
 use crate::redis::context::{Bytes, Context, KeyEntry, KeyPart};
@@ -33,11 +33,6 @@ impl KeyEntry {
     #[inline]
     pub(crate) fn is_segmented(&self) -> bool {
         is_segmented(&self.value, self.is_typed)
-    }
-
-    /// Whether the key holds a string, in either form.
-    pub(crate) fn is_string(&self) -> bool {
-        !self.is_typed || self.is_segmented()
     }
 
     pub(crate) fn segmented(&self, key: &[u8]) -> Result<Segmented, CommandError> {
@@ -286,7 +281,7 @@ pub(crate) fn get_assembled(
         Some(entry) if is_segmented(&entry.value, entry.value.is_typed()) => entry,
         other => return Ok(other),
     };
-    let rows = find_namespace(db, &rows_name(namespace.id().0))?;
+    let rows = find_namespace(db, &subkey_namespace_name(namespace.id().0))?;
     let value = match (Segmented::decode(key, &entry.value, None), rows) {
         (Some(string), Some(rows)) => string.assemble(|range| snapshot.scan(&rows, range))?,
         _ => None,
@@ -309,7 +304,7 @@ pub(crate) fn value_at(
     let Some(namespace) = find_namespace(db, namespace)? else {
         return Ok(None);
     };
-    let rows = find_namespace(db, &rows_name(namespace.id().0))?;
+    let rows = find_namespace(db, &subkey_namespace_name(namespace.id().0))?;
     let (Some(string), Some(rows)) = (Segmented::decode(key, metadata, None), rows) else {
         return Ok(None);
     };

@@ -22,12 +22,12 @@ use crate::redis::spec::{Command, DataCommand, DataHandler, ExecMode, Flags, Key
 
 // Wraps every handler in the permission check of its keys.
 macro_rules! commands {
-    ($($name:literal $arity:literal $flags:literal $how:ident $($key_access:ident)?
+    ($($name:literal $arity:literal $flags:literal $exec_mode:ident $($key_access:ident)?
        ($first:literal $last:literal $step:literal)
        $group:literal $since:literal $syntax:literal $summary:literal $run:path;)*) => {
         static ROWS: &[DataCommand] = &[$({
             const ROW: &Command<()> = &Command {
-                name: $name, arity: $arity, flags: Flags::of($flags), how: ExecMode::$how,
+                name: $name, arity: $arity, flags: Flags::of($flags), exec_mode: ExecMode::$exec_mode,
                 key_access: [$(KeyAccess::$key_access,)? KeyAccess::Nothing][0],
                 keys: ($first, $last, $step), group: $group, since: $since, syntax: $syntax,
                 summary: $summary, run: (),
@@ -45,7 +45,7 @@ macro_rules! commands {
 #[inline]
 fn need_keys(command: &Command<()>, context: &Context, args: Args<'_>) -> CommandResult {
     // The store checks reads itself, except those served from a transaction's write set.
-    let is_checked_by_read = command.how == ExecMode::Read && context.write_set.is_none();
+    let is_checked_by_read = command.exec_mode == ExecMode::Read && context.write_set.is_none();
     if is_checked_by_read || !context.ns.is_limited() {
         return Ok(());
     }

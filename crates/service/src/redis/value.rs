@@ -77,8 +77,8 @@ impl Reply {
 }
 
 /// Converts a command error to an API error with a code.
-fn error_of(stop: CommandError) -> Error {
-    let text = match stop {
+fn error_of(failure: CommandError) -> Error {
+    let text = match failure {
         CommandError::Failed(error) => return *error,
         CommandError::Error(text) => text,
         CommandError::Wait(_) | CommandError::NeedsTransaction => {

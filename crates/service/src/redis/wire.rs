@@ -21,7 +21,7 @@ use crate::redis::event::Event;
 use crate::redis::multi::CommandList;
 use crate::redis::reply::Proto;
 use crate::redis::request::{
-    Answer, Blocked, Blocking, CommandRequest, CommandResponse, Delivery, Form,
+    AttemptResult, Blocked, Blocking, CommandRequest, CommandResponse, Delivery, Form,
 };
 use crate::redis::table::COMMANDS;
 use crate::service::Core;
@@ -240,7 +240,11 @@ pub(super) fn decode_request(
 }
 
 /// Encodes an answer, without the events of `omitted_class`.
-pub(super) fn encode_answer(answer: &Answer, is_version_1: bool, omitted_class: u32) -> Vec<u8> {
+pub(super) fn encode_answer(
+    answer: &AttemptResult,
+    is_version_1: bool,
+    omitted_class: u32,
+) -> Vec<u8> {
     let mut out = vec![if is_version_1 { 1 } else { VERSION }];
     match answer {
         Ok(None) => put_u8(&mut out, 5),
@@ -305,7 +309,7 @@ fn encode_error(out: &mut Vec<u8>, error: &Error) {
 }
 
 /// Returns the version of an answer, and the answer.
-pub(super) fn decode_answer(bytes: &[u8]) -> Option<(u8, Answer)> {
+pub(super) fn decode_answer(bytes: &[u8]) -> Option<(u8, AttemptResult)> {
     let mut r = Reader::new(bytes);
     let version = r.u8().filter(|version| (1..=VERSION).contains(version))?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();

@@ -212,7 +212,7 @@ impl Core {
         if entry.as_ref().is_some_and(|entry| entry.value.is_typed()) {
             entry = get_assembled((db, &db.snapshot()), namespace, key)?;
         }
-        self.note_read(self.clock().monotonic().saturating_sub(begin));
+        self.record_read_time(self.clock().monotonic().saturating_sub(begin));
         need_string(entry.as_ref())?;
         Ok(entry)
     }

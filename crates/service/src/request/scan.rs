@@ -59,7 +59,7 @@ pub struct RangeScan<S> {
     query: RangeQuery,
     steps: Option<RangeIter<'static>>,
     /// Reads collections and segmented strings. `None` for a keys-only scan.
-    shown: Option<SnapshotDumper>,
+    dumper: Option<SnapshotDumper>,
     entries_left: u64,
     bytes_left: u64,
     count: u64,
@@ -112,9 +112,9 @@ impl<S: Sink> RangeScan<S> {
             };
             let dumped;
             if entry.is_typed
-                && let Some(shown) = &mut self.shown
+                && let Some(dumper) = &mut self.dumper
             {
-                (entry.kind, dumped) = shown.dump(entry.key)?;
+                (entry.kind, dumped) = dumper.dump(entry.key)?;
                 entry.is_typed = entry.kind.is_some();
                 entry.value = Some(&dumped);
             }
@@ -224,10 +224,10 @@ impl Service {
             reverse: query.reverse,
             keys_only: query.keys_only,
         };
-        let (steps, shown) = match query.keys_only {
+        let (steps, dumper) = match query.keys_only {
             true => (self.iter_range(&scoped, options, None)?, None),
             false => {
-                let snapshot = self.freeze(&scoped)?;
+                let snapshot = self.snapshot_of(&scoped)?;
                 let steps = self.iter_snapshot(&scoped, options, &snapshot)?;
                 (steps, Some(SnapshotDumper::new(self, &scoped, snapshot)))
             }
@@ -235,7 +235,7 @@ impl Service {
         Ok(RangeScan {
             sink,
             steps: Some(steps),
-            shown,
+            dumper,
             entries_left: query.limit.unwrap_or(u64::MAX),
             bytes_left: query.max_bytes.unwrap_or(u64::MAX),
             count: 0,

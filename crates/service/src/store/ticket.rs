@@ -18,7 +18,7 @@ pub struct WriteOutcome {
 #[derive(Debug)]
 pub enum Ticket {
     /// A write to the local WAL.
-    Own(firn_engine::Ticket),
+    Local(firn_engine::Ticket),
     /// A write proposed to the cluster.
     Node(oneshot::Receiver<Result<WriteOutcome>>),
 }
@@ -27,20 +27,20 @@ impl Ticket {
     /// The versions of the write, if they are known before the acknowledgement.
     pub fn commit(&self) -> Option<Commit> {
         match self {
-            Self::Own(ticket) => Some(ticket.commit()),
+            Self::Local(ticket) => Some(ticket.commit()),
             Self::Node(_) => None,
         }
     }
 
     /// Whether a transaction that starts now sees the write, and is ordered after it.
     pub fn is_visible(&self) -> bool {
-        matches!(self, Self::Own(_))
+        matches!(self, Self::Local(_))
     }
 
     /// Whether the write is already acknowledged.
     pub fn is_acked(&self) -> bool {
         match self {
-            Self::Own(ticket) => ticket.is_acked(),
+            Self::Local(ticket) => ticket.is_acked(),
             Self::Node(_) => false,
         }
     }
@@ -51,7 +51,7 @@ impl Ticket {
     /// The write was not acknowledged. The error code says whether it may have been applied.
     pub async fn acked(self) -> Result<WriteOutcome> {
         match self {
-            Self::Own(ticket) => {
+            Self::Local(ticket) => {
                 let (acknowledge, acknowledged) = oneshot::channel();
                 ticket.on_ack(Box::new(move |outcome| {
                     // The receiver is gone if the connection has closed.
@@ -71,7 +71,7 @@ impl Ticket {
     /// As [`Ticket::acked`].
     pub fn wait(self) -> Result<WriteOutcome> {
         match self {
-            Self::Own(ticket) => {
+            Self::Local(ticket) => {
                 let commit = ticket.wait();
                 let commit = Ok(commit.map_err(|error| unacknowledged(Some(error)))?);
                 Ok(WriteOutcome { index: 0, commit })

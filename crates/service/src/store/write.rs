@@ -56,7 +56,7 @@ impl Store {
     pub(crate) fn submit(&self, batch: &mut Batch, durability: Durability) -> Result<Ticket> {
         let node = match self {
             Self::Local { db, .. } => {
-                return Ok(Ticket::Own(
+                return Ok(Ticket::Local(
                     db.submit_reusing(&mut batch.0, &options(durability))?,
                 ));
             }

@@ -59,7 +59,7 @@ pub(crate) async fn run<T: Send + 'static>(
         return Err(executor.pool.lost_job());
     };
     if let Some(ticket) = receipt.ack {
-        Ticket::Own(ticket).acked().await?;
+        Ticket::Local(ticket).acked().await?;
     }
     result
 }

@@ -243,7 +243,7 @@ impl Executor {
             if now + pause > *deadline.get_or_insert(now + self.write_delay) {
                 return Err(error);
             }
-            self.note_stall(pause);
+            self.record_stall(pause);
             tokio::time::sleep(pause).await;
         }
     }
@@ -272,7 +272,7 @@ impl Executor {
     }
 
     /// Records a write stall.
-    pub(crate) fn note_stall(&self, pause: Duration) {
+    pub(crate) fn record_stall(&self, pause: Duration) {
         let micros = u64::try_from(pause.as_micros()).unwrap_or(u64::MAX);
         self.stalls[0].fetch_add(1, Ordering::Relaxed);
         self.stalls[1].fetch_add(micros, Ordering::Relaxed);

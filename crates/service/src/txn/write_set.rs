@@ -169,7 +169,7 @@ struct Slot {
 
 /// The keys and deleted ranges of one namespace.
 #[derive(Debug)]
-struct Space {
+struct NamespaceWrites {
     /// Permissions are checked before a write gets here, because the steps have different callers.
     namespace: ScopedNamespace,
     is_system: bool,
@@ -183,7 +183,7 @@ struct Space {
     covered: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
 }
 
-impl Space {
+impl NamespaceWrites {
     fn is_range_deleted(&self, key: &[u8]) -> bool {
         let up_to_key = (Bound::Unbounded, Bound::Included(key));
         let last = self.covered.range::<[u8], _>(up_to_key).next_back();
@@ -234,7 +234,7 @@ pub(crate) struct Savepoint {
 /// The writes of an attempt, and the values that it has read.
 #[derive(Debug, Default)]
 pub struct WriteSet {
-    spaces: Vec<Space>,
+    namespaces: Vec<NamespaceWrites>,
     slots: Vec<Slot>,
     /// The slots that the running step has written. It may also list slots that were rolled back.
     dirty: Vec<usize>,
@@ -254,7 +254,7 @@ pub struct WriteSet {
 impl WriteSet {
     /// Forgets everything, and keeps the memory.
     pub(super) fn clear(&mut self) {
-        self.spaces.clear();
+        self.namespaces.clear();
         self.slots.clear();
         self.dirty.clear();
         self.changed.clear();
@@ -286,7 +286,7 @@ impl WriteSet {
             match undo {
                 Undo::Slot(slot, state) => self.slots[slot].state = state,
                 Undo::Range(space) => {
-                    let space = &mut self.spaces[space];
+                    let space = &mut self.namespaces[space];
                     space.ranges.pop();
                     space.emitted_ranges = space.emitted_ranges.min(space.ranges.len());
                     has_lost_ranges = true;
@@ -294,7 +294,7 @@ impl WriteSet {
             }
         }
         if has_lost_ranges {
-            for space in &mut self.spaces {
+            for space in &mut self.namespaces {
                 space.covered.clear();
                 for (start, end) in space.ranges.clone() {
                     space.cover(start, end);
@@ -305,18 +305,20 @@ impl WriteSet {
         self.release(savepoint);
     }
 
-    fn space(&self, id: u32) -> Option<&Space> {
-        self.spaces.iter().find(|space| space.namespace.id() == id)
+    fn space(&self, id: u32) -> Option<&NamespaceWrites> {
+        self.namespaces
+            .iter()
+            .find(|space| space.namespace.id() == id)
     }
 
-    /// The index of a namespace in `spaces`, to which it is added if necessary.
-    fn space_index(&mut self, namespace: &ScopedNamespace) -> usize {
+    /// The index of a namespace in `namespaces`, to which it is added if necessary.
+    fn namespace_index(&mut self, namespace: &ScopedNamespace) -> usize {
         let known = self
-            .spaces
+            .namespaces
             .iter()
             .position(|space| space.namespace.id() == namespace.id());
         known.unwrap_or_else(|| {
-            self.spaces.push(Space {
+            self.namespaces.push(NamespaceWrites {
                 namespace: ScopedNamespace {
                     namespace: namespace.namespace.clone(),
                     scope: Scope::EVERYTHING,
@@ -327,18 +329,18 @@ impl WriteSet {
                 emitted_ranges: 0,
                 covered: BTreeMap::new(),
             });
-            self.spaces.len() - 1
+            self.namespaces.len() - 1
         })
     }
 
     /// The index of a key in `slots`, to which it is added if necessary.
     fn slot_index(&mut self, namespace: &ScopedNamespace, key: &[u8]) -> usize {
-        let space = self.space_index(namespace);
+        let space = self.namespace_index(namespace);
         if let Some(slot) = self.recent_slot(namespace.id(), key) {
             return slot;
         }
         let (key, slots) = (Arc::<[u8]>::from(key), &mut self.slots);
-        let slot = *self.spaces[space]
+        let slot = *self.namespaces[space]
             .keys
             .entry(Arc::clone(&key))
             .or_insert_with(|| {
@@ -346,7 +348,7 @@ impl WriteSet {
                 slots.push(Slot { space, key, state });
                 slots.len() - 1
             });
-        if !self.spaces[space].is_system {
+        if !self.namespaces[space].is_system {
             self.recent = slot;
         }
         slot
@@ -357,7 +359,8 @@ impl WriteSet {
     #[inline]
     fn recent_slot(&self, id: u32, key: &[u8]) -> Option<usize> {
         let slot = self.slots.get(self.recent)?;
-        (*slot.key == *key && self.spaces[slot.space].namespace.id() == id).then_some(self.recent)
+        (*slot.key == *key && self.namespaces[slot.space].namespace.id() == id)
+            .then_some(self.recent)
     }
 
     fn set(&mut self, slot: usize, state: State) {
@@ -406,7 +409,7 @@ impl WriteSet {
     /// Whether the attempt has deleted the key, or has read that it is absent.
     pub(super) fn is_known_absent(&self, namespace: &str, key: &[u8]) -> bool {
         let space = self
-            .spaces
+            .namespaces
             .iter()
             .find(|space| space.namespace.name() == namespace);
         match space
@@ -487,12 +490,12 @@ impl WriteSet {
         start: Vec<u8>,
         end: Option<Vec<u8>>,
     ) {
-        let space = self.space_index(namespace);
+        let space = self.namespace_index(namespace);
         let bounds = (
             Bound::Included(&start[..]),
             end.as_deref().map_or(Bound::Unbounded, Bound::Excluded),
         );
-        let covered: Vec<usize> = self.spaces[space]
+        let covered: Vec<usize> = self.namespaces[space]
             .keys
             .range::<[u8], _>(bounds)
             .map(|(_, &slot)| slot)
@@ -500,8 +503,8 @@ impl WriteSet {
         for slot in covered {
             self.set(slot, State::Clean(PendingWrite::DELETED));
         }
-        self.spaces[space].cover(start.clone(), end.clone());
-        self.spaces[space].ranges.push((start, end));
+        self.namespaces[space].cover(start.clone(), end.clone());
+        self.namespaces[space].ranges.push((start, end));
         if self.savepoints > 0 {
             self.undo.push(Undo::Range(space));
         }
@@ -509,7 +512,7 @@ impl WriteSet {
 
     /// Ends a step: appends its writes to `batch`. After an error, roll back both to before the step.
     pub(crate) fn emit(&mut self, batch: &mut Batch) -> Result<()> {
-        for space in &mut self.spaces {
+        for space in &mut self.namespaces {
             for (start, end) in &space.ranges[space.emitted_ranges..] {
                 batch.delete_range(&space.namespace, start, end.as_deref())?;
             }
@@ -519,7 +522,7 @@ impl WriteSet {
         for is_system in [true, false] {
             for &index in &self.dirty {
                 let Slot { space, key, state } = &mut self.slots[index];
-                let space = &self.spaces[*space];
+                let space = &self.namespaces[*space];
                 let (true, State::Dirty(write)) = (space.is_system == is_system, &mut *state)
                 else {
                     continue;
@@ -548,10 +551,10 @@ impl WriteSet {
 
     /// Takes the namespace names and keys that were emitted since the last call.
     pub(super) fn take_changed(&mut self) -> impl Iterator<Item = (&str, &[u8])> {
-        let (slots, spaces) = (&self.slots, &self.spaces);
+        let (slots, namespaces) = (&self.slots, &self.namespaces);
         self.changed.drain(..).map(|slot| {
             (
-                spaces[slots[slot].space].namespace.name(),
+                namespaces[slots[slot].space].namespace.name(),
                 &*slots[slot].key,
             )
         })

@@ -53,7 +53,7 @@ fn s42_planted_executor_bugs_are_found() {
     assert_found(&[
         (Bug::DroppedCondition, &[Kill, Delay], 60),
         (Bug::HalfTransaction, &[], 20),
-        (Bug::ForgottenCaller, &[], 20),
+        (Bug::UnrestrictedCaller, &[], 20),
         (Bug::EarlyReply, &[], 20),
         (Bug::KeptWriteSet, &[], 20),
         (Bug::DirtyRead, &[], 40),

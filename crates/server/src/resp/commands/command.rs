@@ -136,7 +136,11 @@ pub(crate) fn command_list(s: &mut Session, args: Args<'_>) -> CommandResult {
     let rows = s.table.rows.iter();
     let names: Vec<_> = rows.filter(|c| wanted(c)).map(|c| c.name).collect();
     // Every container answers HELP.
-    let containers = s.table.rows.iter().filter(|c| c.how == ExecMode::Container);
+    let containers = s
+        .table
+        .rows
+        .iter()
+        .filter(|c| c.exec_mode == ExecMode::Container);
     let help = containers.map(|c| format!("{}|help", c.name));
     let help: Vec<_> = match (args.len(), pattern) {
         (2, _) => help.collect(),
@@ -271,12 +275,13 @@ fn key_flags(command: &Command, is_first: bool) -> &'static [&'static str] {
         (KeyAccess::Copies, true) | (KeyAccess::Gathers, false) => &["RO", "access"],
         (KeyAccess::Copies, false) | (KeyAccess::Gathers, true) => &["OW", "update"],
         (KeyAccess::Values, _) => &["RW", "access", "update"],
-        (KeyAccess::Nothing | KeyAccess::ValuesIfRequested, _) => match (command.name, command.how)
-        {
-            ("del" | "unlink", _) => &["RM", "delete"],
-            (_, ExecMode::Blind) => &["OW", "update"],
-            _ => &["RW", "update"],
-        },
+        (KeyAccess::Nothing | KeyAccess::ValuesIfRequested, _) => {
+            match (command.name, command.exec_mode) {
+                ("del" | "unlink", _) => &["RM", "delete"],
+                (_, ExecMode::Blind) => &["OW", "update"],
+                _ => &["RW", "update"],
+            }
+        }
     }
 }
 

@@ -41,7 +41,7 @@ impl Session {
             return false;
         };
         let command = &self.table.rows[usize::from(row)];
-        let fits = match command.how {
+        let fits = match command.exec_mode {
             ExecMode::Modify | ExecMode::Blind => !command.flags.blocks,
             // Other reads may be large, and stream their replies.
             ExecMode::Read => command.flags.is_fast,

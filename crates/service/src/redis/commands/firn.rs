@@ -253,7 +253,7 @@ pub(crate) fn cas(s: &mut Context, args: Args<'_>) -> CommandResult {
     let kept_expiry = found.and_then(|f| f.expiry).filter(|_| keep);
     s.put(key, value, expires_at.or(kept_expiry))?;
     s.event(notify::STRING, "set", key);
-    s.answer_version();
+    s.reply_with_version();
     Ok(())
 }
 

@@ -423,15 +423,15 @@ pub(crate) fn scan_range(
         keys_only,
     };
     let is_emptied = write_set.is_some_and(|write_set| write_set.is_emptied(ns.id()));
-    let mut steps = match &s.snapshot {
+    let mut iter = match &s.snapshot {
         Some(snapshot) => s.service().iter_snapshot(ns, options, snapshot)?,
         None => s.service().iter_range(ns, options, pending_writes)?,
     };
     if is_emptied {
         // The permission check above still applies: the pending writes may be another user's.
-        steps = steps.without_stored();
+        iter = iter.without_stored();
     }
-    while let Some(entry) = steps.next()? {
+    while let Some(entry) = iter.next()? {
         let is_stored = entry.version != 0;
         if is_stored
             && write_set.is_some_and(|write_set| write_set.is_range_deleted(ns.id(), entry.key))
@@ -521,7 +521,7 @@ pub(crate) fn scan(s: &mut Context, args: Args<'_>) -> CommandResult {
         Ok(true)
     })?;
     let next = match last {
-        Some(last) if more => s.service().cursors().remember(last, s.service().random()),
+        Some(last) if more => s.service().cursors().insert(last, s.service().random()),
         _ => 0,
     };
     write_page(s, next, found.len());

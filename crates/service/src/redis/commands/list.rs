@@ -35,9 +35,9 @@ fn end(text: &[u8]) -> Result<End, CommandError> {
 /// Stores a changed list and emits `event`, followed by `del` if the list is now empty.
 fn store(s: &mut Context, mut list: List, event: &'static str) -> CommandResult {
     list.store(s)?;
-    s.event(notify::LIST, event, &list.c.key);
+    s.event(notify::LIST, event, &list.collection.key);
     if list.len() == 0 {
-        s.event(notify::GENERIC, "del", &list.c.key);
+        s.event(notify::GENERIC, "del", &list.collection.key);
     }
     Ok(())
 }
@@ -336,7 +336,7 @@ pub(crate) fn ltrim(s: &mut Context, args: Args<'_>) -> CommandResult {
         match list.trim(s, start, stop)? {
             true => store(s, list, "ltrim")?,
             false => {
-                list.c.delete(s)?;
+                list.collection.delete(s)?;
                 s.event(notify::LIST, "ltrim", args.get(1));
                 s.event(notify::GENERIC, "del", args.get(1));
             }

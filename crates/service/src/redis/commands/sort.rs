@@ -244,7 +244,7 @@ fn sort_with(s: &mut Context, args: Args<'_>, may_store: bool) -> CommandResult 
         });
     };
     let mut list = List::new(target);
-    list.c.write_in_chunks();
+    list.collection.write_in_chunks();
     for element in &out {
         list.push(s, End::Right, element.as_deref().unwrap_or_default())?;
     }

@@ -493,7 +493,7 @@ fn range_of(len: usize, start: i64, end: i64) -> Range<usize> {
 
 // ---- change -------------------------------------------------------------------------------------
 
-fn length(s: &Context, len: usize) -> CommandResult {
+fn check_length(s: &Context, len: usize) -> CommandResult {
     if len > max_bulk(s.service().limits()) {
         Err(TOO_LONG)
     } else {
@@ -505,7 +505,7 @@ pub(crate) fn append(s: &mut Context, args: Args<'_>) -> CommandResult {
     let (key, more) = (args.get(1), args.get(2));
     let mut string = StringEdit::fetch(s, key, more.len())?;
     let old_len = string.len();
-    length(s, old_len + more.len())?;
+    check_length(s, old_len + more.len())?;
     string.write(s, old_len, more)?;
     string.store(s)?;
     s.event(notify::STRING, "append", key);
@@ -525,7 +525,7 @@ pub(crate) fn setrange(s: &mut Context, args: Args<'_>) -> CommandResult {
         return Ok(());
     }
     let mut string = StringEdit::fetch(s, key, patch.len())?;
-    length(s, offset.saturating_add(patch.len()))?;
+    check_length(s, offset.saturating_add(patch.len()))?;
     string.write(s, offset, patch)?;
     let len = string.len();
     string.store(s)?;

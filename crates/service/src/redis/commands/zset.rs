@@ -791,8 +791,8 @@ pub(crate) fn zrandmember(s: &mut Context, args: Args<'_>) -> CommandResult {
 
 // ---- several sets -------------------------------------------------------------------------------
 
-fn aggregate(how: &[u8], a: f64, b: f64) -> f64 {
-    let joined = match how {
+fn aggregate(function: &[u8], a: f64, b: f64) -> f64 {
+    let joined = match function {
         b"min" => a.min(b),
         b"max" => a.max(b),
         _ => a + b,
@@ -847,7 +847,8 @@ fn joined(
         Some(count) => (rest.to(count), rest.from(count)),
         None => return Err(SYNTAX),
     };
-    let (mut weights, mut how, mut with_scores) = (vec![1.0; keys.len()], b"sum".to_vec(), false);
+    let (mut weights, mut function, mut with_scores) =
+        (vec![1.0; keys.len()], b"sum".to_vec(), false);
     let mut at = 0;
     while at < rest.len() {
         match rest.get(at).to_ascii_lowercase().as_slice() {
@@ -860,8 +861,8 @@ fn joined(
             }
             b"aggregate" if join != Join::Diff && at + 1 < rest.len() => {
                 at += 1;
-                how = rest.get(at).to_ascii_lowercase();
-                if !matches!(how.as_slice(), b"sum" | b"min" | b"max") {
+                function = rest.get(at).to_ascii_lowercase();
+                if !matches!(function.as_slice(), b"sum" | b"min" | b"max") {
                     return Err(SYNTAX);
                 }
             }
@@ -873,7 +874,7 @@ fn joined(
     let options = JoinOptions {
         join,
         weights,
-        aggregate: how,
+        aggregate: function,
         with_scores,
     };
     Ok((Joined::open(s, keys, join, true)?, options))

@@ -24,7 +24,7 @@ impl Context {
             return self.need_transaction();
         }
         self.check_size(key, value.len())?;
-        self.note_write(key);
+        self.touch_watched_key(key);
         self.plain.batch.put(&self.ns, key, value, expiry)?;
         Ok(())
     }

@@ -20,7 +20,7 @@ pub(super) struct Savepoint {
     reply_bytes: usize,
     events: usize,
     script_event_bytes: [usize; 2],
-    answer_version: bool,
+    reply_with_version: bool,
 }
 
 impl Context {
@@ -37,7 +37,7 @@ impl Context {
             reply_bytes: self.out.bytes.len(),
             events: self.events.len(),
             script_event_bytes: self.script_event_bytes,
-            answer_version: self.answer_version,
+            reply_with_version: self.reply_with_version,
         }
     }
 
@@ -61,7 +61,7 @@ impl Context {
         self.out.bytes.truncate(savepoint.reply_bytes);
         self.events.truncate(savepoint.events);
         self.script_event_bytes = savepoint.script_event_bytes;
-        self.answer_version = savepoint.answer_version;
+        self.reply_with_version = savepoint.reply_with_version;
         for at in self.newly_touched.drain(..) {
             self.watched[at].touched = false;
         }

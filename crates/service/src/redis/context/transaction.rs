@@ -31,7 +31,7 @@ impl Context {
         self.events.clear();
         self.script_calls.clear();
         self.errors = ErrorStats::default();
-        self.answer_version = false;
+        self.reply_with_version = false;
         self.subkey_namespace_cache = None;
         self.meter.unfinished.clear();
         self.reset_work();

@@ -139,7 +139,7 @@ impl StreamObject {
         }
     }
 
-    fn entries_of(
+    fn decode_listpack(
         key: &[u8],
         packed: &[u8],
         budget: &mut Budget,
@@ -193,7 +193,7 @@ impl StreamObject {
         let mut stream = Self::default();
         for _ in 0..r.len()? {
             let (key, packed) = (r.container(budget)?, r.container(budget)?);
-            Self::entries_of(&key, &packed, budget, &mut stream.entries)?;
+            Self::decode_listpack(&key, &packed, budget, &mut stream.entries)?;
         }
         let len = r.number()?;
         stream.last = (r.number()?, r.number()?);

@@ -14,7 +14,7 @@ use crate::redis::glob;
 use crate::redis::reply::{Proto, ReplyBuffer};
 use crate::redis::script::flags::Allowed;
 use crate::redis::script::limits::{self, STOPPED};
-use crate::redis::script::number::general;
+use crate::redis::script::number::format_g;
 use crate::redis::spec::{Command, DataCommand, ExecMode, Flags, KeyAccess};
 
 /// The work of a command, in the units of [`limits::charge`].
@@ -77,7 +77,7 @@ const fn standalone(name: &'static str, flags: &'static str, group: &'static str
         name,
         arity: -1,
         flags: Flags::of(flags),
-        how: ExecMode::Direct,
+        exec_mode: ExecMode::Direct,
         key_access: KeyAccess::Nothing,
         keys: (0, 0, 0),
         group,
@@ -267,7 +267,7 @@ fn write_number(out: &mut Vec<u8>, number: f64) {
         // Writing to a vector does not fail.
         let _ = write!(out, "{integer}");
     } else {
-        out.extend_from_slice(general(number, 17).as_bytes());
+        out.extend_from_slice(format_g(number, 17).as_bytes());
     }
 }
 

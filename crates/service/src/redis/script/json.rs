@@ -5,7 +5,7 @@ use std::cell::Cell;
 use mlua::{Lua, Table, Value};
 
 use crate::redis::script::limits::{self, Buffer, OUT_OF_MEMORY, STOPPED};
-use crate::redis::script::number::general;
+use crate::redis::script::number::format_g;
 
 /// Deepest nesting, whatever a script sets. Encoder and decoder recurse, and must fit the stack of any thread.
 const MAX_DEPTH: i64 = 1_000;
@@ -158,7 +158,7 @@ fn encode_scalar(out: &mut Buffer, value: &Value, options: &Options) -> Outcome<
     if !number.is_finite() && !options.encode_invalid {
         return Err("Cannot serialise number: must not be NaN or Infinity".to_owned());
     }
-    out.append(general(number, options.precision.clamp(1, 17) as usize).as_bytes())
+    out.append(format_g(number, options.precision.clamp(1, 17) as usize).as_bytes())
 }
 
 fn encode_array(

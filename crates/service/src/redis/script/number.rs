@@ -1,7 +1,7 @@
 //! Numbers as C prints them.
 
 /// `%.<digits>g`.
-pub(crate) fn general(value: f64, digits: usize) -> String {
+pub(crate) fn format_g(value: f64, digits: usize) -> String {
     if value.is_nan() {
         return "nan".to_owned();
     }
@@ -45,7 +45,7 @@ mod tests {
             (123_456_789_012_345_678.0, 14, "1.2345678901235e+17"),
             (100.0, 14, "100"),
         ] {
-            assert_eq!(general(value, digits), text);
+            assert_eq!(format_g(value, digits), text);
         }
     }
 }

@@ -78,7 +78,7 @@ impl ChunkWriter {
                 return Ok(false);
             }
             s.need_blocking_pool()?;
-            let subkeys = s.service().make_rows_of(&s.ns)?;
+            let subkeys = s.service().create_subkey_namespace(&s.ns)?;
             // Use no chunks after a `FLUSHDB` in this transaction, which would be applied after them and delete them,
             // or on a simulated pool, which cannot wait for their writes.
             if (s.write_set.as_ref()).is_some_and(|writes| writes.is_emptied(subkeys.id()))
@@ -148,7 +148,7 @@ impl Chunks {
                 }
                 _ => return Err(error),
             }
-            core.note_stall(pause);
+            core.record_stall(pause);
             core.clock().sleep(pause);
         };
         self.batch.clear();

@@ -1,9 +1,9 @@
-//! Decides whether a command may write the stored forms of format version 4: rank indexes, counters and segmented
+//! Decides whether a command may write the structures added in format version 4: rank indexes, counters and segmented
 //! strings.
 //!
-//! These forms only make commands faster, so their absence is never an error. A collection that already has one must
-//! keep it up to date without asking: the store had the version when the form was written, and a version is never
-//! lowered.
+//! These structures only make commands faster, so their absence is never an error. A value that already has one must
+//! keep it up to date without checking the version: the store had version 4 when the structure was written, and a
+//! version is never lowered.
 
 use firn_engine::formats;
 
@@ -11,7 +11,7 @@ use crate::redis::context::Context;
 use crate::redis::error::CommandError;
 
 impl Context {
-    /// Whether the running command may add a form of [`formats::INDEXED`] to a collection. Call it only just before
+    /// Whether the running command may add a structure of [`formats::INDEXED`] to a value. Call it only just before
     /// writing one, because it upgrades a standalone store. A cluster is upgraded by its operator, who may still want
     /// to roll back.
     pub(crate) fn may_write_indexed(&self) -> Result<bool, CommandError> {

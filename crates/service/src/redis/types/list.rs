@@ -45,7 +45,7 @@ pub(crate) enum End {
 /// A list that a command works on.
 #[derive(Clone, Debug)]
 pub(crate) struct List {
-    pub(crate) c: Collection,
+    pub(crate) collection: Collection,
     first: u64,
     end: u64,
     is_uneven: bool,
@@ -75,13 +75,13 @@ fn rows_between(first: u64, end: u64) -> Bounds {
 }
 
 impl List {
-    fn of(c: Collection) -> Self {
-        let mut r = Reader::new(&c.meta);
+    fn of(collection: Collection) -> Self {
+        let mut r = Reader::new(&collection.meta);
         let (first, end) = (r.u64().unwrap_or(MIDDLE), r.u64().unwrap_or(MIDDLE));
         let is_uneven = r.u8() == Some(1);
         let is_verified = !is_uneven || r.u8() == Some(1);
         Self {
-            c,
+            collection,
             first,
             end,
             is_uneven,
@@ -123,7 +123,7 @@ impl List {
     fn recount(&mut self, s: &mut Context) -> Result<bool, CommandError> {
         let (mut total, mut inside) = (0, 0);
         let (mut lowest, mut highest) = (u64::MAX, 0);
-        self.c.walk_keys(s, prefix_bounds(&[TAG]), |row| {
+        self.collection.walk_keys(s, prefix_bounds(&[TAG]), |row| {
             let position = position_of(row);
             total += 1;
             inside += u64::from((self.first..self.end).contains(&position));
@@ -133,17 +133,19 @@ impl List {
             (self.first, self.end) = (lowest, highest.saturating_add(1));
             inside = total;
         }
-        self.c.set_count(inside);
+        self.collection.set_count(inside);
         (self.is_uneven, self.is_verified) = (true, true);
         Ok(total > inside)
     }
 
     /// Counts the list and deletes the rows that are not part of it, so that a later push cannot expose them.
     fn repair(&mut self, s: &mut Context) -> CommandResult {
-        self.c.drop_index(s)?;
+        self.collection.drop_index(s)?;
         if self.recount(s)? {
-            self.c.delete_range(s, &[TAG], &row_at(self.first))?;
-            self.c.delete_range(s, &row_at(self.end), &[TAG + 1])?;
+            self.collection
+                .delete_range(s, &[TAG], &row_at(self.first))?;
+            self.collection
+                .delete_range(s, &row_at(self.end), &[TAG + 1])?;
         }
         Ok(())
     }
@@ -162,7 +164,7 @@ impl List {
     }
 
     pub(crate) fn len(&self) -> u64 {
-        match &self.c.rows {
+        match &self.collection.rows {
             Rows::Inline(table) => table.len() as u64,
             Rows::External(external) => external.count,
         }
@@ -178,25 +180,27 @@ impl List {
         let first = self.first;
         match std::mem::replace(&mut self.is_uneven, true) {
             true => Ok(()),
-            false => self.c.index_known_rows(s, |index| row_at(first + index)),
+            false => self
+                .collection
+                .index_known_rows(s, |index| row_at(first + index)),
         }
     }
 
     /// Writes the row of a new element.
     fn add_row(&mut self, s: &mut Context, row: &[u8], element: &[u8]) -> CommandResult {
-        self.c.count_row(row, 1);
-        self.c.put_row(s, row, element)
+        self.collection.count_row(row, 1);
+        self.collection.put_row(s, row, element)
     }
 
     /// Deletes the row of an element.
     fn remove_row(&mut self, s: &mut Context, row: &[u8]) -> CommandResult {
-        self.c.count_row(row, -1);
-        self.c.delete_row(s, row)
+        self.collection.count_row(row, -1);
+        self.collection.delete_row(s, row)
     }
 
     /// Moves the elements to subkeys if the inline table has grown too large.
     fn externalize_if_large(&mut self, s: &mut Context) -> CommandResult {
-        if let Some(table) = self.c.externalize_if_large(s)? {
+        if let Some(table) = self.collection.externalize_if_large(s)? {
             (self.first, self.end) = (MIDDLE, MIDDLE);
             for (_, element) in table.iter() {
                 self.push_external(s, End::Right, element)?;
@@ -220,7 +224,7 @@ impl List {
     }
 
     pub(crate) fn push(&mut self, s: &mut Context, end: End, element: &[u8]) -> CommandResult {
-        let Rows::Inline(table) = &mut self.c.rows else {
+        let Rows::Inline(table) = &mut self.collection.rows else {
             return self.push_external(s, end, element);
         };
         let at = match end {
@@ -236,7 +240,7 @@ impl List {
         s: &mut Context,
         end: End,
     ) -> Result<Option<Vec<u8>>, CommandError> {
-        if let Rows::Inline(table) = &mut self.c.rows {
+        if let Rows::Inline(table) = &mut self.collection.rows {
             if table.is_empty() {
                 return Ok(None);
             }
@@ -271,7 +275,7 @@ impl List {
             return self.find(s, if end == End::Left { 0 } else { self.len() - 1 });
         }
         let (bounds, mut found) = (rows_between(self.first, self.end), None);
-        self.c
+        self.collection
             .walk(s, bounds, end == End::Right, 1, |row, element| {
                 found = Some((row.to_vec(), element.to_vec()));
                 Ok(false)
@@ -284,14 +288,14 @@ impl List {
         let Some(row) = self.row_of(s, index)? else {
             return Ok(None);
         };
-        let found = self.c.row(s, &row)?;
+        let found = self.collection.row(s, &row)?;
         Ok(found.map(|element| (row, element.into_vec())))
     }
 
     /// The subkey at an index below the list's length. Reads nothing unless the list is uneven.
     fn row_of(&self, s: &mut Context, index: u64) -> Result<Option<Vec<u8>>, CommandError> {
         match self.is_uneven {
-            true => self.c.ranks(s, self.extent()).row_at(index),
+            true => self.collection.ranks(s, self.extent()).row_at(index),
             false => Ok(Some(row_at(self.first + index))),
         }
     }
@@ -311,7 +315,10 @@ impl List {
         let mut left = (to - from).saturating_add(1);
         let (mut skip, bounds) = match self.is_uneven {
             true => {
-                let (start, skip) = self.c.ranks(s, self.extent()).skip(&[], false, from)?;
+                let (start, skip) =
+                    self.collection
+                        .ranks(s, self.extent())
+                        .skip(&[], false, from)?;
                 let (first, end) = self.extent();
                 let bounds = (Bound::Included(start.max(first)), Bound::Excluded(end));
                 (skip, bounds)
@@ -323,23 +330,24 @@ impl List {
             }
         };
         let limit = skip.saturating_add(left);
-        self.c.walk(s, bounds, false, limit, |row, element| {
-            // An earlier release kept the row of a failed `LINSERT`, without making the list uneven.
-            if !self.is_uneven && row.len() != PLAIN_BYTES {
-                return Ok(true);
-            }
-            if skip > 0 {
-                skip -= 1;
-                return Ok(true);
-            }
-            left -= 1;
-            Ok(visit(row, element)? && left > 0)
-        })
+        self.collection
+            .walk(s, bounds, false, limit, |row, element| {
+                // An earlier release kept the row of a failed `LINSERT`, without making the list uneven.
+                if !self.is_uneven && row.len() != PLAIN_BYTES {
+                    return Ok(true);
+                }
+                if skip > 0 {
+                    skip -= 1;
+                    return Ok(true);
+                }
+                left -= 1;
+                Ok(visit(row, element)? && left > 0)
+            })
     }
 
     /// The element at an index, which counts from the end if it is negative.
     pub(crate) fn get(&self, s: &mut Context, index: i64) -> Result<Option<Vec<u8>>, CommandError> {
-        match (index_of(index, self.len()), &self.c.rows) {
+        match (index_of(index, self.len()), &self.collection.rows) {
             (None, _) => Ok(None),
             (Some(index), Rows::Inline(table)) => Ok(Some(table.value(index as usize).to_vec())),
             (Some(index), Rows::External(_)) => {
@@ -356,7 +364,7 @@ impl List {
         to: u64,
         mut visit: impl FnMut(&[u8]) -> Result<bool, CommandError>,
     ) -> CommandResult {
-        let Rows::Inline(table) = &self.c.rows else {
+        let Rows::Inline(table) = &self.collection.rows else {
             return self.walk(s, from, to, |_, element| visit(element));
         };
         for at in from as usize..=to as usize {
@@ -373,9 +381,9 @@ impl List {
         s: &mut Context,
         mut visit: impl FnMut(&[u8]) -> Result<bool, CommandError>,
     ) -> CommandResult {
-        let Rows::Inline(table) = &self.c.rows else {
+        let Rows::Inline(table) = &self.collection.rows else {
             let bounds = rows_between(self.first, self.end);
-            return self.c.walk(s, bounds, true, 1, |row, element| {
+            return self.collection.walk(s, bounds, true, 1, |row, element| {
                 // As in `walk`: skip the row that a failed `LINSERT` of an earlier release left behind.
                 match self.is_uneven || row.len() == PLAIN_BYTES {
                     true => visit(element),
@@ -401,7 +409,7 @@ impl List {
         let Some(at) = index_of(index, self.len()) else {
             return Ok(false);
         };
-        if let Rows::Inline(table) = &mut self.c.rows {
+        if let Rows::Inline(table) = &mut self.collection.rows {
             table.set_value(at as usize, element);
             return self.externalize_if_large(s).map(|()| true);
         }
@@ -410,7 +418,7 @@ impl List {
             None => Ok(None),
         })?;
         match found {
-            Some((row, _)) => self.c.put_row(s, &row, element).map(|()| true),
+            Some((row, _)) => self.collection.put_row(s, &row, element).map(|()| true),
             None => Ok(false),
         }
     }
@@ -423,7 +431,7 @@ impl List {
         is_before: bool,
         element: &[u8],
     ) -> Result<bool, CommandError> {
-        if let Rows::Inline(table) = &mut self.c.rows {
+        if let Rows::Inline(table) = &mut self.collection.rows {
             let Some(at) = table.iter().position(|(_, value)| value == pivot) else {
                 return Ok(false);
             };
@@ -475,14 +483,18 @@ impl List {
         };
         let position = position_of(before);
         let (mut rows, mut bytes, memory) = (Vec::new(), 0, s.memory());
-        let (bounds, prefix) = (rows_between(position, position + 1), self.c.prefix_len());
-        self.c.walk(s, bounds, false, u64::MAX, |row, value| {
-            // The old key is deleted and a new one written.
-            bytes += 2 * (prefix + row.len()) + value.len();
-            memory.add_element(row.len() + value.len())?;
-            rows.push((row.to_vec(), value.to_vec()));
-            Ok(bytes <= budget)
-        })?;
+        let (bounds, prefix) = (
+            rows_between(position, position + 1),
+            self.collection.prefix_len(),
+        );
+        self.collection
+            .walk(s, bounds, false, u64::MAX, |row, value| {
+                // The old key is deleted and a new one written.
+                bytes += 2 * (prefix + row.len()) + value.len();
+                memory.add_element(row.len() + value.len())?;
+                rows.push((row.to_vec(), value.to_vec()));
+                Ok(bytes <= budget)
+            })?;
         if let Some(row) = row.filter(|_| bytes > budget) {
             return self.add_row(s, &row, element);
         }
@@ -505,16 +517,16 @@ impl List {
         limit: u64,
         from: End,
     ) -> Result<u64, CommandError> {
-        if let Rows::Inline(table) = &mut self.c.rows {
-            let is_it = |at: &usize| table.value(*at) == element;
+        if let Rows::Inline(table) = &mut self.collection.rows {
+            let is_current = |at: &usize| table.value(*at) == element;
             let mut found: Vec<usize> = match from {
                 End::Left => (0..table.len())
-                    .filter(is_it)
+                    .filter(is_current)
                     .take(limit as usize)
                     .collect(),
                 End::Right => (0..table.len())
                     .rev()
-                    .filter(is_it)
+                    .filter(is_current)
                     .take(limit as usize)
                     .collect(),
             };
@@ -525,13 +537,14 @@ impl List {
         let (mut found, memory) = (Vec::new(), s.memory());
         let bounds = rows_between(self.first, self.end);
         let reverse = from == End::Right;
-        self.c.walk(s, bounds, reverse, limit, |row, value| {
-            if value == element {
-                memory.add_element(row.len())?;
-                found.push(row.to_vec());
-            }
-            Ok((found.len() as u64) < limit)
-        })?;
+        self.collection
+            .walk(s, bounds, reverse, limit, |row, value| {
+                if value == element {
+                    memory.add_element(row.len())?;
+                    found.push(row.to_vec());
+                }
+                Ok((found.len() as u64) < limit)
+            })?;
         for row in &found {
             self.make_uneven(s)?;
             self.remove_row(s, row)?;
@@ -550,7 +563,7 @@ impl List {
         let Some((from, to)) = range_of(start, stop, self.len()) else {
             return Ok(false);
         };
-        if let Rows::Inline(table) = &mut self.c.rows {
+        if let Rows::Inline(table) = &mut self.collection.rows {
             table.keep(from as usize, to as usize + 1);
             return Ok(true);
         }
@@ -571,7 +584,7 @@ impl List {
         self.cut(s, &behind_last, &row_at(self.end), to + 1..self.len())?;
         self.cut(s, &row_at(self.first), &first, 0..from)?;
         (self.first, self.end) = (position_of(&first), end);
-        self.c.set_count(to - from + 1);
+        self.collection.set_count(to - from + 1);
         Ok(true)
     }
 
@@ -585,10 +598,10 @@ impl List {
     ) -> CommandResult {
         let count = indexes.end - indexes.start;
         if count >= MIN_RANGE_DELETE_ROWS {
-            let index = self.c.ranks(s, self.extent()).without(indexes)?;
-            self.c.replace_index(index);
-            self.c.add_count(-(count as i64));
-            return self.c.delete_range(s, start, end);
+            let index = self.collection.ranks(s, self.extent()).without(indexes)?;
+            self.collection.replace_index(index);
+            self.collection.add_count(-(count as i64));
+            return self.collection.delete_range(s, start, end);
         }
         let mut rows = Vec::new();
         if !self.is_uneven {
@@ -598,7 +611,7 @@ impl List {
                 Bound::Included(start.to_vec()),
                 Bound::Excluded(end.to_vec()),
             );
-            self.c.walk(s, bounds, false, count, |row, _| {
+            self.collection.walk(s, bounds, false, count, |row, _| {
                 rows.push(row.to_vec());
                 Ok(true)
             })?;
@@ -608,7 +621,7 @@ impl List {
 
     /// Moves the bounds of an uneven list to its first and last element.
     fn update_bounds(&mut self, s: &mut Context) -> CommandResult {
-        let mut ranks = self.c.ranks(s, self.extent());
+        let mut ranks = self.collection.ranks(s, self.extent());
         if let (Some(first), Some(last)) = (ranks.row_at(0)?, ranks.row_at(self.len() - 1)?) {
             (self.first, self.end) = (position_of(&first), position_of(&last) + 1);
         }
@@ -622,24 +635,24 @@ impl List {
             self.repair(s)?;
         }
         if self.is_uneven && self.len() > 0 {
-            if self.c.should_update_bounds() {
+            if self.collection.should_update_bounds() {
                 self.update_bounds(s)?;
             }
             let extent = self.extent();
-            self.c.update_index(s, |_| extent)?;
+            self.collection.update_index(s, |_| extent)?;
         } else {
             // All tombstones are outside the bounds.
-            self.c.deletions.set(Deletions::default());
+            self.collection.deletions.set(Deletions::default());
         }
-        self.c.meta.clear();
-        if self.c.external().is_some() {
-            put_u64(&mut self.c.meta, self.first);
-            put_u64(&mut self.c.meta, self.end);
-            put_u8(&mut self.c.meta, u8::from(self.is_uneven));
+        self.collection.meta.clear();
+        if self.collection.external().is_some() {
+            put_u64(&mut self.collection.meta, self.first);
+            put_u64(&mut self.collection.meta, self.end);
+            put_u8(&mut self.collection.meta, u8::from(self.is_uneven));
             if self.is_uneven {
-                put_u8(&mut self.c.meta, u8::from(self.is_verified));
+                put_u8(&mut self.collection.meta, u8::from(self.is_verified));
             }
         }
-        self.c.store(s, self.len() == 0)
+        self.collection.store(s, self.len() == 0)
     }
 }

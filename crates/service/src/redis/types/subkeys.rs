@@ -14,15 +14,15 @@ impl Context {
     pub(crate) fn take_snapshot(&mut self) -> CommandResult {
         if self.write_set.is_none() && self.snapshot.is_none() {
             self.need_acked()?;
-            self.snapshot = Some(self.service().freeze(&self.ns)?);
+            self.snapshot = Some(self.service().snapshot_of(&self.ns)?);
         }
         Ok(())
     }
 
     /// The hidden namespace with the subkeys of the selected database, if it exists.
     fn subkey_namespace(&mut self) -> Result<Option<ScopedNamespace>, CommandError> {
-        let is_it = |(id, _): &&(u32, ScopedNamespace)| *id == self.ns.id();
-        if let Some((_, scoped)) = self.subkey_namespace_cache.as_ref().filter(is_it) {
+        let is_current = |(id, _): &&(u32, ScopedNamespace)| *id == self.ns.id();
+        if let Some((_, scoped)) = self.subkey_namespace_cache.as_ref().filter(is_current) {
             return Ok(Some(scoped.clone()));
         }
         let scoped = self.service().subkeys_of(&self.ns)?;
@@ -61,7 +61,7 @@ impl Context {
             Some(scoped) => scoped,
             None => {
                 self.need_blocking_pool()?;
-                self.service().make_rows_of(&self.ns)?
+                self.service().create_subkey_namespace(&self.ns)?
             }
         };
         let write = PendingWrite {
@@ -110,33 +110,35 @@ impl Context {
             keys_only,
         };
         let scoped = self.subkey_namespace()?;
-        let steps = match (&self.snapshot, &scoped) {
+        let iter = match (&self.snapshot, &scoped) {
             (Some(snapshot), _) => {
                 let scan = snapshot.scan(options(bounds))?;
                 scan.map(|scan| RangeIter::from_pending_writes(None, reverse, keys_only).with(scan))
             }
             (None, Some(scoped)) => {
                 let write_set = self.write_set.as_ref();
-                let own = write_set.and_then(|o| o.within(scoped.id(), &bounds, 0));
-                let steps = RangeIter::from_pending_writes(own, reverse, keys_only);
-                Some(match write_set.is_some_and(|o| o.is_emptied(scoped.id())) {
-                    true => steps,
-                    false => steps.with(self.service().scan_rows(scoped, options(bounds))?),
-                })
+                let pending = write_set.and_then(|writes| writes.within(scoped.id(), &bounds, 0));
+                let iter = RangeIter::from_pending_writes(pending, reverse, keys_only);
+                Some(
+                    match write_set.is_some_and(|writes| writes.is_emptied(scoped.id())) {
+                        true => iter,
+                        false => iter.with(self.service().scan_subkeys(scoped, options(bounds))?),
+                    },
+                )
             }
             (None, None) => None,
         };
-        let Some(mut steps) = steps else {
+        let Some(mut iter) = iter else {
             return Ok(());
         };
         let id = scoped.map_or(0, |scoped| scoped.id());
-        while let Some(row) = steps.next()? {
+        while let Some(row) = iter.next()? {
             let is_stored = row.version != 0;
             if is_stored
                 && self
                     .write_set
                     .as_ref()
-                    .is_some_and(|o| o.is_range_deleted(id, row.key))
+                    .is_some_and(|writes| writes.is_range_deleted(id, row.key))
             {
                 continue;
             }

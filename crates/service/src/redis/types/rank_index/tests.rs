@@ -323,7 +323,7 @@ fn golden_bytes() {
     index.record(b"", -65);
     let mut bytes = Vec::new();
     index.encode(&mut bytes);
-    assert_eq!(bytes, b"\x01\x01\x07\x02\x02sa\x81\x01\0");
+    assert_eq!(bytes, b"\x01\x01\x07\x02\x02sa\x81\x01\0\0");
     assert_eq!(index.changes(), Some(vec![(&b"sa"[..], 1), (b"", -65)]));
     assert_eq!(RankIndex::decode(&mut Reader::new(&bytes)), Some(index));
 }

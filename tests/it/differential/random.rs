@@ -1,5 +1,4 @@
-//! Sends the same random commands on hashes, lists, sets, sorted sets, streams and other types to FirnDB and Redis, and
-//! compares the replies.
+//! Sends the same random commands on collections and large strings to FirnDB and Redis, and compares the replies.
 //!
 //! `RESP_SEED` selects the sequence and `RESP_COMMANDS` sets the number of commands.
 
@@ -9,6 +8,8 @@ use firn_io::rng::Rng;
 
 use crate::redis::Redis;
 use crate::resp_client::{Reply, Resp, ok};
+
+const MAX_COMMANDS_BETWEEN_INTERRUPTIONS: u64 = 10_000;
 
 /// Command templates. [`Choice::word`] replaces each single capital letter with a random argument.
 const COMMANDS: &[&str] = &[
@@ -176,6 +177,46 @@ const BULK_COMMANDS: &[&str] = &[
     "XGROUP CREATE k4 g 0",
     "XREADGROUP GROUP g F COUNT P STREAMS k4 >",
 ];
+/// Templates for strings that cross the sizes at which they are stored in segments.
+const STRING_COMMANDS: &[&str] = &[
+    "SET K W",
+    "SET K W KEEPTTL GET",
+    "SETNX K W",
+    "APPEND K W",
+    "APPEND K V",
+    "SETRANGE K O W",
+    "SETRANGE K O V",
+    "GETRANGE K O O",
+    "GETRANGE K N -1",
+    "GET K",
+    "MGET K K",
+    "STRLEN K",
+    "SETBIT K T 1",
+    "SETBIT K T 0",
+    "GETBIT K T",
+    "BITCOUNT K",
+    "BITCOUNT K O O",
+    "BITCOUNT K T T BIT",
+    "BITPOS K 1 O",
+    "BITPOS K 0 T T BIT",
+    "BITFIELD K INCRBY i64 T N SET u13 T P GET u63 T",
+    "BITFIELD_RO K GET i64 T GET u3 T",
+    "BITOP XOR K K K",
+    "EXPIRE K 100000",
+    "GETEX K PERSIST",
+    "PERSIST K",
+    "RENAME K K",
+    "COPY K K REPLACE",
+    "GETDEL K",
+    "DEL K",
+    "TYPE K",
+    "LLEN K",
+    "DBSIZE",
+    "EVAL Q 1 K W",
+];
+/// The script that replaces `Q`.
+const STRING_SCRIPT: &str = "local n = redis.call('append', KEYS[1], ARGV[1]) \
+                             return {n, redis.call('setbit', KEYS[1], 4 * n, 1), redis.call('bitcount', KEYS[1])}";
 /// The script that replaces `M`. It catches errors, because Redis keeps the writes of a failed script and FirnDB does
 /// not.
 const SCRIPT_ON_THREE_KEYS: &str = "local function try(...) local r = redis.pcall(...) \
@@ -235,6 +276,16 @@ impl Choice {
                 self.below(3) / 2
             ),
             "L" => SCRIPT.to_owned(),
+            "Q" => STRING_SCRIPT.to_owned(),
+            "O" => self.of("0 5 1023 1024 2047 16383 17000 66000 70000"),
+            "T" => (8_192 * self.below(70) + self.below(140))
+                .saturating_sub(70)
+                .to_string(),
+            "W" => {
+                let len = [1, 1_024, 3_000, 20_000, 66_000][self.below(5)];
+                let word = format!("{}\0", self.below(1_000));
+                word.repeat(len / word.len() + 1)
+            }
             word => word.to_owned(),
         }
     }
@@ -312,15 +363,32 @@ async fn version(client: &mut Resp) -> (u32, u32) {
     (parts.next().unwrap(), parts.next().unwrap())
 }
 
-async fn compare_with(seed: u64, commands: u64, names: usize, redis: &Redis, server: SocketAddr) {
+/// A sequence of random commands.
+struct Sequence {
+    seed: u64,
+    commands: u64,
+    /// Number of distinct member names.
+    names: usize,
+    templates: Vec<&'static str>,
+}
+
+/// Runs a sequence on both servers. Calls `interrupt` at regular intervals, and reconnects after it.
+async fn compare_with(
+    sequence: Sequence,
+    redis: &Redis,
+    server: SocketAddr,
+    interrupt: &mut impl FnMut(),
+) {
+    let Sequence {
+        seed,
+        commands,
+        names,
+        templates,
+    } = sequence;
     let mut ours = Resp::connect(server).await;
     let mut theirs = Resp::connect(redis.address).await;
     for side in [&mut ours, &mut theirs] {
         assert_eq!(side.line("FLUSHALL").await, ok());
-    }
-    let mut templates = COMMANDS.to_vec();
-    if version(&mut theirs).await >= (8, 2) {
-        templates.extend(NEWER_COMMANDS);
     }
     let mut choice = Choice {
         rng: Rng::new(seed),
@@ -328,8 +396,15 @@ async fn compare_with(seed: u64, commands: u64, names: usize, redis: &Redis, ser
         templates,
         last_id: 0,
     };
+    let interval = (commands / 3).clamp(1, MAX_COMMANDS_BETWEEN_INTERRUPTIONS) + 1;
+    let mut next_interruption = interval;
     let mut number = 0;
     while number < commands {
+        if number >= next_interruption {
+            next_interruption += interval;
+            interrupt();
+            ours = Resp::connect(server).await;
+        }
         let len = if choice.below(10) == 0 { 4 } else { 1 };
         let commands: Vec<_> = (0..len).map(|_| choice.command()).collect();
         let (a, b) = (
@@ -339,7 +414,10 @@ async fn compare_with(seed: u64, commands: u64, names: usize, redis: &Redis, ser
         for (words, (a, b)) in commands.iter().zip(a.iter().zip(&b)) {
             assert!(
                 a == b,
-                "seed {seed}, command {number}: {words:?}: ours {a:?}, theirs {b:?}"
+                "seed {seed}, command {number}: {:.500}: ours {:.500}, theirs {:.500}",
+                format!("{words:?}"),
+                format!("{a:?}"),
+                format!("{b:?}")
             );
             number += 1;
         }
@@ -347,7 +425,8 @@ async fn compare_with(seed: u64, commands: u64, names: usize, redis: &Redis, ser
 }
 
 /// Compares the server at `address` with a new `redis-server`, on one in `divisor` of the configured commands.
-pub(crate) async fn compare(address: SocketAddr, divisor: u64) {
+/// `interrupt` is called between commands with a counter, and may restart the server.
+pub(crate) async fn compare(address: SocketAddr, divisor: u64, mut interrupt: impl FnMut(u64)) {
     let redis = Redis::start().await;
     let number = |name: &str, default: u64| -> u64 {
         let text = std::env::var(name).ok();
@@ -357,7 +436,25 @@ pub(crate) async fn compare(address: SocketAddr, divisor: u64) {
         number("RESP_COMMANDS", 4_000) / divisor,
         number("RESP_SEED", 1),
     );
-    compare_with(seed, commands, 9, &redis, address).await;
-    // Collections large enough to be stored in subkeys.
-    compare_with(seed + 1, commands / 2, 400, &redis, address).await;
+    let mut collections = COMMANDS.to_vec();
+    if version(&mut Resp::connect(redis.address).await).await >= (8, 2) {
+        collections.extend(NEWER_COMMANDS);
+    }
+    let mut rounds = 0..;
+    let mut interrupt = || interrupt(rounds.next().unwrap());
+    let sequences = [
+        (commands, 9, collections.clone()),
+        // Collections large enough to be stored in subkeys.
+        (commands / 2, 400, collections),
+        (commands / 4, 9, STRING_COMMANDS.to_vec()),
+    ];
+    for (seed, (commands, names, templates)) in (seed..).zip(sequences) {
+        let sequence = Sequence {
+            seed,
+            commands,
+            names,
+            templates,
+        };
+        compare_with(sequence, &redis, address, &mut interrupt).await;
+    }
 }

@@ -1,0 +1,59 @@
+//! A minimal RESP client.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::time::Duration;
+
+use crate::Result;
+
+pub(crate) struct Client(BufReader<TcpStream>);
+
+impl Client {
+    pub(crate) fn connect(address: &str) -> Result<Self> {
+        let stream = TcpStream::connect(address)?;
+        stream.set_nodelay(true)?;
+        stream.set_read_timeout(Some(Duration::from_secs(120)))?;
+        Ok(Self(BufReader::new(stream)))
+    }
+
+    /// Sends commands, whose words are separated by spaces, as one pipeline. Fails if a reply is an error.
+    pub(crate) fn pipeline(&mut self, commands: &[String]) -> Result {
+        let mut request = Vec::new();
+        for command in commands {
+            write!(request, "*{}\r\n", command.split(' ').count())?;
+            for word in command.split(' ') {
+                write!(request, "${}\r\n{word}\r\n", word.len())?;
+            }
+        }
+        self.0.get_mut().write_all(&request)?;
+        for command in commands {
+            self.skip_reply()
+                .map_err(|error| format!("{command:.60}: {error}"))?;
+        }
+        Ok(())
+    }
+
+    fn skip_reply(&mut self) -> Result {
+        let mut line = String::new();
+        self.0.read_line(&mut line)?;
+        let (kind, rest) = line
+            .trim_end()
+            .split_at_checked(1)
+            .ok_or("the server closed the connection")?;
+        match (kind, rest.parse::<u64>()) {
+            ("-", _) => Err(rest.into()),
+            ("$", Ok(len)) => {
+                std::io::copy(&mut (&mut self.0).take(len + 2), &mut std::io::sink())?;
+                Ok(())
+            }
+            ("*", Ok(len)) => (0..len).try_for_each(|_| self.skip_reply()),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// A number below `limit` that looks random and depends only on `seed`.
+pub(crate) fn scatter(seed: u64, limit: u64) -> u64 {
+    let mixed = (seed + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    ((mixed ^ mixed >> 29).wrapping_mul(0xbf58_476d_1ce4_e5b9) >> 16) % limit
+}

@@ -1,0 +1,57 @@
+//! Checks that the cost of Redis commands grows neither with the data nor with time. Linux only: it reads `/proc`.
+#![allow(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "a command-line tool"
+)]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "measures real processes on the real clock"
+)]
+
+mod client;
+mod growth;
+mod server;
+mod soak;
+
+use std::path::Path;
+use std::process::ExitCode;
+
+const HELP: &str = "\
+Usage: cargo xtask workloads growth FIRN [NAME...]
+       cargo xtask workloads soak FIRN [MINUTES]
+
+FIRN is the binary to measure, usually target/release/firn.
+
+  growth  Measure the server's CPU time per operation at size N and 10 N. Fails if it grows more
+          than 2.5 times. NAME selects scenarios
+  soak    Run five workloads on three nodes for MINUTES (default 30). Fails if CPU time per
+          operation, memory or disk in the last third exceed those of the middle third by 25 %
+";
+
+type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
+
+fn main() -> ExitCode {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let args: Vec<&str> = args.iter().map(String::as_str).collect();
+    let passed = match args[..] {
+        ["growth", firn, ref names @ ..] => growth::run(Path::new(firn), names),
+        ["soak", firn] => soak::run(Path::new(firn), 30),
+        ["soak", firn, minutes] => match minutes.parse() {
+            Ok(minutes @ 1..) => soak::run(Path::new(firn), minutes),
+            _ => Err(format!("MINUTES must be a positive number, not {minutes:?}").into()),
+        },
+        _ => {
+            eprint!("{HELP}");
+            return ExitCode::from(2);
+        }
+    };
+    match passed {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::FAILURE,
+        Err(error) => {
+            eprintln!("workloads: {error}");
+            ExitCode::from(2)
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! A `firn serve` process on loopback, and the resources that it uses.
+
+use std::fs;
+use std::io::{BufRead, BufReader};
+use std::net::TcpListener;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+
+use crate::Result;
+
+/// Length of a tick in `/proc/PID/stat`, in microseconds.
+const TICK_MICROS: u64 = 10_000;
+
+/// Killed when dropped.
+pub(crate) struct Server {
+    child: Child,
+    dir: tempfile::TempDir,
+    pub(crate) http: String,
+    pub(crate) resp: String,
+}
+
+impl Server {
+    /// Starts a server in a new directory, and waits until it is ready.
+    pub(crate) fn start(firn: &Path, flags: &[&str]) -> Result<Self> {
+        let dir = tempfile::tempdir()?;
+        let mut command = Command::new(firn);
+        command
+            .arg("serve")
+            .arg("--data-dir")
+            .arg(dir.path().join("data"));
+        command.args([
+            "--http",
+            "127.0.0.1:0",
+            "--resp",
+            "127.0.0.1:0",
+            "--log-level",
+            "warn",
+        ]);
+        let child = command.args(flags).stdout(Stdio::piped()).spawn();
+        let mut server = Self {
+            child: child.map_err(|error| format!("cannot run {}: {error}", firn.display()))?,
+            dir,
+            http: String::new(),
+            resp: String::new(),
+        };
+        let mut ready = String::new();
+        BufReader::new(server.child.stdout.as_mut().ok_or("no output")?).read_line(&mut ready)?;
+        let address = |name| {
+            let found = ready
+                .split_whitespace()
+                .find_map(|word| word.strip_prefix(name));
+            found.map(str::to_owned).ok_or("the server did not start")
+        };
+        (server.http, server.resp) = (address("http=")?, address("resp=")?);
+        Ok(server)
+    }
+
+    /// Starts a node of a cluster. `flags` say whether it bootstraps or joins.
+    pub(crate) fn start_node(firn: &Path, flags: &[&str]) -> Result<Self> {
+        let peer = TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
+        Self::start(firn, &[flags, &["--peer-addr", &peer]].concat())
+    }
+
+    fn proc(&self, file: &str) -> Result<String> {
+        Ok(fs::read_to_string(format!(
+            "/proc/{}/{file}",
+            self.child.id()
+        ))?)
+    }
+
+    /// User and system time of all threads, in microseconds.
+    pub(crate) fn cpu_micros(&self) -> Result<u64> {
+        let stat = self.proc("stat")?;
+        let fields = stat.rsplit(") ").next().unwrap_or_default().split(' ');
+        let ticks: std::result::Result<u64, _> =
+            fields.skip(11).take(2).map(str::parse::<u64>).sum();
+        Ok(ticks? * TICK_MICROS)
+    }
+
+    /// Resident memory that is not backed by files, in bytes.
+    pub(crate) fn memory_bytes(&self) -> Result<u64> {
+        let status = self.proc("status")?;
+        let line = status
+            .lines()
+            .find_map(|line| line.strip_prefix("RssAnon:"));
+        let kibibytes = line.ok_or("no RssAnon")?.trim().trim_end_matches(" kB");
+        Ok(kibibytes.parse::<u64>()? << 10)
+    }
+
+    pub(crate) fn disk_bytes(&self) -> u64 {
+        bytes_below(self.dir.path())
+    }
+}
+
+/// The total size of the files below `dir`. Ignores files that disappear meanwhile.
+fn bytes_below(dir: &Path) -> u64 {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let bytes = entries.map(|entry| match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => bytes_below(&entry.path()),
+        Ok(metadata) => metadata.len(),
+        Err(_) => 0,
+    });
+    bytes.sum()
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}

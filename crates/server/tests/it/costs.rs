@@ -1,0 +1,76 @@
+//! Commands whose cost must not grow with the size of a collection or with earlier writes.
+
+use crate::resp_client::{Reply, Resp};
+use crate::support::Running;
+
+async fn start(script: &str) -> (Running, Resp) {
+    let server = Running::start().await;
+    let mut client = Resp::connect(server.resp.unwrap()).await;
+    client.line("FIRN.DURABILITY buffered").await;
+    assert_eq!(client.run(&["EVAL", script, "0"]).await, Reply::Null);
+    (server, client)
+}
+
+/// Runs a command, and returns its reply and the number of entries that its scans returned or skipped.
+async fn scanned(server: &Running, client: &mut Resp, line: &str) -> (Reply, u64) {
+    let count = || {
+        let counters = server.service.engine().stats().counters;
+        counters.scan_entries + counters.scan_skipped
+    };
+    let before = count();
+    let reply = client.line(line).await;
+    (reply, count() - before)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lpos_with_a_negative_rank_starts_at_the_tail() {
+    let (server, mut client) =
+        start("for i = 1, 2000 do redis.call('RPUSH', 'l', i % 10) end").await;
+    let (reply, entries) = scanned(&server, &mut client, "LPOS l 7 RANK -2 COUNT 2").await;
+    assert_eq!(reply.items(), [Reply::Int(1_986), Reply::Int(1_976)]);
+    assert!(entries < 50, "{entries}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reverse_ranges_skip_popped_members() {
+    let (server, mut client) = start("for i = 1, 4000 do redis.call('ZADD', 'z', i, i) end").await;
+    assert_eq!(client.line("ZPOPMAX z 1000").await.items().len(), 2_000);
+    let (reply, entries) = scanned(&server, &mut client, "ZREVRANGE z 0 0").await;
+    assert_eq!(reply.items()[0].text(), "3000");
+    assert!(entries < 50, "{entries}");
+    // A member beyond the stored bound is found.
+    client.line("ZADD z 5000 top").await;
+    assert_eq!(client.line("ZPOPMAX z").await.items()[0].text(), "top");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_difference_with_many_small_sets_is_merged() {
+    let fill = "for i = 1, 600 do redis.call('SADD', 'all', i) end \
+                for i = 1, 40 do redis.call('SADD', 's' .. i, i, 1000 + i) end";
+    let (_server, mut client) = start(fill).await;
+    let others: String = (1..=40).map(|i| format!(" s{i}")).collect();
+    let reply = client.line(&format!("SDIFF all{others}")).await;
+    let mut members: Vec<u32> = reply
+        .items()
+        .iter()
+        .map(|m| m.text().parse().unwrap())
+        .collect();
+    members.sort_unstable();
+    assert_eq!(members, (41..=600).collect::<Vec<_>>());
+    assert_eq!(
+        client.line(&format!("SDIFF all{others} all")).await.items(),
+        []
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dbsize_scans_only_near_changed_keys() {
+    let (server, mut client) = start("for i = 1, 3000 do redis.call('SET', i, i) end").await;
+    assert_eq!(client.line("DBSIZE").await.int(), 3_000);
+    client
+        .pipeline(&["SET new 1", "DEL 7 8", "HSET h f v", "SET 9 again"])
+        .await;
+    let (reply, entries) = scanned(&server, &mut client, "DBSIZE").await;
+    assert_eq!(reply.int(), 3_000);
+    assert!(entries < 400, "{entries}");
+}
