@@ -405,11 +405,7 @@ pub(crate) fn genpass(s: &mut Session, args: Args<'_>) -> CommandResult {
 
 pub(crate) fn dryrun(s: &mut Session, args: Args<'_>) -> CommandResult {
     let name = text(args.get(2))?;
-    let access = s.shared.core.access();
-    let Some(caller) = access
-        .log_in_by_name(name)
-        .map(|caller| access.for_commands(caller))
-    else {
+    let Some(caller) = s.shared.core.access().for_dry_run(name) else {
         return Err(command_error_with(format!("ERR User '{name}' not found")));
     };
     let inner = args.from(3);

@@ -263,6 +263,7 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
                 Next::Input | Next::Flush | Next::Close => {
                     connection.session.settle().await;
                     connection.session.acked();
+                    connection.session.invalidate_written_keys();
                     if !connection.session.out.bytes.is_empty() {
                         // Let other ready connections run first, so that their replies are sent together. A client
                         // process with many connections is then woken once instead of once per reply.

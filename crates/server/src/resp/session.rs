@@ -42,6 +42,7 @@ use crate::resp::parse::{Args, gets_ahead};
 use crate::resp::queue::{Executed, Queue};
 use crate::resp::shared::{Count, Shared};
 use crate::resp::tracking::options::TrackingOptions;
+use crate::resp::tracking::table::Key;
 
 pub use firn_service::redis::error::{
     CommandError, CommandResult, NOT_AN_INTEGER, OUT_OF_MEMORY, SYNTAX, Wait, command_error,
@@ -138,6 +139,8 @@ pub struct Session {
     pub blocked: Option<Blocked>,
     /// The options of `CLIENT TRACKING`, if it is on.
     pub tracking: Option<TrackingOptions>,
+    /// The keys that this tracking client has written since its replies were last sent.
+    written_keys: Vec<Key>,
     /// How long the current command must sleep because of `CLIENT PAUSE`.
     pub paused: Option<Duration>,
     /// How long `WAIT` sleeps, and its reply afterwards.
@@ -199,6 +202,7 @@ impl Session {
             logged_in: None,
             blocked: None,
             tracking: None,
+            written_keys: Vec::new(),
             paused: None,
             delay: None,
         };
@@ -430,6 +434,9 @@ impl Session {
                 slow_log.add(&self.shared, &self.client, args, failed, elapsed);
             }
             if self.tracking.is_some() {
+                if !failed && self.queue.is_none() {
+                    self.record_writes(command, args);
+                }
                 self.end_exception(command);
             }
         }

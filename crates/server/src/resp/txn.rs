@@ -7,7 +7,6 @@
 //! Unlike in Redis, a watched key that was absent, then created and deleted by another client, counts as unchanged. The
 //! transaction cannot observe the difference.
 
-use firn_engine::SeqNo;
 use firn_service::redis::spec::ExecMode;
 use firn_service::redis::{CommandRequest, Form, Watched};
 
@@ -58,7 +57,7 @@ pub(crate) fn watch(s: &mut Session, args: Args<'_>) -> CommandResult {
         if s.watched.iter().any(|w| w.key == key && w.ns.id() == id) {
             continue;
         }
-        let entry = s.service().read(&s.ns, key, SeqNo::ZERO)?;
+        let entry = s.service().read_metadata(&s.ns, key)?;
         let watched = Watched {
             ns: s.ns.clone(),
             key: key.to_vec(),
@@ -139,7 +138,9 @@ fn start_exec(s: &mut Session) -> CommandResult {
     let commands = queue.commands.clone();
     if s.tracking.is_some() {
         for (row, args) in commands.rows() {
-            s.record_reads(&s.table.rows[usize::from(row)], args)?;
+            let command = &s.table.rows[usize::from(row)];
+            s.record_reads(command, args)?;
+            s.record_writes(command, args);
         }
     }
     Err(s.start_call(|s| CommandRequest {

@@ -312,3 +312,42 @@ async fn a_paused_blocked_client_keeps_its_turn() {
     assert_eq!(other.line("BLPOP jobs 0").await.items()[1], bulk("one"));
     server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_own_write_is_invalidated_before_the_next_reply() {
+    let (_server, mut client, mut other) = start().await;
+    // The changefeed delivers a buffered write only after the next fsync.
+    client
+        .pipeline(&["HELLO 3", "FIRN.DURABILITY buffered", "CLIENT TRACKING on"])
+        .await;
+    for write in [
+        &["SET a 1"][..],
+        &["APPEND a 2"],
+        &["MULTI", "COPY b c", "INCR a", "EXEC"],
+    ] {
+        client.pipeline(&["GET a", "GET b"]).await;
+        client.pipeline(write).await;
+        client.send(b"PING\r\n").await;
+        assert_eq!(changed(&mut client).await, keys(&["a"]), "{write:?}");
+        assert_eq!(client.reply().await.text(), "PONG");
+    }
+    assert!(
+        other
+            .line("INFO clients")
+            .await
+            .text()
+            .contains("tracking_clients:1\r\n")
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn key_specifications_locate_counted_keys() {
+    let (_server, mut client, _) = start().await;
+    let info = client.line("COMMAND INFO lmpop").await;
+    let fields = info.items()[0].items();
+    assert_eq!(fields[3..6], [Reply::Int(0), Reply::Int(0), Reply::Int(0)]);
+    let find_keys = fields[8].items()[0].items()[5].items();
+    assert_eq!(find_keys[1], bulk("keynum"));
+    assert_eq!(find_keys[3].items()[4..], [bulk("keystep"), Reply::Int(1)]);
+    assert_eq!(client.line("ACL DRYRUN default SET k v").await, ok());
+}

@@ -82,6 +82,13 @@ pub(crate) struct Directory {
     generation: u64,
 }
 
+/// A user's grants and those of its roles, without those from ACL key patterns.
+fn own_and_role_grants(user_set: &UserSet, user: &User) -> Vec<Grant> {
+    let roles = user.roles.iter().filter_map(|role| user_set.role.get(role));
+    let role_grants = roles.flat_map(|role| &role.grants);
+    user.grants.iter().chain(role_grants).cloned().collect()
+}
+
 impl Directory {
     /// Builds the directory that replaces this one. Credentials that were valid without interruption keep their
     /// numbers.
@@ -91,9 +98,7 @@ impl Directory {
         let (mut callers, mut over_resp) = (BTreeMap::new(), BTreeMap::new());
         let mut tokens = HashMap::new();
         for (name, user) in user_set.user.iter().filter(|(_, user)| user.enabled) {
-            let roles = user.roles.iter().filter_map(|role| user_set.role.get(role));
-            let role_grants = roles.flat_map(|role| &role.grants);
-            let grants: Vec<_> = user.grants.iter().chain(role_grants).cloned().collect();
+            let grants = own_and_role_grants(&user_set, user);
             let (user, with) = (Arc::new(user.clone()), |more: &[Grant]| {
                 [&grants[..], more].concat()
             });
@@ -294,6 +299,22 @@ impl Access {
     /// Logs in a user that was authenticated by other means, such as a client certificate.
     pub fn log_in_by_name(&self, name: &str) -> Option<Caller> {
         self.directory().log_in(name, Credential::Name)
+    }
+
+    /// The permissions that a user has in Redis commands, even if it is disabled. Only for `ACL DRYRUN`: the result is
+    /// not a login, and must not run requests.
+    pub fn for_dry_run(&self, name: &str) -> Option<Caller> {
+        if !self.is_on() && name == DEFAULT_USER {
+            return Some(Caller::UNRESTRICTED);
+        }
+        let directory = self.directory();
+        let user = directory.user_set.user.get(name)?;
+        let mut grants = own_and_role_grants(&directory.user_set, user);
+        grants.extend_from_slice(match user.over_resp.is_empty() {
+            true => &user.elsewhere,
+            false => &user.over_resp,
+        });
+        Some(Caller::of(name, Arc::new(user.clone()), grants))
     }
 
     /// Whether a user of this name exists, enabled or not.

@@ -112,6 +112,16 @@ impl Service {
         self.inner.store.get(&ns.namespace, key, at_least)
     }
 
+    /// Reads the published version and expiry of a key. The value may be left out. May block on disk I/O.
+    ///
+    /// # Errors
+    /// As [`Service::read`].
+    pub fn read_metadata(&self, ns: &ScopedNamespace, key: &[u8]) -> Result<Option<Entry>> {
+        ns.scope.need(Right::Read, key)?;
+        let part = self.read_part((ns, key), SeqNo::ZERO, &|_| 0..0)?;
+        Ok(part.map(|part| part.entry))
+    }
+
     /// Reads the published state of several keys at once. May block on disk I/O.
     ///
     /// # Errors

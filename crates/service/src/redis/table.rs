@@ -383,17 +383,17 @@ commands! {
         "Iterates over the members of a sorted set, one page per call." zset::zscan;
     "zrandmember" -2 "readonly" Read (1 1 1) "sorted-set" "6.2.0" "key [count [WITHSCORES]]"
         "Returns random members of a sorted set." zset::zrandmember;
-    "zunion" -3 "readonly movablekeys" Read (1 0 1) "sorted-set" "6.2.0" "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM | MIN | MAX] [WITHSCORES]"
+    "zunion" -3 "readonly movablekeys" Read (1 0 1) "sorted-set" "6.2.0" "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM | MIN | MAX | COUNT] [WITHSCORES]"
         "Returns the union of the given sorted sets." zset::zunion;
-    "zinter" -3 "readonly movablekeys" Read (1 0 1) "sorted-set" "6.2.0" "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM | MIN | MAX] [WITHSCORES]"
+    "zinter" -3 "readonly movablekeys" Read (1 0 1) "sorted-set" "6.2.0" "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM | MIN | MAX | COUNT] [WITHSCORES]"
         "Returns the intersection of the given sorted sets." zset::zinter;
     "zdiff" -3 "readonly movablekeys" Read (1 0 1) "sorted-set" "6.2.0" "numkeys key [key ...] [WITHSCORES]"
         "Returns the members of the first sorted set that are in none of the others." zset::zdiff;
     "zintercard" -3 "readonly movablekeys" Read (1 0 1) "sorted-set" "7.0.0" "numkeys key [key ...] [LIMIT limit]"
         "Returns the size of the intersection of the given sorted sets." zset::zintercard;
-    "zunionstore" -4 "write denyoom movablekeys" Modify Gathers (1 0 2) "sorted-set" "2.0.0" "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM | MIN | MAX]"
+    "zunionstore" -4 "write denyoom movablekeys" Modify Gathers (1 0 2) "sorted-set" "2.0.0" "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM | MIN | MAX | COUNT]"
         "Writes the union of the given sorted sets to a destination key." zset::zunionstore;
-    "zinterstore" -4 "write denyoom movablekeys" Modify Gathers (1 0 2) "sorted-set" "2.0.0" "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM | MIN | MAX]"
+    "zinterstore" -4 "write denyoom movablekeys" Modify Gathers (1 0 2) "sorted-set" "2.0.0" "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM | MIN | MAX | COUNT]"
         "Writes the intersection of the given sorted sets to a destination key." zset::zinterstore;
     "zdiffstore" -4 "write denyoom movablekeys" Modify Gathers (1 0 2) "sorted-set" "6.2.0" "destination numkeys key [key ...]"
         "Writes the first sorted set minus the others to a destination key." zset::zdiffstore;
@@ -455,8 +455,8 @@ commands! {
         "Counts the set bits in a string, or in a range of it." bitmap::bitcount;
     "bitpos" -3 "readonly" Read (1 1 1) "bitmap" "2.8.7" "key bit [start [end [BYTE | BIT]]]"
         "Returns the position of the first 0 or 1 bit in a string." bitmap::bitpos;
-    "bitop" -4 "write denyoom" Modify Gathers (2 -1 1) "bitmap" "2.6.0" "AND | OR | XOR | NOT destkey key [key ...]"
-        "Writes the bitwise AND, OR, XOR or NOT of strings to a destination key." bitmap::bitop;
+    "bitop" -4 "write denyoom" Modify Gathers (2 -1 1) "bitmap" "2.6.0" "AND | OR | XOR | NOT | DIFF | DIFF1 | ANDOR | ONE destkey key [key ...]"
+        "Writes the result of a bitwise operation on strings to a destination key." bitmap::bitop;
     "bitfield" -2 "write denyoom" Modify Values (1 1 1) "bitmap" "3.2.0" "key [GET encoding offset | [OVERFLOW WRAP | SAT | FAIL] SET encoding offset value | INCRBY encoding offset increment ...]"
         "Reads, sets and increments integers at arbitrary bit offsets in a string." bitmap::bitfield;
     "bitfield_ro" -2 "readonly fast" Read (1 1 1) "bitmap" "6.0.0" "key [GET encoding offset [GET encoding offset ...]]"

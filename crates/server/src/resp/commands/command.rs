@@ -32,7 +32,7 @@ fn describe(s: &mut Session, command: &Command) {
     for flag in flags {
         s.out.simple(flag);
     }
-    let (first, last, step) = command.keys;
+    let (first, last, step) = fixed_keys(command);
     for position in [first, last, step] {
         s.out.int(position);
     }
@@ -49,51 +49,118 @@ fn describe(s: &mut Session, command: &Command) {
     }
 }
 
-/// Writes the key specifications, in the format of Redis 7.
-fn describe_keys(s: &mut Session, command: &Command) {
-    let (first, last, step) = command.keys;
-    if first == 0 {
-        s.out.array(0);
-        return;
+/// The first key, last key and step that `COMMAND` reports. They cover only the keys at fixed positions.
+fn fixed_keys(command: &Command) -> (i64, i64, i64) {
+    match (command.name, command.keys) {
+        // Cluster clients route a shard channel like a key.
+        ("spublish", _) => (1, 1, 1),
+        ("ssubscribe" | "sunsubscribe", _) => (1, -1, 1),
+        // `key_positions` describes the layouts whose last position is 0.
+        (_, (first, 0, 2 | 4)) => (first, first, 1),
+        ("msetex", _) | (_, (_, 0, _)) => (0, 0, 0),
+        (_, keys) => keys,
     }
-    let counted = command.is("movablekeys");
-    s.out.array(1);
-    s.out.map(3);
-    s.out.bulk(b"flags");
-    s.out.set(1);
-    s.out.simple(if command.flags.writes { "RW" } else { "RO" });
-    let begin = |s: &mut Session, index: i64| {
-        s.out.bulk(b"begin_search");
-        s.out.map(2);
-        s.out.bulk(b"type");
-        s.out.bulk(b"index");
-        s.out.bulk(b"spec");
-        s.out.map(1);
-        s.out.bulk(b"index");
-        s.out.int(index);
+}
+
+/// Where the search for a command's keys begins.
+#[derive(Clone, Copy, Debug)]
+enum Begin {
+    Index(i64),
+    /// After a keyword, which is looked for from the given position on.
+    Keyword(&'static str, i64),
+    Unknown,
+}
+
+/// Which arguments are keys, counted from where the search begins.
+#[derive(Clone, Copy, Debug)]
+enum Find {
+    /// The last key, the step and, unless 0, the divisor of the number of remaining arguments.
+    Range(i64, i64, i64),
+    /// A key count, followed by keys with the given step.
+    Count(i64),
+    Unknown,
+}
+
+/// The flag and the location of each group of keys.
+fn key_specs(command: &Command) -> Vec<(&'static str, Begin, Find)> {
+    const ONE: Find = Find::Range(0, 1, 0);
+    let flag = match command.group {
+        "pubsub" => "not_key",
+        _ if command.flags.writes => "RW",
+        _ => "RO",
     };
-    begin(s, if counted { 1 } else { first });
-    s.out.bulk(b"find_keys");
+    let mut specs = Vec::new();
+    let (first, last, step) = fixed_keys(command);
+    if first > 0 {
+        let last = if last < 0 { last } else { last - first };
+        specs.push((flag, Begin::Index(first), Find::Range(last, step, 0)));
+    }
+    match (command.name, command.keys) {
+        ("msetex", _) => specs.push((flag, Begin::Index(1), Find::Count(2))),
+        ("georadius" | "georadiusbymember", _) => {
+            for option in ["STORE", "STOREDIST"] {
+                specs.push(("OW", Begin::Keyword(option, -command.arity), ONE));
+            }
+        }
+        (_, (at, 0, 1)) => specs.push((flag, Begin::Index(at), Find::Count(1))),
+        (_, (at, 0, 2)) => specs.push(("RO", Begin::Index(at + 1), Find::Count(1))),
+        (name, (_, 0, 3)) => {
+            let from = if name == "xreadgroup" { 4 } else { 1 };
+            specs.push((flag, Begin::Keyword("STREAMS", from), Find::Range(-1, 1, 2)));
+        }
+        // A pattern of `SORT` may be spelled `STORE`, so clients have to ask `COMMAND GETKEYS`.
+        (_, (_, 0, 4)) => specs.push(("OW", Begin::Unknown, Find::Unknown)),
+        _ => {}
+    }
+    specs
+}
+
+/// Writes one half of a key specification.
+fn describe_search(s: &mut Session, kind: &str, keyword: Option<&str>, numbers: &[(&str, i64)]) {
     s.out.map(2);
     s.out.bulk(b"type");
-    let (kind, fields) = if counted {
-        (
-            "keynum",
-            [("keynumidx", 0), ("firstkey", 1), ("keystep", 2)],
-        )
-    } else {
-        let last = if last < 0 { last } else { last - first };
-        (
-            "range",
-            [("lastkey", last), ("keystep", step), ("limit", 0)],
-        )
-    };
     s.out.bulk(kind.as_bytes());
     s.out.bulk(b"spec");
-    s.out.map(3);
-    for (name, value) in fields {
+    s.out.map(usize::from(keyword.is_some()) + numbers.len());
+    if let Some(keyword) = keyword {
+        s.out.bulk(b"keyword");
+        s.out.bulk(keyword.as_bytes());
+    }
+    for (name, value) in numbers {
         s.out.bulk(name.as_bytes());
-        s.out.int(value);
+        s.out.int(*value);
+    }
+}
+
+/// Writes the key specifications, in the format of Redis 7.
+fn describe_keys(s: &mut Session, command: &Command) {
+    let specs = key_specs(command);
+    s.out.array(specs.len());
+    for (flag, begin, find) in specs {
+        s.out.map(3);
+        s.out.bulk(b"flags");
+        s.out.set(1);
+        s.out.simple(flag);
+        s.out.bulk(b"begin_search");
+        match begin {
+            Begin::Index(index) => describe_search(s, "index", None, &[("index", index)]),
+            Begin::Keyword(word, from) => {
+                describe_search(s, "keyword", Some(word), &[("startfrom", from)])
+            }
+            Begin::Unknown => describe_search(s, "unknown", None, &[]),
+        }
+        s.out.bulk(b"find_keys");
+        match find {
+            Find::Range(last, step, limit) => {
+                let numbers = [("lastkey", last), ("keystep", step), ("limit", limit)];
+                describe_search(s, "range", None, &numbers);
+            }
+            Find::Count(step) => {
+                let numbers = [("keynumidx", 0), ("firstkey", 1), ("keystep", step)];
+                describe_search(s, "keynum", None, &numbers);
+            }
+            Find::Unknown => describe_search(s, "unknown", None, &[]),
+        }
     }
 }
 

@@ -94,7 +94,7 @@ fn info_clients(shared: &Shared, page: &mut String) {
         "cluster_connections": 0,
         "maxclients": shared.max_clients,
         "blocked_clients": shared.core.waiting_clients(),
-        "tracking_clients": 0,
+        "tracking_clients": shared.trackers.client_count(),
     }
 }
 
@@ -157,6 +157,7 @@ fn info_stats(shared: &Shared, page: &mut String) {
         "pubsub_patterns": shared.broker.len().1,
         "latest_fork_usec": 0,
         "migrate_cached_sockets": 0,
+        "tracking_total_keys": shared.trackers.key_count(),
         "total_error_replies": shared.errors.lock().values().sum::<u64>(),
     }
 }

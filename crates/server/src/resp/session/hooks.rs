@@ -3,8 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use firn_engine::SeqNo;
-
 use crate::resp::command::Command;
 use crate::resp::monitor::redact;
 use crate::resp::parse::Args;
@@ -89,7 +87,7 @@ impl Session {
             }
             for attempt in 1..=MAX_ATTEMPTS {
                 // The command itself reports a denied permission.
-                let Ok(entry) = self.service().read(&self.ns, key, SeqNo::ZERO) else {
+                let Ok(entry) = self.service().read_metadata(&self.ns, key) else {
                     break;
                 };
                 let version = entry.as_ref().map_or(0, |entry| entry.version.0);
@@ -101,6 +99,37 @@ impl Session {
             }
         }
         Ok(())
+    }
+
+    /// Remembers the keys that a command writes, if their invalidations go to this connection.
+    #[cold]
+    pub(crate) fn record_writes(&mut self, command: &Command, args: Args<'_>) {
+        let gets_own = |opts: &TrackingOptions| opts.redirect.is_none() && !opts.no_loop;
+        if command.flags.writes
+            && self.out.proto == Proto::V3
+            && self.tracking.as_ref().is_some_and(gets_own)
+        {
+            let written = command
+                .uses(args)
+                .filter(|(right, _)| *right == Right::Write);
+            let db = self.db;
+            self.written_keys
+                .extend(written.map(|(_, key)| (db, key.to_vec())));
+        }
+    }
+
+    /// Appends invalidations for the tracked keys that this client has written. Call it after the writes are
+    /// acknowledged, between two replies.
+    #[inline]
+    pub(crate) fn invalidate_written_keys(&mut self) {
+        for key in std::mem::take(&mut self.written_keys) {
+            if self.out.proto == Proto::V3 && self.shared.trackers.untrack(&key, self.client.id) {
+                self.out.push(2);
+                self.out.bulk(b"invalidate");
+                self.out.array(1);
+                self.out.bulk(&key.1);
+            }
+        }
     }
 
     /// Resets `CLIENT CACHING`, which applies to one command or one transaction.

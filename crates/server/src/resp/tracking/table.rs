@@ -18,7 +18,7 @@ const MAX_KEYS: usize = 1_000_000;
 const PRUNE_THRESHOLD: usize = 8;
 
 /// A key in a database.
-pub(super) type Key = (usize, Vec<u8>);
+pub(crate) type Key = (usize, Vec<u8>);
 
 /// The version of a key that a reader has cached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -139,6 +139,16 @@ impl Trackers {
         self.has_prefixes.load(Ordering::Relaxed)
     }
 
+    /// The number of tracking clients.
+    pub(crate) fn client_count(&self) -> usize {
+        self.state.lock().trackers.len()
+    }
+
+    /// The number of tracked keys.
+    pub(crate) fn key_count(&self) -> usize {
+        self.state.lock().keys.len()
+    }
+
     fn count_prefixes(&self, state: &State) {
         let mut trackers = state.trackers.values();
         let has = trackers.any(|tracker| matches!(tracker.opts.keys, TrackingMode::Broadcast(_)));
@@ -241,6 +251,16 @@ impl Trackers {
             }
         }
         true
+    }
+
+    /// Stops tracking a key for one reader. Returns whether it was tracked, in which case the caller must invalidate it.
+    pub(crate) fn untrack(&self, key: &Key, reader: u64) -> bool {
+        let state = &mut *self.state.lock();
+        let Some(tracked) = state.keys.get_mut(key) else {
+            return false;
+        };
+        let at = tracked.readers.iter().position(|(id, _)| *id == reader);
+        at.map(|at| tracked.readers.swap_remove(at)).is_some()
     }
 
     /// Sends invalidations for changed keys and for keys that have expired.

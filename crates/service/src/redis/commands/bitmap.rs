@@ -7,7 +7,7 @@ use crate::budget::Usage;
 use crate::redis::args::Args;
 use crate::redis::commands::strings::int;
 use crate::redis::context::{Context, max_bulk};
-use crate::redis::error::{CommandError, CommandResult, SYNTAX, command_error};
+use crate::redis::error::{CommandError, CommandResult, SYNTAX, command_error, command_error_with};
 use crate::redis::event::notify;
 use crate::redis::meter::cost;
 use crate::redis::string_value::StringEdit;
@@ -177,10 +177,25 @@ pub(crate) fn bitpos(s: &mut Context, args: Args<'_>) -> CommandResult {
 
 pub(crate) fn bitop(s: &mut Context, args: Args<'_>) -> CommandResult {
     let operation = args.get(1).to_ascii_lowercase();
+    // These operations combine the first source with the OR of the others.
+    let with_first: Option<fn(u8, u8) -> u8> = match operation.as_slice() {
+        b"diff" => Some(|first, others| first & !others),
+        b"diff1" => Some(|first, others| !first & others),
+        b"andor" => Some(|first, others| first & others),
+        _ => None,
+    };
+    if with_first.is_some() && args.len() < 5 {
+        let name = String::from_utf8_lossy(&operation).to_uppercase();
+        return Err(command_error_with(format!(
+            "ERR BITOP {name} must be called with at least two source keys."
+        )));
+    }
     let join: fn(&mut [u8], &[u8]) = match operation.as_slice() {
         b"and" => |a, b| a.iter_mut().zip(b).for_each(|(a, b)| *a &= b),
-        b"or" => |a, b| a.iter_mut().zip(b).for_each(|(a, b)| *a |= b),
-        b"xor" => |a, b| a.iter_mut().zip(b).for_each(|(a, b)| *a ^= b),
+        b"or" | b"diff" | b"diff1" | b"andor" => {
+            |a, b| a.iter_mut().zip(b).for_each(|(a, b)| *a |= b)
+        }
+        b"xor" | b"one" => |a, b| a.iter_mut().zip(b).for_each(|(a, b)| *a ^= b),
         b"not" if args.len() != 4 => {
             return Err(command_error(
                 "ERR BITOP NOT must be called with a single source key.",
@@ -190,24 +205,47 @@ pub(crate) fn bitop(s: &mut Context, args: Args<'_>) -> CommandResult {
         _ => return Err(SYNTAX),
     };
     // Load one source at a time to bound memory: a request can name a large value a million times.
-    let first = s.fetch_string(args.get(3))?;
+    let sources = args.from(3 + usize::from(with_first.is_some()));
+    let first = s.fetch_string(sources.get(0))?;
     let mut joined = first.map_or_else(Vec::new, |found| found.value.into_vec());
     let mut seen = BTreeSet::new();
-    for key in args.from(4).iter() {
-        // A repeated source changes only the result of XOR.
-        if operation != b"xor" && !seen.insert(key) {
+    // For ONE: the bits that are set in several sources.
+    let (is_one, mut repeated) = (operation == b"one", Vec::<u8>::new());
+    for key in sources.from(1).iter() {
+        // A repeated source changes only the results of XOR and ONE.
+        if operation != b"xor" && !is_one && !seen.insert(key) {
             continue;
         }
         let found = s.fetch_string(key)?;
         let source = found.as_ref().map_or(&[][..], |found| &found.value);
         let len = joined.len().max(source.len());
         s.spend(cost::bytes(len))?;
-        s.memory().raise(Usage::Intermediate, len)?;
+        s.memory()
+            .raise(Usage::Intermediate, if is_one { 2 * len } else { len })?;
         joined.resize(len, 0);
+        if is_one {
+            repeated.resize(len, 0);
+            for ((repeated, a), b) in repeated.iter_mut().zip(&joined).zip(source) {
+                *repeated |= a & b;
+            }
+        }
         let (common, rest) = joined.split_at_mut(source.len());
         join(common, source);
         if operation == b"and" {
             rest.fill(0);
+        }
+    }
+    joined.iter_mut().zip(&repeated).for_each(|(a, b)| *a &= !b);
+    if let Some(combine) = with_first {
+        let found = s.fetch_string(args.get(3))?;
+        let first = found.as_ref().map_or(&[][..], |found| &found.value);
+        let len = joined.len().max(first.len());
+        s.spend(cost::bytes(len))?;
+        s.memory().raise(Usage::Intermediate, len)?;
+        joined.resize(len, 0);
+        let padded = first.iter().copied().chain(std::iter::repeat(0));
+        for (others, first) in joined.iter_mut().zip(padded) {
+            *others = combine(first, *others);
         }
     }
     if operation == b"not" {

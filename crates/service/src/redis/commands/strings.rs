@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use crate::expiry::Expiry;
 use crate::redis::args::{Args, integer};
+use crate::redis::commands::keys;
 use crate::redis::context::{Context, KeyEntry, max_bulk, max_request};
 use crate::redis::error::{
     CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, command_error, command_error_with,
@@ -598,9 +599,9 @@ pub(crate) fn incrbyfloat(s: &mut Context, args: Args<'_>) -> CommandResult {
 
 // ---- compare ------------------------------------------------------------------------------------
 
-fn delete_if(s: &mut Context, key: &[u8], condition: Option<Condition<'_>>) -> CommandResult {
+fn delete_if(s: &mut Context, key: &[u8], condition: Condition<'_>) -> CommandResult {
     let found = s.fetch_string(key)?;
-    let holds = found.is_some() && condition.is_none_or(|c| c.holds(found.as_ref()));
+    let holds = found.is_some() && condition.holds(found.as_ref());
     if holds {
         s.delete(key)?;
         s.event(notify::GENERIC, "del", key);
@@ -610,20 +611,25 @@ fn delete_if(s: &mut Context, key: &[u8], condition: Option<Condition<'_>>) -> C
 }
 
 pub(crate) fn delifeq(s: &mut Context, args: Args<'_>) -> CommandResult {
-    delete_if(s, args.get(1), Some(Condition::Equal(args.get(2))))
+    delete_if(s, args.get(1), Condition::Equal(args.get(2)))
 }
 
 pub(crate) fn delex(s: &mut Context, args: Args<'_>) -> CommandResult {
     let condition = match args.len() {
-        2 => None,
-        4 => Some(Condition::comparing(args.get(2), args.get(3)).ok_or(SYNTAX)?),
+        2 => return keys::del(s, args),
+        4 => Condition::comparing(args.get(2), args.get(3)).ok_or(SYNTAX)?,
         _ => {
             return Err(command_error(
                 "ERR wrong number of arguments for 'delex' command",
             ));
         }
     };
-    delete_if(s, args.get(1), condition)
+    delete_if(s, args.get(1), condition).map_err(|error| match error {
+        CommandError::Error(text) if text.starts_with("WRONGTYPE") => {
+            command_error("ERR Key should be of string type if conditions are specified")
+        }
+        error => error,
+    })
 }
 
 pub(crate) fn digest(s: &mut Context, args: Args<'_>) -> CommandResult {

@@ -813,6 +813,11 @@ struct JoinOptions {
 impl JoinOptions {
     /// Combines the scores that a member has in the inputs.
     fn score(&self, scores: &Scores) -> f64 {
+        if self.aggregate == b"count" {
+            // Each input counts with its weight.
+            let weights = scores.iter().map(|(at, _)| self.weights[*at]);
+            return weights.fold(0.0, |a, b| aggregate(b"sum", a, b));
+        }
         // Infinity times 0 is NaN. Redis counts it as 0, except in the later inputs of an intersection.
         let weigh = |(nth, (at, score)): (usize, &(usize, f64))| match score * self.weights[*at] {
             weighed if nth > 0 && self.join == Join::Inter => weighed,
@@ -862,7 +867,7 @@ fn joined(
             b"aggregate" if join != Join::Diff && at + 1 < rest.len() => {
                 at += 1;
                 function = rest.get(at).to_ascii_lowercase();
-                if !matches!(function.as_slice(), b"sum" | b"min" | b"max") {
+                if !matches!(function.as_slice(), b"sum" | b"min" | b"max" | b"count") {
                     return Err(SYNTAX);
                 }
             }
