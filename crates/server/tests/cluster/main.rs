@@ -23,6 +23,8 @@ mod permissions;
 #[allow(dead_code, reason = "shared with the `it` tests")]
 #[path = "../it/protocols.rs"]
 mod protocols;
+#[path = "../it/redis.rs"]
+mod redis;
 #[allow(dead_code, reason = "shared with the `it` tests")]
 #[path = "../it/resp_client.rs"]
 mod resp_client;

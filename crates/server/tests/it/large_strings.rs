@@ -138,7 +138,7 @@ async fn every_read_sees_one_string() {
     );
     assert!(client.line("GET t").await == whole);
     assert!(server.get("/v1/keys/s").await.text() == value);
-    let entries = server.client.multi_get(["s"]).await.unwrap();
+    let entries = server.client.multi_get(&["s"]).await.unwrap();
     assert!(entries[0].as_ref().unwrap().value == value.as_bytes());
     let mut scan = server.client.scan(ScanOptions::default());
     let entry = scan.next().await.unwrap().unwrap();

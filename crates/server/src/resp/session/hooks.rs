@@ -3,6 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use firn_service::access::Right;
+use firn_service::redis::reply::Proto;
+
 use crate::resp::command::Command;
 use crate::resp::monitor::redact;
 use crate::resp::parse::Args;
