@@ -156,10 +156,10 @@ fn parse(op: BatchOp) -> std::result::Result<Parsed, String> {
             Some(Op::Put { key, value, expiry })
         }
         "delete" => Some(Op::Delete { key }),
-        "check requires a condition" if require.is_none() => {
+        "check" if require.is_none() => {
             return Err("check requires a condition".into());
         }
-        "check requires a condition" => None,
+        "check" => None,
         other => {
             return Err(format!(
                 "unknown op {other:?}: put, delete, delete_range, check"
@@ -203,7 +203,7 @@ mod tests {
             (b"p".to_vec(), Some(b"q".to_vec()))
         );
         assert!(
-            read(r#"{"op":"check requires a condition","key":"a","if_absent":true}"#)
+            read(r#"{"op":"check","key":"a","if_absent":true}"#)
                 .unwrap()
                 .op
                 .is_none()
@@ -216,7 +216,7 @@ mod tests {
             r#"{"op":"put","key":"a"}"#,
             r#"{"op":"put","value":"a"}"#,
             r#"{"op":"steal","key":"a"}"#,
-            r#"{"op":"check requires a condition","key":"a"}"#,
+            r#"{"op":"check","key":"a"}"#,
             r#"{"op":"delete","key":"a","key_b64":"YQ=="}"#,
             r#"{"op":"delete","key_b64":"?"}"#,
             r#"{"op":"delete","key":"a","if_absent":true,"if_version":1}"#,
