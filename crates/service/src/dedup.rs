@@ -35,7 +35,7 @@ pub(crate) const MAX_REPLY_BYTES: usize = 16 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RequestId {
     /// Random ID of the forwarding node's process.
-    caller: u64,
+    process_id: u64,
     slot: u32,
     number: u64,
 }
@@ -53,14 +53,14 @@ pub(crate) enum RequestStatus<'v> {
 
 impl RequestId {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        put_u64(out, self.caller);
+        put_u64(out, self.process_id);
         put_u32(out, self.slot);
         put_u64(out, self.number);
     }
 
     pub(crate) fn decode(r: &mut Reader<'_>) -> Option<Self> {
         Some(Self {
-            caller: r.u64()?,
+            process_id: r.u64()?,
             slot: r.u32()?,
             number: r.u64()?,
         })
@@ -69,7 +69,7 @@ impl RequestId {
     /// The key of the cached reply.
     pub(crate) fn key(&self) -> Vec<u8> {
         let mut key = Vec::with_capacity(12);
-        put_u64(&mut key, self.caller);
+        put_u64(&mut key, self.process_id);
         put_u32(&mut key, self.slot);
         key
     }
@@ -97,7 +97,7 @@ impl RequestId {
 /// The slots of this process.
 #[derive(Debug, Default)]
 pub(crate) struct Slots {
-    caller: OnceLock<u64>,
+    process_id: OnceLock<u64>,
     /// Free slots, each with the sequence number of its last request.
     free: Mutex<Vec<(u32, u64)>>,
     next: AtomicU32,
@@ -133,9 +133,9 @@ impl Slot<'_> {
     }
 
     /// The ID of this slot's request. `random` supplies the ID of the process on first use.
-    pub(crate) fn call(&self, random: impl FnOnce() -> u64) -> RequestId {
+    pub(crate) fn request_id(&self, random: impl FnOnce() -> u64) -> RequestId {
         RequestId {
-            caller: *self.slots.caller.get_or_init(random),
+            process_id: *self.slots.process_id.get_or_init(random),
             slot: self.slot,
             number: self.number,
         }
@@ -150,10 +150,10 @@ mod tests {
     fn a_slot_records_which_requests_were_applied() {
         let slots = Slots::default();
         let (first, second) = (slots.take(), slots.take());
-        let (one, other) = (first.call(|| 7), second.call(|| 8));
+        let (one, other) = (first.request_id(|| 7), second.request_id(|| 8));
         assert_ne!(one.key(), other.key());
         first.free();
-        let next = slots.take().call(|| 9);
+        let next = slots.take().request_id(|| 9);
         assert_eq!(one.key(), next.key());
         assert_eq!(
             one.status(&one.value(b"yes")),

@@ -40,7 +40,7 @@ impl Encodings {
     }
 
     /// The value of `stream-node-max-entries`.
-    pub(crate) fn stream_node(&self) -> u64 {
+    pub(crate) fn stream_node_entries(&self) -> u64 {
         self.limit(10)
     }
 

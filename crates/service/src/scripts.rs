@@ -20,7 +20,7 @@ use crate::error::{Error, Result};
 const MAX_CACHE_BYTES: usize = 64 << 20;
 /// Maximum number of scripts on the blocking pool. Others wait, so that threads remain for reads from disk.
 const MAX_BLOCKING: usize = 64;
-/// How long a script waits for its turn on the blocking pool.
+/// How long a script waits for a permit to use the blocking pool.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of scripts that are remembered as completed.
 const MAX_COMPLETED: usize = 100_000;

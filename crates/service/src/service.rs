@@ -533,7 +533,7 @@ impl Service {
 
     /// The current namespace of the same name, if that of `scoped` was dropped and created again.
     pub fn replaced(&self, scoped: &ScopedNamespace) -> Option<ScopedNamespace> {
-        let (_, now) = self.inner.store.pinned(&scoped.namespace).ok()?;
+        let (_, now) = self.inner.store.resolve_namespace(&scoped.namespace).ok()?;
         (now.id() != scoped.namespace.id()).then(|| self.scope_namespace(now))
     }
 }

@@ -71,7 +71,7 @@ impl TempCheckpoints {
     }
 
     /// Unregisters and returns the checkpoints that have been idle for longer than [`IDLE_TIMEOUT`].
-    pub(crate) fn idle(&self, now: Duration) -> Vec<TempCheckpoint> {
+    pub(crate) fn take_idle(&self, now: Duration) -> Vec<TempCheckpoint> {
         let mut checkpoints = self.0.lock();
         let is_idle =
             |checkpoint: &TempCheckpoint| now.saturating_sub(checkpoint.last_used) > IDLE_TIMEOUT;

@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn the_neighbours_of_an_address_are_the_same_client() {
+    fn addresses_in_one_ipv6_subnet_are_the_same_client() {
         let at = |text: &str| Client::at(text.parse().unwrap());
         assert_eq!(at("2001:db8::1"), at("2001:db8::ffff:1"));
         assert_ne!(at("2001:db8::1"), at("2001:db8:0:1::1"));

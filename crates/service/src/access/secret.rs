@@ -144,7 +144,7 @@ pub fn without_value(message: &str) -> String {
 /// A bounded set of pairs of a stored hash and a password, kept as keyed digests.
 pub(crate) struct PasswordCache {
     key: [u8; 32],
-    known: Mutex<HashSet<Digest>>,
+    digests: Mutex<HashSet<Digest>>,
 }
 
 impl fmt::Debug for PasswordCache {
@@ -157,8 +157,8 @@ impl Default for PasswordCache {
     fn default() -> Self {
         // Without a random key the cache is disabled; see `insert`.
         let key = random().unwrap_or_default();
-        let known = Mutex::default();
-        Self { key, known }
+        let digests = Mutex::default();
+        Self { key, digests }
     }
 }
 
@@ -174,7 +174,7 @@ impl PasswordCache {
 
     pub(crate) fn has(&self, stored_hash: &str, password: &[u8]) -> bool {
         let digest = self.digest(stored_hash, password);
-        self.known.lock().contains(&digest)
+        self.digests.lock().contains(&digest)
     }
 
     pub(crate) fn insert(&self, stored_hash: &str, password: &[u8]) {
@@ -182,11 +182,11 @@ impl PasswordCache {
             return;
         }
         let digest = self.digest(stored_hash, password);
-        let mut known = self.known.lock();
-        if known.len() >= MAX_VERIFIED {
-            known.clear();
+        let mut digests = self.digests.lock();
+        if digests.len() >= MAX_VERIFIED {
+            digests.clear();
         }
-        known.insert(digest);
+        digests.insert(digest);
     }
 }
 

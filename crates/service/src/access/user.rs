@@ -215,7 +215,7 @@ mod tests {
         );
         assert_eq!(String::from_utf8(encode(&user)).unwrap(), golden);
         assert_eq!(decode::<User>(golden.as_bytes()).unwrap(), user);
-        for (bad, named) in [
+        for (bad, expected) in [
             ("", "empty"),
             ("\u{2}{}", "record version is 2"),
             ("\u{1}{\"grant\":[]}", "unknown field `grant`"),
@@ -225,7 +225,7 @@ mod tests {
             ),
         ] {
             let error = decode::<User>(bad.as_bytes()).unwrap_err();
-            assert!(error.contains(named), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 
@@ -236,7 +236,7 @@ mod tests {
             ..UserSet::default()
         };
         assert_eq!(user(User::default()).check(), Ok(()));
-        for (wrong, named) in [
+        for (wrong, expected) in [
             (
                 User {
                     passwords: vec!["secret".into()],
@@ -260,7 +260,7 @@ mod tests {
             ),
         ] {
             let error = user(wrong).check().unwrap_err();
-            assert!(error.contains(named) && error.contains("ada"), "{error}");
+            assert!(error.contains(expected) && error.contains("ada"), "{error}");
         }
         assert!(check_name("a b").is_err() && check_name("a:b").is_err());
         assert!(check_name("ada@example.com").is_ok());

@@ -17,7 +17,7 @@ use crate::store::{ScopedNamespace, find_namespace, read_error};
 pub(crate) struct CollectionSnapshot {
     snapshot: Snapshot,
     namespace: Namespace,
-    rows: Option<Namespace>,
+    subkeys: Option<Namespace>,
 }
 
 impl CollectionSnapshot {
@@ -38,25 +38,25 @@ impl CollectionSnapshot {
 
     /// Reads a subkey.
     pub(crate) fn subkey(&self, key: &[u8]) -> Result<Option<Entry>> {
-        match &self.rows {
-            Some(rows) => Ok(self.snapshot.get_entry(rows, key)?),
+        match &self.subkeys {
+            Some(subkeys) => Ok(self.snapshot.get_entry(subkeys, key)?),
             None => Ok(None),
         }
     }
 
     /// Scans subkeys. Returns `None` if the namespace has no subkey namespace.
     pub(crate) fn scan(&self, options: ScanOptions) -> Result<Option<Scan>> {
-        match &self.rows {
-            Some(rows) => Ok(Some(self.snapshot.scan(rows, options)?)),
+        match &self.subkeys {
+            Some(subkeys) => Ok(Some(self.snapshot.scan(subkeys, options)?)),
             None => Ok(None),
         }
     }
 }
 
 impl Core {
-    /// Reads the newest version of a key of a system namespace, published or not.
-    pub(crate) fn row(&self, rows: &ScopedNamespace, key: &[u8]) -> Result<Option<Entry>> {
-        self.inner.store.get(&rows.namespace, key, SeqNo::MAX)
+    /// Reads the newest version of a key, published or not. The caller must have checked permissions.
+    pub(crate) fn get_newest(&self, ns: &ScopedNamespace, key: &[u8]) -> Result<Option<Entry>> {
+        self.inner.store.get(&ns.namespace, key, SeqNo::MAX)
     }
 
     /// Reads a part of a value, at the published version or at `at_least` if that is later. The caller must have
@@ -74,10 +74,10 @@ impl Core {
     /// Scans the newest versions of subkeys, published or not.
     pub(crate) fn scan_subkeys(
         &self,
-        rows: &ScopedNamespace,
+        subkeys: &ScopedNamespace,
         options: ScanOptions,
     ) -> Result<Scan> {
-        self.inner.store.scan_newest(&rows.namespace, options)
+        self.inner.store.scan_newest(&subkeys.namespace, options)
     }
 
     /// Waits for a read barrier, unless `stale`, and until the log is applied up to `at_least`.
@@ -120,7 +120,7 @@ impl Service {
         for key in keys {
             ns.scope.need(Right::Read, key)?;
         }
-        let (db, namespace) = self.inner.store.pinned(&ns.namespace)?;
+        let (db, namespace) = self.inner.store.resolve_namespace(&ns.namespace)?;
         db.multi_get(&namespace, keys).map_err(read_error)
     }
 
@@ -129,12 +129,12 @@ impl Service {
     /// # Errors
     /// The namespace was dropped.
     pub(crate) fn snapshot_of(&self, ns: &ScopedNamespace) -> Result<CollectionSnapshot> {
-        let (db, namespace) = self.inner.store.pinned(&ns.namespace)?;
-        let rows = find_namespace(&db, &subkey_namespace_name(ns.id()))?;
+        let (db, namespace) = self.inner.store.resolve_namespace(&ns.namespace)?;
+        let subkeys = find_namespace(&db, &subkey_namespace_name(ns.id()))?;
         Ok(CollectionSnapshot {
             snapshot: db.snapshot(),
             namespace,
-            rows,
+            subkeys,
         })
     }
 
@@ -144,7 +144,7 @@ impl Service {
     /// Permission denied, namespace not found.
     pub fn approximate_count(&self, ns: &ScopedNamespace) -> Result<u64> {
         ns.scope.need_range(Right::Read, &[], None)?;
-        let (db, namespace) = self.inner.store.pinned(&ns.namespace)?;
+        let (db, namespace) = self.inner.store.resolve_namespace(&ns.namespace)?;
         Ok(db.approximate_count(&namespace))
     }
 
@@ -154,7 +154,7 @@ impl Service {
     /// Permission denied, namespace not found, corruption, I/O.
     pub(crate) fn exact_count(&self, ns: &ScopedNamespace) -> Result<u64> {
         ns.scope.need_range(Right::Read, &[], None)?;
-        let (db, namespace) = self.inner.store.pinned(&ns.namespace)?;
+        let (db, namespace) = self.inner.store.resolve_namespace(&ns.namespace)?;
         let count = (self.inner.key_counts).count(&db, &namespace, || self.time_ms());
         count.map_err(read_error)
     }
@@ -180,7 +180,7 @@ impl Service {
         if is_in_txn {
             return Ok(iter.with(self.inner.store.scan_newest(&ns.namespace, options)?));
         }
-        let (db, namespace) = self.inner.store.pinned(&ns.namespace)?;
+        let (db, namespace) = self.inner.store.resolve_namespace(&ns.namespace)?;
         Ok(iter.with(db.scan(&namespace, options).map_err(read_error)?))
     }
 

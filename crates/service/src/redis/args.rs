@@ -26,11 +26,11 @@ impl ArgBuffer {
 
 impl<W: AsRef<[u8]>> FromIterator<W> for ArgBuffer {
     fn from_iter<I: IntoIterator<Item = W>>(words: I) -> Self {
-        let mut joined = Self::default();
+        let mut arg_buffer = Self::default();
         for word in words {
-            joined.push(word.as_ref());
+            arg_buffer.push(word.as_ref());
         }
-        joined
+        arg_buffer
     }
 }
 

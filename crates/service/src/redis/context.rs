@@ -199,7 +199,7 @@ pub struct Context {
     /// Watches the scripts that run on the blocking pool without latches.
     pub(crate) supervisor: Option<Arc<Supervisor>>,
     /// Set once the store's format version is known to allow collections, so that the check is not repeated.
-    has_typed: bool,
+    has_typed_format: bool,
     /// Cache of the last lookup from a namespace id to the hidden namespace with its subkeys.
     pub(crate) subkey_namespace_cache: Option<(u32, ScopedNamespace)>,
     /// Planted bug for tests: reads are not added to the read set.
@@ -216,7 +216,7 @@ pub struct Context {
     prefetched: Prefetch,
     ticket: Option<Ticket>,
     /// Sequence number of the client's last unacknowledged write. Its reads must see that write.
-    last: SeqNo,
+    last_unacked: SeqNo,
     /// Buffer offset of the first reply that waits for the ticket, and the number of replies before it.
     unacked: (usize, u64),
 }
@@ -250,7 +250,7 @@ impl Context {
             seed: None,
             is_latched: false,
             supervisor: None,
-            has_typed: false,
+            has_typed_format: false,
             subkey_namespace_cache: None,
             skips_read_set: false,
             reply_with_version: false,
@@ -260,7 +260,7 @@ impl Context {
             plain: PlainWrites::default(),
             prefetched: Prefetch::default(),
             ticket: None,
-            last: SeqNo::ZERO,
+            last_unacked: SeqNo::ZERO,
             unacked: (0, 0),
         }
     }
@@ -380,7 +380,7 @@ impl Context {
             self.ns.need(Right::Read, key)?;
             return Ok(snapshot.get(key)?.map(KeyEntry::from));
         }
-        let entry = self.service.read(&self.ns, key, self.last)?;
+        let entry = self.service.read(&self.ns, key, self.last_unacked)?;
         Ok(entry.map(KeyEntry::from))
     }
 
@@ -391,13 +391,15 @@ impl Context {
         select: SelectPart<'_>,
     ) -> Result<Option<KeyPart>, CommandError> {
         if self.write_set.is_some() {
-            self.need_shown(key)?;
+            self.require_read_if_revealed(key)?;
             return self.read_part_in_txn(key, select);
         }
         self.ns.need(Right::Read, key)?;
         let part = match &self.snapshot {
             Some(snapshot) => snapshot.get_part(key, select)?,
-            None => self.service.read_part((&self.ns, key), self.last, select)?,
+            None => self
+                .service
+                .read_part((&self.ns, key), self.last_unacked, select)?,
         };
         Ok(part.map(KeyPart::from))
     }
@@ -415,13 +417,13 @@ impl Context {
 
     /// Reads a key of any type and adds it to the read set.
     pub fn fetch(&mut self, key: &[u8]) -> Result<Option<KeyEntry>, CommandError> {
-        self.need_shown(key)?;
+        self.require_read_if_revealed(key)?;
         self.read_from(None, key)
     }
 
     /// Requires read permission if the running command's reply reveals the value of `key`.
     #[inline]
-    fn need_shown(&self, key: &[u8]) -> CommandResult {
+    fn require_read_if_revealed(&self, key: &[u8]) -> CommandResult {
         if self.ns.is_limited() && self.shows_values {
             self.ns.need(Right::Read, key)?;
         }
@@ -452,7 +454,7 @@ impl Context {
         self.check_size(key, value.as_ref().len())?;
         self.spend(cost::bytes(value.as_ref().len()))?;
         if is_typed {
-            self.need_typed()?;
+            self.require_typed_format()?;
         }
         if self.notify_flags & notify::NEW != 0 {
             self.record_new(key)?;
@@ -493,13 +495,13 @@ impl Context {
     }
 
     /// Requires a format version that supports collections.
-    fn need_typed(&mut self) -> CommandResult {
-        if !self.has_typed {
+    fn require_typed_format(&mut self) -> CommandResult {
+        if !self.has_typed_format {
             if self.service.engine().format_level() < formats::TYPED {
                 self.need_blocking_pool()?;
                 self.service.require_format_version(formats::TYPED)?;
             }
-            self.has_typed = true;
+            self.has_typed_format = true;
         }
         Ok(())
     }
@@ -525,7 +527,7 @@ impl Context {
     }
 
     /// Deletes every key of a namespace.
-    pub fn empty(&mut self, ns: &ScopedNamespace) -> CommandResult {
+    pub fn clear_namespace(&mut self, ns: &ScopedNamespace) -> CommandResult {
         self.delete_range(ns, Vec::new(), None)?;
         // The list of namespaces is not part of the read set.
         *self.needs_fresh_state.get_mut() = true;
@@ -623,7 +625,7 @@ impl Context {
                 self.ns.need(right, key)?;
             }
         }
-        command.need_everywhere(self.service.caller())?;
+        command.require_script_permission(self.service.caller())?;
         let savepoint = self.savepoint();
         self.depth += 1;
         self.meter.begin_command();
@@ -663,7 +665,7 @@ impl Context {
     // ---- scripts --------------------------------------------------------------------------------
 
     /// Counts a script's call of the command at index `row` of the command table.
-    pub(crate) fn record_call(&mut self, row: u16, ended: CallOutcome) {
+    pub(crate) fn record_call(&mut self, row: u16, outcome: CallOutcome) {
         let at = self.script_calls.iter().position(|stats| stats.row == row);
         let at = at.unwrap_or_else(|| {
             self.script_calls.push(CallStats {
@@ -673,7 +675,7 @@ impl Context {
             self.script_calls.len() - 1
         });
         let stats = &mut self.script_calls[at];
-        match ended {
+        match outcome {
             CallOutcome::Ok => stats.ok += 1,
             CallOutcome::Failed => stats.bad += 1,
             CallOutcome::Rejected => stats.refused += 1,

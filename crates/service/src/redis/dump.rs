@@ -154,7 +154,7 @@ impl<'a> Reader<'a> {
 
     /// A string that is an element, charged to the budget.
     pub(crate) fn element(&mut self, budget: &mut Budget) -> Option<Vec<u8>> {
-        budget.keep(self.string(budget.string_bytes)?)
+        budget.charge(self.string(budget.string_bytes)?)
     }
 
     /// A string that packs elements. They are charged when they are unpacked.
@@ -171,10 +171,10 @@ impl<'a> Reader<'a> {
             0xc2 => i32::from_le_bytes(self.array()?),
             0xc3 => {
                 let first = self.byte()?;
-                let packed = self.length(first)?;
+                let compressed_len = self.length(first)?;
                 let first = self.byte()?;
                 let len = self.length(first).filter(|&len| len <= max_bytes)?;
-                return lzf_decompress(self.take(packed)?, len);
+                return lzf_decompress(self.take(compressed_len)?, len);
             }
             _ => {
                 let len = self.length(first).filter(|&len| len <= max_bytes)?;
@@ -186,25 +186,25 @@ impl<'a> Reader<'a> {
 }
 
 /// Decompresses LZF data. Returns `None` unless the result has exactly `len` bytes.
-pub fn lzf_decompress(mut packed: &[u8], len: usize) -> Option<Vec<u8>> {
+pub fn lzf_decompress(mut compressed: &[u8], len: usize) -> Option<Vec<u8>> {
     // Bound the allocation by what the input can expand to: a 3-byte back-reference yields at most 264 bytes.
-    let mut out: Vec<u8> = Vec::with_capacity(len.min(packed.len().saturating_mul(100)));
-    while let Some((&control, rest)) = packed.split_first() {
-        packed = rest;
+    let mut out: Vec<u8> = Vec::with_capacity(len.min(compressed.len().saturating_mul(100)));
+    while let Some((&control, rest)) = compressed.split_first() {
+        compressed = rest;
         let control = usize::from(control);
         if control < 32 {
-            let (run, rest) = packed.split_at_checked(control + 1)?;
+            let (run, rest) = compressed.split_at_checked(control + 1)?;
             out.extend_from_slice(run);
-            packed = rest;
+            compressed = rest;
         } else {
             let mut count = control >> 5;
             if count == 7 {
-                let (&more, rest) = packed.split_first()?;
+                let (&more, rest) = compressed.split_first()?;
                 count += usize::from(more);
-                packed = rest;
+                compressed = rest;
             }
-            let (&low, rest) = packed.split_first()?;
-            packed = rest;
+            let (&low, rest) = compressed.split_first()?;
+            compressed = rest;
             let back = ((control & 0x1f) << 8 | usize::from(low)) + 1;
             let from = out.len().checked_sub(back)?;
             for i in from..from + count + 2 {
@@ -278,9 +278,12 @@ mod tests {
             }
         }
         // The literal "aa", then a back-reference of nine bytes at distance one.
-        let packed = with_footer(b"\0\xc3\x06\x0b\x01aa\xe0\x00\x00".to_vec());
-        assert_eq!(restore(&packed, 1_000), Ok(Object::String(vec![b'a'; 11])));
-        assert_eq!(restore(&packed, 10), Err(BAD_DATA));
+        let compressed = with_footer(b"\0\xc3\x06\x0b\x01aa\xe0\x00\x00".to_vec());
+        assert_eq!(
+            restore(&compressed, 1_000),
+            Ok(Object::String(vec![b'a'; 11]))
+        );
+        assert_eq!(restore(&compressed, 10), Err(BAD_DATA));
         assert_eq!(
             restore(b"\0\x01a\0\0\x01\0\0\0\0\0\0\0", 10),
             Err(BAD_FOOTER)

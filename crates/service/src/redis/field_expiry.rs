@@ -26,7 +26,7 @@ const MAX_CLOCK_SKEW_MS: u64 = 1_000;
 
 /// The expired fields of one namespace.
 struct ExpiredFields {
-    rows: ScopedNamespace,
+    subkeys: ScopedNamespace,
     namespace: String,
     /// Keys of the index entries.
     keys: Vec<Vec<u8>>,
@@ -44,20 +44,20 @@ impl Core {
             return Ok(false);
         }
         let core = self.clone();
-        let all = self.blocking(move || core.due()).await?;
+        let all = self.blocking(move || core.find_expired()).await?;
         let mut is_full = false;
-        for due in all {
-            is_full |= due.keys.len() == BATCH_SIZE;
-            let purge = due.fields.into_iter().map(|(key, mut fields)| {
+        for expired in all {
+            is_full |= expired.keys.len() == BATCH_SIZE;
+            let purge = expired.fields.into_iter().map(|(key, mut fields)| {
                 let mut words = vec![b"firn.hpurge".to_vec(), key];
                 words.append(&mut fields);
                 words
             });
             let all: Vec<_> = purge.collect();
             // Each chunk is one transaction.
-            for some in all.chunks(HASHES_PER_TXN) {
+            for commands in all.chunks(HASHES_PER_TXN) {
                 let service = self.serve(Caller::UNRESTRICTED);
-                let purged = service.command(&due.namespace, some).await;
+                let purged = service.command(&expired.namespace, commands).await;
                 // Ignore client errors: a key may hold another type by now.
                 if let Err(error) = purged
                     && error.code.http_status() >= 500
@@ -68,8 +68,8 @@ impl Core {
             let core = self.clone();
             self.blocking(move || {
                 let mut batch = Batch::default();
-                for key in &due.keys {
-                    batch.delete(&due.rows, key)?;
+                for key in &expired.keys {
+                    batch.delete(&expired.subkeys, key)?;
                 }
                 let ticket = core.submit(&mut batch, Durability::Buffered)?;
                 ticket.wait()?.commit.map(drop)
@@ -79,18 +79,18 @@ impl Core {
         Ok(is_full)
     }
 
-    fn due(&self) -> Result<Vec<ExpiredFields>> {
+    fn find_expired(&self) -> Result<Vec<ExpiredFields>> {
         let (start, end) = ttl_index::before(self.time_ms().saturating_sub(MAX_CLOCK_SKEW_MS));
         let db = self.engine();
         let (namespaces, mut all) = (db.namespaces(), Vec::new());
-        for rows in &namespaces {
-            let id = owner_of_subkey_namespace(rows.name()).map(NamespaceId);
+        for subkeys in &namespaces {
+            let id = owner_of_subkey_namespace(subkeys.name()).map(NamespaceId);
             let Some(owner) = namespaces.iter().find(|ns| Some(ns.id()) == id) else {
                 continue;
             };
             let (mut keys, mut fields) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
             let mut scan = db.scan(
-                rows,
+                subkeys,
                 ScanOptions {
                     start: start.clone(),
                     end: end.clone(),
@@ -104,10 +104,10 @@ impl Core {
                 keys.push(scan.key().to_vec());
             }
             if !keys.is_empty() {
-                let namespace = rows.clone();
+                let namespace = subkeys.clone();
                 let scope = Scope::EVERYTHING;
                 all.push(ExpiredFields {
-                    rows: ScopedNamespace { namespace, scope },
+                    subkeys: ScopedNamespace { namespace, scope },
                     namespace: owner.name().to_owned(),
                     keys,
                     fields,

@@ -106,7 +106,7 @@ impl Service {
     ) -> AttemptResult {
         let slot = self.inner.forwarding.slots.take();
         let can_dedup = node.db().format_level() >= dedup::FORMAT_VERSION;
-        let id = can_dedup.then(|| slot.call(|| self.random()));
+        let id = can_dedup.then(|| slot.request_id(|| self.random()));
         let mut tries = Tries {
             request,
             unblock,
@@ -118,7 +118,7 @@ impl Service {
         };
         let answer = loop {
             let answer = self.try_once(node, &mut tries).await;
-            let is_open = matches!(answer, Ok(None) | Err(CommandError::Failed(_)));
+            let is_unresolved = matches!(answer, Ok(None) | Err(CommandError::Failed(_)));
             // A blocked client keeps waiting through an outage, but only while a cached reply would still exist.
             let limit = request
                 .blocking
@@ -127,7 +127,7 @@ impl Service {
             let max_wait = limit
                 .unwrap_or_default()
                 .min(Duration::from_millis(dedup::REPLY_TTL_MS / 2));
-            match tries.unresolved_since.filter(|_| is_open) {
+            match tries.unresolved_since.filter(|_| is_unresolved) {
                 Some(since)
                     if self.clock().monotonic() > since + max_wait.max(node.request_timeout()) =>
                 {
@@ -171,7 +171,7 @@ impl Service {
             .as_ref()
             .is_none_or(|permit| permit.is_some() && tries.delivery.id.is_some());
         if let Some(sent) = sent.as_ref().filter(|_| can_wait)
-            && let Some(bytes) = self.ask_leader(node, sent, tries).await?
+            && let Some(bytes) = self.send_to_leader(node, sent, tries).await?
         {
             let unreadable =
                 || Error::new(Code::OutcomeUnknown, "cannot decode the leader's reply");
@@ -251,7 +251,7 @@ impl Service {
 
     /// Sends a request to the leader, and to the next leader if the first fails without applying it. `None` means that
     /// the last try was not delivered.
-    async fn ask_leader(
+    async fn send_to_leader(
         &self,
         node: &dyn Node,
         request: &CommandRequest,
@@ -335,7 +335,7 @@ impl Service {
                 let Some(replies) = self.system_namespace(dedup::REPLY_NAMESPACE).ok()? else {
                     return Some(None);
                 };
-                let entry = self.row(&replies, &id.key()).ok()?;
+                let entry = self.get_newest(&replies, &id.key()).ok()?;
                 return match entry.as_ref().map(|entry| id.status(&entry.value)) {
                     // The request may have been applied, but its reply is not available.
                     Some(RequestStatus::Applied([]) | RequestStatus::Superseded) => None,

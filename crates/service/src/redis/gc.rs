@@ -41,8 +41,8 @@ impl Core {
         }
         let mut collected = 0;
         let all = self.engine().namespaces();
-        for rows in &all {
-            let Some(id) = owner_of_subkey_namespace(rows.name()) else {
+        for subkeys in &all {
+            let Some(id) = owner_of_subkey_namespace(subkeys.name()) else {
                 continue;
             };
             let scoped = |namespace: &firn_engine::Namespace| ScopedNamespace {
@@ -52,22 +52,26 @@ impl Core {
             let owner = all.iter().find(|ns| ns.id() == NamespaceId(id));
             match owner {
                 Some(owner) => {
-                    collected += self.collect_namespace(&scoped(owner), &scoped(rows))?
+                    collected += self.collect_namespace(&scoped(owner), &scoped(subkeys))?
                 }
-                None => self.drop_subkey_namespace(rows.name())?,
+                None => self.drop_subkey_namespace(subkeys.name())?,
             }
         }
         Ok(collected)
     }
 
-    fn collect_namespace(&self, owner: &ScopedNamespace, rows: &ScopedNamespace) -> Result<usize> {
+    fn collect_namespace(
+        &self,
+        owner: &ScopedNamespace,
+        subkeys: &ScopedNamespace,
+    ) -> Result<usize> {
         // Start after the TTL index, whose keys begin with `00 00`.
         let (mut collected, mut from) = (0, vec![0, 1]);
         loop {
             let (mut batch, mut found) = (Batch::default(), 0);
             let db = self.engine();
-            let instant = db.snapshot();
-            let mut scan = instant.scan(&rows.namespace, ScanOptions::all())?;
+            let snapshot = db.snapshot();
+            let mut scan = snapshot.scan(&subkeys.namespace, ScanOptions::all())?;
             scan.seek(&from)?;
             let mut is_end = true;
             while scan.next()? {
@@ -75,34 +79,35 @@ impl Core {
                     // Not a subkey of a collection.
                     continue;
                 };
-                let mut first = Reader::new(scan.value());
-                let head = match first.u8() {
-                    Some(1) => first.bytes().map(<[u8]>::to_vec),
+                let mut marker = Reader::new(scan.value());
+                let metadata_key = match marker.u8() {
+                    Some(1) => marker.bytes().map(<[u8]>::to_vec),
                     _ => None,
                 };
-                let head = head.unwrap_or(key);
+                let metadata_key = metadata_key.unwrap_or(key);
                 let (start, mut end) = (scan.key()[..len].to_vec(), scan.key()[..len].to_vec());
                 end.push(0xff);
-                let is_garbage = if chunks::is_unfinished(&head) {
+                let is_garbage = if chunks::is_unfinished(&metadata_key) {
                     let is_abandoned = !unfinished::contains(id);
                     if is_abandoned {
-                        batch.require(rows, &start, Condition::VersionEquals(scan.version()))?;
+                        batch.require(subkeys, &start, Condition::VersionEquals(scan.version()))?;
                     }
                     is_abandoned
                 } else {
-                    let entry = instant.get_entry(&owner.namespace, &head)?;
+                    let entry = snapshot.get_entry(&owner.namespace, &metadata_key)?;
                     if entry.is_none() {
-                        batch.require(owner, &head, Condition::Absent)?;
-                        batch.delete(owner, &head)?;
+                        batch.require(owner, &metadata_key, Condition::Absent)?;
+                        batch.delete(owner, &metadata_key)?;
                     }
                     !entry.map(KeyEntry::from).is_some_and(|entry| {
-                        let known = Collection::of(&head, &entry).ok();
+                        let collection = Collection::of(&metadata_key, &entry).ok();
                         // Keep the subkeys if the metadata cannot be decoded, so that a repair can use them.
-                        entry.is_typed && known.is_none_or(|known| known.id() == Some(id))
+                        entry.is_typed
+                            && collection.is_none_or(|collection| collection.id() == Some(id))
                     })
                 };
                 if is_garbage {
-                    batch.delete_range(rows, &start, Some(&end))?;
+                    batch.delete_range(subkeys, &start, Some(&end))?;
                     found += 1;
                 }
                 from = end;

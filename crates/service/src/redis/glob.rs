@@ -72,7 +72,7 @@ fn matches_within(pattern: &[u8], text: &[u8], steps_left: &mut usize) -> Option
         } else if t == text.len() {
             return Some(p == pattern.len());
         } else {
-            one(&pattern[p..], text[t])
+            match_token(&pattern[p..], text[t])
         };
         *steps_left = steps_left.checked_sub(width)?;
         match is_match {
@@ -95,7 +95,7 @@ fn matches_within(pattern: &[u8], text: &[u8], steps_left: &mut usize) -> Option
 }
 
 /// The length of the first token of the pattern, and whether it matches `byte`.
-fn one(pattern: &[u8], byte: u8) -> (usize, bool) {
+fn match_token(pattern: &[u8], byte: u8) -> (usize, bool) {
     match pattern {
         [] => (0, false),
         [b'?', ..] => (1, true),

@@ -86,8 +86,8 @@ pub(super) struct CommandJob {
     /// Set once the command has found no data.
     wait: Option<WaitSpec>,
     is_parked: bool,
-    /// The generation of the users from which the caller's permissions come.
-    users: u64,
+    /// The generation of the user directory from which the caller's permissions were read.
+    users_generation: u64,
 }
 
 impl CommandJob {
@@ -112,7 +112,7 @@ impl CommandJob {
             on_blocked: None,
             wait: None,
             is_parked: false,
-            users: service.access().generation(),
+            users_generation: service.access().generation(),
         }
     }
 
@@ -129,7 +129,8 @@ impl CommandJob {
                         .0
                         .is_some_and(|command| command.is("denyoom"))
                 };
-                self.users != service.access().generation() || service.is_full() && adds_data()
+                self.users_generation != service.access().generation()
+                    || service.is_full() && adds_data()
             }
             false => {
                 self.start_by.is_some_and(|deadline| now >= deadline)
@@ -338,11 +339,11 @@ impl CommandJob {
             first: SeqNo(commit.first.0 + writes.start as u64),
             last: SeqNo(commit.first.0 + writes.end as u64 - 1),
         });
-        if let Some(own) = response
+        if let Some(own_commit) = response
             .commit
             .filter(|_| self.context.replies_with_version())
         {
-            self.context.out.number(own.last.0);
+            self.context.out.number(own_commit.last.0);
             response.reply.append(&mut self.context.out.bytes);
             if let Some(end) = response.ends.last_mut() {
                 *end = response.reply.len();

@@ -29,7 +29,7 @@ pub(super) struct Origin {
     pub(super) delivery: Option<Delivery>,
     /// How long the request may wait for latches or for data, so that its sender does not time out.
     pub(super) max_wait: Option<Duration>,
-    /// Whether the request is better run by another node, as soon as one leads.
+    /// Whether to forward the request instead, once another node is the leader.
     pub(super) prefers_leader: bool,
 }
 

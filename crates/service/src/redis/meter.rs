@@ -2,8 +2,8 @@
 //!
 //! **Work** is counted, not timed: reading a clock costs more than a small command's accounting, and on a busy machine
 //! even short commands would exceed a time limit. A command on an event loop that has used up [`EVENT_LOOP_WORK`] is
-//! rolled back and runs again on the blocking pool. Consecutive commands share that amount, beyond an allowance for
-//! each.
+//! rolled back and runs again on the blocking pool. Consecutive commands share that limit, but the first
+//! `FREE_WORK_PER_COMMAND` of each does not count against later ones.
 //!
 //! **Memory** is counted in an [`Account`] of the server's budget.
 
@@ -34,7 +34,7 @@ pub(crate) mod cost {
 const EVENT_LOOP_WORK: usize = 1_000_000;
 /// Work that each command may do without adding to that of later ones, so that a pipeline of small commands stays on
 /// the event loop.
-const ALLOWANCE: usize = 20_000;
+const FREE_WORK_PER_COMMAND: usize = 20_000;
 
 /// Work done on an event loop, in nanoseconds. A scan updates a copy, because it cannot borrow its context.
 #[derive(Clone, Copy, Debug, Default)]
@@ -76,7 +76,7 @@ impl Meter {
     /// Called before every command, also inside a script.
     #[inline]
     pub(crate) fn begin_command(&mut self) {
-        self.work.0 = self.work.0.saturating_sub(ALLOWANCE);
+        self.work.0 = self.work.0.saturating_sub(FREE_WORK_PER_COMMAND);
     }
 
     /// Called after every command, whatever its result. A script has no intermediate results of its own, so the end of

@@ -29,8 +29,8 @@ impl CommandList {
     /// # Errors
     /// The command is unknown or has the wrong number of arguments.
     pub fn add(&mut self, words: &[&str]) -> Result<(), CommandError> {
-        let joined: ArgBuffer = words.iter().collect();
-        let args = joined.args();
+        let arg_buffer: ArgBuffer = words.iter().collect();
+        let args = arg_buffer.args();
         let row = COMMANDS
             .row_of(args)
             .filter(|&row| COMMANDS.rows[usize::from(row)].accepts_arity(args.len()));

@@ -22,7 +22,7 @@ const MARKER_KEY: &[u8] = b"note";
 const BATCH_SIZE: usize = 1_000;
 
 impl Core {
-    /// The record written by [`set_backup_marker`](Self::set_backup_note). A restored store has none.
+    /// The record written by [`Self::set_backup_marker`]. A restored store has none.
     ///
     /// # Errors
     /// The store cannot be read.
@@ -30,7 +30,7 @@ impl Core {
         let Some(scoped) = self.system_namespace(BACKUPS)? else {
             return Ok(None);
         };
-        let (db, namespace) = self.inner.store.pinned(&scoped.namespace)?;
+        let (db, namespace) = self.inner.store.resolve_namespace(&scoped.namespace)?;
         let marker = db.get_in(&namespace, MARKER_KEY).map_err(read_error)?;
         Ok(marker.map(|marker| marker.into_vec()))
     }
@@ -67,15 +67,15 @@ impl Core {
             }
         }
         let namespaces = db.namespaces();
-        for rows in &namespaces {
-            let id = owner_of_subkey_namespace(rows.name()).map(NamespaceId);
+        for subkeys in &namespaces {
+            let id = owner_of_subkey_namespace(subkeys.name()).map(NamespaceId);
             let Some(owner) = namespaces.iter().find(|ns| Some(ns.id()) == id) else {
                 continue;
             };
             let (start, end) = ttl_index::before(u64::MAX);
             // The scan reads a snapshot, so it does not see the index entries that this loop writes.
             let mut scan = db.scan(
-                rows,
+                subkeys,
                 ScanOptions {
                     start,
                     end,

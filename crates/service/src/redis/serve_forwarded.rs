@@ -47,7 +47,7 @@ impl Core {
             return;
         };
         let (inner, runtime) = (Arc::downgrade(&self.inner), Handle::current());
-        node.take_calls(Arc::new(move |message| match inner.upgrade() {
+        node.register_call_handler(Arc::new(move |message| match inner.upgrade() {
             Some(inner) => Self { inner }.receive(message, &runtime),
             None => Box::pin(std::future::ready(None)),
         }));

@@ -254,7 +254,7 @@ impl<R> Command<R> {
 
     /// Fast path of `uses` for the common case that the first argument is the only key.
     #[inline]
-    pub(crate) fn rights_on_one(&self, args: Args<'_>) -> Option<&'static [Right]> {
+    pub(crate) fn single_key_rights(&self, args: Args<'_>) -> Option<&'static [Right]> {
         let is_single_key = self.keys == (1, 1, 1) && self.key_access != KeyAccess::Copies;
         is_single_key.then(|| {
             self.rights(
@@ -294,8 +294,8 @@ impl<R> Command<R> {
         }
     }
 
-    /// Whether the caller may run this command, apart from its keys and channels. Every protocol and every script
-    /// decides by this: an administrative command needs the permission `admin`, and the rules must allow the command.
+    /// Whether the caller may run this command, apart from its keys and channels. All protocols and scripts use
+    /// this check: an administrative command needs the permission `admin`, and the rules must allow the command.
     pub fn is_allowed_to(&self, caller: &Caller) -> bool {
         let Some(user) = caller.user() else {
             return true;
@@ -335,7 +335,7 @@ impl<R> Command<R> {
     }
 
     /// Requires `write` everywhere for commands that affect other clients' scripts.
-    pub(crate) fn need_everywhere(&self, caller: &Caller) -> crate::error::Result<()> {
+    pub(crate) fn require_script_permission(&self, caller: &Caller) -> crate::error::Result<()> {
         match self.changes_scripts() {
             true => caller.require_global(Right::Write),
             false => Ok(()),

@@ -71,8 +71,8 @@ mod tests {
 
     use super::*;
 
-    fn reply(stop: CommandError) -> String {
-        match stop {
+    fn reply(error: CommandError) -> String {
+        match error {
             CommandError::Error(text) => text.into_owned(),
             other => panic!("{other:?}"),
         }

@@ -49,7 +49,7 @@ fn need_keys(command: &Command<()>, context: &Context, args: Args<'_>) -> Comman
     if is_checked_by_read || !context.ns.is_limited() {
         return Ok(());
     }
-    if let Some(rights) = command.rights_on_one(args) {
+    if let Some(rights) = command.single_key_rights(args) {
         let mut rights = rights.iter();
         return Ok(rights.try_for_each(|right| context.ns.need(*right, args.get(1)))?);
     }

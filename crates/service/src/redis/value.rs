@@ -112,8 +112,8 @@ impl Service {
             _ => error.at(index),
         };
         for (index, words) in commands.iter().enumerate() {
-            let joined: ArgBuffer = words.iter().collect();
-            let args = joined.args();
+            let arg_buffer: ArgBuffer = words.iter().collect();
+            let args = arg_buffer.args();
             let row = match args.is_empty() {
                 true => None,
                 false => COMMANDS.row_of(args),
@@ -147,13 +147,13 @@ impl Service {
             command_list.push(row, args);
         }
         let db = database_of(namespace);
-        let call = CommandRequest {
+        let request = CommandRequest {
             db: db.unwrap_or(0),
             namespace: db.is_none().then(|| namespace.to_owned()),
             proto: Proto::V3,
             ..CommandRequest::of(command_list)
         };
-        let answer = self.call(Arc::new(call)).await.map_err(error_of)?;
+        let answer = self.call(Arc::new(request)).await.map_err(error_of)?;
         for message in answer.events.iter().filter_map(Event::message) {
             self.publish(message);
         }

@@ -220,11 +220,11 @@ pub(super) fn decode_request(
         }
     }
     for _ in 0..r.varint_u64()? {
-        let mut joined = ArgBuffer::default();
+        let mut arg_buffer = ArgBuffer::default();
         for _ in 0..r.varint_u64()? {
-            joined.push(r.bytes()?);
+            arg_buffer.push(r.bytes()?);
         }
-        let args = joined.args();
+        let args = arg_buffer.args();
         let row = if args.is_empty() {
             u16::MAX
         } else {

@@ -149,7 +149,11 @@ impl Core {
     /// # Errors
     /// I/O.
     pub fn remove_idle_checkpoints(&self) -> Result<()> {
-        remove(self.inner.temp_checkpoints.idle(self.clock().monotonic()))
+        remove(
+            self.inner
+                .temp_checkpoints
+                .take_idle(self.clock().monotonic()),
+        )
     }
 
     /// Removes all temporary checkpoints, at shutdown. Blocks.

@@ -28,7 +28,7 @@ const QUEUE_TIMEOUT: Duration = Duration::from_secs(3);
 const UNMATCHABLE_HASH: &str = "$argon2id$v=19$m=19456,t=2,p=1$bm9ib2R5bm9ib2R5$\
                                 AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 
-fn wrong() -> Error {
+fn invalid_credentials() -> Error {
     Error::new(
         Code::Unauthenticated,
         "invalid user name, password or token",
@@ -64,7 +64,9 @@ impl Core {
     /// from the same address are waiting.
     pub async fn login(&self, from: &Client, credentials: &Credentials) -> Result<Caller> {
         let attempt = match credentials {
-            Credentials::Password { user, .. } if check_name(user).is_err() => return Err(wrong()),
+            Credentials::Password { user, .. } if check_name(user).is_err() => {
+                return Err(invalid_credentials());
+            }
             Credentials::Password { user, password } => Some(Attempt {
                 from: from.clone(),
                 user: user.clone(),
@@ -106,7 +108,7 @@ impl Core {
         if attempt.is_some() && !pause.is_zero() {
             tokio::time::sleep(pause.saturating_sub(now.saturating_sub(started_at))).await;
         }
-        Err(wrong())
+        Err(invalid_credentials())
     }
 
     /// Picks up a user that was just created on another node. All logins together use one blocking thread for this.
@@ -166,7 +168,7 @@ impl Core {
         if was_rejected() {
             return Ok(None);
         }
-        let permit = self.wait_for_turn(attempt).await?;
+        let permit = self.enter_name_queue(attempt).await?;
         // Check the caches again after the wait: the connections of a pool present the same password at the same time.
         let cached = self.by_cached_password(attempt);
         if cached.is_some() || was_rejected() {
@@ -190,7 +192,7 @@ impl Core {
         self.access().failures.backoff(&[&attempt.identity()], now)
     }
 
-    async fn wait_for_turn(&self, attempt: &Attempt) -> Result<QueuePermit<(Client, String)>> {
+    async fn enter_name_queue(&self, attempt: &Attempt) -> Result<QueuePermit<(Client, String)>> {
         let key = (attempt.from.clone(), attempt.user.clone());
         let mut permit = pin!(self.access().name_queues.enter(key));
         loop {
@@ -247,10 +249,10 @@ impl Core {
         };
         if simulated_micros().is_none() {
             // Names with recent failed logins wait in a separate queue, so that other users can overtake them.
-            let is_guessed = access.failures.has_any(&attempt.identity());
+            let has_recent_failures = access.failures.has_any(&attempt.identity());
             let _permit = access
                 .address_queues
-                .enter((attempt.from.clone(), is_guessed))
+                .enter((attempt.from.clone(), has_recent_failures))
                 .await;
             if simulated_micros().is_none() {
                 // The semaphore is never closed.

@@ -57,7 +57,7 @@ pub struct RangeScan<S> {
     /// The receiver of the entries.
     pub sink: S,
     query: RangeQuery,
-    steps: Option<RangeIter<'static>>,
+    iter: Option<RangeIter<'static>>,
     /// Reads collections and segmented strings. `None` for a keys-only scan.
     dumper: Option<SnapshotDumper>,
     entries_left: u64,
@@ -65,7 +65,7 @@ pub struct RangeScan<S> {
     count: u64,
     last_key: Vec<u8>,
     next_cursor: Option<String>,
-    /// Set for the stream of a user: checked before each chunk.
+    /// Set if a logged-in user streams the range. The user's permission is checked before each chunk.
     permit: Option<(Core, Permit)>,
 }
 
@@ -86,7 +86,7 @@ impl<S: Sink> RangeScan<S> {
 
     /// Whether the scan has finished.
     pub fn is_done(&self) -> bool {
-        self.steps.is_none()
+        self.iter.is_none()
     }
 
     /// The cursor of the next page, if a limit ended the scan.
@@ -99,15 +99,15 @@ impl<S: Sink> RangeScan<S> {
     /// # Errors
     /// Any error of the engine or of the sink.
     pub fn fill(&mut self, chunk_bytes: usize) -> Result<()> {
-        let Some(steps) = &mut self.steps else {
+        let Some(iter) = &mut self.iter else {
             return Ok(());
         };
         if let Some((core, permit)) = &mut self.permit {
             permit.renew(core.access())?;
         }
         while self.sink.waiting_bytes() < chunk_bytes {
-            let Some(mut entry) = steps.next()? else {
-                self.steps = None;
+            let Some(mut entry) = iter.next()? else {
+                self.iter = None;
                 return Ok(());
             };
             let dumped;
@@ -122,7 +122,7 @@ impl<S: Sink> RangeScan<S> {
             if self.entries_left == 0 || bytes > self.bytes_left && self.count > 0 {
                 let query = &self.query;
                 self.next_cursor = Some(cursor::encode(&query.fingerprint(), &self.last_key));
-                self.steps = None;
+                self.iter = None;
                 return Ok(());
             }
             self.sink.entry(entry)?;
@@ -171,7 +171,7 @@ impl Service {
         self.inner.store.scan_barrier(query.consistency).await?;
         let service = self.clone();
         self.blocking(move || {
-            let mut scan = service.walk(query, sink)?;
+            let mut scan = service.open_scan(query, sink)?;
             while !scan.is_done() {
                 scan.fill(usize::MAX)?;
             }
@@ -195,11 +195,13 @@ impl Service {
             (Core::clone(self), permit)
         });
         let service = self.clone();
-        let scan = self.blocking(move || service.walk(query, sink)).await?;
+        let scan = self
+            .blocking(move || service.open_scan(query, sink))
+            .await?;
         Ok(RangeScan { permit, ..scan })
     }
 
-    fn walk<S: Sink>(&self, query: RangeQuery, sink: S) -> Result<RangeScan<S>> {
+    fn open_scan<S: Sink>(&self, query: RangeQuery, sink: S) -> Result<RangeScan<S>> {
         let scope = self.scope_of(&query.namespace)?;
         let namespace = self.inner.store.namespace(&query.namespace)?;
         let scoped = ScopedNamespace { namespace, scope };
@@ -224,17 +226,17 @@ impl Service {
             reverse: query.reverse,
             keys_only: query.keys_only,
         };
-        let (steps, dumper) = match query.keys_only {
+        let (iter, dumper) = match query.keys_only {
             true => (self.iter_range(&scoped, options, None)?, None),
             false => {
                 let snapshot = self.snapshot_of(&scoped)?;
-                let steps = self.iter_snapshot(&scoped, options, &snapshot)?;
-                (steps, Some(SnapshotDumper::new(self, &scoped, snapshot)))
+                let iter = self.iter_snapshot(&scoped, options, &snapshot)?;
+                (iter, Some(SnapshotDumper::new(self, &scoped, snapshot)))
             }
         };
         Ok(RangeScan {
             sink,
-            steps: Some(steps),
+            iter: Some(iter),
             dumper,
             entries_left: query.limit.unwrap_or(u64::MAX),
             bytes_left: query.max_bytes.unwrap_or(u64::MAX),

@@ -73,14 +73,14 @@ impl Core {
             .map_err(read_error)?;
         while scan.next()? {
             let key = String::from_utf8_lossy(scan.key()).into_owned();
-            let broken = |detail: String| {
+            let log_undecodable = |detail: String| {
                 tracing::error!("cannot decode {key}, so it grants no access: {detail}");
             };
             if let Some(name) = key.strip_prefix(USER) {
                 match decode::<User>(scan.value()) {
                     Ok(user) => drop(user_set.user.insert(name.to_owned(), user)),
                     Err(detail) => {
-                        broken(detail);
+                        log_undecodable(detail);
                         // Load an unreadable user as disabled. Skipping it could leave no users, which would turn
                         // authentication off.
                         let enabled = false;
@@ -94,7 +94,7 @@ impl Core {
             } else if let Some(name) = key.strip_prefix(ROLE) {
                 match decode::<Role>(scan.value()) {
                     Ok(role) => drop(user_set.role.insert(name.to_owned(), role)),
-                    Err(detail) => broken(detail),
+                    Err(detail) => log_undecodable(detail),
                 }
             } else if key.starts_with(MARKER_PREFIX) {
                 markers.insert(key, scan.version().0);
@@ -174,7 +174,7 @@ impl Service {
                           another name";
             return Err(Error::invalid(detail));
         }
-        let (mut change, service, own_name) = (change, self.clone(), name.to_owned());
+        let (mut change, service, owned_name) = (change, self.clone(), name.to_owned());
         let change = move |before: Option<User>, mut user_set: UserSet| {
             let previous = before
                 .as_ref()
@@ -189,15 +189,15 @@ impl Service {
                         let detail = format!("there is no role {role:?}; create it first");
                         return Err(Error::invalid(detail));
                     }
-                    user_set.user.insert(own_name.clone(), user.clone());
+                    user_set.user.insert(owned_name.clone(), user.clone());
                 }
-                None => drop(user_set.user.remove(&own_name)),
+                None => drop(user_set.user.remove(&owned_name)),
             }
             service.require_admin_in(&user_set)?;
             Ok(after)
         };
-        let own_name = name.to_owned();
-        let markers = move |user: &User| credential::keys_of(&own_name, user);
+        let owned_name = name.to_owned();
+        let markers = move |user: &User| credential::keys_of(&owned_name, user);
         self.change_record(&format!("{USER}{name}"), markers, change)
             .await
     }
@@ -212,12 +212,12 @@ impl Service {
         change: impl FnMut(Option<Role>) -> Result<Option<Role>> + Send + 'static,
     ) -> Result<bool> {
         check_name(name).map_err(|reason| Error::invalid(format!("role {name:?}: {reason}")))?;
-        let (mut change, service, own_name) = (change, self.clone(), name.to_owned());
+        let (mut change, service, owned_name) = (change, self.clone(), name.to_owned());
         let change = move |before, mut user_set: UserSet| {
             let after = change(before)?;
             match &after {
-                Some(role) => drop(user_set.role.insert(own_name.clone(), role.clone())),
-                None => drop(user_set.role.remove(&own_name)),
+                Some(role) => drop(user_set.role.insert(owned_name.clone(), role.clone())),
+                None => drop(user_set.role.remove(&owned_name)),
             }
             service.require_admin_in(&user_set)?;
             Ok(after)
@@ -260,9 +260,9 @@ impl Service {
             .await?;
         self.read_barrier(false, None).await?;
         let users = self.ensure_system_namespace(USERS).await?;
-        let (core, own_key) = (Core::clone(self), key.to_owned());
+        let (core, owned_key) = (Core::clone(self), key.to_owned());
         let body = move |batch: &mut Batch| {
-            let key = own_key.as_bytes();
+            let key = owned_key.as_bytes();
             // The change is validated against all users and roles, and every change rewrites this entry.
             let (version, user_set, _) = core.stored_users()?;
             let unchanged = match version {
@@ -271,11 +271,11 @@ impl Service {
             };
             batch.require(&users, CHANGED, unchanged)?;
             let before = core
-                .row(&users, key)?
+                .get_newest(&users, key)?
                 .map(|entry| decode(&entry.value))
                 .transpose();
             let before = before
-                .map_err(|error| Error::new(Code::Corruption, format!("{own_key}: {error}")))?;
+                .map_err(|error| Error::new(Code::Corruption, format!("{owned_key}: {error}")))?;
             let (existed, old_markers) = (
                 before.is_some(),
                 before.as_ref().map(&markers).unwrap_or_default(),

@@ -168,7 +168,7 @@ impl<S: Sink> Feed<S> {
     /// # Errors
     /// Any error of the engine or of the sink.
     pub fn fill(&mut self, chunk_bytes: usize) -> Result<bool> {
-        let mut passed = 0;
+        let mut skipped = 0;
         loop {
             if let Some((batch, cursor)) = self.batch.take() {
                 let mut events = batch.events_at(cursor);
@@ -210,7 +210,7 @@ impl<S: Sink> Feed<S> {
                 }
                 self.progress = batch.version().0;
             }
-            if self.sink.waiting_bytes() >= chunk_bytes || passed >= MAX_SKIPPED_BATCHES {
+            if self.sink.waiting_bytes() >= chunk_bytes || skipped >= MAX_SKIPPED_BATCHES {
                 return Ok(false);
             }
             match self.step()? {
@@ -219,7 +219,7 @@ impl<S: Sink> Feed<S> {
                     self.batch = Some((batch, cursor));
                 }
                 Step::Passed => {
-                    passed += 1;
+                    skipped += 1;
                     self.progress = self.watch.next_version().0 - 1;
                 }
                 Step::CaughtUp => return Ok(true),
@@ -310,7 +310,7 @@ pub async fn stream_changes<S: StreamEncoder>(
         };
         drop(permit);
         feed = back;
-        let (caught_up, ended) = match outcome {
+        let (caught_up, has_ended) = match outcome {
             Ok(caught_up) if core.is_draining() && !caught_up => {
                 feed.sink.end(feed.progress);
                 (false, true)
@@ -334,7 +334,7 @@ pub async fn stream_changes<S: StreamEncoder>(
             return;
         }
         // Skipping filtered-out batches can take long, so keep sending heartbeats.
-        if !caught_up && !ended && last_sent.elapsed() >= heartbeat {
+        if !caught_up && !has_ended && last_sent.elapsed() >= heartbeat {
             feed.sink.progress(feed.progress);
         }
         let Some(sent) = send(&mut feed, &chunks).await else {
@@ -343,7 +343,7 @@ pub async fn stream_changes<S: StreamEncoder>(
         if sent > 0 {
             last_sent = Instant::now();
         }
-        if ended || chunks.is_closed() {
+        if has_ended || chunks.is_closed() {
             return;
         }
         if !caught_up {
@@ -394,7 +394,7 @@ impl Service {
     /// Opens a watch.
     ///
     /// # Errors
-    /// There is no leader; version too old, with the oldest there is; a version that does not exist
+    /// There is no leader; the version is too old (the error has the oldest available one) or does not exist
     /// yet; namespace not found; an empty range; too many watches.
     pub async fn watch<S: Sink>(&self, query: WatchQuery, sink: S) -> Result<Feed<S>> {
         for bound in [&query.range.start, &query.range.end].into_iter().flatten() {

@@ -11,7 +11,7 @@
 //!   previous page.
 //!
 //! A Raft snapshot can replace the database at any time. No reference to the database is kept between requests, and
-//! namespace handles are looked up again (`Store::pinned`).
+//! namespace handles are looked up again (`Store::resolve_namespace`).
 
 pub mod batch;
 mod namespaces;
@@ -105,13 +105,13 @@ pub trait Node: Replicator + fmt::Debug {
     /// that `may_be_slow` outlasts the request timeout while the leader stays the same.
     fn forward(
         &self,
-        call: Bytes,
+        message: Bytes,
         may_be_slow: bool,
     ) -> BoxFuture<'_, firn_replica::Result<Option<Bytes>>>;
     /// Broadcasts a message to all other nodes. Unreachable nodes miss it.
-    fn broadcast(&self, call: &Bytes);
+    fn broadcast(&self, message: &Bytes);
     /// Registers the handler of requests that other nodes forward.
-    fn take_calls(&self, serve: CallHandler);
+    fn register_call_handler(&self, serve: CallHandler);
     /// Registers the check that may delay the writes that other nodes forward.
     fn set_write_gate(&self, gate: WriteGate);
 }
@@ -153,19 +153,19 @@ impl Node for firn_replica::Node {
         self.can_forward()
     }
 
-    fn broadcast(&self, call: &Bytes) {
-        self.broadcast(call);
+    fn broadcast(&self, message: &Bytes) {
+        self.broadcast(message);
     }
 
     fn forward(
         &self,
-        call: Bytes,
+        message: Bytes,
         may_be_slow: bool,
     ) -> BoxFuture<'_, firn_replica::Result<Option<Bytes>>> {
-        Box::pin(self.forward(call, may_be_slow))
+        Box::pin(self.forward(message, may_be_slow))
     }
 
-    fn take_calls(&self, serve: CallHandler) {
+    fn register_call_handler(&self, serve: CallHandler) {
         self.set_call_handler(serve);
     }
 
@@ -292,7 +292,10 @@ impl Store {
     }
 
     /// Resolves a namespace handle against the current database, which a Raft snapshot may have replaced.
-    pub(crate) fn pinned(&self, namespace: &Namespace) -> Result<(DbRef<'_>, Namespace)> {
+    pub(crate) fn resolve_namespace(
+        &self,
+        namespace: &Namespace,
+    ) -> Result<(DbRef<'_>, Namespace)> {
         match self {
             Self::Local { db, .. } => Ok((DbRef::Local(db), namespace.clone())),
             Self::Node(node) => {
@@ -314,7 +317,7 @@ impl Store {
         if let Self::Local { db, .. } = self {
             return Ok(db.get_entry_at_least(namespace, key, at_least)?);
         }
-        let (db, namespace) = self.pinned(namespace)?;
+        let (db, namespace) = self.resolve_namespace(namespace)?;
         db.get_entry(&namespace, key).map_err(read_error)
     }
 
@@ -329,7 +332,7 @@ impl Store {
         if let Self::Local { db, .. } = self {
             return Ok(db.get_part(namespace, key, at_least, select)?);
         }
-        let (db, namespace) = self.pinned(namespace)?;
+        let (db, namespace) = self.resolve_namespace(namespace)?;
         let part = db.get_part(&namespace, key, SeqNo::ZERO, select);
         part.map_err(read_error)
     }
@@ -339,7 +342,7 @@ impl Store {
         if let Self::Local { db, .. } = self {
             return Ok(db.scan_newest(namespace, options)?);
         }
-        let (db, namespace) = self.pinned(namespace)?;
+        let (db, namespace) = self.resolve_namespace(namespace)?;
         db.scan(&namespace, options).map_err(read_error)
     }
 

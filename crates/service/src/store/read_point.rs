@@ -9,7 +9,7 @@ use crate::error::Result;
 /// Attempts of a lease read before it falls back to a linearizable read.
 const MAX_LEASE_ATTEMPTS: usize = 2;
 
-/// One attempt of a read. Its result counts only if [`Store::confirm_read`] agrees.
+/// One attempt of a read. Its result is valid only if [`Store::confirm_read`] returns `true`.
 pub(crate) struct ReadPoint<'a> {
     pub(crate) db: DbRef<'a>,
     pub(crate) namespace: Namespace,

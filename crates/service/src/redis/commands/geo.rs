@@ -36,7 +36,7 @@ const NEIGHBORS: [(i64, i64); 9] = [
 /// Longitude and latitude.
 type Point = (f64, f64);
 
-fn part(value: f64, (min, max): (f64, f64), bits: u32) -> u64 {
+fn cell_index(value: f64, (min, max): (f64, f64), bits: u32) -> u64 {
     let cells = (1_u64 << bits) as f64;
     let at = (value - min) / (max - min) * cells;
     (at.max(0.0) as u64).min((1 << bits) - 1)
@@ -72,8 +72,8 @@ fn deinterleave(mut bits: u64) -> u64 {
 
 fn score_of((longitude, latitude): Point) -> f64 {
     let (x, y) = (
-        part(longitude, LONGITUDES, BITS),
-        part(latitude, LATITUDES, BITS),
+        cell_index(longitude, LONGITUDES, BITS),
+        cell_index(latitude, LATITUDES, BITS),
     );
     (spread(x) << 1 | spread(y)) as f64
 }
@@ -200,8 +200,8 @@ pub(crate) fn geohash(s: &mut Context, args: Args<'_>) -> CommandResult {
         };
         // A standard geohash covers latitudes from -90 to 90, unlike a score.
         let (x, y) = (
-            part(longitude, LONGITUDES, BITS),
-            part(latitude, (-90.0, 90.0), BITS),
+            cell_index(longitude, LONGITUDES, BITS),
+            cell_index(latitude, (-90.0, 90.0), BITS),
         );
         let bits = spread(x) << 1 | spread(y);
         let letter = |i: u32| match i {
@@ -262,7 +262,7 @@ struct Search<'a> {
 
 impl Shape {
     /// Extent from the center to the north and to the east, in meters.
-    fn half(self) -> (f64, f64) {
+    fn half_extents(self) -> (f64, f64) {
         match self {
             Self::Circle(radius) => (radius, radius),
             Self::Box(width, height) => (height / 2.0, width / 2.0),
@@ -270,7 +270,7 @@ impl Shape {
     }
 
     /// Distance in meters from `center` to the point, if the point is inside the shape.
-    fn has(self, center: Point, point: Point) -> Option<f64> {
+    fn distance_if_inside(self, center: Point, point: Point) -> Option<f64> {
         let meters = distance(center, point);
         let is_inside = match self {
             Self::Circle(radius) => meters <= radius,
@@ -308,7 +308,7 @@ impl Shape {
 
     /// Score ranges of the cells that cover the shape: the center's cell and the neighbors that the shape overlaps.
     fn cells(self, center: Point) -> Vec<(f64, f64)> {
-        let (north, east) = self.half();
+        let (north, east) = self.half_extents();
         let degrees = (north / RADIUS).to_degrees();
         let (south, north) = (center.1 - degrees, center.1 + degrees);
         // The shape spans the most degrees of longitude at the latitude farthest from the equator.
@@ -316,7 +316,7 @@ impl Shape {
         let degrees = (east / RADIUS / farthest.cos()).to_degrees();
         let has_pole = north >= 89.9 || south <= -89.9;
         let wrap = |longitude: f64| (longitude + 540.0).rem_euclid(360.0) - 180.0;
-        let column = |longitude, bits| part(wrap(longitude), LONGITUDES, bits);
+        let column = |longitude, bits| cell_index(wrap(longitude), LONGITUDES, bits);
         let mut bits = self.bits(center.1);
         loop {
             let side = 1_u64 << bits;
@@ -330,10 +330,10 @@ impl Shape {
             };
             let columns = (last + side - first) % side + 1;
             let center_cell = (
-                part(center.0, LONGITUDES, bits),
-                part(center.1, LATITUDES, bits),
+                cell_index(center.0, LONGITUDES, bits),
+                cell_index(center.1, LATITUDES, bits),
             );
-            let rows = part(south, LATITUDES, bits)..=part(north, LATITUDES, bits);
+            let rows = cell_index(south, LATITUDES, bits)..=cell_index(north, LATITUDES, bits);
             let mut cells = Vec::new();
             for y in rows.clone().take(4) {
                 for x in (first..first + columns.min(4)).map(|x| x % side) {
@@ -389,14 +389,14 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Parses options from `at` on. `is_old` selects the syntax of `GEORADIUS`, where center and radius come earlier.
+    /// Parses options from `at` on. `is_georadius` selects the legacy syntax, where center and radius come earlier.
     fn read(
         mut self,
         s: &mut Context,
         set: Option<&SortedSet>,
         args: Args<'a>,
         mut at: usize,
-        (is_old, may_store): (bool, bool),
+        (is_georadius, may_store): (bool, bool),
     ) -> Result<Self, CommandError> {
         while at < args.len() {
             let left = args.len() - at;
@@ -415,16 +415,16 @@ impl<'a> Search<'a> {
                     }
                     self.count = count as u64;
                 }
-                b"store" if is_old && may_store && left > 1 => {
+                b"store" if is_georadius && may_store && left > 1 => {
                     at += 1;
                     (self.store, self.store_dist) = (Some(args.get(at)), false);
                 }
-                b"storedist" if is_old && may_store && left > 1 => {
+                b"storedist" if is_georadius && may_store && left > 1 => {
                     at += 1;
                     (self.store, self.store_dist) = (Some(args.get(at)), true);
                 }
-                b"storedist" if !is_old && may_store => self.store_dist = true,
-                b"frommember" if !is_old && left > 1 && self.center.is_none() => {
+                b"storedist" if !is_georadius && may_store => self.store_dist = true,
+                b"frommember" if !is_georadius && left > 1 && self.center.is_none() => {
                     at += 1;
                     self.center = position_of(s, set, args.get(at))?;
                     if self.center.is_none() && set.is_some() {
@@ -432,17 +432,17 @@ impl<'a> Search<'a> {
                     }
                     self.center.get_or_insert((0.0, 0.0));
                 }
-                b"fromlonlat" if !is_old && left > 2 && self.center.is_none() => {
+                b"fromlonlat" if !is_georadius && left > 2 && self.center.is_none() => {
                     self.center = Some(point(args, at + 1)?);
                     at += 2;
                 }
-                b"byradius" if !is_old && left > 2 && self.shape.is_none() => {
+                b"byradius" if !is_georadius && left > 2 && self.shape.is_none() => {
                     let radius = size(args.get(at + 1), "radius")?;
                     self.unit = unit(args.get(at + 2))?;
                     self.shape = Some(Shape::Circle(radius * self.unit));
                     at += 2;
                 }
-                b"bybox" if !is_old && left > 3 && self.shape.is_none() => {
+                b"bybox" if !is_georadius && left > 3 && self.shape.is_none() => {
                     let width = size(args.get(at + 1), "width")?;
                     let height = size(args.get(at + 2), "height")?;
                     self.unit = unit(args.get(at + 3))?;
@@ -478,7 +478,7 @@ impl<'a> Search<'a> {
         for (from, to) in shape.cells(center) {
             let span = MemberRange::Scores(Bound::Included(from), Bound::Excluded(to));
             set.each(s, &span, false, u64::MAX, |member, score| {
-                if let Some(meters) = shape.has(center, point_of(score)) {
+                if let Some(meters) = shape.distance_if_inside(center, point_of(score)) {
                     memory.add_element(member.len())?;
                     found.push((meters, member.to_vec(), score));
                 }

@@ -56,14 +56,17 @@ pub(crate) fn fetch(s: &mut Context, key: &[u8]) -> Result<Option<Fields>, Comma
 pub(crate) fn fetch_or_new(s: &mut Context, key: &[u8]) -> Result<Fields, CommandError> {
     let found = match fetch(s, key)? {
         // If all fields have expired, the hash counts as deleted, and new fields must not inherit the key's expiry.
-        Some(hash) if hash.0.expiry.is_some() => unless_ended(s, hash)?,
+        Some(hash) if hash.0.expiry.is_some() => delete_if_all_expired(s, hash)?,
         found => found,
     };
     Ok(found.unwrap_or_else(|| Fields::new(key, Type::Hash)))
 }
 
 /// Returns the hash, or deletes it if all its fields have expired.
-pub(crate) fn unless_ended(s: &mut Context, hash: Fields) -> Result<Option<Fields>, CommandError> {
+pub(crate) fn delete_if_all_expired(
+    s: &mut Context,
+    hash: Fields,
+) -> Result<Option<Fields>, CommandError> {
     let (now, mut is_alive) = (s.time_ms(), hash.0.meta.is_empty());
     if !is_alive {
         is_alive = hash.any(s, |stored| value_of(stored, now).is_some())?;
@@ -206,7 +209,12 @@ pub(crate) fn index_all_expiries(
 }
 
 /// Writes a field and keeps its expiry.
-fn put_keeping(s: &mut Context, hash: &mut Fields, field: &[u8], value: &[u8]) -> CommandResult {
+fn put_keeping_expiry(
+    s: &mut Context,
+    hash: &mut Fields,
+    field: &[u8],
+    value: &[u8],
+) -> CommandResult {
     let (old, now) = (hash.get(s, field)?, s.time_ms());
     let expires_at = old.as_deref().and_then(expiry_of).filter(|at| *at > now);
     hash.put(s, field, &stored(value, expires_at)).map(drop)
@@ -304,7 +312,7 @@ pub(crate) fn hincrby(s: &mut Context, args: Args<'_>) -> CommandResult {
     let new = old
         .checked_add(by)
         .ok_or(command_error("ERR increment or decrement would overflow"))?;
-    put_keeping(s, &mut hash, args.get(2), new.to_string().as_bytes())?;
+    put_keeping_expiry(s, &mut hash, args.get(2), new.to_string().as_bytes())?;
     hash.store(s)?;
     s.event(notify::HASH, "hincrby", args.get(1));
     s.out.int(new);
@@ -327,7 +335,7 @@ pub(crate) fn hincrbyfloat(s: &mut Context, args: Args<'_>) -> CommandResult {
         return Err(INFINITE);
     };
     let sum = old.plus(by).ok_or(INFINITE)?.print();
-    put_keeping(s, &mut hash, args.get(2), sum.as_bytes())?;
+    put_keeping_expiry(s, &mut hash, args.get(2), sum.as_bytes())?;
     hash.store(s)?;
     s.event(notify::HASH, "hincrbyfloat", args.get(1));
     s.out.bulk(sum.as_bytes());

@@ -2,8 +2,8 @@
 
 use crate::redis::args::{Args, integer};
 use crate::redis::commands::hash::{
-    expiry_of, fetch, fetch_or_new, index_expiry, put, remove, store_with, stored, unless_ended,
-    value_of, view,
+    delete_if_all_expired, expiry_of, fetch, fetch_or_new, index_expiry, put, remove, store_with,
+    stored, value_of, view,
 };
 use crate::redis::commands::strings::{Unit, int};
 use crate::redis::context::Context;
@@ -21,7 +21,7 @@ const NO_FIELDS: CommandError =
 const NEGATIVE_TIME: CommandError = command_error("ERR invalid expire time, must be >= 0");
 
 /// Parses `FIELDS count` at `at` and returns the fields that follow.
-fn listed<'a>(args: Args<'a>, at: usize) -> Result<Args<'a>, CommandError> {
+fn parse_fields<'a>(args: Args<'a>, at: usize) -> Result<Args<'a>, CommandError> {
     if !args.get(at).eq_ignore_ascii_case(b"fields") {
         return Err(NO_FIELDS);
     }
@@ -62,7 +62,7 @@ fn expire(s: &mut Context, args: Args<'_>, ms: i64, is_relative: bool) -> Comman
         .ok_or(command_error("ERR invalid expire time"))? as u64;
     let condition = args.get(3).to_ascii_lowercase();
     let has_condition = matches!(condition.as_slice(), b"nx" | b"xx" | b"gt" | b"lt");
-    let fields = listed(args, if has_condition { 4 } else { 3 })?;
+    let fields = parse_fields(args, if has_condition { 4 } else { 3 })?;
     let hash = fetch(s, args.get(1))?;
     s.out.array(fields.len());
     let Some(mut hash) = hash else {
@@ -131,7 +131,7 @@ pub(crate) fn purge(s: &mut Context, args: Args<'_>) -> CommandResult {
 }
 
 pub(crate) fn hpersist(s: &mut Context, args: Args<'_>) -> CommandResult {
-    let (fields, now) = (listed(args, 2)?, s.time_ms());
+    let (fields, now) = (parse_fields(args, 2)?, s.time_ms());
     let mut hash = fetch(s, args.get(1))?;
     s.out.array(fields.len());
     let mut is_changed = false;
@@ -158,7 +158,7 @@ pub(crate) fn hpersist(s: &mut Context, args: Args<'_>) -> CommandResult {
 }
 
 fn write_expiry(s: &mut Context, args: Args<'_>, show: impl Fn(u64, u64) -> u64) -> CommandResult {
-    let (fields, now) = (listed(args, 2)?, s.time_ms());
+    let (fields, now) = (parse_fields(args, 2)?, s.time_ms());
     let hash = view(s, args.get(1))?;
     s.out.array(fields.len());
     for field in fields.iter() {
@@ -214,12 +214,12 @@ struct Options<'a> {
     /// Whether all fields must exist (`FXX`) or none may (`FNX`).
     fields: Option<bool>,
     /// The arguments after `FIELDS count`.
-    listed: Args<'a>,
+    field_args: Args<'a>,
 }
 
 impl<'a> Options<'a> {
     fn read(s: &Context, args: Args<'a>, command: &str) -> Result<Self, CommandError> {
-        let (mut change, mut key, mut fields, mut listed) = (None, None, None, None);
+        let (mut change, mut key, mut fields, mut field_args) = (None, None, None, None);
         let (mut rest, writes) = (args.from(2), command == "hsetex");
         let only_one = |is_repeated: bool, of: &str| match is_repeated {
             true => Err(command_error_with(format!(
@@ -234,7 +234,7 @@ impl<'a> Options<'a> {
         while !rest.is_empty() {
             let (option, mut len) = (rest.get(0).to_ascii_lowercase(), 1);
             match option.as_slice() {
-                b"fields" if listed.is_none() => {
+                b"fields" if field_args.is_none() => {
                     let count = integer(rest.get(1)).and_then(|count| usize::try_from(count).ok());
                     let count = count.filter(|count| *count > 0);
                     let count = count.ok_or(command_error("ERR invalid number of fields"))?;
@@ -242,7 +242,7 @@ impl<'a> Options<'a> {
                     if count > rest.len() - 2 {
                         return Err(command_error("ERR wrong number of arguments"));
                     }
-                    (listed, len) = (Some(rest.from(2).to(count)), 2 + count);
+                    (field_args, len) = (Some(rest.from(2).to(count)), 2 + count);
                 }
                 b"nx" | b"xx" if writes => {
                     only_one(key.replace(option == b"xx").is_some(), "XX or NX")?
@@ -279,12 +279,12 @@ impl<'a> Options<'a> {
             }
             rest = rest.from(len);
         }
-        let listed = listed.ok_or(NO_FIELDS)?;
+        let field_args = field_args.ok_or(NO_FIELDS)?;
         Ok(Self {
             change,
             key,
             fields,
-            listed,
+            field_args,
         })
     }
 }
@@ -318,10 +318,11 @@ fn write_field(
 
 pub(crate) fn hsetex(s: &mut Context, args: Args<'_>) -> CommandResult {
     let options = Options::read(s, args, "hsetex")?;
-    let pairs = options.listed;
+    let pairs = options.field_args;
     let (mut hash, now) = (fetch_or_new(s, args.get(1))?, s.time_ms());
     if options.key.is_some() && hash.len() > 0 {
-        hash = unless_ended(s, hash)?.unwrap_or_else(|| Fields::new(args.get(1), Type::Hash));
+        hash =
+            delete_if_all_expired(s, hash)?.unwrap_or_else(|| Fields::new(args.get(1), Type::Hash));
     }
     let mut is_refused = options.key.is_some_and(|wanted| wanted != (hash.len() > 0));
     for at in (0..pairs.len()).step_by(2) {
@@ -346,7 +347,7 @@ pub(crate) fn hsetex(s: &mut Context, args: Args<'_>) -> CommandResult {
 
 pub(crate) fn hgetex(s: &mut Context, args: Args<'_>) -> CommandResult {
     let options = Options::read(s, args, "hgetex")?;
-    let fields = options.listed;
+    let fields = options.field_args;
     let (hash, now) = (fetch(s, args.get(1))?, s.time_ms());
     s.out.array(fields.len());
     let Some(mut hash) = hash else {
@@ -366,15 +367,15 @@ pub(crate) fn hgetex(s: &mut Context, args: Args<'_>) -> CommandResult {
         }
     }
     if is_changed {
-        let is_taken = options.change == Some(ExpiryChange::Persist);
-        let name = if is_taken { "hpersist" } else { "hexpire" };
+        let is_persist = options.change == Some(ExpiryChange::Persist);
+        let name = if is_persist { "hpersist" } else { "hexpire" };
         store_with(s, &hash, &[(true, name)])?;
     }
     Ok(())
 }
 
 pub(crate) fn hgetdel(s: &mut Context, args: Args<'_>) -> CommandResult {
-    let fields = listed(args, 2)?;
+    let fields = parse_fields(args, 2)?;
     let (mut hash, now) = (fetch(s, args.get(1))?, s.time_ms());
     s.out.array(fields.len());
     let mut is_changed = false;

@@ -58,7 +58,7 @@ fn hash(key: &[u8]) -> u64 {
 }
 
 /// The register that an element belongs to, and the least value that it gives this register.
-fn observe(element: &[u8]) -> (usize, u8) {
+fn register_of(element: &[u8]) -> (usize, u8) {
     let hash = hash(element);
     let rest = hash >> 14 | 1 << Q;
     (hash as usize % REGISTERS, rest.trailing_zeros() as u8 + 1)
@@ -208,7 +208,7 @@ fn add<'e>(
     value: &[u8],
     elements: impl Iterator<Item = &'e [u8]> + Clone,
 ) -> Result<Option<Vec<u8>>, CommandError> {
-    let observed = elements.clone().map(observe);
+    let observed = elements.clone().map(register_of);
     let body = match Body::of(value)? {
         Body::Sparse(body) => body,
         Body::Dense(body) => {
@@ -303,7 +303,7 @@ impl Sketch {
 
     /// Adds an element. Returns whether a register changed.
     fn add(&mut self, element: &[u8]) -> bool {
-        let (at, register) = observe(element);
+        let (at, register) = register_of(element);
         let is_greater = register > self.0[at];
         self.0[at] = self.0[at].max(register);
         is_greater

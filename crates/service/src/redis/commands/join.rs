@@ -87,14 +87,14 @@ impl Joined {
         has_scores: bool,
     ) -> Result<Self, CommandError> {
         s.take_snapshot()?;
-        let (mut inputs, mut known) = (Vec::<Input>::new(), BTreeMap::new());
+        let (mut inputs, mut input_indexes) = (Vec::<Input>::new(), BTreeMap::new());
         let (memory, mut is_empty) = (s.memory(), false);
         for (position, key) in keys.iter().enumerate() {
             s.spend(cost::ELEMENT)?;
             memory.add_element(0)?;
-            if !known.contains_key(key) {
+            if !input_indexes.contains_key(key) {
                 let found = Collection::view_any(s, key)?;
-                known.insert(key, found.is_some().then_some(inputs.len()));
+                input_indexes.insert(key, found.is_some().then_some(inputs.len()));
                 if let Some(set) = found {
                     if set.kind != Type::Set && !(has_scores && set.kind == Type::SortedSet) {
                         return Err(WRONG_TYPE);
@@ -104,7 +104,7 @@ impl Joined {
                     inputs.push(Input { set, positions });
                 }
             }
-            match known[key] {
+            match input_indexes[key] {
                 Some(at) => inputs[at].positions.push(position),
                 None => is_empty |= join == Join::Inter || join == Join::Diff && position == 0,
             }

@@ -304,7 +304,7 @@ pub(crate) fn copy(s: &mut Context, args: Args<'_>) -> CommandResult {
     }
     let target = database_or_new(s, db)?;
     let copied = match s.view_assembled(from)? {
-        Some(found) => within(s, (target, db), |s, source_ns| {
+        Some(found) => with_database(s, (target, db), |s, source_ns| {
             let copied = copy_into(s, source_ns, (from, to), &found, replace)?;
             if copied {
                 s.event(notify::GENERIC, "copy_to", to);
@@ -326,7 +326,7 @@ fn database_or_new(s: &Context, db: usize) -> Result<ScopedNamespace, CommandErr
 }
 
 /// Calls `run` with another database selected, and passes it the client's own namespace.
-fn within<T>(
+fn with_database<T>(
     s: &mut Context,
     (ns, db): (ScopedNamespace, usize),
     run: impl FnOnce(&mut Context, &ScopedNamespace) -> Result<T, CommandError>,
@@ -348,7 +348,7 @@ pub(crate) fn move_to(s: &mut Context, args: Args<'_>) -> CommandResult {
     let target = database_or_new(s, db)?;
     let mut is_moved = false;
     if let Some(found) = s.view_assembled(key)? {
-        is_moved = within(s, (target.clone(), db), |s, source_ns| {
+        is_moved = with_database(s, (target.clone(), db), |s, source_ns| {
             copy_into(s, source_ns, (key, key), &found, false)
         })?;
         if is_moved {
@@ -356,7 +356,7 @@ pub(crate) fn move_to(s: &mut Context, args: Args<'_>) -> CommandResult {
                 s.delete_found(key, &stored)?;
             }
             s.event(notify::GENERIC, "move_from", key);
-            within(s, (target, db), |s, _| {
+            with_database(s, (target, db), |s, _| {
                 s.event(notify::GENERIC, "move_to", key);
                 Ok(())
             })?;
@@ -414,7 +414,7 @@ pub(crate) fn scan_range(
         .store(true, std::sync::atomic::Ordering::Relaxed);
     let write_set = s.write_set.as_ref();
     let now = s.time_ms();
-    let pending_writes = write_set.map(|o| o.within(ns.id(), &bounds, now));
+    let pending_writes = write_set.map(|writes| writes.within(ns.id(), &bounds, now));
     let (start, end) = bounds;
     let options = ScanOptions {
         start,
@@ -561,19 +561,19 @@ pub(crate) fn randomkey(s: &mut Context, _: Args<'_>) -> CommandResult {
     let mut from = first[..common].to_vec();
     from.extend((0..8).rev().map(|i| (point >> (8 * i)) as u8));
     // Collect candidates from that point on, wrapping around to the first key if there are too few.
-    let mut near: Vec<Vec<u8>> = Vec::new();
+    let mut candidates: Vec<Vec<u8>> = Vec::new();
     for start in [Bound::Included(from.clone()), Bound::Unbounded] {
         let is_second = start == Bound::Unbounded;
         scan_range(s, &ns, (start, Bound::Unbounded), false, true, |entry| {
-            if near.len() == SAMPLE_WINDOW || is_second && entry.key >= from.as_slice() {
+            if candidates.len() == SAMPLE_WINDOW || is_second && entry.key >= from.as_slice() {
                 return Ok(false);
             }
-            near.push(entry.key.to_vec());
+            candidates.push(entry.key.to_vec());
             Ok(true)
         })?;
     }
-    let at = s.service().random() as usize % near.len().max(1);
-    s.out.bulk_or_null(near.get(at).map(Vec::as_slice));
+    let at = s.service().random() as usize % candidates.len().max(1);
+    s.out.bulk_or_null(candidates.get(at).map(Vec::as_slice));
     Ok(())
 }
 
@@ -599,10 +599,10 @@ pub(crate) fn dbsize(s: &mut Context, _: Args<'_>) -> CommandResult {
 }
 
 fn flush_option(args: Args<'_>) -> CommandResult {
-    let known = |option: &[u8]| {
+    let is_valid = |option: &[u8]| {
         option.eq_ignore_ascii_case(b"async") || option.eq_ignore_ascii_case(b"sync")
     };
-    if args.len() > 2 || args.len() == 2 && !known(args.get(1)) {
+    if args.len() > 2 || args.len() == 2 && !is_valid(args.get(1)) {
         return Err(SYNTAX);
     }
     Ok(())
@@ -611,7 +611,7 @@ fn flush_option(args: Args<'_>) -> CommandResult {
 pub(crate) fn flushdb(s: &mut Context, args: Args<'_>) -> CommandResult {
     flush_option(args)?;
     let ns = s.ns.clone();
-    s.empty(&ns)?;
+    s.clear_namespace(&ns)?;
     s.out.ok();
     Ok(())
 }
@@ -619,7 +619,7 @@ pub(crate) fn flushdb(s: &mut Context, args: Args<'_>) -> CommandResult {
 pub(crate) fn flushall(s: &mut Context, args: Args<'_>) -> CommandResult {
     flush_option(args)?;
     let all: Vec<_> = s.databases().collect();
-    all.iter().try_for_each(|ns| s.empty(ns))?;
+    all.iter().try_for_each(|ns| s.clear_namespace(ns))?;
     s.out.ok();
     Ok(())
 }

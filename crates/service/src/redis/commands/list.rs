@@ -111,7 +111,7 @@ pub(crate) fn lset(s: &mut Context, args: Args<'_>) -> CommandResult {
 
 // ---- pop ----------------------------------------------------------------------------------------
 
-/// Pops up to `count` elements. Returns none only if a damaged list turns out to be empty.
+/// Pops up to `count` elements. The result is empty only if a damaged list turns out to be empty.
 fn take(
     s: &mut Context,
     mut list: List,

@@ -543,9 +543,13 @@ impl Window {
     }
 }
 
-/// Parses `ZRANGE` and its variants. `old` is the kind of bounds and the direction implied by a legacy command's name.
-fn query(args: Args<'_>, old: Option<(By, bool)>, is_stored: bool) -> Result<Query, CommandError> {
-    let (mut by, mut reverse) = old.unwrap_or((By::Rank, false));
+/// Parses `ZRANGE` and its variants. `legacy` is the bound kind and direction that a legacy command's name implies.
+fn query(
+    args: Args<'_>,
+    legacy: Option<(By, bool)>,
+    is_stored: bool,
+) -> Result<Query, CommandError> {
+    let (mut by, mut reverse) = legacy.unwrap_or((By::Rank, false));
     let (mut limit, mut with_scores) = (None, false);
     let mut at = 2;
     while at < args.len() {
@@ -555,9 +559,9 @@ fn query(args: Args<'_>, old: Option<(By, bool)>, is_stored: bool) -> Result<Que
                 limit = Some((int(args.get(at + 1))?, int(args.get(at + 2))?));
                 at += 2;
             }
-            b"rev" if old.is_none() => reverse = true,
-            b"byscore" if old.is_none() => by = By::Score,
-            b"bylex" if old.is_none() => by = By::Member,
+            b"rev" if legacy.is_none() => reverse = true,
+            b"byscore" if legacy.is_none() => by = By::Score,
+            b"bylex" if legacy.is_none() => by = By::Member,
             _ => return Err(SYNTAX),
         }
         at += 1;
@@ -586,8 +590,8 @@ fn query(args: Args<'_>, old: Option<(By, bool)>, is_stored: bool) -> Result<Que
     })
 }
 
-fn range(s: &mut Context, args: Args<'_>, old: Option<(By, bool)>) -> CommandResult {
-    let query = query(args.from(2), old, false)?;
+fn range(s: &mut Context, args: Args<'_>, legacy: Option<(By, bool)>) -> CommandResult {
+    let query = query(args.from(2), legacy, false)?;
     let Some(set) = SortedSet::view(s, args.get(1))? else {
         s.out.array(0);
         return Ok(());

@@ -115,13 +115,13 @@ impl Context {
         if self.ticket.is_none() {
             self.unacked = (reply_at, replies);
         }
-        self.last = ticket.commit().map_or(SeqNo::ZERO, |commit| commit.last);
+        self.last_unacked = ticket.commit().map_or(SeqNo::ZERO, |commit| commit.last);
         self.ticket = Some(ticket);
     }
 
     /// Takes the ticket that the buffered replies wait for.
     pub fn take_ticket(&mut self) -> Option<Ticket> {
-        self.last = SeqNo::ZERO;
+        self.last_unacked = SeqNo::ZERO;
         self.ticket.take()
     }
 

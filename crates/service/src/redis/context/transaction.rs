@@ -1,4 +1,4 @@
-//! A context as part of an attempt of the executor: its reads join the read set, and its writes the write set.
+//! Runs commands inside a transaction attempt: reads are added to the read set, and writes to the write set.
 
 use firn_engine::{Condition, SelectPart, SeqNo};
 
@@ -104,7 +104,7 @@ impl Context {
             return Ok(known);
         }
         limits::key(self.service.limits(), key)?;
-        let entry = self.service.row(ns.unwrap_or(&self.ns), key)?;
+        let entry = self.service.get_newest(ns.unwrap_or(&self.ns), key)?;
         let found = entry.map(KeyEntry::from);
         self.add_to_read_set(ns, key, &found)?;
         Ok(found)
@@ -136,7 +136,7 @@ impl Context {
         }
     }
 
-    /// Checks the permission to read a key in a transaction, and returns what the attempt knows about it.
+    /// Checks the permission to read a key in a transaction, and returns its entry if the attempt has cached it.
     #[inline]
     fn cached(
         &self,

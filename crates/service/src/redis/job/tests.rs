@@ -6,7 +6,7 @@ use super::*;
 use crate::access::{Caller, Grant};
 use crate::forwarding::Unblock;
 use crate::redis::local::Origin;
-use crate::redis::wire::tests::{call, core};
+use crate::redis::wire::tests::{core, request_of};
 use crate::txn::job::JobOptions;
 
 const OPTIONS: JobOptions = JobOptions {
@@ -43,7 +43,7 @@ async fn a_command_runs_again_if_the_cause_of_its_error_has_changed() {
     ];
     for (commands, reply) in cases {
         service.engine().put(b"counter", b"text").unwrap();
-        let job = Box::new(CommandJob::new(&service, &Arc::new(call(commands))));
+        let job = Box::new(CommandJob::new(&service, &Arc::new(request_of(commands))));
         let job = Box::new(Interrupted(job, Some(service.clone())));
         let (job, receipt) = service
             .executor()
@@ -61,7 +61,7 @@ fn a_scan_needs_permission_for_the_pending_writes_of_other_users() {
     let (core, mut txn) = (core(), Txn::default());
     txn.may_block = true;
     let mut run = |caller, commands: &[&[&str]]| {
-        let mut job = CommandJob::new(&core.serve(caller), &Arc::new(call(commands)));
+        let mut job = CommandJob::new(&core.serve(caller), &Arc::new(request_of(commands)));
         assert!(matches!(job.step(&mut txn, true), Step::Done));
         String::from_utf8(job.context.out.bytes).unwrap()
     };
@@ -99,7 +99,7 @@ async fn a_forwarded_command_behind_busy_latches_goes_back_to_its_sender_and_nev
     let (executor, (release, released)) = (service.executor(), mpsc::channel());
     let latches = executor.latches_of([&b"counter"[..]].into_iter());
     let mut holder = executor.start(Box::new(Holder(released)), latches, OPTIONS);
-    let request = Arc::new(call(&[&["incr", "counter"]]));
+    let request = Arc::new(request_of(&[&["incr", "counter"]]));
     let origin = Origin {
         max_wait: Some(Duration::from_millis(1)),
         ..Origin::default()
@@ -131,7 +131,7 @@ impl Job for Outlasting {
 #[tokio::test]
 async fn a_key_that_expires_before_the_commit_is_a_conflict_although_nothing_was_written() {
     let service = core().serve(Caller::UNRESTRICTED);
-    let request = |words| Arc::new(call(&[words]));
+    let request = |words| Arc::new(request_of(&[words]));
     service
         .call(request(&["set", "lease", "v", "px", "200"]))
         .await

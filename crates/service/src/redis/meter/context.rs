@@ -13,7 +13,7 @@ impl Context {
         self.meter.work.spend(nanos, self.may_block)
     }
 
-    /// Counts the bytes of a value that was read as work. The next [`Context::spend`] checks the limit.
+    /// Counts the work of having read a value. The next [`Context::spend`] checks the limit.
     #[inline]
     pub(crate) fn record_read(&mut self, found: Option<&KeyEntry>) {
         let len = found.map_or(0, |found| found.value.len());

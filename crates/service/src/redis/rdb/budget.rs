@@ -38,7 +38,7 @@ impl Budget {
     }
 
     /// Charges for an element and returns it, if it fits.
-    pub(crate) fn keep(&mut self, element: Vec<u8>) -> Option<Vec<u8>> {
+    pub(crate) fn charge(&mut self, element: Vec<u8>) -> Option<Vec<u8>> {
         if let Some(Err(refusal)) = self.account.as_ref().map(|a| a.add_element(element.len())) {
             self.refusal = Some(refusal);
             return None;

@@ -8,7 +8,7 @@ pub(super) fn listpack(bytes: &[u8], budget: &mut Budget) -> Option<Vec<Vec<u8>>
     let mut all = Vec::new();
     loop {
         let (&first, tail) = rest.split_first()?;
-        let small = |len: usize| {
+        let little_endian = |len: usize| {
             let bytes = tail.get(..len)?;
             Some(
                 bytes
@@ -25,20 +25,24 @@ pub(super) fn listpack(bytes: &[u8], budget: &mut Budget) -> Option<Vec<Vec<u8>>
             0..=0x7f => (1, 0, Some(first.to_string())),
             0x80..=0xbf => (1, usize::from(first & 0x3f), None),
             0xc0..=0xdf => {
-                let number = u64::from(first & 0x1f) << 8 | small(1)?;
+                let number = u64::from(first & 0x1f) << 8 | little_endian(1)?;
                 (2, 0, Some(signed(number, 13)))
             }
-            0xe0..=0xef => (2, usize::from(first & 0x0f) << 8 | small(1)? as usize, None),
-            0xf0 => (5, small(4)? as usize, None),
-            0xf1 => (3, 0, Some(signed(small(2)?, 16))),
-            0xf2 => (4, 0, Some(signed(small(3)?, 24))),
-            0xf3 => (5, 0, Some(signed(small(4)?, 32))),
-            0xf4 => (9, 0, Some(signed(small(8)?, 64))),
+            0xe0..=0xef => (
+                2,
+                usize::from(first & 0x0f) << 8 | little_endian(1)? as usize,
+                None,
+            ),
+            0xf0 => (5, little_endian(4)? as usize, None),
+            0xf1 => (3, 0, Some(signed(little_endian(2)?, 16))),
+            0xf2 => (4, 0, Some(signed(little_endian(3)?, 24))),
+            0xf3 => (5, 0, Some(signed(little_endian(4)?, 32))),
+            0xf4 => (9, 0, Some(signed(little_endian(8)?, 64))),
             _ => return None,
         };
         let len = head + text_len;
         let text = rest.get(head..len)?;
-        all.push(budget.keep(number.map_or_else(|| text.to_vec(), String::into_bytes))?);
+        all.push(budget.charge(number.map_or_else(|| text.to_vec(), String::into_bytes))?);
         rest = rest.get(len + back_len(len)..)?;
     }
 }
@@ -109,7 +113,7 @@ pub(super) fn ziplist(bytes: &[u8], budget: &mut Budget) -> Option<Vec<Vec<u8>>>
                     .into_bytes(),
             )
         };
-        let big = |bytes: &[u8]| {
+        let big_endian = |bytes: &[u8]| {
             bytes
                 .iter()
                 .fold(0, |all, &byte| all << 8 | usize::from(byte))
@@ -121,7 +125,7 @@ pub(super) fn ziplist(bytes: &[u8], budget: &mut Budget) -> Option<Vec<Vec<u8>>>
                 usize::from(first & 0x3f) << 8 | usize::from(*tail.first()?),
                 None,
             ),
-            0x80..=0xbf => (5, big(tail.get(..4)?), None),
+            0x80..=0xbf => (5, big_endian(tail.get(..4)?), None),
             0xc0 => (3, 0, Some(number(2)?)),
             0xd0 => (5, 0, Some(number(4)?)),
             0xe0 => (9, 0, Some(number(8)?)),
@@ -131,7 +135,7 @@ pub(super) fn ziplist(bytes: &[u8], budget: &mut Budget) -> Option<Vec<Vec<u8>>>
             _ => return None,
         };
         let text = rest.get(head..usize::checked_add(head, len)?)?;
-        all.push(budget.keep(value.unwrap_or_else(|| text.to_vec()))?);
+        all.push(budget.charge(value.unwrap_or_else(|| text.to_vec()))?);
         rest = &rest[head + len..];
     }
 }
@@ -154,7 +158,7 @@ pub(super) fn intset(bytes: &[u8], budget: &mut Budget) -> Option<Vec<Vec<u8>>> 
             .into_bytes()
     };
     let numbers = rest.chunks(width).map(number);
-    numbers.map(|number| budget.keep(number)).collect()
+    numbers.map(|number| budget.charge(number)).collect()
 }
 
 #[cfg(test)]

@@ -161,7 +161,7 @@ impl StreamObject {
             let mut fields = Vec::new();
             if flags & SAME_FIELDS != 0 {
                 for field in &common {
-                    fields.extend([budget.keep(field.clone())?, all.next()?]);
+                    fields.extend([budget.charge(field.clone())?, all.next()?]);
                 }
             } else {
                 for _ in 0..number(&all.next()?)? {
@@ -234,7 +234,7 @@ impl StreamObject {
                 };
                 for _ in 0..r.len()? {
                     let id = id_of(r.take(16)?)?;
-                    group.pending[*index.get(&id)?].consumer = budget.keep(name.clone())?;
+                    group.pending[*index.get(&id)?].consumer = budget.charge(name.clone())?;
                 }
                 group.consumers.push((name, seen_ms, active_ms));
             }

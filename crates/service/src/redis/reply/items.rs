@@ -42,7 +42,7 @@ pub(crate) struct Items {
     mode: Mode,
     memory: Account,
     /// Whether a large reply must start over, as the first command of a run on the blocking pool.
-    must_move: bool,
+    must_rerun: bool,
     /// `Some` while streaming remains possible.
     budget: Option<Budget>,
 }
@@ -84,7 +84,7 @@ impl Items {
 
     /// Starts counting if the reply can stream, and reserves memory for `bytes` more otherwise.
     fn reserve_for(&mut self, bytes: usize) -> CommandResult {
-        if self.must_move {
+        if self.must_rerun {
             return Err(Wait::BlockingPool.into());
         }
         if let Some(_thread) = self.budget.take().and_then(|b| b.reserve_stream()) {
@@ -156,7 +156,7 @@ impl Context {
             largest_bytes: 0,
             mode: Mode::Buffer,
             memory: self.memory(),
-            must_move: !self.may_block || is_for_earlier_reply,
+            must_rerun: !self.may_block || is_for_earlier_reply,
             budget: can_stream.then(|| self.service().budget().clone()),
             out: std::mem::take(&mut self.out),
         };

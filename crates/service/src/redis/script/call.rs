@@ -152,10 +152,14 @@ fn run(s: &mut Context, args: Args<'_>, allowed: Allowed) -> CommandResult {
         return run_standalone(s, command, args, allowed);
     }
     let Some(row) = s.commands.row_of(args) else {
-        let is_known = CONNECTION_COMMANDS
+        let is_connection_command = CONNECTION_COMMANDS
             .iter()
             .any(|known| args.get(0).eq_ignore_ascii_case(known.as_bytes()));
-        return Err(if is_known { NOT_ALLOWED } else { UNKNOWN });
+        return Err(if is_connection_command {
+            NOT_ALLOWED
+        } else {
+            UNKNOWN
+        });
     };
     let command = &s.commands.rows[usize::from(row)];
     if let Err(refused) = may_run(s, command, args, allowed) {
@@ -330,11 +334,11 @@ pub(crate) enum Outcome {
     Stopped,
 }
 
-/// Runs the command in `buffers`. `joined` is the result of [`Arguments::fill`].
+/// Runs the command in `buffers`. `args_result` is the result of [`Arguments::fill`].
 pub(crate) fn call(
     s: &mut Context,
     buffers: &mut Buffers,
-    joined: Result<(), String>,
+    args_result: Result<(), String>,
     allowed: Allowed,
     proto: Proto,
 ) -> Outcome {
@@ -347,7 +351,7 @@ pub(crate) fn call(
     if !limits::charge_up_to(COMMAND_WORK, usize::MAX / 2) {
         return Outcome::Stopped;
     }
-    if let Err(message) = joined {
+    if let Err(message) = args_result {
         return failed(reply, &message);
     }
     let bytes = || args.iter().map(<[u8]>::len).sum();

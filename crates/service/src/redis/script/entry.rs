@@ -1,8 +1,7 @@
-//! The two crossings between Rust and Lua that every script makes: [`Entry::call`] starts it, and [`redis_call`] runs
-//! its commands.
+//! The calls between Rust and Lua: [`Entry::call`] starts a script, and [`redis_call`] runs its commands.
 //!
 //! A script runs under one protected call, and any allocation in it may raise an error, which is a `longjmp`. Each
-//! crossing therefore has two steps. One works on Rust's values and uses only functions of Lua that cannot fail. The
+//! call therefore has two steps. One works on Rust's values and uses only functions of Lua that cannot fail. The
 //! other allocates in Lua and holds no value with a destructor.
 #![allow(
     unsafe_code,
@@ -47,9 +46,9 @@ pub(crate) struct Task<'a> {
 /// An error that Lua raised.
 pub(crate) enum RaisedError {
     /// While the arguments were copied.
-    Before(Value),
+    Setup(Value),
     /// By the script.
-    Within(Value),
+    Script(Value),
 }
 
 /// What [`start`] gets from [`Entry::call`].
@@ -131,8 +130,8 @@ impl Entry {
             }
             let done = match status {
                 ffi::LUA_OK => Ok(encode(Returned(self))),
-                _ if frame.has_started => Err(RaisedError::Within(value_at(&self.lua, thread, -1))),
-                _ => Err(RaisedError::Before(value_at(&self.lua, thread, -1))),
+                _ if frame.has_started => Err(RaisedError::Script(value_at(&self.lua, thread, -1))),
+                _ => Err(RaisedError::Setup(value_at(&self.lua, thread, -1))),
             };
             ffi::lua_pop(thread, 1);
             done
@@ -229,10 +228,16 @@ unsafe fn run_command(thread: *mut lua_State, state: &State) -> Outcome {
     });
     let run = |s: &mut Context| {
         let buffers = &mut *state.buffers.borrow_mut();
-        let joined = buffers
+        let args_result = buffers
             .args
             .fill(arguments, max_request(s.service().limits()));
-        call::call(s, buffers, joined, state.allowed.get(), state.proto.get())
+        call::call(
+            s,
+            buffers,
+            args_result,
+            state.allowed.get(),
+            state.proto.get(),
+        )
     };
     match catch_unwind(AssertUnwindSafe(|| state.with_context(run))) {
         Ok(Some(outcome)) => return outcome,

@@ -82,7 +82,7 @@ fn write_text(buffer: &mut Buffer, text: &[u8]) -> Outcome<()> {
     buffer.bytes.push(b'"');
     // Escapes make a text up to six times as long.
     for chunk in text.chunks(4 << 10) {
-        buffer.admit(chunk.len())?;
+        buffer.check_fits(chunk.len())?;
         let out = &mut buffer.bytes;
         for &byte in chunk {
             match byte {

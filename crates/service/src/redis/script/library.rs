@@ -19,7 +19,7 @@ use crate::redis::glob;
 use crate::redis::script::entry::{Callback, Task};
 use crate::redis::script::flags::Flags;
 use crate::redis::script::limits;
-use crate::redis::script::vm::{Vm, broken};
+use crate::redis::script::vm::{Vm, to_command_error};
 use crate::redis::script::{keys_of, vm};
 use crate::scripts::Kind;
 use crate::store::ScopedNamespace;
@@ -111,10 +111,10 @@ impl Cache {
 impl Catalog {
     /// Refuses a library with a function whose name is taken.
     fn check(&self, new: &Library) -> CommandResult {
-        let known = self.libraries.iter().flat_map(|library| &library.functions);
-        let known: BTreeSet<_> = known.map(|f| f.name.to_ascii_lowercase()).collect();
+        let existing = self.libraries.iter().flat_map(|library| &library.functions);
+        let existing: BTreeSet<_> = existing.map(|f| f.name.to_ascii_lowercase()).collect();
         let mut new = new.functions.iter();
-        let taken = new.find(|f| known.contains(&f.name.to_ascii_lowercase()));
+        let taken = new.find(|f| existing.contains(&f.name.to_ascii_lowercase()));
         match taken {
             Some(f) => Err(command_error_with(format!(
                 "ERR Function {} already exists",
@@ -126,19 +126,19 @@ impl Catalog {
 }
 
 /// Runs `run` in the namespace of libraries, without keyspace notifications.
-fn within<T>(
+fn with_namespace<T>(
     s: &mut Context,
     scoped: &ScopedNamespace,
     run: impl FnOnce(&mut Context) -> Result<T, CommandError>,
 ) -> Result<T, CommandError> {
     let previous_ns = std::mem::replace(&mut s.ns, scoped.clone());
-    let wanted = std::mem::take(&mut s.notify_flags);
+    let previous_flags = std::mem::take(&mut s.notify_flags);
     let done = run(s);
-    (s.ns, s.notify_flags) = (previous_ns, wanted);
+    (s.ns, s.notify_flags) = (previous_ns, previous_flags);
     done
 }
 
-fn parse(code: &[u8]) -> Result<String, CommandError> {
+fn parse_library_name(code: &[u8]) -> Result<String, CommandError> {
     let Some(rest) = code.strip_prefix(b"#!") else {
         return Err(command_error("ERR Missing library metadata"));
     };
@@ -184,13 +184,13 @@ fn new_library(vm: &Vm, code: &[u8]) -> Result<Rc<Library>, CommandError> {
 /// Runs the code of a library. A stored library gets the full script timeout instead of the load timeout, so that a
 /// busy machine cannot make it unusable.
 fn load_library(vm: &Vm, code: &[u8]) -> Result<Rc<Library>, CommandError> {
-    let name = parse(code)?;
+    let name = parse_library_name(code)?;
     let found = vm.load_library(code)?;
     let functions: mlua::Result<Vec<_>> = found
         .sequence_values::<Table>()
         .map(|table| Registered::read(&vm.lua, &table?))
         .collect();
-    let functions = functions.map_err(|error| broken(&error))?;
+    let functions = functions.map_err(|error| to_command_error(&error))?;
     if functions.is_empty() {
         return Err(command_error("ERR No functions registered"));
     }
@@ -207,7 +207,7 @@ fn refresh(s: &mut Context, vm: &mut Vm) -> CommandResult {
         vm.libraries = Cache::default();
         return Ok(());
     };
-    let stamp = within(s, &scoped, |s| s.fetch(b""))?;
+    let stamp = with_namespace(s, &scoped, |s| s.fetch(b""))?;
     let version = stamp.map_or(0, |stamp| stamp.version);
     // Version 0: there is no stamp, or this transaction has written it.
     if version == 0 || vm.libraries.catalog.version != version {
@@ -285,7 +285,7 @@ pub(crate) fn fcall_ro(s: &mut Context, args: Args<'_>) -> CommandResult {
 fn store(s: &mut Context, before: &Catalog, after: &Catalog) -> CommandResult {
     let scoped = s.service().create_system_namespace(LIBRARIES)?;
     let stamp = s.random().to_le_bytes();
-    within(s, &scoped, |s| {
+    with_namespace(s, &scoped, |s| {
         if before.version == 0 {
             // `catalog` did not read the stamp if the namespace was missing.
             s.fetch(b"")?;
@@ -325,12 +325,12 @@ pub(crate) fn load(s: &mut Context, args: Args<'_>) -> CommandResult {
         let before = catalog(s, vm)?;
         let mut after = before.clone();
         let code = args.get(args.len() - 1);
-        let name = parse(code)?;
-        let known = after
+        let name = parse_library_name(code)?;
+        let existing = after
             .libraries
             .iter()
             .position(|library| library.name == name);
-        match known {
+        match existing {
             Some(_) if !replace => {
                 return Err(command_error_with(format!(
                     "ERR Library '{name}' already exists"
@@ -385,8 +385,8 @@ pub(crate) fn flush(s: &mut Context, args: Args<'_>) -> CommandResult {
     // Runs no library, so that it also removes one that no longer loads.
     if let Some(scoped) = s.service().system_namespace(LIBRARIES)? {
         let stamp = s.random().to_le_bytes();
-        within(s, &scoped, |s| {
-            s.empty(&scoped)?;
+        with_namespace(s, &scoped, |s| {
+            s.clear_namespace(&scoped)?;
             s.put(b"", &stamp, None)
         })?;
     }
@@ -497,11 +497,11 @@ pub(crate) fn restore(s: &mut Context, args: Args<'_>) -> CommandResult {
         };
         for source in &sources {
             let new = new_library(vm, source)?;
-            let known = after
+            let existing = after
                 .libraries
                 .iter()
                 .position(|library| library.name == new.name);
-            match known {
+            match existing {
                 Some(at) if policy == b"replace" => drop(after.libraries.remove(at)),
                 Some(_) => {
                     return Err(command_error_with(format!(

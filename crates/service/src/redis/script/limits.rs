@@ -278,7 +278,7 @@ impl Buffer {
     }
 
     /// Call before adding a value of about `len` bytes. Fails if the value does not fit or the script is stopped.
-    pub(crate) fn admit(&self, len: usize) -> Result<(), String> {
+    pub(crate) fn check_fits(&self, len: usize) -> Result<(), String> {
         if self.bytes.len().saturating_add(len) > self.max_len {
             return Err(OUT_OF_MEMORY.to_owned());
         }
@@ -288,9 +288,9 @@ impl Buffer {
         }
     }
 
-    /// Adds bytes that [`Buffer::admit`] allows.
+    /// Adds bytes that [`Buffer::check_fits`] allows.
     pub(crate) fn append(&mut self, bytes: &[u8]) -> Result<(), String> {
-        self.admit(bytes.len())?;
+        self.check_fits(bytes.len())?;
         self.bytes.extend_from_slice(bytes);
         Ok(())
     }

@@ -135,8 +135,12 @@ struct CachedScript {
     cached_in: Option<Generation>,
 }
 
-/// Looks for a script in the server's cache, then in the store. `caches`: a stored script is added to the cache.
-fn known(s: &Context, id: &ScriptId, caches: bool) -> Result<Option<CachedScript>, CommandError> {
+/// Looks for a script in the server's cache, then in the store. `should_cache`: cache a stored script.
+fn find_script(
+    s: &Context,
+    id: &ScriptId,
+    should_cache: bool,
+) -> Result<Option<CachedScript>, CommandError> {
     let core = s.service();
     if let Some((source, generation)) = core.scripts().get(id) {
         return Ok(Some(CachedScript {
@@ -147,11 +151,11 @@ fn known(s: &Context, id: &ScriptId, caches: bool) -> Result<Option<CachedScript
     let Some(ns) = core.system_namespace(SCRIPTS)? else {
         return Ok(None);
     };
-    let Some(entry) = core.row(&ns, id.as_bytes())? else {
+    let Some(entry) = core.get_newest(&ns, id.as_bytes())? else {
         return Ok(None);
     };
     let source = Arc::from(&*entry.value);
-    let cached_in = match caches {
+    let cached_in = match should_cache {
         true => core.scripts().add_stored(*id, &source, entry.version),
         false => None,
     };
@@ -165,10 +169,10 @@ fn eval_cached(s: &mut Context, args: Args<'_>, writes: bool) -> CommandResult {
         let script = match vm.compiled(&id) {
             Some(script) if is_cached(s, script) => *script,
             _ => {
-                let known = known(s, &id, true)?.ok_or(NO_SCRIPT)?;
-                let script = vm.prepare(&id, &known.source)?;
+                let found = find_script(s, &id, true)?.ok_or(NO_SCRIPT)?;
+                let script = vm.prepare(&id, &found.source)?;
                 if let Some(script) = vm.compiled(&id) {
-                    script.cached_in = known.cached_in;
+                    script.cached_in = found.cached_in;
                 }
                 script
             }
@@ -231,7 +235,7 @@ pub(crate) fn load(s: &mut Context, args: Args<'_>) -> CommandResult {
     let ns = s.service().create_system_namespace(SCRIPTS)?;
     // Check for space only if the script is new: clients reload their scripts at every start, even if the store is
     // full.
-    if s.service().row(&ns, name.as_bytes())?.is_none() {
+    if s.service().get_newest(&ns, name.as_bytes())?.is_none() {
         require_script_space(s, &ns, source.len())?;
         s.batch.put(&ns, name.as_bytes(), &source, None)?;
     }
@@ -246,11 +250,11 @@ pub(crate) fn exists(s: &mut Context, args: Args<'_>) -> CommandResult {
     s.out.array(names.len());
     for name in names.iter() {
         // Do not cache the script: followers run this command too, and `SCRIPT FLUSH` does not clear their caches.
-        let is_known = match ScriptId::parse(name) {
-            Some(id) => known(s, &id, false)?.is_some(),
+        let is_found = match ScriptId::parse(name) {
+            Some(id) => find_script(s, &id, false)?.is_some(),
             None => false,
         };
-        s.out.int(i64::from(is_known));
+        s.out.int(i64::from(is_found));
     }
     Ok(())
 }

@@ -52,7 +52,7 @@ fn integer(out: &mut Vec<u8>, value: i64) {
 }
 
 pub(crate) fn pack(buffer: &mut Buffer, value: &Value, depth: usize) -> Outcome<()> {
-    buffer.admit(value.as_string().map_or(0, |text| text.as_bytes().len()))?;
+    buffer.check_fits(value.as_string().map_or(0, |text| text.as_bytes().len()))?;
     let out = &mut buffer.bytes;
     let failed = |error: mlua::Error| lua_error(&error);
     match value {

@@ -325,16 +325,21 @@ fn msgpack_library(lua: &Lua) -> mlua::Result<Table> {
     add(lua, &cmsgpack, "unpack", |lua, data: LuaString| {
         unpack(lua, &data, 0, 0, false)
     })?;
-    type One = (LuaString, Option<i64>);
-    add(lua, &cmsgpack, "unpack_one", |lua, (data, offset): One| {
-        unpack(lua, &data, 1, offset.unwrap_or(0), true)
-    })?;
-    type Some = (LuaString, i64, Option<i64>);
+    type UnpackOneArgs = (LuaString, Option<i64>);
+    add(
+        lua,
+        &cmsgpack,
+        "unpack_one",
+        |lua, (data, offset): UnpackOneArgs| unpack(lua, &data, 1, offset.unwrap_or(0), true),
+    )?;
+    type UnpackLimitArgs = (LuaString, i64, Option<i64>);
     add(
         lua,
         &cmsgpack,
         "unpack_limit",
-        |lua, (data, limit, offset): Some| unpack(lua, &data, limit, offset.unwrap_or(0), true),
+        |lua, (data, limit, offset): UnpackLimitArgs| {
+            unpack(lua, &data, limit, offset.unwrap_or(0), true)
+        },
     )?;
     cmsgpack.raw_set("_NAME", "cmsgpack")?;
     cmsgpack.raw_set("_VERSION", "lua-cmsgpack 0.4.0")?;
@@ -401,7 +406,7 @@ fn log(lua: &Lua, state: &State, level: i64, parts: MultiValue) -> Results {
 }
 
 /// Reports an error that a script is about to catch, and returns whether the script is stopped.
-fn caught(lua: &Lua, error: &Value) -> bool {
+fn report_caught_error(lua: &Lua, error: &Value) -> bool {
     match error {
         Value::String(message) => limits::report_error(&message.as_bytes(), lua.used_memory()),
         Value::Error(error) => limits::report_error(lua_error(error).as_bytes(), lua.used_memory()),
@@ -415,7 +420,7 @@ pub(crate) fn natives(lua: &Lua, state: &Rc<State>, version: &str) -> mlua::Resu
     let natives = lua.create_table()?;
     add(lua, &natives, "find", find)?;
     add(lua, &natives, "expand", expand)?;
-    let is_over = lua.create_function(|lua, error: Value| Ok(caught(lua, &error)))?;
+    let is_over = lua.create_function(|lua, error: Value| Ok(report_caught_error(lua, &error)))?;
     natives.raw_set("is_over", is_over)?;
     let shared_state = Rc::clone(state);
     add(
@@ -424,10 +429,10 @@ pub(crate) fn natives(lua: &Lua, state: &Rc<State>, version: &str) -> mlua::Resu
         "random",
         move |_, (low, high): (Option<f64>, Option<f64>)| {
             let mut seed = shared_state.seed.get();
-            let part = (next_random(&mut seed) >> 11) as f64 / (1_u64 << 53) as f64;
+            let fraction = (next_random(&mut seed) >> 11) as f64 / (1_u64 << 53) as f64;
             shared_state.seed.set(seed);
             let (low, high) = match (low, high) {
-                (None, _) => return Ok(vec![Value::Number(part)]),
+                (None, _) => return Ok(vec![Value::Number(fraction)]),
                 (Some(high), None) => (1.0, high.floor()),
                 (Some(low), Some(high)) => (low.floor(), high.floor()),
             };
@@ -435,7 +440,7 @@ pub(crate) fn natives(lua: &Lua, state: &Rc<State>, version: &str) -> mlua::Resu
                 return Err("bad argument to 'random' (interval is empty)".to_owned());
             }
             Ok(vec![Value::Number(
-                (part * (high - low + 1.0)).floor() + low,
+                (fraction * (high - low + 1.0)).floor() + low,
             )])
         },
     )?;

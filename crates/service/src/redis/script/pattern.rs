@@ -169,7 +169,7 @@ impl<T: FnMut() -> bool> Matcher<'_, T> {
     }
 
     /// Whether the item from `p` to `end` matches the byte at `s`.
-    fn is_item(&self, s: usize, p: usize, end: usize) -> bool {
+    fn item_matches(&self, s: usize, p: usize, end: usize) -> bool {
         let Some(&byte) = self.text.get(s) else {
             return false;
         };
@@ -177,7 +177,7 @@ impl<T: FnMut() -> bool> Matcher<'_, T> {
             b'.' => true,
             b'%' => is_in_class(byte, self.pattern[p + 1]),
             b'[' => self.is_in_set(byte, p, end),
-            own => own == byte,
+            literal => literal == byte,
         }
     }
 
@@ -186,12 +186,12 @@ impl<T: FnMut() -> bool> Matcher<'_, T> {
         if self.depth > MAX_DEPTH {
             return Err(Failed::Malformed("pattern too complex"));
         }
-        let found = self.go(s, p);
+        let found = self.match_at(s, p);
         self.depth -= 1;
         found
     }
 
-    fn go(&mut self, mut s: usize, mut p: usize) -> Step<Option<usize>> {
+    fn match_at(&mut self, mut s: usize, mut p: usize) -> Step<Option<usize>> {
         loop {
             self.step(1)?;
             let next = self.pattern.get(p + 1).copied();
@@ -249,8 +249,8 @@ impl<T: FnMut() -> bool> Matcher<'_, T> {
                 }
                 Some(b'%') if next.is_some_and(|next| next.is_ascii_digit()) => {
                     let number = usize::from(next.unwrap_or(b'0') - b'0');
-                    let known = number.checked_sub(1).and_then(|at| self.captures.get(at));
-                    let Some(&Capture::Text(from, to)) = known else {
+                    let referenced = number.checked_sub(1).and_then(|at| self.captures.get(at));
+                    let Some(&Capture::Text(from, to)) = referenced else {
                         return Err(Failed::Malformed("invalid capture index"));
                     };
                     self.step(to - from)?;
@@ -262,7 +262,7 @@ impl<T: FnMut() -> bool> Matcher<'_, T> {
                 Some(_) => {
                     let end = self.item_end(p)?;
                     self.step(end - p)?;
-                    let is_match = self.is_item(s, p, end);
+                    let is_match = self.item_matches(s, p, end);
                     match self.pattern.get(end) {
                         Some(b'?') => {
                             if is_match && let Some(found) = self.run(s + 1, end + 1)? {
@@ -271,9 +271,9 @@ impl<T: FnMut() -> bool> Matcher<'_, T> {
                             p = end + 1;
                         }
                         Some(b'+') if !is_match => return Ok(None),
-                        Some(b'+') => return self.longest(s + 1, p, end),
-                        Some(b'*') => return self.longest(s, p, end),
-                        Some(b'-') => return self.shortest(s, p, end),
+                        Some(b'+') => return self.match_greedy(s + 1, p, end),
+                        Some(b'*') => return self.match_greedy(s, p, end),
+                        Some(b'-') => return self.match_lazy(s, p, end),
                         _ if !is_match => return Ok(None),
                         _ => (s, p) = (s + 1, end),
                     }
@@ -282,9 +282,9 @@ impl<T: FnMut() -> bool> Matcher<'_, T> {
         }
     }
 
-    fn longest(&mut self, s: usize, p: usize, end: usize) -> Step<Option<usize>> {
+    fn match_greedy(&mut self, s: usize, p: usize, end: usize) -> Step<Option<usize>> {
         let mut count = 0;
-        while self.is_item(s + count, p, end) {
+        while self.item_matches(s + count, p, end) {
             self.step(end - p)?;
             count += 1;
         }
@@ -300,13 +300,13 @@ impl<T: FnMut() -> bool> Matcher<'_, T> {
         }
     }
 
-    fn shortest(&mut self, mut s: usize, p: usize, end: usize) -> Step<Option<usize>> {
+    fn match_lazy(&mut self, mut s: usize, p: usize, end: usize) -> Step<Option<usize>> {
         loop {
             self.step(end - p)?;
             if let Some(found) = self.run(s, end + 1)? {
                 return Ok(Some(found));
             }
-            match self.is_item(s, p, end) {
+            match self.item_matches(s, p, end) {
                 true => s += 1,
                 false => return Ok(None),
             }

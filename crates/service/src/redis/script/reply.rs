@@ -224,7 +224,7 @@ impl Encoder<'_> {
         thread: *mut lua_State,
         fields: &FieldNames,
     ) -> CommandResult {
-        let mut walk = Walk {
+        let mut encoder = StackEncoder {
             to: self,
             lua,
             thread,
@@ -233,24 +233,24 @@ impl Encoder<'_> {
         // SAFETY: the caller passes a live thread with a value on its stack.
         unsafe {
             let top = ffi::lua_gettop(thread);
-            let done = walk.value(top, 0);
+            let done = encoder.value(top, 0);
             ffi::lua_settop(thread, top);
             done
         }
     }
 }
 
-/// An [`Encoder`] at work. Its methods take positive stack indexes, and leave the stack as it was unless they fail.
-struct Walk<'a> {
+/// Encodes values on the Lua stack. Its methods take positive indexes, and leave the stack unchanged unless they fail.
+struct StackEncoder<'a> {
     to: Encoder<'a>,
     lua: &'a Lua,
     thread: *mut lua_State,
     fields: &'a FieldNames,
 }
 
-impl Walk<'_> {
+impl StackEncoder<'_> {
     /// Call before writing `len` more bytes.
-    fn admit(&self, len: usize) -> CommandResult {
+    fn check_fits(&self, len: usize) -> CommandResult {
         if self.to.out.bytes.len() + len > self.to.max_bytes {
             return Err(command_error_with(format!(
                 "ERR the reply of a script has at most {} bytes; return less, or raise limits.body_bytes",
@@ -270,7 +270,7 @@ impl Walk<'_> {
                 ffi::LUA_TSTRING => string_at(thread, at),
                 _ => &[],
             };
-            self.admit(text.len())?;
+            self.check_fits(text.len())?;
             let out = &mut *self.to.out;
             match kind {
                 _ if depth > MAX_DEPTH => out.error("ERR reached lua stack limit"),
@@ -341,7 +341,7 @@ impl Walk<'_> {
                 && self.push_field(field, Field::String, ffi::LUA_TSTRING)
             {
                 let text = string_at(thread, field + 2);
-                self.admit(text.len())?;
+                self.check_fits(text.len())?;
                 self.to.out.verbatim_of(string_at(thread, field + 1), text);
             } else {
                 ffi::lua_settop(thread, field - 1);

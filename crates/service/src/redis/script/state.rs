@@ -51,7 +51,7 @@ impl State {
         }
     }
 
-    /// Undoes what the last script chose for itself.
+    /// Resets the settings that the previous script may have changed.
     pub(crate) fn reset(&self, context: &Context) {
         self.json.set(json::Options::default());
         self.seed.set(context.seed.unwrap_or(0));
@@ -68,7 +68,7 @@ impl State {
             }
         }
         self.context.set(Some(NonNull::from(context)));
-        let _loan = ContextGuard(self);
+        let _guard = ContextGuard(self);
         work()
     }
 

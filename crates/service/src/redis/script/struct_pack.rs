@@ -133,7 +133,7 @@ pub(crate) fn pack(lua: &Lua, format: &[u8], args: MultiValue) -> Outcome<Vec<u8
     let failed = |error: mlua::Error| lua_error(&error);
     let mut position = 1;
     while let Some((item, skip)) = format.next(buffer.bytes.len())? {
-        buffer.admit(skip)?;
+        buffer.check_fits(skip)?;
         let out = &mut buffer.bytes;
         out.resize(out.len() + skip, 0);
         if item == Item::Pad {

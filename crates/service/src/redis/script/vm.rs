@@ -58,7 +58,7 @@ pub(crate) struct Vm {
     pub(crate) libraries: library::Cache,
 }
 
-pub(crate) fn broken(error: &mlua::Error) -> CommandError {
+pub(crate) fn to_command_error(error: &mlua::Error) -> CommandError {
     command_error_with(format!("ERR {}", lua_error(error)))
 }
 
@@ -103,7 +103,7 @@ impl Vm {
         let running = s.service().scripts().begin(kind)?;
         let mut vm = match VM.with(RefCell::take) {
             Some(vm) => vm,
-            None => Box::new(Self::new().map_err(|error| broken(&error))?),
+            None => Box::new(Self::new().map_err(|error| to_command_error(&error))?),
         };
         vm.state.reset(s);
         if let Some(supervisor) = &s.supervisor {
@@ -129,7 +129,7 @@ impl Vm {
 
     fn limit_heap(&self, bytes: usize) -> CommandResult {
         let set = self.lua.set_memory_limit(bytes);
-        set.map(drop).map_err(|error| broken(&error))
+        set.map(drop).map_err(|error| to_command_error(&error))
     }
 
     /// Removes what the next caller must not see, and frees a large heap. Returns whether to keep the interpreter.
@@ -180,7 +180,7 @@ impl Vm {
             self.lua.expire_registry_values();
         }
         let key = self.lua.create_registry_value(function);
-        let key = key.map_err(|error| broken(&error))?;
+        let key = key.map_err(|error| to_command_error(&error))?;
         let compiled = Compiled {
             callback: Callback::of(&key),
             flags,
@@ -198,7 +198,7 @@ impl Vm {
         )?;
         let loaded = self.load.call::<(bool, Value)>(chunk);
         self.is_loading.set(loaded.is_err());
-        match loaded.map_err(|error| broken(&error))? {
+        match loaded.map_err(|error| to_command_error(&error))? {
             (true, Value::Table(functions)) => Ok(functions),
             (_, thrown) => {
                 let detail = message_of(&thrown).0;
@@ -238,10 +238,10 @@ impl Vm {
         }
         match done {
             Ok(encoded) => encoded?,
-            Err(RaisedError::Before(error)) => {
+            Err(RaisedError::Setup(error)) => {
                 return Err(command_error_with(format!("ERR {}", message_of(&error).0)));
             }
-            Err(RaisedError::Within(error)) => return Err(Self::failure(&error, task.kind, name)),
+            Err(RaisedError::Script(error)) => return Err(Self::failure(&error, task.kind, name)),
         }
         s.out
             .bytes
@@ -351,5 +351,5 @@ pub fn function_names() -> Result<Vec<String>, CommandError> {
         }
         Ok(names.into_iter().collect())
     };
-    list().map_err(|error| broken(&error))
+    list().map_err(|error| to_command_error(&error))
 }

@@ -137,8 +137,8 @@ impl Fields {
     ) -> Result<bool, CommandError> {
         if let Rows::Inline(table) = &mut self.0.rows {
             s.spend(table.len() * cost::COMPARISON)?;
-            let known = table.find(name);
-            match known {
+            let existing = table.find(name);
+            match existing {
                 Some(at) => table.set_value(at, value),
                 None => table.push(name, value),
             }
@@ -148,7 +148,7 @@ impl Fields {
                 }
                 self.0.add_count(table.len() as i64);
             }
-            return Ok(known.is_none());
+            return Ok(existing.is_none());
         }
         let is_new = !self.has(s, name)?;
         self.write(s, name, value)?;
@@ -178,11 +178,11 @@ impl Fields {
     pub(crate) fn remove(&mut self, s: &mut Context, name: &[u8]) -> Result<bool, CommandError> {
         if let Rows::Inline(table) = &mut self.0.rows {
             s.spend(table.len() * cost::COMPARISON)?;
-            let known = table.find(name);
-            if let Some(at) = known {
+            let existing = table.find(name);
+            if let Some(at) = existing {
                 table.remove(at);
             }
-            return Ok(known.is_some());
+            return Ok(existing.is_some());
         }
         let (row, _) = row_of(name);
         if self.0.row(s, &row)?.is_none() {
@@ -314,13 +314,13 @@ impl Fields {
 
     /// Returns a random element.
     pub(crate) fn random(&self, s: &mut Context) -> Result<Option<Pair>, CommandError> {
-        let chance = s.random();
+        let random_bits = s.random();
         if let Rows::Inline(table) = &self.0.rows {
-            let at = (chance % table.len().max(1) as u64) as usize;
+            let at = (random_bits % table.len().max(1) as u64) as usize;
             let exists = at < table.len();
             return Ok(exists.then(|| (table.key(at).to_vec(), table.value(at).to_vec())));
         }
-        let (from, mut skip) = (chance as u32, (chance >> 32) % SAMPLE_WINDOW);
+        let (from, mut skip) = (random_bits as u32, (random_bits >> 32) % SAMPLE_WINDOW);
         skip %= self.len().max(1);
         let (_, end) = prefix_bounds(b"m");
         let mut found = None;

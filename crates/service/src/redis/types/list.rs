@@ -439,26 +439,26 @@ impl List {
             self.externalize_if_large(s)?;
             return Ok(true);
         }
-        let (mut before, mut behind): (Option<Vec<u8>>, Option<Vec<u8>>) = (None, None);
+        let (mut before, mut after): (Option<Vec<u8>>, Option<Vec<u8>>) = (None, None);
         let mut is_found = false;
         self.walk(s, 0, u64::MAX, |row, value| {
             if is_found {
-                behind = Some(row.to_vec());
+                after = Some(row.to_vec());
                 return Ok(false);
             }
             is_found = value == pivot;
             if is_found && is_before {
-                behind = Some(row.to_vec());
+                after = Some(row.to_vec());
                 return Ok(false);
             }
             before = Some(row.to_vec());
             Ok(true)
         })?;
-        match (is_found, before, behind) {
+        match (is_found, before, after) {
             (false, _, _) => return Ok(false),
-            (true, Some(before), Some(behind)) => {
+            (true, Some(before), Some(after)) => {
                 self.make_uneven(s)?;
-                self.put_between(s, &before, &behind, element)?;
+                self.put_between(s, &before, &after, element)?;
             }
             (true, None, _) => self.push_external(s, End::Left, element)?,
             (true, _, None) => self.push_external(s, End::Right, element)?,
@@ -471,10 +471,10 @@ impl List {
         &mut self,
         s: &mut Context,
         before: &[u8],
-        behind: &[u8],
+        after: &[u8],
         element: &[u8],
     ) -> CommandResult {
-        let row = between(before, behind);
+        let row = between(before, after);
         // A long key is better than a renumbering that makes the transaction too large.
         let budget = match &row {
             Some(row) if row.len() % RENUMBER_BYTES != 0 => return self.add_row(s, row, element),
@@ -518,15 +518,15 @@ impl List {
         from: End,
     ) -> Result<u64, CommandError> {
         if let Rows::Inline(table) = &mut self.collection.rows {
-            let is_current = |at: &usize| table.value(*at) == element;
+            let is_match = |at: &usize| table.value(*at) == element;
             let mut found: Vec<usize> = match from {
                 End::Left => (0..table.len())
-                    .filter(is_current)
+                    .filter(is_match)
                     .take(limit as usize)
                     .collect(),
                 End::Right => (0..table.len())
                     .rev()
-                    .filter(is_current)
+                    .filter(is_match)
                     .take(limit as usize)
                     .collect(),
             };
@@ -577,19 +577,19 @@ impl List {
         };
         let (first, last) = edges.ok_or(DAMAGED)?;
         let end = position_of(&last) + 1;
-        let behind_last = match self.is_uneven {
+        let after_last = match self.is_uneven {
             true => [&last[..], &[0]].concat(),
             false => row_at(end),
         };
-        self.cut(s, &behind_last, &row_at(self.end), to + 1..self.len())?;
-        self.cut(s, &row_at(self.first), &first, 0..from)?;
+        self.remove_range(s, &after_last, &row_at(self.end), to + 1..self.len())?;
+        self.remove_range(s, &row_at(self.first), &first, 0..from)?;
         (self.first, self.end) = (position_of(&first), end);
         self.collection.set_count(to - from + 1);
         Ok(true)
     }
 
     /// Deletes the rows from `start` up to but not including `end`, which have these indexes.
-    fn cut(
+    fn remove_range(
         &mut self,
         s: &mut Context,
         start: &[u8],

@@ -466,9 +466,9 @@ impl Collection {
                 external.prefix().len()
             )));
         }
-        let first = external.prefix().to_vec();
+        let marker = external.prefix().to_vec();
         let before = std::mem::replace(&mut self.rows, Rows::External(external));
-        s.put_row(&first, &[0])?;
+        s.put_row(&marker, &[0])?;
         match before {
             Rows::Inline(table) => Ok(Some(table)),
             Rows::External(_) => Ok(None),
@@ -621,19 +621,24 @@ impl Collection {
         if size_hint.min(external.count) > MAX_NONBLOCKING_SCAN_ROWS {
             s.need_blocking_pool()?;
         }
-        let whole = |bound: Bound<Vec<u8>>| match bound {
+        let with_prefix = |bound: Bound<Vec<u8>>| match bound {
             Bound::Included(row) => Bound::Included(external.key(&row)),
             Bound::Excluded(row) => Bound::Excluded(external.key(&row)),
             Bound::Unbounded => Bound::Unbounded,
         };
         s.spend(2 * cost::ACCESS)?;
         let (skip, mut work, may_block) = (external.prefix().len(), s.meter.work, s.may_block);
-        let done = s.walk_rows((whole(start), whole(end)), reverse, keys_only, |row| {
-            let value = row.value.unwrap_or_default();
-            let bytes = row.key.len() + value.len();
-            work.spend(cost::ELEMENT + cost::bytes(bytes), may_block)?;
-            visit(row.key.get(skip..).unwrap_or_default(), value)
-        });
+        let done = s.walk_rows(
+            (with_prefix(start), with_prefix(end)),
+            reverse,
+            keys_only,
+            |row| {
+                let value = row.value.unwrap_or_default();
+                let bytes = row.key.len() + value.len();
+                work.spend(cost::ELEMENT + cost::bytes(bytes), may_block)?;
+                visit(row.key.get(skip..).unwrap_or_default(), value)
+            },
+        );
         s.meter.work = work;
         done
     }
@@ -644,13 +649,13 @@ impl Collection {
         other.key = to.to_vec();
         if let Rows::External(external) = &mut other.rows {
             let owner = external.owner.take().unwrap_or_else(|| self.key.clone());
-            let mut first = vec![0];
+            let mut marker = vec![0];
             if owner != to {
-                first[0] = 1;
-                put_bytes(&mut first, to);
+                marker[0] = 1;
+                put_bytes(&mut marker, to);
                 external.owner = Some(owner);
             }
-            s.put_row(external.prefix(), &first)?;
+            s.put_row(external.prefix(), &marker)?;
         }
         Ok(other)
     }
@@ -720,7 +725,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_keys_of_rows_have_the_order_of_their_owners() {
+    fn subkeys_sort_in_the_order_of_their_owner_keys() {
         let mut last = Vec::new();
         for owner in [
             &b""[..],
@@ -745,8 +750,8 @@ mod tests {
 
     #[test]
     fn golden_heads() {
-        let mut whole = Collection::new(b"k", Type::Hash);
-        if let Rows::Inline(table) = &mut whole.rows {
+        let mut inline = Collection::new(b"k", Type::Hash);
+        if let Rows::Inline(table) = &mut inline.rows {
             table.push(b"f", b"\0v");
         }
         let mut external = Collection::new(b"k", Type::List);
@@ -761,7 +766,7 @@ mod tests {
                 indexed,
                 &b"\x04\x02\x02\x01\0\0\0\0\0\0\0\xad\x02\0\x05\0\x04\x02\x02sa\x03sa\0"[..],
             ),
-            (whole, b"\x01\0\0\x01\x01\x02f\0v"),
+            (inline, b"\x01\0\0\x01\x01\x02f\0v"),
             (
                 external,
                 b"\x02\x01\x02\x01\0\0\0\0\0\0\x01\x01o\xac\x02\x01\x09",

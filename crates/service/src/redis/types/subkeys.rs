@@ -40,11 +40,11 @@ impl Context {
             return Ok(None);
         };
         if let Some(write_set) = &self.write_set
-            && let Some(known) = write_set.get(scoped.id(), key, || 0)
+            && let Some(pending_entry) = write_set.get(scoped.id(), key, || 0)
         {
-            return Ok(known.map(|found| found.value));
+            return Ok(pending_entry.map(|found| found.value));
         }
-        let entry = self.service().row(&scoped, key)?;
+        let entry = self.service().get_newest(&scoped, key)?;
         Ok(entry.map(|entry| Bytes::Stored(entry.value)))
     }
 

@@ -72,7 +72,7 @@ mod tests {
     use crate::redis::types::read_prefix;
 
     #[test]
-    fn they_lie_in_the_order_of_time_and_belong_to_no_collection() {
+    fn entries_sort_by_expiry_time_and_belong_to_no_collection() {
         let row = |at: u64| [&PREFIX[..], &ordered(at), &ordered(7)].concat();
         let (Bound::Included(start), Bound::Excluded(end)) = before(300) else {
             panic!("a range");

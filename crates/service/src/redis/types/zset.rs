@@ -68,12 +68,12 @@ impl MemberRange {
             Self::Rows(start, end) => (start..end).contains(&&sort_key(number_of(score), member)),
             Self::Scores(min, max) => (*min, *max).contains(&score),
             Self::Members(start, end) => {
-                let is_behind = match start {
+                let is_after_start = match start {
                     Bound::Included(start) => member >= start.as_slice(),
                     Bound::Excluded(start) => member > start.as_slice(),
                     Bound::Unbounded => true,
                 };
-                is_behind
+                is_after_start
                     && match end {
                         Bound::Included(end) => member <= end.as_slice(),
                         Bound::Excluded(end) => member < end.as_slice(),
@@ -285,14 +285,14 @@ impl SortedSet {
                     number = number_of(score);
                     Ok(false)
                 })?;
-                let behind = |member: &[u8]| [sort_key(number, member), vec![0]].concat();
+                let successor = |member: &[u8]| [sort_key(number, member), vec![0]].concat();
                 let start = match from {
                     Bound::Included(member) => sort_key(number, member),
-                    Bound::Excluded(member) => behind(member),
+                    Bound::Excluded(member) => successor(member),
                     Bound::Unbounded => Vec::new(),
                 };
                 let end = match to {
-                    Bound::Included(member) => behind(member),
+                    Bound::Included(member) => successor(member),
                     Bound::Excluded(member) => sort_key(number, member),
                     Bound::Unbounded => END.to_vec(),
                 };
@@ -320,7 +320,7 @@ impl SortedSet {
 
     /// Rounds a sort key down to the start of its run, or up to the end if `is_up`. Returns the result, which is a
     /// valid bound for subkeys, and the number of members between the key and that bound.
-    fn leave_run(
+    fn round_to_run_boundary(
         &self,
         s: &mut Context,
         key: Vec<u8>,
@@ -342,8 +342,8 @@ impl SortedSet {
     pub(crate) fn count(&self, s: &mut Context, span: &MemberRange) -> Result<u64, CommandError> {
         if self.0.external().is_some() && !span.is_empty() {
             let (start, end) = self.sort_keys(s, span)?;
-            let (start, below_start) = self.leave_run(s, start, false)?;
-            let (end, below_end) = self.leave_run(s, end, false)?;
+            let (start, below_start) = self.round_to_run_boundary(s, start, false)?;
+            let (end, below_end) = self.round_to_run_boundary(s, end, false)?;
             let count = self.0.ranks(s, extent(&self.0)).count(&start, &end)?;
             return Ok((count + below_end).saturating_sub(below_start));
         }
@@ -364,7 +364,8 @@ impl SortedSet {
         reverse: bool,
     ) -> Result<u64, CommandError> {
         let Rows::Inline(table) = &self.0.rows else {
-            let (row, below) = self.leave_run(s, sort_key(number_of(score), member), false)?;
+            let (row, below) =
+                self.round_to_run_boundary(s, sort_key(number_of(score), member), false)?;
             let rank = self.0.ranks(s, extent(&self.0)).rank(&row, reverse)?;
             return Ok(match reverse {
                 false => rank + below,
@@ -389,7 +390,7 @@ impl SortedSet {
         }
         let (mut start, mut end) = self.sort_keys(s, span)?;
         let edge = if reverse { &mut end } else { &mut start };
-        let (row, passed) = self.leave_run(s, std::mem::take(edge), reverse)?;
+        let (row, passed) = self.round_to_run_boundary(s, std::mem::take(edge), reverse)?;
         let mut ranks = self.0.ranks(s, extent(&self.0));
         let mut rest;
         (*edge, rest) = ranks.skip(&row, reverse, skip.saturating_add(passed))?;
@@ -501,7 +502,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scores_have_their_order() {
+    fn encoded_scores_sort_in_numeric_order() {
         let scores = [
             f64::NEG_INFINITY,
             -1e300,

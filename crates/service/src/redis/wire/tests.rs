@@ -34,7 +34,7 @@ pub(crate) fn core() -> Core {
     Core::new(db, parts)
 }
 
-pub(crate) fn call(commands: &[&[&str]]) -> CommandRequest {
+pub(crate) fn request_of(commands: &[&[&str]]) -> CommandRequest {
     let mut list = CommandList::default();
     for words in commands {
         list.add(words).unwrap();
@@ -42,19 +42,19 @@ pub(crate) fn call(commands: &[&[&str]]) -> CommandRequest {
     CommandRequest::of(list)
 }
 
-async fn replies(service: &Service, call: CommandRequest) -> String {
-    match service.call(Arc::new(call)).await {
+async fn replies(service: &Service, request: CommandRequest) -> String {
+    match service.call(Arc::new(request)).await {
         Ok(answer) => String::from_utf8(answer.reply).unwrap(),
-        Err(stop) => format!("{stop:?}"),
+        Err(error) => format!("{error:?}"),
     }
 }
 
 #[tokio::test]
 async fn commands_run_alone_and_as_a_transaction() {
     let service = core().serve(Caller::UNRESTRICTED);
-    let incr = || call(&[&["incr", "n"]]);
+    let incr = || request_of(&[&["incr", "n"]]);
     assert_eq!(replies(&service, incr()).await, ":1\r\n");
-    let both = call(&[&["incr", "n"], &["append", "n", "x"], &["incr", "n"]]);
+    let both = request_of(&[&["incr", "n"], &["append", "n", "x"], &["incr", "n"]]);
     let reply = replies(&service, both).await;
     assert!(
         reply.starts_with(":2\r\n:2\r\n-ERR value is not"),
@@ -62,7 +62,7 @@ async fn commands_run_alone_and_as_a_transaction() {
     );
     let reply = replies(&service, incr()).await;
     assert!(reply.contains("not an integer"), "{reply}");
-    let mut old = call(&[&["set", "n", "9"]]);
+    let mut old = request_of(&[&["set", "n", "9"]]);
     old.form = Form::Transaction;
     old.watched.push(Watched {
         ns: service.default_namespace(),
@@ -88,7 +88,7 @@ async fn a_request_round_trips_in_both_versions() {
         }),
         grants,
     );
-    let mut sent = call(&[&["object", "encoding", "k"], &["set", "a b", "v"]]);
+    let mut sent = request_of(&[&["object", "encoding", "k"], &["set", "a b", "v"]]);
     // A placeholder for a command that the front end runs.
     sent.commands.push(u16::MAX, ArgBuffer::default().args());
     sent.watched.push(Watched {
@@ -99,7 +99,7 @@ async fn a_request_round_trips_in_both_versions() {
     });
     (sent.db, sent.notify_flags, sent.at_least) = (3, 77, Some(12));
     (sent.proto, sent.is_stale) = (Proto::V3, true);
-    let id = Some(Slots::default().take().call(|| 7));
+    let id = Some(Slots::default().take().request_id(|| 7));
     for is_version_1 in [true, false] {
         let delivery = Delivery {
             id: id.filter(|_| !is_version_1),
@@ -192,14 +192,18 @@ fn an_answer_round_trips() {
 
 #[test]
 fn requests_have_golden_bytes() {
-    let id = Some(Slots::default().take().call(|| 7));
+    let id = Some(Slots::default().take().request_id(|| 7));
     let encode = |is_version_1| {
         let delivery = Delivery {
             id,
             is_retry: false,
             is_version_1,
         };
-        encode_request(&Caller::UNRESTRICTED, &call(&[&["incr", "n"]]), delivery)
+        encode_request(
+            &Caller::UNRESTRICTED,
+            &request_of(&[&["incr", "n"]]),
+            delivery,
+        )
     };
     let id = b"\x07\0\0\0\0\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0";
     let body = b"\x02\0\0\0\0\0\0\0\x01\x02\x04incr\x01n";

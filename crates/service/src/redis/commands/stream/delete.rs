@@ -23,7 +23,7 @@ pub(super) enum References {
     /// `DELREF`: the entry is also removed from the pending entries of every group.
     Delete,
     /// `ACKED`: the entry is kept until every group has read and acknowledged it.
-    Respect,
+    Acked,
 }
 
 impl References {
@@ -31,7 +31,7 @@ impl References {
         match option.to_ascii_lowercase().as_slice() {
             b"keepref" => Some(Self::Keep),
             b"delref" => Some(Self::Delete),
-            b"acked" => Some(Self::Respect),
+            b"acked" => Some(Self::Acked),
             _ => None,
         }
     }
@@ -44,7 +44,7 @@ impl References {
     ) -> Result<Vec<Group>, CommandError> {
         match self {
             Self::Keep => Ok(Vec::new()),
-            Self::Delete | Self::Respect => stream.groups(s),
+            Self::Delete | Self::Acked => stream.groups(s),
         }
     }
 
@@ -60,10 +60,10 @@ impl References {
         for group in groups {
             match self {
                 Self::Delete => drop(stream.acknowledge(s, group, id)?),
-                Self::Respect if group.last < id || stream.pending(s, group, id)?.is_some() => {
+                Self::Acked if group.last < id || stream.pending(s, group, id)?.is_some() => {
                     return Ok(false);
                 }
-                Self::Keep | Self::Respect => {}
+                Self::Keep | Self::Acked => {}
             }
         }
         Ok(true)
@@ -123,23 +123,26 @@ fn delete(s: &mut Context, key: &[u8], name: Option<&[u8]>, args: Args<'_>) -> C
         (Some(stream), _) => references.groups(s, stream)?,
         (None, _) => Vec::new(),
     };
-    let own = name.and_then(|name| groups.iter().position(|group| group.name == name));
-    let Some(mut stream) = stream.filter(|_| name.is_none() || own.is_some()) else {
+    let group_index = name.and_then(|name| groups.iter().position(|group| group.name == name));
+    let Some(mut stream) = stream.filter(|_| name.is_none() || group_index.is_some()) else {
         ids.iter().for_each(|_| s.out.int(NOT_FOUND));
         return Ok(());
     };
     let len = stream.len;
     for id in Id::parse_all(ids)? {
-        let outcome = match own {
-            Some(own) if !stream.acknowledge(s, &mut groups[own], id)? => NOT_FOUND,
+        let outcome = match group_index {
+            Some(group_index) if !stream.acknowledge(s, &mut groups[group_index], id)? => NOT_FOUND,
             _ if !references.release(s, &mut stream, &mut groups, id)? => STILL_REFERENCED,
-            _ if stream.delete(s, id)? || own.is_some() => DELETED,
+            _ if stream.delete(s, id)? || group_index.is_some() => DELETED,
             _ => NOT_FOUND,
         };
         s.out.int(outcome);
     }
     let mut is_changed = stream.len < len;
-    for group in groups.iter_mut().filter(|group| group.has_lost_pending()) {
+    for group in groups
+        .iter_mut()
+        .filter(|group| group.has_removed_pending())
+    {
         stream.save_group(s, group)?;
         is_changed = true;
     }

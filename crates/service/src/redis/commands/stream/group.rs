@@ -11,9 +11,10 @@ use std::ops::Bound;
 use firn_io::codec::{Reader, put_bytes, put_u64, put_varint_u64};
 
 use crate::redis::commands::stream::id::Id;
-use crate::redis::commands::stream::{Stream, all_of, rows_of};
+use crate::redis::commands::stream::{Stream, tagged_subkey};
 use crate::redis::context::Context;
 use crate::redis::error::{CommandError, CommandResult};
+use crate::redis::types::prefix_bounds;
 
 /// Number of uncounted pending entries that one write adds to the counters.
 const COUNT_STEP: usize = 1_000;
@@ -33,7 +34,7 @@ pub(crate) struct Group {
     changed_consumers: BTreeMap<Vec<u8>, Consumer>,
     /// Whether the pending entry at [`Counters::first`] was removed.
     is_first_removed: bool,
-    has_lost_pending: bool,
+    has_removed_pending: bool,
 }
 
 /// The statistics of a group.
@@ -68,11 +69,11 @@ pub(crate) struct Consumer {
 }
 
 fn pending_row(group: &[u8], id: Id) -> Vec<u8> {
-    [&rows_of(b'p', &[group])[..], &id.bytes()].concat()
+    [&tagged_subkey(b'p', &[group])[..], &id.bytes()].concat()
 }
 
-fn own_row(group: &[u8], consumer: &[u8], id: Id) -> Vec<u8> {
-    [&rows_of(b'q', &[group, consumer])[..], &id.bytes()].concat()
+fn consumer_pending_row(group: &[u8], consumer: &[u8], id: Id) -> Vec<u8> {
+    [&tagged_subkey(b'q', &[group, consumer])[..], &id.bytes()].concat()
 }
 
 /// The ID at the end of a subkey.
@@ -148,7 +149,7 @@ impl Group {
             stored: Vec::new(),
             changed_consumers: BTreeMap::new(),
             is_first_removed: false,
-            has_lost_pending: false,
+            has_removed_pending: false,
         }
     }
 
@@ -191,8 +192,8 @@ impl Group {
     }
 
     /// Whether a pending entry was removed since the group was loaded.
-    pub(crate) fn has_lost_pending(&self) -> bool {
-        self.has_lost_pending
+    pub(crate) fn has_removed_pending(&self) -> bool {
+        self.has_removed_pending
     }
 
     /// Number of entries not yet delivered to the group, if known.
@@ -231,19 +232,20 @@ impl Stream {
         s: &mut Context,
         name: &[u8],
     ) -> Result<Option<Group>, CommandError> {
-        let value = self.rows.get(s, &rows_of(b'g', &[name]))?;
+        let value = self.rows.get(s, &tagged_subkey(b'g', &[name]))?;
         Ok(value.map(|value| Group::decode(name, &value)))
     }
 
     /// All groups, ordered by name.
     pub(crate) fn groups(&self, s: &mut Context) -> Result<Vec<Group>, CommandError> {
         let (mut found, memory) = (Vec::new(), s.memory());
-        self.rows.walk(s, all_of(b"g"), false, 1, |row, value| {
-            memory.add_element(size_of::<Group>() + row.len() + value.len())?;
-            let name = Reader::new(&row[1..]).bytes().unwrap_or_default();
-            found.push(Group::decode(name, value));
-            Ok(true)
-        })?;
+        self.rows
+            .walk(s, prefix_bounds(b"g"), false, 1, |row, value| {
+                memory.add_element(size_of::<Group>() + row.len() + value.len())?;
+                let name = Reader::new(&row[1..]).bytes().unwrap_or_default();
+                found.push(Group::decode(name, value));
+                Ok(true)
+            })?;
         // Subkeys start with the length of the name, so they are not in name order.
         found.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(found)
@@ -271,7 +273,8 @@ impl Stream {
         self.save_consumers(s, group)?;
         let value = group.encode();
         if value != group.stored {
-            self.rows.put(s, &rows_of(b'g', &[&group.name]), &value)?;
+            self.rows
+                .put(s, &tagged_subkey(b'g', &[&group.name]), &value)?;
             group.stored = value;
         }
         Ok(())
@@ -304,10 +307,10 @@ impl Stream {
 
     /// Removes a group with its consumers and pending entries.
     pub(crate) fn remove_group(&mut self, s: &mut Context, name: &[u8]) -> CommandResult {
-        self.rows.remove(s, &rows_of(b'g', &[name]))?;
+        self.rows.remove(s, &tagged_subkey(b'g', &[name]))?;
         for kind in [b'c', b'p', b'q'] {
-            let start = rows_of(kind, &[name]);
-            if let (_, Bound::Excluded(end)) = all_of(&start) {
+            let start = tagged_subkey(kind, &[name]);
+            if let (_, Bound::Excluded(end)) = prefix_bounds(&start) {
                 self.rows.remove_range(s, &start, &end)?;
             }
         }
@@ -324,14 +327,18 @@ impl Stream {
         s: &mut Context,
         group: &Group,
     ) -> Result<BTreeMap<Vec<u8>, Consumer>, CommandError> {
-        let (start, mut found, memory) =
-            (rows_of(b'c', &[&group.name]), BTreeMap::new(), s.memory());
-        self.rows.walk(s, all_of(&start), false, 1, |row, value| {
-            memory.add_element(size_of::<Consumer>() + row.len())?;
-            let name = Reader::new(&row[start.len()..]).bytes().unwrap_or_default();
-            found.insert(name.to_vec(), Consumer::decode(value));
-            Ok(true)
-        })?;
+        let (start, mut found, memory) = (
+            tagged_subkey(b'c', &[&group.name]),
+            BTreeMap::new(),
+            s.memory(),
+        );
+        self.rows
+            .walk(s, prefix_bounds(&start), false, 1, |row, value| {
+                memory.add_element(size_of::<Consumer>() + row.len())?;
+                let name = Reader::new(&row[start.len()..]).bytes().unwrap_or_default();
+                found.insert(name.to_vec(), Consumer::decode(value));
+                Ok(true)
+            })?;
         if let Some(from) = group.uncounted() {
             self.each_pending(s, group, (from, Id::MAX), |_, pending| {
                 found.entry(pending.consumer).or_default().pending += 1;
@@ -349,7 +356,7 @@ impl Stream {
         if let Some(counters) = &group.counters {
             return Ok(counters.consumers);
         }
-        let (all, mut count) = (all_of(&rows_of(b'c', &[&group.name])), 0);
+        let (all, mut count) = (prefix_bounds(&tagged_subkey(b'c', &[&group.name])), 0);
         self.rows.walk(s, all, false, 1, |_, _| {
             count += 1;
             Ok(true)
@@ -366,7 +373,9 @@ impl Stream {
         if let Some(changed) = group.changed_consumers.get(name) {
             return Ok(Some(*changed));
         }
-        let value = self.rows.get(s, &rows_of(b'c', &[&group.name, name]))?;
+        let value = self
+            .rows
+            .get(s, &tagged_subkey(b'c', &[&group.name, name]))?;
         Ok(value.map(|value| Consumer::decode(&value)))
     }
 
@@ -382,7 +391,9 @@ impl Stream {
             Entry::Vacant(slot) => slot,
         };
         s.memory().add_element(size_of::<Consumer>() + name.len())?;
-        let stored = self.rows.get(s, &rows_of(b'c', &[&group.name, name]))?;
+        let stored = self
+            .rows
+            .get(s, &tagged_subkey(b'c', &[&group.name, name]))?;
         if let (None, Some(counters)) = (&stored, &mut group.counters) {
             counters.consumers += 1;
         }
@@ -392,7 +403,7 @@ impl Stream {
 
     fn save_consumers(&mut self, s: &mut Context, group: &mut Group) -> CommandResult {
         for (name, consumer) in std::mem::take(&mut group.changed_consumers) {
-            let row = rows_of(b'c', &[&group.name, &name]);
+            let row = tagged_subkey(b'c', &[&group.name, &name]);
             self.rows.put(s, &row, &consumer.encode())?;
         }
         Ok(())
@@ -405,7 +416,7 @@ impl Stream {
         group: &mut Group,
         name: &[u8],
     ) -> Result<usize, CommandError> {
-        let ids = self.own_ids(s, group, name, (Id::ZERO, Id::MAX), u64::MAX)?;
+        let ids = self.consumer_pending_ids(s, group, name, (Id::ZERO, Id::MAX), u64::MAX)?;
         for id in &ids {
             self.remove_pending(s, group, *id, name)?;
         }
@@ -413,7 +424,8 @@ impl Stream {
         if let Some(counters) = &mut group.counters {
             counters.consumers = counters.consumers.saturating_sub(1);
         }
-        self.rows.remove(s, &rows_of(b'c', &[&group.name, name]))?;
+        self.rows
+            .remove(s, &tagged_subkey(b'c', &[&group.name, name]))?;
         Ok(ids.len())
     }
 }
@@ -449,7 +461,7 @@ impl Stream {
             Some(old) if old.consumer == new.consumer => return Ok(()),
             Some(old) => {
                 self.rows
-                    .remove(s, &own_row(&group.name, &old.consumer, id))?;
+                    .remove(s, &consumer_pending_row(&group.name, &old.consumer, id))?;
                 self.count(s, group, id, &old.consumer, -1)?;
             }
             None => {
@@ -460,8 +472,11 @@ impl Stream {
             }
         }
         self.count(s, group, id, &new.consumer, 1)?;
-        self.rows
-            .put(s, &own_row(&group.name, &new.consumer, id), b"")
+        self.rows.put(
+            s,
+            &consumer_pending_row(&group.name, &new.consumer, id),
+            b"",
+        )
     }
 
     /// Removes an entry that is pending for `consumer`.
@@ -472,11 +487,12 @@ impl Stream {
         id: Id,
         consumer: &[u8],
     ) -> CommandResult {
-        group.has_lost_pending = true;
+        group.has_removed_pending = true;
         group.is_first_removed |= group.counters.is_some_and(|counters| counters.first == id);
         self.count(s, group, id, consumer, -1)?;
         self.rows.remove(s, &pending_row(&group.name, id))?;
-        self.rows.remove(s, &own_row(&group.name, consumer, id))
+        self.rows
+            .remove(s, &consumer_pending_row(&group.name, consumer, id))
     }
 
     /// Removes an entry from the pending entries. Returns whether it was one.
@@ -572,14 +588,14 @@ impl Stream {
         self.rows
             .walk(s, (bound(from), bound(to)), false, 1, |row, value| {
                 left -= 1;
-                let goes_on =
+                let should_continue =
                     Pending::decode(value).map_or(Ok(true), |one| visit(id_of(row), one))?;
-                Ok(goes_on && left > 0)
+                Ok(should_continue && left > 0)
             })
     }
 
     /// Up to `max` pending IDs of a consumer in `from..=to`.
-    pub(crate) fn own_ids(
+    pub(crate) fn consumer_pending_ids(
         &self,
         s: &mut Context,
         group: &Group,
@@ -592,7 +608,7 @@ impl Stream {
         }
         let (from, mut found, memory) = (from.max(group.first()), Vec::new(), s.memory());
         if from <= to && max > 0 {
-            let bound = |id| Bound::Included(own_row(&group.name, consumer, id));
+            let bound = |id| Bound::Included(consumer_pending_row(&group.name, consumer, id));
             self.rows
                 .walk(s, (bound(from), bound(to)), false, max, |row, _| {
                     if max > PAGE_IDS {
@@ -606,7 +622,7 @@ impl Stream {
     }
 
     /// Like [`Stream::each_pending`], for the entries of one consumer. `size_hint` estimates how many are visited.
-    pub(crate) fn each_own_pending(
+    pub(crate) fn each_consumer_pending(
         &self,
         s: &mut Context,
         group: &Group,
@@ -617,7 +633,7 @@ impl Stream {
     ) -> CommandResult {
         let mut page = size_hint.clamp(1, PAGE_IDS);
         loop {
-            let ids = self.own_ids(s, group, consumer, (from, to), page)?;
+            let ids = self.consumer_pending_ids(s, group, consumer, (from, to), page)?;
             for &id in &ids {
                 if let Some(pending) = self.pending(s, group, id)?
                     && !visit(id, pending)?

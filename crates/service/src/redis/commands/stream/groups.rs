@@ -64,11 +64,14 @@ fn fetch(
 // ---- XGROUP -------------------------------------------------------------------------------------
 
 /// Parses `MKSTREAM` and `ENTRIESREAD` for `XGROUP CREATE` and `XGROUP SETID`.
-fn group_options(args: Args<'_>, may_make: bool) -> Result<(bool, Option<u64>), CommandError> {
-    let (mut makes, mut read, mut at) = (false, None, 5);
+fn group_options(
+    args: Args<'_>,
+    allows_mkstream: bool,
+) -> Result<(bool, Option<u64>), CommandError> {
+    let (mut mkstream, mut read, mut at) = (false, None, 5);
     while at < args.len() {
         match args.get(at).to_ascii_lowercase().as_slice() {
-            b"mkstream" if may_make => makes = true,
+            b"mkstream" if allows_mkstream => mkstream = true,
             b"entriesread" if at + 1 < args.len() => {
                 at += 1;
                 let count = int(args.get(at))?;
@@ -83,14 +86,14 @@ fn group_options(args: Args<'_>, may_make: bool) -> Result<(bool, Option<u64>), 
         }
         at += 1;
     }
-    Ok((makes, read))
+    Ok((mkstream, read))
 }
 
 const NEEDS_STREAM: CommandError = command_error(
     "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the MKSTREAM option to create an empty stream automatically.",
 );
 
-fn start_of(text: &[u8], stream: &Stream) -> Result<Id, CommandError> {
+fn parse_last_id(text: &[u8], stream: &Stream) -> Result<Id, CommandError> {
     match text {
         b"$" => Ok(stream.last),
         text => Id::parse(text, 0),
@@ -103,12 +106,12 @@ fn entries_read(given: Option<u64>, stream: &Stream) -> Option<u64> {
 }
 
 pub(crate) fn create(s: &mut Context, args: Args<'_>) -> CommandResult {
-    let (makes, read) = group_options(args, true)?;
+    let (mkstream, read) = group_options(args, true)?;
     let stream = Stream::fetch(s, args.get(2))?;
     let mut stream = stream
-        .or(makes.then(|| Stream::new(args.get(2))))
+        .or(mkstream.then(|| Stream::new(args.get(2))))
         .ok_or(NEEDS_STREAM)?;
-    let last = start_of(args.get(4), &stream)?;
+    let last = parse_last_id(args.get(4), &stream)?;
     if stream.group(s, args.get(3))?.is_some() {
         return Err(command_error(
             "BUSYGROUP Consumer Group name already exists",
@@ -138,7 +141,7 @@ pub(crate) fn setid(s: &mut Context, args: Args<'_>) -> CommandResult {
     let (mut stream, mut group) = fetch_for_group(s, args)?;
     group.last = match args.get(4) {
         text @ (b"-" | b"+") => Id::start(text)?,
-        text => start_of(text, &stream)?,
+        text => parse_last_id(text, &stream)?,
     };
     group.read = entries_read(read, &stream);
     store(s, &mut stream, &mut group)?;
@@ -193,7 +196,7 @@ fn redeliver(
     after: Id,
     count: u64,
 ) -> Result<Vec<Entry>, CommandError> {
-    let ids = stream.own_ids(s, group, consumer, (after.next(), Id::MAX), count)?;
+    let ids = stream.consumer_pending_ids(s, group, consumer, (after.next(), Id::MAX), count)?;
     let (mut entries, now) = (Vec::new(), s.time_ms());
     // The successor of the greatest id is that id itself.
     for id in ids.into_iter().filter(|id| *id > after) {
@@ -272,8 +275,8 @@ pub(crate) fn xreadgroup(s: &mut Context, args: Args<'_>) -> CommandResult {
 
 /// Writes a reply like that of `XREAD`, with null for the fields of deleted entries.
 fn write_group_streams(s: &mut Context, found: &[(&[u8], Vec<Entry>)], is_v3: bool) {
-    let is_gone = |entries: &[Entry]| entries.iter().any(|(_, fields)| fields.is_empty());
-    if !found.iter().any(|(_, entries)| is_gone(entries)) {
+    let has_deleted = |entries: &[Entry]| entries.iter().any(|(_, fields)| fields.is_empty());
+    if !found.iter().any(|(_, entries)| has_deleted(entries)) {
         return write_streams(s, found, is_v3);
     }
     match is_v3 {
@@ -381,7 +384,7 @@ pub(crate) fn xpending(s: &mut Context, args: Args<'_>) -> CommandResult {
         };
         match range.len() {
             3 => stream.each_pending(s, &group, (from, to), visit),
-            _ => stream.each_own_pending(s, &group, range.get(3), (from, to), count, visit),
+            _ => stream.each_consumer_pending(s, &group, range.get(3), (from, to), count, visit),
         }
     })
 }
@@ -403,7 +406,7 @@ pub(crate) fn xclaim(s: &mut Context, args: Args<'_>) -> CommandResult {
         at += 1;
     }
     let now = s.time_ms();
-    let (mut delivered, mut times, mut forces, mut only_ids) = (now, None, false, false);
+    let (mut delivered, mut retry_count, mut forces, mut only_ids) = (now, None, false, false);
     while at < args.len() {
         let (option, value) = (args.get(at).to_ascii_lowercase(), args.get(at + 1));
         let has_value = at + 1 < args.len();
@@ -419,7 +422,7 @@ pub(crate) fn xclaim(s: &mut Context, args: Args<'_>) -> CommandResult {
             b"justid" => only_ids = true,
             b"idle" if has_value => delivered = time((now as i64).saturating_sub(number("IDLE")?)),
             b"time" if has_value => delivered = time(number("TIME")?),
-            b"retrycount" if has_value => times = u64::try_from(number("RETRYCOUNT")?).ok(),
+            b"retrycount" if has_value => retry_count = u64::try_from(number("RETRYCOUNT")?).ok(),
             b"lastid" if has_value => group.last = group.last.max(Id::parse(value, 0)?),
             _ => {
                 let other = String::from_utf8_lossy(args.get(at));
@@ -452,7 +455,7 @@ pub(crate) fn xclaim(s: &mut Context, args: Args<'_>) -> CommandResult {
         let pending = Pending {
             consumer: consumer.to_vec(),
             delivered_ms: delivered,
-            delivery_count: times.unwrap_or(before.saturating_add(u64::from(!only_ids))),
+            delivery_count: retry_count.unwrap_or(before.saturating_add(u64::from(!only_ids))),
         };
         stream.put_pending(s, &mut group, id, old.as_ref(), &pending)?;
         limit.add(size_of_fields(&fields))?;

@@ -120,11 +120,11 @@ fn write_group_in_full(s: &mut Context, stream: &Stream, group: &Group, max: u64
     s.out.bulk(b"consumers");
     s.out.array(consumers.len());
     for (name, consumer) in &consumers {
-        let mut own = Vec::new();
-        stream.each_own_pending(s, group, name, all, max, |id, one| {
+        let mut consumer_pending = Vec::new();
+        stream.each_consumer_pending(s, group, name, all, max, |id, one| {
             memory.add_element(one.consumer.len())?;
-            own.push((id, one));
-            Ok((own.len() as u64) < max)
+            consumer_pending.push((id, one));
+            Ok((consumer_pending.len() as u64) < max)
         })?;
         s.out.map(5);
         s.out.bulk(b"name");
@@ -136,8 +136,8 @@ fn write_group_in_full(s: &mut Context, stream: &Stream, group: &Group, max: u64
         s.out.bulk(b"pel-count");
         s.out.number(consumer.pending);
         s.out.bulk(b"pending");
-        s.out.array(own.len());
-        for (id, one) in own {
+        s.out.array(consumer_pending.len());
+        for (id, one) in consumer_pending {
             s.out.array(3);
             s.out.bulk(id.to_string().as_bytes());
             s.out.number(one.delivered_ms);
@@ -183,16 +183,16 @@ pub(crate) fn consumers(s: &mut Context, args: Args<'_>) -> CommandResult {
     };
     let (consumers, now) = (stream.consumers(s, &group)?, s.time_ms());
     s.out.array(consumers.len());
-    for (consumer, known) in &consumers {
+    for (consumer, details) in &consumers {
         s.out.map(4);
         s.out.bulk(b"name");
         s.out.bulk(consumer);
         s.out.bulk(b"pending");
-        s.out.number(known.pending);
+        s.out.number(details.pending);
         s.out.bulk(b"idle");
-        s.out.number(now.saturating_sub(known.seen_ms));
+        s.out.number(now.saturating_sub(details.seen_ms));
         s.out.bulk(b"inactive");
-        let inactive = known.active_ms.map(|ms| now.saturating_sub(ms) as i64);
+        let inactive = details.active_ms.map(|ms| now.saturating_sub(ms) as i64);
         s.out.int(inactive.unwrap_or(-1));
     }
     Ok(())

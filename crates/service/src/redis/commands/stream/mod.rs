@@ -36,7 +36,6 @@ use std::ops::Bound;
 
 use firn_io::codec::{Reader, put_bytes, put_varint_u64};
 
-use crate::range::Bounds;
 use crate::redis::commands::stream::id::Id;
 use crate::redis::context::Context;
 use crate::redis::error::{CommandError, CommandResult};
@@ -261,7 +260,7 @@ impl Stream {
     }
 
     /// Removes the oldest `count` entries.
-    pub(crate) fn cut(&mut self, s: &mut Context, count: u64) -> CommandResult {
+    pub(crate) fn remove_oldest(&mut self, s: &mut Context, count: u64) -> CommandResult {
         if count == 0 {
             return Ok(());
         }
@@ -315,25 +314,21 @@ impl Stream {
         if id >= self.last {
             return (id == self.last).then_some(self.added);
         }
-        let is_whole = self.max_deleted == Id::ZERO || self.max_deleted < self.first;
+        let has_no_gaps = self.max_deleted == Id::ZERO || self.max_deleted < self.first;
         let trimmed = self.added.checked_sub(self.len)?;
         match id.cmp(&self.first) {
-            std::cmp::Ordering::Less if is_whole => Some(trimmed),
-            std::cmp::Ordering::Equal if is_whole => trimmed.checked_add(1),
+            std::cmp::Ordering::Less if has_no_gaps => Some(trimmed),
+            std::cmp::Ordering::Equal if has_no_gaps => trimmed.checked_add(1),
             _ => None,
         }
     }
 }
 
 /// Builds a subkey or subkey prefix from a tag and length-prefixed names.
-fn rows_of(kind: u8, names: &[&[u8]]) -> Vec<u8> {
+fn tagged_subkey(kind: u8, names: &[&[u8]]) -> Vec<u8> {
     let mut row = vec![kind];
     names.iter().for_each(|name| put_bytes(&mut row, name));
     row
-}
-
-fn all_of(row: &[u8]) -> Bounds {
-    crate::range::bounds_of(row)
 }
 
 /// About how many bytes of memory the fields of an entry take.

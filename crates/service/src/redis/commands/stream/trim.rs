@@ -68,7 +68,7 @@ impl Trim {
         }
     }
 
-    /// Checks that the options fit together. `is_required`: the command does nothing but trim.
+    /// Checks that the options fit together. `is_required`: a threshold must be given, as for `XTRIM`.
     pub(super) fn validate(&self, is_required: bool) -> CommandResult {
         Err(command_error(match (self.keep, self.limit) {
             (None, Some(1..)) => {
@@ -95,7 +95,7 @@ impl Trim {
         let Some(keep) = self.keep else {
             return Ok(0);
         };
-        let node_entries = s.service().encodings().stream_node().max(1);
+        let node_entries = s.service().encodings().stream_node_entries().max(1);
         let max = match self.limit {
             None if self.is_approximate => node_entries.saturating_mul(100),
             None | Some(0) => u64::MAX,
@@ -119,7 +119,7 @@ impl Trim {
         if self.is_approximate && excess < stream.len {
             excess = whole_nodes(s, stream, excess, node_entries, added_bytes)?;
         }
-        stream.cut(s, excess)?;
+        stream.remove_oldest(s, excess)?;
         Ok(excess)
     }
 }
@@ -133,8 +133,9 @@ fn whole_nodes(
     node_entries: u64,
     added_bytes: Option<u64>,
 ) -> Result<u64, CommandError> {
-    let gone = stream.added.saturating_sub(stream.len);
-    let by_count = (gone.saturating_add(excess) / node_entries * node_entries).saturating_sub(gone);
+    let already_removed = stream.added.saturating_sub(stream.len);
+    let by_count = (already_removed.saturating_add(excess) / node_entries * node_entries)
+        .saturating_sub(already_removed);
     let (rest, node_bytes) = (
         excess - by_count,
         s.service().encodings().stream_node_bytes(),
@@ -178,15 +179,15 @@ fn remove_each(
     let mut groups = references.groups(s, stream)?;
     // `ACKED` keeps every entry that a group has not read.
     let read_by_all = groups.iter().map(|group| group.last).min();
-    let to = read_by_all.filter(|_| references == References::Respect);
+    let to = read_by_all.filter(|_| references == References::Acked);
     let (mut from, to, mut removed) = (Some(Id::ZERO), to.unwrap_or(Id::MAX), 0);
     let mut page = max.min(PAGE_IDS);
     while let Some(start) = from.filter(|_| removed < max) {
         let mut ids = Vec::new();
         stream.each(s, start, to, false, page, |id, _| {
-            let is_beyond = least.is_none_or(|least| id < least);
-            ids.extend(is_beyond.then_some(id));
-            Ok(is_beyond && (ids.len() as u64) < page)
+            let is_trimmable = least.is_none_or(|least| id < least);
+            ids.extend(is_trimmable.then_some(id));
+            Ok(is_trimmable && (ids.len() as u64) < page)
         })?;
         let last = ids
             .last()
@@ -200,7 +201,10 @@ fn remove_each(
         }
     }
     stream.find_first(s)?;
-    for group in groups.iter_mut().filter(|group| group.has_lost_pending()) {
+    for group in groups
+        .iter_mut()
+        .filter(|group| group.has_removed_pending())
+    {
         stream.save_group(s, group)?;
     }
     Ok(removed)
