@@ -993,9 +993,9 @@ fn close(core: &Arc<Core>, timeout: Option<Duration>) -> Result<()> {
     }
     let log = core.log()?;
     let synced = core.sync_log(log, log.appended());
-    let ended = synced.and_then(|()| log.close().map_err(|error| core.poison(&error)));
+    let result = synced.and_then(|()| log.close().map_err(|error| core.poison(&error)));
     core.fail_acks(&Error::Closed("the database is closed"));
     core.removals.finish();
     *core.lock.lock() = None;
-    ended
+    result
 }

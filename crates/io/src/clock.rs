@@ -179,12 +179,12 @@ mod tests {
 
     #[test]
     fn suspended_time_is_detected() {
-        let (ms, known) = (Duration::from_millis, Suspended::default());
-        assert_eq!(known.update(ms(500), ms(500)), ms(0));
+        let (ms, estimate) = (Duration::from_millis, Suspended::default());
+        assert_eq!(estimate.update(ms(500), ms(500)), ms(0));
         // The thread was delayed between the two readings the first time, but not the second.
-        assert_eq!(known.update(ms(1700), ms(710)), ms(990));
-        assert_eq!(known.update(ms(1710), ms(710)), ms(1000));
-        assert_eq!(known.update(ms(1800), ms(900)), ms(1000));
+        assert_eq!(estimate.update(ms(1700), ms(710)), ms(990));
+        assert_eq!(estimate.update(ms(1710), ms(710)), ms(1000));
+        assert_eq!(estimate.update(ms(1800), ms(900)), ms(1000));
         let clock = SystemClock::new();
         let (first, before) = (clock.since_boot(), suspended());
         assert!(clock.since_boot() >= first && suspended() >= before);

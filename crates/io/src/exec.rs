@@ -360,7 +360,7 @@ impl ThreadPool {
     pub fn new(threads: usize) -> Self {
         let shared = Arc::new(PoolShared::default());
         let mut handles = Vec::new();
-        let mut refused = None;
+        let mut spawn_error = None;
         let low_threads = threads.max(1) - 1;
         let roles: &[(WorkerClass, usize)] = match low_threads {
             0 => &[(WorkerClass::High, 1)],
@@ -387,12 +387,12 @@ impl ThreadPool {
                     handles.push(handle);
                     shared.state.lock().low_threads += usize::from(role == WorkerClass::Low);
                 }
-                Err(error) => refused = Some(error),
+                Err(error) => spawn_error = Some(error),
             }
         }
         assert!(
             !handles.is_empty(),
-            "cannot start any background thread: {refused:?}"
+            "cannot start any background thread: {spawn_error:?}"
         );
         Self {
             shared,

@@ -36,7 +36,7 @@ impl Pages {
             return None;
         }
         Some(Self {
-            start: sys::take(len)?,
+            start: sys::map(len)?,
             len,
         })
     }
@@ -66,7 +66,7 @@ pub fn trim_allocator() {
 
 impl Drop for Pages {
     fn drop(&mut self) {
-        // SAFETY: `start` came from `take` with this length and is released exactly once.
+        // SAFETY: `start` came from `map` with this length and is released exactly once.
         unsafe { sys::unmap(self.start, self.len) }
     }
 }
@@ -84,7 +84,7 @@ mod sys {
     use std::ptr::{self, NonNull};
 
     /// Maps `len` zeroed bytes. `len` must not be 0.
-    pub(super) fn take(len: usize) -> Option<NonNull<u8>> {
+    pub(super) fn map(len: usize) -> Option<NonNull<u8>> {
         let access = libc::PROT_READ | libc::PROT_WRITE;
         let flags = libc::MAP_PRIVATE | libc::MAP_ANON;
         #[cfg(target_os = "linux")]
@@ -108,7 +108,7 @@ mod sys {
 
     /// # Safety
     ///
-    /// `start` must come from `take` for the same `len`, and nothing may use the memory any more.
+    /// `start` must come from `map` for the same `len`, and nothing may use the memory any more.
     pub(super) unsafe fn unmap(start: NonNull<u8>, len: usize) {
         // SAFETY: guaranteed by the caller. `munmap` cannot fail, because this exact range was mapped.
         let _ = unsafe { libc::munmap(start.as_ptr().cast(), len) };
@@ -125,7 +125,7 @@ mod sys {
     pub(super) fn trim_allocator() {}
 
     /// Allocates `len` zeroed bytes. `len` must not be 0.
-    pub(super) fn take(len: usize) -> Option<NonNull<u8>> {
+    pub(super) fn map(len: usize) -> Option<NonNull<u8>> {
         let layout = Layout::from_size_align(len, PAGE_BYTES).ok()?;
         // SAFETY: `len` is not 0.
         NonNull::new(unsafe { alloc_zeroed(layout) })
@@ -133,7 +133,7 @@ mod sys {
 
     /// # Safety
     ///
-    /// `start` must come from `take` for the same `len`, and nothing may use the memory any more.
+    /// `start` must come from `map` for the same `len`, and nothing may use the memory any more.
     pub(super) unsafe fn unmap(start: NonNull<u8>, len: usize) {
         if let Ok(layout) = Layout::from_size_align(len, PAGE_BYTES) {
             // SAFETY: guaranteed by the caller.

@@ -222,7 +222,7 @@ impl WriteBatch {
     }
 
     /// Sets a key with a time to live of `ms` milliseconds, which ends at `expires_at_ms` by the caller's clock. A
-    /// cluster recomputes the expiry by its own clock from [`WriteBatch::ttls`]. A standalone database uses
+    /// cluster recomputes the expiry by its own clock from [`WriteBatch::lifetimes`]. A standalone database uses
     /// `expires_at_ms` unchanged. Errors: a limit is exceeded.
     #[doc(hidden)]
     pub fn put_living(

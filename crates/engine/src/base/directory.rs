@@ -59,14 +59,16 @@ pub fn is_node(fs: &dyn Fs, dir: &Path) -> Result<bool> {
 /// Whether `dir` is a state, snapshot or log directory inside a node's directory.
 fn is_part_of_node(fs: &dyn Fs, dir: &Path) -> Result<bool> {
     let name = |dir: &Path| Some(dir.file_name()?.to_str()?.to_owned());
-    let (Some(own), Some(parent)) = (name(dir), dir.parent()) else {
+    let (Some(dir_name), Some(parent)) = (name(dir), dir.parent()) else {
         return Ok(false);
     };
-    if own.starts_with(STATE_PREFIX) || NODE_SUBDIRS.contains(&&*own) {
+    if dir_name.starts_with(STATE_PREFIX) || NODE_SUBDIRS.contains(&&*dir_name) {
         return is_home(fs, parent);
     }
     match (name(parent), parent.parent()) {
-        (Some(above), Some(root)) if NODE_SUBDIRS.contains(&&*above) => is_home(fs, root),
+        (Some(parent_name), Some(root)) if NODE_SUBDIRS.contains(&&*parent_name) => {
+            is_home(fs, root)
+        }
         _ => Ok(false),
     }
 }
@@ -91,8 +93,9 @@ pub fn check(fs: &dyn Fs, dir: &Path) -> Result<()> {
     if is_part_of_node(fs, dir)? || (!has_database && is_home(fs, dir)?) {
         return Err(node_dir_error(dir));
     }
-    let own = dir.file_name().and_then(|name| name.to_str());
-    let is_part = own.is_some_and(|own| [filenames::WAL_DIR, filenames::LOST_DIR].contains(&own));
+    let dir_name = dir.file_name().and_then(|name| name.to_str());
+    let is_part = dir_name
+        .is_some_and(|dir_name| [filenames::WAL_DIR, filenames::LOST_DIR].contains(&dir_name));
     if let Some(parent) = dir.parent().filter(|_| is_part && !has_database)
         && fs.exists(&parent.join(filenames::CURRENT))?
     {

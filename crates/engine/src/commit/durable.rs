@@ -8,7 +8,7 @@ use firn_io::wal::{Entry, Lsn};
 use crate::base::batch::{Commit, WriteBatch};
 use crate::base::error::Result;
 use crate::base::options::Durability;
-use crate::commit::{WriteOptions, numbers_after};
+use crate::commit::{WriteOptions, seqnos_after};
 use crate::compaction::scheduler;
 use crate::core::group::Write;
 use crate::core::{CommitState, Core, RECORD_BATCH};
@@ -30,7 +30,7 @@ struct GroupResult {
     /// The WAL position after the last batch.
     end: Option<Lsn>,
     /// Whether background work may be due, for example after a memtable rotation.
-    rotated: bool,
+    needs_scheduling: bool,
 }
 
 impl Core {
@@ -64,7 +64,7 @@ impl Core {
 
     /// Writes batches in order and gives each its result.
     fn write_group(self: &Arc<Self>, writes: &mut [Write]) {
-        let _refusal = PoisonOnPanic {
+        let _poison_guard = PoisonOnPanic {
             core: self,
             was_panicking: std::thread::panicking(),
         };
@@ -83,7 +83,7 @@ impl Core {
                 rest = later;
             }
         }
-        if done.rotated {
+        if done.needs_scheduling {
             scheduler::schedule(self);
         }
         let durable = match done.end {
@@ -107,13 +107,13 @@ impl Core {
         let trees = self.trees.load();
         let max_bytes = MAX_APPEND_BYTES.min(self.settings.log_segment_bytes / SEGMENT_DIVISOR);
         let mut bytes = 0;
-        let goes = |write: &&Write| {
+        let is_batchable = |write: &&Write| {
             bytes += write.batch.encoded_len() as u64;
             bytes <= max_bytes
                 && write.batch.requirements().is_empty()
                 && self.admit(&trees, &write.batch).is_ok()
         };
-        writes.iter().take_while(goes).count()
+        writes.iter().take_while(is_batchable).count()
     }
 
     /// Writes batches with one WAL append. Returns false if nothing was appended; the batches may still fit one by one.
@@ -128,14 +128,14 @@ impl Core {
         let Ok(log) = self.log() else { return false };
         let start = log.appended();
         let mut last = commit.last_seqno;
-        let mut numbers = Vec::with_capacity(writes.len());
+        let mut seqnos = Vec::with_capacity(writes.len());
         let mut records = Vec::with_capacity(writes.len());
         for write in &mut *writes {
-            let Ok(next) = numbers_after(last, &write.batch) else {
+            let Ok(next) = seqnos_after(last, &write.batch) else {
                 return false;
             };
             last = next.last;
-            numbers.push(next);
+            seqnos.push(next);
             records.push([write.batch.seal(next.first)]);
         }
         let entries: Vec<_> = records
@@ -161,11 +161,11 @@ impl Core {
             log.start_sync(start);
         }
         let trees = self.trees.load();
-        for (write, numbers) in writes.iter().zip(numbers) {
-            let inserted = self.insert(commit, &trees, &write.batch, numbers, &(start..end), true);
-            done.results.push(inserted.map(|(_, rotated)| {
-                done.rotated |= rotated;
-                numbers
+        for (write, seqnos) in writes.iter().zip(seqnos) {
+            let inserted = self.insert(commit, &trees, &write.batch, seqnos, &(start..end), true);
+            done.results.push(inserted.map(|(_, needs_scheduling)| {
+                done.needs_scheduling |= needs_scheduling;
+                seqnos
             }));
         }
         done.end = Some(end);
@@ -180,11 +180,12 @@ impl Core {
     ) {
         let Write { batch, reads, .. } = write;
         let result = self.append_locked(commit, batch, reads, Durability::Sync);
-        done.results.push(result.map(|(appended, rotated)| {
-            done.rotated |= rotated;
-            done.end = Some(appended.lsn);
-            appended.commit
-        }));
+        done.results
+            .push(result.map(|(appended, needs_scheduling)| {
+                done.needs_scheduling |= needs_scheduling;
+                done.end = Some(appended.lsn);
+                appended.commit
+            }));
     }
 }
 

@@ -325,12 +325,12 @@ impl Core {
         let log = self.log()?;
         let trees = self.trees.load();
         self.admit(&trees, batch)?;
-        let numbers = numbers_after(commit.last_seqno, batch)?;
+        let seqnos = seqnos_after(commit.last_seqno, batch)?;
         let start = log.appended();
         let use_reserve = batch.only_deletes();
         let record = Entry {
             kind: RECORD_BATCH,
-            parts: &[batch.seal(numbers.first)],
+            parts: &[batch.seal(seqnos.first)],
         };
         let lsn = match log.append_many(&[record], use_reserve) {
             Ok(lsn) => lsn,
@@ -342,9 +342,9 @@ impl Core {
             log.start_sync(start);
         }
         let (acked, needs_scheduling) =
-            self.insert(commit, &trees, batch, numbers, &(start..lsn), sync)?;
+            self.insert(commit, &trees, batch, seqnos, &(start..lsn), sync)?;
         let appended = Appended {
-            commit: numbers,
+            commit: seqnos,
             lsn,
             acked,
         };
@@ -370,13 +370,13 @@ impl Core {
         commit: &mut CommitState,
         trees: &Trees,
         batch: &WriteBatch,
-        numbers: Commit,
+        seqnos: Commit,
         record: &Range<Lsn>,
         sync: bool,
     ) -> Result<(bool, bool)> {
-        commit.last_seqno = numbers.last;
+        commit.last_seqno = seqnos.last;
         let mut needs_scheduling = false;
-        let mut seqno = numbers.first;
+        let mut seqno = seqnos.first;
         let mut operations = batch.operations().map_while(|o| o.ok()).peekable();
         while let Some(id) = operations.peek().map(|o| o.namespace) {
             // The tree exists: that was checked earlier, and namespaces change only under the commit lock.
@@ -422,7 +422,7 @@ impl Core {
         let published = self.snapshots.number();
         let acked = commit
             .unpublished
-            .place(published, numbers.last, record.end, sync);
+            .place(published, seqnos.last, record.end, sync);
         needs_scheduling |= self.rotate_for_budget(commit)?;
         let counters = &self.observer.counters;
         counters.writes.add(1);
@@ -504,13 +504,13 @@ impl Core {
             .map(|tree| (tree.state().active.memory_bytes(), tree))
             .collect();
         filled.sort_by_key(|(bytes, _)| std::cmp::Reverse(*bytes));
-        let (mut retired, mut rotated) = (0, false);
+        let (mut rotated_bytes, mut rotated) = (0, false);
         for (bytes, tree) in filled {
-            if retired >= self.settings.memtables_bytes / ROTATE_DIVISOR || bytes == 0 {
+            if rotated_bytes >= self.settings.memtables_bytes / ROTATE_DIVISOR || bytes == 0 {
                 break;
             }
             if self.rotate(commit, tree)? {
-                (retired, rotated) = (retired + bytes, true);
+                (rotated_bytes, rotated) = (rotated_bytes + bytes, true);
             }
         }
         Ok(rotated)
@@ -668,17 +668,17 @@ fn find(trees: &crate::core::Trees, id: NamespaceId) -> Result<&Arc<Tree>> {
 }
 
 /// Assigns sequence numbers to a batch that follows `last`. Fails if sequence numbers are exhausted.
-fn numbers_after(last: SeqNo, batch: &WriteBatch) -> Result<Commit> {
-    let numbers = Commit {
+fn seqnos_after(last: SeqNo, batch: &WriteBatch) -> Result<Commit> {
+    let seqnos = Commit {
         first: SeqNo(last.0 + 1),
         last: SeqNo(last.0 + batch.len() as u64),
     };
-    if numbers.last > SeqNo::MAX {
+    if seqnos.last > SeqNo::MAX {
         return Err(Error::LimitExceeded {
             limit: "sequence_number",
             max: SeqNo::MAX.0,
-            actual: numbers.last.0,
+            actual: seqnos.last.0,
         });
     }
-    Ok(numbers)
+    Ok(seqnos)
 }

@@ -108,8 +108,8 @@ impl Core {
                     let detail = "memtables cannot be flushed until space is freed";
                     return Some(Err(Error::DiskFull(detail.into())));
                 }
-                let lasts = |error: &&Error| !error.is_out_of_files();
-                if let Some(error) = state.flush.last_error.as_ref().filter(lasts) {
+                let is_persistent = |error: &&Error| !error.is_out_of_files();
+                if let Some(error) = state.flush.last_error.as_ref().filter(is_persistent) {
                     // The flush error is not transient, so the writer could wait indefinitely.
                     return Some(Err(error.duplicate()));
                 }

@@ -71,8 +71,8 @@ pub fn flush_oldest(core: &Arc<Core>, tree: &Arc<Tree>) -> Result<()> {
     });
     let mut edit = VersionEdit::of(ops);
     edit.last_seqno = Some(oldest.last_seqno);
-    let need = (oldest.first_lsn, tree.id);
-    edit.log_start = Some(core.log_needed_from(Some(need))?.0);
+    let wal_pin = (oldest.first_lsn, tree.id);
+    edit.log_start = Some(core.log_needed_from(Some(wal_pin))?.0);
     edit.log_whole_from = edit.log_start.filter(|_| is_ahead);
     core.versions.apply(edit)?;
     // The newest L0 file is the one just written. Ignore errors in opening it: readers will report them.
@@ -81,9 +81,9 @@ pub fn flush_oldest(core: &Arc<Core>, tree: &Arc<Tree>) -> Result<()> {
     if let Some(written) = written.filter(|_| oldest.memtable.has_range_tombstones()) {
         reclaim::note_covered(core, &tree.state().levels, &oldest.memtable, &written);
     }
-    let bytes_gone = tree.finish_flush(&oldest, || core.versions.current(tree.id));
-    core.uncount_memtables(bytes_gone);
-    core.overview.end_need(need.0, need.1);
+    let freed_bytes = tree.finish_flush(&oldest, || core.versions.current(tree.id));
+    core.uncount_memtables(freed_bytes);
+    core.overview.end_need(wal_pin.0, wal_pin.1);
     core.reshaped(tree);
 
     core.observer.counters.flushes.add(1);

@@ -263,12 +263,13 @@ pub fn pick<T, B>(
     if let Some(plan) = picker.plan_drop() {
         return Some(plan);
     }
-    let mut held = None;
+    // The base level, while a due L0 compaction waits for it. No other compaction may start from that level.
+    let mut reserved_level = None;
     for (level, score) in picker.due() {
         let plan = match level {
             0 if picker.waits_for_flush(score) => None,
             0 => picker.plan_l0(Reason::L0, score),
-            _ if held == Some(level) => None,
+            _ if reserved_level == Some(level) => None,
             _ => picker.plan_level(level, Reason::LevelSize, score),
         };
         if let Some(mut plan) = plan {
@@ -277,14 +278,14 @@ pub fn pick<T, B>(
         }
         if level == 0 {
             // L0 is blocked by compactions of the base level. Starting more of those would starve L0.
-            held = Some(picker.base);
+            reserved_level = Some(picker.base);
         }
     }
     picker
-        .plan_tombstones(held)
-        .or_else(|| picker.plan_reads(held))
-        .or_else(|| picker.plan_expired(held))
-        .or_else(|| picker.plan_blob_garbage(held))
+        .plan_tombstones(reserved_level)
+        .or_else(|| picker.plan_reads(reserved_level))
+        .or_else(|| picker.plan_expired(reserved_level))
+        .or_else(|| picker.plan_blob_garbage(reserved_level))
 }
 
 /// Plans one step of a manual compaction from `start` (inclusive) to `end` (exclusive).
@@ -704,13 +705,13 @@ impl<'a, T, B> Picker<'a, T, B> {
 
     /// Plans a compaction of a file that is mostly tombstones. Every snapshot must see them, or they could not be
     /// dropped.
-    fn plan_tombstones(&self, held: Option<usize>) -> Option<Plan<T>> {
-        if held.is_none()
+    fn plan_tombstones(&self, reserved_level: Option<usize>) -> Option<Plan<T>> {
+        if reserved_level.is_none()
             && let Some(plan) = self.plan_l0_tombstones()
         {
             return Some(plan);
         }
-        for level in (1..LEVELS).filter(|&level| held != Some(level)) {
+        for level in (1..LEVELS).filter(|&level| reserved_level != Some(level)) {
             for file in self.version.files(level) {
                 if file.is_being_compacted() || !self.has_droppable_tombstones(&file.meta) {
                     continue;
@@ -761,8 +762,8 @@ impl<'a, T, B> Picker<'a, T, B> {
     }
 
     /// Plans a compaction of L0, or else of part of the uppermost level, if the read debt covers its cost.
-    fn plan_reads(&self, held: Option<usize>) -> Option<Plan<T>> {
-        if self.options.read_debt == 0 || held.is_some() {
+    fn plan_reads(&self, reserved_level: Option<usize>) -> Option<Plan<T>> {
+        if self.options.read_debt == 0 || reserved_level.is_some() {
             return None;
         }
         let mut occupied = (0..LEVELS).filter(|&level| !self.version.levels()[level].is_empty());
@@ -807,20 +808,23 @@ impl<'a, T, B> Picker<'a, T, B> {
     /// Whether the read debt covers the cost of a plan that starts in the uppermost level.
     fn spares_reads(&self, plan: &Plan<T>) -> bool {
         let debt = self.options.read_debt;
-        let stays = match plan.output_level == plan.level {
+        let remaining_debt = match plan.output_level == plan.level {
             // Reads must still search the output run, so one file's share of the debt remains.
             true => debt / plan.files().count().max(1) as u64,
             false => 0,
         };
-        debt - stays >= plan.cost_bytes()
+        debt - remaining_debt >= plan.cost_bytes()
     }
 
     /// Plans a rewrite of an SSTable that references a blob file to collect. L0 files wait for the next L0 compaction.
-    fn plan_blob_garbage(&self, held: Option<usize>) -> Option<Plan<T>> {
+    fn plan_blob_garbage(&self, reserved_level: Option<usize>) -> Option<Plan<T>> {
         if self.garbage.is_empty() {
             return None;
         }
-        for level in (1..LEVELS).rev().filter(|&level| held != Some(level)) {
+        for level in (1..LEVELS)
+            .rev()
+            .filter(|&level| reserved_level != Some(level))
+        {
             let mut files = self.version.files(level).iter();
             let due = files.find(|f| !f.is_being_compacted() && self.refers_to_garbage(&f.meta));
             if let Some(file) = due {

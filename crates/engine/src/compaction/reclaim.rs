@@ -145,8 +145,8 @@ fn frees_enough(tree: &Tree) -> bool {
     let entries = files()
         .map(|meta| meta.entry_count)
         .fold(0, u64::saturating_add);
-    let each = bytes / entries.max(1);
-    let deleted = (memtable.tombstone_count() as u64).saturating_mul(each);
+    let bytes_per_entry = bytes / entries.max(1);
+    let deleted = (memtable.tombstone_count() as u64).saturating_mul(bytes_per_entry);
     let ranges = memtable.range_tombstone_sets(SeqNo::MAX);
     let ranges = ranges
         .iter()
@@ -196,23 +196,23 @@ fn covered_part(file: &TableFile, range: &KeyRange) -> u64 {
 
 /// Computes expiry statistics for the SSTables that lack them, one table per background job.
 pub fn learn_expiry(core: &Arc<Core>) {
-    let mut unknown = VecDeque::new();
+    let mut pending = VecDeque::new();
     for tree in core.trees.load().iter() {
         let state = tree.state();
         let files = state.levels.all_files().map(|(_, file)| file);
         let files = files.filter(|file| file.expiry().is_none());
-        unknown.extend(files.map(|file| (Arc::downgrade(tree), Arc::downgrade(file))));
+        pending.extend(files.map(|file| (Arc::downgrade(tree), Arc::downgrade(file))));
     }
-    if !unknown.is_empty() {
-        backfill_next(core, unknown);
+    if !pending.is_empty() {
+        backfill_next(core, pending);
     }
 }
 
-fn backfill_next(core: &Arc<Core>, mut unknown: VecDeque<(Weak<Tree>, Weak<TableFile>)>) {
+fn backfill_next(core: &Arc<Core>, mut pending: VecDeque<(Weak<Tree>, Weak<TableFile>)>) {
     let weak = Arc::downgrade(core);
     let backfill_job = move || {
         let Some(core) = weak.upgrade() else { return };
-        let Some((tree, file)) = unknown.pop_front() else {
+        let Some((tree, file)) = pending.pop_front() else {
             // Persist the statistics so that the scan is not repeated. On failure the next manifest includes them.
             let _ = core.run_as_job(|| core.versions.renew_manifest());
             if let Some(schedule) = core.schedule {
@@ -228,7 +228,7 @@ fn backfill_next(core: &Arc<Core>, mut unknown: VecDeque<(Weak<Tree>, Weak<Table
             }
         }
         if core.check_open().is_ok() {
-            backfill_next(&core, unknown);
+            backfill_next(&core, pending);
         }
     };
     core.env.exec.submit(Priority::Low, Box::new(backfill_job));

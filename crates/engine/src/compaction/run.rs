@@ -120,8 +120,8 @@ fn pick_among(
         };
         drop(state);
         let Some(plan) = pick::pick(&levels, &options, oldest_snapshot) else {
-            let later = pick::later(&levels, options.now_ms, oldest_snapshot);
-            core.overview.rest_until(id, later);
+            let next_check = pick::later(&levels, options.now_ms, oldest_snapshot);
+            core.overview.rest_until(id, next_check);
             continue;
         };
         // Keep the tree as a candidate: it may need more compactions.
@@ -412,11 +412,11 @@ fn move_blob(
 /// The blob files whose garbage is over the limit.
 fn blobs_to_collect(core: &Core, levels: &Levels) -> Vec<FileId> {
     let ratio = core.settings.given.blob_garbage_ratio;
-    let overlapping = levels
+    let over_limit = levels
         .blobs()
         .iter()
         .filter(|blob| blob.garbage_ratio() > ratio);
-    overlapping.map(|blob| blob.file.meta.id).collect()
+    over_limit.map(|blob| blob.file.meta.id).collect()
 }
 
 /// Whether older data of a key can exist below the output level.
@@ -528,11 +528,11 @@ fn run_counted(core: &Arc<Core>, job: &Job) -> Result<()> {
 
 /// The current backlog of background work, for the pacer.
 pub fn load(core: &Core) -> crate::compaction::pacing::Load {
-    let shape = core.overview.shape();
+    let backlog = core.overview.shape();
     crate::compaction::pacing::Load {
-        l0_files: shape.l0_files,
+        l0_files: backlog.l0_files,
         waiting_memtable_bytes: core.overview.retired_bytes(),
-        debt_bytes: shape.debt_bytes,
+        debt_bytes: backlog.debt_bytes,
     }
 }
 

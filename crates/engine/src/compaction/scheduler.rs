@@ -178,7 +178,7 @@ impl Task {
         }
     }
 
-    const fn attempts(self, work: &mut WorkState) -> &mut RetryState {
+    const fn retry_state(self, work: &mut WorkState) -> &mut RetryState {
         match self {
             Self::Flush => &mut work.flush,
             Self::Compaction => &mut work.compaction,
@@ -202,9 +202,9 @@ fn finish(
 ) {
     match result {
         Ok(()) => {
-            let attempts = task.attempts(&mut work);
-            attempts.failures = 0;
-            attempts.last_error = None;
+            let retry_state = task.retry_state(&mut work);
+            retry_state.failures = 0;
+            retry_state.last_error = None;
             core.work_done.notify_all();
             drop(work);
             if core.disk_full.load(Ordering::Acquire) {
@@ -220,16 +220,16 @@ fn finish(
             let full = error.is_out_of_space();
             let is_transient = full || error.is_out_of_files();
             core.note_jobs(&work);
-            let attempts = task.attempts(&mut work);
+            let retry_state = task.retry_state(&mut work);
             let delay = if is_transient {
                 DISK_FULL_RETRY
             } else {
-                let doubled = INITIAL_BACKOFF * 2u32.saturating_pow(attempts.failures.min(16));
+                let doubled = INITIAL_BACKOFF * 2u32.saturating_pow(retry_state.failures.min(16));
                 doubled.min(MAX_BACKOFF)
             };
-            attempts.failures = attempts.failures.saturating_add(1);
-            attempts.last_error = Some(error.duplicate());
-            let armed = std::mem::replace(&mut attempts.retry_armed, true);
+            retry_state.failures = retry_state.failures.saturating_add(1);
+            retry_state.last_error = Some(error.duplicate());
+            let armed = std::mem::replace(&mut retry_state.retry_armed, true);
             core.work_done.notify_all();
             drop(work);
             core.note_error(&error);
@@ -258,12 +258,12 @@ fn retry_after(core: &Arc<Core>, task: Task, delay: Duration) {
         Priority::High,
         Box::new(move || {
             let Some(core) = weak.upgrade() else { return };
-            task.attempts(&mut core.work.lock()).retry_armed = false;
+            task.retry_state(&mut core.work.lock()).retry_armed = false;
             schedule(&core);
             let mut work = core.work.lock();
             if task.running(&work) == 0 {
                 // The failed work is no longer due, for example because its namespace was dropped.
-                *task.attempts(&mut work) = RetryState::default();
+                *task.retry_state(&mut work) = RetryState::default();
                 core.work_done.notify_all();
             }
         }),
@@ -389,11 +389,11 @@ fn try_restore_ballast(core: &Core) -> Result<bool> {
     let ballast = ballast_bytes(core, space.total);
     let owner = core.external.as_ref();
     let owner = owner.map_or(0, |owner| owner.kept_free.load(Ordering::Relaxed));
-    let flush = (core.settings.memtable_bytes as u64)
+    let needed = (core.settings.memtable_bytes as u64)
         .saturating_add(core.settings.log_segment_bytes)
         .saturating_add(ballast)
         .saturating_add(owner);
-    if space.available < flush {
+    if space.available < needed {
         return Ok(false);
     }
     place_ballast(core)?;

@@ -223,7 +223,7 @@ pub struct Feed {
     /// The ring's first sequence number ([`RecordBuffer::first`]), readable without the lock.
     ring_first: AtomicU64,
     /// The first sequence number of each segment, once known.
-    firsts: Mutex<BTreeMap<u32, SeqNo>>,
+    first_seqnos: Mutex<BTreeMap<u32, SeqNo>>,
     /// Monotonic time since which each segment has been retained only for watches.
     kept_since: Mutex<BTreeMap<u32, Duration>>,
     held: Mutex<Option<RetentionHold>>,
@@ -396,12 +396,12 @@ impl Feed {
 
     /// The first sequence number of a segment, if known.
     pub fn first_of(&self, segment: u32) -> Option<SeqNo> {
-        self.firsts.lock().get(&segment).copied()
+        self.first_seqnos.lock().get(&segment).copied()
     }
 
     /// Records the first sequence number of a segment.
     pub fn note_first(&self, segment: u32, first: SeqNo) {
-        self.firsts.lock().insert(segment, first);
+        self.first_seqnos.lock().insert(segment, first);
     }
 
     /// Remembers the name of a namespace whose drop record is in `segment`.
@@ -437,10 +437,10 @@ impl Feed {
         let mut since = self.kept_since.lock();
         let mut keep = Lsn::new(start.segment(), 0);
         let mut kept = 0_u64;
-        let spare = segments
+        let before_start = segments
             .iter()
             .filter(|segment| segment.0 < start.segment());
-        for &(number, size) in spare.rev() {
+        for &(number, size) in before_start.rev() {
             let begin = *since.entry(number).or_insert(now);
             kept = kept.saturating_add(size);
             let is_young = kept <= bytes && now.saturating_sub(begin) <= age;
@@ -453,7 +453,9 @@ impl Feed {
         let oldest = keep.segment();
         since.retain(|&number, _| number >= oldest);
         drop(since);
-        self.firsts.lock().retain(|&number, _| number >= oldest);
+        self.first_seqnos
+            .lock()
+            .retain(|&number, _| number >= oldest);
         self.dropped
             .lock()
             .retain(|_, (_, segment)| *segment >= oldest);

@@ -56,7 +56,7 @@ struct Queue<T> {
     has_leader: bool,
     items: Vec<T>,
     /// The signals of the group that the queued items will form.
-    round: Arc<GroupSignals<T>>,
+    signals: Arc<GroupSignals<T>>,
     /// Expected group size: the last group plus the items that were queued when it finished.
     expected: usize,
 }
@@ -86,7 +86,7 @@ impl<T> GroupSignals<T> {
 struct LeaderGuard<'a, T> {
     group: &'a Group<T>,
     items: Vec<T>,
-    round: &'a GroupSignals<T>,
+    signals: &'a GroupSignals<T>,
 }
 
 impl<T> Default for GroupSignals<T> {
@@ -104,7 +104,7 @@ impl<T> Default for Group<T> {
             queue: Mutex::new(Queue {
                 has_leader: false,
                 items: Vec::new(),
-                round: Arc::default(),
+                signals: Arc::default(),
                 expected: 0,
             }),
             waiting: AtomicUsize::new(0),
@@ -116,33 +116,33 @@ impl<T> Group<T> {
     /// Queues `item` and returns it once a leader has processed it. If this thread becomes the leader, it calls `work`
     /// with the group's items in arrival order.
     pub(crate) fn run(&self, item: T, clock: &dyn Clock, work: impl FnOnce(&mut [T])) -> T {
-        let (round, slot, has_leader) = {
+        let (signals, slot, has_leader) = {
             let mut queue = self.queue.lock();
             let slot = queue.items.len();
             queue.items.push(item);
             self.waiting.store(slot + 1, Ordering::Relaxed);
             let has_leader = std::mem::replace(&mut queue.has_leader, true);
-            (Arc::clone(&queue.round), slot, has_leader)
+            (Arc::clone(&queue.signals), slot, has_leader)
         };
         if slot == 0 {
             if has_leader {
-                round.leader_signal.wait();
+                signals.leader_signal.wait();
             }
-            let mut guard = self.begin(&round, clock);
+            let mut guard = self.begin(&signals, clock);
             work(&mut guard.items);
         }
-        round.take(slot)
+        signals.take(slot)
     }
 
-    fn begin<'a>(&'a self, round: &'a GroupSignals<T>, clock: &dyn Clock) -> LeaderGuard<'a, T> {
+    fn begin<'a>(&'a self, signals: &'a GroupSignals<T>, clock: &dyn Clock) -> LeaderGuard<'a, T> {
         self.wait_for_members(clock);
         let mut queue = self.queue.lock();
         self.waiting.store(0, Ordering::Relaxed);
-        queue.round = Arc::default();
+        queue.signals = Arc::default();
         LeaderGuard {
             group: self,
             items: std::mem::take(&mut queue.items),
-            round,
+            signals,
         }
     }
 
@@ -173,13 +173,13 @@ impl<T> Drop for LeaderGuard<'_, T> {
             let mut queue = self.group.queue.lock();
             queue.expected = self.items.len() + queue.items.len();
             queue.has_leader = !queue.items.is_empty();
-            queue.has_leader.then(|| Arc::clone(&queue.round))
+            queue.has_leader.then(|| Arc::clone(&queue.signals))
         };
         if let Some(next) = next {
             next.leader_signal.set(());
         }
         let items = self.items.drain(..).map(|item| Mutex::new(Some(item)));
-        self.round.done.set(items.collect());
+        self.signals.done.set(items.collect());
     }
 }
 

@@ -193,9 +193,9 @@ impl RetryState {
 /// State of the background scheduler.
 #[derive(Debug, Default)]
 pub struct WorkState {
-    /// Flush jobs submitted and not ended.
+    /// Flush jobs that are queued or running.
     pub flushes: usize,
-    /// Compaction jobs submitted and not ended.
+    /// Compaction jobs that are queued or running.
     pub compactions: usize,
     /// Compactions among these that run at raised priority and do not yield the CPU.
     pub prompt_compactions: usize,
@@ -318,9 +318,9 @@ pub struct TableCache {
 
 impl TableCache {
     /// Creates an empty table cache for a process with this limit on open files; `None` for no limit.
-    pub fn within(most_open_files: Option<u64>) -> Self {
+    pub fn within(max_open_files: Option<u64>) -> Self {
         Self {
-            file_limits: FileLimits::of(most_open_files),
+            file_limits: FileLimits::of(max_open_files),
             ..Self::default()
         }
     }
@@ -382,13 +382,14 @@ impl Core {
         let table = Arc::new(Table::open(handle, file.meta.id, Arc::clone(&self.cache))?);
         let meta = &file.meta;
         let tombstones = table.range_tombstones();
-        let is = FileMeta::of_table(meta.id, table.file_bytes(), table.properties(), tombstones);
-        if !meta.is_same_table(&is) {
+        let actual =
+            FileMeta::of_table(meta.id, table.file_bytes(), table.properties(), tombstones);
+        if !meta.is_same_table(&actual) {
             let detail = "the SSTable does not match its manifest entry";
             return Err(Error::corruption(path, 0, detail));
         }
         if file.expiry().is_none()
-            && let Some(expiry) = is.expiry
+            && let Some(expiry) = actual.expiry
         {
             file.set_expiry(expiry);
         }
@@ -446,7 +447,7 @@ impl Core {
     /// Calls [`Core::trim_memory`] after a job, with a rate limit. Trimming walks the whole heap however small the job
     /// was, so it is limited to about 5% of the elapsed time.
     pub fn trim_after_job(&self) {
-        const SHARE: u32 = 20;
+        const PAUSE_FACTOR: u32 = 20;
         let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         let started = self.env.clock.monotonic();
         if micros(started) < self.trimmed_until_micros.load(Ordering::Relaxed) {
@@ -454,7 +455,7 @@ impl Core {
         }
         self.trim_memory();
         let ended = self.env.clock.monotonic();
-        let until = ended + ended.saturating_sub(started) * SHARE;
+        let until = ended + ended.saturating_sub(started) * PAUSE_FACTOR;
         self.trimmed_until_micros
             .store(micros(until), Ordering::Relaxed);
     }
@@ -489,8 +490,12 @@ impl Core {
         }
         drop(ring);
         self.tables.bytes.store(bytes, Ordering::Relaxed);
-        let least = self.settings.cache_bytes / 4;
-        let capacity = self.settings.cache_bytes.saturating_sub(bytes).max(least);
+        let min_capacity = self.settings.cache_bytes / 4;
+        let capacity = self
+            .settings
+            .cache_bytes
+            .saturating_sub(bytes)
+            .max(min_capacity);
         self.cache.set_capacity(capacity as u64);
     }
 
@@ -528,21 +533,21 @@ impl Core {
             return Ok(external.cut(self.trees.load().iter(), commit.last_seqno));
         }
         let end = self.log()?.appended();
-        let is_retired = tree.rotate(commit.last_seqno, end);
-        if is_retired {
+        let is_rotated = tree.rotate(commit.last_seqno, end);
+        if is_rotated {
             self.overview.note_retired(tree);
         }
-        Ok(is_retired)
+        Ok(is_rotated)
     }
 
     /// Updates the scheduling statistics after the levels of a tree have changed.
     pub fn reshaped(&self, tree: &Tree) {
         let state = tree.state();
-        let shape = CompactionBacklog {
+        let backlog = CompactionBacklog {
             l0_files: state.levels.files(0).len(),
             debt_bytes: pick::debt_bytes(&state.levels, &self.pick_options()),
         };
-        self.overview.reshaped(tree.id, shape);
+        self.overview.reshaped(tree.id, backlog);
         if tree.is_dropped() {
             // A concurrent namespace drop may already have cleared the statistics, so undo the update.
             self.overview

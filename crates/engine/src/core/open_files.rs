@@ -32,17 +32,17 @@ pub(crate) struct FileLimits {
 }
 
 impl FileLimits {
-    /// The limits for a process that may open `most_open_files` files; `None` for no limit.
-    pub(crate) fn of(most_open_files: Option<u64>) -> Self {
-        let part = |part| match most_open_files {
-            Some(max_files) => usize::try_from(max_files / part)
+    /// The limits for a process that may open `max_open_files` files; `None` for no limit.
+    pub(crate) fn of(max_open_files: Option<u64>) -> Self {
+        let share = |divisor| match max_open_files {
+            Some(max_files) => usize::try_from(max_files / divisor)
                 .unwrap_or(usize::MAX)
                 .max(MIN_OPEN_FILES),
             None => usize::MAX,
         };
         Self {
-            tables: part(TABLE_DIVISOR),
-            blobs: part(BLOB_DIVISOR),
+            tables: share(TABLE_DIVISOR),
+            blobs: share(BLOB_DIVISOR),
         }
     }
 }

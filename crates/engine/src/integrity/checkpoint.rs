@@ -1,7 +1,7 @@
 //! Checkpoints: consistent copies of a live database.
 //!
-//! 1. Cut all trees at one point: rotate every active memtable under the commit lock. (With an external log the last
-//!    cut may suffice, see [`Applier::checkpoint`](crate::Applier::checkpoint).) Until step 3, only memtables from
+//! 1. Make a *cut*: rotate the active memtables of all trees together, under the commit lock. (With an external log the
+//!    last cut may suffice, see [`Applier::checkpoint`](crate::Applier::checkpoint).) Until step 3, only memtables from
 //!    before the cut are flushed.
 //! 2. Wait for these flushes. The SSTables then hold exactly the data before the cut.
 //! 3. Pin the levels of all trees, and resume flushing.
@@ -30,27 +30,32 @@ use crate::tree::{Levels, Tree};
 /// Creates a checkpoint in `dir`, which must not exist. The copy is a standalone database with its own WAL, even if the
 /// source uses an external log. Returns the copy's last sequence number.
 pub fn copy(core: &Arc<Core>, dir: &Path) -> Result<SeqNo> {
-    Ok(make(core, dir, true, false)?.last_seqno)
+    Ok(create_checkpoint(core, dir, true, false)?.last_seqno)
 }
 
 /// Like [`copy`], but avoids a flush if the database uses an external log and `since` is at most the first write after
 /// its last cut. The copy then holds the state at that cut, and the cut's time is returned in Unix milliseconds.
 pub fn copy_since(core: &Arc<Core>, dir: &Path, since: SeqNo) -> Result<(SeqNo, Option<u64>)> {
-    let is_known = |cut: SeqNo| cut > SeqNo::ZERO && since.0 <= cut.0 + 1;
-    if core.external.is_none() || !is_known(core.versions.last_seqno()) {
+    let is_recent_enough = |cut: SeqNo| cut > SeqNo::ZERO && since.0 <= cut.0 + 1;
+    if core.external.is_none() || !is_recent_enough(core.versions.last_seqno()) {
         return Ok((copy(core, dir)?, None));
     }
-    let pinned = make(core, dir, false, false)?;
+    let pinned = create_checkpoint(core, dir, false, false)?;
     Ok((pinned.last_seqno, pinned.time_ms))
 }
 
 /// Like [`copy`], but with an external log the copy keeps its position in that log, which is returned. Entries applied
-/// since the last cut are included only if `all` is set.
-pub fn checkpoint(core: &Arc<Core>, dir: &Path, all: bool) -> Result<Option<VersionEdit>> {
-    Ok(make(core, dir, all, true)?.position)
+/// since the last cut are included only if `flush_first` is set.
+pub fn checkpoint(core: &Arc<Core>, dir: &Path, flush_first: bool) -> Result<Option<VersionEdit>> {
+    Ok(create_checkpoint(core, dir, flush_first, true)?.position)
 }
 
-fn make(core: &Arc<Core>, dir: &Path, all: bool, with_position: bool) -> Result<Pinned> {
+fn create_checkpoint(
+    core: &Arc<Core>,
+    dir: &Path,
+    flush_first: bool,
+    with_position: bool,
+) -> Result<Pinned> {
     core.check_writable()?;
     let _exclusive = core.checkpoint.lock();
     if core.env.fs.exists(dir)? {
@@ -59,7 +64,7 @@ fn make(core: &Arc<Core>, dir: &Path, all: bool, with_position: bool) -> Result<
             dir.display()
         )));
     }
-    let mut pinned = pin(core, all)?;
+    let mut pinned = pin(core, flush_first)?;
     if !with_position {
         let state = pinned.position.take().and_then(|at| at.applied_state);
         let state = state.as_deref().and_then(AppliedState::decode);
@@ -67,7 +72,7 @@ fn make(core: &Arc<Core>, dir: &Path, all: bool, with_position: bool) -> Result<
     }
     let scratch = ScratchDir::create(&core.env.fs, &sibling(dir, ".partial"))?;
     let partial = scratch.path();
-    let result = fill(core, &partial, &pinned).and_then(|()| {
+    let result = write_files(core, &partial, &pinned).and_then(|()| {
         core.env.fs.rename(&partial, dir)?;
         if let Some(parent) = parent_of(dir) {
             core.env.fs.sync_dir(parent)?;
@@ -104,9 +109,9 @@ impl Drop for FlushGate<'_> {
 }
 
 /// Flushes and pins the levels of all trees at one cut (steps 1 to 3).
-fn pin(core: &Arc<Core>, all: bool) -> Result<Pinned> {
+fn pin(core: &Arc<Core>, flush_first: bool) -> Result<Pinned> {
     if let Some(external) = &core.external {
-        return pin_external(core, external, all);
+        return pin_external(core, external, flush_first);
     }
     let _no_namespace_change = core.namespace_change.lock();
     core.check_open()?;
@@ -132,12 +137,12 @@ fn pin(core: &Arc<Core>, all: bool) -> Result<Pinned> {
 
 /// [`pin`] for a database with an external log. Namespace changes reach the manifest with each cut, so the manifest
 /// lists exactly the namespaces of this cut.
-fn pin_external(core: &Arc<Core>, external: &External, all: bool) -> Result<Pinned> {
+fn pin_external(core: &Arc<Core>, external: &External, flush_first: bool) -> Result<Pinned> {
     core.check_open()?;
     external.check_whole()?;
     {
         let commit = core.lock_commit();
-        if all {
+        if flush_first {
             external.cut(core.trees.load().iter(), commit.last_seqno);
         }
         external.close_gate();
@@ -162,7 +167,7 @@ fn pin_external(core: &Arc<Core>, external: &External, all: bool) -> Result<Pinn
 }
 
 /// Links the pinned files into `dir` and writes its manifest (step 4 without the rename).
-fn fill(core: &Arc<Core>, dir: &Path, pinned: &Pinned) -> Result<()> {
+fn write_files(core: &Arc<Core>, dir: &Path, pinned: &Pinned) -> Result<()> {
     let fs = &core.env.fs;
     let mut ops = Vec::new();
     for (namespace, name, levels) in &pinned.trees {

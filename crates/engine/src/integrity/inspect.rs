@@ -635,10 +635,10 @@ fn read_segment(
 ) -> Result<Vec<Problem>> {
     env.fs.open(path, OpenMode::Read)?;
     let from = Some(Lsn::new(number, 0));
-    let mut ended = false;
+    let mut is_stopped = false;
     let report = wal::reader::verify::<Error>(&*env.fs, parent(path), from, |record| {
-        if !ended && record.start.segment() == number && each(&record).is_break() {
-            ended = true;
+        if !is_stopped && record.start.segment() == number && each(&record).is_break() {
+            is_stopped = true;
         }
         Ok(())
     })?;

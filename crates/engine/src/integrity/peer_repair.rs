@@ -1,6 +1,6 @@
 //! Peer repair: restores the lost entries of a damaged SSTable from another replica, while both are in use.
 //!
-//! Replicas that applied the same operations (see [`external`](crate::state_machine)) hold the same keys and versions,
+//! Replicas that applied the same operations (see [`crate::state_machine`]) hold the same keys and versions,
 //! in different files. The corrupt or unreadable parts of an SSTable ([`Damage`]) are requested by key range. A peer
 //! returns the entries visible in that range at some sequence number ([`RangeView`]). [`refill`] then rewrites the
 //! table in its level with:
@@ -108,13 +108,13 @@ impl RangeView {
     fn is_ordered(&self) -> bool {
         let keys = || self.entries.iter().map(|entry| &entry.key[..]);
         let ascend = keys().zip(keys().skip(1)).all(|(a, b)| a < b);
-        let is_after = keys()
+        let starts_in_range = keys()
             .next()
             .is_none_or(|first| first >= &self.range.start[..]);
-        let is_seen = self.entries.iter().all(|entry| entry.version <= self.seqno);
+        let none_newer = self.entries.iter().all(|entry| entry.version <= self.seqno);
         ascend
-            && is_seen
-            && is_after
+            && none_newer
+            && starts_in_range
             && keys()
                 .next_back()
                 .is_none_or(|last| !self.range.ends_before(last))
@@ -201,7 +201,7 @@ fn scan_options(range: &KeyRange) -> ScanOptions {
 pub fn damages(core: &Core) -> Result<Vec<Damage>> {
     let known_damaged = core.damaged.lock().clone();
     let mut damages = Vec::new();
-    let mut left = BTreeSet::new();
+    let mut still_damaged = BTreeSet::new();
     for tree in core
         .trees
         .load()
@@ -214,14 +214,14 @@ pub fn damages(core: &Core) -> Result<Vec<Damage>> {
             .filter(|(_, f)| known_damaged.contains_key(&f.meta.id))
         {
             let mut salvage = Salvage::open(core, &file.meta);
-            if let Err(error) = salvage.walk(|_, _, _| Ok(())) {
-                left.insert(file.meta.id); // Unsupported format.
+            if let Err(error) = salvage.for_each_entry(|_, _, _| Ok(())) {
+                still_damaged.insert(file.meta.id); // Unsupported format.
                 core.note_not_refilled(file.meta.id, &error.to_string());
                 continue;
             }
             // A read error may have been transient.
             if salvage.is_damaged {
-                left.insert(file.meta.id);
+                still_damaged.insert(file.meta.id);
                 damages.push(Damage {
                     namespace: tree.id,
                     file: file.meta.id,
@@ -232,7 +232,7 @@ pub fn damages(core: &Core) -> Result<Vec<Damage>> {
         }
     }
     let mut damaged = core.damaged.lock();
-    damaged.retain(|id, _| left.contains(id) || !known_damaged.contains_key(id));
+    damaged.retain(|id, _| still_damaged.contains(id) || !known_damaged.contains_key(id));
     Ok(damages)
 }
 
@@ -240,11 +240,11 @@ pub fn damages(core: &Core) -> Result<Vec<Damage>> {
 struct Salvage {
     meta: FileMeta,
     /// `None` if the file cannot be opened or holds a different table.
-    walk: Option<SalvageIter>,
+    iter: Option<SalvageIter>,
     tombstones: Arc<RangeTombstones>,
     is_damaged: bool,
     /// Entries may be missing anywhere.
-    lacks_all: bool,
+    all_suspect: bool,
 }
 
 impl Salvage {
@@ -253,10 +253,10 @@ impl Salvage {
         let file = core.env.fs.open(&path, OpenMode::Read).map_err(Error::from);
         let mut salvage = Self {
             meta: meta.clone(),
-            walk: None,
+            iter: None,
             tombstones: Arc::default(),
             is_damaged: true,
-            lacks_all: true,
+            all_suspect: true,
         };
         if let Ok(mut parts) = file.and_then(|file| SalvagedTable::read(file, meta.id))
             && !is_foreign(meta, &parts)
@@ -264,21 +264,24 @@ impl Salvage {
             // Without the properties the table's identity cannot be confirmed, and without the footer they are only
             // guessed. In that case its whole key range is compared with the peer, and its range tombstones, which
             // cannot be checked that way, are ignored.
-            let is_known = parts.footer.is_some()
+            let is_identified = parts.footer.is_some()
                 && parts.properties.is_some()
                 && parts.range_tombstones.is_some();
-            let tombstones = parts.range_tombstones.take().filter(|_| is_known);
+            let tombstones = parts.range_tombstones.take().filter(|_| is_identified);
             salvage.tombstones = tombstones.unwrap_or_default();
             salvage.is_damaged = !parts.errors.is_empty();
-            salvage.lacks_all = parts.index.is_none() || !is_known;
-            salvage.walk = Some(SalvageIter::new(parts));
+            salvage.all_suspect = parts.index.is_none() || !is_identified;
+            salvage.iter = Some(SalvageIter::new(parts));
         }
         salvage
     }
 
     /// Visits the readable entries. Can be called only once.
-    fn walk(&mut self, mut each: impl FnMut(&[u8], Trailer, &[u8]) -> Result<()>) -> Result<()> {
-        let Some(walk) = &mut self.walk else {
+    fn for_each_entry(
+        &mut self,
+        mut each: impl FnMut(&[u8], Trailer, &[u8]) -> Result<()>,
+    ) -> Result<()> {
+        let Some(iter) = &mut self.iter else {
             return Ok(());
         };
         let mut errors = 0;
@@ -289,32 +292,32 @@ impl Salvage {
         };
         let meta = &self.meta;
         let mut out_of_bounds = false;
-        while walk.next(&mut record_error) {
-            let seqno = walk.trailer().seqno();
-            if seqno < meta.min_seqno || seqno > meta.max_seqno || !meta.covers(walk.key()) {
+        while iter.next(&mut record_error) {
+            let seqno = iter.trailer().seqno();
+            if seqno < meta.min_seqno || seqno > meta.max_seqno || !meta.covers(iter.key()) {
                 out_of_bounds = true;
                 continue;
             }
-            each(walk.key(), walk.trailer(), walk.value())?;
+            each(iter.key(), iter.trailer(), iter.value())?;
         }
         if let Some(error) = unsupported {
             return Err(error);
         }
         self.is_damaged |= errors > 0 || out_of_bounds;
         // Any damage other than an unreadable block may affect the whole table.
-        self.lacks_all |= errors > walk.unread().len() || out_of_bounds;
+        self.all_suspect |= errors > iter.unreadable().len() || out_of_bounds;
         Ok(())
     }
 
-    /// The key ranges in which entries may be missing, according to the walk so far.
+    /// The key ranges in which entries may be missing, according to the entries read so far.
     fn ranges(&self) -> Vec<KeyRange> {
         let file_range = KeyRange::of_file(&self.meta);
-        let Some(walk) = self.walk.as_ref().filter(|_| !self.lacks_all) else {
+        let Some(iter) = self.iter.as_ref().filter(|_| !self.all_suspect) else {
             return vec![file_range];
         };
         let mut ranges: Vec<KeyRange> = Vec::new();
-        for &block in walk.unread() {
-            let Some((after, last)) = walk.parts().bounds_of_block(block) else {
+        for &block in iter.unreadable() {
+            let Some((after, last)) = iter.parts().bounds_of_block(block) else {
                 return vec![file_range];
             };
             let range = clip(after.unwrap_or_default(), last, &file_range);
@@ -384,7 +387,7 @@ impl Patch {
     }
 
     /// Ends the pending run of deleted keys, and emits its tombstones with `seqno`.
-    fn cut(&mut self, seqno: SeqNo) {
+    fn end_deleted_run(&mut self, seqno: SeqNo) {
         let Some((start, last)) = self.deleted.take() else {
             return;
         };
@@ -480,7 +483,7 @@ fn rewrite(
     let mut salvage = Salvage::open(core, &file.meta);
     let tombstones = (*salvage.tombstones).clone();
     let mut outputs = Outputs::new(OutputContext::of(core), options.clone(), tombstones.clone());
-    salvage.walk(|key, trailer, value| copy(core, &mut outputs, key, trailer, value))?;
+    salvage.for_each_entry(|key, trailer, value| copy(core, &mut outputs, key, trailer, value))?;
     if !covers(views, &salvage.ranges()) {
         return Err(invalid("the views do not cover the table's damaged ranges"));
     }
@@ -511,7 +514,7 @@ fn rewrite(
         compare(core, tree, &state, &file.meta, view, &mut patch)?;
         // Keys between this range and the next were not compared, so no tombstone may span them.
         if view.next.is_none() {
-            patch.cut(file.meta.max_seqno);
+            patch.end_deleted_run(file.meta.max_seqno);
         }
     }
     let count = patch.entries.len() as u64;
@@ -652,7 +655,7 @@ fn compare(
         };
         // A tombstone must not cover a key that the view has.
         if order != Ordering::Less {
-            patch.cut(meta.max_seqno);
+            patch.end_deleted_run(meta.max_seqno);
         }
         let local_version = (order != Ordering::Greater).then(|| local_scan.version());
         let peer_entry = match order {

@@ -413,8 +413,8 @@ fn open_table_batch(core: &Arc<Core>, mut files: VecDeque<Weak<TableFile>>) {
     let weak = Arc::downgrade(core);
     let open = move || {
         let Some(core) = weak.upgrade() else { return };
-        let now: Vec<_> = files.drain(..files.len().min(TABLES_PER_JOB)).collect();
-        for file in now.iter().filter_map(Weak::upgrade) {
+        let batch: Vec<_> = files.drain(..files.len().min(TABLES_PER_JOB)).collect();
+        for file in batch.iter().filter_map(Weak::upgrade) {
             match core.open_ahead([&file]) {
                 Ok(true) => {}
                 // Stop opening tables ahead, but still load the range tombstones.

@@ -311,7 +311,7 @@ impl<'a> Repair<'a> {
             .is_ok_and(|id| self.manifests().contains(&id))
     }
 
-    fn number(&self) -> FileId {
+    fn next_file_id(&self) -> FileId {
         FileId(self.next_file.fetch_add(1, Ordering::Relaxed))
     }
 
@@ -381,8 +381,8 @@ impl<'a> Repair<'a> {
             plan.damaged.insert(filenames::blob_path(self.dir, *blob));
         }
         if findings.bad_log {
-            let floors = plan.flushed.clone();
-            self.convert_log(&mut plan, &floors, false)?;
+            let replay_after = plan.flushed.clone();
+            self.convert_log(&mut plan, &replay_after, false)?;
         }
         Ok(plan)
     }
@@ -449,14 +449,14 @@ impl<'a> Repair<'a> {
             u64::MAX,
             (*tombstones).clone(),
         );
-        let mut walk = SalvageIter::new(parts);
-        while self.advance_walk(&mut walk)? {
-            let (key, trailer, value) = (walk.key(), walk.trailer(), walk.value());
+        let mut iter = SalvageIter::new(parts);
+        while self.next_readable(&mut iter)? {
+            let (key, trailer, value) = (iter.key(), iter.trailer(), iter.value());
             if let Some(lost) = copy(&mut outputs, key, trailer, value, blobs)? {
                 outputs.add(key, Trailer::new(trailer.seqno(), Kind::Delete), &[])?;
                 self.loss(Problem {
                     path: path.clone(),
-                    offset: Some(walk.offset()),
+                    offset: Some(iter.offset()),
                     detail: lost,
                 });
             }
@@ -550,11 +550,11 @@ impl<'a> Repair<'a> {
     }
 
     /// Advances to the next readable entry, and reports skipped blocks as losses.
-    fn advance_walk(&mut self, walk: &mut SalvageIter) -> Result<bool> {
-        let path = walk.parts().file.path().to_path_buf();
+    fn next_readable(&mut self, iter: &mut SalvageIter) -> Result<bool> {
+        let path = iter.parts().file.path().to_path_buf();
         let mut unsupported = None;
         let losses = &mut self.report.losses;
-        let more = walk.next(&mut |error| match error {
+        let more = iter.next(&mut |error| match error {
             Error::UnsupportedFormat(_) => {
                 unsupported.get_or_insert(error);
             }
@@ -618,8 +618,8 @@ impl<'a> Repair<'a> {
         // An entry whose value is unreadable. It is not lost if the next entry is a duplicate from another file, as
         // left by an interrupted compaction or repair.
         let mut lost: Option<(Vec<u8>, SeqNo, Problem)> = None;
-        while let Some(walk) = stream.top() {
-            let (key, trailer, value) = (walk.key(), walk.trailer(), walk.value());
+        while let Some(iter) = stream.top() {
+            let (key, trailer, value) = (iter.key(), iter.trailer(), iter.value());
             let decision = filter.decide(key, trailer, value)?;
             let duplicate = lost
                 .as_ref()
@@ -630,10 +630,10 @@ impl<'a> Repair<'a> {
                 }
                 let problem = copy(&mut outputs, key, trailer, value, &blobs)?;
                 lost = problem.map(|detail| {
-                    let path = walk.parts().file.path().to_path_buf();
+                    let path = iter.parts().file.path().to_path_buf();
                     let problem = Problem {
                         path,
-                        offset: Some(walk.offset()),
+                        offset: Some(iter.offset()),
                         detail,
                     };
                     (key.to_vec(), trailer.seqno(), problem)
@@ -691,33 +691,33 @@ impl<'a> Repair<'a> {
         let found = self.find_tables(&hints, findings, &mut plan)?;
         self.name_namespaces(&found, &hints, findings.bad_log, &mut plan)?;
         let unknown_lost = found.unknown_lost;
-        let mut floors = BTreeMap::new();
+        let mut replay_after = BTreeMap::new();
         for &namespace in plan.names.keys() {
             let tables = found
                 .tables
                 .get(&namespace)
                 .map_or(&[][..], |tables| tables);
-            let is_whole = !unknown_lost && tables.iter().all(|table| table.is_intact);
+            let is_complete = !unknown_lost && tables.iter().all(|table| table.is_intact);
             let newest = tables.iter().map(|table| table.meta.max_seqno).max();
-            let floor = if is_whole {
+            let threshold = if is_complete {
                 newest.unwrap_or_default()
             } else {
                 SeqNo::ZERO
             };
-            floors.insert(namespace, floor);
+            replay_after.insert(namespace, threshold);
             // Operations already in tables are not replayed. `convert_log` raises this value if it converts the WAL.
             plan.flushed.insert(namespace, newest.unwrap_or_default());
             plan.last_seqno = plan.last_seqno.max(newest.unwrap_or_default());
         }
         let complete = !unknown_lost && found.tables.values().flatten().all(|t| t.is_intact);
         if findings.bad_log || !complete {
-            self.convert_log(&mut plan, &floors, true)?;
+            self.convert_log(&mut plan, &replay_after, true)?;
         }
         for (namespace, tables) in &found.tables {
             let from_log = plan.tables.get(namespace).cloned().unwrap_or_default();
             let all_intact = tables
                 .iter()
-                .all(|table| table.is_intact && !table.needs_blobs(findings));
+                .all(|table| table.is_intact && !table.has_bad_blob(findings));
             let count = tables.len() + from_log.len();
             if all_intact && count <= MAX_L0_FILES {
                 let level_0 = tables.iter().map(|table| (0, table.meta.clone()));
@@ -732,11 +732,11 @@ impl<'a> Repair<'a> {
             plan.tables.remove(namespace);
             let mut inputs: Vec<FileId> = tables.iter().map(|table| table.meta.id).collect();
             inputs.extend(from_log.iter().map(|(_, meta)| meta.id));
-            let already = from_log
+            let log_entries = from_log
                 .iter()
                 .map(|(_, meta)| meta.entry_count)
                 .sum::<u64>();
-            self.report.entries_kept -= already;
+            self.report.entries_kept -= log_entries;
             self.merge_tree(*namespace, inputs, findings, &mut plan)?;
             self.report.tables_rewritten -= from_log.len() as u64;
         }
@@ -756,7 +756,7 @@ impl<'a> Repair<'a> {
         for id in self.manifests() {
             // The error was already reported. Only the edits before it are needed.
             let _ = manifest::read(&*self.env.fs, self.dir, id, |_, edit| {
-                hints.take(&edit);
+                hints.record(&edit);
                 Ok(())
             });
         }
@@ -906,19 +906,19 @@ impl<'a> Repair<'a> {
     // ---- the log --------------------------------------------------------------------------------
 
     /// Converts the WAL, up to its first damage, to L0 tables and marks it to be discarded. Skips operations at or
-    /// below their namespace's sequence number in `floors`. With `all`, reads the WAL from its beginning.
+    /// below their namespace's sequence number in `replay_after`. With `from_start`, reads the WAL from its beginning.
     fn convert_log(
         &mut self,
         plan: &mut Plan,
-        floors: &BTreeMap<NamespaceId, SeqNo>,
-        all: bool,
+        replay_after: &BTreeMap<NamespaceId, SeqNo>,
+        from_start: bool,
     ) -> Result<()> {
         let dir = self.dir.join(filenames::WAL_DIR);
-        let from = if all { None } else { plan.log_start };
+        let from = if from_start { None } else { plan.log_start };
         plan.log_start = None;
         plan.log_whole_from = None;
         if !self.env.fs.exists(&dir)? {
-            if !all {
+            if !from_start {
                 let detail =
                     "the WAL is missing: operations that were not yet in SSTables are lost";
                 self.loss(Problem::new(dir, detail));
@@ -949,8 +949,8 @@ impl<'a> Repair<'a> {
             let mut seqno = batch.base;
             // `decode_record` validated every operation, so `flatten` skips none.
             for operation in batch.operations().flatten() {
-                let floor = floors.get(&operation.namespace);
-                if floor.is_some_and(|&floor| seqno > floor) {
+                let threshold = replay_after.get(&operation.namespace);
+                if threshold.is_some_and(|&threshold| seqno > threshold) {
                     kept += 1;
                     let memtable = memtables.entry(operation.namespace).or_default();
                     if operation.kind == Kind::RangeDelete {
@@ -1032,7 +1032,7 @@ impl<'a> Repair<'a> {
     fn install(&mut self, mut plan: Plan) -> Result<()> {
         let fs = &*self.env.fs;
         let bug = |detail: String| Error::InvalidArgument(format!("repair: {detail}"));
-        let id = self.number();
+        let id = self.next_file_id();
         let edit = plan.edit(FileId(id.0.saturating_add(1))).map_err(bug)?;
         let lost = self.dir.join(filenames::LOST_DIR);
         plan.damaged
@@ -1104,7 +1104,7 @@ struct Hints {
 }
 
 impl Hints {
-    fn take(&mut self, edit: &VersionEdit) {
+    fn record(&mut self, edit: &VersionEdit) {
         for op in &edit.ops {
             match op {
                 Op::CreateNamespace { id, name } => {
@@ -1142,7 +1142,7 @@ struct DiscoveredTable {
 
 impl DiscoveredTable {
     /// Whether the table references a damaged blob file.
-    fn needs_blobs(&self, findings: &Findings) -> bool {
+    fn has_bad_blob(&self, findings: &Findings) -> bool {
         self.meta
             .blob_refs
             .iter()
@@ -1288,8 +1288,8 @@ fn runs(mut tables: Vec<(FileId, Option<KeySpan>)>) -> Vec<Vec<FileId>> {
 
 /// The tables of one sorted run, read in order.
 struct SortedRun {
-    rest: std::vec::IntoIter<FileId>,
-    walk: Option<SalvageIter>,
+    remaining: std::vec::IntoIter<FileId>,
+    iter: Option<SalvageIter>,
 }
 
 /// Merges sorted runs in internal key order. An entry stored in two tables appears twice.
@@ -1302,8 +1302,8 @@ struct Stream {
 impl Stream {
     fn new(runs: Vec<Vec<FileId>>, repair: &mut Repair<'_>) -> Result<Self> {
         let make = |ids: Vec<FileId>| SortedRun {
-            rest: ids.into_iter(),
-            walk: None,
+            remaining: ids.into_iter(),
+            iter: None,
         };
         let mut stream = Self {
             runs: runs.into_iter().map(make).collect(),
@@ -1323,7 +1323,7 @@ impl Stream {
 
     /// The cursor positioned at the next entry.
     fn top(&self) -> Option<&SalvageIter> {
-        self.runs.get(*self.order.first()?)?.walk.as_ref()
+        self.runs.get(*self.order.first()?)?.iter.as_ref()
     }
 
     fn advance(&mut self, repair: &mut Repair<'_>) -> Result<()> {
@@ -1349,7 +1349,7 @@ impl Stream {
 
 impl SortedRun {
     fn compare(a: &Self, b: &Self) -> std::cmp::Ordering {
-        match (&a.walk, &b.walk) {
+        match (&a.iter, &b.iter) {
             (Some(a), Some(b)) => a
                 .key()
                 .cmp(b.key())
@@ -1360,19 +1360,19 @@ impl SortedRun {
 
     fn advance(&mut self, repair: &mut Repair<'_>) -> Result<bool> {
         loop {
-            if let Some(walk) = &mut self.walk
-                && repair.advance_walk(walk)?
+            if let Some(iter) = &mut self.iter
+                && repair.next_readable(iter)?
             {
                 return Ok(true);
             }
-            self.walk = None;
-            let Some(id) = self.rest.next() else {
+            self.iter = None;
+            let Some(id) = self.remaining.next() else {
                 return Ok(false);
             };
             let path = filenames::sstable_path(repair.dir, id);
             let handle = repair.env.fs.open(&path, OpenMode::Read)?;
             // Metadata damage was already reported by `open_parts`.
-            self.walk = Some(SalvageIter::new(SalvagedTable::read(handle, id)?));
+            self.iter = Some(SalvageIter::new(SalvagedTable::read(handle, id)?));
         }
     }
 }

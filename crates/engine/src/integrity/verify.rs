@@ -356,7 +356,7 @@ struct Checker<'a> {
     /// Open blob files of the current tree. `None` if opening failed.
     blobs: BTreeMap<FileId, Option<BlobFile>>,
     /// The blob files that the current tree may reference.
-    known_blobs: BTreeSet<FileId>,
+    allowed_blobs: BTreeSet<FileId>,
 }
 
 impl<'a> Checker<'a> {
@@ -370,7 +370,7 @@ impl<'a> Checker<'a> {
             findings: Findings::default(),
             counts: BTreeMap::new(),
             blobs: BTreeMap::new(),
-            known_blobs: BTreeSet::new(),
+            allowed_blobs: BTreeSet::new(),
         }
     }
 
@@ -433,13 +433,13 @@ impl<'a> Checker<'a> {
     fn count_work(&mut self, listing: &[firn_io::fs::DirEntry]) {
         let live = self.findings.state.as_ref().map(live_files);
         for entry in listing {
-            let counts = match filenames::parse(&entry.name) {
+            let is_counted = match filenames::parse(&entry.name) {
                 Some(FileKind::Sstable(id) | FileKind::Blob(id)) => {
                     live.as_ref().is_none_or(|live| live.contains(&id))
                 }
                 _ => false,
             };
-            if counts {
+            if is_counted {
                 self.done.files_total += 1;
                 self.done.bytes_total += entry.len;
             }
@@ -585,7 +585,7 @@ impl<'a> Checker<'a> {
             FileKind::Blob(id) => Some(id),
             _ => None,
         });
-        self.known_blobs = blobs.iter().map(|&(id, _)| id).collect();
+        self.allowed_blobs = blobs.iter().map(|&(id, _)| id).collect();
         self.blobs.clear();
         for (id, _) in tables {
             let mut source = Source::new(0, vec![TableFile { id, meta: None }], self.dir);
@@ -601,9 +601,9 @@ impl<'a> Checker<'a> {
 
     /// Reads all levels of a tree as one stream.
     fn check_tree(&mut self, tree: &TreeFiles) {
-        self.known_blobs = tree.blobs.iter().map(|blob| blob.id).collect();
+        self.allowed_blobs = tree.blobs.iter().map(|blob| blob.id).collect();
         self.blobs.clear();
-        let known = |meta: &FileMeta| TableFile {
+        let table_file = |meta: &FileMeta| TableFile {
             id: meta.id,
             meta: Some(meta.clone()),
         };
@@ -617,12 +617,12 @@ impl<'a> Checker<'a> {
             if level == 0 {
                 let each = files
                     .iter()
-                    .map(|meta| Source::new(0, vec![known(meta)], self.dir));
+                    .map(|meta| Source::new(0, vec![table_file(meta)], self.dir));
                 sources.extend(each);
             } else {
                 sources.push(Source::new(
                     level,
-                    files.iter().map(known).collect(),
+                    files.iter().map(table_file).collect(),
                     self.dir,
                 ));
             }
@@ -664,7 +664,7 @@ impl<'a> Checker<'a> {
             newer.describe()
         );
         let path = older.path.clone();
-        let offset = older.table.as_ref().map(|table| table.walk.offset());
+        let offset = older.table.as_ref().map(|table| table.iter.offset());
         self.problem(Problem {
             path,
             offset,
@@ -679,7 +679,7 @@ impl<'a> Checker<'a> {
         pointer: &BlobPointer,
     ) -> std::result::Result<(), String> {
         let id = pointer.file;
-        if !self.known_blobs.contains(&id) {
+        if !self.allowed_blobs.contains(&id) {
             return Err(format!("blob file {id}, which does not belong to the tree"));
         }
         if !self.blobs.contains_key(&id) {
@@ -795,13 +795,13 @@ impl<'a> Checker<'a> {
                 }
                 Err(_) => continue,
             };
-            let counts = |lsn: Lsn| lsn < appended && lsn.segment() >= needed.segment();
+            let is_relevant = |lsn: Lsn| lsn < appended && lsn.segment() >= needed.segment();
             found.problems.retain(|problem| match lsn_of(problem) {
-                Some(lsn) => counts(lsn),
+                Some(lsn) => is_relevant(lsn),
                 None => true,
             });
             let end = found.report.end;
-            if found.problems.is_empty() && end < appended && counts(end) {
+            if found.problems.is_empty() && end < appended && is_relevant(end) {
                 let detail = format!("the log ends at {end}, but was written up to {appended}");
                 found.problems.push(Problem::new(&dir, detail));
             }
@@ -841,7 +841,7 @@ struct TableFile {
 struct OpenTable {
     id: FileId,
     meta: Option<FileMeta>,
-    walk: SalvageIter,
+    iter: SalvageIter,
     /// Pointer count and record bytes per blob file.
     blob_refs: BTreeMap<FileId, (u64, u64)>,
     counted_bytes: u64,
@@ -862,8 +862,11 @@ struct Source {
 
 impl Source {
     fn new(level: usize, files: Vec<TableFile>, dir: &Path) -> Self {
-        let has = |meta: &FileMeta| meta.range_tombstone_count > 0;
-        let has_tombstones = files.iter().filter_map(|file| file.meta.as_ref()).any(has);
+        let has_ranges = |meta: &FileMeta| meta.range_tombstone_count > 0;
+        let has_tombstones = files
+            .iter()
+            .filter_map(|file| file.meta.as_ref())
+            .any(has_ranges);
         Self {
             level,
             dir: dir.to_path_buf(),
@@ -884,7 +887,7 @@ impl Source {
     /// The current entry.
     fn entry(&self) -> (&[u8], Trailer) {
         match &self.table {
-            Some(table) => (table.walk.key(), table.walk.trailer()),
+            Some(table) => (table.iter.key(), table.iter.trailer()),
             None => (&[], Trailer(0)),
         }
     }
@@ -985,7 +988,7 @@ impl OpenTable {
         Some(Self {
             id,
             meta,
-            walk: SalvageIter::new(parts),
+            iter: SalvageIter::new(parts),
             blob_refs: BTreeMap::new(),
             counted_bytes: 0,
             problems_before,
@@ -994,8 +997,8 @@ impl OpenTable {
 
     fn next(&mut self, checker: &mut Checker<'_>) -> bool {
         let id = self.id;
-        let more = self.walk.next(&mut |error| checker.table_error(id, error));
-        let bytes = self.walk.bytes();
+        let more = self.iter.next(&mut |error| checker.table_error(id, error));
+        let bytes = self.iter.bytes();
         if bytes != self.counted_bytes {
             checker.read_bytes(bytes - self.counted_bytes);
             self.counted_bytes = bytes;
@@ -1003,14 +1006,14 @@ impl OpenTable {
         if more {
             checker.findings.report.entries += 1;
             if let Err(detail) = self.check_entry(checker) {
-                checker.table_problem(id, Some(self.walk.offset()), detail);
+                checker.table_problem(id, Some(self.iter.offset()), detail);
             }
         }
         more
     }
 
     fn check_entry(&mut self, checker: &mut Checker<'_>) -> std::result::Result<(), String> {
-        let (key, trailer) = (self.walk.key(), self.walk.trailer());
+        let (key, trailer) = (self.iter.key(), self.iter.trailer());
         if let Some(meta) = &self.meta {
             if !meta.covers(key) {
                 let key = show_key(key);
@@ -1023,7 +1026,7 @@ impl OpenTable {
                 ));
             }
         }
-        let pointer = pointer_of(trailer.kind(), self.walk.value())
+        let pointer = pointer_of(trailer.kind(), self.iter.value())
             .map_err(|what| format!("key {}: {what}", show_key(key)))?;
         if let Some(pointer) = pointer {
             let (count, bytes) = self.blob_refs.entry(pointer.file).or_default();
@@ -1048,7 +1051,7 @@ impl OpenTable {
             .map(|(&file, &(count, bytes))| (file, count, bytes))
             .collect();
         let recorded = self
-            .walk
+            .iter
             .parts()
             .properties
             .as_ref()

@@ -152,7 +152,7 @@ impl Core {
             };
             // Also start the index search in the oldest table, which most likely has the key.
             let is_oldest = count < PROBE_BATCH_SIZE || files.peek().is_none();
-            let mut way = match &candidates[last] {
+            let mut index_search = match &candidates[last] {
                 Some(candidate) if is_oldest && FILTER_HIT_SCORE.get() > 0 => {
                     candidate.start_index_search(key)
                 }
@@ -160,9 +160,9 @@ impl Core {
             };
             for (i, candidate) in candidates.iter().flatten().enumerate() {
                 *probed += 1;
-                let way = if i == last { way.take() } else { None };
+                let index_search = if i == last { index_search.take() } else { None };
                 let (passed, found) =
-                    self.probe(candidate, key, hash, way, snapshot, &mut covered)?;
+                    self.probe(candidate, key, hash, index_search, snapshot, &mut covered)?;
                 if i == last && is_oldest {
                     let step = if passed { 1 } else { -1 };
                     FILTER_HIT_SCORE.set(
@@ -185,7 +185,7 @@ impl Core {
         candidate: &Candidate<'_>,
         key: &[u8],
         hash: u64,
-        way: Option<IndexSearch>,
+        index_search: Option<IndexSearch>,
         snapshot: SeqNo,
         covered: &mut SeqNo,
     ) -> Result<(bool, Option<StoredVersion<'static>>)> {
@@ -209,8 +209,8 @@ impl Core {
         if !table.may_contain(hash) {
             return Ok((false, None));
         }
-        let way = way.unwrap_or_else(|| table.start_search(key));
-        let entry = table.finish_get(way, key, snapshot)?;
+        let index_search = index_search.unwrap_or_else(|| table.start_search(key));
+        let entry = table.finish_get(index_search, key, snapshot)?;
         let found = entry.map(|entry| StoredVersion::Table(entry.trailer, entry.value.into()));
         Ok((true, found))
     }
@@ -463,9 +463,9 @@ impl Core {
             sources.push(Source::Level(ConcatIter::new(run)));
         }
         let tables = sources.iter().filter(|s| !matches!(s, Source::Memtable(_)));
-        let lost = tables.count().saturating_sub(1) as u64;
-        if lost > 0 && count.is_multiple_of(SAMPLE_INTERVAL) {
-            self.add_read_debt(tree, SAMPLE_INTERVAL * SCAN_DEBT_BYTES * lost);
+        let extra_sources = tables.count().saturating_sub(1) as u64;
+        if extra_sources > 0 && count.is_multiple_of(SAMPLE_INTERVAL) {
+            self.add_read_debt(tree, SAMPLE_INTERVAL * SCAN_DEBT_BYTES * extra_sources);
         }
         let (start, end) = bounds.restore(range);
         let view = View {

@@ -63,7 +63,7 @@ impl Core {
         let now = Now::new(&self.env);
         let mut answers: Vec<Option<Entry>> = Vec::new();
         answers.resize_with(keys.len(), || None);
-        let mut open = Vec::with_capacity(keys.len());
+        let mut pending = Vec::with_capacity(keys.len());
         let waiting = state.immutables.iter().map(|i| &i.memtable);
         let memtables = std::iter::once(&state.active).chain(waiting);
         let memtables: Vec<_> = memtables.filter(|m| !m.is_empty()).collect();
@@ -72,7 +72,7 @@ impl Core {
         let mut lookups: Vec<(usize, SeqNo)> = (0..keys.len())
             .map(|result_index| (result_index, SeqNo::ZERO))
             .collect();
-        let mut ways = Vec::new();
+        let mut descents = Vec::new();
         for memtable in &memtables {
             if memtable.has_range_tombstones() {
                 for (key, (_, covered)) in left.iter().zip(&mut lookups) {
@@ -83,7 +83,7 @@ impl Core {
             let mut kept = 0;
             let mut failed = None;
             let mut misses = Vec::with_capacity(left.len());
-            memtable.get_many(&left, snapshot, &mut ways, |at, found| {
+            memtable.get_many(&left, snapshot, &mut descents, |at, found| {
                 let Some((trailer, value)) = found else {
                     misses.push(at);
                     return;
@@ -110,7 +110,7 @@ impl Core {
                 break;
             }
         }
-        open.extend(
+        pending.extend(
             left.into_iter()
                 .zip(lookups)
                 .map(|(key, (result_index, covered))| PendingKey {
@@ -122,10 +122,10 @@ impl Core {
                 }),
         );
         if !state.levels.is_empty() {
-            open.sort_unstable_by_key(|o| o.key);
-            self.search_tables(state, &mut open, snapshot, &mut |open, found| {
-                answers[open.result_index] =
-                    self.materialize(&state.levels, open.key, found, &now)?;
+            pending.sort_unstable_by_key(|o| o.key);
+            self.search_tables(state, &mut pending, snapshot, &mut |pending, found| {
+                answers[pending.result_index] =
+                    self.materialize(&state.levels, pending.key, found, &now)?;
                 Ok(())
             })?;
         }
@@ -134,8 +134,11 @@ impl Core {
             .counters
             .reading
             .reads(keys.len() as u64, hits);
-        let lost = open.iter().map(|o| o.probed.saturating_sub(1)).sum::<u64>();
-        self.add_read_debt(tree, GET_DEBT_BYTES * lost);
+        let extra_probes = pending
+            .iter()
+            .map(|o| o.probed.saturating_sub(1))
+            .sum::<u64>();
+        self.add_read_debt(tree, GET_DEBT_BYTES * extra_probes);
         Ok(answers)
     }
 
@@ -144,44 +147,45 @@ impl Core {
     fn search_tables<'k>(
         &self,
         state: &TreeState,
-        open: &mut [PendingKey<'k>],
+        pending: &mut [PendingKey<'k>],
         snapshot: SeqNo,
         answer: &mut impl FnMut(&PendingKey<'k>, StoredVersion<'static>) -> Result<()>,
     ) -> Result<()> {
-        // The first `left` elements of `open` are the pending keys, in order.
-        let mut left = open.len();
+        // The first `left` elements of `pending` are the pending keys, in order.
+        let mut left = pending.len();
         let mut wanted = Vec::with_capacity(left);
-        let mut ask = |file: &Arc<TableFile>, open: &mut [PendingKey<'k>]| -> Result<bool> {
-            let table = self.table(file)?;
-            let tombstones = table.range_tombstones();
-            for o in &mut *open {
-                if !tombstones.is_empty() {
-                    let covering = tombstones.covering(o.key, snapshot);
-                    o.covered = o.covered.max(covering.unwrap_or_default());
+        let mut search_file =
+            |file: &Arc<TableFile>, pending: &mut [PendingKey<'k>]| -> Result<bool> {
+                let table = self.table(file)?;
+                let tombstones = table.range_tombstones();
+                for o in &mut *pending {
+                    if !tombstones.is_empty() {
+                        let covering = tombstones.covering(o.key, snapshot);
+                        o.covered = o.covered.max(covering.unwrap_or_default());
+                    }
+                    o.probed += 1;
                 }
-                o.probed += 1;
-            }
-            wanted.clear();
-            wanted.extend(open.iter().map(|o| KeyLookup::new(o.key, o.hash)));
-            table.get_many(&mut wanted, snapshot)?;
-            let mut any = false;
-            for (o, w) in open.iter_mut().zip(&mut wanted) {
-                let Some(entry) = w.found.take() else {
-                    continue;
-                };
-                any = true;
-                if entry.trailer.seqno() > o.covered {
-                    answer(o, StoredVersion::Table(entry.trailer, entry.value.into()))?;
+                wanted.clear();
+                wanted.extend(pending.iter().map(|o| KeyLookup::new(o.key, o.hash)));
+                table.get_many(&mut wanted, snapshot)?;
+                let mut any = false;
+                for (o, w) in pending.iter_mut().zip(&mut wanted) {
+                    let Some(entry) = w.found.take() else {
+                        continue;
+                    };
+                    any = true;
+                    if entry.trailer.seqno() > o.covered {
+                        answer(o, StoredVersion::Table(entry.trailer, entry.value.into()))?;
+                    }
+                    o.result_index = DONE;
                 }
-                o.result_index = DONE;
-            }
-            Ok(any)
-        };
+                Ok(any)
+            };
         for file in state.levels.files(0) {
-            let from = open[..left].partition_point(|o| *o.key < *file.meta.smallest);
-            let len = open[from..left].partition_point(|o| file.meta.covers(o.key));
-            if len > 0 && ask(file, &mut open[from..from + len])? {
-                left = retain_pending(&mut open[..left]);
+            let from = pending[..left].partition_point(|o| *o.key < *file.meta.smallest);
+            let len = pending[from..left].partition_point(|o| file.meta.covers(o.key));
+            if len > 0 && search_file(file, &mut pending[from..from + len])? {
+                left = retain_pending(&mut pending[..left]);
             }
         }
         for level in state.levels.levels().iter().skip(1).take(LEVELS - 1) {
@@ -191,20 +195,20 @@ impl Core {
             let mut any = false;
             let mut at = 0;
             while at < left {
-                let Some(file) = level.files().get(level.position(open[at].key)) else {
+                let Some(file) = level.files().get(level.position(pending[at].key)) else {
                     break;
                 };
                 let inside = |o: &PendingKey<'_>| file.meta.covers(o.key);
                 let before = |o: &PendingKey<'_>| *o.key < *file.meta.smallest;
-                let from = at + open[at..left].partition_point(before);
-                let to = from + open[from..left].partition_point(inside);
+                let from = at + pending[at..left].partition_point(before);
+                let to = from + pending[from..left].partition_point(inside);
                 if from < to {
-                    any |= ask(file, &mut open[from..to])?;
+                    any |= search_file(file, &mut pending[from..to])?;
                 }
                 at = to;
             }
             if any {
-                left = retain_pending(&mut open[..left]);
+                left = retain_pending(&mut pending[..left]);
             }
         }
         Ok(())
@@ -215,11 +219,11 @@ impl Core {
 const DONE: usize = usize::MAX;
 
 /// Moves the pending keys to the front, preserving their order, and returns their count.
-fn retain_pending(open: &mut [PendingKey<'_>]) -> usize {
+fn retain_pending(pending: &mut [PendingKey<'_>]) -> usize {
     let mut left = 0;
-    for i in 0..open.len() {
-        if open[i].result_index != DONE {
-            open.swap(i, left);
+    for i in 0..pending.len() {
+        if pending[i].result_index != DONE {
+            pending.swap(i, left);
             left += 1;
         }
     }

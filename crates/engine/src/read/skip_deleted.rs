@@ -40,7 +40,7 @@ impl Default for SkipState {
 
 /// A deleted range that is being discovered, with the tree state, sequence number and time at which it is probed.
 struct RangeProbe<'a> {
-    learning: Discovery<'a>,
+    discovery: Discovery<'a>,
     state: Arc<TreeState>,
     seqno: SeqNo,
     now_ms: u64,
@@ -53,15 +53,15 @@ impl Scan {
         loop {
             let counters = &self.core.observer.counters;
             counters.scan_skipped.add(self.pauses.pause_interval);
-            let is_in_row = self.pauses.entries == self.entries;
-            if !is_in_row {
+            let is_same_run = self.pauses.entries == self.entries;
+            if !is_same_run {
                 self.pauses = SkipState {
                     entries: self.entries,
                     ..SkipState::default()
                 };
             }
-            let leap = if is_in_row { self.find_skip() } else { None };
-            let more = match leap {
+            let target = if is_same_run { self.find_skip() } else { None };
+            let more = match target {
                 Some(SkipTarget::End) => return Ok(false),
                 Some(SkipTarget::To(key)) => {
                     self.pauses.pause_interval = PAUSE_INTERVAL;
@@ -71,7 +71,7 @@ impl Scan {
                     self.inner.next()?
                 }
                 None => {
-                    if is_in_row {
+                    if is_same_run {
                         self.pauses.pause_interval =
                             (4 * self.pauses.pause_interval).min(MAX_PAUSE_INTERVAL);
                     }
@@ -92,18 +92,20 @@ impl Scan {
             ..
         } = *self.inner.view();
         let at = self.inner.position();
-        let leap = || self.tree.voids.leap(at, reverse, snapshot, now_ms);
+        let lookup_skip = || self.tree.voids.leap(at, reverse, snapshot, now_ms);
         // Two kinds of scan do not discover ranges. One that ignores expiry (`now_ms == 0`) sees keys that the probe
         // treats as deleted. One at an old snapshot cannot use a range found in the newest state, and does not indicate
         // that later scans will need that range.
         let age = (self.core.snapshots.published().0).saturating_sub(snapshot.0);
         let is_recent = self.pin.is_none() || age <= MAX_SNAPSHOT_AGE;
-        let may_learn = now_ms > 0 && is_recent && self.core.schedule.is_some();
-        leap().or_else(|| {
-            if !may_learn || !self.discover_range(self.pauses.skipped_to.as_deref().unwrap_or(at)) {
+        let may_discover = now_ms > 0 && is_recent && self.core.schedule.is_some();
+        lookup_skip().or_else(|| {
+            if !may_discover
+                || !self.discover_range(self.pauses.skipped_to.as_deref().unwrap_or(at))
+            {
                 return None;
             }
-            leap()
+            lookup_skip()
         })
     }
 
@@ -130,9 +132,9 @@ impl Scan {
         // either expired before the clock is read below, or was deleted at or before `seqno`.
         let state = self.tree.pin_state();
         let now_ms = self.core.env.clock.unix_ms();
-        let learning = self.tree.voids.begin(start, reverse, seqno, now_ms)?;
+        let discovery = self.tree.voids.begin(start, reverse, seqno, now_ms)?;
         Some(RangeProbe {
-            learning,
+            discovery,
             state,
             seqno,
             now_ms,
@@ -140,9 +142,9 @@ impl Scan {
     }
 
     fn finish_probe(&self, start: &[u8], probe: RangeProbe<'_>) {
-        let walked = self.probe_range(start, &probe);
+        let scanned = self.probe_range(start, &probe);
         // Ignore errors: a read that needs the unreadable data reports them.
-        probe.learning.end(walked.ok());
+        probe.discovery.end(scanned.ok());
     }
 
     /// Returns the range from `start` that has no live key as of `probe`, counting unpublished operations too.
@@ -219,12 +221,12 @@ mod tests {
             for n in (0..1000).filter(|n| *n != 500) {
                 db.delete(&key(n)).unwrap();
             }
-            let space = db.default_namespace();
+            let namespace = db.default_namespace();
             let options = ScanOptions {
                 reverse,
                 ..ScanOptions::all()
             };
-            let scan = || db.scan(&space, options.clone()).unwrap();
+            let scan = || db.scan(&namespace, options.clone()).unwrap();
             let mut before = scan();
             let start = key(if reverse { 999 } else { 0 });
             let probe = before.begin_probe(&start).unwrap();

@@ -640,9 +640,9 @@ impl Watch {
                     oldest: header.first.0,
                 });
             }
-            let known = core.feed.large(header.first);
-            return match known {
-                Some(known) => Ok(Some(known)),
+            let shared = core.feed.large(header.first);
+            return match shared {
+                Some(shared) => Ok(Some(shared)),
                 None => {
                     let committed = core.committed(log, &record, header)?;
                     Ok(Some(core.feed.share(committed)))
@@ -722,19 +722,21 @@ impl Core {
     /// Bytes of batches kept in memory for watches when the log is external.
     pub(crate) fn history_limit(&self) -> usize {
         let given = &self.settings.given;
-        let granted = usize::try_from(given.changefeed_bytes).unwrap_or(usize::MAX);
-        granted.min(given.memory_bytes / 16).max(self.ring_limit())
+        let configured = usize::try_from(given.changefeed_bytes).unwrap_or(usize::MAX);
+        configured
+            .min(given.memory_bytes / 16)
+            .max(self.ring_limit())
     }
 
     /// Returns a watch's first version, the WAL position to read from, and whether that position is before the end of
     /// the WAL.
     fn locate(&self, from: Option<SeqNo>) -> Result<(SeqNo, Lsn, bool)> {
         // Everything in the history is already published.
-        let known = self.external.as_ref().map(|external| {
+        let history_bounds = self.external.as_ref().map(|external| {
             let history = external.history.lock();
             (history.first(), history.next)
         });
-        let (next, end) = match known {
+        let (next, end) = match history_bounds {
             Some((_, next)) => (next, Lsn::ZERO),
             None => {
                 let commit = self.lock_commit();
@@ -753,7 +755,7 @@ impl Core {
             return Ok((next, end, false));
         }
         let mut oldest = next;
-        if let Some((first, _)) = known {
+        if let Some((first, _)) = history_bounds {
             oldest = first;
             if oldest <= from {
                 return Ok((from, end, false));
@@ -895,7 +897,7 @@ impl Core {
             });
         }
         let record = match self.feed.large(header.first) {
-            Some(known) => known,
+            Some(shared) => shared,
             None => self.feed.share(self.committed(log, &record, header)?),
         };
         let limit = self.ring_limit();
@@ -923,7 +925,7 @@ impl Core {
                     }
                 };
                 if names.last().is_some_and(|(last, _)| *last == id)
-                    || names.iter().any(|(known, _)| *known == id)
+                    || names.iter().any(|(listed, _)| *listed == id)
                 {
                     continue;
                 }

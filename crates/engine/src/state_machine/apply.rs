@@ -204,16 +204,16 @@ impl Applier {
         if has_changes {
             let limit = core.history_limit();
             // Keep the whole entry however large it is, so that an up-to-date watch misses nothing.
-            let least = feed_batches.len();
+            let min_records = feed_batches.len();
             let mut history = external.history.lock();
             for mut committed in feed_batches {
                 committed.time_ms = time_ms;
-                history.push(Arc::new(committed), limit, least);
+                history.push(Arc::new(committed), limit, min_records);
             }
         }
-        let is_near = self.is_filled_to(external, 9);
-        external.set_nearly_full(is_near);
-        let cut = is_near
+        let is_nearly_full = self.is_filled_to(external, 9);
+        external.set_nearly_full(is_nearly_full);
+        let cut = is_nearly_full
             && self.is_filled_to(external, 10)
             && external.cut(core.trees.load().iter(), commit.last_seqno);
         drop(commit);
@@ -229,11 +229,11 @@ impl Applier {
     /// Whether the memtables have reached `tenths / 10` of the size that forces a cut.
     fn is_filled_to(&self, external: &External, tenths: usize) -> bool {
         let core = &self.core;
-        let part = |bytes: usize| bytes / 10 * tenths;
+        let threshold = |bytes: usize| bytes / 10 * tenths;
         let over_budget =
-            core.memtables_bytes.load(Ordering::Relaxed) > part(core.settings.memtables_bytes);
+            core.memtables_bytes.load(Ordering::Relaxed) > threshold(core.settings.memtables_bytes);
         over_budget && external.waiting() == 0
-            || external.largest_memtable() >= part(core.settings.memtable_bytes)
+            || external.largest_memtable() >= threshold(core.settings.memtable_bytes)
     }
 
     /// Whether an early cut would free space. Without it, deleted and expired data would stay in the files of an idle
@@ -295,7 +295,7 @@ impl Applier {
             };
             seqno.0 += 1;
             let is_last = names.last().is_some_and(|(last, _)| *last == tree.id);
-            if !is_last && names.iter().all(|(known, _)| *known != tree.id) {
+            if !is_last && names.iter().all(|(listed, _)| *listed != tree.id) {
                 names.push((tree.id, Arc::clone(&tree.name)));
             }
             // There is no WAL, so pass a placeholder LSN. It only marks the memtable as non-empty.

@@ -98,8 +98,8 @@ fn finish(core: &Arc<Core>, external: &External, cut: &Arc<Cut>) {
         if let Some(written) = written.filter(|_| flushed.memtable.has_range_tombstones()) {
             reclaim::note_covered(core, &tree.state().levels, &flushed.memtable, &written);
         }
-        let bytes_gone = tree.finish_flush(flushed, || core.versions.current(tree.id));
-        core.uncount_memtables(bytes_gone);
+        let freed_bytes = tree.finish_flush(flushed, || core.versions.current(tree.id));
+        core.uncount_memtables(freed_bytes);
         core.reshaped(tree);
     }
     external.finish_cut(cut);

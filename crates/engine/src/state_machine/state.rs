@@ -1,4 +1,5 @@
-//! State of a database with an external log: the applied position, the log time and the cuts that wait for a flush.
+//! State of a database with an external log: the applied position, the log time and the cuts that wait for a flush. A
+//! *cut* is the set of memtables of all trees, rotated together between two log entries.
 //!
 //! Besides the position ([`Applied`]), the manifest stores these bytes as the applied state:
 //!
@@ -129,7 +130,7 @@ struct Inner {
     cuts: VecDeque<Arc<Cut>>,
     flushing: bool,
     /// While set, cuts after this position are not flushed, so that a checkpoint can capture this one.
-    gate: Option<Applied>,
+    flush_limit: Option<Applied>,
 }
 
 /// The state that a database keeps about its external log.
@@ -197,7 +198,7 @@ impl External {
                 cut_at: applied,
                 cuts: VecDeque::new(),
                 flushing: false,
-                gate: None,
+                flush_limit: None,
             }),
             history: Mutex::new(RecordBuffer::new(SeqNo(versions.last_seqno().0 + 1))),
             flushed_ms,
@@ -307,7 +308,7 @@ impl External {
         let Some(applied) = inner.applied.filter(|_| inner.applied != inner.cut_at) else {
             return false;
         };
-        let retired = |tree: &Arc<Tree>| {
+        let rotate = |tree: &Arc<Tree>| {
             // There is no WAL, so the position is a placeholder.
             if !tree.rotate(last_seqno, Lsn::ZERO) {
                 return None;
@@ -319,7 +320,7 @@ impl External {
             applied,
             state: inner.state.clone(),
             last_seqno,
-            memtables: trees.filter_map(retired).collect(),
+            memtables: trees.filter_map(rotate).collect(),
             created: std::mem::take(&mut inner.created),
             dropped: std::mem::take(&mut inner.dropped),
             next_namespace: inner.next_namespace,
@@ -395,19 +396,21 @@ impl External {
     /// Holds back the flush of any cut made after this call.
     pub fn close_gate(&self) {
         let mut inner = self.inner.lock();
-        inner.gate = inner.cut_at;
+        inner.flush_limit = inner.cut_at;
     }
 
     /// Undoes [`Self::close_gate`].
     pub fn lift_gate(&self) {
-        self.inner.lock().gate = None;
+        self.inner.lock().flush_limit = None;
     }
 }
 
 impl Inner {
     fn due(&self) -> Option<Arc<Cut>> {
         let front = self.cuts.front()?;
-        let is_due = self.gate.is_none_or(|gate| front.applied <= gate);
+        let is_due = self
+            .flush_limit
+            .is_none_or(|flush_limit| front.applied <= flush_limit);
         is_due.then(|| Arc::clone(front))
     }
 }

@@ -245,13 +245,13 @@ fn replay_after_crashes_gives_the_same_state_at_every_entry() {
                 crashes += 1;
                 let modes = [CrashMode::DropUnsynced, CrashMode::KeepAll, CrashMode::Torn];
                 let disk = node.disk.crash(rng.next_u64(), modes[rng.index(3)]);
-                let known = node.log.flushed.load(Ordering::Relaxed);
+                let flushed_index = node.log.flushed.load(Ordering::Relaxed);
                 node.exec.clear();
                 std::mem::forget(node.db);
                 node = Node::open(disk, rng.next_u64());
                 let (applied, owner) = node.applier.applied();
                 let index = applied.map_or(0, |at| at.index);
-                assert!(index >= known, "flushed entries survive");
+                assert!(index >= flushed_index, "flushed entries survive");
                 if index > 0 {
                     assert_eq!(*owner, *format!("owner {index}").as_bytes());
                     let wanted = &wanted[index as usize - 1].1;
@@ -293,9 +293,9 @@ fn a_checkpoint_is_the_state_after_one_entry() {
         clock: clock.clone(),
     };
     // `Db::checkpoint` makes a standalone database with its own WAL.
-    let own = Db::open_with(env.clone(), "/own", options()).unwrap();
-    own.put(b"written", b"1").unwrap();
-    own.close().unwrap();
+    let standalone = Db::open_with(env.clone(), "/own", options()).unwrap();
+    standalone.put(b"written", b"1").unwrap();
+    standalone.close().unwrap();
     let log = Arc::new(FakeLog::default());
     let (db, applier) = Db::open_external(env, "/copy", options(), log.clone()).unwrap();
     assert_eq!(applier.applied().0.unwrap().index, 60);
@@ -567,7 +567,7 @@ fn watch_history_is_limited_by_its_memory_budget() {
 }
 
 /// Applies entry `number`, which writes two values large enough for a blob file.
-fn large(node: &Node, number: u64) {
+fn apply_large(node: &Node, number: u64) {
     let mut rng = Rng::new(number);
     let mut batch = WriteBatch::new();
     for key in [format!("{}", number * 7 % 10), "always".to_owned()] {
@@ -587,7 +587,7 @@ fn cut(node: &Node) {
 fn replicas_that_flush_at_the_same_entries_have_the_same_blob_files() {
     let nodes = [1, 2].map(|seed| Node::open(MemFs::new(), seed));
     for number in 1..=30 {
-        nodes.iter().for_each(|node| large(node, number));
+        nodes.iter().for_each(|node| apply_large(node, number));
         if number == 3 {
             // An extra flush on one node makes its file numbers diverge.
             cut(&nodes[0]);
@@ -617,13 +617,13 @@ fn a_checkpoint_reuses_the_last_flush_if_it_is_recent_enough() {
         let copied = node.applier.checkpoint(Path::new(dir), after);
         copied.unwrap().0.unwrap().index
     };
-    (1..=5).for_each(|number| large(&node, number));
+    (1..=5).for_each(|number| apply_large(&node, number));
     cut(&node);
-    large(&node, 6);
+    apply_large(&node, 6);
     assert_eq!(copy_after(Some(4), "/a"), 5);
     // The last cut is not after entry 5, so a new cut is made.
     assert_eq!(copy_after(Some(5), "/b"), 6);
-    large(&node, 7);
+    apply_large(&node, 7);
     assert_eq!(copy_after(Some(5), "/c"), 6);
     assert_eq!(copy_after(None, "/d"), 7);
 }
@@ -634,12 +634,12 @@ fn the_log_owner_is_notified_before_memtables_are_full() {
     let mut number = 0;
     while node.applier.nearly_full().is_none() {
         number += 1;
-        large(&node, number);
+        apply_large(&node, number);
     }
     assert_eq!(node.applier.nearly_full(), Some(None));
     assert_eq!(node.db.stats().counters.flushes, 0);
     cut(&node);
-    large(&node, number + 1);
+    apply_large(&node, number + 1);
     assert_eq!(node.applier.nearly_full(), None);
 }
 
@@ -723,11 +723,11 @@ fn an_existing_blob_file_with_the_same_id_is_not_overwritten() {
     let path = crate::base::filenames::blob_path(Path::new(DIR), first);
     let taken = node.disk.open(&path, OpenMode::CreateNew).unwrap();
     taken.write_at(b"taken", 0).unwrap();
-    large(&node, 1);
+    apply_large(&node, 1);
     cut(&node);
     assert_eq!(node.disk.read_file(&path).unwrap(), b"taken");
     let contents = node.contents();
-    large(&node, 2);
+    apply_large(&node, 2);
     cut(&node);
     node.db.close().unwrap();
     // After a reopen, content-derived file numbers do not affect the file number counter.

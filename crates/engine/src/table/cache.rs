@@ -823,12 +823,12 @@ impl BlockCache {
 
     /// Changes the capacity. Shrinking evicts immediately.
     pub fn set_capacity(&self, capacity_bytes: u64) {
-        let part = capacity_bytes / self.shards.len() as u64;
+        let shard_capacity = capacity_bytes / self.shards.len() as u64;
         for shard in &self.shards {
             let mut evicted = Vec::new();
             let mut shard = shard.write();
-            shard.capacity = part;
-            shard.evict_to(part, &mut evicted);
+            shard.capacity = shard_capacity;
+            shard.evict_to(shard_capacity, &mut evicted);
             drop(shard);
         }
     }

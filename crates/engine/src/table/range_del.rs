@@ -101,8 +101,8 @@ impl Fragment {
 type Open = BTreeMap<SeqNo, u32>;
 
 /// A `choose` function for `sweep` that keeps all sequence numbers.
-fn all(open: &Open, numbers: &mut Vec<SeqNo>) {
-    numbers.extend(open.keys().rev());
+fn all(open: &Open, chosen_seqnos: &mut Vec<SeqNo>) {
+    chosen_seqnos.extend(open.keys().rev());
 }
 
 /// An immutable, fragmented set of range tombstones. The default is the empty set.
@@ -124,17 +124,17 @@ impl RangeTombstones {
         readers: &[SeqNo],
     ) -> Self {
         let last = readers.last().copied();
-        let seen = |open: &Open, numbers: &mut Vec<SeqNo>| {
+        let seen = |open: &Open, chosen_seqnos: &mut Vec<SeqNo>| {
             let later = (
                 last.map_or(Bound::Unbounded, Bound::Excluded),
                 Bound::Unbounded,
             );
-            numbers.extend(open.range(later).rev().map(|(&seqno, _)| seqno));
+            chosen_seqnos.extend(open.range(later).rev().map(|(&seqno, _)| seqno));
             for reader in readers.iter().rev() {
                 if let Some((&newest, _)) = open.range(..=reader).next_back()
-                    && numbers.last() != Some(&newest)
+                    && chosen_seqnos.last() != Some(&newest)
                 {
-                    numbers.push(newest);
+                    chosen_seqnos.push(newest);
                 }
             }
         };
@@ -264,8 +264,8 @@ impl RangeTombstones {
 
     /// The union of the sets, keeping only the newest sequence number of each fragment.
     pub(crate) fn merge_newest(sets: &[&Self]) -> Self {
-        let newest = |open: &Open, numbers: &mut Vec<SeqNo>| {
-            numbers.extend(open.last_key_value().map(|(&seqno, _)| seqno));
+        let newest = |open: &Open, chosen_seqnos: &mut Vec<SeqNo>| {
+            chosen_seqnos.extend(open.last_key_value().map(|(&seqno, _)| seqno));
         };
         Self::sweep(sets.iter().flat_map(|s| s.iter_raw()).collect(), newest)
     }

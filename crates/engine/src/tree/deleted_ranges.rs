@@ -1,20 +1,20 @@
-//! Deleted ranges (*voids*): key ranges of a tree that a scan has found to contain no live key.
+//! Deleted ranges: key ranges of a tree that a scan has found to contain no live key.
 //!
 //! Reaching the first live key after many deleted ones costs one step per tombstone until compaction drops them, which
 //! never happens if there are too few writes to trigger a flush. Queues have this pattern. A scan that meets many
-//! consecutive deleted keys therefore finds where they end and records the range here, and later scans skip it. A void
-//! describes what readers see, so it is independent of what is stored and of flushes and compactions.
+//! consecutive deleted keys therefore finds where they end and records the range here, and later scans skip it. A
+//! deleted range describes what readers see, so it is independent of what is stored and of flushes and compactions.
 //!
-//! A void is valid for readers at or after both its sequence number and its time. Later deletes inside it are harmless.
-//! A put inside it shrinks or splits it: writers report puts under the commit lock ([`DeletedRanges::fill`]).
+//! A deleted range is valid for readers at or after both its sequence number and its time. Later deletes inside it are
+//! harmless. A put inside it shrinks or splits it: writers report puts under the commit lock ([`DeletedRanges::fill`]).
 //!
 //! # Discovering a range
 //!
 //! 1. *Begin*, under the commit lock ([`DeletedRanges::begin`]). From now on, writers report puts beyond the start key;
-//!    earlier puts are already in the tree. The void gets the last assigned sequence number.
+//!    earlier puts are already in the tree. The range gets the last assigned sequence number.
 //! 2. *Scan* from the start to the next key that is live at that sequence number, counting unpublished operations. A
 //!    key deleted during this scan still counts as live, because readers at intermediate sequence numbers see it.
-//! 3. *End* ([`Discovery::end`]). The void ends at that key, or at a nearer key that was put in the meantime.
+//! 3. *End* ([`Discovery::end`]). The range ends at that key, or at a nearer key that was put in the meantime.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -59,9 +59,9 @@ impl DeletedRange {
 
 #[derive(Debug, Default)]
 struct Inner {
-    known: Vec<DeletedRange>,
+    recorded: Vec<DeletedRange>,
     /// The range being discovered. It can only shrink.
-    learning: Option<DeletedRange>,
+    discovering: Option<DeletedRange>,
     uses: u64,
 }
 
@@ -105,7 +105,7 @@ impl DeletedRanges {
         now_ms: u64,
     ) -> Option<Discovery<'_>> {
         let mut inner = self.inner.lock();
-        if inner.learning.is_some() {
+        if inner.discovering.is_some() {
             return None;
         }
         let range = match reverse {
@@ -113,7 +113,7 @@ impl DeletedRanges {
             true => (Vec::new(), Some(after(start))),
         };
         let seqno = last;
-        inner.learning = Some(DeletedRange {
+        inner.discovering = Some(DeletedRange {
             range,
             seqno,
             now_ms,
@@ -124,9 +124,9 @@ impl DeletedRanges {
         Some(Discovery(Some(self)))
     }
 
-    fn end(&self, walked: Option<Range>) {
+    fn end(&self, scanned: Option<Range>) {
         let mut inner = self.inner.lock();
-        if let (Some(mut deleted_range), Some((start, end))) = (inner.learning.take(), walked) {
+        if let (Some(mut deleted_range), Some((start, end))) = (inner.discovering.take(), scanned) {
             deleted_range.range.0 = deleted_range.range.0.max(start);
             if end
                 .as_ref()
@@ -135,7 +135,7 @@ impl DeletedRanges {
                 deleted_range.range.1 = end;
             }
             if deleted_range.is_range() {
-                inner.join();
+                inner.merge_adjacent();
                 inner.add(deleted_range);
             }
         }
@@ -149,7 +149,7 @@ impl DeletedRanges {
         let is_usable = |deleted_range: &DeletedRange| {
             deleted_range.now_ms <= now_ms && deleted_range.contains(key)
         };
-        inner.known.iter().any(is_usable)
+        inner.recorded.iter().any(is_usable)
     }
 
     /// Returns where a reader at `key` can resume, past all adjacent recorded ranges that are valid for it. A forward
@@ -165,13 +165,13 @@ impl DeletedRanges {
         let mut skip_target = None;
         let mut at = key.to_vec();
         // Follow adjacent ranges, using each at most once.
-        for _ in 0..inner.known.len() {
+        for _ in 0..inner.recorded.len() {
             let holds = |deleted_range: &&mut DeletedRange| {
                 deleted_range.used != uses
                     && deleted_range.is_valid_for(seqno, now_ms)
                     && deleted_range.contains(&at)
             };
-            let Some(deleted_range) = inner.known.iter_mut().find(holds) else {
+            let Some(deleted_range) = inner.recorded.iter_mut().find(holds) else {
                 break;
             };
             deleted_range.used = uses;
@@ -189,8 +189,8 @@ impl DeletedRanges {
     /// Discards all ranges, including the one being discovered.
     pub fn clear(&self) {
         let mut inner = self.inner.lock();
-        inner.known.clear();
-        if let Some(deleted_range) = &mut inner.learning {
+        inner.recorded.clear();
+        if let Some(deleted_range) = &mut inner.discovering {
             // No key sorts before the empty key, so the range becomes empty.
             deleted_range.range.1 = Some(Vec::new());
         }
@@ -198,7 +198,7 @@ impl DeletedRanges {
     }
 
     fn summarize(&self, inner: &Inner) {
-        let all = || inner.known.iter().chain(&inner.learning);
+        let all = || inner.recorded.iter().chain(&inner.discovering);
         let least = all()
             .map(|deleted_range| window(&deleted_range.range.0, 0))
             .min();
@@ -223,10 +223,10 @@ impl DeletedRanges {
 pub struct Discovery<'a>(Option<&'a DeletedRanges>);
 
 impl Discovery<'_> {
-    /// Ends the discovery. `walked` is the range found to have no live key, or `None` to record nothing.
-    pub fn end(mut self, walked: Option<Range>) {
+    /// Ends the discovery. `scanned` is the range found to have no live key, or `None` to record nothing.
+    pub fn end(mut self, scanned: Option<Range>) {
         if let Some(deleted) = self.0.take() {
-            deleted.end(walked);
+            deleted.end(scanned);
         }
     }
 }
@@ -256,7 +256,7 @@ pub fn after(key: &[u8]) -> Vec<u8> {
 
 impl Inner {
     fn record_put(&mut self, key: &[u8]) {
-        if let Some(deleted_range) = &mut self.learning
+        if let Some(deleted_range) = &mut self.discovering
             && deleted_range.contains(key)
         {
             // Keep the part between the start of the discovery and this key.
@@ -267,50 +267,50 @@ impl Inner {
         }
         // Several ranges, recorded at different sequence numbers, may contain the key.
         while let Some(at) = self
-            .known
+            .recorded
             .iter()
             .position(|deleted_range| deleted_range.contains(key))
         {
-            let mut before = self.known.swap_remove(at);
+            let mut before = self.recorded.swap_remove(at);
             let mut after_key = before.clone();
             before.range.1 = Some(key.to_vec());
             after_key.range.0 = after(key);
             // Most tombstones are in the part where the discovery began. Keep the far part only if a scan has used it
             // since the last split; otherwise a writer of sequential keys would split it on every put.
-            let (begins, mut ends) = match before.reverse {
+            let (near, mut far) = match before.reverse {
                 false => (before, after_key),
                 true => (after_key, before),
             };
-            let is_used = std::mem::take(&mut ends.used) > 0;
-            if begins.is_range() {
-                self.add(begins);
+            let is_used = std::mem::take(&mut far.used) > 0;
+            if near.is_range() {
+                self.add(near);
             }
-            if is_used && ends.is_range() {
-                self.add(ends);
+            if is_used && far.is_range() {
+                self.add(far);
             }
         }
     }
 
     fn add(&mut self, deleted_range: DeletedRange) {
-        if self.known.len() >= MAX_RANGES {
+        if self.recorded.len() >= MAX_RANGES {
             let used = self
-                .known
+                .recorded
                 .iter()
                 .map(|deleted_range| deleted_range.used)
                 .enumerate();
             if let Some((oldest, _)) = used.min_by_key(|(_, used)| *used) {
-                self.known.swap_remove(oldest);
+                self.recorded.swap_remove(oldest);
             }
         }
-        self.known.push(deleted_range);
+        self.recorded.push(deleted_range);
     }
 
     /// Merges ranges that touch or overlap. Call this before adding a new range: its sequence number may not be
     /// published yet, and until it is, readers still need the older ranges.
-    fn join(&mut self) {
-        self.known.sort_by(|a, b| a.range.0.cmp(&b.range.0));
+    fn merge_adjacent(&mut self) {
+        self.recorded.sort_by(|a, b| a.range.0.cmp(&b.range.0));
         let mut joined: Vec<DeletedRange> = Vec::new();
-        for deleted_range in self.known.drain(..) {
+        for deleted_range in self.recorded.drain(..) {
             match joined.last_mut() {
                 Some(last) if !has_gap(&deleted_range.range.0, last.range.1.as_deref()) => {
                     if !ends_later(last.range.1.as_deref(), deleted_range.range.1.as_deref()) {
@@ -323,7 +323,7 @@ impl Inner {
                 _ => joined.push(deleted_range),
             }
         }
-        self.known = joined;
+        self.recorded = joined;
     }
 }
 
@@ -388,7 +388,7 @@ mod tests {
         fn no_scan_skips_a_live_key(steps in proptest::collection::vec(step(), 1..80)) {
             let deleted = DeletedRanges::default();
             let mut keys = std::collections::BTreeSet::new();
-            let mut walk: Option<(Discovery<'_>, Range)> = None;
+            let mut in_progress: Option<(Discovery<'_>, Range)> = None;
             for (seqno, step) in steps.into_iter().enumerate() {
                 let seqno = SeqNo(seqno as u64 + 1);
                 match step {
@@ -399,9 +399,9 @@ mod tests {
                         }
                     }
                     Step::Begin(at, reverse) => {
-                        let learning = deleted.begin(&key(at), reverse, seqno, 0);
-                        prop_assert_eq!(learning.is_some(), walk.is_none());
-                        if let Some(learning) = learning {
+                        let discovering = deleted.begin(&key(at), reverse, seqno, 0);
+                        prop_assert_eq!(discovering.is_some(), in_progress.is_none());
+                        if let Some(discovering) = discovering {
                             let range = match reverse {
                                 false => (key(at), keys.range(at..).next().map(|&at| key(at))),
                                 true => {
@@ -409,12 +409,12 @@ mod tests {
                                     (last.map_or(vec![], |&at| after(&key(at))), Some(after(&key(at))))
                                 }
                             };
-                            walk = Some((learning, range));
+                            in_progress = Some((discovering, range));
                         }
                     }
                     Step::End => {
-                        if let Some((learning, range)) = walk.take() {
-                            learning.end(Some(range));
+                        if let Some((discovering, range)) = in_progress.take() {
+                            discovering.end(Some(range));
                         }
                     }
                     Step::Clear => deleted.clear(),
@@ -444,16 +444,16 @@ mod tests {
     fn later_writes_and_earlier_readers_are_seen() {
         let deleted = DeletedRanges::default();
         assert!(!deleted.any());
-        let learning = deleted.begin(b"b", false, SeqNo(7), 100).unwrap();
+        let discovering = deleted.begin(b"b", false, SeqNo(7), 100).unwrap();
         assert!(deleted.begin(b"c", false, SeqNo(7), 100).is_none());
         deleted.fill(b"x");
-        learning.end(Some((b"b".to_vec(), None)));
+        discovering.end(Some((b"b".to_vec(), None)));
         let skip_target = |seqno, now_ms| deleted.leap(b"c", false, SeqNo(seqno), now_ms);
         assert_eq!(skip_target(7, 100), Some(SkipTarget::To(b"x".to_vec())));
         assert_eq!((skip_target(6, 100), skip_target(7, 99)), (None, None));
         // The next range is adjacent: a reader that can use both skips them in one call.
-        let learning = deleted.begin(b"x", false, SeqNo(9), 100).unwrap();
-        learning.end(Some((b"x".to_vec(), Some(b"z".to_vec()))));
+        let discovering = deleted.begin(b"x", false, SeqNo(9), 100).unwrap();
+        discovering.end(Some((b"x".to_vec(), Some(b"z".to_vec()))));
         assert_eq!(skip_target(8, 100), Some(SkipTarget::To(b"x".to_vec())));
         assert_eq!(skip_target(9, 100), Some(SkipTarget::To(b"z".to_vec())));
         deleted.clear();
@@ -463,8 +463,8 @@ mod tests {
     #[test]
     fn sequential_puts_do_not_split_a_range_forever() {
         let deleted = DeletedRanges::default();
-        let learning = deleted.begin(&key(1), false, SeqNo(7), 100).unwrap();
-        learning.end(Some((key(1), None)));
+        let discovering = deleted.begin(&key(1), false, SeqNo(7), 100).unwrap();
+        discovering.end(Some((key(1), None)));
         assert!(deleted.is_known(&key(2), 100) && !deleted.is_known(&key(2), 99));
         assert_eq!(
             deleted.leap(&key(1), false, SeqNo(7), 100),
@@ -473,7 +473,7 @@ mod tests {
         for n in 50..250 {
             deleted.fill(&key(n));
         }
-        assert!(deleted.inner.lock().known.len() < 4);
+        assert!(deleted.inner.lock().recorded.len() < 4);
         let skip_target = deleted.leap(&key(1), false, SeqNo(300), 100);
         assert_eq!(skip_target, Some(SkipTarget::To(key(50))));
     }

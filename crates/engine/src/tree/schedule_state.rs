@@ -52,7 +52,7 @@ struct Inner {
     /// Number of memtables per (position of the oldest WAL record, tree).
     wal_pins: BTreeMap<(Lsn, NamespaceId), usize>,
     /// Trees whose active memtable contains deletes, ordered by the time of the first. No duplicates.
-    deleting: VecDeque<(Duration, NamespaceId)>,
+    with_deletes: VecDeque<(Duration, NamespaceId)>,
     /// When the pending timer fires, on the monotonic clock.
     alarm: Option<Duration>,
 }
@@ -69,30 +69,30 @@ impl Inner {
     }
 
     fn cancel_deferral(&mut self, id: NamespaceId) {
-        let later = self.deferrals.remove(&id).unwrap_or_default();
-        if let Some(at_ms) = later.at_ms {
+        let next_check = self.deferrals.remove(&id).unwrap_or_default();
+        if let Some(at_ms) = next_check.at_ms {
             self.by_time.remove(&(at_ms, id));
         }
-        if let Some(at_seqno) = later.at_seqno {
+        if let Some(at_seqno) = next_check.at_seqno {
             self.by_seqno.remove(&(at_seqno, id));
         }
     }
 
-    fn set_backlog(&mut self, id: NamespaceId, shape: CompactionBacklog) {
-        let before = match shape == CompactionBacklog::default() {
+    fn set_backlog(&mut self, id: NamespaceId, backlog: CompactionBacklog) {
+        let before = match backlog == CompactionBacklog::default() {
             true => self.backlogs.remove(&id),
-            false => self.backlogs.insert(id, shape),
+            false => self.backlogs.insert(id, backlog),
         };
         let before = before.unwrap_or_default();
-        self.debt_bytes = self.debt_bytes - before.debt_bytes + shape.debt_bytes;
+        self.debt_bytes = self.debt_bytes - before.debt_bytes + backlog.debt_bytes;
         if let Some(trees) = self.l0_files.get_mut(&before.l0_files) {
             *trees -= 1;
             if *trees == 0 {
                 self.l0_files.remove(&before.l0_files);
             }
         }
-        if shape.l0_files > 0 {
-            *self.l0_files.entry(shape.l0_files).or_default() += 1;
+        if backlog.l0_files > 0 {
+            *self.l0_files.entry(backlog.l0_files).or_default() += 1;
         }
     }
 
@@ -129,9 +129,9 @@ impl ScheduleState {
     // ---- compaction -----------------------------------------------------------------------------
 
     /// Records a change to a tree's levels and makes the tree a compaction candidate.
-    pub fn reshaped(&self, id: NamespaceId, shape: CompactionBacklog) {
+    pub fn reshaped(&self, id: NamespaceId, backlog: CompactionBacklog) {
         let mut inner = self.0.lock();
-        inner.set_backlog(id, shape);
+        inner.set_backlog(id, backlog);
         inner.add_candidate(id);
     }
 
@@ -164,14 +164,16 @@ impl ScheduleState {
         taken
     }
 
-    /// Defers a tree's next compaction check until `later`, replacing any earlier deferral.
-    pub fn rest_until(&self, id: NamespaceId, later: NextCheck) {
+    /// Defers a tree's next compaction check until `next_check`, replacing any earlier deferral.
+    pub fn rest_until(&self, id: NamespaceId, next_check: NextCheck) {
         let mut inner = self.0.lock();
         inner.cancel_deferral(id);
-        inner.by_time.extend(later.at_ms.map(|at| (at, id)));
-        inner.by_seqno.extend(later.at_seqno.map(|at| (at, id)));
-        if later != NextCheck::default() {
-            inner.deferrals.insert(id, later);
+        inner.by_time.extend(next_check.at_ms.map(|at| (at, id)));
+        inner
+            .by_seqno
+            .extend(next_check.at_seqno.map(|at| (at, id)));
+        if next_check != NextCheck::default() {
+            inner.deferrals.insert(id, next_check);
         }
     }
 
@@ -215,13 +217,13 @@ impl ScheduleState {
         self.0.lock().due.extend(trees);
     }
 
-    /// Whether any tree with immutable memtables satisfies the predicate `is`.
-    pub fn any_retired(&self, mut is: impl FnMut(&Tree) -> bool) -> bool {
+    /// Whether any tree with immutable memtables satisfies `predicate`.
+    pub fn any_retired(&self, mut predicate: impl FnMut(&Tree) -> bool) -> bool {
         self.0
             .lock()
             .with_immutables
             .values()
-            .any(|(tree, _)| is(tree))
+            .any(|(tree, _)| predicate(tree))
     }
 
     /// Total size of all immutable memtables, in bytes.
@@ -249,9 +251,9 @@ impl ScheduleState {
             .wal_pins
             .iter()
             .map(|(need, memtables)| (*need, *memtables));
-        let counts =
+        let is_pinned =
             |(need, memtables): &(_, usize)| *memtables > usize::from(Some(*need) == without);
-        needs.find(counts).map(|(need, _)| need)
+        needs.find(is_pinned).map(|(need, _)| need)
     }
 
     /// Whether memtables of more than one tree need the WAL.
@@ -266,19 +268,23 @@ impl ScheduleState {
 
     /// Records the first delete in a tree's active memtable.
     pub fn note_deletes(&self, id: NamespaceId, now: Duration) {
-        self.0.lock().deleting.push_back((now, id));
+        self.0.lock().with_deletes.push_back((now, id));
     }
 
     /// The time of the oldest recorded delete.
     pub fn deletes_since(&self) -> Option<Duration> {
-        self.0.lock().deleting.front().map(|(since, _)| *since)
+        self.0.lock().with_deletes.front().map(|(since, _)| *since)
     }
 
     /// Removes and returns the trees whose first delete was recorded at or before `since`.
     pub fn take_deleting(&self, since: Duration) -> Vec<NamespaceId> {
         let mut inner = self.0.lock();
-        let count = inner.deleting.partition_point(|(at, _)| *at <= since);
-        inner.deleting.drain(..count).map(|(_, id)| id).collect()
+        let count = inner.with_deletes.partition_point(|(at, _)| *at <= since);
+        inner
+            .with_deletes
+            .drain(..count)
+            .map(|(_, id)| id)
+            .collect()
     }
 
     // ---- all ------------------------------------------------------------------------------------

@@ -53,7 +53,7 @@ struct Image {
     durable: usize,
     reported: u64,
     /// The number of states, including one in flight, when the image was taken.
-    known: usize,
+    state_count: usize,
     checkpoint: Option<usize>,
 }
 
@@ -219,7 +219,7 @@ fn images(seed: u64, every: u64, options: &Options) -> (Vec<Image>, Arc<Mutex<Pr
             disk: watched.crash(seed ^ operation, mode),
             durable: progress.durable,
             reported: progress.reported,
-            known: progress.states.len(),
+            state_count: progress.states.len(),
             checkpoint: progress.checkpoint,
         });
     };
@@ -274,7 +274,7 @@ fn check(seed: u64, image: Image, progress: &Progress, options: &Options) {
     };
     let found = contents(&db);
     // Valid states range from the last durable write to the write in flight.
-    let allowed = image.durable..image.known.min(progress.states.len());
+    let allowed = image.durable..image.state_count.min(progress.states.len());
     assert!(
         progress.states[allowed.clone()].contains(&found),
         "{context}: the contents match no state in {allowed:?} of {}{}",
@@ -427,16 +427,16 @@ fn explain(found: &State, states: &[State], durable: usize) -> String {
         None => {
             let mut text = String::from(": it is none of them");
             for (name, map) in &states[durable] {
-                let Some(there) = found.get(name) else {
+                let Some(found_map) = found.get(name) else {
                     text += &format!("; namespace {name} is missing");
                     continue;
                 };
                 for (key, value) in map {
-                    if there.get(key) != Some(value) {
+                    if found_map.get(key) != Some(value) {
                         text += &format!("; {name}/{} differs", key.escape_ascii());
                     }
                 }
-                for key in there.keys().filter(|key| !map.contains_key(*key)) {
+                for key in found_map.keys().filter(|key| !map.contains_key(*key)) {
                     text += &format!("; {name}/{} is extra", key.escape_ascii());
                 }
             }

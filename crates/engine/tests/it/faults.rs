@@ -154,7 +154,7 @@ pub(crate) fn reopen_and_check(disk: MemFs, possible: &Possible, context: &str) 
 }
 
 /// How many operations the history takes when nothing fails.
-fn length(seed: u64, options: &Options) -> u64 {
+fn operation_count(seed: u64, options: &Options) -> u64 {
     let (fixture, faults) = faulty(seed);
     let db = fixture.open(options.clone()).unwrap();
     history(&fixture, &db, &mut Possible::default(), seed, "no fault");
@@ -204,7 +204,7 @@ fn an_error_at_any_operation_loses_nothing_that_was_acknowledged() {
             log_mapped: mapped,
             ..tiny()
         };
-        let total = length(seed, &options);
+        let total = operation_count(seed, &options);
         for operation in (0..total).step_by(step_of(total) as usize) {
             fail_at(operation, 1, seed, Fault::Io, &options);
             fail_at(operation, 5, seed, Fault::LostSync, &options);
@@ -215,7 +215,7 @@ fn an_error_at_any_operation_loses_nothing_that_was_acknowledged() {
 #[test]
 fn short_and_flipped_reads_are_found() {
     let options = tiny();
-    let total = length(3, &options);
+    let total = operation_count(3, &options);
     for operation in (0..total).step_by(step_of(total) as usize) {
         for fault in [Fault::ShortRead, Fault::FlippedRead] {
             let (fixture, faults) = faulty(3);
@@ -240,7 +240,7 @@ fn short_and_flipped_reads_are_found() {
 #[test]
 fn a_full_disk_refuses_puts_accepts_deletes_and_recovers() {
     let options = tiny();
-    let total = length(4, &options);
+    let total = operation_count(4, &options);
     for operation in (0..total).step_by(step_of(total) as usize) {
         let context = format!("no space from operation {operation}");
         let (fixture, faults) = faulty(4);
@@ -369,11 +369,11 @@ fn a_wal_overwrite_without_space_is_refused_and_later_writes_succeed() {
             ..tiny()
         };
         let db = fixture.open(options).unwrap();
-        let mut taken = 0;
+        let mut accepted = 0;
         for round in 0..30 {
             let full = Rule::new(Fault::NoSpace).path_ends(".wal");
             faults.add_rule(full.on(OpKind::MapWrite).on(OpKind::Write));
-            let error = db.put(&key(taken), &[8; 50]).unwrap_err();
+            let error = db.put(&key(accepted), &[8; 50]).unwrap_err();
             assert!(matches!(error, Error::DiskFull(_)), "{round}: {error}");
             assert!(db.stats().disk_full);
             faults.clear_rules();
@@ -388,19 +388,19 @@ fn a_wal_overwrite_without_space_is_refused_and_later_writes_succeed() {
                 );
             }
             for _ in 0..30 {
-                db.put(&key(taken), &[7; 50]).unwrap();
-                taken += 1;
+                db.put(&key(accepted), &[7; 50]).unwrap();
+                accepted += 1;
                 fixture.step(2);
             }
         }
         drop(db);
         let fixture = Fixture::on(fixture.disk.crash(1, CrashMode::DropUnsynced), 6);
         let db = fixture.open(tiny()).unwrap();
-        for number in 0..taken {
+        for number in 0..accepted {
             let found = db.get(&key(number)).unwrap();
             assert_eq!(found.as_deref(), Some(&[7; 50][..]), "{number}");
         }
-        assert_eq!(db.get(&key(taken)).unwrap(), None);
+        assert_eq!(db.get(&key(accepted)).unwrap(), None);
     }
 }
 

@@ -180,14 +180,14 @@ fn statistics_of_old_tables_are_not_written_after_close() {
     for jobs in 0..20 {
         let disk = disk_of(&golden);
         let first = Fixture::on(disk.clone(), jobs);
-        let held = first.open(options()).unwrap();
+        let old_db = first.open(options()).unwrap();
         first.step(jobs);
-        held.close().unwrap();
+        old_db.close().unwrap();
         let db = Fixture::on(disk.clone(), 9).open(options()).unwrap();
         let current = disk.read_file("/db/CURRENT").unwrap();
         first.step(u64::MAX);
         assert_eq!(disk.read_file("/db/CURRENT").unwrap(), current, "{jobs}");
         assert_eq!(content(&db), expected());
-        assert!(held.need_format_level(2).is_err());
+        assert!(old_db.need_format_level(2).is_err());
     }
 }

@@ -288,8 +288,11 @@ fn the_first_key_after_many_deleted_ones_costs_few_steps() {
             }
             let stats = db.stats().counters;
             assert_eq!(stats.flushes, 0);
-            let each = stats.scan_skipped / stats.scans;
-            assert!(each < 1000, "{each} steps per lookup, {reverse} {by_range}");
+            let steps_per_scan = stats.scan_skipped / stats.scans;
+            assert!(
+                steps_per_scan < 1000,
+                "{steps_per_scan} steps per lookup, {reverse} {by_range}"
+            );
         }
     }
 }
@@ -339,8 +342,8 @@ fn scans_of_recent_snapshots_record_deleted_ranges() {
     }
     let stats = db.stats().counters;
     assert_eq!(stats.flushes, 0);
-    let each = stats.scan_skipped / stats.scans;
-    assert!(each < 1000, "{each} steps for a scan");
+    let steps_per_scan = stats.scan_skipped / stats.scans;
+    assert!(steps_per_scan < 1000, "{steps_per_scan} steps for a scan");
 }
 
 /// After a concurrent write, a scan's snapshot is too old to use the deleted range that it discovers. The scan must not

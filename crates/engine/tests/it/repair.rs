@@ -95,10 +95,10 @@ fn one(disk: &MemFs, end: &str) -> PathBuf {
 fn differences(found: &Contents, written: &Contents) -> Vec<(String, Vec<u8>)> {
     let mut all = Vec::new();
     for (name, map) in written {
-        let there = found.get(name).cloned().unwrap_or_default();
-        let keys = map.keys().chain(there.keys());
+        let found_map = found.get(name).cloned().unwrap_or_default();
+        let keys = map.keys().chain(found_map.keys());
         all.extend(
-            keys.filter(|k| map.get(*k) != there.get(*k))
+            keys.filter(|k| map.get(*k) != found_map.get(*k))
                 .map(|k| (name.clone(), k.clone())),
         );
     }
@@ -452,9 +452,9 @@ fn a_crash_at_any_operation_of_a_repair_loses_no_data() {
     for (name, damaged) in damages() {
         // Make the damaged state durable.
         let damaged = damaged.crash(1, CrashMode::KeepAll);
-        let before_repair = damaged.fork();
-        repair(&before_repair);
-        let expected = contents(&before_repair, name);
+        let reference = damaged.fork();
+        repair(&reference);
+        let expected = contents(&reference, name);
         let images = Arc::new(Mutex::new(Vec::new()));
         let disk = damaged.fork();
         let inner: Arc<dyn Fs> = Arc::new(disk.clone());
@@ -490,9 +490,9 @@ fn a_crash_at_any_operation_of_a_repair_loses_no_data() {
 fn an_error_during_a_repair_loses_no_data() {
     use firn_io::fs::fault::Fault;
     for (name, damaged) in damages() {
-        let before_repair = damaged.fork();
-        repair(&before_repair);
-        let expected = contents(&before_repair, name);
+        let reference = damaged.fork();
+        repair(&reference);
+        let expected = contents(&reference, name);
         let mut operation = 0;
         loop {
             let disk = damaged.fork();

@@ -629,8 +629,8 @@ fn existing_and_new_tables_are_mapped_on_request() {
         let mut text = vec![0; 4 << 20];
         let len = maps.unwrap().read_at(&mut text, 0).unwrap();
         let text = String::from_utf8_lossy(&text[..len]);
-        let own = dir.path().file_name().unwrap().to_str().unwrap();
-        let is_table = |line: &&str| line.contains(own) && line.ends_with(".sst");
+        let dir_name = dir.path().file_name().unwrap().to_str().unwrap();
+        let is_table = |line: &&str| line.contains(dir_name) && line.ends_with(".sst");
         text.lines().filter(is_table).count()
     };
     add_table("one");

@@ -126,7 +126,7 @@ pub(crate) fn verify(disk: &MemFs) -> VerifyReport {
 }
 
 /// The number of SSTables, as reported by the public API.
-fn entries_of(disk: &MemFs) -> usize {
+fn table_count(disk: &MemFs) -> usize {
     let fixture = Fixture::on(disk.fork(), 1);
     let db = fixture
         .open(Options {
@@ -162,7 +162,7 @@ fn an_intact_database_verifies_clean_with_counts() {
         assert_eq!(last.files_done, last.files_total);
         assert_eq!(disk.files(), before, "verification changes nothing");
         assert!(report.log_operations >= 30);
-        assert!(entries_of(&disk) > 0, "there are SSTables");
+        assert!(table_count(&disk) > 0, "there are SSTables");
     }
 }
 
@@ -581,7 +581,7 @@ fn wrong_table_metadata_in_the_manifest_is_found() {
             id,
         }]))
         .unwrap();
-        let known: Vec<_> = set
+        let live_blobs: Vec<_> = set
             .current(namespace)
             .blobs()
             .iter()
@@ -589,7 +589,7 @@ fn wrong_table_metadata_in_the_manifest_is_found() {
             .collect();
         let mut ops: Vec<Op> = blobs
             .into_iter()
-            .filter(|blob| !known.contains(&blob.id))
+            .filter(|blob| !live_blobs.contains(&blob.id))
             .map(|meta| Op::AddBlob { namespace, meta })
             .collect();
         ops.push(Op::AddFile {

@@ -34,7 +34,7 @@ enum OwnedChange {
 }
 
 fn reported(batch: &WatchBatch) -> Vec<Reported> {
-    let own = |change: Change<'_>| match change {
+    let to_owned = |change: Change<'_>| match change {
         Change::Put {
             key,
             value,
@@ -59,7 +59,7 @@ fn reported(batch: &WatchBatch) -> Vec<Reported> {
         version: event.version.0,
         commit: batch.version().0,
         namespace: event.namespace.to_owned(),
-        change: own(event.change),
+        change: to_owned(event.change),
     });
     events.collect()
 }

@@ -681,8 +681,8 @@ struct FaultMap {
 
 impl MappedFile for FaultMap {
     fn write(&self, offset: u64, bytes: &[u8]) {
-        let is_taken = self.try_write(offset, bytes);
-        assert!(is_taken, "a rule refused a store at {offset}");
+        let is_written = self.try_write(offset, bytes);
+        assert!(is_written, "a rule refused a store at {offset}");
     }
 
     fn try_write(&self, offset: u64, bytes: &[u8]) -> bool {

@@ -222,7 +222,7 @@ impl State {
         Ok(self.dir(dir)?.visible.get(name).copied())
     }
 
-    fn walk(&self, names: &[&str]) -> io::Result<NodeId> {
+    fn resolve_names(&self, names: &[&str]) -> io::Result<NodeId> {
         let mut id = ROOT;
         for name in names {
             id = self
@@ -233,7 +233,7 @@ impl State {
     }
 
     fn resolve(&self, path: &Path) -> io::Result<NodeId> {
-        self.walk(&components(path)?)
+        self.resolve_names(&components(path)?)
     }
 
     /// The directory of `path` and its last component.
@@ -242,7 +242,7 @@ impl State {
         let (name, parents) = names
             .split_last()
             .ok_or_else(|| invalid("this is the root"))?;
-        let dir = self.walk(parents)?;
+        let dir = self.resolve_names(parents)?;
         self.dir(dir)?;
         Ok((dir, name))
     }

@@ -358,12 +358,12 @@ impl MappedFile for TraceMap {
     }
 
     fn try_write(&self, offset: u64, bytes: &[u8]) -> bool {
-        let is_taken = self.inner.try_write(offset, bytes);
-        if is_taken {
+        let is_written = self.inner.try_write(offset, bytes);
+        if is_written {
             self.shared
                 .record_write("map-write", &self.path, offset, bytes.len() as u64);
         }
-        is_taken
+        is_written
     }
 
     fn prepare(&self, bytes: u64) {

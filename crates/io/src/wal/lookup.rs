@@ -144,7 +144,7 @@ mod tests {
             let (log, _) = Log::open::<Error>(env, dir, options, |_| Ok(())).unwrap();
             let mut rng = Rng::new(3);
             let mut lookup = Lookup::new(Arc::new(disk.clone()), dir);
-            let mut known = Vec::new();
+            let mut appended = Vec::new();
             for kind in 1..150 {
                 let payloads: Vec<Vec<u8>> = (0..rng.between(1, 3))
                     .map(|_| vec![kind; rng.below(700) as usize])
@@ -154,13 +154,13 @@ mod tests {
                 let end = log.append_many(&entries, false).unwrap();
                 let lens = payloads.iter().map(|p| p.len() as u64);
                 for (start, payload) in starts_of(end, lens).into_iter().zip(payloads) {
-                    known.push((start, kind, payload));
+                    appended.push((start, kind, payload));
                 }
-                let (start, kind, payload) = &known[rng.index(known.len())];
+                let (start, kind, payload) = &appended[rng.index(appended.len())];
                 let found = lookup.read(*start, payload.len() as u32).unwrap();
                 assert_eq!(found, (*kind, payload.clone()));
             }
-            let (start, _, payload) = &known[7];
+            let (start, _, payload) = &appended[7];
             let len = payload.len() as u32;
             assert!(lookup.read(*start, len + 1).unwrap_err().is_corruption());
             assert!(lookup.read(*start, u32::MAX).unwrap_err().is_corruption());

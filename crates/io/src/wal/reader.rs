@@ -111,7 +111,7 @@ pub(crate) struct ReplayState {
     /// The segments read, in order. The last one is the tail segment.
     pub(crate) chain: Vec<ChainSegment>,
     /// The offset in the first segment of `chain` at which reading began.
-    pub(crate) began: u64,
+    pub(crate) start_offset: u64,
     /// The end offset of the last valid or partial frame after the end of the log, in the tail segment.
     pub(crate) stale_end: u64,
 }
@@ -256,9 +256,9 @@ impl SegmentReader {
 enum InvalidFrame {
     /// A torn tail: the log ends here.
     Torn { stale_end: u64 },
-    /// Corruption: a later frame records the synced position `stated`, which is beyond the invalid frame. `resume` is
-    /// the next valid frame in this segment.
-    Damaged { stated: Lsn, resume: Option<u64> },
+    /// Corruption: a later frame records the synced position `synced_to`, which is beyond the invalid frame. `resume`
+    /// is the next valid frame in this segment.
+    Damaged { synced_to: Lsn, resume: Option<u64> },
 }
 
 struct GapClassifier<'a> {
@@ -278,14 +278,14 @@ impl GapClassifier<'_> {
             None => offset,
         };
         let mut resume = None;
-        let mut stated = Lsn::ZERO;
+        let mut synced_to = Lsn::ZERO;
         let mut at = offset + 8;
         while let Some(frame) = reader.next_valid(at)? {
             resume.get_or_insert(frame.offset);
             stale_end = stale_end.max(frame.end());
-            stated = stated.max(frame.header.synced.position(header.number, header.previous));
-            if stated > frame_lsn {
-                return Ok(InvalidFrame::Damaged { stated, resume });
+            synced_to = synced_to.max(frame.header.synced.position(header.number, header.previous));
+            if synced_to > frame_lsn {
+                return Ok(InvalidFrame::Damaged { synced_to, resume });
             }
             at = frame.end();
         }
@@ -301,9 +301,9 @@ impl GapClassifier<'_> {
             let mut at = SEGMENT_HEADER_BYTES;
             while let Some(frame) = later.next_valid(at)? {
                 let later = later.header;
-                stated = frame.header.synced.position(later.number, later.previous);
-                if stated > frame_lsn {
-                    return Ok(InvalidFrame::Damaged { stated, resume });
+                synced_to = frame.header.synced.position(later.number, later.previous);
+                if synced_to > frame_lsn {
+                    return Ok(InvalidFrame::Damaged { synced_to, resume });
                 }
                 at = frame.end();
             }
@@ -331,30 +331,30 @@ pub(crate) fn gap_before(fs: &dyn Fs, dir: &Path, number: u32, until: u64) -> Re
 /// segment whose first frame records a synced position. Read errors are ignored here, because replay reports them.
 pub(crate) fn last_synced_segment(fs: &dyn Fs, dir: &Path) -> u32 {
     let numbers = Listing::read(fs, dir).map(|listing| listing.segments);
-    let stated = |number| {
+    let synced_to = |number| {
         let mut reader = SegmentReader::open(fs, dir, number, Vec::new()).ok()?;
         let frame = reader.frame_at(SEGMENT_HEADER_BYTES).ok()??;
-        let stated = frame.header.synced.position(number, reader.header.previous);
-        (stated != Lsn::ZERO).then(|| stated.segment())
+        let synced_to = frame.header.synced.position(number, reader.header.previous);
+        (synced_to != Lsn::ZERO).then(|| synced_to.segment())
     };
     let mut numbers = numbers.iter().flatten().rev().map(|file| file.0);
-    numbers.find_map(stated).unwrap_or(0)
+    numbers.find_map(synced_to).unwrap_or(0)
 }
 
 /// Reads the log and passes each record to `f`. Corruption is an error, unless `tolerant` is set: then it is recorded
-/// and skipped. `read` is called periodically with the segment, the offset reached, and the highest synced position
-/// recorded so far.
+/// and skipped. `on_progress` is called periodically with the segment, the offset reached, and the highest synced
+/// position recorded so far.
 pub(crate) fn read_log<E: From<Error>>(
     fs: &dyn Fs,
     dir: &Path,
     from: Option<Lsn>,
     tolerant: bool,
-    mut read: impl FnMut(&SegmentHeader, u64, Lsn) -> Result<()>,
+    mut on_progress: impl FnMut(&SegmentHeader, u64, Lsn) -> Result<()>,
     mut f: impl FnMut(Record<'_>) -> std::result::Result<(), E>,
 ) -> std::result::Result<ReplayState, E> {
     let listing = Listing::read(fs, dir)?;
     let from = from.unwrap_or(Lsn::ZERO);
-    let mut walk = ReplayState::default();
+    let mut replay = ReplayState::default();
     let classifier = GapClassifier {
         fs,
         dir,
@@ -389,7 +389,10 @@ pub(crate) fn read_log<E: From<Error>>(
     let mut buf = Vec::new();
     while let Some(number) = next.take() {
         if !listing.has_segment(number) {
-            problem(&mut walk.report, missing(number, "the segment is missing"))?;
+            problem(
+                &mut replay.report,
+                missing(number, "the segment is missing"),
+            )?;
             next = following(number);
             previous = None;
             continue;
@@ -398,7 +401,7 @@ pub(crate) fn read_log<E: From<Error>>(
         let mut reader = match opened {
             Ok(reader) => reader,
             Err(error) => {
-                problem(&mut walk.report, error)?;
+                problem(&mut replay.report, error)?;
                 next = following(number);
                 previous = None;
                 continue;
@@ -413,10 +416,10 @@ pub(crate) fn read_log<E: From<Error>>(
                 header.previous
             );
             let error = reader.corruption(24, detail);
-            problem(&mut walk.report, error)?;
+            problem(&mut replay.report, error)?;
         }
-        walk.report.segments += 1;
-        walk.stale_end = 0;
+        replay.report.segments += 1;
+        replay.stale_end = 0;
         let mut offset = SEGMENT_HEADER_BYTES;
         let start = u64::from(from.offset());
         if number == from.segment()
@@ -426,8 +429,8 @@ pub(crate) fn read_log<E: From<Error>>(
         {
             offset = start;
         }
-        if walk.chain.is_empty() {
-            walk.began = offset;
+        if replay.chain.is_empty() {
+            replay.start_offset = offset;
         }
         let mut reported = offset;
         loop {
@@ -435,23 +438,23 @@ pub(crate) fn read_log<E: From<Error>>(
                 let broken = match classifier.classify(&mut reader, offset) {
                     Ok(broken) => broken,
                     Err(error) => {
-                        problem(&mut walk.report, error)?;
+                        problem(&mut replay.report, error)?;
                         next = following(number);
                         break;
                     }
                 };
                 match broken {
                     InvalidFrame::Torn { stale_end } => {
-                        walk.stale_end = stale_end;
-                        walk.report.torn_bytes += stale_end - offset;
+                        replay.stale_end = stale_end;
+                        replay.report.torn_bytes += stale_end - offset;
                         break;
                     }
-                    InvalidFrame::Damaged { stated, resume } => {
+                    InvalidFrame::Damaged { synced_to, resume } => {
                         let detail = format!(
-                            "no valid record here, although the log was synced up to {stated}"
+                            "no valid record here, although the log was synced up to {synced_to}"
                         );
                         let error = reader.corruption(offset, detail);
-                        problem(&mut walk.report, error)?;
+                        problem(&mut replay.report, error)?;
                         match resume {
                             Some(resume) => {
                                 offset = resume;
@@ -468,11 +471,11 @@ pub(crate) fn read_log<E: From<Error>>(
             let start = Lsn::new(number, offset as u32);
             offset = frame.end();
             let end = Lsn::new(number, offset as u32);
-            walk.report.bytes += frame.end() - frame.offset;
+            replay.report.bytes += frame.end() - frame.offset;
             let stated = frame.header.synced.position(number, header.previous);
-            walk.report.stated = walk.report.stated.max(stated);
+            replay.report.stated = replay.report.stated.max(stated);
             if offset - reported >= PROGRESS_BYTES {
-                read(&header, offset, walk.report.stated)?;
+                on_progress(&header, offset, replay.report.stated)?;
                 reported = offset;
             }
             match frame.header.kind {
@@ -483,7 +486,7 @@ pub(crate) fn read_log<E: From<Error>>(
                         .filter(|&successor| successor > number);
                     if successor.is_none() {
                         let error = reader.corruption(frame.offset, "invalid next segment number");
-                        problem(&mut walk.report, error)?;
+                        problem(&mut replay.report, error)?;
                     }
                     next = successor.or_else(|| following(number));
                     previous = successor.map(|_| number);
@@ -499,24 +502,24 @@ pub(crate) fn read_log<E: From<Error>>(
                             kind,
                             payload,
                         })?;
-                        walk.report.records += 1;
+                        replay.report.records += 1;
                     }
                 }
                 kind => {
                     let detail = format!("record kind {kind} is not supported by this build");
                     let error = reader.corruption(frame.offset, detail);
-                    problem(&mut walk.report, error)?;
+                    problem(&mut replay.report, error)?;
                 }
             }
         }
-        read(&header, offset, walk.report.stated)?;
-        walk.report.end = Lsn::new(number, offset as u32);
-        walk.chain.push(ChainSegment {
+        on_progress(&header, offset, replay.report.stated)?;
+        replay.report.end = Lsn::new(number, offset as u32);
+        replay.chain.push(ChainSegment {
             header,
             end: offset,
         });
         buf = reader.buf;
     }
-    walk.listing = listing;
-    Ok(walk)
+    replay.listing = listing;
+    Ok(replay)
 }

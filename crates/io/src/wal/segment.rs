@@ -311,7 +311,7 @@ impl Segment {
     }
 
     /// Describes this segment after the log has left it, filled up to `end`.
-    pub(crate) fn kept(&self, end: u64) -> SegmentFile {
+    pub(crate) fn to_segment_file(&self, end: u64) -> SegmentFile {
         let is_filled = end > SEGMENT_HEADER_BYTES && end + UNFILLED_BYTES >= self.header.capacity;
         SegmentFile {
             number: self.header.number,
@@ -344,7 +344,7 @@ impl Segment {
 pub(crate) struct PrepareError {
     pub(crate) error: Error,
     /// A sync failed. The state on disk is unknown, and a successful retry would prove nothing.
-    pub(crate) is_final: bool,
+    pub(crate) is_fatal: bool,
 }
 
 /// Marks the error as retryable: a later attempt may succeed with another file.
@@ -352,15 +352,15 @@ impl From<Error> for PrepareError {
     fn from(error: Error) -> Self {
         Self {
             error,
-            is_final: false,
+            is_fatal: false,
         }
     }
 }
 
 fn sync_failed(error: Error) -> PrepareError {
     // Lack of space is retryable. So is lack of descriptors: the directory was never opened, so no sync was attempted.
-    let is_final = !error.is_out_of_space() && !error.is_out_of_files();
-    PrepareError { error, is_final }
+    let is_fatal = !error.is_out_of_space() && !error.is_out_of_files();
+    PrepareError { error, is_fatal }
 }
 
 /// Statistics of the spare files, readable without the pool lock, which is held during file creation.
@@ -401,7 +401,7 @@ pub(crate) struct Workload {
     /// record is cheaper.
     pub(crate) maps: bool,
     /// Records are large enough to be written with system calls.
-    pub(crate) appends_long: bool,
+    pub(crate) large_appends: bool,
 }
 
 impl Workload {
@@ -409,14 +409,14 @@ impl Workload {
     pub(crate) const UNKNOWN: Self = Self {
         synced_often: true,
         maps: true,
-        appends_long: false,
+        large_appends: false,
     };
 
-    pub(crate) fn new(synced_often: bool, appends_long: bool) -> Self {
+    pub(crate) fn new(synced_often: bool, large_appends: bool) -> Self {
         Self {
             synced_often,
             maps: !synced_often,
-            appends_long,
+            large_appends,
         }
     }
 }
@@ -584,7 +584,7 @@ impl Pool {
         // The old pages will be overwritten piecemeal, so read them ahead into the page cache.
         file.advise(0, spare.bytes, Advice::WillNeed);
         let segment = self.finish(file, &path, previous, spare.bytes, is_reserve);
-        let is_kept = segment.as_ref().is_err_and(|failed| !failed.is_final)
+        let is_kept = segment.as_ref().is_err_and(|failed| !failed.is_fatal)
             && self.fs.exists(&path).unwrap_or(false);
         if !is_kept {
             // The file is no longer a spare. The next open cleans up anything left over.
@@ -673,7 +673,7 @@ impl Pool {
         };
         // Skip prefaulting for a new log's small segments: the writer may need them before prefaulting would finish.
         let is_full_size = capacity >= self.segment_bytes;
-        if is_full_size && !self.usage.synced_often && !self.usage.appends_long {
+        if is_full_size && !self.usage.synced_often && !self.usage.large_appends {
             segment.prepare(PREFAULT_BYTES);
         }
         Ok(segment)

@@ -137,8 +137,8 @@ fn records_are_replayed_across_segments_and_reopens() {
             }
             drop(log);
             let now = read(&fs).unwrap();
-            for (known, read) in all.iter_mut().zip(&now) {
-                known.0 = read.0;
+            for (entry, read) in all.iter_mut().zip(&now) {
+                entry.0 = read.0;
             }
             assert_eq!(now, all);
         }
@@ -211,8 +211,8 @@ fn stale_bytes_of_recycled_segments_are_never_replayed() {
         if i % 17 == 0 {
             let found = read(&fs.fork()).unwrap();
             let skip = last.len() - found.len();
-            let known = last.iter().skip(skip).map(|entry| entry.1.clone());
-            assert_eq!(payloads(&found), known.collect::<Vec<_>>());
+            let expected_payloads = last.iter().skip(skip).map(|entry| entry.1.clone());
+            assert_eq!(payloads(&found), expected_payloads.collect::<Vec<_>>());
         }
     }
     assert!(fs.files().len() <= 8, "{:?}", fs.files());
@@ -389,8 +389,8 @@ fn frequent_syncs_keep_more_spares_and_zero_fill_them() {
         // Spares count towards `disk_bytes` but not `used_bytes`.
         let stats = log.stats();
         assert!(stats.used_bytes <= 1 << 20, "{stats:?}");
-        let known = stats.used_bytes + spares as u64 * (1 << 20);
-        assert!(stats.disk_bytes >= known, "{stats:?}");
+        let minimum = stats.used_bytes + spares as u64 * (1 << 20);
+        assert!(stats.disk_bytes >= minimum, "{stats:?}");
     }
 }
 
@@ -746,8 +746,8 @@ fn power_may_fail_before_any_operation() {
         let fs = mem();
         let faulty = FaultFs::new(Arc::new(fs.clone()), seed);
         let images: Arc<Mutex<Vec<Image>>> = Arc::default();
-        let known = Arc::new(Mutex::new((0, Lsn::ZERO, 0)));
-        let (sink, now) = (Arc::clone(&images), Arc::clone(&known));
+        let progress = Arc::new(Mutex::new((0, Lsn::ZERO, 0)));
+        let (sink, now) = (Arc::clone(&images), Arc::clone(&progress));
         faulty.set_hook(Box::new(move |number, op| {
             if op.kind.is_mutation() {
                 let (synced, first, base) = *now.lock();
@@ -775,11 +775,11 @@ fn power_may_fail_before_any_operation() {
             }
             if rng.one_in(5) {
                 log.sync_to(end).unwrap();
-                known.lock().0 = all.len();
+                progress.lock().0 = all.len();
             }
             if rng.one_in(20) {
                 log.sync_to(end).unwrap();
-                *known.lock() = (all.len(), end, all.len());
+                *progress.lock() = (all.len(), end, all.len());
                 log.remove_before(end).unwrap();
             }
         }
@@ -811,7 +811,7 @@ fn power_may_fail_before_any_operation() {
 
 #[test]
 fn truncated_records_do_not_reappear() {
-    let mut survivors = 0;
+    let mut lost_records = 0;
     for seed in 0..100u64 {
         let fs = mem();
         let (log, _) = open(&fixture(fs.clone(), seed).env, small(true)).unwrap();
@@ -832,7 +832,7 @@ fn truncated_records_do_not_reappear() {
             "a segment past the end remains"
         );
         let mut expected = payloads(&found);
-        survivors += 14 - found.len();
+        lost_records += 14 - found.len();
         for _ in 0..2 {
             log.append(1, &[&[99; 500]]).unwrap();
             expected.push(vec![99; 500]);
@@ -843,7 +843,7 @@ fn truncated_records_do_not_reappear() {
             );
         }
     }
-    assert!(survivors > 0);
+    assert!(lost_records > 0);
 }
 
 #[test]

@@ -139,7 +139,7 @@ struct Inner {
     /// The offset of the next frame in the current segment.
     position: u64,
     next: Next,
-    second: AfterNext,
+    after_next: AfterNext,
     /// The previous segment filled up quickly, so two segments are prepared ahead.
     fills_fast: bool,
     /// The slowest segment preparation so far, in seconds per byte. 0 before the first one.
@@ -157,7 +157,7 @@ struct Inner {
     is_marked: bool,
     marker_armed: bool,
     /// The last append had at least `MIN_SYSCALL_BYTES` and so used a system call.
-    appends_long: bool,
+    large_appends: bool,
     appended_bytes: u64,
     /// `appended_bytes` and the sync count at the time the current segment became current.
     segment_began: (u64, u64),
@@ -218,7 +218,7 @@ pub struct Replayed {
     env: Env,
     dir: PathBuf,
     options: LogOptions,
-    walk: ReplayState,
+    replay_state: ReplayState,
     rewrites: Rewrites,
 }
 
@@ -226,7 +226,7 @@ impl fmt::Debug for Replayed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Replayed")
             .field("dir", &self.dir)
-            .field("report", &self.walk.report)
+            .field("report", &self.replay_state.report)
             .finish_non_exhaustive()
     }
 }
@@ -292,13 +292,14 @@ impl Log {
             .next_multiple_of(8);
         env.fs.create_dir_all(dir)?;
         let mut rewrites = Rewrites::new(&env.fs, dir);
-        let read = |segment: &_, end, stated| rewrites.read(segment, end, stated);
-        let walk = reader::read_log(&*env.fs, dir, options.from, false, read, replay)?;
+        let on_progress = |segment: &_, end, synced| rewrites.read(segment, end, synced);
+        let replay_state =
+            reader::read_log(&*env.fs, dir, options.from, false, on_progress, replay)?;
         Ok(Replayed {
             env,
             dir: dir.to_path_buf(),
             options,
-            walk,
+            replay_state,
             rewrites,
         })
     }
@@ -308,7 +309,7 @@ impl Log {
             env,
             dir,
             options,
-            mut walk,
+            mut replay_state,
             mut rewrites,
         } = replayed;
         let dir = &*dir;
@@ -322,24 +323,24 @@ impl Log {
                 rarely_synced: options.spare_segments,
                 frequently_synced: options.spare_segments_synced,
             },
-            &walk.listing,
+            &replay_state.listing,
         )?;
-        let mut report = std::mem::take(&mut walk.report);
+        let mut report = std::mem::take(&mut replay_state.report);
         // Segments before `whole_from` may have holes, so they are retired.
         let first = options.whole_from.map_or(0, |from| from.segment());
-        let (current, position) = match walk.chain.last() {
+        let (current, position) = match replay_state.chain.last() {
             Some(tail) => {
-                for segment in walk.listing.segments.iter().map(SegmentFile::found) {
+                for segment in replay_state.listing.segments.iter().map(SegmentFile::found) {
                     if segment.number > tail.header.number || segment.number < first {
                         pool.retire(segment, true)?;
                     }
                 }
-                fill_hole(&env, dir, &walk, first)?;
+                fill_hole(&env, dir, &replay_state, first)?;
                 let path = FileName::Segment(tail.header.number).path(dir);
                 let file = env.fs.open(&path, OpenMode::ReadWrite)?;
                 let segment = Segment::new(tail.header, file, options.mapped, false)?;
-                let position = seal(&segment, tail.end, walk.stale_end, options.from)?;
-                for chain_segment in &walk.chain {
+                let position = seal(&segment, tail.end, replay_state.stale_end, options.from)?;
+                for chain_segment in &replay_state.chain {
                     let number = chain_segment.header.number;
                     let is_tail = number == tail.header.number;
                     let end = if is_tail { position } else { chain_segment.end };
@@ -360,7 +361,7 @@ impl Log {
             }
         };
         let number = current.header.number;
-        let older: VecDeque<_> = walk
+        let older: VecDeque<_> = replay_state
             .listing
             .segments
             .iter()
@@ -384,13 +385,13 @@ impl Log {
                 current,
                 position,
                 next: Next::None,
-                second: AfterNext::None,
+                after_next: AfterNext::None,
                 fills_fast: false,
                 max_prepare_secs_per_byte: 0.0,
                 segment_began_at: began_at,
                 unsynced: VecDeque::new(),
                 older,
-                appends_long: false,
+                large_appends: false,
                 early_switch: EarlySwitch::No,
                 poison: None,
                 closed: false,
@@ -492,9 +493,9 @@ impl Log {
             || matches!(&inner.next, Next::Ready(next) if next.header.capacity >= required)
     }
 
-    /// Whether records with these payload sizes fit as one group into the log's existing files with `kept` bytes to
+    /// Whether records with these payload sizes fit as one group into the log's existing files with `headroom` bytes to
     /// spare. Such an append needs no new file, so it is possible on a full disk.
-    pub fn fits(&self, payload_bytes: impl Iterator<Item = u64>, kept: u64) -> bool {
+    pub fn fits(&self, payload_bytes: impl Iterator<Item = u64>, headroom: u64) -> bool {
         let total: u64 = payload_bytes.map(frame_bytes).sum();
         let usable =
             |capacity: u64| capacity.saturating_sub(SEGMENT_HEADER_BYTES + END_RESERVE_BYTES);
@@ -506,8 +507,8 @@ impl Log {
         let spare = usable(self.shared.spares.largest.load(Ordering::Relaxed));
         let (in_current, after) = (inner.remaining_bytes(), next.max(spare));
         match in_current.checked_sub(total) {
-            Some(left) => left.max(after) >= kept,
-            None => after >= total + kept,
+            Some(left) => left.max(after) >= headroom,
+            None => after >= total + headroom,
         }
     }
 
@@ -649,7 +650,7 @@ impl Log {
     pub fn segments(&self) -> Vec<(u32, u64)> {
         let inner = self.shared.inner.lock();
         let current = (inner.current.header.number, inner.current.header.capacity);
-        let older = inner.older.iter().map(|kept| (kept.number, kept.bytes));
+        let older = inner.older.iter().map(|file| (file.number, file.bytes));
         older
             .chain([current])
             .filter(|segment| !self.is_retired(segment.0))
@@ -675,13 +676,13 @@ impl Log {
         let shared = &*self.shared;
         let spare_bytes = shared.spares.bytes.load(Ordering::Relaxed);
         let inner = shared.inner.lock();
-        let older_bytes = inner.older.iter().map(|kept| kept.bytes).sum::<u64>();
+        let older_bytes = inner.older.iter().map(|file| file.bytes).sum::<u64>();
         let mut disk_bytes = spare_bytes + older_bytes + inner.current.header.capacity;
         if let Next::Ready(next) = &inner.next {
             disk_bytes += next.header.capacity;
         }
-        if let AfterNext::Ready(second) = &inner.second {
-            disk_bytes += second.header.capacity;
+        if let AfterNext::Ready(after_next) = &inner.after_next {
+            disk_bytes += after_next.header.capacity;
         }
         let synced_bytes = shared.synced_bytes.load(Ordering::Relaxed);
         LogStats {
@@ -736,7 +737,7 @@ impl Log {
         };
         drop(inner);
         unused.into_iter().fold(result, |result, unused| {
-            result.and(pool.retire(unused.kept(0), true))
+            result.and(pool.retire(unused.to_segment_file(0), true))
         })
     }
 }
@@ -914,7 +915,7 @@ impl Shared {
         inner.position = position;
         inner.is_marked = false;
         inner.appended_bytes += position - start;
-        inner.appends_long = total >= MIN_SYSCALL_BYTES as u64;
+        inner.large_appends = total >= MIN_SYSCALL_BYTES as u64;
         self.appended
             .store(Lsn::new(number, position as u32).0, Ordering::Release);
         Ok(())
@@ -1084,13 +1085,13 @@ impl Shared {
                     // A failure poisons the log and is reported to the listener.
                     let _ = shared.sync_to(Lsn::MAX);
                 }
-                let ended = shared.background.compare_exchange(
+                let became_idle = shared.background.compare_exchange(
                     SUBMITTED,
                     IDLE,
                     Ordering::AcqRel,
                     Ordering::Acquire,
                 );
-                if ended.is_ok() {
+                if became_idle.is_ok() {
                     break;
                 }
             }
@@ -1138,7 +1139,7 @@ impl Shared {
             let mut inner = self.inner.lock();
             inner.closed = true;
             while matches!(inner.next, Next::Preparing)
-                || matches!(inner.second, AfterNext::Preparing)
+                || matches!(inner.after_next, AfterNext::Preparing)
             {
                 self.prepared.wait(&mut inner);
             }
@@ -1205,22 +1206,22 @@ fn seal(segment: &Segment, end: u64, stale_end: u64, from: Option<Lsn>) -> Resul
 
 /// Replaces a hole before the replay start in segment `first` with filler frames. `whole_from` allows such a hole. Once
 /// it is filled, no later recovery can mistake it for corruption, however far the log is synced.
-fn fill_hole(env: &Env, dir: &Path, walk: &ReplayState, first: u32) -> Result<()> {
-    let Some(segment) = walk.chain.first() else {
+fn fill_hole(env: &Env, dir: &Path, replay_state: &ReplayState, first: u32) -> Result<()> {
+    let Some(segment) = replay_state.chain.first() else {
         return Ok(());
     };
     let number = segment.header.number;
-    if number != first || walk.began <= SEGMENT_HEADER_BYTES {
+    if number != first || replay_state.start_offset <= SEGMENT_HEADER_BYTES {
         return Ok(());
     }
-    let Some(gap) = reader::gap_before(&*env.fs, dir, number, walk.began)? else {
+    let Some(gap) = reader::gap_before(&*env.fs, dir, number, replay_state.start_offset)? else {
         return Ok(());
     };
     let path = FileName::Segment(number).path(dir);
     let file = env.fs.open(&path, OpenMode::ReadWrite)?;
     // A crash before the sync below can leave the hole, and the caller passes the same `whole_from` again.
-    wipe(&*file, gap, walk.began)?;
-    fill(&*file, segment.header.key(), gap, walk.began)?;
+    wipe(&*file, gap, replay_state.start_offset)?;
+    fill(&*file, segment.header.key(), gap, replay_state.start_offset)?;
     file.sync_data()
 }
 

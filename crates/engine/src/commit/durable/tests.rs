@@ -16,13 +16,13 @@ use crate::base::event::{Event, EventListener};
 use crate::base::key::NamespaceId;
 use crate::{Db, Error, Options};
 
-struct World {
+struct Fixture {
     disk: MemFs,
     faults: FaultFs,
     db: Db,
 }
 
-fn open(disk: &MemFs) -> World {
+fn open(disk: &MemFs) -> Fixture {
     let faults = FaultFs::new(Arc::new(disk.clone()), 1);
     let clock = Arc::new(ManualClock::new(1_700_000_000_000));
     let exec = Arc::new(Stepper::new(1, clock.clone()));
@@ -42,7 +42,7 @@ fn open(disk: &MemFs) -> World {
     let db = Db::open_with(env, Path::new("/db"), options).unwrap();
     // Let the WAL allocate its reserve.
     exec.run_all();
-    World {
+    Fixture {
         disk: disk.clone(),
         faults,
         db,
@@ -50,7 +50,7 @@ fn open(disk: &MemFs) -> World {
 }
 
 /// The default namespace.
-const HERE: NamespaceId = NamespaceId(0);
+const DEFAULT_NS: NamespaceId = NamespaceId(0);
 
 /// Builds the queue items for these batches.
 fn queued(db: &Db, batches: Vec<WriteBatch>) -> Vec<Write> {
@@ -74,18 +74,20 @@ fn write(db: &Db, batches: Vec<WriteBatch>) -> Vec<Result<Commit>> {
 
 fn put(key: &[u8], value: &[u8]) -> WriteBatch {
     let mut batch = WriteBatch::new();
-    batch.put(HERE, key, value).unwrap();
+    batch.put(DEFAULT_NS, key, value).unwrap();
     batch
 }
 
 #[test]
 fn each_batch_of_a_group_has_its_own_result() {
-    let world = open(&MemFs::new());
-    let (db, first) = (&world.db, world.db.put(b"a", b"0").unwrap());
+    let fixture = open(&MemFs::new());
+    let (db, first) = (&fixture.db, fixture.db.put(b"a", b"0").unwrap());
     let mut absent = put(b"a", b"2");
-    absent.require(HERE, b"a", Condition::Absent).unwrap();
+    absent.require(DEFAULT_NS, b"a", Condition::Absent).unwrap();
     let mut exists = put(b"b", b"3");
-    exists.require(HERE, b"new", Condition::Exists).unwrap();
+    exists
+        .require(DEFAULT_NS, b"new", Condition::Exists)
+        .unwrap();
     let mut nowhere = WriteBatch::new();
     nowhere.put(NamespaceId(99), b"c", b"4").unwrap();
     let syncs = db.core().log().unwrap().stats().syncs;
@@ -124,37 +126,37 @@ fn each_batch_of_a_group_has_its_own_result() {
     };
     expect(db);
     // Acknowledged writes survive a power loss.
-    expect(&open(&world.disk.crash(1, CrashMode::DropUnsynced)).db);
+    expect(&open(&fixture.disk.crash(1, CrashMode::DropUnsynced)).db);
 }
 
 #[test]
 fn a_sync_that_fails_fails_for_the_whole_group() {
-    let world = open(&MemFs::new());
+    let fixture = open(&MemFs::new());
     let rule = Rule::new(Fault::LostSync)
         .on(OpKind::Sync)
         .path_ends(".wal");
-    world.faults.add_rule(rule.times(1));
-    let results = write(&world.db, vec![put(b"a", b"1"), put(b"b", b"2")]);
+    fixture.faults.add_rule(rule.times(1));
+    let results = write(&fixture.db, vec![put(b"a", b"1"), put(b"b", b"2")]);
     for result in &results {
         assert!(matches!(result, Err(Error::Poisoned(_))), "{result:?}");
     }
-    assert_eq!(world.db.get(b"a").unwrap(), None);
+    assert_eq!(fixture.db.get(b"a").unwrap(), None);
 }
 
 #[test]
 fn deletes_succeed_when_the_wal_has_no_space_for_their_group() {
-    let world = open(&MemFs::new());
+    let fixture = open(&MemFs::new());
     let full = Rule::new(Fault::NoSpace)
         .on(OpKind::Allocate)
         .on(OpKind::Create);
-    world.faults.add_rule(full);
+    fixture.faults.add_rule(full);
     let mut delete = WriteBatch::new();
-    delete.delete(HERE, b"gone").unwrap();
+    delete.delete(DEFAULT_NS, b"gone").unwrap();
     let mut seen = [false; 2];
     // Once the current segment is full, the WAL cannot allocate another.
     for _ in 0..20 {
         let results = write(
-            &world.db,
+            &fixture.db,
             vec![put(b"a", &[1; 4000]), delete.clone(), put(b"b", &[2; 4000])],
         );
         assert!(results[1].is_ok(), "{results:?}");
@@ -180,17 +182,17 @@ impl EventListener for Panics {
 
 #[test]
 fn a_thread_that_panics_acknowledges_no_durable_write() {
-    let world = open(&MemFs::new());
+    let fixture = open(&MemFs::new());
     let rule = Rule::new(Fault::LostSync)
         .on(OpKind::Sync)
         .path_ends(".wal");
-    world.faults.add_rule(rule.times(1));
-    world.db.set_listener(Arc::new(Panics));
-    let mut writes = queued(&world.db, vec![put(b"a", b"1"), put(b"b", b"2")]);
-    let core = world.db.core();
+    fixture.faults.add_rule(rule.times(1));
+    fixture.db.set_listener(Arc::new(Panics));
+    let mut writes = queued(&fixture.db, vec![put(b"a", b"1"), put(b"b", b"2")]);
+    let core = fixture.db.core();
     catch_unwind(AssertUnwindSafe(|| core.write_group(&mut writes))).unwrap_err();
     assert!(writes.iter().all(|write| write.result.is_none()));
-    let refused = world.db.put(b"c", b"3");
+    let refused = fixture.db.put(b"c", b"3");
     assert!(matches!(refused, Err(Error::Poisoned(_))), "{refused:?}");
 }
 
@@ -224,7 +226,7 @@ fn concurrent_acknowledged_writes_survive_a_power_loss() {
                 None => (0, Condition::Absent),
             };
             let mut batch = put(b"sum", &(sum + 1).to_le_bytes());
-            batch.require(HERE, b"sum", condition).unwrap();
+            batch.require(DEFAULT_NS, b"sum", condition).unwrap();
             match db.write(batch, &WriteOptions::sync()) {
                 Ok(_) => break,
                 Err(Error::ConditionFailed { .. }) => {}
@@ -262,9 +264,9 @@ fn concurrent_acknowledged_writes_survive_a_power_loss() {
 }
 
 /// Writes to the database from its destructor.
-struct Farewell<'a>(&'a Db);
+struct WriteOnDrop<'a>(&'a Db);
 
-impl Drop for Farewell<'_> {
+impl Drop for WriteOnDrop<'_> {
     fn drop(&mut self) {
         self.0.put(b"bye", b"1").unwrap();
     }
@@ -272,12 +274,12 @@ impl Drop for Farewell<'_> {
 
 #[test]
 fn a_write_during_an_unrelated_panic_succeeds() {
-    let world = open(&MemFs::new());
+    let fixture = open(&MemFs::new());
     let unwinds = || {
-        let _farewell = Farewell(&world.db);
+        let _write_on_drop = WriteOnDrop(&fixture.db);
         panic!("on purpose");
     };
     catch_unwind(AssertUnwindSafe(unwinds)).unwrap_err();
-    assert!(world.db.get(b"bye").unwrap().is_some());
-    world.db.put(b"a", b"1").unwrap();
+    assert!(fixture.db.get(b"bye").unwrap().is_some());
+    fixture.db.put(b"a", b"1").unwrap();
 }

@@ -48,12 +48,15 @@ pub fn later<T, B>(version: &Version<T, B>, now_ms: u64, oldest_snapshot: SeqNo)
         let mut later = later.filter(|&at| at > now_ms);
         later.find(|&at| at == expiry.last_ms() || is_half_expired(std::iter::once(file), at))
     };
-    let held = |file: &&Arc<LevelFile<T>>| {
+    let is_pinned = |file: &&Arc<LevelFile<T>>| {
         file.meta.tombstones() > 0 && file.meta.max_seqno > oldest_snapshot
     };
     NextCheck {
         at_ms: files().filter_map(next_of).min(),
-        at_seqno: files().filter(held).map(|file| file.meta.max_seqno).min(),
+        at_seqno: files()
+            .filter(is_pinned)
+            .map(|file| file.meta.max_seqno)
+            .min(),
     }
 }
 
@@ -149,9 +152,12 @@ impl<T, B> Picker<'_, T, B> {
     }
 
     /// Plans an in-place rewrite of one file, or of all of L0, of which at least half has expired.
-    pub(super) fn plan_expired(&self, held: Option<usize>) -> Option<Plan<T>> {
+    pub(super) fn plan_expired(&self, reserved_level: Option<usize>) -> Option<Plan<T>> {
         let now_ms = self.options.now_ms;
-        for level in (1..LEVELS).rev().filter(|&level| held != Some(level)) {
+        for level in (1..LEVELS)
+            .rev()
+            .filter(|&level| reserved_level != Some(level))
+        {
             let mut files = self.version.files(level).iter();
             let is_due = |file: &&Arc<LevelFile<T>>| {
                 !file.is_being_compacted() && is_half_expired(std::iter::once(*file), now_ms)
@@ -161,7 +167,7 @@ impl<T, B> Picker<'_, T, B> {
             }
         }
         let files = self.version.files(0);
-        if held.is_some()
+        if reserved_level.is_some()
             || !is_half_expired(files.iter(), now_ms)
             || files.iter().any(|file| file.is_being_compacted())
         {

@@ -17,7 +17,7 @@ struct Commit {
 }
 
 #[derive(Clone, Copy)]
-struct Placed {
+struct Enqueued {
     last: SeqNo,
     lsn: Lsn,
     acked: bool,
@@ -61,7 +61,7 @@ impl Harness {
         })
     }
 
-    fn enqueue(&self, sync: bool) -> Placed {
+    fn enqueue(&self, sync: bool) -> Enqueued {
         let mut commit = self.commit.lock();
         commit.batches += 1;
         let batch = commit.batches;
@@ -76,7 +76,7 @@ impl Harness {
             needs.push(if sync { batch } else { before });
         }
         let acked = commit.queue.place(&self.published, last, lsn, sync);
-        Placed { last, lsn, acked }
+        Enqueued { last, lsn, acked }
     }
 
     /// Syncs everything appended so far and publishes it, as the WAL's sync listener does.

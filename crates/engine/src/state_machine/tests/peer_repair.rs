@@ -36,11 +36,11 @@ fn has_damages(node: &Node) -> bool {
 fn views(other: &Node, damage: &Damage, limit: usize) -> Result<Vec<RangeView>, Error> {
     let mut views = Vec::new();
     for range in &damage.ranges {
-        let mut rest = Some(range.clone());
-        while let Some(range) = rest.take() {
+        let mut remaining = Some(range.clone());
+        while let Some(range) = remaining.take() {
             let view = other.db.view(damage.namespace, range.clone(), limit)?;
             let next = view.next.clone();
-            rest = next.map(|start| KeyRange { start, ..range });
+            remaining = next.map(|start| KeyRange { start, ..range });
             views.push(view);
         }
     }
@@ -70,9 +70,9 @@ fn run_repair(seed: u64, counts: &mut RepairCounts) {
     let other = Node::open_as(MemFs::new(), seed + 1, many_blocks());
     let mut node = Node::open_as(MemFs::new(), seed, many_blocks());
     let damaged_at = rng.between(30, 120) as usize;
-    let asked_at = damaged_at + rng.below(30) as usize;
-    for (index, entry) in entries.iter_mut().enumerate().take(asked_at) {
-        for (node, upto) in [(&other, asked_at), (&node, damaged_at)] {
+    let views_at = damaged_at + rng.below(30) as usize;
+    for (index, entry) in entries.iter_mut().enumerate().take(views_at) {
+        for (node, upto) in [(&other, views_at), (&node, damaged_at)] {
             if index < upto {
                 apply(node, index + 1, entry);
                 if rng.one_in(8) {
@@ -86,8 +86,9 @@ fn run_repair(seed: u64, counts: &mut RepairCounts) {
     }
     node.applier.flush_soon().unwrap();
     node.exec.run_all();
-    let there = tables(&node.disk);
-    let Some(path) = (!there.is_empty()).then(|| &there[rng.index(there.len())]) else {
+    let table_paths = tables(&node.disk);
+    let Some(path) = (!table_paths.is_empty()).then(|| &table_paths[rng.index(table_paths.len())])
+    else {
         return;
     };
     let len = node.disk.read_file(path).unwrap().len() as u64;
@@ -137,7 +138,7 @@ fn run_repair(seed: u64, counts: &mut RepairCounts) {
                 }
             }
             RepairOutcome::NotYet => {
-                upto = (asked_at + ahead).max(node.next());
+                upto = (views_at + ahead).max(node.next());
                 node.applier.flush_soon().unwrap();
                 // Run some of the pending jobs.
                 for _ in 0..rng.below(30) {

@@ -391,12 +391,12 @@ impl BlobFile {
         let mut footer = [0; FOOTER_BYTES as usize];
         read_exact(&*file, &mut footer, end)?;
         let mut reader = Reader::new(&footer);
-        let cut = || damaged(end, "the footer is truncated");
-        let magic = reader.array::<8>().ok_or_else(cut)?;
-        let count = reader.u64().ok_or_else(cut)?;
-        let value_bytes = reader.u64().ok_or_else(cut)?;
-        let _zeros = reader.u32().ok_or_else(cut)?;
-        let crc = reader.u32().ok_or_else(cut)?;
+        let truncated = || damaged(end, "the footer is truncated");
+        let magic = reader.array::<8>().ok_or_else(truncated)?;
+        let count = reader.u64().ok_or_else(truncated)?;
+        let value_bytes = reader.u64().ok_or_else(truncated)?;
+        let _zeros = reader.u32().ok_or_else(truncated)?;
+        let crc = reader.u32().ok_or_else(truncated)?;
         if magic != FOOTER_MAGIC {
             return Err(damaged(end, "the blob file has no valid footer"));
         }

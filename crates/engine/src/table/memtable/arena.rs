@@ -92,7 +92,7 @@ struct Bump {
     allocated: usize,
     min_chunk: usize,
     /// An allocation larger than the chunk size divided by this gets its own chunk.
-    large_share: usize,
+    large_divisor: usize,
 }
 
 /// Memory for many entries or nodes, freed with the arena.
@@ -127,13 +127,13 @@ impl fmt::Debug for Arena {
 }
 
 impl Bump {
-    const fn new(min_chunk: usize, large_share: usize) -> Self {
+    const fn new(min_chunk: usize, large_divisor: usize) -> Self {
         Self {
             free: ptr::null_mut(),
             left: 0,
             allocated: 0,
             min_chunk,
-            large_share,
+            large_divisor,
         }
     }
 }
@@ -180,7 +180,7 @@ impl Arena {
         if size > bump.left {
             let chunk_size = (bump.allocated / 4).next_power_of_two();
             let chunk_size = chunk_size.clamp(bump.min_chunk, MAX_CHUNK);
-            let large = size > chunk_size / bump.large_share;
+            let large = size > chunk_size / bump.large_divisor;
             let bytes = if large { size } else { chunk_size };
             let (chunk, bytes) = chunks.add(bytes, align);
             bump.allocated += bytes;
@@ -234,15 +234,15 @@ impl Arena {
     ) -> NonNull<Header> {
         let key = next.key();
         let (key_len, value_len) = lengths(key, value);
-        let elsewhere = key.len() > MAX_INLINE_KEY_BYTES;
-        let key_bytes = if elsewhere {
+        let is_key_indirect = key.len() > MAX_INLINE_KEY_BYTES;
+        let key_bytes = if is_key_indirect {
             size_of::<*const u8>()
         } else {
             key.len()
         };
         let bytes = key_bytes + value[0].len() + value[1].len();
         let entry = self.entry(size_of::<Links>() + size_of::<Header>() + bytes);
-        let flags = if elsewhere {
+        let flags = if is_key_indirect {
             LINKED | KEY_INDIRECT
         } else {
             LINKED
@@ -258,7 +258,7 @@ impl Arena {
                 written: WriteMarker::now(),
             });
             let rest = header.add(1);
-            let rest = if elsewhere {
+            let rest = if is_key_indirect {
                 rest.cast::<*const u8>().write(key.as_ptr());
                 rest.cast::<*const u8>().add(1).cast()
             } else {

@@ -169,7 +169,7 @@ impl Memtable {
     pub fn iter(self: &Arc<Self>) -> MemtableIter {
         MemtableIter {
             cursor: Cursor::new(Arc::clone(&self.tree)),
-            only_at: None,
+            reverse_snapshot: None,
         }
     }
 
@@ -224,7 +224,7 @@ impl Memtable {
 pub struct MemtableIter {
     cursor: Cursor<LEAF, INNER>,
     /// Set by [`MemtableIter::reverse_at`].
-    only_at: Option<SeqNo>,
+    reverse_snapshot: Option<SeqNo>,
 }
 
 impl MemtableIter {
@@ -232,7 +232,7 @@ impl MemtableIter {
     /// there is none. Their cost then does not depend on how often a key was written. The iterator must not move
     /// forward.
     pub(crate) fn reverse_at(mut self, snapshot: SeqNo) -> Self {
-        self.only_at = Some(snapshot);
+        self.reverse_snapshot = Some(snapshot);
         self
     }
 
@@ -259,7 +259,7 @@ impl InternalIterator for MemtableIter {
         Ok(())
     }
     fn seek_to_last(&mut self) -> Result<()> {
-        match self.only_at {
+        match self.reverse_snapshot {
             Some(snapshot) => self.cursor.seek_version_before(None, snapshot),
             None => self.cursor.seek_to_last(),
         }
@@ -270,7 +270,7 @@ impl InternalIterator for MemtableIter {
         Ok(())
     }
     fn seek_before(&mut self, key: &[u8]) -> Result<()> {
-        match self.only_at {
+        match self.reverse_snapshot {
             Some(snapshot) => self.cursor.seek_version_before(Some(key), snapshot),
             None => self.cursor.seek_before(key),
         }
@@ -283,7 +283,7 @@ impl InternalIterator for MemtableIter {
     }
     #[inline]
     fn prev(&mut self) -> Result<()> {
-        match self.only_at {
+        match self.reverse_snapshot {
             Some(snapshot) => {
                 self.cursor.prev_key();
                 self.cursor.seek_version(snapshot);

@@ -92,10 +92,10 @@ impl ChunkPool {
         let Some(pool) = pool.upgrade() else { return };
         let (idle, arm) = {
             let mut state = pool.state.lock();
-            let rest = state.chunks.len() - state.idle;
-            let idle = state.chunks.split_off(rest);
-            state.idle = rest;
-            state.armed = rest > 0;
+            let retained = state.chunks.len() - state.idle;
+            let idle = state.chunks.split_off(retained);
+            state.idle = retained;
+            state.armed = retained > 0;
             (idle, state.armed)
         };
         free_chunks(idle);

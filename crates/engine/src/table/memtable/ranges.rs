@@ -47,7 +47,7 @@ struct All {
     /// All tombstones, in insertion order.
     list: Vec<RangeTombstone>,
     /// LRU cache of the sets built for old snapshots, most recently used last.
-    past: Vec<(SeqNo, Arc<RangeTombstones>)>,
+    snapshot_sets: Vec<(SeqNo, Arc<RangeTombstones>)>,
 }
 
 /// All tombstones, in sets.
@@ -76,7 +76,7 @@ impl Run {
 }
 
 /// Merges the last two sets until the size ratio holds or the older one has `limit` tombstones.
-fn settle(
+fn merge_by_ratio(
     runs: &mut Vec<Run>,
     limit: usize,
     merge: impl Fn(&[&RangeTombstones]) -> RangeTombstones,
@@ -109,7 +109,7 @@ impl Ranges {
             count: 1,
             set: Arc::new(RangeTombstones::from_unfragmented(vec![tombstone.clone()])),
         });
-        settle(&mut runs.recent, FULL_SET_SIZE, RangeTombstones::merge);
+        merge_by_ratio(&mut runs.recent, FULL_SET_SIZE, RangeTombstones::merge);
         if runs
             .recent
             .iter()
@@ -124,10 +124,11 @@ impl Ranges {
                 set: Arc::new(RangeTombstones::merge_newest(&[&oldest.set])),
                 ..oldest
             });
-            settle(&mut runs.settled, usize::MAX, RangeTombstones::merge_newest);
+            merge_by_ratio(&mut runs.settled, usize::MAX, RangeTombstones::merge_newest);
         }
         // Drop cached sets that would have to include this tombstone. Usually there are none.
-        all.past.retain(|(snapshot, _)| *snapshot < tombstone.seqno);
+        all.snapshot_sets
+            .retain(|(snapshot, _)| *snapshot < tombstone.seqno);
         all.list.push(tombstone);
         self.runs.store(Arc::new(runs));
         // Count twice: the fragmented sets hold copies of the bounds.
@@ -158,26 +159,26 @@ impl Ranges {
     #[cold]
     fn as_of(&self, snapshot: SeqNo) -> Arc<RangeTombstones> {
         let mut all = self.all.lock();
-        let known = all.past.iter().position(|(at, _)| *at == snapshot);
-        let entry = match known {
-            Some(at) => all.past.remove(at),
+        let cached = all.snapshot_sets.iter().position(|(at, _)| *at == snapshot);
+        let entry = match cached {
+            Some(at) => all.snapshot_sets.remove(at),
             None => {
                 let seen = all.list.iter().filter(|t| t.seqno <= snapshot);
                 let set = RangeTombstones::visible_at(seen, &[snapshot]);
                 (snapshot, Arc::new(set))
             }
         };
-        if all.past.len() == SNAPSHOT_CACHE_SIZE {
-            all.past.remove(0);
+        if all.snapshot_sets.len() == SNAPSHOT_CACHE_SIZE {
+            all.snapshot_sets.remove(0);
         }
         let set = Arc::clone(&entry.1);
-        all.past.push(entry);
+        all.snapshot_sets.push(entry);
         set
     }
 
-    /// Builds one set of the tombstones visible at the ascending snapshots `numbers` or at any later sequence number.
-    pub(super) fn seen_at(&self, numbers: &[SeqNo]) -> RangeTombstones {
-        RangeTombstones::visible_at(&self.all.lock().list, numbers)
+    /// Builds one set of the tombstones visible at the ascending `snapshots` or at any later sequence number.
+    pub(super) fn seen_at(&self, snapshots: &[SeqNo]) -> RangeTombstones {
+        RangeTombstones::visible_at(&self.all.lock().list, snapshots)
     }
 
     /// The smallest and the greatest sequence number.
@@ -192,8 +193,8 @@ impl Ranges {
     fn weight(&self) -> (usize, usize) {
         let runs = self.runs.load();
         let sets = || runs.settled.iter().chain(&runs.recent);
-        let numbers = |run: &Run| run.set.iter_raw().count();
-        (sets().count(), sets().map(numbers).sum())
+        let seqno_count = |run: &Run| run.set.iter_raw().count();
+        (sets().count(), sets().map(seqno_count).sum())
     }
 }
 
@@ -219,10 +220,10 @@ mod tests {
         for i in 1..=n {
             ranges.add(tombstone(b"", format!("{i:08}").as_bytes(), i));
         }
-        let (sets, numbers) = ranges.weight();
+        let (sets, seqno_count) = ranges.weight();
         assert!(sets < 16, "{sets}");
         // One sequence number per tombstone, plus those in the recent sets.
-        assert!(numbers < 2 * n as usize, "{numbers}");
+        assert!(seqno_count < 2 * n as usize, "{seqno_count}");
         assert_eq!(ranges.seen_at(&[SeqNo(n)]).iter_raw().count(), 1);
         assert_eq!(
             ranges.seen_at(&[SeqNo(7), SeqNo(n)]).iter_raw().count(),
@@ -257,11 +258,11 @@ mod tests {
                     prop_assert_eq!(found.max(), want);
                 }
             }
-            let numbers: Vec<SeqNo> = past.into_iter().map(SeqNo).collect();
-            let seen = ranges.seen_at(&numbers);
+            let snapshots: Vec<SeqNo> = past.into_iter().map(SeqNo).collect();
+            let seen = ranges.seen_at(&snapshots);
             let combined = RangeTombstones::from_unfragmented(all);
-            let later = numbers.last().map_or(0, |last| last.0)..160;
-            for snapshot in numbers.iter().copied().chain(later.map(SeqNo)) {
+            let later = snapshots.last().map_or(0, |last| last.0)..160;
+            for snapshot in snapshots.iter().copied().chain(later.map(SeqNo)) {
                 for key in 0..18 {
                     prop_assert_eq!(
                         seen.covering(&[key], snapshot),

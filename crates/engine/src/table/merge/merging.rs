@@ -95,7 +95,7 @@ pub struct MergingIter<I> {
     hints: Vec<usize>,
     /// For each child, the [`prefix_of`] value (complemented in reverse) below which no fragment lies ahead in the
     /// current direction. Keys below it need no tombstone lookup.
-    clear: Vec<u64>,
+    live_below: Vec<u64>,
     /// Remaining budget of deleted entries and ranges to skip; see [`MergingIter::allow`].
     budget: u64,
     /// Whether the iterator becomes invalid when the budget is spent; see [`MergingIter::pause_after`].
@@ -137,7 +137,7 @@ impl<I: InternalIterator> MergingIter<I> {
             reverse: false,
             snapshot,
             hints: vec![0; children.len() * sets.len()],
-            clear: vec![0; if sets.is_empty() { 0 } else { children.len() }],
+            live_below: vec![0; if sets.is_empty() { 0 } else { children.len() }],
             sets,
             budget: u64::MAX,
             pauses: false,
@@ -301,7 +301,7 @@ impl<I: InternalIterator> MergingIter<I> {
     /// Rebuilds `order` after all children were positioned for this direction.
     fn rebuild(&mut self, reverse: bool) {
         self.reverse = reverse;
-        self.clear.fill(0);
+        self.live_below.fill(0);
         self.paused.clear();
         if self.pauses {
             // Allow at least one step, so that the iterator is never valid on a deleted entry.
@@ -363,8 +363,8 @@ impl<I: InternalIterator> MergingIter<I> {
         let trailer = self.children[self.top].trailer();
         self.pivot.clear();
         self.pivot.extend_from_slice(self.children[self.top].key());
-        let turned = self.reverse_others(reverse, trailer);
-        self.check(turned)?;
+        let repositioned = self.reverse_others(reverse, trailer);
+        self.check(repositioned)?;
         self.rebuild(reverse);
         Ok(())
     }
@@ -446,7 +446,7 @@ impl<I: InternalIterator> MergingIter<I> {
     fn coverage(&mut self, child: usize) -> Coverage {
         let prefix = prefix_of(self.children[child].key());
         let prefix = if self.reverse { !prefix } else { prefix };
-        if prefix < self.clear[child] {
+        if prefix < self.live_below[child] {
             Coverage::Live
         } else {
             self.look_up_coverage(child)
@@ -459,7 +459,7 @@ impl<I: InternalIterator> MergingIter<I> {
             self.children[child].trailer().seqno(),
         );
         let hints = &mut self.hints[child * self.sets.len()..][..self.sets.len()];
-        let mut clear = u64::MAX;
+        let mut live_below = u64::MAX;
         for (i, (RankedTombstones { rank, set }, hint)) in self.sets.iter().zip(hints).enumerate() {
             if *rank > child {
                 break; // tombstones of older sources cannot delete entries of newer ones
@@ -473,14 +473,14 @@ impl<I: InternalIterator> MergingIter<I> {
                 } else {
                     fragments.get(*hint).map(|f| prefix_of(&f.start))
                 };
-                clear = clear.min(ahead.unwrap_or(u64::MAX));
+                live_below = live_below.min(ahead.unwrap_or(u64::MAX));
                 continue;
             };
             if fragment
                 .newest_at(self.snapshot)
                 .is_none_or(|newest| newest <= seqno)
             {
-                clear = 0;
+                live_below = 0;
                 continue;
             }
             if *rank == child {
@@ -497,7 +497,7 @@ impl<I: InternalIterator> MergingIter<I> {
                 last,
             };
         }
-        self.clear[child] = clear;
+        self.live_below[child] = live_below;
         Coverage::Live
     }
 }
@@ -505,8 +505,8 @@ impl<I: InternalIterator> MergingIter<I> {
 /// As [`RangeTombstones::first_ending_after`]; tries near `hint` first.
 fn first_ending_after(set: &RangeTombstones, key: &[u8], hint: usize) -> usize {
     let fragments = set.fragments();
-    let is_behind = |i: usize| fragments.get(i).is_none_or(|f| f.end.as_slice() > key);
-    let is_boundary = |i: usize| is_behind(i) && (i == 0 || !is_behind(i - 1));
+    let ends_after_key = |i: usize| fragments.get(i).is_none_or(|f| f.end.as_slice() > key);
+    let is_boundary = |i: usize| ends_after_key(i) && (i == 0 || !ends_after_key(i - 1));
     if is_boundary(hint) {
         hint
     } else if is_boundary(hint + 1) {

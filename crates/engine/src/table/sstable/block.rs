@@ -163,8 +163,8 @@ impl BlockBuilder {
     /// Approximate size of the block if it were finished now, in bytes.
     pub(crate) fn len(&self) -> usize {
         let (key, value, seqno) = self.widths();
-        let each = (2 << key) + (1 << value) + 1 + seqno;
-        MAX_HEAD_BYTES / 2 + self.entries.len() * each + self.bodies.len()
+        let column_bytes_per_entry = (2 << key) + (1 << value) + 1 + seqno;
+        MAX_HEAD_BYTES / 2 + self.entries.len() * column_bytes_per_entry + self.bodies.len()
     }
 
     /// Appends an entry, which must sort after all previous ones.
@@ -217,8 +217,8 @@ impl BlockBuilder {
         put_lengths(out, entries.iter().map(|e| e.value_len), value);
         out.extend(entries.iter().map(|e| e.trailer as u8));
         for entry in entries {
-            let above = (entry.trailer >> 8) - self.seqnos.0;
-            out.extend_from_slice(&above.to_le_bytes()[..seqno]);
+            let delta = (entry.trailer >> 8) - self.seqnos.0;
+            out.extend_from_slice(&delta.to_le_bytes()[..seqno]);
         }
         out.extend_from_slice(&self.bodies);
         out
@@ -319,8 +319,9 @@ impl Layout {
         if key_width > 2 || value_width > 2 || seqno_width > 7 {
             return Err("the block has an unknown integer width");
         }
-        let each = (2 << key_width) + (1 << value_width) + 1 + usize::from(seqno_width);
-        let bodies = columns + count as usize * each;
+        let column_bytes_per_entry =
+            (2 << key_width) + (1 << value_width) + 1 + usize::from(seqno_width);
+        let bodies = columns + count as usize * column_bytes_per_entry;
         if bodies > block_len {
             return Err("the block is too short for its entry count");
         }
@@ -344,7 +345,7 @@ impl Layout {
     fn check_seqnos(&self, bytes: &[u8]) -> Result<(), &'static str> {
         let least = self.seqno;
         let highest = least.saturating_add((1 << (8 * self.seqno_width)) - 1);
-        let is_valid = |i| self.seqno_above(bytes, i) <= SeqNo::MAX.0 - least;
+        let is_valid = |i| self.seqno_delta(bytes, i) <= SeqNo::MAX.0 - least;
         if least > SeqNo::MAX.0 || highest > SeqNo::MAX.0 && !(0..self.count()).all(is_valid) {
             return Err("a sequence number is too large");
         }
@@ -427,7 +428,7 @@ impl Layout {
 
     /// The delta between entry `i`'s sequence number and the block's smallest.
     #[inline]
-    fn seqno_above(&self, bytes: &[u8], i: usize) -> u64 {
+    fn seqno_delta(&self, bytes: &[u8], i: usize) -> u64 {
         let width = usize::from(self.seqno_width);
         let at = self.kinds() + self.count() + width * i;
         let mask = (1 << (8 * width)) - 1;
@@ -468,7 +469,7 @@ impl Layout {
     #[inline]
     fn entry_between(&self, bytes: &[u8], i: usize, start: usize, end: usize) -> Entry {
         let kind = bytes[self.kinds() + i];
-        let seqno = self.seqno + self.seqno_above(bytes, i);
+        let seqno = self.seqno + self.seqno_delta(bytes, i);
         Entry {
             trailer: seqno << 8 | u64::from(kind),
             shared: self.shared(bytes, i),

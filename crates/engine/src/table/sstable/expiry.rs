@@ -39,11 +39,11 @@ impl ExpiryHistogram {
             Ok(at) => self.steps[at].1 += bytes,
             Err(at) => self.steps.insert(at, (at_ms, bytes)),
         }
-        self.join(2 * STEPS);
+        self.merge_steps(2 * STEPS);
     }
 
     /// Merges the smallest adjacent steps until at most `max_len` remain.
-    fn join(&mut self, max_len: usize) {
+    fn merge_steps(&mut self, max_len: usize) {
         while self.steps.len() > max_len {
             let pairs = self.steps.windows(2).map(|pair| pair[0].1 + pair[1].1);
             let least = pairs.enumerate().min_by_key(|(_, bytes)| *bytes);
@@ -55,7 +55,7 @@ impl ExpiryHistogram {
 
     /// Reduces the histogram to the number of steps that is stored.
     pub(crate) fn finish(mut self) -> Self {
-        self.join(STEPS);
+        self.merge_steps(STEPS);
         self
     }
 

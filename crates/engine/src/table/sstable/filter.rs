@@ -203,7 +203,7 @@ mod tests {
 
     use super::*;
 
-    fn kept(hashes: &[u64]) -> Hashes {
+    fn hashes_of(hashes: &[u64]) -> Hashes {
         let mut kept = Hashes::default();
         for (len, &hash) in hashes.iter().enumerate() {
             assert_eq!(kept.len(), len);
@@ -219,7 +219,7 @@ mod tests {
             .iter()
             .map(|k| key_hash(k))
             .collect();
-        let bytes = Filter::build(&kept(&hashes), 10).encode();
+        let bytes = Filter::build(&hashes_of(&hashes), 10).encode();
         assert_eq!(bytes[..8], [1, 6, 0, 0, 1, 0, 0, 0]);
         // Recompute the bits from the formula in the module documentation.
         let mut line = [0_u8; 64];
@@ -242,7 +242,8 @@ mod tests {
         for (bits, limit) in [(5, 0.12), (10, 0.0125), (15, 0.0025), (20, 0.0006)] {
             let hash = |i: u32| key_hash(format!("key{i}").as_bytes());
             let hashes: Vec<u64> = (0..100_000).map(hash).collect();
-            let filter = Filter::decode(&Filter::build(&kept(&hashes), bits).encode()).unwrap();
+            let filter =
+                Filter::decode(&Filter::build(&hashes_of(&hashes), bits).encode()).unwrap();
             assert!(hashes.iter().all(|&h| filter.may_contain(h)));
             let wrong = (100_000..300_000)
                 .filter(|&i| filter.may_contain(hash(i)))
@@ -256,7 +257,7 @@ mod tests {
     proptest! {
         #[test]
         fn no_false_negatives(hashes: Vec<u64>, bits in 1_u32..40) {
-            let filter = Filter::decode(&Filter::build(&kept(&hashes), bits).encode()).unwrap();
+            let filter = Filter::decode(&Filter::build(&hashes_of(&hashes), bits).encode()).unwrap();
             for &hash in &hashes {
                 prop_assert!(filter.may_contain(hash));
             }

@@ -68,21 +68,21 @@ impl Footer {
 
     /// Decodes the last bytes of a file of `file_bytes`.
     pub(crate) fn decode(bytes: &[u8], file_bytes: u64) -> Result<Self, BadFooter> {
-        const CUT: BadFooter = BadFooter::Damaged("the footer is truncated");
+        const TRUNCATED: BadFooter = BadFooter::Damaged("the footer is truncated");
         if bytes.len() != FOOTER_BYTES || file_bytes < FOOTER_BYTES as u64 {
-            return Err(CUT);
+            return Err(TRUNCATED);
         }
         let mut reader = Reader::new(bytes);
         let mut handle = || -> Result<Handle, BadFooter> {
             Ok(Handle {
-                offset: reader.u64().ok_or(CUT)?,
-                len: reader.u64().ok_or(CUT)?,
+                offset: reader.u64().ok_or(TRUNCATED)?,
+                len: reader.u64().ok_or(TRUNCATED)?,
             })
         };
         let (index, filter, range_tombstones, properties) =
             (handle()?, handle()?, handle()?, handle()?);
-        let version = reader.u32().ok_or(CUT)?;
-        let crc = reader.u32().ok_or(CUT)?;
+        let version = reader.u32().ok_or(TRUNCATED)?;
+        let crc = reader.u32().ok_or(TRUNCATED)?;
         if reader.rest() != SSTABLE_MAGIC {
             return Err(BadFooter::Damaged("the file has no valid SSTable footer"));
         }

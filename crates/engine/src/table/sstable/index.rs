@@ -152,11 +152,11 @@ pub(crate) struct Index {
 impl Index {
     /// Decodes an index whose blocks must exactly fill the first `data_bytes` of the file.
     pub(crate) fn decode(bytes: &[u8], data_bytes: u64) -> Result<Self, &'static str> {
-        const CUT: &str = "the index is truncated";
+        const TRUNCATED: &str = "the index is truncated";
         const OUTSIDE: &str = "the index refers to a block outside the data section";
         let mut reader = Reader::new(bytes);
-        let count = reader.varint_u64().ok_or(CUT)?;
-        let common = reader.bytes().ok_or(CUT)?.to_vec();
+        let count = reader.varint_u64().ok_or(TRUNCATED)?;
+        let common = reader.bytes().ok_or(TRUNCATED)?.to_vec();
         // An entry has at least two bytes.
         if count > reader.remaining() as u64 / 2 || bytes.len() > u32::MAX as usize {
             return Err("the index is too short for its block count");
@@ -168,8 +168,8 @@ impl Index {
         let mut offset = 0_u64;
         let mut before: &[u8] = &[];
         for i in 0..n {
-            let stored_len = reader.varint_u64().ok_or(CUT)?;
-            let tail = reader.bytes().ok_or(CUT)?;
+            let stored_len = reader.varint_u64().ok_or(TRUNCATED)?;
+            let tail = reader.bytes().ok_or(TRUNCATED)?;
             if tail < before {
                 return Err("the index separators are not in ascending order");
             }
@@ -352,12 +352,12 @@ impl Index {
         let wanted = window(key, self.common.len());
         // At each level, follow the last entry that is smaller than the key: all earlier subtrees are smaller too.
         let mut from = 0;
-        for step in &self.levels {
+        for level in &self.levels {
             // The pyramid of a table without blocks has no lines.
-            let Some(Line(part)) = step.get(from / FANOUT) else {
+            let Some(Line(line)) = level.get(from / FANOUT) else {
                 break;
             };
-            let smaller = part.iter().filter(|&&p| p < wanted).count();
+            let smaller = line.iter().filter(|&&p| p < wanted).count();
             from = (from + smaller.saturating_sub(1)) * FANOUT;
         }
         if let Some(group) = self.groups.get(from / FANOUT) {

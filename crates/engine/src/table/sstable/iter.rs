@@ -231,7 +231,7 @@ impl TableIter {
         }
         self.forward = forward;
         let (offset, len) = self.table.index().block(no);
-        if !self.is_ahead(offset, len) {
+        if !self.is_in_window(offset, len) {
             if self.options.fill_cache
                 && let Some(block) = self.table.cached(no)
             {
@@ -270,7 +270,7 @@ impl TableIter {
     }
 
     /// Whether the stored bytes of a block are in the window.
-    fn is_ahead(&self, offset: u64, len: usize) -> bool {
+    fn is_in_window(&self, offset: u64, len: usize) -> bool {
         let end = self.ahead_offset + self.ahead_len as u64;
         self.ahead_offset <= offset && offset + len as u64 <= end
     }

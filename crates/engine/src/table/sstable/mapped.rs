@@ -23,7 +23,7 @@ const MAX_MAPPED_READ_BYTES: usize = 16 << 10;
 
 thread_local! {
     /// Mapped reads remaining until the next sampling system call.
-    static LEFT: Cell<u32> = const { Cell::new(SAMPLE_INTERVAL) };
+    static READS_UNTIL_SAMPLE: Cell<u32> = const { Cell::new(SAMPLE_INTERVAL) };
 }
 
 /// A file mapping, with the state that decides whether to read through it.
@@ -31,7 +31,7 @@ thread_local! {
 pub(crate) struct Mapped {
     map: Box<dyn MappedReads>,
     /// Consecutive reads that hit the page cache, capped at [`MIN_CONSECUTIVE_HITS`].
-    found: AtomicU32,
+    hits: AtomicU32,
 }
 
 impl Mapped {
@@ -39,17 +39,17 @@ impl Mapped {
     pub(crate) fn new(file: &dyn File) -> Option<Self> {
         Some(Self {
             map: file.map_to_read()?,
-            found: AtomicU32::new(0),
+            hits: AtomicU32::new(0),
         })
     }
 
     /// Like [`File::read_at_once`], except that it may occasionally block.
     #[inline]
     pub(crate) fn try_read(&self, file: &dyn File, buf: &mut [u8], offset: u64) -> Result<bool> {
-        let found = self.found.load(Ordering::Relaxed);
-        if found >= MIN_CONSECUTIVE_HITS && buf.len() <= MAX_MAPPED_READ_BYTES {
-            let left = LEFT.get();
-            LEFT.set(left.checked_sub(1).unwrap_or(SAMPLE_INTERVAL));
+        let hits = self.hits.load(Ordering::Relaxed);
+        if hits >= MIN_CONSECUTIVE_HITS && buf.len() <= MAX_MAPPED_READ_BYTES {
+            let left = READS_UNTIL_SAMPLE.get();
+            READS_UNTIL_SAMPLE.set(left.checked_sub(1).unwrap_or(SAMPLE_INTERVAL));
             if left == 0 {
                 self.map.check();
             } else if self.map.read(buf, offset) {
@@ -57,13 +57,13 @@ impl Mapped {
             }
         }
         let is_read = file.read_at_once(buf, offset)?;
-        let now = if is_read {
-            found.saturating_add(1).min(MIN_CONSECUTIVE_HITS)
+        let new_hits = if is_read {
+            hits.saturating_add(1).min(MIN_CONSECUTIVE_HITS)
         } else {
             0
         };
-        if now != found {
-            self.found.store(now, Ordering::Relaxed);
+        if new_hits != hits {
+            self.hits.store(new_hits, Ordering::Relaxed);
         }
         Ok(is_read)
     }

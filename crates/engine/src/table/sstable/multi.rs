@@ -92,14 +92,14 @@ impl Table {
         if missing.is_empty() {
             return Ok(());
         }
-        let waits = self.read_missing(wanted, &missing, snapshot, false)?;
-        if waits.len() > 1 {
-            for &(block, _) in &waits {
+        let blocking = self.read_missing(wanted, &missing, snapshot, false)?;
+        if blocking.len() > 1 {
+            for &(block, _) in &blocking {
                 let (offset, len) = self.index().block(block);
                 self.file().advise(offset, len as u64, Advice::WillNeed);
             }
         }
-        self.read_missing(wanted, &waits, snapshot, true)?;
+        self.read_missing(wanted, &blocking, snapshot, true)?;
         Ok(())
     }
 
@@ -126,7 +126,7 @@ impl Table {
         wait: bool,
     ) -> Result<Vec<(usize, usize)>> {
         let newest = newest_trailer(snapshot);
-        let mut waits = Vec::new();
+        let mut blocking = Vec::new();
         // Adjacent keys may be in the same block.
         for same in missing.chunk_by(|(a, _), (b, _)| a == b) {
             let block = same[0].0;
@@ -136,13 +136,13 @@ impl Table {
             let cache = self.cache();
             cache.prefetch_admission(self.id(), self.index().block(block).0);
             if !self.search_uncached(block, keys, newest, wait, &mut push)? {
-                waits.extend_from_slice(same);
+                blocking.extend_from_slice(same);
                 continue;
             }
             for (&(_, i), found) in same.iter().zip(found) {
                 self.finish_lookup(&mut wanted[i], found, snapshot)?;
             }
         }
-        Ok(waits)
+        Ok(blocking)
     }
 }

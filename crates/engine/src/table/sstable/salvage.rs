@@ -289,7 +289,7 @@ pub(crate) struct SalvageIter {
     /// The previous block could not be read.
     gap: bool,
     /// The blocks that could not be read, so far.
-    unread: Vec<usize>,
+    unreadable: Vec<usize>,
     /// Some data was skipped, so the counts cannot be compared with the properties.
     incomplete: bool,
     counted: Properties,
@@ -328,7 +328,7 @@ impl SalvageIter {
             key: Vec::new(),
             started: false,
             gap: false,
-            unread: Vec::new(),
+            unreadable: Vec::new(),
             incomplete: false,
             counted: Properties::default(),
             seqnos: None,
@@ -372,8 +372,8 @@ impl SalvageIter {
     }
 
     /// The numbers of the blocks that could not be read, so far.
-    pub(crate) fn unread(&self) -> &[usize] {
-        &self.unread
+    pub(crate) fn unreadable(&self) -> &[usize] {
+        &self.unreadable
     }
 
     /// Number of entries returned.
@@ -422,7 +422,7 @@ impl SalvageIter {
                     self.block.clear();
                     self.gap = true;
                     self.incomplete = true;
-                    self.unread.push(no);
+                    self.unreadable.push(no);
                     damage(with_keys(error, &self.parts.keys_of_block(no)));
                 }
             }
@@ -562,11 +562,11 @@ impl SalvageIter {
             self.seqnos = Some((least.min(seqno), greatest.max(seqno)));
         }
         let counted = &self.counted;
-        let keys_fit = match &recorded.keys {
+        let keys_match = match &recorded.keys {
             Some((first, last)) => self.started && *first == self.first_key && *last == self.key,
             None => !self.started,
         };
-        let fits = keys_fit
+        let is_consistent = keys_match
             && self.seqnos == recorded.seqnos
             && (counted.kinds, counted.key_count) == (recorded.kinds, recorded.key_count)
             && counted.raw_key_bytes == recorded.raw_key_bytes
@@ -576,7 +576,7 @@ impl SalvageIter {
             .parts
             .footer
             .map_or(0, |footer| footer.properties.offset);
-        (!fits).then(|| {
+        (!is_consistent).then(|| {
             self.parts
                 .damaged(offset, "the properties do not match the entries")
         })

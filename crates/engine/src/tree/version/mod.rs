@@ -131,11 +131,11 @@ impl FileMeta {
 
     /// Whether both describe the same table. Ignores `expiry`, which may be known in only one of them.
     pub fn is_same_table(&self, other: &Self) -> bool {
-        let without = |meta: &Self| Self {
+        let without_expiry = |meta: &Self| Self {
             expiry: None,
             ..meta.clone()
         };
-        without(self) == without(other)
+        without_expiry(self) == without_expiry(other)
     }
 
     /// Bytes of keys and values, including values in blob files.

@@ -74,7 +74,7 @@ struct GlobalState {
 struct State<T, B> {
     namespaces: BTreeMap<NamespaceId, NamespaceState<T, B>>,
     names: BTreeMap<Arc<str>, NamespaceId>,
-    numbers: GlobalState,
+    global: GlobalState,
     /// The version shared by all namespaces without files.
     empty: Arc<Version<T, B>>,
 }
@@ -84,7 +84,7 @@ impl<T, B> Default for State<T, B> {
         Self {
             namespaces: BTreeMap::new(),
             names: BTreeMap::new(),
-            numbers: GlobalState::default(),
+            global: GlobalState::default(),
             empty: Arc::new(Version::empty()),
         }
     }
@@ -100,7 +100,7 @@ struct Change<T, B> {
     /// `None` means that the namespace is dropped.
     namespaces: BTreeMap<NamespaceId, Option<NamespaceState<T, B>>>,
     names: BTreeMap<Arc<str>, Option<NamespaceId>>,
-    numbers: GlobalState,
+    global: GlobalState,
     removed: Vec<Arc<LevelFile<T>>>,
     removed_blobs: Vec<Arc<BlobFile<B>>>,
 }
@@ -117,7 +117,7 @@ impl<T, B> State<T, B> {
             change: Change {
                 namespaces: BTreeMap::new(),
                 names: BTreeMap::new(),
-                numbers: self.numbers.clone(),
+                global: self.global.clone(),
                 removed: Vec::new(),
                 removed_blobs: Vec::new(),
             },
@@ -132,17 +132,17 @@ impl<T, B> State<T, B> {
             staged.change.removed_blobs.extend(built.removed_blobs);
             staged.namespace_mut(id)?.version = Arc::new(built.version);
         }
-        let numbers = &mut staged.change.numbers;
-        numbers.next_namespace = numbers
+        let global = &mut staged.change.global;
+        global.next_namespace = global
             .next_namespace
             .max(edit.next_namespace.unwrap_or_default());
-        numbers.last_seqno = numbers.last_seqno.max(edit.last_seqno.unwrap_or_default());
-        numbers.log_start = numbers.log_start.max(edit.log_start);
-        numbers.log_contiguous_from = numbers.log_contiguous_from.max(edit.log_whole_from);
-        numbers.applied = numbers.applied.max(edit.applied);
-        numbers.format_version = numbers.format_version.max(edit.format_level);
+        global.last_seqno = global.last_seqno.max(edit.last_seqno.unwrap_or_default());
+        global.log_start = global.log_start.max(edit.log_start);
+        global.log_contiguous_from = global.log_contiguous_from.max(edit.log_whole_from);
+        global.applied = global.applied.max(edit.applied);
+        global.format_version = global.format_version.max(edit.format_level);
         if edit.applied_state.is_some() {
-            numbers.applied_state.clone_from(&edit.applied_state);
+            global.applied_state.clone_from(&edit.applied_state);
         }
         Ok(staged.change)
     }
@@ -161,7 +161,7 @@ impl<T, B> State<T, B> {
                 None => self.names.remove(&name),
             };
         }
-        self.numbers = change.numbers;
+        self.global = change.global;
         (change.removed, change.removed_blobs)
     }
 
@@ -189,17 +189,17 @@ impl<T, B> State<T, B> {
                 seqno: tree.flushed,
             });
         }
-        let numbers = self.numbers.clone();
+        let global = self.global.clone();
         VersionEdit {
             ops,
             next_file: Some(next_file),
-            next_namespace: Some(numbers.next_namespace),
-            last_seqno: Some(numbers.last_seqno),
-            log_start: numbers.log_start,
-            log_whole_from: numbers.log_contiguous_from,
-            applied: numbers.applied,
-            applied_state: numbers.applied_state,
-            format_level: numbers.format_version,
+            next_namespace: Some(global.next_namespace),
+            last_seqno: Some(global.last_seqno),
+            log_start: global.log_start,
+            log_whole_from: global.log_contiguous_from,
+            applied: global.applied,
+            applied_state: global.applied_state,
+            format_level: global.format_version,
             snapshot_end: false,
         }
     }
@@ -292,7 +292,7 @@ impl<T, B> Staged<'_, T, B> {
                 change.namespaces.insert(*id, Some(tree));
                 change.names.insert(name, Some(*id));
                 let next = NamespaceId(id.0.saturating_add(1));
-                change.numbers.next_namespace = change.numbers.next_namespace.max(next);
+                change.global.next_namespace = change.global.next_namespace.max(next);
                 Ok(())
             }
             Op::DropNamespace { id } => {
@@ -358,11 +358,11 @@ impl<T, B> VersionSet<T, B> {
 
     /// Like [`open`](Self::open), but if the disk has no space for the new manifest, the next edit starts it.
     pub fn open_on_full_disk(env: Env, dir: &Path, purger: Purger) -> Result<Self> {
-        let has_one = env.fs.exists(&dir.join(filenames::CURRENT))?;
+        let has_manifest = env.fs.exists(&dir.join(filenames::CURRENT))?;
         let set = Self::open_without_manifest(env, dir, purger)?;
         let started = set.begin_manifest(&mut set.inner.lock());
         match started {
-            Err(error) if error.is_out_of_space() && has_one => Ok(set),
+            Err(error) if error.is_out_of_space() && has_manifest => Ok(set),
             started => started.map(|()| set),
         }
     }
@@ -400,7 +400,7 @@ impl<T, B> VersionSet<T, B> {
         next_file: FileId,
         manifest_id: FileId,
     ) -> Self {
-        let format_level = AtomicU16::new(state.numbers.format_version.unwrap_or(formats::OLDEST));
+        let format_level = AtomicU16::new(state.global.format_version.unwrap_or(formats::OLDEST));
         let inner = Inner {
             state,
             manifest: None,
@@ -440,7 +440,7 @@ impl<T, B> VersionSet<T, B> {
         let mut state: State<T, B> = State::default();
         let mut next_file = id.next_counted();
         // The initial snapshot may span several edits, and is consistent only as a whole.
-        let mut description = Some(VersionEdit::default());
+        let mut pending_snapshot = Some(VersionEdit::default());
         manifest::read(&*env.fs, dir, id, |offset, mut edit| {
             for op in &edit.ops {
                 match op {
@@ -450,10 +450,10 @@ impl<T, B> VersionSet<T, B> {
                 }
             }
             next_file = next_file.max(edit.next_file.unwrap_or_default().if_counted());
-            if let Some(mut snapshot_edit) = description.take() {
+            if let Some(mut snapshot_edit) = pending_snapshot.take() {
                 snapshot_edit.ops.append(&mut edit.ops);
                 if !edit.snapshot_end {
-                    description = Some(snapshot_edit);
+                    pending_snapshot = Some(snapshot_edit);
                     return Ok(());
                 }
                 edit.ops = snapshot_edit.ops;
@@ -525,7 +525,7 @@ impl<T, B> VersionSet<T, B> {
             .stage(edit, Some(&self.purger))
             .map_err(|detail| Error::InvalidArgument(format!("version edit: {detail}")))?;
         edit.next_file = Some(self.peek_file_id());
-        edit.next_namespace = Some(change.numbers.next_namespace);
+        edit.next_namespace = Some(change.global.next_namespace);
         let due = inner.manifest.as_ref().is_none_or(|manifest| {
             manifest.file_bytes() > ROLL_BYTES.max(ROLL_FACTOR * manifest.snapshot_bytes())
         });
@@ -542,11 +542,7 @@ impl<T, B> VersionSet<T, B> {
             return Err(error);
         }
         let (files, blobs) = inner.state.commit(change);
-        let level = inner
-            .state
-            .numbers
-            .format_version
-            .unwrap_or(formats::OLDEST);
+        let level = inner.state.global.format_version.unwrap_or(formats::OLDEST);
         self.format_version.store(level, Ordering::Release);
         files.iter().for_each(|file| file.mark_obsolete());
         blobs.iter().for_each(|file| file.mark_obsolete());
@@ -635,7 +631,7 @@ impl<T, B> VersionSet<T, B> {
             let detail = format!("namespace ID {} is already in use", taken.0);
             return Err(Error::InvalidArgument(detail));
         }
-        let next = inner.state.numbers.next_namespace;
+        let next = inner.state.global.next_namespace;
         let id = id.unwrap_or(next);
         let edit = VersionEdit::of(vec![Op::CreateNamespace {
             id,
@@ -644,7 +640,7 @@ impl<T, B> VersionSet<T, B> {
         let result = self.apply_locked(inner, edit);
         if result.is_err() {
             // Do not reuse the ID: it may be in a manifest that a restart reads.
-            inner.state.numbers.next_namespace = next.max(NamespaceId(id.0.saturating_add(1)));
+            inner.state.global.next_namespace = next.max(NamespaceId(id.0.saturating_add(1)));
         }
         result?;
         Ok((id, Arc::clone(&inner.state.empty)))
@@ -732,32 +728,32 @@ impl<T, B> VersionSet<T, B> {
 
     /// Upper bound of the sequence numbers in all SSTables.
     pub fn last_seqno(&self) -> SeqNo {
-        self.inner.lock().state.numbers.last_seqno
+        self.inner.lock().state.global.last_seqno
     }
 
     /// The lowest WAL position that recovery needs; `None` if no edit has recorded one yet.
     pub fn log_start(&self) -> Option<Lsn> {
-        self.inner.lock().state.numbers.log_start.map(Lsn)
+        self.inner.lock().state.global.log_start.map(Lsn)
     }
 
     /// The WAL may have gaps before this position. The SSTables contain the data of the missing records.
     pub fn log_whole_from(&self) -> Option<Lsn> {
-        self.inner.lock().state.numbers.log_contiguous_from.map(Lsn)
+        self.inner.lock().state.global.log_contiguous_from.map(Lsn)
     }
 
     /// The next unused namespace ID.
     pub fn next_namespace(&self) -> NamespaceId {
-        self.inner.lock().state.numbers.next_namespace
+        self.inner.lock().state.global.next_namespace
     }
 
     /// The last replicated command whose effect is in the SSTables.
     pub fn applied(&self) -> Option<Applied> {
-        self.inner.lock().state.numbers.applied
+        self.inner.lock().state.global.applied
     }
 
     /// The replicated log's state as of [`VersionSet::applied`]; see [`VersionEdit::applied_state`].
     pub fn applied_state(&self) -> Option<Arc<[u8]>> {
-        self.inner.lock().state.numbers.applied_state.clone()
+        self.inner.lock().state.global.applied_state.clone()
     }
 
     /// The format version; see [`crate::base::formats`].
@@ -785,8 +781,8 @@ impl<T, B> VersionSet<T, B> {
         {
             let inner = self.inner.lock();
             edit.next_namespace
-                .get_or_insert(inner.state.numbers.next_namespace);
-            edit.format_level = inner.state.numbers.format_version;
+                .get_or_insert(inner.state.global.next_namespace);
+            edit.format_level = inner.state.global.format_version;
         }
         ManifestWriter::create(&*self.env.fs, dir, id, edit)?;
         manifest::set_current(&*self.env.fs, dir, id)

@@ -71,12 +71,12 @@ pub(super) fn open<T>(attempt: impl Fn() -> io::Result<T>) -> io::Result<T> {
         opened = attempt();
     }
     if opened.is_ok() {
-        fill();
+        refill_reserve();
     }
     opened
 }
 
-fn fill() {
+fn refill_reserve() {
     let mut spare = SPARE.lock();
     while spare.len() < RESERVED_DESCRIPTORS
         && let Ok(file) = fs::File::open("/")

@@ -68,7 +68,7 @@ pub(in crate::fs) fn map(file: &fs::File, len: u64) -> Option<Box<dyn MappedFile
 /// Whether the file system is known to overwrite allocated blocks in place.
 fn overwrites_in_place(file: &fs::File) -> bool {
     /// ext2 to ext4, XFS, tmpfs, and overlayfs, which containers use and which usually sits on one of the others.
-    const KNOWN: [u64; 4] = [0xef53, 0x5846_5342, 0x0102_1994, 0x794c_7630];
+    const IN_PLACE_FILE_SYSTEMS: [u64; 4] = [0xef53, 0x5846_5342, 0x0102_1994, 0x794c_7630];
     let mut stat = mem::MaybeUninit::<libc::statfs>::zeroed();
     // SAFETY: the descriptor is open, and `stat` is valid for writes of its type.
     if unsafe { libc::fstatfs(file.as_raw_fd(), stat.as_mut_ptr()) } != 0 {
@@ -76,7 +76,7 @@ fn overwrites_in_place(file: &fs::File) -> bool {
     }
     // SAFETY: zeroed bytes are a valid `statfs` (it holds integers only), and the call has filled it.
     let kind = unsafe { stat.assume_init() }.f_type;
-    u64::try_from(kind).is_ok_and(|kind| KNOWN.contains(&kind))
+    u64::try_from(kind).is_ok_and(|kind| IN_PLACE_FILE_SYSTEMS.contains(&kind))
 }
 
 /// Written pages are removed from the page tables in steps of this size.
@@ -138,8 +138,8 @@ struct OsMap {
 
 impl MappedFile for OsMap {
     fn write(&self, offset: u64, bytes: &[u8]) {
-        let is_taken = self.try_write(offset, bytes);
-        assert!(is_taken, "the file system refused a store at {offset}");
+        let is_written = self.try_write(offset, bytes);
+        assert!(is_written, "the file system refused a store at {offset}");
     }
 
     fn try_write(&self, offset: u64, bytes: &[u8]) -> bool {
@@ -311,31 +311,31 @@ impl Access {
     /// Runs `access`, which reads or writes `addresses`. Sets `is_refused` if a page in the range raises `SIGBUS`.
     #[inline]
     fn within(addresses: std::ops::Range<usize>, is_refused: &AtomicBool, access: impl FnOnce()) {
-        ACCESS.with(|now| {
-            let mark = ptr::from_ref(is_refused).cast_mut();
-            now.is_refused.store(mark, Ordering::Relaxed);
-            now.start.store(addresses.start, Ordering::Relaxed);
-            now.end.store(addresses.end, Ordering::Relaxed);
+        ACCESS.with(|current| {
+            let flag = ptr::from_ref(is_refused).cast_mut();
+            current.is_refused.store(flag, Ordering::Relaxed);
+            current.start.store(addresses.start, Ordering::Relaxed);
+            current.end.store(addresses.end, Ordering::Relaxed);
             // The handler runs on this thread, so only compiler reordering must be prevented.
             compiler_fence(Ordering::SeqCst);
             access();
             compiler_fence(Ordering::SeqCst);
-            now.end.store(0, Ordering::Relaxed);
+            current.end.store(0, Ordering::Relaxed);
         });
     }
 
     /// Replaces the page at `address` with anonymous memory if it belongs to this thread's current access.
     fn replace_page(address: usize) -> bool {
-        let mark = ACCESS.try_with(|now| {
-            let start = now.start.load(Ordering::Relaxed);
-            let is_ours = (start..now.end.load(Ordering::Relaxed)).contains(&address);
-            is_ours.then(|| now.is_refused.load(Ordering::Relaxed))
+        let flag = ACCESS.try_with(|current| {
+            let start = current.start.load(Ordering::Relaxed);
+            let is_ours = (start..current.end.load(Ordering::Relaxed)).contains(&address);
+            is_ours.then(|| current.is_refused.load(Ordering::Relaxed))
         });
-        let Ok(Some(mark)) = mark else {
+        let Ok(Some(flag)) = flag else {
             return false;
         };
         // SAFETY: this thread is inside `within`, which borrows the flag.
-        unsafe { (*mark).store(true, Ordering::SeqCst) };
+        unsafe { (*flag).store(true, Ordering::SeqCst) };
         let page_bytes = PAGE_BYTES.load(Ordering::Relaxed);
         let page = ptr::without_provenance_mut::<c_void>(address - address % page_bytes);
         let access = libc::PROT_READ | libc::PROT_WRITE;
@@ -398,10 +398,10 @@ extern "C" fn on_sigbus(signal: c_int, info: *mut siginfo_t, context: *mut c_voi
     // SAFETY: returns the address of this thread's `errno`.
     let errno = unsafe { libc::__errno_location() };
     // SAFETY: `errno` points to this thread's `errno`.
-    let kept = unsafe { *errno };
+    let saved_errno = unsafe { *errno };
     let is_replaced = Access::replace_page(address);
     // SAFETY: `errno` points to this thread's `errno`.
-    unsafe { *errno = kept };
+    unsafe { *errno = saved_errno };
     if is_replaced {
         return;
     }

@@ -8,7 +8,7 @@ struct Trial {
     faults: FaultFs,
     fixture: Fixture,
     log: Log,
-    taken: Vec<Vec<u8>>,
+    accepted: Vec<Vec<u8>>,
 }
 
 impl Trial {
@@ -22,7 +22,7 @@ impl Trial {
             faults,
             fixture,
             log,
-            taken: Vec::new(),
+            accepted: Vec::new(),
         }
     }
 
@@ -31,7 +31,7 @@ impl Trial {
         let parts: Vec<_> = records.iter().map(|record| [&record[..]]).collect();
         let entries: Vec<_> = parts.iter().map(|parts| Entry { kind: 1, parts }).collect();
         let end = self.log.append_many(&entries, false)?;
-        self.taken.extend_from_slice(records);
+        self.accepted.extend_from_slice(records);
         Ok(end)
     }
 
@@ -43,9 +43,9 @@ impl Trial {
         let after_power_loss = self.fs.crash(1, CrashMode::DropUnsynced);
         drop(self.log);
         for fs in [self.fs, after_power_loss] {
-            assert_eq!(payloads(&read(&fs).unwrap()), self.taken);
+            assert_eq!(payloads(&read(&fs).unwrap()), self.accepted);
             let (log, records) = open(&fixture(fs, 2).env, small(true)).unwrap();
-            assert_eq!(payloads(&records), self.taken);
+            assert_eq!(payloads(&records), self.accepted);
             log.append(1, &[b"more"]).unwrap();
         }
     }
@@ -121,7 +121,7 @@ fn descriptor_exhaustion_refuses_a_record_without_poisoning() {
             if let Err(error) = trial.append(std::slice::from_ref(&record)) {
                 break error;
             }
-            assert!(trial.taken.len() < 10_000, "no segment was needed");
+            assert!(trial.accepted.len() < 10_000, "no segment was needed");
         };
         assert!(error.is_out_of_files(), "{error}");
         assert!(trial.log.poison().is_none());

@@ -78,8 +78,8 @@ pub(super) enum EarlySwitch {
 impl Inner {
     /// Clears the `Preparing` state of whichever segment was being prepared.
     fn end_preparing(&mut self) {
-        match self.second {
-            AfterNext::Preparing => self.second = AfterNext::None,
+        match self.after_next {
+            AfterNext::Preparing => self.after_next = AfterNext::None,
             _ => self.next = Next::Failed,
         }
     }
@@ -87,10 +87,10 @@ impl Inner {
     /// Returns whether a segment should be prepared now. If so, marks it as queued, and the caller must submit the job.
     pub(super) fn queue_prepare(&mut self, log: &Shared) -> bool {
         let has_begun = self.position * PREPARE_DIVISOR > self.current.header.capacity;
-        match (&self.next, &self.second) {
+        match (&self.next, &self.after_next) {
             (Next::None, _) if has_begun && !self.can_postpone(log) => self.next = Next::Queued,
             (Next::Ready(_), AfterNext::None) if has_begun && self.fills_fast => {
-                self.second = AfterNext::Queued;
+                self.after_next = AfterNext::Queued;
             }
             _ => return false,
         }
@@ -118,9 +118,9 @@ impl Inner {
 
     /// Returns the segments to retire when `next` is unusable: `next` and its prepared successor, if any.
     pub(super) fn discard_prepared(&mut self, next: Segment) -> Vec<Segment> {
-        match std::mem::replace(&mut self.second, AfterNext::None) {
+        match std::mem::replace(&mut self.after_next, AfterNext::None) {
             // Retire the higher number first, so that a crash leaves an unbroken chain.
-            AfterNext::Ready(second) => vec![second, next],
+            AfterNext::Ready(after_next) => vec![after_next, next],
             _ => vec![next],
         }
     }
@@ -155,12 +155,12 @@ impl Shared {
             };
             // The segment after the next one is chained to the next one, so wait until it is prepared before discarding
             // both.
-            let is_busy = matches!(inner.second, AfterNext::Preparing) && !is_ready;
+            let is_busy = matches!(inner.after_next, AfterNext::Preparing) && !is_ready;
             if matches!(inner.next, Next::Preparing) || is_busy {
                 self.prepared.wait(&mut inner);
                 continue;
             }
-            let mut unfit = Vec::new();
+            let mut unusable = Vec::new();
             match std::mem::replace(&mut inner.next, Next::None) {
                 Next::Ready(next) if is_ready => {
                     if let Err(error) = self.switch(&mut inner, next) {
@@ -170,24 +170,24 @@ impl Shared {
                     *switched = true;
                     continue;
                 }
-                Next::Ready(next) => unfit = inner.discard_prepared(next),
+                Next::Ready(next) => unusable = inner.discard_prepared(next),
                 _ => {}
             }
             let previous = inner.current.header.number;
             let capacity = inner.current.header.capacity;
             inner.next = Next::Preparing;
             drop(inner);
-            let result = self.prepare(previous, capacity, required, use_reserve, unfit);
+            let result = self.prepare(previous, capacity, required, use_reserve, unusable);
             inner = self.inner.lock();
             match result {
                 Ok(segment) => {
                     inner.next = Next::Ready(segment);
                     self.prepared.notify_all();
                 }
-                Err((error, is_final)) => {
+                Err((error, is_fatal)) => {
                     inner.next = Next::Failed;
                     self.prepared.notify_all();
-                    if is_final {
+                    if is_fatal {
                         let error = self.fail(&mut inner, error);
                         drop(inner);
                         self.wake_after_failure();
@@ -199,35 +199,36 @@ impl Shared {
         }
     }
 
-    /// Retires the `unfit` segments and creates the segment after `previous`. The caller has set the `Preparing` state.
+    /// Retires the `unusable` segments and creates the segment after `previous`. The caller has set the `Preparing`
+    /// state.
     fn prepare(
         &self,
         previous: u32,
         previous_capacity: u64,
         required: u64,
         use_reserve: bool,
-        unfit: Vec<Segment>,
+        unusable: Vec<Segment>,
     ) -> std::result::Result<Segment, (Error, bool)> {
         let _end = EndPrepare(self);
         let usage = {
             let inner = self.inner.lock();
-            Workload::new(self.counts_as_synced_often(&inner), inner.appends_long)
+            Workload::new(self.counts_as_synced_often(&inner), inner.large_appends)
         };
         let mut pool = self.pool.lock();
         pool.set_usage(usage);
         let mut retired = Ok(());
-        for unfit in unfit {
-            let kept = unfit.kept(0);
-            drop(unfit);
+        for unusable in unusable {
+            let file = unusable.to_segment_file(0);
+            drop(unusable);
             // Try all of them even after an error, because a leftover segment would conflict with the chain.
-            retired = retired.and(pool.retire(kept, true));
+            retired = retired.and(pool.retire(file, true));
         }
         retired.map_err(|error| (error, false))?;
         let wanted = self.next_capacity(previous_capacity);
         let required = required.next_multiple_of(4096).min(u64::from(u32::MAX));
         let begin = self.env.clock.monotonic();
         let prepared = pool.prepare(previous, required, wanted, use_reserve);
-        let segment = prepared.map_err(|failed| (failed.error, failed.is_final))?;
+        let segment = prepared.map_err(|failed| (failed.error, failed.is_fatal))?;
         let took = self.env.clock.monotonic().saturating_sub(begin);
         let secs_per_byte = took.as_secs_f64() / segment.header.capacity as f64;
         let mut inner = self.inner.lock();
@@ -260,7 +261,7 @@ impl Shared {
             if inner.closed || inner.poison.is_some() {
                 return;
             }
-            let previous = match (&inner.next, &inner.second) {
+            let previous = match (&inner.next, &inner.after_next) {
                 (Next::Queued, _) => {
                     let current = inner.current.header;
                     inner.next = Next::Preparing;
@@ -268,7 +269,7 @@ impl Shared {
                 }
                 (Next::Ready(next), AfterNext::Queued) => {
                     let next = next.header;
-                    inner.second = AfterNext::Preparing;
+                    inner.after_next = AfterNext::Preparing;
                     next
                 }
                 _ => return,
@@ -301,12 +302,12 @@ impl Shared {
             if inner.early_switch != EarlySwitch::Wanted || inner.closed || inner.poison.is_some() {
                 return;
             }
-            if matches!(inner.second, AfterNext::Preparing) {
+            if matches!(inner.after_next, AfterNext::Preparing) {
                 // Let a later sync request the renewal again.
                 inner.early_switch = EarlySwitch::Possible;
                 return;
             }
-            let unfit = match std::mem::replace(&mut inner.next, Next::Preparing) {
+            let unusable = match std::mem::replace(&mut inner.next, Next::Preparing) {
                 next @ Next::Preparing => {
                     inner.next = next;
                     return;
@@ -325,20 +326,20 @@ impl Shared {
                 capacity: FIRST_SEGMENT_BYTES / GROWTH,
                 ..current
             };
-            shared.prepare_in_background(previous, unfit);
+            shared.prepare_in_background(previous, unusable);
         });
     }
 
     /// Creates the segment after `previous`. The caller has set `Next::Preparing` or `AfterNext::Preparing`.
-    fn prepare_in_background(&self, previous: SegmentHeader, unfit: Vec<Segment>) {
-        let result = self.prepare(previous.number, previous.capacity, 0, false, unfit);
+    fn prepare_in_background(&self, previous: SegmentHeader, unusable: Vec<Segment>) {
+        let result = self.prepare(previous.number, previous.capacity, 0, false, unusable);
         let mut inner = self.inner.lock();
         // If the log switched segments meanwhile, a segment begun as the second one is now the next one.
-        let is_second = matches!(inner.second, AfterNext::Preparing);
+        let is_second = matches!(inner.after_next, AfterNext::Preparing);
         inner.end_preparing();
         let mut failed = false;
         match result {
-            Ok(segment) if is_second => inner.second = AfterNext::Ready(segment),
+            Ok(segment) if is_second => inner.after_next = AfterNext::Ready(segment),
             Ok(segment) => inner.next = Next::Ready(segment),
             Err((error, true)) => {
                 self.fail(&mut inner, error);
@@ -367,11 +368,11 @@ impl Shared {
             return Err(error);
         }
         let old = std::mem::replace(&mut inner.current, next);
-        inner.next = match std::mem::replace(&mut inner.second, AfterNext::None) {
+        inner.next = match std::mem::replace(&mut inner.after_next, AfterNext::None) {
             // Cancel a queued job, so that the next preparation is based on the workload in the new segment.
             AfterNext::None | AfterNext::Queued => Next::None,
             AfterNext::Preparing => Next::Preparing,
-            AfterNext::Ready(second) => Next::Ready(second),
+            AfterNext::Ready(after_next) => Next::Ready(after_next),
         };
         let now = self.env.clock.monotonic();
         // A segment that the log leaves in an early switch was filled before syncs became frequent, so its fill rate is
@@ -381,7 +382,7 @@ impl Shared {
             && inner.early_switch != EarlySwitch::Wanted;
         inner.fills_fast = is_filled && now.saturating_sub(inner.segment_began_at) < FAST_FILL_TIME;
         inner.segment_began_at = now;
-        inner.older.push_back(old.kept(inner.position));
+        inner.older.push_back(old.to_segment_file(inner.position));
         inner.position = SEGMENT_HEADER_BYTES;
         inner.early_switch = if inner.current.is_written {
             EarlySwitch::No

@@ -46,19 +46,19 @@ impl Rewrites {
         }
     }
 
-    /// Progress callback of replay: `segment` was read up to `end`, and `stated` is the highest synced position
+    /// Progress callback of replay: `segment` was read up to `end`, and `synced` is the highest synced position
     /// recorded so far.
-    pub(super) fn read(&mut self, segment: &SegmentHeader, end: u64, stated: Lsn) -> Result<()> {
+    pub(super) fn read(&mut self, segment: &SegmentHeader, end: u64, synced: Lsn) -> Result<()> {
         let number = segment.number;
         let is_begun = self.in_progress.contains_key(&number);
         // If syncs kept up with appends, later frames will record this segment as synced, so do not rewrite it yet.
-        let is_behind = stated.segment() < segment.previous;
+        let is_behind = synced.segment() < segment.previous;
         if is_begun
             || (is_behind
                 && self.in_progress.len() < MAX_OPEN_REWRITES
                 && number >= self.unsynced())
         {
-            let begin = self.write(number, end, stated)?;
+            let begin = self.write(number, end, synced)?;
             let file = self.in_progress.get(&number).map(|rewrite| &rewrite.file);
             if let Some(file) = file.filter(|_| begin < end) {
                 file.start_writeback(begin, end - begin);
@@ -75,12 +75,12 @@ impl Rewrites {
     }
 
     /// Rewrites and syncs the frames of a segment up to `end` that are not recorded as synced.
-    pub(super) fn sync(&mut self, number: u32, end: u64, stated: Lsn) -> Result<()> {
-        if number < stated.segment() {
+    pub(super) fn sync(&mut self, number: u32, end: u64, synced: Lsn) -> Result<()> {
+        if number < synced.segment() {
             self.in_progress.remove(&number);
             return Ok(());
         }
-        self.write(number, end, stated)?;
+        self.write(number, end, synced)?;
         match self.in_progress.remove(&number) {
             Some(rewrite) => rewrite.file.sync_data(),
             None => Ok(()),
@@ -88,7 +88,7 @@ impl Rewrites {
     }
 
     /// Rewrites the remaining frames up to `end` and returns the offset at which it started.
-    fn write(&mut self, number: u32, end: u64, stated: Lsn) -> Result<u64> {
+    fn write(&mut self, number: u32, end: u64, synced: Lsn) -> Result<u64> {
         const BUFFER_BYTES: u64 = 1 << 20;
         let Rewrite { file, position } = match self.in_progress.remove(&number) {
             Some(in_progress) => in_progress,
@@ -100,8 +100,8 @@ impl Rewrites {
                 }
             }
         };
-        let begin = match stated.segment() == number {
-            true => position.max(u64::from(stated.offset())),
+        let begin = match synced.segment() == number {
+            true => position.max(u64::from(synced.offset())),
             false => position,
         };
         let mut buffer = vec![0; end.saturating_sub(begin).min(BUFFER_BYTES) as usize];
