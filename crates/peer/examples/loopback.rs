@@ -71,7 +71,7 @@ async fn run(files: &[String]) {
         }
         _ => None,
     };
-    let end = |node| {
+    let new_peer = |node| {
         let mut options = PeerOptions::new(ClusterId([1; 16]), node, node);
         options.tls = tls.clone();
         let root =
@@ -81,8 +81,8 @@ async fn run(files: &[String]) {
         let peers = Peers::new(options, &env, &root, handle).unwrap();
         (peers, root)
     };
-    let (server, server_root) = end(2);
-    let (client, client_root) = end(1);
+    let (server, server_root) = new_peer(2);
+    let (client, client_root) = new_peer(1);
     let listener = server.listen("127.0.0.1:0").await.unwrap();
     let to = Peer {
         id: 2,

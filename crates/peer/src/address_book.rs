@@ -29,17 +29,17 @@ pub(crate) struct AddressBook(Mutex<(u64, BTreeMap<NodeId, Vec<PeerAddress>>)>);
 
 impl AddressBook {
     /// Records an address and returns its insertion number. A new address is tried first.
-    fn insert(&self, node: NodeId, address: &str, is_official: bool) -> u64 {
+    fn insert(&self, node: NodeId, address: &str, in_membership: bool) -> u64 {
         let (count, entries) = &mut *self.0.lock();
         let entries = entries.entry(node).or_default();
-        if let Some(known) = entries.iter_mut().find(|entry| entry.address == address) {
-            known.in_membership |= is_official;
-            return known.order;
+        if let Some(existing) = entries.iter_mut().find(|entry| entry.address == address) {
+            existing.in_membership |= in_membership;
+            return existing.order;
         }
         *count += 1;
         let entry = PeerAddress {
             address: address.to_owned(),
-            in_membership: is_official,
+            in_membership,
             order: *count,
         };
         entries.insert(0, entry);

@@ -251,23 +251,24 @@ impl Hello {
         (r.is_empty() && hello.min <= hello.max).then_some(hello)
     }
 
-    /// Picks the newest version that both this build and the caller support. `least` is the cluster's minimum version.
+    /// Picks the newest version that both this build and the caller support. `min_version` is the cluster's minimum
+    /// version.
     ///
     /// # Errors
     /// There is no common version.
-    pub fn negotiate_version(&self, least: u16) -> Result<u16, Refusal> {
+    pub fn negotiate_version(&self, min_version: u16) -> Result<u16, Refusal> {
         let version = self.max.min(MAX_VERSION);
-        if version >= self.min.max(least) {
+        if version >= self.min.max(min_version) {
             return Ok(version);
         }
         let mut text = format!(
-            "no common version: node {} supports protocol versions {} to {}, this node {least} to \
+            "no common version: node {} supports protocol versions {} to {}, this node {min_version} to \
              {MAX_VERSION}",
             self.from, self.min, self.max
         );
-        if self.max < least {
+        if self.max < min_version {
             text += &format!(
-                "; the cluster was upgraded to format version {least}: start node {} with a build \
+                "; the cluster was upgraded to format version {min_version}: start node {} with a build \
                  that supports it",
                 self.from
             );
@@ -365,13 +366,13 @@ mod tests {
 
     #[test]
     fn versions_are_negotiated_or_refused_with_a_reason() {
-        let negotiate = |least, min, max| {
+        let negotiate = |min_version, min, max| {
             Hello {
                 min,
                 max,
                 ..hello()
             }
-            .negotiate_version(least)
+            .negotiate_version(min_version)
         };
         assert_eq!(negotiate(1, 1, 1), Ok(1));
         assert_eq!(negotiate(1, 0, 9), Ok(4));

@@ -116,12 +116,12 @@ fn parse(bytes: &[u8]) -> Result<BTreeMap<NodeId, u64>, &'static str> {
     }
     let mut r = Reader::new(body);
     let mut read = || {
-        let is_known = r.array::<8>()? == *MAGIC && r.u32()? == VERSION;
+        let is_supported = r.array::<8>()? == *MAGIC && r.u32()? == VERSION;
         let mut seen = BTreeMap::new();
         for _ in 0..r.u32()? {
             seen.insert(r.u64()?, r.u64()?);
         }
-        (is_known && r.is_empty()).then_some(seen)
+        (is_supported && r.is_empty()).then_some(seen)
     };
     read().ok_or("the file format is not supported by this build")
 }
@@ -142,10 +142,10 @@ mod tests {
     fn incarnations_survive_a_power_loss() {
         let disk = MemFs::new();
         disk.create_dir_durable(Path::new("/node")).unwrap();
-        let known = open(&disk).unwrap();
-        known.check(2, 77).unwrap();
-        known.check(3, 78).unwrap();
-        known.check(2, 77).unwrap();
+        let incarnations = open(&disk).unwrap();
+        incarnations.check(2, 77).unwrap();
+        incarnations.check(3, 78).unwrap();
+        incarnations.check(2, 77).unwrap();
         let after = open(&disk.crash(1, CrashMode::DropUnsynced)).unwrap();
         assert_eq!(after.incarnation(3), Some(78));
         let error = after.check(2, 79).unwrap_err();

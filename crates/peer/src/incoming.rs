@@ -123,7 +123,7 @@ struct Acceptor {
 struct ConnectionSlot {
     acceptor: Arc<Acceptor>,
     key: (NodeId, Class),
-    end: Arc<Notify>,
+    close_signal: Arc<Notify>,
 }
 
 impl Drop for ConnectionSlot {
@@ -131,7 +131,7 @@ impl Drop for ConnectionSlot {
         let mut connection_table = self.acceptor.connection_table.lock();
         let is_ours = connection_table
             .get(&self.key)
-            .is_some_and(|end| Arc::ptr_eq(end, &self.end));
+            .is_some_and(|close_signal| Arc::ptr_eq(close_signal, &self.close_signal));
         if is_ours {
             connection_table.remove(&self.key);
         }
@@ -315,7 +315,7 @@ impl Acceptor {
             checked.map_err(|text| Refusal::new(Reason::Incarnation, text))?;
         }
         let key = (hello.from, hello.class);
-        let end = Arc::new(Notify::new());
+        let close_signal = Arc::new(Notify::new());
         {
             let mut connection_table = self.connection_table.lock();
             let max_connections = options.max_connections;
@@ -323,14 +323,14 @@ impl Acceptor {
                 let text = format!("too many peer connections (limit {max_connections})");
                 return Err(Refusal::new(Reason::Busy, text));
             }
-            if let Some(before) = connection_table.insert(key, Arc::clone(&end)) {
+            if let Some(before) = connection_table.insert(key, Arc::clone(&close_signal)) {
                 before.notify_one();
             }
         }
         let slot = ConnectionSlot {
             acceptor: Arc::clone(self),
             key,
-            end,
+            close_signal,
         };
         Ok((hello, slot))
     }
@@ -353,13 +353,13 @@ impl Acceptor {
             in_flight: 0,
             pending_credit: 0,
             counters: Arc::clone(&counters),
-            silence: self.options.read_timeout * 4,
+            inactivity_timeout: self.options.read_timeout * 4,
             tick: ticks(self.options.read_timeout),
         };
         let mut closed = self.closed.clone();
-        let ended = tokio::select! {
-            ended = poll_fn(|cx| serving.poll(cx)) => ended,
-            () = slot.end.notified() => {
+        let close_reason = tokio::select! {
+            close_reason = poll_fn(|cx| serving.poll(cx)) => close_reason,
+            () = slot.close_signal.notified() => {
                 WireError::Protocol("replaced by a newer connection from the same node".into())
             }
             _ = closed.wait_for(|closed| *closed) => {
@@ -371,9 +371,9 @@ impl Acceptor {
         // longer holds this connection and the link is still connected.
         set(
             &counters.connected,
-            u64::from(Arc::strong_count(&slot.end) == 1),
+            u64::from(Arc::strong_count(&slot.close_signal) == 1),
         );
-        match ended {
+        match close_reason {
             WireError::Closed => tracing::debug!(node, %from, ?class, "peer disconnected"),
             error => {
                 add(&counters.losses, 1);
@@ -421,7 +421,7 @@ struct IncomingConnection<'a> {
     /// Bytes of answered requests that have not been returned as credit yet.
     pending_credit: u64,
     counters: Arc<Counters>,
-    silence: Duration,
+    inactivity_timeout: Duration,
     tick: Interval,
 }
 
@@ -451,11 +451,11 @@ impl IncomingConnection<'_> {
             while self.tick.poll_tick(cx).is_ready() {
                 let now = Instant::now();
                 let silent = now.duration_since(self.wire.last_activity);
-                if silent >= self.silence {
+                if silent >= self.inactivity_timeout {
                     return Err(WireError::ReadTimeout(silent));
                 }
                 let write_stalled_for = now.duration_since(self.wire.last_write_progress);
-                if self.wire.backlog() > 0 && write_stalled_for >= self.silence {
+                if self.wire.backlog() > 0 && write_stalled_for >= self.inactivity_timeout {
                     let ms = write_stalled_for.as_millis();
                     let detail = format!("the peer read no responses for {ms} ms");
                     return Err(WireError::Protocol(detail));

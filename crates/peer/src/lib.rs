@@ -7,7 +7,7 @@
 //! ```text
 //!  firn_replica::Transport::call                     firn_replica::Node::handle
 //!            │                                                   ▲
-//!        outgoing ── one lane for each node and class         incoming
+//!        outgoing ── one channel for each node and class      incoming
 //!            └──────── wire (frames, batched flushes) ───────────┘
 //!                        │
 //!               tls, or plaintext on loopback

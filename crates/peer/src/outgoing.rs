@@ -1,4 +1,4 @@
-//! Outgoing peer connections. A *lane* is the send queue and connection for one node and class. It connects on the
+//! Outgoing peer connections. A *channel* is the send queue and connection for one node and class. It connects on the
 //! first request.
 //!
 //! ```text
@@ -8,10 +8,10 @@
 //!    └───────────────────────┴─────────────────────────┘
 //! ```
 //!
-//! * A call appends its request to the lane's FIFO queue. While the lane connects, each request waits up to its own
-//!   timeout. If connecting fails, the queued requests fail, and so do new calls until the backoff expires. The backoff
-//!   doubles and has jitter, so that nodes do not reconnect all at once. It ends early when another lane reaches the
-//!   node.
+//! * A call appends its request to the channel's FIFO queue. While the channel connects, each request waits up to its
+//!   own timeout. If connecting fails, the queued requests fail, and so do new calls until the backoff expires. The
+//!   backoff doubles and has jitter, so that nodes do not reconnect all at once. It ends early when another channel
+//!   reaches the node.
 //! * The queue is bounded in bytes and in requests. When it is full, calls fail immediately.
 //! * A connection stays within the window that the receiver granted (see [`crate::incoming`]).
 //! * When a connection is lost, requests that were sent fail with [`TransportError::Lost`] and may have been executed.
@@ -84,29 +84,29 @@ enum Phase {
     Running,
 }
 
-struct LaneState {
+struct ChannelState {
     phase: Phase,
     failures: u32,
     /// Consecutive failed connection attempts. Selects the next address to try.
-    refused: usize,
+    failed_connects: usize,
     queue: VecDeque<QueuedRequest>,
     queued_bytes: u64,
-    /// Whether a lane with a newer address has replaced this one.
+    /// Whether a channel with a newer address has replaced this one.
     is_retired: bool,
 }
 
-/// A lane: the send queue and connection for one node and class.
+/// The send queue and connection for one node and class.
 struct Channel {
     peer: Peer,
-    /// Insertion number of the lane's address in [`AddressBook`].
+    /// Insertion number of the channel's address in [`AddressBook`].
     order: u64,
     class: Class,
-    state: Mutex<LaneState>,
+    state: Mutex<ChannelState>,
     wakeup: AtomicWaker,
     counters: Arc<Counters>,
 }
 
-/// All outgoing lanes of this node.
+/// All outgoing channels of this node.
 pub(crate) struct ChannelPool {
     options: Arc<PeerOptions>,
     incarnations: Arc<Incarnations>,
@@ -114,7 +114,7 @@ pub(crate) struct ChannelPool {
     entropy: Arc<dyn Entropy>,
     runtime: Handle,
     registry: Arc<Registry>,
-    lanes: Mutex<BTreeMap<(NodeId, Class), Arc<Channel>>>,
+    channels: Mutex<BTreeMap<(NodeId, Class), Arc<Channel>>>,
     address_book: AddressBook,
     closed: watch::Receiver<bool>,
 }
@@ -144,37 +144,37 @@ impl ChannelPool {
             entropy,
             runtime,
             registry,
-            lanes: Mutex::default(),
+            channels: Mutex::default(),
             address_book: AddressBook::default(),
             closed,
         }
     }
 
-    fn lane(&self, to: &Peer, class: Class) -> Arc<Channel> {
-        let mut lanes = self.lanes.lock();
-        let existing = lanes.get(&(to.id, class));
-        if let Some(lane) = existing.filter(|lane| lane.peer.address == to.address) {
-            return Arc::clone(lane);
+    fn channel(&self, to: &Peer, class: Class) -> Arc<Channel> {
+        let mut channels = self.channels.lock();
+        let existing = channels.get(&(to.id, class));
+        if let Some(channel) = existing.filter(|channel| channel.peer.address == to.address) {
+            return Arc::clone(channel);
         }
         let order = self.address_book.add_from_membership(to.id, &to.address);
-        if let Some(lane) = existing {
-            // This caller may still have an older address. Keep the lane with the newer one.
-            if order < lane.order {
-                return Arc::clone(lane);
+        if let Some(channel) = existing {
+            // This caller may still have an older address. Keep the channel with the newer one.
+            if order < channel.order {
+                return Arc::clone(channel);
             }
-            lane.retire();
+            channel.retire();
         }
-        let lane = Arc::new(Channel {
+        let channel = Arc::new(Channel {
             peer: to.clone(),
             order,
             class,
-            state: Mutex::new(LaneState {
+            state: Mutex::new(ChannelState {
                 phase: Phase::Idle {
                     not_before: None,
                     reason: String::new(),
                 },
                 failures: 0,
-                refused: 0,
+                failed_connects: 0,
                 queue: VecDeque::new(),
                 queued_bytes: 0,
                 is_retired: false,
@@ -182,8 +182,8 @@ impl ChannelPool {
             wakeup: AtomicWaker::new(),
             counters: self.registry.link(to.id, class, Direction::Outgoing),
         });
-        lanes.insert((to.id, class), Arc::clone(&lane));
-        lane
+        channels.insert((to.id, class), Arc::clone(&channel));
+        channel
     }
 
     /// See [`firn_replica::transport::Transport::call`].
@@ -192,12 +192,12 @@ impl ChannelPool {
         to: &Peer,
         class: Class,
         body: Bytes,
-        time: Duration,
+        time_limit: Duration,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
-        let deadline = Instant::now() + time;
-        let lane = self.lane(to, class);
-        let counters = Arc::clone(&lane.counters);
-        let queued = self.queue(&lane, body);
+        let deadline = Instant::now() + time_limit;
+        let channel = self.channel(to, class);
+        let counters = Arc::clone(&channel.counters);
+        let queued = self.queue(&channel, body);
         Box::pin(async move {
             let answered = match queued {
                 Err(error) => Err(error),
@@ -214,7 +214,7 @@ impl ChannelPool {
                         match cancelled {
                             Ok(_) => unreachable(format!(
                                 "node {} at {}: the request could not be sent in time",
-                                lane.peer.id, lane.peer.address
+                                channel.peer.id, channel.peer.address
                             )),
                             Err(_) => Err(TransportError::Timeout),
                         }
@@ -228,10 +228,10 @@ impl ChannelPool {
         })
     }
 
-    #[allow(clippy::type_complexity, reason = "a request is sent only once")]
+    #[allow(clippy::type_complexity, reason = "the type is used only here")]
     fn queue(
         self: &Arc<Self>,
-        lane: &Arc<Channel>,
+        channel: &Arc<Channel>,
         body: Bytes,
     ) -> Result<
         (
@@ -240,8 +240,8 @@ impl ChannelPool {
         ),
         TransportError,
     > {
-        let (id, address) = (lane.peer.id, &lane.peer.address);
-        add(&lane.counters.requests, 1);
+        let (id, address) = (channel.peer.id, &channel.peer.address);
+        add(&channel.counters.requests, 1);
         if body.len() > MAX_BODY_BYTES {
             return unreachable(format!(
                 "a request of {} bytes exceeds the limit of {MAX_BODY_BYTES}",
@@ -251,14 +251,15 @@ impl ChannelPool {
         if *self.closed.borrow() {
             return unreachable("this node is shutting down");
         }
-        let limits = self.options.limits(lane.class);
-        let state = &mut *lane.state.lock();
+        let limits = self.options.limits(channel.class);
+        let state = &mut *channel.state.lock();
         if let Phase::Idle { not_before, reason } = &state.phase {
             if not_before.is_some_and(|not_before| Instant::now() < not_before) {
                 return unreachable(format!("node {id} at {address}: {reason}"));
             }
             state.phase = Phase::Running;
-            self.runtime.spawn(Arc::clone(self).run(Arc::clone(lane)));
+            self.runtime
+                .spawn(Arc::clone(self).run(Arc::clone(channel)));
         }
         let bytes = body.len() as u64;
         let is_full = !state.queue.is_empty() && state.queued_bytes + bytes > limits.queue_bytes;
@@ -272,37 +273,37 @@ impl ChannelPool {
             ));
         }
         let (reply, receiver) = oneshot::channel();
-        let waits = Arc::new(AtomicU8::new(QUEUED));
+        let request_state = Arc::new(AtomicU8::new(QUEUED));
         state.queue.push_back(QueuedRequest {
             body,
-            state: Arc::clone(&waits),
+            state: Arc::clone(&request_state),
             reply,
         });
         state.queued_bytes += bytes;
-        set(&lane.counters.waiting_bytes, state.queued_bytes);
-        lane.wakeup.wake();
-        Ok((waits, receiver))
+        set(&channel.counters.waiting_bytes, state.queued_bytes);
+        channel.wakeup.wake();
+        Ok((request_state, receiver))
     }
 
-    /// The lane's task: connects and sends requests until the lane becomes idle or fails.
-    async fn run(self: Arc<Self>, lane: Arc<Channel>) {
+    /// The channel's task: connects and sends requests until the channel becomes idle or fails.
+    async fn run(self: Arc<Self>, channel: Arc<Channel>) {
         loop {
-            let connecting = timeout(self.options.connect_timeout, self.connect(&lane));
+            let connecting = timeout(self.options.connect_timeout, self.connect(&channel));
             let mut closed = self.closed.clone();
             let connected = tokio::select! {
                 connected = connecting => connected.unwrap_or_else(|_| {
-                    let time = self.options.connect_timeout.as_millis();
-                    Err(format!("no connection within {time} ms"))
+                    let time_limit = self.options.connect_timeout.as_millis();
+                    Err(format!("no connection within {time_limit} ms"))
                 }),
                 _ = closed.wait_for(|closed| *closed) => Err("this node is shutting down".into()),
             };
-            let (id, address, class) = (lane.peer.id, &lane.peer.address, lane.class);
+            let (id, address, class) = (channel.peer.id, &channel.peer.address, channel.class);
             let reason = match connected {
                 Err(reason) => {
-                    add(&lane.counters.connect_failures, 1);
+                    add(&channel.counters.connect_failures, 1);
                     let failures = {
-                        let state = &mut *lane.state.lock();
-                        state.refused += 1;
+                        let state = &mut *channel.state.lock();
+                        state.failed_connects += 1;
                         state.failures
                     };
                     if failures == 0 {
@@ -313,29 +314,29 @@ impl ChannelPool {
                     reason
                 }
                 Ok((wire, welcome)) => {
-                    add(&lane.counters.connects, 1);
-                    set(&lane.counters.connected, 1);
+                    add(&channel.counters.connects, 1);
+                    set(&channel.counters.connected, 1);
                     {
-                        let state = &mut *lane.state.lock();
-                        (state.failures, state.refused) = (0, 0);
+                        let state = &mut *channel.state.lock();
+                        (state.failures, state.failed_connects) = (0, 0);
                     }
                     self.reset_backoff(id);
                     tracing::debug!(node = id, %address, ?class, "connected");
-                    let mut connection = Connection::new(&self, &lane, wire, &welcome);
-                    let ended = tokio::select! {
-                        ended = poll_fn(|cx| connection.poll(cx)) => ended,
+                    let mut connection = Connection::new(&self, &channel, wire, &welcome);
+                    let result = tokio::select! {
+                        result = poll_fn(|cx| connection.poll(cx)) => result,
                         _ = closed.wait_for(|closed| *closed) => {
                             Err(WireError::Protocol("this node is shutting down".into()))
                         }
                     };
-                    set(&lane.counters.connected, 0);
-                    match ended {
-                        Ok(()) => match lane.try_set_idle() {
+                    set(&channel.counters.connected, 0);
+                    match result {
+                        Ok(()) => match channel.try_set_idle() {
                             true => return,
                             false => continue,
                         },
                         Err(error) => {
-                            add(&lane.counters.losses, 1);
+                            add(&channel.counters.losses, 1);
                             let reason = format!("peer connection closed: {error}");
                             tracing::info!(node = id, %address, ?class, "{reason}");
                             connection.fail_in_flight(&reason);
@@ -344,16 +345,16 @@ impl ChannelPool {
                     }
                 }
             };
-            lane.fail(&reason, &self.options, &*self.entropy);
+            channel.fail(&reason, &self.options, &*self.entropy);
             return;
         }
     }
 
-    /// Cancels the backoff of all lanes to `node`, which is probably reachable now.
+    /// Cancels the backoff of all channels to `node`, which is probably reachable now.
     fn reset_backoff(&self, node: NodeId) {
-        for lane in self.lanes.lock().values() {
-            if lane.peer.id == node
-                && let Phase::Idle { not_before, .. } = &mut lane.state.lock().phase
+        for channel in self.channels.lock().values() {
+            if channel.peer.id == node
+                && let Phase::Idle { not_before, .. } = &mut channel.state.lock().phase
             {
                 *not_before = None;
             }
@@ -368,14 +369,14 @@ impl ChannelPool {
 
     /// Checks that the node completes a handshake at the given address. Uses the bulk class, which is the least used.
     pub(crate) async fn probe(&self, at: &Peer) -> Result<(), TransportError> {
-        let lane = Channel {
+        let channel = Channel {
             peer: at.clone(),
             order: 0,
             class: Class::Bulk,
-            state: Mutex::new(LaneState {
+            state: Mutex::new(ChannelState {
                 phase: Phase::Running,
                 failures: 0,
-                refused: 0,
+                failed_connects: 0,
                 queue: VecDeque::new(),
                 queued_bytes: 0,
                 is_retired: true,
@@ -389,7 +390,7 @@ impl ChannelPool {
             order: 0,
         };
         let time_limit = self.options.connect_timeout;
-        match timeout(time_limit, self.connect_to(&lane, &target)).await {
+        match timeout(time_limit, self.connect_to(&channel, &target)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(reason)) => unreachable(reason),
             Err(_) => unreachable(format!(
@@ -399,19 +400,19 @@ impl ChannelPool {
         }
     }
 
-    async fn connect(&self, lane: &Channel) -> Result<(FramedConnection, Welcome), String> {
-        let refused = lane.state.lock().refused;
-        let target = self.address_book.pick(lane.peer.id, refused);
+    async fn connect(&self, channel: &Channel) -> Result<(FramedConnection, Welcome), String> {
+        let failed_connects = channel.state.lock().failed_connects;
+        let target = self.address_book.pick(channel.peer.id, failed_connects);
         let target = target.ok_or("no known address")?;
-        let connected = self.connect_to(lane, &target).await?;
+        let connected = self.connect_to(channel, &target).await?;
         self.address_book
-            .move_to_front(lane.peer.id, &target.address);
+            .move_to_front(channel.peer.id, &target.address);
         Ok(connected)
     }
 
     async fn connect_to(
         &self,
-        lane: &Channel,
+        channel: &Channel,
         target: &PeerAddress,
     ) -> Result<(FramedConnection, Welcome), String> {
         let address = &target.address;
@@ -429,7 +430,7 @@ impl ChannelPool {
                 continue;
             }
             match TcpStream::connect(socket).await {
-                Ok(stream) => return self.handshake(lane, target, stream).await,
+                Ok(stream) => return self.handshake(channel, target, stream).await,
                 Err(error) => problem = format!("{socket}: {error}"),
             }
         }
@@ -439,7 +440,7 @@ impl ChannelPool {
     /// Runs the TLS and protocol handshakes.
     async fn handshake(
         &self,
-        lane: &Channel,
+        channel: &Channel,
         target: &PeerAddress,
         stream: TcpStream,
     ) -> Result<(FramedConnection, Welcome), String> {
@@ -452,24 +453,24 @@ impl ChannelPool {
                 Box::new(encrypted.map_err(|error| format!("TLS: {error}"))?)
             }
         };
-        let mut wire = FramedConnection::new(stream, 0, Arc::clone(&lane.counters));
+        let mut wire = FramedConnection::new(stream, 0, Arc::clone(&channel.counters));
         let options = &self.options;
         let hello = Hello {
             min: self.versions.min_version(),
             max: MAX_VERSION,
-            class: lane.class,
+            class: channel.class,
             cluster: options.cluster,
             from: options.node,
             incarnation: options.incarnation,
-            to: lane.peer.id,
+            to: channel.peer.id,
         };
         wire.push(Kind::Hello, 0, hello.encode().into());
         let failed = |error: WireError| format!("the handshake failed: {error}");
         wire.flush().await.map_err(failed)?;
         let frame = wire.frame().await.map_err(failed)?;
-        let welcomed = self.check_welcome(lane, target, &frame).await;
-        let stream = u32::from(class_code(lane.class));
-        wire.finish_handshake(stream, Arc::clone(&lane.counters));
+        let welcomed = self.check_welcome(channel, target, &frame).await;
+        let stream = u32::from(class_code(channel.class));
+        wire.finish_handshake(stream, Arc::clone(&channel.counters));
         match welcomed {
             Ok(welcome) => Ok((wire, welcome)),
             Err(reason) => {
@@ -486,7 +487,7 @@ impl ChannelPool {
 
     async fn check_welcome(
         &self,
-        lane: &Channel,
+        channel: &Channel,
         target: &PeerAddress,
         frame: &Frame,
     ) -> Result<Welcome, String> {
@@ -508,16 +509,16 @@ impl ChannelPool {
                         welcome.cluster, options.cluster
                     ));
                 }
-                if welcome.node != lane.peer.id {
+                if welcome.node != channel.peer.id {
                     return Err(format!(
                         "the address belongs to node {}, not node {}",
-                        welcome.node, lane.peer.id
+                        welcome.node, channel.peer.id
                     ));
                 }
-                let least = self.versions.min_version();
-                if !(least..=MAX_VERSION).contains(&welcome.version) {
+                let min_version = self.versions.min_version();
+                if !(min_version..=MAX_VERSION).contains(&welcome.version) {
                     return Err(format!(
-                        "the peer uses protocol version {}, but this node supports {least} to \
+                        "the peer uses protocol version {}, but this node supports {min_version} to \
                          {MAX_VERSION}",
                         welcome.version
                     ));
@@ -551,7 +552,7 @@ impl Channel {
         self.wakeup.wake();
     }
 
-    /// Called after a clean close. If the queue is empty, marks the lane idle and returns true.
+    /// Called after a clean close. If the queue is empty, marks the channel idle and returns true.
     fn try_set_idle(&self) -> bool {
         let state = &mut *self.state.lock();
         if state.queue.is_empty() {
@@ -597,10 +598,10 @@ impl Channel {
             let call = state.queue.pop_front()?;
             state.queued_bytes -= bytes;
             set(&self.counters.waiting_bytes, state.queued_bytes);
-            let is_ours =
+            let is_claimed =
                 call.state
                     .compare_exchange(QUEUED, SENT, Ordering::AcqRel, Ordering::Acquire);
-            if is_ours.is_ok() && !call.reply.is_closed() {
+            if is_claimed.is_ok() && !call.reply.is_closed() {
                 return Some(call);
             }
         }
@@ -619,7 +620,7 @@ struct Pending {
 
 /// State of an established outgoing connection.
 struct Connection<'a> {
-    lane: &'a Channel,
+    channel: &'a Channel,
     wire: FramedConnection,
     pending: BTreeMap<u64, Pending>,
     next_id: u64,
@@ -632,8 +633,8 @@ struct Connection<'a> {
     versions: &'a PeerVersions,
     tick: Interval,
     ping_interval: Duration,
-    silence: Duration,
-    idle: Duration,
+    read_timeout: Duration,
+    idle_timeout: Duration,
     /// ID and send time of the outstanding ping.
     ping: Option<(u64, Instant)>,
     pinged_at: Instant,
@@ -642,18 +643,18 @@ struct Connection<'a> {
 
 impl<'a> Connection<'a> {
     fn new(
-        lanes: &'a ChannelPool,
-        lane: &'a Channel,
+        channels: &'a ChannelPool,
+        channel: &'a Channel,
         wire: FramedConnection,
         welcome: &Welcome,
     ) -> Self {
-        let options = &lanes.options;
+        let options = &channels.options;
         let period = options.ping_interval.max(Duration::from_millis(2)) / 2;
         let mut tick = interval(period);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let now = Instant::now();
         Self {
-            lane,
+            channel,
             wire,
             pending: BTreeMap::new(),
             next_id: 0,
@@ -661,11 +662,11 @@ impl<'a> Connection<'a> {
             window: welcome.window,
             requests: (welcome.requests as usize).max(1),
             version: welcome.version,
-            versions: &lanes.versions,
+            versions: &channels.versions,
             tick,
             ping_interval: options.ping_interval,
-            silence: options.read_timeout,
-            idle: options.idle_timeout,
+            read_timeout: options.read_timeout,
+            idle_timeout: options.idle_timeout,
             ping: None,
             pinged_at: now,
             used_at: now,
@@ -674,7 +675,7 @@ impl<'a> Connection<'a> {
 
     /// Drives the connection. Ready when the connection ends, with `Ok` if it was idle or retired.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), WireError>> {
-        self.lane.wakeup.register(cx.waker());
+        self.channel.wakeup.register(cx.waker());
         loop {
             let mut made_progress = false;
             while let Poll::Ready(frame) = self.wire.poll_frame(cx) {
@@ -700,13 +701,13 @@ impl<'a> Connection<'a> {
     /// Fails if the cluster was upgraded past this connection's version. The peer may run an older build, which would
     /// halt on the newer formats.
     fn check_version(&self) -> Result<(), WireError> {
-        let (version, least) = (self.version, self.versions.min_version());
-        if version >= least {
+        let (version, min_version) = (self.version, self.versions.min_version());
+        if version >= min_version {
             return Ok(());
         }
         Err(WireError::Protocol(format!(
             "the peer uses protocol version {version}, but the cluster was upgraded to format \
-             version {least}: start that node with a build that supports it"
+             version {min_version}: start that node with a build that supports it"
         )))
     }
 
@@ -718,7 +719,7 @@ impl<'a> Connection<'a> {
             let (uncredited_bytes, window) = (self.uncredited_bytes, self.window);
             let is_alone = self.pending.is_empty();
             let fits = |bytes| is_alone || uncredited_bytes + bytes <= window;
-            let Some(call) = self.lane.take(fits) else {
+            let Some(call) = self.channel.take(fits) else {
                 break;
             };
             let id = self.next_id;
@@ -761,7 +762,7 @@ impl<'a> Connection<'a> {
                     return wrong("unsolicited pong");
                 };
                 let ns = since.elapsed().as_nanos().max(1);
-                let counter = &self.lane.counters.round_trip_ns;
+                let counter = &self.channel.counters.round_trip_ns;
                 set(counter, u64::try_from(ns).unwrap_or(u64::MAX));
                 Ok(())
             }
@@ -774,7 +775,7 @@ impl<'a> Connection<'a> {
     fn on_tick(&mut self) -> Result<bool, WireError> {
         let now = Instant::now();
         let silent = now.duration_since(self.wire.last_activity);
-        if silent >= self.silence {
+        if silent >= self.read_timeout {
             return Err(WireError::ReadTimeout(silent));
         }
         let oldest = self.pending.values().next();
@@ -785,9 +786,9 @@ impl<'a> Connection<'a> {
             );
             return Err(WireError::Protocol(detail));
         }
-        if self.pending.is_empty() && self.wire.backlog() == 0 && !self.lane.has_work() {
-            let is_retired = self.lane.state.lock().is_retired;
-            if is_retired || now.duration_since(self.used_at) >= self.idle {
+        if self.pending.is_empty() && self.wire.backlog() == 0 && !self.channel.has_work() {
+            let is_retired = self.channel.state.lock().is_retired;
+            if is_retired || now.duration_since(self.used_at) >= self.idle_timeout {
                 return Ok(true);
             }
         }

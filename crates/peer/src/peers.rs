@@ -25,7 +25,7 @@ pub struct Peers {
     incarnations: Arc<Incarnations>,
     versions: Arc<PeerVersions>,
     registry: Arc<Registry>,
-    lanes: Arc<ChannelPool>,
+    channels: Arc<ChannelPool>,
     close: watch::Sender<bool>,
 }
 
@@ -56,7 +56,7 @@ impl Peers {
         let versions = Arc::<PeerVersions>::default();
         let registry = Arc::<Registry>::default();
         let (close, closed) = watch::channel(false);
-        let lanes = ChannelPool::new(
+        let channels = ChannelPool::new(
             Arc::clone(&options),
             (Arc::clone(&incarnations), Arc::clone(&versions)),
             Arc::clone(&env.entropy),
@@ -68,7 +68,7 @@ impl Peers {
             incarnations,
             versions,
             registry,
-            lanes: Arc::new(lanes),
+            channels: Arc::new(channels),
             close,
         }))
     }
@@ -124,7 +124,7 @@ impl Transport for Peers {
         request: Bytes,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
-        self.lanes.call(to, class, request, timeout)
+        self.channels.call(to, class, request, timeout)
     }
 
     fn negotiated_version(&self, node: NodeId) -> Option<u16> {
@@ -132,12 +132,12 @@ impl Transport for Peers {
     }
 
     fn add_address(&self, node: NodeId, address: &str) {
-        self.lanes.add_address(node, address);
+        self.channels.add_address(node, address);
     }
 
     fn probe(&self, at: &Peer) -> BoxFuture<'static, Result<(), TransportError>> {
-        let (lanes, at) = (Arc::clone(&self.lanes), at.clone());
-        Box::pin(async move { lanes.probe(&at).await })
+        let (channels, at) = (Arc::clone(&self.channels), at.clone());
+        Box::pin(async move { channels.probe(&at).await })
     }
 
     fn raise_min_version(&self, version: u16) {

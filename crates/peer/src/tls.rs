@@ -107,7 +107,7 @@ impl From<ListenerTlsFiles> for Files {
 
 impl Files {
     /// Paths of this server's certificate and private key.
-    fn own(&self) -> (&Path, &Path) {
+    fn cert_and_key(&self) -> (&Path, &Path) {
         match self {
             Self::Node(files) => (&files.cert, &files.key),
             Self::Listeners(files) => (&files.cert, &files.key),
@@ -258,7 +258,7 @@ impl LoadedFiles {
             ServerName::try_from(name)
                 .map_err(|error| TlsError(format!("invalid peer server name {name:?}: {error}")))?;
         }
-        let (cert, key) = files.own();
+        let (cert, key) = files.cert_and_key();
         let chain = certificates(fs, cert)?;
         let key = PrivateKeyDer::from_pem_slice(&read(fs, key)?)
             .map_err(|error| file_error(key, format!("no private key found: {error}")))?;
@@ -300,16 +300,16 @@ impl LoadedFiles {
 
     /// Checks, as far as is possible locally, that the remote side would accept this server's certificate.
     fn verify_own_cert(&self, files: &Files, clock: &Arc<dyn Clock>) -> Result<(), TlsError> {
-        let (own, intermediates) = (&self.chain[0], &self.chain[1..]);
+        let (leaf, intermediates) = (&self.chain[0], &self.chain[1..]);
         let now = Time(Arc::clone(clock)).now();
         let algorithms = self.provider.signature_verification_algorithms.all;
         let as_server = |roots: &RootCertStore| {
-            let own = ParsedCertificate::try_from(own)?;
-            verify_server_cert_signed_by_trust_anchor(&own, roots, intermediates, now, algorithms)
+            let leaf = ParsedCertificate::try_from(leaf)?;
+            verify_server_cert_signed_by_trust_anchor(&leaf, roots, intermediates, now, algorithms)
         };
         let (verified, remote_side) = match (files, &self.servers) {
             (Files::Node(files), Some(roots)) => {
-                let as_client = || self.clients.verify_client_cert(own, intermediates, now);
+                let as_client = || self.clients.verify_client_cert(leaf, intermediates, now);
                 let verified = as_server(roots).and_then(|()| as_client().map(drop));
                 (verified, format!("nodes that trust {}", files.ca.display()))
             }
@@ -320,7 +320,7 @@ impl LoadedFiles {
                         Ok(())
                     }
                     Err(rustls::Error::InvalidCertificate(error)) if is_ca_used_as_leaf(&error) => {
-                        let cert = files.own().0.display();
+                        let cert = files.cert_and_key().0.display();
                         tracing::warn!(
                             "{cert}: this is a CA certificate (CA:TRUE), which some clients \
                              reject as a server certificate; see docs/security.md to create a \
@@ -335,7 +335,7 @@ impl LoadedFiles {
         };
         verified.map_err(|error| {
             file_error(
-                files.own().0,
+                files.cert_and_key().0,
                 format!("{remote_side} would reject this certificate: {error}"),
             )
         })
@@ -344,7 +344,7 @@ impl LoadedFiles {
     fn configs(self, files: &Files, clock: &Arc<dyn Clock>) -> Result<Configs, TlsError> {
         let time: Arc<dyn TimeProvider> = Arc::new(Time(Arc::clone(clock)));
         let (provider, versions) = (self.provider, files.versions());
-        let unusable = |error: rustls::Error| file_error(files.own().1, error);
+        let unusable = |error: rustls::Error| file_error(files.cert_and_key().1, error);
         let mut server =
             ServerConfig::builder_with_details(Arc::clone(&provider), Arc::clone(&time))
                 .with_protocol_versions(versions)

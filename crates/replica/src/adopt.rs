@@ -116,11 +116,11 @@ pub fn adopt(
             return Err(Error::Failed(detail));
         }
         None => {
-            let owner = RaftMetadata {
+            let metadata = RaftMetadata {
                 membership_id: Some(FIRST),
                 membership: single_node(node, member),
             };
-            applier.apply(first, env.clock.unix_ms(), Some(owner.encode()), &[])?;
+            applier.apply(first, env.clock.unix_ms(), Some(metadata.encode()), &[])?;
             db.flush()?;
         }
     }

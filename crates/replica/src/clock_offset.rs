@@ -85,11 +85,11 @@ fn read(fs: &dyn Fs, path: &Path) -> Option<u64> {
     let len = file.read_at(&mut bytes, 0).ok()?;
     let (body, crc) = bytes.get(..len)?.split_last_chunk::<4>()?;
     let mut r = Reader::new(body);
-    let is_known = checksum::mask(checksum::crc32c(body)) == u32::from_le_bytes(*crc)
+    let is_valid = checksum::mask(checksum::crc32c(body)) == u32::from_le_bytes(*crc)
         && r.array::<8>()? == *MAGIC
         && r.u32()? == VERSION;
     let offset_ms = r.u64()?;
-    (is_known && r.is_empty()).then_some(offset_ms)
+    (is_valid && r.is_empty()).then_some(offset_ms)
 }
 
 #[cfg(test)]

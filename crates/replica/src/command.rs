@@ -11,8 +11,8 @@
 //! outcome      kind u8 | numbers as varints (see `put_outcome`); part of message version 1
 //! ```
 //!
-//! A command with time 0 and no writes is a flush marker, or *cut*: every node rotates its memtables after it, so all
-//! nodes flush the same data. Builds that predate cuts treat it as a no-op.
+//! A command with time 0 and no writes is a *flush marker*: every node rotates its memtables after it, so all
+//! nodes flush the same data. Builds that predate flush markers treat it as a no-op.
 //!
 //! The leader proposes an upgrade of the format version (see [`firn_engine::formats`]) only if every member supports
 //! the new version. A build that does not support it halts at that entry.
@@ -123,7 +123,7 @@ impl Write {
             return Err(error("the write is too large"));
         }
         let parsed = Parsed::read(&bytes)?;
-        let mut left = ttl_list.iter().peekable();
+        let mut unmatched_ttls = ttl_list.iter().peekable();
         if let Parsed::Batch {
             requirements,
             batch,
@@ -137,7 +137,7 @@ impl Write {
                 let operation = operation.map_err(error)?;
                 if operation.kind.is_expiring() {
                     let position = operation.value.as_ptr() as usize - begin;
-                    left.next_if(|ttl| ttl.position == position);
+                    unmatched_ttls.next_if(|ttl| ttl.position == position);
                 }
                 let is_range = operation.kind == Kind::RangeDelete;
                 let max = match operation.kind {
@@ -157,7 +157,7 @@ impl Write {
                 return Err(error("the batch is too large"));
             }
         }
-        if left.next().is_some() {
+        if unmatched_ttls.next().is_some() {
             return Err(error("a TTL refers to no expiring operation"));
         }
         Ok(Self {
@@ -326,7 +326,7 @@ impl CommandBuilder {
     }
 }
 
-/// Returns a flush marker, also called a *cut*: the command after which all nodes rotate their memtables.
+/// Returns a flush marker: the command after which all nodes rotate their memtables.
 pub fn flush_marker() -> Bytes {
     CommandBuilder::new(0).finish()
 }

@@ -34,7 +34,7 @@
 //!
 //! A directory becomes a node's only if no foreign entry has a name that a node overwrites or removes
 //! ([`DataDir::check_claim`]). Files added later are kept too. Opening removes only states with a number that this node
-//! has used and, in `snapshots/`, only abandoned scratch directories and copies of a replica's state.
+//! has used and, in `snapshots/`, only abandoned scratch directories and checkpoints of a replica's state.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -156,9 +156,9 @@ impl DataDir {
     /// # Errors
     /// Something foreign in it has a name that a node uses; I/O.
     pub fn check_claim(fs: &dyn Fs, root: &Path) -> Result<()> {
-        let data_dir = root.join(HOME);
+        let home_file = root.join(HOME);
         if !fs.exists(root)?
-            || fs.exists(&data_dir)? && read_prefix(fs, &data_dir, MAGIC.len())? == MAGIC
+            || fs.exists(&home_file)? && read_prefix(fs, &home_file, MAGIC.len())? == MAGIC
         {
             return Ok(());
         }
@@ -166,14 +166,14 @@ impl DataDir {
         for entry in fs.list(root)? {
             let (name, path) = (entry.name.as_str(), root.join(&entry.name));
             let plain = name.strip_suffix(".tmp").unwrap_or(name);
-            let is_taken = match OVERWRITTEN.iter().find(|(own, _)| *own == plain) {
+            let is_conflict = match OVERWRITTEN.iter().find(|(reserved, _)| *reserved == plain) {
                 Some((_, magic)) => entry.is_dir || !has_magic_or_is_torn(fs, &path, magic)?,
                 None if ["raft", "snapshots", "incoming"].contains(&name) => {
                     !fs.list(&path).is_ok_and(|inner| inner.is_empty())
                 }
                 None => name == RETIRED_WAL_DIR || state_number(name).is_some(),
             };
-            if is_taken {
+            if is_conflict {
                 return Err(Error::InvalidArgument(format!(
                     "{} cannot become a node's directory: it already holds {name}, a name that a node overwrites or \
                      removes. Move {name} elsewhere, or name a new or empty directory",
@@ -226,7 +226,7 @@ impl DataDir {
         }
         let mut r = Reader::new(body);
         let mut parse = || {
-            let is_ours = r.array::<8>()? == *MAGIC;
+            let has_magic = r.array::<8>()? == *MAGIC;
             let version = r.u32()?;
             let node = r.u64()?;
             let incarnation = match version {
@@ -247,7 +247,7 @@ impl DataDir {
                 _ => formats::OLDEST,
             };
             let installed = (installed, format_version);
-            (is_ours && r.is_empty()).then_some((node, incarnation, state, installed))
+            (has_magic && r.is_empty()).then_some((node, incarnation, state, installed))
         };
         let (node, incarnation, state, (installed, format_version)) =
             parse().ok_or_else(|| damaged("its format is not known to this build"))?;

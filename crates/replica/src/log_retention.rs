@@ -3,7 +3,7 @@
 //! The budget counts the bytes of entries, not spare segments that await reuse. Between two snapshots the log must grow
 //! by a fraction of the budget. Otherwise a node that cannot purge yet would flush its memtables on every check.
 //!
-//! If possible, a snapshot is taken at the last memtable cut (rotation), which may be well before the end of the log.
+//! If possible, a snapshot is taken at the last memtable rotation, which may be well before the end of the log.
 //! Fewer entries are purged then, and the next snapshot follows once the log has grown by that fraction again.
 //!
 //! A fixed number of entries is retained behind the snapshot, so that a follower that was briefly down does not need a
@@ -46,7 +46,7 @@ pub(crate) struct LogRetention {
     bytes: u64,
     kept_entries: u64,
     /// The next snapshot is allowed once the log's count of appended bytes reaches this value.
-    next: u64,
+    next_snapshot_at: u64,
     followers: BTreeMap<NodeId, Progress>,
 }
 
@@ -55,16 +55,17 @@ impl LogRetention {
         Self {
             bytes,
             kept_entries: kept_entries.unwrap_or(RETAINED_ENTRIES),
-            next: 0,
+            next_snapshot_at: 0,
             followers: BTreeMap::new(),
         }
     }
 
     /// Whether a snapshot is due. If this returns true, the caller must take one.
     pub(crate) fn snapshot_due(&mut self, log: &LogStats) -> bool {
-        let is_exceeded = log.used_bytes > self.bytes && log.appended_bytes >= self.next;
+        let is_exceeded =
+            log.used_bytes > self.bytes && log.appended_bytes >= self.next_snapshot_at;
         if is_exceeded {
-            self.next = log
+            self.next_snapshot_at = log
                 .appended_bytes
                 .saturating_add(self.bytes / MIN_GROWTH_DIVISOR);
         }
@@ -94,28 +95,28 @@ impl LogRetention {
                 follower.stalled_checks = follower.stalled_checks.saturating_add(1);
             }
             follower.matched = matched;
-            let has = matched.max(sent.unwrap_or(0));
+            let covered_index = matched.max(sent.unwrap_or(0));
             // A snapshot older than the purge point is useless: the follower will need another one.
-            let is_too_late = sent.is_some() && has < purged;
+            let is_too_late = sent.is_some() && covered_index < purged;
             if follower.stalled_checks <= MAX_STALLED_CHECKS && !is_too_late {
-                needed_after = needed_after.min(has);
+                needed_after = needed_after.min(covered_index);
             }
         }
         needed_after
     }
 
     /// Returns the last index to purge. `snapshot` is the last index that the snapshot covers, and followers need the
-    /// entries after `needed_after`. `last_beyond(bytes, after)` must behave like `LogStore::retention_boundary`.
+    /// entries after `needed_after`. `retention_boundary` must behave like `LogStore::retention_boundary`.
     pub(crate) fn purge_upto(
         &self,
         log: &LogStats,
         snapshot: u64,
         needed_after: u64,
-        last_beyond: impl FnOnce(u64, u64) -> Option<u64>,
+        retention_boundary: impl FnOnce(u64, u64) -> Option<u64>,
     ) -> u64 {
         let mut upto = snapshot.saturating_sub(self.kept_entries);
         if log.used_bytes > self.bytes
-            && let Some(beyond) = last_beyond(self.bytes / 2, upto)
+            && let Some(beyond) = retention_boundary(self.bytes / 2, upto)
         {
             upto = upto.max(beyond.min(snapshot));
         }

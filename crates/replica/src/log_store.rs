@@ -117,7 +117,7 @@ impl Default for LogStoreOptions {
 struct Inner {
     index: Index,
     /// Whether the commit mark in memory is newer than the one in the log.
-    is_marker_due: bool,
+    is_commit_mark_dirty: bool,
     /// Callbacks that wait for a sync, in log order.
     waiting: VecDeque<(Lsn, SyncCallback)>,
     /// Records that wait to be written.
@@ -188,7 +188,7 @@ impl Replay<'_> {
         firn_io::Error::corruption(self.dir, u64::from(record.start.offset()), detail).into()
     }
 
-    fn take(&mut self, record: &wal::Record<'_>) -> Result<()> {
+    fn apply_record(&mut self, record: &wal::Record<'_>) -> Result<()> {
         match record.kind {
             RECORD_ENTRY => {
                 let bytes = Bytes::copy_from_slice(record.payload);
@@ -304,7 +304,7 @@ impl LogStore {
         };
         // Validate with a read-only scan before modifying anything on disk.
         if env.fs.exists(dir)? {
-            wal::reader::scan(&*env.fs, dir, None, |record| replay.take(&record))?;
+            wal::reader::scan(&*env.fs, dir, None, |record| replay.apply_record(&record))?;
         }
         let (index, has_state) = replay.finish(applied)?;
         let log_options = LogOptions {
@@ -329,7 +329,7 @@ impl LogStore {
                 committed,
                 inner: Mutex::new(Inner {
                     index,
-                    is_marker_due: false,
+                    is_commit_mark_dirty: false,
                     waiting: VecDeque::new(),
                     write_queue,
                 }),
@@ -372,11 +372,11 @@ impl LogStore {
     /// Statistics of the underlying WAL. Does not block: returns the previous values during a background write.
     pub fn stats(&self) -> wal::LogStats {
         let is_writing = self.shared.inner.lock().write_queue.is_writing();
-        let mut known = self.shared.stats.lock();
+        let mut cached = self.shared.stats.lock();
         if !is_writing {
-            *known = self.shared.log.stats();
+            *cached = self.shared.log.stats();
         }
-        *known
+        *cached
     }
 
     /// Whether appended records are waiting for disk space.
@@ -387,14 +387,14 @@ impl LogStore {
     /// Whether `bytes` fit in the space that the log has already allocated, leaving a reserve for votes and marks. Does
     /// not block: returns `None` during a background write.
     pub fn fits(&self, bytes: u64) -> Option<bool> {
-        let kept = (self.shared.segment_bytes / RESERVE_DIVISOR).min(RESERVE_BYTES);
+        let reserve = (self.shared.segment_bytes / RESERVE_DIVISOR).min(RESERVE_BYTES);
         let is_writing = self.shared.inner.lock().write_queue.is_writing();
-        (!is_writing).then(|| self.shared.log.fits(std::iter::once(bytes), kept))
+        (!is_writing).then(|| self.shared.log.fits(std::iter::once(bytes), reserve))
     }
 
     /// Tells the log whether the disk is full. See [`Log::set_scarce`].
-    pub fn set_disk_full(&self, is_scarce: bool) -> firn_io::Result<()> {
-        self.shared.log.set_scarce(is_scarce)
+    pub fn set_disk_full(&self, is_full: bool) -> firn_io::Result<()> {
+        self.shared.log.set_scarce(is_full)
     }
 
     /// How many times the log has found no space for a new segment.
@@ -446,7 +446,7 @@ impl LogStore {
         let mut inner = self.shared.inner.lock();
         if inner.index.committed != committed {
             inner.index.committed = committed;
-            inner.is_marker_due = true;
+            inner.is_commit_mark_dirty = true;
         }
     }
 
@@ -500,7 +500,11 @@ impl LogStore {
     /// Returns the index of the newest entry that does not fit when `bytes` of the newest entries are kept. Returns
     /// `None` if all entries after the index `after` fit. Linear in the number of entries that fit.
     pub fn retention_boundary(&self, bytes: u64, after: u64) -> Option<u64> {
-        self.shared.inner.lock().index.last_beyond(bytes, after)
+        self.shared
+            .inner
+            .lock()
+            .index
+            .retention_boundary(bytes, after)
     }
 
     /// Purges the entries up to and including `upto`. If `upto` is beyond the end of the log, the log becomes empty and
@@ -596,12 +600,12 @@ impl LogStore {
     /// Blocks until the log is durable up to `index`. Does not wait for later queued records if the entry is already
     /// written: they may be waiting for disk space that only the calling flush can free.
     pub fn sync_to(&self, index: u64) -> firn_io::Result<()> {
-        let waits = {
+        let is_unwritten = {
             let inner = self.shared.inner.lock();
             let slot = inner.index.slot(index);
             slot.is_some_and(|slot| slot.lsn == Lsn::ZERO)
         };
-        match waits {
+        match is_unwritten {
             true => self.sync(),
             false => self.shared.log.sync_to(self.shared.log.appended()),
         }
@@ -616,10 +620,10 @@ impl LogStore {
     /// Syncs the log, stops background work, and fails any callbacks that are still pending.
     pub fn close(&self) -> Result<()> {
         let shared = &self.shared;
-        let caught_up = shared.drain();
+        let drained = shared.drain();
         let marked = {
             let mut inner = shared.inner.lock();
-            if caught_up.is_ok() && inner.is_marker_due && shared.log.poison().is_none() {
+            if drained.is_ok() && inner.is_commit_mark_dirty && shared.log.poison().is_none() {
                 let batch = RecordBatch {
                     records: vec![shared.state(&mut inner)],
                     entries: Vec::new(),
@@ -630,13 +634,13 @@ impl LogStore {
                 Ok(())
             }
         };
-        let caught_up = caught_up.and_then(|()| shared.drain());
+        let drained = drained.and_then(|()| shared.drain());
         let closed = shared.log.close();
         let source = std::io::Error::other("the log was closed");
         let closed_error = firn_io::Error::new("append", &shared.dir, source);
         let waiting = shared.inner.lock().fail(&closed_error);
         fail_callbacks(waiting, &closed_error);
-        marked.and(caught_up.and(closed).map_err(Error::from))
+        marked.and(drained.and(closed).map_err(Error::from))
     }
 }
 
@@ -691,7 +695,7 @@ impl Inner {
 impl Shared {
     /// Builds a state record. It includes the commit mark, which is then no longer pending.
     fn state(&self, inner: &mut Inner) -> Record {
-        inner.is_marker_due = false;
+        inner.is_commit_mark_dirty = false;
         Record::new(RECORD_STATE, inner.index.encode_state(self.node))
     }
 
@@ -707,7 +711,7 @@ impl Shared {
             entries: Vec::with_capacity(entries.size_hint().0),
             then: AfterWrite::Nothing,
         };
-        if inner.is_marker_due && entries.peek().is_some() {
+        if inner.is_commit_mark_dirty && entries.peek().is_some() {
             batch.records.push(self.state(inner));
         }
         let mut bytes = 0;

@@ -9,25 +9,25 @@
 //! The manifest stores the Raft metadata as of that entry, next to its position:
 //!
 //! ```text
-//! owner state   version u8 (1) | entry of the membership: optional log id | membership
+//! metadata   version u8 (1) | entry of the membership: optional log id | membership
 //! ```
 //!
 //! The **format version** (see [`firn_engine::formats`]) is also raised by an entry. It is written to HOME before the
 //! engine stores data that requires it, and to the manifest, through which snapshots carry it. Both copies may be ahead
 //! of the last flushed entry. That is safe because only committed entries are applied.
 //!
-//! When its memtables are nearly full, the leader makes all nodes *cut* (rotate) theirs after the same entry (see
+//! When its memtables are nearly full, the leader makes all nodes *rotate* theirs after the same flush marker (see
 //! [`crate::command`]). Blob files are then identical on all nodes, and a lagging node needs only those it lacks. A
-//! node also cuts on its own: if the leader's cut comes too late, for a snapshot that the last cut does not cover, and
-//! on close. Files are identical again from the next common cut on.
+//! node also rotates on its own: if the leader's marker comes too late, for a snapshot that the last rotation does not
+//! cover, and on close. Files are identical again from the next common rotation on.
 //!
 //! The **purge point** is the last flushed entry, up to which the Raft log may be discarded. Advancing it costs at most
 //! one flush. On a full disk it still advances to the last successful flush.
 //!
-//! A **snapshot** is a directory of hard links to the engine's files as of one entry, preferably that of the last cut.
-//! It is created on demand and is immutable. It is released after a period without transfers, since it pins deleted
-//! files. Installation creates a new state directory, switches to it (see [`crate::data_dir`]) and opens it. Existing
-//! readers keep their handle to the old state, and new readers get the new one.
+//! A **snapshot** is a directory of hard links to the engine's files as of one entry, preferably that of the last
+//! rotation. It is created on demand and is immutable. It is released after a period without transfers, since it pins
+//! deleted files. Installation creates a new state directory, switches to it (see [`crate::data_dir`]) and opens it.
+//! Existing readers keep their handle to the old state, and new readers get the new one.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -58,7 +58,7 @@ use crate::message::{SnapshotFile, SnapshotMeta};
 use crate::planted::{self, Bug};
 use crate::types::{Entry, LogId, Membership, NodeId, Payload};
 
-const OWNER_VERSION: u8 = 1;
+const METADATA_VERSION: u8 = 1;
 
 /// The free-space reserve is at most 1/`MAX_RESERVE_DIVISOR` of the disk size.
 const MAX_RESERVE_DIVISOR: u64 = 4;
@@ -133,7 +133,7 @@ pub(crate) struct RaftMetadata {
 impl RaftMetadata {
     pub(crate) fn encode(&self) -> Arc<[u8]> {
         let mut out = Vec::new();
-        put_u8(&mut out, OWNER_VERSION);
+        put_u8(&mut out, METADATA_VERSION);
         put_option(&mut out, self.membership_id.as_ref(), |out, id| id.put(out));
         self.membership.put(&mut out);
         out.into()
@@ -144,8 +144,8 @@ impl RaftMetadata {
         if bytes.is_empty() {
             return Ok(Self::default());
         }
-        let owner = decode_all("applied state", bytes, |r| {
-            if r.u8()? != OWNER_VERSION {
+        let metadata = decode_all("applied state", bytes, |r| {
+            if r.u8()? != METADATA_VERSION {
                 return None;
             }
             Some(Self {
@@ -154,7 +154,7 @@ impl RaftMetadata {
             })
         });
         let damaged = |error| firn_io::Error::corruption(dir, 0, format!("manifest: {error}"));
-        Ok(owner.map_err(damaged)?)
+        Ok(metadata.map_err(damaged)?)
     }
 }
 
@@ -171,14 +171,14 @@ pub struct Snapshot {
 struct SnapshotFiles {
     env: Env,
     dir: PathBuf,
-    is_ours: bool,
+    remove_on_drop: bool,
     /// The file list with checksums, computed on the first transfer by reading all files.
     listed: OnceCell<Arc<[SnapshotFile]>>,
 }
 
 impl Drop for SnapshotFiles {
     fn drop(&mut self) {
-        if self.is_ours {
+        if self.remove_on_drop {
             let (fs, dir) = (Arc::clone(&self.env.fs), std::mem::take(&mut self.dir));
             let remove = move || {
                 // The node's next open removes any leftovers.
@@ -199,7 +199,7 @@ impl Snapshot {
         let files = SnapshotFiles {
             env,
             dir,
-            is_ours: false,
+            remove_on_drop: false,
             listed: OnceCell::new(),
         };
         Self {
@@ -265,7 +265,7 @@ impl AppliedWatch {
 struct Opened {
     data_dir: DataDir,
     applier: Arc<Applier>,
-    owner: RaftMetadata,
+    metadata: RaftMetadata,
     applied: Option<LogId>,
     /// The purge point last reported to Raft.
     purge_point: Option<SnapshotMeta>,
@@ -274,7 +274,7 @@ struct Opened {
     /// Set if an entry or an installation failed, or a snapshot was corrupt. The state must not be used afterwards.
     failed: Option<String>,
     /// Whether an entry was applied since opening. Used only by an injected bug.
-    has_begun: bool,
+    has_applied: bool,
 }
 
 struct Shared {
@@ -284,8 +284,8 @@ struct Shared {
     db: ArcSwap<Db>,
     opened: Mutex<Opened>,
     watch: AppliedWatch,
-    /// See [`StateMachine::cut_due`]. 0 if no cut is due.
-    cut_due: AtomicU64,
+    /// See [`StateMachine::rotation_due`]. 0 if no rotation is due.
+    rotation_due: AtomicU64,
     /// See [`StateMachine::time_ms`] and [`StateMachine::may_expire`].
     time_ms: AtomicU64,
     may_expire: AtomicBool,
@@ -322,15 +322,15 @@ struct State {
     db: Db,
     applier: Applier,
     applied: Option<LogId>,
-    owner: RaftMetadata,
+    metadata: RaftMetadata,
 }
 
 fn open_state(env: &Env, dir: &Path, options: &Options, link: &Arc<LogLink>) -> Result<State> {
     let log = Arc::clone(link) as Arc<dyn ExternalLog>;
     let (db, applier) = Db::open_external(env.clone(), dir, options.clone(), log)?;
-    let (applied, owner) = applier.applied();
+    let (applied, metadata) = applier.applied();
     Ok(State {
-        owner: RaftMetadata::decode(dir, &owner)?,
+        metadata: RaftMetadata::decode(dir, &metadata)?,
         applied: applied.map(log_id),
         db,
         applier,
@@ -376,17 +376,17 @@ impl StateMachine {
         let time_ms = AtomicU64::new(state.applier.time_ms());
         let may_expire = AtomicBool::new(state.applier.may_expire());
         // Right after opening, everything applied is flushed.
-        let mark = state.applied.is_some();
-        let mark = mark.then(|| state.owner.clone().into_meta(state.applied));
+        let purge_point = state.applied.is_some();
+        let purge_point = purge_point.then(|| state.metadata.clone().into_meta(state.applied));
         let opened = Opened {
             data_dir,
             applier: Arc::new(state.applier),
-            owner: state.owner,
+            metadata: state.metadata,
             applied: state.applied,
-            purge_point: mark,
+            purge_point,
             snapshot: None,
             failed: None,
-            has_begun: false,
+            has_applied: false,
         };
         let shared = Shared {
             env,
@@ -395,7 +395,7 @@ impl StateMachine {
             db: ArcSwap::from_pointee(state.db),
             opened: Mutex::new(opened),
             watch,
-            cut_due: AtomicU64::new(0),
+            rotation_due: AtomicU64::new(0),
             time_ms,
             may_expire,
             format_version,
@@ -422,8 +422,8 @@ impl StateMachine {
             (data_dir.log_dir(), data_dir.installed(), opened.applied)
         };
         let is_installed = applied.is_some() && applied == installed;
-        let known = applied.filter(|_| !is_installed);
-        let log = LogStore::open(env, &dir, node, known, options)?;
+        let required_position = applied.filter(|_| !is_installed);
+        let log = LogStore::open(env, &dir, node, required_position, options)?;
         if let Some(applied) = applied.filter(|_| is_installed)
             && log.id_at(applied.index) != Some(applied)
             && log.bounds().0 < Some(applied)
@@ -449,7 +449,10 @@ impl StateMachine {
     /// The applied membership, with the ID of the entry that set it.
     pub(crate) fn membership(&self) -> (Option<LogId>, Membership) {
         let opened = self.shared.opened.lock();
-        (opened.owner.membership_id, opened.owner.membership.clone())
+        (
+            opened.metadata.membership_id,
+            opened.metadata.membership.clone(),
+        )
     }
 
     /// The cluster time of the applied entries, in Unix milliseconds. Does not block while an entry is being applied.
@@ -486,23 +489,23 @@ impl StateMachine {
             if let Some(failed) = &opened.failed {
                 return Err(Error::Failed(failed.clone()));
             }
-            let has_begun = std::mem::replace(&mut opened.has_begun, true);
-            let apply_twice = planted::is(Bug::DoubleApply) && !has_begun;
+            let has_applied = std::mem::replace(&mut opened.has_applied, true);
+            let apply_twice = planted::is(Bug::DoubleApply) && !has_applied;
             let is_change = matches!(entry.payload, Payload::Membership(_));
-            let owner = match is_change {
-                true => opened.owner.clone(),
+            let metadata = match is_change {
+                true => opened.metadata.clone(),
                 false => RaftMetadata::default(),
             };
-            (Arc::clone(&opened.applier), owner, apply_twice)
+            (Arc::clone(&opened.applier), metadata, apply_twice)
         };
         if apply_twice {
             apply(&applier, &before, entry, |_| Ok(()))?;
         }
         let applied = apply(&applier, &before, entry, |format_version| {
-            self.raise(format_version)
+            self.raise_format_version(format_version)
         });
         let opened = &mut *shared.opened.lock();
-        let (outcomes, owner) = match applied {
+        let (outcomes, metadata) = match applied {
             Ok(applied) => applied,
             // Nothing was changed, so the entry can be retried.
             Err(Error::DiskFull) => return Err(Error::DiskFull),
@@ -511,19 +514,19 @@ impl StateMachine {
                 return Err(error);
             }
         };
-        if let Some(owner) = owner {
-            opened.owner = owner;
+        if let Some(metadata) = metadata {
+            opened.metadata = metadata;
         }
         opened.applied = Some(entry.id);
         shared.publish_time(&opened.applier);
         shared
             .format_version
             .store(opened.data_dir.format_version(), Ordering::Release);
-        let last_cut = opened.applier.nearly_full();
-        let due = last_cut.map_or(0, |last| {
+        let last_rotation = opened.applier.nearly_full();
+        let due = last_rotation.map_or(0, |last| {
             last.map_or(1, |last| last.index.saturating_add(2))
         });
-        shared.cut_due.store(due, Ordering::Relaxed);
+        shared.rotation_due.store(due, Ordering::Relaxed);
         if let Some(listener) = &shared.listener {
             listener(entry, &outcomes);
         }
@@ -532,15 +535,15 @@ impl StateMachine {
     }
 
     /// Durably raises the format version, before data that requires it can be stored.
-    fn raise(&self, format_version: u16) -> Result<()> {
+    fn raise_format_version(&self, format_version: u16) -> Result<()> {
         if let Some(detail) = formats::unknown(format_version) {
             return Err(Error::Failed(format!("the cluster was upgraded: {detail}")));
         }
         let opened = &mut *self.shared.opened.lock();
         let raised = opened.data_dir.upgrade(format_version);
         let raised = raised.and_then(|()| Ok(opened.applier.raise_format_level(format_version)?));
-        let waits = self.shared.retry_on_full_disk.load(Ordering::Relaxed);
-        raised.map_err(|error| match waits && error.is_out_of_space() {
+        let should_retry = self.shared.retry_on_full_disk.load(Ordering::Relaxed);
+        raised.map_err(|error| match should_retry && error.is_out_of_space() {
             true => Error::DiskFull,
             false => error,
         })
@@ -577,10 +580,10 @@ impl StateMachine {
         Ok(applier.flush_soon()?)
     }
 
-    /// If a cut will soon be needed (see [`Applier::nearly_full`]), returns a token that changes with each cut. Does
-    /// not block while an entry is being applied.
-    pub(crate) fn cut_due(&self) -> Option<u64> {
-        let due = self.shared.cut_due.load(Ordering::Relaxed);
+    /// If a memtable rotation will soon be needed (see [`Applier::nearly_full`]), returns a token that changes with
+    /// each rotation. Does not block while an entry is being applied.
+    pub(crate) fn rotation_due(&self) -> Option<u64> {
+        let due = self.shared.rotation_due.load(Ordering::Relaxed);
         (due > 0).then_some(due)
     }
 
@@ -599,8 +602,8 @@ impl StateMachine {
         self.shared.opened.lock().applier.is_disk_full()
     }
 
-    /// Whether a cut would free space, see [`Applier::wants_cut`].
-    pub(crate) fn wants_cut(&self) -> bool {
+    /// Whether a memtable rotation would free space, see [`Applier::wants_cut`].
+    pub(crate) fn wants_rotation(&self) -> bool {
         let applier = Arc::clone(&self.shared.opened.lock().applier);
         applier.wants_cut()
     }
@@ -612,7 +615,11 @@ impl StateMachine {
 
     /// Checks the free space. Marks the disk as full if the next log segment and the next flush may not fit, or if the
     /// log ran out of space. Returns whether the disk is full, and the free bytes beyond that reserve. Blocks.
-    pub(crate) fn poll_disk(&self, log_segment: u64, log_is_short: bool) -> Result<(bool, u64)> {
+    pub(crate) fn poll_disk(
+        &self,
+        log_segment: u64,
+        log_is_out_of_space: bool,
+    ) -> Result<(bool, u64)> {
         let (applier, dir) = {
             let opened = self.shared.opened.lock();
             (Arc::clone(&opened.applier), opened.data_dir.state_dir())
@@ -620,7 +627,7 @@ impl StateMachine {
         let space = self.shared.env.fs.space(&dir)?;
         if space.total == 0 {
             // Some FUSE file systems report no size. A full disk then shows only when a write fails.
-            if log_is_short {
+            if log_is_out_of_space {
                 applier.note_disk_full("the Raft log is out of disk space");
             }
             return Ok((applier.is_disk_full(), u64::MAX));
@@ -632,7 +639,7 @@ impl StateMachine {
             .saturating_add(log_segment)
             .min(max_bytes);
         applier.keep_free(log_segment.saturating_mul(2).min(max_bytes));
-        if !applier.is_disk_full() && (space.available < needed || log_is_short) {
+        if !applier.is_disk_full() && (space.available < needed || log_is_out_of_space) {
             let detail = format!(
                 "{} bytes are free, less than the {needed} that the log and the next flush may need",
                 space.available
@@ -661,7 +668,10 @@ impl StateMachine {
     fn advance_purge_point(&self) -> Result<SnapshotMeta> {
         let (applier, dir, before) = {
             let opened = self.shared.opened.lock();
-            let before = opened.purge_point.as_ref().and_then(|mark| mark.last);
+            let before = opened
+                .purge_point
+                .as_ref()
+                .and_then(|purge_point| purge_point.last);
             (
                 Arc::clone(&opened.applier),
                 opened.data_dir.state_dir(),
@@ -672,12 +682,17 @@ impl StateMachine {
             Err(error) if !error.is_out_of_space() => return Err(error.into()),
             Ok(()) | Err(_) => {}
         }
-        let (applied, owner) = applier.flushed();
-        let mark = RaftMetadata::decode(&dir, &owner)?.into_meta(applied.map(log_id));
+        let (applied, metadata) = applier.flushed();
+        let purge_point = RaftMetadata::decode(&dir, &metadata)?.into_meta(applied.map(log_id));
         let opened = &mut *self.shared.opened.lock();
         // Another state may have been installed meanwhile.
-        if opened.purge_point.as_ref().and_then(|mark| mark.last) < mark.last {
-            opened.purge_point = Some(mark);
+        if opened
+            .purge_point
+            .as_ref()
+            .and_then(|purge_point| purge_point.last)
+            < purge_point.last
+        {
+            opened.purge_point = Some(purge_point);
         }
         Ok(opened.purge_point.clone().unwrap_or_default())
     }
@@ -717,14 +732,14 @@ impl StateMachine {
             }
             number += 1;
         };
-        let (applied, owner) = applier.checkpoint(&dir, wanted.map(position))?;
-        let owner = RaftMetadata::decode(&dir, &owner)?;
+        let (applied, metadata) = applier.checkpoint(&dir, wanted.map(position))?;
+        let metadata = RaftMetadata::decode(&dir, &metadata)?;
         let snapshot = Snapshot {
-            meta: owner.into_meta(applied.map(log_id)),
+            meta: metadata.into_meta(applied.map(log_id)),
             files: Arc::new(SnapshotFiles {
                 env: shared.env.clone(),
                 dir,
-                is_ours: true,
+                remove_on_drop: true,
                 listed: OnceCell::new(),
             }),
         };
@@ -767,7 +782,7 @@ impl StateMachine {
             &shared.options,
             &shared.link,
         )?;
-        let found = (state.applied, &state.owner.membership_id);
+        let found = (state.applied, &state.metadata.membership_id);
         if found != (snapshot.meta.last, &snapshot.meta.membership_id) {
             let detail = format!(
                 "{}: the snapshot ends at entry {:?}, expected {:?}",
@@ -785,7 +800,7 @@ impl StateMachine {
             opened.data_dir = data_dir;
             shared.publish_time(&state.applier);
             opened.applier = Arc::new(state.applier);
-            opened.owner = state.owner;
+            opened.metadata = state.metadata;
             opened.applied = state.applied;
             opened.purge_point = Some(snapshot.meta.clone());
             opened.snapshot = None;
@@ -869,12 +884,13 @@ impl StateMachine {
 }
 
 /// Applies an entry to an engine. For a membership entry, `before` is the previous Raft metadata. Returns the outcomes
-/// of the writes, and the new metadata if it changed. Calls `raise` if the entry upgrades the format version.
+/// of the writes, and the new metadata if it changed. Calls `raise_format_version` if the entry upgrades the format
+/// version.
 fn apply(
     applier: &Applier,
     before: &RaftMetadata,
     entry: &Entry,
-    raise: impl FnOnce(u16) -> Result<()>,
+    raise_format_version: impl FnOnce(u16) -> Result<()>,
 ) -> Result<(Vec<Outcome>, Option<RaftMetadata>)> {
     let position = position(entry.id);
     match &entry.payload {
@@ -883,7 +899,7 @@ fn apply(
             let command = Command::decode(bytes)?;
             let time_ms = command.time_ms;
             if let Some(format_version) = command.upgrade_target() {
-                raise(format_version)?;
+                raise_format_version(format_version)?;
                 return Ok((applier.apply(position, time_ms, None, &[])?, None));
             }
             let outcomes = command
@@ -898,12 +914,12 @@ fn apply(
                 let before = Some(before.encode());
                 return Ok((applier.apply(position, 0, before, &[])?, None));
             }
-            let owner = RaftMetadata {
+            let metadata = RaftMetadata {
                 membership_id: Some(entry.id),
                 membership: membership.clone(),
             };
-            let outcomes = applier.apply(position, 0, Some(owner.encode()), &[])?;
-            Ok((outcomes, Some(owner)))
+            let outcomes = applier.apply(position, 0, Some(metadata.encode()), &[])?;
+            Ok((outcomes, Some(metadata)))
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! request   version u8 (1) | kind u8 | group u32 | body
-//! answer    version u8 (1) | kind u8 | group u32 | body
+//! response  version u8 (1) | kind u8 | group u32 | body
 //! ```
 //!
 //! The `encode` methods define the bodies. An entry has the same encoding in a message as in the log. Framing,

@@ -185,7 +185,7 @@ struct Inner {
     raft: Raft<Types, RaftMachine>,
     machine: StateMachine,
     log: LogStore,
-    inbox: SnapshotReceiver,
+    snapshot_receiver: SnapshotReceiver,
     node_env: NodeEnv,
     runtime: Handle,
     process: Option<Arc<SimProcess>>,
@@ -270,8 +270,8 @@ impl Node {
         let inner = Arc::clone(&self.inner);
         let answer = self.on_runtime(async move { Ok(inner.handle_request(&request).await) });
         // The node's thread ended during the request, which may still have taken effect.
-        let ended = |_| Response::Refused(Refusal::Unknown("the node was closed".into()));
-        let answer = answer.await.unwrap_or_else(ended);
+        let closed = |_| Response::Refused(Refusal::Unknown("the node was closed".into()));
+        let answer = answer.await.unwrap_or_else(closed);
         answer.encode().into()
     }
 
@@ -391,18 +391,18 @@ impl Node {
     }
 
     /// Retries `attempt` until it succeeds, fails permanently or times out. Never retries after an error that leaves
-    /// the outcome of a write unknown. Returns `late` if the timeout interrupts an attempt.
+    /// the outcome of a write unknown. Returns `timeout_error` if the timeout interrupts an attempt.
     async fn retry<T, F: Future<Output = Result<T>>>(
         &self,
         mut attempt: impl FnMut() -> F,
-        late: Error,
+        timeout_error: Error,
     ) -> Result<T> {
         // The last attempt's error. Set only during the backoff.
-        let refused = Mutex::new(None);
+        let last_error = Mutex::new(None);
         let attempts = async {
             let mut pause = MIN_BACKOFF;
             loop {
-                *refused.lock() = None;
+                *last_error.lock() = None;
                 let before = self.inner.term_and_leader();
                 match attempt().await {
                     Err(error @ (Error::NotLeader { .. } | Error::NoQuorum))
@@ -412,7 +412,7 @@ impl Node {
                             // This node is partitioned, and the other side may already have a leader. Fail fast.
                             return Err(error);
                         }
-                        *refused.lock() = Some(error);
+                        *last_error.lock() = Some(error);
                         // A new leader ends the backoff early.
                         let _ = timeout(pause, self.inner.new_leader(before)).await;
                         pause = (pause * 2).min(MAX_BACKOFF);
@@ -422,7 +422,7 @@ impl Node {
             }
         };
         let result = timeout(self.inner.options.request_timeout, attempts).await;
-        result.unwrap_or_else(|_| Err(refused.into_inner().unwrap_or(late)))
+        result.unwrap_or_else(|_| Err(last_error.into_inner().unwrap_or(timeout_error)))
     }
 }
 
@@ -570,8 +570,8 @@ impl Replicator for Node {
                     _ => None,
                 };
                 let attempt = || self.inner.submit(vec![write.clone()], source);
-                let late = Error::Unknown("timed out".into());
-                match self.retry(attempt, late).await {
+                let timeout_error = Error::Unknown("timed out".into());
+                match self.retry(attempt, timeout_error).await {
                     // The leader's write gate delayed the write. The leader is alive, so retry with a new timeout.
                     Err(Error::Delayed) => source = Source::Delayed,
                     outcome => break outcome?,

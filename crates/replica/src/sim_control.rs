@@ -6,7 +6,7 @@
 //! spawn, are polled through it.
 //!
 //! * While it is *paused*, no task of the node is polled but time advances, as for a stopped process.
-//! * Once it has *ended*, all tasks are dropped, as for a killed process.
+//! * Once it is *killed*, all its tasks are dropped.
 //! * Its *rate* scales Raft's clock and timers. 1,050,000 parts per million is a clock that runs 5% fast.
 //!
 //! Without a simulated process, tasks are spawned directly. Their clock includes the time for which the machine was
@@ -34,7 +34,7 @@ const MILLION: u64 = 1_000_000;
 #[derive(Default)]
 struct State {
     is_paused: bool,
-    has_ended: bool,
+    is_killed: bool,
     waiting: Vec<Waker>,
     tasks: Vec<AbortHandle>,
     /// Length of `tasks` at which finished tasks are next pruned.
@@ -99,7 +99,7 @@ impl SimProcess {
     pub fn kill(&self) {
         let tasks = {
             let mut state = self.state.lock();
-            state.has_ended = true;
+            state.is_killed = true;
             state.waiting.clear();
             std::mem::take(&mut state.tasks)
         };
@@ -121,7 +121,7 @@ impl SimProcess {
     ) -> JoinHandle<T> {
         let task = handle.spawn(run_in_process(Some(Arc::clone(self)), future));
         let state = &mut *self.state.lock();
-        if state.has_ended {
+        if state.is_killed {
             task.abort();
         } else {
             if state.tasks.len() >= state.prune_at {
@@ -140,7 +140,7 @@ impl SimProcess {
     ) -> Poll<F::Output> {
         {
             let mut state = self.state.lock();
-            if state.has_ended {
+            if state.is_killed {
                 return Poll::Pending;
             }
             if state.is_paused {

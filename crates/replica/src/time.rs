@@ -42,7 +42,7 @@ pub(crate) struct ClockSample {
     /// The node's wall clock minus the local [`Clock::since_boot`].
     wall: Micros,
     /// The cluster time that the node reported, and the local [`Clock::since_boot`] when the response arrived.
-    sync_from_leader: Option<(Micros, Micros)>,
+    cluster_time: Option<(Micros, Micros)>,
 }
 
 #[derive(Debug, Default)]
@@ -61,8 +61,8 @@ impl State {
     fn now(&self, at: Micros) -> Option<Micros> {
         let passed = at.saturating_sub(self.at).max(0);
         let max_step = passed / SLEW_DIVISOR;
-        let nearer = self.gap.clamp(-max_step, max_step);
-        Some(self.time?.saturating_add(passed).saturating_add(nearer))
+        let correction = self.gap.clamp(-max_step, max_step);
+        Some(self.time?.saturating_add(passed).saturating_add(correction))
     }
 
     fn set(&mut self, time: Micros, at: Micros) {
@@ -116,7 +116,7 @@ impl ClusterTime {
         let at = self.at();
         ClockSample {
             wall: from_ms(wall_ms).saturating_sub(at),
-            sync_from_leader: time_ms.map(|time| (from_ms(time), at)),
+            cluster_time: time_ms.map(|time| (from_ms(time), at)),
         }
     }
 
@@ -124,7 +124,7 @@ impl ClusterTime {
     /// the median wall clock.
     pub(crate) fn initialize(&self, samples: &[ClockSample]) {
         let at = self.at();
-        let reported = samples.iter().filter_map(|sample| sample.sync_from_leader);
+        let reported = samples.iter().filter_map(|sample| sample.cluster_time);
         let reported =
             reported.map(|(time, received_at)| time.saturating_add(at.saturating_sub(received_at)));
         let begin = reported.max().or_else(|| {
@@ -140,9 +140,9 @@ impl ClusterTime {
     pub(crate) fn advance_to(&self, time_ms: u64) {
         let at = self.at();
         let mut state = self.state.lock();
-        let least = from_ms(time_ms);
-        if state.now(at).is_some_and(|now| now < least) {
-            state.set(least, at);
+        let min_time = from_ms(time_ms);
+        if state.now(at).is_some_and(|now| now < min_time) {
+            state.set(min_time, at);
         }
     }
 

@@ -229,12 +229,12 @@ impl Sender {
                     continue;
                 }
             };
-            let is_possible = have.len() == files.len()
+            let is_consistent = have.len() == files.len()
                 && have
                     .iter()
                     .zip(&*files)
                     .all(|(have, file)| *have <= file.bytes);
-            if !is_possible {
+            if !is_consistent {
                 let detail = "the reported progress does not match the offered files".to_owned();
                 return Err(refused(&to, Response::Refused(Refusal::Malformed(detail))));
             }
@@ -374,7 +374,7 @@ struct Incoming {
 }
 
 /// The file that chunks are currently written to.
-struct Open {
+struct OpenFile {
     number: usize,
     file: Arc<dyn File>,
     /// The running hash of the bytes received so far.
@@ -382,7 +382,7 @@ struct Open {
 }
 
 /// A file of the receiver's current state.
-struct OwnFile {
+struct LocalFile {
     name: String,
     bytes: u64,
     /// The content hash, computed on demand. `Some(None)` if the file is unreadable.
@@ -395,7 +395,7 @@ struct IncomingSnapshot {
     files: Vec<Incoming>,
     /// Whether several files have identical contents.
     has_duplicates: bool,
-    open: Option<Open>,
+    open: Option<OpenFile>,
 }
 
 impl IncomingSnapshot {
@@ -405,7 +405,7 @@ impl IncomingSnapshot {
             for duplicate in self
                 .files
                 .iter_mut()
-                .filter(|duplicate| slot(&duplicate.file) == slot(completed))
+                .filter(|duplicate| content_name(&duplicate.file) == content_name(completed))
             {
                 duplicate.have = completed.bytes;
             }
@@ -414,12 +414,12 @@ impl IncomingSnapshot {
 }
 
 #[derive(Default)]
-struct InboxState {
+struct ReceiverState {
     arriving: Option<IncomingSnapshot>,
     /// The sender's vote, last entry and response of the last installation, kept in case the response was lost.
-    done: Option<(Vote, Option<LogId>, Vote)>,
+    last_install: Option<(Vote, Option<LogId>, Vote)>,
     /// The time of the last transfer message, or of the node's start.
-    touched: Option<Instant>,
+    last_activity: Option<Instant>,
     is_cleared: bool,
 }
 
@@ -427,7 +427,7 @@ struct InboxState {
 pub(crate) struct SnapshotReceiver {
     env: Env,
     dir: PathBuf,
-    state: Mutex<InboxState>,
+    state: Mutex<ReceiverState>,
 }
 
 impl fmt::Debug for SnapshotReceiver {
@@ -455,14 +455,14 @@ fn is_plain_name(name: &str) -> bool {
         && name.bytes().all(is_plain)
 }
 
-fn slot(file: &SnapshotFile) -> String {
+fn content_name(file: &SnapshotFile) -> String {
     format!("{:016x}-{}", file.checksum, file.bytes)
 }
 
-/// Whether a transfer created this entry of the `incoming` directory: a file named by [`slot`], or the assembled
-/// snapshot.
+/// Whether a transfer created this entry of the `incoming` directory: a file named by [`content_name`], or the
+/// assembled snapshot.
 fn is_from_transfer(entry: &firn_io::fs::DirEntry) -> bool {
-    let is_slot = entry.name.split_once('-').is_some_and(|(checksum, bytes)| {
+    let is_content_name = entry.name.split_once('-').is_some_and(|(checksum, bytes)| {
         checksum.len() == 16
             && u64::from_str_radix(checksum, 16).is_ok()
             && bytes.parse::<u64>().is_ok()
@@ -470,7 +470,7 @@ fn is_from_transfer(entry: &firn_io::fs::DirEntry) -> bool {
     if entry.is_dir {
         entry.name == READY
     } else {
-        is_slot
+        is_content_name
     }
 }
 
@@ -501,17 +501,17 @@ impl SnapshotReceiver {
         }
     }
 
-    /// Handles an offer, and returns how many bytes of each file are already present. `own` is the directory of the
-    /// current state, whose files may be reused.
+    /// Handles an offer, and returns how many bytes of each file are already present. `state_dir` is the directory of
+    /// the current state, whose files may be reused.
     pub(crate) async fn offer(
         &self,
         (vote, meta, files): (Vote, SnapshotMeta, Vec<SnapshotFile>),
-        own: &Path,
+        state_dir: &Path,
     ) -> std::result::Result<Response, Refusal> {
         let state = &mut *self.state.lock().await;
-        state.touched = Some(Instant::now());
-        if let Some((by, last, follower_vote)) = state.done
-            && (by, last) == (vote, meta.last)
+        state.last_activity = Some(Instant::now());
+        if let Some((sender_vote, last, follower_vote)) = state.last_install
+            && (sender_vote, last) == (vote, meta.last)
         {
             return Ok(Response::Installed(follower_vote));
         }
@@ -523,14 +523,15 @@ impl SnapshotReceiver {
             check_offer(&files)?;
             state.arriving = None;
             state.is_cleared = false;
-            let found = self.prepare(&files, own).await;
+            let found = self.prepare(&files, state_dir).await;
             let files = found.map_err(|error| io_refusal("preparing for a snapshot", &error))?;
             self.check_space(&files)?;
-            let slots: BTreeSet<String> = files.iter().map(|i| slot(&i.file)).collect();
+            let content_names: BTreeSet<String> =
+                files.iter().map(|i| content_name(&i.file)).collect();
             state.arriving = Some(IncomingSnapshot {
                 vote,
                 meta,
-                has_duplicates: slots.len() < files.len(),
+                has_duplicates: content_names.len() < files.len(),
                 files,
                 open: None,
             });
@@ -558,9 +559,9 @@ impl SnapshotReceiver {
     }
 
     /// Determines how much of each file is already present. Removes unneeded files of earlier transfers.
-    async fn prepare(&self, files: &[SnapshotFile], own: &Path) -> Result<Vec<Incoming>> {
-        let wanted: BTreeSet<String> = files.iter().map(slot).collect();
-        let (env, dir, own_dir) = (self.env.clone(), self.dir.clone(), own.to_path_buf());
+    async fn prepare(&self, files: &[SnapshotFile], state_dir: &Path) -> Result<Vec<Incoming>> {
+        let wanted: BTreeSet<String> = files.iter().map(content_name).collect();
+        let (env, dir, local_dir) = (self.env.clone(), self.dir.clone(), state_dir.to_path_buf());
         let list = move || {
             let fs = &env.fs;
             fs.create_dir_durable(&dir)?;
@@ -575,30 +576,33 @@ impl SnapshotReceiver {
                     fs.remove_file(&path)?;
                 }
             }
-            let own = fs.list(&own_dir)?.into_iter();
-            let own = own.map(|entry| OwnFile {
+            let local = fs.list(&local_dir)?.into_iter();
+            let local = local.map(|entry| LocalFile {
                 name: entry.name,
                 bytes: entry.len,
                 checksum: None,
             });
-            Ok((found, own.collect::<Vec<_>>()))
+            Ok((found, local.collect::<Vec<_>>()))
         };
-        let (found, mut own_files) = in_background(&self.env, list).await?;
+        let (found, mut local_files) = in_background(&self.env, list).await?;
         let mut incoming = Vec::with_capacity(files.len());
         let mut completed = BTreeSet::new();
         for file in files {
-            let path = self.dir.join(slot(file));
-            let have = match found.get(&slot(file)) {
-                _ if completed.contains(&slot(file)) => file.bytes,
+            let path = self.dir.join(content_name(file));
+            let have = match found.get(&content_name(file)) {
+                _ if completed.contains(&content_name(file)) => file.bytes,
                 Some(&have) if have < file.bytes => have,
                 Some(_) => self.verified(file, &path).await?,
-                None => self.find_own(file, own, &mut own_files, &path).await?,
+                None => {
+                    self.link_local_file(file, state_dir, &mut local_files, &path)
+                        .await?
+                }
             };
             if file.bytes == 0 {
                 self.env.fs.open(&path, OpenMode::Create)?.sync_data()?;
             }
             if have == file.bytes {
-                completed.insert(slot(file));
+                completed.insert(content_name(file));
             }
             incoming.push(Incoming {
                 file: file.clone(),
@@ -628,16 +632,19 @@ impl SnapshotReceiver {
     /// Links an identical file from the current state in `dir`, and returns its length, or 0 if there is none.
     /// Candidates are immutable files of equal length. SSTable names differ between nodes, but a blob file must have
     /// the same name, because its number is part of its checksums.
-    async fn find_own(
+    async fn link_local_file(
         &self,
         file: &SnapshotFile,
         dir: &Path,
-        own: &mut [OwnFile],
+        local_files: &mut [LocalFile],
         path: &Path,
     ) -> Result<u64> {
         let is_table = |name: &str| matches!(filenames::parse(name), Some(FileKind::Sstable(_)));
         let is_blob = |name: &str| matches!(filenames::parse(name), Some(FileKind::Blob(_)));
-        for candidate in own.iter_mut().filter(|own| own.bytes == file.bytes) {
+        for candidate in local_files
+            .iter_mut()
+            .filter(|local| local.bytes == file.bytes)
+        {
             let is_candidate = match is_blob(&file.name) {
                 true => candidate.name == file.name,
                 false => is_table(&file.name) && is_table(&candidate.name),
@@ -645,15 +652,18 @@ impl SnapshotReceiver {
             if !is_candidate {
                 continue;
             }
-            let own = dir.join(&candidate.name);
+            let local_path = dir.join(&candidate.name);
             // Compaction may remove the file at any time. If it is unreadable, the sender's copy is transferred.
             if candidate.checksum.is_none() {
-                candidate.checksum = Some(self.checksum(&own, file.bytes).await.unwrap_or(None));
+                candidate.checksum =
+                    Some(self.checksum(&local_path, file.bytes).await.unwrap_or(None));
             }
             if candidate.checksum == Some(Some(file.checksum)) {
                 let (fs, path) = (Arc::clone(&self.env.fs), path.to_path_buf());
-                let taken = in_background(&self.env, move || Ok(link_or_copy(&*fs, &own, &path)?));
-                if taken.await.is_ok() {
+                let linked = in_background(&self.env, move || {
+                    Ok(link_or_copy(&*fs, &local_path, &path)?)
+                });
+                if linked.await.is_ok() {
                     return Ok(file.bytes);
                 }
             }
@@ -675,7 +685,7 @@ impl SnapshotReceiver {
         chunk: SnapshotChunk,
     ) -> std::result::Result<Response, Refusal> {
         let state = &mut *self.state.lock().await;
-        state.touched = Some(Instant::now());
+        state.last_activity = Some(Instant::now());
         let arriving = state.arriving.as_mut();
         let Some(arriving) = arriving.filter(|arriving| arriving.meta.last == chunk.last) else {
             return malformed("that snapshot was not offered");
@@ -705,7 +715,7 @@ impl SnapshotReceiver {
                 incoming.file.name, incoming.have, chunk.offset
             ));
         }
-        let path = self.dir.join(slot(&incoming.file));
+        let path = self.dir.join(content_name(&incoming.file));
         let open = arriving.open.take().filter(|open| open.number == number);
         let opened = match open {
             Some(open) => Ok(open),
@@ -746,13 +756,13 @@ impl SnapshotReceiver {
     }
 
     /// Opens a file to continue writing after its first `have` bytes.
-    async fn open(&self, number: usize, path: &Path, have: u64) -> Result<Open> {
+    async fn open(&self, number: usize, path: &Path, have: u64) -> Result<OpenFile> {
         if have == 0 {
             // Never truncate: the file may be a hard link to a live file.
             if self.env.fs.exists(path)? {
                 self.env.fs.remove_file(path)?;
             }
-            return Ok(Open {
+            return Ok(OpenFile {
                 number,
                 file: self.env.fs.open(path, OpenMode::CreateNew)?,
                 hash: Box::new(Xxh3::new()),
@@ -761,11 +771,16 @@ impl SnapshotReceiver {
         let file = self.env.fs.open(path, OpenMode::ReadWrite)?;
         let hash = hash_file(&self.env, &file, have).await?;
         let hash = hash.ok_or_else(|| Error::Failed(format!("{} shrank", path.display())))?;
-        Ok(Open { number, file, hash })
+        Ok(OpenFile { number, file, hash })
     }
 
     /// Writes a chunk; the last one is followed by a sync.
-    async fn write(&self, mut open: Open, chunk: SnapshotChunk, file_bytes: u64) -> Result<Open> {
+    async fn write(
+        &self,
+        mut open: OpenFile,
+        chunk: SnapshotChunk,
+        file_bytes: u64,
+    ) -> Result<OpenFile> {
         let write = move || {
             open.file.write_at(&chunk.bytes, chunk.offset)?;
             open.hash.update(&chunk.bytes);
@@ -792,9 +807,9 @@ impl SnapshotReceiver {
         F: Future<Output = Result<Vote>>,
     {
         let state = &mut *self.state.lock().await;
-        state.touched = Some(Instant::now());
-        if let Some((by, done, follower_vote)) = state.done
-            && (by, done) == (vote, last)
+        state.last_activity = Some(Instant::now());
+        if let Some((sender_vote, installed_last, follower_vote)) = state.last_install
+            && (sender_vote, installed_last) == (vote, last)
         {
             return Ok(Response::Installed(follower_vote));
         }
@@ -812,7 +827,7 @@ impl SnapshotReceiver {
         let ready = self.dir.join(READY);
         let meta = arriving.meta.clone();
         let links = arriving.files.iter().map(|incoming| {
-            let from = self.dir.join(slot(&incoming.file));
+            let from = self.dir.join(content_name(&incoming.file));
             (from, ready.join(&incoming.file.name))
         });
         let links: Vec<_> = links.collect();
@@ -844,7 +859,7 @@ impl SnapshotReceiver {
         self.clear(state).await;
         let follower_vote =
             installed.map_err(|error| io_refusal("installing a snapshot", &error))?;
-        state.done = Some((vote, last, follower_vote));
+        state.last_install = Some((vote, last, follower_vote));
         Ok(Response::Installed(follower_vote))
     }
 
@@ -855,14 +870,14 @@ impl SnapshotReceiver {
             return;
         };
         let now = Instant::now();
-        let touched = *state.touched.get_or_insert(now);
-        if !state.is_cleared && now.duration_since(touched) >= INCOMING_TTL {
+        let last_activity = *state.last_activity.get_or_insert(now);
+        if !state.is_cleared && now.duration_since(last_activity) >= INCOMING_TTL {
             state.arriving = None;
             self.clear(&mut state).await;
         }
     }
 
-    async fn clear(&self, state: &mut InboxState) {
+    async fn clear(&self, state: &mut ReceiverState) {
         let (fs, dir) = (Arc::clone(&self.env.fs), self.dir.clone());
         let removed = in_background(&self.env, move || {
             if !fs.exists(&dir)? {

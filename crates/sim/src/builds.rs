@@ -43,12 +43,12 @@ impl Builds {
 
     /// Picks the build that a machine runs after its next start.
     pub async fn change(&mut self, cluster: &Cluster, id: NodeId, rng: &mut Rng) {
-        let least = if self.can_downgrade().await {
+        let min_version = if self.can_downgrade().await {
             formats::OLDEST
         } else {
             formats::NEWEST
         };
-        let version = rng.between(least.into(), formats::NEWEST.into());
+        let version = rng.between(min_version.into(), formats::NEWEST.into());
         cluster.net.set_version(id, version as u16);
     }
 

@@ -17,12 +17,12 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::{Cluster, Endpoint, Endpoints};
-use crate::collections::Collectors;
-use crate::counters::Callers;
+use crate::collections::CollectionClients;
+use crate::counters::CounterClients;
 use crate::history::{Counts, History, MAP_KEYS, Object};
 use crate::hot_keys::HotKeys;
 use crate::lincheck::{Map, Register, Value};
-use crate::locks::Lockers;
+use crate::locks::LockClients;
 use crate::net::Net;
 use crate::queues::Queues;
 
@@ -46,11 +46,11 @@ pub struct LoadSettings {
     /// Client timeout for each request.
     pub timeout: Duration,
     /// Number of clients that take locks.
-    pub lockers: u64,
+    pub lock_clients: u64,
     /// Number of counter clients on the service layer.
-    pub callers: u64,
+    pub counter_clients: u64,
     /// Number of list and sorted-set clients on the service layer. They raise the cluster's format version.
-    pub collectors: u64,
+    pub collection_clients: u64,
     /// Whether clients send bursts of commands, pipelines and scripts for one key.
     pub has_hot_keys: bool,
     /// Whether clients use blocking pops. They begin when the collection clients have raised the format version.
@@ -68,9 +68,9 @@ impl Default for LoadSettings {
             reads_in_ten: 4,
             leases_in_ten: 0,
             timeout: Duration::from_secs(3),
-            lockers: 0,
-            callers: 0,
-            collectors: 0,
+            lock_clients: 0,
+            counter_clients: 0,
+            collection_clients: 0,
             has_hot_keys: false,
             has_queues: false,
         }
@@ -83,9 +83,9 @@ pub struct Load {
     history: Arc<Mutex<History>>,
     is_over: Arc<AtomicBool>,
     tasks: Vec<JoinHandle<()>>,
-    lockers: Lockers,
-    callers: Callers,
-    collectors: Collectors,
+    lock_clients: LockClients,
+    counter_clients: CounterClients,
+    collection_clients: CollectionClients,
     hot_keys: Option<HotKeys>,
     queues: Option<Queues>,
     nodes: Arc<Mutex<Endpoints>>,
@@ -102,7 +102,7 @@ impl Load {
             let client = Client {
                 rng: Rng::new(cluster.rng.next_u64()),
                 settings,
-                frontend: cluster.endpoints(),
+                endpoints: cluster.endpoints(),
                 net: Arc::clone(&cluster.net),
                 history: Arc::clone(&history),
                 epoch: Arc::clone(&epoch),
@@ -111,9 +111,17 @@ impl Load {
         }
         let seed = cluster.rng.next_u64();
         Self {
-            lockers: Lockers::start(cluster.endpoints(), seed, settings.lockers),
-            callers: Callers::start(&cluster.endpoints(), seed ^ 0xca11, settings.callers),
-            collectors: Collectors::start(&cluster.endpoints(), seed ^ 0xc011, settings.collectors),
+            lock_clients: LockClients::start(cluster.endpoints(), seed, settings.lock_clients),
+            counter_clients: CounterClients::start(
+                &cluster.endpoints(),
+                seed ^ 0xca11,
+                settings.counter_clients,
+            ),
+            collection_clients: CollectionClients::start(
+                &cluster.endpoints(),
+                seed ^ 0xc011,
+                settings.collection_clients,
+            ),
             hot_keys: settings
                 .has_hot_keys
                 .then(|| HotKeys::start(cluster.endpoints(), seed ^ 0x407)),
@@ -139,9 +147,9 @@ impl Load {
             // The panic hook records panics.
             let _ = task.await;
         }
-        let mut violations = self.lockers.stop().await;
-        violations.extend(self.callers.stop().await);
-        violations.extend(self.collectors.stop().await);
+        let mut violations = self.lock_clients.stop().await;
+        violations.extend(self.counter_clients.stop().await);
+        violations.extend(self.collection_clients.stop().await);
         if let Some(hot_keys) = self.hot_keys.take() {
             match hot_keys.stop(&self.nodes).await {
                 Ok(replies) => self.history.lock().counts.hot_commands += replies,
@@ -169,7 +177,7 @@ impl Load {
 struct Client {
     rng: Rng,
     settings: LoadSettings,
-    frontend: Arc<Mutex<Endpoints>>,
+    endpoints: Arc<Mutex<Endpoints>>,
     net: Arc<Net>,
     history: Arc<Mutex<History>>,
     epoch: Arc<AtomicU64>,
@@ -179,7 +187,7 @@ struct Client {
 type ReadResult = Vec<(u8, Vec<u8>, SeqNo)>;
 
 /// The outcome of a request.
-enum WriteOutcome<T> {
+enum RequestOutcome<T> {
     Done(T),
     /// The request was rejected and had no effect.
     Refused,
@@ -213,26 +221,26 @@ impl Client {
     async fn call<T: Send + 'static, F: Future<Output = Result<T, Error>> + Send + 'static>(
         &mut self,
         work: impl FnOnce(Node) -> F,
-    ) -> WriteOutcome<T> {
+    ) -> RequestOutcome<T> {
         let chosen = {
-            let frontend = self.frontend.lock();
-            let at = self.rng.index(frontend.len());
-            frontend.values().nth(at).cloned()
+            let endpoints = self.endpoints.lock();
+            let at = self.rng.index(endpoints.len());
+            endpoints.values().nth(at).cloned()
         };
         let Some(Endpoint { process, node, .. }) = chosen else {
             sleep(Duration::from_millis(20)).await;
-            return WriteOutcome::Refused;
+            return RequestOutcome::Refused;
         };
         let task = process.spawn(work(node));
         let result = timeout(self.settings.timeout, task).await;
         let history = &mut *self.history.lock();
         let (reported, code) = match result {
-            Ok(Ok(Ok(done))) => (WriteOutcome::Done(done), 0),
-            Ok(Ok(Err(error))) if is_refusal(&error) => (WriteOutcome::Refused, 1),
-            Ok(Ok(Err(_)) | Err(_)) | Err(_) => (WriteOutcome::Unknown, 2),
+            Ok(Ok(Ok(done))) => (RequestOutcome::Done(done), 0),
+            Ok(Ok(Err(error))) if is_refusal(&error) => (RequestOutcome::Refused, 1),
+            Ok(Ok(Err(_)) | Err(_)) | Err(_) => (RequestOutcome::Unknown, 2),
         };
         history.counts.refused += u64::from(code == 1);
-        self.net.note(&[code], 1 << 40);
+        self.net.record_event(&[code], 1 << 40);
         reported
     }
 
@@ -248,16 +256,16 @@ impl Client {
             false => 1,
         };
         // Leave a gap between the read barrier and the read, in which the node may be paused.
-        let idle = self.rng.below(300);
+        let gap_us = self.rng.below(300);
         let begin = self.history.lock().tick();
         let read = self.call(move |node| async move {
             let point = node.read_barrier(level).await?;
-            sleep(Duration::from_micros(idle)).await;
+            sleep(Duration::from_micros(gap_us)).await;
             let found = read_all(&point.db, object, part).map_err(Error::Engine)?;
             node.confirm_lease(&point).await?;
             Ok((found, point.index))
         });
-        let WriteOutcome::Done((found, index)) = read.await else {
+        let RequestOutcome::Done((found, index)) = read.await else {
             return None;
         };
         let history = &mut *self.history.lock();
@@ -316,15 +324,15 @@ impl Client {
             .await;
         let history = &mut *self.history.lock();
         let written = match reported {
-            WriteOutcome::Done(written) => written,
-            WriteOutcome::Refused => {
+            RequestOutcome::Done(written) => written,
+            RequestOutcome::Refused => {
                 let values = writes.iter().map(|(_, value)| *value);
                 values
                     .filter(|&value| value != 0)
-                    .for_each(|value| history.refuse(value));
+                    .for_each(|value| history.record_rejection(value));
                 return None;
             }
-            WriteOutcome::Unknown => {
+            RequestOutcome::Unknown => {
                 history.counts.unknown += 1;
                 return Some((begin, None, None));
             }
@@ -348,7 +356,7 @@ impl Client {
                 let values = writes.iter().map(|(_, value)| *value);
                 values
                     .filter(|&value| value != 0)
-                    .for_each(|value| history.refuse(value));
+                    .for_each(|value| history.record_rejection(value));
                 Some((begin, Some(end), Some(false)))
             }
             outcome => {
@@ -363,7 +371,7 @@ impl Client {
             if let Some((begin, end, found)) = self.read(object, 1).await {
                 let history = &mut *self.history.lock();
                 let value = match found.first() {
-                    Some((_, bytes, version)) => history.take(bytes, *version, object),
+                    Some((_, bytes, version)) => history.record_read(bytes, *version, object),
                     None => 0,
                 };
                 history.register(object, begin, Some(end), Register::Read(value));
@@ -415,7 +423,7 @@ impl Client {
         let history = &mut *self.history.lock();
         let values: Vec<(u8, Value)> = found
             .iter()
-            .map(|(part, bytes, version)| (*part, history.take(bytes, *version, object)))
+            .map(|(part, bytes, version)| (*part, history.record_read(bytes, *version, object)))
             .collect();
         let value = values.iter().find(|(found, _)| *found == part);
         let value = value.map_or(0, |(_, value)| *value);
@@ -434,7 +442,9 @@ impl Client {
                 let history = &mut *self.history.lock();
                 let values = found
                     .iter()
-                    .map(|(part, bytes, version)| (*part, history.take(bytes, *version, object)))
+                    .map(|(part, bytes, version)| {
+                        (*part, history.record_read(bytes, *version, object))
+                    })
                     .collect();
                 let op = Map::Scan(0, MAP_KEYS, values);
                 history.map(object, begin, Some(end), op);

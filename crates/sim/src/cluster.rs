@@ -271,7 +271,7 @@ impl Cluster {
         self.machines.get(&id).map_or(0, |machine| machine.starts)
     }
 
-    fn options(&self, id: NodeId, start: u64, cell: &NodeCell) -> NodeOptions {
+    fn options(&self, id: NodeId, incarnation: u64, cell: &NodeCell) -> NodeOptions {
         let settings = &self.settings;
         NodeOptions {
             engine: Options {
@@ -300,7 +300,10 @@ impl Cluster {
                 timeout: Duration::from_millis(300),
                 ..TransferOptions::default()
             },
-            listener: Some(self.invariant_checker.listener(id, start, Arc::clone(cell))),
+            listener: Some(
+                self.invariant_checker
+                    .listener(id, incarnation, Arc::clone(cell)),
+            ),
             ..NodeOptions::new(id, ROOT)
         }
     }
@@ -308,8 +311,8 @@ impl Cluster {
     /// Rejects a directory whose format version is too new for the machine's build, as that build would.
     fn check_build(&self, id: NodeId) -> Result<()> {
         let disk = self.machines[&id].disk.fork();
-        let (version, data_dir) = (self.net.version(id), Path::new(ROOT).join("HOME"));
-        if version >= formats::NEWEST || !disk.exists(&data_dir)? {
+        let (version, home_file) = (self.net.version(id), Path::new(ROOT).join("HOME"));
+        if version >= formats::NEWEST || !disk.exists(&home_file)? {
             return Ok(());
         }
         let data_dir = DataDir::open(Arc::new(disk), Path::new(ROOT), id, &SeededEntropy::new(id))?;
@@ -325,12 +328,12 @@ impl Cluster {
     /// Starts a node on a stopped machine.
     pub async fn start(&mut self, id: NodeId) -> Result<()> {
         self.check_build(id)?;
-        self.net.begin(id);
+        self.net.reset_min_version(id);
         let seed = self.rng.next_u64();
         let origin = self.net.origin();
         let machine = self.machines.get_mut(&id).expect("a machine");
         machine.starts += 1;
-        let start = machine.starts;
+        let incarnation = machine.starts;
         let fault = FaultFs::new(Arc::new(machine.disk.clone()), seed);
         let disk = machine.disk.clone();
         // Capture this incarnation's disk, because a restart replaces it.
@@ -357,7 +360,7 @@ impl Cluster {
             transport: Arc::new(Link {
                 net: Arc::clone(&self.net),
                 from: id,
-                start,
+                incarnation,
                 invariant_checker: Arc::clone(&self.invariant_checker),
             }),
         };
@@ -373,7 +376,7 @@ impl Cluster {
             entropy: Arc::new(SeededEntropy::new(seed ^ 3)),
         };
         let cell = NodeCell::default();
-        let options = self.options(id, start, &cell);
+        let options = self.options(id, incarnation, &cell);
         let node = match Node::start_simulated(options, node_env, Arc::clone(&process)).await {
             Ok(node) => node,
             Err(error) => {
@@ -384,7 +387,7 @@ impl Cluster {
             }
         };
         *cell.lock() = Some(node.clone());
-        self.net.join(id, start, node.clone());
+        self.net.join(id, incarnation, node.clone());
         let core = Core::on_node(Arc::new(node.clone()), parts);
         core.serve_forwarded();
         let endpoint = Endpoint {
@@ -414,11 +417,11 @@ impl Cluster {
             Some(mode) => machine.disk.crash(seed, mode),
             None => machine.disk.fork(),
         };
-        self.end(id, &running);
+        self.terminate(id, &running);
     }
 
     /// Cuts a killed node's remaining tasks off from disk and network.
-    fn end(&self, id: NodeId, running: &Running) {
+    fn terminate(&self, id: NodeId, running: &Running) {
         running.fault.fail_from(0);
         running.process.kill();
         *running.cell.lock() = None;
@@ -644,7 +647,7 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         for (&id, machine) in &self.machines {
             if let Some(running) = &machine.running {
-                self.end(id, running);
+                self.terminate(id, running);
             }
         }
     }

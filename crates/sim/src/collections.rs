@@ -122,14 +122,15 @@ impl Model for Scores {
 struct CollectionHistory {
     lists: BTreeMap<u64, Vec<Call<Lists>>>,
     scores: BTreeMap<u64, Vec<Call<Scores>>>,
-    wrong: Vec<String>,
+    violations: Vec<String>,
 }
 
 impl CollectionHistory {
     fn check_history(mut self) -> Vec<String> {
         let mut record_verdict = |what: &str, epoch: u64, verdict: Verdict| {
             if let Verdict::Violation(text) = verdict {
-                self.wrong.push(format!("{what} of epoch {epoch}: {text}"));
+                self.violations
+                    .push(format!("{what} of epoch {epoch}: {text}"));
             }
         };
         for (epoch, calls) in &self.lists {
@@ -138,7 +139,7 @@ impl CollectionHistory {
         for (epoch, calls) in &self.scores {
             record_verdict("scores", *epoch, check::<Scores>(calls, MAX_STEPS));
         }
-        self.wrong
+        self.violations
     }
 }
 
@@ -160,19 +161,19 @@ impl Shared {
 
 /// The running collection clients.
 #[derive(Debug, Default)]
-pub struct Collectors {
+pub struct CollectionClients {
     shared: Arc<Shared>,
     tasks: Vec<JoinHandle<()>>,
 }
 
-impl Collectors {
+impl CollectionClients {
     /// Starts `clients` clients that send requests to random running nodes.
-    pub fn start(frontend: &Arc<Mutex<Endpoints>>, seed: u64, clients: u64) -> Self {
+    pub fn start(endpoints: &Arc<Mutex<Endpoints>>, seed: u64, clients: u64) -> Self {
         let mut all = Self::default();
         for number in 0..clients {
             let one = Client {
                 rng: Rng::new(seed ^ number),
-                frontend: Arc::clone(frontend),
+                endpoints: Arc::clone(endpoints),
                 shared: Arc::clone(&all.shared),
                 next: number + 1,
                 step: clients,
@@ -196,7 +197,7 @@ impl Collectors {
 
 struct Client {
     rng: Rng,
-    frontend: Arc<Mutex<Endpoints>>,
+    endpoints: Arc<Mutex<Endpoints>>,
     shared: Arc<Shared>,
     /// The last value used by this client. Each client's values are disjoint from the others'.
     next: Value,
@@ -259,9 +260,9 @@ impl Client {
         while !self.shared.is_over.load(Ordering::Relaxed) {
             sleep(Duration::from_millis(self.rng.between(5, 80))).await;
             let chosen = {
-                let frontend = self.frontend.lock();
-                let at = self.rng.index(frontend.len().max(1));
-                frontend.values().nth(at).cloned()
+                let endpoints = self.endpoints.lock();
+                let at = self.rng.index(endpoints.len().max(1));
+                endpoints.values().nth(at).cloned()
             };
             let Some(endpoint) = chosen else { continue };
             if !self.shared.is_raised.load(Ordering::Relaxed) {
@@ -279,7 +280,7 @@ impl Client {
                 }
                 continue;
             }
-            if !upgraded.allow(&self.frontend, &endpoint) {
+            if !upgraded.allow(&self.endpoints, &endpoint) {
                 continue;
             }
             let epoch = (self.started.elapsed().as_millis() / EPOCH.as_millis()) as u64;
@@ -309,7 +310,9 @@ impl Client {
 
     fn unexpected_reply(&self, words: &[String], reply: &Reply) {
         let mut history = self.shared.history.lock();
-        history.wrong.push(format!("{words:?} returned {reply:?}"));
+        history
+            .violations
+            .push(format!("{words:?} returned {reply:?}"));
     }
 
     async fn lists(&mut self, endpoint: &Endpoint, epoch: u64) {
@@ -327,7 +330,7 @@ impl Client {
             _ => ["lrange", &key(list), "0", "-1"].map(String::from).into(),
         };
         let (begin, end, reply) = self.call(endpoint, &words).await;
-        let known = match (what, &reply) {
+        let parsed = match (what, &reply) {
             (0..=3, None) => Some(Lists::Push(list, fresh, None)),
             (4 | 5, None) => Some(Lists::Pop(list, None)),
             (6, None) => Some(Lists::Move(list, None)),
@@ -344,7 +347,7 @@ impl Client {
             }
             _ => None,
         };
-        match (known, reply) {
+        match (parsed, reply) {
             (Some(op), _) => {
                 let call = Call { begin, end, op };
                 let mut history = self.shared.history.lock();
@@ -367,7 +370,7 @@ impl Client {
                 .into(),
         };
         let (begin, end, reply) = self.call(endpoint, &words).await;
-        let known = match (what, &reply) {
+        let parsed = match (what, &reply) {
             (0..=4, None) => Some(Scores::Add(member, by, None)),
             (5 | 6, None) => Some(Scores::Pop(None)),
             (_, None) => return,
@@ -377,7 +380,7 @@ impl Client {
             (5 | 6, Some(reply)) => members(reply).map(|found| Scores::Pop(Some(found))),
             (_, Some(reply)) => members(reply).map(Scores::Read),
         };
-        match (known, reply) {
+        match (parsed, reply) {
             (Some(op), _) => {
                 let call = Call { begin, end, op };
                 let mut history = self.shared.history.lock();

@@ -1,4 +1,4 @@
-//! Sends Redis commands to the service layer of a node, and classifies what became of each.
+//! Sends Redis commands to the service layer of a node, and classifies the outcome of each.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The name and arguments of a command.
 pub(crate) type Command = Vec<String>;
 
-/// What became of a command.
+/// The outcome of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     /// The strings and numbers of its reply. Arrays are flattened, and nulls are left out.

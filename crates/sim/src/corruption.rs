@@ -19,7 +19,7 @@ pub enum Target {
     /// Tables and blobs.
     Tables,
     /// The manifest, CURRENT, HOME.
-    Names,
+    Metadata,
 }
 
 /// Lists the files of one kind, excluding snapshots.
@@ -31,7 +31,7 @@ pub fn files(disk: &MemFs, target: Target) -> Vec<PathBuf> {
     let found = all.filter(|path| match target {
         Target::Log => ends(path, ".wal"),
         Target::Tables => ends(path, ".sst") || ends(path, ".blob"),
-        Target::Names => name(path).is_some_and(|name| {
+        Target::Metadata => name(path).is_some_and(|name| {
             name == "HOME" || name == "CURRENT" || name.starts_with("MANIFEST")
         }),
     });

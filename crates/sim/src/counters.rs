@@ -43,7 +43,7 @@ struct Observation {
 pub struct CounterHistory {
     /// Observations by counter key.
     observed: BTreeMap<String, Vec<Observation>>,
-    wrong: Vec<String>,
+    violations: Vec<String>,
 }
 
 impl CounterHistory {
@@ -65,38 +65,38 @@ impl CounterHistory {
                     // began.
                     let went_backwards = low.number < high.number && high.end < low.begin;
                     if is_duplicate || went_backwards {
-                        self.wrong.push(format!("{key}: {low:?} and {high:?}"));
+                        self.violations.push(format!("{key}: {low:?} and {high:?}"));
                     }
                 }
             }
         }
-        self.wrong.truncate(5);
-        self.wrong
+        self.violations.truncate(5);
+        self.violations
     }
 }
 
 /// The running counter clients.
 #[derive(Debug, Default)]
-pub struct Callers {
+pub struct CounterClients {
     shared_history: Arc<Mutex<CounterHistory>>,
     is_over: Arc<AtomicBool>,
     tasks: Vec<JoinHandle<()>>,
 }
 
-impl Callers {
+impl CounterClients {
     /// Starts `clients` clients that send requests to random running nodes.
-    pub fn start(frontend: &Arc<Mutex<Endpoints>>, seed: u64, clients: u64) -> Self {
-        let mut callers = Self::default();
+    pub fn start(endpoints: &Arc<Mutex<Endpoints>>, seed: u64, clients: u64) -> Self {
+        let mut counter_clients = Self::default();
         for number in 0..clients {
             let one = Client {
                 rng: Rng::new(seed ^ number),
-                frontend: Arc::clone(frontend),
-                shared_history: Arc::clone(&callers.shared_history),
+                endpoints: Arc::clone(endpoints),
+                shared_history: Arc::clone(&counter_clients.shared_history),
             };
-            let task = tokio::spawn(one.run(Arc::clone(&callers.is_over)));
-            callers.tasks.push(task);
+            let task = tokio::spawn(one.run(Arc::clone(&counter_clients.is_over)));
+            counter_clients.tasks.push(task);
         }
-        callers
+        counter_clients
     }
 
     /// Stops the clients and returns the violations found.
@@ -112,7 +112,7 @@ impl Callers {
 
 struct Client {
     rng: Rng,
-    frontend: Arc<Mutex<Endpoints>>,
+    endpoints: Arc<Mutex<Endpoints>>,
     shared_history: Arc<Mutex<CounterHistory>>,
 }
 
@@ -183,9 +183,9 @@ impl Client {
         while !is_over.load(Ordering::Relaxed) {
             sleep(Duration::from_millis(self.rng.between(10, 150))).await;
             let chosen = {
-                let frontend = self.frontend.lock();
-                let at = self.rng.index(frontend.len().max(1));
-                frontend.values().nth(at).cloned()
+                let endpoints = self.endpoints.lock();
+                let at = self.rng.index(endpoints.len().max(1));
+                endpoints.values().nth(at).cloned()
             };
             let Some(endpoint) = chosen else { continue };
             let what = self.rng.below(6);
@@ -213,7 +213,7 @@ impl Client {
                         );
                     }
                 }
-                Err(wrong) => shared_history.wrong.push(wrong),
+                Err(violation) => shared_history.violations.push(violation),
             }
         }
     }
@@ -274,7 +274,7 @@ mod tests {
             end: at(begin + 1),
             is_read,
         };
-        for (second, wrong) in [
+        for (second, expected) in [
             (observed(7, 3, false), 1),
             (observed(7, 3, true), 0),
             (observed(8, 3, false), 0),
@@ -285,7 +285,7 @@ mod tests {
             let mut shared_history = CounterHistory::default();
             shared_history.record("count", observed(7, 0, false));
             shared_history.record("count", second);
-            assert_eq!(shared_history.check_history().len(), wrong, "{second:?}");
+            assert_eq!(shared_history.check_history().len(), expected, "{second:?}");
         }
     }
 }

@@ -156,7 +156,7 @@ impl History {
     }
 
     /// Records that the write of a value was rejected.
-    pub fn refuse(&mut self, value: Value) {
+    pub fn record_rejection(&mut self, value: Value) {
         self.refused.insert(value);
         if self.versions.contains_key(&value) {
             self.violation(format!(
@@ -227,9 +227,11 @@ impl History {
             let begin = self.tick();
             for part in 0..parts {
                 match read(&object.key(part)) {
-                    Ok(entry) => found.extend(
-                        entry.map(|(bytes, version)| (part, self.take(&bytes, version, object))),
-                    ),
+                    Ok(entry) => {
+                        found.extend(entry.map(|(bytes, version)| {
+                            (part, self.record_read(&bytes, version, object))
+                        }))
+                    }
                     Err(error) => self.violation(format!("{object:?} cannot be read: {error}")),
                 }
             }
@@ -264,7 +266,7 @@ impl History {
     }
 
     /// Decodes and records a value that was read. For bytes that were never written, records a violation and returns 0.
-    pub fn take(&mut self, bytes: &[u8], version: SeqNo, object: Object) -> Value {
+    pub fn record_read(&mut self, bytes: &[u8], version: SeqNo, object: Object) -> Value {
         match decode(bytes) {
             Some(value) if value <= self.next_value => {
                 self.record_value(value, version);
@@ -368,7 +370,7 @@ mod tests {
         assert_eq!(finish(history(true), None).len(), 1);
         assert!(!finish(history(true), Some(b"what?".to_vec())).is_empty());
         let mut refused = history(false);
-        refused.refuse(1);
+        refused.record_rejection(1);
         assert_eq!(finish(refused, Some(encode(1))).len(), 1);
     }
 

@@ -28,7 +28,7 @@ struct Seen {
     contents: BTreeMap<u64, (u64, NodeId)>,
     leaders: BTreeMap<u64, NodeId>,
     compared: u64,
-    installed: u64,
+    snapshot_count: u64,
     violations: Vec<String>,
 }
 
@@ -70,12 +70,12 @@ impl InvariantChecker {
     pub fn snapshot_sent(&self, to: NodeId, index: u64) {
         let seen = &mut *self.seen.lock();
         seen.snapshots_sent.insert((to, index));
-        seen.installed += 1;
+        seen.snapshot_count += 1;
     }
 
     /// How many snapshots were sent.
     pub fn snapshots(&self) -> u64 {
-        self.seen.lock().installed
+        self.seen.lock().snapshot_count
     }
 
     /// How many times contents were compared.
@@ -90,10 +90,15 @@ impl InvariantChecker {
     }
 
     /// Returns the apply listener for one incarnation of a node.
-    pub fn listener(self: &Arc<Self>, id: NodeId, start: u64, node: NodeCell) -> ApplyListener {
+    pub fn listener(
+        self: &Arc<Self>,
+        id: NodeId,
+        incarnation: u64,
+        node: NodeCell,
+    ) -> ApplyListener {
         let invariant_checker = Arc::clone(self);
         Arc::new(move |entry: &Entry, outcomes: &[Outcome]| {
-            invariant_checker.applied((id, start), entry, outcomes);
+            invariant_checker.applied((id, incarnation), entry, outcomes);
             let index = entry.id.index;
             if !index.is_multiple_of(invariant_checker.every) {
                 return;
@@ -106,13 +111,13 @@ impl InvariantChecker {
         })
     }
 
-    fn applied(&self, (id, start): (NodeId, u64), entry: &Entry, outcomes: &[Outcome]) {
+    fn applied(&self, (id, incarnation): (NodeId, u64), entry: &Entry, outcomes: &[Outcome]) {
         let effect = [&entry.to_bytes()[..], format!("{outcomes:?}").as_bytes()].concat();
         let hash = xxh3_64_seeded(0, &effect);
         let index = entry.id.index;
         let seen = &mut *self.seen.lock();
         let (first, by) = *seen.applied.entry(index).or_insert((hash, id));
-        let last = seen.last.insert((id, start), index);
+        let last = seen.last.insert((id, incarnation), index);
         let got_snapshot = index
             .checked_sub(1)
             .is_some_and(|before| seen.snapshots_sent.contains(&(id, before)));

@@ -19,7 +19,7 @@
 //! The simulator uses Tokio's paused time, which jumps to the next timer whenever all tasks are idle, so ten simulated
 //! seconds take milliseconds. This crate is not part of the product, and no other crate uses it.
 //!
-//! Module order, bottom first (a module names only modules above it in this list): `lincheck`, `clock`,
+//! Module order, bottom first (a module uses only modules before it in this list): `lincheck`, `clock`,
 //! `exec`, `invariants`, `net`, `cluster`, `builds`, `commands`, `counters`, `collections`, `hot_keys`, `queues`,
 //! `locks`, `history`, `client`, `corruption`, `recovery_checks`, `swarm`, `runtime`, `main`.
 

@@ -128,9 +128,9 @@ impl Model for Map {
         match op {
             Self::Read(key, found) => return (state[usize::from(*key)] == *found).then_some(state),
             Self::Scan(start, end, found) => {
-                let there = (*start..*end).map(|key| (key, state[usize::from(key)]));
-                let there = there.filter(|(_, value)| *value != 0);
-                return there.eq(found.iter().copied()).then_some(state);
+                let present = (*start..*end).map(|key| (key, state[usize::from(key)]));
+                let present = present.filter(|(_, value)| *value != 0);
+                return present.eq(found.iter().copied()).then_some(state);
             }
             Self::Write(writes) => write(&mut state, writes),
             Self::Clear(start, end) => state[usize::from(*start)..usize::from(*end)].fill(0),
@@ -222,7 +222,7 @@ impl Events {
 /// Searches for an order of the calls that the model allows, for at most `max_steps` steps.
 pub fn check<M: Model>(calls: &[Call<M::Op>], max_steps: u64) -> Verdict {
     let mut events = Events::new(calls);
-    let mut taken = vec![0_u64; calls.len().div_ceil(64)];
+    let mut linearized = vec![0_u64; calls.len().div_ceil(64)];
     let mut tried: HashSet<(Box<[u64]>, M::State)> = HashSet::new();
     let mut order: Vec<(usize, M::State)> = Vec::new();
     let mut state = M::State::default();
@@ -250,7 +250,7 @@ pub fn check<M: Model>(calls: &[Call<M::Op>], max_steps: u64) -> Verdict {
                 return Verdict::Violation(explain::<M>(calls, longest.1));
             };
             state = before;
-            taken[last / 64] &= !(1 << (last % 64));
+            linearized[last / 64] &= !(1 << (last % 64));
             events.put_back(last);
             left += usize::from(calls[last].end.is_some());
             at = events.next[events.positions[last].0];
@@ -259,14 +259,14 @@ pub fn check<M: Model>(calls: &[Call<M::Op>], max_steps: u64) -> Verdict {
         let next = M::step(&state, &calls[call].op);
         at = match next {
             Some(next) => {
-                taken[call / 64] |= 1 << (call % 64);
-                if tried.insert((taken.clone().into(), next.clone())) {
+                linearized[call / 64] |= 1 << (call % 64);
+                if tried.insert((linearized.clone().into(), next.clone())) {
                     order.push((call, std::mem::replace(&mut state, next)));
                     events.take(call);
                     left -= usize::from(calls[call].end.is_some());
                     events.next[0]
                 } else {
-                    taken[call / 64] &= !(1 << (call % 64));
+                    linearized[call / 64] &= !(1 << (call % 64));
                     events.next[at]
                 }
             }
@@ -405,8 +405,8 @@ mod tests {
     const STEPS: u64 = 1_000_000;
 
     /// Tries every subset of the calls without a response, in every order consistent with real time.
-    fn brute_force<M: Model>(calls: &[Call<M::Op>], taken: u32, state: &M::State) -> bool {
-        let is_left = |at: usize| taken & (1 << at) == 0;
+    fn brute_force<M: Model>(calls: &[Call<M::Op>], linearized: u32, state: &M::State) -> bool {
+        let is_left = |at: usize| linearized & (1 << at) == 0;
         let left = || (0..calls.len()).filter(|&at| is_left(at));
         if left().all(|at| calls[at].end.is_none()) {
             return true;
@@ -417,7 +417,7 @@ mod tests {
             });
             comes_first
                 && M::step(state, &calls[at].op)
-                    .is_some_and(|next| brute_force::<M>(calls, taken | 1 << at, &next))
+                    .is_some_and(|next| brute_force::<M>(calls, linearized | 1 << at, &next))
         })
     }
 

@@ -69,15 +69,15 @@ pub struct LockHistory {
 impl LockHistory {
     /// Checks the observations and returns up to five violations.
     pub fn check(&self, bounds: Tolerance) -> Vec<String> {
-        let mut wrong = Vec::new();
+        let mut violations = Vec::new();
         for (name, lock) in &self.locks {
             let holders = lock.taken.values().zip(lock.taken.values().skip(1));
-            let least = |taken: &Acquisition| taken.ttl.mul_f64(1.0 - bounds.fraction);
+            let min_ttl = |taken: &Acquisition| taken.ttl.mul_f64(1.0 - bounds.fraction);
             for (first, second) in holders {
                 // An upper bound for the time between the two acquisitions.
                 let between = second.end - first.begin;
-                if between + bounds.early < least(first) {
-                    wrong.push(format!(
+                if between + bounds.early < min_ttl(first) {
+                    violations.push(format!(
                         "lock {name} with TTL {:?} was granted again after {between:?}",
                         first.ttl
                     ));
@@ -86,9 +86,9 @@ impl LockHistory {
             for &(begin, end) in &lock.free {
                 let mut before = lock.taken.values().filter(|taken| taken.end < begin);
                 if let Some(last) = before.next_back()
-                    && end - last.begin + bounds.early < least(last)
+                    && end - last.begin + bounds.early < min_ttl(last)
                 {
-                    wrong.push(format!(
+                    violations.push(format!(
                         "lock {name} with TTL {:?} expired after {:?}",
                         last.ttl,
                         end - last.begin
@@ -101,42 +101,42 @@ impl LockHistory {
                 };
                 let passed = begin.saturating_duration_since(taken.end);
                 if passed > taken.ttl.mul_f64(1.0 + bounds.fraction) + bounds.late {
-                    wrong.push(format!(
+                    violations.push(format!(
                         "lock {name} with TTL {:?} still existed after {passed:?}",
                         taken.ttl
                     ));
                 }
             }
         }
-        wrong.truncate(5);
-        wrong
+        violations.truncate(5);
+        violations
     }
 }
 
 /// The running lock clients.
 #[derive(Debug)]
-pub struct Lockers {
-    frontend: Arc<Mutex<Endpoints>>,
+pub struct LockClients {
+    endpoints: Arc<Mutex<Endpoints>>,
     shared_history: Arc<Mutex<LockHistory>>,
     is_over: Arc<AtomicBool>,
     tasks: Vec<JoinHandle<()>>,
 }
 
-impl Lockers {
+impl LockClients {
     /// Starts `clients` clients that send requests to random running nodes.
-    pub fn start(frontend: Arc<Mutex<Endpoints>>, seed: u64, clients: u64) -> Self {
+    pub fn start(endpoints: Arc<Mutex<Endpoints>>, seed: u64, clients: u64) -> Self {
         let (shared_history, is_over) = (Arc::default(), Arc::new(AtomicBool::new(false)));
         let client = |number| {
-            let locker = Locker {
+            let locker = LockClient {
                 rng: Rng::new(seed ^ number),
-                frontend: Arc::clone(&frontend),
+                endpoints: Arc::clone(&endpoints),
                 shared_history: Arc::clone(&shared_history),
             };
             tokio::spawn(locker.run(Arc::clone(&is_over)))
         };
         let tasks = (0..clients).map(client).collect();
         Self {
-            frontend,
+            endpoints,
             shared_history,
             is_over,
             tasks,
@@ -153,7 +153,7 @@ impl Lockers {
             let _ = task.await;
         }
         for at in 0..if has_run { 40 } else { 0 } {
-            let nodes: Vec<_> = self.frontend.lock().values().cloned().collect();
+            let nodes: Vec<_> = self.endpoints.lock().values().cloned().collect();
             let Some(Endpoint { process, node, .. }) = nodes.get(at % nodes.len().max(1)).cloned()
             else {
                 break;
@@ -171,9 +171,9 @@ impl Lockers {
     }
 }
 
-struct Locker {
+struct LockClient {
     rng: Rng,
-    frontend: Arc<Mutex<Endpoints>>,
+    endpoints: Arc<Mutex<Endpoints>>,
     shared_history: Arc<Mutex<LockHistory>>,
 }
 
@@ -203,14 +203,14 @@ async fn read_lock(node: Node, name: u8) -> Result<Option<u64>, Error> {
     Ok(entry.map(|entry| entry.version.0))
 }
 
-impl Locker {
+impl LockClient {
     async fn run(mut self, is_over: Arc<AtomicBool>) {
         while !is_over.load(Ordering::Relaxed) {
             sleep(Duration::from_millis(self.rng.between(20, 300))).await;
             let chosen = {
-                let frontend = self.frontend.lock();
-                let at = self.rng.index(frontend.len().max(1));
-                frontend.values().nth(at).cloned()
+                let endpoints = self.endpoints.lock();
+                let at = self.rng.index(endpoints.len().max(1));
+                endpoints.values().nth(at).cloned()
             };
             let Some(Endpoint { process, node, .. }) = chosen else {
                 continue;
@@ -268,28 +268,28 @@ mod tests {
             LockHistory { locks }.check(BOUNDS).len()
         };
         let first = || [(1, taken(100))].into();
-        for (second, wrong) in [(102, 1), (105, 1), (111, 0)] {
+        for (second, expected) in [(102, 1), (105, 1), (111, 0)] {
             let lock = Lock {
                 taken: [(1, taken(100)), (2, taken(second))].into(),
                 ..Lock::default()
             };
-            assert_eq!(count_violations(lock), wrong, "{second}");
+            assert_eq!(count_violations(lock), expected, "{second}");
         }
-        for (read_at, wrong) in [(100, 0), (103, 1), (111, 0)] {
+        for (read_at, expected) in [(100, 0), (103, 1), (111, 0)] {
             let lock = Lock {
                 taken: first(),
                 free: vec![(at(read_at), at(read_at))],
                 ..Lock::default()
             };
-            assert_eq!(count_violations(lock), wrong, "{read_at}");
+            assert_eq!(count_violations(lock), expected, "{read_at}");
         }
-        for (read_at, wrong) in [(101, 0), (115, 0), (130, 1)] {
+        for (read_at, expected) in [(101, 0), (115, 0), (130, 1)] {
             let lock = Lock {
                 taken: first(),
                 seen: vec![(1, at(read_at))],
                 ..Lock::default()
             };
-            assert_eq!(count_violations(lock), wrong, "{read_at}");
+            assert_eq!(count_violations(lock), expected, "{read_at}");
         }
     }
 }

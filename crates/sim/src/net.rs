@@ -50,7 +50,7 @@ pub const HEALTHY: NetworkFaults = NetworkFaults {
 };
 
 /// The protocol version that introduced a request. Version 0 predates the first release.
-fn since(request: &Request) -> u16 {
+fn introduced_in(request: &Request) -> u16 {
     match request {
         Request::ReadRange(_) => 1,
         Request::AddressUpdate(..) => 2,
@@ -92,7 +92,7 @@ impl State {
     }
 
     /// Negotiates the protocol version between two nodes. Returns `None` if they are incompatible.
-    fn common(&self, a: NodeId, b: NodeId) -> Option<u16> {
+    fn negotiate(&self, a: NodeId, b: NodeId) -> Option<u16> {
         let min_version = |id| self.min_version.get(&id).copied().unwrap_or(0);
         let version = self.version(a).min(self.version(b));
         let needed = min_version(a).max(min_version(b));
@@ -146,10 +146,10 @@ impl Net {
     }
 
     /// Connects a started node to the network.
-    pub fn join(&self, id: NodeId, start: u64, node: Node) {
+    pub fn join(&self, id: NodeId, incarnation: u64, node: Node) {
         let state = &mut *self.0.lock();
         state.negotiated.retain(|(from, _), _| *from != id);
-        state.nodes.insert(id, (start, node));
+        state.nodes.insert(id, (incarnation, node));
     }
 
     /// Disconnects a node from the network.
@@ -183,7 +183,7 @@ impl Net {
     }
 
     /// Resets a starting node's minimum peer version, which its previous incarnation may have raised.
-    pub fn begin(&self, id: NodeId) {
+    pub fn reset_min_version(&self, id: NodeId) {
         self.0.lock().min_version.remove(&id);
     }
 
@@ -225,13 +225,13 @@ impl Net {
     fn supports(&self, id: NodeId, request: &Bytes) -> bool {
         let version = self.version(id);
         version >= formats::NEWEST
-            || Request::decode(request).map_or(true, |r| version >= since(&r))
+            || Request::decode(request).map_or(true, |r| version >= introduced_in(&r))
     }
 
     /// Performs the handshake between two nodes and returns the negotiated version.
     fn handshake(&self, a: NodeId, b: NodeId) -> Option<u16> {
         let state = &mut *self.0.lock();
-        let version = state.common(a, b)?;
+        let version = state.negotiate(a, b)?;
         state
             .negotiated
             .extend([((a, b), version), ((b, a), version)]);
@@ -244,7 +244,7 @@ impl Net {
     }
 
     /// Mixes an event into the trace hash.
-    pub fn note(&self, what: &[u8], by: u64) {
+    pub fn record_event(&self, what: &[u8], by: u64) {
         let state = &mut *self.0.lock();
         let at = Instant::now().duration_since(state.origin).as_micros() as u64;
         state.trace = xxh3_64_seeded(state.trace ^ by ^ (at << 16), what);
@@ -288,14 +288,14 @@ impl Net {
     }
 
     /// Whether messages from this incarnation of the node may still be delivered.
-    fn is_current(&self, from: NodeId, start: u64) -> bool {
+    fn is_current(&self, from: NodeId, incarnation: u64) -> bool {
         let state = self.0.lock();
         let node = state.nodes.get(&from);
-        node.is_none_or(|(current, _)| *current == start)
+        node.is_none_or(|(current, _)| *current == incarnation)
     }
 
     fn record_message(&self, bytes: &[u8], from: NodeId, to: NodeId) {
-        self.note(bytes, from << 8 | to);
+        self.record_event(bytes, from << 8 | to);
         self.0.lock().delivered += 1;
     }
 }
@@ -325,7 +325,7 @@ pub struct Link {
     /// The id of the node.
     pub from: NodeId,
     /// The incarnation number of the node.
-    pub start: u64,
+    pub incarnation: u64,
     /// The invariant checker, which is notified of snapshots.
     pub invariant_checker: Arc<InvariantChecker>,
 }
@@ -333,7 +333,7 @@ pub struct Link {
 /// Delivers one request and its response.
 async fn deliver(
     net: Arc<Net>,
-    (from, start): (NodeId, u64),
+    (from, incarnation): (NodeId, u64),
     (to, class): (NodeId, Class),
     (arrives, request): (Instant, Bytes),
     reply_sender: Option<oneshot::Sender<Bytes>>,
@@ -345,7 +345,7 @@ async fn deliver(
         // The destination has restarted with another build since the request was sent.
         return;
     }
-    if !net.is_current(from, start) {
+    if !net.is_current(from, incarnation) {
         return;
     }
     let Some((_, node)) = net.reach(from, to) else {
@@ -370,7 +370,9 @@ async fn deliver(
         return;
     };
     sleep_until(arrives).await;
-    if net.reach(to, from).is_some_and(|(now, _)| now == start)
+    if net
+        .reach(to, from)
+        .is_some_and(|(now, _)| now == incarnation)
         && let Some(reply_sender) = reply_sender
     {
         net.record_message(&answer, to, from);
@@ -388,7 +390,7 @@ impl Transport for Link {
         to: &Peer,
         class: Class,
         request: Bytes,
-        max: Duration,
+        time_limit: Duration,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         if let (Class::Bulk, Ok(Request::SnapshotInstall { last, .. })) =
             (class, Request::decode(&request))
@@ -412,7 +414,7 @@ impl Transport for Link {
         for arrives in self.net.send(self.from, to.id, (class, &request)) {
             tokio::spawn(deliver(
                 Arc::clone(&self.net),
-                (self.from, self.start),
+                (self.from, self.incarnation),
                 (to.id, class),
                 (arrives, request.clone()),
                 reply_sender.take(),
@@ -420,11 +422,11 @@ impl Transport for Link {
             ));
         }
         Box::pin(async move {
-            match timeout(max, outcome).await {
+            match timeout(time_limit, outcome).await {
                 Ok(Ok(answer)) => Ok(answer),
                 Ok(Err(_)) => {
                     // The message was lost. The caller finds out only by timing out, or by missing pings.
-                    sleep(max.min(LOSS_DETECTION)).await;
+                    sleep(time_limit.min(LOSS_DETECTION)).await;
                     Err(TransportError::Timeout)
                 }
                 Err(_) => Err(TransportError::Timeout),

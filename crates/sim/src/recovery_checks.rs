@@ -1,4 +1,4 @@
-//! Trials that run on a healed cluster. Each injects one fault from which the cluster must recover promptly and without
+//! Checks that run on a healed cluster. Each injects one fault from which the cluster must recover promptly and without
 //! help, and returns an error if it does not.
 
 use std::time::Duration;

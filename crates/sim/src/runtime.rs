@@ -19,14 +19,14 @@ fn install_panic_hook() {
     HOOK.call_once(|| {
         let previous_hook = panic::take_hook();
         panic::set_hook(Box::new(move |info| {
-            let is_noted = PANICS.try_with(|panics| match &mut *panics.borrow_mut() {
+            let is_recorded = PANICS.try_with(|panics| match &mut *panics.borrow_mut() {
                 Some(panics) => {
                     panics.push(info.to_string());
                     true
                 }
                 None => false,
             });
-            if !is_noted.unwrap_or(false) {
+            if !is_recorded.unwrap_or(false) {
                 previous_hook(info);
             }
         }));

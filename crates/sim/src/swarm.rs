@@ -197,17 +197,18 @@ impl Plan {
             maps: rng.between(0, 2),
             reads_in_ten: rng.between(2, 6),
             leases_in_ten: [0, rng.between(2, 10)][usize::from(faults.contains(&Fault::Leases))],
-            lockers: [0, if depends_on_wall_clocks { 0 } else { 3 }][rng.index(2)],
+            lock_clients: [0, if depends_on_wall_clocks { 0 } else { 3 }][rng.index(2)],
             // Uses a separate generator, so that the other parameters of existing seeds do not change.
-            callers: [0, 3][Rng::new(seed ^ 0xca11).index(2)],
+            counter_clients: [0, 3][Rng::new(seed ^ 0xca11).index(2)],
             // Collection clients raise the format version, which the operator who swaps builds would not know about.
-            collectors: match faults.contains(&Fault::Builds) {
+            collection_clients: match faults.contains(&Fault::Builds) {
                 true => 0,
                 false => [0, 3][Rng::new(seed ^ 0xc011).index(2)],
             },
             ..LoadSettings::default()
         };
-        (load.has_hot_keys, load.has_queues) = (load.callers > 0, load.collectors > 0);
+        (load.has_hot_keys, load.has_queues) =
+            (load.counter_clients > 0, load.collection_clients > 0);
         Self {
             seed,
             nodes,
@@ -273,7 +274,7 @@ struct Run {
     /// When each full disk gets its space back.
     full: BTreeMap<NodeId, Instant>,
     /// The machine whose wall clock has jumped. Only one may be wrong, or the cluster could not tell the right time.
-    wrong_wall: NodeId,
+    skewed_node: NodeId,
     builds: Builds,
     happened: BTreeMap<Fault, u64>,
 }
@@ -307,7 +308,7 @@ pub async fn run(plan: Plan) -> Report {
         paused: BTreeMap::new(),
         crash_at_op: BTreeMap::new(),
         full: BTreeMap::new(),
-        wrong_wall: 1,
+        skewed_node: 1,
         builds: Builds::default(),
         happened: BTreeMap::new(),
         plan,
@@ -530,11 +531,11 @@ impl Run {
                 let hour = 3_600_000;
                 let jump = self.rng.below(2 * hour) as i64 - hour as i64;
                 let machines = &self.cluster.machines;
-                if let Some(before) = machines.get(&self.wrong_wall) {
+                if let Some(before) = machines.get(&self.skewed_node) {
                     before.wall.store(0, Ordering::Relaxed);
                 }
                 machines[&any].wall.store(jump, Ordering::Relaxed);
-                self.wrong_wall = any;
+                self.skewed_node = any;
             }
             Fault::Pause => {
                 let chosen = self.cluster.leader().filter(|_| self.rng.one_in(2));
@@ -619,7 +620,7 @@ impl Run {
         if !self.lost.contains(&id) && !self.may_lose(id) {
             return false;
         }
-        let targets = [Target::Log, Target::Tables, Target::Names];
+        let targets = [Target::Log, Target::Tables, Target::Metadata];
         let target = targets[self.rng.index(3)];
         let disk = self.cluster.machines[&id].disk.clone();
         let is_done = corruption::flip_random_bit(&disk, target, &mut self.rng).is_some();
@@ -884,7 +885,7 @@ impl Run {
         self.run_recovery_checks().await
     }
 
-    /// Runs the trials that need a cluster without other faults.
+    /// Runs the recovery checks that need a cluster without other faults.
     async fn run_recovery_checks(&mut self) -> Result<(), String> {
         let (cluster, rng) = (&mut self.cluster, &mut self.rng);
         let mut tried = Vec::new();

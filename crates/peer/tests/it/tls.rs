@@ -226,7 +226,7 @@ fn invalid_files_are_reported_with_the_cause() {
     assert!(error.contains("node.key"), "{error}");
 }
 
-fn frontend(files: &TlsFiles) -> ListenerTlsFiles {
+fn listener_files(files: &TlsFiles) -> ListenerTlsFiles {
     ListenerTlsFiles {
         cert: files.cert.clone(),
         key: files.key.clone(),
@@ -240,7 +240,7 @@ async fn clients_may_use_an_older_tls_version_and_present_certificates() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let ca = authority(1);
     let files = issue(dirs[0].path(), &ca, &[&ca], "127.0.0.1");
-    let server = Tls::load_for_listeners(&Env::os(1), frontend(&files)).unwrap();
+    let server = Tls::load_for_listeners(&Env::os(1), listener_files(&files)).unwrap();
     let client_files = issue(dirs[1].path(), &ca, &[&ca], "ada.example");
     let mut roots = RootCertStore::empty();
     roots
@@ -286,7 +286,7 @@ fn a_certificate_that_clients_would_refuse_is_not_loaded() {
         clock: clock.clone(),
         ..Env::os(1)
     };
-    let tls = Tls::load_for_listeners(&env, frontend(&files)).unwrap();
+    let tls = Tls::load_for_listeners(&env, listener_files(&files)).unwrap();
     tls.reload().unwrap();
     // Set the clock to before the certificate's validity period.
     clock.set_unix_ms(1_000);
@@ -296,5 +296,5 @@ fn a_certificate_that_clients_would_refuse_is_not_loaded() {
         "{error}"
     );
     // The initial load accepts the certificate, because there is none to fall back on.
-    Tls::load_for_listeners(&env, frontend(&files)).unwrap();
+    Tls::load_for_listeners(&env, listener_files(&files)).unwrap();
 }

@@ -36,7 +36,7 @@ pub(super) struct Index {
     /// The newest entries. Always includes all entries that are not written yet.
     cache: VecDeque<Entry>,
     cached_bytes: usize,
-    cache_bytes: usize,
+    cache_capacity: usize,
 }
 
 fn memory_of(entry: &Entry) -> usize {
@@ -48,10 +48,10 @@ fn memory_of(entry: &Entry) -> usize {
 }
 
 impl Index {
-    /// Creates an empty index that caches up to `cache_bytes` of entries.
-    pub(super) fn new(cache_bytes: usize) -> Self {
+    /// Creates an empty index that caches up to `cache_capacity` of entries.
+    pub(super) fn new(cache_capacity: usize) -> Self {
         Self {
-            cache_bytes,
+            cache_capacity,
             ..Self::default()
         }
     }
@@ -103,7 +103,7 @@ impl Index {
 
     /// Evicts the oldest entries until the cache is within its limit. Never evicts entries that are not written yet.
     fn evict(&mut self) {
-        while self.cached_bytes > self.cache_bytes {
+        while self.cached_bytes > self.cache_capacity {
             let first = self.slots.len() - self.cache.len();
             if self
                 .slots
@@ -152,7 +152,7 @@ impl Index {
 
     /// Returns the last index to purge so that the remaining entries take at most `bytes`. Examines only the entries
     /// after `after`, and returns `None` if they all fit.
-    pub(super) fn last_beyond(&self, bytes: u64, after: u64) -> Option<u64> {
+    pub(super) fn retention_boundary(&self, bytes: u64, after: u64) -> Option<u64> {
         let mut remaining = bytes;
         for (i, slot) in self.slots.iter().enumerate().rev() {
             if self.first + i as u64 <= after {

@@ -434,19 +434,19 @@ fn small_entries_do_not_pin_their_receive_buffer() {
 #[test]
 fn the_newest_entries_that_fit_are_reported() {
     let mut index = Index::default();
-    assert_eq!(index.last_beyond(0, 0), None);
+    assert_eq!(index.retention_boundary(0, 0), None);
     for n in 5..15 {
         index.push(entry(1, n, 10), Lsn(n), 100);
     }
-    assert_eq!(index.last_beyond(1000, 0), None);
-    assert_eq!(index.last_beyond(999, 0), Some(5));
-    assert_eq!(index.last_beyond(300, 0), Some(11));
-    assert_eq!(index.last_beyond(299, 0), Some(12));
-    assert_eq!(index.last_beyond(0, 0), Some(14));
+    assert_eq!(index.retention_boundary(1000, 0), None);
+    assert_eq!(index.retention_boundary(999, 0), Some(5));
+    assert_eq!(index.retention_boundary(300, 0), Some(11));
+    assert_eq!(index.retention_boundary(299, 0), Some(12));
+    assert_eq!(index.retention_boundary(0, 0), Some(14));
     // Entries at or before `after` are not examined.
-    assert_eq!(index.last_beyond(300, 10), Some(11));
-    assert_eq!(index.last_beyond(300, 11), None);
+    assert_eq!(index.retention_boundary(300, 10), Some(11));
+    assert_eq!(index.retention_boundary(300, 11), None);
     index.purge(LogId { term: 1, index: 8 });
-    assert_eq!(index.last_beyond(300, 0), Some(11));
-    assert_eq!(index.last_beyond(600, 0), None);
+    assert_eq!(index.retention_boundary(300, 0), Some(11));
+    assert_eq!(index.retention_boundary(600, 0), None);
 }

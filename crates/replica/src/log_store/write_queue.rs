@@ -317,10 +317,11 @@ impl Shared {
         let job = Box::new(move || {
             let Some(shared) = weak.upgrade() else { return };
             shared.inner.lock().write_queue.is_submitted = false;
-            let waits = shared
+            let should_retry = shared
                 .drain()
                 .is_err_and(|error| shared.is_transient(&error));
-            if waits && !std::mem::replace(&mut shared.inner.lock().write_queue.is_submitted, true)
+            if should_retry
+                && !std::mem::replace(&mut shared.inner.lock().write_queue.is_submitted, true)
             {
                 shared.schedule_drain(RETRY_INTERVAL);
             }

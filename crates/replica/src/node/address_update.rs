@@ -60,20 +60,20 @@ impl Inner {
         announced: Member,
     ) -> AddressUpdateResponse {
         let status = self.status();
-        let Some(known) = status.membership.nodes.get(&node) else {
+        let Some(current) = status.membership.nodes.get(&node) else {
             return AddressUpdateResponse::NotMember;
         };
-        if *known == announced {
+        if *current == announced {
             return AddressUpdateResponse::UpToDate;
         }
         let transport = &self.node_env.transport;
-        if known.address != announced.address {
+        if current.address != announced.address {
             transport.add_address(node, &announced.address);
         }
         if status.leader != Some(self.id) {
             return AddressUpdateResponse::NotLeader;
         }
-        if known.address != announced.address {
+        if current.address != announced.address {
             let at = Peer {
                 id: node,
                 address: announced.address.clone(),

@@ -46,7 +46,7 @@ const LOW_SPACE_BYTES: u64 = 1 << 30;
 /// report may be two polls old.
 const SAFETY_FACTOR: u64 = 2 * 3;
 /// The first protocol version that supports disk space requests.
-const PROTOCOL: u16 = 2;
+const DISK_SPACE_VERSION: u16 = 2;
 /// Minimum interval between attempts to transfer leadership.
 const TRANSFER_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -54,17 +54,17 @@ const TRANSFER_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(super) struct DiskSpace {
     /// The largest write, in bytes, that this node has space for.
-    own: Limit,
+    local_limit: Limit,
     /// The limit that each other voter last reported.
-    others: Mutex<BTreeMap<NodeId, u64>>,
+    voter_limits: Mutex<BTreeMap<NodeId, u64>>,
     /// The cluster's write limit, which this node computed as leader or received from the leader.
-    cluster: Limit,
+    cluster_limit: Limit,
     /// Bytes that may still be proposed before the next poll.
-    left: Limit,
+    write_budget: Limit,
     /// Signalled when the leader has recomputed the limit.
     limit_updated: Notify,
     /// Bytes of entries that were handed to Raft but may not be in the log yet.
-    reserve_log_bytes: Arc<AtomicU64>,
+    reserved_log_bytes: Arc<AtomicU64>,
     /// The log's count of out-of-space errors at the last poll.
     shortages: AtomicU64,
     /// Used only by [`Bug::StuckDiskFull`].
@@ -93,29 +93,29 @@ impl Limit {
 impl DiskSpace {
     /// Whether the cluster has no space for any write.
     pub(super) fn is_full(&self) -> bool {
-        self.cluster.get() == 0
+        self.cluster_limit.get() == 0
     }
 
     /// Whether space is low enough that writes may soon be rejected.
-    pub(super) fn is_scarce(&self) -> bool {
-        self.cluster.get() < LOW_SPACE_BYTES
+    pub(super) fn is_low(&self) -> bool {
+        self.cluster_limit.get() < LOW_SPACE_BYTES
     }
 
     /// Whether a write of `bytes` exceeds the cluster's last known limit.
     pub(super) fn is_too_large(&self, bytes: usize) -> bool {
-        bytes as u64 > self.cluster.get()
+        bytes as u64 > self.cluster_limit.get()
     }
 }
 
-/// Guard that counts bytes in `DiskSpace::reserve_log_bytes` until it is dropped.
+/// Guard that counts bytes in `DiskSpace::reserved_log_bytes` until it is dropped.
 pub(super) struct LogReservation {
-    all: Arc<AtomicU64>,
+    total: Arc<AtomicU64>,
     bytes: u64,
 }
 
 impl Drop for LogReservation {
     fn drop(&mut self) {
-        self.all.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
@@ -135,7 +135,7 @@ impl Inner {
             let shortages = inner.log.out_of_space_count();
             let had_shortage = shortages > inner.disk_space.shortages.load(Ordering::Relaxed);
             let has_shortage = had_shortage || inner.log.is_out_of_space();
-            let (is_full, left) = inner.machine.poll_disk(segment, has_shortage)?;
+            let (is_full, free_bytes) = inner.machine.poll_disk(segment, has_shortage)?;
             inner
                 .disk_space
                 .shortages
@@ -145,11 +145,11 @@ impl Inner {
                 .was_full
                 .fetch_or(is_full, Ordering::Relaxed);
             let is_full = is_full || was_full && planted::is(Bug::StuckDiskFull);
-            let own = match is_full {
+            let local_limit = match is_full {
                 true => 0,
-                false => left / SAFETY_FACTOR,
+                false => free_bytes / SAFETY_FACTOR,
             };
-            inner.disk_space.own.set(own);
+            inner.disk_space.local_limit.set(local_limit);
             // On failure the next poll retries.
             let _ = inner.log.set_disk_full(is_full);
             Ok(is_full)
@@ -160,20 +160,21 @@ impl Inner {
 
     /// Announces the cluster's write limit to the other voters and collects their own limits.
     async fn query_limits(&self, status: &Status) {
-        let request: Bytes = Request::DiskSpace(self.disk_space.cluster.get())
+        let request: Bytes = Request::DiskSpace(self.disk_space.cluster_limit.get())
             .encode()
             .into();
         let timeout = self.options.timing.election_max;
         // Builds that do not support the request are assumed to have space.
-        let supports_protocol =
-            |id: &NodeId| self.node_env.transport.negotiated_version(*id) >= Some(PROTOCOL);
+        let supports_protocol = |id: &NodeId| {
+            self.node_env.transport.negotiated_version(*id) >= Some(DISK_SPACE_VERSION)
+        };
         let others = status.voters().into_iter();
         let others: Vec<NodeId> = others
             .filter(|id| *id != self.id && supports_protocol(id))
             .collect();
         // Forget the reports of nodes that are no longer queried.
         self.disk_space
-            .others
+            .voter_limits
             .lock()
             .retain(|id, _| others.contains(id));
         let calls: Vec<_> = others
@@ -195,24 +196,24 @@ impl Inner {
                 // The node has restarted with an older build.
                 _ => u64::MAX,
             };
-            self.disk_space.others.lock().insert(id, limit);
+            self.disk_space.voter_limits.lock().insert(id, limit);
         }
     }
 
     /// Records the cluster's write limit from the leader and responds with this node's own limit.
-    pub(super) fn handle_space_request(&self, cluster: u64) -> Response {
+    pub(super) fn handle_space_request(&self, cluster_limit: u64) -> Response {
         // The current leader ignores a stale leader's limit.
         if !matches!(self.leader(), Leader::Me) {
-            self.disk_space.cluster.set(cluster);
+            self.disk_space.cluster_limit.set(cluster_limit);
         }
-        Response::DiskSpace(self.disk_space.own.get())
+        Response::DiskSpace(self.disk_space.local_limit.get())
     }
 
     /// Counts `bytes` as headed for the log until the returned guard is dropped.
     pub(super) fn reserve_log_bytes(&self, bytes: u64) -> LogReservation {
-        let all = Arc::clone(&self.disk_space.reserve_log_bytes);
-        all.fetch_add(bytes, Ordering::Relaxed);
-        LogReservation { all, bytes }
+        let total = Arc::clone(&self.disk_space.reserved_log_bytes);
+        total.fetch_add(bytes, Ordering::Relaxed);
+        LogReservation { total, bytes }
     }
 
     /// Whether there may be no space for another log segment.
@@ -225,7 +226,7 @@ impl Inner {
     /// because an append that waits for space would block Raft, including votes. Returns `None` if a background write
     /// makes the answer unknown.
     pub(super) fn log_can_accept(&self, bytes: u64) -> Option<bool> {
-        let reserved_bytes = self.disk_space.reserve_log_bytes.load(Ordering::Relaxed);
+        let reserved_bytes = self.disk_space.reserved_log_bytes.load(Ordering::Relaxed);
         if self.log.is_out_of_space() {
             return Some(false);
         }
@@ -237,54 +238,55 @@ impl Inner {
 
     /// Recomputes the cluster's write limit on the leader. Returns the node to transfer leadership to, if any.
     fn update_write_limit(&self, status: &Status, is_full: bool) -> Option<NodeId> {
-        let fresh = self.options.timing.election_max * 2;
-        let others = self.disk_space.others.lock();
-        let has = |id: &NodeId| {
+        let max_age = self.options.timing.election_max * 2;
+        let voter_limits = self.disk_space.voter_limits.lock();
+        let limit_of = |id: &NodeId| {
             if *id == self.id {
                 return Some(if is_full {
                     0
                 } else {
-                    self.disk_space.own.get()
+                    self.disk_space.local_limit.get()
                 });
             }
             let last_contact = status.last_contact.get(id).copied().flatten();
-            last_contact.filter(|age| *age < fresh)?;
-            Some(others.get(id).copied().unwrap_or(u64::MAX))
+            last_contact.filter(|age| *age < max_age)?;
+            Some(voter_limits.get(id).copied().unwrap_or(u64::MAX))
         };
         let sets = status.membership.voters.iter();
-        let majority = sets.map(|voters| quorum_limit(voters, has)).min();
+        let majority = sets.map(|voters| quorum_limit(voters, limit_of)).min();
         let majority = majority.unwrap_or(u64::MAX);
         // New entries would block in the leader's own log, even if the followers accepted them.
         let is_stuck = is_full && self.log.is_out_of_space();
         let max_bytes = if is_stuck { 0 } else { majority };
-        self.disk_space.cluster.set(max_bytes);
-        self.disk_space.left.set(max_bytes);
+        self.disk_space.cluster_limit.set(max_bytes);
+        self.disk_space.write_budget.set(max_bytes);
         self.disk_space.limit_updated.notify_waiters();
         if !is_full {
             return None;
         }
         // Choose only nodes that have reported free space. Otherwise leadership would rotate among full nodes. Older
         // builds never report, so they qualify too.
-        let supports_query = |id: &NodeId| {
-            let reports_space = self.node_env.transport.negotiated_version(*id) >= Some(PROTOCOL);
-            others.contains_key(id) || !reports_space
+        let is_eligible = |id: &NodeId| {
+            let reports_space =
+                self.node_env.transport.negotiated_version(*id) >= Some(DISK_SPACE_VERSION);
+            voter_limits.contains_key(id) || !reports_space
         };
         let voters = status.voters().into_iter();
-        let candidates = voters.filter(|id| *id != self.id && supports_query(id));
-        let candidates = candidates.filter(|id| has(id).is_some_and(|limit| limit > 0));
+        let candidates = voters.filter(|id| *id != self.id && is_eligible(id));
+        let candidates = candidates.filter(|id| limit_of(id).is_some_and(|limit| limit > 0));
         // A transfer helps only if a majority has space.
         let candidates = candidates.filter(|_| majority > 0);
         candidates.max_by_key(|id| status.progress.get(id).copied().flatten())
     }
 
-    /// Waits for the next poll if this interval's allowance is used up. On a full disk, first waits until the log's
+    /// Waits for the next poll if this interval's write budget is used up. On a full disk, first waits until the log's
     /// remaining space is known.
-    pub(super) async fn wait_for_allowance(&self) {
+    pub(super) async fn wait_for_write_budget(&self) {
         let started = Instant::now();
         while self.log_can_accept(0).is_none() && started.elapsed() < POLL_INTERVAL * 2 {
             sleep(LOG_POLL_INTERVAL).await;
         }
-        if self.disk_space.left.get() == 0 && self.disk_space.cluster.get() > 0 {
+        if self.disk_space.write_budget.get() == 0 && self.disk_space.cluster_limit.get() > 0 {
             // A timeout means that the disk is unresponsive, which is not handled here.
             let _ = timeout(POLL_INTERVAL * 2, self.disk_space.limit_updated.notified()).await;
         }
@@ -293,7 +295,7 @@ impl Inner {
     /// Rejects the writes for which there is no space, and returns the rest.
     pub(super) fn reject_over_limit(&self, pending: Vec<PendingWrite>) -> Vec<PendingWrite> {
         let mut bytes = 0;
-        let (taken, refused): (Vec<_>, Vec<_>) = pending.into_iter().partition(|pending| {
+        let (accepted, refused): (Vec<_>, Vec<_>) = pending.into_iter().partition(|pending| {
             let is_refused =
                 self.disk_space.is_too_large(pending.bytes()) && !pending.only_deletes();
             let total_bytes = (bytes + pending.bytes()) as u64;
@@ -304,17 +306,19 @@ impl Inner {
             true
         });
         for pending in refused {
-            let write_kind = match pending.only_deletes() {
+            let error = match pending.only_deletes() {
                 // Retryable: purging flushed entries will make space in the log for the deletes.
                 true => Error::Overloaded,
                 false => Error::DiskFull,
             };
             // The caller may have dropped the receiver.
-            let _ = pending.answer.send(Err(write_kind));
+            let _ = pending.answer.send(Err(error));
         }
-        let left = self.disk_space.left.get();
-        self.disk_space.left.set(left.saturating_sub(bytes as u64));
-        taken
+        let write_budget = self.disk_space.write_budget.get();
+        self.disk_space
+            .write_budget
+            .set(write_budget.saturating_sub(bytes as u64));
+        accepted
     }
 }
 
@@ -335,7 +339,7 @@ pub(super) async fn monitor_disk_space(inner: Arc<Inner>) {
         if is_new_term
             || polls.is_multiple_of(POLLS_PER_QUERY)
             || is_full
-            || inner.disk_space.is_scarce()
+            || inner.disk_space.is_low()
         {
             inner.query_limits(&status).await;
         }

@@ -113,8 +113,8 @@ impl Inner {
                 let contact = contact.is_some_and(|age| age < max_age);
                 let reason = match self.member_version(*id).filter(|_| contact) {
                     None => "cannot be reached".to_owned(),
-                    Some(known) if known < format_version => {
-                        format!("runs a build that supports only format version {known}")
+                    Some(supported) if supported < format_version => {
+                        format!("runs a build that supports only format version {supported}")
                     }
                     Some(_) => return None,
                 };

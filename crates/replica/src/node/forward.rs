@@ -24,7 +24,7 @@ pub type CallHandler = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Option<Bytes>> + 
 pub type WriteGate = Arc<dyn Fn(&[Write]) -> Option<BoxFuture<'static, ()>> + Send + Sync>;
 
 /// The first protocol version that supports calls.
-const VERSION: u16 = 2;
+const CALL_VERSION: u16 = 2;
 /// How long calls to a leader are suspended after one failed to reach it.
 const FORWARD_BACKOFF: Duration = Duration::from_secs(1);
 /// The first protocol version whose nodes retry a delayed write for as long as it takes.
@@ -121,8 +121,8 @@ impl Node {
     }
 
     /// Installs the handler for calls from other nodes.
-    pub fn set_call_handler(&self, serve: CallHandler) {
-        *self.inner.call_handler.lock() = Some(serve);
+    pub fn set_call_handler(&self, handler: CallHandler) {
+        *self.inner.call_handler.lock() = Some(handler);
     }
 
     /// Installs the check for writes that other nodes forward.
@@ -167,7 +167,7 @@ impl Inner {
     async fn send_broadcasts(self: Arc<Self>, mut receiver: mpsc::Receiver<(Peer, Bytes)>) {
         while let Some((peer, call)) = receiver.recv().await {
             let peer_version = self.node_env.transport.negotiated_version(peer.id);
-            if peer_version.is_none_or(|version| version >= VERSION) {
+            if peer_version.is_none_or(|version| version >= CALL_VERSION) {
                 let request = Request::Forward(call).encode().into();
                 let transport = &self.node_env.transport;
                 let _ = transport
@@ -183,10 +183,10 @@ impl Inner {
             Leader::Other(peer) => {
                 let peer_version = self.node_env.transport.negotiated_version(peer.id);
                 let now = self.node_env.env.clock.monotonic();
-                let is_known = peer_version.is_some_and(|version| version >= VERSION);
-                let refused = *self.forward_backoff.lock();
-                let is_available = refused.is_none_or(|(id, until)| id != peer.id || now >= until);
-                (is_known && is_available).then_some(peer)
+                let supports_calls = peer_version.is_some_and(|version| version >= CALL_VERSION);
+                let backoff = *self.forward_backoff.lock();
+                let is_available = backoff.is_none_or(|(id, until)| id != peer.id || now >= until);
+                (supports_calls && is_available).then_some(peer)
             }
             _ => None,
         }
@@ -194,11 +194,11 @@ impl Inner {
 
     /// Handles a call from another node.
     pub(super) async fn handle_forwarded_call(&self, call: Bytes) -> Response {
-        let serve = self.call_handler.lock().clone();
-        let Some(serve) = serve else {
+        let handler = self.call_handler.lock().clone();
+        let Some(handler) = handler else {
             return Response::Refused(Refusal::NotLeader(None));
         };
-        match serve(call).await {
+        match handler(call).await {
             Some(answer) => Response::Forward(answer),
             None => Response::Refused(Refusal::Unknown(
                 "the forwarded request did not complete".into(),

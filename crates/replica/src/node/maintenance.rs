@@ -64,17 +64,17 @@ pub(super) async fn silence_isolated_leader(inner: Arc<Inner>, is_silenced: Arc<
 
 /// Maintenance task: keeps the log within its budget and completes interrupted membership changes.
 pub(super) async fn run_maintenance(inner: Arc<Inner>, snapshot_transfers: Arc<SnapshotTransfers>) {
-    let (mut half_way, mut unsent) = (None, 0_u32);
+    let (mut joint_config_id, mut rounds_without_transfer) = (None, 0_u32);
     let mut rounds = 0_u32;
     let options = &inner.options;
-    let mut budget = LogRetention::new(options.log_bytes, options.kept_entries);
+    let mut retention = LogRetention::new(options.log_bytes, options.kept_entries);
     while !inner.is_closed.load(Ordering::Acquire) {
         sleep(MAINTENANCE_INTERVAL).await;
         if inner.machine.failure().is_some() {
             // A node whose state machine has failed must not take part in Raft. Shutdown errors are irrelevant.
             let _ = inner.raft.shutdown().await;
         }
-        half_way = inner.finish_joint_config(half_way).await;
+        joint_config_id = inner.finish_joint_config(joint_config_id).await;
         // An unapplied entry may be an upgrade, so lower the minimum protocol version only if the whole log is applied.
         // An upgrade entry that was truncated then no longer counts.
         let (applied, transport) = (inner.machine.applied(), &inner.node_env.transport);
@@ -82,7 +82,7 @@ pub(super) async fn run_maintenance(inner: Arc<Inner>, snapshot_transfers: Arc<S
             true => transport.set_min_version(inner.machine.format_version()),
             false => transport.raise_min_version(inner.machine.format_version()),
         }
-        inner.inbox.remove_abandoned().await;
+        inner.snapshot_receiver.remove_abandoned().await;
         rounds = rounds.wrapping_add(1);
         if rounds.is_multiple_of(SPACE_ROUNDS) {
             inner.reclaim_space().await;
@@ -94,25 +94,25 @@ pub(super) async fn run_maintenance(inner: Arc<Inner>, snapshot_transfers: Arc<S
         let log = inner.log.stats();
         let is_full = inner.machine.is_out_of_space();
         // Release an unused snapshot eventually, because it pins deleted files.
-        unsent = if snapshot_transfers.all().is_empty() {
-            unsent + 1
+        rounds_without_transfer = if snapshot_transfers.all().is_empty() {
+            rounds_without_transfer + 1
         } else {
             0
         };
-        if unsent > SNAPSHOT_ROUNDS || is_full && unsent > 0 {
+        if rounds_without_transfer > SNAPSHOT_ROUNDS || is_full && rounds_without_transfer > 0 {
             inner.machine.release_snapshot();
         }
         // These triggers fail only if Raft has stopped, which is reported elsewhere.
-        if has_grown && (budget.snapshot_due(&log) || is_full) {
+        if has_grown && (retention.snapshot_due(&log) || is_full) {
             let _ = inner.trigger_snapshot().await;
         }
         let purged = inner.log.bounds().0.map_or(0, |id| id.index);
         let progress = inner.status().progress;
-        let needed_after = budget.needed_after(&progress, &snapshot_transfers.all(), purged);
-        let last_beyond = |bytes, after| inner.log.retention_boundary(bytes, after);
+        let needed_after = retention.needed_after(&progress, &snapshot_transfers.all(), purged);
+        let retention_boundary = |bytes, after| inner.log.retention_boundary(bytes, after);
         let upto = match is_full {
             true => snapshot.min(needed_after),
-            false => budget.purge_upto(&log, snapshot, needed_after, last_beyond),
+            false => retention.purge_upto(&log, snapshot, needed_after, retention_boundary),
         };
         if upto > purged {
             let _ = inner.raft.trigger().purge_log(upto).await;

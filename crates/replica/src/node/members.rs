@@ -57,13 +57,13 @@ impl Inner {
 
     /// Whether this node is the leader but has not heard from a quorum recently.
     pub(super) fn has_lost_quorum(&self) -> bool {
-        let (status, fresh) = (self.status(), self.options.timing.election_max * 2);
+        let (status, max_age) = (self.status(), self.options.timing.election_max * 2);
         status.role == Role::Leader
             && status
                 .membership
                 .voters
                 .iter()
-                .any(|voters| self.check_quorum_contact(voters, fresh).is_err())
+                .any(|voters| self.check_quorum_contact(voters, max_age).is_err())
     }
 
     pub(super) async fn change(&self, change: MemberChange) -> Result<()> {
@@ -102,12 +102,12 @@ impl Inner {
                     if unknown(id) {
                         return Err(Error::InvalidArgument(format!("node {id} is not a member")));
                     }
-                    let has = status.progress.get(id).copied().flatten();
+                    let matched = status.progress.get(id).copied().flatten();
                     let lag = status
                         .last_index
                         .unwrap_or(0)
-                        .saturating_sub(has.unwrap_or(0));
-                    if has.is_none() || lag > PROMOTION_LAG {
+                        .saturating_sub(matched.unwrap_or(0));
+                    if matched.is_none() || lag > PROMOTION_LAG {
                         return Err(Error::InvalidArgument(format!(
                             "node {id} is {lag} entries behind, more than {PROMOTION_LAG}"
                         )));
@@ -131,15 +131,15 @@ impl Inner {
                 if let Some(id) = ids.iter().find(|id| unknown(id)) {
                     return Err(Error::InvalidArgument(format!("node {id} is not a member")));
                 }
-                let left: BTreeSet<NodeId> = voters.difference(&ids).copied().collect();
-                if left.is_empty() {
+                let remaining_voters: BTreeSet<NodeId> = voters.difference(&ids).copied().collect();
+                if remaining_voters.is_empty() {
                     let detail = "the cluster would have no voters left";
                     return Err(Error::InvalidArgument(detail.into()));
                 }
                 if !is_forced {
-                    self.check_quorum_after(&left).await?;
+                    self.check_quorum_after(&remaining_voters).await?;
                 }
-                if left.len() < voters.len() {
+                if remaining_voters.len() < voters.len() {
                     let removed_voters = voters.intersection(&ids).copied().collect();
                     let demote = ChangeMembers::RemoveVoters(removed_voters);
                     let demoted = self.raft.change_membership(demote, true).await;
@@ -163,10 +163,10 @@ impl Inner {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();
             let stored = &metrics.membership_config;
-            let is_mine = metrics.current_leader == Some(self.id);
+            let is_leader = metrics.current_leader == Some(self.id);
             let is_joint = stored.membership().get_joint_config().len() > 1;
             let id = stored.log_id().as_ref().map(log_id);
-            id.filter(|_| is_mine && is_joint)?
+            id.filter(|_| is_leader && is_joint)?
         };
         if before == Some(joint) {
             let no_change = ChangeMembers::AddVoterIds(BTreeSet::new());

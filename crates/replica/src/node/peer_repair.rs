@@ -48,7 +48,7 @@ const MAX_FETCH_BYTES: usize = 128 << 20;
 pub(super) const RESPONSE_BYTES: usize = 1 << 20;
 
 /// Task that repairs corrupt tables while the node runs.
-pub(super) async fn refill(inner: Arc<Inner>) {
+pub(super) async fn repair_tables(inner: Arc<Inner>) {
     let mut backoff = RepairBackoff::default();
     let mut attempt = 0;
     let mut oversized = OversizedRepairs::default();
@@ -235,9 +235,9 @@ impl Inner {
         let mut views = Vec::new();
         let mut bytes = 0;
         for range in &damage.ranges {
-            let mut rest = range.clone();
+            let mut remaining = range.clone();
             loop {
-                let view = self.view(damage, rest.clone(), &mut others).await;
+                let view = self.view(damage, remaining.clone(), &mut others).await;
                 let view = view.ok_or(RepairError::NoPeer)?;
                 let entries = view.entries.iter();
                 // Include the memory overhead of each entry.
@@ -252,7 +252,7 @@ impl Inner {
                 let next = view.next.clone();
                 views.push(view);
                 match next {
-                    Some(next) => rest.start = next,
+                    Some(next) => remaining.start = next,
                     None => break,
                 }
             }

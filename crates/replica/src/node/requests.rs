@@ -79,24 +79,27 @@ impl Inner {
                 if let Some(other) = self.higher_vote(vote) {
                     return Response::Installed(other);
                 }
-                let (own, _) = self.machine.dirs();
-                let offered = self.inbox.offer((vote, meta, files), &own).await;
+                let (state_dir, _) = self.machine.dirs();
+                let offered = self
+                    .snapshot_receiver
+                    .offer((vote, meta, files), &state_dir)
+                    .await;
                 offered.unwrap_or_else(Response::Refused)
             }
             Request::SnapshotChunk(chunk) => {
-                let taken = self.inbox.chunk(chunk).await;
-                taken.unwrap_or_else(Response::Refused)
+                let written = self.snapshot_receiver.chunk(chunk).await;
+                written.unwrap_or_else(Response::Refused)
             }
             Request::SnapshotInstall { vote, last } => {
                 let install = |snapshot| self.install(vote, snapshot);
-                let installed = self.inbox.install(vote, last, install).await;
+                let installed = self.snapshot_receiver.install(vote, last, install).await;
                 installed.unwrap_or_else(Response::Refused)
             }
             Request::ReadRange(range) => self.handle_read_range(range).await,
             Request::AddressUpdate(node, member) => {
                 Response::AddressUpdate(self.handle_address_update(node, member).await)
             }
-            Request::Time(sample) => self.handle_time_request(sample).await,
+            Request::Time(leader_time) => self.handle_time_request(leader_time).await,
             Request::DiskSpace(cluster) => self.handle_space_request(cluster),
             Request::Forward(call) => self.handle_forwarded_call(call).await,
         }

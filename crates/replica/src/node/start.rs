@@ -138,7 +138,7 @@ impl Node {
                 raft,
                 machine,
                 log,
-                inbox: SnapshotReceiver::new(node_env.env.clone(), incoming),
+                snapshot_receiver: SnapshotReceiver::new(node_env.env.clone(), incoming),
                 node_env,
                 runtime,
                 process,
@@ -171,7 +171,7 @@ impl Node {
         inner.spawn(reset_backoffs(Arc::clone(inner), recovered_peers));
         inner.spawn(stall_detector::detect_stalls(Arc::clone(inner)));
         inner.spawn(disk_space::monitor_disk_space(Arc::clone(inner)));
-        inner.spawn(peer_repair::refill(Arc::clone(inner)));
+        inner.spawn(peer_repair::repair_tables(Arc::clone(inner)));
         inner.spawn(time::sync_time(Arc::clone(inner)));
         Ok(node)
     }

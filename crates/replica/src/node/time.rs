@@ -29,7 +29,7 @@ const MAX_IDLE_LAG: Duration = Duration::from_secs(30);
 /// After a time entry fails to commit, reads do not wait for another one for this long.
 const TIME_ENTRY_BACKOFF: Duration = Duration::from_secs(10);
 /// The first protocol version that supports time requests and TTLs.
-const VERSION: u16 = 2;
+const TTL_VERSION: u16 = 2;
 
 impl Inner {
     /// This node's estimate of cluster time, which governs expiry, in Unix milliseconds.
@@ -128,13 +128,13 @@ impl Inner {
             return self.is_leader();
         }
         // If Raft has stopped, return true so that the following proposal reports the error.
-        let has_ended = || {
+        let raft_has_stopped = || {
             let metrics = self.raft.metrics();
             metrics.borrow_watched().running_state.is_err()
         };
         let mut metrics = self.raft.metrics();
         while self.machine.applied().is_none_or(|last| last.term < term) {
-            if has_ended() {
+            if raft_has_stopped() {
                 return true;
             }
             if !self.is_leader() || self.term_and_leader().0 != term {
@@ -149,19 +149,19 @@ impl Inner {
         // restart.
         let mut is_synced = false;
         while !is_synced {
-            if has_ended() {
+            if raft_has_stopped() {
                 return true;
             }
             if !self.is_leader() {
                 return false;
             }
-            let is_known = self.time.now_ms().is_some();
-            if is_known {
+            let has_time = self.time.now_ms().is_some();
+            if has_time {
                 self.time.advance_to(self.machine.time_ms());
                 self.save_clock_offset().await;
             }
-            match self.sample_clocks(!is_known).await {
-                Some(_) if is_known => is_synced = true,
+            match self.sample_clocks(!has_time).await {
+                Some(_) if has_time => is_synced = true,
                 Some(samples) => self.time.initialize(&samples),
                 // Calls to unreachable nodes fail immediately, so back off.
                 None => sleep(self.options.timing.heartbeat).await,
@@ -218,7 +218,7 @@ impl Inner {
     /// Whether the node's build supports only absolute expiry times and not TTLs.
     pub(super) fn lacks_ttl_support(&self, node: NodeId) -> bool {
         let peer_version = self.node_env.transport.negotiated_version(node);
-        peer_version.is_some_and(|version| version < VERSION)
+        peer_version.is_some_and(|version| version < TTL_VERSION)
     }
 
     /// Gets the time of a leader that does not support TTLs, by proposing an empty entry and reading its timestamp.
@@ -260,9 +260,11 @@ pub(super) async fn sync_time(inner: Arc<Inner>) {
             && inner.is_leader()
         {
             // Entries of earlier terms, which may hold expiring values, may not be applied yet.
-            let is_known = inner.time_term.load(Ordering::Relaxed) == inner.term_and_leader().0;
-            let may_expire =
-                !is_known || inner.machine.may_expire() || inner.has_ttls.load(Ordering::Relaxed);
+            let is_established =
+                inner.time_term.load(Ordering::Relaxed) == inner.term_and_leader().0;
+            let may_expire = !is_established
+                || inner.machine.may_expire()
+                || inner.has_ttls.load(Ordering::Relaxed);
             inner.time.slew_toward(&samples, may_expire);
             inner.save_clock_offset().await;
         }

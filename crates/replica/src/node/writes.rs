@@ -95,9 +95,9 @@ pub(super) struct Writes {
     count: AtomicUsize,
     batcher: Mutex<Batcher>,
     /// When the last entry completed.
-    done: Mutex<Option<LocalInstant>>,
-    /// The [`StateMachine::cut_due`](crate::machine::StateMachine::cut_due) value for which a cut was last proposed.
-    cut_proposed: AtomicU64,
+    last_completed_at: Mutex<Option<LocalInstant>>,
+    /// The `StateMachine::rotation_due` token for which a flush marker was last proposed.
+    rotation_proposed: AtomicU64,
     /// Number of entries that await a quorum.
     in_flight: AtomicUsize,
     /// Signalled when an in-flight entry completes.
@@ -203,7 +203,7 @@ impl Inner {
 
     /// Waits until another entry may be in flight, or this node is no longer the leader.
     async fn wait_for_slot(&self) {
-        let is_next = || {
+        let has_slot = || {
             let batcher = self.writes.batcher.lock();
             let limit = match batcher.allows_pipelining(self.writes.count()) {
                 true => ENTRIES_IN_FLIGHT,
@@ -211,7 +211,7 @@ impl Inner {
             };
             self.writes.in_flight.load(Ordering::Acquire) < limit
         };
-        while !is_next() && self.is_leader() {
+        while !has_slot() && self.is_leader() {
             // Wake up periodically, because the entries of a partitioned leader never complete.
             let _ = timeout(MAINTENANCE_INTERVAL, self.writes.slot_freed.notified()).await;
         }
@@ -221,9 +221,11 @@ impl Inner {
     async fn wait_for_batch(&self) {
         let writes = &self.writes;
         let idle = writes
-            .done
+            .last_completed_at
             .lock()
-            .map_or(Duration::MAX, |done| LocalInstant::now() - done);
+            .map_or(Duration::MAX, |last_completed_at| {
+                LocalInstant::now() - last_completed_at
+            });
         let wanted = writes.batcher.lock().batch_target(writes.count(), idle);
         let Some((target_writes, limit)) = wanted else {
             return;
@@ -244,13 +246,13 @@ impl Inner {
         }
     }
 
-    /// Proposes a memtable cut, once each time the leader's memtables are nearly full. If the cut fails or comes too
+    /// Proposes a memtable rotation, once each time the leader's memtables are nearly full. If it fails or comes too
     /// late, each node rotates its memtables on its own.
-    async fn propose_cut(&self) {
-        let Some(due) = self.machine.cut_due() else {
+    async fn propose_rotation(&self) {
+        let Some(due) = self.machine.rotation_due() else {
             return;
         };
-        if self.writes.cut_proposed.swap(due, Ordering::Relaxed) != due {
+        if self.writes.rotation_proposed.swap(due, Ordering::Relaxed) != due {
             let _ = self
                 .raft
                 .client_write_ff(Data(command::flush_marker()), None)
@@ -258,11 +260,11 @@ impl Inner {
         }
     }
 
-    /// Proposes a memtable cut if that would free space. Without further writes, deleted and expired data would
+    /// Proposes a memtable rotation if that would free space. Without further writes, deleted and expired data would
     /// otherwise stay on disk indefinitely.
     pub(super) async fn reclaim_space(&self) {
-        if matches!(self.leader(), Leader::Me) && self.machine.wants_cut() {
-            // If this fails, the next check proposes the cut again.
+        if matches!(self.leader(), Leader::Me) && self.machine.wants_rotation() {
+            // If this fails, the next check proposes the rotation again.
             let _ = self
                 .raft
                 .client_write_ff(Data(command::flush_marker()), None)
@@ -328,7 +330,7 @@ impl Inner {
             drop(reservation);
             let writes = &inner.writes;
             writes.batcher.lock().done(sent, writes.count());
-            *writes.done.lock() = Some(LocalInstant::now());
+            *writes.last_completed_at.lock() = Some(LocalInstant::now());
             inner.writes.in_flight.fetch_sub(1, Ordering::AcqRel);
             inner.writes.slot_freed.notify_one();
             match result {
@@ -336,9 +338,9 @@ impl Inner {
                     let id = log_id(&response.log_id);
                     let mut outcomes = response.data.into_iter();
                     for pending in pending {
-                        let own = outcomes.by_ref().take(pending.writes.len()).collect();
+                        let group_outcomes = outcomes.by_ref().take(pending.writes.len()).collect();
                         // The caller may have dropped the receiver.
-                        let _ = pending.answer.send(Ok((id, own)));
+                        let _ = pending.answer.send(Ok((id, group_outcomes)));
                     }
                 }
                 Ok(Err(error)) => {
@@ -404,7 +406,7 @@ impl Inner {
 
     /// Forwards writes to the leader as one request. Rejects writes that were already forwarded once.
     fn forward_writes(self: &Arc<Self>, leader: &Peer, pending: Vec<PendingWrite>) {
-        let (own, forwarded): (Vec<_>, Vec<_>) = pending
+        let (local, forwarded): (Vec<_>, Vec<_>) = pending
             .into_iter()
             .partition(|pending| pending.source != Source::Forwarded);
         for pending in forwarded {
@@ -414,16 +416,19 @@ impl Inner {
             // The caller may have dropped the receiver.
             let _ = pending.answer.send(Err(outcome));
         }
-        if own.is_empty() {
+        if local.is_empty() {
             return;
         }
-        let writes: Vec<Write> = own.iter().flat_map(|p| p.writes.iter().cloned()).collect();
+        let writes: Vec<Write> = local
+            .iter()
+            .flat_map(|p| p.writes.iter().cloned())
+            .collect();
         let count = writes.len();
         let has_ttls = writes.iter().any(|write| !write.ttls().is_empty());
         self.counters
             .forwarded
             .fetch_add(count as u64, Ordering::Relaxed);
-        let bytes: usize = own.iter().map(|pending| pending.bytes).sum();
+        let bytes: usize = local.iter().map(|pending| pending.bytes).sum();
         let call = if has_ttls && self.lacks_ttl_support(leader.id) {
             self.forward_without_ttls(leader, writes)
         } else if bytes <= INLINE_BYTES {
@@ -457,14 +462,14 @@ impl Inner {
             match answer {
                 Ok((id, outcomes)) => {
                     let mut outcomes = outcomes.into_iter();
-                    for pending in own {
-                        let own_outcomes = outcomes.by_ref().take(pending.writes.len()).collect();
+                    for pending in local {
+                        let group_outcomes = outcomes.by_ref().take(pending.writes.len()).collect();
                         // The caller may have dropped the receiver.
-                        let _ = pending.answer.send(Ok((id, own_outcomes)));
+                        let _ = pending.answer.send(Ok((id, group_outcomes)));
                     }
                 }
                 Err(refusal) => {
-                    for pending in own {
+                    for pending in local {
                         // The leader reports full disks as `Overloaded`, which older builds understand.
                         let is_disk_full = refusal == Refusal::Overloaded
                             && inner.disk_space.is_too_large(pending.bytes);
@@ -505,8 +510,8 @@ pub(super) async fn propose(inner: Arc<Inner>) {
                 if !inner.establish_time().await {
                     continue;
                 }
-                inner.wait_for_allowance().await;
-                inner.propose_cut().await;
+                inner.wait_for_write_budget().await;
+                inner.propose_rotation().await;
                 let pending = inner.reject_over_limit(inner.take_writes());
                 if !pending.is_empty() {
                     inner.propose_entry(pending).await;
@@ -521,7 +526,7 @@ pub(super) async fn propose(inner: Arc<Inner>) {
                 // because they must not be rejected for a full disk.
                 let (deletes, others) = pending
                     .into_iter()
-                    .partition(|pending| inner.disk_space.is_scarce() && pending.only_deletes());
+                    .partition(|pending| inner.disk_space.is_low() && pending.only_deletes());
                 inner.forward_writes(&peer, deletes);
                 inner.forward_writes(&peer, others);
             }

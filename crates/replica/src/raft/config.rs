@@ -126,7 +126,7 @@ pub(crate) fn config(timing: &Timing) -> Result<Config> {
         quorum_loss_probe_interval: Some(2 * ms(timing.election_max)),
         allow_log_reversion: Some(true),
         snapshot_policy: SnapshotPolicy::Never,
-        // The node triggers purges itself (see `budget`).
+        // The node triggers purges itself (see `log_retention`).
         max_in_snapshot_log_to_keep: u64::MAX,
         // Replicate from the log whenever it still has the entries, however far the follower lags. Send a snapshot only
         // if they were purged.

@@ -57,8 +57,8 @@ impl RaftSnapshotBuilder<Types> for RaftMachine {
     type SnapshotData = Option<Snapshot>;
 
     async fn build_snapshot(&mut self) -> Result<RaftSnapshot, io::Error> {
-        let mark = self.0.advance_purge_point_async().await.map_err(io_error)?;
-        raft_snapshot(&mark, None)
+        let purge_point = self.0.advance_purge_point_async().await.map_err(io_error)?;
+        raft_snapshot(&purge_point, None)
     }
 }
 
@@ -85,13 +85,13 @@ impl RaftStateMachine<Types> for RaftMachine {
         let mut applied = 0;
         while let Some(item) = entries.next().await {
             let (raft_entry, responder) = item?;
-            let mut stuck = 0;
+            let mut failed_polls = 0;
             // Do not stall on a full disk: the deletes that would free space come after these entries.
             while self.0.must_wait() && !self.0.is_out_of_space() {
                 let error = self.0.flush_error();
                 // Once a flush has failed, count every poll, because the error is cleared during each retry.
-                stuck += u32::from(stuck > 0 || error.is_some());
-                if stuck > MAX_FAILED_FLUSH_POLLS
+                failed_polls += u32::from(failed_polls > 0 || error.is_some());
+                if failed_polls > MAX_FAILED_FLUSH_POLLS
                     && let Some(error) = error
                 {
                     let detail = format!("memtables are full and cannot be flushed: {error}");
@@ -127,7 +127,9 @@ impl RaftStateMachine<Types> for RaftMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<RaftSnapshot>, io::Error> {
-        let mark = self.0.purge_point();
-        mark.map(|mark| raft_snapshot(&mark, None)).transpose()
+        let purge_point = self.0.purge_point();
+        purge_point
+            .map(|purge_point| raft_snapshot(&purge_point, None))
+            .transpose()
     }
 }

@@ -132,13 +132,17 @@ impl SnapshotTransfers {
     /// Registers a transfer until the returned guard is dropped.
     fn begin(&self, to: NodeId, last: u64) -> impl Drop + '_ {
         self.0.lock().insert(to, last);
-        TransferGuard { of: self, to, last }
+        TransferGuard {
+            transfers: self,
+            to,
+            last,
+        }
     }
 }
 
 /// Guard that removes a transfer from [`SnapshotTransfers`].
 struct TransferGuard<'s> {
-    of: &'s SnapshotTransfers,
+    transfers: &'s SnapshotTransfers,
     to: NodeId,
     last: u64,
 }
@@ -146,7 +150,7 @@ struct TransferGuard<'s> {
 impl Drop for TransferGuard<'_> {
     fn drop(&mut self) {
         // A newer transfer may have replaced this one, if leadership was lost and regained.
-        let mut snapshot_transfers = self.of.0.lock();
+        let mut snapshot_transfers = self.transfers.0.lock();
         if snapshot_transfers.get(&self.to) == Some(&self.last) {
             snapshot_transfers.remove(&self.to);
         }
@@ -414,9 +418,9 @@ impl<S: FusedStream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Ling
                 return Poll::Pending;
             };
             let Some(request) = next else { break };
-            let has_all = this.sent.is_some() && request.prev_log_id == this.sent;
+            let is_up_to_date = this.sent.is_some() && request.prev_log_id == this.sent;
             let is_answered = this.unanswered.load(Ordering::Relaxed) == 0;
-            if request.entries.is_empty() && has_all && is_answered {
+            if request.entries.is_empty() && is_up_to_date && is_answered {
                 match &mut this.held {
                     Some((held, _)) => *held = request,
                     None => this.held = Some((request, Box::pin(sleep(LINGER)))),
@@ -531,13 +535,13 @@ impl RaftNetworkV2<Types> for RaftPeer {
         // Encode sequentially to preserve the order.
         let prepared = requests.then(move |rpc| peer.prepare(rpc)).boxed();
         let answers = prepared.map(send).buffered(PIPELINE);
-        let take = |state: Option<_>| async move {
+        let next_item = |state: Option<_>| async move {
             let (mut answers, mut accepted) = state?;
             let next: Option<Appended> = StreamExt::next(&mut answers).await;
             let (item, should_continue) = next?.into_stream_item(&mut accepted);
             Some((item, should_continue.then_some((answers, accepted))))
         };
-        let stream = stream::unfold(Some((answers, None)), take).boxed();
+        let stream = stream::unfold(Some((answers, None)), next_item).boxed();
         async move { Ok(stream) }.boxed()
     }
 

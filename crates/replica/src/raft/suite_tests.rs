@@ -32,7 +32,9 @@ struct WithFiles(RaftMachine);
 impl WithFiles {
     async fn snapshot(&self) -> io::Result<RaftSnapshot> {
         let machine = &self.0.0;
-        let wanted = machine.purge_point().and_then(|mark| mark.last);
+        let wanted = machine
+            .purge_point()
+            .and_then(|purge_point| purge_point.last);
         let snapshot = machine.snapshot_with(wanted).await.map_err(io_error)?;
         let meta = snapshot.meta.clone();
         raft_snapshot(&meta, Some(snapshot))

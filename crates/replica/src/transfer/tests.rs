@@ -19,7 +19,7 @@ const VOTE: Vote = Vote {
 };
 const LAST: Option<LogId> = Some(LogId { term: 3, index: 70 });
 const SENT: &str = "/sender/snapshots/3-70-0";
-const OWN: &str = "/receiver/state-000001";
+const STATE_DIR: &str = "/receiver/state-000001";
 const INCOMING: &str = "/receiver/incoming";
 
 fn env(disk: &MemFs) -> Env {
@@ -95,7 +95,7 @@ enum LinkFault {
 
 /// A transport to one receiver, with fault injection.
 struct FaultyLink {
-    inbox: Arc<SnapshotReceiver>,
+    snapshot_receiver: Arc<SnapshotReceiver>,
     fault: SyncMutex<LinkFault>,
     count: AtomicU64,
     chunk_bytes: AtomicU64,
@@ -105,27 +105,29 @@ struct FaultyLink {
 
 impl fmt::Debug for FaultyLink {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Way")
+        f.write_str("FaultyLink")
     }
 }
 
 async fn answer(
-    inbox: &SnapshotReceiver,
+    snapshot_receiver: &SnapshotReceiver,
     request: Request,
     installed: &SyncMutex<Vec<Files>>,
 ) -> Response {
     let answer = match request {
         Request::SnapshotOffer { vote, meta, files } => {
-            inbox.offer((vote, meta, files), Path::new(OWN)).await
+            snapshot_receiver
+                .offer((vote, meta, files), Path::new(STATE_DIR))
+                .await
         }
-        Request::SnapshotChunk(chunk) => inbox.chunk(chunk).await,
+        Request::SnapshotChunk(chunk) => snapshot_receiver.chunk(chunk).await,
         Request::SnapshotInstall { vote, last } => {
             let install = |snapshot: Snapshot| async move {
                 let (fs, dir) = snapshot.location();
                 installed.lock().push(read_all(fs, dir));
                 Ok(VOTE)
             };
-            inbox.install(vote, last, install).await
+            snapshot_receiver.install(vote, last, install).await
         }
         other => panic!("{other:?}"),
     };
@@ -154,13 +156,16 @@ impl Transport for FaultyLink {
                 chunk.bytes = bytes.into();
             }
         }
-        let (inbox, installed) = (Arc::clone(&self.inbox), Arc::clone(&self.installed));
+        let (snapshot_receiver, installed) = (
+            Arc::clone(&self.snapshot_receiver),
+            Arc::clone(&self.installed),
+        );
         // Requests start in call order.
         let delivered = async move {
             if fault == LinkFault::RepeatAt(number) {
-                answer(&inbox, request.clone(), &installed).await;
+                answer(&snapshot_receiver, request.clone(), &installed).await;
             }
-            answer(&inbox, request, &installed).await
+            answer(&snapshot_receiver, request, &installed).await
         };
         let delivered: BoxFuture<'static, Response> = match fault {
             LinkFault::CutAt(at) if number >= at => {
@@ -196,12 +201,15 @@ impl Pair {
     fn to(receiver: Env) -> Self {
         let disk = MemFs::new();
         write_all(&disk, SENT, &files());
-        receiver.fs.create_dir_durable(Path::new(OWN)).unwrap();
-        let inbox = SnapshotReceiver::new(receiver, PathBuf::from(INCOMING));
+        receiver
+            .fs
+            .create_dir_durable(Path::new(STATE_DIR))
+            .unwrap();
+        let snapshot_receiver = SnapshotReceiver::new(receiver, PathBuf::from(INCOMING));
         Self {
             sender: env(&disk),
             link: Arc::new(FaultyLink {
-                inbox: Arc::new(inbox),
+                snapshot_receiver: Arc::new(snapshot_receiver),
                 fault: SyncMutex::new(LinkFault::Healthy),
                 count: AtomicU64::new(0),
                 chunk_bytes: AtomicU64::new(0),
@@ -271,23 +279,25 @@ async fn all_files_arrive_and_nothing_is_left_over() {
 async fn files_that_the_receiver_has_are_not_sent() {
     let disk = MemFs::new();
     let pair = Pair::new(&disk);
-    let mut own = files();
+    let mut local_files = files();
     // A different file with the same name and length. Mutable files such as the manifest are never reused.
-    own.insert("000014.sst".into(), vec![9; 4_000]);
+    local_files.insert("000014.sst".into(), vec![9; 4_000]);
     // The same file under another name, and a decoy with only the same length.
-    let renamed = own.insert("000012.sst".into(), vec![9; 10_000]).unwrap();
-    own.insert("000090.sst".into(), renamed);
-    write_all(&disk, OWN, &own);
+    let renamed = local_files
+        .insert("000012.sst".into(), vec![9; 10_000])
+        .unwrap();
+    local_files.insert("000090.sst".into(), renamed);
+    write_all(&disk, STATE_DIR, &local_files);
     assert_eq!(pair.send(LinkFault::Healthy).await, Ok(VOTE));
     pair.check_installed();
     assert_eq!(pair.sent(), 4_000 + 16 + 700);
-    assert!(read_all(&(Arc::new(disk) as Arc<dyn Fs>), Path::new(OWN)) == own);
+    assert!(read_all(&(Arc::new(disk) as Arc<dyn Fs>), Path::new(STATE_DIR)) == local_files);
 }
 
 #[tokio::test]
 async fn a_file_that_the_receiver_cannot_read_is_sent() {
     let disk = MemFs::new();
-    write_all(&disk, OWN, &files());
+    write_all(&disk, STATE_DIR, &files());
     let faults = FaultFs::new(Arc::new(disk.clone()), 1);
     let damaged = "state-000001/000012.sst";
     faults.add_rule(Rule::new(Fault::Io).on(OpKind::Read).path_contains(damaged));
@@ -352,7 +362,7 @@ async fn a_receiver_resumes_with_its_valid_files_after_a_power_loss() {
 async fn invalid_requests_are_refused() {
     let disk = MemFs::new();
     let pair = Pair::new(&disk);
-    let inbox = &pair.link.inbox;
+    let snapshot_receiver = &pair.link.snapshot_receiver;
     let file = |name: &str, bytes| SnapshotFile {
         name: name.into(),
         bytes,
@@ -360,7 +370,7 @@ async fn invalid_requests_are_refused() {
     };
     let offer = |files| async move {
         let offer = (VOTE, SnapshotMeta::default(), files);
-        inbox.offer(offer, Path::new(OWN)).await
+        snapshot_receiver.offer(offer, Path::new(STATE_DIR)).await
     };
     for name in ["", ".", "..", "../HOME", "a/b", ".hidden", "a\0b", "a\nb"] {
         let refused = offer(vec![file(name, 1)]).await;
@@ -384,7 +394,7 @@ async fn invalid_requests_are_refused() {
         crc: crc32c(bytes),
         bytes: Bytes::from_static(bytes),
     };
-    let nothing_offered = inbox.chunk(chunk(0, 0, b"x")).await;
+    let nothing_offered = snapshot_receiver.chunk(chunk(0, 0, b"x")).await;
     assert!(matches!(nothing_offered, Err(Refusal::Malformed(_))));
     assert_eq!(
         offer(vec![file("a", 10)]).await,
@@ -401,14 +411,14 @@ async fn invalid_requests_are_refused() {
             ..chunk(0, 0, b"x")
         },
     ] {
-        let refused = inbox.chunk(wrong.clone()).await;
+        let refused = snapshot_receiver.chunk(wrong.clone()).await;
         assert!(matches!(refused, Err(Refusal::Malformed(_))), "{wrong:?}");
     }
     let never = |_| async { panic!("the snapshot is incomplete") };
-    let early = inbox.install(VOTE, None, never).await;
+    let early = snapshot_receiver.install(VOTE, None, never).await;
     assert!(matches!(early, Err(Refusal::Malformed(_))));
     // The contents do not match the offered hash, so the file starts over.
-    let wrong = inbox.chunk(chunk(0, 0, b"0123456789")).await;
+    let wrong = snapshot_receiver.chunk(chunk(0, 0, b"0123456789")).await;
     assert!(matches!(wrong, Err(Refusal::Malformed(_))));
     assert_eq!(
         offer(vec![file("a", 10)]).await,
@@ -421,11 +431,11 @@ async fn an_abandoned_transfer_is_removed() {
     let disk = MemFs::new();
     let pair = Pair::new(&disk);
     pair.send(LinkFault::CutAt(6)).await.unwrap_err();
-    let inbox = &pair.link.inbox;
-    inbox.remove_abandoned().await;
+    let snapshot_receiver = &pair.link.snapshot_receiver;
+    snapshot_receiver.remove_abandoned().await;
     assert!(disk.exists(Path::new(INCOMING)).unwrap());
     tokio::time::advance(INCOMING_TTL).await;
-    inbox.remove_abandoned().await;
+    snapshot_receiver.remove_abandoned().await;
     assert!(!disk.exists(Path::new(INCOMING)).unwrap());
     assert_eq!(pair.send(LinkFault::Healthy).await, Ok(VOTE));
     pair.check_installed();

@@ -24,7 +24,7 @@ fn set_wall(cluster: &Cluster, id: NodeId, ahead_ms: i64) {
 }
 
 /// Tries to acquire a lock through node `id` and returns whether that succeeded.
-async fn gets(cluster: &Cluster, id: NodeId, name: u8, ttl: Duration) -> bool {
+async fn try_acquire(cluster: &Cluster, id: NodeId, name: u8, ttl: Duration) -> bool {
     let node = cluster.node(id);
     let written = node.propose(acquire(&node, name, ttl)).await.unwrap();
     matches!(written.outcome, Outcome::Written { .. })
@@ -63,15 +63,27 @@ fn a_lock_ttl_is_the_same_through_every_node() {
         {
             let name = name as u8;
             set_wall(&cluster, follower, ahead);
-            assert!(gets(&cluster, follower, name, seconds(3)).await, "{ahead}");
-            assert!(!gets(&cluster, follower, name, seconds(3)).await, "{ahead}");
+            assert!(
+                try_acquire(&cluster, follower, name, seconds(3)).await,
+                "{ahead}"
+            );
+            assert!(
+                !try_acquire(&cluster, follower, name, seconds(3)).await,
+                "{ahead}"
+            );
             sleep(Duration::from_millis(2500)).await;
             for id in 1..=3 {
-                assert!(!gets(&cluster, id, name, seconds(3)).await, "{ahead}");
+                assert!(
+                    !try_acquire(&cluster, id, name, seconds(3)).await,
+                    "{ahead}"
+                );
                 assert!(is_taken(&cluster, id, name).await, "{ahead}");
             }
             sleep(seconds(1)).await;
-            assert!(gets(&cluster, leader, name, seconds(3)).await, "{ahead}");
+            assert!(
+                try_acquire(&cluster, leader, name, seconds(3)).await,
+                "{ahead}"
+            );
         }
     });
 }
@@ -80,7 +92,7 @@ fn a_lock_ttl_is_the_same_through_every_node() {
 fn a_brief_clock_jump_on_the_leader_expires_nothing() {
     simulate(async {
         let (mut cluster, leader) = booted(62, 3).await;
-        assert!(gets(&cluster, leader, 0, seconds(180)).await);
+        assert!(try_acquire(&cluster, leader, 0, seconds(180)).await);
         set_wall(&cluster, leader, HOUR_MS);
         for _ in 0..3 {
             let write = put(b"k", b"v", None);
@@ -89,14 +101,14 @@ fn a_brief_clock_jump_on_the_leader_expires_nothing() {
         }
         assert!(is_taken(&cluster, leader, 0).await);
         set_wall(&cluster, leader, 0);
-        assert!(gets(&cluster, leader, 1, seconds(180)).await);
+        assert!(try_acquire(&cluster, leader, 1, seconds(180)).await);
         let leader = restart(&mut cluster, seconds(1)).await;
         sleep(seconds(165)).await;
         assert!(is_taken(&cluster, leader, 0).await);
-        assert!(!gets(&cluster, leader, 1, seconds(180)).await);
+        assert!(!try_acquire(&cluster, leader, 1, seconds(180)).await);
         sleep(seconds(25)).await;
         assert!(!is_taken(&cluster, leader, 0).await);
-        assert!(gets(&cluster, leader, 1, seconds(180)).await);
+        assert!(try_acquire(&cluster, leader, 1, seconds(180)).await);
     });
 }
 
@@ -106,9 +118,9 @@ fn a_clock_correction_changes_ttls_only_slightly() {
     simulate(async {
         for correction in [-HOUR_MS, HOUR_MS] {
             let (cluster, leader) = booted(63, 1).await;
-            assert!(gets(&cluster, leader, 0, seconds(500)).await);
+            assert!(try_acquire(&cluster, leader, 0, seconds(500)).await);
             set_wall(&cluster, leader, correction);
-            assert!(gets(&cluster, leader, 1, seconds(500)).await);
+            assert!(try_acquire(&cluster, leader, 1, seconds(500)).await);
             sleep(seconds(480)).await;
             assert!(is_taken(&cluster, leader, 0).await, "{correction}");
             assert!(is_taken(&cluster, leader, 1).await, "{correction}");
@@ -136,9 +148,9 @@ fn ttls_stay_accurate_while_cluster_time_is_ahead() {
         for _ in 0..2 {
             let leader = restart(&mut cluster, seconds(1)).await;
             let (name, ttl) = (leader as u8, seconds(100));
-            assert!(gets(&cluster, leader, name, ttl).await);
+            assert!(try_acquire(&cluster, leader, name, ttl).await);
             sleep(seconds(95)).await;
-            assert!(!gets(&cluster, leader, name, ttl).await);
+            assert!(!try_acquire(&cluster, leader, name, ttl).await);
             sleep(seconds(10)).await;
             assert!(!is_taken(&cluster, leader, name).await);
         }
@@ -150,8 +162,8 @@ fn a_full_restart_takes_the_time_from_a_quorum_of_clocks() {
     simulate(async {
         for (seed, wrong) in [(65, HOUR_MS), (66, -HOUR_MS)] {
             let (mut cluster, leader) = booted(seed, 3).await;
-            assert!(gets(&cluster, leader, 0, seconds(60)).await);
-            assert!(gets(&cluster, leader, 1, seconds(180)).await);
+            assert!(try_acquire(&cluster, leader, 0, seconds(60)).await);
+            assert!(try_acquire(&cluster, leader, 1, seconds(180)).await);
             set_wall(&cluster, leader, wrong);
             let leader = restart(&mut cluster, seconds(90)).await;
             assert!(!is_taken(&cluster, leader, 0).await, "{wrong}");
@@ -166,7 +178,7 @@ fn a_full_restart_takes_the_time_from_a_quorum_of_clocks() {
 fn a_second_full_restart_expires_no_lock() {
     simulate(async {
         let (mut cluster, leader) = booted(69, 3).await;
-        assert!(gets(&cluster, leader, 0, seconds(10)).await);
+        assert!(try_acquire(&cluster, leader, 0, seconds(10)).await);
         for id in 1..=3 {
             cluster.kill(id, None);
         }
@@ -176,7 +188,7 @@ fn a_second_full_restart_expires_no_lock() {
             cluster.start(id).await.unwrap();
         }
         let leader = cluster.wait_for_leader().await.unwrap();
-        assert!(gets(&cluster, leader, 1, seconds(40)).await);
+        assert!(try_acquire(&cluster, leader, 1, seconds(40)).await);
         cluster.start(3).await.unwrap();
         let leader = restart(&mut cluster, seconds(20)).await;
         assert!(is_taken(&cluster, leader, 1).await);
@@ -192,7 +204,7 @@ fn a_new_leader_continues_cluster_time() {
         for id in 1..=3 {
             set_wall(&cluster, id, id as i64 * HOUR_MS);
         }
-        assert!(gets(&cluster, first, 0, seconds(60)).await);
+        assert!(try_acquire(&cluster, first, 0, seconds(60)).await);
         sleep(seconds(10)).await;
         let mut leader = first;
         // Restart each leader in turn, so that no node remembers the cluster time from the start.
@@ -221,13 +233,13 @@ fn expired_keys_are_invisible_to_every_reader() {
         {
             for id in [leader, follower] {
                 let name = (10 * id) as u8 + name as u8;
-                assert!(gets(&cluster, id, name, seconds(5)).await);
+                assert!(try_acquire(&cluster, id, name, seconds(5)).await);
                 assert!(is_held(&cluster, id, name, level).await);
                 sleep(seconds(8)).await;
                 assert!(!is_held(&cluster, id, name, level).await, "{level:?}");
             }
         }
-        assert!(gets(&cluster, leader, 0, seconds(5)).await);
+        assert!(try_acquire(&cluster, leader, 0, seconds(5)).await);
         sleep(seconds(60)).await;
         let held = is_held(&cluster, follower, 0, ReadLevel::Stale).await;
         assert!(!held, "time advances without reads");
@@ -249,11 +261,20 @@ fn an_older_leader_is_sent_expiry_times_based_on_its_clock() {
             sleep(seconds(30)).await;
             cluster.start(follower).await.unwrap();
             assert_eq!(cluster.leader(), Some(leader));
-            assert!(gets(&cluster, follower, name, seconds(5)).await, "{ahead}");
-            assert!(!gets(&cluster, follower, name, seconds(5)).await, "{ahead}");
+            assert!(
+                try_acquire(&cluster, follower, name, seconds(5)).await,
+                "{ahead}"
+            );
+            assert!(
+                !try_acquire(&cluster, follower, name, seconds(5)).await,
+                "{ahead}"
+            );
             assert!(is_taken(&cluster, leader, name).await, "{ahead}");
             sleep(seconds(8)).await;
-            assert!(gets(&cluster, follower, name, seconds(5)).await, "{ahead}");
+            assert!(
+                try_acquire(&cluster, follower, name, seconds(5)).await,
+                "{ahead}"
+            );
         }
     });
 }

@@ -19,7 +19,7 @@ async fn make_leader(cluster: &Cluster, id: NodeId) -> Node {
     cluster.node(id)
 }
 
-fn levels(cluster: &Cluster) -> Vec<u16> {
+fn format_versions(cluster: &Cluster) -> Vec<u16> {
     let alive = cluster.alive().into_iter();
     alive.map(|id| cluster.node(id).format_version()).collect()
 }
@@ -56,7 +56,7 @@ fn full_disks_do_not_stop_upgraded_nodes() {
             "the node's disk is full"
         );
         cluster.heal();
-        while levels(&cluster) != [formats::NEWEST; 3] {
+        while format_versions(&cluster) != [formats::NEWEST; 3] {
             sleep(Duration::from_millis(10)).await;
         }
         cluster.settle().await.unwrap();
@@ -100,7 +100,7 @@ fn s50_the_format_version_is_raised_when_every_member_supports_it() {
             formats::NEWEST,
             "a repeated upgrade changes nothing"
         );
-        while levels(&cluster) != [formats::NEWEST; 3] {
+        while format_versions(&cluster) != [formats::NEWEST; 3] {
             sleep(Duration::from_millis(10)).await;
         }
 
@@ -122,7 +122,7 @@ fn s50_the_format_version_is_raised_when_every_member_supports_it() {
         for id in 1..=4 {
             cluster.start(id).await.unwrap();
         }
-        assert_eq!(levels(&cluster), [formats::NEWEST; 4]);
+        assert_eq!(format_versions(&cluster), [formats::NEWEST; 4]);
 
         // The old build rejects the upgraded directory. With an empty disk it starts, but its peers reject it.
         let error = change_build(&mut cluster, 4, 1)
@@ -169,7 +169,7 @@ fn s51_power_is_lost_at_every_step_of_an_upgrade() {
                 cluster.kill(id, Some(modes[(step + id) as usize % 3]));
             }
             cluster.settle().await.unwrap();
-            let found = levels(&cluster);
+            let found = format_versions(&cluster);
             assert!(
                 found == [1; 3] || found == [formats::NEWEST; 3],
                 "step {step}: {found:?}"
@@ -188,7 +188,7 @@ fn s51_power_is_lost_at_every_step_of_an_upgrade() {
                 formats::NEWEST
             );
             cluster.converge().await.unwrap();
-            assert_eq!(levels(&cluster), [formats::NEWEST; 3]);
+            assert_eq!(format_versions(&cluster), [formats::NEWEST; 3]);
             assert_eq!(cluster.invariant_checker.violations(), Vec::<String>::new());
         });
     }

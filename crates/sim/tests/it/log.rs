@@ -177,17 +177,17 @@ fn a_node_joins_under_a_load_of_large_entries() {
         cluster.start(4).await.unwrap();
         change(&node, MemberChange::Remove([old].into())).await;
         change(&node, MemberChange::AddLearner(4, member(4))).await;
-        let level = async {
+        let caught_up = async {
             loop {
                 let status = node.status();
-                let has = status.progress.get(&4).copied().flatten();
-                if has.is_some_and(|has| has + 5 > status.last_index.unwrap_or(0)) {
+                let matched = status.progress.get(&4).copied().flatten();
+                if matched.is_some_and(|matched| matched + 5 > status.last_index.unwrap_or(0)) {
                     break;
                 }
                 sleep(Duration::from_millis(50)).await;
             }
         };
-        timeout(Duration::from_secs(30), level).await.unwrap();
+        timeout(Duration::from_secs(30), caught_up).await.unwrap();
         assert_eq!(cluster.invariant_checker.snapshots() - before, 1);
         promote(&node, 4).await;
         assert!(!writer.is_finished());

@@ -111,9 +111,9 @@ fn s08_bitrot_while_alone() {
         }
         damage(&cluster, 1, 2);
         sleep(Duration::from_secs(100)).await;
-        let outcome = reasons.0.lock().unwrap().clone();
-        assert_eq!(outcome.len(), 1, "{outcome:?}");
-        assert!(outcome[0].starts_with("no other node"), "{outcome:?}");
+        let reported = reasons.0.lock().unwrap().clone();
+        assert_eq!(reported.len(), 1, "{reported:?}");
+        assert!(reported[0].starts_with("no other node"), "{reported:?}");
         for id in 2..=3 {
             cluster.start(id).await.unwrap();
         }

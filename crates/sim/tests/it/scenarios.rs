@@ -238,9 +238,9 @@ fn s07_bitrot_names() {
         let damaged_node = follower_of(&cluster, leader);
         cluster.kill(damaged_node, None);
         let intact_disk = cluster.machines[&damaged_node].disk.clone();
-        let named = files(&intact_disk, Target::Names);
-        assert!(named.len() >= 3, "{named:?}");
-        for path in named {
+        let metadata_files = files(&intact_disk, Target::Metadata);
+        assert!(metadata_files.len() >= 3, "{metadata_files:?}");
+        for path in metadata_files {
             for is_lost in [false, true] {
                 let disk = intact_disk.fork();
                 if is_lost {
@@ -490,13 +490,13 @@ fn s17_bridge() {
 
 #[test]
 fn s18_one_way() {
-    for is_isolated in [true, false] {
+    for blocks_incoming in [true, false] {
         simulate(async {
             let (mut cluster, leader) = booted(18, 3).await;
             let load = load(&mut cluster);
             let term = cluster.node(leader).status().term;
             for id in (1..=3).filter(|&id| id != leader) {
-                if is_isolated {
+                if blocks_incoming {
                     cluster.net.cut(id, leader);
                 } else {
                     cluster.net.cut(leader, id);
@@ -715,7 +715,7 @@ fn a_lease_survives_a_restart_of_its_granter() {
             let point = old.read_barrier(ReadLevel::Lease).await.unwrap();
             assert!(
                 point.lease_term.is_some(),
-                "the granter receives the request"
+                "the granter's responses keep the lease valid"
             );
             cut_from_leader(granter).await;
             cluster.kill(granter, None);
@@ -1117,11 +1117,11 @@ impl WatchedChanges {
         let Ok(mut watch) = point.db.watch(WatchOptions::from(SeqNo(self.next))) else {
             return false;
         };
-        let mut has_reported = false;
+        let mut received_changes = false;
         loop {
             match watch.step() {
                 Ok(WatchStep::Batch(batch)) => {
-                    has_reported = true;
+                    received_changes = true;
                     for event in batch.events() {
                         self.take(event.version.0, event.change);
                     }
@@ -1131,7 +1131,7 @@ impl WatchedChanges {
                     sleep(Duration::from_millis(5)).await;
                 }
                 Ok(WatchStep::CaughtUp) => return true,
-                Err(_) => return has_reported,
+                Err(_) => return received_changes,
             }
         }
     }
@@ -1159,17 +1159,17 @@ fn s37_changes_across_leaders() {
     simulate(async {
         let (mut cluster, mut leader) = booted(37, 3).await;
         let load = load(&mut cluster);
-        let mut reported = WatchedChanges {
+        let mut changes = WatchedChanges {
             next: 1,
             ..WatchedChanges::default()
         };
-        let mut nodes_that_reported = BTreeSet::new();
+        let mut serving_nodes = BTreeSet::new();
         for round in 0..9 {
             let id = [leader, leader % 3 + 1, (leader + 1) % 3 + 1][round % 3];
             let node = cluster.node(id);
             let end = Instant::now() + Duration::from_millis(300);
-            if reported.listen(&node, end).await {
-                nodes_that_reported.insert(id);
+            if changes.listen(&node, end).await {
+                serving_nodes.insert(id);
             }
             drop(node);
             cluster.kill(leader, (round % 2 == 0).then_some(CrashMode::DropUnsynced));
@@ -1181,30 +1181,30 @@ fn s37_changes_across_leaders() {
             // Catch up before further restarts discard the changes not yet consumed.
             let node = cluster.node(leader);
             assert!(
-                reported.listen(&node, Instant::now()).await,
+                changes.listen(&node, Instant::now()).await,
                 "the new leader has the data"
             );
         }
-        assert_eq!(nodes_that_reported.len(), 3, "{nodes_that_reported:?}");
+        assert_eq!(serving_nodes.len(), 3, "{serving_nodes:?}");
         cluster.heal();
         load.end().await;
         cluster.settle().await.unwrap();
         let node = cluster.node(cluster.wait_for_leader().await.unwrap());
-        assert!(reported.listen(&node, Instant::now()).await);
-        assert!(reported.next > 100, "{} versions", reported.next);
+        assert!(changes.listen(&node, Instant::now()).await);
+        assert!(changes.next > 100, "{} versions", changes.next);
         let db = node.db();
         let namespace = db.default_namespace();
         let mut scan = db.scan(&namespace, ScanOptions::default()).unwrap();
-        let mut there = BTreeMap::new();
+        let mut stored = BTreeMap::new();
         while scan.next().unwrap() {
             let entry = db.get_entry(&namespace, scan.key()).unwrap().unwrap();
-            there.insert(scan.key().to_vec(), (entry.value.to_vec(), entry.version.0));
+            stored.insert(scan.key().to_vec(), (entry.value.to_vec(), entry.version.0));
         }
         assert!(
-            there == reported.keys,
+            stored == changes.keys,
             "{} keys and {}",
-            there.len(),
-            reported.keys.len()
+            stored.len(),
+            changes.keys.len()
         );
         assert_eq!(cluster.invariant_checker.violations(), Vec::<String>::new());
     });
@@ -1245,7 +1245,7 @@ fn s38_overload() {
         assert_eq!(
             cluster.node(leader).status().term,
             term,
-            "elections are quiet"
+            "overload does not cause an election"
         );
         cluster.heal();
         let written = cluster.node(leader).propose(put(b"k", b"v", None)).await;

@@ -47,9 +47,9 @@ fn a_read_waits_until_committed_entries_are_applied() {
             "the node applied all entries: {status:?}"
         );
         let key = (0..200).map(|n| format!("key{n:05}")).find(|key| {
-            let there =
+            let has_key =
                 |node: &firn_replica::Node| node.db().get(key.as_bytes()).unwrap().is_some();
-            there(&other) && !there(&node)
+            has_key(&other) && !has_key(&node)
         });
         let key = key.expect("a key that is committed and not applied by the leader");
         let start_read = |level| {
@@ -115,8 +115,8 @@ fn a_watch_ends_where_a_snapshot_replaces_its_state() {
         let mut watch = node.db().watch(WatchOptions::from(SeqNo(1))).unwrap();
         let mut next = 1;
         listen(&mut watch, &mut next).unwrap();
-        let outcome = next;
-        assert!(outcome > 20, "{outcome}");
+        let resume_version = next;
+        assert!(resume_version > 20, "{resume_version}");
         cluster.partition(&[absent_node].into());
         fill(&cluster, leader, 400).await;
         cluster.node(leader).snapshot().await.unwrap();
@@ -124,7 +124,7 @@ fn a_watch_ends_where_a_snapshot_replaces_its_state() {
         let purged = cluster.node(leader).status().purged.unwrap().index;
         assert!(purged > node.status().last_index.unwrap(), "{purged}");
         listen(&mut watch, &mut next).unwrap();
-        assert_eq!(next, outcome, "the node is partitioned");
+        assert_eq!(next, resume_version, "the node is partitioned");
         cluster.settle().await.unwrap();
         assert!(
             node.status().purged.unwrap().index >= purged,
@@ -133,11 +133,11 @@ fn a_watch_ends_where_a_snapshot_replaces_its_state() {
 
         let ended = listen(&mut watch, &mut next).unwrap_err();
         assert!(matches!(ended, Error::Closed(_)), "{ended}");
-        assert_eq!(next, outcome, "no event is reported after the gap");
-        match node.db().watch(WatchOptions::from(SeqNo(outcome))) {
+        assert_eq!(next, resume_version, "no event is reported after the gap");
+        match node.db().watch(WatchOptions::from(SeqNo(resume_version))) {
             Err(Error::WatchTooOld { wanted, oldest }) => {
                 assert!(
-                    wanted == outcome && oldest >= outcome + 400,
+                    wanted == resume_version && oldest >= resume_version + 400,
                     "{wanted} {oldest}"
                 );
             }
@@ -186,13 +186,13 @@ fn large_values_are_in_the_same_files_on_all_nodes() {
             };
             files.into_iter().map(read).collect::<Vec<_>>()
         };
-        let (own, others) = (blobs(leader), [1, 2, 3].map(blobs));
+        let (leader_blobs, others) = (blobs(leader), [1, 2, 3].map(blobs));
         let is_common = |file| others.iter().all(|files| files.contains(file));
-        let common = own.iter().filter(|file| is_common(file)).count();
+        let common = leader_blobs.iter().filter(|file| is_common(file)).count();
         assert!(
-            common >= 5 && common * 4 >= own.len() * 3,
+            common >= 5 && common * 4 >= leader_blobs.len() * 3,
             "{common} of {}",
-            own.len()
+            leader_blobs.len()
         );
     });
 }
