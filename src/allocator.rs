@@ -17,8 +17,8 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 pub(crate) fn tune() {
     #[cfg(all(target_os = "linux", target_env = "gnu", not(feature = "jemalloc")))]
     {
-        const MAP_FROM_BYTES: libc::c_int = 256 << 10;
+        const MMAP_THRESHOLD_BYTES: libc::c_int = 256 << 10;
         // SAFETY: `mallopt` only sets an allocator parameter, and no other thread exists yet.
-        unsafe { libc::mallopt(libc::M_MMAP_THRESHOLD, MAP_FROM_BYTES) };
+        unsafe { libc::mallopt(libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES) };
     }
 }

@@ -18,7 +18,7 @@ use firn_import::files::open_input;
 
 use crate::exit::{Failure, Result};
 
-fn named(path: &Path) -> impl Fn(io::Error) -> Failure {
+fn error_for(path: &Path) -> impl Fn(io::Error) -> Failure {
     let path = path.to_path_buf();
     move |error| Failure::usage(format!("{}: {error}", path.display()))
 }
@@ -47,7 +47,7 @@ pub(crate) fn read_input(path: &Path, limit: usize) -> Result<Vec<u8>> {
     let read = open_input(path)?
         .take(limit as u64 + 1)
         .read_to_end(&mut bytes);
-    read.map_err(named(path))?;
+    read.map_err(error_for(path))?;
     if bytes.len() > limit {
         let message = format!("{}: longer than the limit of {limit} bytes", path.display());
         return Err(Failure::new(crate::exit::Exit::Refused, message));
@@ -69,23 +69,23 @@ pub(crate) fn create_output(
         .is_some_and(|existing| !existing.is_file())
     {
         let file = OpenOptions::new().write(true).open(path);
-        let mut out = io::BufWriter::with_capacity(BUFFER, file.map_err(named(path))?);
+        let mut out = io::BufWriter::with_capacity(BUFFER, file.map_err(error_for(path))?);
         write(&mut out)?;
         return Ok(out.flush()?);
     }
     let target = target_of(path)?;
-    let (partial, file) = Partial::create(&target)?;
+    let (partial, file) = PartialFile::create(&target)?;
     if let Some(existing) = existing {
         let copied_permissions = file.set_permissions(existing.permissions());
-        copied_permissions.map_err(named(&partial.0))?;
+        copied_permissions.map_err(error_for(&partial.0))?;
     }
     let mut out = io::BufWriter::with_capacity(BUFFER, file);
     write(&mut out)?;
     let file = out
         .into_inner()
-        .map_err(|e| named(&partial.0)(e.into_error()))?;
-    file.sync_all().map_err(named(&partial.0))?;
-    std::fs::rename(&partial.0, &target).map_err(named(&target))
+        .map_err(|e| error_for(&partial.0)(e.into_error()))?;
+    file.sync_all().map_err(error_for(&partial.0))?;
+    std::fs::rename(&partial.0, &target).map_err(error_for(&target))
 }
 
 /// The first and the last `len` bytes of a regular file. `None` if the path is missing or something else.
@@ -99,14 +99,14 @@ pub(crate) fn read_head_and_tail(path: &Path, len: u64) -> Result<Option<[Vec<u8
         return Ok(None);
     };
     let (file, len) = (
-        std::fs::File::open(path).map_err(named(path))?,
+        std::fs::File::open(path).map_err(error_for(path))?,
         len.min(size),
     );
     let read = |at| {
         let mut bytes = vec![0; len as usize];
         file.read_exact_at(&mut bytes, at)
             .map(|()| bytes)
-            .map_err(named(path))
+            .map_err(error_for(path))
     };
     Ok(Some([read(0)?, read(size - len)?]))
 }
@@ -128,23 +128,23 @@ fn target_of(path: &Path) -> Result<PathBuf> {
     )))
 }
 
-/// Calls `each` on SIGINT, SIGTERM or SIGHUP, then exits with code 128 plus the signal number. A signal that was
+/// Calls `handler` on SIGINT, SIGTERM or SIGHUP, then exits with code 128 plus the signal number. A signal that was
 /// ignored at startup (under `nohup`, or in a background job) stays ignored. If a handler cannot be installed, that
-/// signal ends the process without calling `each`.
-pub(crate) fn on_signal(each: impl FnOnce() + Send + 'static) -> Result<()> {
-    install_signal_handler(each, None::<fn()>)
+/// signal ends the process without calling `handler`.
+pub(crate) fn on_signal(handler: impl FnOnce() + Send + 'static) -> Result<()> {
+    install_signal_handler(handler, None::<fn()>)
 }
 
-/// Like [`on_signal`], but a second signal calls `on_second` and exits even if `each` is still running.
+/// Like [`on_signal`], but a second signal calls `on_second` and exits even if `handler` is still running.
 pub(crate) fn on_signal_or_second(
-    each: impl FnOnce() + Send + 'static,
+    handler: impl FnOnce() + Send + 'static,
     on_second: impl FnOnce() + Send + 'static,
 ) -> Result<()> {
-    install_signal_handler(each, Some(on_second))
+    install_signal_handler(handler, Some(on_second))
 }
 
 fn install_signal_handler(
-    each: impl FnOnce() + Send + 'static,
+    handler: impl FnOnce() + Send + 'static,
     on_second: Option<impl FnOnce() + Send + 'static>,
 ) -> Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
@@ -152,7 +152,7 @@ fn install_signal_handler(
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_io()
         .build()
-        .map_err(named(path))?;
+        .map_err(error_for(path))?;
     let ignored = ignored_signals();
     let kinds = [
         SignalKind::interrupt(),
@@ -189,17 +189,17 @@ fn install_signal_handler(
     let wait = move || {
         let code = next();
         if let Some(on_second) = on_second {
-            // If the thread cannot be spawned, the process exits when `each` returns.
+            // If the thread cannot be spawned, the process exits when `handler` returns.
             let _ = thread().spawn(move || {
                 let code = next();
                 on_second();
                 std::process::exit(code);
             });
         }
-        each();
+        handler();
         std::process::exit(code);
     };
-    thread().spawn(wait).map_err(named(path))?;
+    thread().spawn(wait).map_err(error_for(path))?;
     Ok(())
 }
 
@@ -212,9 +212,9 @@ fn ignored_signals() -> u64 {
 }
 
 /// A temporary output file that is removed on error or on a signal (Ctrl-C).
-struct Partial(PathBuf);
+struct PartialFile(PathBuf);
 
-impl Partial {
+impl PartialFile {
     /// Creates a uniquely named file next to `target`.
     fn create(target: &Path) -> Result<(Self, File)> {
         let Some(name) = target.file_name() else {
@@ -241,7 +241,7 @@ impl Partial {
                     return Ok((Self(path), file));
                 }
                 Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}
-                Err(e) => return Err(named(&path)(e)),
+                Err(e) => return Err(error_for(&path)(e)),
             }
         }
         let message = format!(
@@ -252,7 +252,7 @@ impl Partial {
     }
 }
 
-impl Drop for Partial {
+impl Drop for PartialFile {
     fn drop(&mut self) {
         // The file no longer exists if it was renamed to its target.
         let _ = std::fs::remove_file(&self.0);
@@ -262,7 +262,7 @@ impl Drop for Partial {
 /// Writes a generated file, making its directory. An existing file is replaced only if it contains `signature`.
 pub(crate) fn write_generated(path: &Path, bytes: &[u8], signature: &str) -> Result<()> {
     if path.exists() {
-        let old = std::fs::read(path).map_err(named(path))?;
+        let old = std::fs::read(path).map_err(error_for(path))?;
         if !String::from_utf8_lossy(&old).contains(signature) {
             return Err(Failure::usage(format!(
                 "{} exists and was not written by firn: move it, or choose another directory",
@@ -271,9 +271,9 @@ pub(crate) fn write_generated(path: &Path, bytes: &[u8], signature: &str) -> Res
         }
     }
     if let Some(dir) = path.parent() {
-        std::fs::create_dir_all(dir).map_err(named(dir))?;
+        std::fs::create_dir_all(dir).map_err(error_for(dir))?;
     }
-    std::fs::write(path, bytes).map_err(named(path))
+    std::fs::write(path, bytes).map_err(error_for(path))
 }
 
 /// Reads and trims a file in `/proc` or `/sys`. Returns `None` if it cannot be read.
@@ -306,11 +306,11 @@ pub(crate) fn now() -> Instant {
 pub(crate) fn wait_until(until: Instant) {
     const SPIN: Duration = Duration::from_micros(60);
     loop {
-        let Some(left) = until.checked_duration_since(Instant::now()) else {
+        let Some(remaining) = until.checked_duration_since(Instant::now()) else {
             return;
         };
-        if left > SPIN {
-            std::thread::sleep(left - SPIN);
+        if remaining > SPIN {
+            std::thread::sleep(remaining - SPIN);
         } else {
             std::hint::spin_loop();
         }
@@ -329,7 +329,7 @@ impl TempDir {
             match std::fs::DirBuilder::new().mode(0o700).create(&path) {
                 Ok(()) => return Ok(Self(path)),
                 Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}
-                Err(e) => return Err(named(&path)(e)),
+                Err(e) => return Err(error_for(&path)(e)),
             }
         }
         Err(Failure::usage(format!(
@@ -372,7 +372,7 @@ pub(crate) fn env_path(variable: &str) -> Option<PathBuf> {
 pub(crate) fn env_var(name: &str) -> Option<String> {
     let found = environment()
         .into_iter()
-        .find(|(known, value)| known == name && !value.is_empty());
+        .find(|(variable, value)| variable == name && !value.is_empty());
     found.map(|(_, value)| firn_server::config::unquote_variable(&value).to_owned())
 }
 

@@ -131,16 +131,16 @@ pub(crate) enum Store {
 
 /// The server address from the flag or the environment, if any, with the default port added if it has none.
 pub(crate) fn named_server(flag: Option<&String>) -> Option<String> {
-    let named = flag.cloned().or_else(|| host::env_var(SERVER))?;
-    let has_port = match named.strip_prefix('[') {
+    let address = flag.cloned().or_else(|| host::env_var(SERVER))?;
+    let has_port = match address.strip_prefix('[') {
         Some(rest) => !rest.ends_with(']'),
-        None => named.contains([':', '/']),
+        None => address.contains([':', '/']),
     };
     // Leave a bare number unchanged, so that the client reports the missing host.
-    let is_number = named.bytes().all(|byte| byte.is_ascii_digit());
+    let is_number = address.bytes().all(|byte| byte.is_ascii_digit());
     Some(match has_port || is_number {
-        true => named,
-        false => format!("{named}:{DEFAULT_PORT}"),
+        true => address,
+        false => format!("{address}:{DEFAULT_PORT}"),
     })
 }
 
@@ -610,7 +610,7 @@ mod tests {
 
     #[test]
     fn an_address_without_a_port_uses_the_default() {
-        for (named, is) in [
+        for (address, expected) in [
             ("db", "db:8080"),
             ("http", "http:8080"),
             ("10.0.0.7", "10.0.0.7:8080"),
@@ -620,7 +620,7 @@ mod tests {
             ("http://db", "http://db"),
             ("8081", "8081"),
         ] {
-            assert_eq!(server(Some(&named.to_owned())), is);
+            assert_eq!(server(Some(&address.to_owned())), expected);
         }
     }
 }

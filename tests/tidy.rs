@@ -184,7 +184,7 @@ fn sources() -> Vec<PathBuf> {
         .collect()
 }
 
-fn refuse(problems: &[String]) {
+fn assert_no_problems(problems: &[String]) {
     assert!(problems.is_empty(), "\n{}\n", problems.join("\n"));
 }
 
@@ -245,7 +245,7 @@ fn crates_use_only_allowed_dependencies() {
             }
         }
     }
-    refuse(&problems);
+    assert_no_problems(&problems);
 }
 
 #[test]
@@ -262,7 +262,7 @@ fn embedded_crates_stay_light() {
             ));
         }
     }
-    refuse(&problems);
+    assert_no_problems(&problems);
 }
 
 /// The paths that a line names below `crate::`, without those in comments: `crate::a::b` gives
@@ -417,7 +417,7 @@ fn modules_follow_the_module_order() {
             )
         }));
     }
-    refuse(&problems);
+    assert_no_problems(&problems);
 }
 
 /// The paths in a source below `crate::`, those in braces one by one: `crate::a::{b, c::D}` gives
@@ -475,11 +475,11 @@ fn imports(sources: &BTreeMap<String, String>) -> BTreeMap<&str, BTreeSet<&str>>
         let items = named_items(code);
         let mut named: BTreeSet<&str> = items.iter().filter_map(|path| file_of(path)).collect();
         let below = format!("{module}::");
-        let position = sources.keys().filter(|other| {
+        let submodules = sources.keys().filter(|other| {
             let name = other.strip_prefix(&below);
             name.is_some_and(|name| refers_to_submodule(code, name))
         });
-        named.extend(position.map(String::as_str));
+        named.extend(submodules.map(String::as_str));
         named.remove(module.as_str());
         all.insert(module.as_str(), named);
     }
@@ -531,18 +531,18 @@ fn import_cycles_are_small() {
             }
         }
     }
-    refuse(&problems);
+    assert_no_problems(&problems);
 }
 
 #[test]
 fn sources_are_clean() {
     // The markers are split, so that this check does not flag its own source.
-    let stray = [
+    let markers = [
         concat!("TO", "DO"),
         concat!("FIX", "ME"),
         concat!("XX", "X:"),
     ];
-    let machine = [
+    let machine_paths = [
         concat!("/wo", "rk/"),
         concat!("/tmp/", "wt"),
         concat!("/ro", "ot/"),
@@ -563,10 +563,10 @@ fn sources_are_clean() {
                     "{location}: {width} columns, at most {MAX_LINE_COLUMNS}"
                 ));
             }
-            if let Some(word) = stray.iter().find(|word| line.contains(**word)) {
+            if let Some(word) = markers.iter().find(|word| line.contains(**word)) {
                 problems.push(format!("{location}: {word}: do it, or open an issue"));
             }
-            if let Some(word) = machine.iter().find(|word| line.contains(**word)) {
+            if let Some(word) = machine_paths.iter().find(|word| line.contains(**word)) {
                 problems.push(format!("{location}: {word} is a machine-specific path"));
             }
         }
@@ -583,13 +583,13 @@ fn sources_are_clean() {
     for path in texts() {
         let text = fs::read_to_string(&path).unwrap();
         for (i, line) in text.lines().enumerate() {
-            if let Some(word) = machine.iter().find(|word| line.contains(**word)) {
+            if let Some(word) = machine_paths.iter().find(|word| line.contains(**word)) {
                 let location = format!("{}:{}", shown(&path), i + 1);
                 problems.push(format!("{location}: {word} is a machine-specific path"));
             }
         }
     }
-    refuse(&problems);
+    assert_no_problems(&problems);
 }
 
 /// Documents, manifests and scripts.
@@ -644,7 +644,7 @@ fn links_in_documents_exist() {
             }
         }
     }
-    refuse(&problems);
+    assert_no_problems(&problems);
 }
 
 /// If the text of a link is a function name, the linked file defines that function. Documents link to tests this way.
@@ -672,7 +672,7 @@ fn documents_name_functions_that_exist() {
             }
         }
     }
-    refuse(&problems);
+    assert_no_problems(&problems);
 }
 
 /// `docs/architecture.md` lists every module and folder of the engine.
@@ -687,7 +687,7 @@ fn the_architecture_page_lists_every_engine_module() {
         .filter(|module| !map.contains(&format!("`{module}`")))
         .map(|module| format!("docs/architecture.md: does not mention {module}"))
         .collect();
-    refuse(&problems);
+    assert_no_problems(&problems);
 }
 
 /// A file that uses `unsafe` allows it explicitly, with a reason.
@@ -712,7 +712,7 @@ fn unsafe_is_allowed_by_name() {
             ));
         }
     }
-    refuse(&problems);
+    assert_no_problems(&problems);
 }
 
 /// Whether a file has `#![allow(unsafe_code, reason = "...")]`, on one line or on several.
@@ -732,7 +732,7 @@ fn public_items_are_documented() {
     let problems: Vec<String> = undocumented
         .map(|dir| format!("{dir}/src/lib.rs: lacks #![deny(missing_docs)]"))
         .collect();
-    refuse(&problems);
+    assert_no_problems(&problems);
 }
 
 /// Every file is part of the build: some other file has a `mod` for it.
@@ -769,7 +769,7 @@ fn no_source_is_left_out() {
             problems.push(format!("{}: no `mod {name};` anywhere", shown(&path)));
         }
     }
-    refuse(&problems);
+    assert_no_problems(&problems);
 }
 
 fn declares(line: &str, name: &str) -> bool {

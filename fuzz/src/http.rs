@@ -162,7 +162,9 @@ fn database() -> (Db, Env) {
     let ns = db.default_namespace();
     let mut batch = WriteBatch::new();
     for key in ["a", "b", "key", "k/\u{e9}"] {
-        batch.put(&ns, key.as_bytes(), b"value").expect("short");
+        batch
+            .put(&ns, key.as_bytes(), b"value")
+            .expect("within the size limit");
     }
     db.write(batch, &WriteOptions::buffered()).expect("written");
     (db, env)

@@ -44,7 +44,7 @@ pub fn log_segment(data: &[u8]) {
 /// input := step*
 /// step  := 0                                                    the next segment
 ///        | 1 length u8                                          that many times eight zero bytes
-///        | 2 bytes                                              bytes that are no frame
+///        | 2 bytes                                              raw bytes, not a frame
 ///        | kind u8 | flags u8 | synced u16 | claim u8 | bytes   a frame; claim 255: a wrong length
 /// bytes := length u16 | as many bytes
 /// ```
@@ -68,9 +68,9 @@ pub fn log_frames(data: &[u8]) {
             }
             kind => {
                 let (flags, synced) = (input.u8(), u32::from(input.u16()) * 8);
-                let wrong = input.u8() == 255;
+                let has_wrong_length = input.u8() == 255;
                 let payload = input.bytes();
-                let len = payload.len() as u32 + if wrong { 1 << 12 } else { 0 };
+                let len = payload.len() as u32 + if has_wrong_length { 1 << 12 } else { 0 };
                 frame(last, number, (kind, flags, synced, len), payload);
             }
         }
@@ -132,9 +132,9 @@ fn read_and_recover(disk: MemFs) {
         report.map(|report| (records, report))
     };
     let found = read(&disk);
-    let mut tolerated = 0_usize;
+    let mut verified_records = 0_usize;
     let checked = reader::verify(&disk, dir, None, |_| {
-        tolerated += 1;
+        verified_records += 1;
         Ok::<_, Error>(())
     });
     if let (Ok((records, _)), Ok(report)) = (&found, &checked) {
@@ -142,7 +142,7 @@ fn read_and_recover(disk: MemFs) {
             report.problems.is_empty(),
             "verify finds damage where reading finds none"
         );
-        assert_eq!(records.len(), tolerated);
+        assert_eq!(records.len(), verified_records);
     }
     if let (Err(error), Ok(report)) = (&found, &checked)
         && error.is_corruption()
@@ -198,7 +198,7 @@ pub fn batch(data: &[u8]) {
         assert_eq!(
             DropRecord::decode(&encoded),
             Ok(drop),
-            "a drop is read as written"
+            "a drop record changed in a round trip"
         );
     }
     let Ok(batch) = BatchReader::new(data) else {
@@ -206,21 +206,21 @@ pub fn batch(data: &[u8]) {
     };
     let count = batch.count;
     let mut bytes = 0;
-    let mut good = 0;
-    let mut ended = false;
+    let mut decoded = 0;
+    let mut has_failed = false;
     for operation in batch.operations() {
-        assert!(!ended, "an operation after an error");
+        assert!(!has_failed, "an operation after an error");
         match operation {
             Ok(operation) => {
-                good += 1;
+                decoded += 1;
                 bytes += operation.key.len() + operation.value.len();
             }
-            Err(_) => ended = true,
+            Err(_) => has_failed = true,
         }
     }
-    assert!(bytes <= data.len() && good <= count);
+    assert!(bytes <= data.len() && decoded <= count);
     assert!(
-        ended || good == count,
+        has_failed || decoded == count,
         "operations are missing without an error"
     );
 }

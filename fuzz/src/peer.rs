@@ -13,7 +13,7 @@ const MAX_BODY_BYTES: usize = 4096;
 pub fn peer(data: &[u8]) {
     frames(data);
     frames(&with_checksums(data));
-    hellos(data);
+    handshake_messages(data);
 }
 
 fn frames(data: &[u8]) {
@@ -23,16 +23,19 @@ fn frames(data: &[u8]) {
         match decode(&mut input, MAX_BODY_BYTES) {
             Ok(Decoded::Frame(frame)) => found.push(frame),
             Ok(Decoded::More(more)) => {
-                assert!(more > 0, "nothing is missing");
+                assert!(more > 0, "the decoder asks for zero more bytes");
                 break Ok(());
             }
             Err(error) => break Err(error),
         }
     };
-    let taken: Vec<u8> = found.iter().flat_map(Frame::encode).collect();
-    assert!(data.starts_with(&taken), "a frame changed in a round trip");
+    let encoded: Vec<u8> = found.iter().flat_map(Frame::encode).collect();
+    assert!(
+        data.starts_with(&encoded),
+        "a frame changed in a round trip"
+    );
     for frame in &found {
-        hellos(&frame.body);
+        handshake_messages(&frame.body);
     }
     let mut incremental = BytesMut::new();
     let mut frames = found.iter();
@@ -71,7 +74,7 @@ fn with_checksums(data: &[u8]) -> Vec<u8> {
     bytes
 }
 
-fn hellos(data: &[u8]) {
+fn handshake_messages(data: &[u8]) {
     if let Some(hello) = Hello::decode(data) {
         assert_eq!(hello.encode(), data);
         let _ = hello.negotiate_version(0);

@@ -43,8 +43,8 @@ pub fn replica_message(data: &[u8]) {
         let decoded = Request::decode(&request.encode().into());
         assert_eq!(decoded, Ok(request), "a request changed in a round trip");
     }
-    if let Ok(answer) = Response::decode(data) {
-        let decoded = Response::decode(&answer.encode());
-        assert_eq!(decoded, Ok(answer), "a response changed in a round trip");
+    if let Ok(response) = Response::decode(data) {
+        let decoded = Response::decode(&response.encode());
+        assert_eq!(decoded, Ok(response), "a response changed in a round trip");
     }
 }

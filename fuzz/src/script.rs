@@ -119,7 +119,8 @@ fn source(data: &[u8]) -> String {
             *first = ARGUMENTS[rng.index(ARGUMENTS.len())];
         }
         let call = format!("{function}({})", arguments.join(", "));
-        writeln!(source, "do {} end", context.replace('@', &call)).expect("a string grows");
+        writeln!(source, "do {} end", context.replace('@', &call))
+            .expect("writing to a String cannot fail");
     }
     source + "return r"
 }
@@ -136,7 +137,8 @@ impl Client {
     fn send(&mut self, words: &[&str]) {
         let mut request = format!("*{}\r\n", words.len());
         for word in words {
-            write!(request, "${}\r\n{word}\r\n", word.len()).expect("a string grows");
+            write!(request, "${}\r\n{word}\r\n", word.len())
+                .expect("writing to a String cannot fail");
         }
         self.0
             .get_mut()

@@ -174,7 +174,7 @@ fn commands() -> Vec<(&'static str, Vec<u8>)> {
 /// gRPC messages. The first byte of each is the index of its method.
 fn messages() -> Vec<Seed> {
     let field = |number: u8, bytes: &[u8]| {
-        let len = u8::try_from(bytes.len()).expect("short");
+        let len = u8::try_from(bytes.len()).expect("within the size limit");
         [&[number << 3 | 2, len], bytes].concat()
     };
     let key = field(2, b"a");
@@ -293,7 +293,7 @@ fn dialects() -> Vec<Seed> {
     ];
     type Exchange<'a> = (&'static str, &'a [(&'a str, &'a str, &'a str)]);
     let seed = |(index, (name, requests)): (usize, &Exchange<'_>)| {
-        let mut bytes = vec![u8::try_from(index).expect("few")];
+        let mut bytes = vec![u8::try_from(index).expect("fewer than 256 dialects")];
         for (method, target, body) in *requests {
             let request = format!(
                 "{method} {target} HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n\
@@ -312,14 +312,18 @@ fn batch() -> Vec<u8> {
     let disk = MemFs::new();
     let db = Db::open_with(sim_env(&disk), "/db", options()).expect("a database");
     let mut batch = WriteBatch::new();
-    batch.put(NamespaceId(0), b"key", b"value").expect("short");
+    batch
+        .put(NamespaceId(0), b"key", b"value")
+        .expect("within the size limit");
     batch
         .put_expiring(NamespaceId(0), b"soon", b"gone", 1 << 41)
-        .expect("short");
-    batch.delete(NamespaceId(0), b"old").expect("short");
+        .expect("within the size limit");
+    batch
+        .delete(NamespaceId(0), b"old")
+        .expect("within the size limit");
     batch
         .delete_range(NamespaceId(0), b"a", b"b")
-        .expect("short");
+        .expect("within the size limit");
     db.write(batch, &WriteOptions::sync()).expect("written");
     db.close().expect("closed");
     let mut last = Vec::new();
@@ -333,10 +337,12 @@ fn batch() -> Vec<u8> {
 
 fn replica_command() -> Vec<u8> {
     let mut batch = WriteBatch::new();
-    batch.put(NamespaceId(0), b"key", b"value").expect("short");
+    batch
+        .put(NamespaceId(0), b"key", b"value")
+        .expect("within the size limit");
     batch
         .require(NamespaceId(0), b"key", Condition::VersionEquals(SeqNo(300)))
-        .expect("short");
+        .expect("within the size limit");
     let mut builder = CommandBuilder::new(1 << 40);
     builder.add(&Write::batch(&mut batch));
     builder.add(&Write::create_namespace("n"));
@@ -649,7 +655,9 @@ fn blob_file(compression: Compression) -> Vec<u8> {
     let mut writer =
         BlobWriter::new(file, table::ID, compression).expect("a supported compression");
     for (key, value) in [("a", &b"small"[..]), ("key", &[7; 300]), ("", b"")] {
-        writer.add(key.as_bytes(), value).expect("short");
+        writer
+            .add(key.as_bytes(), value)
+            .expect("within the size limit");
     }
     writer.finish().expect("a disk in memory");
     disk.read_file("/db/000005.blob").expect("the file")
@@ -744,7 +752,9 @@ fn real_manifest() -> Vec<u8> {
                 .expect("written");
         }
         let mut batch = WriteBatch::new();
-        batch.delete_range(&other, b"a", b"b").expect("short");
+        batch
+            .delete_range(&other, b"a", b"b")
+            .expect("within the size limit");
         db.write(batch, &WriteOptions::buffered()).expect("written");
         db.flush().expect("flushed");
     }

@@ -33,14 +33,14 @@ pub fn table_parts(data: &[u8]) {
     let mut file = Vec::new();
     for _ in 0..input.u8() % 8 {
         let compression = input.u8();
-        store(&mut file, input.bytes(), compression);
+        append_block(&mut file, input.bytes(), compression);
     }
     let mut handles = [(0, 0); 4];
     // Blocks are written in file order, which differs from the order of the footer's handles.
     for at in [1, 2, 0, 3] {
         let bytes = input.bytes();
         if at == 0 || at == 3 || !bytes.is_empty() {
-            handles[at] = store(&mut file, bytes, 0);
+            handles[at] = append_block(&mut file, bytes, 0);
         }
     }
     footer(&mut file, handles);
@@ -52,7 +52,7 @@ pub fn block(data: &[u8]) {
     let mut input = Input(data);
     let compression = input.u8();
     let mut file = Vec::new();
-    let (_, stored) = store(&mut file, input.0, compression);
+    let (_, stored) = append_block(&mut file, input.0, compression);
     // An index with one entry, whose separator sorts after the block's keys.
     let mut index = vec![1, 0];
     put_varint(&mut index, stored);
@@ -66,14 +66,14 @@ pub fn block(data: &[u8]) {
     properties.push(bytes.len() as u8);
     properties.extend_from_slice(&bytes);
     let mut handles = [(0, 0); 4];
-    handles[0] = store(&mut file, &index, 0);
-    handles[3] = store(&mut file, &properties, 0);
+    handles[0] = append_block(&mut file, &index, 0);
+    handles[3] = append_block(&mut file, &properties, 0);
     footer(&mut file, handles);
     read_table(&file);
 }
 
 /// Appends a block with its trailer. Returns its offset and length.
-fn store(file: &mut Vec<u8>, payload: &[u8], compression: u8) -> (u64, u64) {
+fn append_block(file: &mut Vec<u8>, payload: &[u8], compression: u8) -> (u64, u64) {
     let offset = file.len() as u64;
     file.extend_from_slice(payload);
     file.push(compression);
@@ -141,9 +141,12 @@ fn read_table(bytes: &[u8]) {
         assert_eq!(
             forward.map(|sum| sum.0),
             Some(check.entries),
-            "verify finds no fault"
+            "verify passed, but a scan failed or missed entries"
         );
-        assert!(backward.is_some(), "verify finds no fault");
+        assert!(
+            backward.is_some(),
+            "verify passed, but a scan failed or missed entries"
+        );
         let order =
             |a: &(Vec<u8>, Trailer), b: &(Vec<u8>, Trailer)| a.0 < b.0 || a.0 == b.0 && a.1 > b.1;
         assert!(
@@ -161,7 +164,7 @@ fn read_table(bytes: &[u8]) {
             SeqNo(trailer.seqno().0.saturating_sub(1)),
         );
         let _ = table.approximate_offset_of(key);
-        let sought = iter
+        let seek_found = iter
             .seek(key)
             .map(|()| iter.valid() && iter.key() == &key[..]);
         let before = iter
@@ -175,7 +178,7 @@ fn read_table(bytes: &[u8]) {
                 };
             assert!(is_expected(unfiltered), "an entry is not found by its key");
             assert!(is_expected(got), "an entry is not found by its hash");
-            assert!(sought.expect("verified") && before.expect("verified"));
+            assert!(seek_found.expect("verified") && before.expect("verified"));
         }
     }
     let _ = table.get(b"", key_hash(b""), SeqNo::MAX);
@@ -214,14 +217,15 @@ pub fn blob(data: &[u8]) {
 ///
 /// ```text
 /// input  := record*
-/// record := compression u8 | claimed length of the value u16 | key u16 length | value u16 length
+/// record := compression u8 | claimed length of the value u16 | key | value
+/// key, value := length u16 | as many bytes
 /// ```
 pub fn blob_records(data: &[u8]) {
     let mut input = Input(data);
     let mut file = b"FIRNBLB\0\x01\0\0\0".to_vec();
     let sum = checksum(&[&file]);
     file.extend_from_slice(&sum);
-    let seal = |offset: usize, bytes: &[u8]| {
+    let record_checksum = |offset: usize, bytes: &[u8]| {
         checksum(&[&ID.0.to_le_bytes(), &(offset as u64).to_le_bytes(), bytes])
     };
     let (mut count, mut values) = (0_u64, 0_u64);
@@ -235,7 +239,7 @@ pub fn blob_records(data: &[u8]) {
         record.push(compression);
         record.extend_from_slice(key);
         record.extend_from_slice(value);
-        let sum = seal(file.len(), &record);
+        let sum = record_checksum(file.len(), &record);
         file.extend_from_slice(&sum);
         file.extend_from_slice(&record);
         count += 1;
@@ -245,13 +249,13 @@ pub fn blob_records(data: &[u8]) {
     footer.extend_from_slice(&count.to_le_bytes());
     footer.extend_from_slice(&values.to_le_bytes());
     footer.extend_from_slice(&[0; 4]);
-    let sum = seal(file.len(), &footer);
+    let sum = record_checksum(file.len(), &footer);
     file.extend_from_slice(&footer);
     file.extend_from_slice(&sum);
     read_blobs(&file);
 }
 
-/// Walks the records of a blob file, finished or not, and reads every value by its pointer. If
+/// Iterates over the records of a blob file, finished or not, and reads every value by its pointer. If
 /// `verify` finds no fault, all of them can be read.
 fn read_blobs(bytes: &[u8]) {
     let (_disk, file) = disk_with("/db/000005.blob", bytes);

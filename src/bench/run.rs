@@ -77,12 +77,12 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
             Target(Store::Remote(Box::new(client.namespace(&ns))))
         }
     };
-    let mut scratch = None;
+    let mut embedded_temp_namespace = None;
     if args.ns.is_none() && args.mix.iter().any(|mix| writes(*mix)) && !target.is_empty()? {
         match &mut target.0 {
             Store::Embedded { db, ns } if !args.no_load => {
                 *ns = db.namespace_or_create(&TempNamespace::name())?;
-                scratch = Some(ns.name().to_owned());
+                embedded_temp_namespace = Some(ns.name().to_owned());
             }
             _ => {
                 return Err(Failure::usage(
@@ -93,8 +93,8 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
         }
     }
     let mut outcomes = Vec::new();
-    let first_reads = args.mix.first().is_some_and(|mix| !fills(*mix));
-    if first_reads && !args.no_load && target.is_empty()? {
+    let needs_data = args.mix.first().is_some_and(|mix| !fills(*mix));
+    if needs_data && !args.no_load && target.is_empty()? {
         note(format_args!(
             "loading {} keys",
             crate::text::count(args.keys)
@@ -103,14 +103,14 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
     }
     let values = Values::new(args.value_size, args.entropy, args.seed);
     for &mix in &args.mix {
-        outcomes.push(Run::new(args, mix, &target, &values).go()?);
+        outcomes.push(Run::new(args, mix, &target, &values).execute()?);
         if fills(mix) {
-            target.settle(args.compact)?;
+            target.wait_idle(args.compact)?;
         }
     }
     report::print(args, dir, &outcomes)?;
     drop(temp_namespace);
-    if let (Some(name), Store::Embedded { db, .. }) = (scratch, &target.0) {
+    if let (Some(name), Store::Embedded { db, .. }) = (embedded_temp_namespace, &target.0) {
         db.drop_namespace(&name)?;
     }
     target.0.close()
@@ -134,15 +134,15 @@ impl TempNamespace {
     fn of(client: Client, cleanup_client: Client, name: &str) -> Result<Self> {
         // Long enough for a responsive server to receive the request, and too short for a user to notice.
         const GRACE_PERIOD: Duration = Duration::from_millis(100);
-        let (name, dropped, left) = (name.to_owned(), name.to_owned(), name.to_owned());
+        let (name, dropped, leftover_name) = (name.to_owned(), name.to_owned(), name.to_owned());
         let drop = move || report_drop_failure(&dropped, cleanup_client.drop_namespace(&dropped));
-        let leave = move || {
+        let warn_leftover = move || {
             host::wait_until(host::now() + GRACE_PERIOD);
             note(format_args!(
-                "the namespace {left} may still exist; remove it with: firn ns drop {left}"
+                "the namespace {leftover_name} may still exist; remove it with: firn ns drop {leftover_name}"
             ));
         };
-        host::on_signal_or_second(drop, leave)?;
+        host::on_signal_or_second(drop, warn_leftover)?;
         Ok(Self { client, name })
     }
 }
@@ -225,11 +225,11 @@ impl Target {
                 },
             )?;
         }
-        self.settle(args.compact)
+        self.wait_idle(args.compact)
     }
 
     /// Waits for background work to finish, so that it does not affect the next workload.
-    fn settle(&self, compact: bool) -> Result<()> {
+    fn wait_idle(&self, compact: bool) -> Result<()> {
         if let Store::Embedded { db, ns } = &self.0 {
             if compact {
                 db.flush()?;
@@ -258,13 +258,13 @@ struct Run<'a> {
 }
 
 /// Per-thread statistics.
-struct Tally {
+struct ThreadStats {
     latency: Histogram<u64>,
     ops: u64,
     found: u64,
     refused: u64,
     bytes: u64,
-    ended: Instant,
+    finished_at: Instant,
 }
 
 impl<'a> Run<'a> {
@@ -293,35 +293,35 @@ impl<'a> Run<'a> {
         }
     }
 
-    fn go(mut self) -> Result<Outcome> {
+    fn execute(mut self) -> Result<Outcome> {
         let before = self.counters();
         self.started = host::now();
         let this = &self;
-        let tallies: Vec<Result<Tally>> = std::thread::scope(|scope| {
+        let thread_stats: Vec<Result<ThreadStats>> = std::thread::scope(|scope| {
             let threads: Vec<_> = (0..this.args.threads)
                 .map(|thread| scope.spawn(move || this.thread(thread)))
                 .collect();
             threads
                 .into_iter()
                 .map(|thread| match thread.join() {
-                    Ok(tally) => tally,
+                    Ok(stats) => stats,
                     Err(panic) => std::panic::resume_unwind(panic),
                 })
                 .collect()
         });
         let after = self.counters();
         let mut outcome = Outcome::new(self.mix, histogram()?);
-        for tally in tallies {
-            let tally = tally?;
+        for stats in thread_stats {
+            let stats = stats?;
             outcome
                 .latency
-                .add(&tally.latency)
+                .add(&stats.latency)
                 .map_err(|e| Failure::new(Exit::Refused, e.to_string()))?;
-            outcome.ops += tally.ops;
-            outcome.found += tally.found;
-            outcome.refused += tally.refused;
-            outcome.bytes += tally.bytes;
-            outcome.elapsed = outcome.elapsed.max(tally.ended - self.started);
+            outcome.ops += stats.ops;
+            outcome.found += stats.found;
+            outcome.refused += stats.refused;
+            outcome.bytes += stats.bytes;
+            outcome.elapsed = outcome.elapsed.max(stats.finished_at - self.started);
         }
         outcome.stalled = Duration::from_micros(after.0 - before.0);
         outcome.written_bytes = after.1 - before.1;
@@ -340,24 +340,24 @@ impl<'a> Run<'a> {
         )
     }
 
-    fn thread(&self, thread: u64) -> Result<Tally> {
+    fn thread(&self, thread: u64) -> Result<ThreadStats> {
         let mut worker = Worker {
             run: self,
             random: Random::new(self.args.seed.wrapping_mul(1_000_003).wrapping_add(thread)),
             key: vec![0; self.args.key_size],
             options: self.args.durability.durability.options(),
         };
-        let mut tally = Tally {
+        let mut stats = ThreadStats {
             latency: histogram()?,
             ops: 0,
             found: 0,
             refused: 0,
             bytes: 0,
-            ended: self.started,
+            finished_at: self.started,
         };
         if matches!(self.mix, Mix::Readseq | Mix::Readreverse) {
-            self.scan_share(&worker, thread, &mut tally)?;
-            return Ok(tally);
+            self.scan_share(&worker, thread, &mut stats)?;
+            return Ok(stats);
         }
         // Readers claim operations in chunks to reduce contention on the counter. Writers claim one at a time, so that
         // a sequential fill stays sequential.
@@ -386,25 +386,30 @@ impl<'a> Run<'a> {
                     }
                     host::wait_until(last);
                 }
-                match worker.operation(index, &mut tally) {
-                    Ok(()) => tally.ops += 1,
-                    Err(failure) if failure.is_refusal() => tally.refused += 1,
+                match worker.operation(index, &mut stats) {
+                    Ok(()) => stats.ops += 1,
+                    Err(failure) if failure.is_refusal() => stats.refused += 1,
                     Err(failure) => return Err(failure),
                 }
                 let now = host::now();
-                tally
+                stats
                     .latency
                     .saturating_record((now - last).as_nanos() as u64);
                 last = now;
             }
         }
-        tally.ended = host::now();
-        Ok(tally)
+        stats.finished_at = host::now();
+        Ok(stats)
     }
 
     /// Scans this thread's share of the keys. Reading an entry is faster than reading the clock, so the recorded
     /// latency is the mean over a group of entries.
-    fn scan_share(&self, worker: &Worker<'_, '_>, thread: u64, tally: &mut Tally) -> Result<()> {
+    fn scan_share(
+        &self,
+        worker: &Worker<'_, '_>,
+        thread: u64,
+        stats: &mut ThreadStats,
+    ) -> Result<()> {
         const RUN: u64 = 256;
         let share = |part: u64| self.args.keys * part / self.args.threads;
         let (mut start, mut end) = (worker.key.clone(), worker.key.clone());
@@ -421,33 +426,33 @@ impl<'a> Run<'a> {
         };
         let mut measured = 0;
         loop {
-            let before = tally.ops;
+            let before = stats.ops;
             let mut more = true;
             self.target.0.scan(&range, &mut |entry| {
-                tally.ops += 1;
-                tally.bytes += (entry.key.len() + entry.value.len()) as u64;
+                stats.ops += 1;
+                stats.bytes += (entry.key.len() + entry.value.len()) as u64;
                 left -= 1;
-                if tally.ops - measured == RUN {
+                if stats.ops - measured == RUN {
                     let now = host::now();
                     let mean = (now - last).as_nanos() as u64 / RUN;
-                    tally.latency.saturating_record_n(mean, RUN);
-                    (last, measured) = (now, tally.ops);
+                    stats.latency.saturating_record_n(mean, RUN);
+                    (last, measured) = (now, stats.ops);
                     more = deadline.is_none_or(|deadline| now < deadline);
                 }
                 more &= left > 0;
                 Ok(more)
             })?;
             // With `--duration`, repeat the scan until the deadline.
-            if !more || deadline.is_none() || tally.ops == before {
+            if !more || deadline.is_none() || stats.ops == before {
                 break;
             }
         }
-        tally.found = tally.ops;
-        tally.ended = host::now();
+        stats.found = stats.ops;
+        stats.finished_at = host::now();
         // Record the last, partial group.
-        let rest = tally.ops - measured;
-        if let Some(mean) = ((tally.ended - last).as_nanos() as u64).checked_div(rest) {
-            tally.latency.saturating_record_n(mean, rest);
+        let unmeasured = stats.ops - measured;
+        if let Some(mean) = ((stats.finished_at - last).as_nanos() as u64).checked_div(unmeasured) {
+            stats.latency.saturating_record_n(mean, unmeasured);
         }
         Ok(())
     }
@@ -471,9 +476,9 @@ enum Step {
 }
 
 impl Worker<'_, '_> {
-    fn operation(&mut self, index: u64, tally: &mut Tally) -> Result<()> {
+    fn operation(&mut self, index: u64, stats: &mut ThreadStats) -> Result<()> {
         let (args, mix) = (self.run.args, self.run.mix);
-        let share = |random: &mut Random, percent, common, rare| {
+        let choose = |random: &mut Random, percent, common, rare| {
             if random.below(100) < percent {
                 common
             } else {
@@ -481,20 +486,20 @@ impl Worker<'_, '_> {
             }
         };
         let operation = match mix {
-            Mix::Fillseq | Mix::Fillrandom => return self.fill(index, tally),
-            Mix::Readmissing => return self.miss(tally),
+            Mix::Fillseq | Mix::Fillrandom => return self.fill(index, stats),
+            Mix::Readmissing => return self.miss(stats),
             Mix::Deleterandom => return self.delete(),
             Mix::Overwrite => Step::Put,
             Mix::Readrandom | Mix::YcsbC | Mix::Readseq | Mix::Readreverse => Step::Get,
             Mix::Seek => Step::Scan(args.scan_length),
-            Mix::Mixed | Mix::YcsbA => share(&mut self.random, 50, Step::Get, Step::Put),
-            Mix::YcsbB => share(&mut self.random, 95, Step::Get, Step::Put),
-            Mix::YcsbD => share(&mut self.random, 95, Step::Get, Step::Insert),
+            Mix::Mixed | Mix::YcsbA => choose(&mut self.random, 50, Step::Get, Step::Put),
+            Mix::YcsbB => choose(&mut self.random, 95, Step::Get, Step::Put),
+            Mix::YcsbD => choose(&mut self.random, 95, Step::Get, Step::Insert),
             Mix::YcsbE => {
                 let entries = 1 + self.random.below(100);
-                share(&mut self.random, 95, Step::Scan(entries), Step::Insert)
+                choose(&mut self.random, 95, Step::Scan(entries), Step::Insert)
             }
-            Mix::YcsbF => share(&mut self.random, 50, Step::Get, Step::Modify),
+            Mix::YcsbF => choose(&mut self.random, 50, Step::Get, Step::Modify),
         };
         let key_number = match operation {
             Step::Insert => self.run.keys.fetch_add(1, Ordering::Relaxed),
@@ -505,37 +510,37 @@ impl Worker<'_, '_> {
         };
         write_key(&mut self.key, key_number);
         match operation {
-            Step::Get => self.get(tally),
-            Step::Put | Step::Insert => self.put(tally),
-            Step::Scan(entries) => self.scan(entries, tally),
+            Step::Get => self.get(stats),
+            Step::Put | Step::Insert => self.put(stats),
+            Step::Scan(entries) => self.scan(entries, stats),
             Step::Modify => {
-                self.get(tally)?;
-                self.put(tally)
+                self.get(stats)?;
+                self.put(stats)
             }
         }
     }
 
-    fn get(&mut self, tally: &mut Tally) -> Result<()> {
+    fn get(&mut self, stats: &mut ThreadStats) -> Result<()> {
         let bytes = match &self.run.target.0 {
             Store::Embedded { db, ns } => db.get_in(ns, &self.key)?.map(|value| value.len()),
             Store::Remote(client) => client.get(&self.key)?.map(|entry| entry.value.len()),
         };
         if let Some(bytes) = bytes {
-            tally.found += 1;
-            tally.bytes += (self.key.len() + bytes) as u64;
+            stats.found += 1;
+            stats.bytes += (self.key.len() + bytes) as u64;
         }
         Ok(())
     }
 
-    fn miss(&mut self, tally: &mut Tally) -> Result<()> {
+    fn miss(&mut self, stats: &mut ThreadStats) -> Result<()> {
         let number = self.random.below(self.run.args.keys);
         write_missing_key(&mut self.key, self.run.args.key_size, number);
-        self.get(tally)
+        self.get(stats)
     }
 
-    fn put(&mut self, tally: &mut Tally) -> Result<()> {
+    fn put(&mut self, stats: &mut ThreadStats) -> Result<()> {
         let value = self.run.values.next(&mut self.random);
-        tally.bytes += (self.key.len() + value.len()) as u64;
+        stats.bytes += (self.key.len() + value.len()) as u64;
         match &self.run.target.0 {
             Store::Embedded { db, ns } => put_one(db, ns, &self.key, value, &self.options),
             store => {
@@ -557,7 +562,7 @@ impl Worker<'_, '_> {
     }
 
     /// Writes one batch of `--batch` puts.
-    fn fill(&mut self, index: u64, tally: &mut Tally) -> Result<()> {
+    fn fill(&mut self, index: u64, stats: &mut ThreadStats) -> Result<()> {
         let args = self.run.args;
         let mut encoded = WriteBatch::new();
         let mut batch = Batch::default();
@@ -568,7 +573,7 @@ impl Worker<'_, '_> {
             };
             write_key(&mut self.key, number);
             let value = self.run.values.next(&mut self.random);
-            tally.bytes += (self.key.len() + value.len()) as u64;
+            stats.bytes += (self.key.len() + value.len()) as u64;
             match &self.run.target.0 {
                 Store::Embedded { ns, .. } => {
                     encoded.put(ns, &self.key, value)?;
@@ -615,7 +620,7 @@ impl Worker<'_, '_> {
         Ok(())
     }
 
-    fn scan(&mut self, entries: u64, tally: &mut Tally) -> Result<()> {
+    fn scan(&mut self, entries: u64, stats: &mut ThreadStats) -> Result<()> {
         match &self.run.target.0 {
             Store::Embedded { db, ns } => {
                 let start = std::ops::Bound::Included(self.key.clone());
@@ -628,10 +633,10 @@ impl Worker<'_, '_> {
                 )?;
                 let mut left = entries;
                 while left > 0 && scan.next()? {
-                    tally.bytes += (scan.key().len() + scan.value().len()) as u64;
+                    stats.bytes += (scan.key().len() + scan.value().len()) as u64;
                     left -= 1;
                 }
-                tally.found += u64::from(left < entries);
+                stats.found += u64::from(left < entries);
                 Ok(())
             }
             store => {
@@ -644,10 +649,10 @@ impl Worker<'_, '_> {
                 let mut any = false;
                 store.scan(&range, &mut |entry| {
                     any = true;
-                    tally.bytes += (entry.key.len() + entry.value.len()) as u64;
+                    stats.bytes += (entry.key.len() + entry.value.len()) as u64;
                     Ok(true)
                 })?;
-                tally.found += u64::from(any);
+                stats.found += u64::from(any);
                 Ok(())
             }
         }

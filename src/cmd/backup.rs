@@ -13,7 +13,7 @@ use firn_backup::catalog::{self, utc};
 use firn_backup::names::{self, BaseName};
 use firn_backup::prune::{Retention, prune};
 use firn_backup::rate_limit::RateLimiter;
-use firn_backup::upload::{self, Files, LocalFiles, Progress as Sent};
+use firn_backup::upload::{self, Files, LocalFiles, Progress as TransferProgress};
 use firn_backup::verify::verify;
 use firn_backup::{Error as BackupError, Repository, storage};
 use firn_engine::SeqNo;
@@ -44,7 +44,7 @@ pub(crate) struct BackupArgs {
     #[command(subcommand)]
     pub(crate) action: Option<BackupAction>,
     #[command(flatten)]
-    pub(crate) place: BackupLocationArgs,
+    pub(crate) destination: BackupLocationArgs,
     /// Address of a running server to back up [env: FIRN_SERVER] [default: 127.0.0.1:8080]
     #[arg(
         long,
@@ -65,7 +65,7 @@ pub(crate) enum BackupAction {
     /// List the backups and the latest time that their logs cover
     List {
         #[command(flatten)]
-        place: BackupLocationArgs,
+        destination: BackupLocationArgs,
         /// Output format
         #[arg(long, value_enum, value_name = "FORMAT", default_value = "table")]
         format: ReportFormat,
@@ -73,12 +73,12 @@ pub(crate) enum BackupAction {
     /// Read all backups and verify every checksum (exit code 5 if any data is damaged)
     Verify {
         #[command(flatten)]
-        place: BackupLocationArgs,
+        destination: BackupLocationArgs,
     },
     /// Remove backups that are older than the retention period
     Prune {
         #[command(flatten)]
-        place: BackupLocationArgs,
+        destination: BackupLocationArgs,
         /// Retention period for point-in-time restore, such as 30d
         #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
         keep: Duration,
@@ -117,7 +117,7 @@ impl From<BackupError> for Failure {
 impl BackupLocationArgs {
     /// The backup location from the argument or the environment.
     pub(crate) fn location(&self) -> Result<String> {
-        let named = self.place.clone().or_else(|| host::env_var(LOCATION_ENV));
+        let named = self.address.clone().or_else(|| host::env_var(LOCATION_ENV));
         named.ok_or_else(|| {
             let detail = format!(
                 "a backup location is required: pass a directory or s3://bucket/path, or set {LOCATION_ENV}"
@@ -147,9 +147,9 @@ impl BackupLocationArgs {
                 Some(text.trim().to_owned())
             }
         };
-        let place = storage::open(env, &named, &host::environment())?;
+        let backend = storage::open(env, &named, &host::environment())?;
         let secret = secret.as_ref().map(|secret| secret.as_bytes());
-        Ok(Repository::open(place, secret, create)?)
+        Ok(Repository::open(backend, secret, create)?)
     }
 
     pub(crate) fn rate_limiter(&self, env: &Env) -> RateLimiter {
@@ -166,8 +166,8 @@ impl ByteProgress {
         Self(RefCell::new(Progress::new(label, Some(0))))
     }
 
-    pub(crate) fn update(&self, now: Sent) {
-        self.0.borrow_mut().set(0, now.done, now.total);
+    pub(crate) fn update(&self, progress: TransferProgress) {
+        self.0.borrow_mut().set(0, progress.done, progress.total);
     }
 
     pub(crate) fn finish(&self) {
@@ -176,14 +176,14 @@ impl ByteProgress {
 }
 
 /// The files of a checkpoint on a running server.
-struct Remote<'a> {
+struct RemoteFiles<'a> {
     client: &'a firn_client::blocking::Client,
-    copy: &'a CopyReply,
+    checkpoint: &'a CopyReply,
 }
 
-impl Files for Remote<'_> {
+impl Files for RemoteFiles<'_> {
     fn list(&self) -> firn_backup::Result<Vec<FileId>> {
-        let files = self.copy.files.iter().map(|file| FileId {
+        let files = self.checkpoint.files.iter().map(|file| FileId {
             name: file.name.clone(),
             len: file.bytes,
             modified_ns: file.modified_ns,
@@ -203,7 +203,9 @@ impl Files for Remote<'_> {
         let mut at = offset;
         while at < end {
             let bytes = PART_BYTES.min(end - at);
-            let part = self.client.copied(&self.copy.copy, &file.name, at, bytes);
+            let part = self
+                .client
+                .copied(&self.checkpoint.copy, &file.name, at, bytes);
             let part = part.map_err(|error| BackupError::Storage(error.to_string()))?;
             if part.len() as u64 != bytes {
                 let detail = format!(
@@ -224,10 +226,13 @@ pub(crate) fn run(args: &BackupArgs) -> Result<()> {
     let env = Env::os(1);
     match &args.action {
         None => back_up(&env, args),
-        Some(BackupAction::List { place, format }) => list(&place.open(&env, false)?, *format),
-        Some(BackupAction::Verify { place }) => check(&env, place),
+        Some(BackupAction::List {
+            destination,
+            format,
+        }) => list(&destination.open(&env, false)?, *format),
+        Some(BackupAction::Verify { destination }) => check(&env, destination),
         Some(BackupAction::Prune {
-            place,
+            destination,
             keep,
             keep_count,
             dry_run,
@@ -236,15 +241,15 @@ pub(crate) fn run(args: &BackupArgs) -> Result<()> {
                 age: Some(*keep),
                 count: usize::try_from(*keep_count).unwrap_or(usize::MAX),
             };
-            let repository = place.open(&env, false)?;
-            let gone = prune(&repository, &keep, env.clock.unix_ms(), *dry_run)?;
+            let repository = destination.open(&env, false)?;
+            let pruned = prune(&repository, &keep, env.clock.unix_ms(), *dry_run)?;
             let verb = if *dry_run { "would remove" } else { "removed" };
-            let bytes = text::size(gone.bytes);
+            let bytes = text::size(pruned.bytes);
             let mut out = output::stdout();
             writeln!(
                 out,
                 "{verb} {} backups, {} log objects and {} chunks, {bytes}",
-                gone.bases, gone.logs, gone.chunks
+                pruned.bases, pruned.logs, pruned.chunks
             )?;
             Ok(out.flush()?)
         }
@@ -252,7 +257,10 @@ pub(crate) fn run(args: &BackupArgs) -> Result<()> {
 }
 
 fn back_up(env: &Env, args: &BackupArgs) -> Result<()> {
-    let (limiter, line) = (args.place.rate_limiter(env), ByteProgress::new("backup"));
+    let (limiter, progress_bar) = (
+        args.destination.rate_limiter(env),
+        ByteProgress::new("backup"),
+    );
     let chain = names::chain(env.clock.unix_ms(), env.entropy.next_u64());
     // A manual backup starts its own chain, which has no log.
     let name = |version: SeqNo, time_ms| BaseName {
@@ -261,30 +269,36 @@ fn back_up(env: &Env, args: &BackupArgs) -> Result<()> {
         time_ms,
         log_from: version,
     };
-    let sent = std::cell::Cell::new(Sent::default());
-    let on_progress = |now: Sent| {
-        sent.set(now);
-        line.update(now);
+    let sent = std::cell::Cell::new(TransferProgress::default());
+    let on_progress = |progress: TransferProgress| {
+        sent.set(progress);
+        progress_bar.update(progress);
     };
     let base = match &args.data_dir {
         Some(dir) => {
             let dir = store::existing_dir(dir)?;
             let db = store::open_db(&dir, None, Access::Write)?;
             // Open the repository first. Otherwise the scratch directory could take the destination's name.
-            let repository = args.place.open(env, true)?;
+            let repository = args.destination.open(env, true)?;
             let scratch = ScratchDir::create(&env.fs, &sibling(&dir, ".backup"))?;
-            let copy = scratch.path().join("db");
+            let checkpoint_dir = scratch.path().join("db");
             let done = db
-                .checkpoint_version(&copy)
+                .checkpoint_version(&checkpoint_dir)
                 .map_err(BackupError::from)
                 .and_then(|version| {
                     let base = name(version, env.clock.unix_ms());
-                    let (files, level) = (LocalFiles { env, dir: &copy }, db.format_level());
+                    let (files, format_version) = (
+                        LocalFiles {
+                            env,
+                            dir: &checkpoint_dir,
+                        },
+                        db.format_level(),
+                    );
                     upload::upload_base(
                         &repository,
                         env,
                         &files,
-                        (&base, level),
+                        (&base, format_version),
                         &limiter,
                         &on_progress,
                     )?;
@@ -295,30 +309,30 @@ fn back_up(env: &Env, args: &BackupArgs) -> Result<()> {
             done?
         }
         None => {
-            let repository = args.place.open(env, true)?;
+            let repository = args.destination.open(env, true)?;
             let server = store::server(args.server.as_ref());
             let client = args.tls.connect(&server)?;
-            let copy = client.deadline(CHECKPOINT_TIMEOUT).copy()?;
-            let base = name(SeqNo(copy.version), copy.time_ms);
-            let files = Remote {
+            let checkpoint = client.deadline(CHECKPOINT_TIMEOUT).copy()?;
+            let base = name(SeqNo(checkpoint.version), checkpoint.time_ms);
+            let files = RemoteFiles {
                 client: &client,
-                copy: &copy,
+                checkpoint: &checkpoint,
             };
             let done = upload::upload_base(
                 &repository,
                 env,
                 &files,
-                (&base, copy.level),
+                (&base, checkpoint.level),
                 &limiter,
                 &on_progress,
             );
             // If this fails, the server removes the checkpoint after a timeout.
-            let _ = client.forget_copy(&copy.copy);
+            let _ = client.forget_copy(&checkpoint.copy);
             done?;
             base
         }
     };
-    line.finish();
+    progress_bar.finish();
     let sent = sent.get();
     let (all, new) = (text::size(sent.total), text::size(sent.sent));
     let mut out = output::stdout();
@@ -366,13 +380,13 @@ fn list(repository: &Repository, format: ReportFormat) -> Result<()> {
     Ok(out.flush()?)
 }
 
-fn check(env: &Env, place: &BackupLocationArgs) -> Result<()> {
-    let repository = place.open(env, false)?;
-    let line = ByteProgress::new("verify");
-    let report = verify(&repository, &place.rate_limiter(env), &|now| {
-        line.update(now)
+fn check(env: &Env, destination: &BackupLocationArgs) -> Result<()> {
+    let repository = destination.open(env, false)?;
+    let progress_bar = ByteProgress::new("verify");
+    let report = verify(&repository, &destination.rate_limiter(env), &|progress| {
+        progress_bar.update(progress)
     })?;
-    line.finish();
+    progress_bar.finish();
     let mut out = output::stdout();
     let summary = match report.problems.is_empty() {
         true => "clean",

@@ -51,15 +51,15 @@ pub(crate) fn run(args: &BatchArgs) -> Result<()> {
         if line.trim_ascii().is_empty() {
             continue;
         }
-        let wrong = |detail: String| Failure::usage(format!("line {number}: {detail}"));
+        let line_error = |detail: String| Failure::usage(format!("line {number}: {detail}"));
         let op = serde_json::from_slice::<Object<BatchOp>>(&line);
-        let op = op.map_err(|e| wrong(json_error(&e)))?.0;
+        let op = op.map_err(|e| line_error(json_error(&e)))?.0;
         if op.ns.is_some() {
-            return Err(wrong(
+            return Err(line_error(
                 "a batch cannot set ns per operation: pass the namespace with --ns".into(),
             ));
         }
-        parsed.push(parse(op).map_err(wrong)?);
+        parsed.push(parse(op).map_err(line_error)?);
     }
     if args.dry_run {
         output::note(format_args!("{} operations, nothing written", parsed.len()));

@@ -150,12 +150,12 @@ pub(crate) fn run(args: ClusterArgs) -> Result<()> {
         ClusterAction::Status { format, member } => status(&member, format),
         ClusterAction::Members { format, member } => members(&member, format),
         ClusterAction::Promote { node, member } => {
-            at_leader(&member, |client| client.promote(node))?;
+            send_to_leader(&member, |client| client.promote(node))?;
             note(format_args!("node {node} is now a voter"));
             Ok(())
         }
         ClusterAction::Demote { node, member } => {
-            at_leader(&member, |client| client.demote(node))?;
+            send_to_leader(&member, |client| client.demote(node))?;
             note(format_args!("node {node} is now a learner"));
             Ok(())
         }
@@ -166,12 +166,12 @@ pub(crate) fn run(args: ClusterArgs) -> Result<()> {
             member,
         } => {
             super::confirm(yes, &format!("this removes node {node} permanently"))?;
-            at_leader(&member, |client| client.remove(node, force))?;
+            send_to_leader(&member, |client| client.remove(node, force))?;
             note(format_args!("removed node {node}"));
             Ok(())
         }
         ClusterAction::Transfer { node, member } => {
-            let leader = at_leader(&member, |client| client.transfer(node))?;
+            let leader = send_to_leader(&member, |client| client.transfer(node))?;
             note(format_args!("node {leader} is now the leader"));
             Ok(())
         }
@@ -179,7 +179,7 @@ pub(crate) fn run(args: ClusterArgs) -> Result<()> {
             let warning = "this raises the format version: older builds will be rejected, and the only way back is to \
                 restore a copy";
             super::confirm(yes, warning)?;
-            let version = at_leader(&member, Client::upgrade)?;
+            let version = send_to_leader(&member, Client::upgrade)?;
             note(format_args!("the cluster is at format version {version}"));
             Ok(())
         }
@@ -208,7 +208,7 @@ fn with_scheme_of(server_address: &str, http: &str) -> String {
 }
 
 /// Sends a request to the selected server and follows redirects to the leader.
-fn at_leader<T>(
+fn send_to_leader<T>(
     member: &MemberArgs,
     request: impl Fn(&Client) -> std::result::Result<T, firn_client::Error>,
 ) -> Result<T> {
@@ -216,7 +216,7 @@ fn at_leader<T>(
     let mut address = server_address.clone();
     for _ in 0..MAX_HOPS {
         let error = match request(&member.tls.connect(&address)?) {
-            Ok(answer) => return Ok(answer),
+            Ok(response) => return Ok(response),
             Err(error) => error,
         };
         match error.problem().and_then(|problem| problem.leader.clone()) {

@@ -97,16 +97,16 @@ fn settings() -> std::result::Result<String, std::fmt::Error> {
          `firn config check` validates the configuration, and `firn config print --effective` shows the result.\n\
          Keys without a section go above the first `[section]` of the file.\n",
     );
-    let mut present = None;
+    let mut current_section = None;
     for setting in SETTINGS {
         let (section, name) = setting.key.split_once('.').unwrap_or(("", setting.key));
-        if present != Some(section) {
+        if current_section != Some(section) {
             let title = match section {
                 "" => "The server".into(),
                 section => format!("`[{section}]`"),
             };
             write!(out, "\n## {title}\n\n| Key | Default | |\n|---|---|---|\n")?;
-            present = Some(section);
+            current_section = Some(section);
         }
         let default = match setting.default {
             "" => String::new(),

@@ -55,7 +55,7 @@ type Process = Arc<Mutex<Child>>;
 /// All started processes, which the signal handler kills.
 static PROCESSES: Mutex<Vec<Process>> = Mutex::new(Vec::new());
 
-fn end(process: &Process) {
+fn kill_process(process: &Process) {
     let mut child = process.lock().unwrap_or_else(PoisonError::into_inner);
     // The process may have exited already.
     let _ = child.kill();
@@ -70,7 +70,7 @@ struct Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        end(&self.process);
+        kill_process(&self.process);
     }
 }
 
@@ -184,9 +184,9 @@ fn write(
             }
             Err(error) => {
                 use firn_client::ErrorKind as Kind;
-                let is_known = matches!(error.kind, Kind::Unreachable)
+                let is_rejected = matches!(error.kind, Kind::Unreachable)
                     || error.code().is_some_and(firn_api::code::Code::is_transient);
-                if !is_known {
+                if !is_rejected {
                     written.push((key, None));
                 }
                 at += 1;
@@ -212,11 +212,11 @@ struct Report {
 
 pub(crate) fn run(args: &DemoArgs) -> Result<()> {
     let dir = TempDir::new("firn-demo")?;
-    let left = dir.path().to_owned();
+    let cleanup_dir = dir.path().to_owned();
     host::on_signal(move || {
         let processes = PROCESSES.lock().unwrap_or_else(PoisonError::into_inner);
-        processes.iter().for_each(end);
-        host::remove_all(&left);
+        processes.iter().for_each(kill_process);
+        host::remove_all(&cleanup_dir);
     })?;
     let report = run_demo(args, dir.path())?;
     drop(dir);
@@ -274,8 +274,8 @@ fn run_demo(args: &DemoArgs, dir: &Path) -> Result<Report> {
     let acknowledged: Vec<&(String, Option<u64>)> =
         written.iter().filter(|(_, at)| at.is_some()).collect();
     let mut lost = 0;
-    for some in acknowledged.chunks(1_000) {
-        let keys: Vec<&str> = some.iter().map(|(key, _)| key.as_str()).collect();
+    for batch in acknowledged.chunks(1_000) {
+        let keys: Vec<&str> = batch.iter().map(|(key, _)| key.as_str()).collect();
         let found = reader.multi_get(&keys)?;
         let is_lost = |(entry, key): &(&Option<firn_client::Entry>, &&str)| {
             entry

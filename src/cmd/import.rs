@@ -102,7 +102,7 @@ pub(crate) fn run(args: &ImportArgs) -> Result<()> {
         "--db requires --format rdb"
     } else {
         let mut importer = Importer::open(args, kind)?;
-        return match importer.feed() {
+        return match importer.process_input() {
             Ok(()) => importer.finish(),
             Err(failure) => importer.stop(failure),
         };
@@ -142,7 +142,7 @@ struct Importer<'a> {
     position: u64,
     /// Number of input entries processed so far: batched, stored or skipped.
     processed: u64,
-    reached: Arc<ResumePoint>,
+    resume_point: Arc<ResumePoint>,
     /// Set after a failed write. No further writes are attempted.
     failed: bool,
     bad: u64,
@@ -163,12 +163,12 @@ impl<'a> Importer<'a> {
             .then(|| input::len(&args.path))
             .flatten();
         let progress = Progress::new("import", total);
-        let reached = Arc::new(ResumePoint::default());
+        let resume_point = Arc::new(ResumePoint::default());
         if store.is_some() {
-            let (shown, reached) = (progress.bar(), Arc::clone(&reached));
+            let (bar, resume_point) = (progress.bar(), Arc::clone(&resume_point));
             host::on_signal(move || {
-                shown.finish_and_clear();
-                reached.print_note();
+                bar.finish_and_clear();
+                resume_point.print_note();
             })?;
         }
         Ok(Self {
@@ -180,7 +180,7 @@ impl<'a> Importer<'a> {
             progress,
             position: 0,
             processed: 0,
-            reached,
+            resume_point,
             failed: false,
             bad: 0,
             duplicates: 0,
@@ -191,23 +191,26 @@ impl<'a> Importer<'a> {
     }
 
     /// Reads and processes the whole input.
-    fn feed(&mut self) -> Result<()> {
+    fn process_input(&mut self) -> Result<()> {
         let args = self.args;
         let prefix = args.prefix.as_bytes();
         match (self.kind, self.kind.legacy_format()) {
             (ImportFormat::Dir, _) => self.dir(&args.path, prefix, args.repeat.unwrap_or(1)),
-            (_, Some(system)) => legacy::read(system, &args.path, &mut |path, change| {
-                let entry = change.map(|change| {
-                    let (key, deleted) = ([prefix, &change.key].concat(), change.value.is_none());
-                    let value = change.value.unwrap_or_default();
-                    Entry {
-                        deleted,
-                        ..Entry::of(key, value, change.read)
-                    }
-                });
-                Ok(self.take(Some(path), entry.map_err(Failure::from))?)
-            })
-            .map_err(Failure::from),
+            (_, Some(legacy_format)) => {
+                legacy::read(legacy_format, &args.path, &mut |path, change| {
+                    let entry = change.map(|change| {
+                        let (key, deleted) =
+                            ([prefix, &change.key].concat(), change.value.is_none());
+                        let value = change.value.unwrap_or_default();
+                        Entry {
+                            deleted,
+                            ..Entry::of(key, value, change.read)
+                        }
+                    });
+                    Ok(self.process_entry(Some(path), entry.map_err(Failure::from))?)
+                })
+                .map_err(Failure::from)
+            }
             (kind, None) => {
                 let options = Options {
                     key_field: args.key_field.as_deref(),
@@ -220,7 +223,7 @@ impl<'a> Importer<'a> {
                         key: [prefix, &entry.key].concat(),
                         ..entry
                     });
-                    Ok(self.take(None, entry.map_err(Failure::from))?)
+                    Ok(self.process_entry(None, entry.map_err(Failure::from))?)
                 })
                 .map_err(Failure::from)
             }
@@ -228,11 +231,13 @@ impl<'a> Importer<'a> {
     }
 
     /// Processes one entry or parse error. `path` names the source file if the input has several.
-    fn take(&mut self, path: Option<&Path>, entry: Result<Entry>) -> Result<()> {
+    fn process_entry(&mut self, path: Option<&Path>, entry: Result<Entry>) -> Result<()> {
         if self.processed < self.args.skip {
             self.processed += 1;
             self.position += entry.map_or(0, |entry| entry.read);
-            self.reached.done.store(self.processed, Ordering::Release);
+            self.resume_point
+                .done
+                .store(self.processed, Ordering::Release);
             return Ok(());
         }
         let entry = match entry.and_then(within_limits) {
@@ -303,7 +308,9 @@ impl<'a> Importer<'a> {
             false => self.write(numbers, ops),
         };
         if outcome.is_ok() {
-            self.reached.done.store(self.processed, Ordering::Release);
+            self.resume_point
+                .done
+                .store(self.processed, Ordering::Release);
         }
         self.failed |= outcome.is_err();
         outcome
@@ -316,7 +323,7 @@ impl<'a> Importer<'a> {
             // Only a server can reject a batch of this size, so only then keep a copy for the retry.
             let retry_ops =
                 matches!(self.store, Some(Store::Remote(_))).then(|| individual_ops.clone());
-            match (self.write_at_once(individual_ops), retry_ops) {
+            match (self.write_batch(individual_ops), retry_ops) {
                 (Ok(()), _) => return Ok(()),
                 (Err(failure), Some(ops)) if failure.is_too_large() => individual_ops = ops,
                 (Err(failure), _) => return Err(failure),
@@ -328,7 +335,7 @@ impl<'a> Importer<'a> {
             | Op::DeleteRange { start: key, .. }
             | Op::Restore { key, .. }) = &op;
             let key = key.get(..64).unwrap_or(key).to_vec();
-            if let Err(failure) = self.write_at_once(vec![op]) {
+            if let Err(failure) = self.write_batch(vec![op]) {
                 let failure = failure.advise_if_unset(|| format!("the key is {}", escape(&key)));
                 if !failure.is_too_large() || !self.args.skip_bad {
                     return Err(failure);
@@ -337,12 +344,12 @@ impl<'a> Importer<'a> {
                 self.bad += 1;
                 self.progress.entries = self.progress.entries.saturating_sub(1);
             }
-            self.reached.done.store(number, Ordering::Release);
+            self.resume_point.done.store(number, Ordering::Release);
         }
         Ok(())
     }
 
-    fn write_at_once(&self, ops: Vec<Op>) -> Result<()> {
+    fn write_batch(&self, ops: Vec<Op>) -> Result<()> {
         let Some(store) = &self.store else {
             return Ok(());
         };
@@ -351,7 +358,7 @@ impl<'a> Importer<'a> {
             let number = ops.len() as u64;
             if number > 0 {
                 store.write(Batch { requires, ops }, self.args.durability.durability)?;
-                self.reached.stored.fetch_add(number, Ordering::AcqRel);
+                self.resume_point.stored.fetch_add(number, Ordering::AcqRel);
             }
             Ok(())
         };
@@ -365,7 +372,7 @@ impl<'a> Importer<'a> {
                 } => {
                     write(&mut plain)?;
                     store.restore(&key, &payload, expiry)?;
-                    self.reached.stored.fetch_add(1, Ordering::AcqRel);
+                    self.resume_point.stored.fetch_add(1, Ordering::AcqRel);
                 }
                 op => plain.push(op),
             }
@@ -385,7 +392,7 @@ impl<'a> Importer<'a> {
         match self.store {
             Some(store) => {
                 if self.processed > 0 {
-                    self.reached.print_note();
+                    self.resume_point.print_note();
                 }
                 if let Err(second) = store.close() {
                     failure.report();
@@ -439,7 +446,7 @@ impl<'a> Importer<'a> {
                 1 => prefix.to_vec(),
                 _ => [prefix, format!("{round:04}/").as_bytes()].concat(),
             };
-            let left = files::walk(root, &mut |found| {
+            let skipped = files::walk(root, &mut |found| {
                 let relative = found.path.strip_prefix(root).unwrap_or(&found.path);
                 let key = [&prefix, relative.as_os_str().as_bytes()].concat();
                 if found.len > MAX_VALUE_BYTES as u64 {
@@ -447,14 +454,14 @@ impl<'a> Importer<'a> {
                         "{}: larger than the maximum value size of {MAX_VALUE_BYTES} bytes",
                         found.path.display()
                     );
-                    return Ok(self.take(None, Err(Failure::new(Exit::Refused, message)))?);
+                    return Ok(self.process_entry(None, Err(Failure::new(Exit::Refused, message)))?);
                 }
                 let value = host::read_input(&found.path, MAX_VALUE_BYTES);
                 let entry = value.map(|value| Entry::of(key, value, found.len));
-                Ok(self.take(None, entry)?)
+                Ok(self.process_entry(None, entry)?)
             })?;
             if round == 0 {
-                left.print_note();
+                skipped.print_note();
             }
         }
         Ok(())

@@ -39,7 +39,7 @@ use crate::text::KeyEncoding;
 )]
 pub(crate) struct RestoreArgs {
     #[command(flatten)]
-    pub(crate) place: BackupLocationArgs,
+    pub(crate) destination: BackupLocationArgs,
     /// Data directory to create
     #[arg(value_name = "DIR", value_parser = path(), conflicts_with_all = ["server", "data_dir"])]
     pub(crate) target: Option<PathBuf>,
@@ -97,9 +97,10 @@ pub(crate) fn run(mut args: RestoreArgs) -> Result<()> {
     let into_store = args.server.is_some() || args.data_dir.is_some();
     if args.target.is_none() && !into_store {
         // If the environment supplies the backup location, a single argument is the target directory.
-        let only = args.place.place.take();
-        let only = only.filter(|only| !only.contains("://") && args.place.location().is_ok());
-        args.target = only.map(PathBuf::from);
+        let argument = args.destination.address.take();
+        let argument = argument
+            .filter(|argument| !argument.contains("://") && args.destination.location().is_ok());
+        args.target = argument.map(PathBuf::from);
         if args.target.is_none() {
             return Err(Failure::usage(
                 "a restore target is required: pass the backup location and either a new directory or --server ADDR",
@@ -120,18 +121,23 @@ pub(crate) fn run(mut args: RestoreArgs) -> Result<()> {
     let now_ms = env.clock.unix_ms();
     let at_ms = args.at.as_deref().map(|at| parse_time(at, now_ms));
     let at_ms = at_ms.transpose().map_err(Failure::usage)?;
-    let repository = args.place.open(&env, false)?;
+    let repository = args.destination.open(&env, false)?;
     if let Some(target) = &args.target {
         let target = host::absolute(target);
-        let done = make(&env, &repository, &args, at_ms, &target)?;
+        let restore_point = restore_to_dir(&env, &repository, &args, at_ms, &target)?;
         let mut out = output::stdout();
-        writeln!(out, "{}: as of {}", target.display(), done.describe())?;
+        writeln!(
+            out,
+            "{}: as of {}",
+            target.display(),
+            restore_point.describe()
+        )?;
         return Ok(out.flush()?);
     }
     // Restore to a temporary directory, then export and import, which handles all data types.
     let scratch = host::TempDir::new("firn-restore")?;
     let (dir, dump) = (scratch.path().join("store"), scratch.path().join("dump"));
-    let done = make(&env, &repository, &args, at_ms, &dir)?;
+    let restore_point = restore_to_dir(&env, &repository, &args, at_ms, &dir)?;
     let keys = KeyArgs {
         key_encoding: KeyEncoding::Text,
     };
@@ -176,13 +182,13 @@ pub(crate) fn run(mut args: RestoreArgs) -> Result<()> {
     })?;
     output::note(format_args!(
         "restored the entries as of {}",
-        done.describe()
+        restore_point.describe()
     ));
     Ok(())
 }
 
 /// Restores the backup into the new directory `target`.
-fn make(
+fn restore_to_dir(
     env: &Env,
     repository: &Repository,
     args: &RestoreArgs,
@@ -193,25 +199,25 @@ fn make(
     if let Some(at_ms) = at_ms {
         output::note(format_args!("restoring the state of {}", utc(at_ms)));
     }
-    let line = ByteProgress::new("restore");
+    let progress_bar = ByteProgress::new("restore");
     let mut had_users = false;
     let mut finish = |db: &Db, restore_time: &RestoreTime| {
         let result = embedded::post_restore(db, restore_time, args.with_users);
         had_users = result.map_err(BackupError::Usage)?;
         Ok(())
     };
-    let done = restore(
+    let restore_point = restore(
         repository,
         env,
         (&bases, at_ms),
         (target, &Options::default()),
-        &args.place.rate_limiter(env),
-        &|now| line.update(now),
+        &args.destination.rate_limiter(env),
+        &|progress| progress_bar.update(progress),
         &mut finish,
     );
-    line.finish();
-    let done = done?;
-    for skipped in &done.skipped {
+    progress_bar.finish();
+    let restore_point = restore_point?;
+    for skipped in &restore_point.skipped {
         output::note(format_args!(
             "a newer backup is damaged, so an older backup and more of the log were used: {skipped}"
         ));
@@ -222,14 +228,16 @@ fn make(
              users or restore with --with-users"
         ));
     }
-    if let Some(at_ms) = at_ms.filter(|at_ms| !done.is_reached && done.time_ms + 60_000 < *at_ms) {
+    if let Some(at_ms) =
+        at_ms.filter(|at_ms| !restore_point.is_reached && restore_point.time_ms + 60_000 < *at_ms)
+    {
         output::note(format_args!(
             "the last write in the backups before {} is from {}",
             utc(at_ms),
-            utc(done.time_ms)
+            utc(restore_point.time_ms)
         ));
     }
-    Ok(done)
+    Ok(restore_point)
 }
 
 /// Parses the argument of `--at` into Unix milliseconds.

@@ -20,7 +20,7 @@ use crate::text::{escape, unescape};
 pub(crate) struct ScanArgs {
     /// Key prefix, as an alternative to --prefix
     #[arg(value_name = "PREFIX", conflicts_with_all = ["prefix", "start", "end"])]
-    pub(crate) begins: Option<OsString>,
+    pub(crate) positional_prefix: Option<OsString>,
     #[command(flatten)]
     pub(crate) range: RangeArgs,
     /// Descending key order
@@ -52,7 +52,10 @@ pub(crate) struct ScanArgs {
 
 pub(crate) fn run(args: &ScanArgs) -> Result<()> {
     let range_args = RangeArgs {
-        prefix: args.begins.clone().or_else(|| args.range.prefix.clone()),
+        prefix: args
+            .positional_prefix
+            .clone()
+            .or_else(|| args.range.prefix.clone()),
         ..args.range.clone()
     };
     let range = Range {

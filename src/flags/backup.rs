@@ -11,7 +11,7 @@ use crate::flags::parse::{parse_size, path};
 pub(crate) struct BackupLocationArgs {
     /// Backup destination: a directory, s3://bucket/path, gs://bucket/path or az://container/path [env: FIRN_BACKUP_TO]
     #[arg(value_name = "DESTINATION")]
-    pub(crate) place: Option<String>,
+    pub(crate) address: Option<String>,
     /// File with the backup encryption key [env: FIRN_BACKUP_KEY_FILE]
     #[arg(long, value_name = "FILE", value_parser = path())]
     pub(crate) key_file: Option<PathBuf>,

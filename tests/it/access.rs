@@ -78,7 +78,7 @@ fn nodes_join_by_a_token_and_know_the_same_users() {
     one.wait_until_ready();
     two.flags(&["--access-control", "--join", &one.http]);
     two.start();
-    two.wait_for_log("join_token_file");
+    two.wait_for_readyz_text("join_token_file");
     assert_eq!(two.stop(), 0);
     two.flags(&[
         "--access-control",
@@ -113,7 +113,7 @@ fn nodes_join_by_a_token_and_know_the_same_users() {
     ];
     let early = test_dir.run(&[&make[..], &admin].concat());
     assert!(early.stderr.contains("firn cluster upgrade"), "{early:?}");
-    until("the cluster is not raised", || {
+    until("the format version is not raised", || {
         let raised = test_dir.run(&[&["cluster", "upgrade", "--yes"][..], &admin].concat());
         (raised.code == 0).then_some(())
     });

@@ -88,14 +88,14 @@ fn a_manual_backup_is_restored() {
 
     // The restored store is an ordinary store, and its TTLs keep counting down.
     let restored = Server::start(&test_dir.path("old"), &[]);
-    let left = |words: &[&str]| -> u64 {
+    let remaining_ms = |words: &[&str]| -> u64 {
         let reply = command(&test_dir, &restored, words);
         let digits: String = reply.chars().filter(char::is_ascii_digit).collect();
         digits.parse().unwrap()
     };
-    let session = left(&["PTTL", "session"]);
+    let session = remaining_ms(&["PTTL", "session"]);
     assert!((3_300_000..=3_600_000).contains(&session), "{session}");
-    let pin = left(&["HPTTL", "user:7", "FIELDS", "1", "pin"]);
+    let pin = remaining_ms(&["HPTTL", "user:7", "FIELDS", "1", "pin"]);
     assert!((300_000..=600_000).contains(&pin), "{pin}");
     assert!(command(&test_dir, &restored, &["HGET", "user:7", "name"]).contains("Ada"));
     assert!(

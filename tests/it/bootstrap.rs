@@ -6,7 +6,7 @@ use crate::nodes::{Node, wait_until_all_ready};
 use crate::process::TestDir;
 
 /// Three nodes with identical flags, so each node's `--join` list includes itself.
-fn with_one_script(test_dir: &TestDir) -> Vec<Node> {
+fn nodes_with_same_flags(test_dir: &TestDir) -> Vec<Node> {
     let mut nodes: Vec<Node> = (1..4)
         .map(|at| Node::new(test_dir, &format!("n{at}")))
         .collect();
@@ -25,24 +25,24 @@ fn clusters(nodes: &[Node]) -> BTreeSet<String> {
 #[test]
 fn nodes_that_are_started_together_are_one_cluster() {
     let test_dir = TestDir::new();
-    let mut nodes = with_one_script(&test_dir);
+    let mut nodes = nodes_with_same_flags(&test_dir);
     nodes[0].start();
     nodes[1].start();
     // Bootstrap waits for the third node, which might already be a member of a cluster with data.
     let third = nodes[2].http.clone();
-    let page = nodes[0].wait_for_log(&format!("waiting for: {third}"));
+    let page = nodes[0].wait_for_readyz_text(&format!("waiting for: {third}"));
     assert!(!page.contains(&nodes[1].http), "{page}");
-    nodes[1].wait_for_log(&third);
+    nodes[1].wait_for_readyz_text(&third);
     assert!(
         nodes[0].log_text().contains(&third),
         "{}",
         nodes[0].log_text()
     );
-    let refused = nodes[0].ask("PUT", "/v1/keys/a", b"lost");
+    let refused = nodes[0].request("PUT", "/v1/keys/a", b"lost");
     assert_eq!(refused.status, 503);
-    assert_eq!(nodes[0].ask("GET", "/livez", b"").status, 200);
+    assert_eq!(nodes[0].request("GET", "/livez", b"").status, 200);
     // An older build sends this join request, and takes 409 to mean that the node is not a member.
-    let response = nodes[0].ask("POST", "/v1/cluster/members", b"{\"peer\":\"127.0.0.1:1\"}");
+    let response = nodes[0].request("POST", "/v1/cluster/members", b"{\"peer\":\"127.0.0.1:1\"}");
     assert_eq!(response.status, 409);
     nodes[2].start();
     wait_until_all_ready(&nodes, 3);
@@ -56,8 +56,8 @@ fn nodes_that_are_started_together_are_one_cluster() {
     }
     std::fs::remove_dir_all(&nodes[0].dir).unwrap();
     nodes[0].start();
-    nodes[0].wait_for_log(&third);
-    assert_eq!(nodes[0].ask("PUT", "/v1/keys/b", b"lost").status, 503);
+    nodes[0].wait_for_readyz_text(&third);
+    assert_eq!(nodes[0].request("PUT", "/v1/keys/b", b"lost").status, 503);
     nodes[1].start();
     nodes[2].start();
     wait_until_all_ready(&nodes, 3);
@@ -74,7 +74,7 @@ fn a_node_that_waits_for_others_can_be_stopped() {
     let mut node = Node::new(&test_dir, "n1");
     node.flags(&["--init-cluster", "--join", "127.0.0.1:1"]);
     node.start();
-    node.wait_for_log("waiting for: 127.0.0.1:1");
+    node.wait_for_readyz_text("waiting for: 127.0.0.1:1");
     assert_eq!(node.stop(), 0);
     // Without `--join`, the node bootstraps immediately.
     node.flags(&["--init-cluster"]);
@@ -85,7 +85,7 @@ fn a_node_that_waits_for_others_can_be_stopped() {
 #[test]
 fn a_removed_node_reports_its_removal() {
     let test_dir = TestDir::new();
-    let mut nodes = crate::nodes::three(&test_dir);
+    let mut nodes = crate::nodes::start_three_nodes(&test_dir);
     let id = nodes[2].json("/v1/cluster")["node"].to_string();
     nodes[2].kill();
     let remove = [
@@ -102,7 +102,7 @@ fn a_removed_node_reports_its_removal() {
         .unwrap()
         .ok();
     nodes[2].start();
-    let page = nodes[2].wait_for_log("was removed from the cluster");
+    let page = nodes[2].wait_for_readyz_text("was removed from the cluster");
     assert!(page.contains("empty its data_dir"), "{page}");
     let log_text = nodes[2].log_text();
     assert!(
@@ -125,5 +125,5 @@ fn a_removed_node_reports_its_removal() {
         &nodes[0].http,
     ];
     test_dir.run(&remove).ok();
-    nodes[2].wait_for_log("was removed from the cluster");
+    nodes[2].wait_for_readyz_text("was removed from the cluster");
 }

@@ -230,7 +230,7 @@ fn broken_exports_leave_nothing() {
             .current_dir(test_dir.dir.path())
             .spawn()
             .unwrap();
-        let _asked = silent.accept().unwrap();
+        let _connection = silent.accept().unwrap();
         while partials(&test_dir).is_empty() {
             std::thread::yield_now();
         }
@@ -274,8 +274,8 @@ fn exports_round_trip() {
         test_dir.run(&file).ok();
         assert_eq!(fs::read(test_dir.path("out")).unwrap(), export);
         // A truncated export is refused, or reported as having no trailer.
-        let cut = &export[..export.len() - 10];
-        let output = test_dir.run_with(&["import", "--data-dir", "cut", "--from", kind], cut);
+        let truncated = &export[..export.len() - 10];
+        let output = test_dir.run_with(&["import", "--data-dir", "cut", "--from", kind], truncated);
         assert!(
             output.code != 0 || output.stderr.contains("no trailer"),
             "{output:?}"
@@ -578,19 +578,19 @@ fn a_failed_import_explains_how_to_resume() {
         let all = [&["import", "--data-dir", dir, "--from", kind], args].concat();
         test_dir.run_with(&all, input)
     };
-    let message = |output: crate::process::ProcessOutput, stored: u64, skip: u64| {
+    let assert_resume_hint = |output: crate::process::ProcessOutput, stored: u64, skip: u64| {
         let message = format!("{stored} entries are stored; to resume, pass --skip {skip}\n");
         assert!(output.stderr.contains(&message), "{}", output.stderr);
     };
-    message(
+    assert_resume_hint(
         import("a", "lines", &[], b"a\t1\nbad\nc\t3\n").fails(2),
         1,
         1,
     );
     // The resume position includes the skipped records, even after a failure in the first batch.
     let bad = b"a\t1\nb\t2\nbad\nd\t4\n";
-    message(import("b", "lines", &["--skip", "1"], bad).fails(2), 1, 2);
-    message(import("b", "lines", &["--skip", "2"], bad).fails(2), 0, 2);
+    assert_resume_hint(import("b", "lines", &["--skip", "1"], bad).fails(2), 1, 2);
+    assert_resume_hint(import("b", "lines", &["--skip", "2"], bad).fails(2), 0, 2);
     // Skipped records are not validated.
     import("b", "lines", &["--skip", "3"], bad).ok();
     assert_eq!(
@@ -609,7 +609,7 @@ fn a_failed_import_explains_how_to_resume() {
     let dump = test_dir
         .run(&["export", "--data-dir", "b", "--format", "dump"])
         .ok();
-    message(
+    assert_resume_hint(
         import("c", "dump", &[], &dump[..dump.len() - 3]).fails(5),
         2,
         2,
@@ -619,7 +619,7 @@ fn a_failed_import_explains_how_to_resume() {
         b"b\t2\nd\t4\n"
     );
     let short = b"{\"key\":\"a\",\"value\":\"1\"}\n{\"end\":true,\"count\":2}\n";
-    message(import("t", "ndjson", &[], short).fails(5), 1, 1);
+    assert_resume_hint(import("t", "ndjson", &[], short).fails(5), 1, 1);
     // A missing directory yields no records, so there is no resume hint.
     let output = import("x", "dir", &["nowhere"], b"").fails(2);
     assert!(!output.stderr.contains("to resume"), "{}", output.stderr);
@@ -649,8 +649,8 @@ fn an_interrupted_import_explains_how_to_resume() {
         .status();
     assert!(kill.unwrap().success());
     let mut stderr = String::new();
-    let mut message = import.stderr.take().unwrap();
-    message.read_to_string(&mut stderr).unwrap();
+    let mut stderr_pipe = import.stderr.take().unwrap();
+    stderr_pipe.read_to_string(&mut stderr).unwrap();
     assert_eq!(import.wait_or_kill().code(), Some(143), "{stderr}");
     let (_, skip) = stderr.trim().rsplit_once(' ').unwrap();
     let skip: u64 = skip.parse().expect(&stderr);

@@ -126,7 +126,7 @@ impl TestNetwork {
         );
     }
 
-    fn cut(&self, one: usize, other: usize, open: bool) {
+    fn set_link(&self, one: usize, other: usize, open: bool) {
         self.set_direction(one, other, open);
         self.set_direction(other, one, open);
     }
@@ -161,6 +161,7 @@ fn fetch_status(http: &str) -> Option<Value> {
 }
 
 impl Cluster {
+    /// Three nodes on loopback addresses, not yet started.
     pub(crate) fn alone() -> Self {
         Self::new(None)
     }
@@ -253,7 +254,7 @@ impl Cluster {
     pub(crate) fn transfer_lead_to(&self, at: usize) {
         let started_at = Instant::now();
         while self.leader() != at {
-            let node = self.ask(at).unwrap()["node"].to_string();
+            let node = self.cluster_status(at).unwrap()["node"].to_string();
             let server = &self.http[self.leader()];
             // Leadership may have moved in the meantime, so a failure is retried.
             let args = ["cluster", "transfer", &node, "--server", server];
@@ -265,7 +266,7 @@ impl Cluster {
         }
     }
 
-    pub(crate) fn ask(&self, at: usize) -> Option<Value> {
+    pub(crate) fn cluster_status(&self, at: usize) -> Option<Value> {
         fetch_status(&self.http[at])
     }
 
@@ -278,7 +279,7 @@ impl Cluster {
         for at in self.running() {
             let started_at = Instant::now();
             loop {
-                let status = self.ask(at).unwrap_or_default();
+                let status = self.cluster_status(at).unwrap_or_default();
                 let members = status["members"].as_array().cloned().unwrap_or_default();
                 let voters = members.iter().filter(|m| m["role"] != "learner").count();
                 if status["trouble"].is_null() && voters == 3 {
@@ -302,12 +303,15 @@ impl Cluster {
         let started_at = Instant::now();
         loop {
             for at in self.running().into_iter().filter(|&at| at != not) {
-                let status = self.ask(at).unwrap_or_default();
+                let status = self.cluster_status(at).unwrap_or_default();
                 if status["role"] == "leader" && status["trouble"].is_null() {
                     return at;
                 }
             }
-            assert!(started_at.elapsed() < CLUSTER_TIMEOUT, "nobody leads");
+            assert!(
+                started_at.elapsed() < CLUSTER_TIMEOUT,
+                "no leader was elected"
+            );
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -422,22 +426,22 @@ impl Load {
 
     /// Reads a register. Returns `None` if the server did not answer.
     fn read(&self, connection: &mut Connection, register: usize) -> Option<Reply> {
-        let it = &self.registers[register];
-        let min_value = it
+        let state = &self.registers[register];
+        let min_value = state
             .acked
             .load(Ordering::SeqCst)
-            .max(it.seen.load(Ordering::SeqCst));
+            .max(state.seen.load(Ordering::SeqCst));
         let reply = connection.request("GET", &key(register), b"").ok()?;
         if reply.status != 200 && reply.status != 404 {
             return None;
         }
-        let (found, max) = (number(&reply), it.attempted.load(Ordering::SeqCst));
-        if found < min_value || found > max || it.refused.lock().unwrap().contains(&found) {
+        let (found, max) = (number(&reply), state.attempted.load(Ordering::SeqCst));
+        if found < min_value || found > max || state.refused.lock().unwrap().contains(&found) {
             self.violation(format!(
-                "r{register} answered {found} where {min_value} to {max} may be, without those refused"
+                "r{register} returned {found}, expected {min_value} to {max} and no rejected value"
             ));
         }
-        it.seen.fetch_max(found, Ordering::SeqCst);
+        state.seen.fetch_max(found, Ordering::SeqCst);
         self.reads.fetch_add(1, Ordering::Relaxed);
         Some(reply)
     }
@@ -494,26 +498,26 @@ impl Load {
         &self,
         connection: &mut Connection,
         register: usize,
-        known: &mut Option<String>,
+        last_version: &mut Option<String>,
         in_doubt: &mut bool,
     ) -> bool {
-        let it = &self.registers[register];
-        let value = it.attempted.fetch_add(1, Ordering::SeqCst) + 1;
-        let condition = match &known {
+        let state = &self.registers[register];
+        let value = state.attempted.fetch_add(1, Ordering::SeqCst) + 1;
+        let condition = match &last_version {
             Some(version) => format!("If-Match: {version}\r\n"),
             None => "If-None-Match: *\r\n".into(),
         };
         let body = padded(value);
         let reply = connection.request_with("PUT", &key(register), &condition, &body);
         let refuse = || {
-            it.refused.lock().unwrap().insert(value);
+            state.refused.lock().unwrap().insert(value);
             self.refused.fetch_add(1, Ordering::Relaxed);
         };
         match reply {
             Ok(reply) if reply.status == 201 || reply.status == 204 => {
-                it.acked.fetch_max(value, Ordering::SeqCst);
-                it.seen.fetch_max(value, Ordering::SeqCst);
-                *known = version(&reply);
+                state.acked.fetch_max(value, Ordering::SeqCst);
+                state.seen.fetch_max(value, Ordering::SeqCst);
+                *last_version = version(&reply);
                 self.acks.fetch_add(1, Ordering::Relaxed);
                 self.times.lock().unwrap().push(Instant::now());
                 true
@@ -713,7 +717,7 @@ fn change_builds(cluster: &mut Cluster, load: &Load, phase: Duration, builds: &[
             load.must_progress("a node runs another build");
             for leader in [at, (at + 1) % 3] {
                 cluster.transfer_lead_to(leader);
-                load.must_progress("the lead went to another build");
+                load.must_progress("leadership moved to another build");
                 std::thread::sleep(phase / 6);
             }
         }
@@ -723,12 +727,12 @@ fn change_builds(cluster: &mut Cluster, load: &Load, phase: Duration, builds: &[
 fn freeze_leader(cluster: &mut Cluster, load: &Load, phase: Duration) {
     let leader = cluster.leader();
     cluster.servers[leader].as_ref().unwrap().signal("STOP");
-    load.must_progress("the leader stands still");
+    load.must_progress("the leader is paused");
     std::thread::sleep(phase);
     cluster.servers[leader].as_ref().unwrap().signal("CONT");
 }
 
-fn cut_power(cluster: &mut Cluster, _: &Load, phase: Duration) {
+fn kill_all_nodes(cluster: &mut Cluster, _: &Load, phase: Duration) {
     for at in 0..3 {
         cluster.kill(at);
     }
@@ -741,7 +745,7 @@ fn cut_power(cluster: &mut Cluster, _: &Load, phase: Duration) {
 fn lose_disk(cluster: &mut Cluster, load: &Load, phase: Duration) {
     let leader = cluster.leader();
     let lost = (leader + 1) % 3;
-    let node = cluster.ask(lost).unwrap()["node"].to_string();
+    let node = cluster.cluster_status(lost).unwrap()["node"].to_string();
     cluster.kill(lost);
     std::fs::remove_dir_all(cluster.dir(lost)).unwrap();
     load.must_progress("a disk is lost");
@@ -751,14 +755,14 @@ fn lose_disk(cluster: &mut Cluster, load: &Load, phase: Duration) {
     cluster.test_dir.run(&args).ok();
     cluster.start(lost, &["--join", &server]);
     cluster.wait_until_all_ready();
-    let new_id = cluster.ask(lost).unwrap()["node"].to_string();
+    let new_id = cluster.cluster_status(lost).unwrap()["node"].to_string();
     assert_ne!(new_id, node);
 }
 
 /// Fills a follower's disk with an unrelated file, then the leader's.
 fn fill_disk(cluster: &mut Cluster, load: &Load, phase: Duration) {
-    for ahead in [1, 0] {
-        let full = (cluster.leader() + ahead) % 3;
+    for offset in [1, 0] {
+        let full = (cluster.leader() + offset) % 3;
         let ballast = cluster.dir(full).join("ballast");
         let mut file = std::fs::File::create(&ballast).unwrap();
         let block = vec![1_u8; 1 << 20];
@@ -780,17 +784,17 @@ fn isolate(cluster: &mut Cluster, load: &Load, phase: Duration, leader: bool) {
     let at = (cluster.leader() + usize::from(!leader)) % 3;
     let others = [(at + 1) % 3, (at + 2) % 3];
     for other in others {
-        cluster.network.as_ref().unwrap().cut(at, other, false);
+        cluster.network.as_ref().unwrap().set_link(at, other, false);
     }
     cluster.leader_other_than(at);
-    load.must_progress("one is cut off");
+    load.must_progress("one node is isolated");
     std::thread::sleep(phase);
     // The isolated node refuses reads, because its data may be stale.
     let mut connection = Connection::open(&cluster.http[at]).unwrap();
     let reply = connection.request("GET", "/v1/keys/r0", b"").unwrap();
     assert_eq!(reply.status, 503, "{reply:?}");
     for other in others {
-        cluster.network.as_ref().unwrap().cut(at, other, true);
+        cluster.network.as_ref().unwrap().set_link(at, other, true);
     }
 }
 
@@ -805,7 +809,7 @@ fn one_way(cluster: &mut Cluster, load: &Load, phase: Duration) {
             .unwrap()
             .set_direction(at, other, false);
     }
-    load.must_progress("one is not heard");
+    load.must_progress("one node cannot send");
     std::thread::sleep(phase);
     for other in others {
         cluster
@@ -822,13 +826,13 @@ fn flap(cluster: &mut Cluster, load: &Load, phase: Duration) {
     let mut other = 1;
     while started_at.elapsed() < phase {
         let to = (at + other) % 3;
-        cluster.network.as_ref().unwrap().cut(at, to, false);
+        cluster.network.as_ref().unwrap().set_link(at, to, false);
         std::thread::sleep(Duration::from_millis(300));
-        cluster.network.as_ref().unwrap().cut(at, to, true);
+        cluster.network.as_ref().unwrap().set_link(at, to, true);
         std::thread::sleep(Duration::from_millis(100));
         other = 3 - other;
     }
-    load.must_progress("the wires are well again");
+    load.must_progress("the links are restored");
 }
 
 #[test]
@@ -899,9 +903,9 @@ fn a_surviving_node_recovers_the_cluster() {
     let refused = connection.request("GET", "/v1/keys/kept", b"").unwrap();
     assert_eq!(refused.status, 503, "{refused:?}");
     until("the excluded node reports no problem", || {
-        cluster.ask(0)?["trouble"].as_str().map(drop)
+        cluster.cluster_status(0)?["trouble"].as_str().map(drop)
     });
-    let status = cluster.ask(2).unwrap();
+    let status = cluster.cluster_status(2).unwrap();
     assert_eq!(status["members"].as_array().unwrap().len(), 2, "{status}");
 }
 
@@ -933,20 +937,26 @@ fn a_watch_resumes_on_another_node() {
         String::from_utf8(reported.ok()).unwrap()
     };
     let leader = cluster.leader();
-    let (left, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let (follower, other) = ((leader + 1) % 3, (leader + 2) % 3);
     put(other, 0);
     let first = watch(leader, 1, 10);
-    assert_eq!(first, watch(left, 1, 10));
-    let ahead = ["watch", "--server", &cluster.http[left], "--from", "1000"];
+    assert_eq!(first, watch(follower, 1, 10));
+    let ahead = [
+        "watch",
+        "--server",
+        &cluster.http[follower],
+        "--from",
+        "1000",
+    ];
     let output = cluster.test_dir.run(&ahead).fails(2);
     assert!(
         output.stderr.contains("beyond the next version"),
         "{output:?}"
     );
     cluster.servers[leader].take().unwrap().kill();
-    put(left, 10);
+    put(follower, 10);
     let both = first + &watch(other, 11, 10);
-    assert_eq!(both, watch(left, 1, 20));
+    assert_eq!(both, watch(follower, 1, 20));
     assert_eq!(both.lines().count(), 20, "{both}");
 }
 
@@ -968,7 +978,7 @@ fn cluster_commands_report_errors() {
     ];
     let output = test_dir.run(&join).fails(2);
     assert!(output.stderr.contains("--join"), "{output:?}");
-    let picked = [
+    let port_zero = [
         "cluster",
         "init",
         "--data-dir",
@@ -976,7 +986,7 @@ fn cluster_commands_report_errors() {
         "--peer-addr",
         "127.0.0.1:0",
     ];
-    let output = test_dir.run(&picked).fails(2);
+    let output = test_dir.run(&port_zero).fails(2);
     assert!(
         output.stderr.contains("port 0 is not allowed"),
         "{output:?}"
@@ -1072,7 +1082,7 @@ mod faults {
     #[test]
     #[ignore = "slow: cargo xtask cluster"]
     fn sigkill_of_all_nodes() {
-        start_and_run("SIGKILL of all nodes", Cluster::alone(), cut_power);
+        start_and_run("SIGKILL of all nodes", Cluster::alone(), kill_all_nodes);
     }
 
     #[test]
@@ -1088,7 +1098,7 @@ mod faults {
         let _alone = run_alone();
         let mut cluster = Cluster::new(None);
         cluster.start_all();
-        let term = cluster.ask(cluster.leader()).unwrap()["term"].clone();
+        let term = cluster.cluster_status(cluster.leader()).unwrap()["term"].clone();
         for (number, mebibytes) in [16, 24, 64, 32].into_iter().enumerate() {
             let value = vec![number as u8 + 1; mebibytes << 20];
             let http = &cluster.http[number % 3];
@@ -1100,7 +1110,7 @@ mod faults {
                 || String::from_utf8_lossy(&reply.body).contains("outcome_unknown");
             assert!(is_in_time, "{mebibytes} MiB: {reply:?}");
         }
-        let now = cluster.ask(cluster.leader()).unwrap()["term"].clone();
+        let now = cluster.cluster_status(cluster.leader()).unwrap()["term"].clone();
         assert_eq!(now, term, "a new leader was elected");
     }
 }

@@ -20,8 +20,10 @@ fn deploy(name: &str) -> String {
 
 /// Names of metrics in an expression.
 fn metrics_in(expression: &str) -> BTreeSet<String> {
-    let word = |c: char| !(c.is_ascii_alphanumeric() || c == '_' || c == ':');
-    let words = expression.split(word).filter(|w| w.starts_with("firn_"));
+    let is_separator = |c: char| !(c.is_ascii_alphanumeric() || c == '_' || c == ':');
+    let words = expression
+        .split(is_separator)
+        .filter(|w| w.starts_with("firn_"));
     words.map(str::to_owned).collect()
 }
 
@@ -91,10 +93,10 @@ fn exported() -> BTreeSet<String> {
 fn dashboards_and_alerts_name_metrics_that_exist() {
     let exported = exported();
     let mut missing = BTreeSet::new();
-    let mut check = |test_dir: &str, expression: &str| {
+    let mut check = |source: &str, expression: &str| {
         let unknown = metrics_in(expression).into_iter();
         for name in unknown.filter(|name| !exported.contains(name)) {
-            missing.insert(format!("{test_dir}: there is no metric {name}"));
+            missing.insert(format!("{source}: there is no metric {name}"));
         }
     };
     let dashboard: Value = serde_json::from_str(&deploy("grafana/dashboards/firn.json")).unwrap();
@@ -148,8 +150,8 @@ fn settings_that_are_named_exist() {
         "systemd/firn.service",
     ] {
         let text = deploy(file);
-        let word = |c: char| !(c.is_ascii_uppercase() || c == '_');
-        let names = text.split(word).filter(|w| w.starts_with("FIRN_"));
+        let is_separator = |c: char| !(c.is_ascii_uppercase() || c == '_');
+        let names = text.split(is_separator).filter(|w| w.starts_with("FIRN_"));
         for name in names.filter(|name| !compose_variables.contains(name)) {
             let flag = name.trim_start_matches("FIRN_").to_lowercase();
             let flag = format!("--{}", flag.replace('_', "-"));

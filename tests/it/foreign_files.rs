@@ -354,9 +354,11 @@ fn foreign_directories_with_scratch_names_stay() {
     assert_eq!(node.stop(), 0);
     assert_unchanged(test_dir.dir.path(), &planted);
     // FirnDB's own scratch directories are gone, including those of the killed servers.
-    let left = read_tree(test_dir.dir.path()).into_keys();
-    let left: Vec<_> = left.filter(|name| name.contains("SCRATCH")).collect();
-    assert_eq!(left, ["data.backup-1/FIRN-SCRATCH"]);
+    let scratch_files = read_tree(test_dir.dir.path()).into_keys();
+    let scratch_files: Vec<_> = scratch_files
+        .filter(|name| name.contains("SCRATCH"))
+        .collect();
+    assert_eq!(scratch_files, ["data.backup-1/FIRN-SCRATCH"]);
 }
 
 #[test]

@@ -63,7 +63,7 @@ fn raise(cluster: &Cluster) {
     upgrade(cluster, 0).ok();
     for at in 0..3 {
         let started_at = Instant::now();
-        while cluster.ask(at).unwrap()["level"] != 4 {
+        while cluster.cluster_status(at).unwrap()["level"] != 4 {
             assert!(
                 started_at.elapsed() < TIMEOUT,
                 "node {at} keeps the old format version"
@@ -92,11 +92,11 @@ fn a_cluster_is_raised_when_all_nodes_support_the_next_version() {
     let mut cluster = cluster_at_format_version_1();
     put_and_get(&cluster, "a");
     cluster.transfer_lead_to(1);
-    assert_eq!(cluster.ask(1).unwrap()["level"], 1);
+    assert_eq!(cluster.cluster_status(1).unwrap()["level"], 1);
     raise(&cluster);
     cluster.stop(2);
     cluster.start(2, &[]);
-    assert_eq!(cluster.ask(2).unwrap()["level"], 4);
+    assert_eq!(cluster.cluster_status(2).unwrap()["level"], 4);
     put_and_get(&cluster, "b");
 }
 
@@ -117,7 +117,7 @@ fn collections_and_large_strings_raise_a_cluster_only_to_version_3() {
             (reply.unwrap().status == 200).then_some(())
         });
     }
-    assert_eq!(cluster.ask(leader).unwrap()["level"], 3);
+    assert_eq!(cluster.cluster_status(leader).unwrap()["level"], 3);
     let bitmap = connection.request("GET", "/v1/keys/b", b"").unwrap();
     assert_eq!(bitmap.body.len(), 125_001);
 }
@@ -131,9 +131,9 @@ fn only_a_new_cluster_is_raised_automatically() {
     let mut new = Cluster::alone();
     new.start_all();
     until("a new cluster stays at format version 1", || {
-        (new.ask(0)?["level"] == 4).then_some(())
+        (new.cluster_status(0)?["level"] == 4).then_some(())
     });
-    assert_eq!(existing.ask(0).unwrap()["level"], 1);
+    assert_eq!(existing.cluster_status(0).unwrap()["level"], 1);
 }
 
 /// The leader runs an older build that lacks the upgrade route.

@@ -77,12 +77,12 @@ fn compressed_files_are_decompressed() {
             .ok();
         let compressed = gzip(&export);
         stores(format, &[], &compressed, "a\t1\n");
-        let cut = import(format, &[], &compressed[..compressed.len() - 9])
+        let truncated = import(format, &[], &compressed[..compressed.len() - 9])
             .0
             .fails(2);
         assert!(
-            cut.stderr.contains("gzip: the file is cut short"),
-            "{cut:?}"
+            truncated.stderr.contains("gzip: the file is cut short"),
+            "{truncated:?}"
         );
     }
     // Two concatenated gzip files.
@@ -91,8 +91,8 @@ fn compressed_files_are_decompressed() {
     // A skippable frame, then "a\t1\n" in one block.
     let zstd = b"\x50\x2a\x4d\x18\x02\0\0\0xx\x28\xb5\x2f\xfd\x20\x04\x21\0\0a\t1\n";
     stores("lines", &[], zstd, "a\t1\n");
-    for cut in [zstd.len() - 2, 15] {
-        refuses("lines", &[], &zstd[..cut], "zstd: the file is cut short");
+    for len in [zstd.len() - 2, 15] {
+        refuses("lines", &[], &zstd[..len], "zstd: the file is cut short");
     }
 }
 

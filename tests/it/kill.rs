@@ -74,7 +74,9 @@ impl Write {
                     state.remove(key);
                 }
                 Step::DeleteRange(ns, start, end) => {
-                    state.retain(|(of, number), _| of != ns || !(start..end).contains(&number));
+                    state.retain(|(key_ns, number), _| {
+                        key_ns != ns || !(start..end).contains(&number)
+                    });
                 }
             }
         }
@@ -182,20 +184,20 @@ impl Writer {
             return Ok(true);
         };
         let expected = self.state.get(&key);
-        let right = match (reply.status, expected) {
+        let is_correct = match (reply.status, expected) {
             (200, Some(value)) => reply.body == value.as_bytes(),
             (404, None) => true,
             (503, _) => return Ok(true),
             _ => false,
         };
         add(&counts.reads, 1);
-        if right {
+        if is_correct {
             return Ok(false);
         }
         let expected = expected.map_or("nothing", |value| shorten(value));
         let text = String::from_utf8_lossy(&reply.body);
         let found = format!("{} {}", reply.status, shorten(&text));
-        Err(format!("GET {target}: {found}, written was {expected}"))
+        Err(format!("GET {target}: {found}, expected {expected}"))
     }
 
     /// Sends a random write. Returns whether the server is gone.
@@ -240,25 +242,25 @@ impl Writer {
 
     /// Checks the recovered state against the expected state, and adopts it as the new baseline. Returns whether the
     /// unanswered write was applied, if there was one.
-    fn settle(&mut self, seen: State) -> Result<Option<bool>, String> {
+    fn check_recovered(&mut self, seen: State) -> Result<Option<bool>, String> {
         let pending = self.pending.take();
         if seen == self.state {
             return Ok(pending.map(|_| false));
         }
-        let mut with = self.state.clone();
+        let mut with_pending = self.state.clone();
         if let Some(write) = &pending {
-            write.apply(&mut with);
+            write.apply(&mut with_pending);
         }
-        if seen == with {
-            self.state = with;
+        if seen == with_pending {
+            self.state = with_pending;
             return Ok(Some(true));
         }
-        let mut keys: Vec<&Key> = with.keys().chain(seen.keys()).collect();
+        let mut keys: Vec<&Key> = with_pending.keys().chain(seen.keys()).collect();
         keys.sort();
         keys.dedup();
-        let wrong = keys
-            .into_iter()
-            .filter(|key| seen.get(key) != with.get(key) && seen.get(key) != self.state.get(key));
+        let wrong = keys.into_iter().filter(|key| {
+            seen.get(key) != with_pending.get(key) && seen.get(key) != self.state.get(key)
+        });
         let mut text = format!("writer {}, in flight: {pending:.200?}", self.id);
         for key in wrong.take(10) {
             let show = |state: &State| {
@@ -270,7 +272,7 @@ impl Writer {
             text.push_str(&format!(
                 "\n  {key:?}: found {}, written {}",
                 show(&seen),
-                show(&with)
+                show(&with_pending)
             ));
         }
         Err(text)
@@ -372,7 +374,7 @@ fn read_all(address: &str) -> Result<Vec<State>, String> {
         }
         if !is_complete {
             return Err(format!(
-                "{target}: the stream has no end, or another count than {count}"
+                "{target}: the trailer is missing, or its count is not {count}"
             ));
         }
     }
@@ -418,7 +420,7 @@ struct KillTest {
     writers: Vec<Writer>,
     counts: Counts,
     /// Duration of the last startup, used to time kills during recovery.
-    start_took: Duration,
+    startup_time: Duration,
 }
 
 impl KillTest {
@@ -435,15 +437,15 @@ impl KillTest {
             random: Rng::new(seed),
             writers: (0..WRITERS).map(writer).collect(),
             counts: Counts::default(),
-            start_took: Duration::from_millis(20),
+            startup_time: Duration::from_millis(20),
         }
     }
 
     fn start(&mut self) -> Result<Server, String> {
         let started = Instant::now();
         let server = Server::try_start(&self.test_dir.path("d"), &SETTINGS)
-            .map_err(|ended| format!("the server does not start: {ended:?}"))?;
-        self.start_took = started.elapsed();
+            .map_err(|result| format!("the server does not start: {result:?}"))?;
+        self.startup_time = started.elapsed();
         Ok(server)
     }
 
@@ -460,7 +462,7 @@ impl KillTest {
 
         let killed = AtomicBool::new(false);
         let longest = Duration::from_millis(self.random.between(20, 900));
-        let idle_time = Duration::from_micros(self.random.below(longest.as_micros() as u64));
+        let load_time = Duration::from_micros(self.random.below(longest.as_micros() as u64));
         let is_graceful = self.random.one_in(10);
         let mut admin_rng = Rng::new(self.random.next_u64());
         let (writers, counts) = (&mut self.writers, &self.counts);
@@ -471,10 +473,10 @@ impl KillTest {
                 .iter_mut()
                 .map(|writer| {
                     scope.spawn(move || {
-                        let ended = writer.session(address, counts);
+                        let result = writer.session(address, counts);
                         // A server that exits before the kill also fails the test.
                         let exited_by_itself = !killed_ref.load(Ordering::SeqCst);
-                        ended.and(if exited_by_itself {
+                        result.and(if exited_by_itself {
                             Err("the server went away".into())
                         } else {
                             Ok(())
@@ -484,26 +486,24 @@ impl KillTest {
                 .collect();
             let admin_thread =
                 scope.spawn(move || run_admin_requests(address, &mut admin_rng, counts));
-            std::thread::sleep(idle_time);
+            std::thread::sleep(load_time);
             killed.store(true, Ordering::SeqCst);
             if is_graceful {
                 server.signal("TERM");
             } else {
                 let _ = server.child.kill();
             }
-            let ended: Vec<Result<(), String>> = sessions
+            let result: Vec<Result<(), String>> = sessions
                 .into_iter()
                 .map(|session| session.join().unwrap())
                 .collect();
-            (ended, admin_thread.join().unwrap())
+            (result, admin_thread.join().unwrap())
         });
         let code = server.wait();
         if is_graceful {
             self.counts.stops += 1;
             if code != 0 {
-                return Err(format!(
-                    "it exited with code {code} after a request to stop"
-                ));
+                return Err(format!("the server exited with code {code} after SIGTERM"));
             }
         } else {
             self.counts.kills += 1;
@@ -512,7 +512,7 @@ impl KillTest {
 
         for _ in 0..self.random.below(4) {
             let mut child = spawn(&self.test_dir.path("d"), &SETTINGS);
-            self.pause(self.start_took.mul_f64(1.2));
+            self.pause(self.startup_time.mul_f64(1.2));
             let _ = child.kill();
             child.wait_or_kill();
             self.counts.kills_in_recovery += 1;
@@ -521,7 +521,7 @@ impl KillTest {
         let mut server = self.start()?;
         let seen = read_all(&server.address)?;
         for (writer, seen) in self.writers.iter_mut().zip(seen) {
-            match writer.settle(seen)? {
+            match writer.check_recovered(seen)? {
                 Some(true) => self.counts.unanswered_applied += 1,
                 Some(false) => self.counts.unanswered_not_applied += 1,
                 None => {}
@@ -538,9 +538,7 @@ impl KillTest {
         server.signal("TERM");
         let code = server.wait();
         if code != 0 {
-            return Err(format!(
-                "it exited with code {code} after a request to stop"
-            ));
+            return Err(format!("the server exited with code {code} after SIGTERM"));
         }
         self.verify("d")
     }
@@ -563,13 +561,13 @@ fn no_acknowledged_write_is_lost_and_nothing_else_appears() {
     let rounds = setting("FIRN_KILL_ROUNDS", 8);
     let seed = setting("FIRN_KILL_SEED", 1);
     let started = Instant::now();
-    let mut trial = KillTest::new(seed);
+    let mut kill_test = KillTest::new(seed);
     for number in 0..rounds {
-        if let Err(problem) = trial.round(number, number + 1 == rounds) {
-            let dir = trial.test_dir.dir.keep();
+        if let Err(problem) = kill_test.round(number, number + 1 == rounds) {
+            let dir = kill_test.test_dir.dir.keep();
             panic!(
                 "round {number} of seed {seed}: {problem}\n{:?}\nthe files are in {}",
-                trial.counts,
+                kill_test.counts,
                 dir.display()
             );
         }
@@ -581,11 +579,15 @@ fn no_acknowledged_write_is_lost_and_nothing_else_appears() {
             );
         }
     }
-    let keys: usize = trial.writers.iter().map(|writer| writer.state.len()).sum();
+    let keys: usize = kill_test
+        .writers
+        .iter()
+        .map(|writer| writer.state.len())
+        .sum();
     println!(
-        "{rounds} rounds, seed {seed}, {:.0} s: nothing lost, nothing torn, nothing strange; \
+        "{rounds} rounds, seed {seed}, {:.0} s: no lost write, torn batch or phantom value; \
          {keys} keys at the end\n{:#?}",
         started.elapsed().as_secs_f64(),
-        trial.counts
+        kill_test.counts
     );
 }

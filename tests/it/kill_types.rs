@@ -44,7 +44,7 @@ fn moves(mut http: Connection, random: &mut Rng) -> u64 {
     }
 }
 
-fn check(address: &str, min_count: u64) -> u64 {
+fn check(address: &str, acknowledged: u64) -> u64 {
     let mut http = Connection::open(address).unwrap();
     let state = r#"[["LRANGE","a",0,-1],["LRANGE","b",0,-1],["HGETALL","where"],["GET","tries"],
                     ["ZRANGE","moved",0,-1],["SCARD","all"]]"#;
@@ -62,9 +62,9 @@ fn check(address: &str, min_count: u64) -> u64 {
     wanted.sort();
     assert_eq!(all, wanted, "an element is missing or duplicated");
     let locations = state["replies"][2].as_object().unwrap();
-    for (element, test_dir) in locations {
-        let members = if test_dir == "a" { &a } else { &b };
-        assert!(members.contains(element), "{element} is not in {test_dir}");
+    for (element, list_name) in locations {
+        let members = if list_name == "a" { &a } else { &b };
+        assert!(members.contains(element), "{element} is not in {list_name}");
     }
     assert_eq!(list(4).len(), locations.len());
     assert_eq!(state["replies"][5], ELEMENTS);
@@ -73,8 +73,8 @@ fn check(address: &str, min_count: u64) -> u64 {
         .map_or(0, |text| text.parse().unwrap());
     // The last move may have been applied without an acknowledgement.
     assert!(
-        attempts == min_count || attempts == min_count + 1,
-        "{attempts} of {min_count}"
+        attempts == acknowledged || attempts == acknowledged + 1,
+        "{attempts} of {acknowledged}"
     );
     attempts
 }

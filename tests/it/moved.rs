@@ -6,15 +6,15 @@ use firn_io::checksum;
 
 use crate::address::free_address;
 use crate::child;
-use crate::nodes::{Node, three, until, wait_until_all_ready};
+use crate::nodes::{Node, start_three_nodes, until, wait_until_all_ready};
 use crate::process::TestDir;
 
-/// Waits until the membership on `at` has the current addresses of all nodes.
+/// Waits until the membership on `observer` has the current addresses of all nodes.
 #[track_caller]
-fn wait_until_known(at: &Node, nodes: &[Node]) {
+fn wait_for_addresses(observer: &Node, nodes: &[Node]) {
     for node in nodes {
         until("the membership has an old address", || {
-            let status = at.json("/v1/cluster");
+            let status = observer.json("/v1/cluster");
             let mut members = status["members"].as_array()?.iter();
             let is_listed = |member: &&serde_json::Value| {
                 member["peer"] == node.peer.as_str() && member["http"] == node.http.as_str()
@@ -27,7 +27,7 @@ fn wait_until_known(at: &Node, nodes: &[Node]) {
 #[test]
 fn a_node_that_moved_is_found_again() {
     let test_dir = TestDir::new();
-    let mut nodes = three(&test_dir);
+    let mut nodes = start_three_nodes(&test_dir);
     // Change the peer address first, then only the client address.
     for peer in [true, false] {
         nodes[2].kill();
@@ -40,8 +40,8 @@ fn a_node_that_moved_is_found_again() {
         nodes[2].start();
         nodes[2].wait_until_ready();
         assert_eq!(nodes[2].get("a"), [u8::from(peer)]);
-        wait_until_known(&nodes[0], &nodes);
-        wait_until_known(&nodes[1], &nodes);
+        wait_for_addresses(&nodes[0], &nodes);
+        wait_for_addresses(&nodes[1], &nodes);
     }
     // Change all addresses at once. The first node can discover its peers only when they contact it.
     for node in &mut nodes {
@@ -58,14 +58,14 @@ fn a_node_that_moved_is_found_again() {
     nodes[1].put("b", b"new");
     for node in &nodes {
         assert_eq!((node.get("a"), node.get("b")), (vec![0], b"new".to_vec()));
-        wait_until_known(node, &nodes);
+        wait_for_addresses(node, &nodes);
     }
 }
 
 #[test]
 fn another_node_cannot_take_over_a_node_id() {
     let test_dir = TestDir::new();
-    let mut nodes = three(&test_dir);
+    let mut nodes = start_three_nodes(&test_dir);
     nodes[2].kill();
     // An impostor with the node's cluster ID, node ID and data, but a different incarnation.
     let mut other = Node::new(&test_dir, "other");
@@ -85,7 +85,7 @@ fn another_node_cannot_take_over_a_node_id() {
     let first = nodes[0].http.clone();
     other.flags(&["--join", &first]);
     other.start();
-    until("it is not refused", || {
+    until("the impostor is not refused", || {
         let refused = nodes
             .iter()
             .take(2)
@@ -93,7 +93,7 @@ fn another_node_cannot_take_over_a_node_id() {
         refused.then_some(())
     });
     nodes[0].put("a", b"1");
-    assert_ne!(other.ask("GET", "/readyz", b"").status, 200);
+    assert_ne!(other.request("GET", "/readyz", b"").status, 200);
     for node in &nodes[..2] {
         let status = node.json("/v1/cluster").to_string();
         assert!(

@@ -1,6 +1,6 @@
 //! Commands that are given a cluster node's directory as if it were a standalone database.
 
-use crate::nodes::{Node, three, wait_until_all_ready};
+use crate::nodes::{Node, start_three_nodes, wait_until_all_ready};
 use crate::process::TestDir;
 
 /// Every command that opens a data directory.
@@ -36,7 +36,7 @@ fn only_the_node_opens_its_directory() {
     let test_dir = TestDir::new();
     // The first node starts from a standalone database, whose files stay in place.
     test_dir.run(&["put", "old", "1", "--data-dir", "n1"]).ok();
-    let mut nodes = three(&test_dir);
+    let mut nodes = start_three_nodes(&test_dir);
     nodes[0].put("a", b"1");
     let copy = test_dir.path("copy").to_str().unwrap().to_owned();
     let checkpoint = ["checkpoint", "monday", "--server", &nodes[0].http];

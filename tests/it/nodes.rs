@@ -82,42 +82,42 @@ impl Node {
         std::fs::read_to_string(&self.log).unwrap()
     }
 
-    pub(crate) fn try_ask(&self, method: &str, target: &str, body: &[u8]) -> Option<Reply> {
+    pub(crate) fn try_request(&self, method: &str, target: &str, body: &[u8]) -> Option<Reply> {
         let mut connection = Connection::open(&self.http).ok()?;
         connection.request(method, target, body).ok()
     }
 
     /// Sends a request, retrying until the node responds.
     #[track_caller]
-    pub(crate) fn ask(&self, method: &str, target: &str, body: &[u8]) -> Reply {
+    pub(crate) fn request(&self, method: &str, target: &str, body: &[u8]) -> Reply {
         let why = format!("{method} {target}: no answer");
-        until(&why, || self.try_ask(method, target, body))
+        until(&why, || self.try_request(method, target, body))
     }
 
     #[track_caller]
     pub(crate) fn json(&self, target: &str) -> Value {
-        serde_json::from_slice(&self.ask("GET", target, b"").body).unwrap()
+        serde_json::from_slice(&self.request("GET", target, b"").body).unwrap()
     }
 
     /// The response body of `/readyz`.
     #[track_caller]
     pub(crate) fn readiness(&self) -> String {
-        String::from_utf8(self.ask("GET", "/readyz", b"").body).unwrap()
+        String::from_utf8(self.request("GET", "/readyz", b"").body).unwrap()
     }
 
     #[track_caller]
     pub(crate) fn wait_until_ready(&self) {
         until(&format!("not ready: {}", self.log_text()), || {
-            let reply = self.try_ask("GET", "/readyz", b"")?;
+            let reply = self.try_request("GET", "/readyz", b"")?;
             (reply.status == 200).then_some(())
         });
     }
 
     /// Waits until the body of `/readyz` contains `part`, and returns the body.
     #[track_caller]
-    pub(crate) fn wait_for_log(&self, part: &str) -> String {
+    pub(crate) fn wait_for_readyz_text(&self, part: &str) -> String {
         until(
-            &format!("{part:?} is not said: {}", self.log_text()),
+            &format!("/readyz does not contain {part:?}: {}", self.log_text()),
             || Some(self.readiness()).filter(|page| page.contains(part)),
         )
     }
@@ -126,8 +126,8 @@ impl Node {
     #[track_caller]
     pub(crate) fn put(&self, key: &str, value: &[u8]) {
         let target = format!("/v1/keys/{key}");
-        until("no write is taken", || {
-            let reply = self.try_ask("PUT", &target, value)?;
+        until("the cluster accepts no write", || {
+            let reply = self.try_request("PUT", &target, value)?;
             (reply.status == 204).then_some(())
         });
     }
@@ -135,8 +135,8 @@ impl Node {
     #[track_caller]
     pub(crate) fn get(&self, key: &str) -> Vec<u8> {
         let target = format!("/v1/keys/{key}");
-        until("nothing is read", || {
-            let reply = self.try_ask("GET", &target, b"")?;
+        until("the key cannot be read", || {
+            let reply = self.try_request("GET", &target, b"")?;
             (reply.status == 200).then_some(reply.body)
         })
     }
@@ -149,7 +149,7 @@ impl Drop for Node {
 }
 
 /// Starts a cluster of three voters.
-pub(crate) fn three(test_dir: &TestDir) -> Vec<Node> {
+pub(crate) fn start_three_nodes(test_dir: &TestDir) -> Vec<Node> {
     let mut nodes: Vec<Node> = (1..4)
         .map(|at| Node::new(test_dir, &format!("n{at}")))
         .collect();

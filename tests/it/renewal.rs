@@ -53,7 +53,7 @@ fn start(dir: &Path, peer: &str, extra_args: &[&str]) -> Node {
 
 impl Node {
     /// Sends SIGHUP to reload the certificates, and returns the log line with the result.
-    fn hang_up(&self) -> String {
+    fn reload_certificates(&self) -> String {
         self.server.signal("HUP");
         loop {
             let line = self.log.recv_timeout(TIMEOUT).unwrap();
@@ -63,7 +63,7 @@ impl Node {
         }
     }
 
-    fn ask(&self) -> Option<Value> {
+    fn cluster_status(&self) -> Option<Value> {
         let mut connection = Connection::open(&self.server.address).ok()?;
         let reply = connection.request("GET", "/v1/cluster", b"").ok()?;
         serde_json::from_slice(&reply.body).ok()
@@ -73,7 +73,7 @@ impl Node {
     fn wait_for_voters(&self, wanted: usize) {
         let started_at = Instant::now();
         loop {
-            let status = self.ask().unwrap_or_default();
+            let status = self.cluster_status().unwrap_or_default();
             let members = status["members"].as_array().cloned().unwrap_or_default();
             let voters = members.iter().filter(|m| m["role"] != "learner").count();
             if status["trouble"].is_null() && voters == wanted {
@@ -103,7 +103,7 @@ fn certificates_change_without_a_restart() {
 
     // After a failed reload the node keeps its old certificate, which a restarting peer needs to connect.
     std::fs::write(dirs[0].join("node.key"), "nonsense").unwrap();
-    let line = first.hang_up();
+    let line = first.reload_certificates();
     assert!(
         line.contains("ERROR") && line.contains("node.key"),
         "{line}"
@@ -116,7 +116,7 @@ fn certificates_change_without_a_restart() {
     // Rotate to a new CA. The third node trusts only the new CA, and the existing nodes trust both.
     for (at, node) in [(0, &first), (1, &second)] {
         issue(at, &new, &[&old, &new]);
-        let line = node.hang_up();
+        let line = node.reload_certificates();
         assert!(line.contains("reloaded certificates"), "{line}");
     }
     issue(2, &new, &[&new]);

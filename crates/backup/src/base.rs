@@ -235,8 +235,8 @@ mod tests {
         golden.extend_from_slice(&[1; 32]);
         assert_eq!(bytes[..golden.len()], golden);
         assert_eq!(Base::decode(&bytes), Ok(base()));
-        for cut in 0..bytes.len() {
-            assert!(Base::decode(&bytes[..cut]).is_err(), "{cut}");
+        for len in 0..bytes.len() {
+            assert!(Base::decode(&bytes[..len]).is_err(), "{len}");
         }
         assert!(Base::decode(&[2]).unwrap_err().contains("newer build"));
     }
@@ -252,17 +252,19 @@ mod tests {
 
     #[test]
     fn files_are_identified_by_name_length_and_time() {
-        let mut known = Uploaded::default();
-        known.add(&base());
+        let mut uploaded = Uploaded::default();
+        uploaded.add(&base());
         let mut file = base().files[1].file.clone();
-        assert_eq!(known.file(&file).map(Vec::len), Some(2));
+        assert_eq!(uploaded.file(&file).map(Vec::len), Some(2));
         file.modified_ns += 1;
-        assert_eq!(known.file(&file), None);
+        assert_eq!(uploaded.file(&file), None);
         assert_eq!(
-            known.file(&base().files[0].file),
+            uploaded.file(&base().files[0].file),
             None,
             "its modification time is unknown"
         );
-        assert!(!known.insert_chunk(ChunkId([3; 32])) && known.insert_chunk(ChunkId([4; 32])));
+        assert!(
+            !uploaded.insert_chunk(ChunkId([3; 32])) && uploaded.insert_chunk(ChunkId([4; 32]))
+        );
     }
 }

@@ -134,7 +134,7 @@ pub fn log_size(repository: &Repository, base: &BaseName) -> Result<LogSize> {
 /// The time range that a chain can restore.
 struct Coverage<'a> {
     bases: &'a [BaseName],
-    begun_ms: u64,
+    start_ms: u64,
     until_ms: u64,
     last: SeqNo,
     has_log: bool,
@@ -200,14 +200,14 @@ pub fn choose(
         let log = log_size(repository, last)?;
         coverages.push(Coverage {
             bases: &candidate.bases,
-            begun_ms: candidate.bases[0].time_ms,
+            start_ms: candidate.bases[0].time_ms,
             until_ms: last.time_ms.max(log.until_ms),
             last: last.version.max(log.last),
             // A manual backup is a chain without a log.
             has_log: log.objects > 0 || candidate.bases.len() > 1,
         });
     }
-    let Some(first_ms) = coverages.iter().map(|coverage| coverage.begun_ms).min() else {
+    let Some(first_ms) = coverages.iter().map(|coverage| coverage.start_ms).min() else {
         return Err(Error::Usage(match chain {
             Some(chain) => format!("no complete backup found in chain {chain}"),
             None => "no complete backup exists yet".into(),
@@ -216,7 +216,7 @@ pub fn choose(
     let until_ms = at_ms.unwrap_or(u64::MAX);
     let before = coverages
         .iter()
-        .filter(|coverage| coverage.begun_ms <= until_ms);
+        .filter(|coverage| coverage.start_ms <= until_ms);
     // Any chain that extends past the requested time will do. Otherwise take the one that ends last.
     let best = before.max_by_key(|coverage| (coverage.until_ms.min(until_ms), coverage.has_log));
     let Some(best) = best else {
@@ -227,9 +227,9 @@ pub fn choose(
         return Err(Error::Usage(detail));
     };
     let others = coverages.iter().filter(|other| !std::ptr::eq(*other, best));
-    for other in others.filter(|other| other.begun_ms <= until_ms) {
-        let begun_ms = other.begun_ms.max(best.begun_ms);
-        let overlap = other.until_ms.min(best.until_ms) > begun_ms + OVERLAP_MS;
+    for other in others.filter(|other| other.start_ms <= until_ms) {
+        let start_ms = other.start_ms.max(best.start_ms);
+        let overlap = other.until_ms.min(best.until_ms) > start_ms + OVERLAP_MS;
         if other.has_log && best.has_log && overlap {
             return Err(Error::Usage(format!(
                 "two stores wrote to this destination at the same time: choose {} or {} with --chain, and give \
@@ -238,12 +238,12 @@ pub fn choose(
                 best.name()
             )));
         }
-        if at_ms.is_none() && other.has_log && other.begun_ms < best.begun_ms {
-            let (was, is) = (other.mib(repository)?, best.mib(repository)?);
-            if was > 2 * is + 1 {
+        if at_ms.is_none() && other.has_log && other.start_ms < best.start_ms {
+            let (old_mib, new_mib) = (other.mib(repository)?, best.mib(repository)?);
+            if old_mib > 2 * new_mib + 1 {
                 return Err(Error::Usage(format!(
-                    "the newest backups are of a {is} MiB store, but those until {} are of a {was} MiB store. A \
-                     server that lost its disk may have restarted empty: choose with --chain {} or {}",
+                    "the newest backups are of a {new_mib} MiB store, but those until {} are of a {old_mib} MiB \
+                     store. A server that lost its disk may have restarted empty: choose with --chain {} or {}",
                     utc(other.until_ms),
                     best.name(),
                     other.name()
@@ -255,8 +255,8 @@ pub fn choose(
         .iter()
         .filter(|other| other.has_log && best.has_log);
     let next = later
-        .filter(|other| other.begun_ms > best.until_ms)
-        .min_by_key(|other| other.begun_ms);
+        .filter(|other| other.start_ms > best.until_ms)
+        .min_by_key(|other| other.start_ms);
     if let (Some(at_ms), Some(next)) = (at_ms, next)
         && at_ms > best.until_ms
         && best.may_lack_writes(repository, &next.bases[0], at_ms)?
@@ -264,7 +264,7 @@ pub fn choose(
         return Err(Error::Usage(format!(
             "the backups have a gap between {} and {}: choose a time before or after it",
             utc(best.until_ms),
-            utc(next.begun_ms)
+            utc(next.start_ms)
         )));
     }
     let bases = best.bases.iter().rev();

@@ -33,7 +33,7 @@ pub enum BackupRole {
 /// State that a node keeps from a leader change until it has resumed the log.
 #[derive(Debug, Default)]
 pub(crate) struct Handover {
-    is_open: bool,
+    is_in_progress: bool,
     /// The last attempt reached the destination, but this node lacked the next changes.
     lacks_next_changes: bool,
     /// Monotonic time of the last attempt that lacked the next changes.
@@ -45,16 +45,16 @@ impl Handover {
     /// Starts an upload attempt and returns the effective backup role. `by_role` is the backup role that the node's
     /// cluster role implies, ignoring any unfinished handover.
     pub(crate) fn role(&mut self, by_role: BackupRole) -> BackupRole {
-        self.is_open |= matches!(
+        self.is_in_progress |= matches!(
             by_role,
             BackupRole::Helper | BackupRole::Uploader { is_new: true }
         );
         let lacks_next_changes = std::mem::take(&mut self.lacks_next_changes);
         match by_role {
             BackupRole::Uploader { .. } => BackupRole::Uploader {
-                is_new: self.is_open && self.waited < HANDOVER_PERIOD,
+                is_new: self.is_in_progress && self.waited < HANDOVER_PERIOD,
             },
-            BackupRole::Idle if !self.is_open || lacks_next_changes => {
+            BackupRole::Idle if !self.is_in_progress || lacks_next_changes => {
                 self.end();
                 BackupRole::Idle
             }

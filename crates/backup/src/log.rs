@@ -335,7 +335,7 @@ impl<'a> Segment<'a> {
                     done => done?,
                 }
             } else {
-                self.fill(db, &mut batch, record.payload)?;
+                self.decode_batch(db, &mut batch, record.payload)?;
                 db.write_reusing(&mut batch, &options)?;
             }
             applied.last = record.last;
@@ -350,7 +350,7 @@ impl<'a> Segment<'a> {
         Ok(true)
     }
 
-    fn space(&self, db: &Db, id: NamespaceId, name: &str) -> Result<()> {
+    fn ensure_namespace(&self, db: &Db, id: NamespaceId, name: &str) -> Result<()> {
         match db.namespace(name) {
             Err(EngineError::NamespaceNotFound(_)) => {
                 db.create_numbered_namespace(name, id)?;
@@ -362,18 +362,18 @@ impl<'a> Segment<'a> {
         Ok(())
     }
 
-    fn fill(&self, db: &Db, batch: &mut WriteBatch, payload: &[u8]) -> Result<()> {
+    fn decode_batch(&self, db: &Db, batch: &mut WriteBatch, payload: &[u8]) -> Result<()> {
         let damaged = |detail: &'static str| Error::Damaged(detail.into());
         batch.clear();
-        let mut known = None;
+        let mut last_namespace = None;
         for operation in BatchReader::new(payload).map_err(damaged)?.operations() {
             let op = operation.map_err(damaged)?;
             let namespace = op.namespace;
-            if known != Some(namespace) {
+            if last_namespace != Some(namespace) {
                 let named = self.names.get(&namespace);
                 let (name, _) = named.ok_or_else(|| damaged("a namespace has no name"))?;
-                self.space(db, namespace, name)?;
-                known = Some(namespace);
+                self.ensure_namespace(db, namespace, name)?;
+                last_namespace = Some(namespace);
             }
             let expiring = |value: &[u8]| {
                 let (at, value) = value.split_first_chunk::<8>().ok_or(())?;

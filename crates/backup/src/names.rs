@@ -47,9 +47,9 @@ pub fn parse_chunk(name: &str) -> Option<ChunkId> {
     Some(ChunkId(id)).filter(|&id| chunk(id) == name)
 }
 
-/// The folder name of a chain that starts at `started_ms`.
-pub fn chain(begun_ms: u64, random: u64) -> String {
-    format!("{CHAINS}/{begun_ms:013}-{:08x}", random as u32)
+/// The folder name of a chain that starts at `start_ms`.
+pub fn chain(start_ms: u64, random: u64) -> String {
+    format!("{CHAINS}/{start_ms:013}-{:08x}", random as u32)
 }
 
 /// Whether `name` is the folder of a chain.
@@ -59,7 +59,7 @@ pub fn is_chain(name: &str) -> bool {
         .next()
         .and_then(|digits| u64::from_str_radix(digits, 16).ok());
     let parts = started_ms(name).zip(random);
-    parts.is_some_and(|(begun_ms, random)| chain(begun_ms, random) == name)
+    parts.is_some_and(|(start_ms, random)| chain(start_ms, random) == name)
 }
 
 /// The start time of a chain, in Unix milliseconds.

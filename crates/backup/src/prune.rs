@@ -175,7 +175,7 @@ impl Remover<'_> {
             is_own = is_own || repository.get_authentic(name)?.is_some();
             Ok(is_own)
         };
-        let (mut batch, mut before) = (Vec::new(), None);
+        let (mut batch, mut previous) = (Vec::new(), None);
         repository
             .storage()
             .list(&names::logs(chain), None, &mut |listed| {
@@ -183,8 +183,8 @@ impl Remover<'_> {
                     return Ok(true);
                 };
                 let is_needed = needed_from.is_some_and(|from| first >= from);
-                batch.extend(before.take());
-                before = (!is_needed).then_some(listed);
+                batch.extend(previous.take());
+                previous = (!is_needed).then_some(listed);
                 if batch.len() >= DELETE_BATCH_SIZE {
                     self.pruned.logs +=
                         self.remove_own(std::mem::take(&mut batch), &mut is_verified_ours)?;
@@ -192,7 +192,7 @@ impl Remover<'_> {
                 Ok(!is_needed)
             })?;
         // Keep the last segment before `needed_from`: a restarted server may need it to recognize its chain.
-        batch.extend(before.filter(|_| needed_from.is_none()));
+        batch.extend(previous.filter(|_| needed_from.is_none()));
         self.pruned.logs += self.remove_own(batch, &mut is_verified_ours)?;
         Ok(())
     }
@@ -271,10 +271,10 @@ pub fn prune(
                 is_own = true;
             }
         }
-        let mut is_sending = false;
+        let mut is_uploading = false;
         if let Some(list) = read(&names::part(&chain.name))? {
-            is_sending = list.time_ms + GRACE_MS >= now_ms;
-            if is_sending {
+            is_uploading = list.time_ms + GRACE_MS >= now_ms;
+            if is_uploading {
                 needed.extend(chunks_of(list));
             } else {
                 released.extend(chunks_of(list));
@@ -284,7 +284,7 @@ pub fn prune(
         // The chain's first base may still be uploading.
         let is_in_progress = at + 1 == chains.len()
             || names::started_ms(&chain.name) > Some(now_ms.saturating_sub(GRACE_MS));
-        if !kept.is_empty() || !(is_in_progress || is_sending) {
+        if !kept.is_empty() || !(is_in_progress || is_uploading) {
             old_logs.push((&chain.name, kept.first().map(|base| base.log_from), is_own));
         }
     }

@@ -72,7 +72,7 @@ struct Key {
     /// Stored in [`HEADER`] to detect a wrong secret.
     check: [u8; 16],
     cipher: XChaCha20Poly1305,
-    names: [u8; 32],
+    chunk_id_key: [u8; 32],
 }
 
 fn hmac(key: &[u8], text: &[u8]) -> [u8; 32] {
@@ -109,7 +109,7 @@ impl Key {
             salt,
             check,
             cipher: XChaCha20Poly1305::new(&hmac(&key, b"objects").into()),
-            names: hmac(&key, b"names"),
+            chunk_id_key: hmac(&key, b"names"),
         })
     }
 }
@@ -194,7 +194,7 @@ fn is_encrypted(object: &[u8]) -> bool {
     get_u16(object, 10).is_some_and(|flags| flags & ENCRYPTED != 0)
 }
 
-fn key_is_needless(storage: &dyn Storage) -> Error {
+fn key_is_unexpected(storage: &dyn Storage) -> Error {
     Error::Usage(format!(
         "the backups in {storage:?} are not encrypted: omit the key, or use another destination"
     ))
@@ -317,7 +317,7 @@ impl Repository {
     fn from_header(storage: Arc<dyn Storage>, bytes: &[u8], secret: Option<&[u8]>) -> Result<Self> {
         let key = match (read_header(bytes)?, secret) {
             (None, None) => None,
-            (None, Some(_)) => return Err(key_is_needless(&*storage)),
+            (None, Some(_)) => return Err(key_is_unexpected(&*storage)),
             (Some(_), None) => return Err(key_is_missing(&*storage)),
             (Some((salt, check)), Some(secret)) => {
                 let key = Key::derive(secret, salt)?;
@@ -334,22 +334,22 @@ impl Repository {
     fn from_objects(storage: &Arc<dyn Storage>, secret: Option<&[u8]>) -> Result<Option<Self>> {
         // Keep one candidate per salt, to derive each key only once: key derivation is deliberately slow.
         let mut candidates: Vec<Self> = Vec::new();
-        let (mut found, mut refusal) = (None, None);
+        let (mut found, mut first_error) = (None, None);
         find_sample(&**storage, &mut |name, object| {
             let salt = salt_of(&object).filter(|_| is_encrypted(&object));
             let error = match (is_encrypted(&object), secret, salt) {
                 (true, None, _) => key_is_missing(&**storage),
-                (false, Some(_), _) => key_is_needless(&**storage),
+                (false, Some(_), _) => key_is_unexpected(&**storage),
                 (true, Some(_), None) => Error::Damaged(format!(
                     "{HEADER} is missing or damaged in {storage:?}. An earlier release wrote these encrypted backups, \
                      and stored their salt only there: restore that object from a copy or an older version of it"
                 )),
                 _ => {
-                    let known = candidates
+                    let existing = candidates
                         .iter()
                         .position(|repository| repository.salt() == salt);
-                    let at = known.unwrap_or(candidates.len());
-                    if known.is_none() {
+                    let at = existing.unwrap_or(candidates.len());
+                    if existing.is_none() {
                         let key = secret
                             .zip(salt)
                             .map(|(secret, salt)| Key::derive(secret, salt));
@@ -366,10 +366,10 @@ impl Repository {
                 }
             };
             // Report the error of the newest object, which is the most relevant.
-            refusal.get_or_insert(error);
+            first_error.get_or_insert(error);
             Ok(false)
         })?;
-        match (found, refusal) {
+        match (found, first_error) {
             (None, Some(error)) => Err(error),
             (found, _) => Ok(found),
         }
@@ -452,7 +452,7 @@ impl Repository {
     /// Computes the ID of a chunk from its content.
     pub fn chunk_id(&self, content: &[u8]) -> ChunkId {
         ChunkId(match &self.key {
-            Some(key) => hmac(&key.names, content),
+            Some(key) => hmac(&key.chunk_id_key, content),
             None => bytes_of(digest::digest(&digest::SHA256, content).as_ref()),
         })
     }

@@ -30,7 +30,7 @@ use crate::rate_limit::RateLimiter;
 use crate::repository::Repository;
 use crate::upload::Progress;
 
-const MARK: &str = "BASE";
+const MARKER_FILE: &str = "BASE";
 /// Size in bytes of the batches that shift expiry times.
 const WRITE_BATCH_BYTES: usize = 1 << 20;
 
@@ -84,9 +84,9 @@ fn fetch(
     let base = Base::decode(&repository.get_required(&object)?)
         .map_err(|reason| Error::Damaged(format!("{object}: {reason}")))?;
     let fs = &env.fs;
-    let mark = dir.join(MARK);
-    let is_same = io(fs.exists(&mark))? && {
-        let file = io(fs.open(&mark, OpenMode::Read))?;
+    let marker_path = dir.join(MARKER_FILE);
+    let is_same = io(fs.exists(&marker_path))? && {
+        let file = io(fs.open(&marker_path, OpenMode::Read))?;
         let mut text = vec![0; io(file.len())? as usize];
         io(file.read_exact_at(&mut text, 0))?;
         text == object.as_bytes()
@@ -96,7 +96,7 @@ fn fetch(
             io(fs.remove_dir_all(dir))?;
         }
         io(fs.create_dir_durable(dir))?;
-        io(fs.write_whole(&mark, object.as_bytes()))?;
+        io(fs.write_whole(&marker_path, object.as_bytes()))?;
     }
     let mut progress = Progress {
         total: base.bytes(),
@@ -189,10 +189,10 @@ fn assemble_database(env: &Env, list: &Base, files: &Path, store: &Path) -> Resu
     io(fs.create_private_dir_durable(store))?;
     for file in &list.files {
         let (from, to) = (files.join(&file.file.name), store.join(&file.file.name));
-        let never_changes = [".sst", ".blob"]
+        let is_immutable = [".sst", ".blob"]
             .iter()
             .any(|end| file.file.name.ends_with(end));
-        io(match never_changes {
+        io(match is_immutable {
             true => link_or_copy(&**fs, &from, &to),
             false => copy((&**fs, &from), (&**fs, &to)),
         })?;
@@ -309,7 +309,7 @@ pub fn restore(
         ..options.clone()
     };
     let db = Db::open_with(frozen_env, &store, options)?;
-    let restored_ms = replay_log(repository, &db, base, until_ms, limiter)?;
+    let restore_point = replay_log(repository, &db, base, until_ms, limiter)?;
     shift_expiry(&db, restore_time.elapsed_ms)?;
     finish(&db, &restore_time)?;
     db.flush()?;
@@ -322,7 +322,7 @@ pub fn restore(
     io(scratch.remove())?;
     Ok(RestorePoint {
         skipped,
-        ..restored_ms
+        ..restore_point
     })
 }
 

@@ -113,7 +113,7 @@ struct LogCursor {
     /// A finished segment, kept until its upload succeeds.
     ready: Option<PendingSegment>,
     /// The namespace list that was last written to the log.
-    listed: Namespaces,
+    logged_namespaces: Namespaces,
 }
 
 /// A serialized log segment.
@@ -167,8 +167,9 @@ impl Shipper {
         let newest = db.snapshot().seqno();
         let times = match &settings.times_file {
             Some(path) => {
-                let up = u64::try_from(env.clock.since_boot().as_millis()).unwrap_or(u64::MAX);
-                let boot_ms = env.clock.unix_ms().saturating_sub(up);
+                let uptime_ms =
+                    u64::try_from(env.clock.since_boot().as_millis()).unwrap_or(u64::MAX);
+                let boot_ms = env.clock.unix_ms().saturating_sub(uptime_ms);
                 TimeIndex::open(&*env.fs, path, newest, (boot_ms, env.clock.unix_ms()))
             }
             None => TimeIndex::default(),
@@ -204,7 +205,7 @@ impl Shipper {
     }
 
     /// The chain that the store has recorded for this destination.
-    fn own_chain(&self) -> Result<Option<String>> {
+    fn recorded_chain(&self) -> Result<Option<String>> {
         let marker = self.store.chain_marker()?;
         let marker = marker.and_then(|marker| String::from_utf8(marker).ok());
         Ok(marker.and_then(|marker| {
@@ -230,7 +231,7 @@ impl Shipper {
         if let Some(repository) = &*repository {
             return Ok(Arc::clone(repository));
         }
-        let is_new = self.own_chain()?.is_none();
+        let is_new = self.recorded_chain()?.is_none();
         let opened = (self.open)(is_new).map_err(|error| match error {
             Error::Usage(what) if !is_new => Error::Storage(format!(
                 "{what} If the backups were removed on purpose, use another destination or a subdirectory of this one"
@@ -291,11 +292,11 @@ impl Shipper {
             let repository = self.checked_repository()?;
             *cursor = self.find_cursor(&repository, role)?;
         }
-        let Some(open) = &mut *cursor else {
+        let Some(active_cursor) = &mut *cursor else {
             handover.record_gap(self.env.clock.monotonic());
             return Ok(());
         };
-        let sent = self.ship_log(open, all || role == BackupRole::Helper);
+        let sent = self.ship_log(active_cursor, all || role == BackupRole::Helper);
         match &sent {
             Ok(true) => handover.end(),
             // The next call finds the position again, or starts a new chain.
@@ -312,13 +313,13 @@ impl Shipper {
     /// node may upload them.
     fn find_cursor(&self, repository: &Repository, role: BackupRole) -> Result<Option<LogCursor>> {
         let db = self.store.db();
-        let own_chain = match self.needs_new_chain.load(Ordering::Relaxed) {
-            false => self.own_chain()?,
+        let recorded_chain = match self.needs_new_chain.load(Ordering::Relaxed) {
+            false => self.recorded_chain()?,
             true => None,
         };
         // No node can resume a chain that has no log.
         let mut has_log = false;
-        if let Some(chain) = own_chain {
+        if let Some(chain) = recorded_chain {
             let bases = catalog::bases(repository, &chain)?;
             let newest = bases.last().map_or(SeqNo(0), |base| base.log_from);
             let mut last = catalog::log(repository, &chain, newest)?.pop();
@@ -328,7 +329,7 @@ impl Shipper {
             }
             has_log = last.is_some();
             let watch = match last
-                .map(|last| follow(repository, &db, &last.name))
+                .map(|last| watch_after_segment(repository, &db, &last.name))
                 .transpose()
             {
                 // A chain cannot be resumed after a damaged segment.
@@ -366,13 +367,13 @@ impl Shipper {
 
     /// Collects new records and uploads the segments that are due. Returns whether the chain is still this store's.
     fn ship_log(&self, cursor: &mut LogCursor, all: bool) -> Result<bool> {
-        let begun_ms = self.store.time_ms();
+        let started_ms = self.store.time_ms();
         loop {
             // Another node started a new chain while this one could not reach the destination.
             if cursor.ready.is_none()
                 && self
-                    .own_chain()?
-                    .is_some_and(|own_chain| own_chain != cursor.chain)
+                    .recorded_chain()?
+                    .is_some_and(|recorded_chain| recorded_chain != cursor.chain)
             {
                 return Ok(false);
             }
@@ -397,7 +398,7 @@ impl Shipper {
             }
             let now = self.env.clock.monotonic();
             let next = cursor.next();
-            self.update_safe_time(next, begun_ms);
+            self.update_safe_time(next, started_ms);
             self.store.db().keep_log(next, self.settings.log_bytes)?;
             if cursor.ready.is_none() && cursor.builder.is_empty() {
                 cursor.watch.rest();
@@ -414,7 +415,7 @@ impl Shipper {
                 Some(already_existed) => is_caught_up &= !already_existed,
             }
             if is_caught_up {
-                self.update_safe_time(cursor.next(), begun_ms);
+                self.update_safe_time(cursor.next(), started_ms);
                 return Ok(true);
             }
             self.limiter.check()?;
@@ -424,11 +425,11 @@ impl Shipper {
     /// Updates `safe_ms` from `next`, the first version that has not been uploaded.
     fn update_safe_time(&self, next: SeqNo, now_ms: u64) {
         let written_ms = self.times.written_at(next).unwrap_or(now_ms);
-        let every_ms = time_index::SAMPLE_INTERVAL.as_millis() as u64;
+        let interval_ms = time_index::SAMPLE_INTERVAL.as_millis() as u64;
         let mut status = self.status.lock();
         // Nothing can be restored from a chain without a base.
         if status.base_ms != 0 {
-            status.safe_ms = written_ms.saturating_sub(every_ms);
+            status.safe_ms = written_ms.saturating_sub(interval_ms);
         }
     }
 
@@ -442,7 +443,7 @@ impl Shipper {
                 .iter()
                 .map(|namespace| (namespace.id(), namespace.name().to_owned()));
             let namespaces: Namespaces = namespaces.collect();
-            let is_same = namespaces == cursor.listed;
+            let is_same = namespaces == cursor.logged_namespaces;
             let listed = (!is_same).then(|| (self.store.time_ms(), &namespaces));
             let builder = std::mem::take(&mut cursor.builder);
             let ready = PendingSegment {
@@ -450,7 +451,7 @@ impl Shipper {
                 last: builder.last(),
                 body: builder.finish(db.format_level(), listed),
             };
-            cursor.listed = namespaces;
+            cursor.logged_namespaces = namespaces;
             ready
         });
         let name = names::log(&cursor.chain, ready.first);
@@ -471,13 +472,13 @@ impl Shipper {
             return Ok(Some(false));
         }
         // The segment exists. It came from this server (the response was lost), another leader, or a copy of the store.
-        match follow(&repository, &db, &name)? {
+        match watch_after_segment(&repository, &db, &name)? {
             Some(watch) => cursor.watch = watch,
             None => return Ok(None),
         }
         cursor.builder = SegmentBuilder::default();
         // The existing segment may list fewer namespaces.
-        cursor.listed.clear();
+        cursor.logged_namespaces.clear();
         Ok(Some(true))
     }
 
@@ -489,8 +490,8 @@ impl Shipper {
         if !matches!(self.store.role(), BackupRole::Uploader { .. }) {
             return Ok(false);
         }
-        // Writes from now on go into the segment that starts at `log_from`, or a later one.
         let base_ms = self.status.lock().base_ms;
+        // Writes from now on go into the segment that starts at `log_from`, or a later one.
         // The first base of a chain may be older than the last uploaded segment, so it needs the log from the start.
         let end = |cursor: &LogCursor| match base_ms {
             0 => (cursor.chain.clone(), cursor.first_version),
@@ -565,7 +566,7 @@ impl Shipper {
             time_ms,
             log_from,
         };
-        let level = db.format_level();
+        let format_version = db.format_level();
         drop(db);
         let on_progress = |progress| self.status.lock().progress = Some(progress);
         // A chain must cover every point in time up to its newest base, so upload the log first.
@@ -578,7 +579,7 @@ impl Shipper {
                 repository,
                 &self.env,
                 &files,
-                (&name, level),
+                (&name, format_version),
                 &self.limiter,
                 &on_progress,
             )
@@ -597,7 +598,7 @@ impl LogCursor {
             builder: SegmentBuilder::default(),
             since: None,
             ready: None,
-            listed: Namespaces::new(),
+            logged_namespaces: Namespaces::new(),
         }
     }
 
@@ -611,7 +612,7 @@ impl LogCursor {
 
 /// Returns a watch positioned after the segment `name`, if the store's own log has the same batches. Returns `None` if
 /// the batches differ or are no longer available.
-fn follow(repository: &Repository, db: &Db, name: &str) -> Result<Option<Watch>> {
+fn watch_after_segment(repository: &Repository, db: &Db, name: &str) -> Result<Option<Watch>> {
     let bytes = repository.get_required(name)?;
     let segment = Segment::read_object(name, &bytes)?;
     let oldest = db.oldest_watchable()?;

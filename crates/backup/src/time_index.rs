@@ -33,7 +33,7 @@ const RECORD_BYTES: usize = 28;
 const MAX_CLOCK_STEP_MS: u64 = 60_000;
 const HEAD_BYTES: usize = 12;
 /// Tolerance for comparing boot times, which shift when the wall clock is adjusted.
-const SAME_BOOT_MS: u64 = 60_000;
+const BOOT_TIME_TOLERANCE_MS: u64 = 60_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Sample {
@@ -158,9 +158,10 @@ impl TimeIndex {
         let Ok((file, bytes)) = read() else {
             return Self::default();
         };
-        let (before, records) = bytes.split_at(bytes.len().min(HEAD_BYTES));
-        let before_ms = get_u64(before, 0).filter(|&boot_ms| head(boot_ms) == before);
-        let is_same_boot = before_ms.is_some_and(|ms| ms.abs_diff(boot_ms) < SAME_BOOT_MS);
+        let (header, records) = bytes.split_at(bytes.len().min(HEAD_BYTES));
+        let stored_boot_ms = get_u64(header, 0).filter(|&boot_ms| head(boot_ms) == header);
+        let is_same_boot =
+            stored_boot_ms.is_some_and(|ms| ms.abs_diff(boot_ms) < BOOT_TIME_TOLERANCE_MS);
         let mut samples: VecDeque<_> = records
             .chunks(RECORD_BYTES)
             .map_while(Sample::decode)

@@ -95,7 +95,7 @@ pub struct Progress {
 /// # Errors
 /// The destination failed.
 pub fn find_uploaded(repository: &Repository, chain: &str, now_ms: u64) -> Result<Uploaded> {
-    let mut known = Uploaded::default();
+    let mut uploaded = Uploaded::default();
     let chains = catalog::chains(repository)?;
     let newest = chains.iter().rev().take(MAX_REUSED_CHAINS);
     let same_chain = chains.iter().filter(|listed| listed.name == chain);
@@ -111,7 +111,7 @@ pub fn find_uploaded(repository: &Repository, chain: &str, now_ms: u64) -> Resul
             if let Some(Ok(base)) = bytes.as_deref().map(Base::decode)
                 && (!is_part || base.time_ms + PART_MAX_AGE_MS > now_ms)
             {
-                known.add(&base);
+                uploaded.add(&base);
             }
         }
     }
@@ -123,8 +123,8 @@ pub fn find_uploaded(repository: &Repository, chain: &str, now_ms: u64) -> Resul
                 .extend(names::parse_chunk(&listed.name).map(|chunk_id| (chunk_id, listed.len)));
             Ok(true)
         })?;
-    known.keep_only(stored_chunks);
-    Ok(known)
+    uploaded.keep_only(stored_chunks);
+    Ok(uploaded)
 }
 
 /// Refuses to replace an object of `len` bytes that has a chunk's name but was not written by FirnDB.
@@ -146,7 +146,7 @@ fn check_replaceable(repository: &Repository, name: String, len: u64) -> Result<
     )))
 }
 
-/// Uploads `files` as the base `name`. `level` is the format version of the database.
+/// Uploads `files` as the base `name`. `format_version` is that of the database.
 ///
 /// # Errors
 /// A file cannot be read, the destination failed, or the upload was cancelled.
@@ -154,7 +154,7 @@ pub fn upload_base(
     repository: &Repository,
     env: &Env,
     files: &dyn Files,
-    (name, level): (&BaseName, u16),
+    (name, format_version): (&BaseName, u16),
     limiter: &RateLimiter,
     on_progress: &dyn Fn(Progress),
 ) -> Result<()> {
@@ -162,10 +162,10 @@ pub fn upload_base(
     let mut base = Base {
         version: name.version,
         time_ms: name.time_ms,
-        format_version: level,
+        format_version,
         files: Vec::new(),
     };
-    let mut known = find_uploaded(repository, chain, env.clock.unix_ms())?;
+    let mut uploaded = find_uploaded(repository, chain, env.clock.unix_ms())?;
     let list = files.list()?;
     let mut progress = Progress {
         total: list.iter().map(|file| file.len).sum(),
@@ -180,12 +180,12 @@ pub fn upload_base(
             .put(&names::part(chain), &part.encode())
             .map(drop)
     };
-    let (fresh, old): (Vec<_>, Vec<_>) = list
+    let (new_files, reused_files): (Vec<_>, Vec<_>) = list
         .into_iter()
-        .partition(|file| known.file(file).is_none());
-    for file in old {
+        .partition(|file| uploaded.file(file).is_none());
+    for file in reused_files {
         progress.done += file.len;
-        let chunk_ids = known.file(&file).cloned().unwrap_or_default();
+        let chunk_ids = uploaded.file(&file).cloned().unwrap_or_default();
         base.files.push(File {
             file,
             chunks: chunk_ids,
@@ -203,8 +203,8 @@ pub fn upload_base(
             object.resize(OBJECT_HEADER_BYTES, 0);
             files.read(file, offset, len as usize, &mut object)?;
             let chunk_id = repository.chunk_id(&object[OBJECT_HEADER_BYTES..]);
-            if known.insert_chunk(chunk_id) {
-                if let Some(len) = known.replaced_len(chunk_id) {
+            if uploaded.insert_chunk(chunk_id) {
+                if let Some(len) = uploaded.replaced_len(chunk_id) {
                     check_replaceable(repository, names::chunk(chunk_id), len)?;
                 }
                 limiter.acquire(len)?;
@@ -220,7 +220,7 @@ pub fn upload_base(
         Ok(chunk_ids)
     };
     let mut saved_at = env.clock.monotonic();
-    for file in fresh {
+    for file in new_files {
         let chunk_ids = send_file(&file).inspect_err(|error| {
             // Save progress, except at shutdown. If that fails too, the retry uses the previous partial list.
             if !matches!(error, Error::Cancelled) {

@@ -46,7 +46,7 @@ pub fn verify(
     limiter: &RateLimiter,
     on_progress: &dyn Fn(Progress),
 ) -> Result<Report> {
-    let mut all = Check {
+    let mut verifier = Verifier {
         repository,
         limiter,
         on_progress,
@@ -54,29 +54,30 @@ pub fn verify(
         progress: Progress::default(),
         seen: HashSet::new(),
     };
-    all.report
+    verifier
+        .report
         .problems
         .extend(repository.header_problem().map(str::to_owned));
     for mut chain in catalog::chains(repository)? {
         loop {
-            let (report, seen) = (all.report.clone(), all.seen.clone());
-            all.chain(&chain)?;
-            if all.report.problems.len() == report.problems.len() {
+            let (report, seen) = (verifier.report.clone(), verifier.seen.clone());
+            verifier.chain(&chain)?;
+            if verifier.report.problems.len() == report.problems.len() {
                 break;
             }
             // A concurrent prune may have caused the problems. Check again if the bases have changed.
-            let now = catalog::bases(repository, &chain.name)?;
-            if now == chain.bases {
+            let current_bases = catalog::bases(repository, &chain.name)?;
+            if current_bases == chain.bases {
                 break;
             }
-            chain.bases = now;
-            (all.report, all.seen) = (report, seen);
+            chain.bases = current_bases;
+            (verifier.report, verifier.seen) = (report, seen);
         }
     }
-    Ok(all.report)
+    Ok(verifier.report)
 }
 
-struct Check<'a> {
+struct Verifier<'a> {
     repository: &'a Repository,
     limiter: &'a RateLimiter,
     on_progress: &'a dyn Fn(Progress),
@@ -85,7 +86,7 @@ struct Check<'a> {
     seen: HashSet<ChunkId>,
 }
 
-impl Check<'_> {
+impl Verifier<'_> {
     fn chain(&mut self, chain: &Chain) -> Result<()> {
         for base in &chain.bases {
             self.base(base)?;

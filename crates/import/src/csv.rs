@@ -82,16 +82,18 @@ impl Columns {
     }
 
     fn entry(&self, row: &Row) -> std::result::Result<Entry, String> {
-        let mut more = row.cells().skip(self.names.len());
-        let next = match row.len < self.names.len() {
+        let mut extra_cells = row.cells().skip(self.names.len());
+        let advice = match row.len < self.names.len() {
             true => "quote cells that contain line breaks, and keep the separators of empty cells",
-            false if more.any(|cell| !cell.is_empty()) => "remove any lines above the header",
+            false if extra_cells.any(|cell| !cell.is_empty()) => {
+                "remove any lines above the header"
+            }
             false => "",
         };
-        if !next.is_empty() {
+        if !advice.is_empty() {
             let (columns, cells) = (self.names.len(), row.len);
             return Err(format!(
-                "{cells} cells, but the header has {columns} columns: {next}"
+                "{cells} cells, but the header has {columns} columns: {advice}"
             ));
         }
         let mut cells = Vec::with_capacity(row.len);
@@ -140,13 +142,13 @@ impl Row {
         self.len = 0;
         loop {
             let bytes = input.fill_buf()?;
-            let (bytes_left, free_field_ends) =
+            let (free_bytes, free_field_ends) =
                 (&mut self.bytes[filled..], &mut self.ends[self.len..]);
-            let (result, taken, written, ended) =
-                reader.read_record(bytes, bytes_left, free_field_ends);
-            input.consume(taken);
-            filled += written;
-            self.len += ended;
+            let (result, bytes_read, bytes_written, fields_read) =
+                reader.read_record(bytes, free_bytes, free_field_ends);
+            input.consume(bytes_read);
+            filled += bytes_written;
+            self.len += fields_read;
             match result {
                 ReadRecordResult::InputEmpty => {}
                 ReadRecordResult::OutputFull if filled > MAX_LINE_BYTES => {

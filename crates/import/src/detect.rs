@@ -128,11 +128,11 @@ pub fn detect_format(path: &Path) -> Result<ImportFormat> {
     if head.is_empty() {
         return Err(unknown("the file is empty"));
     }
-    let detected = match known(&head) {
+    let detected = match detect_by_magic(&head) {
         Some(detected) => Some(detected),
         None => {
             let (head, _) = input::peek_head(input::open_text(path)?)?;
-            at(&head, None)
+            detect_from_head(&head, None)
         }
     };
     match detected {
@@ -149,24 +149,24 @@ pub(crate) fn with_format_hint(
     requested: ImportFormat,
     failure: Failure,
 ) -> Failure {
-    match head.and_then(|head| at(&head, Some(requested))) {
+    match head.and_then(|head| detect_from_head(&head, Some(requested))) {
         Some(detected) => Failure::usage(detected.text()),
         None => failure,
     }
 }
 
 /// Detects a format by its magic bytes.
-fn known(head: &[u8]) -> Option<Detected> {
+fn detect_by_magic(head: &[u8]) -> Option<Detected> {
     if let Some((_, kind, description)) =
         SUPPORTED.iter().find(|(magic, ..)| head.starts_with(magic))
     {
         return Some(Detected::Kind(*kind, description));
     }
-    if let Some((_, description, next)) = UNSUPPORTED
+    if let Some((_, description, advice)) = UNSUPPORTED
         .iter()
         .find(|(magic, ..)| head.starts_with(magic))
     {
-        return Some(Detected::Other(format!("this is {description}: {next}")));
+        return Some(Detected::Other(format!("this is {description}: {advice}")));
     }
     let is_tar = head.get(257..262) == Some(b"ustar");
     let text = "this is a tar archive: unpack it, and import the directory with --format dir";
@@ -174,11 +174,11 @@ fn known(head: &[u8]) -> Option<Detected> {
 }
 
 /// Detects a format by magic bytes or text heuristics. Returns `None` if the format is unknown or matches `requested`.
-fn at(head: &[u8], requested: Option<ImportFormat>) -> Option<Detected> {
+fn detect_from_head(head: &[u8], requested: Option<ImportFormat>) -> Option<Detected> {
     let is_requested = |kind: ImportFormat| requested == Some(kind);
-    if let Some(detected) = known(head) {
-        let is_new = !matches!(&detected, Detected::Kind(kind, _) if is_requested(*kind));
-        return is_new.then_some(detected);
+    if let Some(detected) = detect_by_magic(head) {
+        let differs = !matches!(&detected, Detected::Kind(kind, _) if is_requested(*kind));
+        return differs.then_some(detected);
     }
     let chunk = head.utf8_chunks().next()?;
     // `head` may end inside a character. Invalid UTF-8 before that means a legacy encoding or binary data.
@@ -226,21 +226,21 @@ fn at(head: &[u8], requested: Option<ImportFormat>) -> Option<Detected> {
     if is_csv || is_field(line) && is_requested(ImportFormat::Deb822) {
         return None;
     }
-    let names_key = |name: &str| name.trim_matches('"').eq_ignore_ascii_case("key");
-    let has_names = separator == Some(b'\t') && line.split('\t').any(names_key);
-    if matches!(separator, Some(b',' | b';')) || requested.is_none() && has_names {
+    let is_key_column = |name: &str| name.trim_matches('"').eq_ignore_ascii_case("key");
+    let has_key_column = separator == Some(b'\t') && line.split('\t').any(is_key_column);
+    if matches!(separator, Some(b',' | b';')) || requested.is_none() && has_key_column {
         return Some(Detected::Kind(ImportFormat::Csv, "this is CSV"));
     }
-    let (between, script) = SEPARATORS
+    let (delimiter, script) = SEPARATORS
         .into_iter()
-        .find(|(between, _)| line.contains(between))?;
-    if between == "\t" {
+        .find(|(delimiter, _)| line.contains(delimiter))?;
+    if delimiter == "\t" {
         let detected = "this is tab-separated text: pass --format lines, or --format csv if the first line is a header";
         let is_lines_or_csv = is_requested(ImportFormat::Lines) || is_requested(ImportFormat::Csv);
         return (!is_lines_or_csv).then(|| Detected::Other(detected.into()));
     }
     Some(Detected::Other(format!(
-        "this is text with {between:?} between key and value: convert the separator to a tab, as in `sed \
+        "this is text with {delimiter:?} between key and value: convert the separator to a tab, as in `sed \
          '{script}' FILE | firn import --format lines`"
     )))
 }
@@ -257,11 +257,11 @@ mod tests {
 
     #[test]
     fn formats_are_detected_from_content() {
-        let kind = |head: &[u8]| match at(head, None) {
+        let kind = |head: &[u8]| match detect_from_head(head, None) {
             Some(Detected::Kind(kind, _)) => Some(kind),
             _ => None,
         };
-        for (head, is) in [
+        for (head, expected) in [
             (&b"FIRNDMP"[..], Some(ImportFormat::Dump)),
             (b"id,name\n1,Ada\n", Some(ImportFormat::Csv)),
             (b"{\"a\":\"1\",\"b\":\"2\"}\n", Some(ImportFormat::Json)),
@@ -281,7 +281,7 @@ mod tests {
             // Ambiguous: a TSV header or a key/value line.
             (b"a\t1\n", None),
         ] {
-            assert_eq!(kind(head), is, "{}", head.escape_ascii());
+            assert_eq!(kind(head), expected, "{}", head.escape_ascii());
         }
     }
 
@@ -301,7 +301,9 @@ mod tests {
             (b"*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n", "BGSAVE"),
             (b"user/1: Ada\n", "s/: /\\t/"),
         ] {
-            let detected = at(head, Some(ImportFormat::Deb822)).unwrap().text();
+            let detected = detect_from_head(head, Some(ImportFormat::Deb822))
+                .unwrap()
+                .text();
             assert!(detected.contains(part), "{detected}");
         }
         for (head, requested) in [
@@ -316,7 +318,10 @@ mod tests {
             (b"Package: foo\n", ImportFormat::Deb822),
             (b"FIRNDMP", ImportFormat::Dump),
         ] {
-            assert!(at(head, Some(requested)).is_none(), "{requested:?}");
+            assert!(
+                detect_from_head(head, Some(requested)).is_none(),
+                "{requested:?}"
+            );
         }
     }
 }

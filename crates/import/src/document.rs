@@ -50,7 +50,7 @@ fn list_of(head: &[u8]) -> Option<&'static [u8]> {
 pub(crate) fn read(
     mut input: Input,
     key: Option<&str>,
-    lines: &mut EntryParser<'_>,
+    parser: &mut EntryParser<'_>,
     on_entry: &mut OnEntry<'_>,
 ) -> Result<()> {
     let list = list_of(input.fill_buf()?);
@@ -59,15 +59,15 @@ pub(crate) fn read(
         number += 1;
         on_entry(entry.map_err(|detail| Failure::usage(format!("entry {number}: {detail}"))))
     };
-    let mut text = Text { input, line: 1 };
-    match (text.next()?, list) {
-        (b'[', _) => text.each(b']', &mut |_, element| {
-            on_entry(entry(&element, key, false, lines))
+    let mut tokenizer = Tokenizer { input, line: 1 };
+    match (tokenizer.next()?, list) {
+        (b'[', _) => tokenizer.each(b']', &mut |_, element| {
+            on_entry(entry(&element, key, false, parser))
         })?,
         (b'{', Some(list)) => {
             let is_etcd = list == b"\"kvs\"";
-            let is_last_page = text.for_each_element(list, &mut |element| {
-                on_entry(entry(&element, key, is_etcd, lines))
+            let is_last_page = tokenizer.for_each_element(list, &mut |element| {
+                on_entry(entry(&element, key, is_etcd, parser))
             })?;
             if !is_last_page {
                 note(format_args!(
@@ -84,48 +84,47 @@ pub(crate) fn read(
         (b'{', None) => {
             // Hold the entries back until the object ends. If another object follows, the input is NDJSON, and its
             // fields must not be stored as keys.
-            let (mut held, mut bytes) = (Vec::new(), 0);
-            text.each(b'}', &mut |name, value| {
+            let (mut buffered, mut bytes) = (Vec::new(), 0);
+            tokenizer.each(b'}', &mut |name, value| {
                 let read = (name.len() + value.len()) as u64;
-                let pair = stored(&name).and_then(|key| Ok((key, stored(&value)?)));
-                held.push(pair.map(|(key, value)| Entry::of(key, value, read)));
+                let pair = stored_bytes(&name).and_then(|key| Ok((key, stored_bytes(&value)?)));
+                buffered.push(pair.map(|(key, value)| Entry::of(key, value, read)));
                 bytes += read;
                 match bytes > LINE_BYTES {
-                    true => held.drain(..).try_for_each(&mut on_entry),
+                    true => buffered.drain(..).try_for_each(&mut on_entry),
                     false => Ok(()),
                 }
             })?;
-            if bytes <= LINE_BYTES && text.first()? == Some(b'{') {
-                return Err(text.syntax_error("found a second object: pass --format ndjson"));
+            if bytes <= LINE_BYTES && tokenizer.try_peek()? == Some(b'{') {
+                return Err(tokenizer.syntax_error("found a second object: pass --format ndjson"));
             }
-            held.into_iter().try_for_each(&mut on_entry)?;
+            buffered.into_iter().try_for_each(&mut on_entry)?;
         }
         _ => {
-            return Err(
-                text.syntax_error("expected an object of keys and values, or an array of entries")
-            );
+            return Err(tokenizer
+                .syntax_error("expected an object of keys and values, or an array of entries"));
         }
     }
-    match text.first()? {
+    match tokenizer.try_peek()? {
         None => Ok(()),
-        Some(_) => Err(text.syntax_error("unexpected data after the document")),
+        Some(_) => Err(tokenizer.syntax_error("unexpected data after the document")),
     }
 }
 
 /// A streaming JSON tokenizer that holds one value at a time.
-struct Text {
+struct Tokenizer {
     input: Input,
     line: u64,
 }
 
-impl Text {
+impl Tokenizer {
     fn syntax_error(&self, detail: &str) -> Failure {
         let line = self.line;
         Failure::usage(format!("the JSON document, line {line}: {detail}"))
     }
 
     /// Skips whitespace and returns the next byte without consuming it. Returns `None` at the end of the input.
-    fn first(&mut self) -> Result<Option<u8>> {
+    fn try_peek(&mut self) -> Result<Option<u8>> {
         loop {
             let first = self.input.fill_buf()?.first().copied();
             match first {
@@ -139,7 +138,7 @@ impl Text {
     }
 
     fn peek(&mut self) -> Result<u8> {
-        self.first()?
+        self.try_peek()?
             .ok_or_else(|| self.syntax_error("unexpected end of input"))
     }
 
@@ -150,11 +149,11 @@ impl Text {
         Ok(byte)
     }
 
-    /// Calls `take` with each name and value up to the closing byte `end`. Names are empty in an array.
+    /// Calls `on_item` with each name and value up to the closing byte `end`. Names are empty in an array.
     fn each(
         &mut self,
         end: u8,
-        take: &mut dyn FnMut(Vec<u8>, Vec<u8>) -> Result<()>,
+        on_item: &mut dyn FnMut(Vec<u8>, Vec<u8>) -> Result<()>,
     ) -> Result<()> {
         if self.peek()? == end {
             self.next()?;
@@ -166,19 +165,19 @@ impl Text {
                 _ => Vec::new(),
             };
             let value = self.value()?;
-            take(name, value)?;
+            on_item(name, value)?;
             if self.consume_separator(end)? {
                 return Ok(());
             }
         }
     }
 
-    /// Calls `take` with each element of the object's array field `list`. Returns `false` if the object indicates
+    /// Calls `on_item` with each element of the object's array field `list`. Returns `false` if the object indicates
     /// further pages.
     fn for_each_element(
         &mut self,
         list: &[u8],
-        take: &mut dyn FnMut(Vec<u8>) -> Result<()>,
+        on_item: &mut dyn FnMut(Vec<u8>) -> Result<()>,
     ) -> Result<bool> {
         let mut is_last_page = true;
         loop {
@@ -191,7 +190,7 @@ impl Text {
                     _ => true,
                 };
             } else if self.next()? == b'[' {
-                self.each(b']', &mut |_, element| take(element))?;
+                self.each(b']', &mut |_, element| on_item(element))?;
             } else {
                 return Err(self.syntax_error("expected an array"));
             }
@@ -268,7 +267,7 @@ fn entry(
     element: &[u8],
     key: Option<&str>,
     is_etcd: bool,
-    lines: &mut EntryParser<'_>,
+    parser: &mut EntryParser<'_>,
 ) -> std::result::Result<Entry, String> {
     const FLAGS: &[u8] = b"\"flags\"";
     if let Some(name) = key {
@@ -278,11 +277,11 @@ fn entry(
         let pair = serde_json::from_slice::<Object<Pair>>(element);
         return pair.map_err(|e| json_error(&e))?.0.entry(element.len());
     }
-    lines.entry(element)
+    parser.entry(element)
 }
 
 /// Returns the bytes to store for a JSON value: the decoded text of a string, or else the JSON source.
-fn stored(value: &[u8]) -> std::result::Result<Vec<u8>, String> {
+fn stored_bytes(value: &[u8]) -> std::result::Result<Vec<u8>, String> {
     if value.starts_with(b"\"") {
         let text = serde_json::from_slice::<String>(value);
         return text.map(String::into_bytes).map_err(|e| json_error(&e));
@@ -302,13 +301,17 @@ pub(crate) fn keyed(text: &[u8], name: &str) -> std::result::Result<Entry, Strin
     });
     read.and_then(|()| json.end()).map_err(|e| e.to_string())?;
     let key = members.get(name).ok_or_else(|| {
-        let known: Vec<_> = members.keys().map(String::as_str).collect();
-        format!("no field {name:?} among {}", known.join(", "))
+        let field_names: Vec<_> = members.keys().map(String::as_str).collect();
+        format!("no field {name:?} among {}", field_names.join(", "))
     })?;
     if [&b"null"[..], b"\"\""].contains(key) {
         return Err(format!("the key field {name:?} is empty"));
     }
-    Ok(Entry::of(stored(key)?, text.to_vec(), text.len() as u64))
+    Ok(Entry::of(
+        stored_bytes(key)?,
+        text.to_vec(),
+        text.len() as u64,
+    ))
 }
 
 /// A key/value pair in a Consul or etcd export.

@@ -95,7 +95,7 @@ pub(crate) struct Reader<R> {
     input: R,
     offset: u64,
     records: u64,
-    ended: bool,
+    is_finished: bool,
     has_kinds: bool,
 }
 
@@ -105,7 +105,7 @@ impl<R: Read> Reader<R> {
             input,
             offset: 0,
             records: 0,
-            ended: false,
+            is_finished: false,
             has_kinds: true,
         };
         let mut magic = [0; 8];
@@ -135,7 +135,7 @@ impl<R: Read> Reader<R> {
 
     /// Returns the next entry, or `None` after a valid end marker.
     pub(crate) fn next(&mut self) -> Result<Option<Entry>> {
-        if self.ended {
+        if self.is_finished {
             return Ok(None);
         }
         let mut head = [0; HEADER_BYTES];
@@ -153,7 +153,7 @@ impl<R: Read> Reader<R> {
             if self.input.read(&mut [0])? != 0 {
                 return Err(self.damaged("unexpected data after the end marker"));
             }
-            self.ended = true;
+            self.is_finished = true;
             return Ok(None);
         }
         let mut kind = [0];

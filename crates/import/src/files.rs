@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use crate::error::{Failure, Result};
 
-fn named(path: &Path) -> impl Fn(io::Error) -> Failure {
+fn error_for(path: &Path) -> impl Fn(io::Error) -> Failure {
     let path = path.to_path_buf();
     move |error| Failure::usage(format!("{}: {error}", path.display()))
 }
@@ -21,8 +21,8 @@ pub fn open_input(path: &Path) -> Result<BufReader<Box<dyn Read>>> {
     let input: Box<dyn Read> = if path == Path::new("-") {
         Box::new(io::stdin())
     } else {
-        let file = File::open(path).map_err(named(path))?;
-        if file.metadata().map_err(named(path))?.is_dir() {
+        let file = File::open(path).map_err(error_for(path))?;
+        if file.metadata().map_err(error_for(path))?.is_dir() {
             return Err(Failure::usage(format!("{} is a directory", path.display())));
         }
         Box::new(file)
@@ -48,18 +48,18 @@ pub struct WalkEntry {
 /// The directory entries that [`walk`] skipped.
 #[derive(Debug, Default)]
 pub struct SkippedPaths {
-    number: u64,
+    count: u64,
     first: PathBuf,
 }
 
 impl SkippedPaths {
     /// Reports the skipped entries, if there are any.
     pub fn print_note(&self) {
-        if self.number > 0 {
-            let number = crate::text::count(self.number);
+        if self.count > 0 {
+            let count = crate::text::count(self.count);
             let first = self.first.display();
             crate::messages::note(format_args!(
-                "skipped {number} paths that are not regular files; the first is {first}"
+                "skipped {count} paths that are not regular files; the first is {first}"
             ));
         }
     }
@@ -68,27 +68,27 @@ impl SkippedPaths {
 /// Calls `each` with every regular file under `root`, in name order. Follows symbolic links to files, but not links to
 /// directories, which could form a cycle.
 pub fn walk(root: &Path, each: &mut dyn FnMut(WalkEntry) -> Result<()>) -> Result<SkippedPaths> {
-    let mut left = SkippedPaths::default();
-    walk_into(root, each, &mut left)?;
-    Ok(left)
+    let mut skipped = SkippedPaths::default();
+    walk_into(root, each, &mut skipped)?;
+    Ok(skipped)
 }
 
 fn walk_into(
     root: &Path,
     each: &mut dyn FnMut(WalkEntry) -> Result<()>,
-    left: &mut SkippedPaths,
+    skipped: &mut SkippedPaths,
 ) -> Result<()> {
     let mut names: Vec<_> = std::fs::read_dir(root)
         .and_then(Iterator::collect::<io::Result<Vec<_>>>)
-        .map_err(named(root))?
+        .map_err(error_for(root))?
         .into_iter()
         .map(|entry| entry.path())
         .collect();
     names.sort();
     for path in names {
-        let itself = std::fs::symlink_metadata(&path).map_err(named(&path))?;
-        if itself.is_dir() {
-            walk_into(&path, each, left)?;
+        let link_metadata = std::fs::symlink_metadata(&path).map_err(error_for(&path))?;
+        if link_metadata.is_dir() {
+            walk_into(&path, each, skipped)?;
             continue;
         }
         // The link may be dangling.
@@ -99,10 +99,10 @@ fn walk_into(
                 len: file.len(),
             })?,
             None => {
-                if left.number == 0 {
-                    left.first = path;
+                if skipped.count == 0 {
+                    skipped.first = path;
                 }
-                left.number += 1;
+                skipped.count += 1;
             }
         }
     }

@@ -196,9 +196,9 @@ struct Utf16<R> {
     from: R,
     order: fn([u8; 2]) -> u16,
     /// The first byte of an incomplete code unit.
-    half: Option<u8>,
+    odd_byte: Option<u8>,
     /// A high surrogate whose low surrogate has not been read yet.
-    high: Option<u16>,
+    high_surrogate: Option<u16>,
     ready: Cursor<Vec<u8>>,
 }
 
@@ -207,31 +207,31 @@ impl<R: Read> Utf16<R> {
         Self {
             from,
             order,
-            half: None,
-            high: None,
+            odd_byte: None,
+            high_surrogate: None,
             ready: Cursor::default(),
         }
     }
 
     /// Decodes the next chunk. Returns `false` at the end of the input.
     fn decode(&mut self) -> io::Result<bool> {
-        let wrong = || {
+        let invalid = || {
             let detail = "invalid UTF-16: save the file as UTF-8";
             io::Error::new(io::ErrorKind::InvalidData, detail)
         };
-        let mut bytes = Vec::from_iter(self.half.take());
+        let mut bytes = Vec::from_iter(self.odd_byte.take());
         let read = self.from.by_ref().take(64 << 10).read_to_end(&mut bytes)?;
         let (pairs, rest) = bytes.as_chunks::<2>();
-        self.half = rest.first().copied();
-        let mut numbers = Vec::from_iter(self.high.take());
-        numbers.extend(pairs.iter().map(|&pair| (self.order)(pair)));
+        self.odd_byte = rest.first().copied();
+        let mut code_units = Vec::from_iter(self.high_surrogate.take());
+        code_units.extend(pairs.iter().map(|&pair| (self.order)(pair)));
         if read > 0 {
-            self.high = numbers.pop_if(|last| (0xd800..0xdc00).contains(last));
-        } else if self.half.is_some() {
-            return Err(wrong());
+            self.high_surrogate = code_units.pop_if(|last| (0xd800..0xdc00).contains(last));
+        } else if self.odd_byte.is_some() {
+            return Err(invalid());
         }
-        let text = char::decode_utf16(numbers).collect::<std::result::Result<String, _>>();
-        self.ready = Cursor::new(text.map_err(|_| wrong())?.into_bytes());
+        let text = char::decode_utf16(code_units).collect::<std::result::Result<String, _>>();
+        self.ready = Cursor::new(text.map_err(|_| invalid())?.into_bytes());
         Ok(read > 0)
     }
 }

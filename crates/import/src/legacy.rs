@@ -64,18 +64,18 @@ type Input = BufReader<Box<dyn Read>>;
 type OnChange<'a> = dyn FnMut(&Path, Result<Change>) -> Result<()> + 'a;
 
 /// Calls `emit` with every change in `root`, which is a directory or a single file.
-pub fn read(system: LegacyFormat, root: &Path, emit: &mut OnChange<'_>) -> Result<()> {
+pub fn read(legacy_format: LegacyFormat, root: &Path, emit: &mut OnChange<'_>) -> Result<()> {
     let mut paths = Vec::new();
     if files::input_len(root).is_some() {
         paths.push(root.to_path_buf());
     } else {
-        let left = files::walk(root, &mut |found| {
+        let skipped = files::walk(root, &mut |found| {
             paths.push(found.path);
             Ok(())
         })?;
-        left.print_note();
+        skipped.print_note();
     }
-    match system {
+    match legacy_format {
         LegacyFormat::KvJson => kv_json(&paths, root, emit),
         LegacyFormat::PutRead => matching_files(&paths, "", ".dat", root)?
             .iter()
@@ -135,15 +135,15 @@ fn line(input: &mut Input) -> Result<Option<(Vec<u8>, bool)>> {
     if input.take(limit).read_until(b'\n', &mut line)? == 0 {
         return Ok(None);
     }
-    let ended = line.last() == Some(&b'\n');
-    if !ended && line.len() == MAX_LINE_BYTES {
+    let has_newline = line.last() == Some(&b'\n');
+    if !has_newline && line.len() == MAX_LINE_BYTES {
         let message = format!("a line is longer than {MAX_LINE_BYTES} bytes");
         return Err(Failure::new(Cause::Corruption, message));
     }
-    if ended {
+    if has_newline {
         line.pop();
     }
-    Ok(Some((line, ended)))
+    Ok(Some((line, has_newline)))
 }
 
 /// How to treat a last line that has no newline.
@@ -167,14 +167,14 @@ fn lines(
     let mut input = files::open_input(path)?;
     let (mut at, mut number) = (0, 0_u64);
     let named = |failure: Failure| failure.advise(format!("in {}", path.display()));
-    while let Some((line, ended)) = line(&mut input).map_err(named)? {
+    while let Some((line, has_newline)) = line(&mut input).map_err(named)? {
         number += 1;
-        let read = line.len() as u64 + u64::from(ended);
+        let read = line.len() as u64 + u64::from(has_newline);
         if line.trim_ascii().is_empty() {
             at += read;
             continue;
         }
-        if !ended && last == LastLine::NeedsNewline {
+        if !has_newline && last == LastLine::NeedsNewline {
             warn_torn(path, at);
             return Ok(());
         }
@@ -186,7 +186,7 @@ fn lines(
                     emit(path, Ok(Change { read, ..change }))?;
                 }
             }
-            Err(_) if !ended => {
+            Err(_) if !has_newline => {
                 warn_torn(path, at);
                 return Ok(());
             }
@@ -221,15 +221,15 @@ fn kv_json(paths: &[PathBuf], root: &Path, emit: &mut OnChange<'_>) -> Result<()
                 },
             )?;
         }
-        let left = logs.as_ref().map_or(0, Vec::len);
-        if left == 0 {
+        let log_count = logs.as_ref().map_or(0, Vec::len);
+        if log_count == 0 {
             return Ok(());
         }
         if found {
             // The table contains everything in the logs, and the log format cannot represent every key.
             note(format_args!(
                 "skipped {} wal_*.log files: the table already contains their data",
-                count(left as u64)
+                count(log_count as u64)
             ));
             return Ok(());
         }
@@ -349,8 +349,8 @@ enum Parsed {
     /// A record's length in bytes, and its change. `None` means that the record is skipped.
     Record(usize, Option<Change>),
     /// The parser needs at least this many bytes in total.
-    More(usize),
-    Nothing,
+    Incomplete(usize),
+    Invalid,
 }
 
 /// Parses a record. The second argument requests strict validation, for offsets that are not known to be record
@@ -362,18 +362,18 @@ struct Window {
     input: Input,
     bytes: Vec<u8>,
     /// Number of consumed bytes at the start of `bytes`.
-    done: usize,
+    consumed: usize,
     /// File offset of the first unconsumed byte.
     at: u64,
-    ended: bool,
+    at_eof: bool,
 }
 
 /// The result of parsing a record in a [`Window`].
 enum ParsedRecord {
     Record(usize, Option<Change>),
     /// The file ends before the record does.
-    Cut,
-    Nothing,
+    Truncated,
+    Invalid,
 }
 
 impl Window {
@@ -381,40 +381,40 @@ impl Window {
         Ok(Self {
             input: files::open_input(path)?,
             bytes: Vec::new(),
-            done: 0,
+            consumed: 0,
             at: 0,
-            ended: false,
+            at_eof: false,
         })
     }
 
-    fn rest(&self) -> &[u8] {
-        &self.bytes[self.done..]
+    fn unconsumed(&self) -> &[u8] {
+        &self.bytes[self.consumed..]
     }
 
     /// Reads until `len` unconsumed bytes are buffered. Returns `false` if the file ends first.
     fn fill(&mut self, len: usize) -> Result<bool> {
         const MIN_READ_BYTES: usize = 256 << 10;
-        if self.rest().len() < len && !self.ended {
-            self.bytes.drain(..self.done);
-            self.done = 0;
+        if self.unconsumed().len() < len && !self.at_eof {
+            self.bytes.drain(..self.consumed);
+            self.consumed = 0;
             // Grow by at least half, to amortize the cost of moving bytes.
             let have = self.bytes.len();
             let more = (len - have).max(MIN_READ_BYTES).max(have / 2);
             // The buffer grows as data arrives, so a corrupt length cannot cause a large allocation.
             let input = self.input.by_ref();
             let read = input.take(more as u64).read_to_end(&mut self.bytes)?;
-            self.ended = read < more;
+            self.at_eof = read < more;
         }
-        Ok(self.rest().len() >= len)
+        Ok(self.unconsumed().len() >= len)
     }
 
-    fn pass(&mut self, len: usize) {
-        self.done += len;
+    fn consume(&mut self, len: usize) {
+        self.consumed += len;
         self.at += len as u64;
     }
 
     /// Parses the record that starts `from` bytes after the first unconsumed byte.
-    fn front(
+    fn parse_at(
         &mut self,
         from: usize,
         parse: &ParseRecord<'_>,
@@ -422,34 +422,36 @@ impl Window {
         strict: bool,
     ) -> Result<ParsedRecord> {
         loop {
-            match parse(self.rest().get(from..).unwrap_or_default(), strict) {
+            match parse(self.unconsumed().get(from..).unwrap_or_default(), strict) {
                 Parsed::Record(len, change) => return Ok(ParsedRecord::Record(len, change)),
-                Parsed::More(len) if len > max_len => return Ok(ParsedRecord::Nothing),
-                Parsed::More(len) => {
+                Parsed::Incomplete(len) if len > max_len => return Ok(ParsedRecord::Invalid),
+                Parsed::Incomplete(len) => {
                     if !self.fill(from + len)? {
-                        return Ok(ParsedRecord::Cut);
+                        return Ok(ParsedRecord::Truncated);
                     }
                 }
-                Parsed::Nothing => return Ok(ParsedRecord::Nothing),
+                Parsed::Invalid => return Ok(ParsedRecord::Invalid),
             }
         }
     }
 
-    /// Skips to the next valid record, which must follow the byte `after` if that is given. Returns whether a record
-    /// was found, and whether all skipped bytes were zero.
-    fn seek(&mut self, parse: &ParseRecord<'_>, after: Option<u8>) -> Result<(bool, bool)> {
+    /// Skips to the next valid record, which must follow the byte `terminator` if that is given. Returns whether a
+    /// record was found, and whether all skipped bytes were zero.
+    fn resync(&mut self, parse: &ParseRecord<'_>, terminator: Option<u8>) -> Result<(bool, bool)> {
         let mut zeros = true;
         loop {
-            let Some(&passed) = self.rest().first() else {
+            let Some(&skipped_byte) = self.unconsumed().first() else {
                 return Ok((false, zeros));
             };
-            zeros &= passed == 0;
-            self.pass(1);
+            zeros &= skipped_byte == 0;
+            self.consume(1);
             self.fill(1)?;
-            if after.is_some_and(|byte| byte != passed) {
+            if terminator.is_some_and(|byte| byte != skipped_byte) {
                 continue;
             }
-            if let ParsedRecord::Record(..) = self.front(0, parse, MAX_RESYNC_RECORD_BYTES, true)? {
+            if let ParsedRecord::Record(..) =
+                self.parse_at(0, parse, MAX_RESYNC_RECORD_BYTES, true)?
+            {
                 return Ok((true, zeros));
             }
         }
@@ -460,14 +462,14 @@ impl Window {
         &mut self,
         len: usize,
         parse: &ParseRecord<'_>,
-        after: Option<u8>,
+        terminator: Option<u8>,
     ) -> Result<Option<usize>> {
         for from in 1..len {
-            if after.is_some_and(|byte| self.rest().get(from - 1) != Some(&byte)) {
+            if terminator.is_some_and(|byte| self.unconsumed().get(from - 1) != Some(&byte)) {
                 continue;
             }
             if let ParsedRecord::Record(found, _) =
-                self.front(from, parse, MAX_RESYNC_RECORD_BYTES, true)?
+                self.parse_at(from, parse, MAX_RESYNC_RECORD_BYTES, true)?
                 && from + found > len
             {
                 return Ok(Some(from));
@@ -485,21 +487,21 @@ impl Window {
 fn records(
     path: &Path,
     parse: &ParseRecord<'_>,
-    after: Option<u8>,
+    terminator: Option<u8>,
     emit: &mut OnChange<'_>,
 ) -> Result<()> {
     let name = path.display();
     let named = |failure: Failure| failure.advise(format!("in {name}"));
-    let damaged = |from: u64, to: u64, rest: &str| {
+    let damaged = |from: u64, to: u64, suffix: &str| {
         let message =
-            format!("{name}: bytes {from} to {to}{rest} are damaged: no valid record found");
+            format!("{name}: bytes {from} to {to}{suffix} are damaged: no valid record found");
         let advice = "pass --skip-bad to skip them and continue";
         Err(Failure::new(Cause::Corruption, message).advise(advice))
     };
-    let emit_held =
-        |window: &mut Window, held: (usize, Option<Change>), emit: &mut OnChange<'_>| {
-            let (len, change) = held;
-            window.pass(len);
+    let emit_pending =
+        |window: &mut Window, pending: (usize, Option<Change>), emit: &mut OnChange<'_>| {
+            let (len, change) = pending;
+            window.consume(len);
             let read = len as u64;
             match change {
                 Some(change) => emit(path, Ok(Change { read, ..change })),
@@ -507,47 +509,47 @@ fn records(
             }
         };
     let mut window = Window::open(path)?;
-    let mut held = None;
+    let mut pending = None;
     loop {
-        let len = held.as_ref().map_or(0, |(len, _)| *len);
+        let len = pending.as_ref().map_or(0, |(len, _)| *len);
         if !window.fill(len + 1).map_err(named)? {
-            return held.map_or(Ok(()), |held| emit_held(&mut window, held, emit));
+            return pending.map_or(Ok(()), |pending| emit_pending(&mut window, pending, emit));
         }
-        let front = window.front(len, parse, MAX_RECORD_BYTES, false);
-        let front = front.map_err(named)?;
-        let torn = match &held {
-            Some(_) if !matches!(front, ParsedRecord::Record(..)) => {
-                window.overlap(len, parse, after).map_err(named)?
+        let next_record = window.parse_at(len, parse, MAX_RECORD_BYTES, false);
+        let next_record = next_record.map_err(named)?;
+        let torn = match &pending {
+            Some(_) if !matches!(next_record, ParsedRecord::Record(..)) => {
+                window.overlap(len, parse, terminator).map_err(named)?
             }
             _ => None,
         };
         let from = window.at;
         if let Some(torn) = torn {
-            window.pass(torn);
-            held = None;
+            window.consume(torn);
+            pending = None;
             emit(path, damaged(from, window.at, ""))?;
             continue;
         }
-        if let Some(held) = held.take() {
-            emit_held(&mut window, held, emit)?;
+        if let Some(pending) = pending.take() {
+            emit_pending(&mut window, pending, emit)?;
         }
-        let cut = match front {
+        let is_truncated = match next_record {
             ParsedRecord::Record(len, change) => {
-                held = Some((len, change));
+                pending = Some((len, change));
                 continue;
             }
-            ParsedRecord::Cut => true,
-            ParsedRecord::Nothing => false,
+            ParsedRecord::Truncated => true,
+            ParsedRecord::Invalid => false,
         };
         let from = window.at;
-        let (found, zeros) = window.seek(parse, after).map_err(named)?;
+        let (found, all_zeros) = window.resync(parse, terminator).map_err(named)?;
         // File systems can leave zeros in a tail that was not written before a power loss.
-        if !found && (cut || zeros) {
+        if !found && (is_truncated || all_zeros) {
             warn_torn(path, from);
             return Ok(());
         }
-        let rest = if found { "" } else { " (end of file)" };
-        emit(path, damaged(from, window.at, rest))?;
+        let suffix = if found { "" } else { " (end of file)" };
+        emit(path, damaged(from, window.at, suffix))?;
     }
 }
 
@@ -562,34 +564,34 @@ fn semicolon_record(bytes: &[u8], _: bool) -> Parsed {
         let digits = rest.iter().take(MAX_DIGITS + 1);
         let digits = digits.take_while(|b| b.is_ascii_digit()).count();
         match rest.get(digits) {
-            None if digits <= MAX_DIGITS => return Parsed::More(at + digits + 1),
+            None if digits <= MAX_DIGITS => return Parsed::Incomplete(at + digits + 1),
             Some(b';') => {}
-            _ => return Parsed::Nothing,
+            _ => return Parsed::Invalid,
         }
         // reason: ASCII digits are valid UTF-8.
         let text = std::str::from_utf8(&rest[..digits]).unwrap_or_default();
         let Ok(parsed) = text.parse() else {
-            return Parsed::Nothing;
+            return Parsed::Invalid;
         };
         *number = parsed;
         at += digits + 1;
     }
     let [_, key_len, value_len]: [usize; 3] = numbers;
     if key_len > MAX_RECORD_BYTES || value_len > MAX_RECORD_BYTES {
-        return Parsed::Nothing;
+        return Parsed::Invalid;
     }
     let key_end = at + key_len;
     let end = key_end + 1 + value_len;
     match bytes.get(key_end) {
         Some(b';') | None => {}
-        Some(_) => return Parsed::Nothing,
+        Some(_) => return Parsed::Invalid,
     }
     let ending = match (bytes.get(end), bytes.get(end + 1)) {
         (Some(b'\n'), _) => 1,
         (Some(b'\r'), Some(b'\n')) => 2,
-        (Some(b'\r'), None) => return Parsed::More(end + 2),
-        (None, _) => return Parsed::More(end + 1),
-        _ => return Parsed::Nothing,
+        (Some(b'\r'), None) => return Parsed::Incomplete(end + 2),
+        (None, _) => return Parsed::Incomplete(end + 1),
+        _ => return Parsed::Invalid,
     };
     let value = bytes[key_end + 1..end].to_vec();
     let value = (!value.is_empty()).then_some(value);
@@ -608,28 +610,28 @@ fn length(bytes: &[u8], at: usize) -> Option<usize> {
 /// Parses a `query` record.
 fn blob(bytes: &[u8], _: bool) -> Parsed {
     let Some(len) = length(bytes, 0) else {
-        return Parsed::More(4);
+        return Parsed::Incomplete(4);
     };
     let Some(key_len) = length(bytes, 4) else {
-        return Parsed::More(8);
+        return Parsed::Incomplete(8);
     };
     // Size of the two length fields and the deletion flag.
     let fixed = 9;
     if len > MAX_RECORD_BYTES || key_len.saturating_add(fixed) > len {
-        return Parsed::Nothing;
+        return Parsed::Invalid;
     }
     let key_end = 8 + key_len;
     let Some(value_len) = length(bytes, key_end) else {
-        return Parsed::More(key_end + 4);
+        return Parsed::Incomplete(key_end + 4);
     };
     if key_len.saturating_add(value_len).saturating_add(fixed) != len {
-        return Parsed::Nothing;
+        return Parsed::Invalid;
     }
     let (Some(sum), Some(blob)) = (length(bytes, 4 + len), bytes.get(4..4 + len)) else {
-        return Parsed::More(len + 8);
+        return Parsed::Incomplete(len + 8);
     };
     if crc32c::crc32c(blob) as usize != sum {
-        return Parsed::Nothing;
+        return Parsed::Invalid;
     }
     let deleted = bytes[key_end + 4] != 0;
     let value = (!deleted).then(|| bytes[key_end + 5..4 + len].to_vec());
@@ -639,11 +641,11 @@ fn blob(bytes: &[u8], _: bool) -> Parsed {
 /// Reads the newest `v1-raw` snapshot, then the log entries that are newer than it.
 fn v1_raw(paths: &[PathBuf], root: &Path, emit: &mut OnChange<'_>) -> Result<()> {
     let snapshots = matching_files(paths, "snapshot.", ".dat", root).unwrap_or_default();
-    let mut after = 0;
+    let mut snapshot_id = 0;
     if let Some(newest) = snapshots.last() {
         let name = newest.file_name().unwrap_or_default().to_string_lossy();
         let last = numbers(&name).get(1).copied().unwrap_or(0);
-        after = u64::try_from(last).unwrap_or(u64::MAX);
+        snapshot_id = u64::try_from(last).unwrap_or(u64::MAX);
         records(newest, &snapshot_entry, None, emit)?;
     }
     // Logs under compaction are older than the active log.
@@ -656,7 +658,7 @@ fn v1_raw(paths: &[PathBuf], root: &Path, emit: &mut OnChange<'_>) -> Result<()>
         );
         return Err(Failure::usage(message));
     }
-    let parse = |bytes: &[u8], strict| log_entry(bytes, strict, after);
+    let parse = |bytes: &[u8], strict| log_entry(bytes, strict, snapshot_id);
     logs.iter()
         .try_for_each(|path| records(path, &parse, None, emit))
 }
@@ -670,8 +672,8 @@ fn snapshot_entry(bytes: &[u8], strict: bool) -> Parsed {
     })
 }
 
-/// Parses a `v1-raw` log entry. Entries with IDs up to `after` are in the snapshot and are skipped.
-fn log_entry(bytes: &[u8], strict: bool, after: u64) -> Parsed {
+/// Parses a `v1-raw` log entry. Entries with IDs up to `snapshot_id` are in the snapshot and are skipped.
+fn log_entry(bytes: &[u8], strict: bool, snapshot_id: u64) -> Parsed {
     message(bytes, &|message| {
         let entry = Message::parse(message, [1, 2, 3, 4], strict)?;
         let value = match entry.op {
@@ -679,7 +681,7 @@ fn log_entry(bytes: &[u8], strict: bool, after: u64) -> Parsed {
             2 => Some(entry.value.to_vec()),
             _ => return None,
         };
-        let new = entry.id > after;
+        let new = entry.id > snapshot_id;
         Some(new.then(|| change(entry.key.to_vec(), value)))
     })
 }
@@ -687,17 +689,17 @@ fn log_entry(bytes: &[u8], strict: bool, after: u64) -> Parsed {
 /// Parses a length-prefixed message. Length zero is invalid, or a zero-filled region would parse as messages.
 fn message(bytes: &[u8], parse: &dyn Fn(&[u8]) -> Option<Option<Change>>) -> Parsed {
     let len = match length(bytes, 0) {
-        None => return Parsed::More(4),
-        Some(0) => return Parsed::Nothing,
-        Some(len) if len > MAX_RECORD_BYTES => return Parsed::Nothing,
+        None => return Parsed::Incomplete(4),
+        Some(0) => return Parsed::Invalid,
+        Some(len) if len > MAX_RECORD_BYTES => return Parsed::Invalid,
         Some(len) => len,
     };
     let Some(message) = bytes.get(4..4 + len) else {
-        return Parsed::More(4 + len);
+        return Parsed::Incomplete(4 + len);
     };
     match parse(message) {
         Some(change) => Parsed::Record(4 + len, change),
-        None => Parsed::Nothing,
+        None => Parsed::Invalid,
     }
 }
 
@@ -717,20 +719,20 @@ impl<'a> Message<'a> {
     fn parse(message: &'a [u8], fields: [u64; 4], strict: bool) -> Option<Self> {
         let mut found = Self::default();
         let mut seen = [false; 4];
-        let good = protobuf(message, &mut |field, data| {
-            let known = fields.iter().position(|&number| number == field);
-            match (known, data) {
+        let is_valid = protobuf(message, &mut |field, data| {
+            let index = fields.iter().position(|&number| number == field);
+            match (index, data) {
                 (Some(0), Data::Number(number)) => found.id = number,
                 (Some(1), Data::Number(number)) => found.op = number,
                 (Some(2), Data::Bytes(bytes)) => found.key = bytes,
                 (Some(3), Data::Bytes(bytes)) => found.value = bytes,
                 _ => return !strict,
             }
-            let seen = known.and_then(|at| seen.get_mut(at));
+            let seen = index.and_then(|at| seen.get_mut(at));
             !seen.is_some_and(|seen| std::mem::replace(seen, true) && strict)
         });
         let keyed = !found.key.is_empty() && std::str::from_utf8(found.key).is_ok();
-        (good && (keyed || !strict)).then_some(found)
+        (is_valid && (keyed || !strict)).then_some(found)
     }
 }
 
@@ -761,8 +763,8 @@ fn protobuf<'a>(mut rest: &'a [u8], each: &mut dyn FnMut(u64, Data<'a>) -> bool)
             5 => skip(4, &mut rest).map(Data::Bytes),
             _ => None,
         };
-        let good = taken.is_some_and(|data| each(tag >> 3, data));
-        if !good {
+        let is_valid = taken.is_some_and(|data| each(tag >> 3, data));
+        if !is_valid {
             return false;
         }
     }
@@ -791,8 +793,8 @@ mod tests {
 
     type Pair = (String, Option<String>);
 
-    fn changes(system: LegacyFormat, files: &[(&str, &[u8])]) -> Result<Vec<Pair>> {
-        let (all, errors) = salvaged(system, files);
+    fn changes(legacy_format: LegacyFormat, files: &[(&str, &[u8])]) -> Result<Vec<Pair>> {
+        let (all, errors) = salvaged(legacy_format, files);
         match errors.into_iter().next() {
             None => Ok(all),
             Some(error) => Err(error),
@@ -800,7 +802,7 @@ mod tests {
     }
 
     /// Returns the changes and the errors of an import with `--skip-bad`.
-    fn salvaged(system: LegacyFormat, files: &[(&str, &[u8])]) -> (Vec<Pair>, Vec<Failure>) {
+    fn salvaged(legacy_format: LegacyFormat, files: &[(&str, &[u8])]) -> (Vec<Pair>, Vec<Failure>) {
         let dir = tempfile::tempdir().unwrap();
         for (name, bytes) in files {
             let path = dir.path().join(name);
@@ -808,7 +810,7 @@ mod tests {
             std::fs::write(path, bytes).unwrap();
         }
         let (mut all, mut errors) = (Vec::new(), Vec::new());
-        let read = read(system, dir.path(), &mut |_, change| {
+        let read = read(legacy_format, dir.path(), &mut |_, change| {
             match change {
                 Ok(change) => {
                     let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
@@ -826,7 +828,7 @@ mod tests {
         (key.into(), Some(value.into()))
     }
 
-    fn gone(key: &str) -> Pair {
+    fn deletion(key: &str) -> Pair {
         (key.into(), None)
     }
 
@@ -856,7 +858,10 @@ mod tests {
             ("999999999.dat", one),
         ];
         let found = changes(LegacyFormat::PutRead, files).unwrap();
-        assert_eq!(found, [pair("a;b", "v;\n;1"), gone("x"), pair("x", "hi")]);
+        assert_eq!(
+            found,
+            [pair("a;b", "v;\n;1"), deletion("x"), pair("x", "hi")]
+        );
     }
 
     fn message(fields: &[(u8, &[u8])]) -> Vec<u8> {
@@ -899,7 +904,7 @@ mod tests {
             pair("b", "2"),
             pair("c", "3"),
             pair("a", "4"),
-            gone("b"),
+            deletion("b"),
         ];
         assert_eq!(found, expected);
         assert!(changes(LegacyFormat::V1Raw, &[("log.wal", b"x")]).is_err());
@@ -918,13 +923,18 @@ mod tests {
         let mut second = [record(b"a", b"", true), record(b"c", b"3", false)].concat();
         let files: &[(&str, &[u8])] = &[("seg_10.dat", &second), ("seg_9.dat", &first)];
         let found = changes(LegacyFormat::Query, files).unwrap();
-        let expected = [pair("a", "1"), pair("b", "2"), gone("a"), pair("c", "3")];
+        let expected = [
+            pair("a", "1"),
+            pair("b", "2"),
+            deletion("a"),
+            pair("c", "3"),
+        ];
         assert_eq!(found, expected);
         // A flipped bit is an error, even in the last record.
         let last = second.len() - 6;
         second[last] ^= 1;
         let (found, errors) = salvaged(LegacyFormat::Query, &[("seg_10.dat", &second)]);
-        assert_eq!((found, errors.len()), (vec![gone("a")], 1));
+        assert_eq!((found, errors.len()), (vec![deletion("a")], 1));
     }
 
     /// Corruption in the middle of a file is reported, and the later records are still read.
@@ -939,7 +949,7 @@ mod tests {
         let lines = [line("a"), line("b"), line("c")];
         let blobs = ["a", "b", "c"].map(|key| record(key.as_bytes(), b"value", false));
         let all_pairs = [pair("a", "value"), pair("b", "value"), pair("c", "value")];
-        for (system, name, records) in [
+        for (legacy_format, name, records) in [
             (LegacyFormat::V1Raw, "kv.log", logs),
             (LegacyFormat::V1Raw, "snapshot.1.0.dat", tables),
             (LegacyFormat::PutRead, "1.dat", lines),
@@ -947,55 +957,61 @@ mod tests {
         ] {
             let [first, middle, last] = &records;
             assert_eq!(
-                changes(system, &[(name, &records.concat())]).unwrap(),
+                changes(legacy_format, &[(name, &records.concat())]).unwrap(),
                 all_pairs
             );
             // A torn record, followed by records written after a restart. For `put-read`, cut after the timestamp: a
             // partial timestamp would merge with the next one into a valid number.
-            let min_expected = if system == LegacyFormat::PutRead {
+            let min_len = if legacy_format == LegacyFormat::PutRead {
                 11
             } else {
                 1
             };
-            for len in min_expected..middle.len() {
+            for len in min_len..middle.len() {
                 let bytes = [first, &middle[..len], last].concat();
-                let (found, errors) = salvaged(system, &[(name, &bytes)]);
-                assert_eq!(errors.len(), 1, "{system:?} {len}");
+                let (found, errors) = salvaged(legacy_format, &[(name, &bytes)]);
+                assert_eq!(errors.len(), 1, "{legacy_format:?} {len}");
                 let exit = format!("{:?}", errors[0]);
                 assert!(exit.contains("Corruption") && exit.contains(name), "{exit}");
-                assert_eq!(found[0], all_pairs[0], "{system:?} {len}");
+                assert_eq!(found[0], all_pairs[0], "{legacy_format:?} {len}");
                 // For `put-read`, the next record is lost because it does not follow a newline.
-                if system != LegacyFormat::PutRead {
-                    assert_eq!(found.last(), all_pairs.last(), "{system:?} {len}");
+                if legacy_format != LegacyFormat::PutRead {
+                    assert_eq!(found.last(), all_pairs.last(), "{legacy_format:?} {len}");
                 }
             }
             // A length that points past the end of the file.
             let mut bytes = records.concat();
             let location = first.len()
-                + if system == LegacyFormat::PutRead {
+                + if legacy_format == LegacyFormat::PutRead {
                     11
                 } else {
                     0
                 };
-            bytes[location] = if system == LegacyFormat::PutRead {
+            bytes[location] = if legacy_format == LegacyFormat::PutRead {
                 b'9'
             } else {
                 0xff
             };
-            let (found, errors) = salvaged(system, &[(name, &bytes)]);
-            assert_eq!(errors.len(), 1, "{system:?}");
+            let (found, errors) = salvaged(legacy_format, &[(name, &bytes)]);
+            assert_eq!(errors.len(), 1, "{legacy_format:?}");
             assert_eq!(
                 found,
                 [all_pairs[0].clone(), all_pairs[2].clone()],
-                "{system:?}"
+                "{legacy_format:?}"
             );
             // A truncated or zero-filled tail is not corruption.
             let cut = [first, &middle[..middle.len() - 1]].concat();
-            assert_eq!(changes(system, &[(name, &cut)]).unwrap(), all_pairs[..1]);
+            assert_eq!(
+                changes(legacy_format, &[(name, &cut)]).unwrap(),
+                all_pairs[..1]
+            );
             let zeros = [first.clone(), vec![0; 300]].concat();
-            assert_eq!(changes(system, &[(name, &zeros)]).unwrap(), all_pairs[..1]);
+            assert_eq!(
+                changes(legacy_format, &[(name, &zeros)]).unwrap(),
+                all_pairs[..1]
+            );
             let garbage = [first.clone(), vec![0x5a; 300]].concat();
-            assert_eq!(salvaged(system, &[(name, &garbage)]).1.len(), 1);
+            assert_eq!(salvaged(legacy_format, &[(name, &garbage)]).1.len(), 1);
         }
     }
 
@@ -1015,7 +1031,7 @@ mod tests {
             let number = usize::MAX - less;
             for line in [format!("1;{number};0;a;\n"), format!("1;1;{number};a;\n")] {
                 let found = semicolon_record(line.as_bytes(), true);
-                assert!(matches!(found, Parsed::Nothing), "{line} {found:?}");
+                assert!(matches!(found, Parsed::Invalid), "{line} {found:?}");
             }
         }
     }
@@ -1065,9 +1081,9 @@ mod tests {
         let expected = [
             pair("a", "1"),
             pair("n", "{\"x\":5}"),
-            gone("a"),
+            deletion("a"),
             pair("b", "2"),
-            gone("c"),
+            deletion("c"),
         ];
         assert_eq!(found, expected);
         assert!(
@@ -1090,7 +1106,8 @@ mod tests {
     }
 
     proptest! {
-        /// A record fits in its input, and `More` asks for more than the input holds, so reading always terminates.
+        /// A record fits in its input, and `Incomplete` asks for more than the input holds, so reading always
+        /// terminates.
         #[test]
         fn record_parsers_always_advance(bytes in plausible_bytes(), strict: bool) {
             let log = |bytes: &[u8], strict| log_entry(bytes, strict, 1);
@@ -1098,8 +1115,8 @@ mod tests {
             for parse in all {
                 match parse(&bytes, strict) {
                     Parsed::Record(len, _) => prop_assert!((1..=bytes.len()).contains(&len)),
-                    Parsed::More(len) => prop_assert!(len > bytes.len()),
-                    Parsed::Nothing => {}
+                    Parsed::Incomplete(len) => prop_assert!(len > bytes.len()),
+                    Parsed::Invalid => {}
                 }
             }
         }
@@ -1140,7 +1157,7 @@ mod tests {
             ),
         ];
         let dir = tempfile::tempdir().unwrap();
-        for (system, name, bytes) in files {
+        for (legacy_format, name, bytes) in files {
             let path = dir.path().join(name);
             for at in 0..bytes.len() {
                 for change in [0, 0x01, 0x80, 0xff] {
@@ -1150,7 +1167,7 @@ mod tests {
                         bits => copy[at] ^= bits,
                     }
                     std::fs::write(&path, copy).unwrap();
-                    let _ = read(system, &path, &mut |_, _| Ok(()));
+                    let _ = read(legacy_format, &path, &mut |_, _| Ok(()));
                 }
             }
         }

@@ -159,9 +159,9 @@ mod tests {
 
     #[test]
     fn lines_are_applied_or_refused() {
-        let mut lines = EntryParser::of("shop");
+        let mut parser = EntryParser::of("shop");
         let mut read = |text: &str| {
-            let entry = lines.entry(text.as_bytes())?;
+            let entry = parser.entry(text.as_bytes())?;
             Ok((entry.deleted, entry.expiry))
         };
         let after = |seconds| Some(Expiry::After(std::time::Duration::from_secs(seconds)));
@@ -200,14 +200,14 @@ mod tests {
 
     #[test]
     fn unknown_members_are_recorded() {
-        let mut lines = EntryParser::of("default");
+        let mut parser = EntryParser::of("default");
         for _ in 0..2 {
             let text = br#"{"key":"a","city":"London","value":"1","ttl":"1s","end":true}"#;
-            let entry = lines.entry(text).unwrap();
+            let entry = parser.entry(text).unwrap();
             assert_eq!(entry.value, b"1");
             assert!(entry.expiry.is_some());
         }
-        let left = lines.unknown_fields.into_iter().collect::<Vec<_>>();
-        assert_eq!(left, [("city".into(), 2), ("end".into(), 2)]);
+        let unknown = parser.unknown_fields.into_iter().collect::<Vec<_>>();
+        assert_eq!(unknown, [("city".into(), 2), ("end".into(), 2)]);
     }
 }

@@ -14,12 +14,12 @@ use crate::messages::note;
 pub(crate) fn ndjson(
     mut input: Input,
     key: Option<&str>,
-    lines: &mut EntryParser<'_>,
+    parser: &mut EntryParser<'_>,
     on_entry: &mut OnEntry<'_>,
 ) -> Result<()> {
     let (mut line, mut number) = (Vec::new(), 0);
     let mut entries = 0;
-    let mut ended = false;
+    let mut has_trailer = false;
     loop {
         let read = next_line(&mut input, &mut line, &mut number)?;
         if read == 0 {
@@ -28,7 +28,7 @@ pub(crate) fn ndjson(
         if line.trim_ascii().is_empty() {
             continue;
         }
-        if ended {
+        if has_trailer {
             return Err(Failure::usage(format!(
                 "line {number}: data after the trailer"
             )));
@@ -46,17 +46,17 @@ pub(crate) fn ndjson(
                     "the input is only one page: its trailer indicates more entries"
                 ));
             }
-            ended = true;
+            has_trailer = true;
             continue;
         }
         entries += 1;
         let entry = match key {
             Some(name) => document::keyed(&line, name),
-            None => lines.entry(&line),
+            None => parser.entry(&line),
         };
         on_entry(entry.map_err(|detail| Failure::usage(format!("line {number}: {detail}"))))?;
     }
-    if !ended && key.is_none() {
+    if !has_trailer && key.is_none() {
         note(format_args!(
             "the input has no trailer: if it is an export, it may be truncated"
         ));

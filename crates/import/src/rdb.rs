@@ -22,8 +22,8 @@ use crate::text::count;
 pub(crate) const AOF_ADVICE: &str =
     "save a snapshot with `redis-cli BGSAVE` and import dump.rdb instead";
 
-/// Reads the keys of database `wanted`: all types except module types, with their expiry times.
-pub(crate) fn read(input: Input, wanted: u64, on_entry: &mut OnEntry<'_>) -> Result<()> {
+/// Reads the keys of database `target_db`: all types except module types, with their expiry times.
+pub(crate) fn read(input: Input, target_db: u64, on_entry: &mut OnEntry<'_>) -> Result<()> {
     let mut file = File {
         from: input,
         crc: 0,
@@ -31,10 +31,10 @@ pub(crate) fn read(input: Input, wanted: u64, on_entry: &mut OnEntry<'_>) -> Res
         captured: None,
     };
     let mut skipped = BTreeMap::new();
-    let read = entries(&mut file, wanted, &mut skipped, on_entry);
+    let read = entries(&mut file, target_db, &mut skipped, on_entry);
     for ((database, kind), number) in skipped {
         let number = count(number);
-        match database == wanted {
+        match database == target_db {
             true => note(format_args!(
                 "skipped {number} keys with a {kind}: module types are not supported"
             )),
@@ -50,8 +50,8 @@ type Skipped = BTreeMap<(u64, &'static str), u64>;
 
 fn entries(
     file: &mut File,
-    wanted: u64,
-    left: &mut Skipped,
+    target_db: u64,
+    skipped: &mut Skipped,
     on_entry: &mut OnEntry<'_>,
 ) -> Result<()> {
     let magic: [u8; 9] = file.array()?;
@@ -78,8 +78,8 @@ fn entries(
             0xfa => file.skip_strings(2)?,
             0 => {
                 let (key, value) = (file.string()?, file.string()?);
-                if database != wanted {
-                    *left.entry((database, "string")).or_default() += 1;
+                if database != target_db {
+                    *skipped.entry((database, "string")).or_default() += 1;
                 } else {
                     let entry = Entry::of(key, value, file.offset - start);
                     on_entry(Ok(Entry {
@@ -91,7 +91,7 @@ fn entries(
             }
             kind => {
                 let key = file.string()?;
-                let is_wanted = database == wanted && kind != 7;
+                let is_wanted = database == target_db && kind != 7;
                 // Capture the serialized value, which is the body of a `DUMP` payload.
                 file.captured = is_wanted.then(|| vec![kind]);
                 let name = file.skip_value(kind)?;
@@ -101,7 +101,7 @@ fn entries(
                         expiry: expiry.map(Expiry::AtMs),
                         ..Entry::of(key, append_footer(value), file.offset - start)
                     }))?,
-                    None => *left.entry((database, name)).or_default() += 1,
+                    None => *skipped.entry((database, name)).or_default() += 1,
                 }
                 expiry = None;
             }
@@ -138,7 +138,7 @@ impl File {
         let mut bytes = [0; N];
         self.from
             .read_exact(&mut bytes)
-            .map_err(|e| self.broken(e))?;
+            .map_err(|e| self.read_error(e))?;
         self.record_bytes(&bytes);
         self.offset += N as u64;
         Ok(bytes)
@@ -151,7 +151,7 @@ impl File {
         }
     }
 
-    fn broken(&self, error: io::Error) -> Failure {
+    fn read_error(&self, error: io::Error) -> Failure {
         match error.kind() {
             io::ErrorKind::UnexpectedEof => self.damaged("cut short"),
             _ => error.into(),
@@ -166,7 +166,7 @@ impl File {
     fn bytes(&mut self, len: u64) -> Result<Vec<u8>> {
         let mut bytes = Vec::new();
         let read = self.from.by_ref().take(len).read_to_end(&mut bytes);
-        read.map_err(|e| self.broken(e))?;
+        read.map_err(|e| self.read_error(e))?;
         self.record_bytes(&bytes);
         self.offset += bytes.len() as u64;
         match bytes.len() as u64 == len {

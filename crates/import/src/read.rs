@@ -48,39 +48,43 @@ pub fn entries(
     each: &mut OnEntry<'_>,
 ) -> Result<()> {
     let (head, input) = input::peek_head(input)?;
-    let mut lines = EntryParser::of(options.namespace);
+    let mut parser = EntryParser::of(options.namespace);
     // Keep the file's first bytes until an entry parses: an earlier error may mean that the format is
     // wrong.
-    let mut first = Some(head);
+    let mut unparsed_head = Some(head);
     let mut on_entry = |entry: Result<Entry>| {
         let entry = match entry {
             Ok(entry) => {
-                first = None;
+                unparsed_head = None;
                 Ok(entry)
             }
-            Err(failure) => Err(detect::with_format_hint(first.take(), kind, failure)),
+            Err(failure) => Err(detect::with_format_hint(
+                unparsed_head.take(),
+                kind,
+                failure,
+            )),
         };
         each(entry)
     };
     let key = options.key_field;
     let read = match kind {
         ImportFormat::Deb822 => deb822(input, key.unwrap_or(KEY_FIELD), &mut on_entry),
-        ImportFormat::Ndjson => ndjson(input, key, &mut lines, &mut on_entry),
-        ImportFormat::Dump => dumped(input, &mut on_entry),
-        ImportFormat::Json => document::read(input, key, &mut lines, &mut on_entry),
+        ImportFormat::Ndjson => ndjson(input, key, &mut parser, &mut on_entry),
+        ImportFormat::Dump => read_dump(input, &mut on_entry),
+        ImportFormat::Json => document::read(input, key, &mut parser, &mut on_entry),
         ImportFormat::Csv => csv::read(input, key, &mut on_entry),
         ImportFormat::MdbDump => mdb_dump::read(input, &mut on_entry),
         ImportFormat::Rdb => rdb::read(input, options.db, &mut on_entry),
         _ => tsv::lines(input, &mut on_entry),
     };
     if read.is_ok() {
-        lines.print_note();
+        parser.print_note();
     }
-    read.map_err(|failure| detect::with_format_hint(first.take(), kind, failure))
+    read.map_err(|failure| detect::with_format_hint(unparsed_head.take(), kind, failure))
 }
 
 /// Reads a `firn` dump, verifying its checksums and end marker.
-fn dumped(input: Input, on_entry: &mut OnEntry<'_>) -> Result<()> {
+fn read_dump(input: Input, on_entry: &mut OnEntry<'_>) -> Result<()> {
     let mut reader = dump::Reader::new(input)?;
     while let Some(dump::Entry {
         key,

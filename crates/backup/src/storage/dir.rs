@@ -211,11 +211,11 @@ impl Storage for Directory {
         each: &mut dyn FnMut(ObjectInfo) -> Result<bool>,
     ) -> Result<()> {
         // Stack of entries still to visit.
-        let mut left = vec![(folder.to_owned(), true, 0)];
-        while let Some((name, is_dir, len)) = left.pop() {
+        let mut stack = vec![(folder.to_owned(), true, 0)];
+        while let Some((name, is_dir, len)) = stack.pop() {
             if is_dir {
                 let entries = self.entries(&name)?.into_iter().rev();
-                left.extend(entries.filter_map(|entry| {
+                stack.extend(entries.filter_map(|entry| {
                     let inner = match name.is_empty() {
                         // Skip entries such as `lost+found`, which are often readable only by root.
                         true if is_system_entry(&entry.name) => return None,
@@ -255,12 +255,12 @@ impl Storage for Directory {
                 removed => removed.map_err(failed)?,
             }
             // Remove folders that became empty, except the root.
-            let mut above = parent_of(&path);
-            while let Some(folder) = above.filter(|folder| *folder != self.root) {
+            let mut parent = parent_of(&path);
+            while let Some(folder) = parent.filter(|folder| *folder != self.root) {
                 if self.fs().remove_dir(folder).is_err() {
                     break;
                 }
-                above = parent_of(folder);
+                parent = parent_of(folder);
             }
         }
         Ok(())

@@ -40,15 +40,18 @@ fn chains_after(harness: &Harness, role: BackupRole) -> usize {
 /// Makes the destination unreachable for longer than the handover period.
 fn outage(harness: &Harness, role: BackupRole) {
     *harness.store.role.lock() = role;
-    harness.storage.failures.store(100, Ordering::Relaxed);
+    harness
+        .storage
+        .failure_percent
+        .store(100, Ordering::Relaxed);
     assert!(harness.shipper.send_log(true).is_err());
     harness.clock.advance(4 * HANDOVER_PERIOD);
-    harness.storage.failures.store(0, Ordering::Relaxed);
+    harness.storage.failure_percent.store(0, Ordering::Relaxed);
 }
 
 fn restore_matches_database(harness: &Harness) -> bool {
     let (found, _) = harness
-        .at(&harness.repository(None), harness.now_ms())
+        .restored_at(&harness.repository(None), harness.now_ms())
         .unwrap();
     found == state(&harness.db(), harness.now_ms())
 }
@@ -112,7 +115,7 @@ fn a_late_helper_does_not_extend_an_abandoned_chain() {
     assert_eq!(chains_after(&harness, BackupRole::Idle), 1);
     assert_eq!(
         harness
-            .at(&harness.repository(None), harness.now_ms())
+            .restored_at(&harness.repository(None), harness.now_ms())
             .unwrap()
             .0,
         earlier_state
@@ -133,7 +136,10 @@ fn the_log_is_uploaded_before_the_next_base() {
     harness.shipper.send_base(true).unwrap();
     // The store is lost here.
     assert_eq!(
-        harness.at(&harness.repository(None), at_ms).unwrap().0,
+        harness
+            .restored_at(&harness.repository(None), at_ms)
+            .unwrap()
+            .0,
         earlier_state
     );
 }
@@ -156,12 +162,15 @@ fn a_restore_point_before_the_first_base_of_a_new_chain_does_not_use_the_old_cha
     put(&harness, "c");
     send(&harness);
     let error = harness
-        .at(&harness.repository(None), at_ms)
+        .restored_at(&harness.repository(None), at_ms)
         .unwrap_err()
         .to_string();
     assert!(error.contains("have a gap between"), "{error}");
     assert_eq!(
-        harness.at(&harness.repository(None), idle_ms).unwrap().0,
+        harness
+            .restored_at(&harness.repository(None), idle_ms)
+            .unwrap()
+            .0,
         idle
     );
 }

@@ -37,7 +37,7 @@ pub(crate) struct Flaky {
     clock: Arc<ManualClock>,
     written: Mutex<BTreeMap<String, u64>>,
     /// Percentage of calls that fail.
-    pub(crate) failures: AtomicU64,
+    pub(crate) failure_percent: AtomicU64,
 }
 
 impl Flaky {
@@ -47,14 +47,14 @@ impl Flaky {
     }
 
     fn attempt<T>(&self, call: impl FnOnce() -> Result<T>) -> Result<T> {
-        let failures = self.failures.load(Ordering::Relaxed);
+        let failure_percent = self.failure_percent.load(Ordering::Relaxed);
         let roll = self.rng.lock().below(200);
         let fail = || Err(Error::Storage("the connection broke".into()));
-        if roll < failures {
+        if roll < failure_percent {
             return fail();
         }
         let done = call()?;
-        if roll < 2 * failures {
+        if roll < 2 * failure_percent {
             return fail();
         }
         Ok(done)
@@ -232,7 +232,7 @@ impl Harness {
             rng: Mutex::new(Rng::new(seed)),
             clock: Arc::clone(&clock),
             written: Mutex::default(),
-            failures: AtomicU64::new(0),
+            failure_percent: AtomicU64::new(0),
         });
         let settings = Settings {
             destination: "there".into(),
@@ -276,7 +276,7 @@ impl Harness {
     }
 
     pub(crate) fn repository(&self, secret: Option<&[u8]>) -> Repository {
-        self.storage.failures.store(0, Ordering::Relaxed);
+        self.storage.failure_percent.store(0, Ordering::Relaxed);
         Repository::open(Arc::clone(&self.storage) as _, secret, false).unwrap()
     }
 
@@ -327,7 +327,11 @@ impl Harness {
     }
 
     /// Returns the restored contents at `at_ms`, choosing the bases automatically.
-    pub(crate) fn at(&self, repository: &Repository, at_ms: u64) -> Result<(State, RestorePoint)> {
+    pub(crate) fn restored_at(
+        &self,
+        repository: &Repository,
+        at_ms: u64,
+    ) -> Result<(State, RestorePoint)> {
         let bases = catalog::choose(repository, Some(at_ms), None)?;
         self.restored(repository, &bases, Some(at_ms))
     }

@@ -84,10 +84,10 @@ fn pruning_keeps_the_oldest_restore_point_of_the_retention_period() {
         .iter()
         .filter(|(at_ms, _)| at_ms + 30 * 3_600_000 > now_ms)
     {
-        assert_eq!(harness.at(&repository, *at_ms).unwrap().0, *state);
+        assert_eq!(harness.restored_at(&repository, *at_ms).unwrap().0, *state);
     }
     let error = harness
-        .at(&repository, states[0].0)
+        .restored_at(&repository, states[0].0)
         .unwrap_err()
         .to_string();
     assert!(
@@ -298,7 +298,10 @@ fn log_is_kept_until_it_is_sent_or_too_long() {
     harness.shipper.send_base(true).unwrap();
     let repository = harness.repository(None);
     let write = |many: usize| {
-        harness.storage.failures.store(100, Ordering::Relaxed);
+        harness
+            .storage
+            .failure_percent
+            .store(100, Ordering::Relaxed);
         for at in 0..many {
             put(&harness, &format!("key{at}"));
             harness.clock.advance(HOUR);
@@ -311,7 +314,7 @@ fn log_is_kept_until_it_is_sent_or_too_long() {
         let status = harness.shipper.status();
         assert!(status.error.unwrap().contains("the connection broke"));
         assert!(status.safe_ms + (many as u64) * 3_600_000 < harness.now_ms() + 5_000);
-        harness.storage.failures.store(0, Ordering::Relaxed);
+        harness.storage.failure_percent.store(0, Ordering::Relaxed);
         harness.shipper.send_log(true).unwrap();
         harness.shipper.send_log(true).unwrap();
         let is_new = harness.shipper.send_base(false).unwrap();
@@ -368,7 +371,10 @@ fn a_gap_between_two_chains_is_reported() {
     put(&harness, "b");
     harness.shipper.send_log(true).unwrap();
     let repository = harness.repository(None);
-    harness.storage.failures.store(100, Ordering::Relaxed);
+    harness
+        .storage
+        .failure_percent
+        .store(100, Ordering::Relaxed);
     for at in 0..3_000 {
         put(&harness, &format!("key{at}"));
         if at % 100 == 0 {
@@ -376,7 +382,7 @@ fn a_gap_between_two_chains_is_reported() {
         }
     }
     let lost_ms = harness.now_ms() - 1_000_000;
-    harness.storage.failures.store(0, Ordering::Relaxed);
+    harness.storage.failure_percent.store(0, Ordering::Relaxed);
     for _ in 0..3 {
         harness.shipper.send_log(true).unwrap();
     }
@@ -408,7 +414,7 @@ fn a_clock_that_was_ahead_does_not_stop_backups() {
     put(&harness, "c");
     harness.shipper.send_log(true).unwrap();
     let repository = harness.repository(None);
-    let (found, _) = harness.at(&repository, harness.now_ms()).unwrap();
+    let (found, _) = harness.restored_at(&repository, harness.now_ms()).unwrap();
     assert_eq!(found, state(&harness.db(), harness.now_ms()));
 }
 

@@ -71,7 +71,7 @@ fn check(seed: u64) -> (usize, usize) {
     let mut points: Vec<(u64, SeqNo, State)> = Vec::new();
     harness
         .storage
-        .failures
+        .failure_percent
         .store(seed % 3 * 10, Ordering::Relaxed);
     for step in 0..600 {
         let db = harness.db();
@@ -109,20 +109,20 @@ fn check(seed: u64) -> (usize, usize) {
             harness = harness.crash(mode, secret);
             harness
                 .storage
-                .failures
+                .failure_percent
                 .store(seed % 3 * 10, Ordering::Relaxed);
             harness.clock.advance(Duration::from_millis(150));
             harness.shipper.sample_time();
         }
     }
-    harness.storage.failures.store(0, Ordering::Relaxed);
+    harness.storage.failure_percent.store(0, Ordering::Relaxed);
     harness.db().sync().unwrap();
     harness.shipper.send_log(true).unwrap();
     harness.shipper.send_base(true).unwrap();
     let repository = harness.repository(secret.map(|secret| secret as _));
     let mut restored = 0;
     for (at_ms, version, state) in &points {
-        let (found, point) = match harness.at(&repository, *at_ms) {
+        let (found, point) = match harness.restored_at(&repository, *at_ms) {
             // This state precedes the first base.
             Err(Error::Usage(why)) if why.contains("no backup is that old") => continue,
             done => done.unwrap(),

@@ -30,7 +30,7 @@ fn between<'a>(text: &'a str, tag: &str) -> Option<&'a str> {
 }
 
 /// Parses the text of an error, because the library does not expose the status and body.
-fn read(text: &str) -> Option<ErrorResponse> {
+fn parse_response(text: &str) -> Option<ErrorResponse> {
     let (status, body) =
         if let Some(rest) = text.strip_prefix("Server returned non-2xx status code: ") {
             let (status, body) = rest.split_once(": ").unwrap_or((rest, ""));
@@ -77,7 +77,7 @@ fn chain(error: &object_store::Error) -> impl Iterator<Item = &(dyn StdError + '
 impl ErrorResponse {
     /// Extracts the server's response. `None` if there was none or it cannot be parsed.
     pub(super) fn of(error: &object_store::Error) -> Option<Self> {
-        chain(error).find_map(|error| read(&error.to_string()))
+        chain(error).find_map(|error| parse_response(&error.to_string()))
     }
 
     /// Whether the object is missing, as opposed to the bucket.
@@ -125,13 +125,13 @@ impl ErrorContext {
     /// Converts a library error into one that names the cause and the fix.
     pub(super) fn explain(&self, error: &object_store::Error) -> Error {
         let address = &self.address;
-        if let Some(answer) = ErrorResponse::of(error) {
-            let summary = answer.summary();
-            return match answer.status {
-                _ if answer.is_bucket_missing() => Error::Usage(format!(
+        if let Some(response) = ErrorResponse::of(error) {
+            let summary = response.summary();
+            return match response.status {
+                _ if response.is_bucket_missing() => Error::Usage(format!(
                     "{address}: there is no such bucket: create it, or correct the address ({summary})"
                 )),
-                _ if answer.is_credentials() => Error::Usage(format!(
+                _ if response.is_credentials() => Error::Usage(format!(
                     "{address}: the server rejected the credentials ({summary}): check {}, and that they may read, \
                      write, list and delete there",
                     self.variables
@@ -166,16 +166,18 @@ mod tests {
     fn error_responses_are_parsed() {
         let body = "<?xml version=\"1.0\"?><Error><Code>NoSuchBucket</Code><Message>The bucket: none</Message></Error>";
         let text = format!("Server returned non-2xx status code: 404 Not Found: {body}");
-        let answer = read(&text).unwrap();
-        assert_eq!(answer.summary(), "404, NoSuchBucket, The bucket: none");
-        assert!(answer.is_bucket_missing() && !answer.is_not_found());
-        let answer = read("Server returned non-2xx status code: 404 Not Found: ").unwrap();
-        assert_eq!(answer.summary(), "404");
-        assert!(answer.is_not_found());
+        let response = parse_response(&text).unwrap();
+        assert_eq!(response.summary(), "404, NoSuchBucket, The bucket: none");
+        assert!(response.is_bucket_missing() && !response.is_not_found());
+        let response =
+            parse_response("Server returned non-2xx status code: 404 Not Found: ").unwrap();
+        assert_eq!(response.summary(), "404");
+        assert!(response.is_not_found());
         for code in ["NoSuchKey", "404"] {
-            let answer = read(&format!("request failed for key k: gone (code: {code})"));
-            assert!(answer.unwrap().is_not_found());
+            let response =
+                parse_response(&format!("request failed for key k: gone (code: {code})"));
+            assert!(response.unwrap().is_not_found());
         }
-        assert_eq!(read("anything else"), None);
+        assert_eq!(parse_response("anything else"), None);
     }
 }

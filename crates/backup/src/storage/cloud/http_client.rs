@@ -98,7 +98,7 @@ impl Connector {
 impl HttpConnector for Connector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
         let allowed = options.get_config_value(&ClientConfigKey::AllowHttp);
-        Ok(HttpClient::new(Exchange {
+        Ok(HttpClient::new(PooledHttpService {
             client: self.0.clone(),
             is_http_allowed: allowed.as_deref() == Some("true"),
         }))
@@ -107,14 +107,14 @@ impl HttpConnector for Connector {
 
 /// Sends requests.
 #[derive(Debug)]
-struct Exchange {
+struct PooledHttpService {
     client: Client<firn_connect::Connector, HttpRequestBody>,
     /// Whether requests without TLS are allowed.
     is_http_allowed: bool,
 }
 
 #[async_trait]
-impl HttpService for Exchange {
+impl HttpService for PooledHttpService {
     async fn call(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
         if request.uri().scheme() != Some(&Scheme::HTTPS) && !self.is_http_allowed {
             let text = "only https:// is allowed here".to_owned();

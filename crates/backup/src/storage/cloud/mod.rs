@@ -46,7 +46,7 @@ const MAX_CONFLICTS: u32 = 10;
 /// # Errors
 /// [`Error::Usage`]: the address or a variable is invalid, or credentials are missing.
 pub fn open(address: &str, variables: &[(String, String)]) -> Result<Arc<dyn Storage>> {
-    let opened = settings::open(address, variables)?;
+    let client = settings::open(address, variables)?;
     let runtime = Builder::new_multi_thread()
         .worker_threads(1)
         .thread_name("firn-cloud")
@@ -54,17 +54,17 @@ pub fn open(address: &str, variables: &[(String, String)]) -> Result<Arc<dyn Sto
         .build()
         .map_err(|error| Error::Storage(format!("cannot start a thread for {address}: {error}")))?;
     Ok(Arc::new(Cloud {
-        opened,
+        client,
         lacks_bulk_delete: AtomicBool::new(false),
-        runtime: Background(Some(runtime)),
+        runtime: BackgroundRuntime(Some(runtime)),
     }))
 }
 
 /// A runtime that is safe to drop anywhere, even inside another runtime.
 #[derive(Debug)]
-struct Background(Option<Runtime>);
+struct BackgroundRuntime(Option<Runtime>);
 
-impl Background {
+impl BackgroundRuntime {
     fn wait<F: Future>(&self, future: F) -> Result<F::Output> {
         match &self.0 {
             Some(runtime) => Ok(runtime.block_on(future)),
@@ -73,7 +73,7 @@ impl Background {
     }
 }
 
-impl Drop for Background {
+impl Drop for BackgroundRuntime {
     fn drop(&mut self) {
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
@@ -83,16 +83,16 @@ impl Drop for Background {
 
 /// A destination in an object store.
 struct Cloud {
-    opened: StoreClient,
+    client: StoreClient,
     /// The server does not support bulk deletes.
     lacks_bulk_delete: AtomicBool,
-    runtime: Background,
+    runtime: BackgroundRuntime,
 }
 
 /// Omits the credentials, which the library's `Debug` output would show.
 impl fmt::Debug for Cloud {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let address = &self.opened.context.address;
+        let address = &self.client.context.address;
         f.debug_tuple("Cloud").field(address).finish()
     }
 }
@@ -100,7 +100,7 @@ impl fmt::Debug for Cloud {
 impl Cloud {
     /// The path in the bucket of an object or folder.
     fn path(&self, name: &str) -> Result<Path> {
-        let base = self.opened.base.as_ref();
+        let base = self.client.base.as_ref();
         let full_path = match (base, name) {
             ("", name) => name.to_owned(),
             (base, "") => base.to_owned(),
@@ -111,52 +111,52 @@ impl Cloud {
 
     /// The reverse of [`path`](Self::path).
     fn name<'a>(&self, path: &'a Path) -> Option<&'a str> {
-        match self.opened.base.as_ref() {
+        match self.client.base.as_ref() {
             "" => Some(path.as_ref()),
             base => path.as_ref().strip_prefix(base)?.strip_prefix('/'),
         }
     }
 
     fn explain(&self, error: &StoreError) -> Error {
-        self.opened.context.explain(error)
+        self.client.context.explain(error)
     }
 
     /// Whether an error means only that the object does not exist.
-    fn is_absence(error: &StoreError) -> bool {
+    fn is_not_found_error(error: &StoreError) -> bool {
         match ErrorResponse::of(error) {
-            Some(answer) => answer.is_not_found(),
+            Some(response) => response.is_not_found(),
             None => matches!(error, StoreError::NotFound { .. }),
         }
     }
 
     async fn read(&self, path: &Path) -> Result<Option<Bytes>> {
-        let read = async { self.opened.store.get(path).await?.bytes().await };
+        let read = async { self.client.store.get(path).await?.bytes().await };
         match read.await {
             Ok(bytes) => Ok(Some(bytes)),
-            Err(error) if Self::is_absence(&error) => Ok(None),
+            Err(error) if Self::is_not_found_error(&error) => Ok(None),
             Err(error) => Err(self.explain(&error)),
         }
     }
 
     async fn read_prefix(&self, name: &str, len: usize) -> Result<Vec<u8>> {
         let path = self.path(name)?;
-        match self.opened.store.get_range(&path, 0..len as u64).await {
+        match self.client.store.get_range(&path, 0..len as u64).await {
             Ok(bytes) => Ok(bytes.into()),
-            Err(error) if Self::is_absence(&error) => Ok(Vec::new()),
+            Err(error) if Self::is_not_found_error(&error) => Ok(Vec::new()),
             Err(error) => Err(self.explain(&error)),
         }
     }
 
     async fn write(&self, path: &Path, bytes: Bytes) -> Result<()> {
-        let written = self.opened.store.put(path, bytes.into()).await;
+        let written = self.client.store.put(path, bytes.into()).await;
         written.map(drop).map_err(|error| self.explain(&error))
     }
 
     async fn create_at(&self, path: &Path, bytes: Bytes) -> Result<bool> {
         // Some servers ignore the condition below, and would replace the object.
-        match self.opened.store.head(path).await {
+        match self.client.store.head(path).await {
             Ok(_) => return Ok(false),
-            Err(error) if Self::is_absence(&error) => {}
+            Err(error) if Self::is_not_found_error(&error) => {}
             Err(error) => return Err(self.explain(&error)),
         }
         for conflicts in 1.. {
@@ -168,13 +168,15 @@ impl Cloud {
                 extensions,
                 ..PutOptions::default()
             };
-            let store = &self.opened.store;
+            let store = &self.client.store;
             let Err(error) = store.put_opts(path, bytes.clone().into(), options).await else {
                 return Ok(true);
             };
-            let answer = ErrorResponse::of(&error).unwrap_or_default();
+            let response = ErrorResponse::of(&error).unwrap_or_default();
             match error {
-                StoreError::AlreadyExists { .. } if answer.code == "ConditionalRequestConflict" => {
+                StoreError::AlreadyExists { .. }
+                    if response.code == "ConditionalRequestConflict" =>
+                {
                     if conflicts == MAX_CONFLICTS {
                         return Err(self.explain(&error));
                     }
@@ -186,7 +188,7 @@ impl Cloud {
                 }
                 StoreError::AlreadyExists { .. } => return Ok(false),
                 StoreError::NotImplemented { .. } => break,
-                _ if answer.status == 501 => break,
+                _ if response.status == 501 => break,
                 error => return Err(self.explain(&error)),
             }
         }
@@ -194,12 +196,12 @@ impl Cloud {
         Ok(true)
     }
 
-    async fn remove_by(&self, store: &dyn ObjectStore, paths: &[Path]) -> Result<(), StoreError> {
+    async fn remove_with(&self, store: &dyn ObjectStore, paths: &[Path]) -> Result<(), StoreError> {
         let paths: Vec<_> = paths.iter().cloned().map(Ok).collect();
         let mut removed = store.delete_stream(stream::iter(paths).boxed());
         while let Some(outcome) = removed.next().await {
             match outcome {
-                Err(error) if !Self::is_absence(&error) => return Err(error),
+                Err(error) if !Self::is_not_found_error(&error) => return Err(error),
                 _ => {}
             }
         }
@@ -207,18 +209,19 @@ impl Cloud {
     }
 
     async fn remove_at(&self, paths: &[Path]) -> Result<(), StoreError> {
-        let StoreClient { store, single, .. } = &self.opened;
+        let StoreClient { store, single, .. } = &self.client;
         let Some(single) = single else {
-            return self.remove_by(store, paths).await;
+            return self.remove_with(store, paths).await;
         };
         if !self.lacks_bulk_delete.load(Ordering::Relaxed) {
-            match self.remove_by(store, paths).await {
+            match self.remove_with(store, paths).await {
                 Err(error)
-                    if ErrorResponse::of(&error).is_some_and(|answer| answer.is_unsupported()) => {}
+                    if ErrorResponse::of(&error)
+                        .is_some_and(|response| response.is_unsupported()) => {}
                 outcome => return outcome,
             }
         }
-        self.remove_by(single, paths).await?;
+        self.remove_with(single, paths).await?;
         self.lacks_bulk_delete.store(true, Ordering::Relaxed);
         Ok(())
     }
@@ -253,7 +256,7 @@ impl Storage for Cloud {
         after: Option<&str>,
         each: &mut dyn FnMut(ObjectInfo) -> Result<bool>,
     ) -> Result<()> {
-        let (prefix, store) = (self.path(folder)?, &self.opened.store);
+        let (prefix, store) = (self.path(folder)?, &self.client.store);
         let objects = match after {
             None => store.list(Some(&prefix)),
             Some(after) => store.list_with_offset(Some(&prefix), &self.path(after)?),
@@ -261,8 +264,8 @@ impl Storage for Cloud {
         let mut objects = objects.ready_chunks(LIST_BATCH_SIZE);
         let mut last = String::new();
         // Call `each` outside the runtime, because it may use this destination too.
-        while let Some(some) = self.runtime.wait(objects.next())? {
-            for object in some {
+        while let Some(batch) = self.runtime.wait(objects.next())? {
+            for object in batch {
                 let object = object.map_err(|error| self.explain(&error))?;
                 let Some(name) = self
                     .name(&object.location)
@@ -271,7 +274,7 @@ impl Storage for Cloud {
                     continue;
                 };
                 if name <= last.as_str() {
-                    let address = &self.opened.context.address;
+                    let address = &self.client.context.address;
                     return Err(Error::Usage(format!(
                         "{address}: the server lists objects out of order (`{name}` after `{last}`), as S3 directory \
                          buckets do: use a general purpose bucket"
@@ -292,7 +295,7 @@ impl Storage for Cloud {
 
     fn folders(&self, folder: &str) -> Result<Vec<String>> {
         let prefix = self.path(folder)?;
-        let list = self.opened.store.list_with_delimiter(Some(&prefix));
+        let list = self.client.store.list_with_delimiter(Some(&prefix));
         let found = self
             .runtime
             .wait(list)?

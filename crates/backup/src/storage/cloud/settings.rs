@@ -139,25 +139,25 @@ impl ClientSettings {
 /// # Errors
 /// The address or a variable is invalid, or credentials are missing.
 pub(super) fn open(address: &str, variables: &[(String, String)]) -> Result<StoreClient> {
-    let wrong = |detail: &str| {
+    let invalid_address = |detail: &str| {
         Error::Usage(format!(
             "`{address}`: {detail}: write s3://bucket/path, gs://bucket/path or az://container/path"
         ))
     };
-    let url = Url::parse(address).map_err(|error| wrong(&error.to_string()))?;
+    let url = Url::parse(address).map_err(|error| invalid_address(&error.to_string()))?;
     if url.password().is_some() {
         let detail = "a bucket address cannot contain a password: use environment variables";
         return Err(Error::Usage(detail.into()));
     }
     let (scheme, base) =
-        ObjectStoreScheme::parse(&url).map_err(|error| wrong(&error.to_string()))?;
+        ObjectStoreScheme::parse(&url).map_err(|error| invalid_address(&error.to_string()))?;
     let variables = Variables(variables);
     let address = address.trim_end_matches('/').to_owned();
     let (store, single, names) = match scheme {
         ObjectStoreScheme::AmazonS3 => s3(&url, variables)?,
         ObjectStoreScheme::GoogleCloudStorage => google(&url, variables)?,
         ObjectStoreScheme::MicrosoftAzure => azure(&url, variables)?,
-        _ => return Err(wrong("not a bucket address")),
+        _ => return Err(invalid_address("not a bucket address")),
     };
     Ok(StoreClient {
         store,

@@ -12,7 +12,7 @@ use rcgen::{CertificateParams, KeyPair};
 use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
-use super::{listen, receive, refusing, serve};
+use super::{closed_port, listen, receive, serve};
 use crate::storage::cloud::http_client::Connector;
 use crate::storage::cloud::tls;
 
@@ -137,7 +137,7 @@ fn a_stalled_tls_handshake_times_out() {
 
 #[test]
 fn a_refused_connection_is_reported() {
-    let (_held, port) = refusing();
+    let (_held, port) = closed_port();
     let error = put(&format!("http://127.0.0.1:{port}/"), &[], plain(), 0);
     let error = error.unwrap_err().to_string();
     assert!(error.contains("Connection refused"), "{error}");
@@ -145,7 +145,7 @@ fn a_refused_connection_is_reported() {
 
 #[test]
 fn http_needs_permission() {
-    let (_held, port) = refusing();
+    let (_held, port) = closed_port();
     let error = put(
         &format!("http://127.0.0.1:{port}/"),
         &[],

@@ -19,7 +19,7 @@ fn listen() -> (TcpListener, u16) {
 }
 
 /// A port that refuses connections. No other test can take it while the socket lives.
-fn refusing() -> (tokio::net::TcpSocket, u16) {
+fn closed_port() -> (tokio::net::TcpSocket, u16) {
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
     let port = socket.local_addr().unwrap().port();

@@ -6,7 +6,7 @@ use std::thread::{Builder, JoinHandle};
 
 use firn_io::clock::{Clock as _, SystemClock};
 
-use super::{listen, receive, refusing, variables};
+use super::{closed_port, listen, receive, variables};
 use crate::error::{Error, Result};
 use crate::storage::Storage;
 use crate::storage::cloud::open;
@@ -215,7 +215,7 @@ fn storage_can_be_used_and_dropped_inside_a_runtime() {
 #[test]
 #[ignore = "takes half a minute"]
 fn retries_of_an_unreachable_server_end() {
-    let (_held, port) = refusing();
+    let (_held, port) = closed_port();
     let clock = SystemClock::new();
     let storage = s3(&format!("http://127.0.0.1:{port}"));
     let Err(Error::Storage(detail)) = storage.put("x", vec![1]) else {
