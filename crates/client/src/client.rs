@@ -727,11 +727,11 @@ impl Client {
     fn key_target(&self, key: &[u8]) -> Option<(String, Query)> {
         let mut query = Query::default();
         // Proxies may normalize empty, `.` and `..` segments, and nginx rejects a path with a NUL byte.
-        let is_changed = key.contains(&0)
+        let needs_base64 = key.contains(&0)
             || key
                 .split(|b| *b == b'/')
                 .any(|part| matches!(part, b"" | b"." | b".."));
-        let name = if is_changed {
+        let name = if needs_base64 {
             query.add("key_enc", Some("base64url".into()));
             text::base64url_encode(key)
         } else {

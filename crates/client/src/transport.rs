@@ -76,13 +76,13 @@ pub(crate) struct ApiRequest {
 
 impl ApiRequest {
     pub(crate) fn new(method: Method, target: String) -> Self {
-        let repeatable = matches!(method, Method::GET | Method::HEAD);
+        let is_idempotent = matches!(method, Method::GET | Method::HEAD);
         Self {
             method,
             target,
             headers: Vec::new(),
             body: Bytes::new(),
-            idempotent: repeatable,
+            idempotent: is_idempotent,
             unconditional_write: false,
         }
     }
@@ -154,7 +154,10 @@ impl Transport {
     /// Builds the timeout error.
     fn timeout_error(&self) -> Error {
         let (base, time) = (&self.base, self.deadline.as_secs_f64());
-        Error::new(ErrorKind::Deadline, format!("{base} had {time} s"))
+        Error::new(
+            ErrorKind::Deadline,
+            format!("no response from {base} within {time} s"),
+        )
     }
 
     pub(crate) fn with_deadline(&self, deadline: Duration) -> Self {
@@ -175,7 +178,7 @@ impl Transport {
         let mut pause = INITIAL_BACKOFF;
         // The error of an earlier attempt whose write may have been applied.
         let mut in_doubt: Option<Error> = None;
-        for left in (0..=self.retries).rev() {
+        for retries_left in (0..=self.retries).rev() {
             let started_at = tokio::time::Instant::now();
             let failed = match self.call_once(call).await {
                 Ok(answer) => return Ok(answer),
@@ -184,10 +187,14 @@ impl Transport {
             // The server has already waited for a leader, so a retry is unlikely to help.
             let is_no_leader_timeout = failed.error.code() == Some(Code::NoLeader)
                 && started_at.elapsed() >= NO_LEADER_RETRY_LIMIT;
-            let left = if is_no_leader_timeout { 0 } else { left };
+            let retries_left = if is_no_leader_timeout {
+                0
+            } else {
+                retries_left
+            };
             let is_in_doubt = !call.idempotent && failed.is_outcome_unknown();
             let in_doubt_error = is_in_doubt.then(|| failed.error.clone());
-            if let Err(error) = self.back_off(call, failed, left, &mut pause).await {
+            if let Err(error) = self.back_off(call, failed, retries_left, &mut pause).await {
                 // A rejection of this attempt does not prove that earlier attempts were not applied.
                 return Err(match in_doubt {
                     Some(in_doubt_error) if !is_in_doubt => Error {
@@ -206,12 +213,13 @@ impl Transport {
     /// Calls [`Transport::open`], with retries where they are safe.
     pub(crate) async fn open_with_retries(&self, call: &ApiRequest) -> Result<Incoming> {
         let mut pause = INITIAL_BACKOFF;
-        for left in (0..=self.retries).rev() {
+        for retries_left in (0..=self.retries).rev() {
             let failed = match self.open(call).await {
                 Ok(body) => return Ok(body),
                 Err(failed) => failed,
             };
-            self.back_off(call, failed, left, &mut pause).await?;
+            self.back_off(call, failed, retries_left, &mut pause)
+                .await?;
         }
         // Unreachable: the last iteration always returns.
         Err(Error::new(ErrorKind::Usage, "no attempt was allowed"))
@@ -222,13 +230,13 @@ impl Transport {
         self.deadline
     }
 
-    /// Sleeps for the backoff before a retry. Returns the attempt's error if the call is not retryable or no retries
-    /// are `left`.
+    /// Sleeps for the backoff before a retry. Returns the attempt's error if the call is not retryable or
+    /// `retries_left` is 0.
     async fn back_off(
         &self,
         call: &ApiRequest,
         failed: AttemptError,
-        left: u32,
+        retries_left: u32,
         pause: &mut Duration,
     ) -> Result<()> {
         let (should_retry, wait) = match &failed.error.kind {
@@ -252,7 +260,7 @@ impl Transport {
             }
             _ => (false, *pause),
         };
-        if !should_retry || left == 0 {
+        if !should_retry || retries_left == 0 {
             return Err(failed.error);
         }
         tokio::time::sleep(with_jitter(wait)).await;

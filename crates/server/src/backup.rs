@@ -147,10 +147,10 @@ impl Backups {
         core: &Core,
         cluster: Option<&Arc<Cluster>>,
     ) -> Result<Option<Arc<Self>>, ConfigError> {
-        let times = config.data_dir.join("TIMES");
+        let time_index_path = config.data_dir.join("TIMES");
         let Some(to) = config.backup.to.clone() else {
             // Remove the time index. Without backups, new writes are not recorded in it, so it would become stale.
-            firn_backup::time_index::remove(&*env.fs, &times);
+            firn_backup::time_index::remove(&*env.fs, &time_index_path);
             return Ok(None);
         };
         let refuse = |setting: &str, error: Error| ConfigError {
@@ -180,7 +180,7 @@ impl Backups {
             log_bytes: (settings.log_bytes, config.changefeed_bytes),
             every: settings.every,
             copy_dir: dir.join(".backup"),
-            times_file: cluster.is_none().then_some(times),
+            times_file: cluster.is_none().then_some(time_index_path),
             keep: Retention {
                 age: (!settings.keep.is_zero()).then_some(settings.keep),
                 count: usize::try_from(settings.keep_count).unwrap_or(usize::MAX),
@@ -215,25 +215,25 @@ impl Backups {
 
     /// The current backup status.
     pub fn status(&self) -> Status {
-        let (sent, now_ms) = (self.shipper.status(), self.core.time_ms());
+        let (shipper_status, now_ms) = (self.shipper.status(), self.core.time_ms());
         let since = |ms: u64| Duration::from_millis(now_ms.saturating_sub(ms));
         // Until the lag is known, report the uptime instead.
         let up = self.env.clock.monotonic().saturating_sub(self.started_at);
-        let lag = match sent.safe_ms {
+        let lag = match shipper_status.safe_ms {
             0 => up,
             safe_ms => since(safe_ms),
         };
-        let age = (sent.base_ms != 0).then(|| since(sent.base_ms));
+        let age = (shipper_status.base_ms != 0).then(|| since(shipper_status.base_ms));
         let settings = &self.config.backup;
         let is_late = lag > settings.lag * 5 + GRACE_PERIOD
             || age.unwrap_or(up) > settings.every * 2 + GRACE_PERIOD;
         Status {
-            sends: sent.sends,
+            sends: shipper_status.sends,
             lag,
             age,
-            is_late: sent.sends && is_late,
-            sent_bytes: sent.sent_bytes,
-            failures: sent.failures,
+            is_late: shipper_status.sends && is_late,
+            sent_bytes: shipper_status.sent_bytes,
+            failures: shipper_status.failures,
             restore_test_failed: self.restore_test_failed.load(Ordering::Relaxed),
         }
     }
@@ -290,23 +290,24 @@ impl Backups {
                 }
                 () = tokio::time::sleep(pause) => {}
             }
-            let (this, (done, mut ended)) = (Arc::clone(&self), oneshot::channel());
+            let (this, (outcome_sender, mut outcome_receiver)) =
+                (Arc::clone(&self), oneshot::channel());
             let job = move || {
                 let sent = this.shipper.send_base(false);
                 if let Ok(true) = sent {
                     tracing::info!("backup complete");
                 }
                 let outcome = sent.and_then(|_| this.test_restore_if_due());
-                let _ = done.send(outcome);
+                let _ = outcome_sender.send(outcome);
             };
             self.threads.submit(Priority::Low, Box::new(job));
             let sent = tokio::select! {
                 () = reached(&mut phase, Phase::Draining) => {
                     self.stopped.store(true, Ordering::Relaxed);
-                    let _ = (&mut ended).await;
+                    let _ = (&mut outcome_receiver).await;
                     return;
                 }
-                sent = &mut ended => sent,
+                sent = &mut outcome_receiver => sent,
             };
             backoff.record(sent.unwrap_or(Err(Error::Cancelled)));
         }

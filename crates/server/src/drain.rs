@@ -10,7 +10,7 @@ pub(crate) enum Phase {
     Aborting,
 }
 
-pub(crate) async fn reached(now: &mut watch::Receiver<Phase>, phase: Phase) {
+pub(crate) async fn reached(current: &mut watch::Receiver<Phase>, phase: Phase) {
     // A dropped sender means that the server has stopped.
-    let _ = now.wait_for(|now| *now >= phase).await;
+    let _ = current.wait_for(|current| *current >= phase).await;
 }

@@ -100,13 +100,13 @@ impl Running {
     ) -> T {
         poll_fn(|cx| {
             // Poll the connection for input first, then the streams. hyper wakes the task when a stream has output.
-            let ended = connection.as_mut().poll(cx);
-            if ended.is_pending() {
+            let result = connection.as_mut().poll(cx);
+            if result.is_pending() {
                 self.streams
                     .extend(lock(&self.executor.started_streams).drain(..));
                 while let Poll::Ready(Some(())) = self.streams.poll_next_unpin(cx) {}
             }
-            ended
+            result
         })
         .await
     }

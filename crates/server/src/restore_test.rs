@@ -47,9 +47,9 @@ fn check_disk_space(
     let Some(base) = bases.first() else {
         return Ok(());
     };
-    let list = Base::decode(&repository.get_required(&base.object())?);
+    let manifest = Base::decode(&repository.get_required(&base.object())?);
     // Allow a quarter more for the replayed log.
-    let needed = list.map_or(0, |list| list.bytes() + list.bytes() / 4);
+    let needed = manifest.map_or(0, |manifest| manifest.bytes() + manifest.bytes() / 4);
     let available = env.fs.space(dir).map_err(io_error)?.available;
     if needed > available {
         let detail =

@@ -117,7 +117,7 @@ impl Server {
     pub async fn run(self, shutdown: impl Future<Output = ()> + Send) -> Result<(), ServeError> {
         let (stop, stopping) = watch::channel(Phase::Serving);
         // Every connection holds a sender, so `recv` returns when the last connection ends.
-        let (alive, mut all_gone) = mpsc::channel::<()>(1);
+        let (alive, mut all_closed) = mpsc::channel::<()>(1);
         if let Some(resp) = self.resp {
             tokio::spawn(resp.serve(stopping.clone(), alive.clone()));
         }
@@ -138,7 +138,7 @@ impl Server {
             grpc: Arc::new(GrpcFrontend::new()),
         };
         let runtime = connection_runtime(self.cluster.as_deref(), self.connection_threads);
-        let mut gate = ConnectionLimiter::new(
+        let mut limiter = ConnectionLimiter::new(
             &self.frontend.metrics,
             self.config.connections,
             &too_many(&self.config),
@@ -170,7 +170,7 @@ impl Server {
                 }
                 accepted = accept(&self.listeners, first_listener) => accepted,
             };
-            let admitted = gate.admit(accepted, &listener.handshake).await;
+            let admitted = limiter.admit(accepted, &listener.handshake).await;
             let Some((stream, peer, slot)) = admitted else {
                 continue;
             };
@@ -226,14 +226,14 @@ impl Server {
             true => config.drain_timeout / 4,
             false => config.drain_timeout,
         };
-        if tokio::time::timeout(timeout, all_gone.recv())
+        if tokio::time::timeout(timeout, all_closed.recv())
             .await
             .is_err()
         {
             tracing::warn!("aborting requests that are still running after drain_timeout");
             core.scripts().disable();
             let _ = stop.send(Phase::Aborting);
-            if tokio::time::timeout(ABORT_TIMEOUT, all_gone.recv())
+            if tokio::time::timeout(ABORT_TIMEOUT, all_closed.recv())
                 .await
                 .is_err()
             {
@@ -322,14 +322,14 @@ pub async fn run(
         tracing::info!(node, %cluster, "running as a cluster node");
     }
     if let Some(hangups) = hangups {
-        let protocols = server.tls.as_ref().map(Arc::downgrade);
-        let nodes = server.cluster.as_ref().map(Arc::downgrade);
-        let nodes = nodes.filter(|_| config.peer_tls().is_some());
+        let client_tls = server.tls.as_ref().map(Arc::downgrade);
+        let peer_cluster = server.cluster.as_ref().map(Arc::downgrade);
+        let peer_cluster = peer_cluster.filter(|_| config.peer_tls().is_some());
         let users = config
             .users_file
             .clone()
             .map(|path| (path, server.core.clone()));
-        tokio::spawn(reload_on_sighup(hangups, protocols, nodes, users));
+        tokio::spawn(reload_on_sighup(hangups, client_tls, peer_cluster, users));
     }
     let mut line = format!("ready http={}", server.http_addr());
     for (listener, listen) in server.listeners[1..].iter().zip(&config.dialect) {
@@ -355,9 +355,9 @@ pub fn main(config: Config) -> Result<(), ServeError> {
         .thread_name("firn-http")
         .enable_all()
         .build()?;
-    let ended = runtime.block_on(run(config, termination()));
+    let result = runtime.block_on(run(config, termination()));
     // Tasks that are still running have already had `drain_timeout`.
     runtime.shutdown_timeout(ABORT_TIMEOUT);
     logging::flush();
-    ended
+    result
 }

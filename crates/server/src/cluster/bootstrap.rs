@@ -7,7 +7,7 @@
 //!
 //! * A node yields only to the lowest claim among the nodes that it contacts itself, and only if that claim is lower
 //!   than its own. Yielding invalidates its own round, and for `VOTE_DURATION` it yields to no other claim.
-//! * A node that has decided to bootstrap never yields. A round that took longer than `ROUND_INTERVAL` is invalid.
+//! * A node that has decided to bootstrap never yields. A round that took longer than `MAX_ROUND_DURATION` is invalid.
 //!
 //! Of two nodes that contact each other, at most one bootstraps, regardless of delays and restarts. Each would need the
 //! other to yield during a round in which it did not yield itself, but the later of the two responses was sent during
@@ -58,7 +58,7 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum body size of a claim request.
 const CLAIM_BYTES: usize = 4096;
 /// Maximum duration of a valid round.
-const ROUND_INTERVAL: Duration = Duration::from_secs(6);
+const MAX_ROUND_DURATION: Duration = Duration::from_secs(6);
 /// Time after yielding during which a node yields to no other claim. Longer than the claimant's round.
 const VOTE_DURATION: Duration = Duration::from_secs(8);
 /// Interval at which an unchanged reason for waiting is logged again.
@@ -75,7 +75,7 @@ struct State {
     /// This node has decided to bootstrap a cluster.
     is_bootstrapping: bool,
     /// The reason for waiting, and when it was last logged.
-    waits: String,
+    wait_reason: String,
     logged_at: Option<Instant>,
 }
 
@@ -179,23 +179,23 @@ impl Bootstrap {
 
     fn decide_at(&self, round: Round, now: Instant) -> bool {
         let state = &mut *self.state.lock();
-        let counts = state.round == round.number && now < round.started_at + ROUND_INTERVAL;
+        let is_valid = state.round == round.number && now < round.started_at + MAX_ROUND_DURATION;
         state.is_bootstrapping |=
-            self.claim.is_some() && counts && !state.has_voted(self.claim, now);
+            self.claim.is_some() && is_valid && !state.has_voted(self.claim, now);
         state.is_bootstrapping
     }
 
     /// Sets the reason for waiting, which is logged and reported to clients.
     pub(crate) fn set_wait_reason(&self, reason: String) {
         let state = &mut *self.state.lock();
-        let is_old = state
+        let is_log_due = state
             .logged_at
             .is_none_or(|logged_at| logged_at.elapsed() >= LOG_INTERVAL);
-        if is_old || state.waits != reason {
+        if is_log_due || state.wait_reason != reason {
             tracing::info!("this node belongs to no cluster yet: {reason}");
             state.logged_at = Some(Instant::now());
         }
-        state.waits = reason;
+        state.wait_reason = reason;
     }
 
     /// Responds to another node's claim, or to a probe without a claim.
@@ -215,8 +215,8 @@ impl Bootstrap {
     }
 
     fn no_cluster(&self) -> Error {
-        let waits = self.state.lock().waits.clone();
-        let detail = format!("this node belongs to no cluster yet: {waits}");
+        let wait_reason = self.state.lock().wait_reason.clone();
+        let detail = format!("this node belongs to no cluster yet: {wait_reason}");
         Error {
             retry_after_ms: Some(1_000),
             ..Error::new(Code::NoLeader, detail)
@@ -359,7 +359,7 @@ mod tests {
             "the vote has not expired"
         );
         assert!(
-            !low.decide_at(low_round, now + ROUND_INTERVAL),
+            !low.decide_at(low_round, now + MAX_ROUND_DURATION),
             "the round timed out"
         );
         assert!(low.decide_at(low_round, now));
@@ -368,12 +368,12 @@ mod tests {
         assert!(!yields(&low, Some(0)));
         // Neither the node's own request nor a node without a claim blocks the bootstrap.
         assert!(yields(&low, low.claim()));
-        let joins = bootstrap(None);
-        joins.set_claims(vec![1, 2]);
-        assert!(yields(&joins, low.claim()));
-        assert!(!yields(&joins, high.claim()));
+        let joiner = bootstrap(None);
+        joiner.set_claims(vec![1, 2]);
+        assert!(yields(&joiner, low.claim()));
+        assert!(!yields(&joiner, high.claim()));
         assert!(
-            !joins.decide_at(joins.begin_at(now), now),
+            !joiner.decide_at(joiner.begin_at(now), now),
             "a node without a claim never bootstraps"
         );
     }
@@ -381,21 +381,21 @@ mod tests {
     /// A simulated node and the requests and responses of its current round.
     struct SimulatedNode {
         bootstrap: Bootstrap,
-        requests: Vec<usize>,
+        peers: Vec<usize>,
         round: Round,
         is_sent: Vec<bool>,
         answers: Vec<Option<ClaimReply>>,
     }
 
     impl SimulatedNode {
-        fn new(rng: &mut Rng, requests: Vec<usize>, now: Instant) -> Self {
+        fn new(rng: &mut Rng, peers: Vec<usize>, now: Instant) -> Self {
             let bootstrap = bootstrap(Some(rng.next_u64()));
             Self {
                 round: bootstrap.begin_at(now),
-                is_sent: vec![false; requests.len()],
-                answers: vec![None; requests.len()],
+                is_sent: vec![false; peers.len()],
+                answers: vec![None; peers.len()],
                 bootstrap,
-                requests,
+                peers,
             }
         }
 
@@ -421,14 +421,14 @@ mod tests {
         for seed in 0..3_000 {
             let mut rng = Rng::new(seed);
             let nodes = 2 + rng.index(3);
-            let requests = |at: usize| match seed % 3 {
+            let peers = |at: usize| match seed % 3 {
                 0 => (0..nodes).filter(|&other| other != at).collect(),
                 1 => (0..nodes).collect(),
                 _ => vec![0],
             };
             let mut now = Instant::now();
             let mut all: Vec<SimulatedNode> = (0..nodes)
-                .map(|at| SimulatedNode::new(&mut rng, requests(at), now))
+                .map(|at| SimulatedNode::new(&mut rng, peers(at), now))
                 .collect();
             let mut bootstrappers = Vec::new();
             for _ in 0..800 {
@@ -436,12 +436,12 @@ mod tests {
                 let at = rng.index(nodes);
                 // Restart a node that has not bootstrapped.
                 if rng.index(100) == 0 && !bootstrappers.contains(&at) {
-                    all[at] = SimulatedNode::new(&mut rng, requests(at), now);
+                    all[at] = SimulatedNode::new(&mut rng, peers(at), now);
                 }
-                let index = rng.index(all[at].requests.len());
+                let index = rng.index(all[at].peers.len());
                 let claim = all[at].bootstrap.claim();
                 if !all[at].is_sent[index] {
-                    let answer = all[all[at].requests[index]].bootstrap.answer(claim, now);
+                    let answer = all[all[at].peers[index]].bootstrap.answer(claim, now);
                     all[at].answers[index] = Some(answer);
                     all[at].is_sent[index] = true;
                 }

@@ -39,11 +39,11 @@ const REMOVAL_CONFIRMATIONS: u32 = 2;
 pub struct OwnAddresses {
     member: Member,
     /// Whether each address (peer, HTTP, RESP) comes from an `advertise_*` setting rather than from the listener.
-    is_given: [bool; 3],
+    is_explicit: [bool; 3],
 }
 
-/// Returns whether the listen address `bound` is usable by peers that currently know the node as `known`.
-fn is_usable(bound: &str, known: &str) -> bool {
+/// Returns whether the listen address `bound` is usable by peers that have the address `recorded` for this node.
+fn is_usable(bound: &str, recorded: &str) -> bool {
     let ip = |address: &str| -> Option<IpAddr> {
         let (host, _) = address.rsplit_once(':')?;
         match host {
@@ -52,9 +52,9 @@ fn is_usable(bound: &str, known: &str) -> bool {
         }
     };
     match ip(bound) {
-        Some(all) if all.is_unspecified() => false,
+        Some(wildcard) if wildcard.is_unspecified() => false,
         Some(own_address) if own_address.is_loopback() => {
-            known.is_empty() || ip(known).is_some_and(|known| known.is_loopback())
+            recorded.is_empty() || ip(recorded).is_some_and(|recorded| recorded.is_loopback())
         }
         _ => true,
     }
@@ -65,7 +65,7 @@ impl OwnAddresses {
     pub fn new(config: &Config, member: Member) -> Self {
         Self {
             member,
-            is_given: [
+            is_explicit: [
                 config.advertise_peer.is_some(),
                 config.advertise_http.is_some(),
                 config.advertise_resp.is_some(),
@@ -75,21 +75,21 @@ impl OwnAddresses {
 
     /// Returns the addresses to advertise, given the ones in the membership. A wildcard or loopback address does not
     /// replace a routable one.
-    pub(crate) fn to_advertise(&self, known: Option<&Member>) -> Member {
-        let Some(known) = known else {
+    pub(crate) fn to_advertise(&self, recorded: Option<&Member>) -> Member {
+        let Some(recorded) = recorded else {
             return self.member.clone();
         };
-        let choose = |at: usize, own_address: &String, known: &String| {
-            if self.is_given[at] || is_usable(own_address, known) {
+        let choose = |at: usize, own_address: &String, recorded: &String| {
+            if self.is_explicit[at] || is_usable(own_address, recorded) {
                 own_address.clone()
             } else {
-                known.clone()
+                recorded.clone()
             }
         };
         Member {
-            address: choose(0, &self.member.address, &known.address),
-            http: choose(1, &self.member.http, &known.http),
-            resp: choose(2, &self.member.resp, &known.resp),
+            address: choose(0, &self.member.address, &recorded.address),
+            http: choose(1, &self.member.http, &recorded.http),
+            resp: choose(2, &self.member.resp, &recorded.resp),
         }
     }
 }
@@ -107,7 +107,7 @@ struct TaskState {
     /// Time of the next search, and the backoff after it.
     search: Option<(Instant, Duration)>,
     /// Number of times that a leader did not list this node as a member.
-    unknown: u32,
+    times_omitted: u32,
     /// The last warning that was logged.
     last_warning: String,
 }
@@ -135,28 +135,28 @@ impl TaskState {
 /// Keeps this node's and its peers' addresses up to date until the node is closed. `join` lists HTTP addresses at which
 /// peers may be found.
 pub async fn run(weak: Weak<Cluster>, join: Vec<String>) {
-    let mut memory = TaskState::default();
+    let mut state = TaskState::default();
     while let Some(cluster) = weak.upgrade() {
-        round(&cluster, &join, &mut memory).await;
+        round(&cluster, &join, &mut state).await;
         drop(cluster);
         sleep(ROUND_INTERVAL).await;
     }
 }
 
-async fn round(cluster: &Arc<Cluster>, join: &[String], memory: &mut TaskState) {
+async fn round(cluster: &Arc<Cluster>, join: &[String], state: &mut TaskState) {
     let status = cluster.node.status();
     let (me, members) = (status.node, &status.membership.nodes);
-    let known = members.get(&me);
-    let own_addresses = cluster.own_addresses.to_advertise(known);
-    let is_moved = known.is_some_and(|known| *known != own_addresses);
+    let recorded = members.get(&me);
+    let own_addresses = cluster.own_addresses.to_advertise(recorded);
+    let is_moved = recorded.is_some_and(|recorded| *recorded != own_addresses);
     if cluster.is_unready() {
-        memory.unready_rounds += 1;
-        if memory.unready_rounds % (4 * UNREADY_ROUNDS) == UNREADY_ROUNDS {
+        state.unready_rounds += 1;
+        if state.unready_rounds % (4 * UNREADY_ROUNDS) == UNREADY_ROUNDS {
             // Peers may have lost the announcement, or moved.
-            memory.announced.clear();
+            state.announced.clear();
         }
     } else {
-        (memory.unready_rounds, memory.unknown) = (0, 0);
+        (state.unready_rounds, state.times_omitted) = (0, 0);
         cluster.set_removed(None);
     }
     if is_moved && status.leader == Some(me) {
@@ -170,29 +170,29 @@ async fn round(cluster: &Arc<Cluster>, join: &[String], memory: &mut TaskState) 
     let needs_announcement = |id: &u64| {
         let is_leader = is_moved
             && status.leader == Some(*id)
-            && !memory.unsupported.contains(&(*id, status.term));
-        *id != me && (is_leader || memory.announced.get(id) != Some(&own_addresses))
+            && !state.unsupported.contains(&(*id, status.term));
+        *id != me && (is_leader || state.announced.get(id) != Some(&own_addresses))
     };
     let ids: Vec<u64> = members.keys().copied().filter(needs_announcement).collect();
-    let recipients = ids
+    let announcements = ids
         .iter()
         .map(|&id| cluster.node.announce_address(id, own_addresses.clone()));
     let mut unreachable = BTreeSet::new();
-    for (id, answer) in ids.iter().copied().zip(join_all(recipients).await) {
+    for (id, answer) in ids.iter().copied().zip(join_all(announcements).await) {
         match answer {
             Ok(Some(AddressUpdateResponse::Refused(reason))) => {
-                let known = known.map_or("", |known| &known.address);
-                memory.warn(format!(
-                    "the cluster keeps the address {known} for this node and rejected {}: {reason}",
+                let recorded = recorded.map_or("", |recorded| &recorded.address);
+                state.warn(format!(
+                    "the cluster keeps the address {recorded} for this node and rejected {}: {reason}",
                     own_addresses.address
                 ));
             }
             Ok(Some(_)) => {
-                memory.announced.insert(id, own_addresses.clone());
+                state.announced.insert(id, own_addresses.clone());
             }
             Ok(None) => {
-                memory.announced.insert(id, own_addresses.clone());
-                memory.unsupported.insert((id, status.term));
+                state.announced.insert(id, own_addresses.clone());
+                state.unsupported.insert((id, status.term));
             }
             Err(error) => {
                 tracing::debug!(node = id, %error, "cannot announce this node's address");
@@ -200,18 +200,18 @@ async fn round(cluster: &Arc<Cluster>, join: &[String], memory: &mut TaskState) 
             }
         }
     }
-    let is_unsupported = |id: &u64| is_moved && memory.unsupported.contains(&(*id, status.term));
+    let is_unsupported = |id: &u64| is_moved && state.unsupported.contains(&(*id, status.term));
     if let Some(leader) = status.leader.filter(is_unsupported) {
-        memory.warn(format!(
+        state.warn(format!(
             "the leader, node {leader}, runs a build that cannot update this node's address: transfer \
              leadership to a node with this build (firn cluster transfer), or upgrade the leader"
         ));
     }
-    let is_lost = memory.unready_rounds >= UNREADY_ROUNDS;
-    if (!unreachable.is_empty() || is_lost) && memory.is_due() {
-        search(cluster, join, &status, &own_addresses, memory).await;
-    } else if unreachable.is_empty() && !is_lost {
-        memory.search = None;
+    let is_long_unready = state.unready_rounds >= UNREADY_ROUNDS;
+    if (!unreachable.is_empty() || is_long_unready) && state.is_due() {
+        search(cluster, join, &status, &own_addresses, state).await;
+    } else if unreachable.is_empty() && !is_long_unready {
+        state.search = None;
     }
 }
 
@@ -221,7 +221,7 @@ async fn search(
     join: &[String],
     status: &Status,
     own_addresses: &Member,
-    memory: &mut TaskState,
+    state: &mut TaskState,
 ) {
     let members = &status.membership.nodes;
     let mut addresses: BTreeSet<&str> = join.iter().map(String::as_str).collect();
@@ -232,34 +232,34 @@ async fn search(
     let requests =
         requests.map(|at| client.get::<ClusterReply>(at, "/v1/cluster", REQUEST_TIMEOUT));
     let replies = join_all(requests).await;
-    let ours = cluster.identity.cluster.to_string();
-    let (mut leader, mut is_known) = (None, false);
+    let cluster_id = cluster.identity.cluster.to_string();
+    let (mut leader, mut is_member) = (None, false);
     let transport = cluster.network.transport();
     for reply in replies.into_iter().flatten() {
-        if reply.cluster != ours || reply.node == status.node {
+        if reply.cluster != cluster_id || reply.node == status.node {
             continue;
         }
         for other in &reply.members {
-            let known = members.get(&other.node).map(|known| &known.address);
+            let recorded = members.get(&other.node).map(|recorded| &recorded.address);
             // The responder knows its own address best, and may have newer addresses for other nodes.
-            let is_new_address = other.node != status.node && known != Some(&other.peer);
+            let is_new_address = other.node != status.node && recorded != Some(&other.peer);
             if is_new_address && !other.peer.is_empty() {
                 transport.add_address(other.node, &other.peer);
             }
         }
         let is_leader = reply.role == "leader" && reply.trouble.is_none();
         if is_leader && reply.members.iter().any(|other| other.node == status.node) {
-            is_known = true;
+            is_member = true;
         } else if is_leader {
             leader = Some(reply.node);
         }
     }
-    if is_known {
-        memory.unknown = 0;
+    if is_member {
+        state.times_omitted = 0;
         cluster.set_removed(None);
-    } else if let Some(leader) = leader.filter(|_| memory.unready_rounds >= UNREADY_ROUNDS) {
-        memory.unknown += 1;
-        if memory.unknown >= REMOVAL_CONFIRMATIONS {
+    } else if let Some(leader) = leader.filter(|_| state.unready_rounds >= UNREADY_ROUNDS) {
+        state.times_omitted += 1;
+        if state.times_omitted >= REMOVAL_CONFIRMATIONS {
             cluster.set_removed(Some(format!(
                 "node {} was removed from the cluster (the leader is node {leader}) and its data is no longer \
                  updated. To add it again, stop it, empty its data_dir, and start it with join; it will get a \
@@ -276,7 +276,7 @@ mod tests {
 
     #[test]
     fn an_unroutable_address_is_not_advertised() {
-        for (bound, known, expected) in [
+        for (bound, recorded, expected) in [
             ("0.0.0.0:7001", "node1:7001", false),
             ("[::]:7001", "10.0.0.1:7001", false),
             ("127.0.0.1:7001", "10.0.0.1:7001", false),
@@ -288,7 +288,7 @@ mod tests {
             ("127.0.0.1:6379", "", true),
             ("", "127.0.0.1:6379", true),
         ] {
-            assert_eq!(is_usable(bound, known), expected, "{bound} {known}");
+            assert_eq!(is_usable(bound, recorded), expected, "{bound} {recorded}");
         }
         let member = |port: u16| Member {
             address: format!("0.0.0.0:{port}"),
@@ -297,16 +297,16 @@ mod tests {
         };
         let mut own_addresses = OwnAddresses {
             member: member(2),
-            is_given: [false; 3],
+            is_explicit: [false; 3],
         };
-        let known = member(1);
+        let recorded = member(1);
         assert_eq!(own_addresses.to_advertise(None), member(2));
-        let announced = own_addresses.to_advertise(Some(&known));
+        let announced = own_addresses.to_advertise(Some(&recorded));
         assert_eq!(
             (&*announced.address, &*announced.http),
             ("0.0.0.0:1", "10.0.0.1:2")
         );
-        own_addresses.is_given[0] = true;
-        assert_eq!(own_addresses.to_advertise(Some(&known)), member(2));
+        own_addresses.is_explicit[0] = true;
+        assert_eq!(own_addresses.to_advertise(Some(&recorded)), member(2));
     }
 }

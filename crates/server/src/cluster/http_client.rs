@@ -62,8 +62,8 @@ async fn exchange(
         })
     })?;
     let status = reply.status();
-    let answer = read(&mut reply.into_body(), MAX_RESPONSE_BYTES).await?;
-    Ok((status, answer))
+    let response_body = read(&mut reply.into_body(), MAX_RESPONSE_BYTES).await?;
+    Ok((status, response_body))
 }
 
 /// Client for the HTTP API of other nodes.
@@ -119,7 +119,7 @@ impl NodeClient {
             exchange(stream, request).await
         };
         match timeout(time_limit, Box::pin(work)).await {
-            Ok(Ok(answer)) => Ok(answer),
+            Ok(Ok(response_body)) => Ok(response_body),
             Ok(Err(error)) => Err(format!("{address}: {error}")),
             Err(_) => Err(format!(
                 "{address}: no response within {}s",
@@ -157,20 +157,21 @@ impl NodeClient {
         time_limit: Duration,
     ) -> Result<T, String> {
         let request = (Method::GET, path, None);
-        let (status, answer) = self.send(address, address, request, time_limit).await?;
+        let (status, response_body) = self.send(address, address, request, time_limit).await?;
         if !status.is_success() {
             return Err(format!("{address}: {status}"));
         }
-        serde_json::from_slice(&answer).map_err(|error| format!("{address}: {error}"))
+        serde_json::from_slice(&response_body).map_err(|error| format!("{address}: {error}"))
     }
 
     /// Returns whether the node at `http` belongs to no cluster and has the peer address `peer`.
     pub(crate) async fn is_unjoined(&self, http: &str, peer: &str) -> bool {
         let (path, claim) = ("/v1/cluster/claim", ClaimBody::default());
-        let answered = self.post(http, http, path, &claim, PROBE_TIMEOUT).await;
-        let reply = answered.ok().filter(|(status, _)| status.is_success());
-        let reply =
-            reply.and_then(|(_, answer)| serde_json::from_slice::<ClaimReply>(&answer).ok());
+        let response = self.post(http, http, path, &claim, PROBE_TIMEOUT).await;
+        let reply = response.ok().filter(|(status, _)| status.is_success());
+        let reply = reply.and_then(|(_, response_body)| {
+            serde_json::from_slice::<ClaimReply>(&response_body).ok()
+        });
         reply.is_some_and(|reply| !reply.member && reply.peer == peer)
     }
 }

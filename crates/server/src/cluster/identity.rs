@@ -79,7 +79,8 @@ impl Identity {
 
     /// Checks that `dir` is a node's directory, or can become one without harm to files of other programs.
     ///
-    /// # Errors A message that names the conflicting file.
+    /// # Errors
+    /// A message that names the conflicting file.
     pub fn check_claim(env: &Env, dir: &Path) -> Result<(), String> {
         let fs = &*env.fs;
         firn_replica::data_dir::DataDir::check_claim(fs, dir).map_err(|error| error.to_string())?;

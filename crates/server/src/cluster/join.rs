@@ -31,26 +31,26 @@ const MAX_HOPS: usize = 3;
 
 /// Why a join or promotion request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Refused {
+enum JoinError {
     /// The node is unreachable or there is no leader. The request can be retried.
     Retry(String),
     /// The contacted node is not a member of a cluster.
     NoCluster(String),
     /// The cluster rejected the request permanently.
-    Never(String),
+    Rejected(String),
 }
 
 /// Posts to `address`, following leader redirects, and returns the body of a successful response. `socket`, if given,
 /// selects one of the addresses that `address` resolves to.
-async fn ask_leader(
+async fn post_to_leader(
     client: &NodeClient,
     (address, mut socket): (&str, Option<SocketAddr>),
     path: &str,
     body: &impl Serialize,
-) -> Result<Vec<u8>, Refused> {
+) -> Result<Vec<u8>, JoinError> {
     let mut address = address.to_owned();
     for _ in 0..MAX_HOPS {
-        let answered = match socket.take() {
+        let response = match socket.take() {
             Some(socket) => {
                 client
                     .post(socket, &address, path, body, REQUEST_TIMEOUT)
@@ -62,11 +62,11 @@ async fn ask_leader(
                     .await
             }
         };
-        let (status, answer) = answered.map_err(Refused::Retry)?;
+        let (status, response_body) = response.map_err(JoinError::Retry)?;
         if status.is_success() {
-            return Ok(answer);
+            return Ok(response_body);
         }
-        let problem: Problem = serde_json::from_slice(&answer).unwrap_or_default();
+        let problem: Problem = serde_json::from_slice(&response_body).unwrap_or_default();
         let detail = format!("{address}: {status}: {}", problem.detail);
         let is = |code: Code| problem.code == code.name();
         if is(Code::NotLeader)
@@ -76,14 +76,14 @@ async fn ask_leader(
             continue;
         }
         return Err(if is(Code::Unsupported) || is(Code::RouteNotFound) {
-            Refused::NoCluster(detail)
+            JoinError::NoCluster(detail)
         } else if status.is_server_error() {
-            Refused::Retry(detail)
+            JoinError::Retry(detail)
         } else {
-            Refused::Never(detail)
+            JoinError::Rejected(detail)
         });
     }
-    Err(Refused::Retry(format!("{address}: no leader is known")))
+    Err(JoinError::Retry(format!("{address}: no leader is known")))
 }
 
 /// The state of the node at a join address.
@@ -92,9 +92,9 @@ enum ProbeResult {
     /// A member, or an older build that reveals its membership only in response to a join request.
     Member(SocketAddr),
     /// A node that is not a member and does not compete to bootstrap a cluster.
-    Free,
+    Unjoined,
     /// A node that does not yield to this node's claim.
-    Other(String),
+    Competing(String),
     /// No usable response.
     Unreachable(String),
 }
@@ -106,23 +106,23 @@ async fn probe_socket(
     claim: Option<u64>,
 ) -> (ProbeResult, Option<u64>) {
     let (path, body) = ("/v1/cluster/claim", ClaimBody { claim });
-    let (status, answer) = match client
+    let (status, response_body) = match client
         .post(socket, address, path, &body, PROBE_TIMEOUT)
         .await
     {
-        Ok(answer) => answer,
+        Ok(response_body) => response_body,
         Err(detail) => return (ProbeResult::Unreachable(detail), None),
     };
     if status.is_success() {
-        return match serde_json::from_slice::<ClaimReply>(&answer) {
+        return match serde_json::from_slice::<ClaimReply>(&response_body) {
             Ok(reply) if reply.member => (ProbeResult::Member(socket), None),
-            Ok(reply) if reply.yields || claim.is_none() => (ProbeResult::Free, reply.claim),
+            Ok(reply) if reply.yields || claim.is_none() => (ProbeResult::Unjoined, reply.claim),
             Ok(reply) => {
                 let detail = format!(
                     "{address} is bootstrapping the cluster or has yielded to another node, or its join \
                      setting does not list this node"
                 );
-                (ProbeResult::Other(detail), reply.claim)
+                (ProbeResult::Competing(detail), reply.claim)
             }
             Err(error) => (
                 ProbeResult::Unreachable(format!("{address}: {error}")),
@@ -130,7 +130,7 @@ async fn probe_socket(
             ),
         };
     }
-    let problem: Problem = serde_json::from_slice(&answer).unwrap_or_default();
+    let problem: Problem = serde_json::from_slice(&response_body).unwrap_or_default();
     let is = |code: Code| problem.code == code.name();
     let found = if is(Code::Unauthenticated) {
         let detail = "authentication required: give both nodes the same join_token_file";
@@ -138,7 +138,7 @@ async fn probe_socket(
     } else if is(Code::RouteNotFound) {
         ProbeResult::Member(socket)
     } else if is(Code::Unsupported) {
-        ProbeResult::Free
+        ProbeResult::Unjoined
     } else {
         ProbeResult::Unreachable(format!("{address}: {status}: {}", problem.detail))
     };
@@ -159,8 +159,8 @@ async fn probe(client: &NodeClient, address: &str, claim: Option<u64>) -> (Probe
         .map(|&socket| probe_socket(client, socket, address, claim));
     let rank = |found: &ProbeResult| match found {
         ProbeResult::Member(_) => 0,
-        ProbeResult::Other(_) => 1,
-        ProbeResult::Free => 2,
+        ProbeResult::Competing(_) => 1,
+        ProbeResult::Unjoined => 2,
         ProbeResult::Unreachable(_) => 3,
     };
     let (found, claims): (Vec<_>, Vec<_>) = join_all(probes).await.into_iter().unzip();
@@ -195,18 +195,18 @@ pub async fn join(
             .map(|at| probe(client, at, bootstrap.claim()));
         let (found, claims): (Vec<_>, Vec<_>) = join_all(probes).await.into_iter().unzip();
         bootstrap.set_claims(claims.concat());
-        let (mut waits, mut others) = (Vec::new(), Vec::new());
+        let (mut failures, mut competitors) = (Vec::new(), Vec::new());
         for (address, found) in addresses.iter().zip(found) {
             match found {
-                ProbeResult::Free => {}
-                ProbeResult::Other(detail) => others.push(detail),
-                ProbeResult::Unreachable(detail) => waits.push(detail),
+                ProbeResult::Unjoined => {}
+                ProbeResult::Competing(detail) => competitors.push(detail),
+                ProbeResult::Unreachable(detail) => failures.push(detail),
                 ProbeResult::Member(at) => {
                     // Pass the host name too, because TLS verifies the certificate against it.
                     let at = (&**address, Some(at));
-                    match ask_leader(client, at, "/v1/cluster/members", &body).await {
-                        Ok(answer) => {
-                            let reply: JoinReply = serde_json::from_slice(&answer)
+                    match post_to_leader(client, at, "/v1/cluster/members", &body).await {
+                        Ok(response_body) => {
+                            let reply: JoinReply = serde_json::from_slice(&response_body)
                                 .map_err(|error| format!("{address}: {error}"))?;
                             let cluster = ClusterId::parse(&reply.cluster).ok_or_else(|| {
                                 format!("{address}: the response has no valid cluster ID")
@@ -215,25 +215,25 @@ pub async fn join(
                             let node = reply.node;
                             return Ok(Some(Identity { cluster, node }));
                         }
-                        Err(Refused::Never(detail)) => return Err(detail),
-                        Err(Refused::NoCluster(_)) => {}
-                        Err(Refused::Retry(detail)) => waits.push(detail),
+                        Err(JoinError::Rejected(detail)) => return Err(detail),
+                        Err(JoinError::NoCluster(_)) => {}
+                        Err(JoinError::Retry(detail)) => failures.push(detail),
                     }
                 }
             }
         }
-        if waits.is_empty() && others.is_empty() && bootstrap.decide(round) {
+        if failures.is_empty() && competitors.is_empty() && bootstrap.decide(round) {
             return Ok(None);
         }
-        bootstrap.set_wait_reason(match (waits.is_empty(), bootstrap.claim()) {
+        bootstrap.set_wait_reason(match (failures.is_empty(), bootstrap.claim()) {
             (true, None) => "no node in join is a cluster member".into(),
-            (true, Some(_)) if others.is_empty() => "another node will bootstrap the cluster".into(),
-            (true, Some(_)) => others.join("; "),
-            (false, None) => format!("no member responds ({})", waits.join("; ")),
+            (true, Some(_)) if competitors.is_empty() => "another node will bootstrap the cluster".into(),
+            (true, Some(_)) => competitors.join("; "),
+            (false, None) => format!("no member responds ({})", failures.join("; ")),
             (false, Some(_)) => format!(
                 "it will bootstrap one once every node in join has reported that it is not a member; waiting \
                  for: {}",
-                waits.join("; ")
+                failures.join("; ")
             ),
         });
         sleep(RETRY_INTERVAL).await;
@@ -264,7 +264,7 @@ pub async fn become_voter(cluster: std::sync::Weak<Cluster>, addresses: Vec<Stri
         };
         for address in leader.iter().chain(&addresses) {
             let at = (&**address, None);
-            match ask_leader(&client, at, "/v1/cluster/promote", &body).await {
+            match post_to_leader(&client, at, "/v1/cluster/promote", &body).await {
                 Ok(_) => {
                     tracing::info!(node = me, "promoted to voter");
                     break;

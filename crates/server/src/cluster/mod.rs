@@ -483,8 +483,8 @@ impl Cluster {
             }
         }
         let nodes = &status.membership.nodes;
-        let before = nodes.iter().find(|(_, m)| m.address == member.address);
-        if let Some((&id, existing)) = before {
+        let same_address = nodes.iter().find(|(_, m)| m.address == member.address);
+        if let Some((&id, existing)) = same_address {
             if requested_id == Some(id) {
                 let detail = "this node had that ID before its disk was lost, and IDs cannot be reused: omit \
                     node_id";
@@ -492,9 +492,10 @@ impl Cluster {
             }
             self.remove_replaced(id, existing).await?;
         }
-        let above = |last: Option<u64>| last.map_or(1, |last| last + 1);
-        let free = above(status.last_index).max(above(nodes.keys().next_back().copied()));
-        let id = requested_id.unwrap_or(free);
+        let successor = |last: Option<u64>| last.map_or(1, |last| last + 1);
+        let next_id =
+            successor(status.last_index).max(successor(nodes.keys().next_back().copied()));
+        let id = requested_id.unwrap_or(next_id);
         if id <= FIRST_NODE {
             return Err(Error::invalid(
                 "the node_id of a joining node must be greater than 1",
@@ -604,8 +605,8 @@ impl Cluster {
     /// This node is not the leader, or a member is unreachable or does not support the version.
     pub async fn upgrade(&self) -> Result<u16> {
         self.require_leader()?;
-        let raised = self.node.upgrade().await;
-        raised.map_err(|error| match error {
+        let upgraded = self.node.upgrade().await;
+        upgraded.map_err(|error| match error {
             firn_replica::Error::NotLeader { leader } => self.not_leader(leader),
             firn_replica::Error::InvalidArgument(detail) => Error::new(Code::Unsupported, detail),
             error => error.into(),

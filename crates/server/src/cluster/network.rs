@@ -41,14 +41,14 @@ impl Sockets {
 
 impl NetworkBuilder for Sockets {
     fn bind(&self, address: &str) -> std::io::Result<String> {
-        let mut taken = address.to_owned();
+        let mut bound = address.to_owned();
         if let Some(host) = address.strip_suffix(":0") {
             // The port must be advertised before the node has an ID, but the real listener is bound only afterwards.
             let port = TcpListener::bind(address)?.local_addr()?.port();
-            taken = format!("{host}:{port}");
+            bound = format!("{host}:{port}");
         }
-        *self.address.lock() = taken.clone();
-        Ok(taken)
+        *self.address.lock() = bound.clone();
+        Ok(bound)
     }
 
     fn connect(

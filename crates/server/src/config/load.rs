@@ -37,29 +37,25 @@ pub fn load(
     // Sorted, so that the error reported first is deterministic.
     let mut env: BTreeMap<_, _> = env.into_iter().collect();
     let home = env.remove("HOME");
-    env.retain(|name, value| is_ours(name, value));
+    env.retain(|name, value| is_setting_variable(name, value));
     for (name, value) in env {
         let value = unquote_variable(&value);
         let Some(setting) = SETTINGS.iter().find(|s| s.env == name) else {
-            let near = nearest(&name, SETTINGS.iter().map(|s| s.env));
-            return refuse(name, format!("no such setting{near}"));
+            let suggestion = nearest(&name, SETTINGS.iter().map(|s| s.env));
+            return refuse(name, format!("no such setting{suggestion}"));
         };
         let before = (setting.get)(&config);
         (setting.set)(&mut config, value).or_else(|e| refuse(setting.env, e))?;
         let (key, after) = (setting.key, (setting.get)(&config));
-        if before != after
-            && file_settings
-                .iter()
-                .any(|file_settings| file_settings == key)
-        {
+        if before != after && file_settings.iter().any(|file_key| file_key == key) {
             let note = format!("{name} overrides {key} in the configuration file");
             config.notes.push(note);
         }
     }
     for (key, value) in flags {
         let Some(setting) = SETTINGS.iter().find(|s| s.key == key) else {
-            let near = nearest(key, SETTINGS.iter().map(|s| s.key));
-            return refuse(key.as_str(), format!("no such setting{near}"));
+            let suggestion = nearest(key, SETTINGS.iter().map(|s| s.key));
+            return refuse(key.as_str(), format!("no such setting{suggestion}"));
         };
         (setting.set)(&mut config, value).or_else(|e| refuse(setting.flag, e))?;
     }
@@ -97,7 +93,7 @@ const COMMAND_VARIABLES: &[&str] = &[
     "FIRN_TOKEN",
 ];
 
-fn is_ours(name: &str, value: &str) -> bool {
+fn is_setting_variable(name: &str, value: &str) -> bool {
     let is_other_variable =
         COMMAND_VARIABLES.contains(&name) || typed::is_kubernetes_variable(name, value);
     name.starts_with("FIRN_") && !is_other_variable
@@ -109,22 +105,23 @@ impl Config {
         let table: toml::Table = text
             .parse()
             .or_else(|e: toml::de::Error| refuse(origin, e.to_string()))?;
-        let (mut pairs, mut known) = (Vec::new(), Vec::new());
+        let (mut pairs, mut applied_keys) = (Vec::new(), Vec::new());
         flatten(&mut pairs, "", table).or_else(|e| refuse(origin, e))?;
         for (key, value) in pairs {
             let Some(setting) = SETTINGS.iter().find(|s| s.key == key) else {
-                let above = key.rsplit_once('.').map(|(_, name)| name);
-                if let Some(name) = above.filter(|name| SETTINGS.iter().any(|s| s.key == *name)) {
+                let bare_key = key.rsplit_once('.').map(|(_, name)| name);
+                if let Some(name) = bare_key.filter(|name| SETTINGS.iter().any(|s| s.key == *name))
+                {
                     let detail = format!("{name} belongs above the first [section] of the file");
                     return refuse(origin, detail);
                 }
-                let near = nearest(&key, SETTINGS.iter().map(|s| s.key));
-                return refuse(origin, format!("unknown key {key:?}{near}"));
+                let suggestion = nearest(&key, SETTINGS.iter().map(|s| s.key));
+                return refuse(origin, format!("unknown key {key:?}{suggestion}"));
             };
             (setting.set)(self, &value).or_else(|e| refuse(origin, format!("{key}: {e}")))?;
-            known.push(key);
+            applied_keys.push(key);
         }
-        Ok(known)
+        Ok(applied_keys)
     }
 
     /// Formats the effective configuration as TOML that loads back to the same values.
@@ -196,12 +193,10 @@ fn flatten(
 
 /// Returns a suggestion such as `; did you mean "memory"?`, or an empty string if no name is close: about one edit per
 /// three characters, and at most four.
-fn nearest<'a>(typed: &str, known: impl Iterator<Item = &'a str>) -> String {
-    let best = known.map(|name| (distance(typed, name), name)).min();
+fn nearest<'a>(input: &str, candidates: impl Iterator<Item = &'a str>) -> String {
+    let best = candidates.map(|name| (distance(input, name), name)).min();
     match best {
-        Some((dissimilar, name))
-            if dissimilar <= name.len().min(typed.len()).div_ceil(3).min(4) =>
-        {
+        Some((edits, name)) if edits <= name.len().min(input.len()).div_ceil(3).min(4) => {
             format!("; did you mean {name:?}?")
         }
         _ => String::new(),

@@ -41,7 +41,7 @@ impl DialectHandler {
     ) -> Reply {
         let (parts, incoming) = request.into_parts();
         let mut incoming = Upload::from(incoming);
-        activity.sized(incoming.is_sized());
+        activity.set_has_content_length(incoming.is_sized());
         let (service, metrics) = (frontend.core.clone(), Arc::clone(&frontend.metrics));
         let client = activity.client();
         let running = Request::begin(
@@ -78,11 +78,11 @@ impl DialectHandler {
             received: None,
             op: "other",
         };
-        let refused = admitted
+        let checked = admitted
             .and(identified)
             .and_then(|()| coding::check(&parts))
             .and_then(|()| coding::check_content(&parts));
-        let answer = match refused {
+        let answer = match checked {
             Ok(()) => call.answer(session).await,
             // Server-wide checks fail in the native error format, not the dialect's.
             Err(error) => {
@@ -127,10 +127,10 @@ impl Call<'_> {
         }
         match dialect {
             Dialect::KvJson => {
-                let numbers = &self.dialect_handler.numbers;
+                let dialect_limits = &self.dialect_handler.dialect_limits;
                 let rate = Rate {
-                    requests: numbers.rate_requests,
-                    window: numbers.rate_window,
+                    requests: dialect_limits.rate_requests,
+                    window: dialect_limits.rate_window,
                 };
                 let now = self.frontend.service.clock().monotonic();
                 if !session.0.take(rate, now) {

@@ -114,7 +114,7 @@ async fn body(call: &mut Call<'_>) -> Result<Body, DialectReply> {
     {
         let message = format!("unsupported content encoding \"{coding}\"");
         let status = StatusCode::UNSUPPORTED_MEDIA_TYPE;
-        return Err(short(Code::InvalidEncoding, status, &message));
+        return Err(short_error(Code::InvalidEncoding, status, &message));
     }
     let bytes = call.body(BODY_NAME, MAX_BODY_BYTES).await;
     let bytes = bytes.map_err(|error| refused(&error))?;
@@ -131,7 +131,7 @@ async fn body(call: &mut Call<'_>) -> Result<Body, DialectReply> {
             items: Items::Absent,
         });
     }
-    parse(&bytes).map_err(|syntax| long(&format!("The body is not JSON: {syntax}")))
+    parse(&bytes).map_err(|syntax| bad_request(&format!("The body is not JSON: {syntax}")))
 }
 
 fn parse(bytes: &[u8]) -> Result<Body, SyntaxError> {
@@ -220,14 +220,14 @@ async fn route(call: &mut Call<'_>, body: Body) -> DialectReply {
         ("read-range", None) if reads && key.is_none() => range(call).await,
         ("read", Some(key)) if reads => match key_of(key) {
             Ok(key) => read(call, key).await,
-            Err(message) => long(&message),
+            Err(message) => bad_request(&message),
         },
         ("delete", Some(key)) if call.method() == Method::DELETE => match key_of(key) {
             Ok(key) => match call.delete(key).await {
                 Ok(()) => ok("{\"status\":\"deleted\"}"),
                 Err(error) => refused(&error),
             },
-            Err(message) => long(&message),
+            Err(message) => bad_request(&message),
         },
         _ => route_not_found(call),
     }
@@ -242,9 +242,11 @@ fn key_of(raw: &str) -> Result<Vec<u8>, String> {
 async fn put(call: &mut Call<'_>, body: Body) -> DialectReply {
     let (key, value) = match (body.key, body.value) {
         (Field::Text(key), Field::Text(value)) => (key, value),
-        (Field::Absent, _) | (_, Field::Absent) => return broken(Code::InvalidArgument),
-        (Field::Other, _) => return long("key must be a string"),
-        (_, Field::Other) => return long("value must be a string: other types are not stored"),
+        (Field::Absent, _) | (_, Field::Absent) => return internal_error(Code::InvalidArgument),
+        (Field::Other, _) => return bad_request("key must be a string"),
+        (_, Field::Other) => {
+            return bad_request("value must be a string: other types are not stored");
+        }
     };
     match call.put(key, value).await {
         Ok(()) => ok("{\"status\":\"ok\"}"),
@@ -255,8 +257,8 @@ async fn put(call: &mut Call<'_>, body: Body) -> DialectReply {
 async fn batch(call: &mut Call<'_>, items: Items) -> DialectReply {
     let items = match items {
         Items::List(items) => items,
-        Items::Absent => return broken(Code::InvalidArgument),
-        Items::Other => return long("items must be an array"),
+        Items::Absent => return internal_error(Code::InvalidArgument),
+        Items::Other => return bad_request("items must be an array"),
     };
     let count = items.len();
     let mut entries = Vec::with_capacity(count);
@@ -264,12 +266,14 @@ async fn batch(call: &mut Call<'_>, items: Items) -> DialectReply {
     for (index, item) in items.into_iter().enumerate() {
         match item {
             (Field::Text(key), Field::Text(value)) => entries.push((key, Some(value))),
-            (Field::Absent, _) | (_, Field::Absent) => return broken(Code::InvalidArgument),
+            (Field::Absent, _) | (_, Field::Absent) => {
+                return internal_error(Code::InvalidArgument);
+            }
             _ => other = other.or(Some(index)),
         }
     }
     if let Some(index) = other {
-        return long(&format!("items[{index}]: key and value must be strings"));
+        return bad_request(&format!("items[{index}]: key and value must be strings"));
     }
     match call.batch(entries).await {
         Ok(()) => ok(format!("{{\"status\":\"ok\",\"count\":{count}}}")),
@@ -318,7 +322,7 @@ fn ok(body: impl Into<Bytes>) -> DialectReply {
 }
 
 /// `{"message":...,"error":...,"statusCode":...}`
-fn full(code: Code, status: StatusCode, message: &str) -> DialectReply {
+fn long_error(code: Code, status: StatusCode, message: &str) -> DialectReply {
     let mut body = b"{\"message\":".to_vec();
     push_plain(&mut body, message.as_bytes());
     body.extend_from_slice(b",\"error\":");
@@ -330,21 +334,21 @@ fn full(code: Code, status: StatusCode, message: &str) -> DialectReply {
     DialectReply::new(code, plain::with_body(status, JSON, ReplyBody::full(body)))
 }
 
-fn long(message: &str) -> DialectReply {
-    full(Code::InvalidArgument, StatusCode::BAD_REQUEST, message)
+fn bad_request(message: &str) -> DialectReply {
+    long_error(Code::InvalidArgument, StatusCode::BAD_REQUEST, message)
 }
 
 /// `{"statusCode":...,"message":...}`
-fn short(code: Code, status: StatusCode, message: &str) -> DialectReply {
+fn short_error(code: Code, status: StatusCode, message: &str) -> DialectReply {
     let mut body = format!("{{\"statusCode\":{},\"message\":", status.as_u16()).into_bytes();
     push_plain(&mut body, message.as_bytes());
     body.push(b'}');
     DialectReply::new(code, plain::with_body(status, JSON, ReplyBody::full(body)))
 }
 
-fn broken(code: Code) -> DialectReply {
+fn internal_error(code: Code) -> DialectReply {
     let status = StatusCode::INTERNAL_SERVER_ERROR;
-    short(code, status, "Internal server error")
+    short_error(code, status, "Internal server error")
 }
 
 fn route_not_found(call: &Call<'_>) -> DialectReply {
@@ -353,7 +357,7 @@ fn route_not_found(call: &Call<'_>) -> DialectReply {
         None => Cow::Borrowed(call.path()),
     };
     let message = format!("Cannot {} {target}", call.method());
-    full(Code::RouteNotFound, StatusCode::NOT_FOUND, &message)
+    long_error(Code::RouteNotFound, StatusCode::NOT_FOUND, &message)
 }
 
 fn refused(error: &Error) -> DialectReply {
@@ -367,12 +371,12 @@ fn refused(error: &Error) -> DialectReply {
         }
         Code::BodyTooLarge => {
             let status = StatusCode::PAYLOAD_TOO_LARGE;
-            short(error.code, status, "request entity too large")
+            short_error(error.code, status, "request entity too large")
         }
-        _ if status == 500 => broken(error.code),
+        _ if status == 500 => internal_error(error.code),
         _ => {
             let status = StatusCode::from_u16(status).unwrap_or(StatusCode::SERVICE_UNAVAILABLE);
-            short(error.code, status, &error.detail)
+            short_error(error.code, status, &error.detail)
         }
     };
     retry_after(&mut answer.reply, error);

@@ -65,7 +65,7 @@ impl Loopback {
             slow_request: TIMEOUT,
             // Fuzz inputs may contain any host name.
             local: false,
-            pages: AllowedOrigins::default(),
+            allowed_origins: AllowedOrigins::default(),
             has_open_metrics: true,
             is_encrypted: false,
             started: env.clock.monotonic(),
@@ -83,8 +83,9 @@ impl Loopback {
     /// Switches the front end to `dialect`.
     #[must_use]
     pub fn with_dialect(self, dialect: Dialect) -> Self {
-        let numbers = DialectLimits::default();
-        let dialect_handler = DialectHandler::new(dialect, DEFAULT_NAMESPACE.into(), numbers, None);
+        let dialect_limits = DialectLimits::default();
+        let dialect_handler =
+            DialectHandler::new(dialect, DEFAULT_NAMESPACE.into(), dialect_limits, None);
         Self {
             dialect_handler: Some(Arc::new(dialect_handler)),
             ..self

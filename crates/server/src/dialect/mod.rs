@@ -60,7 +60,7 @@ pub(crate) struct Session(WindowCounter);
 pub(crate) struct DialectHandler {
     pub(crate) dialect: Dialect,
     pub(crate) namespace: String,
-    pub(crate) numbers: DialectLimits,
+    pub(crate) dialect_limits: DialectLimits,
     /// The user for requests without credentials.
     pub(crate) user: Option<Arc<str>>,
     counters: v1_raw::Counters,
@@ -70,13 +70,13 @@ impl DialectHandler {
     pub(crate) fn new(
         dialect: Dialect,
         namespace: String,
-        numbers: DialectLimits,
+        dialect_limits: DialectLimits,
         user: Option<&str>,
     ) -> Self {
         Self {
             dialect,
             namespace,
-            numbers,
+            dialect_limits,
             user: user.map(Arc::from),
             counters: v1_raw::Counters::default(),
         }
@@ -313,14 +313,14 @@ impl<'a> Call<'a> {
     }
 }
 
-/// Converts an inclusive range to a half-open one. `longest` is the maximum key size.
-fn inclusive(start: &[u8], end: &[u8], longest: u64) -> Range {
-    let longest = usize::try_from(longest).unwrap_or(usize::MAX);
+/// Converts an inclusive range to a half-open one.
+fn inclusive(start: &[u8], end: &[u8], max_key_bytes: u64) -> Range {
+    let max_key_bytes = usize::try_from(max_key_bytes).unwrap_or(usize::MAX);
     // The successor of `end` has a zero byte appended, unless that would exceed the maximum key size.
-    let end = if end.len() < longest {
+    let end = if end.len() < max_key_bytes {
         Some([end, &[0]].concat())
     } else {
-        firn_engine::key::prefix_end(&end[..longest])
+        firn_engine::key::prefix_end(&end[..max_key_bytes])
     };
     Range {
         start: Some(start.to_vec()),

@@ -173,7 +173,7 @@ enum Lists {
     WrongShape,
 }
 
-fn lists(json: &mut Json<'_>, reserve: &dyn Fn(usize) -> bool) -> Result<Lists, SyntaxError> {
+fn lists(json: &mut Json<'_>, fits_batch: &dyn Fn(usize) -> bool) -> Result<Lists, SyntaxError> {
     let (mut keys, mut values) = (None, None);
     match json.kind()? {
         Kind::Null => {
@@ -195,7 +195,7 @@ fn lists(json: &mut Json<'_>, reserve: &dyn Fn(usize) -> bool) -> Result<Lists, 
             json.array(&mut |json| {
                 match json.string_or_kind()? {
                     // The batch is already too large and will be rejected.
-                    Ok(_) if !reserve(texts.len()) => {}
+                    Ok(_) if !fits_batch(texts.len()) => {}
                     Ok(text) => texts.push(text),
                     Err(_) => wrong = true,
                 }

@@ -38,9 +38,9 @@ const FAILED: &str = "Internal Server Error";
 
 pub(super) async fn handle(call: &mut Call<'_>) -> DialectReply {
     let requested = call.parts.headers.get(ACCESS_CONTROL_REQUEST_METHOD);
-    let from_page = call.parts.headers.contains_key(ORIGIN);
+    let has_origin = call.parts.headers.contains_key(ORIGIN);
     let mut answer = match requested {
-        Some(method) if from_page && call.method() == Method::OPTIONS => {
+        Some(method) if has_origin && call.method() == Method::OPTIONS => {
             let mut reply = empty(StatusCode::OK);
             let headers = reply.headers_mut();
             headers.insert(ACCESS_CONTROL_ALLOW_METHODS, method.clone());
@@ -84,12 +84,12 @@ async fn route(call: &mut Call<'_>) -> DialectReply {
             if call.method() != Method::GET {
                 return not_allowed(&[Method::GET]);
             }
-            page(call).await
+            metrics_page(call).await
         }
         path => match key_of(path) {
             Ok(Some(key)) => {
                 let begin = call.frontend.service.clock().monotonic();
-                let answer = one(call, key).await;
+                let answer = handle_key(call, key).await;
                 let end = call.frontend.service.clock().monotonic();
                 let elapsed = end.saturating_sub(begin);
                 let counters = &call.dialect_handler.counters;
@@ -105,15 +105,18 @@ async fn route(call: &mut Call<'_>) -> DialectReply {
     }
 }
 
-async fn one(call: &mut Call<'_>, key: Vec<u8>) -> DialectReply {
+async fn handle_key(call: &mut Call<'_>, key: Vec<u8>) -> DialectReply {
     match *call.method() {
         Method::PUT => {
             call.op = "put";
-            let numbers = &call.dialect_handler.numbers;
-            if key.len() as u64 > numbers.key_bytes {
+            let dialect_limits = &call.dialect_handler.dialect_limits;
+            if key.len() as u64 > dialect_limits.key_bytes {
                 return plain::bad_request(Code::KeyTooLarge, "key too large");
             }
-            let value = match call.body("dialects.value_bytes", numbers.value_bytes).await {
+            let value = match call
+                .body("dialects.value_bytes", dialect_limits.value_bytes)
+                .await
+            {
                 Ok(value) => value,
                 Err(error) if error.code == Code::BodyTooLarge => {
                     return plain::bad_request(Code::ValueTooLarge, "value too large");
@@ -136,8 +139,8 @@ async fn one(call: &mut Call<'_>, key: Vec<u8>) -> DialectReply {
                 DialectReply::ok(reply)
             }
             // An oversized key cannot exist, so it is reported as not found.
-            Ok(None) => empty_reply(),
-            Err(error) if error.code == Code::KeyTooLarge => empty_reply(),
+            Ok(None) => key_not_found(),
+            Err(error) if error.code == Code::KeyTooLarge => key_not_found(),
             Err(error) => plain::service_error(&error, FAILED),
         },
         Method::DELETE => match call.delete(key).await {
@@ -151,7 +154,7 @@ async fn one(call: &mut Call<'_>, key: Vec<u8>) -> DialectReply {
     }
 }
 
-fn empty_reply() -> DialectReply {
+fn key_not_found() -> DialectReply {
     DialectReply {
         code: Some(Code::NotFound),
         ..plain::route_not_found()
@@ -179,8 +182,8 @@ fn key_of(path: &str) -> Result<Option<Vec<u8>>, ()> {
         path.as_bytes().to_vec()
     };
     let key = full_key.strip_prefix(b"/v1/").unwrap_or_default();
-    let one = !key.is_empty() && !key.contains(&b'/');
-    Ok(one.then(|| key.to_vec()))
+    let is_single_segment = !key.is_empty() && !key.contains(&b'/');
+    Ok(is_single_segment.then(|| key.to_vec()))
 }
 
 /// Escapes a path as Go's `net/url` does by default.
@@ -197,7 +200,7 @@ fn escape(path: &[u8]) -> String {
     out
 }
 
-async fn page(call: &Call<'_>) -> DialectReply {
+async fn metrics_page(call: &Call<'_>) -> DialectReply {
     let metrics = std::sync::Arc::clone(&call.frontend.metrics);
     let dialect_metrics = call.dialect_handler.counters.page();
     let page = call.frontend.service.blocking(move || {

@@ -67,7 +67,7 @@ pub(crate) async fn compact(
     frontend: &RequestHandler,
     request: CompactRequest,
 ) -> Result<CompactResponse> {
-    let range = kv::some_range(request.range)?;
+    let range = kv::non_empty_range(request.range)?;
     frontend
         .service
         .compact(kv::namespace(&request.namespace), range)

@@ -14,9 +14,9 @@ use crate::grpc::status;
 
 /// Decoder for messages of type `M`.
 #[derive(Debug)]
-pub(crate) struct Wire<M>(PhantomData<fn() -> M>);
+pub(crate) struct MessageDecoder<M>(PhantomData<fn() -> M>);
 
-impl<M: Message + Default> Decoder for Wire<M> {
+impl<M: Message + Default> Decoder for MessageDecoder<M> {
     type Item = M;
     type Error = Status;
 
@@ -35,30 +35,30 @@ pub(crate) fn decode<M: Message + Default>(from: impl Buf) -> Result<M, Status> 
 
 /// Codec that decodes messages of type `M` and writes pre-encoded bytes.
 #[derive(Debug)]
-pub(crate) struct Rendered<M>(PhantomData<fn() -> M>);
+pub(crate) struct PreEncodedCodec<M>(PhantomData<fn() -> M>);
 
-impl<M> Default for Rendered<M> {
+impl<M> Default for PreEncodedCodec<M> {
     fn default() -> Self {
         Self(PhantomData)
     }
 }
 
-impl<M: Message + Default + Send + 'static> Codec for Rendered<M> {
+impl<M: Message + Default + Send + 'static> Codec for PreEncodedCodec<M> {
     type Encode = Bytes;
     type Decode = M;
     type Encoder = Self;
-    type Decoder = Wire<M>;
+    type Decoder = MessageDecoder<M>;
 
     fn encoder(&mut self) -> Self {
         Self::default()
     }
 
-    fn decoder(&mut self) -> Wire<M> {
-        Wire(PhantomData)
+    fn decoder(&mut self) -> MessageDecoder<M> {
+        MessageDecoder(PhantomData)
     }
 }
 
-impl<M> Encoder for Rendered<M> {
+impl<M> Encoder for PreEncodedCodec<M> {
     type Item = Bytes;
     type Error = Status;
 

@@ -124,10 +124,10 @@ impl GrpcFrontend {
         };
         // Run methods that need no credentials as the unauthenticated caller. The connection's own caller is stale if
         // the connection was opened before the first user was created.
-        let anonymous_caller = (method.requirement == Requirement::Open)
+        let anonymous_service = (method.requirement == Requirement::Open)
             .then(|| frontend.core.serve(Caller::unauthenticated()));
         let (service, body_timeout) = (
-            anonymous_caller.as_ref().unwrap_or(&frontend.service),
+            anonymous_service.as_ref().unwrap_or(&frontend.service),
             frontend.body_timeout,
         );
         let mut body = Upload::from(body);

@@ -110,7 +110,7 @@ pub(crate) fn range(requested: Option<KeyRange>) -> Range {
 }
 
 /// Converts a `KeyRange` and rejects an empty range.
-pub(crate) fn some_range(requested: Option<KeyRange>) -> Result<Range> {
+pub(crate) fn non_empty_range(requested: Option<KeyRange>) -> Result<Range> {
     let range = range(requested);
     if range.is_empty() {
         let detail = "range: the start is not before the end";
@@ -260,7 +260,10 @@ fn operation(service: &Service, op: ProtoOp) -> Result<Op> {
                 let detail = "delete_range: start, end or prefix is required";
                 return Err(Error::invalid(detail));
             }
-            (Bytes::new(), Action::DeleteRange(some_range(Some(range))?))
+            (
+                Bytes::new(),
+                Action::DeleteRange(non_empty_range(Some(range))?),
+            )
         }
         None => {
             let detail = "kind: one of put, delete, delete_range and check is required";
@@ -285,7 +288,7 @@ pub(crate) async fn delete_range(
             "range: give start, end or prefix, or all to delete every key of the namespace";
         return Err(Error::invalid(detail));
     }
-    let range = some_range(request.range)?;
+    let range = non_empty_range(request.range)?;
     let done = frontend
         .service
         .delete_range(namespace(&request.namespace), range, durability)

@@ -20,7 +20,7 @@ use tonic::Status;
 use tonic::codegen::tokio_stream::Stream;
 use tonic::server::{Grpc, ServerStreamingService};
 
-use crate::grpc::codec::Rendered;
+use crate::grpc::codec::PreEncodedCodec;
 use crate::grpc::proto::RangeRequest;
 use crate::grpc::unary::CallBody;
 use crate::grpc::{BufferedCall, Reply, kv, status};
@@ -47,7 +47,7 @@ pub(crate) async fn call(frontend: Arc<RequestHandler>, call: BufferedCall<'_>) 
         frontend,
         running: Arc::clone(call.running),
     };
-    Grpc::new(Rendered::default())
+    Grpc::new(PreEncodedCodec::default())
         .max_decoding_message_size(usize::MAX)
         .server_streaming(method, call.into_request())
         .await

@@ -22,7 +22,7 @@ use tonic::Status;
 use tonic::codegen::tokio_stream::Stream;
 use tonic::server::{Grpc, ServerStreamingService};
 
-use crate::grpc::codec::Rendered;
+use crate::grpc::codec::PreEncodedCodec;
 use crate::grpc::proto::watch_event::{self, Delete, DeleteRange, DropNamespace, Put};
 use crate::grpc::proto::{WatchEvent, WatchRequest};
 use crate::grpc::unary::CallBody;
@@ -41,7 +41,7 @@ pub(crate) async fn call(frontend: Arc<RequestHandler>, call: BufferedCall<'_>) 
         frontend,
         running: Arc::clone(call.running),
     };
-    Grpc::new(Rendered::default())
+    Grpc::new(PreEncodedCodec::default())
         .max_decoding_message_size(usize::MAX)
         .server_streaming(method, call.into_request())
         .await

@@ -114,16 +114,16 @@ fn translate(service: &Core, op: BatchOp) -> Result<Op> {
         start.is_some() || end.is_some() || prefix.is_some(),
         is_range_delete,
     )?;
-    let needs = |name: &str| Error::invalid(format!("{} needs {name}", op.op));
+    let missing = |name: &str| Error::invalid(format!("{} needs {name}", op.op));
     let action = match op.op.as_str() {
         "put" => Action::Put {
-            value: value.ok_or_else(|| needs("value or value_b64"))?.into(),
+            value: value.ok_or_else(|| missing("value or value_b64"))?.into(),
             expiry: expires,
         },
         "delete" => Action::Delete,
         "delete_range" => {
             if start.is_none() && end.is_none() && prefix.is_none() {
-                return Err(needs("start, end or prefix"));
+                return Err(missing("start, end or prefix"));
             }
             let range = Range::new(start, end, prefix);
             if range.is_empty() {
@@ -134,14 +134,14 @@ fn translate(service: &Core, op: BatchOp) -> Result<Op> {
             Action::DeleteRange(range)
         }
         _ => {
-            condition.ok_or_else(|| needs("if_absent, if_exists or if_version"))?;
+            condition.ok_or_else(|| missing("if_absent, if_exists or if_version"))?;
             Action::Check
         }
     };
     let key = match key {
         Some(key) => Bytes::from(key),
         None if is_range_delete => Bytes::new(),
-        None => return Err(needs("key or key_b64")),
+        None => return Err(missing("key or key_b64")),
     };
     Ok(Op {
         namespace: op.ns,

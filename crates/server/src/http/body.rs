@@ -50,11 +50,11 @@ impl Upload {
 
     /// Returns whether the body has a `Content-Length` and is not empty.
     pub(crate) fn is_sized(&self) -> bool {
-        !self.is_end() && self.announced().is_some()
+        !self.is_end() && self.content_length().is_some()
     }
 
     /// Returns the `Content-Length`, if there is one.
-    fn announced(&self) -> Option<u64> {
+    fn content_length(&self) -> Option<u64> {
         self.incoming.size_hint().exact()
     }
 
@@ -115,9 +115,9 @@ async fn receive_all(
     name: &str,
     limit: u64,
 ) -> Result<Received> {
-    let announced = body.announced().unwrap_or(0);
-    if announced > limit {
-        return Err(Error::limit(code, name, limit, announced));
+    let content_length = body.content_length().unwrap_or(0);
+    if content_length > limit {
+        return Err(Error::limit(code, name, limit, content_length));
     }
     let mut received = Received::default();
     let mut collected = BytesMut::new();

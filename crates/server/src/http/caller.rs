@@ -57,7 +57,7 @@ impl RequestHandler {
 
     /// Returns the caller for a request without credentials: the user named in the client certificate, or else the
     /// listener's user.
-    fn uncredentialed(&self) -> Option<Caller> {
+    fn caller_without_credentials(&self) -> Option<Caller> {
         let access = self.core.access();
         let by_certificate = self
             .certificate_name
@@ -95,7 +95,7 @@ impl RequestHandler {
         }
         let caller = match header {
             Some(header) => self.core.login(from, &credentials(header)?).await?,
-            None => self.uncredentialed().ok_or_else(|| {
+            None => self.caller_without_credentials().ok_or_else(|| {
                 let detail = "authentication required: send an Authorization header with a name and password \
                     (Basic) or a token (Bearer)";
                 unauthenticated(detail)

@@ -30,7 +30,9 @@ impl AllowedOrigins {
 
     /// Returns whether `origin` is allowed.
     pub(crate) fn allow(&self, origin: &str) -> bool {
-        let is_match = |known: &String| known == "*" || known.eq_ignore_ascii_case(origin);
+        let is_match = |allowed_origin: &String| {
+            allowed_origin == "*" || allowed_origin.eq_ignore_ascii_case(origin)
+        };
         self.0.iter().any(is_match)
     }
 

@@ -36,13 +36,16 @@ impl RequestHandler {
     ) -> Reply {
         let (parts, body) = request.into_parts();
         let mut body = Upload::from(body);
-        activity.sized(body.is_sized());
+        activity.set_has_content_length(body.is_sized());
         let (core, metrics) = (self.core.clone(), Arc::clone(&self.metrics));
         let (slow, client) = (self.slow_request, activity.client());
         let running = Request::begin(core, metrics, activity, "http", slow, parts.uri.clone());
         let (admitted, bucket) = rate::admit(&self.service, parts.uri.path(), &client);
         let answer = match admitted {
-            Ok(()) => self.recognize(&parts, &mut body, &running, &client).await,
+            Ok(()) => {
+                self.authorize_and_dispatch(&parts, &mut body, &running, &client)
+                    .await
+            }
             Err(refused) => Err(refused),
         };
         let answer = answer.and_then(|mut reply| {
@@ -79,7 +82,8 @@ impl RequestHandler {
             let headers = reply.headers_mut().entry(CACHE_CONTROL);
             headers.or_insert(HeaderValue::from_static("no-cache"));
         }
-        self.pages.add_headers(&parts, reply.headers_mut());
+        self.allowed_origins
+            .add_headers(&parts, reply.headers_mut());
         if let Some(bucket) = bucket {
             rate::describe(bucket, self.service.limits(), reply.headers_mut());
         }
@@ -95,7 +99,7 @@ impl RequestHandler {
     }
 
     /// Authenticates the request, checks its permission and dispatches it.
-    async fn recognize(
+    async fn authorize_and_dispatch(
         &self,
         parts: &Parts,
         body: &mut Upload,
@@ -105,7 +109,7 @@ impl RequestHandler {
         let target = Target::parse(parts.uri.path());
         if parts.method == Method::OPTIONS {
             let methods = target.and_then(|target| names_of(target.methods()));
-            if let Some(headers) = self.pages.preflight(parts, methods) {
+            if let Some(headers) = self.allowed_origins.preflight(parts, methods) {
                 let mut reply = empty(StatusCode::NO_CONTENT);
                 reply.headers_mut().extend(headers);
                 return Ok(reply);
@@ -191,8 +195,8 @@ impl RequestHandler {
             Target::Flush => admin::flush(self, query).await,
             Target::Compact => admin::compact(self, query).await,
             Target::Checkpoint => admin::checkpoint(self, query, body).await,
-            Target::Copies => admin::create_temp_checkpoint(self, query).await,
-            Target::Copy { name, file } => {
+            Target::TempCheckpoints => admin::create_temp_checkpoint(self, query).await,
+            Target::TempCheckpoint { name, file } => {
                 admin::temp_checkpoint_file(self, name, file, query).await
             }
             Target::Verify => admin::verify(self, query).await,
@@ -260,11 +264,11 @@ impl RequestHandler {
     async fn metrics_page(&self, parts: &Parts) -> Result<Reply> {
         Params::parse(parts.uri.query(), &[])?;
         let metrics = Arc::clone(&self.metrics);
-        let open = kv::accepts(parts, "application/openmetrics-text");
+        let is_openmetrics = kv::accepts(parts, "application/openmetrics-text");
         let page = self
             .service
             .blocking(move || {
-                let page = if open {
+                let page = if is_openmetrics {
                     metrics.page()
                 } else {
                     metrics.prometheus_page()
@@ -272,7 +276,7 @@ impl RequestHandler {
                 page.map_err(|e| Error::new(Code::Internal, e.to_string()))
             })
             .await?;
-        let kind = if open {
+        let kind = if is_openmetrics {
             "application/openmetrics-text; version=1.0.0; charset=utf-8"
         } else {
             "text/plain; version=0.0.4; charset=utf-8"
@@ -288,10 +292,10 @@ impl RequestHandler {
 /// Handles `?redirect=1`: redirects the client to the leader instead of forwarding the request.
 fn redirect(frontend: &HttpFrontend, parts: &Parts, target: Target<'_>) -> Result<Option<Reply>> {
     let pairs = parts.uri.query().unwrap_or_default().split('&');
-    let opts = pairs
+    let value = pairs
         .filter_map(|pair| pair.strip_prefix("redirect"))
         .next_back();
-    let wants = match opts {
+    let is_requested = match value {
         None | Some("=0" | "=false") => false,
         Some("" | "=" | "=1" | "=true") => true,
         Some(_) => return Err(Error::invalid("redirect is neither true nor false")),
@@ -306,7 +310,7 @@ fn redirect(frontend: &HttpFrontend, parts: &Parts, target: Target<'_>) -> Resul
             | Target::History
             | Target::Console { .. }
     );
-    if !wants || is_about_this_node {
+    if !is_requested || is_about_this_node {
         return Ok(None);
     }
     let Some(leader) = frontend
@@ -337,9 +341,9 @@ fn redirect(frontend: &HttpFrontend, parts: &Parts, target: Target<'_>) -> Resul
 fn check_excluded(params: &Params<'_>) -> Result<()> {
     for name in params.all("exclude") {
         if !health::CHECKS.iter().any(|check| check.as_bytes() == name) {
-            let (name, known) = (name.escape_ascii(), health::CHECKS.join(", "));
+            let (name, valid_names) = (name.escape_ascii(), health::CHECKS.join(", "));
             return Err(Error::invalid(format!(
-                "exclude: there is no check {name}; expected one of: {known}"
+                "exclude: there is no check {name}; expected one of: {valid_names}"
             )));
         }
     }

@@ -65,7 +65,7 @@ pub struct HttpFrontend {
     /// The server is meant to be reachable from this machine only.
     pub(crate) local: bool,
     /// Origins allowed by CORS.
-    pub(crate) pages: AllowedOrigins,
+    pub(crate) allowed_origins: AllowedOrigins,
     /// `/metrics` needs no credentials.
     pub(crate) has_open_metrics: bool,
     /// Clients reach this server and the other nodes over HTTPS.
@@ -105,7 +105,7 @@ impl Deref for RequestHandler {
 impl HttpFrontend {
     /// Rejects requests from web pages of origins that are not allowed.
     pub(crate) fn check_origin(&self, parts: &Parts) -> Result<()> {
-        origin::check(parts, self.is_local(), &self.pages)
+        origin::check(parts, self.is_local(), &self.allowed_origins)
     }
 
     /// Returns whether the `Host` header must name this machine. See [`origin`].
@@ -214,13 +214,13 @@ pub(crate) async fn discard_body(parts: &Parts, mut body: Upload, code: &str) ->
     if body.is_end() {
         return true;
     }
-    let gone = [
+    let fatal_codes = [
         Code::RequestTimeout,
         Code::BodyIncomplete,
         Code::ShuttingDown,
     ];
     // A client that waits for `100 Continue` has sent no body yet. Reading would make hyper send that response.
-    if parts.headers.contains_key(EXPECT) || gone.iter().any(|gone| gone.name() == code) {
+    if parts.headers.contains_key(EXPECT) || fatal_codes.iter().any(|fatal| fatal.name() == code) {
         return false;
     }
     drain(&mut body).await

@@ -19,7 +19,7 @@ use crate::http::cors::AllowedOrigins;
 
 /// Rejects a request from a web page of an origin that is not allowed. With `local`, also rejects a `Host` that does
 /// not name this machine.
-pub(crate) fn check(parts: &Parts, local: bool, pages: &AllowedOrigins) -> Result<()> {
+pub(crate) fn check(parts: &Parts, local: bool, allowed_origins: &AllowedOrigins) -> Result<()> {
     let host = match parts.uri.authority() {
         Some(authority) => Some(authority.as_str()),
         None => text(parts, HOST)?,
@@ -34,7 +34,7 @@ pub(crate) fn check(parts: &Parts, local: bool, pages: &AllowedOrigins) -> Resul
     };
     // The origin `null` has no host and never matches the server's.
     let origin_authority = origin.split_once("://").map(|(_, authority)| authority);
-    if pages.allow(origin) {
+    if allowed_origins.allow(origin) {
         return Ok(());
     }
     match (origin_authority, host) {

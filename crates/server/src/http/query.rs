@@ -108,12 +108,12 @@ impl<'a> Params<'a> {
     pub(crate) fn flag(&self, name: &str) -> Result<bool> {
         match self.bytes(name) {
             Some([]) => Ok(true),
-            _ => self.spelled_flag(name),
+            _ => self.explicit_flag(name),
         }
     }
 
     /// Like `flag`, but rejects an empty value, for flags where that is probably a mistake.
-    pub(crate) fn spelled_flag(&self, name: &str) -> Result<bool> {
+    pub(crate) fn explicit_flag(&self, name: &str) -> Result<bool> {
         let flag = self.parsed(name, |text| match text {
             "true" | "1" => Ok(true),
             "false" | "0" => Ok(false),
@@ -204,7 +204,7 @@ mod tests {
         let params = params.unwrap();
         assert_eq!(params.bytes("start"), Some(&b"a b+c"[..]));
         assert!(params.flag("reverse").unwrap());
-        let error = params.spelled_flag("reverse").unwrap_err();
+        let error = params.explicit_flag("reverse").unwrap_err();
         assert!(
             error.detail.contains("reverse: \"\" is neither"),
             "{}",

@@ -89,7 +89,7 @@ pub(crate) async fn delete(
     let bounded = ["start", "end", "prefix"]
         .iter()
         .any(|name| params.bytes(name).is_some_and(|bound| !bound.is_empty()));
-    if bounded == params.spelled_flag("all")? {
+    if bounded == params.explicit_flag("all")? {
         let detail = "give start, end or prefix, or all=true to delete every key of the namespace";
         return Err(Error::invalid(detail));
     }

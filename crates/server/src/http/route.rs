@@ -34,9 +34,9 @@ pub(crate) enum Target<'a> {
     Flush,
     Compact,
     Checkpoint,
-    Copies,
-    /// A checkpoint copy, or one of its files if `file` is set.
-    Copy {
+    TempCheckpoints,
+    /// A temporary checkpoint, or one of its files if `file` is set.
+    TempCheckpoint {
         name: &'a str,
         file: Option<&'a str>,
     },
@@ -85,7 +85,7 @@ impl<'a> Target<'a> {
                     "admin/flush" => Self::Flush,
                     "admin/compact" => Self::Compact,
                     "admin/checkpoint" => Self::Checkpoint,
-                    "admin/copies" => Self::Copies,
+                    "admin/copies" => Self::TempCheckpoints,
                     "admin/verify" => Self::Verify,
                     "admin/stats" => Self::Stats,
                     "admin/history" => Self::History,
@@ -122,7 +122,7 @@ impl<'a> Target<'a> {
                     None => (name, None),
                     Some((name, file)) => (name, Some(file)),
                 };
-                Some(Self::Copy { name, file })
+                Some(Self::TempCheckpoint { name, file })
             }
             _ => None,
         }
@@ -150,15 +150,15 @@ impl<'a> Target<'a> {
                 &[Method::GET, Method::HEAD, Method::PUT, Method::DELETE]
             }
             Self::Range { .. } => &[Method::GET, Method::HEAD, Method::DELETE],
-            Self::Watch { .. } | Self::Copy { file: Some(_), .. } => &[Method::GET],
-            Self::Copy { file: None, .. } => &[Method::DELETE],
+            Self::Watch { .. } | Self::TempCheckpoint { file: Some(_), .. } => &[Method::GET],
+            Self::TempCheckpoint { file: None, .. } => &[Method::DELETE],
             Self::Batch { .. }
             | Self::Mget { .. }
             | Self::Command { .. }
             | Self::Flush
             | Self::Compact
             | Self::Checkpoint
-            | Self::Copies
+            | Self::TempCheckpoints
             | Self::Verify
             | Self::Claim
             | Self::Members
@@ -201,8 +201,8 @@ impl<'a> Target<'a> {
             Self::Compact => Requirement::Namespace,
             Self::Flush
             | Self::Checkpoint
-            | Self::Copies
-            | Self::Copy { .. }
+            | Self::TempCheckpoints
+            | Self::TempCheckpoint { .. }
             | Self::Verify
             | Self::Stats
             | Self::History
@@ -234,7 +234,7 @@ impl<'a> Target<'a> {
             Self::Flush => "flush",
             Self::Compact => "compact",
             Self::Checkpoint => "checkpoint",
-            Self::Copies | Self::Copy { .. } => "copy",
+            Self::TempCheckpoints | Self::TempCheckpoint { .. } => "copy",
             Self::Verify => "verify",
             Self::Stats => "stats",
             Self::History => "history",

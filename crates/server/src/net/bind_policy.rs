@@ -4,12 +4,13 @@ use std::net::SocketAddr;
 
 use crate::config::{Config, ConfigError};
 
-/// Rejects an unencrypted listener on a non-loopback address. `setting` names the setting, and `wanted` is its value.
+/// Rejects an unencrypted listener on a non-loopback address. `setting` and `configured` are the setting's name and
+/// value.
 ///
 /// # Errors
 /// A message that names the missing settings and the flags that waive them.
 pub(crate) fn check(
-    (setting, wanted): (&str, &str),
+    (setting, configured): (&str, &str),
     address: SocketAddr,
     config: &Config,
 ) -> Result<(), ConfigError> {
@@ -18,7 +19,7 @@ pub(crate) fn check(
         return Ok(());
     }
     let detail = format!(
-        "{wanted} is reachable from other machines but is not encrypted: set tls_cert and tls_key, pass \
+        "{configured} is reachable from other machines but is not encrypted: set tls_cert and tls_key, pass \
          --no-tls, or listen on 127.0.0.1 (--insecure also disables mandatory authentication)"
     );
     Err(ConfigError {

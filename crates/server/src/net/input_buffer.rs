@@ -37,7 +37,7 @@ pub(crate) struct InputBuffer {
     service: Core,
     chunks: VecDeque<Chunk>,
     /// The client has closed its sending side.
-    ended: bool,
+    is_eof: bool,
     /// Retry timer, set while no memory is available.
     retry_timer: Option<Pin<Box<Sleep>>>,
 }
@@ -68,7 +68,7 @@ impl InputBuffer {
         Self {
             service,
             chunks: VecDeque::new(),
-            ended: false,
+            is_eof: false,
             retry_timer: None,
         }
     }
@@ -79,7 +79,7 @@ impl InputBuffer {
         stream: &mut Stream,
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<()>> {
-        while !self.ended {
+        while !self.is_eof {
             // Allocate only once there is input.
             ready!(stream.poll_read_ready(cx))?;
             let Some(chunk) = self.writable_chunk() else {
@@ -95,7 +95,7 @@ impl InputBuffer {
             };
             match stream.try_read_buf(&mut chunk.bytes) {
                 // The next reader of the socket sees the end of stream again.
-                Ok(0) => self.ended = true,
+                Ok(0) => self.is_eof = true,
                 Ok(_) => return Poll::Ready(Ok(())),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 Err(error) => return Poll::Ready(Err(error)),
@@ -153,7 +153,7 @@ impl InputBuffer {
             match self.poll_more(stream, cx) {
                 Poll::Ready(Ok(())) => {}
                 Poll::Ready(Err(_)) => return Peer::Gone,
-                Poll::Pending if self.ended => return Peer::Gone,
+                Poll::Pending if self.is_eof => return Peer::Gone,
                 Poll::Pending => break,
             }
         }

@@ -28,19 +28,19 @@ const KEEPALIVE: Duration = Duration::from_secs(300);
 /// Maximum number of clients being sent the "too many connections" error at once. Further ones are just closed.
 const MAX_REFUSALS: usize = 64;
 
-/// Returns the connection limit: `wanted`, or less if the open file limit requires it.
-pub(crate) fn max_connections(wanted: u64, max_open_files: Option<u64>) -> u64 {
-    let possible = max_open_files.map_or(u64::MAX, |files| {
+/// Returns the connection limit: `configured`, or less if the open file limit requires it.
+pub(crate) fn max_connections(configured: u64, max_open_files: Option<u64>) -> u64 {
+    let fd_limit = max_open_files.map_or(u64::MAX, |files| {
         (files / 4 * 3).saturating_sub(RESERVED_DESCRIPTORS)
     });
-    if wanted > possible {
+    if configured > fd_limit {
         tracing::info!(
-            "serving at most {possible} connections instead of {wanted} (limits.connections), because the open \
+            "serving at most {fd_limit} connections instead of {configured} (limits.connections), because the open \
              file limit is {}: raise LimitNOFILE or `ulimit -Hn` for more",
             max_open_files.unwrap_or_default()
         );
     }
-    wanted.min(possible).max(1)
+    configured.min(fd_limit).max(1)
 }
 
 /// Tracks the `accept` errors of one listener.

@@ -57,9 +57,9 @@ pub struct Activity {
     /// Incremented when a request starts or ends, and by each write of at least `PROGRESS_BYTES`.
     progress: AtomicU64,
     /// The last bytes received were not the end of a head or of a chunked body.
-    cut: AtomicBool,
+    is_mid_message: AtomicBool,
     /// The request body has a `Content-Length`, so its end has no marker.
-    sized: AtomicBool,
+    has_content_length: AtomicBool,
     /// A request on this connection was authenticated.
     is_authenticated: AtomicBool,
     peer: IpAddr,
@@ -81,8 +81,8 @@ impl Activity {
             phase,
             open,
             progress,
-            cut: AtomicBool::new(false),
-            sized: AtomicBool::new(false),
+            is_mid_message: AtomicBool::new(false),
+            has_content_length: AtomicBool::new(false),
             is_authenticated: AtomicBool::new(false),
             peer,
             certificate_name,
@@ -100,8 +100,9 @@ impl Activity {
     }
 
     /// Records whether the current request has a body with a `Content-Length`.
-    pub(crate) fn sized(&self, sized: bool) {
-        self.sized.store(sized, Ordering::Relaxed);
+    pub(crate) fn set_has_content_length(&self, has_content_length: bool) {
+        self.has_content_length
+            .store(has_content_length, Ordering::Relaxed);
     }
 
     /// Records that a request was authenticated. With access control on, input is buffered during a blocked write only
@@ -119,12 +120,14 @@ impl Activity {
 
     /// Records that a reply was sent.
     pub(crate) fn idle(&self) {
-        let mut counted = (self.phase.load(Ordering::Relaxed) | PHASE) + 1;
-        if self.cut.load(Ordering::Relaxed) && !self.sized.load(Ordering::Relaxed) {
+        let mut next_phase = (self.phase.load(Ordering::Relaxed) | PHASE) + 1;
+        if self.is_mid_message.load(Ordering::Relaxed)
+            && !self.has_content_length.load(Ordering::Relaxed)
+        {
             // The next head started in the same read as this request.
-            counted |= HEAD;
+            next_phase |= HEAD;
         }
-        self.phase.store(counted, Ordering::Relaxed);
+        self.phase.store(next_phase, Ordering::Relaxed);
         self.progress.fetch_add(1, Ordering::Relaxed);
         self.open.fetch_sub(1, Ordering::Relaxed);
     }
@@ -136,11 +139,11 @@ impl Activity {
         (open == 0).then(|| self.progress.load(Ordering::Relaxed))
     }
 
-    fn bytes_arrived(&self, cut: bool) {
-        self.cut.store(cut, Ordering::Relaxed);
-        let now = self.phase.load(Ordering::Relaxed);
-        if now & PHASE == IDLE {
-            self.phase.store(now | HEAD, Ordering::Relaxed);
+    fn bytes_arrived(&self, is_mid_message: bool) {
+        self.is_mid_message.store(is_mid_message, Ordering::Relaxed);
+        let phase = self.phase.load(Ordering::Relaxed);
+        if phase & PHASE == IDLE {
+            self.phase.store(phase | HEAD, Ordering::Relaxed);
         }
     }
 
@@ -150,7 +153,7 @@ impl Activity {
         }
     }
 
-    fn now(&self) -> u64 {
+    fn phase(&self) -> u64 {
         self.phase.load(Ordering::Relaxed)
     }
 }
@@ -182,28 +185,28 @@ pub struct TimeoutStream {
 #[derive(Debug)]
 struct ReadTimer {
     /// The phase value that `deadline` belongs to.
-    of: u64,
+    phase: u64,
     deadline: Instant,
     /// Fires no later than at `deadline`.
     timer: Pin<Box<Sleep>>,
 }
 
 impl ReadTimer {
-    fn new(of: u64, allowed: Duration) -> Self {
-        let deadline = Instant::now() + allowed;
+    fn new(phase: u64, time_limit: Duration) -> Self {
+        let deadline = Instant::now() + time_limit;
         let timer = Box::pin(tokio::time::sleep_until(deadline));
         Self {
-            of,
+            phase,
             deadline,
             timer,
         }
     }
 
-    /// Ready when the phase `of` has lasted longer than `allowed`.
-    fn poll(&mut self, of: u64, allowed: Duration, cx: &mut Context<'_>) -> Poll<()> {
-        if self.of != of {
-            self.of = of;
-            self.deadline = Instant::now() + allowed;
+    /// Ready when `phase` has lasted longer than `time_limit`.
+    fn poll(&mut self, phase: u64, time_limit: Duration, cx: &mut Context<'_>) -> Poll<()> {
+        if self.phase != phase {
+            self.phase = phase;
+            self.deadline = Instant::now() + time_limit;
             if self.deadline < self.timer.deadline() {
                 self.timer.as_mut().reset(self.deadline);
             }
@@ -287,19 +290,19 @@ impl TimeoutStream {
         if self.multiplexed {
             return Poll::Pending;
         }
-        let now = self.activity.now();
-        let allowed = match now & PHASE {
+        let phase = self.activity.phase();
+        let time_limit = match phase & PHASE {
             IDLE => self.timeouts.idle,
             HEAD => self.timeouts.header,
             _ => return Poll::Pending,
         };
         let timer = self
             .reading
-            .get_or_insert_with(|| ReadTimer::new(now, allowed));
-        if timer.poll(now, allowed, cx).is_pending() {
+            .get_or_insert_with(|| ReadTimer::new(phase, time_limit));
+        if timer.poll(phase, time_limit, cx).is_pending() {
             return Poll::Pending;
         }
-        if now & PHASE == HEAD {
+        if phase & PHASE == HEAD {
             // Best effort: the client may have disconnected.
             let _ = Pin::new(&mut self.stream).poll_write(cx, TOO_SLOW);
         }
@@ -329,13 +332,13 @@ impl TimeoutStream {
                 self.writing = None;
                 continue;
             }
-            let allowed = match self.is_stuck {
+            let time_limit = match self.is_stuck {
                 true => self.timeouts.write,
                 false => BUFFER_INPUT_AFTER,
             };
             let timer = self
                 .writing
-                .get_or_insert_with(|| Box::pin(tokio::time::sleep(allowed)));
+                .get_or_insert_with(|| Box::pin(tokio::time::sleep(time_limit)));
             if timer.as_mut().poll(cx).is_pending() {
                 return Poll::Pending;
             }
@@ -374,8 +377,8 @@ impl AsyncRead for TimeoutStream {
                     let tail = &new[new.len().saturating_sub(4)..];
                     self.last.rotate_left(tail.len());
                     self.last[4 - tail.len()..].copy_from_slice(tail);
-                    let ended = self.last == *b"\r\n\r\n" || self.last.ends_with(b"\n\n");
-                    self.activity.bytes_arrived(!ended);
+                    let is_message_end = self.last == *b"\r\n\r\n" || self.last.ends_with(b"\n\n");
+                    self.activity.bytes_arrived(!is_message_end);
                 }
                 Poll::Ready(done)
             }
@@ -444,23 +447,23 @@ mod tests {
     #[test]
     fn phases_advance_and_requests_are_distinguished() {
         let activity = Activity::default();
-        assert_eq!(activity.now() & PHASE, IDLE);
+        assert_eq!(activity.phase() & PHASE, IDLE);
         activity.bytes_arrived(true);
-        let first_head = activity.now();
+        let first_head = activity.phase();
         assert_eq!(first_head & PHASE, HEAD);
         activity.busy();
         activity.bytes_arrived(false);
-        assert_eq!(activity.now() & BUSY, BUSY);
+        assert_eq!(activity.phase() & BUSY, BUSY);
         activity.idle();
-        assert_eq!(activity.now() & PHASE, IDLE);
+        assert_eq!(activity.phase() & PHASE, IDLE);
         activity.bytes_arrived(false);
-        assert_eq!(activity.now() & PHASE, HEAD);
-        assert_ne!(activity.now(), first_head);
+        assert_eq!(activity.phase() & PHASE, HEAD);
+        assert_ne!(activity.phase(), first_head);
         activity.busy();
         // The start of the next request arrives with the end of this one.
         activity.bytes_arrived(true);
         activity.idle();
-        assert_eq!(activity.now() & PHASE, HEAD);
+        assert_eq!(activity.phase() & PHASE, HEAD);
     }
 
     #[test]
@@ -480,25 +483,25 @@ mod tests {
         let second = Duration::from_secs(1);
         let begin = Instant::now();
         let mut timer = ReadTimer::new(1, 10 * second);
-        let mut of = 1;
-        let mut wait = async |of, allowed| {
-            std::future::poll_fn(|cx| timer.poll(of, allowed, cx)).await;
+        let mut phase = 1;
+        let mut wait = async |phase, time_limit| {
+            std::future::poll_fn(|cx| timer.poll(phase, time_limit, cx)).await;
         };
-        let soon = tokio::time::timeout(9 * second, wait(of, 10 * second)).await;
+        let soon = tokio::time::timeout(9 * second, wait(phase, 10 * second)).await;
         assert!(soon.is_err());
         // A new deadline later than the timer's.
-        of += 1;
-        let later = tokio::time::timeout(9 * second, wait(of, 10 * second)).await;
+        phase += 1;
+        let later = tokio::time::timeout(9 * second, wait(phase, 10 * second)).await;
         assert!(later.is_err());
         assert_eq!(begin.elapsed(), 18 * second);
-        wait(of, 10 * second).await;
+        wait(phase, 10 * second).await;
         assert_eq!(begin.elapsed(), 19 * second);
         // A new deadline earlier than the timer's.
-        of += 1;
-        let rest = tokio::time::timeout(second, wait(of, 10 * second)).await;
+        phase += 1;
+        let rest = tokio::time::timeout(second, wait(phase, 10 * second)).await;
         assert!(rest.is_err());
-        of += 1;
-        wait(of, second).await;
+        phase += 1;
+        wait(phase, second).await;
         assert_eq!(begin.elapsed(), 21 * second);
     }
 }

@@ -47,7 +47,8 @@ fn grants_of(pattern: &str) -> Result<Vec<(Right, Vec<u8>)>, String> {
 
 /// Derives a user's grants from its key patterns and command rules.
 fn derive_grants(table: &Table, user: &mut User) -> Result<(), String> {
-    let allowed = Allowed::by(table, &user.commands).map_err(|error| format!("ERR {error}"))?;
+    let allowed =
+        Allowed::from_rules(table, &user.commands).map_err(|error| format!("ERR {error}"))?;
     (user.over_resp, user.elsewhere) = (Vec::new(), Vec::new());
     for pattern in &user.keys {
         for (right, prefix) in grants_of(pattern)? {
@@ -109,7 +110,7 @@ fn apply(
         "resetchannels" => user.channels.clear(),
         "allcommands" => user.commands = vec!["+@all".into()],
         "nocommands" => user.commands = vec!["-@all".into()],
-        "reset" => *user = fresh(),
+        "reset" => *user = new_user(),
         "sanitize-payload" | "skip-sanitize-payload" => {}
         "clearselectors" => {}
         lower => match rule.chars().next() {
@@ -148,19 +149,24 @@ fn apply(
             }
             Some('~' | '%') => {
                 grants_of(rule)?;
-                if !user.keys.iter().any(|known| known == rule) {
+                if !user.keys.iter().any(|existing_rule| existing_rule == rule) {
                     user.keys.push(rule.to_owned());
                 }
             }
             Some('&') => {
-                if !user.channels.iter().any(|known| *known == rule[1..]) {
+                if !user
+                    .channels
+                    .iter()
+                    .any(|existing_rule| *existing_rule == rule[1..])
+                {
                     user.channels.push(rule[1..].to_owned());
                 }
             }
             Some('+' | '-') => match lower {
                 "+@all" | "-@all" => user.commands = vec![lower.to_owned()],
                 _ => {
-                    user.commands.retain(|known| known[1..] != lower[1..]);
+                    user.commands
+                        .retain(|existing_rule| existing_rule[1..] != lower[1..]);
                     user.commands.push(lower.to_owned());
                 }
             },
@@ -172,7 +178,7 @@ fn apply(
 }
 
 /// The initial state of a user that `ACL SETUSER` creates.
-fn fresh() -> User {
+fn new_user() -> User {
     User {
         enabled: false,
         commands: vec!["-@all".into()],
@@ -203,7 +209,8 @@ pub(crate) fn setuser(s: &mut Session, args: Args<'_>) -> CommandResult {
         .map(|rule| text(rule).map(str::to_owned));
     let rules: Vec<_> = rules.collect::<Result<_, _>>()?;
     let (service, table) = (s.service().clone(), s.table);
-    let (is_password, (report, problems)) = (name.starts_with('>'), std::sync::mpsc::channel());
+    let (is_password, (error_sender, error_receiver)) =
+        (name.starts_with('>'), std::sync::mpsc::channel());
     let change = move |before: Option<User>| {
         // The client omitted the user name, so a `>password` rule took its place. Reject it, because user names are
         // listed and logged.
@@ -212,7 +219,7 @@ pub(crate) fn setuser(s: &mut Session, args: Args<'_>) -> CommandResult {
                 "the user name is missing before the password",
             ));
         }
-        let mut user = before.unwrap_or_else(fresh);
+        let mut user = before.unwrap_or_else(new_user);
         let old_hashes = user.passwords.clone();
         let done = (1..)
             .zip(&rules)
@@ -220,13 +227,17 @@ pub(crate) fn setuser(s: &mut Session, args: Args<'_>) -> CommandResult {
         match done.and_then(|()| derive_grants(table, &mut user)) {
             Ok(()) => Ok(Some(user)),
             Err(detail) => {
-                let _ = report.send(detail);
+                let _ = error_sender.send(detail);
                 Err(Error::invalid("invalid ACL rule"))
             }
         }
     };
     let changed = wait(s, service.change_user(&name, change));
-    if let Some(detail) = problems.try_iter().last().filter(|_| changed.is_err()) {
+    if let Some(detail) = error_receiver
+        .try_iter()
+        .last()
+        .filter(|_| changed.is_err())
+    {
         return Err(command_error_with(detail));
     }
     changed?;
@@ -429,18 +440,18 @@ pub(crate) fn dryrun(s: &mut Session, args: Args<'_>) -> CommandResult {
     let scope = caller.scope(s.ns.name());
     let mut uses = command.uses(inner);
     if !is_allowed {
-        let answer = format!(
+        let message = format!(
             "User {name} has no permissions to run the '{}' command",
             command.name
         );
-        s.out.bulk(answer.as_bytes());
+        s.out.bulk(message.as_bytes());
     } else if let Some((_, key)) = uses.find(|(right, key)| scope.need(*right, key).is_err()) {
         let key = String::from_utf8_lossy(key).into_owned();
-        let answer = format!("User {name} has no permissions to access the '{key}' key");
-        s.out.bulk(answer.as_bytes());
+        let message = format!("User {name} has no permissions to access the '{key}' key");
+        s.out.bulk(message.as_bytes());
     } else if !may_use_all(&caller, command, inner) {
-        let answer = format!("User {name} has no permissions to access a channel");
-        s.out.bulk(answer.as_bytes());
+        let message = format!("User {name} has no permissions to access a channel");
+        s.out.bulk(message.as_bytes());
     } else {
         s.out.ok();
     }
@@ -463,7 +474,7 @@ mod tests {
     use crate::resp::table::COMMANDS;
 
     fn user(rules: &str) -> Result<User, String> {
-        let mut user = fresh();
+        let mut user = new_user();
         rules
             .split(' ')
             .try_for_each(|rule| apply(&mut user, rule, 1, &[]))?;
@@ -479,7 +490,7 @@ mod tests {
 
     fn is_allowed(rules: &str, command: &str) -> bool {
         let row = COMMANDS.find(command.as_bytes()).unwrap();
-        Allowed::by(&COMMANDS, &user(rules).unwrap().commands)
+        Allowed::from_rules(&COMMANDS, &user(rules).unwrap().commands)
             .unwrap()
             .has(row)
     }

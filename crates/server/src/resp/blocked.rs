@@ -19,10 +19,10 @@ use crate::resp::session::{Session, Wait, command_error};
 /// The state of a blocking command, across its requests.
 #[derive(Debug)]
 pub struct Blocked {
-    /// Set once the command has had to wait.
-    pub counted: Option<BlockedClient>,
+    /// Counts the client as blocked. Set once the command has had to wait.
+    pub blocked_guard: Option<BlockedClient>,
     /// Set if the wait must end before its timeout.
-    pub ended: Option<Ended>,
+    pub unblock_reason: Option<UnblockReason>,
     /// Whether the command consumes data, which it must not do during `CLIENT PAUSE`.
     pub writes: bool,
     /// The command, which may differ from what the client sent.
@@ -36,7 +36,7 @@ pub struct Blocked {
 
 /// Why a wait ends before its timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ended {
+pub enum UnblockReason {
     /// The command replies as after a timeout.
     AsTimeout,
     /// `CLIENT UNBLOCK ... ERROR`.
@@ -64,13 +64,15 @@ pub(crate) fn run(s: &mut Session, row: u16, args: Args<'_>) -> CommandResult {
             None => return Ok(()),
         },
     };
-    blocked.request.limit = match blocked.ended {
+    blocked.request.limit = match blocked.unblock_reason {
         None if blocked.timeout == Duration::MAX => Duration::MAX,
         None => blocked.timeout.saturating_sub(blocked.started_at.elapsed()),
         Some(_) => Duration::ZERO,
     };
-    let wait = match blocked.ended {
-        Some(Ended::WithError) => command_error("UNBLOCKED client unblocked via CLIENT UNBLOCK"),
+    let wait = match blocked.unblock_reason {
+        Some(UnblockReason::WithError) => {
+            command_error("UNBLOCKED client unblocked via CLIENT UNBLOCK")
+        }
         _ => s.start_call(|s| CommandRequest {
             blocking: Some(blocked.request),
             ..s.request(blocked.command.clone(), Form::Single)
@@ -93,8 +95,8 @@ fn begin(s: &mut Session, row: u16, args: Args<'_>) -> Result<Option<Blocked>, C
         retry_with = wait.retry_with;
     }
     Ok(Some(Blocked {
-        counted: None,
-        ended: None,
+        blocked_guard: None,
+        unblock_reason: None,
         writes: command.flags.writes,
         command: CommandList::of(row, retry_with.as_ref().map_or(args, |args| args.args())),
         started_at: Instant::now(),

@@ -80,13 +80,13 @@ impl Broker {
 
     /// Removes all subscriptions of a connection.
     pub fn leave(&self, client: &Client, subscriptions: &Subscriptions) {
-        for (names, of) in [
+        for (names, subscribed) in [
             (&self.channels, &subscriptions.channels),
             (&self.patterns, &subscriptions.patterns),
             (&self.shards, &subscriptions.shards),
         ] {
             let mut names = names.write();
-            for name in of {
+            for name in subscribed {
                 remove(&mut names, name, client.id);
             }
         }
@@ -121,8 +121,8 @@ impl Encoded {
     /// Queues the message for each subscriber, and returns their number.
     fn send(&self, listeners: &Subscribers) -> usize {
         for client in listeners.values() {
-            let form = &self.0[usize::from(client.is_v3())];
-            client.push(ClientMessage::Message(form.clone()), form.len());
+            let encoded = &self.0[usize::from(client.is_v3())];
+            client.push(ClientMessage::Message(encoded.clone()), encoded.len());
         }
         listeners.len()
     }

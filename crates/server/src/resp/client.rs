@@ -73,9 +73,9 @@ pub(crate) fn quit(s: &mut Session, _: Args<'_>) -> CommandResult {
 }
 
 pub(crate) fn reset(s: &mut Session, _: Args<'_>) -> CommandResult {
-    s.forget_transaction();
+    s.discard_transaction();
     stop_listening(s);
-    s.forget_caller();
+    s.reset_caller();
     s.select(0);
     s.durability = s.service().default_durability();
     s.stale = false;
@@ -443,10 +443,10 @@ pub(crate) fn on_off(s: &mut Session, args: Args<'_>) -> CommandResult {
     }
 }
 
-/// Closes each connection once it is idle, or immediately if `cut` is set.
-pub(crate) fn drain_all(shared: &Shared, cut: bool) {
+/// Closes each connection once it is idle, or immediately if `is_abort` is set.
+pub(crate) fn drain_all(shared: &Shared, is_abort: bool) {
     for client in shared.clients.lock().values() {
-        client.send(if cut {
+        client.send(if is_abort {
             ClientMessage::Close
         } else {
             ClientMessage::Drain

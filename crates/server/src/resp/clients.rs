@@ -140,7 +140,7 @@ impl Client {
     }
 
     /// Subtracts from the count of queued bytes.
-    pub fn took_bytes(&self, bytes: usize) {
+    pub fn dequeue_bytes(&self, bytes: usize) {
         self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 

@@ -71,7 +71,7 @@ impl Allowed {
     ///
     /// # Errors
     /// A rule names no command or category.
-    pub(crate) fn by(table: &Table, rules: &[String]) -> Result<Self, String> {
+    pub(crate) fn from_rules(table: &Table, rules: &[String]) -> Result<Self, String> {
         match unknown_rule(table, rules) {
             Some(rule) => Err(format!(
                 "Error in ACL SETUSER modifier '{rule}': Unknown command or category name in ACL"
@@ -85,9 +85,9 @@ impl Allowed {
     /// Whether every command of a category is allowed. Dangerous commands are ignored, except for `all`.
     pub(crate) fn has_all(&self, table: &Table, category: &str) -> bool {
         let rows = table.rows.iter().enumerate();
-        let mut of =
+        let mut category_rows =
             rows.filter(|(_, c)| c.is_in(category) && (category == "all" || !c.is_in("dangerous")));
-        of.all(|(row, _)| self.has(row as u16))
+        category_rows.all(|(row, _)| self.has(row as u16))
     }
 }
 

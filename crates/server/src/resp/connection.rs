@@ -6,7 +6,7 @@
 //! read, so the buffer exceeds that size by at most one command's replies. Input that arrives in the meantime is
 //! buffered, up to a limit.
 //!
-//! A command that waited runs again only after `Socket::need_connected`, so that a disconnected client consumes no
+//! A command that waited runs again only after `Socket::ensure_connected`, so that a disconnected client consumes no
 //! element. Messages are sent only after [`Session::check_login`].
 
 mod executor;
@@ -83,7 +83,7 @@ struct Connection {
     /// The error that ends the connection once the commands before it have run. The parser reports it only once.
     protocol_error: Option<ProtocolError>,
     /// The size of the next read, in bytes.
-    want: usize,
+    read_size: usize,
     permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -164,12 +164,12 @@ impl Connection {
         if self.buffer.is_empty() && self.buffer.capacity() > MAX_IDLE_BUFFER {
             self.buffer = Vec::new();
             self.permit = None;
-            self.want = SMALL_BUFFER;
+            self.read_size = SMALL_BUFFER;
         }
         let missing = self.parser.missing_bytes(&self.buffer).min(MAX_READ_BYTES);
-        let want = self.want.max(missing);
-        if self.buffer.capacity() - self.buffer.len() < want.min(SMALL_BUFFER).max(missing) {
-            self.buffer.reserve(want);
+        let read_size = self.read_size.max(missing);
+        if self.buffer.capacity() - self.buffer.len() < read_size.min(SMALL_BUFFER).max(missing) {
+            self.buffer.reserve(read_size);
             let capacity = self.buffer.capacity();
             if capacity > FREE_BYTES {
                 self.permit = None;
@@ -207,11 +207,11 @@ pub(crate) async fn serve_connection(
             .unwrap_or_default()
     };
     let socket = stream.socket();
-    let ends = (name(socket.peer_addr()), name(socket.local_addr()));
+    let addresses = (name(socket.peer_addr()), name(socket.local_addr()));
     let (mailbox, inbox) = mpsc::unbounded_channel();
     let now = shared.core.clock().monotonic();
     let (id, certificate_name) = (shared.next_client(), stream.certificate_name());
-    let client = Arc::new(Client::new(id, ends, certificate_name, now, mailbox));
+    let client = Arc::new(Client::new(id, addresses, certificate_name, now, mailbox));
     shared.clients.lock().insert(client.id, Arc::clone(&client));
     let registration = Registration {
         shared: Arc::clone(&shared),
@@ -233,7 +233,7 @@ pub(crate) async fn serve_connection(
         buffer: Vec::new(),
         has_request: false,
         protocol_error: None,
-        want: SMALL_BUFFER,
+        read_size: SMALL_BUFFER,
         permit: None,
     });
     let mut socket = Socket {
@@ -243,7 +243,7 @@ pub(crate) async fn serve_connection(
         timeouts,
         input_buffer,
         messages: Vec::new(),
-        leaving: false,
+        shutting_down: false,
         unblock: None,
     };
     if let Err(error) = run_connection(connection, &mut socket).await {
@@ -290,7 +290,7 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
                     if let Some((credentials, from)) = connection.session.take_login() {
                         let core = connection.session.shared.core.clone();
                         let outcome = core.login(&from, &credentials).await;
-                        connection.session.answered(outcome);
+                        connection.session.set_login_result(outcome);
                     }
                     if let Some(pause) = connection.session.paused.take() {
                         connection.session.acked();
@@ -303,14 +303,14 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
                             .session
                             .may_block(connection.parser.args(&connection.buffer))
                         {
-                            socket.need_connected(&mut connection.session).await?;
+                            socket.ensure_connected(&mut connection.session).await?;
                         }
                     }
                     if let Some((delay, reply)) = connection.session.delay.take() {
                         connection.session.acked();
                         socket.write(&mut connection.session).await?;
                         socket.wait(delay, &mut connection.session).await?;
-                        connection.session.delay_is_over(reply);
+                        connection.session.finish_wait(reply);
                         connection.has_request = false;
                     }
                 }
@@ -324,7 +324,7 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
             if blocked.is_some_and(|blocked| blocked.request.since_ms.is_some())
                 && !connection.session.is_waiting()
             {
-                socket.need_connected(&mut connection.session).await?;
+                socket.ensure_connected(&mut connection.session).await?;
             }
             if connection.session.closing {
                 next = Next::Close;
@@ -359,7 +359,7 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
             0 => return Ok(()),
             // The read filled the buffer, so read more next time.
             read if read == spare_capacity => {
-                connection.want = (connection.want * 2).min(MAX_IDLE_BUFFER)
+                connection.read_size = (connection.read_size * 2).min(MAX_IDLE_BUFFER)
             }
             _ => {}
         }
@@ -385,7 +385,7 @@ struct Socket {
     /// Pushed messages that have not been sent yet.
     messages: Vec<bytes::Bytes>,
     /// The server is shutting down: close once no commands are pending.
-    leaving: bool,
+    shutting_down: bool,
     /// Set by `CLIENT UNBLOCK`. The flag says whether to reply with an error.
     unblock: Option<bool>,
 }
@@ -413,7 +413,7 @@ impl Socket {
             match received {
                 Some(ClientMessage::Message(message)) => self.messages.push(message),
                 Some(ClientMessage::Changed(changed)) => {
-                    self.client.took_bytes(changed.size());
+                    self.client.dequeue_bytes(changed.size());
                     let message = changed.message(self.client.proto(), self.client.is_subscribed());
                     if let Some(message) = message {
                         self.client.queue_bytes(message.len());
@@ -422,7 +422,7 @@ impl Socket {
                 }
                 // This message only wakes the task, which then checks whether users have changed.
                 Some(ClientMessage::CheckLogin) => {}
-                Some(ClientMessage::Drain) => self.leaving = true,
+                Some(ClientMessage::Drain) => self.shutting_down = true,
                 Some(ClientMessage::Unblock(with_error)) => self.unblock = Some(with_error),
                 Some(ClientMessage::Close) | None => return Err(killed()),
             }
@@ -450,7 +450,7 @@ impl Socket {
                 if let Poll::Ready(read) = pin!(self.stream.read_buf(buffer)).poll(cx) {
                     return Poll::Ready(read.map(Some));
                 }
-                if self.leaving {
+                if self.shutting_down {
                     return Poll::Ready(Ok(Some(0)));
                 }
                 if session.is_login_outdated() {
@@ -490,7 +490,7 @@ impl Socket {
                 let may_read_ahead = !session.is_unauthenticated();
                 self.write_bytes(&concatenated, may_read_ahead).await?;
             }
-            self.client.took_bytes(concatenated.len());
+            self.client.dequeue_bytes(concatenated.len());
         }
         Ok(())
     }
@@ -520,12 +520,12 @@ impl Socket {
                         timer = None;
                         continue;
                     }
-                    let allowed = if is_stuck {
+                    let time_limit = if is_stuck {
                         self.timeouts.write
                     } else {
                         BUFFER_INPUT_AFTER
                     };
-                    timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(allowed)));
+                    timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(time_limit)));
                     if poll_timer(&mut timer, cx).is_pending() {
                         return Poll::Pending;
                     }
@@ -557,7 +557,7 @@ impl Socket {
             {
                 return Poll::Ready(Err(disconnected()));
             }
-            if self.leaving {
+            if self.shutting_down {
                 return Poll::Ready(Ok(()));
             }
             poll_timer(&mut timer, cx).map(Ok)
@@ -567,7 +567,7 @@ impl Socket {
 
     /// Fails if the client has disconnected. If the input buffer is too full to detect that, refuses the blocking
     /// command and closes the session.
-    async fn need_connected(&mut self, session: &mut Session) -> io::Result<()> {
+    async fn ensure_connected(&mut self, session: &mut Session) -> io::Result<()> {
         let peer = poll_fn(
             |cx| match self.input_buffer.poll_peer(&mut self.stream, cx) {
                 Peer::Sending => Poll::Pending,
@@ -589,13 +589,13 @@ impl Socket {
     /// could discard the last reply.
     async fn close(&mut self) -> io::Result<()> {
         use tokio::io::AsyncWriteExt as _;
-        let run_connection = async {
+        let drain_input = async {
             self.stream.shutdown().await?;
             let mut rest = [0; 1024];
             while self.stream.read(&mut rest).await? > 0 {}
             Ok(())
         };
-        tokio::time::timeout(Duration::from_millis(500), run_connection)
+        tokio::time::timeout(Duration::from_millis(500), drain_input)
             .await
             .unwrap_or(Ok(()))
     }

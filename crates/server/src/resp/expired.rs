@@ -51,7 +51,7 @@ impl Expiries {
         }
     }
 
-    fn forget(&mut self, is_gone: impl Fn(&Key) -> bool) {
+    fn remove_where(&mut self, is_gone: impl Fn(&Key) -> bool) {
         self.at.retain(|key, _| !is_gone(key));
         self.due.retain(|(_, key)| !is_gone(key));
     }
@@ -83,9 +83,11 @@ impl watch::Sink for Expiries {
             } => self.record_expiry((db, key.to_vec()), expires_at_ms),
             Change::Delete { key } => self.record_expiry((db, key.to_vec()), None),
             Change::DeleteRange { start, end } => {
-                self.forget(|(key_db, key)| *key_db == db && key[..] >= *start && key[..] < *end);
+                self.remove_where(|(key_db, key)| {
+                    *key_db == db && key[..] >= *start && key[..] < *end
+                });
             }
-            Change::DropNamespace => self.forget(|(key_db, _)| *key_db == db),
+            Change::DropNamespace => self.remove_where(|(key_db, _)| *key_db == db),
         }
         self.bytes += 64;
         Ok(())
@@ -220,7 +222,7 @@ mod tests {
         expiries.record_expiry(key("d"), None);
         assert_eq!(expiries.take(9), []);
         assert_eq!(expiries.take(20), [key("b")]);
-        expiries.forget(|(_, name)| name == b"c");
+        expiries.remove_where(|(_, name)| name == b"c");
         assert_eq!(expiries.take(100), [key("a")]);
         assert!(expiries.at.is_empty() && expiries.due.is_empty());
     }

@@ -42,7 +42,7 @@ impl Invalidation {
 
     /// Encodes the message for a client. Returns `None` if there is nothing that its protocol and subscription state
     /// allow it to receive.
-    pub fn message(self, proto: Proto, listens: bool) -> Option<Vec<u8>> {
+    pub fn message(self, proto: Proto, is_subscribed: bool) -> Option<Vec<u8>> {
         let mut out = ReplyBuffer::new();
         out.proto = proto;
         if let InvalidationKind::RedirectBroken(id) = self.kind {
@@ -56,7 +56,7 @@ impl Invalidation {
                 out.push(2);
                 out.bulk(b"invalidate");
             }
-            Proto::V2 if self.is_redirected && listens => {
+            Proto::V2 if self.is_redirected && is_subscribed => {
                 out.push(3);
                 out.bulk(b"message");
                 out.bulk(CHANNEL);
@@ -97,8 +97,8 @@ mod tests {
         let keys = |versions: &[u64]| {
             InvalidationKind::Keys(versions.iter().map(|v| (b"k".to_vec(), *v)).collect())
         };
-        let text = |changed: Invalidation, proto, listens| {
-            let message = changed.message(proto, listens)?;
+        let text = |changed: Invalidation, proto, is_subscribed| {
+            let message = changed.message(proto, is_subscribed)?;
             Some(String::from_utf8(message).unwrap())
         };
         let pushed = text(of(keys(&[5, 7]), false), Proto::V3, false);

@@ -147,14 +147,14 @@ impl RespFrontend {
             phase.clone(),
         ));
         let mut next_worker = 0;
-        let mut gate = ConnectionLimiter::new(&shared.metrics, shared.max_clients, TOO_MANY);
+        let mut limiter = ConnectionLimiter::new(&shared.metrics, shared.max_clients, TOO_MANY);
         loop {
             let accepted = tokio::select! {
                 biased;
                 () = reached(&mut phase, Phase::Draining) => break,
                 accepted = listener.accept() => accepted,
             };
-            let Some((stream, _, slot)) = gate.admit(accepted, &handshake).await else {
+            let Some((stream, _, slot)) = limiter.admit(accepted, &handshake).await else {
                 continue;
             };
             let Ok(stream) = stream.into_std() else {
@@ -186,7 +186,7 @@ async fn watch_user_changes(shared: Arc<Shared>, mut phase: watch::Receiver<Phas
         }
         let now = shared.core.access().generation();
         if std::mem::replace(&mut generation, now) != now {
-            pubsub::close_forbidden(&shared);
+            pubsub::recheck_logins(&shared);
         }
     }
 }

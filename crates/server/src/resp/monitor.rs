@@ -52,7 +52,7 @@ impl Monitors {
 
     /// Sends a command to all monitors. `args` must come from [`redact`]. `source` is the client's address, or `lua`.
     #[cold]
-    pub(crate) fn show<'a>(
+    pub(crate) fn broadcast<'a>(
         &self,
         at_ms: u64,
         db: usize,

@@ -121,9 +121,9 @@ pub struct Parser {
 /// Appends the keys of the `GET` requests at the start of `buffer` to `keys`, up to a total of `max`. Stops at the
 /// first request that is incomplete or not in the usual encoding. The keys are only used for prefetching; [`Parser`]
 /// still decides what is a request.
-pub fn gets_ahead<'a>(mut buffer: &'a [u8], max: usize, keys: &mut Vec<&'a [u8]>) {
+pub fn peek_get_keys<'a>(mut buffer: &'a [u8], max: usize, keys: &mut Vec<&'a [u8]>) {
     while keys.len() < max {
-        let Some((key, rest)) = get_ahead(buffer) else {
+        let Some((key, rest)) = peek_get_key(buffer) else {
             return;
         };
         keys.push(key);
@@ -131,7 +131,7 @@ pub fn gets_ahead<'a>(mut buffer: &'a [u8], max: usize, keys: &mut Vec<&'a [u8]>
     }
 }
 
-fn get_ahead(buffer: &[u8]) -> Option<(&[u8], &[u8])> {
+fn peek_get_key(buffer: &[u8]) -> Option<(&[u8], &[u8])> {
     let (name, rest) = buffer.strip_prefix(b"*2\r\n$3\r\n")?.split_at_checked(3)?;
     let mut rest = rest.strip_prefix(b"\r\n$")?;
     if !name.eq_ignore_ascii_case(b"get") {
@@ -481,7 +481,7 @@ mod tests {
     fn get_lookahead_matches_the_parser() {
         let keys_ahead = |bytes: &[u8]| {
             let mut keys = Vec::new();
-            gets_ahead(bytes, 3, &mut keys);
+            peek_get_keys(bytes, 3, &mut keys);
             keys.iter().map(|key| key.to_vec()).collect::<Vec<_>>()
         };
         let get = b"*2\r\n$3\r\nGeT\r\n$2\r\nab\r\n";

@@ -46,14 +46,14 @@ impl Pause {
     }
 
     /// How long a command must sleep before it checks again, or `None` if it may run.
-    pub fn delay(&self, now: Duration, changes: impl FnOnce() -> bool) -> Option<Duration> {
+    pub fn delay(&self, now: Duration, is_write: impl FnOnce() -> bool) -> Option<Duration> {
         let mut until = self.until.lock();
         if until.is_some_and(|until| until.time <= now) {
             *until = None;
             self.is_on.store(false, Ordering::Relaxed);
         }
         let Until { time, pauses_reads } = (*until)?;
-        (pauses_reads || changes()).then(|| (time - now).min(POLL_INTERVAL))
+        (pauses_reads || is_write()).then(|| (time - now).min(POLL_INTERVAL))
     }
 }
 

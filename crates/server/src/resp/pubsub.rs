@@ -31,7 +31,7 @@ enum Kind {
 
 impl Kind {
     /// The names of the subscribe and unsubscribe confirmations.
-    fn words(self) -> (&'static str, &'static str) {
+    fn confirmation_names(self) -> (&'static str, &'static str) {
         match self {
             Self::Channels => ("subscribe", "unsubscribe"),
             Self::Patterns => ("psubscribe", "punsubscribe"),
@@ -57,14 +57,14 @@ impl Kind {
 }
 
 /// Writes the confirmation of one subscribe or unsubscribe.
-fn confirm(s: &mut Session, kind: Kind, word: &str, name: Option<&[u8]>) {
+fn confirm(s: &mut Session, kind: Kind, confirmation: &str, name: Option<&[u8]>) {
     let subscribed = &s.subscriptions;
     let (channels, patterns) = (subscribed.channels.len(), subscribed.patterns.len());
     let shards = subscribed.shards.len();
     s.client.record_subscriptions(channels, patterns, shards);
     s.is_pushed = true;
     s.out.push(3);
-    s.out.bulk(word.as_bytes());
+    s.out.bulk(confirmation.as_bytes());
     s.out.bulk_or_null(name);
     s.out.count(match kind {
         Kind::Shards => shards,
@@ -88,13 +88,13 @@ fn add_subscriptions(s: &mut Session, args: Args<'_>, kind: Kind) -> CommandResu
             let listeners = all.entry(name.to_vec()).or_default();
             listeners.insert(s.client.id, Arc::clone(&s.client));
         }
-        confirm(s, kind, kind.words().0, Some(name));
+        confirm(s, kind, kind.confirmation_names().0, Some(name));
     }
     Ok(())
 }
 
 fn remove_subscriptions(s: &mut Session, args: Args<'_>, kind: Kind) -> CommandResult {
-    let word = kind.words().1;
+    let confirmation = kind.confirmation_names().1;
     let names: Vec<Vec<u8>> = if args.len() > 1 {
         args.from(1).iter().map(<[u8]>::to_vec).collect()
     } else {
@@ -104,14 +104,14 @@ fn remove_subscriptions(s: &mut Session, args: Args<'_>, kind: Kind) -> CommandR
             .collect()
     };
     if names.is_empty() {
-        confirm(s, kind, word, None);
+        confirm(s, kind, confirmation, None);
     }
     for name in names {
         if kind.client_names(&mut s.subscriptions).remove(&name) {
             let mut all = kind.broker_names(&s.shared.broker).write();
             remove(&mut all, &name, s.client.id);
         }
-        confirm(s, kind, word, Some(&name));
+        confirm(s, kind, confirmation, Some(&name));
     }
     Ok(())
 }
@@ -172,7 +172,7 @@ pub(crate) fn spublish(s: &mut Session, args: Args<'_>) -> CommandResult {
     publish_as(s, args, true)
 }
 
-fn names_of(s: &mut Session, args: Args<'_>, kind: Kind) -> CommandResult {
+fn list_channels(s: &mut Session, args: Args<'_>, kind: Kind) -> CommandResult {
     if args.len() > 3 {
         return Err(bad_subcommand("PUBSUB", args));
     }
@@ -197,14 +197,14 @@ fn names_of(s: &mut Session, args: Args<'_>, kind: Kind) -> CommandResult {
 }
 
 pub(crate) fn channels(s: &mut Session, args: Args<'_>) -> CommandResult {
-    names_of(s, args, Kind::Channels)
+    list_channels(s, args, Kind::Channels)
 }
 
 pub(crate) fn shardchannels(s: &mut Session, args: Args<'_>) -> CommandResult {
-    names_of(s, args, Kind::Shards)
+    list_channels(s, args, Kind::Shards)
 }
 
-fn count_of(s: &mut Session, args: Args<'_>, kind: Kind) {
+fn count_subscribers(s: &mut Session, args: Args<'_>, kind: Kind) {
     let shared = Arc::clone(&s.shared);
     let channels = kind.broker_names(&shared.broker).read();
     let names = args.from(2);
@@ -216,12 +216,12 @@ fn count_of(s: &mut Session, args: Args<'_>, kind: Kind) {
 }
 
 pub(crate) fn numsub(s: &mut Session, args: Args<'_>) -> CommandResult {
-    count_of(s, args, Kind::Channels);
+    count_subscribers(s, args, Kind::Channels);
     Ok(())
 }
 
 pub(crate) fn shardnumsub(s: &mut Session, args: Args<'_>) -> CommandResult {
-    count_of(s, args, Kind::Shards);
+    count_subscribers(s, args, Kind::Shards);
     Ok(())
 }
 
@@ -233,7 +233,7 @@ pub(crate) fn numpat(s: &mut Session, _: Args<'_>) -> CommandResult {
 
 /// Wakes every connection after users have changed. A connection closes if its credential was revoked, or if it
 /// subscribes to something that its user may no longer see.
-pub(crate) fn close_forbidden(shared: &Shared) {
+pub(crate) fn recheck_logins(shared: &Shared) {
     for client in shared.clients.lock().values() {
         client.send(ClientMessage::CheckLogin);
     }

@@ -38,19 +38,19 @@ impl Queue {
         args: Args<'_>,
         max: usize,
     ) -> Result<(), CommandError> {
-        let after = self.commands.bytes_with(args);
-        if after > max {
+        let total_bytes = self.commands.bytes_with(args);
+        if total_bytes > max {
             return Err(command_error_with(format!(
                 "ERR a transaction can hold at most {max} bytes of commands"
             )));
         }
-        let has = self
+        let reserved = self
             .permit
             .as_ref()
             .map_or(0, |permit| permit.num_permits());
-        let missing = after.next_multiple_of(FREE_BYTES) - FREE_BYTES;
-        if missing > has {
-            let permit = core.budget().reserve_body(missing - has);
+        let required = total_bytes.next_multiple_of(FREE_BYTES) - FREE_BYTES;
+        if required > reserved {
+            let permit = core.budget().reserve_body(required - reserved);
             let permit =
                 permit.map_err(|error| command_error_with(format!("OOM {}", error.detail)))?;
             match &mut self.permit {

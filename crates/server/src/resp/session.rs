@@ -38,7 +38,7 @@ use crate::resp::broker::Subscriptions;
 use crate::resp::clients::Client;
 use crate::resp::command::{Allowed, Command, CommandHandler, Table};
 use crate::resp::monitor::redact;
-use crate::resp::parse::{Args, gets_ahead};
+use crate::resp::parse::{Args, peek_get_keys};
 use crate::resp::queue::{Executed, Queue};
 use crate::resp::shared::{Count, Shared};
 use crate::resp::tracking::options::TrackingOptions;
@@ -110,9 +110,9 @@ pub struct Session {
     /// Whether the current command has been counted against the rate limit.
     admitted: bool,
     /// Whether this node has passed a read barrier since the last input arrived.
-    fresh: bool,
+    has_read_barrier: bool,
     /// The error of a failed read barrier.
-    unreadable: Option<Error>,
+    barrier_error: Option<Error>,
     /// Whether stale reads are allowed (`READONLY`).
     pub stale: bool,
     /// Log index of this connection's last write, which must be applied before the connection reads.
@@ -133,7 +133,7 @@ pub struct Session {
     revoked: Option<&'static str>,
     /// The credentials of a pending login, and its result.
     login: Option<Credentials>,
-    logged_in: Option<Result<Caller, Error>>,
+    login_result: Option<Result<Caller, Error>>,
     /// Set while the current command is blocked.
     pub blocked: Option<Blocked>,
     /// The options of `CLIENT TRACKING`, if it is on.
@@ -184,8 +184,8 @@ impl Session {
             waiting_since: None,
             rate_limit_key,
             admitted: false,
-            fresh: false,
-            unreadable: None,
+            has_read_barrier: false,
+            barrier_error: None,
             stale: false,
             written: None,
             pipeline: CommandList::default(),
@@ -196,13 +196,13 @@ impl Session {
             is_anonymous: true,
             revoked: None,
             login: None,
-            logged_in: None,
+            login_result: None,
             blocked: None,
             tracking: None,
             paused: None,
             delay: None,
         };
-        session.forget_caller();
+        session.reset_caller();
         session
     }
 
@@ -237,7 +237,7 @@ impl Session {
         }
         if self.is_login_outdated() {
             self.flush_plain_writes()?;
-            self.look_up_caller();
+            self.refresh_caller();
         }
         // Close a revoked connection, unless it still has to send the replies of a committed transaction.
         if let Some(reason) = self.revoked.filter(|_| self.executed.is_none()) {
@@ -323,7 +323,7 @@ impl Session {
     }
 
     /// Discards the transaction and unwatches all keys.
-    pub(crate) fn forget_transaction(&mut self) {
+    pub(crate) fn discard_transaction(&mut self) {
         self.queue = None;
         self.watched.clear();
         self.client.record_queued(-1);
@@ -332,7 +332,7 @@ impl Session {
     /// Ends the transaction if the failed command is `EXEC`, so that the next command is not queued.
     fn end_exec(&mut self, args: Args<'_>) {
         if self.queue.is_some() && args.get(0).eq_ignore_ascii_case(b"exec") {
-            self.forget_transaction();
+            self.discard_transaction();
         }
     }
 
@@ -353,7 +353,7 @@ impl Session {
     }
 
     /// Completes a `WAIT` after its delay.
-    pub fn delay_is_over(&mut self, reply: i64) {
+    pub fn finish_wait(&mut self, reply: i64) {
         self.out.int(reply);
         self.replies += 1;
         self.admitted = false;
@@ -423,14 +423,14 @@ impl Session {
                     && self.may_run(row)
             };
             if self.shared.monitors.any() && is_run() {
-                self.show(command, args, failed);
+                self.feed_monitors(command, args, failed);
             }
             let slow_log = &self.shared.slow_log;
             if elapsed.as_micros() >= u128::from(slow_log.threshold()) && is_run() {
                 slow_log.add(&self.shared, &self.client, args, failed, elapsed);
             }
             if self.tracking.is_some() {
-                self.end_exception(command);
+                self.reset_caching_override(command);
             }
         }
     }
@@ -460,7 +460,7 @@ impl Session {
         };
         if !command.accepts_arity(args.len()) {
             if command.name == "exec" {
-                self.forget_transaction();
+                self.discard_transaction();
                 return Err(command_error(
                     "EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command",
                 ));
@@ -487,7 +487,7 @@ impl Session {
             // The command has already been submitted. Skip the checks, which could replace its replies with an error.
             return self.execute(*row, args, needs_transaction);
         }
-        if let Err(refused) = self.need_command(*row) {
+        if let Err(refused) = self.check_command(*row) {
             self.fail_queue();
             return Err(refused);
         }
@@ -530,7 +530,7 @@ impl Session {
                 return Ok(());
             }
             drop(rows);
-            self.forget_transaction();
+            self.discard_transaction();
             return Err(command_error(
                 "EXECABORT Transaction discarded because of: OOM command not allowed when used memory > 'maxmemory'.",
             ));
@@ -590,7 +590,7 @@ impl Session {
         match command.run {
             CommandHandler::Session(run) => run(self, args),
             CommandHandler::Channels(_, run) => {
-                self.need_channels(command, args)?;
+                self.check_channels(command, args)?;
                 run(self, args)
             }
             CommandHandler::Data(run) => self.context.run(run, command, args),
@@ -694,7 +694,7 @@ impl Session {
 
     /// Records that new input arrived. An earlier read barrier does not cover it.
     pub fn received(&mut self) {
-        self.fresh = false;
+        self.has_read_barrier = false;
         self.reset_work();
     }
 
@@ -710,8 +710,8 @@ impl Session {
 
     /// Records the outcome of a read barrier.
     pub fn barrier_done(&mut self, outcome: Result<(), Error>) {
-        self.fresh = outcome.is_ok();
-        self.unreadable = outcome.err();
+        self.has_read_barrier = outcome.is_ok();
+        self.barrier_error = outcome.err();
     }
 
     /// Requires a read barrier, unless this node has passed one and has applied the connection's writes.
@@ -719,12 +719,12 @@ impl Session {
         if !self.service().needs_read_barrier() {
             return Ok(());
         }
-        if let Some(error) = self.unreadable.take() {
+        if let Some(error) = self.barrier_error.take() {
             return Err(error.into());
         }
         self.need_acked()?;
         let sees_own_writes = self.written.is_none_or(|at| self.service().has_applied(at));
-        if self.fresh && sees_own_writes {
+        if self.has_read_barrier && sees_own_writes {
             return Ok(());
         }
         Err(Wait::ReadBarrier.into())
@@ -752,7 +752,7 @@ impl Session {
         }
         let mut keys = Vec::with_capacity(MAX_KEYS);
         keys.push(args.get(1));
-        gets_ahead(rest, MAX_KEYS, &mut keys);
+        peek_get_keys(rest, MAX_KEYS, &mut keys);
         self.prefetch(&keys);
     }
 

@@ -257,7 +257,7 @@ impl Shared {
 
     /// Drains a connection's pending stats into the shared counters and metrics.
     pub fn count(&self, counts: &mut Vec<Count>, elapsed: Duration) {
-        let (times, op) = match counts[..] {
+        let (histogram, op) = match counts[..] {
             [] => return,
             [Count { calls, .. }] => {
                 let row = usize::from(calls.row);
@@ -265,7 +265,7 @@ impl Shared {
             }
             _ => (&self.pipelines, "pipeline"),
         };
-        times
+        histogram
             .get_or_init(|| self.metrics.durations_of("resp", op))
             .observe(elapsed.as_secs_f64());
         let sum = |of: fn(&CallStats) -> u32| {
@@ -431,7 +431,7 @@ impl Shared {
                 let now = self.core.clock().unix_ms();
                 let args: ArgBuffer = args.collect();
                 self.monitors
-                    .show(now, event.db, "lua", redact::script_args(args.args()));
+                    .broadcast(now, event.db, "lua", redact::script_args(args.args()));
                 continue;
             }
             let publish_notification = |channel: &[u8], text: &[u8]| {
@@ -498,7 +498,7 @@ impl SlowLog {
     }
 
     /// The threshold as it was set, which may be negative.
-    pub fn given_threshold(&self) -> i64 {
+    pub fn raw_threshold(&self) -> i64 {
         self.threshold.load(Ordering::Relaxed)
     }
 

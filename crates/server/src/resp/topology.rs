@@ -245,24 +245,25 @@ pub(crate) fn shards(s: &mut Session, _: Args<'_>) -> CommandResult {
     s.out.int(SLOTS - 1);
     s.out.bulk(b"nodes");
     s.out.array(1 + view.replicas.len());
-    let mut node = |id: &str, (host, port): (&str, i64), role: &str, is_healthy: bool, has: u64| {
-        s.out.map(7);
-        let health = if is_healthy { "online" } else { "fail" };
-        for (name, value) in [
-            ("id", id),
-            ("ip", host),
-            ("endpoint", host),
-            ("role", role),
-            ("health", health),
-        ] {
-            s.out.bulk(name.as_bytes());
-            s.out.bulk(value.as_bytes());
-        }
-        for (name, value) in [("port", port), ("replication-offset", number(has))] {
-            s.out.bulk(name.as_bytes());
-            s.out.int(value);
-        }
-    };
+    let mut node =
+        |id: &str, (host, port): (&str, i64), role: &str, is_healthy: bool, offset: u64| {
+            s.out.map(7);
+            let health = if is_healthy { "online" } else { "fail" };
+            for (name, value) in [
+                ("id", id),
+                ("ip", host),
+                ("endpoint", host),
+                ("role", role),
+                ("health", health),
+            ] {
+                s.out.bulk(name.as_bytes());
+                s.out.bulk(value.as_bytes());
+            }
+            for (name, value) in [("port", port), ("replication-offset", number(offset))] {
+                s.out.bulk(name.as_bytes());
+                s.out.int(value);
+            }
+        };
     node(
         &view.id,
         (&host, port),
@@ -284,14 +285,14 @@ pub(crate) fn nodes(s: &mut Session, _: Args<'_>) -> CommandResult {
     let mut page =
         format!("{id} {host}:{port}@{port} myself,master - 0 0 {term} connected 0-16383\n");
     for r in &view.replicas {
-        let (of, host, port) = (&r.id, &r.host, r.port);
+        let (replica_id, host, port) = (&r.id, &r.host, r.port);
         let link = match r.heard_ms {
             Some(5_000..) => "disconnected",
             _ => "connected",
         };
         let _ = writeln!(
             page,
-            "{of} {host}:{port}@{port} slave {id} 0 0 {term} {link}"
+            "{replica_id} {host}:{port}@{port} slave {id} 0 0 {term} {link}"
         );
     }
     s.out.verbatim(&page);

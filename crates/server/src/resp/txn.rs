@@ -36,7 +36,7 @@ pub(crate) fn discard(s: &mut Session, _: Args<'_>) -> CommandResult {
     if s.queue.is_none() {
         return Err(command_error("ERR DISCARD without MULTI"));
     }
-    s.forget_transaction();
+    s.discard_transaction();
     s.out.ok();
     Ok(())
 }
@@ -85,7 +85,7 @@ pub(crate) fn exec(s: &mut Session, _: Args<'_>) -> CommandResult {
         return start_exec(s);
     };
     let queue = s.queue.take().unwrap_or_default();
-    s.forget_transaction();
+    s.discard_transaction();
     let mut response = outcome?;
     if response.is_aborted {
         s.out.null_array();
@@ -93,7 +93,7 @@ pub(crate) fn exec(s: &mut Session, _: Args<'_>) -> CommandResult {
     }
     if s.shared.monitors.any() {
         for (row, args) in queue.commands.rows() {
-            s.show(&s.table.rows[usize::from(row)], args, false);
+            s.feed_monitors(&s.table.rows[usize::from(row)], args, false);
         }
     }
     let before = s.out.bytes.len();
@@ -118,21 +118,21 @@ fn start_exec(s: &mut Session) -> CommandResult {
         return Err(command_error("ERR EXEC without MULTI"));
     };
     if queue.failed {
-        s.forget_transaction();
+        s.discard_transaction();
         return Err(command_error(
             "EXECABORT Transaction discarded because of previous errors.",
         ));
     }
     // Users may have changed since a command was queued.
     let mut rows = queue.commands.rows();
-    let refused = rows.find_map(|(row, _)| s.need_command(row).err());
+    let refused = rows.find_map(|(row, _)| s.check_command(row).err());
     drop(rows);
     if let Some(refused) = refused {
-        s.forget_transaction();
+        s.discard_transaction();
         return Err(refused);
     }
     if s.watched.iter().any(|w| w.touched) {
-        s.forget_transaction();
+        s.discard_transaction();
         s.out.null_array();
         return Ok(());
     }
@@ -164,7 +164,7 @@ fn finish_exec(s: &mut Session, executed: Executed) -> CommandResult {
         mut done,
     } = executed;
     s.is_in_exec = true;
-    let mut held = None;
+    let mut suspended = None;
     for (at, (row, args)) in queue.commands.rows().enumerate().skip(next) {
         let command = &s.table.rows[usize::from(row)];
         if matches!(command.run, CommandHandler::Data(_)) {
@@ -177,7 +177,7 @@ fn finish_exec(s: &mut Session, executed: Executed) -> CommandResult {
             ExecMode::BlockingPool => s.need_acked().and_then(|()| s.need_blocking_pool()),
             _ => Ok(()),
         };
-        let run = run.and_then(|()| s.need_command(row));
+        let run = run.and_then(|()| s.check_command(row));
         let run = run.and_then(|()| s.run_row(command, args));
         if run.is_err() {
             s.out.bytes.truncate(reply_at);
@@ -185,7 +185,7 @@ fn finish_exec(s: &mut Session, executed: Executed) -> CommandResult {
         match run {
             Ok(()) => {}
             Err(CommandError::Wait(wait)) => {
-                held = Some((at, wait));
+                suspended = Some((at, wait));
                 break;
             }
             Err(error) => s.write_error(error),
@@ -193,7 +193,7 @@ fn finish_exec(s: &mut Session, executed: Executed) -> CommandResult {
         done.extend(s.out.bytes.drain(reply_at..));
     }
     s.is_in_exec = false;
-    if let Some((next, wait)) = held {
+    if let Some((next, wait)) = suspended {
         s.executed = Some(Executed {
             queue,
             replies,

@@ -149,7 +149,7 @@ pub(super) async fn serve_connection(
             () = reached(&mut phase, Phase::Draining) => return,
         },
     };
-    let ended = match protocol {
+    let result = match protocol {
         Err(error) => {
             tracing::debug!(%error, "connection ended");
             return;
@@ -175,11 +175,11 @@ pub(super) async fn serve_connection(
             let connection = builders.http1.serve_connection(TokioIo::new(io), service);
             tokio::pin!(connection);
             tokio::select! {
-                ended = connection.as_mut() => ended,
+                result = connection.as_mut() => result,
                 () = reached(&mut phase, Phase::Draining) => {
                     connection.as_mut().graceful_shutdown();
                     tokio::select! {
-                        ended = connection.as_mut() => ended,
+                        result = connection.as_mut() => result,
                         () = reached(&mut phase, Phase::Aborting) => Ok(()),
                     }
                 }
@@ -189,7 +189,7 @@ pub(super) async fn serve_connection(
             serve_http2(builders, io, handler, activity, timeouts, &mut phase).await
         }
     };
-    if let Err(error) = ended {
+    if let Err(error) = result {
         tracing::debug!(%error, "connection ended");
     }
     drop(alive);
@@ -231,15 +231,15 @@ async fn serve_http2(
     let idle_timer = tokio::time::sleep(timeouts.idle);
     tokio::pin!(idle_timer);
     let mut last_idle_counter = activity.idle_counter();
-    let (mut awaited, mut sent_goaway) = (Phase::Draining, false);
+    let (mut next_phase, mut sent_goaway) = (Phase::Draining, false);
     loop {
         tokio::select! {
-            ended = streams.drive(connection.as_mut()) => return ended,
-            () = reached(phase, awaited) => {
-                if awaited == Phase::Aborting {
+            result = streams.drive(connection.as_mut()) => return result,
+            () = reached(phase, next_phase) => {
+                if next_phase == Phase::Aborting {
                     return Ok(());
                 }
-                awaited = Phase::Aborting;
+                next_phase = Phase::Aborting;
                 sent_goaway = true;
                 connection.as_mut().graceful_shutdown();
             }

@@ -21,7 +21,7 @@ use crate::logging;
 use crate::net::socket::Socket;
 use crate::serve::BACKGROUND_THREADS;
 use crate::serve::error::{ServeError, misconfigured};
-use crate::serve::start::prepare;
+use crate::serve::start::bind_socket;
 
 /// Resolves when the cluster node has failed permanently. Never resolves on a standalone server.
 pub(super) async fn node_failed(cluster: Option<Arc<Cluster>>) -> String {
@@ -66,14 +66,16 @@ async fn identify(
     let dir = &config.data_dir;
     let stored = Identity::read(env, dir).map_err(|detail| misconfigured("data_dir", detail))?;
     let mut is_first = stored.is_some_and(|stored| stored.node == cluster::FIRST_NODE);
-    let found = || {
+    let bootstrap_cluster = || {
         let (env, dir, engine) = (env.clone(), dir.clone(), engine.clone());
-        let (name, member) = (config.cluster_id, member.clone());
-        tokio::task::spawn_blocking(move || cluster::bootstrap(&env, &dir, name, &member, &engine))
+        let (cluster_id, member) = (config.cluster_id, member.clone());
+        tokio::task::spawn_blocking(move || {
+            cluster::bootstrap(&env, &dir, cluster_id, &member, &engine)
+        })
     };
     let identity = match stored {
         // Complete a bootstrap that a crash may have interrupted.
-        Some(_) if is_first => found().await.map_err(io::Error::other)??,
+        Some(_) if is_first => bootstrap_cluster().await.map_err(io::Error::other)??,
         Some(stored) => stored,
         None => {
             warn_if_above_database(env, dir)?;
@@ -99,7 +101,7 @@ async fn identify(
                 }
                 None if config.init_cluster => {
                     is_first = true;
-                    found().await.map_err(io::Error::other)??
+                    bootstrap_cluster().await.map_err(io::Error::other)??
                 }
                 None => {
                     let detail = format!(
@@ -184,7 +186,7 @@ pub fn prepare_node(config: &Config) -> Result<Identity, ServeError> {
         // Respond to other bootstrapping nodes, unless a server already has the address.
         let listener = match config.join.is_empty() {
             true => None,
-            false => prepare("http", &config.http, config).await.ok(),
+            false => bind_socket("http", &config.http, config).await.ok(),
         };
         let listener = listener.and_then(|socket| socket.listen().ok());
         let identified = Box::pin(identify(&env, config, &engine, &member, &bootstrap));
@@ -194,27 +196,36 @@ pub fn prepare_node(config: &Config) -> Result<Identity, ServeError> {
     Ok(identity)
 }
 
-/// Starts the cluster node. `advertised_member` builds the advertised addresses from the peer address that `wiring`
-/// binds. While a new node waits to join, the HTTP socket already listens and reports that state.
+/// Starts the cluster node. `advertised_member` builds the advertised addresses from the peer address that
+/// `network_builder` binds. While a new node waits to join, the HTTP socket already listens and reports that state.
 pub(super) async fn start_node(
     env: &Env,
     config: &Config,
     engine: Options,
-    (peer_addr, wiring): (&String, &dyn NetworkBuilder),
+    (peer_addr, network_builder): (&String, &dyn NetworkBuilder),
     advertised_member: impl Fn(&str) -> Member,
     (http, tls): (Socket, Option<Arc<Tls>>),
 ) -> Result<(Cluster, Socket), ServeError> {
-    let bound = wiring.bind(peer_addr).map_err(|cause| ServeError::Bind {
-        setting: "peer-addr",
-        address: peer_addr.clone(),
-        cause,
-    })?;
+    let bound = network_builder
+        .bind(peer_addr)
+        .map_err(|cause| ServeError::Bind {
+            setting: "peer-addr",
+            address: peer_addr.clone(),
+            cause,
+        })?;
     let member = advertised_member(&bound);
     let stored = Identity::read(env, &config.data_dir);
     let stored = stored.map_err(|detail| misconfigured("data_dir", detail))?;
     let bootstrap = Bootstrap::new(env, config, &member.address, tls);
     let is_new = stored.is_none();
-    let starting = start_as(env, config, engine, wiring, member, (&bootstrap, is_new));
+    let starting = identify_and_start(
+        env,
+        config,
+        engine,
+        network_builder,
+        member,
+        (&bootstrap, is_new),
+    );
     let starting = Box::pin(starting);
     if stored.is_some() || config.join.is_empty() {
         return Ok((starting.await?, http));
@@ -231,29 +242,29 @@ pub(super) async fn start_node(
 /// Upgrades a new cluster to the newest format version once it has three members. It has no data from older builds, and
 /// upgrading on first need might happen years later, when a node is down. A cluster bootstrapped by an older build is
 /// upgraded only on the operator's request or when required.
-async fn upgrade_when_complete(node: firn_replica::Node) {
+async fn upgrade_new_cluster(node: firn_replica::Node) {
     use firn_replica::Replicator as _;
-    const COMPLETE: usize = 3;
+    const MIN_MEMBERS: usize = 3;
     while node.format_version() < firn_replica::formats::NEWEST {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        if node.is_leader() && node.status().membership.nodes.len() >= COMPLETE {
+        if node.is_leader() && node.status().membership.nodes.len() >= MIN_MEMBERS {
             // Fails while any member runs an older build.
             let _ = node.upgrade().await;
         }
     }
 }
 
-async fn start_as(
+async fn identify_and_start(
     env: &Env,
     config: &Config,
     engine: Options,
-    wiring: &dyn NetworkBuilder,
+    network_builder: &dyn NetworkBuilder,
     member: Member,
     (bootstrap, is_new): (&Bootstrap, bool),
 ) -> Result<Cluster, ServeError> {
     let dir = &config.data_dir;
     let (identity, is_first) = identify(env, config, &engine, &member, bootstrap).await?;
-    let network = wiring.connect(env, identity, dir);
+    let network = network_builder.connect(env, identity, dir);
     let network = network.map_err(|detail| misconfigured("peer_addr", detail))?;
     let cache = usize::try_from(config.memory_bytes / 8).unwrap_or(usize::MAX);
     let options = NodeOptions {
@@ -288,7 +299,7 @@ async fn start_as(
     }
     // An existing cluster may have been bootstrapped by an older build, and the operator may want to roll back.
     if is_first && is_new {
-        tokio::spawn(upgrade_when_complete(cluster.node().clone()));
+        tokio::spawn(upgrade_new_cluster(cluster.node().clone()));
     }
     Ok(cluster)
 }

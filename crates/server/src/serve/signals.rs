@@ -14,8 +14,8 @@ use crate::logging;
 /// Reloads the users file and the client and peer certificates on each SIGHUP.
 pub(super) async fn reload_on_sighup(
     mut hangups: Signal,
-    protocols: Option<Weak<Tls>>,
-    nodes: Option<Weak<Cluster>>,
+    client_tls: Option<Weak<Tls>>,
+    peer_cluster: Option<Weak<Cluster>>,
     users: Option<(PathBuf, Core)>,
 ) {
     while hangups.recv().await.is_some() {
@@ -30,20 +30,23 @@ pub(super) async fn reload_on_sighup(
                 }
             }
         }
-        if let Some(protocols) = protocols.as_ref().and_then(Weak::upgrade) {
-            let renew = move || protocols.reload().map_err(|error| error.to_string());
-            renewed("clients", renew).await;
+        if let Some(client_tls) = client_tls.as_ref().and_then(Weak::upgrade) {
+            let reload = move || client_tls.reload().map_err(|error| error.to_string());
+            reload_certificates("clients", reload).await;
         }
-        if let Some(nodes) = nodes.as_ref().and_then(Weak::upgrade) {
-            renewed("other nodes", move || nodes.network().reload_tls()).await;
+        if let Some(peer_cluster) = peer_cluster.as_ref().and_then(Weak::upgrade) {
+            reload_certificates("other nodes", move || peer_cluster.network().reload_tls()).await;
         }
     }
 }
 
 /// Reloads the certificates for connections with `subject`, and logs the result.
-async fn renewed(subject: &str, renew: impl FnOnce() -> Result<(), String> + Send + 'static) {
-    let renewing = tokio::task::spawn_blocking(renew).await;
-    match renewing.unwrap_or_else(|error| Err(error.to_string())) {
+async fn reload_certificates(
+    subject: &str,
+    reload: impl FnOnce() -> Result<(), String> + Send + 'static,
+) {
+    let joined = tokio::task::spawn_blocking(reload).await;
+    match joined.unwrap_or_else(|error| Err(error.to_string())) {
         Ok(()) => tracing::info!("reloaded certificates for new connections with {subject}"),
         Err(error) => tracing::error!(
             "cannot reload certificates for {subject}, keeping the previous ones: {error}"

@@ -47,31 +47,31 @@ impl Server {
     /// # Errors
     /// As [`Server::start`].
     pub async fn start_in(env: Env, config: Config) -> Result<Self, ServeError> {
-        let wiring = cluster::network_builder(&config);
-        Self::start_wired(env, config, &wiring).await
+        let network_builder = cluster::network_builder(&config);
+        Self::start_with_network(env, config, &network_builder).await
     }
 
     /// Like [`Server::start_in`], with a custom network between nodes.
     ///
     /// # Errors
     /// As [`Server::start`].
-    pub async fn start_wired(
+    pub async fn start_with_network(
         env: Env,
         config: Config,
-        wiring: &dyn NetworkBuilder,
+        network_builder: &dyn NetworkBuilder,
     ) -> Result<Self, ServeError> {
         config.validate().map_err(ServeError::Config)?;
         let mut config = config;
         config.connections = max_connections(config.connections, env.fs.most_open_files());
-        let mut http_socket = prepare("http", &config.http, &config).await?;
+        let mut http_socket = bind_socket("http", &config.http, &config).await?;
         let mut sockets = Vec::new();
         for listen in &config.dialect {
-            let socket = prepare("dialect", &listen.address, &config).await?;
+            let socket = bind_socket("dialect", &listen.address, &config).await?;
             let (listener_api, address) = (listen.api.clone(), listen.address.clone());
             sockets.push(("dialect", socket, listener_api, address));
         }
         let resp_socket = match &config.resp {
-            Some(address) => Some(prepare("resp", address, &config).await?),
+            Some(address) => Some(bind_socket("resp", address, &config).await?),
             None => None,
         };
         let mut bound = vec![http_socket.address()?];
@@ -106,9 +106,9 @@ impl Server {
             let http = bound(&http_socket)?;
             let resp = resp_socket.as_ref().map(bound).transpose()?;
             let member = |peer: &str| config.member(peer, &http, resp.as_deref());
-            let wiring = (peer_addr, wiring);
+            let network = (peer_addr, network_builder);
             let frontend = (http_socket, tls.clone());
-            let starting = start_node(&env, &config, options, wiring, member, frontend);
+            let starting = start_node(&env, &config, options, network, member, frontend);
             let (cluster, socket) = starting.await?;
             http_socket = socket;
             let cluster = Arc::new(cluster);
@@ -159,7 +159,7 @@ impl Server {
             body_timeout: config.effective_body_timeout(),
             slow_request: config.slow_request,
             local: bind_policy::is_local(&config),
-            pages: AllowedOrigins::of(&config.cors_origins),
+            allowed_origins: AllowedOrigins::of(&config.cors_origins),
             has_open_metrics: config.metrics_open,
             is_encrypted: tls.is_some(),
             started: env.clock.monotonic(),
@@ -292,9 +292,13 @@ async fn dialect_handler(
             misconfigured("dialect", detail)
         })?;
     }
-    let numbers = config.dialects.clone();
-    let dialect_handler =
-        DialectHandler::new(dialect, namespace, numbers, config.dialect_user.as_deref());
+    let dialect_limits = config.dialects.clone();
+    let dialect_handler = DialectHandler::new(
+        dialect,
+        namespace,
+        dialect_limits,
+        config.dialect_user.as_deref(),
+    );
     Ok(Some(Arc::new(dialect_handler)))
 }
 
@@ -310,18 +314,18 @@ pub fn check_addresses(config: &Config) -> Result<Vec<String>, ConfigError> {
         .iter()
         .map(|listen| ("dialect", &listen.address));
     let resp = config.resp.iter().map(|address| ("resp", address));
-    for (setting, wanted) in [("http", &config.http)]
+    for (setting, configured) in [("http", &config.http)]
         .into_iter()
         .chain(listeners)
         .chain(resp)
     {
-        match std::net::ToSocketAddrs::to_socket_addrs(wanted.as_str()) {
+        match std::net::ToSocketAddrs::to_socket_addrs(configured.as_str()) {
             Err(error) => notes.push(format!(
-                "{setting}: cannot resolve {wanted} on this machine: {error}"
+                "{setting}: cannot resolve {configured} on this machine: {error}"
             )),
             Ok(found) => {
                 for address in found.take(1) {
-                    bind_policy::check((setting, wanted), address, config)?;
+                    bind_policy::check((setting, configured), address, config)?;
                 }
             }
         }
@@ -329,25 +333,25 @@ pub fn check_addresses(config: &Config) -> Result<Vec<String>, ConfigError> {
     Ok(notes)
 }
 
-/// Binds a socket to `wanted`, if the bind policy allows the address.
-pub(super) async fn prepare(
+/// Binds a socket to `configured`, if the bind policy allows the address.
+pub(super) async fn bind_socket(
     setting: &'static str,
-    wanted: &str,
+    configured: &str,
     config: &Config,
 ) -> Result<Socket, ServeError> {
     let failed = |cause| ServeError::Bind {
         setting,
-        address: wanted.to_owned(),
+        address: configured.to_owned(),
         cause,
     };
-    let mut addresses = tokio::net::lookup_host(wanted).await.map_err(failed)?;
+    let mut addresses = tokio::net::lookup_host(configured).await.map_err(failed)?;
     let Some(address) = addresses.next() else {
         return Err(failed(io::Error::new(
             io::ErrorKind::NotFound,
             "the host has no address",
         )));
     };
-    bind_policy::check((setting, wanted), address, config).map_err(ServeError::Config)?;
+    bind_policy::check((setting, configured), address, config).map_err(ServeError::Config)?;
     let socket = if address.is_ipv4() {
         TcpSocket::new_v4()
     } else {

@@ -18,16 +18,16 @@ pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of samples retained: one hour.
 const SAMPLES: usize = 720;
 /// Maximum number of entries in each of the lists of slow requests and of events.
-const LINES: usize = 200;
+const MAX_ENTRIES: usize = 200;
 /// Number of latency buckets, which cover up to 2^32 µs.
 const BUCKETS: usize = 4 * 32;
 
 /// Cumulative counters at one point in time.
 #[derive(Clone, Copy, Debug)]
-struct Counted {
+struct Counters {
     requests: u64,
     errors: u64,
-    times: [u64; BUCKETS],
+    latencies: [u64; BUCKETS],
     syncs: u64,
     sync_micros: u64,
 }
@@ -35,10 +35,10 @@ struct Counted {
 #[derive(Debug)]
 struct HistoryState {
     samples: VecDeque<SampleBody>,
-    last: Counted,
+    last: Counters,
     slow: VecDeque<SlowRequestBody>,
     events: VecDeque<EventBody>,
-    merges: Vec<CompactionBody>,
+    compactions: Vec<CompactionBody>,
 }
 
 /// The last hour of samples, slow requests, events and running compactions.
@@ -47,7 +47,7 @@ pub struct History {
     clock: Arc<dyn Clock>,
     requests: AtomicU64,
     errors: AtomicU64,
-    times: [AtomicU64; BUCKETS],
+    latencies: [AtomicU64; BUCKETS],
     state: Mutex<HistoryState>,
 }
 
@@ -62,35 +62,35 @@ fn bucket_of(elapsed: Duration) -> usize {
 }
 
 /// Returns the upper bound of a bucket, in microseconds.
-fn end_of(bucket: usize) -> u64 {
+fn upper_bound(bucket: usize) -> u64 {
     let (doublings, part) = (bucket / 4, bucket as u64 % 4);
     ((5 + part) << doublings).div_ceil(4)
 }
 
-/// Returns the latency in microseconds at the quantile `share`.
-fn percentile(times: &[u64; BUCKETS], share: f64) -> u64 {
-    let all: u64 = times.iter().sum();
-    let wanted = (all as f64 * share).ceil() as u64;
+/// Returns the latency in microseconds at `quantile`.
+fn percentile(latencies: &[u64; BUCKETS], quantile: f64) -> u64 {
+    let all: u64 = latencies.iter().sum();
+    let wanted = (all as f64 * quantile).ceil() as u64;
     let mut sum = 0;
-    let found = times.iter().position(|count| {
+    let found = latencies.iter().position(|count| {
         sum += count;
         sum >= wanted && sum > 0
     });
-    found.map_or(0, end_of)
+    found.map_or(0, upper_bound)
 }
 
-fn keep<T>(lines: &mut VecDeque<T>, line: T) {
-    lines.truncate(LINES - 1);
+fn push_bounded<T>(lines: &mut VecDeque<T>, line: T) {
+    lines.truncate(MAX_ENTRIES - 1);
     lines.push_front(line);
 }
 
 impl History {
     /// Creates an empty history.
     pub fn new(clock: Arc<dyn Clock>) -> Self {
-        let last = Counted {
+        let last = Counters {
             requests: 0,
             errors: 0,
-            times: [0; BUCKETS],
+            latencies: [0; BUCKETS],
             syncs: 0,
             sync_micros: 0,
         };
@@ -98,13 +98,13 @@ impl History {
             clock,
             requests: AtomicU64::new(0),
             errors: AtomicU64::new(0),
-            times: std::array::from_fn(|_| AtomicU64::new(0)),
+            latencies: std::array::from_fn(|_| AtomicU64::new(0)),
             state: Mutex::new(HistoryState {
                 samples: VecDeque::new(),
                 last,
                 slow: VecDeque::new(),
                 events: VecDeque::new(),
-                merges: Vec::new(),
+                compactions: Vec::new(),
             }),
         }
     }
@@ -116,7 +116,7 @@ impl History {
         if failed > 0 {
             self.errors.fetch_add(failed, Ordering::Relaxed);
         }
-        self.times[bucket_of(elapsed)].fetch_add(ok + failed, Ordering::Relaxed);
+        self.latencies[bucket_of(elapsed)].fetch_add(ok + failed, Ordering::Relaxed);
     }
 
     /// Records a slow request.
@@ -129,7 +129,7 @@ impl History {
             path: path.chars().take(200).collect(),
             took_ms: u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX),
         };
-        keep(&mut self.state.lock().slow, slow);
+        push_bounded(&mut self.state.lock().slow, slow);
     }
 
     /// Records an event.
@@ -139,7 +139,7 @@ impl History {
             severity: severity.into(),
             text,
         };
-        keep(&mut self.state.lock().events, event);
+        push_bounded(&mut self.state.lock().events, event);
     }
 
     /// Records an engine event and tracks running compactions.
@@ -151,7 +151,7 @@ impl History {
                 output_level,
                 input_bytes,
                 ..
-            } => self.state.lock().merges.push(CompactionBody {
+            } => self.state.lock().compactions.push(CompactionBody {
                 namespace: namespace.0,
                 from: *level as u64,
                 to: *output_level as u64,
@@ -163,16 +163,16 @@ impl History {
                 output_level,
                 ..
             } => {
-                let is_match = |merge: &CompactionBody| {
-                    merge.namespace == namespace.0 && merge.to == *output_level as u64
+                let is_match = |compaction: &CompactionBody| {
+                    compaction.namespace == namespace.0 && compaction.to == *output_level as u64
                 };
-                let merges = &mut self.state.lock().merges;
-                if let Some(at) = merges.iter().position(is_match) {
-                    merges.remove(at);
+                let compactions = &mut self.state.lock().compactions;
+                if let Some(at) = compactions.iter().position(is_match) {
+                    compactions.remove(at);
                 }
             }
             // A failed compaction is retried and reports its start again.
-            Event::BackgroundError { .. } => self.state.lock().merges.clear(),
+            Event::BackgroundError { .. } => self.state.lock().compactions.clear(),
             _ => {}
         }
         let severity = match event.severity() {
@@ -187,15 +187,16 @@ impl History {
     /// Stores a sample of the changes since the previous one.
     pub fn sample(&self, stats: &Stats) {
         let state = &mut *self.state.lock();
-        let now = Counted {
+        let now = Counters {
             requests: self.requests.load(Ordering::Relaxed),
             errors: self.errors.load(Ordering::Relaxed),
-            times: std::array::from_fn(|at| self.times[at].load(Ordering::Relaxed)),
+            latencies: std::array::from_fn(|at| self.latencies[at].load(Ordering::Relaxed)),
             syncs: stats.counters.log_syncs,
             sync_micros: stats.counters.log_sync_micros,
         };
         let before = std::mem::replace(&mut state.last, now);
-        let times = std::array::from_fn(|at| now.times[at].saturating_sub(before.times[at]));
+        let latencies =
+            std::array::from_fn(|at| now.latencies[at].saturating_sub(before.latencies[at]));
         // The engine's counters restart when a node installs a snapshot.
         let syncs = now.syncs.saturating_sub(before.syncs);
         let sync_micros = now.sync_micros.saturating_sub(before.sync_micros);
@@ -204,8 +205,8 @@ impl History {
             at_ms: self.clock.unix_ms(),
             requests: now.requests.saturating_sub(before.requests),
             errors: now.errors.saturating_sub(before.errors),
-            p50_us: percentile(&times, 0.5),
-            p99_us: percentile(&times, 0.99),
+            p50_us: percentile(&latencies, 0.5),
+            p99_us: percentile(&latencies, 0.99),
             memory_bytes: memory.memtables + memory.block_cache + memory.tables,
             disk_bytes: stats.disk_bytes + stats.log.disk_bytes,
             syncs,
@@ -224,7 +225,7 @@ impl History {
             samples: state.samples.iter().copied().collect(),
             slow: state.slow.iter().cloned().collect(),
             events: state.events.iter().cloned().collect(),
-            merges: state.merges.clone(),
+            merges: state.compactions.clone(),
             trees: Vec::new(),
             backup: None,
         }
@@ -241,7 +242,7 @@ mod tests {
     fn buckets_match_their_bounds() {
         for micros in [1, 2, 3, 5, 8, 100, 999, 1_000_000, 3_600_000_000] {
             let bucket = bucket_of(Duration::from_micros(micros));
-            let end = end_of(bucket);
+            let end = upper_bound(bucket);
             assert!(
                 micros <= end && end <= micros + micros / 4 + 1,
                 "{micros}: {end}"
@@ -275,6 +276,9 @@ mod tests {
             history.record_event("info", "something".into());
         }
         let all = history.read();
-        assert_eq!((all.samples.len(), all.events.len()), (SAMPLES, LINES));
+        assert_eq!(
+            (all.samples.len(), all.events.len()),
+            (SAMPLES, MAX_ENTRIES)
+        );
     }
 }

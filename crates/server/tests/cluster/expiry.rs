@@ -42,13 +42,13 @@ async fn check_ttl(cluster: &Cluster, reader: usize, key: &str) {
 async fn ttls_do_not_depend_on_the_clocks_of_nodes() {
     let cluster = Cluster::three_nodes().await;
     let leader = cluster.leader().await;
-    let (wrong, reader) = ((leader + 1) % 3, (leader + 2) % 3);
+    let (skewed_node, reader) = ((leader + 1) % 3, (leader + 2) % 3);
     for hours in [-1, 1] {
         let ahead = hours * 3_600_000;
-        cluster.clocks[wrong]
+        cluster.clocks[skewed_node]
             .ahead_ms
             .store(ahead, Ordering::Relaxed);
-        let mut client = cluster.resp(wrong).await;
+        let mut client = cluster.resp(skewed_node).await;
         for (key, command) in [
             ("set", "SET set v EX 1000"),
             ("px", "SET px v PX 1000000"),
@@ -63,7 +63,7 @@ async fn ttls_do_not_depend_on_the_clocks_of_nodes() {
             let reply = client.line(command).await;
             assert!(!matches!(reply, Reply::Error(_)), "{command}: {reply:?}");
             check_ttl(&cluster, reader, key).await;
-            check_ttl(&cluster, wrong, key).await;
+            check_ttl(&cluster, skewed_node, key).await;
         }
         // The lock has not expired, so a second attempt to take it fails.
         let again = client.line("SET nx w NX EX 1000").await;
@@ -96,12 +96,14 @@ async fn ttls_do_not_depend_on_the_clocks_of_nodes() {
         assert_eq!(client.run_bytes(&restore).await, ok());
         check_ttl(&cluster, reader, "n").await;
         let put = cluster
-            .send(wrong, "PUT", "/v1/keys/http?ttl=1000s", &[], b"v")
+            .send(skewed_node, "PUT", "/v1/keys/http?ttl=1000s", &[], b"v")
             .await;
         assert_eq!(put.status, 204, "{}", put.text());
         check_ttl(&cluster, reader, "http").await;
         let batch = br#"{"ops":[{"op":"put","key":"batch","value":"v","ttl":"1000s"}]}"#;
-        let done = cluster.send(wrong, "POST", "/v1/batch", &[], batch).await;
+        let done = cluster
+            .send(skewed_node, "POST", "/v1/batch", &[], batch)
+            .await;
         assert_eq!(done.status, 200, "{}", done.text());
         check_ttl(&cluster, reader, "batch").await;
     }

@@ -54,7 +54,7 @@ impl Drop for BackgroundRuntime {
 /// One node's connection to the [`TestNetwork`].
 #[derive(Clone, Debug)]
 struct TestTransport {
-    broker: Arc<TestNetwork>,
+    test_network: Arc<TestNetwork>,
     address: String,
     runtime: Arc<BackgroundRuntime>,
     sockets: Option<Handle>,
@@ -92,17 +92,20 @@ impl Network for TestTransport {
     }
 
     fn attach(&self, node: Node) {
-        self.broker.nodes.lock().insert(self.address.clone(), node);
+        self.test_network
+            .nodes
+            .lock()
+            .insert(self.address.clone(), node);
     }
 
     fn detach(&self) {
-        self.broker.nodes.lock().remove(&self.address);
+        self.test_network.nodes.lock().remove(&self.address);
     }
 }
 
 impl TestTransport {
     fn reach(&self, to: &Peer) -> Result<Node, TransportError> {
-        let nodes = self.broker.nodes.lock();
+        let nodes = self.test_network.nodes.lock();
         let is_sender_connected = nodes.contains_key(&self.address);
         let node = nodes.get(&to.address).filter(|_| is_sender_connected);
         node.cloned()
@@ -140,7 +143,10 @@ impl Transport for TestTransport {
     }
 
     fn negotiated_version(&self, _: NodeId) -> Option<u16> {
-        let appear_as_old_builds = self.broker.appear_as_old_builds.load(Ordering::Relaxed);
+        let appear_as_old_builds = self
+            .test_network
+            .appear_as_old_builds
+            .load(Ordering::Relaxed);
         (!appear_as_old_builds).then_some(u16::MAX)
     }
 }
@@ -153,11 +159,11 @@ struct Running {
     cluster: Option<Arc<Member>>,
     core: firn_service::Core,
     stop: oneshot::Sender<()>,
-    ended: JoinHandle<Result<(), ServeError>>,
+    server_task: JoinHandle<Result<(), ServeError>>,
 }
 
 pub(crate) struct Cluster {
-    broker: Arc<TestNetwork>,
+    test_network: Arc<TestNetwork>,
     /// The clock of each node.
     pub(crate) clocks: Vec<Arc<Skewed>>,
     dir: tempfile::TempDir,
@@ -176,7 +182,7 @@ impl Cluster {
     fn new(nodes: usize) -> Self {
         Self {
             connection_threads: ConnectionThreads::Runtime,
-            broker: Arc::default(),
+            test_network: Arc::default(),
             clocks: (0..nodes).map(|_| Arc::default()).collect(),
             dir: tempfile::tempdir().unwrap(),
             http: (0..nodes).map(|_| free_port()).collect(),
@@ -217,7 +223,7 @@ impl Cluster {
 
     async fn start_as(&mut self, config: Config, at: usize) -> Result<(), ServeError> {
         let transport = TestTransport {
-            broker: Arc::clone(&self.broker),
+            test_network: Arc::clone(&self.test_network),
             address: config.peer_addr.clone().unwrap_or_default(),
             runtime: Arc::default(),
             sockets: None,
@@ -226,18 +232,18 @@ impl Cluster {
             clock: self.clocks[at].clone(),
             ..Env::os(2)
         };
-        let server = Server::start_wired(env, config, &transport).await?;
+        let server = Server::start_with_network(env, config, &transport).await?;
         let server = server.with_connection_threads(self.connection_threads);
         let (cluster, core) = (server.cluster().cloned(), server.core().clone());
         let (stop, stopped) = oneshot::channel();
-        let ended = tokio::spawn(server.run(async {
+        let server_task = tokio::spawn(server.run(async {
             let _ = stopped.await;
         }));
         self.running[at] = Some(Running {
             cluster,
             core,
             stop,
-            ended,
+            server_task,
         });
         Ok(())
     }
@@ -315,22 +321,22 @@ impl Cluster {
             cluster,
             core,
             stop,
-            ended,
+            server_task,
         } = self.running[at].take().unwrap();
         drop((cluster, core));
         stop.send(()).unwrap();
-        ended.await.unwrap().unwrap();
+        server_task.await.unwrap().unwrap();
     }
 
     /// Partitions a node from all others, in both directions.
     pub(crate) fn unplug(&self, at: usize) -> Node {
         let address = format!("127.0.0.1:{}", at + 1);
-        self.broker.nodes.lock().remove(&address).unwrap()
+        self.test_network.nodes.lock().remove(&address).unwrap()
     }
 
     pub(crate) fn plug(&self, at: usize, node: Node) {
         let address = format!("127.0.0.1:{}", at + 1);
-        self.broker.nodes.lock().insert(address, node);
+        self.test_network.nodes.lock().insert(address, node);
     }
 
     pub(crate) async fn send(
@@ -355,7 +361,7 @@ impl Cluster {
 
     /// Makes each node execute commands itself, as it does when the leader is too old to accept forwarded commands.
     pub(crate) fn set_local_execution(&self, is_on: bool) {
-        self.broker
+        self.test_network
             .appear_as_old_builds
             .store(is_on, Ordering::Relaxed);
     }

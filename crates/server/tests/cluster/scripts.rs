@@ -185,7 +185,7 @@ impl Script {
     /// One attempt of [`Script::run`]. Returns `None` if a step exceeded its time limit.
     async fn try_run(&self, target: &Target<'_>, multi: bool) -> Option<Vec<String>> {
         let mut connections: BTreeMap<&str, Resp> = BTreeMap::new();
-        let mut kept = BTreeMap::new();
+        let mut captures = BTreeMap::new();
         let mut differences = Vec::new();
         let mut first = Resp::connect(target.nodes[0]).await;
         assert_eq!(first.run(&["FLUSHALL"]).await, ok());
@@ -193,7 +193,11 @@ impl Script {
             cluster.set_local_execution(multi);
         }
         for step in &self.steps {
-            if step.except.iter().any(|except| target.is(except, multi)) {
+            if step
+                .except
+                .iter()
+                .any(|except| target.is_skipped_by(except, multi))
+            {
                 continue;
             }
             tokio::time::sleep(step.pause).await;
@@ -203,7 +207,10 @@ impl Script {
                 connections.insert(name, Resp::connect(node).await);
             }
             let connection = connections.get_mut(name).unwrap();
-            let commands = step.commands.iter().map(|text| words(&fill(text, &kept)));
+            let commands = step
+                .commands
+                .iter()
+                .map(|text| words(&fill(text, &captures)));
             let started_at = tokio::time::Instant::now();
             let shown = target
                 .send_pipeline(connection, commands.collect(), multi)
@@ -216,7 +223,7 @@ impl Script {
             }
             let mut pairs = shown.iter().zip(&step.replies);
             if shown.len() != step.replies.len()
-                || !pairs.all(|(line, wanted)| is(line, wanted, &mut kept))
+                || !pairs.all(|(line, wanted)| line_matches(line, wanted, &mut captures))
             {
                 differences.push(format!(
                     "{}:{}, {}{}:\n> {}\n{}\ninstead of\n{}\n",
@@ -235,7 +242,7 @@ impl Script {
 }
 
 impl Target<'_> {
-    fn is(&self, except: &Except, multi: bool) -> bool {
+    fn is_skipped_by(&self, except: &Except, multi: bool) -> bool {
         match except {
             Except::Target(name) => name == self.name || multi && name == "multi",
             Except::Before(from) => self.version.is_some_and(|version| version < *from),
@@ -294,16 +301,18 @@ impl Target<'_> {
 }
 
 /// Substitutes values captured from earlier replies into a command.
-fn fill(command: &str, kept: &BTreeMap<String, String>) -> String {
-    kept.iter().fold(command.to_owned(), |text, (name, value)| {
-        text.replace(&format!("{{{name}}}"), value)
-    })
+fn fill(command: &str, captures: &BTreeMap<String, String>) -> String {
+    captures
+        .iter()
+        .fold(command.to_owned(), |text, (name, value)| {
+            text.replace(&format!("{{{name}}}"), value)
+        })
 }
 
-/// Whether `line` matches the pattern `wanted`. Stores captures in `kept`.
-fn is(line: &str, wanted: &str, kept: &mut BTreeMap<String, String>) -> bool {
+/// Whether `line` matches the pattern `wanted`. Adds the captured text to `captures`.
+fn line_matches(line: &str, wanted: &str, captures: &mut BTreeMap<String, String>) -> bool {
     let parts = wanted.split_once('{');
-    let Some((head, (any, tail))) =
+    let Some((head, (placeholder, tail))) =
         parts.and_then(|(head, rest)| Some((head, rest.split_once('}')?)))
     else {
         return line == wanted;
@@ -312,15 +321,15 @@ fn is(line: &str, wanted: &str, kept: &mut BTreeMap<String, String>) -> bool {
     let Some(text) = rest.and_then(|rest| rest.strip_suffix(tail)) else {
         return false;
     };
-    if let Some((from, to)) = any.split_once("..") {
+    if let Some((from, to)) = placeholder.split_once("..") {
         let (from, to): (i64, i64) = (from.parse().unwrap(), to.parse().unwrap());
         return text
             .parse()
             .is_ok_and(|number| (from..=to).contains(&number));
     }
-    any.is_empty()
-        || kept
-            .entry(any.to_owned())
+    placeholder.is_empty()
+        || captures
+            .entry(placeholder.to_owned())
             .or_insert_with(|| text.to_owned())
             == text
 }

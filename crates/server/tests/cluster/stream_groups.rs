@@ -53,7 +53,7 @@ async fn check(client: &mut Resp, key: &str, owners: &BTreeMap<u64, &str>) {
 
 /// Cuts the counters off the group and the consumers of the stream `s`. Returns the bytes cut off the group.
 fn remove_counters(data: &Path) -> usize {
-    let (db, mut cut) = (Db::open(data, Options::default()).unwrap(), 0);
+    let (db, mut removed_bytes) = (Db::open(data, Options::default()).unwrap(), 0);
     for namespace in db.namespaces() {
         let mut batch = WriteBatch::new();
         let mut scan = db
@@ -67,7 +67,7 @@ fn remove_counters(data: &Path) -> usize {
                 _ => continue,
             };
             if len == OLD_GROUP_BYTES {
-                cut = scan.value().len() - len;
+                removed_bytes = scan.value().len() - len;
             }
             batch
                 .put(&namespace, scan.key(), &scan.value()[..len])
@@ -76,7 +76,7 @@ fn remove_counters(data: &Path) -> usize {
         db.write(batch, &WriteOptions::default()).unwrap();
     }
     db.close().unwrap();
-    cut
+    removed_bytes
 }
 
 #[tokio::test(flavor = "multi_thread")]

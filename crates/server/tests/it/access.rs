@@ -446,7 +446,7 @@ async fn tokens_are_shown_once_and_can_be_revoked() {
     assert!(!shown.text().contains(&token[5..]));
     let mut resp = Resp::connect(server.resp.unwrap()).await;
     assert_eq!(resp.run(&["AUTH", "robot", &token]).await, ok());
-    let taken = send(
+    let revoked = send(
         &server,
         &admin,
         "PUT",
@@ -454,7 +454,7 @@ async fn tokens_are_shown_once_and_can_be_revoked() {
         b"{\"delete_token\":\"ci\"}",
     )
     .await;
-    assert_eq!(taken.status, 204);
+    assert_eq!(revoked.status, 204);
     assert_eq!(
         send(&server, &bearer, "GET", "/v1/keys/a", b"")
             .await

@@ -174,10 +174,10 @@ async fn every_sample_of_the_metrics_is_described() {
             assert!(types.insert(name, kind).is_none(), "{name} is listed twice");
         } else if !line.starts_with("# HELP ") {
             let name = line.split(['{', ' ']).next().unwrap();
-            let histogram_name = ["_bucket", "_sum", "_count"]
+            let histogram_kind = ["_bucket", "_sum", "_count"]
                 .iter()
                 .find_map(|suffix| types.get(name.strip_suffix(suffix)?));
-            let kind = types.get(name).or(histogram_name);
+            let kind = types.get(name).or(histogram_kind);
             assert!(kind.is_some(), "{line}");
         }
     }

@@ -136,7 +136,7 @@ impl Case {
 }
 
 /// Reads one response, up to the length in its headers, from a connection that may stay open.
-async fn answer(stream: &mut TcpStream, head_only: bool) -> Reply {
+async fn read_response(stream: &mut TcpStream, head_only: bool) -> Reply {
     let mut bytes = Vec::new();
     let reading = async {
         loop {
@@ -145,7 +145,11 @@ async fn answer(stream: &mut TcpStream, head_only: bool) -> Reply {
             }
             let mut chunk = [0; 4096];
             let read = stream.read(&mut chunk).await.unwrap();
-            assert!(read > 0, "cut after {:?}", String::from_utf8_lossy(&bytes));
+            assert!(
+                read > 0,
+                "closed after {:?}",
+                String::from_utf8_lossy(&bytes)
+            );
             bytes.extend_from_slice(&chunk[..read]);
         }
     };
@@ -236,7 +240,7 @@ async fn every_case_passes_in_its_dialect() {
         let mut stream = server.connect().await;
         for case in cases(file).iter().filter(|case| !case.skip && !case.alone) {
             stream.write_all(&case.request()).await.unwrap();
-            let reply = answer(&mut stream, case.method == "HEAD").await;
+            let reply = read_response(&mut stream, case.method == "HEAD").await;
             check(file, case, &reply);
             if reply.header("connection") == Some("close") {
                 stream = server.connect().await;
@@ -265,7 +269,7 @@ async fn the_rate_limit_is_per_connection_and_resets() {
     let mut stream = server.connect().await;
     for round in 1..=case.repeat.unwrap() {
         stream.write_all(&request).await.unwrap();
-        let reply = answer(&mut stream, false).await;
+        let reply = read_response(&mut stream, false).await;
         match round {
             11 => check("kv-json", &case, &reply),
             _ => assert_eq!(reply.status, 200),
@@ -274,7 +278,7 @@ async fn the_rate_limit_is_per_connection_and_resets() {
     assert_eq!(server.get("/health").await.status, 200);
     clock.advance(Duration::from_secs(5));
     stream.write_all(&request).await.unwrap();
-    assert_eq!(answer(&mut stream, false).await.status, 200);
+    assert_eq!(read_response(&mut stream, false).await.status, 200);
     server.stop().await;
 }
 
@@ -333,12 +337,12 @@ async fn an_overload_is_reported_in_the_dialect() {
     let case = case("kv-verbs", "overloaded-put");
     let mut stream = server.connect().await;
     stream.write_all(&case.request()).await.unwrap();
-    let reply = answer(&mut stream, false).await;
+    let reply = read_response(&mut stream, false).await;
     check("kv-verbs", &case, &reply);
     assert_eq!(reply.header("retry-after"), Some("1"));
     drop(all);
     stream.write_all(&case.request()).await.unwrap();
-    assert_eq!(answer(&mut stream, false).await.status, 200);
+    assert_eq!(read_response(&mut stream, false).await.status, 200);
     server.stop().await;
 }
 
@@ -599,8 +603,8 @@ async fn an_invalid_request_is_refused_and_the_connection_stays_open() {
             413,
             "limits.batch_ops is 2",
         ),
-        ("GET", "/kv/%zz", "", 400, "no escape"),
-        ("GET", "/v1/%zz", "", 400, "no escape"),
+        ("GET", "/kv/%zz", "", 400, "invalid percent-encoding"),
+        ("GET", "/v1/%zz", "", 400, "invalid percent-encoding"),
         (
             "GET",
             "/kv/read/%zz",
@@ -645,7 +649,7 @@ async fn an_invalid_request_is_refused_and_the_connection_stays_open() {
         big.len()
     );
     stream.write_all(request.as_bytes()).await.unwrap();
-    assert_eq!(answer(&mut stream, false).await.status, 413);
+    assert_eq!(read_response(&mut stream, false).await.status, 413);
     // A truncated body stores nothing.
     let mut stream = server.connect().await;
     let cut =

@@ -257,11 +257,11 @@ async fn batches_are_all_or_nothing() {
     let exists: Vec<_> = found.found.iter().map(|f| f.entry.is_some()).collect();
     assert_eq!(exists, [true, false, true, false]);
     assert_eq!(found.found[0].entry.as_ref().unwrap().key, "a");
-    let exists = GetRequest {
+    let in_namespace = GetRequest {
         namespace: "n".into(),
         ..get_of(b"there")
     };
-    let _: GetResponse = rpc.call("/firn.v1.KV/Get", exists).await.unwrap();
+    let _: GetResponse = rpc.call("/firn.v1.KV/Get", in_namespace).await.unwrap();
 
     // The second operation's condition fails, so the first is not applied either.
     let failing = Op {
@@ -583,11 +583,11 @@ async fn malformed_and_unknown_requests_are_client_errors() {
         .insert("grpc-encoding", "gzip".parse().unwrap());
     let outcome = rpc.raw("/firn.v1.KV/Get", compressed).await;
     assert_eq!(outcome.unwrap_err().code(), Code::Unimplemented);
-    let mut short_deadline = Request::new(Bytes::new());
-    short_deadline
+    let mut invalid_deadline = Request::new(Bytes::new());
+    invalid_deadline
         .metadata_mut()
         .insert("grpc-timeout", "soon".parse().unwrap());
-    let outcome = rpc.raw("/firn.v1.KV/Get", short_deadline).await;
+    let outcome = rpc.raw("/firn.v1.KV/Get", invalid_deadline).await;
     refused(outcome, Code::InvalidArgument, "invalid_argument");
     server.stop().await;
 }
@@ -720,17 +720,17 @@ async fn health_is_reported_and_watched_until_the_server_stops() {
     let range = Request::new(Bytes::new());
     let mut range = rpc.stream("/firn.v1.KV/Range", range).await.unwrap();
     assert!(range.message().await.unwrap().is_some());
-    let (ended, _dir) = server.begin_stop();
+    let (server_task, _dir) = server.begin_stop();
     let last = watch.message().await.unwrap();
     assert_eq!(read(last), ServingStatus::NotServing);
     assert!(watch.message().await.unwrap().is_none());
-    assert!(!ended.is_finished());
+    assert!(!server_task.is_finished());
     let mut messages = 1;
     while range.message().await.unwrap().is_some() {
         messages += 1;
     }
     assert_eq!(messages, 24);
-    ended.await.unwrap().unwrap();
+    server_task.await.unwrap().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -741,14 +741,14 @@ async fn reflection_lists_the_services() {
     let server = Running::start().await;
     let rpc = Rpc::to(&server).await;
     for version in ["v1", "v1alpha"] {
-        let send_request = |request| ServerReflectionRequest {
+        let request_of = |request| ServerReflectionRequest {
             host: String::new(),
             message_request: Some(request),
         };
         let message = [
-            send_request(MessageRequest::ListServices(String::new())),
-            send_request(MessageRequest::FileContainingSymbol("firn.v1.KV".into())),
-            send_request(MessageRequest::FileContainingSymbol(
+            request_of(MessageRequest::ListServices(String::new())),
+            request_of(MessageRequest::FileContainingSymbol("firn.v1.KV".into())),
+            request_of(MessageRequest::FileContainingSymbol(
                 "firn.v1.Nonsense".into(),
             )),
         ];

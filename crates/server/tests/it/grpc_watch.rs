@@ -300,12 +300,12 @@ async fn a_stopping_server_reports_its_progress() {
         watch.events(1).await,
         [event(1, 1, "default", put("a", "1"))]
     );
-    let (ended, _dir) = server.begin_stop();
+    let (server_task, _dir) = server.begin_stop();
     let last = watch.message().await.unwrap().unwrap();
     assert_eq!((last.progress, last.events.len()), (1, 0));
     let outcome = watch.message().await;
     refused(outcome, Code::Unavailable, "shutting_down");
-    ended.await.unwrap().unwrap();
+    server_task.await.unwrap().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -339,12 +339,12 @@ async fn a_client_that_does_not_read_is_disconnected() {
     for key in 0..16 {
         server.put(&format!("/v1/keys/{key}"), &value).await;
     }
-    let cut = async {
+    let watch_closed = async {
         while server.metric("firn_watches").await > 0 {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), cut)
+    tokio::time::timeout(Duration::from_secs(30), watch_closed)
         .await
         .unwrap();
     // A new watch resumes from the requested version.

@@ -86,7 +86,7 @@ async fn requests_in_flight_are_finished_and_idle_connections_closed() {
     assert!(line.starts_with(b"HTTP/1.1 100"));
     busy.write_all(b"abc").await.unwrap();
 
-    let (ended, _dir) = server.begin_stop();
+    let (server_task, _dir) = server.begin_stop();
     // The idle connection is closed first.
     let mut rest = Vec::new();
     idle.read_to_end(&mut rest).await.unwrap();
@@ -94,11 +94,11 @@ async fn requests_in_flight_are_finished_and_idle_connections_closed() {
     while TcpStream::connect(address).await.is_ok() {
         tokio::task::yield_now().await;
     }
-    assert!(!ended.is_finished());
+    assert!(!server_task.is_finished());
     busy.write_all(b"def").await.unwrap();
     let reply = read_reply(&mut busy).await;
     assert_eq!(reply.status, 204);
-    ended.await.unwrap().unwrap();
+    server_task.await.unwrap().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -109,9 +109,9 @@ async fn requests_are_aborted_after_the_drain_timeout() {
     stuck.write_all(b"PUT /v1/keys/a HTTP/1.1\r\nhost: localhost\r\nexpect: 100-continue\r\ncontent-length: 6\r\n\r\n").await.unwrap();
     let mut line = [0; 25];
     stuck.read_exact(&mut line).await.unwrap();
-    let (ended, _dir) = server.begin_stop();
-    let ended = tokio::time::timeout(Duration::from_secs(30), ended).await;
-    ended
+    let (server_task, _dir) = server.begin_stop();
+    let server_task = tokio::time::timeout(Duration::from_secs(30), server_task).await;
+    server_task
         .expect("the server waits for a client that never sends")
         .unwrap()
         .unwrap();

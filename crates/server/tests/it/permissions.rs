@@ -45,7 +45,7 @@ fn operations_without_a_permission_are_listed() {
         )
     };
     let rows = routes.chain(methods).chain(commands);
-    let free: BTreeSet<_> = rows
+    let unrestricted: BTreeSet<_> = rows
         .filter(|(_, need)| needs_no_permission(need))
         .map(|(name, _)| name)
         .collect();
@@ -53,7 +53,7 @@ fn operations_without_a_permission_are_listed() {
         .split(',')
         .map(|name| name.trim().to_owned())
         .collect();
-    assert_eq!(free, listed);
+    assert_eq!(unrestricted, listed);
 }
 
 /// Starts a server with access control and a second database.
@@ -130,9 +130,9 @@ async fn a_transaction_ends_with_the_permissions_of_its_user() {
     let boss = User::make(protocols.http, &admin, "boss", &["read", "admin"], &[]).await;
     let mut resp = protocols.resp(&boss).await;
     resp.pipeline(&["MULTI", "GET a", "CONFIG GET *"]).await;
-    let cut = b"{\"grants\":[\"read\"]}";
+    let narrowed = b"{\"grants\":[\"read\"]}";
     assert_eq!(
-        send(protocols.http, &admin, "PUT", "/v1/users/boss", cut).await,
+        send(protocols.http, &admin, "PUT", "/v1/users/boss", narrowed).await,
         204
     );
     let done = resp.line("EXEC").await;

@@ -73,7 +73,7 @@ impl User {
     /// Calls a gRPC method as this user and returns the status code.
     pub(crate) async fn call(&self, rpc: &Rpc, path: &str, message: impl Message) -> Code {
         let message = message.encode_to_vec().into();
-        called(rpc, path, message, Some(self)).await
+        call_status(rpc, path, message, Some(self)).await
     }
 
     /// Sends an HTTP request as this user and returns the status code.
@@ -133,12 +133,12 @@ impl Protocols {
             let (method, path) = (method.to_uppercase(), path.as_str());
             let head = (method == "GET" && !path.ends_with("/watch")).then_some("HEAD");
             for method in [Some(method.as_str()), head].into_iter().flatten() {
-                let unknown = self.status(method, path, None).await;
+                let anonymous_result = self.status(method, path, None).await;
                 let is_open = matches!(need, Requirement::Open);
                 assert_eq!(
-                    unknown != 401,
+                    anonymous_result != 401,
                     is_open,
-                    "{method} {path} without credentials: {unknown}"
+                    "{method} {path} without credentials: {anonymous_result}"
                 );
                 for user in users {
                     if selection == UserSelection::Refused && user.has(need) {
@@ -200,18 +200,18 @@ impl Protocols {
     async fn check_grpc(self, users: &[User], selection: UserSelection) {
         let rpc = Rpc::at(&format!("http://{}", self.http)).await;
         for (path, need) in methods::permissions() {
-            let unknown = called(&rpc, path, message(path), None).await;
+            let anonymous_result = call_status(&rpc, path, message(path), None).await;
             let is_open = need == Requirement::Open;
             assert_eq!(
-                unknown != Code::Unauthenticated,
+                anonymous_result != Code::Unauthenticated,
                 is_open,
-                "{path} without credentials: {unknown:?}"
+                "{path} without credentials: {anonymous_result:?}"
             );
             for user in users {
                 if selection == UserSelection::Refused && user.has(need) {
                     continue;
                 }
-                let code = called(&rpc, path, message(path), Some(user)).await;
+                let code = call_status(&rpc, path, message(path), Some(user)).await;
                 let (name, is_refused) = (&user.name, code == Code::PermissionDenied);
                 assert_ne!(code, Code::Unauthenticated, "{path} by {name}");
                 assert_eq!(is_refused, !user.has(need), "{path} by {name}: {code:?}");
@@ -223,14 +223,14 @@ impl Protocols {
         for command in commands() {
             let (words, need) = (words(command), need(command));
             let mut anonymous = Resp::connect(self.resp).await;
-            let unknown = anonymous.run(&strs(&words)).await;
+            let anonymous_result = anonymous.run(&strs(&words)).await;
             let requires_login =
-                matches!(&unknown, Reply::Error(text) if text.starts_with("NOAUTH"));
+                matches!(&anonymous_result, Reply::Error(text) if text.starts_with("NOAUTH"));
             // `HELLO` also replies `NOAUTH`.
             let is_open = need == Requirement::Open && command.name != "hello";
             assert_eq!(
                 requires_login, !is_open,
-                "{words:?} without credentials: {unknown:?}"
+                "{words:?} without credentials: {anonymous_result:?}"
             );
             if need == Requirement::Open {
                 // Skip these: failed logins are delayed.
@@ -401,7 +401,7 @@ fn words(command: &Command) -> Vec<String> {
 }
 
 /// Returns the status code of a gRPC call, or [`Code::Ok`] if a stream starts.
-async fn called(rpc: &Rpc, path: &str, message: Bytes, user: Option<&User>) -> Code {
+async fn call_status(rpc: &Rpc, path: &str, message: Bytes, user: Option<&User>) -> Code {
     let mut request = Request::new(message);
     if let Some(user) = user {
         let header = user.bearer().parse().unwrap();

@@ -31,7 +31,7 @@ async fn a_client_has_one_burst_and_rate_across_all_protocols() {
     assert_eq!(reply.header("ratelimit"), Some("\"client\";r=3;t=1"));
     let reply = server.get("/v1/keys/none").await;
     assert_eq!(reply.header("ratelimit"), Some("\"client\";r=2;t=1"));
-    // gRPC requests share the burst allowance with HTTP.
+    // gRPC requests share the token bucket with HTTP.
     let rpc = Rpc::to(&server).await;
     let get = async || {
         rpc.call::<GetResponse>("/firn.v1.KV/Get", GetRequest::default())

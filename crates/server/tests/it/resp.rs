@@ -782,7 +782,7 @@ async fn commands_are_rate_limited() {
             "{text}"
         );
     }
-    // Connections of the same client share one burst allowance.
+    // Connections of the same client share one token bucket.
     let mut other = Resp::connect(server.resp.unwrap()).await;
     assert!(other.line("GET a").await.error().contains("limits.rate"));
     // A transaction is aborted if one of its commands was rate-limited.

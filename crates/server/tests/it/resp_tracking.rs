@@ -11,7 +11,7 @@ async fn start() -> (Running, Resp, Resp) {
 }
 
 /// Returns the keys of the next invalidation message.
-async fn changed(client: &mut Resp) -> Reply {
+async fn next_invalidation(client: &mut Resp) -> Reply {
     let pushed = client.reply().await;
     assert_eq!(pushed.items()[0], bulk("invalidate"), "{pushed:?}");
     pushed.items()[1].clone()
@@ -33,24 +33,24 @@ async fn a_tracked_key_is_invalidated_by_writes_over_any_protocol() {
     assert_eq!(client.line("GET none").await, Reply::Null);
     other.line("SET b 1").await;
     other.line("SET a 2").await;
-    assert_eq!(changed(&mut client).await, keys(&["a"]));
+    assert_eq!(next_invalidation(&mut client).await, keys(&["a"]));
     // A key is invalidated only once until the client reads it again.
     other.line("SET a 3").await;
     client.line("GET a").await;
     server.put("/v1/keys/a", b"4").await;
-    assert_eq!(changed(&mut client).await, keys(&["a"]));
+    assert_eq!(next_invalidation(&mut client).await, keys(&["a"]));
     // Invalidations also cover newly created keys, large collections, and expired keys.
     other.line("HSET none f v").await;
-    assert_eq!(changed(&mut client).await, keys(&["none"]));
+    assert_eq!(next_invalidation(&mut client).await, keys(&["none"]));
     let refused = client.line("CLIENT TRACKING off nonsense").await;
     assert!(refused.error().contains("syntax"), "{refused:?}");
     client.line("HGETALL none").await;
     other.line("HSET none f w").await;
-    assert_eq!(changed(&mut client).await, keys(&["none"]));
+    assert_eq!(next_invalidation(&mut client).await, keys(&["none"]));
     other.line("SET short 1 PX 400").await;
     assert_eq!(client.line("GET short").await, bulk("1"));
     clock.advance(std::time::Duration::from_secs(1));
-    assert_eq!(changed(&mut client).await, keys(&["short"]));
+    assert_eq!(next_invalidation(&mut client).await, keys(&["short"]));
     // Reads in transactions and scripts are tracked too.
     client.line("MULTI").await;
     client.line("GET a").await;
@@ -61,13 +61,13 @@ async fn a_tracked_key_is_invalidated_by_writes_over_any_protocol() {
     other.line("MSET a 5 b 5").await;
     let mut invalidated = Vec::new();
     while invalidated.len() < 2 {
-        invalidated.extend(changed(&mut client).await.items().to_vec());
+        invalidated.extend(next_invalidation(&mut client).await.items().to_vec());
     }
     invalidated.sort_by_key(Reply::text);
     assert_eq!(invalidated, [bulk("a"), bulk("b")]);
     client.line("GET a").await;
     other.line("FLUSHALL").await;
-    assert_eq!(changed(&mut client).await, Reply::Null);
+    assert_eq!(next_invalidation(&mut client).await, Reply::Null);
     let line = client.line("CLIENT INFO").await.text();
     assert!(
         line.contains("flags=t") && line.contains("redir=0"),
@@ -91,7 +91,7 @@ async fn tracking_options_select_the_invalidations() {
     client.line("CLIENT CACHING yes").await;
     client.pipeline(&["GET b", "GET c"]).await;
     other.line("MSET a 1 c 1 b 1").await;
-    assert_eq!(changed(&mut client).await, keys(&["b"]));
+    assert_eq!(next_invalidation(&mut client).await, keys(&["b"]));
     let refused = client.line("CLIENT TRACKING on BCAST").await;
     assert!(refused.error().contains("switch BCAST"), "{refused:?}");
     client.line("CLIENT TRACKING off").await;
@@ -103,7 +103,7 @@ async fn tracking_options_select_the_invalidations() {
     client.pipeline(&["SET user:1 x", "INCR user:2"]).await;
     other.line("SET a 1").await;
     other.line("SET job:7 1").await;
-    assert_eq!(changed(&mut client).await, keys(&["job:7"]));
+    assert_eq!(next_invalidation(&mut client).await, keys(&["job:7"]));
     let info = client.line("CLIENT TRACKINGINFO").await;
     let flags = ["on", "bcast", "noloop"].map(bulk);
     assert_eq!(info.items()[1], Reply::Set(flags.to_vec()));
@@ -284,7 +284,7 @@ async fn a_store_at_maxmemory_refuses_writes() {
     server.stop().await;
 }
 
-/// A client in a blocking command whose wake-up is delayed or rejected neither loses its turn nor holds up others.
+/// A client in a blocking command whose wake-up is delayed or rejected keeps its queue position and delays no others.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_paused_blocked_client_keeps_its_turn() {
     let (server, mut client, mut other) = start().await;
@@ -301,8 +301,8 @@ async fn a_paused_blocked_client_keeps_its_turn() {
     assert_eq!(client.reply().await.items()[1], bulk("one"));
     // A blocked command that is rejected when it wakes up.
     fill(&server).await;
-    let step = crate::resp_client::encode(&[b"BLMOVE", b"jobs", b"done", b"LEFT", b"LEFT", b"0"]);
-    client.send(&step).await;
+    let blmove = crate::resp_client::encode(&[b"BLMOVE", b"jobs", b"done", b"LEFT", b"LEFT", b"0"]);
+    client.send(&blmove).await;
     while !other.line("CLIENT LIST").await.text().contains("flags=b") {}
     other.line("CONFIG SET maxmemory 1kb").await;
     server

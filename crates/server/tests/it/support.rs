@@ -42,7 +42,7 @@ pub(crate) struct Running {
     /// TLS certificates of the listeners.
     pub(crate) tls: Option<Arc<Tls>>,
     stop: oneshot::Sender<()>,
-    ended: JoinHandle<Result<(), ServeError>>,
+    server_task: JoinHandle<Result<(), ServeError>>,
     pub(crate) dir: tempfile::TempDir,
 }
 
@@ -89,7 +89,7 @@ impl Running {
         let (dialects, service) = (server.dialect_addrs(), server.core().clone());
         let tls = server.tls().cloned();
         let (stop, stopped) = oneshot::channel();
-        let ended = tokio::spawn(server.run(async {
+        let server_task = tokio::spawn(server.run(async {
             let _ = stopped.await;
         }));
         let client = Client::connect(&address.to_string()).unwrap();
@@ -101,7 +101,7 @@ impl Running {
             service,
             tls,
             stop,
-            ended,
+            server_task,
             dir,
         }
     }
@@ -112,20 +112,20 @@ impl Running {
             client,
             service,
             stop,
-            ended,
+            server_task,
             dir,
             ..
         } = self;
         drop((client, service));
         stop.send(()).unwrap();
-        ended.await.unwrap().unwrap();
+        server_task.await.unwrap().unwrap();
         dir
     }
 
     /// Starts the shutdown without waiting for it to finish.
     pub(crate) fn begin_stop(self) -> (JoinHandle<Result<(), ServeError>>, tempfile::TempDir) {
         self.stop.send(()).unwrap();
-        (self.ended, self.dir)
+        (self.server_task, self.dir)
     }
 
     pub(crate) async fn connect(&self) -> TcpStream {

@@ -8,7 +8,7 @@ use crate::resp::commands::{CommandResult, container};
 use crate::resp::parse::Args;
 use crate::resp::session::{CommandError, SYNTAX, Session, command_error, is_help};
 
-fn top(s: &Session) -> impl Iterator<Item = &'static Command> + Clone + use<> {
+fn top_level_commands(s: &Session) -> impl Iterator<Item = &'static Command> + Clone + use<> {
     s.table.rows.iter().filter(|c| c.container().is_none())
 }
 
@@ -56,7 +56,7 @@ fn describe_keys(s: &mut Session, command: &Command) {
         s.out.array(0);
         return;
     }
-    let counted = command.is("movablekeys");
+    let has_key_count = command.is("movablekeys");
     s.out.array(1);
     s.out.map(3);
     s.out.bulk(b"flags");
@@ -72,11 +72,11 @@ fn describe_keys(s: &mut Session, command: &Command) {
         s.out.bulk(b"index");
         s.out.int(index);
     };
-    begin(s, if counted { 1 } else { first });
+    begin(s, if has_key_count { 1 } else { first });
     s.out.bulk(b"find_keys");
     s.out.map(2);
     s.out.bulk(b"type");
-    let (kind, fields) = if counted {
+    let (kind, fields) = if has_key_count {
         (
             "keynum",
             [("keynumidx", 0), ("firstkey", 1), ("keystep", 2)],
@@ -101,16 +101,16 @@ pub(crate) fn command(s: &mut Session, args: Args<'_>) -> CommandResult {
     if is_help(args) {
         return container(s, args);
     }
-    let count = top(s).count();
+    let count = top_level_commands(s).count();
     s.out.array(count);
-    for command in top(s) {
+    for command in top_level_commands(s) {
         describe(s, command);
     }
     Ok(())
 }
 
 pub(crate) fn command_count(s: &mut Session, _: Args<'_>) -> CommandResult {
-    let count = top(s).count();
+    let count = top_level_commands(s).count();
     s.out.count(count);
     Ok(())
 }
@@ -217,7 +217,7 @@ fn document(s: &mut Session, command: &Command) {
 
 pub(crate) fn command_docs(s: &mut Session, args: Args<'_>) -> CommandResult {
     let wanted: Vec<_> = if args.len() == 2 {
-        top(s).collect()
+        top_level_commands(s).collect()
     } else {
         args.from(2)
             .iter()

@@ -37,7 +37,7 @@ fn parameters(s: &Session) -> Vec<(&'static str, String)> {
         ("requirepass", String::new()),
         (
             "slowlog-log-slower-than",
-            shared.slow_log.given_threshold().to_string(),
+            shared.slow_log.raw_threshold().to_string(),
         ),
         ("slowlog-max-len", shared.slow_log.max_len().to_string()),
         ("slaveof", String::new()),
@@ -53,7 +53,7 @@ const HIDDEN: [(&str, &str); 2] = [
 ];
 
 /// Whether `name` is one of the service's `Encodings` parameters.
-fn shared_limit(s: &Session, name: &str) -> bool {
+fn is_encoding_parameter(s: &Session, name: &str) -> bool {
     let mut all = s.service().encodings().all();
     all.any(|(known, _)| known == name)
 }
@@ -171,7 +171,7 @@ pub(crate) fn config_set(s: &mut Session, args: Args<'_>) -> CommandResult {
                         *ignored = value;
                     }
                 }
-                _ if shared_limit(s, &name) => {
+                _ if is_encoding_parameter(s, &name) => {
                     let value = number()?;
                     if !check_only {
                         s.service().encodings().set(&name, value);

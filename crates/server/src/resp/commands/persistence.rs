@@ -33,11 +33,11 @@ fn acked_replicas(s: &Session, cluster: &Cluster) -> i64 {
     let last = status.last_index.unwrap_or(0);
     let has_writes =
         |m: &&MemberReply| m.lag.is_some_and(|lag| last.saturating_sub(lag) >= written);
-    let counted = voters
+    let confirmed = voters
         .filter(|m| m.node != status.node)
         .filter(has_writes)
         .count();
-    i64::try_from(counted.max(majority)).unwrap_or(i64::MAX)
+    i64::try_from(confirmed.max(majority)).unwrap_or(i64::MAX)
 }
 
 /// Parses a timeout in milliseconds.

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use super::Socket;
 use crate::net::input_buffer::Peer;
-use crate::resp::blocked::Ended;
+use crate::resp::blocked::UnblockReason;
 use crate::resp::session::Session;
 
 /// How long a blocked command may take to leave its queue after its client is gone. Then it is dropped, so that it
@@ -55,11 +55,11 @@ async fn wait_blocked<T>(
     let mut has_waited = false;
     if let Some(blocked) = &mut session.blocked {
         has_waited = blocked.request.since_ms.is_some();
-        if blocked.counted.is_none() {
+        if blocked.blocked_guard.is_none() {
             // Ignore a `CLIENT UNBLOCK` that arrived too late for the previous command.
             socket.poll_mailbox(&mut Context::from_waker(std::task::Waker::noop()))?;
             socket.unblock = None;
-            blocked.counted = Some(core.count_blocked());
+            blocked.blocked_guard = Some(core.count_blocked());
             socket.client.record_blocked(true);
         }
     }
@@ -85,7 +85,7 @@ async fn wait_blocked<T>(
     match waited {
         Ok((Some(outcome), _)) => Ok(outcome),
         Ok((None, false)) => Ok(call.await),
-        // A client that has only closed its sending side gets the data that was there when it asked.
+        // A client that has only closed its sending side gets the data that was there when it sent the command.
         Ok((None, true)) if !has_waited => timeout(FIRST_TRY_TIMEOUT, call)
             .await
             .map_err(|_| super::disconnected()),
@@ -109,9 +109,13 @@ fn must_end(
         return Ok(Some(false));
     };
     match socket.unblock.take() {
-        Some(true) => blocked.ended = Some(Ended::WithError),
-        Some(false) => blocked.ended = Some(Ended::AsTimeout),
-        None if socket.leaving => drop(blocked.ended.get_or_insert(Ended::AsTimeout)),
+        Some(true) => blocked.unblock_reason = Some(UnblockReason::WithError),
+        Some(false) => blocked.unblock_reason = Some(UnblockReason::AsTimeout),
+        None if socket.shutting_down => drop(
+            blocked
+                .unblock_reason
+                .get_or_insert(UnblockReason::AsTimeout),
+        ),
         None => {}
     }
     Ok(
@@ -119,7 +123,7 @@ fn must_end(
             Peer::Gone => Some(true),
             Peer::Overflowing => Some(false),
             Peer::Connected | Peer::Sending => {
-                (needs_check || blocked.ended.is_some() || is_paused && blocked.writes)
+                (needs_check || blocked.unblock_reason.is_some() || is_paused && blocked.writes)
                     .then_some(false)
             }
         },

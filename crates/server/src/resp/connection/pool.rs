@@ -29,7 +29,7 @@ pub(super) async fn run(
         // Publish pending events now, so that subscribers do not wait while this client reads a streamed reply.
         session.acked();
     }
-    let mut moved = tokio::task::spawn_blocking(move || {
+    let mut pool_task = tokio::task::spawn_blocking(move || {
         connection.session.may_block = true;
         // Do not count the thread switch as command time.
         connection.session.start_clock();
@@ -42,7 +42,7 @@ pub(super) async fn run(
             biased;
             // If the write fails, `parts` is dropped, and the command fails at its next part.
             Some(part) = parts.recv() => socket.write_bytes(&part, true).await?,
-            done = &mut moved => break done.map_err(io::Error::other)?,
+            done = &mut pool_task => break done.map_err(io::Error::other)?,
         }
     };
     while let Ok(part) = parts.try_recv() {

@@ -14,7 +14,7 @@ fn is_any(arg: &[u8], words: &[&str]) -> bool {
 }
 
 /// Returns the first `shown` arguments with access tokens redacted, then one placeholder for any remaining arguments.
-fn cut(args: Args<'_>, shown: usize) -> impl Iterator<Item = &[u8]> {
+fn redact_after(args: Args<'_>, shown: usize) -> impl Iterator<Item = &[u8]> {
     let head = args.iter().take(shown);
     head.map(|arg| if is_token(arg) { REDACTED } else { arg })
         .chain((shown < args.len()).then_some(REDACTED))
@@ -38,7 +38,7 @@ pub(crate) fn client_args(args: Args<'_>, has_failed: bool) -> impl Iterator<Ite
         () if is_any(name, &["command"]) => until_keyword(args),
         () => args.len(),
     };
-    cut(args, shown)
+    redact_after(args, shown)
 }
 
 /// The redacted arguments of a command that a script called. If scripts cannot run the command, only its name is shown.
@@ -48,10 +48,10 @@ pub(crate) fn script_args(args: Args<'_>) -> impl Iterator<Item = &[u8]> {
             args.get(0),
             &["ping", "echo", "time", "publish", "spublish"],
         );
-    cut(args, if is_runnable { args.len() } else { 1 })
+    redact_after(args, if is_runnable { args.len() } else { 1 })
 }
 
 /// The arguments of an unknown command. If the server has users, any of them may belong to a mistyped `AUTH`.
 pub(crate) fn unknown_command_args(args: Args<'_>, has_users: bool) -> impl Iterator<Item = &[u8]> {
-    cut(args, if has_users { 1 } else { until_keyword(args) })
+    redact_after(args, if has_users { 1 } else { until_keyword(args) })
 }

@@ -22,7 +22,7 @@ impl Session {
     /// # Errors
     /// [`Wait::FrontEnd`] while the check is pending, or wrong credentials.
     pub fn log_in(&mut self, credentials: Credentials) -> Result<(), CommandError> {
-        let Some(outcome) = self.logged_in.take() else {
+        let Some(outcome) = self.login_result.take() else {
             self.login = Some(credentials);
             return Err(Wait::FrontEnd.into());
         };
@@ -33,7 +33,7 @@ impl Session {
                 self.serve(service);
                 // Check again: users may have changed during the password check, and the new user may not be allowed to
                 // keep the existing subscriptions.
-                self.look_up_caller();
+                self.refresh_caller();
                 if let Some(reason) = self.revoked {
                     self.closing = true;
                     return Err(command_error(reason));
@@ -58,22 +58,22 @@ impl Session {
     }
 
     /// Records the result of the login from [`Session::take_login`].
-    pub fn answered(&mut self, outcome: Result<Caller, Error>) {
-        self.logged_in = Some(outcome);
+    pub fn set_login_result(&mut self, outcome: Result<Caller, Error>) {
+        self.login_result = Some(outcome);
     }
 
     /// Resets the caller to its state before `AUTH`: the certificate's user, `default`, or unauthenticated.
-    pub fn forget_caller(&mut self) {
+    pub fn reset_caller(&mut self) {
         let access = self.shared.core.access();
         self.generation = access.generation();
         let by_certificate = log_in_by_certificate(&self.shared, &self.client);
         self.is_anonymous = by_certificate.is_none();
         let caller = by_certificate.or_else(|| access.without_credentials(None));
-        self.become_caller(caller.unwrap_or_else(Caller::unauthenticated));
+        self.set_caller(caller.unwrap_or_else(Caller::unauthenticated));
     }
 
     /// Sets the connection's caller.
-    fn become_caller(&mut self, caller: Caller) {
+    fn set_caller(&mut self, caller: Caller) {
         let caller = self.shared.core.access().for_commands(caller);
         self.allowed = allowed_for(self.table, &caller);
         self.client.names.lock().user = caller.name().to_owned();
@@ -97,7 +97,7 @@ impl Session {
     /// Applies changes of users. Returns `false` if the connection must close. No plain writes may be pending.
     pub fn check_login(&mut self) -> bool {
         if self.is_login_outdated() {
-            self.look_up_caller();
+            self.refresh_caller();
         }
         self.revoked.is_none()
     }
@@ -114,22 +114,22 @@ impl Session {
 
     /// Reloads the user's permissions, or revokes the connection.
     #[cold]
-    pub(super) fn look_up_caller(&mut self) {
+    pub(super) fn refresh_caller(&mut self) {
         let (access, before) = (self.shared.core.access(), self.context.service().caller());
         self.generation = access.generation();
-        let now = access.current_caller(before);
-        let has_ended = now.is_none() && !before.is_unauthenticated();
+        let current = access.current_caller(before);
+        let is_revoked = current.is_none() && !before.is_unauthenticated();
         // An anonymous client can continue like a new connection, unless it has work in progress.
         let has_state = self.queue.is_some() || self.blocked.is_some() || self.is_listening();
-        match now {
-            None if has_ended && (has_state || !self.is_anonymous) => {
+        match current {
+            None if is_revoked && (has_state || !self.is_anonymous) => {
                 self.revoked = Some(LOGIN_ENDED);
-                return self.become_caller(Caller::unauthenticated());
+                return self.set_caller(Caller::unauthenticated());
             }
             Some(caller) if !self.is_anonymous && caller.user().is_some() => {
-                self.become_caller(caller)
+                self.set_caller(caller)
             }
-            _ => self.forget_caller(),
+            _ => self.reset_caller(),
         }
         if !self.may_keep_listening() {
             self.revoked = Some(SUBSCRIPTION_DENIED);
@@ -173,7 +173,7 @@ impl Session {
 
     /// Refuses a command that the client may not run.
     #[inline]
-    pub fn need_command(&self, row: u16) -> Result<(), CommandError> {
+    pub fn check_command(&self, row: u16) -> Result<(), CommandError> {
         match self.may_run(row) {
             true => Ok(()),
             false => Err(self.refuse_command(row)),
@@ -201,7 +201,7 @@ impl Session {
     }
 
     /// Refuses channels that the client may not use.
-    pub(super) fn need_channels(
+    pub(super) fn check_channels(
         &self,
         command: &Command,
         args: Args<'_>,

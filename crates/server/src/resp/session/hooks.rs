@@ -18,7 +18,7 @@ impl Session {
     // ---- CLIENT PAUSE ---------------------------------------------------------------------------
 
     /// Whether a command may write data or publish a message.
-    fn changes(&self, command: &Command) -> bool {
+    fn may_write(&self, command: &Command) -> bool {
         let is_match = |command: &Command| {
             command.flags.writes || matches!(command.name, "publish" | "spublish" | "pfcount")
         };
@@ -44,7 +44,7 @@ impl Session {
             return None;
         }
         let now = self.service().clock().monotonic();
-        self.shared.pause.delay(now, || self.changes(command))
+        self.shared.pause.delay(now, || self.may_write(command))
     }
 
     // ---- MONITOR --------------------------------------------------------------------------------
@@ -52,17 +52,17 @@ impl Session {
     /// Whether a command accesses the keyspace, which monitors must not do.
     #[cold]
     pub(super) fn uses_data(&self, command: &Command) -> bool {
-        command.keys.0 > 0 || command.is("readonly") || self.changes(command)
+        command.keys.0 > 0 || command.is("readonly") || self.may_write(command)
     }
 
     /// Sends a command to the monitors. Administrative commands are omitted.
     #[cold]
-    pub(crate) fn show(&self, command: &Command, args: Args<'_>, has_failed: bool) {
+    pub(crate) fn feed_monitors(&self, command: &Command, args: Args<'_>, has_failed: bool) {
         if !command.is("admin") {
             let (now, db, address) = (self.now_ms(), self.db, &self.client.address);
             self.shared
                 .monitors
-                .show(now, db, address, redact::client_args(args, has_failed));
+                .broadcast(now, db, address, redact::client_args(args, has_failed));
         }
     }
 
@@ -95,7 +95,10 @@ impl Session {
                 let version = entry.as_ref().map_or(0, |entry| entry.version.0);
                 let found = (version, entry.and_then(|entry| entry.expires_at_ms));
                 let is_last = attempt == MAX_ATTEMPTS;
-                if shared.trackers.refine((self.db, key), id, found, is_last) {
+                if shared
+                    .trackers
+                    .finish_read((self.db, key), id, found, is_last)
+                {
                     break;
                 }
             }
@@ -105,10 +108,10 @@ impl Session {
 
     /// Resets `CLIENT CACHING`, which applies to one command or one transaction.
     #[cold]
-    pub(super) fn end_exception(&mut self, command: &Command) {
+    pub(super) fn reset_caching_override(&mut self, command: &Command) {
         let is_finished = self.queue.is_none() && command.container() != Some("client");
         if let Some(opts) = self.tracking.as_mut().filter(|_| is_finished) {
-            opts.is_exception = false;
+            opts.has_caching_override = false;
         }
     }
 

@@ -94,7 +94,7 @@ impl Session {
             durability: Some(self.durability),
             at_least: self.written,
             is_stale: self.stale,
-            is_fresh: self.fresh,
+            is_fresh: self.has_read_barrier,
             ..CommandRequest::of(commands)
         }
     }
@@ -150,12 +150,12 @@ impl Session {
             return false;
         }
         let mut commands = Arc::unwrap_or_clone(request).commands;
-        let answered = match outcome {
+        let completed = match outcome {
             Ok(response) => self.reply_to_pipeline(&commands, response),
             Err(error) => self.fail_pipeline(&commands, &error),
         };
-        if answered < commands.len() || commands.size() <= KEPT_PIPELINE_BYTES {
-            commands.remove_first(answered);
+        if completed < commands.len() || commands.size() <= KEPT_PIPELINE_BYTES {
+            commands.remove_first(completed);
             self.pipeline = commands;
         }
         self.record_created_watched_keys();
@@ -214,7 +214,7 @@ impl Session {
         }
         self.written = self.written.max(response.index);
         // The leader's reply may reflect writes after this node's last read barrier.
-        self.fresh &= response.index.is_some();
+        self.has_read_barrier &= response.index.is_some();
         self.add_events(std::mem::take(&mut response.events));
         for &calls in &response.script_calls {
             self.tally(Count { calls, ns: 0 });

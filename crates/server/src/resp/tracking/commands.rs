@@ -16,7 +16,7 @@ const NO_CACHING: CommandError = command_error(
     "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled",
 );
 
-fn id_of(s: &Session, text: &[u8]) -> Result<u64, CommandError> {
+fn redirect_id(s: &Session, text: &[u8]) -> Result<u64, CommandError> {
     let id = integer(text).ok_or(NOT_AN_INTEGER)?;
     let id = u64::try_from(id).ok();
     let id = id.filter(|id| s.shared.clients.lock().contains_key(id));
@@ -52,7 +52,7 @@ struct Options {
     opts_out: bool,
 }
 
-fn read(s: &Session, args: Args<'_>) -> Result<Options, CommandError> {
+fn parse_options(s: &Session, args: Args<'_>) -> Result<Options, CommandError> {
     let mut options = Options::default();
     let opts = &mut options.opts;
     let mut at = 3;
@@ -66,7 +66,7 @@ fn read(s: &Session, args: Args<'_>) -> Result<Options, CommandError> {
                         "ERR A client can only redirect to a single other client",
                     ));
                 }
-                opts.redirect = Some(id_of(s, args.get(at))?);
+                opts.redirect = Some(redirect_id(s, args.get(at))?);
             }
             b"prefix" if has_more => {
                 at += 1;
@@ -84,7 +84,7 @@ fn read(s: &Session, args: Args<'_>) -> Result<Options, CommandError> {
 }
 
 /// Validates the options and merges them with the client's current tracking state.
-fn options_of(s: &Session, options: Options) -> Result<TrackingOptions, CommandError> {
+fn merge_options(s: &Session, options: Options) -> Result<TrackingOptions, CommandError> {
     let Options {
         mut opts,
         mut prefixes,
@@ -145,7 +145,7 @@ fn options_of(s: &Session, options: Options) -> Result<TrackingOptions, CommandE
 }
 
 pub(crate) fn tracking(s: &mut Session, args: Args<'_>) -> CommandResult {
-    let options = read(s, args)?;
+    let options = parse_options(s, args)?;
     match args.get(2).to_ascii_lowercase().as_slice() {
         b"on" => {}
         b"off" => {
@@ -155,7 +155,7 @@ pub(crate) fn tracking(s: &mut Session, args: Args<'_>) -> CommandResult {
         }
         _ => return Err(SYNTAX),
     }
-    let opts = options_of(s, options)?;
+    let opts = merge_options(s, options)?;
     if matches!(opts.keys, TrackingMode::Broadcast(_)) {
         // `BCAST` reveals the names of all keys.
         s.service().caller().require_global(Right::Read)?;
@@ -185,7 +185,9 @@ pub(crate) fn caching(s: &mut Session, args: Args<'_>) -> CommandResult {
     let opts = s.tracking.as_mut().ok_or(NO_CACHING)?;
     match (args.get(2).to_ascii_lowercase().as_slice(), &opts.keys) {
         (_, TrackingMode::Read | TrackingMode::Broadcast(_)) => return Err(NO_CACHING),
-        (b"yes", TrackingMode::OptIn) | (b"no", TrackingMode::OptOut) => opts.is_exception = true,
+        (b"yes", TrackingMode::OptIn) | (b"no", TrackingMode::OptOut) => {
+            opts.has_caching_override = true
+        }
         (b"yes", _) => {
             return Err(command_error(
                 "ERR CLIENT CACHING YES is only valid when tracking is enabled in OPTIN mode.",
@@ -218,7 +220,7 @@ pub(crate) fn trackinginfo(s: &mut Session, _: Args<'_>) -> CommandResult {
     match &s.tracking {
         None => flags = vec!["off"],
         Some(opts) => {
-            match (&opts.keys, opts.is_exception) {
+            match (&opts.keys, opts.has_caching_override) {
                 (TrackingMode::Read, _) => {}
                 (TrackingMode::OptIn, true) => flags.extend(["optin", "caching-yes"]),
                 (TrackingMode::OptIn, false) => flags.push("optin"),

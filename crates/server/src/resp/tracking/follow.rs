@@ -60,20 +60,20 @@ async fn follow(shared: &Shared, from: u64) -> Result<()> {
     };
     let mut feed = service.watch(query, Changes::default()).await?;
     while shared.trackers.from().is_some() {
-        let (back, has_ended) = service
+        let (returned_feed, is_caught_up) = service
             .blocking(move || {
-                let has_ended = feed.fill(CHUNK_BYTES)?;
-                Ok((feed, has_ended))
+                let is_caught_up = feed.fill(CHUNK_BYTES)?;
+                Ok((feed, is_caught_up))
             })
             .await?;
-        feed = back;
+        feed = returned_feed;
         let changes = std::mem::take(&mut feed.sink);
         if changes.is_all {
-            shared.trackers.all_changed(None);
+            shared.trackers.invalidate_all(None);
         }
         let now_ms = shared.core.time_ms();
         shared.trackers.changed(&changes.keys, now_ms);
-        if has_ended {
+        if is_caught_up {
             tokio::select! {
                 () = feed.changed() => {}
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
@@ -95,7 +95,7 @@ pub(crate) async fn run(shared: Arc<Shared>, mut phase: Receiver<Phase>) {
                 tracing::debug!(%error.detail, "changefeed failed; invalidating all client caches");
                 tokio::time::sleep(POLL_INTERVAL).await;
                 let next = shared.core.engine_stats().last_seqno.0 + 1;
-                shared.trackers.all_changed(Some(next));
+                shared.trackers.invalidate_all(Some(next));
             }
         }
     };

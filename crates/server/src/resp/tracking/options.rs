@@ -24,7 +24,7 @@ pub struct TrackingOptions {
     /// `NOLOOP`: no invalidations for the client's own writes.
     pub no_loop: bool,
     /// Whether `CLIENT CACHING` applies to the next command.
-    pub is_exception: bool,
+    pub has_caching_override: bool,
 }
 
 impl TrackingOptions {
@@ -32,8 +32,8 @@ impl TrackingOptions {
     pub fn tracks_reads(&self) -> bool {
         match self.keys {
             TrackingMode::Read => true,
-            TrackingMode::OptIn => self.is_exception,
-            TrackingMode::OptOut => !self.is_exception,
+            TrackingMode::OptIn => self.has_caching_override,
+            TrackingMode::OptOut => !self.has_caching_override,
             TrackingMode::Broadcast(_) => false,
         }
     }

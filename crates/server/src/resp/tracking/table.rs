@@ -74,7 +74,7 @@ type Invalidations = BTreeMap<u64, Vec<(Vec<u8>, u64)>>;
 struct State {
     trackers: BTreeMap<u64, Tracker>,
     keys: HashMap<Key, TrackedKey>,
-    due: BTreeSet<(u64, Key)>,
+    expiries: BTreeSet<(u64, Key)>,
     /// The version from which the changefeed is followed, or `None` if it is not followed.
     from: Option<u64>,
 }
@@ -94,7 +94,7 @@ impl State {
         if let Some(tracked) = self.keys.get_mut(key) {
             tracked.readers.retain_mut(|(reader, seen)| {
                 let is_old = match seen {
-                    // The read in progress may still see this change, so `refine` decides.
+                    // The read in progress may still see this change, so `finish_read` decides.
                     ReadState::Reading(newest) if version < u64::MAX => {
                         *newest = version;
                         return self.trackers.contains_key(reader);
@@ -114,7 +114,7 @@ impl State {
                 && let Some(tracked) = self.keys.remove(key)
                 && let Some(at) = tracked.expires_at_ms
             {
-                self.due.remove(&(at, key.clone()));
+                self.expiries.remove(&(at, key.clone()));
             }
         }
     }
@@ -139,7 +139,7 @@ impl Trackers {
         self.has_prefixes.load(Ordering::Relaxed)
     }
 
-    fn count_prefixes(&self, state: &State) {
+    fn update_has_prefixes(&self, state: &State) {
         let mut trackers = state.trackers.values();
         let has = trackers.any(|tracker| matches!(tracker.opts.keys, TrackingMode::Broadcast(_)));
         self.has_prefixes.store(has, Ordering::Relaxed);
@@ -150,7 +150,7 @@ impl Trackers {
         let state = &mut *self.state.lock();
         state.trackers.insert(tracker.client.id, tracker);
         state.from.get_or_insert(version + 1);
-        self.count_prefixes(state);
+        self.update_has_prefixes(state);
         self.tracking_enabled.notify_one();
     }
 
@@ -158,10 +158,10 @@ impl Trackers {
     pub(crate) fn leave(&self, id: u64) {
         let state = &mut *self.state.lock();
         state.trackers.remove(&id);
-        self.count_prefixes(state);
+        self.update_has_prefixes(state);
         if state.trackers.is_empty() {
             state.keys = HashMap::new();
-            state.due = BTreeSet::new();
+            state.expiries = BTreeSet::new();
         }
     }
 
@@ -187,9 +187,9 @@ impl Trackers {
         }
         let readers = &mut state.keys.entry(key).or_default().readers;
         // A reader whose earlier read was denied is still `Reading`, and must read again.
-        let known = readers.iter().find(|(id, _)| *id == reader);
-        let is_new = !matches!(known, Some((_, ReadState::Version(_))));
-        if known.is_none() {
+        let existing = readers.iter().find(|(id, _)| *id == reader);
+        let is_new = !matches!(existing, Some((_, ReadState::Version(_))));
+        if existing.is_none() {
             if readers.len() >= PRUNE_THRESHOLD && readers.len().is_power_of_two() {
                 readers.retain(|(id, _)| state.trackers.contains_key(id));
             }
@@ -201,7 +201,7 @@ impl Trackers {
 
     /// Records the version and expiry that a reader found after `track_read`. Returns `false` if the key has changed
     /// since, so that the caller must read it again. If `is_last`, sends an invalidation instead.
-    pub(crate) fn refine(
+    pub(crate) fn finish_read(
         &self,
         (db, key): (usize, &[u8]),
         reader: u64,
@@ -234,10 +234,10 @@ impl Trackers {
         let old = std::mem::replace(&mut tracked.expires_at_ms, expires_at_ms);
         if old != expires_at_ms {
             if let Some(at) = old {
-                state.due.remove(&(at, key.clone()));
+                state.expiries.remove(&(at, key.clone()));
             }
             if let Some(at) = expires_at_ms {
-                state.due.insert((at, key));
+                state.expiries.insert((at, key));
             }
         }
         true
@@ -251,8 +251,8 @@ impl Trackers {
             state.change((key, *version), &mut invalidated);
             state.change_prefix(&key.1, *version, &mut invalidated);
         }
-        while state.due.first().is_some_and(|(at, _)| *at <= now_ms) {
-            let Some((at, key)) = state.due.pop_first() else {
+        while state.expiries.first().is_some_and(|(at, _)| *at <= now_ms) {
+            let Some((at, key)) = state.expiries.pop_first() else {
                 break;
             };
             // The key may have a different expiry by now.
@@ -276,10 +276,10 @@ impl Trackers {
     }
 
     /// Invalidates every client's whole cache. If `version` is set, the changefeed restarts there.
-    pub(super) fn all_changed(&self, version: Option<u64>) {
+    pub(super) fn invalidate_all(&self, version: Option<u64>) {
         let state = &mut *self.state.lock();
         state.keys = HashMap::new();
-        state.due = BTreeSet::new();
+        state.expiries = BTreeSet::new();
         if version.is_some() {
             state.from = version;
         }
@@ -356,7 +356,7 @@ mod tests {
             // A reader whose first read was denied must read again.
             assert!(trackers.track_read(0, b"a", reader));
             assert!(trackers.track_read(0, b"a", reader));
-            assert!(trackers.refine((0, b"a"), reader, (version, None), false));
+            assert!(trackers.finish_read((0, b"a"), reader, (version, None), false));
             assert!(!trackers.track_read(0, b"a", reader));
         }
         let change = |db, name: &str, version| ((db, name.as_bytes().to_vec()), version);
@@ -374,16 +374,16 @@ mod tests {
             "the client has not read the key again"
         );
         assert_eq!(invalidated(&mut inbox_two), ["a"]);
-        // A change between `track_read` and `refine` is either seen by the read or causes a retry.
+        // A change between `track_read` and `finish_read` is either seen by the read or causes a retry.
         assert!(trackers.track_read(0, b"a", 1));
         trackers.changed(&[change(0, "a", 17)], 0);
-        assert!(!trackers.refine((0, b"a"), 1, (16, None), false));
+        assert!(!trackers.finish_read((0, b"a"), 1, (16, None), false));
         trackers.changed(&[change(0, "a", 18)], 0);
-        assert!(trackers.refine((0, b"a"), 1, (18, None), false));
+        assert!(trackers.finish_read((0, b"a"), 1, (18, None), false));
         assert_eq!(invalidated(&mut inbox_one), [""; 0]);
         assert!(trackers.track_read(0, b"b", 1));
         trackers.changed(&[change(0, "b", 19)], 0);
-        assert!(trackers.refine((0, b"b"), 1, (14, None), true));
+        assert!(trackers.finish_read((0, b"b"), 1, (14, None), true));
         assert_eq!(invalidated(&mut inbox_one), ["b"]);
     }
 
@@ -394,15 +394,15 @@ mod tests {
         trackers.join(one, 0);
         for (key, at) in [(b"a", 10), (b"b", 20)] {
             trackers.track_read(0, key, 1);
-            trackers.refine((0, key), 1, (1, Some(at)), false);
+            trackers.finish_read((0, key), 1, (1, Some(at)), false);
         }
         trackers.changed(&[((0, b"a".to_vec()), 2)], 5);
         assert_eq!(invalidated(&mut received), ["a"]);
         trackers.track_read(0, b"a", 1);
-        trackers.refine((0, b"a"), 1, (2, Some(30)), false);
+        trackers.finish_read((0, b"a"), 1, (2, Some(30)), false);
         trackers.changed(&[], 20);
         assert_eq!(invalidated(&mut received), ["b"]);
-        trackers.all_changed(Some(50));
+        trackers.invalidate_all(Some(50));
         trackers.changed(&[], 100);
         assert_eq!(invalidated(&mut received), ["*"]);
         assert_eq!(trackers.from(), Some(50));

@@ -225,13 +225,13 @@ async fn probe_all(lines: &[&str]) {
             !is_error(&reply) || line.starts_with("OBJECT FREQ"),
             "{line}: {reply:?}"
         );
-        let open: Vec<usize> = (1..valid.len())
+        let variable_positions: Vec<usize> = (1..valid.len())
             .filter(|at| !is_fixed(&valid[*at]))
             .collect();
         let joined: ArgBuffer = valid.iter().collect();
         let row = COMMANDS.row_of(joined.args()).unwrap();
         let writes = COMMANDS.rows[usize::from(row)].flags.writes;
-        for &at in &open {
+        for &at in &variable_positions {
             if writes {
                 samples::reset_keys_of(&mut client, line).await;
             }
@@ -243,7 +243,7 @@ async fn probe_all(lines: &[&str]) {
         }
         for key in KEYS {
             let mut command = valid.clone();
-            for &at in &open {
+            for &at in &variable_positions {
                 if rng.one_in(2) {
                     command[at] = EXTREMES[rng.index(EXTREMES.len())].into();
                 }

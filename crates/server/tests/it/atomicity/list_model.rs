@@ -13,7 +13,7 @@ use crate::resp_client::{Reply, bulk, ok};
 struct Model {
     rng: Rng,
     lists: [VecDeque<String>; 2],
-    names: usize,
+    element_count: usize,
     steps: Vec<(String, Reply)>,
 }
 
@@ -22,9 +22,9 @@ fn array<'a>(elements: impl IntoIterator<Item = &'a String>) -> Reply {
 }
 
 impl Model {
-    fn fresh(&mut self) -> String {
-        self.names += 1;
-        format!("e{}", self.names)
+    fn new_element(&mut self) -> String {
+        self.element_count += 1;
+        format!("e{}", self.element_count)
     }
 
     /// An index that is often near an end, and sometimes negative or out of range. Also returns it resolved.
@@ -112,7 +112,7 @@ impl Model {
     }
 
     fn insert(&mut self, key: usize, is_before: bool, pivot: &str) -> String {
-        let element = self.fresh();
+        let element = self.new_element();
         let list = &mut self.lists[key];
         let reply = match list.iter().position(|one| one == pivot) {
             Some(at) => {
@@ -139,12 +139,12 @@ impl Model {
         let count = [1, 1, 2, 3, 70, 140][self.rng.index(6)];
         match self.rng.below(16) {
             0 | 1 => {
-                let elements = (0..count).map(|_| self.fresh()).collect();
+                let elements = (0..count).map(|_| self.new_element()).collect();
                 self.push(key, is_left, elements);
             }
             2 => {
                 // A gap of any width next to an end, and usually an insert into it.
-                let (width, edge) = ([1, 2, 130, 256, 520][self.rng.index(5)], self.fresh());
+                let (width, edge) = ([1, 2, 130, 256, 520][self.rng.index(5)], self.new_element());
                 self.push(
                     key,
                     is_left,
@@ -168,7 +168,8 @@ impl Model {
             10 => {
                 if let Some(at) = at {
                     // Some elements exceed the inline limit by their size alone.
-                    let element = self.fresh() + &"x".repeat(if count > 100 { 4_100 } else { 0 });
+                    let element =
+                        self.new_element() + &"x".repeat(if count > 100 { 4_100 } else { 0 });
                     self.steps
                         .push((format!("LSET {key} {index} {element}"), ok()));
                     self.lists[key][at] = element;
@@ -221,7 +222,7 @@ async fn lists_behave_like_a_deque() {
         let mut model = Model {
             rng: Rng::new(seed),
             lists: Default::default(),
-            names: 0,
+            element_count: 0,
             steps: Vec::new(),
         };
         for round in 0..40 {

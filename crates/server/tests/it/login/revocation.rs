@@ -144,13 +144,13 @@ async fn a_subscription_is_not_handed_to_a_user_who_may_not_have_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_connection_of_a_certificate_ends_with_its_user() {
     let (ca, dir) = (authority(1), tempfile::tempdir().unwrap());
-    let (certified, files) = tls::client_tls(dir.path(), &ca, "ada");
+    let (client_tls, files) = tls::client_tls(dir.path(), &ca, "ada");
     let server = tls::start(&ca, |config| {
         config.access_control = true;
         config.tls_client_ca = Some(files.ca);
     })
     .await;
-    let address = tls::tunnel(server.resp.unwrap(), &certified, &[]).await;
+    let address = tls::tunnel(server.resp.unwrap(), &client_tls, &[]).await;
     let mut admin = Resp::connect(address).await;
     assert_eq!(
         admin.run(&["AUTH", "admin", &admin_secret(&server)]).await,
