@@ -58,7 +58,7 @@ async fn a_single_server_matches_redis() {
 #[tokio::test]
 #[ignore = "needs redis-server: cargo xtask redis"]
 async fn a_follower_matches_redis() {
-    let mut cluster = Cluster::alone();
+    let mut cluster = Cluster::on_loopback();
     cluster.builds = [binary(), binary(), binary()];
     cluster.start_all();
     cluster.transfer_lead_to(0);

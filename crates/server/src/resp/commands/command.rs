@@ -8,7 +8,7 @@ use crate::resp::commands::{CommandResult, container};
 use crate::resp::parse::Args;
 use crate::resp::session::{CommandError, SYNTAX, Session, command_error, is_help};
 
-fn top(s: &Session) -> impl Iterator<Item = &'static Command> + Clone + use<> {
+fn top_level_commands(s: &Session) -> impl Iterator<Item = &'static Command> + Clone + use<> {
     s.table.rows.iter().filter(|c| c.container().is_none())
 }
 
@@ -168,16 +168,16 @@ pub(crate) fn command(s: &mut Session, args: Args<'_>) -> CommandResult {
     if is_help(args) {
         return container(s, args);
     }
-    let count = top(s).count();
+    let count = top_level_commands(s).count();
     s.out.array(count);
-    for command in top(s) {
+    for command in top_level_commands(s) {
         describe(s, command);
     }
     Ok(())
 }
 
 pub(crate) fn command_count(s: &mut Session, _: Args<'_>) -> CommandResult {
-    let count = top(s).count();
+    let count = top_level_commands(s).count();
     s.out.count(count);
     Ok(())
 }
@@ -284,7 +284,7 @@ fn document(s: &mut Session, command: &Command) {
 
 pub(crate) fn command_docs(s: &mut Session, args: Args<'_>) -> CommandResult {
     let wanted: Vec<_> = if args.len() == 2 {
-        top(s).collect()
+        top_level_commands(s).collect()
     } else {
         args.from(2)
             .iter()
