@@ -328,7 +328,11 @@ async fn an_own_write_is_invalidated_before_the_next_reply() {
         client.pipeline(&["GET a", "GET b"]).await;
         client.pipeline(write).await;
         client.send(b"PING\r\n").await;
-        assert_eq!(changed(&mut client).await, keys(&["a"]), "{write:?}");
+        assert_eq!(
+            next_invalidation(&mut client).await,
+            keys(&["a"]),
+            "{write:?}"
+        );
         assert_eq!(client.reply().await.text(), "PONG");
     }
     assert!(
