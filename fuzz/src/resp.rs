@@ -32,7 +32,7 @@ fn requests(data: &[u8], sizes: &[usize]) -> (Vec<Vec<Vec<u8>>>, Option<String>)
         }
         assert!(parser.missing_bytes(&buffer) <= MAX_BULK + 2);
         buffer.drain(..parser.consumed());
-        parser.removed();
+        parser.discard_consumed();
     }
     (found, None)
 }

@@ -336,7 +336,11 @@ fn back_up(env: &Env, args: &BackupArgs) -> Result<()> {
     let sent = sent.get();
     let (all, new) = (text::size(sent.total), text::size(sent.sent));
     let mut out = output::stdout();
-    writeln!(out, "{}: {all}, of which {new} were new", utc(base.time_ms))?;
+    writeln!(
+        out,
+        "{}: backed up {all}, uploaded {new}",
+        utc(base.time_ms)
+    )?;
     Ok(out.flush()?)
 }
 

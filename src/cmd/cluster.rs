@@ -70,6 +70,7 @@ pub(crate) enum ClusterAction {
     },
     /// Promote a learner that has caught up to a voter
     Promote {
+        /// Node ID
         #[arg(value_name = "NODE")]
         node: u64,
         #[command(flatten)]
@@ -77,6 +78,7 @@ pub(crate) enum ClusterAction {
     },
     /// Demote a voter to a learner
     Demote {
+        /// Node ID
         #[arg(value_name = "NODE")]
         node: u64,
         #[command(flatten)]
@@ -84,6 +86,7 @@ pub(crate) enum ClusterAction {
     },
     /// Remove a node permanently; its data directory must not be used again
     Remove {
+        /// Node ID
         #[arg(value_name = "NODE")]
         node: u64,
         /// Remove the node even if the remaining reachable nodes do not form a quorum
@@ -97,6 +100,7 @@ pub(crate) enum ClusterAction {
     },
     /// Transfer leadership to the given node, or to the most up-to-date one
     Transfer {
+        /// Node ID
         #[arg(value_name = "NODE")]
         node: Option<u64>,
         #[command(flatten)]

@@ -19,6 +19,7 @@ use crate::output;
     after_help = "Example:\n  mkdir -p ~/.local/share/bash-completion/completions\n  firn completions bash > ~/.local/share/bash-completion/completions/firn"
 )]
 pub(crate) struct CompletionsArgs {
+    /// Shell
     #[arg(value_enum, value_name = "SHELL")]
     pub(crate) shell: clap_complete::Shell,
 }
@@ -128,7 +129,7 @@ fn markdown() -> std::result::Result<String, std::fmt::Error> {
     writeln!(out, "# The command line\n")?;
     writeln!(
         out,
-        "Generated from the table of flags by `cargo xtask docs`; do not edit.\n"
+        "Generated from the help texts by `cargo xtask docs`; do not edit.\n"
     )?;
     if let Some(about) = root.get_about() {
         writeln!(out, "{about}\n")?;
@@ -174,7 +175,10 @@ fn section(
     };
     let is_setting = |arg: &&Arg| SETTINGS.iter().any(|setting| arg.get_id() == setting.key);
     let args = command.get_arguments().filter(shown);
-    let (settings, args): (Vec<&Arg>, Vec<&Arg>) = args.partition(is_setting);
+    // A command that takes only some settings lists them like other flags.
+    let takes_all = command.get_arguments().filter(is_setting).count() == SETTINGS.len();
+    let (settings, args): (Vec<&Arg>, Vec<&Arg>) =
+        args.partition(|arg| takes_all && is_setting(arg));
     if !args.is_empty() {
         writeln!(out, "| | |\n|---|---|")?;
         for arg in args {

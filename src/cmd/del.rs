@@ -18,6 +18,7 @@ use crate::text::{count, escape};
     after_help = "Examples:\n  firn del greeting logo.png\n  firn del --prefix tmp/ --dry-run\n  firn del --prefix tmp/ --yes"
 )]
 pub(crate) struct DelArgs {
+    /// Keys to delete
     #[arg(value_name = "KEY", required_unless_present_any = ["prefix", "start", "end"], conflicts_with_all = ["prefix", "start", "end"])]
     pub(crate) targets: Vec<OsString>,
     #[command(flatten)]
@@ -88,11 +89,14 @@ fn delete_range(args: &DelArgs) -> Result<()> {
         note(format_args!("{} keys would be deleted", count(keys)));
         return store.close();
     }
-    let to = range.end.as_deref().map_or("the last key".into(), |end| {
-        format!("before {}", escape(end))
-    });
+    let to = range
+        .end
+        .as_deref()
+        .map_or("to the last key".into(), |end| {
+            format!("up to, but excluding, \"{}\"", escape(end))
+        });
     let warning = format!(
-        "this deletes every key from \"{}\" to {to}",
+        "this deletes every key from \"{}\" {to}",
         escape(&range.start)
     );
     super::confirm(args.yes, &warning)?;

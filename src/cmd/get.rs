@@ -19,6 +19,7 @@ use crate::text::escape;
     after_help = "Examples:\n  firn get greeting\n  firn get logo.png > logo.png\n  firn get greeting --format json"
 )]
 pub(crate) struct GetArgs {
+    /// Key to read
     #[arg(value_name = "KEY")]
     pub(crate) key: OsString,
     /// Output format

@@ -30,6 +30,7 @@ pub(crate) enum NsAction {
     },
     /// Create a namespace (exit code 1 if it exists)
     Create {
+        /// Namespace name
         #[arg(value_name = "NAME")]
         name: String,
         #[command(flatten)]
@@ -37,6 +38,7 @@ pub(crate) enum NsAction {
     },
     /// Drop a namespace and all of its keys
     Drop {
+        /// Namespace name
         #[arg(value_name = "NAME")]
         name: String,
         /// Skip the confirmation prompt

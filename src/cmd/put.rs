@@ -22,6 +22,7 @@ use crate::store::{Access, Batch, Expiry, Op, Precondition, Store};
     after_help = "Examples:\n  firn put greeting 'hello, world'\n  firn put logo.png --file logo.png\n  date | firn put now -\n  firn put lock me --if-absent --ttl 30s"
 )]
 pub(crate) struct PutArgs {
+    /// Key to write
     #[arg(value_name = "KEY")]
     pub(crate) key: OsString,
     /// Value to store; `-` reads stdin

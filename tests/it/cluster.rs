@@ -277,13 +277,18 @@ impl Cluster {
     /// Waits until all running nodes are ready and see three voters.
     pub(crate) fn wait_until_all_ready(&self) {
         for at in self.running() {
-            let started_at = Instant::now();
+            let (started_at, mut membership_index) = (Instant::now(), None);
             loop {
                 let status = self.cluster_status(at).unwrap_or_default();
                 let members = status["members"].as_array().cloned().unwrap_or_default();
                 let voters = members.iter().filter(|m| m["role"] != "learner").count();
                 if status["trouble"].is_null() && voters == 3 {
-                    break;
+                    // Until the last promotion is committed, a quorum of the earlier voters is needed too.
+                    let index = status["last_index"].as_u64();
+                    if status["committed_index"].as_u64() >= *membership_index.get_or_insert(index)
+                    {
+                        break;
+                    }
                 }
                 assert!(
                     started_at.elapsed() < CLUSTER_TIMEOUT,

@@ -169,11 +169,17 @@ pub(crate) fn start_three_nodes(test_dir: &TestDir) -> Vec<Node> {
 pub(crate) fn wait_until_all_ready(nodes: &[Node], voters: usize) {
     for node in nodes {
         node.wait_until_ready();
-        until("a node is not a voter", || {
+        let last_index = until("a node is not a voter", || {
             let status = node.json("/v1/cluster");
             let members = status["members"].as_array()?;
             let voting = members.iter().filter(|member| member["role"] != "learner");
-            (voting.count() == voters).then_some(())
+            status["last_index"]
+                .as_u64()
+                .filter(|_| voting.count() == voters)
+        });
+        // Until the last promotion is committed, a quorum of the earlier voters is needed too.
+        until("the membership is not committed", || {
+            (node.json("/v1/cluster")["committed_index"].as_u64()? >= last_index).then_some(())
         });
     }
 }

@@ -17,7 +17,8 @@ const PIPELINE_STEPS: u64 = 50;
 /// A name, N, the commands that are repeated N times to fill the store, and the commands of one measured step.
 ///
 /// Commands are separated by `; `. `{i}` is the number of the repetition, and continues from N in the measured steps.
-/// `{r}` is a random number below N, and `{n}` is N. `{text}` is N bytes. The fill `watch` opens a watch on other keys.
+/// `{r}` is a random number from 1 to N, and `{n}` is N. `{text}` is N bytes.
+/// The fill `watch` opens a watch on other keys.
 type Scenario = (&'static str, u64, &'static str, &'static str);
 
 #[rustfmt::skip]
@@ -41,19 +42,19 @@ const SCENARIOS: &[Scenario] = &[
     ("watches", 1_000, "watch", "SET k{r} v"),
 ];
 
-/// Expands the commands of repetition `i`. A number in braces is a random number below it.
+/// Expands the commands of repetition `i`. A number in braces is a random number from 1 to that number.
 fn expand(template: &str, i: u64, n: u64) -> impl Iterator<Item = String> {
     template.split("; ").map(move |command| {
         let mut parts = command.split('{');
         let mut line = parts.next().unwrap_or_default().to_owned();
         for (name, rest) in parts.filter_map(|part| part.split_once('}')) {
             line += &match name {
-                "i" => i.to_string(),
+                "i" => (i + 1).to_string(),
                 "n" => n.to_string(),
                 "text" => (0..n)
                     .map(|at| char::from(b'a' + scatter(at, 26) as u8))
                     .collect(),
-                limit => scatter(i, limit.parse().unwrap_or(n)).to_string(),
+                limit => (1 + scatter(i, limit.parse().unwrap_or(n))).to_string(),
             };
             line += rest;
         }
@@ -117,7 +118,7 @@ pub(crate) fn run(firn: &Path, names: &[&str]) -> Result<bool> {
     }
     println!(
         "{:20}{:>10}{:>10}{:>10}{:>7}",
-        "scenario", "N", "µs at N", "at 10 N", "ratio"
+        "scenario", "N", "us at N", "at 10 N", "ratio"
     );
     let mut passed = true;
     for scenario @ &(name, n, ..) in SCENARIOS {

@@ -94,7 +94,7 @@ pub(crate) fn run(firn: &Path, minutes: u64) -> Result<bool> {
     Client::connect(&nodes[0].resp)?.pipeline(&[create_group])?;
     println!(
         "{:8}{:>12}{:>18}{:>16}{:>14}",
-        "third", "steps so far", "µs per command", "memory, MiB", "disk, MiB"
+        "third", "steps so far", "us per command", "memory, MiB", "disk, MiB"
     );
     let (mut next, mut thirds) = (0, Vec::new());
     for name in ["first", "middle", "last"] {

@@ -305,10 +305,15 @@ impl Choice {
     }
 }
 
-/// Sorts a reply whose order is unspecified, and removes idle times.
+/// Sorts a reply whose order is unspecified, and removes idle times and the location of a script's error.
 fn comparable(words: &[String], reply: Reply) -> Reply {
-    let Reply::Array(mut items) = reply else {
-        return reply;
+    let mut items = match reply {
+        Reply::Array(items) => items,
+        // Valkey leaves out the script's SHA-1.
+        Reply::Error(text) => {
+            return Reply::Error(text.split(" script: ").next().unwrap().to_owned());
+        }
+        other => return other,
     };
     match words[0].as_str() {
         "SMEMBERS" | "SUNION" | "SINTER" | "SDIFF" | "HKEYS" | "HVALS" => {

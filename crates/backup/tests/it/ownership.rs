@@ -76,7 +76,7 @@ fn a_damaged_header_is_reported_and_not_replaced() {
 }
 
 #[test]
-fn golden_head_of_an_encrypted_object() {
+fn golden_header_of_an_encrypted_object() {
     let harness = Harness::new(3, Some(SECRET));
     let repository = harness.shipper.repository().unwrap();
     let header = harness.storage.get(HEADER).unwrap().unwrap();

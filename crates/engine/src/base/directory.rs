@@ -76,9 +76,8 @@ fn is_part_of_node(fs: &dyn Fs, dir: &Path) -> Result<bool> {
 /// The error for an attempt to open a node's directory as a standalone database.
 pub(crate) fn node_dir_error(dir: &Path) -> Error {
     Error::InvalidArgument(format!(
-        "{} belongs to a node of a cluster, a replica whose newest writes are in its replicated log: only the node \
-         can open it. Start the node (firn serve with --peer-addr, as before) and connect to it, or open one of its \
-         checkpoints",
+        "{} is the data directory of a node of a cluster, and only that node can open it. Start the node (firn serve \
+         --peer-addr ADDR) and connect to it with --server, or open one of its checkpoints",
         dir.display()
     ))
 }

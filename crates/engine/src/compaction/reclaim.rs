@@ -10,6 +10,7 @@
 //! cut.
 
 use std::collections::VecDeque;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -88,9 +89,12 @@ fn rotate_for_deletes(core: &Arc<Core>) -> Result<()> {
     Ok(())
 }
 
-/// Whether a database with an external log should be cut although no memtable is full: either pending deletes would
-/// free space, or data has expired between the last cut and the last applied entry.
+/// Whether a database with an external log should be cut although no memtable is full: pending deletes would free
+/// space or slow down scans, or data has expired between the last cut and the last applied entry.
 pub fn wants_cut(core: &Core) -> bool {
+    if core.scans_want_cut.swap(false, Ordering::Relaxed) {
+        return true;
+    }
     let cut_ms = core.external.as_ref().map_or(0, External::cut_ms);
     let has_expired = |at_ms| cut_ms < at_ms && at_ms <= core.env.clock.unix_ms();
     if core.overview.next_expiry().is_some_and(has_expired) {

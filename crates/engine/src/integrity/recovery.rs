@@ -238,6 +238,7 @@ fn open_locked(
     let tables = TableCache::within(env.fs.most_open_files());
     let core = Arc::new(Core {
         urgency: Urgency::default(),
+        scans_want_cut: false.into(),
         pacer: Pacer::new(Arc::clone(&env.clock), settings.memtable_bytes as u64)
             .with_l0_trigger(settings.given.l0_compaction_trigger),
         external,

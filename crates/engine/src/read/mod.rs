@@ -912,6 +912,7 @@ impl Scan {
 impl Drop for Scan {
     fn drop(&mut self) {
         self.core.observer.counters.reading.entries(self.entries);
+        self.record_skipped_keys();
         if let Some(seqno) = self.pin {
             self.core.unpin(seqno);
         }

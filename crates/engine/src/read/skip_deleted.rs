@@ -1,8 +1,14 @@
 //! Lets scans skip long runs of deleted keys. A scan either seeks past a range that is already known to be empty, or
 //! finds the extent of the range and records it (see [`deleted_ranges`](crate::tree::deleted_ranges)).
+//!
+//! Tombstones that are scattered between live keys form no such range. Once scans have spent more time on them than a
+//! flush takes, the memtable is flushed early, so that a compaction can drop them.
 
 use std::ops::Bound;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use firn_io::exec::Priority;
 
 use super::{Scan, ScanOptions};
 use crate::base::error::Result;
@@ -17,6 +23,15 @@ pub(super) const PAUSE_INTERVAL: u64 = 128;
 const MAX_PAUSE_INTERVAL: u64 = 1 << 16;
 /// A scan at a snapshot discovers ranges only if at most this many operations were published after the snapshot.
 const MAX_SNAPSHOT_AGE: u64 = 1 << 16;
+
+/// A scan that skips fewer keys does not count toward an early flush.
+const MIN_SKIPPED_PER_SCAN: u64 = 64;
+/// An early flush needs at least this many skipped keys, which take about as long as the flush of a small memtable.
+const MIN_SKIPPED_PER_FLUSH: u64 = 200_000;
+/// An early flush also needs one skipped key for this many bytes of the memtable: about eight per entry.
+const MEMTABLE_BYTES_PER_SKIP: u64 = 16;
+/// A memtable with fewer tombstones is not the cause of the skips, and is not flushed early.
+const MIN_TOMBSTONES: usize = 4_096;
 
 /// State that a scan keeps between its pauses.
 #[derive(Debug)]
@@ -47,6 +62,47 @@ struct RangeProbe<'a> {
 }
 
 impl Scan {
+    /// Adds the keys that this scan has skipped to its tree's total, and starts an early flush if that is due.
+    #[inline]
+    pub(super) fn record_skipped_keys(&self) {
+        let (skipped, memtable) = (self.inner.skipped(), &self.state.active);
+        if skipped < MIN_SKIPPED_PER_SCAN || memtable.tombstone_count() < MIN_TOMBSTONES {
+            return;
+        }
+        let flush_cost =
+            MIN_SKIPPED_PER_FLUSH.max(memtable.memory_bytes() as u64 / MEMTABLE_BYTES_PER_SKIP);
+        if self.tree.skipped_keys.fetch_add(skipped, Ordering::Relaxed) + skipped >= flush_cost {
+            self.tree.skipped_keys.store(0, Ordering::Relaxed);
+            self.flush_early();
+        }
+    }
+
+    #[cold]
+    fn flush_early(&self) {
+        let Some(schedule) = self.core.schedule else {
+            return;
+        };
+        if self.core.external.is_some() {
+            return self.core.scans_want_cut.store(true, Ordering::Relaxed);
+        }
+        let (core, tree) = (Arc::downgrade(&self.core), Arc::clone(&self.tree));
+        let rotate = move || {
+            let Some(core) = core.upgrade() else { return };
+            {
+                let (commit, state) = (core.lock_commit(), tree.state());
+                // Another flush may have started since the scan began.
+                let is_due =
+                    state.immutables.is_empty() && state.active.tombstone_count() >= MIN_TOMBSTONES;
+                if is_due && core.check_tree(&tree).is_ok() {
+                    // Ignore errors: rotation fails only without a WAL, and later scans ask again.
+                    let _ = core.rotate(&commit, &tree);
+                }
+            }
+            schedule(&core);
+        };
+        self.core.env.exec.submit(Priority::High, Box::new(rotate));
+    }
+
     /// Resumes a paused scan and advances to the next entry. Returns `false` at the end.
     #[cold]
     pub(super) fn resume(&mut self) -> Result<bool> {

@@ -169,6 +169,8 @@ pub struct Tree {
     pub flushing: AtomicBool,
     /// Accumulated cost of reads that had to search several sorted runs.
     pub read_debt: ReadDebt,
+    /// Number of deleted keys that scans have skipped since they last caused a flush.
+    pub(crate) skipped_keys: AtomicU64,
     /// Key ranges known to contain no live key.
     pub voids: DeletedRanges,
     chunks: Arc<ChunkPool>,
@@ -197,6 +199,7 @@ impl Tree {
             dropped: AtomicBool::new(false),
             flushing: AtomicBool::new(false),
             read_debt: ReadDebt::default(),
+            skipped_keys: AtomicU64::new(0),
             voids: DeletedRanges::default(),
             chunks,
         }

@@ -319,6 +319,32 @@ fn a_stall_over_many_small_memtables_ends() {
 
 /// An explicit flush returns its own result, not the error of an earlier flush.
 #[test]
+fn scans_over_scattered_tombstones_flush_them_away() {
+    let fixture = faulty(1).0;
+    let db = fixture.open(Options::default()).unwrap();
+    let (namespace, mut batch) = (db.default_namespace(), WriteBatch::new());
+    for number in 0..10_000 {
+        match number % 50 {
+            0 => batch.put(&namespace, &key(number), b"value").unwrap(),
+            _ => batch.delete(&namespace, &key(number)).unwrap(),
+        };
+    }
+    db.write(batch, &WriteOptions::buffered()).unwrap();
+    let scan = |times| {
+        for _ in 0..times {
+            let all = db.scan(&namespace, ScanOptions::all()).unwrap();
+            assert_eq!(all.into_iter().count(), 200);
+        }
+        fixture.step(u64::MAX);
+        db.stats().counters.flushes
+    };
+    assert_eq!(scan(2), 0);
+    assert_eq!(scan(30), 1);
+    let bytes: u64 = db.levels(&namespace).iter().map(|level| level.bytes).sum();
+    assert!(bytes < 10_000, "the tombstones were kept: {bytes} bytes");
+}
+
+#[test]
 fn a_manual_flush_does_not_return_an_earlier_error() {
     let (fixture, faults) = faulty(4);
     let db = fixture.open(tiny()).unwrap();

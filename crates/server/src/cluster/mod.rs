@@ -57,8 +57,8 @@ use crate::cluster::identity::Identity;
 use crate::config::{ClusterId, Config};
 
 /// Returns the TCP network described by `config`.
-pub fn network_builder(config: &Config) -> network::Sockets {
-    network::Sockets::new(config)
+pub fn network_builder(config: &Config) -> network::TcpNetworkBuilder {
+    network::TcpNetworkBuilder::new(config)
 }
 
 /// Node ID of the first node of a cluster.

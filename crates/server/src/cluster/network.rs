@@ -20,14 +20,14 @@ use crate::config::Config;
 
 /// Settings for a node's peer sockets.
 #[derive(Debug)]
-pub struct Sockets {
+pub struct TcpNetworkBuilder {
     tls: Option<TlsFiles>,
     insecure: bool,
     timing: Timing,
     address: Mutex<String>,
 }
 
-impl Sockets {
+impl TcpNetworkBuilder {
     /// Takes the settings from `config`.
     pub fn new(config: &Config) -> Self {
         Self {
@@ -39,7 +39,7 @@ impl Sockets {
     }
 }
 
-impl NetworkBuilder for Sockets {
+impl NetworkBuilder for TcpNetworkBuilder {
     fn bind(&self, address: &str) -> std::io::Result<String> {
         let mut bound = address.to_owned();
         if let Some(host) = address.strip_suffix(":0") {
@@ -89,7 +89,7 @@ impl NetworkBuilder for Sockets {
                 return Err(error.to_string());
             }
         };
-        Ok(Arc::new(Connected {
+        Ok(Arc::new(TcpNetwork {
             peers,
             listener: Mutex::new(Some(listener)),
             runtime: Mutex::new(Some(runtime)),
@@ -101,7 +101,7 @@ impl NetworkBuilder for Sockets {
 
 /// A node's sockets.
 #[derive(Debug)]
-struct Connected {
+struct TcpNetwork {
     peers: Arc<Peers>,
     /// Held until a node is attached.
     listener: Mutex<Option<Listener>>,
@@ -111,7 +111,7 @@ struct Connected {
     tls: Option<Arc<Tls>>,
 }
 
-impl Network for Connected {
+impl Network for TcpNetwork {
     fn transport(&self) -> Arc<dyn Transport> {
         Arc::clone(&self.peers) as Arc<dyn Transport>
     }
@@ -191,7 +191,7 @@ impl Network for Connected {
     }
 }
 
-impl Drop for Connected {
+impl Drop for TcpNetwork {
     fn drop(&mut self) {
         self.detach();
     }

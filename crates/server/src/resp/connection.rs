@@ -159,7 +159,7 @@ impl Connection {
     fn reserve_input(&mut self) -> Result<(), Error> {
         if self.parser.consumed() > 0 {
             self.buffer.drain(..self.parser.consumed());
-            self.parser.removed();
+            self.parser.discard_consumed();
         }
         if self.buffer.is_empty() && self.buffer.capacity() > MAX_IDLE_BUFFER {
             self.buffer = Vec::new();

@@ -187,7 +187,7 @@ impl Parser {
 
     /// Adjusts the offsets after the caller has removed the first [`Parser::consumed`] bytes of the buffer. Call this
     /// only after [`Parser::next`] returned `Incomplete`.
-    pub fn removed(&mut self) {
+    pub fn discard_consumed(&mut self) {
         let by = self.start;
         self.at -= by;
         self.start = 0;
@@ -462,7 +462,7 @@ mod tests {
                 }
             }
             buffer.drain(..parser.consumed());
-            parser.removed();
+            parser.discard_consumed();
         }
         (requests, None)
     }

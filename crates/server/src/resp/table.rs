@@ -17,7 +17,8 @@ macro_rules! commands {
        ($first:literal $last:literal $step:literal)
        $group:literal $since:literal $syntax:literal $summary:literal $run:path;)*) => {
         const ROWS: &[Command] = &[$(Command {
-            name: $name, arity: $arity, flags: Flags::of($flags), exec_mode: ExecMode::$exec_mode, key_access: KeyAccess::Nothing,
+            name: $name, arity: $arity, flags: Flags::of($flags), exec_mode: ExecMode::$exec_mode,
+            key_access: KeyAccess::Nothing,
             keys: ($first, $last, $step), group: $group, since: $since, syntax: $syntax,
             summary: $summary,
             run: [$(CommandHandler::Channels(Channels::$channels, $run),)? CommandHandler::Session($run)][0],

@@ -3,6 +3,8 @@
 use firn_client::ScanOptions;
 use firn_engine::{WriteBatch, WriteOptions};
 use firn_io::rng::Rng;
+use firn_service::Caller;
+use firn_service::request::watch::{ChangeRef, Sink, WatchQuery};
 
 use crate::resp_client::{Reply, Resp, bulk, ok};
 use crate::support::Running;
@@ -143,7 +145,7 @@ async fn every_read_sees_one_string() {
     let mut scan = server.client.scan(ScanOptions::default());
     let entry = scan.next().await.unwrap().unwrap();
     assert!(entry.key == b"s"[..] && entry.value == value.as_bytes());
-    let page = server.get("/v1/keys?limit=1").await;
+    let page = server.get("/v1/range?limit=1").await;
     assert!(!page.text().contains("\"type\"") && page.text().contains(&value));
 }
 
@@ -212,4 +214,57 @@ async fn a_lost_segment_is_an_error_and_not_zeros() {
     );
     server.get("/v1/keys/s").await.problem(500, "corruption");
     assert_eq!(client.line("SET s new").await, ok());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_segmented_string_cannot_outgrow_the_value_limit() {
+    let server = Running::start_with(|config| config.limits.value_bytes = 40_000).await;
+    let mut client = Resp::connect(server.resp.unwrap()).await;
+    // The first round would create the string, and the second change it.
+    for len in [0, 40_000] {
+        for line in ["BITFIELD s SET i64 319999 1", "SETRANGE s 60000 x"] {
+            assert!(matches!(client.line(line).await, Reply::Error(_)), "{line}");
+            assert_eq!(client.line("STRLEN s").await.int(), len, "{line}");
+        }
+        client.line("SETBIT s 319999 1").await;
+        assert!(is_segmented(&server, "s"));
+    }
+}
+
+/// Counts the changes that a watch delivers.
+struct Counter(usize);
+
+impl Sink for Counter {
+    fn change(&mut self, _: ChangeRef<'_>) -> firn_service::error::Result<()> {
+        self.0 += 1;
+        Ok(())
+    }
+
+    fn waiting_bytes(&self) -> usize {
+        0
+    }
+
+    fn wants_values(&self) -> bool {
+        true
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_replays_lost_versions_one_at_a_time_without_reading_segments() {
+    let (server, mut client, _) = with_segmented_string().await;
+    client.pipeline(&["SETRANGE s 0 1", "SETRANGE s 0 2"]).await;
+    let db = server.service.engine().clone();
+    db.flush().unwrap();
+    let query = WatchQuery {
+        from: Some(2),
+        ..WatchQuery::default()
+    };
+    let service = server.service.serve(Caller::UNRESTRICTED);
+    let mut feed = service.watch(query, Counter(0)).await.unwrap();
+    let before = db.stats().counters.scan_entries;
+    for delivered in 1..=2 {
+        assert!(!feed.fill(1 << 20).unwrap());
+        assert_eq!(feed.sink.0, delivered);
+    }
+    assert!(db.stats().counters.scan_entries - before < 10);
 }

@@ -19,9 +19,9 @@ impl Core {
         limits::value(self.limits(), value_len as u64)
     }
 
-    /// Submits a batch without waiting. Under backpressure it fails as overloaded, with a delay after which to retry,
-    /// for up to [`Core::write_delay`]. One exception: if a condition fails because of a write that is not durable yet,
-    /// this call waits for that write.
+    /// Submits a batch without waiting. Under backpressure it fails as overloaded, and the error gives a retry delay.
+    /// The caller should retry for at most [`Core::write_delay`]. If a condition fails because of a write that is not
+    /// durable yet, this call waits for that write.
     ///
     /// # Errors
     /// As [`Service::write`].

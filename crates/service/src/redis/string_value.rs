@@ -3,10 +3,10 @@
 //! `SET` and the other commands that replace a string store it whole. It becomes segmented when a command would
 //! otherwise rewrite many bytes that it does not change. Clients cannot tell the two forms apart.
 
-use std::ops::Range;
+use std::ops::{Bound, Range};
 
 use firn_api::code::Code;
-use firn_engine::{Db, Entry, Namespace, SelectPart, SeqNo, Snapshot};
+use firn_engine::{Db, Entry, Namespace, ScanOptions, SelectPart, SeqNo, Snapshot};
 
 use crate::data::system::subkey_namespace_name;
 use crate::error::Error;
@@ -293,8 +293,8 @@ pub(crate) fn get_assembled(
     Ok(Some(Entry { value, ..entry }))
 }
 
-/// The value of a segmented string after the write of `metadata` at `version`. Returns `None` if later writes have
-/// replaced segments and the engine has dropped the old ones.
+/// The value of a segmented string after the write of `metadata` at `version`. Returns `None` if the key has
+/// expired, or if it was written again and the engine has dropped that version.
 pub(crate) fn value_at(
     db: &Db,
     (namespace, key): (&str, &[u8]),
@@ -308,7 +308,22 @@ pub(crate) fn value_at(
     let (Some(string), Some(rows)) = (Segmented::decode(key, metadata, None), rows) else {
         return Ok(None);
     };
-    match string.assemble(|range| db.scan_unpinned(&rows, version, range)) {
+    let read = || {
+        // If the engine has dropped the metadata of this version, it has probably dropped segments too. That is much
+        // cheaper to find out than by reading all segments.
+        let (start, end) = (Bound::Included(key.to_vec()), Bound::Included(key.to_vec()));
+        let only_key = ScanOptions {
+            start,
+            end,
+            ..ScanOptions::all().keys_only()
+        };
+        let mut scan = db.scan_unpinned(&namespace, version, only_key)?;
+        match scan.next()? && scan.version() == version {
+            true => string.assemble(|range| db.scan_unpinned(&rows, version, range)),
+            false => Ok(None),
+        }
+    };
+    match read() {
         Err(firn_engine::Error::NamespaceNotFound(_)) => Ok(None),
         value => value.map_err(read_error),
     }

@@ -169,6 +169,8 @@ impl<S: Sink> Feed<S> {
     /// Any error of the engine or of the sink.
     pub fn fill(&mut self, chunk_bytes: usize) -> Result<bool> {
         let mut skipped = 0;
+        // Reading a segmented string takes long even if it yields no value, so it ends the chunk.
+        let mut has_read_string = false;
         loop {
             if let Some((batch, cursor)) = self.batch.take() {
                 let mut events = batch.events_at(cursor);
@@ -183,6 +185,7 @@ impl<S: Sink> Feed<S> {
                     {
                         string = match is_segmented(value, true) {
                             true if self.sink.wants_values() => {
+                                has_read_string = true;
                                 let db = self.core.engine().clone();
                                 value_at(&db, (event.namespace, key), value, event.version)?
                             }
@@ -202,7 +205,7 @@ impl<S: Sink> Feed<S> {
                         kind,
                     })?;
                     self.progress = event.version.0;
-                    if more && self.sink.waiting_bytes() >= chunk_bytes {
+                    if more && (has_read_string || self.sink.waiting_bytes() >= chunk_bytes) {
                         let cursor = events.place();
                         self.batch = Some((batch, cursor));
                         return Ok(false);
@@ -210,7 +213,10 @@ impl<S: Sink> Feed<S> {
                 }
                 self.progress = batch.version().0;
             }
-            if self.sink.waiting_bytes() >= chunk_bytes || skipped >= MAX_SKIPPED_BATCHES {
+            if has_read_string
+                || self.sink.waiting_bytes() >= chunk_bytes
+                || skipped >= MAX_SKIPPED_BATCHES
+            {
                 return Ok(false);
             }
             match self.step()? {

@@ -1,9 +1,9 @@
 //! Reads the changefeed once for all watches, and tells each watch which batches concern it.
 //!
 //! A watch that has caught up *subscribes* with its namespace and key range. One task, the *dispatcher*, reads every
-//! batch and looks up its keys in an [interval tree](intervals). It queues the batch's position for each subscriber that
-//! matches. A subscriber seeks from one queued position to the next, so it neither wakes up for other batches nor reads
-//! them.
+//! batch and looks up its keys in an [interval tree](intervals). It queues the batch's position for each matching
+//! subscriber. A subscriber seeks from one queued position to the next, so it neither wakes up for other batches nor
+//! reads them.
 //!
 //! **Invariant.** Every batch that matches a subscriber, from the version at which it subscribed up to the dispatcher's
 //! position, is in its queue or was taken from it. So a watch can subscribe only if it is not behind the dispatcher.

@@ -91,6 +91,8 @@ pub struct VisibleIter<I> {
     /// Deleted or expired keys to skip before the next pause; see [`VisibleIter::pause_after`].
     steps_until_pause: u64,
     is_paused: bool,
+    /// Number of deleted or expired keys skipped so far.
+    skipped: u64,
 }
 
 impl<I: InternalIterator> VisibleIter<I> {
@@ -112,6 +114,7 @@ impl<I: InternalIterator> VisibleIter<I> {
             value: Vec::new(),
             steps_until_pause: u64::MAX,
             is_paused: false,
+            skipped: 0,
         }
     }
 
@@ -262,9 +265,15 @@ impl<I: InternalIterator> VisibleIter<I> {
         Ok(false)
     }
 
+    /// The number of deleted or expired keys skipped so far.
+    pub(crate) fn skipped(&self) -> u64 {
+        self.skipped
+    }
+
     /// Counts a skipped key and returns whether the iterator must pause.
     #[inline]
     fn count_skip(&mut self) -> bool {
+        self.skipped += 1;
         self.steps_until_pause = self.steps_until_pause.saturating_sub(1);
         self.is_paused = self.steps_until_pause == 0 && self.iter.valid();
         self.is_paused

@@ -253,7 +253,7 @@ impl Trackers {
         true
     }
 
-    /// Stops tracking a key for one reader. Returns whether it was tracked, in which case the caller must invalidate it.
+    /// Stops tracking a key for one reader. Returns whether it was tracked. The caller must then invalidate it.
     pub(crate) fn untrack(&self, key: &Key, reader: u64) -> bool {
         let state = &mut *self.state.lock();
         let Some(tracked) = state.keys.get_mut(key) else {

@@ -28,7 +28,7 @@ const COMMANDS: [(&str, &str, &str); 9] = [
     ),
 ];
 
-async fn until_waiting(server: &Running, clients: usize) {
+async fn until_blocked(server: &Running, clients: usize) {
     let has_expected_count = async || server.service.waiting_clients() == clients;
     eventually(
         &format!("{clients} clients are blocked"),
@@ -40,11 +40,11 @@ async fn until_waiting(server: &Running, clients: usize) {
 async fn block(server: &Running, address: SocketAddr, command: &str) -> Resp {
     let mut worker = Resp::connect(address).await;
     worker.send(format!("{command}\r\n").as_bytes()).await;
-    until_waiting(server, 1).await;
+    until_blocked(server, 1).await;
     worker
 }
 
-async fn leave_during_each_command(server: &Running, address: SocketAddr) {
+async fn disconnect_during_each_command(server: &Running, address: SocketAddr) {
     let mut producer = Resp::connect(address).await;
     for trailing in [
         b"PING\r\n".to_vec(),
@@ -58,7 +58,7 @@ async fn leave_during_each_command(server: &Running, address: SocketAddr) {
             let mut worker = block(server, address, command).await;
             worker.send(&trailing).await;
             drop(worker);
-            until_waiting(server, 0).await;
+            until_blocked(server, 0).await;
             producer.line(add).await;
             match count {
                 "" => assert_eq!(
@@ -74,7 +74,7 @@ async fn leave_during_each_command(server: &Running, address: SocketAddr) {
 #[tokio::test(flavor = "multi_thread")]
 async fn disconnect_is_detected_after_further_input() {
     let server = Running::start().await;
-    leave_during_each_command(&server, server.resp.unwrap()).await;
+    disconnect_during_each_command(&server, server.resp.unwrap()).await;
     server.stop().await;
 }
 
@@ -84,7 +84,7 @@ async fn disconnect_is_detected_with_tls() {
     let server = tls::start(&ca, |_| {}).await;
     let (client, _) = tls::client_tls(dir.path(), &ca, "client");
     let address = tls::tunnel(server.resp.unwrap(), &client, &[]).await;
-    leave_during_each_command(&server, address).await;
+    disconnect_during_each_command(&server, address).await;
     server.stop().await;
 }
 
@@ -96,7 +96,7 @@ async fn disconnect_is_detected_behind_a_full_input_buffer() {
     })
     .await;
     let address = server.resp.unwrap();
-    // Within the limit the client is served, and its pipeline follows.
+    // While its queued input is within the limit, the client gets the element and then its pipelined replies.
     let mut worker = block(&server, address, "BLPOP k 0").await;
     worker.send(&b"PING\r\n".repeat(2_000)).await;
     let mut producer = Resp::connect(address).await;

@@ -4,7 +4,6 @@ use std::ops::Range;
 
 use crate::expiry::Expiry;
 use crate::redis::args::{Args, integer};
-use crate::redis::commands::keys;
 use crate::redis::context::{Context, KeyEntry, max_bulk, max_request};
 use crate::redis::error::{
     CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, command_error, command_error_with,
@@ -610,13 +609,23 @@ fn delete_if(s: &mut Context, key: &[u8], condition: Condition<'_>) -> CommandRe
     Ok(())
 }
 
+fn delete_any(s: &mut Context, key: &[u8]) -> CommandResult {
+    let found = s.fetch_metadata(key)?;
+    if let Some(found) = &found {
+        s.delete_found(key, found)?;
+        s.event(notify::GENERIC, "del", key);
+    }
+    s.out.int(i64::from(found.is_some()));
+    Ok(())
+}
+
 pub(crate) fn delifeq(s: &mut Context, args: Args<'_>) -> CommandResult {
     delete_if(s, args.get(1), Condition::Equal(args.get(2)))
 }
 
 pub(crate) fn delex(s: &mut Context, args: Args<'_>) -> CommandResult {
     let condition = match args.len() {
-        2 => return keys::del(s, args),
+        2 => return delete_any(s, args.get(1)),
         4 => Condition::comparing(args.get(2), args.get(3)).ok_or(SYNTAX)?,
         _ => {
             return Err(command_error(

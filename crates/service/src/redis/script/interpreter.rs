@@ -135,7 +135,7 @@ pub(crate) fn compile(
         Ok(_) | Err(mlua::Error::MemoryError(_)) => OUT_OF_MEMORY.to_owned(),
         Err(error) => error.to_string(),
     };
-    limits::report_error(message.as_bytes(), lua.used_memory());
+    limits::restart_if_out_of_memory(message.as_bytes(), lua.used_memory());
     Err(message)
 }
 

@@ -241,10 +241,10 @@ pub(crate) fn charge_up_to(work: usize, worst: usize) -> bool {
     charged.unwrap_or(true)
 }
 
-/// Reports an error before a script or a client sees it. In a shared tier the script is restarted if the tier's heap
-/// limit may have caused the error. Heap growth is checked as well as the message, because Lua does not report a stack
-/// that cannot grow as out of memory.
-pub(crate) fn report_error(message: &[u8], heap_bytes: usize) {
+/// Call this with each Lua error before a script or a client sees it. In a shared tier the script is restarted if the
+/// tier's heap limit may have caused the error. Heap growth is checked as well as the message, because Lua does not
+/// report a stack that cannot grow as out of memory.
+pub(crate) fn restart_if_out_of_memory(message: &[u8], heap_bytes: usize) {
     STATE.with(|state| {
         let restart = state.run.borrow().as_ref().and_then(|run| {
             let restart = run.tier.restart()?;

@@ -408,8 +408,12 @@ fn log(lua: &Lua, state: &State, level: i64, parts: MultiValue) -> Results {
 /// Reports an error that a script is about to catch, and returns whether the script is stopped.
 fn report_caught_error(lua: &Lua, error: &Value) -> bool {
     match error {
-        Value::String(message) => limits::report_error(&message.as_bytes(), lua.used_memory()),
-        Value::Error(error) => limits::report_error(lua_error(error).as_bytes(), lua.used_memory()),
+        Value::String(message) => {
+            limits::restart_if_out_of_memory(&message.as_bytes(), lua.used_memory())
+        }
+        Value::Error(error) => {
+            limits::restart_if_out_of_memory(lua_error(error).as_bytes(), lua.used_memory())
+        }
         _ => {}
     }
     limits::is_stopped()

@@ -115,7 +115,7 @@ impl Vm {
             .limit_heap(max_heap_bytes)
             .and_then(|()| work(&mut vm, s));
         if let Err(CommandError::Error(message)) = &done {
-            limits::report_error(message.as_bytes(), vm.lua.used_memory());
+            limits::restart_if_out_of_memory(message.as_bytes(), vm.lua.used_memory());
         }
         let cause = limits::end();
         if let Some(supervisor) = &s.supervisor {

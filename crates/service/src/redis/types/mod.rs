@@ -749,7 +749,7 @@ mod tests {
     }
 
     #[test]
-    fn golden_heads() {
+    fn golden_metadata() {
         let mut inline = Collection::new(b"k", Type::Hash);
         if let Rows::Inline(table) = &mut inline.rows {
             table.push(b"f", b"\0v");

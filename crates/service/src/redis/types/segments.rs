@@ -121,6 +121,7 @@ impl Segmented {
         value: &[u8],
         expiry: Option<Expiry>,
     ) -> CommandResult {
+        s.check_size(key, value.len())?;
         s.spend(cost::bytes(value.len()))?;
         let external = External::new(key, s.service().random(), None, 0);
         s.put_row(external.prefix(), &[0])?;
@@ -223,8 +224,9 @@ impl Segmented {
         Ok(())
     }
 
-    /// Writes the metadata.
+    /// Writes the metadata. Fails if the string has grown beyond `limits.value_bytes`.
     pub(crate) fn store(mut self, s: &mut Context) -> CommandResult {
+        s.check_size(&self.collection.key, self.len)?;
         self.encode_meta();
         self.collection.store(s, false)
     }
