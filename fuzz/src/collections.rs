@@ -113,8 +113,10 @@ fn open() -> (Db, Service) {
         fs: Arc::new(MemFs::new()),
         ..Env::os(2)
     };
-    let mut options = Options::default();
-    options.memory_bytes = 16 << 20;
+    let options = Options {
+        memory_bytes: 16 << 20,
+        ..Options::default()
+    };
     let db = Db::open_with(env.clone(), "/db", options).expect("a database");
     let parts = Parts {
         clock: env.clock,

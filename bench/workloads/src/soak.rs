@@ -7,7 +7,7 @@ use crate::Result;
 use crate::client::{Client, scatter};
 use crate::server::Server;
 
-const STEPS_PER_PIPELINE: u64 = 10;
+const STEPS_PER_PIPELINE: u64 = 25;
 const PIPELINE_INTERVAL: Duration = Duration::from_millis(100);
 /// The last third may use this many times the resources of the middle third.
 const MAX_RATIO: f64 = 1.25;
@@ -15,24 +15,32 @@ const PLAYERS: u64 = 20_000;
 const WAITING_JOBS: u64 = 200;
 const BITMAP_BITS: u64 = 8 << 20;
 
-/// One step of each workload: a leaderboard, a delayed-job queue, a consumer group, a bitmap and a capped log.
-fn step(i: u64) -> [String; 14] {
+/// The writes of one step of each workload: a leaderboard, a delayed-job queue, a consumer group, a bitmap and a capped
+/// log.
+fn writes(i: u64) -> [String; 9] {
     let (player, due, id) = (scatter(i, PLAYERS), i + WAITING_JOBS, i + 1);
     [
         format!("ZINCRBY board {} p{player}", 1 + scatter(i + 1, 100)),
-        format!("ZREVRANK board p{player}"),
-        "ZREVRANGE board 0 9".to_owned(),
         format!("ZADD jobs {due} j{due}"),
-        format!("ZRANGEBYSCORE jobs -inf {i} LIMIT 0 1"),
         format!("ZREM jobs j{i}"),
         format!("XADD events MAXLEN ~ 1000 {id}-0 field value"),
         "XREADGROUP GROUP workers worker COUNT 1 STREAMS events >".to_owned(),
         format!("XACK events workers {id}-0"),
-        "XPENDING events workers".to_owned(),
         format!("SETBIT seen {} {}", scatter(i, BITMAP_BITS), i % 2),
-        format!("GETBIT seen {}", scatter(i + 1, BITMAP_BITS)),
         format!("LPUSH log line-{i}"),
         "LTRIM log 0 9999".to_owned(),
+    ]
+}
+
+/// The reads of one step. A pipeline sends them after all its writes, so that the writes share Raft log entries.
+fn reads(i: u64) -> [String; 6] {
+    [
+        format!("ZREVRANK board p{}", scatter(i, PLAYERS)),
+        "ZREVRANGE board 0 9".to_owned(),
+        "ZRANGEBYSCORE jobs -inf +inf LIMIT 0 1".to_owned(),
+        "XPENDING events workers".to_owned(),
+        format!("GETBIT seen {}", scatter(i + 1, BITMAP_BITS)),
+        "LRANGE log -5 -1".to_owned(),
     ]
 }
 
@@ -58,7 +66,10 @@ fn run_for(nodes: &[Server], time: Duration, next: &mut u64) -> Result<Usage> {
     let (mut clients, mut usage) = (clients?, Usage::default());
     let (began, cpu_before, mut commands) = (Instant::now(), total(nodes, Server::cpu_micros)?, 0);
     for round in (0..).take_while(|_| began.elapsed() < time) {
-        let pipeline: Vec<_> = (*next..*next + STEPS_PER_PIPELINE).flat_map(step).collect();
+        let steps = *next..*next + STEPS_PER_PIPELINE;
+        let pipeline: Vec<_> = (steps.clone().flat_map(writes))
+            .chain(steps.flat_map(reads))
+            .collect();
         clients[round as usize % nodes.len()].pipeline(&pipeline)?;
         (*next, commands) = (*next + STEPS_PER_PIPELINE, commands + pipeline.len());
         if round % 20 == 0 {
