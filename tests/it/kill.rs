@@ -1,7 +1,7 @@
 //! Repeated `kill -9` of a server process under load, on one data directory.
 //!
 //! In each round, writers and a maintenance client (flush, compaction, checkpoint) send HTTP requests. At a random time
-//! the process is killed, or occasionally stopped gracefully. It is often killed once or twice more during recovery.
+//! the process is killed, or occasionally stopped gracefully. It is killed up to three more times during recovery.
 //! Then it is restarted and all its data is read.
 //!
 //! Each writer owns keys in two namespaces and has one request in flight. The recovered data must therefore equal the

@@ -12,8 +12,10 @@
 //! are replayed in the order of the numbers in their names, and the last change of a key wins.
 //!
 //! A file that ends in the middle of a record has a torn write from a crash: the earlier records are imported and a
-//! warning is printed. Any other invalid data is reported as corruption. With `--skip-bad`, reading resumes at the next
-//! offset where a record passes strict validation (its checksum matches, or all of its lengths and fields are valid).
+//! warning is printed. A zero-filled tail of a binary file is treated the same way.
+//!
+//! Any other invalid data is reported as corruption. With `--skip-bad`, reading resumes at the next offset
+//! where a record passes strict validation (its checksum matches, or all of its lengths and fields are valid).
 
 use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
@@ -979,7 +981,7 @@ mod tests {
                     assert_eq!(found.last(), all_pairs.last(), "{legacy_format:?} {len}");
                 }
             }
-            // A length that points past the end of the file.
+            // A length field that is too large.
             let mut bytes = records.concat();
             let location = first.len()
                 + if legacy_format == LegacyFormat::PutRead {

@@ -266,7 +266,11 @@ impl<R> Command<R> {
     /// Whether an option in `args` reveals the old value.
     fn requests_old_value(&self, args: Args<'_>) -> bool {
         // Options follow the key, or the key and the value.
-        let options = args.from(if self.name == "zadd" { 2 } else { 3 });
+        let options = args.from(if matches!(self.name, "zadd" | "geoadd") {
+            2
+        } else {
+            3
+        });
         let is_revealing_option = |arg: &[u8]| {
             let mut options = REVEALING_OPTIONS.iter();
             options.any(|option| arg.eq_ignore_ascii_case(option.as_bytes()))

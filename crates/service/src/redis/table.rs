@@ -565,3 +565,21 @@ commands! {
     "firn.durability" -1 "fast" Direct (0 0 0) "firn" "0.1.0" "[sync | buffered]"
         "Returns, and optionally sets, the durability of this connection's writes." firn::durability;
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_option_ch_requires_read_permission_in_any_position() {
+        let reads = |line: &str| {
+            let words: crate::redis::args::ArgBuffer = line.split(' ').collect();
+            let command = &COMMANDS.rows[usize::from(COMMANDS.row_of(words.args()).unwrap())];
+            (command.uses(words.args())).any(|(right, _)| right == crate::access::Right::Read)
+        };
+        for line in ["geoadd k CH 1 2 m", "geoadd k XX CH 1 2 m", "zadd k CH 1 m"] {
+            assert!(reads(line), "{line}");
+        }
+        assert!(!reads("geoadd k 1 2 m"));
+    }
+}

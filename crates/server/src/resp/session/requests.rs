@@ -119,7 +119,7 @@ impl Session {
         let mut outcome = *outcome;
         if let Ok(response) = &mut outcome {
             self.accept(response);
-            // The command's time is what the executor spent on it.
+            // Move the command's start time back, so that its measured duration includes the executor's time.
             self.clock = self.clock.saturating_sub(response.durations.iter().sum());
         }
         Some(outcome)
@@ -213,7 +213,8 @@ impl Session {
             recent_writes.record(commit);
         }
         self.written = self.written.max(response.index);
-        // The leader's reply may reflect writes after this node's last read barrier.
+        // The leader's reply may reflect writes that this node has not applied. Without a log index to wait
+        // for, the next read needs a new barrier.
         self.has_read_barrier &= response.index.is_some();
         self.add_events(std::mem::take(&mut response.events));
         for &calls in &response.script_calls {
