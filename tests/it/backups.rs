@@ -47,7 +47,7 @@ fn a_manual_backup_is_restored() {
     let key = ["--key-file", "key"];
     let backup = |more: &[&str]| test_dir.run(&[&["backup", "there"], more, &key[..]].concat());
     let first = backup(&at);
-    assert!(first.text().contains("of which"), "{first:?}");
+    assert!(first.text().contains("uploaded"), "{first:?}");
     first.ok();
     test_dir.run(&[&["put", "a", "2"], &at[..]].concat()).ok();
     backup(&at).ok();
