@@ -21,6 +21,9 @@ const PIPELINE_STEPS: u64 = 50;
 /// The fill `watch` opens a watch on other keys.
 type Scenario = (&'static str, u64, &'static str, &'static str);
 
+/// The fill includes the reads, because it is their scans that make the engine drop the tombstones.
+const LARGE_POOL: &str = "SADD s a{i}; SADD s b{5000}; SREM s a{i}; SRANDMEMBER s; SSCAN s 0";
+
 #[rustfmt::skip]
 const SCENARIOS: &[Scenario] = &[
     ("leaderboard", 10_000, "ZADD z {i} m{i}", "ZINCRBY z 3 m{r}; ZREVRANK z m{r}"),
@@ -28,7 +31,7 @@ const SCENARIOS: &[Scenario] = &[
     ("zset-top-churn", 3_000, "ZADD z {r} m{i}; ZADD z inf top; ZREM z top", "ZREVRANGE z 0 0"),
     ("zpopmax", 3_000, "ZADD z {i} a{i} {i} b{i}; ZPOPMAX z", "ZADD z {r} a{i}; ZPOPMAX z"),
     ("large-top-ten", 20_000, "ZINCRBY z {r} m{5000}", "ZINCRBY z {r} m{5000}; ZREVRANGE z 0 9"),
-    ("large-random-pool", 20_000, "SADD s a{i}; SADD s b{5000}; SREM s a{i}", "SRANDMEMBER s; SSCAN s 0"),
+    ("large-random-pool", 20_000, LARGE_POOL, LARGE_POOL),
     ("delayed-jobs", 3_000, "ZADD z inf m{500}; ZADD z {i} j{i}; ZREM z j{i}", "ZADD z {i} j{i}; ZRANGEBYSCORE z -inf {i} LIMIT 0 1; ZREM z j{i}"),
     ("intersection", 10_000, "SADD s m{i}; SADD few m{10}", "SINTER s few; SINTERCARD 2 s s LIMIT 1"),
     ("list-with-gap", 10_000, "RPUSH l {i} x; LREM l -1 x", "LINDEX l {r}; LPOS l {i} RANK -1 MAXLEN 5"),
