@@ -312,7 +312,10 @@ mod tests {
         assert!(!disk.exists(Path::new("/data/wal")).unwrap());
         assert!(!disk.exists(Path::new("/data/wal.gone")).unwrap());
         let refused = Db::open_with(env.clone(), ROOT, options()).unwrap_err();
-        assert!(refused.to_string().contains("replica"), "{refused}");
+        assert!(
+            refused.to_string().contains("a node of a cluster"),
+            "{refused}"
+        );
         check_node(&disk);
         assert!(!adopt(&env, root, 1, member(), &options()).unwrap());
         check_node(&disk);
@@ -356,7 +359,7 @@ mod tests {
                     }
                     Err(error) => {
                         nodes += 1;
-                        assert!(error.to_string().contains("replica"), "{error}");
+                        assert!(error.to_string().contains("a node of a cluster"), "{error}");
                     }
                 }
             }
