@@ -71,7 +71,7 @@ const PRIVILEGED_CLUSTER: LongTest = LongTest {
 /// Selects every ignored test whose name contains `_redis`.
 pub(crate) const REDIS: LongTest = LongTest {
     name: "redis",
-    binaries: "--test server --test command",
+    binaries: "--test server --test cluster --test command",
     filter: "--ignored _redis",
     settings: &[
         ("--commands", "RESP_COMMANDS", Some("200000")),
