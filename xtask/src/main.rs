@@ -80,8 +80,8 @@ Third-party clients (need python3 and a package registry):
 Other:
   test [ARGS]     Run `cargo test`
   bench [ARGS]    Run `firn bench` in a release build
-  workloads growth|soak FIRN
-                  Check that the cost of Redis commands grows neither with the data nor with time
+  workloads growth|soak|leaderboard FIRN ...
+                  Measure how the cost of Redis commands grows with the data and with time
   package [--binary FILE] [--image]
                   Build a tarball and a Debian package in target/package. --image also builds the
                   container image (needs Docker)

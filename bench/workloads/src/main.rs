@@ -11,6 +11,7 @@
 
 mod client;
 mod growth;
+mod leaderboard;
 mod server;
 mod soak;
 
@@ -20,6 +21,7 @@ use std::process::ExitCode;
 const HELP: &str = "\
 Usage: cargo xtask workloads growth FIRN [NAME...]
        cargo xtask workloads soak FIRN [MINUTES]
+       cargo xtask workloads leaderboard FIRN REDIS OLD
 
 FIRN is the binary to measure, usually target/release/firn.
 
@@ -27,6 +29,9 @@ FIRN is the binary to measure, usually target/release/firn.
           than 2.5 times. NAME selects scenarios
   soak    Run five workloads on three nodes for MINUTES (default 30). Fails if CPU time per
           operation, memory or disk in the last third exceed those of the middle third by 25 %
+  leaderboard
+          Compare CPU time on a sorted set of a million members with the redis-server REDIS, and
+          with OLD, a firn without the rank index
 ";
 
 type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
@@ -41,6 +46,9 @@ fn main() -> ExitCode {
             Ok(minutes @ 1..) => soak::run(Path::new(firn), minutes),
             _ => Err(format!("MINUTES must be a positive number, not {minutes:?}").into()),
         },
+        ["leaderboard", firn, redis, old] => {
+            leaderboard::run(firn.as_ref(), redis.as_ref(), old.as_ref()).map(|()| true)
+        }
         _ => {
             eprint!("{HELP}");
             return ExitCode::from(2);

@@ -1,4 +1,4 @@
-//! A `firn serve` process on loopback, and the resources that it uses.
+//! A server process on loopback, and the resources that it uses.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -59,6 +59,34 @@ impl Server {
     pub(crate) fn start_node(firn: &Path, flags: &[&str]) -> Result<Self> {
         let peer = TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
         Self::start(firn, &[flags, &["--peer-addr", &peer]].concat())
+    }
+
+    /// Starts a `redis-server` with `appendfsync everysec`, and waits until it is ready.
+    pub(crate) fn start_redis(redis: &Path) -> Result<Self> {
+        let (dir, address) = (
+            tempfile::tempdir()?,
+            TcpListener::bind("127.0.0.1:0")?.local_addr()?,
+        );
+        let mut command = Command::new(redis);
+        command.args(["--bind", "127.0.0.1", "--port", &address.port().to_string()]);
+        command
+            .args(["--save", "", "--appendonly", "yes", "--dir"])
+            .arg(dir.path());
+        let child = command.stdout(Stdio::piped()).spawn();
+        let mut server = Self {
+            child: child.map_err(|error| format!("cannot run {}: {error}", redis.display()))?,
+            dir,
+            http: String::new(),
+            resp: address.to_string(),
+        };
+        let log = BufReader::new(server.child.stdout.as_mut().ok_or("no output")?);
+        let is_ready = log
+            .lines()
+            .map_while(std::io::Result::ok)
+            .any(|line| line.contains("Ready to accept"));
+        is_ready
+            .then_some(server)
+            .ok_or_else(|| "redis-server did not start".into())
     }
 
     fn proc(&self, file: &str) -> Result<String> {
