@@ -8,7 +8,7 @@
 //!
 //! [`stream_changes`] is the loop that every front end uses. It calls [`Feed::fill`] and sends the result. Once caught
 //! up, it waits for [`Feed::changed`], [`Core::draining`] or the next heartbeat. The front end's [`StreamEncoder`]
-//! encodes the progress, end and error events. It also subscribes the feed to the [index](crate::watch_index), so that
+//! encodes the progress, end and error events. It also subscribes the feed to the watch index, so that
 //! the feed costs nothing while other keys change. At most `limits.watches` feeds are open.
 
 use std::sync::Arc;
