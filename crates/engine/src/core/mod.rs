@@ -265,7 +265,7 @@ pub struct Core {
     pub pacer: Pacer,
     /// Set while background work is so far behind that writers wait for it, or soon will.
     pub(crate) urgency: Urgency,
-    /// With an external log: scans skip so many tombstones that the log's owner should cut the memtables.
+    /// With an external log: scans skip so many tombstones that the Raft node should rotate the memtables.
     pub(crate) scans_want_cut: AtomicBool,
     /// Starts due background work. This is `scheduler::schedule`, held as a pointer because that module is in a higher
     /// layer. `None` if the database is read-only.
