@@ -1,7 +1,8 @@
 # Alerting rules for FirnDB. They assume one cluster, or one single server, in the scrape job `firn`.
 # `severity: page` needs immediate action; `severity: ticket` can wait for working hours.
 #
-# Test changes with `promtool test rules alerts_test.yml`. tests/it/deploy.rs checks that every metric exists.
+# Test changes with `promtool test rules alerts_test.yml`. tests/it/deploy.rs checks that every metric exists, and
+# that every rule has a test that causes its condition.
 groups:
   - name: firn
     rules:
@@ -29,8 +30,16 @@ groups:
           summary: "More than one leader: this job contains separate clusters"
           description: "Unless the job scrapes several clusters on purpose, their data is diverging. Run `firn cluster status` on every node to see which cluster it belongs to. Send all clients to one cluster and export the missing data from the other. Only then rejoin the other cluster's nodes with empty data directories."
 
+      - alert: FirnMemberDown
+        expr: sum by (job, node, peer) (firn_raft_member_state{state!="live"} and on (job, instance) firn_raft_is_leader == 1) > 0
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Node {{ $labels.node }} ({{ $labels.peer }}) is suspect or dead"
+          description: "`firn cluster status` shows the reason. If the node is running, check that the leader can reach its peer address."
+
       - alert: FirnOneMoreFailureStops
-        expr: count by (job) (up{job="firn"} == 1) - 1 <= floor(max by (job) (firn_raft_members) / 2) and count by (job) (up{job="firn"} == 0) > 0
+        expr: max by (job) (firn_raft_failures_tolerated) == 0 and min by (job) (firn_raft_voters_down) > 0
         for: 1m
         labels: {severity: page}
         annotations:
@@ -116,15 +125,31 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.instance }} failed to write its log and rejects all writes"
-          description: "No acknowledged write is lost. Check the disk, then restart or replace the node."
+          description: "No acknowledged write is lost. Check the disk, then restart the server. A cluster node exits instead, which fires FirnNodeDown."
 
+      # The gauge can drop to 0 while a job is retried.
       - alert: FirnBackgroundFailed
-        expr: firn_background_error == 1
+        expr: max_over_time(firn_background_error[30s]) == 1
         for: 1m
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.instance }} cannot flush or compact"
           description: "`/readyz?verbose` on the node shows the error. Writes will stall unless it is fixed."
+
+      - alert: FirnTaskFailing
+        expr: firn_task_failing_seconds > 300 unless firn_task_stuck == 1
+        labels: {severity: ticket}
+        annotations:
+          summary: "The background task {{ $labels.task }} on {{ $labels.instance }} keeps failing"
+          description: "The log and the console's Health page show the error. The task retries by itself."
+
+      - alert: FirnTaskStuck
+        expr: firn_task_stuck == 1
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: "The background task {{ $labels.task }} on {{ $labels.instance }} is stuck"
+          description: "The task hangs or has panicked. Check the log and the disk, then restart the server."
 
       - alert: FirnDamage
         expr: increase(firn_corruptions_total[1h]) > 0

@@ -13,7 +13,11 @@ tests:
       - {series: 'up{job="firn", instance="c"}', values: '1x136'}
       - {series: 'up{job="firn", instance="d"}', values: '1x136'}
       - {series: 'up{job="firn", instance="e"}', values: '1x136'}
-      - {series: 'firn_raft_members{job="firn", instance="c"}', values: '5x136'}
+      - {series: 'firn_raft_failures_tolerated{job="firn", instance="c"}', values: '2x12 1x23 0x100'}
+      - {series: 'firn_raft_voters_down{job="firn", instance="c"}', values: '0x12 1x23 2x100'}
+      # A node that is cut off from the others must not fire the alert.
+      - {series: 'firn_raft_failures_tolerated{job="firn", instance="b"}', values: '0x36 stale'}
+      - {series: 'firn_raft_voters_down{job="firn", instance="b"}', values: '4x36 stale'}
     alert_rule_test:
       - {eval_time: 1m, alertname: FirnNodeDown}
       - eval_time: 2m30s
@@ -31,6 +35,56 @@ tests:
             exp_annotations:
               summary: "The cluster loses quorum if one more node fails"
               description: "Restore a failed node, or remove it and join a new one, before any other maintenance."
+
+  # Node 3 becomes suspect and then dead, and reports the same of the leader.
+  - interval: 5s
+    input_series:
+      - {series: 'firn_raft_is_leader{job="firn", instance="a"}', values: '1x60'}
+      - {series: 'firn_raft_is_leader{job="firn", instance="c"}', values: '0x60'}
+      - {series: 'firn_raft_member_state{job="firn", instance="a", node="3", peer="c:7000", state="suspect"}', values: '0x10 1x1 0x48'}
+      - {series: 'firn_raft_member_state{job="firn", instance="a", node="3", peer="c:7000", state="dead"}', values: '0x12 1x48'}
+      - {series: 'firn_raft_member_state{job="firn", instance="c", node="1", peer="a:7000", state="dead"}', values: '0x12 1x48'}
+    alert_rule_test:
+      - {eval_time: 1m30s, alertname: FirnMemberDown}
+      - eval_time: 2m
+        alertname: FirnMemberDown
+        exp_alerts:
+          - exp_labels: {severity: ticket, job: firn, node: "3", peer: "c:7000"}
+            exp_annotations:
+              summary: "Node 3 (c:7000) is suspect or dead"
+              description: "`firn cluster status` shows the reason. If the node is running, check that the leader can reach its peer address."
+
+  # One task keeps failing and another hangs. A flush fails and is retried.
+  - interval: 10s
+    input_series:
+      - {series: 'firn_task_failing_seconds{job="firn", instance="a", task="field_expiry"}', values: '0+10x60'}
+      - {series: 'firn_task_stuck{job="firn", instance="a", task="field_expiry"}', values: '0x60'}
+      - {series: 'firn_task_failing_seconds{job="firn", instance="a", task="peer_repair"}', values: '0+10x60'}
+      - {series: 'firn_task_stuck{job="firn", instance="a", task="peer_repair"}', values: '1x60'}
+      - {series: 'firn_background_error{job="firn", instance="a"}', values: '1 1 0 1 1 0 1 1 0 1'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: FirnTaskFailing}
+      - eval_time: 6m
+        alertname: FirnTaskFailing
+        exp_alerts:
+          - exp_labels: {severity: ticket, job: firn, instance: a, task: field_expiry}
+            exp_annotations:
+              summary: "The background task field_expiry on a keeps failing"
+              description: "The log and the console's Health page show the error. The task retries by itself."
+      - eval_time: 2m
+        alertname: FirnTaskStuck
+        exp_alerts:
+          - exp_labels: {severity: ticket, job: firn, instance: a, task: peer_repair}
+            exp_annotations:
+              summary: "The background task peer_repair on a is stuck"
+              description: "The task hangs or has panicked. Check the log and the disk, then restart the server."
+      - eval_time: 80s
+        alertname: FirnBackgroundFailed
+        exp_alerts:
+          - exp_labels: {severity: page, job: firn, instance: a}
+            exp_annotations:
+              summary: "a cannot flush or compact"
+              description: "`/readyz?verbose` on the node shows the error. Writes will stall unless it is fixed."
 
   # All nodes fail after 1 minute. After 6 minutes the job has no targets.
   - interval: 5s

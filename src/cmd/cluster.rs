@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use firn_api::code::Code;
 use firn_api::http::ClusterReply;
+use firn_api::status::{ClusterHealth, MemberHealth};
 use firn_client::blocking::Client;
 use firn_engine::Options;
 use firn_io::Env;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::exit::{Exit, Failure, Result};
 use crate::flags::parse::path;
@@ -245,7 +246,44 @@ fn index(index: Option<u64>) -> String {
     index.map_or("-".into(), |index| index.to_string())
 }
 
-fn print_members(status: &ClusterReply) -> Result<()> {
+/// Gets the cluster's health from the node that sent `status`. If that node runs a release without the route, asks the
+/// other members. Returns `None` if none of them can tell.
+fn health(
+    member: &MemberArgs,
+    client: &Client,
+    status: &ClusterReply,
+) -> Result<Option<ClusterHealth>> {
+    match client.status() {
+        Err(error) if error.code() == Some(Code::RouteNotFound) => {}
+        reply => return Ok(reply?.cluster),
+    }
+    let server_address = store::server(member.server.as_ref());
+    let others = status.members.iter();
+    let mut others = others.filter(|other| other.node != status.node && !other.http.is_empty());
+    Ok(others.find_map(|other| {
+        let address = with_scheme_of(&server_address, &other.http);
+        let mut health = member.tls.connect(&address).ok()?.status().ok()?.cluster?;
+        health.summary = format!("As node {} sees it: {}", other.node, health.summary);
+        Some(health)
+    }))
+}
+
+fn health_of(health: Option<&ClusterHealth>, node: u64) -> Option<&MemberHealth> {
+    health?.members.iter().find(|member| member.node == node)
+}
+
+/// Returns the members as JSON, each with its `state` and `version`.
+fn members_json(status: &ClusterReply, health: Option<&ClusterHealth>) -> Value {
+    let members = status.members.iter().map(|member| {
+        let (mut fields, health) = (json!(member), health_of(health, member.node));
+        fields["state"] = json!(health.map(|health| health.state));
+        fields["version"] = json!(health.and_then(|health| health.version.as_ref()));
+        fields
+    });
+    members.collect()
+}
+
+fn print_members(status: &ClusterReply, health: Option<&ClusterHealth>) -> Result<()> {
     let head = [
         "node",
         "role",
@@ -255,22 +293,39 @@ fn print_members(status: &ClusterReply) -> Result<()> {
         "lag",
         "last contact",
         "max format",
+        "version",
+        "state",
     ];
     let mut table = output::Table::new(&head);
     let shown = |text: &str| if text.is_empty() { "-" } else { text }.to_owned();
     for member in &status.members {
-        let last_contact = member.heard_ms.map_or("-".into(), |ms| format!("{ms}ms"));
+        let health = health_of(health, member.node);
+        let silent_ms = health.and_then(|health| health.silent_ms);
+        let silent_ms = member
+            .heard_ms
+            .or(silent_ms.filter(|_| member.node != status.node));
+        let last_contact = silent_ms.map_or("-".into(), |ms| format!("{ms}ms"));
+        let state = health.map_or("-".into(), |health| match &health.reason {
+            Some(reason) => format!("{} ({reason})", health.state),
+            None => health.state.to_string(),
+        });
         table.row([
             member.node.to_string(),
             member.role.clone(),
             shown(&member.peer),
             shown(&member.http),
             shown(&member.resp),
-            index(member.lag),
+            index(member.lag.or(health.and_then(|health| health.lag))),
             last_contact,
             member
                 .knows_level
                 .map_or("-".into(), |version| version.to_string()),
+            shown(
+                health
+                    .and_then(|health| health.version.as_deref())
+                    .unwrap_or_default(),
+            ),
+            state,
         ]);
     }
     let mut out = output::stdout();
@@ -289,12 +344,14 @@ fn upgrade_hint(status: &ClusterReply) -> String {
 }
 
 fn status(member: &MemberArgs, format: ReportFormat) -> Result<()> {
-    let status = member
-        .tls
-        .connect(&store::server(member.server.as_ref()))?
-        .cluster()?;
+    let client = member.tls.connect(&store::server(member.server.as_ref()))?;
+    let status = client.cluster()?;
+    let health = health(member, &client, &status)?;
     if format == ReportFormat::Json {
-        output::print_json(&json!(status))?;
+        let mut fields = json!(status);
+        fields["members"] = members_json(&status, health.as_ref());
+        fields["health"] = json!(health);
+        output::print_json(&fields)?;
     } else {
         let mut out = output::stdout();
         let leader = status
@@ -318,10 +375,17 @@ fn status(member: &MemberArgs, format: ReportFormat) -> Result<()> {
         )?;
         let trouble = status.trouble.as_deref();
         writeln!(out, "ready      {}", trouble.unwrap_or("yes"))?;
+        match &health {
+            Some(health) => writeln!(out, "health     {}: {}", health.state, health.summary)?,
+            None => writeln!(
+                out,
+                "health     unknown: no reachable node runs a release that reports it"
+            )?,
+        }
         writeln!(out)?;
         out.flush()?;
         drop(out);
-        print_members(&status)?;
+        print_members(&status, health.as_ref())?;
     }
     if status.trouble.is_some() {
         return Err(Failure::silent(Exit::Unreachable));
@@ -331,7 +395,9 @@ fn status(member: &MemberArgs, format: ReportFormat) -> Result<()> {
 
 fn members(member: &MemberArgs, format: ReportFormat) -> Result<()> {
     let server_address = store::server(member.server.as_ref());
-    let mut status = member.tls.connect(&server_address)?.cluster()?;
+    let client = member.tls.connect(&server_address)?;
+    let mut status = client.cluster()?;
+    let health = health(member, &client, &status)?;
     // Prefer the leader's view, which includes replication lag and contact times.
     let leader = status
         .members
@@ -345,9 +411,9 @@ fn members(member: &MemberArgs, format: ReportFormat) -> Result<()> {
         status = leader_status;
     }
     if format == ReportFormat::Json {
-        return output::print_json(&json!(status.members));
+        return output::print_json(&members_json(&status, health.as_ref()));
     }
-    print_members(&status)
+    print_members(&status, health.as_ref())
 }
 
 fn recover(dir: &Path, yes: bool) -> Result<()> {

@@ -1,5 +1,6 @@
-// The console in a browser: sign in, find, edit, delete, a conflict, plots, a killed leader; by keyboard, in the dark, on
-// a phone. Ends with status 1 if something is not as it should be. Leaves a screenshot of each step.
+// The console in a browser: sign in, find, edit, delete, a conflict, plots, a cluster that loses its nodes; by
+// keyboard, in the dark, on a phone. Ends with status 1 if something is not as it should be. Leaves a screenshot of each
+// step.
 
 import { spawn } from 'node:child_process';
 import { mkdtempSync, rmSync } from 'node:fs';
@@ -158,6 +159,22 @@ try {
     await until('a line', async () => (await page.locator('svg path').first().getAttribute('d')).split('L').length >= 3);
     await page.screenshot({ path: 'health-whole.png', fullPage: true });
   });
+  await step(page, 'values on hover and by keyboard', async () => {
+    const figure = page.locator('figure').first();
+    const readout = () => figure.locator('.readout').innerText();
+    expect(/now$/.test(await readout()), 'the latest values are shown first');
+    await figure.locator('svg').hover({ position: { x: 5, y: 40 } });
+    const oldest = await until('the values under the pointer', async () => /at .*/.exec(await readout())?.[0]);
+    await page.mouse.move(0, 0);
+    await figure.locator('svg').focus();
+    await until('the newest sample', async () => /at /.test(await readout()) && !(await readout()).includes(oldest));
+    await page.keyboard.press('Home');
+    // The page is redrawn every five seconds.
+    await figure.evaluate((old) => new Promise((resolve) => setInterval(() => old.isConnected || resolve(), 100)));
+    expect((await readout()).includes(oldest), 'the selection is lost in a redraw');
+    await page.keyboard.press('ArrowRight');
+    expect(!(await readout()).includes(oldest), 'the focus is lost in a redraw');
+  });
   await step(page, 'dark and narrow', async () => {
     await page.emulateMedia({ colorScheme: 'dark' });
     await page.setViewportSize({ width: 390, height: 800 });
@@ -180,18 +197,58 @@ try {
   }
   const cluster = () => fetch(`${nodes[2].url}/v1/cluster`).then((reply) => reply.json());
   await until('three votes', async () => (await cluster()).members.filter((member) => member.role !== 'learner').length === 3);
-  const watcher = await browser.newPage({ viewport: { width: 1200, height: 700 } });
+  const watcher = await browser.newPage({ viewport: { width: 1200, height: 700 }, hasTouch: true });
   watcher.setDefaultTimeout(5000);
+  watcher.on('pageerror', (error) => broken.push(error.message));
+  const shown = (selector) => watcher.locator(selector).innerText();
+  // Visits every page at both widths. Each must show the badge and the banner, and fit the screen.
+  const tour = async (name, badge, banner, check) => {
+    for (const [path, loaded] of [['data', 'main > :not(.faint)'], ['health', 'figure'], ['cluster', '.stacks']]) {
+      await watcher.goto(`${nodes[2].url}/ui#/${path}`);
+      await watcher.locator(loaded).first().waitFor({ timeout: 20000 });
+      await until(`${badge} on ${path}`, async () => badge.test(await shown('#verdict')) && banner.test(await shown('#banner')), 40);
+      if (check[path]) await until(`the contents of ${path}`, async () => check[path](await shown('main')));
+      for (const [device, width] of [['phone', 360], ['desktop', 1200]]) {
+        await watcher.setViewportSize({ width, height: 700 });
+        await watcher.screenshot({ path: `${name}-${path}-${device}.png`, fullPage: true });
+        const wide = await watcher.evaluate(() => Math.max(...[document.documentElement, ...document.querySelectorAll('.scroll:has(.stacks)')].map((box) => box.scrollWidth - box.clientWidth)));
+        expect(wide <= 0, `${path} is ${wide} pixels too wide for a ${device}`);
+      }
+    }
+  };
+  await step(watcher, 'a healthy cluster', async () => {
+    const writes = setInterval(() => fetch(`${nodes[2].url}/v1/keys/k`, { method: 'PUT', body: 'v' }).catch(() => {}), 200);
+    await tour('healthy', /healthy: tolerates 1 failure/, /^$/, {
+      health: (text) => /All checks pass/.test(text) && /mean [1-9]/.test(text) && /Raft log\s+[1-9]/.test(text) && /resident [1-9]/.test(text) && /free [1-9]/.test(text),
+      cluster: (text) => text.match(/● live/g)?.length === 3 && text.match(/\t\d+\.\d+\.\d+\t/g)?.length === 3,
+    }).finally(() => clearInterval(writes));
+  });
+  await step(watcher, 'values on touch', async () => {
+    await watcher.goto(`${nodes[2].url}/ui#/health`);
+    await watcher.locator('svg').first().tap();
+    await until('the values', async () => /at /.test(await watcher.locator('.readout').first().innerText()));
+  });
   await step(watcher, 'a killed leader', async () => {
     await watcher.goto(`${nodes[2].url}/ui#/cluster`);
     const { leader, members } = await cluster();
     expect(members.find((member) => member.node === leader).http.endsWith(String(nodes[0].http)), 'the first node leads');
     await watcher.getByText(`Node ${leader} is the leader`).waitFor();
-    await watcher.screenshot({ path: 'cluster-before.png' });
     nodes[0].child.kill('SIGKILL');
     await until('another one leads', async () => /Node (\d+) is the leader/.exec(await watcher.locator('main').innerText())?.[1] !== String(leader));
     await until('it is in the history', async () => /, term \d/.test(await watcher.locator('main').innerText()));
   });
+  await step(watcher, 'a degraded cluster', () => tour('degraded', /degraded/, /Node 1 is dead.*no further failure/, {
+    health: (text) => /needs attention/.test(text) && !/All checks pass/.test(text),
+    cluster: (text) => /● dead/.test(text),
+  }));
+  await step(watcher, 'a cluster without a quorum', async () => {
+    nodes[1].child.kill('SIGKILL');
+    await tour('no-quorum', /no quorum/, /reaches no quorum/, {
+      health: (text) => !/All checks pass/.test(text),
+      cluster: (text) => /no leader/.test(text) && text.match(/● live/g)?.length === 1,
+    });
+  });
+  expect(broken.length === 0, `the script failed: ${broken}`);
 } catch (error) {
   failures += 1;
   console.log(`FAILED  ${error.message}`);

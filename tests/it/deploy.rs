@@ -1,5 +1,5 @@
 //! Checks `deploy/`: the server exports every metric used by a panel or an alert, and accepts every setting used by the
-//! image, the compose file or the systemd unit.
+//! image, the compose file or the systemd unit. Every alert has a test.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -115,6 +115,63 @@ fn dashboards_and_alerts_name_metrics_that_exist() {
     }
     let missing: Vec<_> = missing.into_iter().collect();
     assert!(missing.is_empty(), "\n{}", missing.join("\n"));
+}
+
+/// Rules that have no test yet.
+const UNTESTED_ALERTS: [&str; 2] = ["FirnBackupLate", "FirnBackupUnusable"];
+
+/// The rules that tests claim with a doc comment "Alerts: Name, Name", each with the source of its test.
+fn alert_tests(source: &str) -> Vec<(&str, &str)> {
+    let mut found = Vec::new();
+    for marked in source.split("\n/// Alerts: ").skip(1) {
+        let (names, rest) = marked.split_once('\n').unwrap();
+        let (test, _) = rest.split_once("\n}\n").unwrap();
+        let is_test = test.contains("#[test]") || test.contains("#[tokio::test");
+        assert!(
+            is_test && !test.contains("#[ignore"),
+            "{names}: not a test that runs"
+        );
+        found.extend(names.split(", ").map(|name| (name, test)));
+    }
+    found
+}
+
+#[test]
+fn every_alert_has_a_test_that_causes_it() {
+    let root = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
+    let mut sources = Vec::new();
+    for dir in [
+        "tests/it",
+        "crates/server/tests/it",
+        "crates/server/tests/cluster",
+    ] {
+        let paths = fs::read_dir(root.join(dir))
+            .unwrap()
+            .map(|entry| entry.unwrap().path());
+        let files =
+            paths.filter(|path| path.extension().is_some_and(|extension| extension == "rs"));
+        sources.extend(files.map(|path| fs::read_to_string(path).unwrap()));
+    }
+    let mut tests: Vec<_> = sources
+        .iter()
+        .flat_map(|source| alert_tests(source))
+        .collect();
+    let rules = deploy("prometheus/alerts.yml");
+    for rule in rules.split("- alert: ").skip(1) {
+        let (name, rest) = rule.split_once('\n').unwrap();
+        let metrics = metrics_in(rest.split_once("labels:").unwrap().0);
+        let is_tested = tests.iter().any(|(tested, test)| {
+            *tested == name && (metrics.is_empty() || !metrics_in(test).is_disjoint(&metrics))
+        });
+        assert_eq!(
+            is_tested,
+            !UNTESTED_ALERTS.contains(&name),
+            "{name} needs a test that has the doc comment `/// Alerts: {name}` and reads one of {metrics:?}"
+        );
+        tests.retain(|(tested, _)| *tested != name);
+    }
+    let unknown: Vec<_> = tests.iter().map(|(name, _)| name).collect();
+    assert!(unknown.is_empty(), "there are no rules {unknown:?}");
 }
 
 /// Grafana shows nothing for a panel without a data source or with a duplicate ID.

@@ -9,6 +9,7 @@ use firn_api::checkpoint::CopyReply;
 use firn_api::http::{
     BatchReply, ClusterReply, NamespaceBody, StatsReply, UserBody, UserReply, VerifyReply,
 };
+use firn_api::status::StatusReply;
 use tokio::runtime::Runtime;
 
 use crate::batch::Batch;
@@ -153,6 +154,8 @@ impl Client {
         verify() -> VerifyReply;
         /// Returns the cluster status as seen by the server.
         cluster() -> ClusterReply;
+        /// Returns the health of the cluster's members and of the server's background tasks.
+        status() -> StatusReply;
         /// Promotes a learner to a voter.
         promote(node: u64) -> ();
         /// Demotes a voter to a learner.

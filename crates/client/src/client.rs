@@ -12,6 +12,7 @@ use firn_api::http::{
     NodeBody, RoleBody, RolesReply, StatsReply, TokenReply, UpgradeReply, UserBody, UserReply,
     UsersReply, VerifyReply, bytes_member,
 };
+use firn_api::status::StatusReply;
 use firn_api::{duration, text};
 use http::Method;
 use http::header::{ETAG, HeaderMap};
@@ -648,6 +649,15 @@ impl Client {
     /// The server is not a cluster node. Otherwise fails like [`Client::get`].
     pub async fn cluster(&self) -> Result<ClusterReply> {
         self.json(ApiRequest::new(Method::GET, "/v1/cluster".into()))
+            .await
+    }
+
+    /// Returns the health of the cluster's members, as seen by the server, and of the server's background tasks.
+    ///
+    /// # Errors
+    /// The server runs a release without this route. Otherwise fails like [`Client::get`].
+    pub async fn status(&self) -> Result<StatusReply> {
+        self.json(ApiRequest::new(Method::GET, "/v1/status".into()))
             .await
     }
 

@@ -51,9 +51,9 @@
 //! failures and partitions, reproducibly from a seed.
 //!
 //! Module order, bottom first (a module uses only modules before it in this list): `planted`, `sim_control`,
-//! `batching`, `time`, `clock_offset`, `codec`, `types`, `log_retention`, `command`, `message`, `error`, `log_store`,
-//! `data_dir`, `check`, `machine`, `adopt`, `transport`, `transfer`, `raft::watch`, `raft::rt`, `raft::config`,
-//! `raft::errors`, `raft::log`, `raft::machine`, `raft::net`, `replicator`, `node`.
+//! `task_report`, `batching`, `time`, `clock_offset`, `codec`, `types`, `log_retention`, `command`, `message`, `error`,
+//! `log_store`, `data_dir`, `check`, `machine`, `adopt`, `transport`, `transfer`, `raft::watch`, `raft::rt`,
+//! `raft::config`, `raft::errors`, `raft::log`, `raft::machine`, `raft::net`, `replicator`, `node`.
 
 #![deny(missing_docs)]
 
@@ -74,6 +74,7 @@ pub mod planted;
 mod raft;
 pub mod replicator;
 pub mod sim_control;
+pub mod task_report;
 mod time;
 pub mod transfer;
 pub mod transport;

@@ -295,6 +295,10 @@ struct Shared {
     /// Serializes snapshot creation.
     snapshots: tokio::sync::Mutex<()>,
     listener: Option<ApplyListener>,
+    /// The listener of the engine, which is passed on to each database that a snapshot installs.
+    engine_listener: Mutex<Option<Arc<dyn firn_engine::EventListener>>>,
+    /// The number of write stalls, and their total duration in microseconds.
+    stalls: Mutex<(u64, u64)>,
 }
 
 impl Shared {
@@ -402,6 +406,8 @@ impl StateMachine {
             retry_on_full_disk: AtomicBool::new(false),
             snapshots: tokio::sync::Mutex::default(),
             listener,
+            engine_listener: Mutex::default(),
+            stalls: Mutex::default(),
         };
         Ok(Self {
             shared: Arc::new(shared),
@@ -572,6 +578,25 @@ impl StateMachine {
     /// Whether the flush backlog is so large that the next entry should wait.
     pub(crate) fn must_wait(&self) -> bool {
         self.shared.opened.lock().applier.must_wait()
+    }
+
+    /// Counts time that applying has waited for a flush. `is_new` is set for the first part of a stall.
+    pub(crate) fn record_stall(&self, is_new: bool, waited: std::time::Duration) {
+        let (count, micros) = &mut *self.shared.stalls.lock();
+        *count += u64::from(is_new);
+        *micros += waited.as_micros() as u64;
+    }
+
+    /// The number of write stalls, and their total duration in microseconds.
+    pub(crate) fn stalls(&self) -> (u64, u64) {
+        *self.shared.stalls.lock()
+    }
+
+    /// Sets the listener of the current database and of all later ones.
+    pub(crate) fn set_engine_listener(&self, listener: Arc<dyn firn_engine::EventListener>) {
+        let mut stored = self.shared.engine_listener.lock();
+        self.db().set_listener(Arc::clone(&listener));
+        *stored = Some(listener);
     }
 
     /// Starts a background flush of all applied entries.
@@ -805,7 +830,12 @@ impl StateMachine {
             opened.purge_point = Some(snapshot.meta.clone());
             opened.snapshot = None;
         }
+        let engine_listener = shared.engine_listener.lock();
+        if let Some(listener) = &*engine_listener {
+            state.db.set_listener(Arc::clone(listener));
+        }
         shared.db.store(Arc::new(state.db));
+        drop(engine_listener);
         if let Some(last) = snapshot.meta.last {
             shared.watch.set(last.index);
         }

@@ -46,6 +46,8 @@ pub const MAX_CHUNK_BYTES: usize = 4 << 20;
 const KIND_ADDRESS_UPDATE: u8 = 11;
 /// The kind of [`Request::Forward`] and of its answer.
 const KIND_FORWARD: u8 = 15;
+/// The kind of [`Request::Ping`] and of its answer.
+const KIND_PING: u8 = 16;
 
 /// Raft's `AppendEntries` request. Without entries it is a heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -176,6 +178,8 @@ pub enum Request {
     DiskSpace(u64),
     /// A request of the service layer, usually forwarded to the leader. The bytes are opaque to this crate.
     Forward(Bytes),
+    /// Asks whether the node is running. For monitoring only. Older builds refuse it, which shows the same.
+    Ping,
 }
 
 /// The response to an [`AppendRequest`].
@@ -280,6 +284,8 @@ pub enum Response {
     DiskSpace(u64),
     /// Response to [`Request::Forward`]. The bytes are opaque to this crate.
     Forward(Bytes),
+    /// Response to [`Request::Ping`]. The bytes are opaque to this crate.
+    Ping(Bytes),
 }
 
 fn get_key(r: &mut Reader<'_>) -> Option<Vec<u8>> {
@@ -502,6 +508,7 @@ impl Request {
                 out
             }
             Self::ReadIndex => begin(5),
+            Self::Ping => begin(KIND_PING),
             Self::Propose(writes) if writes.iter().any(|w| !w.ttls().is_empty()) => {
                 let mut out = begin(13);
                 put_writes_with_ttls(&mut out, writes);
@@ -659,6 +666,7 @@ impl Request {
             }
             14 => decode_all(WHAT, body, |r| Some(Self::Time(get_time(r)?))),
             12 => decode_all(WHAT, body, |r| r.varint_u64().map(Self::DiskSpace)),
+            KIND_PING => decode_all(WHAT, body, |_| Some(Self::Ping)),
             KIND_FORWARD => Ok(Self::Forward(bytes.slice_ref(body))),
             _ => Err(DecodeError {
                 what: WHAT,
@@ -822,6 +830,11 @@ impl Response {
                 put_varint_u64(&mut out, *bytes);
                 out
             }
+            Self::Ping(bytes) => {
+                let mut out = begin(KIND_PING);
+                out.extend_from_slice(bytes);
+                out
+            }
             Self::Forward(bytes) => {
                 let mut out = begin(KIND_FORWARD);
                 out.extend_from_slice(bytes);
@@ -895,6 +908,7 @@ impl Response {
                     time_ms: get_time(r)?,
                 },
                 12 => Self::DiskSpace(r.varint_u64()?),
+                KIND_PING => Self::Ping(Bytes::copy_from_slice(r.take(r.remaining())?)),
                 KIND_FORWARD => Self::Forward(Bytes::copy_from_slice(r.take(r.remaining())?)),
                 _ => return None,
             })
@@ -997,6 +1011,7 @@ mod tests {
                 .prop_map(|(node, member)| Request::AddressUpdate(node, member)),
             of(any::<u64>()).prop_map(Request::Time),
             any::<u64>().prop_map(Request::DiskSpace),
+            Just(Request::Ping),
             vec(any::<u8>(), 0..20).prop_map(|bytes| Request::Forward(bytes.into())),
         ]
     }
@@ -1072,6 +1087,7 @@ mod tests {
             (any::<u64>(), of(any::<u64>()))
                 .prop_map(|(wall_ms, time_ms)| Response::Time { wall_ms, time_ms }),
             any::<u64>().prop_map(Response::DiskSpace),
+            vec(any::<u8>(), 0..20).prop_map(|bytes| Response::Ping(bytes.into())),
             vec(any::<u8>(), 0..20).prop_map(|bytes| Response::Forward(bytes.into())),
         ]
     }

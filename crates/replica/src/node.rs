@@ -71,6 +71,7 @@ use crate::raft::machine::RaftMachine;
 use crate::raft::rt::LocalInstant;
 use crate::replicator::{MemberChange, ReadLevel, ReadPoint, Replicator, Role, Status, Written};
 use crate::sim_control::{self, SimProcess};
+use crate::task_report::TaskReporter;
 use crate::time::ClusterTime;
 use crate::transfer::SnapshotReceiver;
 use crate::transport::{BoxFuture, Peer};
@@ -82,6 +83,7 @@ mod format_version;
 mod forward;
 mod maintenance;
 mod members;
+mod monitoring;
 mod options;
 mod peer_repair;
 mod reads;
@@ -169,6 +171,10 @@ pub struct NodeStats {
     pub writes: u64,
     /// Writes forwarded to the leader.
     pub forwarded: u64,
+    /// Times that applying had to wait for a flush.
+    pub stalls: u64,
+    /// Total duration of those waits, in microseconds.
+    pub stall_micros: u64,
     /// Raft log statistics.
     pub log: firn_io::wal::LogStats,
 }
@@ -217,6 +223,8 @@ struct Inner {
     stall_detector: StallDetector,
     disk_space: DiskSpace,
     counters: Counters,
+    tasks: TaskReporter,
+    ping_reply: Mutex<Bytes>,
 }
 
 /// Handle to a running node. Clones are cheap and share the node, which runs until [`Node::shutdown`].
@@ -321,7 +329,10 @@ impl Node {
         let inner = &self.inner;
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let (groups, bytes) = inner.writes.queued();
+        let (stalls, stall_micros) = inner.machine.stalls();
         NodeStats {
+            stalls,
+            stall_micros,
             queued_writes: groups as u64,
             queued_bytes: bytes as u64,
             entries: read(&inner.counters.entries),

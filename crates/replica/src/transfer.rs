@@ -864,20 +864,26 @@ impl SnapshotReceiver {
     }
 
     /// Removes the files of an abandoned transfer. Called periodically.
-    pub(crate) async fn remove_abandoned(&self) {
+    pub(crate) async fn remove_abandoned(&self) -> Result<()> {
         // A held lock means that a transfer is active.
         let Ok(mut state) = self.state.try_lock() else {
-            return;
+            return Ok(());
         };
         let now = Instant::now();
         let last_activity = *state.last_activity.get_or_insert(now);
         if !state.is_cleared && now.duration_since(last_activity) >= INCOMING_TTL {
             state.arriving = None;
-            self.clear(&mut state).await;
+            self.try_clear(&mut state).await?;
         }
+        Ok(())
     }
 
     async fn clear(&self, state: &mut ReceiverState) {
+        // Leftovers are harmless. `remove_abandoned` tries again, and returns the error.
+        let _ = self.try_clear(state).await;
+    }
+
+    async fn try_clear(&self, state: &mut ReceiverState) -> Result<()> {
         let (fs, dir) = (Arc::clone(&self.env.fs), self.dir.clone());
         let removed = in_background(&self.env, move || {
             if !fs.exists(&dir)? {
@@ -893,8 +899,9 @@ impl SnapshotReceiver {
             let _ = fs.remove_dir(&dir);
             Ok(())
         });
-        // Leftovers are harmless, and the next cleanup removes them.
-        state.is_cleared = removed.await.is_ok();
+        let removed = removed.await;
+        state.is_cleared = removed.is_ok();
+        removed
     }
 }
 

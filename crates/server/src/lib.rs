@@ -11,7 +11,7 @@
 //! | [`dialect`] | the HTTP APIs of older stores |
 //! | [`grpc`] | the gRPC front end, on the HTTP port: methods, messages, statuses |
 //! | [`resp`] | the RESP (Redis protocol) front end |
-//! | [`telemetry`] | the last hour of metrics and events, for the console |
+//! | [`telemetry`] | the last hour of metrics and events, for the console; the health of background tasks |
 //! | [`metrics`] | Prometheus metrics and `/metrics` |
 //! | `process` | process statistics from the operating system |
 //! | [`health`] | liveness and readiness |
@@ -25,7 +25,7 @@
 //! independent of each other.
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `blocking`, `net::socket`, `drain`,
-//! `config`, `credentials`, `net::bind_policy`, `telemetry::history`, `logging`, `net::stream`, `net::handshake`,
+//! `config`, `credentials`, `net::bind_policy`, `telemetry`, `logging`, `net::stream`, `net::handshake`,
 //! `cluster`, `net::input_buffer`, `net::timeouts`, `process`, `restore_test`, `backup`, `metrics`, `net::listen`,
 //! `health`, `http`, `cluster::bootstrap`, `cluster::join`, `dialect`, `grpc`, `http2`, `resp`, `tasks`, `serve`.
 #![recursion_limit = "256"]

@@ -7,6 +7,7 @@ use std::fmt;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
+use firn_api::status::{MemberState, TaskState, TaskStatus};
 use firn_engine::Stats;
 use firn_service::Core;
 use prometheus_client::collector::Collector;
@@ -20,8 +21,9 @@ use prometheus_client::registry::{Registry, Unit};
 
 use crate::backup::Backups;
 use crate::cluster::Cluster;
-use crate::process;
+use crate::process::{self, DataDisk};
 use crate::telemetry::history::History;
+use crate::telemetry::task_health::TaskHealth;
 
 /// Labels of the request counter.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -60,6 +62,9 @@ pub struct Metrics {
     pub history: Arc<History>,
     /// The backup task, if backups are configured.
     pub backups: Option<Arc<Backups>>,
+    /// The registry of background tasks.
+    pub tasks: Arc<TaskHealth>,
+    pub(crate) disk: DataDisk,
 }
 
 const BUCKETS: [f64; 17] = [
@@ -73,10 +78,12 @@ fn histogram() -> Histogram {
 
 impl Metrics {
     /// Creates the metrics, with collectors for the engine and, if given, the node and backups.
-    pub fn new(
+    pub(crate) fn new(
         core: Core,
         cluster: Option<Arc<Cluster>>,
         backups: Option<Arc<Backups>>,
+        tasks: Arc<TaskHealth>,
+        disk: DataDisk,
     ) -> Arc<Self> {
         let mut registry = Registry::with_prefix("firn");
         let requests = Family::default();
@@ -104,7 +111,12 @@ impl Metrics {
         let help = "Log lines dropped because the log output failed or was too slow";
         registry.register("log_lines_lost", help, crate::logging::dropped_lines());
         let history = Arc::new(History::new(core.shared_clock()));
-        registry.register_collector(Box::new(EngineCollector { core, cluster }));
+        registry.register_collector(Box::new(EngineCollector {
+            core,
+            cluster,
+            disk: disk.clone(),
+        }));
+        registry.register_collector(Box::new(TaskCollector(Arc::clone(&tasks))));
         if let Some(backups) = &backups {
             registry.register_collector(Box::new(BackupCollector(Arc::clone(backups))));
         }
@@ -123,6 +135,8 @@ impl Metrics {
             failed_handshakes,
             history,
             backups,
+            tasks,
+            disk,
         })
     }
 
@@ -289,11 +303,47 @@ impl Collector for ProcessCollector {
     }
 }
 
+#[derive(Debug)]
+struct TaskCollector(Arc<TaskHealth>);
+
+impl Collector for TaskCollector {
+    fn encode(&self, mut to: DescriptorEncoder<'_>) -> fmt::Result {
+        let tasks = self.0.check();
+        let labels = |task: &TaskStatus| [("task", task.name.clone())];
+        let help = "Failed runs, hangs and panics of a background task";
+        let mut metric = to.encode_descriptor("task_failures", help, None, MetricType::Counter)?;
+        for task in &tasks {
+            metric
+                .encode_family(&labels(task))?
+                .encode_counter::<NoLabels, _, u64>(&task.failures, None)?;
+        }
+        let help = "Time for which a background task has been failing, or 0";
+        let mut metric =
+            to.encode_descriptor("task_failing_seconds", help, None, MetricType::Gauge)?;
+        for task in &tasks {
+            let seconds = task.failing_ms.unwrap_or(0) as f64 / 1e3;
+            metric
+                .encode_family(&labels(task))?
+                .encode_gauge(&seconds)?;
+        }
+        let help = "1 while a background task is over its time limit, or once it has panicked";
+        let mut metric = to.encode_descriptor("task_stuck", help, None, MetricType::Gauge)?;
+        for task in &tasks {
+            let is_stuck = matches!(task.state, TaskState::Stuck | TaskState::Panicked);
+            metric
+                .encode_family(&labels(task))?
+                .encode_gauge(&u64::from(is_stuck))?;
+        }
+        Ok(())
+    }
+}
+
 /// Collects engine metrics on each scrape.
 #[derive(Debug)]
 struct EngineCollector {
     core: Core,
     cluster: Option<Arc<Cluster>>,
+    disk: DataDisk,
 }
 
 type StatGetter = fn(&Stats) -> u64;
@@ -418,7 +468,9 @@ const GAUGES: &[(&str, &str, StatGetter)] = &[
         "Bytes of the WAL not yet fsynced",
         |s| s.log.unsynced_bytes,
     ),
-    ("disk_bytes", "Bytes of all files", |s| s.disk_bytes),
+    ("disk_bytes", "Bytes of SSTables and blob files", |s| {
+        s.disk_bytes
+    }),
     ("blob_files", "Blob files", |s| s.blob_files),
     ("blob_bytes", "Bytes of blob files", |s| s.blob_bytes),
     (
@@ -535,6 +587,18 @@ fn encode_raft(to: &mut DescriptorEncoder<'_>, cluster: &Cluster) -> fmt::Result
         "Number of cluster members",
         status.members.len() as u64,
     )?;
+    let health = cluster.health();
+    let help = "Voters that may still fail before the cluster loses its quorum";
+    gauge("raft_failures_tolerated", help, health.failures_tolerated)?;
+    let voters = health.members.iter().filter(|member| member.voter);
+    let down = voters
+        .filter(|member| member.state != MemberState::Live)
+        .count();
+    gauge(
+        "raft_voters_down",
+        "Voters that are suspect or dead",
+        down as u64,
+    )?;
     let index = |index: Option<u64>| index.unwrap_or(0);
     gauge(
         "raft_last_index",
@@ -588,6 +652,8 @@ fn encode_raft(to: &mut DescriptorEncoder<'_>, cluster: &Cluster) -> fmt::Result
         "Writes forwarded to the leader",
         counts.forwarded,
     )?;
+    let help = "Bytes appended to the Raft log";
+    counter("raft_log_bytes", help, counts.log.appended_bytes)?;
     for (name, help, value) in cluster.network().counters() {
         counter(name, help, value)?;
     }
@@ -606,6 +672,24 @@ fn encode_raft(to: &mut DescriptorEncoder<'_>, cluster: &Cluster) -> fmt::Result
     for role in ["leader", "follower", "candidate", "learner", "stopped"] {
         let is = u64::from(status.role == role);
         metric.encode_family(&[("role", role)])?.encode_gauge(&is)?;
+    }
+    let help = "1 for the state that a member is in";
+    let mut metric = to.encode_descriptor("raft_member_state", help, None, MetricType::Gauge)?;
+    for member in &health.members {
+        let described = status.members.iter().find(|it| it.node == member.node);
+        for state in [MemberState::Live, MemberState::Suspect, MemberState::Dead] {
+            let labels = [
+                ("node", member.node.to_string()),
+                (
+                    "peer",
+                    described.map(|it| it.peer.clone()).unwrap_or_default(),
+                ),
+                ("state", state.to_string()),
+            ];
+            metric
+                .encode_family(&labels)?
+                .encode_gauge(&u64::from(member.state == state))?;
+        }
     }
     if is_leader == 1 {
         let help = "Log entries by which a node lags behind the leader";
@@ -638,6 +722,11 @@ impl Collector for EngineCollector {
             to.encode_descriptor(name, help, None, MetricType::Gauge)?
                 .encode_gauge(&read(&stats))?;
         }
+        if let Some(free) = self.disk.free_bytes() {
+            let help = "Free space on the disk of the data directory";
+            to.encode_descriptor("disk_free_bytes", help, None, MetricType::Gauge)?
+                .encode_gauge(&free)?;
+        }
         let inflight = self.core.budget().used_bytes();
         let help = "Bytes of limits.inflight_bytes in use";
         to.encode_descriptor("request_body_bytes", help, None, MetricType::Gauge)?
@@ -649,7 +738,13 @@ impl Collector for EngineCollector {
 
         // The engine keeps only sums and counts, so these histograms have a single bucket.
         let c = &stats.counters;
-        let (stalls, stall_micros) = self.core.stalls();
+        let (mut stalls, mut stall_micros) = self.core.stalls();
+        if let Some(cluster) = &self.cluster {
+            // A node stalls when it applies entries, not when it accepts writes.
+            let node = cluster.node().stats();
+            stalls += node.stalls;
+            stall_micros += node.stall_micros;
+        }
         for (name, help, micros, count) in [
             (
                 "wal_fsync_duration",

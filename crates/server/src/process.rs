@@ -1,6 +1,8 @@
 //! Process statistics from `/proc`: CPU time, memory and open files. Unavailable on systems without `/proc`.
+//! Also the free space of the data directory's disk.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use firn_io::fs::os::OsFs;
@@ -24,6 +26,25 @@ pub(crate) struct ProcessStats {
     pub(crate) virtual_bytes: u64,
     /// Open file descriptors.
     pub(crate) open_files: u64,
+}
+
+/// The disk that holds the data directory.
+#[derive(Clone, Debug)]
+pub(crate) struct DataDisk {
+    fs: Arc<dyn Fs>,
+    dir: PathBuf,
+}
+
+impl DataDisk {
+    pub(crate) fn new(fs: Arc<dyn Fs>, dir: PathBuf) -> Self {
+        Self { fs, dir }
+    }
+
+    /// The bytes that this process may still allocate, or `None` if the file system does not tell. Blocks.
+    pub(crate) fn free_bytes(&self) -> Option<u64> {
+        let space = self.fs.space(&self.dir).ok()?;
+        (space.total > 0).then_some(space.available)
+    }
 }
 
 fn read(path: &str) -> Option<String> {

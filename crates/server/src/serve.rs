@@ -329,7 +329,8 @@ pub async fn run(
             .users_file
             .clone()
             .map(|path| (path, server.core.clone()));
-        tokio::spawn(reload_on_sighup(hangups, client_tls, peer_cluster, users));
+        let task = server.frontend.metrics.tasks.register("sighup_reload");
+        task.spawn(|task| reload_on_sighup(hangups, client_tls, peer_cluster, users, task));
     }
     let mut line = format!("ready http={}", server.http_addr());
     for (listener, listen) in server.listeners[1..].iter().zip(&config.dialect) {

@@ -3,29 +3,115 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use firn_api::code::Code;
+use firn_api::status::TaskState;
+use firn_replica::Node;
 use firn_service::Core;
+use firn_service::error::Result;
 use tokio::sync::watch;
 
+use crate::cluster::Cluster;
 use crate::drain::{Phase, reached};
 use crate::http::HttpFrontend;
-use crate::telemetry::history;
+use crate::process;
+use crate::telemetry::history::{self, Resources};
+use crate::telemetry::task_health::{Task, TaskHealth};
+
+/// The name of the task that removes temporary checkpoints.
+pub(crate) const CHECKPOINT_CLEANUP: &str = "checkpoint_cleanup";
+/// The time limit of tasks whose runs grow with the amount of data.
+const LONG_TIME_LIMIT: Duration = Duration::from_secs(3600);
+const SECOND: Duration = Duration::from_secs(1);
 
 /// Spawns all periodic tasks.
 pub(crate) fn spawn_all(frontend: &Arc<HttpFrontend>, phase: &watch::Receiver<Phase>) {
-    tokio::spawn(collect_garbage(frontend.core.clone(), phase.clone()));
-    tokio::spawn(expire_fields(frontend.core.clone(), phase.clone()));
-    tokio::spawn(record_history(Arc::clone(frontend), phase.clone()));
+    let (core, tasks) = (&frontend.core, &frontend.metrics.tasks);
+    let task = tasks
+        .register("garbage_collection")
+        .time_limit(LONG_TIME_LIMIT);
+    task.spawn(|task| collect_garbage(core.clone(), phase.clone(), task));
+    let task = tasks.register("field_expiry").periodic();
+    task.spawn(|task| expire_fields(core.clone(), phase.clone(), task));
+    let task = tasks.register(CHECKPOINT_CLEANUP).periodic();
+    task.spawn(|task| remove_checkpoints(core.clone(), phase.clone(), task));
+    let task = tasks.register("history_sampling").periodic();
+    task.spawn(|task| record_history(Arc::clone(frontend), phase.clone(), task));
+    let (tasks, mut phase) = (Arc::clone(tasks), phase.clone());
+    tokio::spawn(async move {
+        while pause(&mut phase, SECOND).await {
+            tasks.check();
+        }
+    });
+}
+
+/// Registers the tasks that the service and the node run by themselves.
+pub(crate) fn observe_lower_crates(
+    tasks: &Arc<TaskHealth>,
+    core: &Core,
+    cluster: Option<&Cluster>,
+) {
+    for name in Core::TASKS {
+        tasks.register(name);
+    }
+    tasks.observe(core.tasks());
+    let Some(cluster) = cluster else { return };
+    for name in Node::PERIODIC_TASKS {
+        let task = tasks.register(name).periodic();
+        if name == "peer_repair" {
+            let _ = task.time_limit(LONG_TIME_LIMIT);
+        }
+    }
+    for name in Node::OTHER_TASKS {
+        tasks.register(name);
+    }
+    tasks.observe(cluster.node().tasks());
+}
+
+/// Records the result of a run. A shutdown, a change of leader and a namespace that was just dropped are not failures.
+pub(crate) fn record_run<T>(task: &Task, core: &Core, result: &Result<T>) {
+    match result.as_ref().map_err(|error| error.code) {
+        Err(Code::ShuttingDown | Code::NoLeader | Code::NotLeader | Code::NamespaceNotFound) => {
+            task.skip()
+        }
+        Err(Code::OutcomeUnknown) if core.is_node() => task.skip(),
+        _ => task.record(result),
+    }
+}
+
+/// Sleeps for `duration`. Returns false as soon as the server drains.
+async fn pause(phase: &mut watch::Receiver<Phase>, duration: Duration) -> bool {
+    tokio::select! {
+        () = reached(phase, Phase::Draining) => false,
+        () = tokio::time::sleep(duration) => true,
+    }
 }
 
 /// Samples metrics for the console, and records changes of leader or membership as events.
-async fn record_history(frontend: Arc<HttpFrontend>, mut phase: watch::Receiver<Phase>) {
+async fn record_history(
+    frontend: Arc<HttpFrontend>,
+    mut phase: watch::Receiver<Phase>,
+    task: Task,
+) {
     let (history, mut previous) = (&frontend.metrics.history, None);
-    loop {
-        tokio::select! {
-            () = reached(&mut phase, Phase::Draining) => return,
-            () = tokio::time::sleep(history::SAMPLE_INTERVAL) => {}
-        }
-        history.sample(&frontend.core.engine_stats());
+    while pause(&mut phase, history::SAMPLE_INTERVAL).await {
+        let sampled = Arc::clone(&frontend);
+        let sample = move || {
+            let mut stats = sampled.core.engine_stats();
+            if let Some(cluster) = &sampled.cluster {
+                // The Raft log takes the place of the engine's WAL.
+                let log = cluster.node().stats().log;
+                stats.log.disk_bytes = log.disk_bytes;
+                stats.counters.log_syncs = log.syncs;
+                stats.counters.log_sync_micros = log.sync_micros;
+            }
+            let resources = Resources {
+                resident_bytes: process::stats().map(|usage| usage.resident_bytes),
+                disk_free_bytes: sampled.metrics.disk.free_bytes(),
+            };
+            sampled.metrics.history.sample(&stats, resources);
+            Ok(())
+        };
+        record_run(&task, &frontend.core, &frontend.core.blocking(sample).await);
         let Some(cluster) = &frontend.cluster else {
             continue;
         };
@@ -62,45 +148,41 @@ async fn record_history(frontend: Arc<HttpFrontend>, mut phase: watch::Receiver<
 }
 
 /// Deletes expired hash fields.
-async fn expire_fields(core: Core, mut phase: watch::Receiver<Phase>) {
-    const INTERVAL: Duration = Duration::from_secs(1);
+async fn expire_fields(core: Core, mut phase: watch::Receiver<Phase>, task: Task) {
     let mut has_more = false;
-    loop {
-        let delay = if has_more { Duration::ZERO } else { INTERVAL };
-        tokio::select! {
-            () = reached(&mut phase, Phase::Draining) => return,
-            () = tokio::time::sleep(delay) => {}
-        }
-        has_more = match core.expire_fields().await {
-            Ok(has_more) => has_more,
-            Err(error) => {
-                tracing::debug!(%error, "cannot delete expired hash fields");
-                false
-            }
-        };
+    while pause(&mut phase, if has_more { Duration::ZERO } else { SECOND }).await {
+        let expired = core.expire_fields().await;
+        record_run(&task, &core, &expired);
+        has_more = expired.unwrap_or(false);
     }
 }
 
-/// Garbage-collects unreachable collections and removes idle temporary checkpoints.
-async fn collect_garbage(core: Core, mut phase: watch::Receiver<Phase>) {
+/// Garbage-collects unreachable collections.
+async fn collect_garbage(core: Core, mut phase: watch::Receiver<Phase>, task: Task) {
     const MIN_PAUSE: Duration = Duration::from_secs(10);
     /// A pass visits every large collection. Pausing this many times as long keeps it below 5 % of one CPU.
     const PAUSE_FACTOR: u32 = 20;
-    let mut pause = MIN_PAUSE;
-    loop {
-        tokio::select! {
-            () = reached(&mut phase, Phase::Draining) => return,
-            () = tokio::time::sleep(pause) => {}
-        }
+    let mut delay = MIN_PAUSE;
+    while pause(&mut phase, delay).await {
         let (gc_core, began) = (core.clone(), tokio::time::Instant::now());
-        if let Err(error) = core.blocking(move || gc_core.collect_garbage()).await {
-            tracing::debug!(%error, "garbage collection of collections failed");
-        }
-        pause = MIN_PAUSE.max(began.elapsed() * PAUSE_FACTOR);
-        let task_core = core.clone();
-        let remove = move || task_core.remove_idle_checkpoints();
-        if let Err(error) = core.blocking(remove).await {
-            tracing::warn!(%error, "cannot remove an idle temporary checkpoint");
-        }
+        task.start();
+        let collected = core.blocking(move || gc_core.collect_garbage()).await;
+        record_run(&task, &core, &collected);
+        delay = MIN_PAUSE.max(began.elapsed() * PAUSE_FACTOR);
+    }
+}
+
+/// Removes idle temporary checkpoints. One that cannot be removed is abandoned, so those are removed after a failure.
+async fn remove_checkpoints(core: Core, mut phase: watch::Receiver<Phase>, task: Task) {
+    while pause(&mut phase, SECOND).await {
+        let (task_core, has_failed) = (core.clone(), task.state() != TaskState::Ok);
+        let remove = move || {
+            task_core.remove_idle_checkpoints()?;
+            match has_failed {
+                true => task_core.remove_abandoned_checkpoints(),
+                false => Ok(()),
+            }
+        };
+        record_run(&task, &core, &core.blocking(remove).await);
     }
 }

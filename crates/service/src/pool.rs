@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use firn_api::code::Code;
 use firn_io::exec::{Executor, Priority};
+use firn_replica::task_report::TaskReporter;
 use tokio::sync::{oneshot, watch};
 
 use crate::error::{Error, Result};
@@ -13,6 +14,8 @@ use crate::error::{Error, Result};
 pub(crate) struct Pool {
     threads: Arc<dyn Executor>,
     is_draining: watch::Sender<bool>,
+    /// Receives the results of the background tasks that run on this pool.
+    pub(crate) tasks: TaskReporter,
 }
 
 impl Pool {
@@ -20,6 +23,7 @@ impl Pool {
         Self {
             threads,
             is_draining: watch::Sender::new(false),
+            tasks: TaskReporter::default(),
         }
     }
 

@@ -27,6 +27,7 @@ use firn_io::clock::Clock;
 use firn_io::exec::{Executor, Priority};
 use firn_io::fs::Fs;
 use firn_io::rng::Entropy;
+use firn_replica::task_report::TaskReporter;
 
 use crate::access::rate_limit::{BucketState, Client, RateLimit};
 use crate::access::{Access, Caller, Scope, Settings};
@@ -44,8 +45,8 @@ use crate::pool::Pool;
 use crate::scripts::Scripts;
 use crate::store::{DbRef, Node, ScopedNamespace, Store, is_system};
 use crate::temp_checkpoints::TempCheckpoints;
-use crate::txn::executor::Executor as TxnExecutor;
-use crate::watch_index::WatchIndex;
+use crate::txn::executor::{Executor as TxnExecutor, WAKEUP_TASK};
+use crate::watch_index::{DISPATCH_TASK, WatchIndex};
 
 pub use crate::store::Consistency;
 pub use crate::store::write::INLINE_WRITE_BYTES;
@@ -147,6 +148,14 @@ impl Deref for Service {
 }
 
 impl Core {
+    /// The names of the background tasks that the service starts on demand.
+    pub const TASKS: [&str; 2] = [WAKEUP_TASK, DISPATCH_TASK];
+
+    /// The reporter of those tasks.
+    pub fn tasks(&self) -> &TaskReporter {
+        &self.inner.pool.tasks
+    }
+
     /// Creates the core of a standalone server.
     pub fn new(db: Db, parts: Parts) -> Self {
         let default = db.default_namespace();

@@ -27,6 +27,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::Error;
 use crate::message::{Request, Response};
+use crate::node::monitoring::DISK_SPACE;
 use crate::node::writes::PendingWrite;
 use crate::node::{Inner, Leader};
 use crate::planted::{self, Bug};
@@ -154,8 +155,10 @@ impl Inner {
             let _ = inner.log.set_disk_full(is_full);
             Ok(is_full)
         });
+        let polled = polled.await;
+        self.record_run(DISK_SPACE, &polled);
         // If free space cannot be determined, assume that the disk is not full.
-        polled.await.unwrap_or(false)
+        polled.unwrap_or(false)
     }
 
     /// Announces the cluster's write limit to the other voters and collects their own limits.

@@ -6,8 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::time::{sleep, timeout};
 
 use crate::log_retention::LogRetention;
+use crate::node::monitoring::{MAINTENANCE, SNAPSHOT_SEND};
 use crate::node::{Inner, MAINTENANCE_INTERVAL};
 use crate::raft::net::{RecoveredPeers, SnapshotTransfers};
+use crate::task_report::TaskEvent;
 
 /// A leader without a quorum alternates between sending and staying silent for this many rounds each. A round is half
 /// the maximum election timeout. The silence is long enough for the followers that it still reaches to let its lease
@@ -62,6 +64,24 @@ pub(super) async fn silence_isolated_leader(inner: Arc<Inner>, is_silenced: Arc<
     }
 }
 
+/// Reports failed snapshot transfers to members that respond to heartbeats. A member that is down is not a failure of
+/// this node.
+fn report_snapshot_transfers(inner: &Inner, transfers: &SnapshotTransfers) {
+    let last_contact = inner.status().last_contact;
+    let max_age = inner.options.timing.election_max * 2;
+    let mut failed = transfers.failed.lock();
+    failed.retain(|id, _| matches!(last_contact.get(id), Some(Some(age)) if *age < max_age));
+    if failed.is_empty() {
+        inner.tasks.report(SNAPSHOT_SEND, TaskEvent::Succeeded);
+    }
+    for (id, error) in &mut *failed {
+        if let Some(error) = error.take() {
+            let event = TaskEvent::Failed(format!("to node {id}: {error}"));
+            inner.tasks.report(SNAPSHOT_SEND, event);
+        }
+    }
+}
+
 /// Maintenance task: keeps the log within its budget and completes interrupted membership changes.
 pub(super) async fn run_maintenance(inner: Arc<Inner>, snapshot_transfers: Arc<SnapshotTransfers>) {
     let (mut joint_config_id, mut rounds_without_transfer) = (None, 0_u32);
@@ -82,7 +102,10 @@ pub(super) async fn run_maintenance(inner: Arc<Inner>, snapshot_transfers: Arc<S
             true => transport.set_min_version(inner.machine.format_version()),
             false => transport.raise_min_version(inner.machine.format_version()),
         }
-        inner.snapshot_receiver.remove_abandoned().await;
+        let removed = inner.snapshot_receiver.remove_abandoned().await;
+        let removed = removed.map_err(|error| format!("cannot remove a partial snapshot: {error}"));
+        inner.record_run(MAINTENANCE, &removed);
+        report_snapshot_transfers(&inner, &snapshot_transfers);
         rounds = rounds.wrapping_add(1);
         if rounds.is_multiple_of(SPACE_ROUNDS) {
             inner.reclaim_space().await;

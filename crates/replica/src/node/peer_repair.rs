@@ -25,8 +25,10 @@ use firn_engine::{Damage, Db, RangeView, RepairOutcome, ViewEntry};
 use tokio::time::sleep;
 
 use super::Inner;
-use crate::error::{Error, Result};
+use crate::error::Error;
 use crate::message::{ReadRangeRequest, Request, Response};
+use crate::node::monitoring::PEER_REPAIR;
+use crate::task_report::TaskEvent;
 use crate::transport::{Class, Peer};
 use crate::types::{Member, NodeId};
 
@@ -55,13 +57,24 @@ pub(super) async fn repair_tables(inner: Arc<Inner>) {
     while !inner.is_closed.load(Ordering::Acquire) {
         sleep(CHECK_INTERVAL).await;
         let db = inner.machine.db();
-        if !backoff.is_due(db.damaged_files()) {
+        let damaged = db.damaged_files();
+        let event = match damaged.is_empty() {
+            true => TaskEvent::Succeeded,
+            false => TaskEvent::Started,
+        };
+        inner.tasks.report(PEER_REPAIR, event);
+        if !backoff.is_due(damaged) {
             continue;
         }
         attempt += 1;
-        // Errors can be ignored: the corruption has been reported and stays recorded for the next attempt.
-        let all_repaired = inner.repair_all(db, attempt, &mut oversized).await;
-        backoff.record_result(all_repaired.unwrap_or(false));
+        // After a failure, the corruption stays recorded for the next attempt.
+        let repaired = inner.repair_all(db, attempt, &mut oversized).await;
+        backoff.record_result(repaired.is_ok());
+        match repaired.map_err(|error| error.reason()) {
+            Err(None) => {}
+            Err(Some(reason)) => inner.tasks.report(PEER_REPAIR, TaskEvent::Failed(reason)),
+            Ok(()) => inner.tasks.report(PEER_REPAIR, TaskEvent::Succeeded),
+        }
     }
 }
 
@@ -158,26 +171,25 @@ impl RepairError {
 }
 
 impl Inner {
-    /// Tries to repair every corrupt table. Returns whether all repairs succeeded.
+    /// Tries to repair every corrupt table. Returns the last error, if any.
     async fn repair_all(
         self: &Arc<Self>,
         db: Db,
         attempt: usize,
         oversized: &mut OversizedRepairs,
-    ) -> Result<bool> {
+    ) -> std::result::Result<(), RepairError> {
         let engine = db.clone();
         let damages = self.run_blocking(move |_| Ok(engine.damages()?)).await?;
         oversized.prune(&damages, attempt);
-        let mut all_repaired = true;
+        let mut result = Ok(());
         for damage in damages {
             if oversized.contains(&damage) {
-                all_repaired = false;
+                result = Err(RepairError::TooLarge);
                 continue;
             }
             let Err(repair_error) = self.repair_one(&db, &damage, attempt).await else {
                 continue;
             };
-            all_repaired = false;
             if let Some(reason) = repair_error.reason() {
                 db.note_not_refilled(&damage, &reason);
             }
@@ -186,11 +198,12 @@ impl Inner {
                 // The whole disk may be failing or full. Do not fetch data for the other tables.
                 RepairError::Failed(Error::Engine(
                     firn_engine::Error::Io(_) | firn_engine::Error::DiskFull(_),
-                )) => return Ok(false),
+                )) => return Err(repair_error),
                 _ => {}
             }
+            result = Err(repair_error);
         }
-        Ok(all_repaired)
+        result
     }
 
     async fn repair_one(

@@ -101,6 +101,7 @@ impl Inner {
             }
             Request::Time(leader_time) => self.handle_time_request(leader_time).await,
             Request::DiskSpace(cluster) => self.handle_space_request(cluster),
+            Request::Ping => self.handle_ping(),
             Request::Forward(call) => self.handle_forwarded_call(call).await,
         }
     }

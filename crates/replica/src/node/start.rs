@@ -15,6 +15,7 @@ use crate::error::{Error, Result};
 use crate::machine::{LogLink, StateMachine};
 use crate::node::disk_space::{self, DiskSpace};
 use crate::node::maintenance::{reset_backoffs, run_maintenance, silence_isolated_leader};
+use crate::node::monitoring::{CONSENSUS, DISK_SPACE, MAINTENANCE, PEER_REPAIR, TIME_SYNC};
 use crate::node::options::{NodeEnv, NodeOptions};
 use crate::node::reads::serve_read_indexes;
 use crate::node::stall_detector::{self, StallDetector};
@@ -27,6 +28,7 @@ use crate::raft::machine::RaftMachine;
 use crate::raft::net::{RaftNet, RecoveredPeers, SnapshotTransfers};
 use crate::raft::rt::{self, LocalInstant};
 use crate::sim_control::SimProcess;
+use crate::task_report::TaskReporter;
 use crate::time::ClusterTime;
 use crate::transfer::SnapshotReceiver;
 
@@ -161,18 +163,32 @@ impl Node {
                 stall_detector: StallDetector::default(),
                 disk_space: DiskSpace::default(),
                 counters: Counters::default(),
+                tasks: TaskReporter::default(),
+                ping_reply: Mutex::default(),
             }),
         };
         let inner = &node.inner;
-        inner.spawn(writes::propose(Arc::clone(inner)));
-        inner.spawn(serve_read_indexes(Arc::clone(inner)));
-        inner.spawn(run_maintenance(Arc::clone(inner), snapshot_transfers));
-        inner.spawn(silence_isolated_leader(Arc::clone(inner), is_silenced));
-        inner.spawn(reset_backoffs(Arc::clone(inner), recovered_peers));
-        inner.spawn(stall_detector::detect_stalls(Arc::clone(inner)));
-        inner.spawn(disk_space::monitor_disk_space(Arc::clone(inner)));
-        inner.spawn(peer_repair::repair_tables(Arc::clone(inner)));
-        inner.spawn(time::sync_time(Arc::clone(inner)));
+        inner.spawn_task(CONSENSUS, writes::propose(Arc::clone(inner)));
+        inner.spawn_task(CONSENSUS, serve_read_indexes(Arc::clone(inner)));
+        inner.spawn_task(
+            MAINTENANCE,
+            run_maintenance(Arc::clone(inner), snapshot_transfers),
+        );
+        inner.spawn_task(
+            CONSENSUS,
+            silence_isolated_leader(Arc::clone(inner), is_silenced),
+        );
+        inner.spawn_task(
+            CONSENSUS,
+            reset_backoffs(Arc::clone(inner), recovered_peers),
+        );
+        inner.spawn_task(CONSENSUS, stall_detector::detect_stalls(Arc::clone(inner)));
+        inner.spawn_task(
+            DISK_SPACE,
+            disk_space::monitor_disk_space(Arc::clone(inner)),
+        );
+        inner.spawn_task(PEER_REPAIR, peer_repair::repair_tables(Arc::clone(inner)));
+        inner.spawn_task(TIME_SYNC, time::sync_time(Arc::clone(inner)));
         Ok(node)
     }
 

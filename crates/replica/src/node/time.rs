@@ -14,8 +14,10 @@ use tokio::time::{sleep, timeout};
 
 use crate::error::{Error, Result};
 use crate::message::{Request, Response};
+use crate::node::monitoring::{CLOCK_OFFSET, TIME_SYNC};
 use crate::node::writes::Source;
 use crate::node::{Inner, Leader, MAINTENANCE_INTERVAL, TIME_STEP};
+use crate::task_report::TaskEvent;
 use crate::time::ClockSample;
 use crate::transport::{Class, Peer};
 use crate::types::NodeId;
@@ -60,19 +62,19 @@ impl Inner {
         }
     }
 
-    /// Saves the offset between the wall clock and cluster time if it has changed. Write errors are ignored, because
-    /// the offset matters only after a full cluster restart with skewed clocks.
+    /// Saves the offset between the wall clock and cluster time if it has changed. Write errors are only reported,
+    /// because the offset matters only after a full cluster restart with skewed clocks.
     async fn save_clock_offset(&self) {
         let (wall_ms, Some(time_ms)) = self.local_clocks() else {
             return;
         };
         if !self.clock_offset.has_changed(wall_ms, time_ms) {
-            return;
+            return self.tasks.report(CLOCK_OFFSET, TaskEvent::Succeeded);
         }
         let (sender, receiver) = oneshot::channel();
-        let clock_offset = Arc::clone(&self.clock_offset);
+        let (clock_offset, tasks) = (Arc::clone(&self.clock_offset), self.tasks.clone());
         let job = move || {
-            let _ = clock_offset.save(wall_ms, time_ms);
+            tasks.record(CLOCK_OFFSET, &clock_offset.save(wall_ms, time_ms));
             let _ = sender.send(());
         };
         let exec = &self.node_env.env.exec;
@@ -251,6 +253,8 @@ impl Inner {
 pub(super) async fn sync_time(inner: Arc<Inner>) {
     while !inner.is_closed.load(Ordering::Acquire) {
         sleep(SYNC_INTERVAL).await;
+        // A round can fail only for lack of a quorum, which is not a failure of this task.
+        inner.tasks.report(TIME_SYNC, TaskEvent::Succeeded);
         if !inner.is_leader() {
             continue;
         }

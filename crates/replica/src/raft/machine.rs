@@ -85,7 +85,7 @@ impl RaftStateMachine<Types> for RaftMachine {
         let mut applied = 0;
         while let Some(item) = entries.next().await {
             let (raft_entry, responder) = item?;
-            let mut failed_polls = 0;
+            let (mut failed_polls, mut is_new_stall) = (0, true);
             // Do not stall on a full disk: the deletes that would free space come after these entries.
             while self.0.must_wait() && !self.0.is_out_of_space() {
                 let error = self.0.flush_error();
@@ -97,7 +97,10 @@ impl RaftStateMachine<Types> for RaftMachine {
                     let detail = format!("memtables are full and cannot be flushed: {error}");
                     return Err(io::Error::other(detail));
                 }
+                let began = tokio::time::Instant::now();
                 tokio::time::sleep(STALL_POLL_INTERVAL).await;
+                self.0.record_stall(is_new_stall, began.elapsed());
+                is_new_stall = false;
             }
             let outcomes: Result<Vec<Outcome>, _> = self.0.apply_async(entry(&raft_entry)).await;
             let outcomes = outcomes.map_err(io_error)?;

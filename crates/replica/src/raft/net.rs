@@ -119,19 +119,24 @@ impl RecoveredPeers {
     }
 }
 
-/// Snapshot transfers in progress: the last index of the snapshot, by target node.
+/// The state of outgoing snapshot transfers.
 #[derive(Debug, Default)]
-pub(crate) struct SnapshotTransfers(Mutex<BTreeMap<NodeId, u64>>);
+pub(crate) struct SnapshotTransfers {
+    /// Transfers in progress: the last index of the snapshot, by target node.
+    running: Mutex<BTreeMap<NodeId, u64>>,
+    /// The nodes whose last transfer failed, each with the error until that is reported.
+    pub(crate) failed: Mutex<BTreeMap<NodeId, Option<String>>>,
+}
 
 impl SnapshotTransfers {
     /// Returns all transfers in progress.
     pub(crate) fn all(&self) -> BTreeMap<NodeId, u64> {
-        self.0.lock().clone()
+        self.running.lock().clone()
     }
 
     /// Registers a transfer until the returned guard is dropped.
     fn begin(&self, to: NodeId, last: u64) -> impl Drop + '_ {
-        self.0.lock().insert(to, last);
+        self.running.lock().insert(to, last);
         TransferGuard {
             transfers: self,
             to,
@@ -150,7 +155,7 @@ struct TransferGuard<'s> {
 impl Drop for TransferGuard<'_> {
     fn drop(&mut self) {
         // A newer transfer may have replaced this one, if leadership was lost and regained.
-        let mut snapshot_transfers = self.transfers.0.lock();
+        let mut snapshot_transfers = self.transfers.running.lock();
         if snapshot_transfers.get(&self.to) == Some(&self.last) {
             snapshot_transfers.remove(&self.to);
         }
@@ -598,10 +603,15 @@ impl RaftNetworkV2<Types> for RaftPeer {
         let sent = std::pin::pin!(sent);
         let cancel = std::pin::pin!(cancel);
         match futures_util::future::select(sent, cancel).await {
-            futures_util::future::Either::Left((Ok(follower_vote), _)) => Ok(SnapshotResponse {
-                vote: raft_vote(follower_vote),
-            }),
+            futures_util::future::Either::Left((Ok(follower_vote), _)) => {
+                self.snapshot_transfers.failed.lock().remove(&self.peer.id);
+                Ok(SnapshotResponse {
+                    vote: raft_vote(follower_vote),
+                })
+            }
             futures_util::future::Either::Left((Err(error), _)) => {
+                let mut failed = self.snapshot_transfers.failed.lock();
+                failed.insert(self.peer.id, Some(error.to_string()));
                 Err(StreamingError::Unreachable(Unreachable::new(&error)))
             }
             futures_util::future::Either::Right((closed, _)) => Err(closed.into()),

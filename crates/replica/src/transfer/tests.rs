@@ -432,10 +432,10 @@ async fn an_abandoned_transfer_is_removed() {
     let pair = Pair::new(&disk);
     pair.send(LinkFault::CutAt(6)).await.unwrap_err();
     let snapshot_receiver = &pair.link.snapshot_receiver;
-    snapshot_receiver.remove_abandoned().await;
+    snapshot_receiver.remove_abandoned().await.unwrap();
     assert!(disk.exists(Path::new(INCOMING)).unwrap());
     tokio::time::advance(INCOMING_TTL).await;
-    snapshot_receiver.remove_abandoned().await;
+    snapshot_receiver.remove_abandoned().await.unwrap();
     assert!(!disk.exists(Path::new(INCOMING)).unwrap());
     assert_eq!(pair.send(LinkFault::Healthy).await, Ok(VOTE));
     pair.check_installed();

@@ -22,6 +22,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::cluster::Cluster;
 use crate::config::Config;
+use crate::telemetry::task_health::Task;
 
 /// Interval between rounds of the task.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
@@ -108,18 +109,9 @@ struct TaskState {
     search: Option<(Instant, Duration)>,
     /// Number of times that a leader did not list this node as a member.
     times_omitted: u32,
-    /// The last warning that was logged.
-    last_warning: String,
 }
 
 impl TaskState {
-    fn warn(&mut self, message: String) {
-        if self.last_warning != message {
-            tracing::warn!("{message}");
-            self.last_warning = message;
-        }
-    }
-
     /// Returns whether a search is due, and if so schedules the next one.
     fn is_due(&mut self) -> bool {
         let now = Instant::now();
@@ -134,16 +126,22 @@ impl TaskState {
 
 /// Keeps this node's and its peers' addresses up to date until the node is closed. `join` lists HTTP addresses at which
 /// peers may be found.
-pub async fn run(weak: Weak<Cluster>, join: Vec<String>) {
+pub async fn run(weak: Weak<Cluster>, join: Vec<String>, task: Task) {
     let mut state = TaskState::default();
     while let Some(cluster) = weak.upgrade() {
-        round(&cluster, &join, &mut state).await;
+        task.record(&round(&cluster, &join, &mut state).await);
         drop(cluster);
         sleep(ROUND_INTERVAL).await;
     }
 }
 
-async fn round(cluster: &Arc<Cluster>, join: &[String], state: &mut TaskState) {
+/// Fails if the membership cannot get this node's new address. An unreachable member is not a failure.
+async fn round(
+    cluster: &Arc<Cluster>,
+    join: &[String],
+    state: &mut TaskState,
+) -> Result<(), String> {
+    let mut result = Ok(());
     let status = cluster.node.status();
     let (me, members) = (status.node, &status.membership.nodes);
     let recorded = members.get(&me);
@@ -163,8 +161,12 @@ async fn round(cluster: &Arc<Cluster>, join: &[String], state: &mut TaskState) {
         let moved = cluster
             .node
             .change_members(MemberChange::UpdateAddresses(me, own_addresses.clone()));
-        if let Err(error) = moved.await {
-            tracing::debug!(%error, "cannot update this node's address in the membership");
+        if let Err(error) = moved.await
+            && cluster.is_leader()
+        {
+            result = Err(format!(
+                "cannot update this node's address in the membership: {error}"
+            ));
         }
     }
     let needs_announcement = |id: &u64| {
@@ -182,7 +184,7 @@ async fn round(cluster: &Arc<Cluster>, join: &[String], state: &mut TaskState) {
         match answer {
             Ok(Some(AddressUpdateResponse::Refused(reason))) => {
                 let recorded = recorded.map_or("", |recorded| &recorded.address);
-                state.warn(format!(
+                result = Err(format!(
                     "the cluster keeps the address {recorded} for this node and rejected {}: {reason}",
                     own_addresses.address
                 ));
@@ -202,7 +204,7 @@ async fn round(cluster: &Arc<Cluster>, join: &[String], state: &mut TaskState) {
     }
     let is_unsupported = |id: &u64| is_moved && state.unsupported.contains(&(*id, status.term));
     if let Some(leader) = status.leader.filter(is_unsupported) {
-        state.warn(format!(
+        result = Err(format!(
             "the leader, node {leader}, runs a build that cannot update this node's address: transfer \
              leadership to a node with this build (firn cluster transfer), or upgrade the leader"
         ));
@@ -213,6 +215,7 @@ async fn round(cluster: &Arc<Cluster>, join: &[String], state: &mut TaskState) {
     } else if unreachable.is_empty() && !is_long_unready {
         state.search = None;
     }
+    result
 }
 
 /// Queries the HTTP API of other nodes for peer addresses and for this node's membership.

@@ -21,6 +21,7 @@ use crate::cluster::bootstrap::Bootstrap;
 use crate::cluster::http_client::{NodeClient, PROBE_TIMEOUT};
 use crate::cluster::identity::Identity;
 use crate::config::ClusterId;
+use crate::telemetry::task_health::Task;
 
 /// Timeout for a request to a member.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
@@ -241,7 +242,10 @@ pub async fn join(
 }
 
 /// Requests promotion until the node is a voter or is closed.
-pub async fn become_voter(cluster: std::sync::Weak<Cluster>, addresses: Vec<String>) {
+pub async fn become_voter(cluster: std::sync::Weak<Cluster>, addresses: Vec<String>, task: Task) {
+    /// The leader refuses a node that is still catching up, so this many refusals are not failures.
+    const EXPECTED_REFUSALS: u32 = 60;
+    let mut refusals = 0_u32;
     loop {
         sleep(RETRY_INTERVAL / 2).await;
         let Some(cluster) = cluster.upgrade() else {
@@ -250,10 +254,11 @@ pub async fn become_voter(cluster: std::sync::Weak<Cluster>, addresses: Vec<Stri
         let status = cluster.node().status();
         let me = status.node;
         if status.membership.is_voter(me) {
-            return;
+            return task.skip();
         }
         let is_member = status.membership.nodes.contains_key(&me);
         if !is_member || cluster.unready_reason().is_some() {
+            task.skip();
             continue;
         }
         let (leader, client) = (cluster.leader_http(), cluster.client().clone());
@@ -262,15 +267,30 @@ pub async fn become_voter(cluster: std::sync::Weak<Cluster>, addresses: Vec<Stri
             node: Some(me),
             force: false,
         };
+        task.start();
+        let mut result = Ok(());
         for address in leader.iter().chain(&addresses) {
             let at = (&**address, None);
             match post_to_leader(&client, at, "/v1/cluster/promote", &body).await {
                 Ok(_) => {
                     tracing::info!(node = me, "promoted to voter");
+                    result = Ok(());
                     break;
                 }
-                Err(error) => tracing::debug!(?error, "not promoted yet"),
+                Err(
+                    JoinError::Retry(why) | JoinError::NoCluster(why) | JoinError::Rejected(why),
+                ) => {
+                    result = result.and(Err(why));
+                }
             }
+        }
+        refusals = refusals.saturating_add(u32::from(result.is_err()));
+        match result {
+            Err(error) if refusals <= EXPECTED_REFUSALS => {
+                tracing::debug!(error, "not promoted yet");
+                task.skip();
+            }
+            result => task.record(&result),
         }
     }
 }

@@ -5,7 +5,8 @@
 //! * the node on its thread ([`firn_replica::NodeThread`]) and the [`Network`] that connects it,
 //! * its [`identity`]: the permanent cluster ID and node ID of the data directory,
 //! * the *probe*, a task that requests a linearizable read barrier twice a second. The server is ready while that
-//!   succeeds, which requires a leader with a quorum and an up-to-date state machine.
+//!   succeeds, which requires a leader with a quorum and an up-to-date state machine,
+//! * the *member monitor*, a task that pings the other members for [`Cluster::health`].
 //!
 //! # Member lifecycle
 //!
@@ -26,6 +27,7 @@ pub mod discovery;
 pub mod http_client;
 pub mod identity;
 pub mod join;
+mod member_health;
 pub mod network;
 
 use std::collections::BTreeSet;
@@ -37,6 +39,7 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_api::http::{ClusterReply, FORMAT_VERSION_HEADER, MemberReply};
+use firn_api::status::{ClusterHealth, ClusterState};
 use firn_engine::Options;
 use firn_io::Env;
 use firn_replica::adopt::Recovered;
@@ -54,7 +57,9 @@ use tokio::time::timeout;
 use crate::cluster::discovery::OwnAddresses;
 use crate::cluster::http_client::NodeClient;
 use crate::cluster::identity::Identity;
+use crate::cluster::member_health::MemberMonitor;
 use crate::config::{ClusterId, Config};
+use crate::telemetry::task_health::{Task, TaskHealth};
 
 /// Returns the TCP network described by `config`.
 pub fn network_builder(config: &Config) -> network::TcpNetworkBuilder {
@@ -136,6 +141,7 @@ pub struct Cluster {
     /// Why the node has failed permanently.
     failure: watch::Sender<Option<String>>,
     leader_changes: AtomicU64,
+    member_monitor: MemberMonitor,
     /// Serializes admissions, so that no ID is assigned twice.
     admitting: tokio::sync::Mutex<()>,
 }
@@ -227,6 +233,7 @@ pub fn start(
                 firn_replica::Error::Failed(format!("cannot create the runtime: {error}"))
             })?,
     };
+    let member_monitor = MemberMonitor::new(options.timing.election_max);
     let thread = Node::start_thread(options, node_env, runtime)?;
     let node = thread.node().clone();
     network.attach(node.clone());
@@ -241,6 +248,7 @@ pub fn start(
         removed: Mutex::default(),
         failure: watch::Sender::new(None),
         leader_changes: AtomicU64::new(0),
+        member_monitor,
         admitting: tokio::sync::Mutex::default(),
     })
 }
@@ -299,10 +307,26 @@ impl Cluster {
         Ok(())
     }
 
-    /// Spawns the readiness probe, which ends when the cluster is dropped.
-    pub fn spawn_probe(self: &Arc<Self>) {
-        let weak = Arc::downgrade(self);
-        tokio::spawn(probe(weak));
+    /// Spawns the readiness probe and the member monitor, which end when the cluster is dropped.
+    pub fn spawn_probes(self: &Arc<Self>, tasks: &TaskHealth) {
+        let task = tasks.register("readiness_probe").periodic();
+        task.spawn(|task| probe(Arc::downgrade(self), task));
+        let task = tasks.register("member_monitor").periodic();
+        task.spawn(|task| monitor_members(Arc::downgrade(self), task));
+    }
+
+    /// Returns the health of the cluster as this node sees it.
+    pub fn health(&self) -> ClusterHealth {
+        let (status, unready_reason) = (self.node.status(), self.unready_reason());
+        let mut health = self
+            .member_monitor
+            .assess(&status, unready_reason.as_deref());
+        if let Some(reason) = self.removed.lock().clone() {
+            // The membership that this node has is out of date.
+            health = ClusterHealth::default();
+            (health.state, health.summary) = (ClusterState::NotMember, reason);
+        }
+        health
     }
 
     /// Returns why the node is not ready, or `None` if it is ready.
@@ -652,9 +676,27 @@ impl Cluster {
     }
 }
 
-async fn probe(weak: Weak<Cluster>) {
+async fn monitor_members(weak: Weak<Cluster>, task: Task) {
+    let mut round = 0;
+    while let Some(cluster) = weak.upgrade() {
+        round += 1;
+        let (monitor, unready_reason) = (&cluster.member_monitor, cluster.unready_reason());
+        monitor
+            .run_round(&cluster.node, round, unready_reason)
+            .await;
+        // A member that is down is not a failure of this task.
+        task.skip();
+        let interval = monitor.interval;
+        drop(cluster);
+        tokio::time::sleep(interval).await;
+    }
+}
+
+async fn probe(weak: Weak<Cluster>, task: Task) {
     let mut leader = None;
     loop {
+        // A node that is not ready is not a failure of this task.
+        task.skip();
         let Some(cluster) = weak.upgrade() else {
             return;
         };

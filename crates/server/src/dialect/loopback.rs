@@ -20,6 +20,8 @@ use crate::http::cors::AllowedOrigins;
 use crate::http::{HttpFrontend, RequestHandler};
 use crate::metrics::Metrics;
 use crate::net::timeouts::Activity;
+use crate::process::DataDisk;
+use crate::telemetry::task_health::TaskHealth;
 
 /// Memory budget for the database behind a [`Loopback`].
 pub const MEMORY_BYTES: usize = 8 << 20;
@@ -58,7 +60,13 @@ impl Loopback {
         // A new database has no users.
         let _ = core.refresh_access();
         let frontend = Arc::new(HttpFrontend {
-            metrics: Metrics::new(core.clone(), None, None),
+            metrics: Metrics::new(
+                core.clone(),
+                None,
+                None,
+                TaskHealth::new(core.shared_clock()),
+                DataDisk::new(Arc::clone(&env.fs), "/".into()),
+            ),
             core,
             cluster: None,
             body_timeout: TIMEOUT,

@@ -1,9 +1,10 @@
 //! Namespaces and administration over HTTP.
 
 use firn_api::code::Code;
-use firn_api::history::HistoryReply;
 use firn_api::http::{CheckpointBody, CheckpointReply, NamespacesReply, Object};
+use firn_api::status::StatusReply;
 use firn_service::DEFAULT_NAMESPACE;
+use firn_service::access::Right;
 use firn_service::error::{Error, Result};
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Method, StatusCode};
@@ -149,12 +150,31 @@ pub(crate) async fn verify(frontend: &RequestHandler, query: Option<&str>) -> Re
 pub(crate) async fn history(frontend: &RequestHandler, query: Option<&str>) -> Result<Reply> {
     Params::parse(query, &[])?;
     let backups = frontend.metrics.backups.as_ref();
-    let history = HistoryReply {
-        trees: frontend.service.trees().await?,
-        backup: backups.map(|backups| backups.status().body()),
-        ..frontend.metrics.history.read()
-    };
+    let mut history = frontend.metrics.history.read();
+    history.base.trees = frontend.service.trees().await?;
+    history.base.backup = backups.map(|backups| backups.status().body());
     Ok(json(StatusCode::OK, &history))
+}
+
+/// `GET /v1/status`.
+pub(crate) fn status(frontend: &RequestHandler, query: Option<&str>) -> Result<Reply> {
+    Params::parse(query, &[])?;
+    let mut status = StatusReply::default();
+    status.cluster = frontend.cluster.as_ref().map(|cluster| cluster.health());
+    status.tasks = frontend.metrics.tasks.check();
+    if frontend
+        .service
+        .caller()
+        .require_global(Right::Admin)
+        .is_err()
+    {
+        // Errors may name files and keys.
+        status
+            .tasks
+            .iter_mut()
+            .for_each(|task| task.last_error = None);
+    }
+    Ok(json(StatusCode::OK, &status))
 }
 
 /// `GET /v1/admin/stats`.

@@ -202,6 +202,7 @@ impl RequestHandler {
             Target::Verify => admin::verify(self, query).await,
             Target::Stats => admin::stats(self, query).await,
             Target::History => admin::history(self, query).await,
+            Target::Status => admin::status(self, query),
             Target::Console { file } => console::answer(file),
             Target::Cluster => cluster::describe(self, query),
             Target::Claim => cluster::claim(self, query, body).await,
@@ -308,6 +309,7 @@ fn redirect(frontend: &HttpFrontend, parts: &Parts, target: Target<'_>) -> Resul
             | Target::OpenApi
             | Target::Stats
             | Target::History
+            | Target::Status
             | Target::Console { .. }
     );
     if !is_requested || is_about_this_node {

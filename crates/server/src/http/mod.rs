@@ -147,13 +147,28 @@ impl RequestHandler {
         &self.frontend
     }
 
-    /// Returns the service's statistics, plus the uptime and connection count.
+    /// Returns the service's statistics, plus the uptime and connection count. On a cluster node, the figures of the
+    /// log are those of the Raft log.
     pub(crate) async fn stats(&self) -> Result<StatsReply> {
         let mut stats = self.service.stats().await?;
         let uptime = self.service.clock().monotonic();
         let uptime = uptime.saturating_sub(self.started);
         stats.uptime_ms = u64::try_from(uptime.as_millis()).unwrap_or(u64::MAX);
         stats.connections = u64::try_from(self.metrics.connections.get()).unwrap_or(0);
+        if let Some(cluster) = self.cluster.clone() {
+            let log = self
+                .service
+                .blocking(move || Ok(cluster.node().stats().log))
+                .await?;
+            let figures = [
+                ("segments", log.segments),
+                ("disk_bytes", log.disk_bytes),
+                ("unsynced_bytes", log.unsynced_bytes),
+            ];
+            stats
+                .log
+                .extend(figures.map(|(name, value)| (name.to_owned(), value)));
+        }
         Ok(stats)
     }
 

@@ -748,6 +748,19 @@ pub const OPERATIONS: &[Operation] = &[
     },
     Operation {
         method: "get",
+        path: "/v1/status",
+        summary: "Get the health of each cluster member, the number of further failures that the cluster tolerates, \
+            and the health of this server's background tasks.",
+        parameters: &[],
+        body: None,
+        replies: &[(
+            200,
+            "The status. `cluster` is null on a standalone server. Only administrators get the errors of tasks.",
+            "Status",
+        )],
+    },
+    Operation {
+        method: "get",
         path: "/ui",
         summary: "Open the web console.",
         parameters: &[],
@@ -1048,9 +1061,26 @@ fn schemas() -> Value {
             "every_ms": number(), "samples": { "type": "array", "items": counts() },
             "slow": { "type": "array", "items": object(&["at_ms", "path", "took_ms"], json!({ "at_ms": number(), "proto": text(), "op": text(), "code": text(), "path": text(), "took_ms": number() })) },
             "events": { "type": "array", "items": object(&["at_ms", "text"], json!({ "at_ms": number(), "severity": { "type": "string", "enum": ["info", "warning", "error"] }, "text": text() })) },
+            "resources": { "type": "array", "items": object(&[], json!({ "resident_bytes": maybe("integer"), "disk_free_bytes": maybe("integer") })) },
             "merges": { "type": "array", "items": counts() },
             "backup": object(&["sends", "late"], json!({ "sends": flag(), "lag_ms": number(), "age_ms": maybe("integer"), "late": flag() })),
             "trees": { "type": "array", "items": object(&["id", "name", "levels"], json!({ "id": number(), "name": text(), "levels": { "type": "array", "items": counts() } })) },
+        })),
+        "Status": object(&["cluster", "tasks"], json!({
+            "cluster": { "type": ["object", "null"], "properties": {
+                "state": { "type": "string", "enum": ["healthy", "degraded", "no_leader", "no_quorum", "not_member"] },
+                "summary": text(), "failures_tolerated": number(), "members": list("MemberHealth"),
+            } },
+            "tasks": list("Task"),
+        })),
+        "MemberHealth": object(&["node", "voter", "state"], json!({
+            "node": number(), "voter": flag(), "state": { "type": "string", "enum": ["live", "suspect", "dead"] },
+            "reason": maybe("string"), "silent_ms": maybe("integer"), "lag": maybe("integer"),
+            "version": maybe("string"),
+        })),
+        "Task": object(&["name", "state", "failures"], json!({
+            "name": text(), "state": { "type": "string", "enum": ["ok", "failing", "stuck", "panicked"] },
+            "failures": number(), "failing_ms": maybe("integer"), "last_error": maybe("string"),
         })),
         "Stats": object(&[], json!({
             "server_version": text(), "uptime_ms": number(), "connections": number(), "last_version": number(), "disk_bytes": number(),

@@ -43,6 +43,7 @@ pub(crate) enum Target<'a> {
     Verify,
     Stats,
     History,
+    Status,
     Cluster,
     Claim,
     Members,
@@ -89,6 +90,7 @@ impl<'a> Target<'a> {
                     "admin/verify" => Self::Verify,
                     "admin/stats" => Self::Stats,
                     "admin/history" => Self::History,
+                    "status" => Self::Status,
                     "cluster" => Self::Cluster,
                     "cluster/claim" => Self::Claim,
                     "cluster/members" => Self::Members,
@@ -170,6 +172,7 @@ impl<'a> Target<'a> {
             Self::Namespaces
             | Self::Stats
             | Self::History
+            | Self::Status
             | Self::Console { .. }
             | Self::Cluster
             | Self::Users
@@ -190,7 +193,7 @@ impl<'a> Target<'a> {
             Self::Metrics => Requirement::Metrics,
             // Each command checks its own permissions.
             Self::Command { .. } => Requirement::Authenticated,
-            Self::OpenApi | Self::Namespaces => Requirement::Authenticated,
+            Self::OpenApi | Self::Namespaces | Self::Status => Requirement::Authenticated,
             Self::Key { .. } if writes => Requirement::Keys(WRITE),
             Self::Key { .. } | Self::Mget { .. } => Requirement::Keys(READ),
             Self::Range { .. } if writes => Requirement::Range(Right::Write),
@@ -238,6 +241,7 @@ impl<'a> Target<'a> {
             Self::Verify => "verify",
             Self::Stats => "stats",
             Self::History => "history",
+            Self::Status => "status",
             Self::Console { .. } => "console",
             Self::Cluster => "cluster",
             Self::Claim => "cluster_claim",

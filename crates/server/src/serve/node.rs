@@ -22,6 +22,7 @@ use crate::net::socket::Socket;
 use crate::serve::BACKGROUND_THREADS;
 use crate::serve::error::{ServeError, misconfigured};
 use crate::serve::start::bind_socket;
+use crate::telemetry::task_health::{Task, TaskHealth};
 
 /// Resolves when the cluster node has failed permanently. Never resolves on a standalone server.
 pub(super) async fn node_failed(cluster: Option<Arc<Cluster>>) -> String {
@@ -205,6 +206,7 @@ pub(super) async fn start_node(
     (peer_addr, network_builder): (&String, &dyn NetworkBuilder),
     advertised_member: impl Fn(&str) -> Member,
     (http, tls): (Socket, Option<Arc<Tls>>),
+    tasks: &TaskHealth,
 ) -> Result<(Cluster, Socket), ServeError> {
     let bound = network_builder
         .bind(peer_addr)
@@ -225,6 +227,7 @@ pub(super) async fn start_node(
         network_builder,
         member,
         (&bootstrap, is_new),
+        tasks,
     );
     let starting = Box::pin(starting);
     if stored.is_some() || config.join.is_empty() {
@@ -242,16 +245,25 @@ pub(super) async fn start_node(
 /// Upgrades a new cluster to the newest format version once it has three members. It has no data from older builds, and
 /// upgrading on first need might happen years later, when a node is down. A cluster bootstrapped by an older build is
 /// upgraded only on the operator's request or when required.
-async fn upgrade_new_cluster(node: firn_replica::Node) {
-    use firn_replica::Replicator as _;
+async fn upgrade_new_cluster(node: firn_replica::Node, task: Task) {
+    use firn_replica::{Error, Replicator as _};
     const MIN_MEMBERS: usize = 3;
     while node.format_version() < firn_replica::formats::NEWEST {
         tokio::time::sleep(Duration::from_secs(1)).await;
         if node.is_leader() && node.status().membership.nodes.len() >= MIN_MEMBERS {
-            // Fails while any member runs an older build.
-            let _ = node.upgrade().await;
+            task.start();
+            match node.upgrade().await {
+                // The upgrade waits while a member is down or runs an older build.
+                Err(Error::InvalidArgument(_) | Error::NotLeader { .. } | Error::Closed) => {
+                    task.skip()
+                }
+                result => task.record(&result),
+            }
+        } else {
+            task.skip();
         }
     }
+    task.skip();
 }
 
 async fn identify_and_start(
@@ -261,6 +273,7 @@ async fn identify_and_start(
     network_builder: &dyn NetworkBuilder,
     member: Member,
     (bootstrap, is_new): (&Bootstrap, bool),
+    tasks: &TaskHealth,
 ) -> Result<Cluster, ServeError> {
     let dir = &config.data_dir;
     let (identity, is_first) = identify(env, config, &engine, &member, bootstrap).await?;
@@ -299,7 +312,8 @@ async fn identify_and_start(
     }
     // An existing cluster may have been bootstrapped by an older build, and the operator may want to roll back.
     if is_first && is_new {
-        tokio::spawn(upgrade_new_cluster(cluster.node().clone()));
+        let task = tasks.register("format_upgrade");
+        task.spawn(|task| upgrade_new_cluster(cluster.node().clone(), task));
     }
     Ok(cluster)
 }

@@ -26,11 +26,14 @@ use crate::net::bind_policy;
 use crate::net::handshake::{self, Handshake};
 use crate::net::listen::max_connections;
 use crate::net::socket::Socket;
+use crate::process::DataDisk;
 use crate::resp;
 use crate::serve::accept::{ConnectionThreads, HttpListener};
 use crate::serve::error::{ServeError, misconfigured};
 use crate::serve::node::{certificates, check_standalone, engine_options, start_node};
 use crate::serve::{BACKGROUND_THREADS, Server};
+use crate::tasks::{self, record_run};
+use crate::telemetry::task_health::TaskHealth;
 
 impl Server {
     /// Opens the database and starts listening. Recovery finishes first, so a client that can connect is served at
@@ -88,6 +91,7 @@ impl Server {
             // Standalone only: cluster nodes agree on their own clock.
             env.clock = Arc::new(StableClock::new(env.clock));
         }
+        let tasks = TaskHealth::new(Arc::clone(&env.clock));
         let parts = Parts {
             clock: Arc::clone(&env.clock),
             fs: Arc::clone(&env.fs),
@@ -108,7 +112,7 @@ impl Server {
             let member = |peer: &str| config.member(peer, &http, resp.as_deref());
             let network = (peer_addr, network_builder);
             let frontend = (http_socket, tls.clone());
-            let starting = start_node(&env, &config, options, network, member, frontend);
+            let starting = start_node(&env, &config, options, network, member, frontend, &tasks);
             let (cluster, socket) = starting.await?;
             http_socket = socket;
             let cluster = Arc::new(cluster);
@@ -129,29 +133,41 @@ impl Server {
         }
         let backups = Backups::new(&env, &config, &core, cluster.as_ref());
         let backups = backups.map_err(ServeError::Config)?;
-        let metrics = Metrics::new(core.clone(), cluster.clone(), backups.clone());
-        let events = LogEvents(Arc::clone(&metrics.history));
-        core.engine().set_listener(Arc::new(events));
+        let disk = DataDisk::new(Arc::clone(&env.fs), config.data_dir.clone());
+        let metrics = Metrics::new(
+            core.clone(),
+            cluster.clone(),
+            backups.clone(),
+            Arc::clone(&tasks),
+            disk,
+        );
+        let events = Arc::new(LogEvents(Arc::clone(&metrics.history)));
+        match &cluster {
+            Some(cluster) => cluster.node().set_engine_listener(events),
+            None => core.engine().set_listener(events),
+        }
+        tasks::observe_lower_crates(&tasks, &core, cluster.as_deref());
         if core.engine_stats().disk_full {
             tracing::warn!(
                 "the disk is full: puts are refused until space is freed, but deletes still work"
             );
         }
         if let Some(cluster) = &cluster {
-            cluster.spawn_probe();
+            cluster.spawn_probes(&tasks);
             let weak = Arc::downgrade(cluster);
-            tokio::spawn(discovery::run(weak, config.join.clone()));
+            let task = tasks.register("peer_discovery").periodic();
+            task.spawn(|task| discovery::run(weak, config.join.clone(), task));
             if !config.join.is_empty() {
                 let (weak, join) = (Arc::downgrade(cluster), config.join.clone());
-                tokio::spawn(cluster::join::become_voter(weak, join));
+                let task = tasks.register("voter_promotion");
+                task.spawn(|task| cluster::join::become_voter(weak, join, task));
             }
         }
         let task_core = core.clone();
         let remove = move || task_core.remove_abandoned_checkpoints();
-        if let Err(error) = core.blocking(remove).await {
-            tracing::warn!(%error, "cannot remove temporary checkpoints of an earlier run");
-        }
-        load_users(&core, &config.data_dir).await?;
+        let removed = core.blocking(remove).await;
+        tasks.register(tasks::CHECKPOINT_CLEANUP).record(&removed);
+        load_users(&core, &config.data_dir, &tasks).await?;
         let frontend = Arc::new(HttpFrontend {
             core: core.clone(),
             cluster: cluster.clone(),
@@ -219,7 +235,7 @@ impl Server {
 }
 
 /// Loads the users and, on a cluster node, polls for changes.
-async fn load_users(core: &Core, dir: &Path) -> Result<(), ServeError> {
+async fn load_users(core: &Core, dir: &Path, tasks: &TaskHealth) -> Result<(), ServeError> {
     /// Polling interval, which bounds the delay before a change made on another node applies here.
     const POLL_INTERVAL: Duration = Duration::from_millis(500);
     async fn refresh_users(core: &Core) -> firn_service::error::Result<bool> {
@@ -243,15 +259,15 @@ async fn load_users(core: &Core, dir: &Path) -> Result<(), ServeError> {
         return Ok(());
     }
     let core = core.clone();
-    tokio::spawn(async move {
+    let task = tasks.register("user_refresh").periodic();
+    task.spawn(|task| async move {
         while !core.is_draining() {
             if !core.access().is_loaded() && core.read_barrier(false, None).await.is_err() {
+                task.skip();
                 tokio::time::sleep(POLL_INTERVAL / 10).await;
                 continue;
             }
-            if let Err(error) = refresh_users(&core).await {
-                tracing::debug!(%error, "cannot refresh users");
-            }
+            record_run(&task, &core, &refresh_users(&core).await);
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     });
@@ -275,12 +291,14 @@ async fn dialect_handler(
     if service.is_node() {
         // Creating the namespace requires a leader, so retry in the background.
         let name = namespace.clone();
-        tokio::spawn(async move {
+        let task = frontend.metrics.tasks.register("dialect_namespace");
+        task.spawn(|task| async move {
             while let Err(error) = service.create_namespace(&name).await {
                 if !error.code.is_transient() {
                     let detail = error.detail;
-                    tracing::error!(detail, "cannot create the dialect's namespace {name:?}");
-                    return;
+                    return task.fail(format!(
+                        "cannot create the dialect's namespace {name:?}: {detail}"
+                    ));
                 }
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }

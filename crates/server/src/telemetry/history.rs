@@ -12,6 +12,7 @@ use firn_api::history::{CompactionBody, EventBody, HistoryReply, SampleBody, Slo
 use firn_engine::{Event, Severity, Stats};
 use firn_io::clock::Clock;
 use parking_lot::Mutex;
+use serde::Serialize;
 
 /// Interval between samples.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -32,9 +33,28 @@ struct Counters {
     sync_micros: u64,
 }
 
+/// Figures from the operating system. Each is `None` if the system does not report it.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+pub struct Resources {
+    /// Resident memory of the process.
+    pub resident_bytes: Option<u64>,
+    /// Free space on the disk of the data directory.
+    pub disk_free_bytes: Option<u64>,
+}
+
+/// The reply to `GET /v1/admin/history`: a [`HistoryReply`] with one more field.
+#[derive(Debug, Serialize)]
+pub struct FullHistory {
+    /// The fields that clients can parse as a [`HistoryReply`].
+    #[serde(flatten)]
+    pub base: HistoryReply,
+    /// One entry for each sample, in the same order.
+    pub resources: Vec<Resources>,
+}
+
 #[derive(Debug)]
 struct HistoryState {
-    samples: VecDeque<SampleBody>,
+    samples: VecDeque<(SampleBody, Resources)>,
     last: Counters,
     slow: VecDeque<SlowRequestBody>,
     events: VecDeque<EventBody>,
@@ -185,7 +205,7 @@ impl History {
     }
 
     /// Stores a sample of the changes since the previous one.
-    pub fn sample(&self, stats: &Stats) {
+    pub fn sample(&self, stats: &Stats, resources: Resources) {
         let state = &mut *self.state.lock();
         let now = Counters {
             requests: self.requests.load(Ordering::Relaxed),
@@ -201,7 +221,7 @@ impl History {
         let syncs = now.syncs.saturating_sub(before.syncs);
         let sync_micros = now.sync_micros.saturating_sub(before.sync_micros);
         let memory = &stats.memory;
-        state.samples.push_back(SampleBody {
+        let sample = SampleBody {
             at_ms: self.clock.unix_ms(),
             requests: now.requests.saturating_sub(before.requests),
             errors: now.errors.saturating_sub(before.errors),
@@ -211,24 +231,27 @@ impl History {
             disk_bytes: stats.disk_bytes + stats.log.disk_bytes,
             syncs,
             sync_us: sync_micros.checked_div(syncs).unwrap_or(0),
-        });
+        };
+        state.samples.push_back((sample, resources));
         if state.samples.len() > SAMPLES {
             state.samples.pop_front();
         }
     }
 
     /// Returns the history. The caller fills in `trees` and `backup`.
-    pub fn read(&self) -> HistoryReply {
+    pub fn read(&self) -> FullHistory {
         let state = self.state.lock();
-        HistoryReply {
+        let (samples, resources) = state.samples.iter().copied().unzip();
+        let base = HistoryReply {
             every_ms: SAMPLE_INTERVAL.as_millis() as u64,
-            samples: state.samples.iter().copied().collect(),
+            samples,
             slow: state.slow.iter().cloned().collect(),
             events: state.events.iter().cloned().collect(),
             merges: state.compactions.clone(),
             trees: Vec::new(),
             backup: None,
-        }
+        };
+        FullHistory { base, resources }
     }
 }
 
@@ -259,9 +282,9 @@ mod tests {
             history.record(1, 0, Duration::from_micros(100));
         }
         history.record(0, 1, Duration::from_millis(50));
-        history.sample(&Stats::default());
-        history.sample(&Stats::default());
-        let samples = history.read().samples;
+        history.sample(&Stats::default(), Resources::default());
+        history.sample(&Stats::default(), Resources::default());
+        let samples = history.read().base.samples;
         let [busy, idle] = samples[..] else {
             panic!("{samples:?}");
         };
@@ -272,10 +295,10 @@ mod tests {
         );
         assert_eq!((idle.requests, idle.p99_us), (0, 0));
         for _ in 0..2 * SAMPLES {
-            history.sample(&Stats::default());
+            history.sample(&Stats::default(), Resources::default());
             history.record_event("info", "something".into());
         }
-        let all = history.read();
+        let all = history.read().base;
         assert_eq!(
             (all.samples.len(), all.events.len()),
             (SAMPLES, MAX_ENTRIES)

@@ -1,3 +1,4 @@
 //! What the server records about itself.
 
 pub mod history;
+pub mod task_health;

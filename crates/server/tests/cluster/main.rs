@@ -11,12 +11,14 @@
 
 #[path = "../../../../tests/it/address.rs"]
 mod address;
+mod alerts;
 mod atomicity;
 mod backups;
 mod executor;
 mod expiry;
 mod large_keys;
 mod login;
+mod member_health;
 mod memory;
 mod nodes;
 mod permissions;

@@ -193,7 +193,7 @@ impl Cluster {
         }
     }
 
-    fn config(&self, at: usize) -> Config {
+    pub(crate) fn config(&self, at: usize) -> Config {
         let mut config = Config {
             data_dir: self.dir.path().join(format!("d{at}")),
             http: self.http[at].to_string(),
@@ -283,7 +283,7 @@ impl Cluster {
         self
     }
 
-    fn node(&self, at: usize) -> &Arc<Member> {
+    pub(crate) fn node(&self, at: usize) -> &Arc<Member> {
         let running = self.running[at].as_ref().unwrap();
         running.cluster.as_ref().unwrap()
     }

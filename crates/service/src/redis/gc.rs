@@ -13,6 +13,7 @@
 //! subkeys are spared while this process writes them, and otherwise deleted on the condition that its marker is
 //! unchanged.
 
+use firn_api::code::Code;
 use firn_engine::types::NamespaceId;
 use firn_engine::{Condition, Durability, ScanOptions};
 use firn_io::codec::Reader;
@@ -125,9 +126,10 @@ impl Core {
                 {
                     Ok(_) => collected += found,
                     // One of the keys was written since the snapshot. The next pass retries.
-                    Err(error) => {
+                    Err(error) if error.code == Code::ConditionFailed => {
                         tracing::debug!(%error, "garbage collection of subkeys was postponed")
                     }
+                    Err(error) => return Err(error),
                 }
             }
             if is_end {

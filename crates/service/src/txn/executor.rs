@@ -13,6 +13,7 @@ use firn_api::code::Code;
 use firn_engine::watch::Step as WatchStep;
 use firn_engine::{Change, Durability, Watch, WatchOptions};
 use firn_io::clock::Clock;
+use firn_replica::task_report::TaskEvent;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -31,6 +32,8 @@ use crate::txn::waiters::{KeyName, Waiters};
 
 pub(crate) use crate::txn::group::is_caused_by_content;
 
+/// The name of the task that wakes blocked jobs.
+pub(crate) const WAKEUP_TASK: &str = "blocked_client_wakeup";
 /// How long the changefeed is still followed after the last blocked job has left.
 const LINGER: Duration = Duration::from_secs(10);
 /// Delay before the changefeed is reopened after a failure.
@@ -314,18 +317,19 @@ impl Executor {
         if !self.is_following.load(Ordering::SeqCst)
             && !self.is_following.swap(true, Ordering::SeqCst)
         {
-            tokio::spawn(follow(Arc::downgrade(self)));
+            let task = follow(Arc::downgrade(self));
+            tokio::spawn(self.pool.tasks.supervise(WAKEUP_TASK, task));
         }
     }
 
-    /// Reads the changefeed to its end, and returns the awaited keys that have changed. `None`: the feed has failed.
-    fn read_changes(&self, watch: &mut Watch) -> Option<Vec<KeyName>> {
+    /// Reads the changefeed to its end, and returns the awaited keys that have changed.
+    fn read_changes(&self, watch: &mut Watch) -> Result<Vec<KeyName>> {
         let mut keys = Vec::new();
         loop {
-            let batch = match watch.step().ok()? {
+            let batch = match watch.step()? {
                 WatchStep::Batch(batch) => batch,
                 WatchStep::Passed => continue,
-                WatchStep::CaughtUp => return Some(keys),
+                WatchStep::CaughtUp => return Ok(keys),
             };
             for event in batch.events().filter(|_| self.waiters.any()) {
                 keys.extend(match event.change {
@@ -360,15 +364,24 @@ async fn follow(weak: Weak<Executor>) -> Option<()> {
     loop {
         let executor = weak.upgrade()?;
         let reader = Arc::clone(&executor);
+        executor.pool.tasks.report(WAKEUP_TASK, TaskEvent::Started);
         let read = executor.pool.run(move || match open {
             Some(mut watch) => reader.read_changes(&mut watch).map(|keys| (watch, keys)),
             None => {
-                let watch = reader.store.db().watch(WatchOptions::default()).ok()?;
+                let watch = reader.store.db().watch(WatchOptions::default())?;
                 // Any key may have changed before the watch began.
-                Some((watch, reader.waiters.select(|_, _| true)))
+                Ok((watch, reader.waiters.select(|_, _| true)))
             }
         });
-        let Ok(Some((watch, keys))) = read.await else {
+        let read = read.await.and_then(|read| read);
+        // A replaced database and a feed that fell behind are routine: all waiters are checked again.
+        let is_routine = |code| matches!(code, Code::ShuttingDown | Code::VersionTooOld);
+        let event = match &read {
+            Err(error) if !is_routine(error.code) => TaskEvent::Failed(error.to_string()),
+            _ => TaskEvent::Succeeded,
+        };
+        executor.pool.tasks.report(WAKEUP_TASK, event);
+        let Ok((watch, keys)) = read else {
             if executor.pool.is_draining() {
                 return None;
             }

@@ -16,16 +16,21 @@ mod intervals;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 
+use firn_api::code::Code;
 use firn_engine::watch::{Step, WatchPosition};
 use firn_engine::{Change, SeqNo, Watch, WatchBatch};
+use firn_replica::task_report::TaskEvent;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
+use crate::error::Result;
 use crate::pool::Pool;
 use crate::range::Range;
 use crate::store::is_system;
 use crate::watch_index::intervals::Intervals;
 
+/// The name of the dispatcher's task.
+pub(crate) const DISPATCH_TASK: &str = "watch_dispatch";
 /// Maximum number of positions queued for one subscriber.
 const MAX_QUEUED: usize = 4_096;
 /// Maximum number of batches that the dispatcher reads in one job of the blocking pool.
@@ -259,9 +264,19 @@ impl Dispatcher {
     /// Runs until the index is dropped or the changefeed fails.
     async fn run(mut self, pool: Pool, mut dropped: oneshot::Receiver<()>) -> Option<()> {
         loop {
-            let read = pool.run(move || self.read().map(|is_caught_up| (self, is_caught_up)));
+            pool.tasks.report(DISPATCH_TASK, TaskEvent::Started);
+            let read = pool.run(move || Ok(self.read()?.map(|is_caught_up| (self, is_caught_up))));
+            let read = read.await.and_then(|read| read);
+            let event = match &read {
+                // Each subscriber is detached, and reads the log by itself.
+                Err(error) if !matches!(error.code, Code::ShuttingDown | Code::VersionTooOld) => {
+                    TaskEvent::FellBack(error.to_string())
+                }
+                _ => TaskEvent::Succeeded,
+            };
+            pool.tasks.report(DISPATCH_TASK, event);
             let is_caught_up;
-            (self, is_caught_up) = read.await.ok()??;
+            (self, is_caught_up) = read.ok()??;
             if is_caught_up {
                 let (sender, ready) = oneshot::channel();
                 self.watch.on_ready(Box::new(move || {
@@ -275,21 +290,23 @@ impl Dispatcher {
         }
     }
 
-    /// Dispatches the available batches. Returns whether it has caught up, or `None` if it must end. Blocks.
-    fn read(&mut self) -> Option<bool> {
-        let (index, mut found) = (self.index.upgrade()?, Vec::new());
+    /// Dispatches the available batches. Returns whether it has caught up, or `None` if the index is gone. Blocks.
+    fn read(&mut self) -> Result<Option<bool>> {
+        let Some(index) = self.index.upgrade() else {
+            return Ok(None);
+        };
+        let mut found = Vec::new();
         for _ in 0..MAX_BATCHES_PER_JOB {
-            // The error is not lost: each subscriber meets it too, once it is detached.
-            let step = self.watch.step().ok()?;
+            let step = self.watch.step()?;
             let mut state = index.state.lock();
             match step {
                 Step::Batch(batch) => state.dispatch(&batch, &mut found),
                 Step::Passed => {}
-                Step::CaughtUp => return Some(true),
+                Step::CaughtUp => return Ok(Some(true)),
             }
             state.position = self.watch.tell();
         }
-        Some(false)
+        Ok(Some(false))
     }
 }
 

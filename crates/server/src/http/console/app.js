@@ -1,12 +1,13 @@
 // Which page is shown, who is signed in, and whether all is well.
 
 import { ask, isSignedIn, json, Refused, signIn, signOut, user } from './api.js';
-import { button, make, note } from './page.js';
+import { button, make, note, problemsOf } from './page.js';
 import * as data from './data.js';
 import * as health from './health.js';
 import * as cluster from './cluster.js';
 
 const PAGES = { data, health, cluster };
+const LOOK_INTERVAL_MS = 3000;
 const main = document.getElementById('main');
 let leave = () => {};
 
@@ -63,6 +64,8 @@ async function show() {
     else link.removeAttribute('aria-current');
   }
   showUser();
+  isStatusRefused = false;
+  look();
   main.replaceChildren(make('p', { class: 'faint' }, 'Loading…'));
   try {
     leave = (await page.show(main, rest.map(decodeURIComponent), failed)) || (() => {});
@@ -72,20 +75,39 @@ async function show() {
   }
 }
 
+// Set when /v1/status needs credentials, so that it is not asked again before somebody signs in.
+let isStatusRefused = false;
+let latestLook = 0;
+
 // The first thing that somebody on call wants to know, on every page.
 async function look() {
+  const thisLook = ++latestLook;
+  // A server that hangs must not stay green.
+  const signal = AbortSignal.timeout(LOOK_INTERVAL_MS - 500);
+  const [ready, status] = await Promise.all([
+    ask('/readyz', { signal }).then(() => 200, (error) => error.status),
+    isStatusRefused ? null : json('/v1/status', { signal }).catch((error) => ({ error })),
+  ]);
+  if (thisLook !== latestLook) return;
+  if (status?.error?.status === 401) isStatusRefused = true;
+  const isKnown = status && !status.error;
+  const problems = isKnown ? problemsOf(status) : [];
+  const cluster = isKnown && status.cluster;
   const verdict = document.getElementById('verdict');
   const say = (text, kind) => {
-    verdict.textContent = text;
+    verdict.textContent = `● ${text}`;
     verdict.className = kind;
   };
-  try {
-    await ask('/readyz');
-    if (!verdict.classList.contains('good')) forget();
-    say('● ready', 'good');
-  } catch (error) {
-    say(error.status === 503 ? '● not ready: see Health' : '● unreachable', 'bad');
-  }
+  if (ready === 200 && verdict.classList.contains('bad')) forget();
+  if (ready !== 200 && ready !== 503) say('unreachable', 'bad');
+  else if (ready === 503 && problems[0]?.kind !== 'bad') say('not ready: see Health', 'bad');
+  else if (problems.length) say(problems[0].label, problems[0].kind);
+  else if (cluster) say(`healthy: tolerates ${cluster.failures_tolerated} ${cluster.failures_tolerated === 1 ? 'failure' : 'failures'}`, 'good');
+  else say('ready', isKnown ? 'good' : 'faint');
+  const banner = document.getElementById('banner');
+  const lines = problems.map(({ text, kind }) => make('p', { class: `note ${kind}` }, text));
+  // Screen readers announce every change.
+  if (banner.textContent !== lines.map((line) => line.textContent).join('')) banner.replaceChildren(...lines);
 }
 
 addEventListener('hashchange', show);
@@ -97,6 +119,5 @@ addEventListener('keydown', (event) => {
     box.select();
   }
 });
-setInterval(look, 5000);
-look();
+setInterval(look, LOOK_INTERVAL_MS);
 show();

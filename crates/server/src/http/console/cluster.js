@@ -1,7 +1,7 @@
 // Who leads, who is behind, and what an operator may do about it.
 
 import { json, post } from './api.js';
-import { button, count, make, note, question, table, time } from './page.js';
+import { button, count, make, note, question, span, STATE_CLASSES, table, time } from './page.js';
 
 // What can be done with a node, and what is asked before.
 const CHANGES = {
@@ -34,20 +34,21 @@ async function change(name, node, again) {
   }
 }
 
-function page(cluster, events, again) {
+function page(cluster, health, events, again) {
+  const hasLeader = cluster.leader !== null && ['healthy', 'degraded'].includes(health.state);
   const rows = cluster.members.map((member) => {
     const isHere = member.node === cluster.node;
-    // Only the leader knows, of the others.
-    const isKnown = cluster.leader === cluster.node && !isHere;
-    const late = isKnown && (member.heard_ms === null || member.heard_ms > 3000);
-    const heard = member.heard_ms === null ? (late ? 'unreachable' : '–') : `${count(member.heard_ms)} ms ago`;
-    const lag = member.lag === null ? '–' : count(member.lag);
+    const { state = 'unknown', reason, silent_ms: silent, lag, version } = health.members.find(({ node }) => node === member.node) || {};
+    const heard = isHere || silent == null ? '–' : `${silent < 1000 ? `${silent} ms` : span(silent)} ago`;
     return [
       `${member.node}${isHere ? ' (this node)' : ''}`,
-      make('span', { class: member.role === 'leader' ? 'good' : null }, member.role),
+      make('span', { class: STATE_CLASSES[state] }, `● ${state}`, reason && make('small', {}, reason)),
+      // A node remembers its last leader until there is a new one.
+      member.role === 'leader' && !hasLeader ? 'voter' : member.role,
       member.http || member.peer,
-      make('span', { class: member.lag > 1000 ? 'warn' : null }, lag),
-      make('span', { class: late ? 'bad' : null }, heard),
+      version || (state === 'live' ? 'older release' : '–'),
+      make('span', { class: lag > 1000 ? 'warn' : null }, lag == null ? '–' : count(lag)),
+      heard,
       make('span', { class: 'bar' }, changesOf(member).map((name) => button(CHANGES[name].text, () => change(name, member.node, again), { class: CHANGES[name].kind }))),
     ];
   });
@@ -60,10 +61,10 @@ function page(cluster, events, again) {
   };
   return [
     make('h1', {}, 'Cluster'),
-    cluster.leader === null ? note('No leader: writes fail until a quorum of nodes is reachable.', 'bad') : make('p', { class: 'good' }, `● Node ${cluster.leader} is the leader (term ${cluster.term}).`),
-    cluster.trouble && note(cluster.trouble, 'bad'),
-    cluster.leader !== cluster.node && make('p', { class: 'faint' }, 'Open the console on the leader to see replication lag.'),
-    table(['Node', 'Role', 'Address', '#Lag (entries)', '#Last contact', 'Actions'], rows),
+    health.state === 'healthy' && make('p', { class: 'good' }, `● ${health.summary}`),
+    make('p', {}, hasLeader ? `Node ${cluster.leader} is the leader (term ${cluster.term}).` : 'This node has no leader.'),
+    cluster.trouble && note(`This node is not ready: ${cluster.trouble}`, 'bad'),
+    table(['Node', 'State', 'Role', 'Address', 'Version', '#Lag (entries)', '#Last contact', 'Actions'], rows, 'None.', true),
     make('p', {}, `Format version: ${cluster.level}. `, canRise && button('Upgrade', raise)),
     make('h2', {}, 'Events'),
     table(['Time', 'Event'], events.filter((event) => /, term \d|joined|left/.test(event.text)).map((event) => [time(event.at_ms), event.text]), 'No events in the last hour.'),
@@ -73,8 +74,9 @@ function page(cluster, events, again) {
 export async function show(main, _, failed) {
   const load = async (trouble) => {
     const cluster = await json('/v1/cluster');
+    const status = await json('/v1/status');
     const { events } = await json('/v1/admin/history').catch(() => ({ events: [] }));
-    main.replaceChildren(...page(cluster, events, (text) => load(text).catch(failed)));
+    main.replaceChildren(...page(cluster, status.cluster, events, (text) => load(text).catch(failed)));
     if (trouble) main.prepend(note(trouble, 'bad'));
   };
   try {

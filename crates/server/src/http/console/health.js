@@ -1,10 +1,14 @@
 // What is wrong, and the last hour.
 
 import { ask, json } from './api.js';
-import { count, duration, make, note, size, table, time } from './page.js';
+import { count, duration, make, note, problemsOf, size, span, STATE_CLASSES, table, time } from './page.js';
 
 const NS = 'http://www.w3.org/2000/svg';
 const [WIDTH, HEIGHT] = [600, 100];
+
+// The time of the sample that is selected in each chart, so that it survives a redraw.
+const selections = new Map();
+let isRedrawing = false;
 
 function drawn(name, given) {
   const node = document.createElementNS(NS, name);
@@ -19,18 +23,50 @@ function plot(title, samples, series, print) {
   // All there is, at most an hour.
   const now = Date.now();
   const from = Math.max(now - 3600e3, samples.length ? samples[0].at_ms : now - 1);
-  const svg = drawn('svg', { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: 'none', role: 'img' });
+  const xOf = (sample) => ((sample.at_ms - from) / (now - from)) * WIDTH;
+  const svg = drawn('svg', { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: 'none', role: 'img', tabindex: 0, 'data-plot': title });
   svg.setAttribute('aria-label', `${title}: now ${values.map((line) => print(line.at(-1) ?? 0)).join(', ')}`);
   for (const share of [0, 0.5, 1]) svg.append(drawn('line', { x1: 0, x2: WIDTH, y1: HEIGHT * share, y2: HEIGHT * share }));
   series.forEach(([, kind], nth) => {
     const points = samples.map((sample, at) => {
-      const x = ((sample.at_ms - from) / (now - from)) * WIDTH;
-      return `${x.toFixed(1)} ${(HEIGHT - 2 - (values[nth][at] / (most || 1)) * (HEIGHT - 4)).toFixed(1)}`;
+      return `${xOf(sample).toFixed(1)} ${(HEIGHT - 2 - (values[nth][at] / (most || 1)) * (HEIGHT - 4)).toFixed(1)}`;
     });
     if (points.length) svg.append(drawn('path', { d: `M${points.join('L')}`, class: kind }));
   });
-  const latest = series.map(([name, kind], nth) => make('span', { class: kind }, `${name} ${print(values[nth].at(-1) ?? 0)}`));
-  return make('figure', {}, make('figcaption', {}, title, latest), make('div', { class: 'axis' }, make('span', {}, print(most)), make('span', {}, 'max')),
+  const cursor = drawn('line', { class: 'cursor', y1: 0, y2: HEIGHT, visibility: 'hidden' });
+  svg.append(cursor);
+  const readout = make('span', { class: 'readout', 'aria-live': 'polite' });
+  let selected = -1;
+  // Shows the values of one sample, or the latest values for -1.
+  const select = (at) => {
+    selected = at;
+    const sample = samples[at];
+    if (sample) selections.set(title, sample.at_ms);
+    else selections.delete(title);
+    cursor.setAttribute('visibility', sample ? 'visible' : 'hidden');
+    for (const end of ['x1', 'x2']) cursor.setAttribute(end, sample ? xOf(sample) : 0);
+    const labels = series.map(([name, kind], nth) => make('span', { class: kind }, `${name} ${samples.length ? print(values[nth].at(at)) : '–'}`));
+    readout.replaceChildren(...labels, make('span', { class: 'faint' }, sample ? `at ${time(sample.at_ms)}` : 'now'));
+  };
+  const point = (event) => {
+    const { left, width } = svg.getBoundingClientRect();
+    const distances = samples.map((sample) => Math.abs(xOf(sample) - ((event.clientX - left) / width) * WIDTH));
+    select(distances.indexOf(Math.min(...distances)));
+  };
+  svg.addEventListener('pointermove', point);
+  svg.addEventListener('pointerdown', point);
+  // After a touch, the values stay until the chart loses the focus.
+  svg.addEventListener('pointerleave', (event) => event.pointerType === 'mouse' && select(-1));
+  svg.addEventListener('focus', () => selected < 0 && select(samples.length - 1));
+  svg.addEventListener('blur', () => !isRedrawing && select(-1));
+  svg.addEventListener('keydown', (event) => {
+    const at = { ArrowLeft: selected - 1, ArrowRight: selected + 1, Home: 0, End: samples.length - 1 }[event.key];
+    if (at === undefined) return;
+    event.preventDefault();
+    select(Math.min(Math.max(at, 0), samples.length - 1));
+  });
+  select(samples.findIndex((sample) => sample.at_ms === selections.get(title)));
+  return make('figure', {}, make('figcaption', {}, title, readout), make('div', { class: 'axis' }, make('span', {}, print(most)), make('span', {}, 'max')),
     svg, make('div', { class: 'axis' }, make('span', {}, time(from)), make('span', {}, 'now')));
 }
 
@@ -59,30 +95,53 @@ function treesOf({ trees, merges }) {
 function backups({ backup }) {
   if (!backup) return make('p', { class: 'faint' }, 'Backups are disabled. Set backup.to to enable them.');
   if (!backup.sends) return make('p', { class: 'faint' }, 'The leader uploads the backups.');
-  const ago = (ms) => (ms < 120e3 ? `${Math.ceil(ms / 1000)} s` : ms < 7200e3 ? `${Math.round(ms / 60e3)} min` : `${Math.round(ms / 3600e3)} h`);
-  const files = backup.age_ms == null ? 'no files uploaded yet' : `files last uploaded ${ago(backup.age_ms)} ago`;
-  return make('p', { class: backup.late ? 'bad' : 'good' }, `● Backup lag: ${ago(backup.lag_ms)}; ${files}.`);
+  const files = backup.age_ms == null ? 'no files uploaded yet' : `files last uploaded ${span(backup.age_ms)} ago`;
+  return make('p', { class: backup.late ? 'bad' : 'good' }, `● Backup lag: ${span(backup.lag_ms)}; ${files}.`);
 }
 
-function page(history, stats, wrong) {
-  const { samples, every_ms } = history;
+function tasksOf({ tasks }) {
+  const isNotable = ({ state, failures }) => state !== 'ok' || failures > 0;
+  const rows = tasks.filter(isNotable).map(({ name, state, failures, failing_ms: ms, last_error: error }) => (
+    [name, make('span', { class: STATE_CLASSES[state] }, `● ${state}${ms === null ? '' : ` for ${span(ms)}`}`), count(failures), error || '–']));
+  const others = tasks.filter((task) => !isNotable(task)).map(({ name }) => name);
+  return make('div', {}, rows.length > 0 && table(['Task', 'State', '#Failures', 'Last error'], rows, '', true),
+    others.length > 0 && make('p', { class: 'faint' }, `No failures since the server started: ${others.join(', ')}.`));
+}
+
+// The banner above the page has the details of the cluster and of tasks.
+function verdict(history, status, wrong) {
+  if (wrong.length) return make('div', { class: 'note bad', role: 'alert' }, wrong.map((line) => make('p', {}, line)));
+  const labels = new Set(problemsOf(status).map(({ label }) => label));
+  if (history.backup?.late) labels.add('backups late');
+  if (labels.size) return make('p', { class: 'warn' }, `● This server is ready, but needs attention: ${[...labels].join(', ')}.`);
+  return make('p', { class: 'good' }, `● All checks pass. ${status.cluster?.summary ?? ''}`);
+}
+
+function page(history, stats, status, wrong) {
+  const { every_ms } = history;
+  const samples = history.samples.map((sample, at) => ({ ...sample, ...history.resources[at] }));
+  const { resident_bytes: resident, disk_free_bytes: free } = samples.at(-1) ?? {};
+  const log = status.cluster ? 'Raft log' : 'Write-ahead log';
   const rate = (of) => (sample) => (of(sample) * 1000) / every_ms;
   const perSecond = (value) => `${value < 10 ? value.toFixed(1) : count(value)}/s`;
   const facts = [`version ${stats.server_version}`, `up since ${new Date(Date.now() - stats.uptime_ms).toLocaleString()}`,
     `${count(stats.connections)} connections`];
-  const held = [['Memory budget', stats.memory.budget], ['· block cache', stats.memory.block_cache], ['· memtables', stats.memory.memtables], ['· indexes and filters', stats.memory.tables],
-    ['Data files', stats.disk_bytes], ['· blob garbage', stats.blobs.garbage_bytes], ['Write-ahead log', stats.log.disk_bytes], ['Compaction debt', stats.compaction_debt_bytes]];
+  const held = [['Resident memory', resident], ['Memory budget', stats.memory.budget], ['· block cache', stats.memory.block_cache], ['· memtables', stats.memory.memtables], ['· indexes and filters', stats.memory.tables],
+    ['Data files', stats.disk_bytes], ['· blob garbage', stats.blobs.garbage_bytes], [log, stats.log.disk_bytes], ['Free disk space', free], ['Compaction debt', stats.compaction_debt_bytes]];
   return [
     make('h1', {}, 'Health'),
-    wrong.length ? make('div', { class: 'note bad', role: 'alert' }, wrong.map((line) => make('p', {}, line))) : make('p', { class: 'good' }, '● All checks pass.'),
+    verdict(history, status, wrong),
     backups(history),
     make('p', { class: 'faint' }, facts.join(' · ')),
     make('div', { class: 'plots' },
       plot('Requests', samples, [['total', 'one', rate((s) => s.requests)], ['failed', 'two-line', rate((s) => s.errors)]], perSecond),
       plot('Latency', samples, [['p50', 'one', (s) => s.p50_us], ['p99', 'two-line', (s) => s.p99_us]], duration),
-      plot('WAL fsync latency', samples, [['mean', 'one', (s) => s.sync_us]], duration),
-      plot('Memory', samples, [['in use', 'one', (s) => s.memory_bytes]], size),
-      plot('Disk', samples, [['in use', 'one', (s) => s.disk_bytes]], size)),
+      plot(`${log} fsync latency`, samples, [['mean', 'one', (s) => s.sync_us]], duration),
+      plot('Memory', samples, [resident !== null && ['resident', 'one', (s) => s.resident_bytes ?? 0], ['engine', 'two-line', (s) => s.memory_bytes]].filter(Boolean), size),
+      plot('Disk', samples, [['in use', 'one', (s) => s.disk_bytes]], size),
+      free !== null && plot('Free disk space', samples, [['free', 'one', (s) => s.disk_free_bytes ?? 0]], size)),
+    make('h2', {}, 'Background tasks'),
+    tasksOf(status),
     make('h2', {}, 'Events'),
     table(['Time', 'Event'], history.events.slice(0, 30).map((event) => [time(event.at_ms), make('span', { class: { error: 'bad', warning: 'warn' }[event.severity] }, event.text)]), 'No events.'),
     make('h2', {}, 'Slow requests'),
@@ -90,15 +149,20 @@ function page(history, stats, wrong) {
     make('h2', {}, 'LSM levels: size (files)'),
     treesOf(history),
     make('h2', {}, 'Memory and disk usage'),
-    table(['', '#Size'], held.map(([name, bytes]) => [name, size(bytes)])),
+    table(['', '#Size'], held.map(([name, bytes]) => [name, bytes == null ? '–' : size(bytes)])),
   ];
 }
 
 export async function show(main, _, failed) {
   const load = async () => {
-    const [history, stats, wrong] = await Promise.all([json('/v1/admin/history'), json('/v1/admin/stats'), troubles()]);
-    main.replaceChildren(...page(history, stats, wrong));
+    const [history, stats, status, wrong] = await Promise.all([json('/v1/admin/history'), json('/v1/admin/stats'), json('/v1/status'), troubles()]);
+    const focused = document.activeElement?.dataset.plot;
+    isRedrawing = true;
+    main.replaceChildren(...page(history, stats, status, wrong));
+    isRedrawing = false;
+    if (focused) main.querySelector(`[data-plot="${focused}"]`)?.focus({ preventScroll: true });
   };
+  selections.clear();
   try {
     await load();
   } catch (error) {

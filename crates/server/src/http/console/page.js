@@ -44,12 +44,28 @@ export function until(ms) {
   return `on ${new Date(ms).toLocaleDateString()}`;
 }
 
-export function table(heads, rows, empty = 'None.') {
+// A length of time, in words.
+export const span = (ms) => (ms < 120e3 ? `${Math.ceil(ms / 1000)} s` : ms < 7200e3 ? `${Math.round(ms / 60e3)} min` : `${Math.round(ms / 3600e3)} h`);
+
+// What a reply of /v1/status says is wrong, the worst first. Each problem has a label, a sentence and a class.
+export function problemsOf({ cluster, tasks }) {
+  const problems = tasks.filter(({ state }) => state !== 'ok').map(({ name, state }) => (
+    { label: 'task failing', text: `The background task ${name} ${state === 'panicked' ? 'has' : 'is'} ${state}.`, kind: 'warn' }));
+  if (cluster && cluster.state !== 'healthy') {
+    problems.unshift({ label: cluster.state.replace('not_', 'not a ').replace('_', ' '), text: cluster.summary, kind: cluster.state === 'degraded' ? 'warn' : 'bad' });
+  }
+  return problems;
+}
+
+export const STATE_CLASSES = { live: 'good', suspect: 'warn', dead: 'bad', ok: 'good', failing: 'warn', stuck: 'bad', panicked: 'bad' };
+
+// With `stacks`, a narrow screen shows each row as a list of labelled values.
+export function table(heads, rows, empty = 'None.', stacks = false) {
   if (!rows.length) return make('p', { class: 'faint' }, empty);
-  const cell = (name) => (value, at) =>
-    make(name, { class: heads[at].startsWith('#') ? 'number' : null, scope: name === 'th' ? 'col' : null }, value);
   const head = heads.map((text) => text.replace('#', ''));
-  return make('div', { class: 'scroll' }, make('table', {},
+  const cell = (name) => (value, at) =>
+    make(name, { class: heads[at].startsWith('#') ? 'number' : null, scope: name === 'th' ? 'col' : null, 'data-label': stacks && head[at] }, value);
+  return make('div', { class: 'scroll' }, make('table', { class: stacks && 'stacks' },
     make('thead', {}, make('tr', {}, head.map(cell('th')))),
     make('tbody', {}, rows.map((row) => make('tr', {}, row.map(cell('td')))))));
 }

@@ -1,0 +1,132 @@
+//! `GET /v1/status`: the health of a cluster's members and of a server's background tasks.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// The reply to `GET /v1/status`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct StatusReply {
+    /// The health of the cluster, or `None` on a standalone server.
+    pub cluster: Option<ClusterHealth>,
+    /// The server's background tasks, sorted by name.
+    pub tasks: Vec<TaskStatus>,
+}
+
+/// The health of a cluster, as one node sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ClusterHealth {
+    /// The overall state.
+    pub state: ClusterState,
+    /// The state and its cause, in a few sentences.
+    pub summary: String,
+    /// How many more voters may fail before the cluster loses its quorum.
+    pub failures_tolerated: u64,
+    /// All members, sorted by id.
+    pub members: Vec<MemberHealth>,
+}
+
+/// The health of one member.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct MemberHealth {
+    /// The node id.
+    pub node: u64,
+    /// Whether the member counts toward the quorum.
+    pub voter: bool,
+    /// The member's state.
+    pub state: MemberState,
+    /// Why the member is not live.
+    pub reason: Option<String>,
+    /// Milliseconds since the member last responded. `None` if it never has.
+    pub silent_ms: Option<u64>,
+    /// Log entries by which the member lags behind the leader, if known.
+    pub lag: Option<u64>,
+    /// The member's server version. `None` if it never responded, or runs a release that does not report it.
+    pub version: Option<String>,
+}
+
+/// The health of one background task.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct TaskStatus {
+    /// The task's name, which is also its label in metrics.
+    pub name: String,
+    /// The task's state.
+    pub state: TaskState,
+    /// Failures since the server started.
+    pub failures: u64,
+    /// Milliseconds since the task was last in the state `ok`, or `None` if it is now.
+    pub failing_ms: Option<u64>,
+    /// The most recent error, even if the task has recovered. Only administrators get it.
+    pub last_error: Option<String>,
+}
+
+/// Defines an enum of states, each with its name in JSON and in text.
+macro_rules! states {
+    ($(#[$doc:meta])* $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $text:literal,)* }) => {
+        $(#[$doc])*
+        #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+        #[non_exhaustive]
+        pub enum $name {
+            $($(#[$variant_doc])* #[serde(rename = $text)] $variant,)*
+            /// A state that this release does not know.
+            #[default]
+            #[serde(other, rename = "unknown")]
+            Unknown,
+        }
+
+        impl fmt::Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str(match self {
+                    $(Self::$variant => $text,)*
+                    Self::Unknown => "unknown",
+                })
+            }
+        }
+    };
+}
+
+states! {
+    /// The overall state of a cluster.
+    ClusterState {
+        /// There is a leader, and all members are live.
+        Healthy = "healthy",
+        /// There is a leader with a quorum, but a member is suspect or dead.
+        Degraded = "degraded",
+        /// The node reaches a quorum of voters, but no leader.
+        NoLeader = "no_leader",
+        /// The node does not reach a quorum of voters.
+        NoQuorum = "no_quorum",
+        /// The node was removed from the cluster, or has not finished joining it.
+        NotMember = "not_member",
+    }
+}
+
+states! {
+    /// The state of a cluster member.
+    MemberState {
+        /// The member responds.
+        Live = "live",
+        /// The member has recently stopped responding, or it is not ready although the leader is.
+        Suspect = "suspect",
+        /// The member has not responded for a long time.
+        Dead = "dead",
+    }
+}
+
+states! {
+    /// The state of a background task.
+    TaskState {
+        /// The last run succeeded, or there has been nothing to do.
+        Ok = "ok",
+        /// The last run failed.
+        Failing = "failing",
+        /// A run has exceeded its time limit.
+        Stuck = "stuck",
+        /// The task has panicked. It does not run again until the server is restarted.
+        Panicked = "panicked",
+    }
+}

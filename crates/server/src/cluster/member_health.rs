@@ -1,0 +1,341 @@
+//! Failure detection for operators: which members are live, suspect or dead, and how many more failures the cluster
+//! tolerates. Raft does not use the result.
+//!
+//! Every node pings all other members over the peer connections. Times are multiples of the election timeout. A member
+//! is *suspect* after [`SUSPECT_AFTER`] of them without a response, or if it is not ready while the leader is. It is
+//! *dead* after [`DEAD_AFTER`]. Only live voters count toward the failures that the cluster tolerates.
+//!
+//! A member is of use to the cluster only if the leader reaches it. So the leader includes its view in its replies, and
+//! a node adopts that view while it is fresh. Otherwise, and if the leader runs a release that refuses pings, a node
+//! reports what it observes itself.
+//!
+//! A reply is a [`Report`] in JSON. Different releases exchange it: new fields need a default.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use firn_api::status::{ClusterHealth, ClusterState, MemberHealth, MemberState};
+use firn_replica::transport::Peer;
+use firn_replica::{Node, NodeId, Replicator as _, Status};
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+/// The timeout of a ping, in intervals. A round with its pause is shorter than [`SUSPECT_AFTER`].
+const PING_TIMEOUT: u32 = 2;
+const SUSPECT_AFTER: u32 = 4;
+const DEAD_AFTER: u32 = 20;
+/// Lower bound of the interval, for very short election timeouts.
+const MIN_INTERVAL: Duration = Duration::from_millis(250);
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// What a node says about itself. All fields are empty for a release that refuses pings.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Report {
+    /// Changes with every new report.
+    round: u64,
+    version: Option<String>,
+    unready_reason: Option<String>,
+    /// The leader's view of all members. Empty on other nodes.
+    members: Vec<MemberHealth>,
+}
+
+/// What this node has observed of another member.
+#[derive(Debug)]
+struct Observation {
+    /// When this node first pinged the member.
+    known_since: Instant,
+    responded_at: Option<Instant>,
+    report: Report,
+    /// When `report` last changed.
+    reported_at: Instant,
+}
+
+type Observations = BTreeMap<NodeId, Observation>;
+
+/// Pings the other members and assesses their health.
+#[derive(Debug)]
+pub(super) struct MemberMonitor {
+    /// The pause between rounds.
+    pub(super) interval: Duration,
+    observations: Mutex<Observations>,
+}
+
+impl MemberMonitor {
+    pub(super) fn new(election_timeout: Duration) -> Self {
+        Self {
+            interval: election_timeout.max(MIN_INTERVAL),
+            observations: Mutex::default(),
+        }
+    }
+
+    /// Publishes this node's report, and pings all other members once.
+    pub(super) async fn run_round(&self, node: &Node, round: u64, unready_reason: Option<String>) {
+        let status = node.status();
+        let members = match status.leader == Some(status.node) {
+            true => self.assess(&status, unready_reason.as_deref()).members,
+            false => Vec::new(),
+        };
+        let report = Report {
+            round,
+            version: Some(VERSION.into()),
+            unready_reason,
+            members,
+        };
+        // Serializing a plain struct cannot fail.
+        node.set_ping_reply(serde_json::to_vec(&report).unwrap_or_default().into());
+        let nodes = &status.membership.nodes;
+        self.observations
+            .lock()
+            .retain(|id, _| nodes.contains_key(id));
+        let others = nodes.iter().filter(|(id, _)| **id != status.node);
+        let pings = others.map(|(&id, member)| async move {
+            let address = member.address.clone();
+            let (peer, began) = (Peer { id, address }, Instant::now());
+            let reply = node.ping(&peer, self.interval * PING_TIMEOUT).await;
+            self.observe(id, began, reply.ok());
+        });
+        join_all(pings).await;
+    }
+
+    /// Records the outcome of a ping.
+    fn observe(&self, id: NodeId, began: Instant, reply: Option<Bytes>) {
+        let mut observations = self.observations.lock();
+        let observation = observations.entry(id).or_insert_with(|| Observation {
+            known_since: began,
+            responded_at: None,
+            report: Report::default(),
+            reported_at: began,
+        });
+        let Some(reply) = reply else { return };
+        let report: Report = serde_json::from_slice(&reply).unwrap_or_default();
+        observation.responded_at = Some(Instant::now());
+        if report.round != observation.report.round {
+            observation.reported_at = Instant::now();
+        }
+        observation.report = report;
+    }
+
+    /// Returns the health of the cluster. `unready_reason` is that of this node.
+    pub(super) fn assess(&self, status: &Status, unready_reason: Option<&str>) -> ClusterHealth {
+        let observations = self.observations.lock();
+        let nodes = status.membership.nodes.keys();
+        let observed = |&id: &NodeId| self.observed(status, id, observations.get(&id));
+        let mut members: Vec<MemberHealth> = nodes.map(observed).collect();
+        let is_live = |members: &[MemberHealth], id| {
+            let mut members = members.iter();
+            members.any(|member| member.node == id && member.state == MemberState::Live)
+        };
+        // The smallest number of live voters beyond a majority, over both sets of a joint configuration.
+        let spare_voters = |members: &[MemberHealth]| {
+            let spare = status.membership.voters.iter().map(|voters| {
+                let live = voters.iter().filter(|id| is_live(members, **id)).count();
+                live.checked_sub(voters.len() / 2 + 1)
+            });
+            spare.min().flatten()
+        };
+        let unready = |id: NodeId| match id == status.node {
+            true => unready_reason,
+            false => observations.get(&id)?.report.unready_reason.as_deref(),
+        };
+        let leader = status.leader.filter(|&id| is_live(&members, id));
+        let leader_view = leader.and_then(|id| observations.get(&id));
+        let leader_view = leader_view
+            .filter(|seen| seen.reported_at.elapsed() < self.interval * SUSPECT_AFTER)
+            .map_or(&[][..], |seen| &seen.report.members);
+        for member in &mut members {
+            if let Some(adopted) = leader_view.iter().find(|it| it.node == member.node) {
+                let (voter, version) = (member.voter, member.version.take());
+                member.clone_from(adopted);
+                (member.voter, member.version) = (voter, version.or(member.version.take()));
+            }
+        }
+        // A leader that is ready has just been confirmed by a quorum.
+        let is_leader_ready = leader.is_some_and(|id| unready(id).is_none());
+        let is_confirmed = is_leader_ready && unready_reason.is_none();
+        let has_quorum = spare_voters(&members).is_some()
+            || is_confirmed && members.iter().all(|it| it.state != MemberState::Dead);
+        for member in members.iter_mut().filter(|_| is_leader_ready) {
+            if let (MemberState::Live, Some(reason)) = (member.state, unready(member.node)) {
+                member.state = MemberState::Suspect;
+                member.reason = Some(format!("not ready: {reason}"));
+            }
+        }
+        let mut health = ClusterHealth::default();
+        health.state = if !status.membership.nodes.contains_key(&status.node) {
+            ClusterState::NotMember
+        } else if !has_quorum {
+            ClusterState::NoQuorum
+        } else if leader.is_none() || !is_leader_ready && unready_reason.is_some() {
+            ClusterState::NoLeader
+        } else if members.iter().all(|it| it.state == MemberState::Live) {
+            ClusterState::Healthy
+        } else {
+            ClusterState::Degraded
+        };
+        health.failures_tolerated = spare_voters(&members).unwrap_or(0) as u64;
+        health.members = members;
+        health.summary = summary(&health);
+        health
+    }
+
+    /// The health of a member, judged only by its responses to this node.
+    fn observed(&self, status: &Status, id: NodeId, seen: Option<&Observation>) -> MemberHealth {
+        let mut member = MemberHealth::default();
+        (member.node, member.voter) = (id, status.membership.is_voter(id));
+        let is_leader = status.leader == Some(status.node);
+        if id == status.node {
+            (member.state, member.silent_ms) = (MemberState::Live, Some(0));
+            (member.version, member.lag) = (Some(VERSION.into()), is_leader.then_some(0));
+            return member;
+        }
+        let heartbeat = status.last_contact.get(&id).copied().flatten();
+        let ping = seen.and_then(|seen| Some(seen.responded_at?.elapsed()));
+        let silence = ping.into_iter().chain(heartbeat).min();
+        let waited = silence.or(seen.map(|seen| seen.known_since.elapsed()));
+        let waited = waited.unwrap_or_default();
+        member.state = match silence {
+            Some(silence) if silence < self.interval * SUSPECT_AFTER => MemberState::Live,
+            _ if waited < self.interval * DEAD_AFTER => MemberState::Suspect,
+            _ => MemberState::Dead,
+        };
+        member.reason = match silence {
+            _ if member.state == MemberState::Live => None,
+            Some(silence) => Some(format!("no response for {}", elapsed_text(silence))),
+            None => Some(format!("has never responded to node {}", status.node)),
+        };
+        member.silent_ms = silence.map(|silence| silence.as_millis() as u64);
+        member.version = seen.and_then(|seen| seen.report.version.clone());
+        let matched = status.progress.get(&id).copied().flatten();
+        let indexes = status.last_index.zip(matched).filter(|_| is_leader);
+        member.lag = indexes.map(|(last, matched)| last.saturating_sub(matched));
+        member
+    }
+}
+
+fn elapsed_text(elapsed: Duration) -> String {
+    match elapsed.as_secs() {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ ..7200 => format!("{} min", seconds / 60),
+        seconds => format!("{} h", seconds / 3600),
+    }
+}
+
+fn summary(health: &ClusterHealth) -> String {
+    let unwell = health.members.iter();
+    let unwell = unwell.filter(|member| member.state != MemberState::Live);
+    let mut text = String::new();
+    for member in unwell {
+        let role = if member.voter { "Node" } else { "Learner" };
+        text.push_str(&format!("{role} {} is {}. ", member.node, member.state));
+    }
+    let tolerance = match health.failures_tolerated {
+        0 => "The cluster tolerates no further failure.".into(),
+        1 => "The cluster tolerates 1 more failure.".into(),
+        count => format!("The cluster tolerates {count} more failures."),
+    };
+    match health.state {
+        ClusterState::Healthy => format!("All nodes are live. {tolerance}"),
+        ClusterState::Degraded => text + &tolerance,
+        ClusterState::NoQuorum => {
+            text + "This node reaches no quorum of voters, so its writes and linearizable reads fail."
+        }
+        ClusterState::NoLeader => {
+            text + "This node reaches no working leader, so its writes and linearizable reads fail."
+        }
+        _ => "This node is not a member of the cluster.".into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use firn_replica::{Member, Membership, Role};
+
+    use super::*;
+
+    const INTERVAL: Duration = Duration::from_secs(1);
+
+    /// The status of node 1 in a cluster of the nodes 1 to 6.
+    fn status(voters: &[&[u64]], leader: Option<u64>) -> Status {
+        Status {
+            node: 1,
+            role: Role::Follower,
+            failure: None,
+            term: 1,
+            leader,
+            last_index: None,
+            committed: None,
+            applied: None,
+            purged: None,
+            membership: Membership {
+                voters: voters
+                    .iter()
+                    .map(|set| set.iter().copied().collect())
+                    .collect(),
+                nodes: (1..=6).map(|id| (id, Member::default())).collect(),
+            },
+            progress: BTreeMap::new(),
+            last_contact: BTreeMap::new(),
+        }
+    }
+
+    /// A monitor to which the nodes in `dead` have stopped responding. The others run a release that refuses pings.
+    async fn monitor(dead: &[u64]) -> MemberMonitor {
+        let monitor = MemberMonitor::new(INTERVAL);
+        (2..=6).for_each(|id| monitor.observe(id, Instant::now(), Some(Bytes::new())));
+        tokio::time::advance(INTERVAL * DEAD_AFTER).await;
+        for id in (2..=6).filter(|id| !dead.contains(id)) {
+            monitor.observe(id, Instant::now(), Some(Bytes::new()));
+        }
+        monitor
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_live_voters_count_toward_the_tolerated_failures() {
+        use ClusterState::{Degraded, Healthy, NoLeader, NoQuorum};
+        let five: &[&[u64]] = &[&[1, 2, 3, 4, 5]];
+        for (voters, dead, state, tolerated) in [
+            (five, &[][..], Healthy, 2),
+            (five, &[6], Degraded, 2),
+            (five, &[5], Degraded, 1),
+            (five, &[4, 5], Degraded, 0),
+            (five, &[3, 4, 5], NoQuorum, 0),
+            (five, &[2], NoLeader, 1),
+            (&[&[1, 2, 3, 4]], &[], Healthy, 1),
+            (&[&[1, 2]], &[], Healthy, 0),
+            (&[&[1, 2, 3, 4, 5], &[1, 2, 3]], &[3], Degraded, 0),
+            (&[&[1, 2, 3, 4, 5], &[2, 3]], &[3], NoQuorum, 0),
+        ] {
+            let health = monitor(dead).await.assess(&status(voters, Some(2)), None);
+            let found = (health.state, health.failures_tolerated);
+            assert_eq!(found, (state, tolerated), "{voters:?} without {dead:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_view_of_the_leader_is_adopted_only_while_it_is_fresh() {
+        // This node does not reach node 3, but the leader does.
+        let status = status(&[&[1, 2, 3]], Some(2));
+        let members = monitor(&[]).await.assess(&status, None).members;
+        let monitor = monitor(&[3]).await;
+        let report = Report {
+            round: 1,
+            members,
+            ..Report::default()
+        };
+        let reply = Bytes::from(serde_json::to_vec(&report).unwrap());
+        monitor.observe(2, Instant::now(), Some(reply.clone()));
+        assert_eq!(monitor.assess(&status, None).state, ClusterState::Healthy);
+        let lagging = monitor.assess(&status, Some("behind"));
+        assert_eq!(lagging.members[0].state, MemberState::Suspect);
+        assert_eq!(lagging.failures_tolerated, 0);
+        tokio::time::advance(INTERVAL * SUSPECT_AFTER).await;
+        monitor.observe(2, Instant::now(), Some(reply));
+        let members = monitor.assess(&status, None).members;
+        assert_eq!(members[2].state, MemberState::Dead);
+        assert_eq!(members[3].state, MemberState::Suspect);
+    }
+}
