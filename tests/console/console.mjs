@@ -218,6 +218,7 @@ try {
   };
   await step(watcher, 'a healthy cluster', async () => {
     const writes = setInterval(() => fetch(`${nodes[2].url}/v1/keys/k`, { method: 'PUT', body: 'v' }).catch(() => {}), 200);
+    await until('a line in the charts', async () => (await (await fetch(`${nodes[2].url}/v1/admin/history`)).json()).samples.length >= 2);
     await tour('healthy', /healthy: tolerates 1 failure/, /^$/, {
       health: (text) => /All checks pass/.test(text) && /mean [1-9]/.test(text) && /Raft log\s+[1-9]/.test(text) && /resident [1-9]/.test(text) && /free [1-9]/.test(text),
       cluster: (text) => text.match(/● live/g)?.length === 3 && text.match(/\t\d+\.\d+\.\d+\t/g)?.length === 3,

@@ -713,7 +713,8 @@ type NoLabels = [(&'static str, &'static str); 0];
 
 impl Collector for EngineCollector {
     fn encode(&self, mut to: DescriptorEncoder<'_>) -> fmt::Result {
-        let stats = self.core.engine_stats();
+        let mut stats = self.core.engine_stats();
+        stats.counters.corruptions += self.core.verify_problems();
         for (name, help, read) in COUNTERS {
             let mut metric = to.encode_descriptor(name, help, None, MetricType::Counter)?;
             metric.encode_counter::<NoLabels, _, u64>(&read(&stats), None)?;

@@ -118,6 +118,7 @@ pub(crate) struct Inner {
     pub(crate) key_counts: KeyCounts,
     /// The number of this server's clients that wait in a blocking command.
     pub(crate) blocked_clients: AtomicUsize,
+    pub(crate) verify_problems: AtomicU64,
     encodings: Encodings,
     max_memory: MaxMemory,
     scripts: Scripts,
@@ -183,6 +184,7 @@ impl Core {
             cursors: Cursors::default(),
             key_counts: KeyCounts::default(),
             blocked_clients: AtomicUsize::new(0),
+            verify_problems: AtomicU64::new(0),
             encodings: Encodings::default(),
             max_memory: MaxMemory::default(),
             scripts: Scripts::default(),
@@ -429,6 +431,11 @@ impl Core {
     /// stalls in which it sleeps itself.
     pub fn stalls(&self) -> (u64, u64) {
         self.inner.executor.stalls()
+    }
+
+    /// The number of problems that verification requests have found. The engine does not count them as corruptions.
+    pub fn verify_problems(&self) -> u64 {
+        self.inner.verify_problems.load(Ordering::Relaxed)
     }
 
     /// Whether reads may be expected not to wait for a disk.

@@ -18,7 +18,7 @@ use tokio::net::TcpStream;
 use crate::resp_client::Resp;
 use crate::support::{Running, request, until};
 
-/// The sum of the samples that match `series`: a metric's name, optionally followed by a space and a part of the labels.
+/// Sums the samples that match `series`: a metric's name, optionally followed by a space and a part of the labels.
 pub(crate) fn sum(page: &str, series: &str) -> f64 {
     let (name, labels) = series.split_once(' ').unwrap_or((series, ""));
     let samples = page.lines().filter_map(|line| line.strip_prefix(name));

@@ -1,6 +1,7 @@
 //! Administrative requests: flush, compact, checkpoint, verify, statistics.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 
 use firn_api::code::Code;
 use firn_api::history::TreeBody;
@@ -109,6 +110,8 @@ impl Service {
                     detail: p.detail,
                 })
                 .collect();
+            let counter = &service.inner.verify_problems;
+            counter.fetch_add(problems.len() as u64, Ordering::Relaxed);
             let clean = problems.is_empty();
             let (files, bytes, entries) = (report.files, report.bytes, report.entries);
             Ok(VerifyReply {

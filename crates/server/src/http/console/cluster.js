@@ -11,7 +11,8 @@ const CHANGES = {
   remove: { text: 'Remove', ask: (node) => `Remove node ${node} permanently? Its ID and data directory cannot be reused.`, kind: 'danger', typed: true },
 };
 
-function changesOf(member) {
+function changesOf(member, state) {
+  if (state !== 'live') return member.role === 'learner' ? ['remove'] : ['demote', 'remove'];
   if (member.role === 'learner') return ['promote', 'remove'];
   return member.role === 'leader' ? ['demote'] : ['transfer', 'demote', 'remove'];
 }
@@ -39,7 +40,7 @@ function page(cluster, health, events, again) {
   const rows = cluster.members.map((member) => {
     const isHere = member.node === cluster.node;
     const { state = 'unknown', reason, silent_ms: silent, lag, version } = health.members.find(({ node }) => node === member.node) || {};
-    const heard = isHere || silent == null ? '–' : `${silent < 1000 ? `${silent} ms` : span(silent)} ago`;
+    const heard = isHere || silent == null ? '–' : `${silent < 1000 ? `${silent} ms` : span(silent - (silent % 1000))} ago`;
     return [
       `${member.node}${isHere ? ' (this node)' : ''}`,
       make('span', { class: STATE_CLASSES[state] }, `● ${state}`, reason && make('small', {}, reason)),
@@ -49,7 +50,7 @@ function page(cluster, health, events, again) {
       version || (state === 'live' ? 'older release' : '–'),
       make('span', { class: lag > 1000 ? 'warn' : null }, lag == null ? '–' : count(lag)),
       heard,
-      make('span', { class: 'bar' }, changesOf(member).map((name) => button(CHANGES[name].text, () => change(name, member.node, again), { class: CHANGES[name].kind }))),
+      make('span', { class: 'bar' }, changesOf(member, state).map((name) => button(CHANGES[name].text, () => change(name, member.node, again), { class: CHANGES[name].kind }))),
     ];
   });
   const knows = cluster.members.map((member) => member.knows_level || 0);

@@ -31,7 +31,7 @@ function plot(title, samples, series, print) {
     const points = samples.map((sample, at) => {
       return `${xOf(sample).toFixed(1)} ${(HEIGHT - 2 - (values[nth][at] / (most || 1)) * (HEIGHT - 4)).toFixed(1)}`;
     });
-    if (points.length) svg.append(drawn('path', { d: `M${points.join('L')}`, class: kind }));
+    if (points.length) svg.append(drawn('path', { d: `M${points.join('L')}h0`, class: kind }));
   });
   const cursor = drawn('line', { class: 'cursor', y1: 0, y2: HEIGHT, visibility: 'hidden' });
   svg.append(cursor);

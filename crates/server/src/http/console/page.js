@@ -47,12 +47,14 @@ export function until(ms) {
 // A length of time, in words.
 export const span = (ms) => (ms < 120e3 ? `${Math.ceil(ms / 1000)} s` : ms < 7200e3 ? `${Math.round(ms / 60e3)} min` : `${Math.round(ms / 3600e3)} h`);
 
+const CLUSTER_LABELS = { degraded: 'cluster degraded', no_leader: 'no leader', no_quorum: 'no quorum', not_member: 'not a member' };
+
 // What a reply of /v1/status says is wrong, the worst first. Each problem has a label, a sentence and a class.
 export function problemsOf({ cluster, tasks }) {
   const problems = tasks.filter(({ state }) => state !== 'ok').map(({ name, state }) => (
     { label: 'task failing', text: `The background task ${name} ${state === 'panicked' ? 'has' : 'is'} ${state}.`, kind: 'warn' }));
   if (cluster && cluster.state !== 'healthy') {
-    problems.unshift({ label: cluster.state.replace('not_', 'not a ').replace('_', ' '), text: cluster.summary, kind: cluster.state === 'degraded' ? 'warn' : 'bad' });
+    problems.unshift({ label: CLUSTER_LABELS[cluster.state] ?? cluster.state, text: cluster.summary, kind: cluster.state === 'degraded' ? 'warn' : 'bad' });
   }
   return problems;
 }
