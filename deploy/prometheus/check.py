@@ -57,7 +57,8 @@ def check(firn, scratch, flags):
     data = tempfile.mkdtemp(dir=scratch)
     running = [
         subprocess.Popen([firn, "serve", "--data-dir", f"{data}/firn", "--http", f"127.0.0.1:{http}", "--resp", "off",
-                          "--log-level", "error", *flags], stdout=subprocess.DEVNULL),
+                          "--backup-to", f"{data}/backups", "--log-level", "error", *flags],
+                         stdout=subprocess.DEVNULL),
         subprocess.Popen(["prometheus", f"--config.file={config}", f"--storage.tsdb.path={data}/tsdb",
                           f"--web.listen-address=127.0.0.1:{prometheus}", "--log.level=error"]),
     ]

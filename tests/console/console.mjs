@@ -3,7 +3,7 @@
 // step.
 
 import { spawn } from 'node:child_process';
-import { mkdtempSync, rmSync } from 'node:fs';
+import { mkdtempSync, rmSync, writeFileSync } from 'node:fs';
 import { createServer } from 'node:net';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
@@ -184,6 +184,17 @@ try {
     await page.getByRole('button', { name: 'Keys' }).waitFor();
     const wide = await page.evaluate(() => document.documentElement.scrollWidth - innerWidth);
     expect(wide <= 0, `the page is ${wide} pixels too wide`);
+  });
+  await step(page, 'a failing task', async () => {
+    // The server cannot clean up a checkpoint directory that is a file.
+    writeFileSync(join(data, 'file'), '');
+    const server = await serve('failing', '--checkpoint-dir', join(data, 'file'));
+    await isReady(server);
+    await page.goto(`${server.url}/ui#/health`);
+    await page.locator('#banner').getByText('checkpoint_cleanup is failing').waitFor();
+    await until('the task and its error', async () => /● failing for[^]*\/file/.test(await text()));
+    expect(!(await text()).includes('All checks pass'), 'the page says that all is well');
+    await page.screenshot({ path: 'a-failing-task-whole.png', fullPage: true });
   });
   expect(broken.length === 0, `the script failed: ${broken}`);
   await page.close();

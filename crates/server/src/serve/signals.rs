@@ -50,7 +50,7 @@ pub(super) async fn reload_on_sighup(
             false => {
                 // Logged in any case: the operator is waiting for the result of this signal.
                 errors.iter().for_each(|error| tracing::error!("{error}"));
-                task.fail(errors.join("; "));
+                task.fail_logged(errors.join("; "));
             }
         }
     }

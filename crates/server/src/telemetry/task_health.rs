@@ -243,6 +243,12 @@ impl Task {
         self.report(TaskEvent::Failed(error.to_string()));
     }
 
+    /// Records a failed run that the caller has logged already.
+    pub fn fail_logged(&self, error: impl Display) {
+        let event = TaskEvent::Failed(error.to_string());
+        self.state.lock().apply(event, self.clock.monotonic());
+    }
+
     /// Records a run that had nothing to do, for example because this node is not the leader. Counts as a success.
     pub fn skip(&self) {
         self.report(TaskEvent::Succeeded);

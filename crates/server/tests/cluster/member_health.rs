@@ -79,10 +79,11 @@ async fn every_node_reports_the_loss_of_members() {
     .await;
 
     let third = cluster.unplug(2);
-    expect(&cluster, &[0], "degraded", 0, ["live", "live", "suspect"]).await;
-    for _ in 0..20 {
-        cluster.send(1, "PUT", "/v1/keys/k", &[], b"v").await;
+    for _ in 0..5 {
+        cluster.send(0, "PUT", "/v1/keys/k", &[], b"v").await;
     }
+    assert!(metric(&cluster, 0, "firn_raft_lag_entries").await >= 4.0);
+    expect(&cluster, &[0], "degraded", 0, ["live", "live", "suspect"]).await;
     expect(&cluster, &[0, 1], "degraded", 0, ["live", "live", "dead"]).await;
     expect(&cluster, &[2], "no_quorum", 0, ["dead", "dead", "live"]).await;
     assert_eq!(metric(&cluster, 2, "firn_raft_ready").await, 0.0);
@@ -98,7 +99,6 @@ async fn every_node_reports_the_loss_of_members() {
         );
     }
     lead(&cluster, 0).await;
-    assert!(metric(&cluster, 0, "firn_raft_lag_entries").await >= 10.0);
     assert_eq!(metric(&cluster, 0, "firn_raft_is_leader").await, 1.0);
 
     let second = cluster.unplug(1);
