@@ -4,6 +4,9 @@
 //! earliest expiry time. The next count reads the changefeed since then, and scans only the buckets in which a key was
 //! written or has expired. If the changefeed no longer has those writes, it scans everything. Writers do no extra work.
 
+mod sample;
+pub(crate) mod summary;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
@@ -17,10 +20,35 @@ use parking_lot::Mutex;
 const BUCKET_KEYS: u64 = 64;
 /// A namespace with fewer keys is scanned whole. That is cheaper than reading the changefeed, which may need an fsync.
 const MIN_INCREMENTAL_KEYS: u64 = 2_048;
+/// A namespace is counted exactly if its estimated number of keys is at most this.
+pub(crate) const MAX_EXACT_COUNT: u64 = 1_000_000;
+
+/// A number of keys, and their expiry times.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Tally {
+    pub(crate) keys: u64,
+    /// The number of keys that have an expiry time, and the sum of those times in Unix milliseconds.
+    expiring: u64,
+    expiry_sum_ms: u128,
+}
+
+impl Tally {
+    fn add(&mut self, expires_at_ms: Option<u64>) {
+        self.keys += 1;
+        self.expiring += u64::from(expires_at_ms.is_some());
+        self.expiry_sum_ms += u128::from(expires_at_ms.unwrap_or(0));
+    }
+
+    fn remove(&mut self, part: Self) {
+        self.keys -= part.keys;
+        self.expiring -= part.expiring;
+        self.expiry_sum_ms -= part.expiry_sum_ms;
+    }
+}
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Bucket {
-    keys: u64,
+    tally: Tally,
     /// The earliest expiry time of the keys, in Unix milliseconds.
     first_expiry_ms: Option<u64>,
 }
@@ -30,7 +58,7 @@ struct Bucket {
 struct Count {
     /// By their first key. The first bucket starts at the empty key, and each ends where the next one starts.
     buckets: BTreeMap<Vec<u8>, Bucket>,
-    keys: u64,
+    tally: Tally,
     /// No counted key expires before this time.
     first_expiry_ms: Option<u64>,
     /// The version of the store that was counted, and the time.
@@ -55,13 +83,13 @@ fn watch(db: &Db, namespace: &Namespace) -> Option<Watch> {
 }
 
 impl KeyCounts {
-    /// The number of keys in `namespace`. `now_ms` returns the time by which keys expire. Blocks.
+    /// Counts the keys in `namespace`. `now_ms` returns the time by which keys expire. Blocks.
     pub(crate) fn count(
         &self,
         db: &Db,
         namespace: &Namespace,
         now_ms: impl Fn() -> u64,
-    ) -> Result<u64> {
+    ) -> Result<Tally> {
         let mut counts = self.0.lock();
         let id = namespace.id().0;
         // After an error the count is not put back, because it may be half updated.
@@ -76,7 +104,7 @@ impl KeyCounts {
                 Count::scan_all(db, namespace, now_ms())?
             }
         };
-        Ok(counts.entry(id).or_insert(count).keys)
+        Ok(counts.entry(id).or_insert(count).tally)
     }
 }
 
@@ -136,7 +164,8 @@ impl Count {
         namespace: &Namespace,
         version: SeqNo,
     ) -> Option<BTreeSet<Vec<u8>>> {
-        if self.keys < MIN_INCREMENTAL_KEYS || version.0 - self.version.0 > self.keys {
+        let keys = self.tally.keys;
+        if keys < MIN_INCREMENTAL_KEYS || version.0 - self.version.0 > keys {
             return None;
         }
         let (position, mut watch) = (self.position?, watch(db, namespace)?);
@@ -177,7 +206,8 @@ impl Count {
         namespace: &Namespace,
         mut start: Vec<u8>,
     ) -> Result<()> {
-        self.keys -= self.buckets.remove(&start).map_or(0, |bucket| bucket.keys);
+        self.tally
+            .remove(self.buckets.remove(&start).unwrap_or_default().tally);
         let next = self.buckets.range::<Vec<u8>, _>(&start..).next();
         let options = ScanOptions {
             start: Included(start.clone()),
@@ -187,16 +217,16 @@ impl Count {
         let (mut scan, mut bucket) = (snapshot.scan(namespace, options)?, Bucket::default());
         while scan.next()? {
             // Long first keys make larger buckets, so that they take at most about two bytes per key.
-            if bucket.keys >= BUCKET_KEYS.max(scan.key().len() as u64 / 2) {
+            if bucket.tally.keys >= BUCKET_KEYS.max(scan.key().len() as u64 / 2) {
                 let full = std::mem::replace(&mut start, scan.key().to_vec());
                 self.buckets.insert(full, std::mem::take(&mut bucket));
             }
-            bucket.keys += 1;
-            self.keys += 1;
+            bucket.tally.add(scan.expires_at_ms());
+            self.tally.add(scan.expires_at_ms());
             bucket.first_expiry_ms = earlier(bucket.first_expiry_ms, scan.expires_at_ms());
             self.first_expiry_ms = earlier(self.first_expiry_ms, scan.expires_at_ms());
         }
-        if bucket.keys > 0 || start.is_empty() {
+        if bucket.tally.keys > 0 || start.is_empty() {
             self.buckets.insert(start, bucket);
         }
         Ok(())
@@ -236,7 +266,7 @@ mod tests {
         db.write(batch, &WriteOptions::buffered()).unwrap();
         let counts = KeyCounts::default();
         let count = || counts.count(&db, &ns, || clock.unix_ms()).unwrap();
-        assert_eq!(count(), 10_000);
+        assert_eq!(count().keys, 10_000);
         let mut rng = Rng::new(3);
         for round in 0..100 {
             let mut batch = WriteBatch::new();
@@ -254,13 +284,13 @@ mod tests {
             }
             db.write(batch, &WriteOptions::buffered()).unwrap();
             clock.advance(Duration::from_secs(1));
-            let all = db
-                .scan(&ns, ScanOptions::all())
-                .unwrap()
-                .into_iter()
-                .count();
+            let (mut scan, mut all) = (db.scan(&ns, ScanOptions::all()).unwrap(), Tally::default());
+            while scan.next().unwrap() {
+                all.add(scan.expires_at_ms());
+            }
+            drop(scan);
             let before = db.stats().counters.scan_entries;
-            assert_eq!(count(), all as u64, "round {round}");
+            assert_eq!(count(), all, "round {round}");
             let scanned = db.stats().counters.scan_entries - before;
             assert!(scanned < 1_000, "round {round} scanned {scanned} keys");
         }

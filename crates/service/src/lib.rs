@@ -54,6 +54,7 @@ pub mod txn;
 pub(crate) mod watch_index;
 
 pub use access::Caller;
+pub use key_counts::summary::KeySummary;
 pub use service::{
     Consistency, Core, DEFAULT_NAMESPACE, INLINE_WRITE_BYTES, Parts, Service, durability_name,
 };

@@ -38,6 +38,7 @@ use crate::error::{Error, Result};
 use crate::expiry::{Expiry, checked_expiry};
 use crate::forwarding::Forwarding;
 use crate::key_counts::KeyCounts;
+use crate::key_counts::summary::Summaries;
 use crate::limits::Watches;
 use crate::maxmemory::MaxMemory;
 use crate::message::Message;
@@ -116,6 +117,9 @@ pub(crate) struct Inner {
     executor: Arc<TxnExecutor>,
     cursors: Cursors,
     pub(crate) key_counts: KeyCounts,
+    pub(crate) key_summaries: Summaries,
+    /// How many keys the read-only commands of jobs have found, and not found.
+    pub(crate) job_lookups: [AtomicU64; 2],
     /// The number of this server's clients that wait in a blocking command.
     pub(crate) blocked_clients: AtomicUsize,
     pub(crate) verify_problems: AtomicU64,
@@ -183,6 +187,8 @@ impl Core {
             executor: Arc::new(executor),
             cursors: Cursors::default(),
             key_counts: KeyCounts::default(),
+            key_summaries: Summaries::default(),
+            job_lookups: Default::default(),
             blocked_clients: AtomicUsize::new(0),
             verify_problems: AtomicU64::new(0),
             encodings: Encodings::default(),

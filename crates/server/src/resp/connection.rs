@@ -33,6 +33,7 @@ use crate::resp::clients::{Client, ClientMessage};
 use crate::resp::parse::{ParseStatus, Parser, ProtocolError};
 use crate::resp::session::{Session, Wait};
 use crate::resp::shared::Shared;
+use crate::resp::stats::ThreadCounters;
 use crate::resp::table::COMMANDS;
 
 /// Replies are flushed when this many bytes are buffered, even if more commands are pending.
@@ -196,7 +197,7 @@ impl Drop for Registration {
 /// Serves a client until the connection closes.
 pub(crate) async fn serve_connection(
     stream: Stream,
-    shared: Arc<Shared>,
+    (shared, counters): (Arc<Shared>, Arc<ThreadCounters>),
     timeouts: RespTimeouts,
     slot: ConnectionSlot,
     alive: mpsc::Sender<()>,
@@ -206,6 +207,7 @@ pub(crate) async fn serve_connection(
             .map(|address| address.to_string())
             .unwrap_or_default()
     };
+    counters.lock().connections += 1;
     let socket = stream.socket();
     let addresses = (name(socket.peer_addr()), name(socket.local_addr()));
     let (mailbox, inbox) = mpsc::unbounded_channel();
@@ -228,7 +230,7 @@ pub(crate) async fn serve_connection(
         let _ = shared.core.wait_for_users().await;
     }
     let connection = Box::new(Connection {
-        session: Session::new(shared, client, &COMMANDS),
+        session: Session::new(shared, client, &COMMANDS, Arc::clone(&counters)),
         parser,
         buffer: Vec::new(),
         has_request: false,
@@ -239,6 +241,7 @@ pub(crate) async fn serve_connection(
     let mut socket = Socket {
         stream,
         client: Arc::clone(&registration.client),
+        counters,
         inbox,
         timeouts,
         input_buffer,
@@ -379,6 +382,7 @@ impl Drop for Connection {
 struct Socket {
     stream: Stream,
     client: Arc<Client>,
+    counters: Arc<ThreadCounters>,
     inbox: UnboundedReceiver<ClientMessage>,
     timeouts: RespTimeouts,
     /// Input that arrived while the connection was waiting.
@@ -463,7 +467,10 @@ impl Socket {
                 }
             });
             match read.await? {
-                Some(read) => return Ok(read),
+                Some(read) => {
+                    self.counters.lock().traffic.input_bytes += read as u64;
+                    return Ok(read);
+                }
                 None => self.send_messages(session).await?,
             }
         }
@@ -539,7 +546,10 @@ impl Socket {
             match written.await? {
                 0 if rest.is_empty() => return Ok(()),
                 0 => return Err(io::ErrorKind::WriteZero.into()),
-                written => rest = &rest[written..],
+                written => {
+                    self.counters.lock().traffic.output_bytes += written as u64;
+                    rest = &rest[written..];
+                }
             }
             (timer, is_stuck) = (None, false);
         }

@@ -9,6 +9,7 @@
 //! | [`connection`] | the connection loop: read, execute, acknowledge, write |
 //! | [`blocked`] | blocking commands |
 //! | [`shared`] | state shared by all connections |
+//! | [`stats`] | the counters of `INFO` |
 //! | [`clients`], [`broker`] | connected clients, and the pub/sub broker |
 //! | `expired` | the `expired` keyspace notification |
 //! | `auth` | client certificates and channel permissions |
@@ -46,6 +47,7 @@ mod pubsub;
 pub mod queue;
 pub mod session;
 pub mod shared;
+pub mod stats;
 pub mod table;
 mod topology;
 pub mod tracking;
@@ -138,6 +140,7 @@ impl RespFrontend {
         let worker =
             |beat: &Heartbeat| start_worker(&shared, timeouts, &handshake, &phase, beat.clone());
         tokio::spawn(watch_user_changes(Arc::clone(&shared), phase.clone()));
+        tokio::spawn(sample_stats(Arc::clone(&shared), phase.clone()));
         tokio::spawn(expired::run(Arc::clone(&shared), phase.clone()));
         tokio::spawn(tracking::follow::run(Arc::clone(&shared), phase.clone()));
         let workers: Vec<_> = heartbeats.iter().map(worker).collect();
@@ -191,6 +194,18 @@ async fn watch_user_changes(shared: Arc<Shared>, mut phase: watch::Receiver<Phas
     }
 }
 
+/// Takes the samples for the rates and the peak of memory in `INFO`.
+async fn sample_stats(shared: Arc<Shared>, mut phase: watch::Receiver<Phase>) {
+    loop {
+        tokio::select! {
+            () = reached(&mut phase, Phase::Draining) => return,
+            () = tokio::time::sleep(stats::SAMPLE_INTERVAL) => {}
+        }
+        shared.stats.sample();
+        commands::memory::measure(&shared);
+    }
+}
+
 fn worker_count() -> usize {
     std::thread::available_parallelism().map_or(1, |cpus| cpus.get().div_ceil(2))
 }
@@ -208,7 +223,7 @@ fn start_worker(
 ) -> mpsc::UnboundedSender<Accepted> {
     let (sender, mut receiver) = mpsc::unbounded_channel::<Accepted>();
     let (shared, handshake) = (Arc::clone(shared), Arc::clone(handshake));
-    let phase = phase.clone();
+    let (phase, counters) = (phase.clone(), shared.stats.add_thread());
     let serve = async move {
         tokio::spawn(heartbeat.beat());
         let mut connections = tokio::task::JoinSet::new();
@@ -217,7 +232,7 @@ fn start_worker(
                 next = receiver.recv() => {
                     let Some((stream, slot, alive)) = next else { break };
                     let (shared, handshake) = (Arc::clone(&shared), Arc::clone(&handshake));
-                    let mut phase = phase.clone();
+                    let (mut phase, counters) = (phase.clone(), Arc::clone(&counters));
                     connections.spawn(async move {
                         let begin = async { handshake.begin(TcpStream::from_std(stream)?).await };
                         let handshake_result = tokio::select! {
@@ -226,7 +241,7 @@ fn start_worker(
                             () = reached(&mut phase, Phase::Draining) => return,
                         };
                         match handshake_result {
-                            Ok(stream) => serve_connection(stream, shared, timeouts, slot, alive).await,
+                            Ok(stream) => serve_connection(stream, (shared, counters), timeouts, slot, alive).await,
                             Err(error) => shared.metrics.handshake_failed(&error),
                         }
                     });

@@ -40,7 +40,8 @@ use crate::resp::command::{Allowed, Command, CommandHandler, Table};
 use crate::resp::monitor::redact;
 use crate::resp::parse::{Args, peek_get_keys};
 use crate::resp::queue::{Executed, Queue};
-use crate::resp::shared::{Count, Shared};
+use crate::resp::shared::Shared;
+use crate::resp::stats::ThreadCounters;
 use crate::resp::tracking::options::TrackingOptions;
 use crate::resp::tracking::table::Key;
 
@@ -122,8 +123,12 @@ pub struct Session {
     pipeline: CommandList,
     /// The request to the executor for the current command, which is `EXEC` or may block.
     waiting: Option<PendingCall>,
-    /// Per-command stats that have not been added to the shared counters yet.
-    pub counts: Vec<Count>,
+    /// Call counts that have not been added to the metrics yet.
+    pub counts: Vec<CallStats>,
+    /// The counters of `INFO` for this connection's thread.
+    pub counters: Arc<ThreadCounters>,
+    /// Whether the current command has passed all checks and has begun to run.
+    has_begun: bool,
     /// The commands that the client may run, or `None` for all commands.
     allowed: Option<Allowed>,
     /// The generation of the user database when the caller was last looked up.
@@ -165,7 +170,12 @@ impl DerefMut for Session {
 
 impl Session {
     /// Creates the session of a new connection.
-    pub fn new(shared: Arc<Shared>, client: Arc<Client>, table: &'static Table) -> Self {
+    pub fn new(
+        shared: Arc<Shared>,
+        client: Arc<Client>,
+        table: &'static Table,
+        counters: Arc<ThreadCounters>,
+    ) -> Self {
         let service = shared.core.serve(Caller::unauthenticated());
         let address = client.address.parse::<SocketAddr>();
         let rate_limit_key = address
@@ -194,6 +204,8 @@ impl Session {
             pipeline: CommandList::default(),
             waiting: None,
             counts: Vec::new(),
+            counters,
+            has_begun: false,
             allowed: None,
             generation: 0,
             is_anonymous: true,
@@ -270,6 +282,7 @@ impl Session {
             return Err(Wait::BlockingPool);
         }
         let mut row = row.unwrap_or(u16::MAX);
+        self.has_begun = false;
         let before = self.out.bytes.len();
         if let (Some(client), false) = (&self.rate_limit_key, self.admitted)
             && let Err(error) = self.shared.core.admit(client)
@@ -358,6 +371,11 @@ impl Session {
 
     /// Completes a `WAIT` after its delay.
     pub fn finish_wait(&mut self, reply: i64) {
+        if let Some(row) = self.table.find(b"wait") {
+            self.counters
+                .lock()
+                .record(calls_of(row, true, false), None);
+        }
         self.out.int(reply);
         self.replies += 1;
         self.admitted = false;
@@ -379,7 +397,9 @@ impl Session {
         }
         let is_pushed = std::mem::take(&mut self.is_pushed);
         if self.out.bytes.get(before) == Some(&b'-') {
-            self.shared.record_error_reply(&self.out.bytes[before..]);
+            self.counters
+                .lock()
+                .record_error_reply(&self.out.bytes[before..]);
         }
         if self.client.db.load(Ordering::Relaxed) != self.db {
             self.client.db.store(self.db, Ordering::Relaxed);
@@ -410,15 +430,15 @@ impl Session {
             if is_point_read && ran_for.is_none() && self.out.bytes.len() < before + SHORT_REPLY {
                 self.service().record_read_time(elapsed);
             }
-            let (ok, bad) = (u32::from(!failed), u32::from(failed));
-            let ns = elapsed.as_nanos() as u64;
-            let calls = CallStats {
-                row,
-                ok,
-                bad,
-                refused: 0,
-            };
-            self.tally(Count { calls, ns });
+            self.tally(calls_of(row, true, failed));
+            // A command that was only queued is counted by `EXEC`.
+            let has_run = self.has_begun || ran_for.is_some();
+            if has_run || failed {
+                let (lookups, mut counters) = (&mut self.context.lookups, self.counters.lock());
+                counters.record(calls_of(row, has_run, failed), has_run.then_some(elapsed));
+                counters.hits += std::mem::take(&mut lookups.hits);
+                counters.misses += std::mem::take(&mut lookups.misses);
+            }
             // Commands that were refused or only queued are not recorded. Nor are unknown ones, whose secrets cannot be
             // told from their other arguments.
             let is_run = || {
@@ -442,14 +462,21 @@ impl Session {
         }
     }
 
-    fn tally(&mut self, new: Count) {
-        let row = new.calls.row;
-        match self.counts.iter_mut().find(|count| count.calls.row == row) {
-            Some(count) => {
-                count.calls.ok += new.calls.ok;
-                count.calls.bad += new.calls.bad;
-                count.calls.refused += new.calls.refused;
-                count.ns += new.ns;
+    /// Counts a command that `EXEC` has run, given its reply. Its time counts for `EXEC`.
+    pub(crate) fn count_queued(&self, row: u16, reply: &[u8]) {
+        let (failed, mut counters) = (reply.starts_with(b"-"), self.counters.lock());
+        counters.record(calls_of(row, true, failed), None);
+        if failed {
+            counters.record_error_reply(reply);
+        }
+    }
+
+    /// Counts calls for the metrics.
+    fn tally(&mut self, new: CallStats) {
+        match self.counts.iter_mut().find(|calls| calls.row == new.row) {
+            Some(calls) => {
+                calls.ok += new.ok;
+                calls.bad += new.bad;
             }
             None => self.counts.push(new),
         }
@@ -554,6 +581,7 @@ impl Session {
     fn execute(&mut self, row: u16, args: Args<'_>, needs_transaction: bool) -> CommandResult {
         let command = &self.table.rows[usize::from(row)];
         self.notify_flags = self.notify_flags_now();
+        self.has_begun = true;
         if self.service().needs_read_barrier() {
             self.look_up_namespace();
             if matches!(command.exec_mode, ExecMode::Read | ExecMode::BlockingPool)
@@ -802,6 +830,17 @@ impl Session {
         if let Some(queue) = &mut self.queue {
             queue.failed = true;
         }
+    }
+}
+
+/// The counts of one call.
+#[inline]
+fn calls_of(row: u16, has_run: bool, failed: bool) -> CallStats {
+    CallStats {
+        row,
+        ok: u32::from(has_run && !failed),
+        bad: u32::from(has_run && failed),
+        refused: u32::from(!has_run),
     }
 }
 

@@ -2,7 +2,7 @@
 //! of `CONFIG SET`.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -23,6 +23,7 @@ use crate::resp::clients::Client;
 use crate::resp::monitor::{Monitors, redact};
 use crate::resp::parse::Args;
 use crate::resp::pause::Pause;
+use crate::resp::stats::{External, Stats};
 use crate::resp::tracking::table::Trackers;
 
 /// Maximum number of arguments in a slow log entry, and maximum bytes of each.
@@ -62,8 +63,8 @@ pub struct Shared {
     pub core: Core,
     /// The node, if the server is one of a cluster.
     pub cluster: Option<Arc<Cluster>>,
-    /// Errors by their codes, since the start or the last `CONFIG RESETSTAT`.
-    pub errors: Mutex<BTreeMap<String, u64>>,
+    /// The counters of `INFO`.
+    pub stats: Stats,
     /// The server's metrics.
     pub metrics: Arc<Metrics>,
     /// Connected clients, by ID.
@@ -98,12 +99,12 @@ pub struct Shared {
     pub last_save: AtomicU64,
     /// The newest version at the last `SAVE`.
     pub last_saved_version: AtomicU64,
+    /// The number of `BGSAVE` commands that have not finished.
+    pub running_saves: AtomicU64,
+    /// Whether the last `SAVE` or `BGSAVE` failed.
+    pub has_save_failed: AtomicBool,
     /// The values of the parameters that have no effect here.
     pub ignored_parameters: Mutex<BTreeMap<&'static str, String>>,
-    /// Total accepted connections.
-    pub accepted: AtomicU64,
-    /// Total processed commands.
-    pub commands: AtomicU64,
     /// The names of the commands, indexed by their row in the command table.
     pub names: Vec<&'static str>,
     next_client: AtomicU64,
@@ -116,79 +117,6 @@ pub struct Shared {
     /// Latency histograms of pipelines: by row for those of a single command type, and one for mixed pipelines.
     durations: Vec<OnceLock<Histogram>>,
     pipelines: OnceLock<Histogram>,
-    nanos: Vec<AtomicU64>,
-    refused: Vec<AtomicU64>,
-    baseline: Mutex<Baseline>,
-}
-
-/// One connection's pending stats for a command.
-#[derive(Clone, Copy, Debug)]
-pub struct Count {
-    /// The command's row in the command table, and the number of calls by outcome.
-    pub calls: CallStats,
-    /// Total duration, in nanoseconds.
-    pub ns: u64,
-}
-
-/// The server's stats for a command.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Calls {
-    /// Successful calls.
-    pub ok: u64,
-    /// Failed calls.
-    pub bad: u64,
-    /// Rejected calls from scripts.
-    pub refused: u64,
-    /// Total duration, in nanoseconds.
-    pub ns: u64,
-}
-
-impl Calls {
-    fn since(self, before: Self) -> Self {
-        Self {
-            ok: self.ok.saturating_sub(before.ok),
-            bad: self.bad.saturating_sub(before.bad),
-            refused: self.refused.saturating_sub(before.refused),
-            ns: self.ns.saturating_sub(before.ns),
-        }
-    }
-}
-
-/// The counters of `INFO stats`.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Totals {
-    /// Accepted connections.
-    pub accepted: u64,
-    /// Connections rejected by the connection limit.
-    pub refused: u64,
-    /// Processed commands.
-    pub commands: u64,
-    /// Reads that found their key.
-    pub hits: u64,
-    /// Reads that did not find their key.
-    pub misses: u64,
-    /// Expired entries that were dropped.
-    pub expired: u64,
-}
-
-impl Totals {
-    fn since(self, before: Self) -> Self {
-        Self {
-            accepted: self.accepted.saturating_sub(before.accepted),
-            refused: self.refused.saturating_sub(before.refused),
-            commands: self.commands.saturating_sub(before.commands),
-            hits: self.hits.saturating_sub(before.hits),
-            misses: self.misses.saturating_sub(before.misses),
-            expired: self.expired.saturating_sub(before.expired),
-        }
-    }
-}
-
-/// The counter values at the last `CONFIG RESETSTAT`.
-#[derive(Debug, Default)]
-struct Baseline {
-    calls: Vec<Calls>,
-    totals: Totals,
 }
 
 impl Shared {
@@ -212,7 +140,7 @@ impl Shared {
             core,
             cluster,
             metrics,
-            errors: Mutex::default(),
+            stats: Stats::default(),
             clients: Mutex::default(),
             broker: Broker::default(),
             monitors: Monitors::default(),
@@ -233,8 +161,8 @@ impl Shared {
                     .map(|(name, value)| (name, value.to_owned()))
                     .into(),
             ),
-            accepted: AtomicU64::new(0),
-            commands: AtomicU64::new(0),
+            running_saves: AtomicU64::new(0),
+            has_save_failed: AtomicBool::new(false),
             next_client: AtomicU64::new(1),
             expired_from: AtomicU64::new(0),
             notify: AtomicU32::new(0),
@@ -242,24 +170,20 @@ impl Shared {
             counters: names.iter().map(|_| Default::default()).collect(),
             durations: names.iter().map(|_| OnceLock::new()).collect(),
             pipelines: OnceLock::new(),
-            nanos: names.iter().map(|_| AtomicU64::new(0)).collect(),
-            refused: names.iter().map(|_| AtomicU64::new(0)).collect(),
-            baseline: Mutex::default(),
             names,
         }
     }
 
-    /// Counts a new connection and allocates its client ID.
+    /// Allocates a client ID.
     pub fn next_client(&self) -> u64 {
-        self.accepted.fetch_add(1, Ordering::Relaxed);
         self.next_client.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Drains a connection's pending stats into the shared counters and metrics.
-    pub fn count(&self, counts: &mut Vec<Count>, elapsed: Duration) {
+    /// Drains a connection's pending call counts into the metrics.
+    pub fn count(&self, counts: &mut Vec<CallStats>, elapsed: Duration) {
         let (histogram, op) = match counts[..] {
             [] => return,
-            [Count { calls, .. }] => {
+            [calls] => {
                 let row = usize::from(calls.row);
                 (&self.durations[row], self.names[row])
             }
@@ -268,18 +192,12 @@ impl Shared {
         histogram
             .get_or_init(|| self.metrics.durations_of("resp", op))
             .observe(elapsed.as_secs_f64());
-        let sum = |of: fn(&CallStats) -> u32| {
-            counts.iter().map(|count| u64::from(of(&count.calls))).sum()
-        };
+        let sum = |of: fn(&CallStats) -> u32| counts.iter().map(|calls| u64::from(of(calls))).sum();
         self.metrics
             .history
             .record(sum(|calls| calls.ok), sum(|calls| calls.bad), elapsed);
-        for Count { calls, ns } in counts.drain(..) {
+        for calls in counts.drain(..) {
             let (row, ok, bad) = (usize::from(calls.row), calls.ok, calls.bad);
-            self.commands
-                .fetch_add(u64::from(ok + bad), Ordering::Relaxed);
-            self.nanos[row].fetch_add(ns, Ordering::Relaxed);
-            self.refused[row].fetch_add(u64::from(calls.refused), Ordering::Relaxed);
             let counters = &self.counters[row];
             let name = self.names[row];
             for (amount, counter, code) in [(ok, &counters[0], "ok"), (bad, &counters[1], "error")]
@@ -293,72 +211,23 @@ impl Shared {
         }
     }
 
-    /// The stats of a command since the start or the last `CONFIG RESETSTAT`.
-    pub fn calls(&self, row: usize) -> Calls {
-        let before = self.baseline.lock().calls.get(row).copied();
-        self.all_calls(row).since(before.unwrap_or_default())
-    }
-
-    fn all_calls(&self, row: usize) -> Calls {
-        let read = |counter: &OnceLock<Counter>| counter.get().map_or(0, Counter::get);
-        let counters = &self.counters[row];
-        Calls {
-            ok: read(&counters[0]),
-            bad: read(&counters[1]),
-            refused: self.refused[row].load(Ordering::Relaxed),
-            ns: self.nanos[row].load(Ordering::Relaxed),
+    /// The current values of the counters of `INFO` that other parts of the server keep.
+    pub fn external_counters(&self) -> External {
+        let (hits, misses) = self.core.job_lookups();
+        External {
+            rejected_connections: self.metrics.refused_connections.get(),
+            expired: self.core.engine_stats().counters.expired_dropped,
+            hits,
+            misses,
         }
     }
 
-    /// Counts an error by its code.
-    pub fn record_error_reply(&self, reply: &[u8]) {
-        let end = reply.iter().position(|byte| matches!(byte, b' ' | b'\r'));
-        let code = String::from_utf8_lossy(&reply[1..end.unwrap_or(1).max(1)]);
-        self.record_errors(&code, 1);
-    }
-
-    /// Counts errors of one code.
-    pub fn record_errors(&self, code: &str, count: u64) {
-        /// Maximum number of distinct codes, because clients can make up their own.
-        const MAX_CODES: usize = 128;
-        let mut errors = self.errors.lock();
-        if count > 0 && (errors.len() < MAX_CODES || errors.contains_key(code)) {
-            *errors.entry(code.to_owned()).or_default() += count;
+    /// Records the end of a `SAVE` or `BGSAVE`.
+    pub fn record_save(&self, is_ok: bool) {
+        self.has_save_failed.store(!is_ok, Ordering::Relaxed);
+        if !is_ok {
+            return;
         }
-    }
-
-    /// Totals, since the start or the last `CONFIG RESETSTAT`.
-    pub fn totals(&self) -> Totals {
-        let before = self.baseline.lock().totals;
-        self.all_totals().since(before)
-    }
-
-    fn all_totals(&self) -> Totals {
-        let engine = self.core.engine_stats().counters;
-        Totals {
-            accepted: self.accepted.load(Ordering::Relaxed),
-            refused: self.metrics.refused_connections.get(),
-            commands: self.commands.load(Ordering::Relaxed),
-            hits: engine.read_hits,
-            misses: engine.reads.saturating_sub(engine.read_hits),
-            expired: engine.expired_dropped,
-        }
-    }
-
-    /// Resets the counters of `INFO`. The metrics are not reset, because scrapers expect monotonic counters.
-    pub fn reset_stats(&self) {
-        let (calls, totals) = (
-            (0..self.names.len())
-                .map(|row| self.all_calls(row))
-                .collect(),
-            self.all_totals(),
-        );
-        *self.baseline.lock() = Baseline { calls, totals };
-        self.errors.lock().clear();
-    }
-
-    /// Records a completed `SAVE` or `BGSAVE`.
-    pub fn record_save(&self) {
         let now = self.core.clock().unix_ms() / 1_000;
         self.last_save.store(now, Ordering::Relaxed);
         let newest = self.core.engine_stats().last_seqno.0;

@@ -9,7 +9,7 @@ use firn_service::redis;
 use firn_service::redis::spec::{ExecMode, Flags, KeyAccess, Table};
 
 use crate::resp::command::{Channels, Command, CommandHandler};
-use crate::resp::commands::{self, command, config, info, persistence, slowlog};
+use crate::resp::commands::{self, command, config, info, latency, memory, persistence, slowlog};
 use crate::resp::{acl, client, pubsub, topology, tracking, txn};
 
 macro_rules! commands {
@@ -51,7 +51,7 @@ commands! {
     "memory|purge" 2 "" Direct (0 0 0) "server" "4.0.0" ""
         "Accepted for compatibility; has no effect." commands::accept;
     "memory|stats" 2 "" Direct (0 0 0) "server" "4.0.0" ""
-        "Returns a breakdown of the server's memory use." commands::memory_stats;
+        "Returns a breakdown of the server's memory use." memory::memory_stats;
     "module" -2 "admin noscript" Container (0 0 0) "server" "4.0.0" "subcommand"
         "Module commands. FirnDB does not support modules." commands::container;
     "module|list" 2 "admin noscript" Direct (0 0 0) "server" "4.0.0" ""
@@ -164,13 +164,13 @@ commands! {
     "slowlog|reset" 2 "admin loading stale" Direct (0 0 0) "server" "2.2.12" ""
         "Clears the slow log." slowlog::slowlog_reset;
     "latency" -2 "admin noscript loading stale" Container (0 0 0) "server" "2.8.13" "subcommand"
-        "Latency monitor commands. No events are recorded; see /metrics." commands::container;
+        "Latency monitor commands. No events are recorded." commands::container;
     "latency|latest" 2 "admin noscript loading stale" Direct (0 0 0) "server" "2.8.13" ""
         "Returns an empty list, because latency events are not recorded." commands::empty_array;
     "latency|history" 3 "admin noscript loading stale" Direct (0 0 0) "server" "2.8.13" "event"
         "Returns an empty list, because latency events are not recorded." commands::empty_array;
     "latency|histogram" -2 "admin noscript loading stale" Direct (0 0 0) "server" "7.0.0" "[command ...]"
-        "Returns an empty map. Latency histograms are at /metrics." commands::empty_map;
+        "Returns the cumulative distribution of the durations of commands." latency::histogram;
     "latency|reset" -2 "admin noscript loading stale" Direct (0 0 0) "server" "2.8.13" "[event ...]"
         "Returns 0, because latency events are not recorded." commands::zero;
     "role" 1 "noscript loading stale fast" Direct (0 0 0) "server" "2.8.12" ""

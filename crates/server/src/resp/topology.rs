@@ -92,27 +92,15 @@ fn number(value: u64) -> i64 {
 /// Writes the `replication` section of `INFO`.
 pub(crate) fn info_replication(shared: &Shared, page: &mut String) {
     let view = view(shared);
-    // List the nodes that this node has heard from, or all nodes if it has no such information.
-    let has_contact_times = view.replicas.iter().any(|r| r.heard_ms.is_some());
-    let heard = view
-        .replicas
-        .iter()
-        .filter(|r| r.heard_ms.is_some() || !has_contact_times);
-    let _ = write!(
-        page,
-        "role:master\r\nconnected_slaves:{}\r\n",
-        heard.clone().count()
-    );
-    for (at, replica) in heard.enumerate() {
-        let seconds = replica.heard_ms.unwrap_or(0) / 1_000;
-        let state = if seconds == 0 {
-            "online"
-        } else {
-            "wait_bgsave"
-        };
+    // Only the leader knows how far the other nodes are.
+    let heard = |r: &Replica| Some(r.heard_ms? / 1_000).filter(|seconds| *seconds < 5);
+    let online = view.replicas.iter().filter_map(|r| Some((r, heard(r)?)));
+    let count = online.clone().count();
+    let _ = write!(page, "role:master\r\nconnected_slaves:{count}\r\n");
+    for (at, (replica, seconds)) in online.enumerate() {
         let _ = write!(
             page,
-            "slave{at}:ip={},port={},state={state},offset={},lag={seconds}\r\n",
+            "slave{at}:ip={},port={},state=online,offset={},lag={seconds}\r\n",
             replica.host, replica.port, replica.offset
         );
     }

@@ -95,6 +95,13 @@ pub(crate) fn exec(s: &mut Session, _: Args<'_>) -> CommandResult {
             s.feed_monitors(&s.table.rows[usize::from(row)], args, false);
         }
     }
+    let mut from = 0;
+    for ((row, _), &end) in queue.commands.rows().zip(&response.ends) {
+        if matches!(s.table.rows[usize::from(row)].run, CommandHandler::Data(_)) {
+            s.count_queued(row, &response.reply[from..end]);
+        }
+        from = end;
+    }
     let before = s.out.bytes.len();
     s.out.array(queue.len());
     if !has_server_commands(s, &queue) {
@@ -191,6 +198,7 @@ fn finish_exec(s: &mut Session, executed: Executed) -> CommandResult {
             }
             Err(error) => s.write_error(error),
         }
+        s.count_queued(row, &s.out.bytes[reply_at..]);
         done.extend(s.out.bytes.drain(reply_at..));
     }
     s.is_in_exec = false;

@@ -38,6 +38,7 @@ mod redis;
 mod resp;
 mod resp_client;
 mod resp_handshakes;
+mod resp_info;
 mod resp_redis;
 mod resp_tracking;
 mod rpc;

@@ -857,18 +857,8 @@ async fn transactions_are_bounded() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn counters_and_help() {
+async fn containers_have_help() {
     let (server, mut client) = start().await;
-    client
-        .pipeline(&["SET a 1", "GET a", "GET none", "GET"])
-        .await;
-    let info = client.line("INFO all").await.text();
-    assert!(info.contains("cmdstat_get:calls=3,usec="), "{info}");
-    assert!(info.contains("failed_calls=1\r\n"), "{info}");
-    assert_eq!(client.line("CONFIG RESETSTAT").await, ok());
-    let info = client.line("INFO all").await.text();
-    assert!(!info.contains("cmdstat_get:"), "{info}");
-    assert!(info.contains("keyspace_hits:0\r\n"), "{info}");
     for container in ["CLIENT", "CONFIG", "COMMAND", "OBJECT", "PUBSUB", "SLOWLOG"] {
         let help = client.line(&format!("{container} HELP")).await;
         let first = help.items()[0].text();

@@ -166,7 +166,7 @@ impl Service {
         ns.scope.need_range(Right::Read, &[], None)?;
         let (db, namespace) = self.inner.store.resolve_namespace(&ns.namespace)?;
         let count = (self.inner.key_counts).count(&db, &namespace, || self.time_ms());
-        count.map_err(read_error)
+        count.map(|tally| tally.keys).map_err(read_error)
     }
 
     /// Scans the published state of a range, or in a transaction the newest state merged with its `pending` writes.

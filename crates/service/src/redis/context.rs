@@ -33,6 +33,7 @@ use crate::redis::args::Args;
 use crate::redis::databases::{DATABASES, database_name};
 use crate::redis::error::{CommandError, CommandResult, Wait, command_error_with, write_failure};
 use crate::redis::event::{Event, notify};
+use crate::redis::keyspace::Lookups;
 use crate::redis::meter::{Meter, Work, cost};
 use crate::redis::prefetch::Prefetch;
 use crate::redis::recent_writes::RecentWrites;
@@ -176,6 +177,8 @@ pub struct Context {
     pub script_calls: Vec<CallStats>,
     /// Errors that those commands returned to scripts.
     pub errors: ErrorStats,
+    /// The hits and misses of read-only commands.
+    pub lookups: Lookups,
     /// Bytes that scripts have queued for `MONITOR` and for `PUBLISH`.
     script_event_bytes: [usize; 2],
     /// Records the versions that this client writes, if the front end needs them.
@@ -239,6 +242,7 @@ impl Context {
             replies: 0,
             script_calls: Vec::new(),
             errors: ErrorStats::default(),
+            lookups: Lookups::default(),
             script_event_bytes: [0; 2],
             recent_writes: None,
             events: Vec::new(),
@@ -373,15 +377,17 @@ impl Context {
     /// Reads a key of any type for a read-only command.
     #[inline]
     pub fn view(&mut self, key: &[u8]) -> Result<Option<KeyEntry>, CommandError> {
-        if self.write_set.is_some() {
-            return self.fetch(key);
-        }
-        if let Some(snapshot) = &self.snapshot {
+        let found = if self.write_set.is_some() {
+            self.fetch(key)?
+        } else if let Some(snapshot) = &self.snapshot {
             self.ns.need(Right::Read, key)?;
-            return Ok(snapshot.get(key)?.map(KeyEntry::from));
-        }
-        let entry = self.service.read(&self.ns, key, self.last_unacked)?;
-        Ok(entry.map(KeyEntry::from))
+            snapshot.get(key)?.map(KeyEntry::from)
+        } else {
+            let entry = self.service.read(&self.ns, key, self.last_unacked)?;
+            entry.map(KeyEntry::from)
+        };
+        self.lookups.record(key, found.is_some());
+        Ok(found)
     }
 
     /// Like [`Context::view`], for the part of the value that `select` chooses.
@@ -392,7 +398,9 @@ impl Context {
     ) -> Result<Option<KeyPart>, CommandError> {
         if self.write_set.is_some() {
             self.require_read_if_revealed(key)?;
-            return self.read_part_in_txn(key, select);
+            let part = self.read_part_in_txn(key, select)?;
+            self.lookups.record(key, part.is_some());
+            return Ok(part);
         }
         self.ns.need(Right::Read, key)?;
         let part = match &self.snapshot {
@@ -401,6 +409,7 @@ impl Context {
                 .service
                 .read_part((&self.ns, key), self.last_unacked, select)?,
         };
+        self.lookups.record(key, part.is_some());
         Ok(part.map(KeyPart::from))
     }
 
@@ -606,7 +615,9 @@ impl Context {
     /// Takes the entry that [`Context::prefetch`] prefetched for the running `GET`.
     #[inline]
     pub(crate) fn take_prefetched(&mut self, key: &[u8]) -> Option<Option<KeyEntry>> {
-        Some(self.prefetched.take(key)?.map(KeyEntry::from))
+        let found = self.prefetched.take(key)?;
+        self.lookups.record(key, found.is_some());
+        Some(found.map(KeyEntry::from))
     }
 
     // ---- commands -------------------------------------------------------------------------------
@@ -630,6 +641,8 @@ impl Context {
         self.depth += 1;
         self.meter.begin_command();
         let reply_at = self.out.bytes.len();
+        let counted = (self.lookups.hits, self.lookups.misses);
+        self.lookups.begin(args, !command.flags.writes);
         let mut done = run(self, args);
         self.depth -= 1;
         // Charge only top-level replies here: a script consumes the replies of its commands, and a transaction charges
@@ -641,6 +654,11 @@ impl Context {
         self.meter.end_command(is_large && done.is_ok());
         match done {
             Ok(()) => self.release(savepoint),
+            // The command will run again.
+            Err(CommandError::Wait(_)) => {
+                (self.lookups.hits, self.lookups.misses) = counted;
+                self.rollback(savepoint);
+            }
             Err(_) => self.rollback(savepoint),
         }
         self.snapshot = None;

@@ -323,6 +323,7 @@ impl CommandJob {
                 false => Ok(self.is_parked.then(|| self.still_blocked())),
             };
         };
+        (self.context.service()).add_job_lookups(&self.context.lookups);
         let ack = ack.map(Ticket::Local);
         let mut response = match self.take_answer() {
             Ok(Some(response)) => response,

@@ -9,6 +9,7 @@
 //! | [`glob`], [`number`] | glob patterns, floating-point numbers |
 //! | [`dump`], [`rdb`], `objects` | the `DUMP` payload, RDB encodings, conversion to and from stored values |
 //! | [`databases`], [`prefetch`] | numbered databases; prefetching for pipelined `GET`s |
+//! | [`keyspace`] | the statistics about keys that `INFO` reports |
 //! | `meter` | the work and memory of a command |
 //! | [`context`] | the execution context of commands |
 //! | [`spec`] | command specifications and lookup |
@@ -43,6 +44,7 @@ mod forward;
 pub(crate) mod gc;
 pub mod glob;
 mod job;
+pub mod keyspace;
 mod local;
 pub(crate) mod meter;
 pub mod multi;

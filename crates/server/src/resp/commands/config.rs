@@ -238,7 +238,7 @@ pub(crate) fn config_rewrite(_: &mut Session, _: Args<'_>) -> CommandResult {
 }
 
 pub(crate) fn config_resetstat(s: &mut Session, _: Args<'_>) -> CommandResult {
-    s.shared.reset_stats();
+    s.shared.stats.reset(s.shared.external_counters());
     s.out.ok();
     Ok(())
 }

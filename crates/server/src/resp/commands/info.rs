@@ -4,15 +4,14 @@ use std::fmt::Write as _;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use firn_service::Caller;
 use firn_service::redis::spec::REDIS_VERSION;
-use firn_service::redis::{DATABASES, database_name};
 
 use crate::process;
 use crate::resp::commands::CommandResult;
+use crate::resp::commands::memory::{self, ratio};
 use crate::resp::parse::Args;
 use crate::resp::session::Session;
-use crate::resp::shared::{Calls, Shared};
+use crate::resp::shared::Shared;
 use crate::resp::topology::info_replication;
 
 type Section = fn(&Session, &mut String);
@@ -36,16 +35,17 @@ const SECTIONS: &[(&str, &str, Section)] = &[
         info_commandstats(&s.shared, page)
     }),
     ("errorstats", "Errorstats", |s, page| {
-        for (code, count) in s.shared.errors.lock().iter() {
+        for (code, count) in s.shared.stats.total().error_codes {
             let _ = write!(page, "errorstat_{code}:count={count}\r\n");
         }
+    }),
+    ("latencystats", "Latencystats", |s, page| {
+        info_latencystats(&s.shared, page)
     }),
     ("cluster", "Cluster", |_, page| {
         page.push_str("cluster_enabled:0\r\n")
     }),
-    ("keyspace", "Keyspace", |s, page| {
-        info_keyspace(&s.shared, s.service().caller(), page)
-    }),
+    ("keyspace", "Keyspace", info_keyspace),
 ];
 
 fn uptime(shared: &Shared) -> Duration {
@@ -67,9 +67,6 @@ fn info_server(shared: &Shared, page: &mut String) {
     let up = uptime(shared).as_secs();
     lines! { page,
         "redis_version": REDIS_VERSION,
-        "redis_git_sha1": "00000000",
-        "redis_git_dirty": 0,
-        "redis_build_id": 0,
         "firn_version": env!("CARGO_PKG_VERSION"),
         "server_name": "firn",
         "redis_mode": "standalone",
@@ -82,83 +79,109 @@ fn info_server(shared: &Shared, page: &mut String) {
         "server_time_usec": shared.core.clock().unix_ms() * 1_000,
         "uptime_in_seconds": up,
         "uptime_in_days": up / 86_400,
-        "hz": 10,
-        "executable": "firn",
-        "config_file": "",
     }
 }
 
 fn info_clients(shared: &Shared, page: &mut String) {
+    let (connected, subscribed) = {
+        let clients = shared.clients.lock();
+        let subscribed = clients.values().filter(|client| client.is_subscribed());
+        (clients.len(), subscribed.count())
+    };
     lines! { page,
-        "connected_clients": shared.clients.lock().len(),
-        "cluster_connections": 0,
+        "connected_clients": connected,
         "maxclients": shared.max_clients,
         "blocked_clients": shared.core.waiting_clients(),
         "tracking_clients": shared.trackers.client_count(),
+        "pubsub_clients": subscribed,
     }
 }
 
 fn info_memory(shared: &Shared, page: &mut String) {
-    let memory = shared.core.engine_stats().memory;
-    let used = memory.memtables + memory.block_cache + memory.tables;
+    let memory = memory::measure(shared);
+    let (used, peak) = (memory.used, memory.peak);
     let max = shared.core.maxmemory().bytes().unwrap_or(memory.budget);
     lines! { page,
         "used_memory": used,
         "used_memory_human": human(used),
-        "used_memory_rss": used,
-        "used_memory_peak": used,
-        "used_memory_dataset": used,
+        "used_memory_peak": peak,
+        "used_memory_peak_human": human(peak),
+        "used_memory_peak_perc": format_args!("{:.2}%", 100.0 * ratio(used, peak)),
+        "used_memory_overhead": used - memory.dataset,
+        "used_memory_dataset": memory.dataset,
         "maxmemory": max,
         "maxmemory_human": human(max),
         "maxmemory_policy": "noeviction",
-        "mem_fragmentation_ratio": "1.00",
-        "mem_allocator": "firn",
-        "used_memory_lua": 0,
         "number_of_cached_scripts": shared.core.scripts().len(),
+    }
+    if let Some(rss) = process::stats().map(|process| process.resident_bytes) {
+        lines! { page,
+            "used_memory_rss": rss,
+            "used_memory_rss_human": human(rss),
+            "mem_fragmentation_bytes": rss.saturating_sub(used),
+        }
+        if used > 0 {
+            lines! { page, "mem_fragmentation_ratio": format_args!("{:.2}", ratio(rss, used)), }
+        }
     }
 }
 
 fn human(bytes: u64) -> String {
-    format!("{:.2}M", bytes as f64 / f64::from(1 << 20))
+    match bytes.checked_ilog2().unwrap_or(0).min(49) / 10 {
+        0 => format!("{bytes}B"),
+        power => {
+            let unit = ["K", "M", "G", "T"][power as usize - 1];
+            format!("{:.2}{unit}", ratio(bytes, 1 << (10 * power)))
+        }
+    }
 }
 
 fn info_persistence(shared: &Shared, page: &mut String) {
-    let stats = shared.core.engine_stats();
-    let ok = stats.poisoned.is_none();
+    let (stats, cluster) = (shared.core.engine_stats(), shared.cluster.as_ref());
+    let status = |has_failed: bool| if has_failed { "err" } else { "ok" };
+    // The log of a cluster node is its Raft log.
+    let log_bytes = cluster.map_or(stats.log.disk_bytes, |c| c.node().stats().log.disk_bytes);
+    let has_log_failed = stats.poisoned.is_some()
+        || stats.disk_full
+        || cluster.is_some_and(|cluster| cluster.describe().role == "stopped");
+    let is_saving = shared.running_saves.load(Ordering::Acquire) > 0;
     let saved = shared.last_saved_version.load(Ordering::Relaxed);
     lines! { page,
         "loading": 0,
         "async_loading": 0,
         "rdb_changes_since_last_save": stats.last_seqno.0.saturating_sub(saved),
-        "rdb_bgsave_in_progress": 0,
+        "rdb_bgsave_in_progress": u8::from(is_saving),
         "rdb_last_save_time": shared.last_save.load(Ordering::Relaxed),
-        "rdb_last_bgsave_status": "ok",
+        "rdb_last_bgsave_status": status(shared.has_save_failed.load(Ordering::Relaxed)),
         "aof_enabled": 1,
         "aof_rewrite_in_progress": 0,
-        "aof_last_bgrewrite_status": "ok",
-        "aof_last_write_status": if ok { "ok" } else { "err" },
-        "aof_current_size": stats.log.disk_bytes,
+        "aof_last_write_status": status(has_log_failed),
+        "aof_current_size": log_bytes,
     }
 }
 
 fn info_stats(shared: &Shared, page: &mut String) {
-    let totals = shared.totals();
-    let all = shared.commands.load(Ordering::Relaxed);
+    let (total, rates) = (shared.stats.total(), shared.stats.rates());
+    let external = shared.stats.since_reset(shared.external_counters());
+    let shard_channels = shared.broker.shards.read().len();
     lines! { page,
-        "total_connections_received": totals.accepted,
-        "total_commands_processed": totals.commands,
-        "instantaneous_ops_per_sec": all / uptime(shared).as_secs().max(1),
-        "rejected_connections": totals.refused,
-        "expired_keys": totals.expired,
+        "total_connections_received": total.connections,
+        "total_commands_processed": total.traffic.commands,
+        "instantaneous_ops_per_sec": rates.commands,
+        "total_net_input_bytes": total.traffic.input_bytes,
+        "total_net_output_bytes": total.traffic.output_bytes,
+        "instantaneous_input_kbps": format_args!("{:.2}", ratio(rates.input_bytes, 1_024)),
+        "instantaneous_output_kbps": format_args!("{:.2}", ratio(rates.output_bytes, 1_024)),
+        "rejected_connections": external.rejected_connections,
+        "expired_keys": external.expired,
         "evicted_keys": 0,
-        "keyspace_hits": totals.hits,
-        "keyspace_misses": totals.misses,
+        "keyspace_hits": total.hits + external.hits,
+        "keyspace_misses": total.misses + external.misses,
         "pubsub_channels": shared.broker.len().0,
         "pubsub_patterns": shared.broker.len().1,
-        "latest_fork_usec": 0,
-        "migrate_cached_sockets": 0,
+        "pubsubshard_channels": shard_channels,
         "tracking_total_keys": shared.trackers.key_count(),
-        "total_error_replies": shared.errors.lock().values().sum::<u64>(),
+        "total_error_replies": total.errors,
     }
 }
 
@@ -172,48 +195,45 @@ fn info_cpu(page: &mut String) {
 }
 
 fn info_commandstats(shared: &Shared, page: &mut String) {
-    for (row, name) in shared.names.iter().enumerate() {
-        let Calls {
-            ok,
-            bad,
-            refused,
-            ns,
-        } = shared.calls(row);
-        let calls = ok + bad;
-        if calls + refused > 0 {
+    for (name, stats) in shared.names.iter().zip(shared.stats.total().commands) {
+        let (calls, rejected, failed) = (stats.calls, stats.rejected, stats.failed);
+        if calls + rejected > 0 {
             let _ = write!(
                 page,
-                "cmdstat_{name}:calls={calls},usec={},usec_per_call={:.2},rejected_calls={refused},failed_calls={bad}\r\n",
-                ns / 1_000,
-                ns as f64 / 1_000.0 / calls.max(1) as f64,
+                "cmdstat_{name}:calls={calls},usec={},usec_per_call={:.2},rejected_calls={rejected},\
+                 failed_calls={failed}\r\n",
+                stats.ns / 1_000,
+                ratio(stats.ns, calls) / 1_000.0,
             );
         }
     }
 }
 
-/// Reports estimates, because exact counts need a scan. Omits databases in which the caller has no permission.
-fn info_keyspace(shared: &Shared, caller: &Caller, page: &mut String) {
-    for index in 0..DATABASES {
-        let (db, name) = (shared.core.engine(), database_name(index));
-        let Ok(ns) = db.namespace(&name) else {
-            continue;
-        };
-        if caller.scope(&name).is_empty() {
-            continue;
-        }
-        let keys = db.approximate_count(&ns);
-        if keys > 0 {
+fn info_latencystats(shared: &Shared, page: &mut String) {
+    for (name, stats) in shared.names.iter().zip(shared.stats.total().commands) {
+        let micros = |percent| Some(ratio(stats.latencies.percentile(percent)?, 1_000));
+        if let [Some(p50), Some(p99), Some(p999)] = [50.0, 99.0, 99.9].map(micros) {
             let _ = write!(
                 page,
-                "db{index}:keys={keys},expires=0,avg_ttl=0,subexpiry=0\r\n"
+                "latency_percentiles_usec_{name}:p50={p50:.3},p99={p99:.3},p99.9={p999:.3}\r\n"
             );
         }
+    }
+}
+
+fn info_keyspace(s: &Session, page: &mut String) {
+    for (index, summary) in s.service().keyspace() {
+        let _ = write!(page, "db{index}:keys={}", summary.keys);
+        if let Some((expires, avg_ttl)) = summary.expiring {
+            let _ = write!(page, ",expires={expires},avg_ttl={avg_ttl}");
+        }
+        page.push_str("\r\n");
     }
 }
 
 pub(crate) fn info(s: &mut Session, args: Args<'_>) -> CommandResult {
     /// Sections that the default output omits.
-    const EXTRA: [&str; 1] = ["commandstats"];
+    const EXTRA: [&str; 2] = ["commandstats", "latencystats"];
     let requested: Vec<_> = args
         .from(1)
         .iter()
@@ -222,9 +242,14 @@ pub(crate) fn info(s: &mut Session, args: Args<'_>) -> CommandResult {
     let has = |name: &str| requested.iter().any(|requested| requested == name);
     let default = requested.is_empty() || has("default");
     let everything = has("all") || has("everything");
+    let is_wanted = |name: &str| everything || has(name) || default && !EXTRA.contains(&name);
+    if is_wanted("keyspace") {
+        s.need_acked()?;
+        s.need_blocking_pool()?;
+    }
     let mut page = String::new();
     for (name, title, write) in SECTIONS {
-        if everything || has(name) || default && !EXTRA.contains(name) {
+        if is_wanted(name) {
             if !page.is_empty() {
                 page.push_str("\r\n");
             }

@@ -2,8 +2,6 @@
 //!
 //! This file has the handlers that several commands share, and those too small for a file of their own.
 
-use firn_service::redis::databases::database_of;
-
 use crate::resp::commands::command::named;
 use crate::resp::parse::Args;
 use crate::resp::session::{CommandError, SYNTAX, Session, command_error};
@@ -11,6 +9,8 @@ use crate::resp::session::{CommandError, SYNTAX, Session, command_error};
 pub(crate) mod command;
 pub(crate) mod config;
 pub(crate) mod info;
+pub(crate) mod latency;
+pub(crate) mod memory;
 pub(crate) mod persistence;
 pub(crate) mod slowlog;
 
@@ -43,38 +43,8 @@ pub(crate) fn zero(s: &mut Session, _: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-pub(crate) fn empty_map(s: &mut Session, _: Args<'_>) -> CommandResult {
-    s.out.map(0);
-    Ok(())
-}
-
 pub(crate) fn accept(s: &mut Session, _: Args<'_>) -> CommandResult {
     s.out.ok();
-    Ok(())
-}
-
-pub(crate) fn memory_stats(s: &mut Session, _: Args<'_>) -> CommandResult {
-    let stats = s.shared.core.engine_stats();
-    let memory = stats.memory;
-    let databases = stats
-        .namespaces
-        .iter()
-        .filter(|ns| database_of(&ns.name).is_some());
-    let keys: u64 = databases.map(|ns| ns.approximate_keys).sum();
-    let total = memory.memtables + memory.block_cache + memory.tables;
-    let fields = [
-        ("total.allocated", total),
-        ("peak.allocated", total),
-        ("clients.normal", 0),
-        ("keys.count", keys),
-        ("dataset.bytes", memory.memtables + memory.block_cache),
-        ("overhead.total", memory.tables),
-    ];
-    s.out.map(fields.len());
-    for (name, value) in fields {
-        s.out.bulk(name.as_bytes());
-        s.out.number(value);
-    }
     Ok(())
 }
 

@@ -93,8 +93,9 @@ pub(crate) fn waitaof(s: &mut Session, args: Args<'_>) -> CommandResult {
 }
 
 pub(crate) fn save(s: &mut Session, _: Args<'_>) -> CommandResult {
-    s.service().flush_now()?;
-    s.shared.record_save();
+    let flushed = s.service().flush_now();
+    s.shared.record_save(flushed.is_ok());
+    flushed?;
     s.out.ok();
     Ok(())
 }
@@ -104,9 +105,12 @@ pub(crate) fn bgsave(s: &mut Session, args: Args<'_>) -> CommandResult {
         return Err(SYNTAX);
     }
     let (shared, service) = (Arc::clone(&s.shared), s.service().clone());
-    tokio::task::spawn_blocking(move || match service.flush_now() {
-        Ok(()) => shared.record_save(),
-        Err(error) => tracing::warn!(%error, "BGSAVE failed"),
+    shared.running_saves.fetch_add(1, Ordering::Relaxed);
+    tokio::task::spawn_blocking(move || {
+        let flushed = service.flush_now();
+        let flushed = flushed.inspect_err(|error| tracing::warn!(%error, "BGSAVE failed"));
+        shared.record_save(flushed.is_ok());
+        shared.running_saves.fetch_sub(1, Ordering::Release);
     });
     s.out.simple("Background saving started");
     Ok(())

@@ -16,7 +16,6 @@ use firn_service::redis::{CommandList, CommandRequest, CommandResponse, Form};
 use super::{CommandError, MAX_BATCH_BYTES, Outcome, PendingCall, ReplyMode, Session, Wait};
 use crate::resp::command::CommandHandler;
 use crate::resp::parse::Args;
-use crate::resp::shared::Count;
 
 /// Maximum number of commands in a pipeline.
 const MAX_PIPELINE_COMMANDS: usize = 1_024;
@@ -144,7 +143,20 @@ impl Session {
     }
 
     /// Records the result of a request. Returns whether commands of the pipeline are left.
-    pub fn complete(&mut self, request: Arc<CommandRequest>, outcome: Outcome) -> bool {
+    pub fn complete(&mut self, request: Arc<CommandRequest>, mut outcome: Outcome) -> bool {
+        if let Ok(response) = &mut outcome
+            && response.durations.is_empty()
+            && self.blocked.is_none()
+        {
+            // Another node ran the commands, so each gets its share of the round trip.
+            let took = self
+                .service()
+                .clock()
+                .monotonic()
+                .saturating_sub(self.clock);
+            let commands = response.ends.len().max(1);
+            response.durations = vec![took / commands as u32; commands];
+        }
         if let Some(call) = &mut self.waiting {
             *call = PendingCall::Done(Box::new(outcome));
             return false;
@@ -218,10 +230,11 @@ impl Session {
         self.has_read_barrier &= response.index.is_some();
         self.add_events(std::mem::take(&mut response.events));
         for &calls in &response.script_calls {
-            self.tally(Count { calls, ns: 0 });
+            self.tally(calls);
+            self.counters.lock().record(calls, None);
         }
         for (code, &count) in &response.script_errors.codes {
-            self.shared.record_errors(code, count);
+            self.counters.lock().record_errors(code, count);
         }
         if !response.is_aborted && response.db != self.db && !self.select(response.db) {
             // Close, because later commands would otherwise use the wrong database.

@@ -7,6 +7,7 @@ use firn_engine::ScanOptions;
 
 use crate::access::Right;
 use crate::expiry::Expiry;
+use crate::key_counts::MAX_EXACT_COUNT;
 use crate::range::{Bounds, EntryRef, Range, bounds_of};
 use crate::redis::args::{Args, integer};
 use crate::redis::commands::hash;
@@ -28,8 +29,6 @@ use crate::store::ScopedNamespace;
 const NO_SUCH_KEY: CommandError = command_error("ERR no such key");
 /// `RANDOMKEY` picks one of this many consecutive keys.
 const SAMPLE_WINDOW: usize = 64;
-/// `DBSIZE` counts exactly if the estimated number of keys is at most this.
-const MAX_EXACT_COUNT: u64 = 1_000_000;
 
 // ---- existence ----------------------------------------------------------------------------------
 

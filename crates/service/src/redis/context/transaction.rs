@@ -30,6 +30,7 @@ impl Context {
         self.out.bytes.clear();
         self.events.clear();
         self.script_calls.clear();
+        (self.lookups.hits, self.lookups.misses) = (0, 0);
         self.errors = ErrorStats::default();
         self.reply_with_version = false;
         self.subkey_namespace_cache = None;

@@ -1,0 +1,75 @@
+//! The memory figures of `INFO`, and `MEMORY STATS`.
+
+use crate::process;
+use crate::resp::commands::CommandResult;
+use crate::resp::parse::Args;
+use crate::resp::session::Session;
+use crate::resp::shared::Shared;
+
+/// The memory that the server accounts for, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Memory {
+    /// `dataset`, the indexes and filters of SSTables, the changefeed's buffer, and large requests in flight.
+    pub(crate) used: u64,
+    /// Memtables and the block cache.
+    pub(crate) dataset: u64,
+    /// The highest `used` that was measured since the start or the last `CONFIG RESETSTAT`.
+    pub(crate) peak: u64,
+    /// The `memory` setting.
+    pub(crate) budget: u64,
+}
+
+/// Measures the memory, and updates its peak.
+pub(crate) fn measure(shared: &Shared) -> Memory {
+    let stats = shared.core.engine_stats();
+    let dataset = stats.memory.memtables + stats.memory.block_cache;
+    let buffers = stats.watch.memory_bytes + shared.core.budget().used_bytes();
+    let used = dataset + stats.memory.tables + buffers;
+    Memory {
+        used,
+        dataset,
+        peak: shared.stats.record_memory(used),
+        budget: stats.memory.budget,
+    }
+}
+
+pub(crate) fn ratio(part: u64, whole: u64) -> f64 {
+    part as f64 / whole.max(1) as f64
+}
+
+pub(crate) fn memory_stats(s: &mut Session, _: Args<'_>) -> CommandResult {
+    s.need_acked()?;
+    s.need_blocking_pool()?;
+    let keys = s.service().keyspace().iter().map(|(_, db)| db.keys).sum();
+    let Memory {
+        used,
+        dataset,
+        peak,
+        ..
+    } = measure(&s.shared);
+    let mut sizes = vec![
+        ("peak.allocated", peak),
+        ("total.allocated", used),
+        ("overhead.total", used - dataset),
+        ("keys.count", keys),
+        ("dataset.bytes", dataset),
+    ];
+    let mut ratios = vec![
+        ("dataset.percentage", 100.0 * ratio(dataset, used)),
+        ("peak.percentage", 100.0 * ratio(used, peak)),
+    ];
+    if let Some(rss) = process::stats().map(|process| process.resident_bytes) {
+        sizes.push(("fragmentation.bytes", rss.saturating_sub(used)));
+        ratios.extend((used > 0).then(|| ("fragmentation", ratio(rss, used))));
+    }
+    s.out.map(sizes.len() + ratios.len());
+    for (name, value) in sizes {
+        s.out.bulk(name.as_bytes());
+        s.out.number(value);
+    }
+    for (name, value) in ratios {
+        s.out.bulk(name.as_bytes());
+        s.out.double(value);
+    }
+    Ok(())
+}
