@@ -1,6 +1,7 @@
 //! `firn backup`: creates, lists, verifies and prunes backups.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::io::Write;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -9,15 +10,18 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use firn_api::checkpoint::CopyReply;
 use firn_backup::base::FileId;
-use firn_backup::catalog::{self, utc};
+use firn_backup::catalog::{self, Summary, utc, utc_ceil};
+use firn_backup::chain_info::{ChainInfo, ChainKind};
 use firn_backup::names::{self, BaseName};
-use firn_backup::prune::{Retention, prune};
+use firn_backup::prune::{Retention, Scope, prune};
 use firn_backup::rate_limit::RateLimiter;
+use firn_backup::records::{self, IDENTITY_FILE, Identity, StoreId};
 use firn_backup::upload::{self, Files, LocalFiles, Progress as TransferProgress};
 use firn_backup::verify::verify;
 use firn_backup::{Error as BackupError, Repository, storage};
 use firn_engine::SeqNo;
 use firn_io::Env;
+use firn_io::codec::Reader;
 use firn_io::fs::scratch::{ScratchDir, sibling};
 use serde_json::json;
 
@@ -82,9 +86,12 @@ pub(crate) enum BackupAction {
         /// Retention period for point-in-time restore, such as 30d
         #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
         keep: Duration,
-        /// Number of newest backups to keep regardless of age
-        #[arg(long, value_name = "COUNT", default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..))]
+        /// Number of each store's newest backups to keep regardless of age; 0 requires --store
+        #[arg(long, value_name = "COUNT", default_value_t = 2)]
         keep_count: u64,
+        /// Prune only the store with this ID, as shown by `firn backup list` [default: all stores]
+        #[arg(long, value_name = "ID")]
+        store: Option<String>,
         /// Dry run: report what would be removed
         #[arg(long)]
         dry_run: bool,
@@ -107,8 +114,9 @@ impl From<BackupError> for Failure {
             BackupError::Engine(error) => error.into(),
             BackupError::Usage(_) => Self::usage(message),
             BackupError::Damaged(_) => Self::new(Exit::Corruption, message),
-            BackupError::Storage(_) => Self::new(Exit::Unreachable, message)
-                .advise("run the command again: data that is already uploaded is not sent twice"),
+            BackupError::Storage(_) => Self::new(Exit::Unreachable, message).advise(
+                "run the command again: data that was already transferred is not sent twice",
+            ),
             _ => Self::new(Exit::Refused, message),
         }
     }
@@ -129,6 +137,7 @@ impl BackupLocationArgs {
     /// Opens the backup repository. If `create` is set, a missing repository is created.
     pub(crate) fn open(&self, env: &Env, create: bool) -> Result<Repository> {
         let named = self.location()?;
+        storage::check_location(&named)?;
         let named = match named.contains("://") {
             true => named,
             false => host::absolute(&host::expand_home(named.into()))
@@ -181,9 +190,32 @@ struct RemoteFiles<'a> {
     checkpoint: &'a CopyReply,
 }
 
+impl RemoteFiles<'_> {
+    /// The store's identity. `None` if the server is an earlier release, or could not write one.
+    fn identity(&self) -> Result<Option<Identity>> {
+        let Some(file) = self
+            .checkpoint
+            .files
+            .iter()
+            .find(|file| file.name == IDENTITY_FILE)
+        else {
+            return Ok(None);
+        };
+        let bytes = self
+            .client
+            .copied(&self.checkpoint.copy, IDENTITY_FILE, 0, file.bytes)?;
+        Ok(Identity::read(&mut Reader::new(&bytes)))
+    }
+}
+
 impl Files for RemoteFiles<'_> {
     fn list(&self) -> firn_backup::Result<Vec<FileId>> {
-        let files = self.checkpoint.files.iter().map(|file| FileId {
+        let files = self
+            .checkpoint
+            .files
+            .iter()
+            .filter(|file| file.name != IDENTITY_FILE);
+        let files = files.map(|file| FileId {
             name: file.name.clone(),
             len: file.bytes,
             modified_ns: file.modified_ns,
@@ -235,14 +267,24 @@ pub(crate) fn run(args: &BackupArgs) -> Result<()> {
             destination,
             keep,
             keep_count,
+            store,
             dry_run,
         }) => {
+            if *keep_count == 0 && store.is_none() {
+                return Err(Failure::usage(
+                    "--keep-count 0 can remove all backups of a store: name it with --store",
+                ));
+            }
             let keep = Retention {
                 age: Some(*keep),
                 count: usize::try_from(*keep_count).unwrap_or(usize::MAX),
             };
             let repository = destination.open(&env, false)?;
-            let pruned = prune(&repository, &keep, env.clock.unix_ms(), *dry_run)?;
+            let scope = match store {
+                Some(id) => Scope::Store(find_store(&repository, id)?),
+                None => Scope::All,
+            };
+            let pruned = prune(&repository, &env, &keep, scope, *dry_run)?;
             let verb = if *dry_run { "would remove" } else { "removed" };
             let bytes = text::size(pruned.bytes);
             let mut out = output::stdout();
@@ -256,128 +298,211 @@ pub(crate) fn run(args: &BackupArgs) -> Result<()> {
     }
 }
 
-fn back_up(env: &Env, args: &BackupArgs) -> Result<()> {
-    let (limiter, progress_bar) = (
-        args.destination.rate_limiter(env),
-        ByteProgress::new("backup"),
-    );
-    let chain = names::chain(env.clock.unix_ms(), env.entropy.next_u64());
-    // A manual backup starts its own chain, which has no log.
-    let name = |version: SeqNo, time_ms| BaseName {
-        chain: chain.clone(),
+/// Finds the store whose ID starts with `prefix`.
+fn find_store(repository: &Repository, prefix: &str) -> Result<StoreId> {
+    let all: BTreeSet<_> = catalog::survey(repository)?
+        .iter()
+        .map(Summary::store)
+        .collect();
+    let matching: Vec<_> = all
+        .iter()
+        .filter(|id| !prefix.is_empty() && id.to_string().starts_with(prefix))
+        .collect();
+    match matching[..] {
+        [&id] => Ok(id),
+        _ => {
+            let all: Vec<_> = all.iter().map(StoreId::to_string).collect();
+            let detail = format!(
+                "{prefix:?} does not name exactly one store. The destination has: {}",
+                all.join(", ")
+            );
+            Err(Failure::usage(detail))
+        }
+    }
+}
+
+/// A checkpoint to back up.
+struct Checkpoint<'a> {
+    files: &'a dyn Files,
+    version: SeqNo,
+    format_version: u16,
+    identity: Option<Identity>,
+    /// The time that decided expiry when the checkpoint was made, in Unix milliseconds.
+    expiry_time_ms: u64,
+}
+
+/// Uploads a checkpoint that was just made as a new chain, which has no log.
+fn upload_checkpoint(
+    env: &Env,
+    args: &BackupArgs,
+    repository: &Repository,
+    checkpoint: &Checkpoint<'_>,
+) -> Result<()> {
+    let (version, time_ms) = (checkpoint.version, env.clock.unix_ms());
+    let name = BaseName {
+        chain: names::chain(time_ms, env.entropy.next_u64()),
         version,
         time_ms,
         log_from: version,
     };
-    let sent = std::cell::Cell::new(TransferProgress::default());
+    let clock_offset_ms = checkpoint
+        .expiry_time_ms
+        .checked_signed_diff(time_ms)
+        .unwrap_or_default();
+    match checkpoint.identity {
+        Some(identity) => {
+            let kind = ChainKind::Manual { clock_offset_ms };
+            ChainInfo {
+                identity,
+                start_version: version,
+                version,
+                time_ms,
+                kind,
+            }
+            .create(repository, &name.chain)?;
+        }
+        None => output::note(format_args!(
+            "the store has no ID and could not be given one: its backup is listed as `unknown`"
+        )),
+    }
+    let (progress_bar, sent) = (
+        ByteProgress::new("backup"),
+        Cell::new(TransferProgress::default()),
+    );
     let on_progress = |progress: TransferProgress| {
         sent.set(progress);
         progress_bar.update(progress);
     };
-    let base = match &args.data_dir {
-        Some(dir) => {
-            let dir = store::existing_dir(dir)?;
-            let db = store::open_db(&dir, None, Access::Write)?;
-            // Open the repository first. Otherwise the scratch directory could take the destination's name.
-            let repository = args.destination.open(env, true)?;
-            let scratch = ScratchDir::create(&env.fs, &sibling(&dir, ".backup"))?;
-            let checkpoint_dir = scratch.path().join("db");
-            let done = db
-                .checkpoint_version(&checkpoint_dir)
-                .map_err(BackupError::from)
-                .and_then(|version| {
-                    let base = name(version, env.clock.unix_ms());
-                    let (files, format_version) = (
-                        LocalFiles {
-                            env,
-                            dir: &checkpoint_dir,
-                        },
-                        db.format_level(),
-                    );
-                    upload::upload_base(
-                        &repository,
-                        env,
-                        &files,
-                        (&base, format_version),
-                        &limiter,
-                        &on_progress,
-                    )?;
-                    Ok(base)
-                });
-            scratch.remove()?;
-            db.close()?;
-            done?
-        }
-        None => {
-            let repository = args.destination.open(env, true)?;
-            let server = store::server(args.server.as_ref());
-            let client = args.tls.connect(&server)?;
-            let checkpoint = client.deadline(CHECKPOINT_TIMEOUT).copy()?;
-            let base = name(SeqNo(checkpoint.version), checkpoint.time_ms);
-            let files = RemoteFiles {
-                client: &client,
-                checkpoint: &checkpoint,
-            };
-            let done = upload::upload_base(
-                &repository,
-                env,
-                &files,
-                (&base, checkpoint.level),
-                &limiter,
-                &on_progress,
-            );
-            // If this fails, the server removes the checkpoint after a timeout.
-            let _ = client.forget_copy(&checkpoint.copy);
-            done?;
-            base
-        }
-    };
+    let (base, limiter) = (
+        (&name, checkpoint.format_version),
+        args.destination.rate_limiter(env),
+    );
+    upload::upload_base(
+        repository,
+        env,
+        checkpoint.files,
+        base,
+        &limiter,
+        &on_progress,
+    )?;
     progress_bar.finish();
-    let sent = sent.get();
-    let (all, new) = (text::size(sent.total), text::size(sent.sent));
+    let (all, new) = (text::size(sent.get().total), text::size(sent.get().sent));
     let mut out = output::stdout();
     writeln!(
         out,
         "{}: backed up {all}, uploaded {new}",
-        utc(base.time_ms)
+        utc_ceil(time_ms)
     )?;
     Ok(out.flush()?)
 }
 
+fn back_up(env: &Env, args: &BackupArgs) -> Result<()> {
+    let Some(dir) = &args.data_dir else {
+        let repository = args.destination.open(env, true)?;
+        let client = args.tls.connect(&store::server(args.server.as_ref()))?;
+        let reply = client.deadline(CHECKPOINT_TIMEOUT).copy()?;
+        let files = RemoteFiles {
+            client: &client,
+            checkpoint: &reply,
+        };
+        let done = files.identity().and_then(|identity| {
+            let checkpoint = Checkpoint {
+                files: &files,
+                version: SeqNo(reply.version),
+                format_version: reply.level,
+                identity,
+                expiry_time_ms: reply.time_ms,
+            };
+            upload_checkpoint(env, args, &repository, &checkpoint)
+        });
+        // If this fails, the server removes the checkpoint after a timeout.
+        let _ = client.forget_copy(&reply.copy);
+        return done;
+    };
+    let dir = store::existing_dir(dir)?;
+    let db = store::open_db(&dir, None, Access::Write)?;
+    // Open the repository first. Otherwise the scratch directory could take the destination's name.
+    let repository = args.destination.open(env, true)?;
+    // A store that rejects writes can still be backed up.
+    let identity = records::ensure_identity(&db, env, "")
+        .ok()
+        .map(|(identity, _)| identity);
+    let scratch = ScratchDir::create(&env.fs, &sibling(&dir, ".backup"))?;
+    let dir = &scratch.path().join("db");
+    let done = db
+        .checkpoint_version(dir)
+        .map_err(Failure::from)
+        .and_then(|version| {
+            let checkpoint = Checkpoint {
+                files: &LocalFiles { env, dir },
+                version,
+                format_version: db.format_level(),
+                identity,
+                expiry_time_ms: env.clock.unix_ms(),
+            };
+            upload_checkpoint(env, args, &repository, &checkpoint)
+        });
+    scratch.remove()?;
+    db.close()?;
+    done
+}
+
 fn list(repository: &Repository, format: ReportFormat) -> Result<()> {
+    let chains = catalog::survey(repository)?;
     let mut rows = Vec::new();
-    for chain in catalog::chains(repository)? {
-        let Some(last) = chain.bases.last() else {
+    for chain in chains.iter().filter(|chain| chain.is_recognized) {
+        let Some(first) = chain.bases.first() else {
+            output::note(format_args!(
+                "chain {} of store {} has no complete base backup; it was last written at {}",
+                chain.short_name(),
+                chain.store(),
+                utc(chain.until_ms)
+            ));
             continue;
         };
-        let log = catalog::log_size(repository, &chain.bases[0])?;
-        let until_ms = log.until_ms.max(last.time_ms);
-        let name = chain.name.rsplit('/').next().unwrap_or_default().to_owned();
+        let log_bytes: u64 = catalog::log_after(repository, first)?
+            .iter()
+            .map(|segment| segment.len)
+            .sum();
         for base in &chain.bases {
-            let object = repository.get_required(&base.object());
-            let list = object.map(|object| firn_backup::base::Base::decode(&object));
             // Only mark a damaged backup here; `firn backup verify` reports the details.
-            let bytes = match list {
-                Ok(Ok(list)) => Some(list.bytes()),
-                Ok(Err(_)) | Err(BackupError::Damaged(_)) => None,
-                Err(error) => return Err(error.into()),
-            };
-            rows.push((name.clone(), base.time_ms, bytes, until_ms, log.bytes));
+            rows.push((
+                chain,
+                base.time_ms,
+                catalog::base_bytes(repository, base)?,
+                log_bytes,
+            ));
         }
     }
     rows.sort_by_key(|row| row.1);
     if format == ReportFormat::Json {
-        let row = |row: &(String, u64, Option<u64>, u64, u64)| json!({ "chain": row.0, "time_ms": row.1, "bytes": row.2, "until_ms": row.3, "log_bytes": row.4 });
-        return output::print_json(&rows.iter().map(row).collect());
+        let rows = rows.into_iter().map(|(chain, time_ms, bytes, log_bytes)| {
+            json!({
+                "chain": chain.short_name(),
+                "store": chain.info.map(|info| info.identity.id.to_string()),
+                "time_ms": time_ms,
+                "bytes": bytes,
+                "until_ms": chain.until_ms,
+                "log_bytes": log_bytes,
+            })
+        });
+        return output::print_json(&rows.collect());
     }
-    let mut table = Table::new(&["BACKUP", "SIZE", "RESTORABLE UNTIL", "CHAIN"]);
-    for (chain, time_ms, bytes, until_ms, log_bytes) in rows {
-        let until = match log_bytes {
-            0 => "-".into(),
-            _ => utc(until_ms),
+    let mut table = Table::new(&["BACKUP", "SIZE", "RESTORABLE UNTIL", "CHAIN", "STORE"]);
+    for (chain, time_ms, bytes, _) in rows {
+        // Both times are rounded so that `firn restore --at` accepts them.
+        let until = match chain.has_log {
+            true => utc(chain.until_ms.max(time_ms + 999)),
+            false => "-".into(),
         };
         let bytes = bytes.map_or_else(|| "damaged".into(), text::size);
-        table.row([utc(time_ms), bytes, until, chain]);
+        table.row([
+            utc_ceil(time_ms),
+            bytes,
+            until,
+            chain.short_name().into(),
+            chain.store().to_string(),
+        ]);
     }
     let mut out = output::stdout();
     table.print(&mut out)?;

@@ -1,24 +1,28 @@
 //! `firn restore`: point-in-time restore into a new data directory or an existing store.
 
 use std::ffi::OsString;
-use std::io::Write;
+use std::io::{self, IsTerminal as _, Write};
 use std::path::{Path, PathBuf};
 
-use chrono::{DateTime, Local, NaiveDate, NaiveDateTime, NaiveTime, TimeZone as _, Utc};
+use chrono::offset::LocalResult;
+use chrono::{
+    DateTime, Local, NaiveDate, NaiveDateTime, NaiveTime, SecondsFormat, TimeZone as _, Utc,
+};
 use clap::Args;
-use firn_backup::catalog::{self, utc};
-use firn_backup::restore::{RestorePoint, RestoreTime, restore};
+use firn_backup::catalog::utc;
+use firn_backup::choice::{Request, choose};
+use firn_backup::restore::{RestorePoint, RestoreTime, Transfer, restore};
 use firn_backup::{Error as BackupError, Repository};
 use firn_engine::{Db, Options};
 use firn_import::source::ImportFormat;
 use firn_io::Env;
 
 use crate::cmd::backup::ByteProgress;
-use crate::cmd::export;
 use crate::cmd::export_args::{ExportArgs, ExportFormat};
 use crate::cmd::import::{self, ImportArgs};
+use crate::cmd::{confirm, export};
 use crate::embedded;
-use crate::exit::{Failure, Result};
+use crate::exit::{Exit, Failure, Result};
 use crate::flags::parse::path;
 use crate::flags::{
     BackupLocationArgs, Durability, DurabilityArgs, KeyArgs, RangeArgs, StoreArgs, TlsArgs,
@@ -40,14 +44,20 @@ use crate::text::KeyEncoding;
 pub(crate) struct RestoreArgs {
     #[command(flatten)]
     pub(crate) destination: BackupLocationArgs,
-    /// Data directory to create
+    /// Data directory to create; it may exist if it is empty
     #[arg(value_name = "DIR", value_parser = path(), conflicts_with_all = ["server", "data_dir"])]
     pub(crate) target: Option<PathBuf>,
     /// Restore point: '2026-12-20 14:05:30' (local time; append Z for UTC), 14:05 (today) or 10m (ten minutes ago)
     /// [default: the last write in the backups]
     #[arg(long, value_name = "TIME")]
     pub(crate) at: Option<String>,
-    /// Chain to restore, as shown by `firn backup list`, if several stores share the backup location
+    /// ID of the store to restore, as shown by `firn backup list`, if several stores wrote to the destination
+    #[arg(long, value_name = "ID", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub(crate) store: Option<String>,
+    /// Accept an older state if the backups do not reach the restore point or the newest writes
+    #[arg(long)]
+    pub(crate) allow_older: bool,
+    /// Chain to restore, as shown by `firn backup list`; other chains are ignored
     #[arg(long, value_name = "NAME")]
     pub(crate) chain: Option<String>,
     /// Include users and roles
@@ -88,6 +98,9 @@ pub(crate) struct RestoreArgs {
         help_heading = "Store"
     )]
     pub(crate) prefix: Option<OsString>,
+    /// Do not ask before writing one namespace over another that is also in the backup
+    #[arg(long, short, conflicts_with = "target", help_heading = "Store")]
+    pub(crate) yes: bool,
     #[command(flatten)]
     pub(crate) tls: TlsArgs,
 }
@@ -124,7 +137,7 @@ pub(crate) fn run(mut args: RestoreArgs) -> Result<()> {
     let repository = args.destination.open(&env, false)?;
     if let Some(target) = &args.target {
         let target = host::absolute(target);
-        let restore_point = restore_to_dir(&env, &repository, &args, at_ms, &target)?;
+        let (restore_point, _) = restore_to_dir(&env, &repository, &args, at_ms, &target)?;
         let mut out = output::stdout();
         writeln!(
             out,
@@ -134,10 +147,31 @@ pub(crate) fn run(mut args: RestoreArgs) -> Result<()> {
         )?;
         return Ok(out.flush()?);
     }
+    let [from, to] = [&args.from_ns, &args.ns]
+        .map(|name| name.clone().unwrap_or_else(|| DEFAULT_NAMESPACE.into()));
+    output::note(format_args!(
+        "restoring namespace {from:?} of the backup into namespace {to:?} of the store"
+    ));
     // Restore to a temporary directory, then export and import, which handles all data types.
     let scratch = host::TempDir::new("firn-restore")?;
     let (dir, dump) = (scratch.path().join("store"), scratch.path().join("dump"));
-    let restore_point = restore_to_dir(&env, &repository, &args, at_ms, &dir)?;
+    let (restore_point, namespaces) = restore_to_dir(&env, &repository, &args, at_ms, &dir)?;
+    if !namespaces.contains(&from) {
+        let detail = format!(
+            "the backup has no namespace {from:?}: pass --from-ns with one of {namespaces:?}"
+        );
+        return Err(Failure::new(Exit::NotFound, detail));
+    }
+    if from != to && namespaces.contains(&to) {
+        let warning = format!(
+            "this writes the keys of {from:?} over those of {to:?}, although the backup has its own {to:?}. To \
+             restore a namespace to itself, pass its name to both --from-ns and --ns"
+        );
+        match io::stdin().is_terminal() && io::stderr().is_terminal() {
+            true => confirm(args.yes, &warning)?,
+            false => output::note(format_args!("{warning}")),
+        }
+    }
     let keys = KeyArgs {
         key_encoding: KeyEncoding::Text,
     };
@@ -153,7 +187,7 @@ pub(crate) fn run(mut args: RestoreArgs) -> Result<()> {
         store: StoreArgs {
             server: None,
             data_dir: Some(dir),
-            ns: args.from_ns.unwrap_or_else(|| DEFAULT_NAMESPACE.into()),
+            ns: from,
             memory: None,
             tls: TlsArgs::default(),
         },
@@ -175,7 +209,7 @@ pub(crate) fn run(mut args: RestoreArgs) -> Result<()> {
         store: StoreArgs {
             server: args.server,
             data_dir: args.data_dir,
-            ns: args.ns.unwrap_or_else(|| DEFAULT_NAMESPACE.into()),
+            ns: to,
             memory: None,
             tls: args.tls,
         },
@@ -187,36 +221,63 @@ pub(crate) fn run(mut args: RestoreArgs) -> Result<()> {
     Ok(())
 }
 
-/// Restores the backup into the new directory `target`.
+/// Restores the backup into the directory `target`. Also returns the names of the clients' namespaces.
 fn restore_to_dir(
     env: &Env,
     repository: &Repository,
     args: &RestoreArgs,
     at_ms: Option<u64>,
     target: &Path,
-) -> Result<RestorePoint> {
-    let bases = catalog::choose(repository, at_ms, args.chain.as_deref())?;
+) -> Result<(RestorePoint, Vec<String>)> {
+    let request = Request {
+        at_ms,
+        store: args.store.as_deref(),
+        chain: args.chain.as_deref(),
+        allow_older: args.allow_older,
+    };
+    let plan = choose(repository, &request).map_err(|error| {
+        match at_ms.filter(|&at_ms| at_ms > env.clock.unix_ms()) {
+            Some(at_ms) => Failure::from(error).advise(format!(
+                "{} is in the future; --at may need a date",
+                utc(at_ms)
+            )),
+            None => error.into(),
+        }
+    })?;
     if let Some(at_ms) = at_ms {
         output::note(format_args!("restoring the state of {}", utc(at_ms)));
     }
+    let warn = |warning: &String| output::warn(format_args!("warning: {warning}"));
+    plan.warnings.iter().for_each(warn);
     let progress_bar = ByteProgress::new("restore");
-    let mut had_users = false;
+    let (mut had_users, mut namespaces) = (false, Vec::new());
     let mut finish = |db: &Db, restore_time: &RestoreTime| {
+        namespaces.extend(
+            db.namespaces()
+                .iter()
+                .map(|namespace| namespace.name().to_owned()),
+        );
+        namespaces.retain(|name| !name.starts_with(char::is_control));
         let result = embedded::post_restore(db, restore_time, args.with_users);
         had_users = result.map_err(BackupError::Usage)?;
         Ok(())
     };
+    let transfer = Transfer {
+        limiter: &args.destination.rate_limiter(env),
+        max_requests: usize::MAX,
+        on_progress: &|progress| progress_bar.update(progress),
+    };
     let restore_point = restore(
         repository,
         env,
-        (&bases, at_ms),
+        &plan,
         (target, &Options::default()),
-        &args.destination.rate_limiter(env),
-        &|progress| progress_bar.update(progress),
+        transfer,
         &mut finish,
     );
     progress_bar.finish();
     let restore_point = restore_point?;
+    restore_point.warnings.iter().for_each(warn);
     for skipped in &restore_point.skipped {
         output::note(format_args!(
             "a newer backup is damaged, so an older backup and more of the log were used: {skipped}"
@@ -228,16 +289,7 @@ fn restore_to_dir(
              users or restore with --with-users"
         ));
     }
-    if let Some(at_ms) =
-        at_ms.filter(|at_ms| !restore_point.is_reached && restore_point.time_ms + 60_000 < *at_ms)
-    {
-        output::note(format_args!(
-            "the last write in the backups before {} is from {}",
-            utc(at_ms),
-            utc(restore_point.time_ms)
-        ));
-    }
-    Ok(restore_point)
+    Ok((restore_point, namespaces))
 }
 
 /// Parses the argument of `--at` into Unix milliseconds.
@@ -285,10 +337,17 @@ fn parse_time(text: &str, now_ms: u64) -> std::result::Result<u64, String> {
     if let Some(at) = at {
         return match is_utc {
             true => ms(at.and_utc().timestamp_millis()),
-            // A local time is ambiguous when daylight saving time ends. Use the earlier one.
-            false => match Local.from_local_datetime(&at).earliest() {
-                Some(at) => ms(at.timestamp_millis()),
-                None => Err(format!(
+            false => match Local.from_local_datetime(&at) {
+                LocalResult::Single(at) => ms(at.timestamp_millis()),
+                LocalResult::Ambiguous(one, other) => {
+                    let [first, second] = [one.min(other), one.max(other)]
+                        .map(|at| at.to_rfc3339_opts(SecondsFormat::AutoSi, false));
+                    Err(format!(
+                        "{text} occurs twice in the local time zone, because daylight saving time ends: pass {first} \
+                         for the first or {second} for the second"
+                    ))
+                }
+                LocalResult::None => Err(format!(
                     "{text} does not exist in the local time zone: the clock was put forward"
                 )),
             },

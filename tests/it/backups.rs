@@ -1,6 +1,42 @@
 //! End-to-end tests of `firn backup` and `firn restore`.
+#![allow(unsafe_code, reason = "the standard library has no pseudoterminals")]
 
+use std::io::Write as _;
+use std::os::fd::{FromRawFd as _, OwnedFd};
+use std::process::Stdio;
+use std::time::Instant;
+
+use crate::child::{self, ChildExt as _};
+use crate::http::Connection;
+use crate::nodes::until;
 use crate::process::{Server, TestDir};
+
+/// The value of a metric without labels. `None` if the server does not answer or does not have it.
+pub(crate) fn metric(address: &str, name: &str) -> Option<f64> {
+    let page = Connection::open(address)
+        .ok()?
+        .request("GET", "/metrics", b"")
+        .ok()?
+        .body;
+    let page = String::from_utf8(page).unwrap();
+    page.lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
+}
+
+/// Waits until the server has uploaded all writes from before this call, and a base backup.
+pub(crate) fn wait_until_uploaded(address: &str) {
+    let since = Instant::now();
+    until("the writes are not uploaded", || {
+        let elapsed = since.elapsed().as_secs_f64();
+        metric(address, "firn_backup_age_seconds").filter(|&age| age >= 0.0)?;
+        metric(address, "firn_backup_lag_seconds").filter(|&lag| lag < elapsed)
+    });
+}
+
+/// The current time, as `--at` accepts it.
+pub(crate) fn now() -> String {
+    chrono::Utc::now().to_rfc3339()
+}
 
 /// Runs a Redis command over HTTP and returns the reply as text.
 fn command(test_dir: &TestDir, server: &Server, words: &[&str]) -> String {
@@ -178,4 +214,189 @@ fn users_are_restored_only_on_request() {
             .run(&["scan", "--server", &server.address])
             .fails(code);
     }
+}
+
+/// Alerts: FirnBackupLate, FirnBackupUnusable
+#[test]
+fn an_outage_and_a_damaged_backup_raise_alerts_and_a_stop_sends_the_backlog() {
+    let test_dir = TestDir::new();
+    let (backups, away) = (test_dir.path("backups"), test_dir.path("away"));
+    let flags = [
+        "--backup-to",
+        backups.to_str().unwrap(),
+        "--backup-lag",
+        "1s",
+        "--backup-rehearse",
+        "1s",
+    ];
+    let mut server = Server::start(&test_dir.path("data"), &flags);
+    let address = server.address.clone();
+    let wait_for = |name: &str, value: f64| {
+        until(name, || {
+            metric(&address, name).filter(|&found| found == value)
+        })
+    };
+    wait_until_uploaded(&address);
+    wait_for("firn_backup_late", 0.0);
+    std::fs::rename(backups.join("data"), &away).unwrap();
+    wait_for("firn_backup_rehearsal_failed", 1.0);
+    std::fs::rename(&away, backups.join("data")).unwrap();
+    wait_for("firn_backup_rehearsal_failed", 0.0);
+
+    std::fs::rename(&backups, &away).unwrap();
+    let mut connection = Connection::open(&address).unwrap();
+    // Several segments.
+    for at in 0..20 {
+        assert!(
+            connection
+                .request("PUT", &format!("/v1/keys/{at}"), &vec![at; 1 << 20])
+                .unwrap()
+                .status
+                < 300
+        );
+    }
+    wait_for("firn_backup_late", 1.0);
+    let failures = "firn_task_failures_total{task=\"backup_log\"}";
+    until(failures, || {
+        metric(&address, failures).filter(|&count| count >= 2.0)
+    });
+    std::fs::rename(&away, &backups).unwrap();
+    server.signal("TERM");
+    assert_eq!(server.wait(), 0);
+    test_dir.run(&["restore", "backups", "restored"]).ok();
+    assert_eq!(
+        test_dir
+            .run(&["scan", "--keys", "--data-dir", "restored"])
+            .text()
+            .lines()
+            .count(),
+        20
+    );
+}
+
+#[test]
+fn a_mistyped_address_does_not_become_a_directory() {
+    let test_dir = TestDir::new();
+    test_dir.run(&["put", "a", "1", "--data-dir", "data"]).ok();
+    for address in [
+        "s3:bucket/firn",
+        "s3:/bucket/firn",
+        "S3//bucket",
+        "nas:/export/firn",
+    ] {
+        for args in [
+            &["backup", address, "--data-dir", "data"][..],
+            &["config", "check", "--backup-to", address],
+        ] {
+            let refused = test_dir.run(args).fails(2);
+            assert!(refused.stderr.contains("s3://bucket/path"), "{refused:?}");
+        }
+    }
+    assert_eq!(std::fs::read_dir(test_dir.dir.path()).unwrap().count(), 1);
+    test_dir
+        .run(&["backup", "./a:b", "--data-dir", "data"])
+        .ok();
+}
+
+#[test]
+fn restore_times_are_unambiguous() {
+    let test_dir = TestDir::new();
+    test_dir.run(&["put", "a", "1", "--data-dir", "data"]).ok();
+    test_dir
+        .run(&["backup", "there", "--data-dir", "data"])
+        .ok();
+    let mut twice = crate::process::command();
+    twice
+        .args(["restore", "there", "new", "--at", "2025-10-26 02:30"])
+        .current_dir(test_dir.dir.path());
+    let twice = child::output(twice.env("TZ", "CET-1CEST,M3.5.0,M10.5.0/3"));
+    let advice = "2025-10-26T02:30:00+02:00 for the first or 2025-10-26T02:30:00+01:00";
+    assert!(
+        String::from_utf8_lossy(&twice.stderr).contains(advice),
+        "{twice:?}"
+    );
+    let future = test_dir
+        .run(&["restore", "there", "new", "--at", "2999-01-01"])
+        .fails(2);
+    assert!(future.stderr.contains("in the future"), "{future:?}");
+    let list = test_dir.run(&["backup", "list", "there"]);
+    let listed = &list.text().lines().nth(1).unwrap().trim()[..23];
+    std::fs::create_dir(test_dir.path("empty")).unwrap();
+    test_dir
+        .run(&["restore", "there", "empty", "--at", listed])
+        .ok();
+    assert_eq!(
+        test_dir.run(&["get", "a", "--data-dir", "empty"]).ok(),
+        b"1"
+    );
+}
+
+/// Opens a pseudoterminal. Returns the user's side and the program's side.
+fn open_terminal() -> (std::fs::File, OwnedFd) {
+    let (mut user, mut program) = (0, 0);
+    // SAFETY: the first two arguments are valid for writing and the others may be null. On success both descriptors
+    // are open and have no other owner.
+    unsafe {
+        assert_eq!(
+            libc::openpty(
+                &mut user,
+                &mut program,
+                std::ptr::null_mut(),
+                std::ptr::null_mut(),
+                std::ptr::null_mut()
+            ),
+            0
+        );
+        (
+            std::fs::File::from_raw_fd(user),
+            OwnedFd::from_raw_fd(program),
+        )
+    }
+}
+
+#[test]
+fn a_restore_asks_on_a_terminal_before_it_writes_one_namespace_over_another() {
+    let test_dir = TestDir::new();
+    let run =
+        |words: &str| crate::foreign_files::run(&test_dir, &format!("{words} --data-dir data"));
+    for words in [
+        "put a default",
+        "ns create shop",
+        "put a shop --ns shop",
+        "backup there",
+    ] {
+        run(words).ok();
+    }
+    let missing = run("restore there --from-ns shpo").fails(1);
+    assert!(missing.stderr.contains("\"shop\""), "{missing:?}");
+    for (flags, answer, code, value) in [
+        ("--ns shop", "no", 2, "shop"),
+        ("--ns rescued", "no", 0, "shop"),
+        ("--ns shop", "yes", 0, "default"),
+    ] {
+        let (mut user, program) = open_terminal();
+        writeln!(user, "{answer}").unwrap();
+        let mut command = crate::process::command();
+        command
+            .args(format!("restore there --data-dir data {flags}").split(' '))
+            .current_dir(test_dir.dir.path());
+        command
+            .stdin(program.try_clone().unwrap())
+            .stderr(program)
+            .stdout(Stdio::null());
+        assert_eq!(
+            command.spawn().unwrap().wait_or_kill().code(),
+            Some(code),
+            "{flags} {answer}"
+        );
+        assert_eq!(run("get a --ns shop").ok(), value.as_bytes());
+    }
+    // Scripts are not asked.
+    let told = run("restore there --from-ns shop");
+    assert!(
+        told.stderr
+            .contains("namespace \"shop\" of the backup into namespace \"default\""),
+        "{told:?}"
+    );
+    assert_eq!(run("get a").ok(), b"shop");
 }

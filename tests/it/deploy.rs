@@ -117,9 +117,6 @@ fn dashboards_and_alerts_name_metrics_that_exist() {
     assert!(missing.is_empty(), "\n{}", missing.join("\n"));
 }
 
-/// Rules that have no test yet.
-const UNTESTED_ALERTS: [&str; 2] = ["FirnBackupLate", "FirnBackupUnusable"];
-
 /// The rules that tests claim with a doc comment "Alerts: Name, Name", each with the source of its test.
 fn alert_tests(source: &str) -> Vec<(&str, &str)> {
     let mut found = Vec::new();
@@ -163,9 +160,8 @@ fn every_alert_has_a_test_that_causes_it() {
         let is_tested = tests.iter().any(|(tested, test)| {
             *tested == name && (metrics.is_empty() || !metrics_in(test).is_disjoint(&metrics))
         });
-        assert_eq!(
+        assert!(
             is_tested,
-            !UNTESTED_ALERTS.contains(&name),
             "{name} needs a test that has the doc comment `/// Alerts: {name}` and reads one of {metrics:?}"
         );
         tests.retain(|(tested, _)| *tested != name);

@@ -358,7 +358,13 @@ fn foreign_directories_with_scratch_names_stay() {
     let scratch_files: Vec<_> = scratch_files
         .filter(|name| name.contains("SCRATCH"))
         .collect();
-    assert_eq!(scratch_files, ["data.backup-1/FIRN-SCRATCH"]);
+    assert_eq!(
+        scratch_files,
+        [
+            "data.backup-1/FIRN-SCRATCH",
+            "data/backup-spool/FIRN-SCRATCH"
+        ]
+    );
 }
 
 #[test]

@@ -12,6 +12,7 @@
 
 mod access;
 mod address;
+mod backup_cluster;
 mod backups;
 mod bootstrap;
 mod bucket;
@@ -22,6 +23,7 @@ mod cli;
 mod cluster;
 mod deploy;
 mod differential;
+mod disaster;
 mod few_files;
 mod foreign_files;
 mod format_version;

@@ -1,16 +1,16 @@
-//! Lists the chains and bases in a destination, and chooses the bases for a point-in-time restore.
+//! Lists the chains and bases in a destination, and summarizes what each chain holds.
 
 use firn_engine::SeqNo;
 
 use crate::base::Base;
+use crate::chain_info::{ChainInfo, ChainKind};
 use crate::error::{Error, Result};
 use crate::log::Segment;
-use crate::names::{self, BaseName};
+use crate::names::{self, BaseName, Interval, IntervalKind};
+use crate::parallel;
+use crate::records::StoreId;
 use crate::repository::Repository;
-use crate::storage::ObjectInfo;
-
-/// How long two chains of one store may overlap, for example during a leader change.
-const OVERLAP_MS: u64 = 60_000;
+use crate::storage::{OBJECT_MAGIC, ObjectInfo};
 
 /// A continuous log and the bases taken along it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,17 +21,58 @@ pub struct Chain {
     pub bases: Vec<BaseName>,
 }
 
-/// Extent of the log after a base.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct LogSize {
-    /// Number of segments.
-    pub objects: u64,
-    /// Total size of the segments in bytes.
-    pub bytes: u64,
-    /// Time of the last batch in Unix milliseconds, or 0 if there is none.
+/// What the destination shows about a chain. Times are Unix milliseconds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Summary {
+    /// The chain's folder in the destination.
+    pub name: String,
+    /// The bases, oldest first.
+    pub bases: Vec<BaseName>,
+    /// The description. `None` if an earlier release wrote the chain.
+    pub info: Option<ChainInfo>,
+    /// Whether the folder has a description, a base or a log segment that FirnDB wrote.
+    pub is_recognized: bool,
+    /// Whether a server made the chain. A manual backup is a chain without a log.
+    pub has_log: bool,
+    /// When the chain started.
+    pub start_ms: u64,
+    /// The store's version at that time.
+    pub start_version: SeqNo,
+    /// The last time at which the store's state is known.
     pub until_ms: u64,
-    /// Version of the last write.
-    pub last: SeqNo,
+    /// The store's version at that time. The chain holds it unless objects are missing.
+    pub last_version: SeqNo,
+    /// The intervals in which times need care.
+    pub intervals: Vec<Interval>,
+}
+
+impl Summary {
+    /// The ID of the chain's store.
+    pub fn store(&self) -> StoreId {
+        self.info.map(|info| info.identity.id).unwrap_or_default()
+    }
+
+    /// The chain's name as users see it.
+    pub fn short_name(&self) -> &str {
+        self.name.rsplit('/').next().unwrap_or_default()
+    }
+
+    /// The intervals that no server observed.
+    pub(crate) fn skipped(&self) -> impl Iterator<Item = &Interval> {
+        self.intervals
+            .iter()
+            .filter(|interval| interval.kind != IntervalKind::Untimed)
+    }
+
+    /// The unobserved interval that contains `ms`.
+    pub(crate) fn skipped_at(&self, ms: u64) -> Option<&Interval> {
+        self.skipped().find(|interval| interval.contains(ms))
+    }
+
+    /// Whether the clock of the chain's server showed `ms` while it was running.
+    pub(crate) fn was_running_at(&self, ms: u64) -> bool {
+        (self.start_ms..=self.until_ms).contains(&ms) && self.skipped_at(ms).is_none()
+    }
 }
 
 /// Lists all chains, oldest first.
@@ -82,20 +123,6 @@ pub fn log(repository: &Repository, chain: &str, from: SeqNo) -> Result<Vec<Obje
     Ok(found)
 }
 
-/// The first version in a chain's log, or `None` if the chain has no log.
-///
-/// # Errors
-/// The destination failed.
-pub fn log_start(repository: &Repository, chain: &str) -> Result<Option<SeqNo>> {
-    let mut first = None;
-    let storage = repository.storage();
-    storage.list(&names::logs(chain), None, &mut |listed| {
-        first = names::parse_log(&listed.name);
-        Ok(first.is_none())
-    })?;
-    Ok(first)
-}
-
 /// Lists the log segments that may hold writes newer than `base`.
 ///
 /// # Errors
@@ -104,174 +131,125 @@ pub fn log_after(repository: &Repository, base: &BaseName) -> Result<Vec<ObjectI
     log(repository, &base.chain, base.log_from)
 }
 
-/// Measures the log after `base`.
+/// Lists the objects of a chain's intervals.
+pub(crate) fn intervals(
+    repository: &Repository,
+    chain: &str,
+) -> Result<Vec<(Interval, ObjectInfo)>> {
+    let mut found = Vec::new();
+    repository
+        .storage()
+        .list(&names::intervals(chain), None, &mut |listed| {
+            found.extend(Interval::parse(&listed.name).map(|interval| (interval, listed)));
+            Ok(true)
+        })?;
+    Ok(found)
+}
+
+/// Summarizes a chain. Also returns the body of the last log segment after the newest base, if that is intact.
+pub(crate) fn summarize(
+    repository: &Repository,
+    chain: &str,
+) -> Result<(Summary, Option<Vec<u8>>)> {
+    let info = ChainInfo::load(repository, chain)?;
+    let mut bases = bases(repository, chain)?;
+    // Foreign objects with the names of bases must neither be restored nor displace real backups.
+    let mut has_own_base = info.is_some();
+    for base in &bases {
+        let object = || repository.storage().get(&base.object());
+        has_own_base =
+            has_own_base || object()?.is_some_and(|object| object.starts_with(OBJECT_MAGIC));
+    }
+    bases.retain(|_| has_own_base);
+    let is_manual = matches!(info.map(|info| info.kind), Some(ChainKind::Manual { .. }));
+    let (segments, intervals) = match is_manual {
+        true => Default::default(),
+        false => {
+            let from = bases.last().map_or(SeqNo::ZERO, |base| base.log_from);
+            (log(repository, chain, from)?, intervals(repository, chain)?)
+        }
+    };
+    let body = segments
+        .last()
+        .map(|last| repository.get_authentic(&last.name));
+    let body = body.transpose()?.flatten();
+    let first_of = |listed: &ObjectInfo| names::parse_log(&listed.name);
+    // A restore reports the damage of a segment when it needs that segment.
+    let log_end = match body.as_deref().map(Segment::decode) {
+        Some(Ok(segment)) => segment
+            .records
+            .last()
+            .map(|record| (segment.last, record.time_ms)),
+        _ => segments.last().and_then(first_of).map(|first| (first, 0)),
+    };
+    let started_ms = names::started_ms(chain).unwrap_or_default();
+    let ends = [
+        log_end,
+        bases.last().map(|base| (base.version, base.time_ms)),
+        info.map(|info| (info.version, info.time_ms)),
+    ];
+    let ends = ends.iter().flatten();
+    let before_log = || Some(SeqNo(first_of(segments.first()?)?.0.saturating_sub(1)));
+    let start_version = info
+        .map(|info| info.start_version)
+        .or(bases.first().map(|base| base.version));
+    let summary = Summary {
+        name: chain.to_owned(),
+        info,
+        is_recognized: has_own_base || body.is_some(),
+        has_log: !is_manual && (info.is_some() || !segments.is_empty() || bases.len() > 1),
+        start_ms: bases
+            .iter()
+            .map(|base| base.time_ms)
+            .fold(started_ms, u64::min),
+        start_version: start_version.or_else(before_log).unwrap_or_default(),
+        until_ms: ends.clone().map(|end| end.1).max().unwrap_or(started_ms),
+        last_version: ends.map(|end| end.0).max().unwrap_or_default(),
+        intervals: intervals
+            .into_iter()
+            .map(|(interval, _)| interval)
+            .collect(),
+        bases,
+    };
+    Ok((summary, body))
+}
+
+/// Summarizes all chains, oldest first.
 ///
 /// # Errors
 /// The destination failed.
-pub fn log_size(repository: &Repository, base: &BaseName) -> Result<LogSize> {
-    let all = log_after(repository, base)?;
-    let mut size = LogSize {
-        objects: all.len() as u64,
-        bytes: all.iter().map(|listed| listed.len).sum(),
-        ..LogSize::default()
-    };
-    if let Some(last) = all.last() {
-        let read = repository.get_required(&last.name);
-        let read = read.and_then(|bytes| {
-            let segment = Segment::read_object(&last.name, &bytes)?;
-            let until_ms = segment.records.last().map_or(0, |record| record.time_ms);
-            Ok((until_ms, segment.last))
-        });
-        (size.until_ms, size.last) = match read {
-            // The damage is reported when a restore needs this segment.
-            Err(Error::Damaged(_)) => (last.modified_ms, SeqNo::MAX),
-            read => read?,
-        };
-    }
-    Ok(size)
+pub fn survey(repository: &Repository) -> Result<Vec<Summary>> {
+    let mut folders = repository.storage().folders(names::CHAINS)?;
+    folders.retain(|name| names::is_chain(name));
+    folders.sort();
+    let mut summaries = Vec::new();
+    let fetch = |chain: &String| Ok(summarize(repository, chain)?.0);
+    parallel::for_each(
+        &folders,
+        repository.storage().concurrency(),
+        fetch,
+        |_, summary| {
+            summaries.push(summary);
+            Ok(true)
+        },
+    )?;
+    Ok(summaries)
 }
 
-/// The time range that a chain can restore.
-struct Coverage<'a> {
-    bases: &'a [BaseName],
-    start_ms: u64,
-    until_ms: u64,
-    last: SeqNo,
-    has_log: bool,
-}
-
-impl Coverage<'_> {
-    fn name(&self) -> &str {
-        let name = self.bases[0].chain.rsplit('/').next();
-        name.unwrap_or_default()
-    }
-
-    /// Whether writes may have happened between the end of this chain and `at_ms`. `next` is the first base of the next
-    /// chain, and is later than `at_ms`.
-    fn may_lack_writes(
-        &self,
-        repository: &Repository,
-        next: &BaseName,
-        at_ms: u64,
-    ) -> Result<bool> {
-        if next.log_from.0 > self.last.0.saturating_add(1) {
-            return Ok(true);
-        }
-        for listed in log_after(repository, next)? {
-            let bytes = repository.get_required(&listed.name)?;
-            for record in Segment::read_object(&listed.name, &bytes)?.records {
-                // A store that was restored to an earlier time has lower versions, so compare times too.
-                if record.last > self.last || record.time_ms > self.until_ms {
-                    return Ok(record.time_ms <= at_ms);
-                }
-            }
-        }
-        Ok(next.version > self.last)
-    }
-
-    /// Size of the newest base in MiB.
-    fn mib(&self, repository: &Repository) -> Result<u64> {
-        let newest = self.bases[self.bases.len() - 1].object();
-        match repository.get_required(&newest) {
-            // An unreadable file list in another chain must not prevent a restore.
-            Err(Error::Damaged(_)) => Ok(0),
-            list => Ok(Base::decode(&list?).map_or(0, |list| list.bytes() >> 20)),
-        }
-    }
-}
-
-/// Returns the bases from which the state at `at_ms` can be restored, newest first. They come from the chain that gets
-/// closest to that time. `None` means the latest state.
+/// The total size of a base's files in bytes, or `None` if its file list is damaged.
 ///
 /// # Errors
-/// No backup covers the time, or several stores wrote to the destination and the choice is ambiguous.
-pub fn choose(
-    repository: &Repository,
-    at_ms: Option<u64>,
-    chain: Option<&str>,
-) -> Result<Vec<BaseName>> {
-    let all = chains(repository)?;
-    let mut coverages = Vec::new();
-    for candidate in &all {
-        let is_wanted = chain.is_none_or(|name| candidate.name.ends_with(name));
-        let (Some(last), true) = (candidate.bases.last(), is_wanted) else {
-            continue;
-        };
-        let log = log_size(repository, last)?;
-        coverages.push(Coverage {
-            bases: &candidate.bases,
-            start_ms: candidate.bases[0].time_ms,
-            until_ms: last.time_ms.max(log.until_ms),
-            last: last.version.max(log.last),
-            // A manual backup is a chain without a log.
-            has_log: log.objects > 0 || candidate.bases.len() > 1,
-        });
+/// The destination failed.
+pub fn base_bytes(repository: &Repository, base: &BaseName) -> Result<Option<u64>> {
+    match repository.get_required(&base.object()) {
+        Err(Error::Damaged(_)) => Ok(None),
+        list => Ok(Base::decode(&list?).ok().map(|list| list.bytes())),
     }
-    let Some(first_ms) = coverages.iter().map(|coverage| coverage.start_ms).min() else {
-        return Err(Error::Usage(match chain {
-            Some(chain) => format!("no complete backup found in chain {chain}"),
-            None => "no complete backup exists yet".into(),
-        }));
-    };
-    let until_ms = at_ms.unwrap_or(u64::MAX);
-    let before = coverages
-        .iter()
-        .filter(|coverage| coverage.start_ms <= until_ms);
-    // Any chain that extends past the requested time will do. Otherwise take the one that ends last.
-    let best = before.max_by_key(|coverage| (coverage.until_ms.min(until_ms), coverage.has_log));
-    let Some(best) = best else {
-        let detail = format!(
-            "no backup is that old: the oldest is from {}",
-            utc(first_ms)
-        );
-        return Err(Error::Usage(detail));
-    };
-    let others = coverages.iter().filter(|other| !std::ptr::eq(*other, best));
-    for other in others.filter(|other| other.start_ms <= until_ms) {
-        let start_ms = other.start_ms.max(best.start_ms);
-        let overlap = other.until_ms.min(best.until_ms) > start_ms + OVERLAP_MS;
-        if other.has_log && best.has_log && overlap {
-            return Err(Error::Usage(format!(
-                "two stores wrote to this destination at the same time: choose {} or {} with --chain, and give \
-                 each store its own destination",
-                other.name(),
-                best.name()
-            )));
-        }
-        if at_ms.is_none() && other.has_log && other.start_ms < best.start_ms {
-            let (old_mib, new_mib) = (other.mib(repository)?, best.mib(repository)?);
-            if old_mib > 2 * new_mib + 1 {
-                return Err(Error::Usage(format!(
-                    "the newest backups are of a {new_mib} MiB store, but those until {} are of a {old_mib} MiB \
-                     store. A server that lost its disk may have restarted empty: choose with --chain {} or {}",
-                    utc(other.until_ms),
-                    best.name(),
-                    other.name()
-                )));
-            }
-        }
-    }
-    let later = coverages
-        .iter()
-        .filter(|other| other.has_log && best.has_log);
-    let next = later
-        .filter(|other| other.start_ms > best.until_ms)
-        .min_by_key(|other| other.start_ms);
-    if let (Some(at_ms), Some(next)) = (at_ms, next)
-        && at_ms > best.until_ms
-        && best.may_lack_writes(repository, &next.bases[0], at_ms)?
-    {
-        return Err(Error::Usage(format!(
-            "the backups have a gap between {} and {}: choose a time before or after it",
-            utc(best.until_ms),
-            utc(next.start_ms)
-        )));
-    }
-    let bases = best.bases.iter().rev();
-    Ok(bases
-        .filter(|base| base.time_ms <= until_ms)
-        .cloned()
-        .collect())
+}
+
+/// Like [`utc`], but rounds up to a second, so that the printed time is not before `ms`.
+pub fn utc_ceil(ms: u64) -> String {
+    utc(ms.saturating_add(999))
 }
 
 /// Formats Unix milliseconds as a UTC date and time.

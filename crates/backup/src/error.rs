@@ -45,5 +45,12 @@ impl From<firn_engine::Error> for Error {
     }
 }
 
+/// For the local disk. A destination reports its own failures as [`Error::Storage`].
+impl From<firn_io::error::Error> for Error {
+    fn from(error: firn_io::error::Error) -> Self {
+        Self::Engine(error.into())
+    }
+}
+
 /// Result type of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;

@@ -1,76 +1,98 @@
-//! Decides which nodes upload the log during a leader change.
+//! Decides which nodes of a cluster upload the log.
 //!
-//! A node retains only recent changes, and after a restart only those since its last flush. So a new leader may lack
-//! the next changes that the destination needs while a follower has them. Two rules keep the chain unbroken where
-//! possible:
+//! The leader does. Every node has the recent changes in its [spool](crate::spool), so a new leader continues at once.
+//! A follower uploads what it has, once, in three situations:
 //!
-//! * After a leader change every node uploads what it has, and keeps trying until it has reached the destination.
-//! * A new leader that lacks the next changes waits for the other nodes, then starts a new chain. Only time in which
-//!   the destination is reachable counts toward the wait, and further elections do not restart it.
+//! * There is no leader, so the last writes would otherwise stay unsent.
+//! * The term has changed. The new leader may be an earlier release, which has no spool and waits for the others.
+//! * The leader has asked for changes that it lacks. It waits for [`HANDOVER_PERIOD`] and then starts a new chain. Only
+//!   time in which the destination is reachable counts toward the wait, and further elections do not restart it.
+//!
+//! Two nodes that upload at once do no harm: a segment is named by its first version and is never replaced.
 
 use std::time::Duration;
 
-/// How long a leader counts as new, and how long it waits for other nodes to upload the changes that it lacks.
-pub const HANDOVER_PERIOD: Duration = Duration::from_secs(15);
+use firn_engine::SeqNo;
+
+/// How long a leader waits for other nodes to upload the changes that it lacks.
+pub const HANDOVER_PERIOD: Duration = Duration::from_secs(6);
 /// At most this much of the time between two upload attempts counts toward `HANDOVER_PERIOD`. The rest is treated as an
 /// outage of the destination.
-const MAX_COUNTED_GAP: Duration = Duration::from_secs(5);
+const MAX_COUNTED_GAP: Duration = Duration::from_secs(2);
+/// Shortest interval between the uploads of a node without a leader.
+const LEADERLESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A server's current role in backing up its store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BackupRole {
-    /// This server uploads the backups.
+    /// A standalone server, or a leader that has applied all committed writes.
     Uploader {
-        /// This node was elected recently, so other nodes may have changes that it lacks.
-        is_new: bool,
+        /// There are other nodes, which may have changes that this one lacks.
+        has_peers: bool,
     },
-    /// Another node was elected recently. This node uploads the changes that it still has.
-    Helper,
-    /// Another node uploads the backups.
-    Idle,
+    /// Any other cluster node.
+    Follower {
+        /// The Raft term.
+        term: u64,
+        /// Whether the node is in contact with a leader.
+        has_leader: bool,
+    },
 }
 
-/// State that a node keeps from a leader change until it has resumed the log.
+/// What a follower knows when it decides whether to upload.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct FollowerState {
+    pub(crate) term: u64,
+    pub(crate) has_leader: bool,
+    /// The node's newest version.
+    pub(crate) version: SeqNo,
+    /// The version at which the leader last asked for changes.
+    pub(crate) asked_at: Option<SeqNo>,
+    /// Monotonic time.
+    pub(crate) now: Duration,
+}
+
+/// A node's state between upload attempts.
 #[derive(Debug, Default)]
 pub(crate) struct Handover {
-    is_in_progress: bool,
-    /// The last attempt reached the destination, but this node lacked the next changes.
-    lacks_next_changes: bool,
-    /// Monotonic time of the last attempt that lacked the next changes.
-    last_lacking_at: Option<Duration>,
+    /// The state at this node's last completed upload as a follower.
+    helped: Option<FollowerState>,
+    /// The node had no leader, and has not completed an upload since.
+    is_overdue: bool,
+    /// The version that this node lacks as the leader, and the monotonic time of the last attempt.
+    lacking: Option<(SeqNo, Duration)>,
     waited: Duration,
 }
 
 impl Handover {
-    /// Starts an upload attempt and returns the effective backup role. `by_role` is the backup role that the node's
-    /// cluster role implies, ignoring any unfinished handover.
-    pub(crate) fn role(&mut self, by_role: BackupRole) -> BackupRole {
-        self.is_in_progress |= matches!(
-            by_role,
-            BackupRole::Helper | BackupRole::Uploader { is_new: true }
-        );
-        let lacks_next_changes = std::mem::take(&mut self.lacks_next_changes);
-        match by_role {
-            BackupRole::Uploader { .. } => BackupRole::Uploader {
-                is_new: self.is_in_progress && self.waited < HANDOVER_PERIOD,
-            },
-            BackupRole::Idle if !self.is_in_progress || lacks_next_changes => {
-                self.end();
-                BackupRole::Idle
+    /// Whether a follower should upload what it has.
+    pub(crate) fn should_help(&mut self, state: FollowerState) -> bool {
+        let Some(last) = self.helped else {
+            return true;
+        };
+        let has_news = state.version != last.version;
+        self.is_overdue |=
+            has_news && !state.has_leader && state.now >= last.now + LEADERLESS_INTERVAL;
+        self.is_overdue || state.asked_at != last.asked_at || has_news && state.term != last.term
+    }
+
+    /// Records that a follower has reached the destination and uploaded what it could.
+    pub(crate) fn record_help(&mut self, state: FollowerState) {
+        (self.helped, self.is_overdue) = (Some(state), false);
+    }
+
+    /// Records that the leader reached the destination but lacks the change `next`. Returns how long it has waited for
+    /// that change, or `None` on the first call.
+    pub(crate) fn record_gap(&mut self, next: SeqNo, now: Duration) -> Option<Duration> {
+        match self.lacking.replace((next, now)) {
+            Some((version, before)) if version == next => {
+                self.waited += now.saturating_sub(before).min(MAX_COUNTED_GAP);
+                Some(self.waited)
             }
-            BackupRole::Idle | BackupRole::Helper => BackupRole::Helper,
+            _ => {
+                self.waited = Duration::ZERO;
+                None
+            }
         }
-    }
-
-    /// Records that the node reached the destination but lacks the next changes.
-    pub(crate) fn record_gap(&mut self, now: Duration) {
-        let before = self.last_lacking_at.replace(now).unwrap_or(now);
-        self.waited += now.saturating_sub(before).min(MAX_COUNTED_GAP);
-        self.lacks_next_changes = true;
-    }
-
-    /// Ends the handover.
-    pub(crate) fn end(&mut self) {
-        *self = Self::default();
     }
 }

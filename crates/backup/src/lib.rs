@@ -2,15 +2,19 @@
 //!
 //! # Layout
 //!
-//! A **destination** holds the backups of one store. It is a directory, or a prefix in an object store ([`storage`]).
-//! Every object has a checksum, and is encrypted if the user supplies a key ([`repository`]).
+//! A **destination** is a directory, or a prefix in an object store ([`storage`]). It is meant for one store, but may
+//! hold the backups of several. Every object has a checksum, and is encrypted if the user supplies a key
+//! ([`repository`]).
 //!
 //! ```text
 //! firn-backups                             header: marks the destination, holds the salt and a key check
 //! data/ab/ab12...                          a chunk of a file, at most 16 MiB, named by its content
+//! chains/C/info, chains/C/head             the chain's store; how far the chain reaches
 //! chains/C/base/VERSION-TIME-VERSION       the file list of a base: each file with its chunks
 //! chains/C/part                            the partial file list of an upload in progress
 //! chains/C/log/VERSION                     a log segment: timestamped batches from this version on
+//! chains/C/time/TIME-TIME-KIND             an interval in which the chain's times need care
+//! prune/RANDOM                             the lease of a prune that is removing chunks
 //! ```
 //!
 //! A **base** is a full backup of the database at one version. It is made from a checkpoint, so its files never change.
@@ -19,7 +23,8 @@
 //! log together with the bases taken along it. A server continues a chain only if it can prove that the chain ends with
 //! its own history. Otherwise it starts a new chain with a new base ([`shipper`]).
 //!
-//! A restore downloads the last base before the requested time and replays the log up to that time ([`restore`]).
+//! A restore selects a store and a chain ([`choice`]), downloads the last base before the requested time, and replays
+//! the log up to that time ([`restore`]). All times in a destination are readings of the server's wall clock.
 //!
 //! # Crash safety
 //!
@@ -31,13 +36,12 @@
 //!   upload briefly, the slower one finds the segment name taken and continues after that segment.
 //! * *During pruning*: file lists are removed first, then the log, then unreferenced chunks. The next run removes any
 //!   leftovers.
-//! * *During a restore*: the target does not exist yet. Downloaded files stay next to it for the next attempt.
+//! * *During a restore*: the target holds no database yet. The downloads stay for the next attempt.
 //!
 //! # Safe removal
 //!
-//! The destination has no locks. A chunk is removed only if no file list references it and it is more than a day old.
-//! An upload reuses chunks only from the newest base, which is never removed, or from `part`, which is refreshed during
-//! the upload.
+//! A chunk is removed only if no file list references it. Before an upload writes its file list, it waits for running
+//! prunes and checks that its chunks exist. A server prunes only the chains of its own store ([`records`]).
 //!
 //! FirnDB never removes or replaces data that it did not write:
 //!
@@ -47,23 +51,35 @@
 //! * Listing, verifying, restoring and a dry run write nothing to the destination.
 //! * Local working files are in [scratch directories](firn_io::fs::scratch).
 
-// Module order, bottom first: `error`, `storage`, `rate_limit`, `names`, `repository`, `time_index`, `base`, `log`,
-// `catalog`, `prune`, `upload`, `failover`, `shipper`, `verify`, `restore`.
+// Module order, bottom first: `error`, `parallel`, `storage`, `rate_limit`, `names`, `repository`, `records`,
+// `chain_info`, `time_index`, `base`, `log`, `catalog`, `choice`, `lease`, `prune`, `upload`, `spool`, `change_log`,
+// `cursor`, `resume`, `failover`, `shipper`, `verify`, `download`, `target`, `restore`.
 
 #![deny(missing_docs)]
 
 pub mod base;
 pub mod catalog;
+pub mod chain_info;
+mod change_log;
+pub mod choice;
+mod cursor;
+mod download;
 pub mod error;
 pub mod failover;
+mod lease;
 pub mod log;
 pub mod names;
+mod parallel;
 pub mod prune;
 pub mod rate_limit;
+pub mod records;
 pub mod repository;
 pub mod restore;
+mod resume;
 pub mod shipper;
+pub mod spool;
 pub mod storage;
+mod target;
 pub mod time_index;
 pub mod upload;
 pub mod verify;

@@ -11,6 +11,8 @@ use firn_engine::SeqNo;
 pub const CHAINS: &str = "chains";
 /// The folder of chunks.
 pub const DATA: &str = "data";
+/// The folder of the leases of running prunes.
+pub const LEASES: &str = "prune";
 
 /// Identifies a chunk: the SHA-256 of its content, or an HMAC if backups are encrypted.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -95,6 +97,97 @@ pub fn part(chain: &str) -> String {
     format!("{chain}/part")
 }
 
+/// The name of a chain's first description.
+pub fn info(chain: &str) -> String {
+    format!("{chain}/info")
+}
+
+/// The name of a chain's newest description.
+pub fn head(chain: &str) -> String {
+    format!("{chain}/head")
+}
+
+/// The name of a prune's lease.
+pub fn lease(random: u64) -> String {
+    format!("{LEASES}/{random:016x}")
+}
+
+/// Whether `name` is that of a lease.
+pub fn is_lease(name: &str) -> bool {
+    let random = name
+        .rsplit('/')
+        .next()
+        .and_then(|digits| u64::from_str_radix(digits, 16).ok());
+    random.is_some_and(|random| lease(random) == name)
+}
+
+/// The folder of a chain's intervals.
+pub fn intervals(chain: &str) -> String {
+    format!("{chain}/time")
+}
+
+/// What is special about an [`Interval`]. The later kinds restrict a restore more.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum IntervalKind {
+    /// No server observed the interval: it was stopped, or its clock was wrong at one of the ends.
+    Stopped,
+    /// Writes happened at unknown times in the interval. The log gives them the time of its end.
+    Untimed,
+    /// The clock of the running server was set forward over the interval.
+    Step,
+}
+
+/// A time interval in which a chain's times need care. The object's name holds all the information.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Interval {
+    /// The start in Unix milliseconds, exclusive.
+    pub from_ms: u64,
+    /// The end in Unix milliseconds, exclusive.
+    pub to_ms: u64,
+    /// What is special about the interval.
+    pub kind: IntervalKind,
+}
+
+impl Interval {
+    /// Whether `ms` is inside the interval.
+    pub fn contains(&self, ms: u64) -> bool {
+        self.from_ms < ms && ms < self.to_ms
+    }
+
+    /// The object name of the interval in `chain`.
+    pub fn object(&self, chain: &str) -> String {
+        let kind = match self.kind {
+            IntervalKind::Stopped => "stopped",
+            IntervalKind::Untimed => "untimed",
+            IntervalKind::Step => "step",
+        };
+        format!(
+            "{}/{:013}-{:013}-{kind}",
+            intervals(chain),
+            self.from_ms,
+            self.to_ms
+        )
+    }
+
+    /// Parses an object name.
+    pub fn parse(name: &str) -> Option<Self> {
+        let (chain, last) = name.rsplit_once("/time/")?;
+        let mut times = last.split('-').map(|digits| digits.parse().ok());
+        let (from_ms, to_ms) = (times.next()??, times.next()??);
+        let kinds = [
+            IntervalKind::Stopped,
+            IntervalKind::Untimed,
+            IntervalKind::Step,
+        ];
+        let mut candidates = kinds.into_iter().map(|kind| Self {
+            from_ms,
+            to_ms,
+            kind,
+        });
+        candidates.find(|interval| is_chain(chain) && interval.object(chain) == name)
+    }
+}
+
 /// The fields in the object name of a base.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BaseName {
@@ -151,6 +244,15 @@ mod tests {
         assert_eq!(base.object(), object);
         assert_eq!(BaseName::parse(&object), Some(base));
         assert_eq!(BaseName::parse(&object[..object.len() - 17]), None);
+        let interval = Interval {
+            from_ms: 5,
+            to_ms: 7,
+            kind: IntervalKind::Untimed,
+        };
+        let object = format!("{chain}/time/0000000000005-0000000000007-untimed");
+        assert_eq!(interval.object(&chain), object);
+        assert_eq!(Interval::parse(&object), Some(interval));
+        assert!(is_lease("prune/00000000000000ab") && !is_lease("prune/ab"));
         let id = ChunkId([0xab; 32]);
         assert_eq!(chunk(id), format!("data/ab/{}", "ab".repeat(32)));
         assert_eq!(parse_chunk(&chunk(id)), Some(id));

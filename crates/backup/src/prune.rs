@@ -1,9 +1,13 @@
 //! Applies the retention policy.
 //!
-//! A base is removed if it is neither within the retention period nor one of the newest. Each chain that extends into
-//! the period keeps its last base before the period, because restores to the start of the period need it. The newest
-//! base of the newest chain with a log also stays, because a server may be appending to that chain. Next the log that
-//! no base needs is removed, then the chunks that no file list references.
+//! The policy applies to each store separately. A base is removed if it is neither within the retention period nor one
+//! of the store's newest. Each chain that extends into the period keeps its last base before the period, because
+//! restores to the start of the period need it. The newest base of the newest chain with a log also stays, because a
+//! server may be appending to that chain. Next the log that no base needs is removed, then the chunks that no file list
+//! of any store references. A lease keeps that safe beside a running upload.
+//!
+//! A server does not count long periods without backups toward the retention period. So neither a start with a clock
+//! that is far ahead nor a long outage removes the history before it.
 //!
 //! # Proof of ownership
 //!
@@ -13,29 +17,45 @@
 //! | Object | Proof |
 //! |---|---|
 //! | file list of a base, `part` | its checksum or tag, which covers its name |
-//! | log segment | its header, and an authentic file list or segment in the same chain |
+//! | log segment, `info`, `head`, interval | its header, and an authentic object in the same chain |
 //! | chunk | its header, and an authentic file list that references it, or else its own checksum or tag |
 //!
 //! Everything else stays, including FirnDB's own damaged file lists and damaged unreferenced chunks. All file lists are
 //! read before anything is removed. Removal goes from file lists to the log to chunks, so a crash leaves only
 //! unreferenced objects, and the next run removes those.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
 use firn_engine::SeqNo;
+use firn_io::Env;
 
 use crate::base::Base;
-use crate::catalog::{self, Chain};
+use crate::catalog::{self, Summary};
 use crate::error::{Error, Result};
+use crate::lease;
 use crate::names::{self, BaseName};
+use crate::records::StoreId;
 use crate::repository::{ChunkId, Repository};
-use crate::storage::{OBJECT_MAGIC, ObjectInfo};
+use crate::storage::ObjectInfo;
 
-/// Minimum age of an unreferenced chunk before it is removed: an upload may be about to write its file list.
+/// Minimum age before a chunk that no file list has referenced is removed: an upload may be about to list it.
 const GRACE_MS: u64 = 24 * 3_600_000;
 /// Objects per delete call.
 const DELETE_BATCH_SIZE: usize = 1_000;
+/// The shortest period without backups that a server does not count toward the retention period.
+const MIN_UNCOUNTED_MS: u64 = 120_000;
+
+/// Whose backups a prune may remove.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scope {
+    /// Those of all stores.
+    All,
+    /// Those of one store.
+    Store(StoreId),
+    /// Those of one store, on behalf of its server. Long periods without backups do not count as age.
+    Automatic(StoreId),
+}
 
 /// The retention policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,66 +88,106 @@ pub struct Pruned {
     pub bytes: u64,
 }
 
-/// The bases that the retention policy does not keep.
-fn expired_bases(
-    repository: &Repository,
-    chains: &[Chain],
-    keep: &Retention,
-    now_ms: u64,
-) -> Result<HashSet<BaseName>> {
-    let Some(age) = keep.age else {
-        return Ok(HashSet::new());
-    };
-    let oldest_ms = now_ms.saturating_sub(u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
-    let mut kept: HashSet<&BaseName> = HashSet::new();
-    let mut is_newest = true;
-    for chain in chains.iter().rev() {
-        let Some(last) = chain.bases.last() else {
-            continue;
-        };
-        let log = catalog::log_size(repository, last)?;
-        let old = chain.bases.partition_point(|base| base.time_ms < oldest_ms);
-        kept.extend(&chain.bases[old..]);
-        let has_log = log.objects > 0 || chain.bases.len() > 1;
-        if has_log && log.until_ms.max(last.time_ms) >= oldest_ms {
-            kept.extend(chain.bases[..old].last());
+/// The time `age_ms` before `now_ms`, not counting long periods in which `chains` have no backups.
+fn cutoff_without_outages(chains: &[&Summary], age_ms: u64, now_ms: u64) -> u64 {
+    let mut covered = vec![(now_ms, now_ms)];
+    for chain in chains {
+        let mut from_ms = chain.start_ms;
+        // The intervals are sorted by their start.
+        for skipped in chain.skipped() {
+            covered.push((from_ms, skipped.from_ms));
+            from_ms = from_ms.max(skipped.to_ms);
         }
-        if has_log && std::mem::take(&mut is_newest) {
-            kept.insert(last);
+        covered.push((from_ms, chain.until_ms));
+    }
+    covered.retain(|&(from_ms, to_ms)| from_ms <= to_ms && from_ms <= now_ms);
+    covered.sort_by_key(|&(_, to_ms)| std::cmp::Reverse(to_ms));
+    let (mut cutoff_ms, mut reached_ms) = (now_ms.saturating_sub(age_ms), now_ms);
+    for (from_ms, to_ms) in covered {
+        let gap_ms = reached_ms.saturating_sub(to_ms);
+        if reached_ms > cutoff_ms && gap_ms > (age_ms / 10).max(MIN_UNCOUNTED_MS) {
+            cutoff_ms = cutoff_ms.saturating_sub(gap_ms);
+        }
+        reached_ms = reached_ms.min(from_ms);
+    }
+    cutoff_ms
+}
+
+/// The bases of one store that are older than `cutoff_ms` and that nothing else retains.
+fn expired_bases(chains: &[&Summary], count: usize, cutoff_ms: u64, now_ms: u64) -> Vec<BaseName> {
+    let mut kept: HashSet<&BaseName> = HashSet::new();
+    for chain in chains {
+        kept.extend(chain.bases.iter().filter(|base| base.time_ms >= cutoff_ms));
+        if chain.has_log && chain.until_ms >= cutoff_ms {
+            kept.extend(chain.bases.iter().rfind(|base| base.time_ms < cutoff_ms));
         }
     }
     let mut all: Vec<_> = chains.iter().flat_map(|chain| &chain.bases).collect();
-    all.sort_by_key(|base| std::cmp::Reverse((base.time_ms, base.version)));
-    kept.extend(all.iter().take(keep.count));
-    Ok(all
-        .into_iter()
+    if count > 0 {
+        let logs = chains.iter().filter(|chain| chain.has_log);
+        kept.extend(logs.filter_map(|chain| chain.bases.last()).next_back());
+        kept.extend(all.iter().max_by_key(|base| (base.version, base.time_ms)));
+    }
+    // Bases of a clock that was ahead must not displace the newest ones.
+    all.sort_by_key(|base| std::cmp::Reverse((base.time_ms <= now_ms, base.time_ms, base.version)));
+    kept.extend(all.iter().take(count));
+    all.into_iter()
         .filter(|base| !kept.contains(base))
         .cloned()
-        .collect())
+        .collect()
 }
 
 fn chunks_of(list: Base) -> impl Iterator<Item = ChunkId> {
     list.files.into_iter().flat_map(|file| file.chunks)
 }
 
-/// Lists all chains, but clears the bases of any chain in which no base has FirnDB's magic number. Such foreign objects
-/// would otherwise count toward retention and displace real backups.
-fn own_chains(repository: &Repository) -> Result<Vec<Chain>> {
-    let mut chains = catalog::chains(repository)?;
-    for chain in &mut chains {
-        let mut is_own = false;
-        for base in &chain.bases {
-            let object = repository.storage().get(&base.object())?;
-            is_own = object.is_some_and(|object| object.starts_with(OBJECT_MAGIC));
-            if is_own {
-                break;
+/// Reads a file list. `None` if it is missing, damaged or foreign.
+fn read_list(repository: &Repository, name: &str) -> Result<Option<Base>> {
+    Ok(repository
+        .get_authentic(name)?
+        .and_then(|body| Base::decode(&body).ok()))
+}
+
+/// The chunks of all running uploads and of all bases that are not `expired`.
+fn needed_chunks(
+    repository: &Repository,
+    chains: &[Summary],
+    expired: &HashSet<BaseName>,
+    now_ms: u64,
+) -> Result<HashSet<ChunkId>> {
+    let mut needed = HashSet::new();
+    for chain in repository
+        .storage()
+        .folders(names::CHAINS)?
+        .iter()
+        .filter(|name| names::is_chain(name))
+    {
+        // Read `part` first: an upload writes its base before it removes `part`.
+        let part = read_list(repository, &names::part(chain))?;
+        needed.extend(
+            part.filter(|part| part.time_ms + GRACE_MS >= now_ms)
+                .into_iter()
+                .flat_map(chunks_of),
+        );
+        let is_listed = |base: &BaseName| chains.iter().any(|known| known.bases.contains(base));
+        for base in catalog::bases(repository, chain)?
+            .iter()
+            .filter(|base| !expired.contains(base))
+        {
+            let name = base.object();
+            let body = match is_listed(base) {
+                true => repository.get(&name)?,
+                // The base is foreign, or newer than the survey.
+                false => repository.get_authentic(&name)?,
+            };
+            if let Some(body) = body {
+                let list = Base::decode(&body)
+                    .map_err(|detail| Error::Damaged(format!("{name}: {detail}")))?;
+                needed.extend(chunks_of(list));
             }
         }
-        if !is_own {
-            chain.bases.clear();
-        }
     }
-    Ok(chains)
+    Ok(needed)
 }
 
 /// Removes objects in batches, or only counts them.
@@ -197,103 +257,156 @@ impl Remover<'_> {
         Ok(())
     }
 
-    /// Removes old chunks that are not `needed`. `listed` has the chunks that an authentic file list references.
-    fn remove_chunks(
-        &mut self,
+    /// Removes the intervals that end before `before_ms`. For `None`, removes all of them and the chain's descriptions.
+    fn remove_descriptions(&self, chain: &Summary, before_ms: Option<u64>) -> Result<()> {
+        let is_old = |to_ms| before_ms.is_none_or(|before_ms| to_ms < before_ms);
+        let mut names = Vec::new();
+        if chain.is_recognized
+            && chain
+                .intervals
+                .iter()
+                .any(|interval| is_old(interval.to_ms))
+        {
+            let mut intervals = catalog::intervals(self.repository, &chain.name)?;
+            intervals.retain(|(interval, _)| is_old(interval.to_ms));
+            let own = self
+                .repository
+                .retain_own(intervals.into_iter().map(|(_, listed)| listed).collect())?;
+            names.extend(own.into_iter().map(|listed| listed.name));
+        }
+        for name in [names::head(&chain.name), names::info(&chain.name)] {
+            if before_ms.is_none() && self.repository.get_authentic(&name)?.is_some() {
+                names.push(name);
+            }
+        }
+        names
+            .chunks(DELETE_BATCH_SIZE)
+            .try_for_each(|names| self.remove(names))
+    }
+
+    /// Lists FirnDB's chunks that are not `needed`, and are either old or `released` by an authentic file list.
+    fn unused_chunks(
+        &self,
         needed: &HashSet<ChunkId>,
-        listed: &HashSet<ChunkId>,
+        released: &HashSet<ChunkId>,
         now_ms: u64,
-    ) -> Result<()> {
-        let repository = self.repository;
-        let mut is_verified_ours = |name: &str| {
-            let is_listed = names::parse_chunk(name).is_some_and(|id| listed.contains(&id));
-            Ok(is_listed || repository.get_authentic(name)?.is_some())
-        };
-        let mut batch = Vec::new();
-        repository
+    ) -> Result<Vec<(ChunkId, ObjectInfo)>> {
+        let mut candidates = Vec::new();
+        self.repository
             .storage()
             .list(names::DATA, None, &mut |object| {
-                let is_unused =
-                    names::parse_chunk(&object.name).is_some_and(|id| !needed.contains(&id));
-                if is_unused && object.modified_ms + GRACE_MS < now_ms {
-                    batch.push(object);
-                }
-                if batch.len() >= DELETE_BATCH_SIZE {
-                    self.pruned.chunks +=
-                        self.remove_own(std::mem::take(&mut batch), &mut is_verified_ours)?;
+                if let Some(id) = names::parse_chunk(&object.name)
+                    && !needed.contains(&id)
+                    && (released.contains(&id) || object.modified_ms + GRACE_MS < now_ms)
+                {
+                    candidates.push(object);
                 }
                 Ok(true)
             })?;
-        self.pruned.chunks += self.remove_own(batch, &mut is_verified_ours)?;
-        Ok(())
+        let mut unused = Vec::new();
+        for object in self.repository.retain_own(candidates)? {
+            if let Some(id) = names::parse_chunk(&object.name)
+                && (released.contains(&id)
+                    || self.repository.get_authentic(&object.name)?.is_some())
+            {
+                unused.push((id, object));
+            }
+        }
+        Ok(unused)
     }
 }
 
-/// Removes the backups that `keep` does not retain. With `dry_run`, only counts them.
+/// Removes the backups in `scope` that `keep` does not retain. With `dry_run`, only counts them.
 ///
 /// # Errors
 /// A retained file list is damaged, in which case nothing is removed. The destination failed.
 pub fn prune(
     repository: &Repository,
+    env: &Env,
     keep: &Retention,
-    now_ms: u64,
+    scope: Scope,
     dry_run: bool,
 ) -> Result<Pruned> {
-    // Chunks uploaded after this listing are protected by the grace period.
-    let chains = own_chains(repository)?;
-    let expired = expired_bases(repository, &chains, keep, now_ms)?;
+    let (chains, now_ms) = (catalog::survey(repository)?, env.clock.unix_ms());
+    let stores: BTreeSet<_> = match scope {
+        Scope::All => chains.iter().map(Summary::store).collect(),
+        Scope::Store(store) | Scope::Automatic(store) => [store].into(),
+    };
+    let age_ms = keep.age.map_or(u64::MAX, |age| {
+        u64::try_from(age.as_millis()).unwrap_or(u64::MAX)
+    });
+    let (mut expired, mut released) = (HashSet::new(), HashSet::new());
     let mut remover = Remover {
         repository,
         dry_run,
         pruned: Pruned::default(),
     };
-    let (mut needed, mut released) = (HashSet::new(), HashSet::new());
     let (mut old_lists, mut old_logs) = (Vec::new(), Vec::new());
-    let read = |name: &str| -> Result<Option<Base>> {
-        Ok(repository
-            .get_authentic(name)?
-            .and_then(|body| Base::decode(&body).ok()))
-    };
-    for (at, chain) in chains.iter().enumerate() {
-        let (old, kept): (Vec<_>, Vec<_>) =
-            chain.bases.iter().partition(|base| expired.contains(base));
-        let mut is_own = !kept.is_empty();
-        for name in kept.iter().map(|base| base.object()) {
-            let list = Base::decode(&repository.get_required(&name)?);
-            let list = list.map_err(|detail| Error::Damaged(format!("{name}: {detail}")))?;
-            needed.extend(chunks_of(list));
-        }
-        for name in old.iter().map(|base| base.object()) {
-            if let Some(list) = read(&name)? {
-                released.extend(chunks_of(list));
-                remover.pruned.bases += 1;
-                old_lists.push(name);
-                is_own = true;
+    for store in stores {
+        let own: Vec<_> = chains
+            .iter()
+            .filter(|chain| chain.store() == store)
+            .collect();
+        let cutoff_ms = match scope {
+            Scope::Automatic(_) => cutoff_without_outages(&own, age_ms, now_ms),
+            _ => now_ms.saturating_sub(age_ms),
+        };
+        expired.extend(expired_bases(&own, keep.count, cutoff_ms, now_ms));
+        let newest = own.iter().map(|chain| chain.last_version).max();
+        for &chain in &own {
+            let (old, kept): (Vec<_>, Vec<_>) =
+                chain.bases.iter().partition(|base| expired.contains(base));
+            let mut is_own = !kept.is_empty() || chain.info.is_some();
+            for name in old.iter().map(|base| base.object()) {
+                if let Some(list) = read_list(repository, &name)? {
+                    released.extend(chunks_of(list));
+                    remover.pruned.bases += 1;
+                    old_lists.push(name);
+                    is_own = true;
+                }
+            }
+            let mut is_uploading = false;
+            if let Some(list) = read_list(repository, &names::part(&chain.name))? {
+                is_uploading = list.time_ms + GRACE_MS >= now_ms;
+                if !is_uploading {
+                    released.extend(chunks_of(list));
+                    old_lists.push(names::part(&chain.name));
+                }
+            }
+            // The first base of a chain may still be uploading. Until then its log shows a restore what it lacks.
+            let is_newest = match chain.info {
+                Some(_) => Some(chain.last_version) == newest,
+                None => chains.last() == Some(chain),
+            };
+            let is_recent = chain.until_ms >= cutoff_ms.min(now_ms.saturating_sub(GRACE_MS));
+            let awaits_base = chain.bases.is_empty() && (is_recent || is_newest && keep.count > 0);
+            if !kept.is_empty() || !(awaits_base || is_uploading) {
+                old_logs.push((chain, kept.first().copied(), is_own));
             }
         }
-        let mut is_uploading = false;
-        if let Some(list) = read(&names::part(&chain.name))? {
-            is_uploading = list.time_ms + GRACE_MS >= now_ms;
-            if is_uploading {
-                needed.extend(chunks_of(list));
-            } else {
-                released.extend(chunks_of(list));
-                old_lists.push(names::part(&chain.name));
-            }
-        }
-        // The chain's first base may still be uploading.
-        let is_in_progress = at + 1 == chains.len()
-            || names::started_ms(&chain.name) > Some(now_ms.saturating_sub(GRACE_MS));
-        if !kept.is_empty() || !(is_in_progress || is_uploading) {
-            old_logs.push((&chain.name, kept.first().map(|base| base.log_from), is_own));
-        }
     }
-    for names in old_lists.chunks(DELETE_BATCH_SIZE) {
-        remover.remove(names)?;
+    let needed = needed_chunks(repository, &chains, &expired, now_ms)?;
+    old_lists
+        .chunks(DELETE_BATCH_SIZE)
+        .try_for_each(|names| remover.remove(names))?;
+    for (chain, first_kept, is_own) in old_logs {
+        remover.remove_log(&chain.name, first_kept.map(|base| base.log_from), is_own)?;
+        remover.remove_descriptions(chain, first_kept.map(|base| base.time_ms))?;
     }
-    for (chain, needed_from, is_own) in old_logs {
-        remover.remove_log(chain, needed_from, is_own)?;
+    let mut unused = remover.unused_chunks(&needed, &released, now_ms)?;
+    if !dry_run && !unused.is_empty() {
+        lease::with_lease(repository, env, |renew| {
+            let needed = needed_chunks(repository, &chains, &expired, now_ms)?;
+            unused.retain(|(id, _)| !needed.contains(id));
+            unused.chunks(DELETE_BATCH_SIZE).try_for_each(|batch| {
+                renew();
+                remover.remove(&Vec::from_iter(
+                    batch.iter().map(|(_, object)| object.name.clone()),
+                ))
+            })
+        })?;
     }
-    remover.remove_chunks(&needed, &released, now_ms)?;
+    remover.pruned.chunks = unused.len() as u64;
+    remover.pruned.bytes += unused.iter().map(|(_, object)| object.len).sum::<u64>();
     Ok(remover.pruned)
 }

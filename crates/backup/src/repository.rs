@@ -488,7 +488,7 @@ impl Repository {
     }
 
     /// Verifies, decrypts and decompresses an object. Returns its body.
-    fn unseal(&self, name: &str, mut object: Vec<u8>) -> Result<Vec<u8>> {
+    pub(crate) fn unseal(&self, name: &str, mut object: Vec<u8>) -> Result<Vec<u8>> {
         let wrong = |detail: &str| damaged(name, detail);
         if object.len() < OBJECT_HEADER_BYTES + CRC_BYTES || !object.starts_with(MAGIC) {
             return Err(wrong("not a backup object"));

@@ -1,62 +1,66 @@
 //! Point-in-time restore.
 //!
-//! 1. The files of the last base before the requested time are downloaded to `files` in the [scratch
-//!    directory](ScratchDir) `TARGET.restoring`. The file `BASE` there names the base, so that a retry can reuse them.
-//! 2. The sibling directory `store` gets hard links to the immutable files and copies of the others. It is opened with
-//!    a clock frozen at the requested time, so that nothing expires.
-//! 3. The log is replayed up to that time.
+//! 1. The files of the last base before the requested time are downloaded to a [scratch
+//!    directory](firn_io::fs::scratch) beside or inside the target.
+//! 2. Its subdirectory `store` gets hard links to the immutable files and copies of the others. It is opened with a
+//!    frozen clock, so that nothing expires.
+//! 3. The log is replayed up to that time. If it ends earlier than the destination says it should, the restore fails.
 //! 4. Expiry times are shifted by the time elapsed since then, and the caller applies its own changes.
-//! 5. `store` is renamed to the target, and the scratch directory is removed.
+//! 5. `store` is moved to the target, and the scratch directory is removed.
 //!
-//! A crash before step 5 leaves no target, and a retry reuses the downloaded files. A foreign directory named
-//! `TARGET.restoring` is left alone. Only its owner can access the target.
+//! A crash before step 5 leaves no database in the target, and a retry reuses the downloads.
 
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use firn_engine::{Db, Options, ScanOptions, SeqNo, WriteBatch, WriteOptions};
 use firn_io::Env;
 use firn_io::clock::Clock;
-use firn_io::fs::scratch::{ScratchDir, sibling};
-use firn_io::fs::{OpenMode, copy, link_or_copy, parent_of};
+use firn_io::fs::{copy, link_or_copy};
 
-use crate::base::{Base, CHUNK_BYTES, File, read_chunk};
-use crate::catalog::{log_after, log_size, utc};
+use crate::base::Base;
+use crate::catalog::{log_after, utc};
+use crate::chain_info::ChainKind;
+use crate::choice::{Candidate, Plan, accept_older};
+use crate::download::Downloads;
+pub use crate::download::Transfer;
 use crate::error::{Error, Result};
 use crate::log::{ReplayState, Segment};
 use crate::names::BaseName;
-use crate::rate_limit::RateLimiter;
+use crate::records::{self, Identity, StoreId};
 use crate::repository::Repository;
-use crate::upload::Progress;
+use crate::target::Target;
 
-const MARKER_FILE: &str = "BASE";
 /// Size in bytes of the batches that shift expiry times.
 const WRITE_BATCH_BYTES: usize = 1 << 20;
 
 /// The result of a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RestorePoint {
+    /// The store that was restored.
+    pub store: StoreId,
     /// Version of the newest restored write.
     pub version: SeqNo,
-    /// Time of that write, in Unix milliseconds.
+    /// The time at which the store had this state, in Unix milliseconds.
     pub time_ms: u64,
-    /// Whether the log extends past the requested time. Otherwise the log ends with the write at `version`.
-    pub is_reached: bool,
     /// One message for each newer base that was skipped because it is damaged.
     pub skipped: Vec<String>,
+    /// Why the state is older than the plan promised. Only with [`Plan::allow_older`].
+    pub warnings: Vec<String>,
 }
 
 /// A clock whose wall time is frozen.
 #[derive(Debug)]
 struct FrozenClock {
-    at_ms: u64,
+    at_ms: AtomicU64,
     inner: Arc<dyn Clock>,
 }
 
 impl Clock for FrozenClock {
     fn unix_ms(&self) -> u64 {
-        self.at_ms
+        self.at_ms.load(Ordering::Relaxed)
     }
 
     fn monotonic(&self) -> Duration {
@@ -68,136 +72,92 @@ impl Clock for FrozenClock {
     }
 }
 
-fn io<T>(result: firn_io::error::Result<T>) -> Result<T> {
-    result.map_err(|error| Error::Engine(error.into()))
-}
-
-/// Downloads the files of a base into `dir`, skipping those that are already there.
-fn fetch(
-    repository: &Repository,
-    env: &Env,
-    (name, dir): (&BaseName, &Path),
-    limiter: &RateLimiter,
-    on_progress: &dyn Fn(Progress),
-) -> Result<Base> {
-    let object = name.object();
-    let base = Base::decode(&repository.get_required(&object)?)
-        .map_err(|reason| Error::Damaged(format!("{object}: {reason}")))?;
-    let fs = &env.fs;
-    let marker_path = dir.join(MARKER_FILE);
-    let is_same = io(fs.exists(&marker_path))? && {
-        let file = io(fs.open(&marker_path, OpenMode::Read))?;
-        let mut text = vec![0; io(file.len())? as usize];
-        io(file.read_exact_at(&mut text, 0))?;
-        text == object.as_bytes()
-    };
-    if !is_same {
-        if io(fs.exists(dir))? {
-            io(fs.remove_dir_all(dir))?;
-        }
-        io(fs.create_dir_durable(dir))?;
-        io(fs.write_whole(&marker_path, object.as_bytes()))?;
-    }
-    let mut progress = Progress {
-        total: base.bytes(),
-        ..Progress::default()
-    };
-    for File {
-        file,
-        chunks: chunk_ids,
-    } in &base.files
-    {
-        let path = dir.join(&file.name);
-        if io(fs.exists(&path))? {
-            progress.done += file.len;
-            continue;
-        }
-        let temp_path = dir.join(format!("{}.fetched", file.name));
-        let out = io(fs.open(&temp_path, OpenMode::Create))?;
-        let mut offset = 0;
-        for &chunk_id in chunk_ids {
-            limiter.acquire(CHUNK_BYTES.min(file.len.saturating_sub(offset)))?;
-            let content = read_chunk(repository, chunk_id)?;
-            if limiter.is_limited() {
-                // A rate limit suggests a live store on the same disk, as in a test restore. Write in small steps, so
-                // that its fsyncs are not delayed.
-                io(out.write_gently(&content, offset))?;
-            } else {
-                io(out.write_at(&content, offset))?;
-                // Let the disk write this chunk while the next one downloads.
-                out.start_writeback(offset, content.len() as u64);
-            }
-            offset += content.len() as u64;
-            progress.done += content.len() as u64;
-            progress.sent += content.len() as u64;
-            on_progress(progress);
-        }
-        if offset != file.len {
-            let detail = format!(
-                "{object}: {} has {offset} bytes, expected {}",
-                file.name, file.len
-            );
-            return Err(Error::Damaged(detail));
-        }
-        io(out.sync_data())?;
-        io(fs.rename(&temp_path, &path))?;
-    }
-    io(fs.sync_dir(dir))?;
-    on_progress(progress);
-    Ok(base)
-}
-
-/// Time of the last batch after `base`, or of the base itself if there is none.
-fn end_ms(repository: &Repository, base: &BaseName) -> Result<u64> {
-    Ok(log_size(repository, base)?.until_ms.max(base.time_ms))
-}
-
-/// Replays the log after `base` up to `until_ms`.
+/// Replays the log after `base` as far as the plan asks. Returns the restore point, with `store` left unknown.
 fn replay_log(
-    repository: &Repository,
+    downloads: &Downloads<'_>,
     db: &Db,
     base: &BaseName,
-    until_ms: u64,
-    limiter: &RateLimiter,
+    plan: &Plan,
 ) -> Result<RestorePoint> {
     let mut applied = ReplayState::begin(base.version, base.time_ms);
-    let mut is_reached = false;
-    for listed in log_after(repository, base)? {
-        limiter.acquire(listed.len)?;
-        let bytes = repository.get_required(&listed.name)?;
-        let segment = Segment::read_object(&listed.name, &bytes)?;
-        if !segment.apply(db, &mut applied, until_ms)? {
-            is_reached = true;
-            break;
-        }
+    let (mut is_reached, mut warnings) = (false, Vec::new());
+    let replayed = downloads.fetch_log(&log_after(downloads.repository, base)?, |name, body| {
+        let segment = Segment::read_object(name, body)?;
+        is_reached = !segment.apply(db, &mut applied, plan.at_ms.unwrap_or(u64::MAX))?;
+        Ok(!is_reached)
+    });
+    let intact = format!("the backups are intact only until {}", utc(applied.time_ms));
+    let is_complete = replayed.is_ok() && (is_reached || applied.last >= plan.last_version);
+    let cause = match replayed {
+        Err(Error::Damaged(detail)) => Some(format!("{detail}: {intact}")),
+        Err(error) => return Err(error),
+        Ok(()) => (!is_complete).then(|| {
+            let (first, last) = (applied.last.0 + 1, plan.last_version.0);
+            format!("the log of the versions {first} to {last} is missing: {intact}")
+        }),
+    };
+    if let Some(cause) = cause {
+        accept_older(plan.allow_older, &mut warnings, cause)
+            .map_err(|error| Error::Damaged(error.to_string()))?;
     }
     applied.finish(db)?;
+    let known_ms = if is_complete {
+        plan.until_ms.max(applied.time_ms)
+    } else {
+        applied.time_ms
+    };
     Ok(RestorePoint {
+        store: StoreId::UNKNOWN,
         version: applied.last,
-        time_ms: applied.time_ms,
-        is_reached,
+        time_ms: plan.at_ms.map_or(known_ms, |at_ms| {
+            if is_reached {
+                at_ms
+            } else {
+                at_ms.min(known_ms)
+            }
+        }),
         skipped: Vec::new(),
+        warnings,
     })
 }
 
-/// Links or copies the downloaded `files` into a new database directory, leaving the originals unchanged.
-fn assemble_database(env: &Env, list: &Base, files: &Path, store: &Path) -> Result<()> {
-    let fs = &env.fs;
-    if io(fs.exists(store))? {
-        io(fs.remove_dir_all(store))?;
-    }
-    io(fs.create_private_dir_durable(store))?;
+/// Links or copies the downloaded files into a new database directory, leaving the originals unchanged.
+fn assemble_database(downloads: &Downloads<'_>, list: &Base, store: &Path) -> Result<()> {
+    let fs = &downloads.env.fs;
+    fs.create_private_dir_durable(store)?;
     for file in &list.files {
-        let (from, to) = (files.join(&file.file.name), store.join(&file.file.name));
-        let is_immutable = [".sst", ".blob"]
+        let (from, to) = (downloads.path_of(file), store.join(&file.file.name));
+        match [".sst", ".blob"]
             .iter()
-            .any(|end| file.file.name.ends_with(end));
-        io(match is_immutable {
-            true => link_or_copy(&**fs, &from, &to),
-            false => copy((&**fs, &from), (&**fs, &to)),
-        })?;
+            .any(|end| file.file.name.ends_with(end))
+        {
+            true => link_or_copy(&**fs, &from, &to)?,
+            false => copy((&**fs, &from), (&**fs, &to))?,
+        }
     }
-    io(fs.sync_dir(store))
+    Ok(fs.sync_dir(store)?)
+}
+
+/// Downloads the first of the plan's bases that is intact. Also returns why earlier ones were skipped.
+fn fetch_intact_base<'a>(
+    downloads: &Downloads<'_>,
+    plan: &'a Plan,
+) -> Result<(&'a Candidate, Base, Vec<String>)> {
+    let mut skipped = Vec::new();
+    for candidate in &plan.candidates {
+        match downloads.fetch_base(&candidate.base) {
+            Err(Error::Damaged(reason)) => skipped.push(reason),
+            list => return Ok((candidate, list?, skipped)),
+        }
+    }
+    let advice = match plan.allow_older {
+        true => "No backup is intact: run `firn backup verify` for details",
+        false => "To try the older backups of other chains, pass --allow-older",
+    };
+    let reason = skipped
+        .first()
+        .map_or("no complete backup exists", String::as_str);
+    Err(Error::Damaged(format!("{reason}. {advice}")))
 }
 
 /// Postpones the expiry of every entry by `by_ms`.
@@ -246,62 +206,42 @@ pub struct RestoreTime {
 /// Callback that modifies the restored store before it is renamed to the target.
 pub type Finish<'a> = dyn FnMut(&Db, &RestoreTime) -> Result<()> + 'a;
 
-/// Restores the state at `at_ms`, or the latest state for `None`, into `target`, which must not exist. `bases` are the
-/// candidates, newest first. If one is damaged, the restore uses the next one and replays more log.
+/// Carries out a plan. `target` must be a new or empty directory. If a base is damaged, the restore uses the plan's
+/// next one and replays more log.
 ///
 /// # Errors
-/// The target exists, the backups are damaged, the destination or disk failed, or the restore was cancelled.
-#[allow(clippy::too_many_arguments, reason = "the arguments are unrelated")]
+/// The target is not empty, the backups are damaged, the destination or disk failed, or the restore was cancelled.
 pub fn restore(
     repository: &Repository,
     env: &Env,
-    (bases, at_ms): (&[BaseName], Option<u64>),
+    plan: &Plan,
     (target, options): (&Path, &Options),
-    limiter: &RateLimiter,
-    on_progress: &dyn Fn(Progress),
+    transfer: Transfer<'_>,
     finish: &mut Finish<'_>,
 ) -> Result<RestorePoint> {
-    let fs = &env.fs;
-    if io(fs.exists(target))? {
-        let detail = format!("{} exists already: name a new directory", target.display());
-        return Err(Error::Usage(detail));
+    let target = Target::prepare(&env.fs, target)?;
+    let dir = &target.work_dir();
+    let (downloads, store) = (
+        Downloads {
+            repository,
+            env,
+            dir,
+            transfer,
+        },
+        dir.join("store"),
+    );
+    if env.fs.exists(&store)? {
+        env.fs.remove_dir_all(&store)?;
     }
-    let scratch = io(ScratchDir::resume(fs, &sibling(target, ".restoring")))?;
-    let temp_path = scratch.path();
-    let (files, store) = (temp_path.join("files"), temp_path.join("store"));
-    let mut skipped = Vec::new();
-    let mut found = None;
-    for (at, base) in bases.iter().enumerate() {
-        match fetch(repository, env, (base, &files), limiter, on_progress) {
-            Err(Error::Damaged(reason)) if at + 1 < bases.len() => skipped.push(reason),
-            list => {
-                found = Some((base, list?));
-                break;
-            }
-        }
-    }
-    let Some((base, list)) = found else {
-        return Err(Error::Usage("no complete backup exists yet".into()));
-    };
-    if let Some(reason) = firn_engine::formats::unknown(list.format_version) {
-        return Err(Error::Damaged(format!("{}: {reason}", base.object())));
-    }
-    assemble_database(env, &list, &files, &store)?;
-    let now_ms = env.clock.unix_ms();
-    let until_ms = at_ms.unwrap_or(u64::MAX);
-    let at_ms = match at_ms {
-        Some(at_ms) => at_ms.min(now_ms),
-        None => end_ms(repository, base)?,
-    };
-    let restore_time = RestoreTime {
-        clock: Arc::new(FrozenClock {
-            at_ms,
-            inner: Arc::clone(&env.clock),
-        }),
-        elapsed_ms: now_ms.saturating_sub(at_ms),
-    };
+    let (candidate, list, skipped) = fetch_intact_base(&downloads, plan)?;
+    assemble_database(&downloads, &list, &store)?;
+    // The time that decides expiry is known only after the replay. Until then nothing may expire.
+    let clock = Arc::new(FrozenClock {
+        at_ms: AtomicU64::new(0),
+        inner: Arc::clone(&env.clock),
+    });
     let frozen_env = Env {
-        clock: Arc::clone(&restore_time.clock),
+        clock: Arc::clone(&clock) as _,
         ..env.clone()
     };
     let options = Options {
@@ -309,20 +249,42 @@ pub fn restore(
         ..options.clone()
     };
     let db = Db::open_with(frozen_env, &store, options)?;
-    let restore_point = replay_log(repository, &db, base, until_ms, limiter)?;
-    shift_expiry(&db, restore_time.elapsed_ms)?;
-    finish(&db, &restore_time)?;
-    db.flush()?;
-    db.close()?;
+    let modify = || {
+        let point = replay_log(&downloads, &db, &candidate.base, plan)?;
+        let offset_ms = match candidate.kind {
+            Some(ChainKind::Manual { clock_offset_ms }) => clock_offset_ms,
+            Some(ChainKind::Continuous { .. }) => records::clock_offset_ms(&db)?,
+            // Earlier releases recorded the time that decides expiry.
+            None => 0,
+        };
+        let (then_ms, now_ms) = (
+            point.time_ms.saturating_add_signed(offset_ms),
+            env.clock.unix_ms(),
+        );
+        clock.at_ms.store(then_ms, Ordering::Relaxed);
+        // If the store's clock was ahead of the present, keys keep their expiry times.
+        let elapsed_ms = now_ms.saturating_sub(then_ms);
+        shift_expiry(&db, elapsed_ms)?;
+        finish(&db, &RestoreTime { clock, elapsed_ms })?;
+        let origin = Identity {
+            parent: candidate.store,
+            parent_version: point.version,
+            restored_ms: now_ms,
+            ..Identity::default()
+        };
+        records::reset(&db, &origin)?;
+        db.flush()?;
+        Ok::<_, Error>(point)
+    };
+    let (point, closed) = (modify(), db.close());
     drop(db);
-    io(fs.rename(&store, target))?;
-    if let Some(parent) = parent_of(target) {
-        io(fs.sync_dir(parent))?;
-    }
-    io(scratch.remove())?;
+    let point = point?;
+    closed?;
+    target.install(&store)?;
     Ok(RestorePoint {
+        store: candidate.store,
         skipped,
-        ..restore_point
+        ..point
     })
 }
 

@@ -1,62 +1,64 @@
 //! Continuous backup of a running server: uploads the log all the time, and a base periodically.
 //!
-//! Three threads call [`Shipper::send_log`], [`Shipper::send_base`] and [`Shipper::sample_time`]. In a cluster every
-//! node makes these calls, and the leader uploads. [The failover module](crate::failover) describes leader changes.
+//! Separate threads call [`Shipper::capture`], [`Shipper::send_log`], and [`Shipper::send_base`] with
+//! [`Shipper::prune`]. In a cluster every node makes these calls, and [the failover module](crate::failover) decides
+//! which of them uploads.
 //!
-//! **A store continues only its own chain.** The server that starts a chain writes the chain's name into the store,
-//! where every node can read it. A restored store has no such entry. To resume, the shipper reads the chain's last log
-//! segment. It continues after that segment if the store's own log has identical batches, or if that log starts right
-//! after the segment and the store holds the values that the segment wrote. Otherwise it starts a new chain with a new
-//! base. This happens after a restore, after a cluster was recovered from one node, when the log was discarded before
-//! it was uploaded, when the clock was set back, and when a copy of the store wrote to the same chain.
+//! **A store continues only its own chain.** The chain's name and the store's identity are [records](crate::records)
+//! in the store. To resume, the shipper compares the store's log with the chain's last segment.
+//!
+//! | Finding | Result |
+//! |---|---|
+//! | the store has the segment's writes and the next one | the chain continues |
+//! | the next write was discarded, the segment is damaged, or the clock was set back | a new chain, with a new base |
+//! | the destination has writes that the store lacks, or the store has another home | a new identity and a new chain |
+//!
+//! So a copy of a store, such as a checkpoint, neither appends to the original's backups nor prunes them.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use firn_engine::types::Step;
-use firn_engine::{Db, Error as EngineError, SeqNo, Watch, WatchOptions};
+use firn_engine::{Error as EngineError, SeqNo};
 use firn_io::Env;
 use firn_io::fs::scratch::ScratchDir;
 use parking_lot::Mutex;
 
 use crate::catalog;
+use crate::chain_info::{ChainInfo, ChainKind};
+use crate::change_log::ChangeLog;
+use crate::cursor::{Collected, LogCursor, MAX_TIME_ERROR_MS};
 use crate::error::{Error, Result};
-use crate::failover::{BackupRole, Handover};
-use crate::log::{Namespaces, Segment, SegmentBuilder};
-use crate::names::{self, BaseName};
-use crate::prune::{self, Retention};
+use crate::failover::{BackupRole, FollowerState, HANDOVER_PERIOD, Handover};
+use crate::names::{self, BaseName, Interval, IntervalKind};
+use crate::prune::{self, Pruned, Retention, Scope};
 use crate::rate_limit::RateLimiter;
+use crate::records::{self, Identity, RecordStore, StoreId};
 use crate::repository::Repository;
+use crate::resume::{self, Relation};
+use crate::spool::Spool;
 use crate::time_index::{self, TimeIndex};
 use crate::upload::{self, LocalFiles, Progress};
 
-/// Segment size in bytes that triggers an upload before the lag limit does.
-const SEGMENT_BYTES: usize = 8 << 20;
-/// Interval between polls for the timestamp of a new base.
-const TIME_POLL_INTERVAL: Duration = Duration::from_millis(50);
-const MAX_TIME_POLLS: usize = 40;
+/// The store's record of its clock offset is rewritten when it is off by more than this.
+const MAX_OFFSET_ERROR_MS: u64 = 500;
 
 /// The store that is backed up.
-pub trait Store: Send + Sync {
-    /// The current database.
-    fn db(&self) -> Db;
+pub trait Store: RecordStore + Send + Sync {
     /// The backup role that this server's cluster role implies.
     fn role(&self) -> BackupRole;
-    /// The time that decides expiry, in Unix milliseconds.
-    fn time_ms(&self) -> u64;
-    /// Reads the value stored by [`set_chain_marker`](Self::set_chain_marker). A restored store has none.
-    ///
-    /// # Errors
-    /// The read failed.
-    fn chain_marker(&self) -> Result<Option<Vec<u8>>>;
-    /// Stores the value that names the store's destination and chain.
-    ///
-    /// # Errors
-    /// The write failed.
-    fn set_chain_marker(&self, marker: &[u8]) -> Result<()>;
+    /// The time that decides expiry, in Unix milliseconds. `None` while a cluster node does not know it.
+    fn expiry_time_ms(&self) -> Option<u64>;
+}
+
+/// Where a server keeps what it needs to upload its changes after a restart.
+#[derive(Clone, Debug)]
+pub enum Backlog {
+    /// A standalone server has its WAL, and keeps the time of each version in this file.
+    TimesFile(PathBuf),
+    /// A cluster node copies its changes to a [spool](crate::spool) in this directory.
+    SpoolDir(PathBuf),
 }
 
 /// Settings of continuous backups.
@@ -64,18 +66,23 @@ pub trait Store: Send + Sync {
 pub struct Settings {
     /// The destination as the user wrote it.
     pub destination: String,
+    /// Where the store is, such as its cluster or its data directory. A store that was recorded with another home is a
+    /// copy.
+    pub home: String,
+    /// The home that the store had if it was converted to its present form.
+    pub former_home: Option<String>,
     /// Maximum age of a write that has not been uploaded.
     pub lag: Duration,
-    /// WAL retention limits in bytes: the first applies while uploads fail, the second to other changefeed readers. The
-    /// store must be opened with the larger one, which applies until the shipper reports which part of the WAL it
-    /// needs.
+    /// Retention limits for changes, in bytes: the first applies while uploads fail, the second to other changefeed
+    /// readers. A standalone store must be opened with the larger one, which applies until the shipper reports which
+    /// part of the WAL it needs.
     pub log_bytes: (u64, u64),
     /// Interval between bases.
     pub every: Duration,
     /// Scratch directory that holds a checkpoint during its upload. Must be on the same file system as the data.
     pub copy_dir: PathBuf,
-    /// File that records the time of each version, for a server whose log survives a restart.
-    pub times_file: Option<PathBuf>,
+    /// Where unsent changes are kept.
+    pub backlog: Backlog,
     /// The retention policy.
     pub keep: Retention,
 }
@@ -83,8 +90,8 @@ pub struct Settings {
 /// Backup progress and failures.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Status {
-    /// Whether this server uploads the backups.
-    pub sends: bool,
+    /// For how long this server has been the uploader. `None` if it is not.
+    pub uploading_for: Option<Duration>,
     /// Time of the newest base in Unix milliseconds, or 0 if there is none.
     pub base_ms: u64,
     /// All writes before this time are backed up. Unix milliseconds, or 0 if unknown.
@@ -93,34 +100,33 @@ pub struct Status {
     pub sent_bytes: u64,
     /// Number of failed attempts.
     pub failures: u64,
-    /// How often the store's chain could not be continued and a new one was started.
-    pub broken_chains: u64,
     /// Error of the last attempt. Cleared by a success.
     pub error: Option<String>,
     /// Progress of the base that is being uploaded.
     pub progress: Option<Progress>,
 }
 
-/// The position at which this server appends to a chain's log.
-struct LogCursor {
-    chain: String,
-    /// First version in the chain's log.
-    first_version: SeqNo,
-    watch: Watch,
-    builder: SegmentBuilder,
-    /// Monotonic time since which `builder` has held records.
-    since: Option<Duration>,
-    /// A finished segment, kept until its upload succeeds.
-    ready: Option<PendingSegment>,
-    /// The namespace list that was last written to the log.
-    logged_namespaces: Namespaces,
+/// Something that the operator should know.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Notice {
+    /// A new chain was started because this server's log does not continue the previous one.
+    Gap,
+    /// A new chain was started because the clock was set back.
+    ClockSetBack,
+    /// The store is a copy of the store with the first ID, and has taken the second.
+    NewIdentity(StoreId, StoreId),
 }
 
-/// A serialized log segment.
-struct PendingSegment {
-    first: SeqNo,
-    last: SeqNo,
-    body: Vec<u8>,
+/// What the shipper has observed of the clock and of its role.
+#[derive(Debug, Default)]
+struct Observed {
+    /// The last readings of the wall clock and of the time since boot.
+    clocks: Option<(u64, Duration)>,
+    /// Forward steps of the wall clock that have not been passed to the cursor.
+    steps: Vec<Interval>,
+    /// Monotonic time since which this server has been the uploader.
+    uploader_since: Option<Duration>,
+    notices: Vec<Notice>,
 }
 
 /// Opens the destination. The argument says whether an empty destination may be claimed.
@@ -128,19 +134,19 @@ type Open = dyn Fn(bool) -> Result<Repository> + Send + Sync;
 
 /// Uploads the log and periodic bases of one store.
 pub struct Shipper {
+    /// Its clock must be the wall clock, because restore times are wall times.
     env: Env,
     store: Arc<dyn Store>,
     settings: Settings,
-    /// Limits the rate of bases. Log uploads are not limited.
+    /// Limits and cancels the upload of bases, but not that of the log.
     limiter: RateLimiter,
-    times: TimeIndex,
-    /// The store's chain must not be continued.
-    needs_new_chain: AtomicBool,
+    changes: ChangeLog,
     open: Box<Open>,
     repository: Mutex<Option<Arc<Repository>>>,
+    /// Locked before all other fields, and held during log uploads.
     cursor: Mutex<Option<LogCursor>>,
-    /// Locked after `cursor`.
     handover: Mutex<Handover>,
+    observed: Mutex<Observed>,
     status: Mutex<Status>,
 }
 
@@ -152,66 +158,147 @@ impl fmt::Debug for Shipper {
     }
 }
 
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Treats a closed database as a cancellation: the server is stopping, or a node is installing a snapshot.
+fn cancel_if_closed(error: Error) -> Error {
+    match error {
+        Error::Engine(EngineError::Closed(_)) => Error::Cancelled,
+        error => error,
+    }
+}
+
 impl Shipper {
     /// Creates a shipper without uploading anything. `open` is called later to open the destination.
+    ///
+    /// # Errors
+    /// The spool cannot be opened.
     pub fn new(
         env: Env,
         store: Arc<dyn Store>,
         settings: Settings,
         limiter: RateLimiter,
         open: Box<Open>,
-    ) -> Self {
+    ) -> Result<Self> {
         let db = store.db();
-        // Retain the whole log until the destination shows which part is needed.
-        let _ = db.keep_log(SeqNo::ZERO, settings.log_bytes);
-        let newest = db.snapshot().seqno();
-        let times = match &settings.times_file {
-            Some(path) => {
-                let uptime_ms =
-                    u64::try_from(env.clock.since_boot().as_millis()).unwrap_or(u64::MAX);
-                let boot_ms = env.clock.unix_ms().saturating_sub(uptime_ms);
-                TimeIndex::open(&*env.fs, path, newest, (boot_ms, env.clock.unix_ms()))
+        let changes = match &settings.backlog {
+            Backlog::TimesFile(path) => {
+                // Retain the whole log until the destination shows which part is needed.
+                db.keep_log(SeqNo::ZERO, settings.log_bytes)?;
+                ChangeLog::Wal(TimeIndex::open(&*env.fs, path, db.snapshot().seqno()))
             }
-            None => TimeIndex::default(),
+            Backlog::SpoolDir(dir) => {
+                let spool = Spool::open(&env, dir, &settings.home, settings.log_bytes.0)?;
+                spool.set_clock_offset(records::clock_offset_ms(&db).unwrap_or_default());
+                ChangeLog::Spool(spool)
+            }
         };
-        Self {
+        let shipper = Self {
             env,
             store,
             settings,
             limiter,
-            times,
-            needs_new_chain: AtomicBool::new(false),
+            changes,
             open,
             repository: Mutex::default(),
             cursor: Mutex::default(),
             handover: Mutex::default(),
+            observed: Mutex::default(),
             status: Mutex::default(),
-        }
+        };
+        shipper.observe_role(shipper.store.role());
+        // The next call reports a lasting failure.
+        let _ = shipper.capture();
+        Ok(shipper)
     }
 
     /// Backup progress and failures.
     pub fn status(&self) -> Status {
+        let since = self.observe_role(self.store.role());
         Status {
-            sends: matches!(self.store.role(), BackupRole::Uploader { .. }),
+            uploading_for: since.map(|since| self.env.clock.monotonic().saturating_sub(since)),
             ..self.status.lock().clone()
         }
     }
 
-    /// Records the newest version with the current time. Call it at intervals of
-    /// [`SAMPLE_INTERVAL`](crate::time_index::SAMPLE_INTERVAL).
-    pub fn sample_time(&self) {
-        let version = self.store.db().snapshot().seqno();
-        self.times.record(version, self.store.time_ms());
+    /// Returns the notices since the last call.
+    pub fn take_notices(&self) -> Vec<Notice> {
+        std::mem::take(&mut self.observed.lock().notices)
     }
 
-    /// The chain that the store has recorded for this destination.
-    fn recorded_chain(&self) -> Result<Option<String>> {
-        let marker = self.store.chain_marker()?;
-        let marker = marker.and_then(|marker| String::from_utf8(marker).ok());
-        Ok(marker.and_then(|marker| {
-            let (destination, chain) = marker.rsplit_once('\n')?;
-            (destination == self.settings.destination).then(|| chain.to_owned())
-        }))
+    /// Returns since when this server has been the uploader. Another role resets the status, which would grow stale.
+    fn observe_role(&self, role: BackupRole) -> Option<Duration> {
+        let mut observed = self.observed.lock();
+        if let BackupRole::Uploader { .. } = role {
+            return Some(
+                *observed
+                    .uploader_since
+                    .get_or_insert(self.env.clock.monotonic()),
+            );
+        }
+        observed.uploader_since = None;
+        observed.steps.clear();
+        let mut status = self.status.lock();
+        (status.base_ms, status.safe_ms) = (0, 0);
+        None
+    }
+
+    /// How far the time that decides expiry is ahead of the wall clock, in milliseconds.
+    fn clock_offset_ms(&self) -> Option<i64> {
+        self.store
+            .expiry_time_ms()?
+            .checked_signed_diff(self.env.clock.unix_ms())
+    }
+
+    /// Records the times of new changes, and on a node copies them to the spool. Call it at intervals of
+    /// [`SAMPLE_INTERVAL`](crate::time_index::SAMPLE_INTERVAL).
+    ///
+    /// # Errors
+    /// The spool cannot be written.
+    pub fn capture(&self) -> Result<()> {
+        let db = self.store.db();
+        let version = db.snapshot().seqno();
+        let (to_ms, uptime) = (self.env.clock.unix_ms(), self.env.clock.since_boot());
+        {
+            let mut observed = self.observed.lock();
+            if let Some((from_ms, before)) = observed.clocks.replace((to_ms, uptime))
+                && to_ms
+                    > from_ms
+                        + millis(self.env.clock.since_boot().saturating_sub(before))
+                        + MAX_TIME_ERROR_MS
+            {
+                observed.steps.push(Interval {
+                    from_ms,
+                    to_ms,
+                    kind: IntervalKind::Step,
+                });
+            }
+        }
+        match &self.changes {
+            ChangeLog::Wal(times) => {
+                times.record(version, to_ms);
+                Ok(())
+            }
+            ChangeLog::Spool(spool) => {
+                if let Some(offset_ms) = self.clock_offset_ms() {
+                    spool.set_clock_offset(offset_ms);
+                }
+                let uploaded = spool
+                    .capture(&db)
+                    .and_then(|()| records::version(&db, records::UPLOADED));
+                let uploaded = uploaded.map_err(cancel_if_closed)?;
+                uploaded.map_or(Ok(()), |(version, _)| spool.trim(version))
+            }
+        }
+    }
+
+    /// Releases the spool's directory. Call it after the database is closed.
+    pub fn close(&self) {
+        if let ChangeLog::Spool(spool) = &self.changes {
+            spool.close();
+        }
     }
 
     /// The chain that the shipper is appending to.
@@ -231,7 +318,8 @@ impl Shipper {
         if let Some(repository) = &*repository {
             return Ok(Arc::clone(repository));
         }
-        let is_new = self.recorded_chain()?.is_none();
+        let marker = records::marker(&self.store.db())?;
+        let is_new = marker.is_none_or(|(destination, _)| destination != self.settings.destination);
         let opened = (self.open)(is_new).map_err(|error| match error {
             Error::Usage(what) if !is_new => Error::Storage(format!(
                 "{what} If the backups were removed on purpose, use another destination or a subdirectory of this one"
@@ -254,6 +342,7 @@ impl Shipper {
     }
 
     fn record_outcome<T>(&self, result: Result<T>) -> Result<T> {
+        let result = result.map_err(cancel_if_closed);
         let mut status = self.status.lock();
         match &result {
             Ok(_) => status.error = None,
@@ -266,220 +355,274 @@ impl Shipper {
         result
     }
 
-    /// Uploads pending log records if they are due, or regardless of age if `all` is set.
+    /// Uploads pending log records if they are due. With `all`, uploads every record and records in the destination
+    /// that there are no others.
     ///
     /// # Errors
     /// The destination or the store failed. The next call resumes where this one stopped.
     pub fn send_log(&self, all: bool) -> Result<()> {
-        let done = self.try_send_log(all);
-        self.record_outcome(done)
-    }
-
-    fn try_send_log(&self, all: bool) -> Result<()> {
-        let mut cursor = self.cursor.lock();
-        let mut handover = self.handover.lock();
-        let role = handover.role(self.store.role());
-        if role == BackupRole::Idle {
-            *cursor = None;
-            return Ok(());
-        }
-        if self.times.clock_went_back() {
-            // Start a new chain, because the uploaded records now have timestamps in the future.
-            self.needs_new_chain.store(true, Ordering::Relaxed);
-            *cursor = None;
-        }
-        if cursor.is_none() {
-            let repository = self.checked_repository()?;
-            *cursor = self.find_cursor(&repository, role)?;
-        }
-        let Some(active_cursor) = &mut *cursor else {
-            handover.record_gap(self.env.clock.monotonic());
-            return Ok(());
+        let cursor = &mut *self.cursor.lock();
+        let role = self.store.role();
+        self.observe_role(role);
+        let sent = match role {
+            BackupRole::Uploader { has_peers } => {
+                let sent = self.lead(cursor, has_peers, all);
+                sent.and_then(|()| self.send_head(cursor, all))
+            }
+            BackupRole::Follower { term, has_leader } => {
+                *cursor = None;
+                self.help(term, has_leader && !all)
+            }
         };
-        let sent = self.ship_log(active_cursor, all || role == BackupRole::Helper);
-        match &sent {
-            Ok(true) => handover.end(),
-            // The next call finds the position again, or starts a new chain.
-            Ok(false) | Err(Error::Engine(_)) => *cursor = None,
-            Err(_) => {}
-        }
-        match sent {
-            Err(Error::Engine(EngineError::Closed(_) | EngineError::WatchTooOld { .. })) => Ok(()),
-            sent => sent.map(drop),
+        self.record_outcome(sent)
+    }
+
+    fn send_head(&self, cursor: &mut Option<LogCursor>, is_forced: bool) -> Result<()> {
+        let now = self.env.clock.monotonic();
+        match cursor {
+            Some(cursor) if is_forced || cursor.is_head_due(now) => {
+                cursor.send_head(&*self.checked_repository()?, now)
+            }
+            _ => Ok(()),
         }
     }
 
-    /// Resumes the store's chain or starts a new one. Returns `None` if this server lacks the next changes and another
-    /// node may upload them.
-    fn find_cursor(&self, repository: &Repository, role: BackupRole) -> Result<Option<LogCursor>> {
+    /// Uploads the log as a follower, if it should.
+    fn help(&self, term: u64, has_leader: bool) -> Result<()> {
         let db = self.store.db();
-        let recorded_chain = match self.needs_new_chain.load(Ordering::Relaxed) {
-            false => self.recorded_chain()?,
-            true => None,
+        let state = FollowerState {
+            term,
+            has_leader,
+            version: db.snapshot().seqno(),
+            asked_at: records::version(&db, records::WANTED)?.map(|(_, written)| written),
+            now: self.env.clock.monotonic(),
         };
-        // No node can resume a chain that has no log.
-        let mut has_log = false;
-        if let Some(chain) = recorded_chain {
-            let bases = catalog::bases(repository, &chain)?;
-            let newest = bases.last().map_or(SeqNo(0), |base| base.log_from);
-            let mut last = catalog::log(repository, &chain, newest)?.pop();
-            if last.is_none() {
-                // No segment was uploaded since the newest base.
-                last = catalog::log(repository, &chain, SeqNo(0))?.pop();
-            }
-            has_log = last.is_some();
-            let watch = match last
-                .map(|last| watch_after_segment(repository, &db, &last.name))
-                .transpose()
-            {
-                // A chain cannot be resumed after a damaged segment.
-                Err(Error::Damaged(_)) => None,
-                watch => watch?.flatten(),
-            };
-            if let Some(watch) = watch {
-                self.status.lock().base_ms = bases.last().map_or(0, |base| base.time_ms);
-                let first = catalog::log_start(repository, &chain)?;
-                let first_version = first.unwrap_or_else(|| watch.next_version());
-                return Ok(Some(LogCursor::new(chain, watch, first_version)));
-            }
+        if !self.handover.lock().should_help(state) {
+            return Ok(());
         }
-        if role == BackupRole::Helper || role == (BackupRole::Uploader { is_new: true }) && has_log
+        if let Some((destination, chain)) = records::marker(&db)?
+            && destination == self.settings.destination
+            && let (summary, Relation::Continues) = resume::compare(
+                &*self.checked_repository()?,
+                &chain,
+                (&self.changes, &db, &self.env),
+            )?
         {
-            return Ok(None);
+            // Only the position and the time matter, because the leader describes the chain.
+            let info = ChainInfo {
+                time_ms: summary.until_ms,
+                ..self.describe(Identity::default(), summary.last_version)
+            };
+            let mut cursor = LogCursor::new(chain, info, 0);
+            cursor.skip_info();
+            self.ship(&mut cursor, true)?;
         }
-        let chain = names::chain(self.env.clock.unix_ms(), self.env.entropy.next_u64());
-        // On a cluster node, start from the oldest change that the node still has.
-        let watch = db.watch(match role {
-            BackupRole::Uploader { .. } if db.knows_another_log() => {
-                WatchOptions::from(db.oldest_watchable()?)
-            }
-            _ => WatchOptions::default(),
-        })?;
-        let marker = format!("{}\n{chain}", self.settings.destination);
-        self.store.set_chain_marker(marker.as_bytes())?;
-        self.needs_new_chain.store(false, Ordering::Relaxed);
-        let mut status = self.status.lock();
-        status.base_ms = 0;
-        status.broken_chains += u64::from(has_log);
-        let first_version = watch.next_version();
-        Ok(Some(LogCursor::new(chain, watch, first_version)))
+        self.handover.lock().record_help(state);
+        Ok(())
     }
 
-    /// Collects new records and uploads the segments that are due. Returns whether the chain is still this store's.
-    fn ship_log(&self, cursor: &mut LogCursor, all: bool) -> Result<bool> {
-        let started_ms = self.store.time_ms();
-        loop {
-            // Another node started a new chain while this one could not reach the destination.
-            if cursor.ready.is_none()
-                && self
-                    .recorded_chain()?
-                    .is_some_and(|recorded_chain| recorded_chain != cursor.chain)
-            {
-                return Ok(false);
+    /// Uploads the log as the uploader. Leaves no cursor while it waits for other nodes.
+    fn lead(&self, cursor: &mut Option<LogCursor>, has_peers: bool, mut all: bool) -> Result<()> {
+        if let ChangeLog::Wal(_) = self.changes
+            && all
+        {
+            self.store.db().sync()?;
+        }
+        if let Some(offset_ms) = self.clock_offset_ms()
+            && offset_ms.abs_diff(records::clock_offset_ms(&self.store.db())?) > MAX_OFFSET_ERROR_MS
+        {
+            // The record only corrects TTLs in a restore. A store that rejects writes must still upload its log.
+            let _ = records::set_clock_offset(&*self.store, offset_ms);
+        }
+        // A second pass resumes or replaces a chain that the first one could not continue.
+        for _ in 0..2 {
+            if cursor.is_none() {
+                *cursor = self.find_cursor(has_peers)?;
+                // The backlog may be as old as the lag allows.
+                all = true;
             }
-            let mut is_caught_up = false;
-            while cursor.ready.is_none() && cursor.builder.bytes() < SEGMENT_BYTES {
-                match cursor.watch.step()? {
-                    Step::Batch(batch) => {
-                        let record = batch.record();
-                        let recorded_time = || self.times.written_at(record.last);
-                        let time_ms = match record.time_ms {
-                            0 => recorded_time().unwrap_or_else(|| self.store.time_ms()),
-                            time_ms => time_ms,
-                        };
-                        cursor.builder.push(record, time_ms);
-                    }
-                    Step::Passed => {}
-                    Step::CaughtUp => {
-                        is_caught_up = true;
-                        break;
-                    }
+            let Some(active) = cursor else {
+                break;
+            };
+            for step in std::mem::take(&mut self.observed.lock().steps) {
+                active.add_interval(step);
+            }
+            match self.ship(active, all) {
+                Ok(Some(Collected::CaughtUp)) => break,
+                Ok(Some(Collected::ClockSetBack)) => {
+                    let identity = active.info.identity;
+                    *cursor = None;
+                    *cursor = Some(self.start_chain(identity, Some(Notice::ClockSetBack))?);
+                }
+                Ok(_) => *cursor = None,
+                Err(error) => {
+                    cursor.take_if(|_| matches!(error, Error::Engine(_)));
+                    return Err(error);
                 }
             }
-            let now = self.env.clock.monotonic();
-            let next = cursor.next();
-            self.update_safe_time(next, started_ms);
-            self.store.db().keep_log(next, self.settings.log_bytes)?;
-            if cursor.ready.is_none() && cursor.builder.is_empty() {
-                cursor.watch.rest();
-                return Ok(true);
-            }
-            let since = *cursor.since.get_or_insert(now);
-            let is_upload_due = now.saturating_sub(since) >= self.settings.lag / 2;
-            if is_caught_up && !is_upload_due && !all {
-                return Ok(true);
-            }
-            match self.send_segment(cursor)? {
-                None => return Ok(false),
-                // If the segment already existed, the records after it must be collected again.
-                Some(already_existed) => is_caught_up &= !already_existed,
-            }
-            if is_caught_up {
-                self.update_safe_time(cursor.next(), started_ms);
-                return Ok(true);
-            }
-            self.limiter.check()?;
+        }
+        Ok(())
+    }
+
+    fn describe(&self, identity: Identity, version: SeqNo) -> ChainInfo {
+        ChainInfo {
+            identity,
+            start_version: version,
+            version,
+            time_ms: self.env.clock.unix_ms(),
+            kind: ChainKind::Continuous {
+                lag_ms: millis(self.settings.lag),
+            },
         }
     }
 
-    /// Updates `safe_ms` from `next`, the first version that has not been uploaded.
-    fn update_safe_time(&self, next: SeqNo, now_ms: u64) {
-        let written_ms = self.times.written_at(next).unwrap_or(now_ms);
-        let interval_ms = time_index::SAMPLE_INTERVAL.as_millis() as u64;
-        let mut status = self.status.lock();
-        // Nothing can be restored from a chain without a base.
-        if status.base_ms != 0 {
-            status.safe_ms = written_ms.saturating_sub(interval_ms);
+    /// Resumes the store's chain or starts a new one. Returns `None` while other nodes may upload the next changes.
+    fn find_cursor(&self, has_peers: bool) -> Result<Option<LogCursor>> {
+        let (repository, db, settings) =
+            (self.checked_repository()?, self.store.db(), &self.settings);
+        let (identity, home) = records::ensure_identity(&*self.store, &self.env, &settings.home)?;
+        let is_copy = !home.is_empty()
+            && home != settings.home
+            && Some(&home) != settings.former_home.as_ref();
+        if !is_copy && home != settings.home {
+            records::set_identity(&*self.store, &identity, &settings.home)?;
         }
-    }
-
-    /// Uploads the collected records as a segment. Returns whether the segment already existed, or `None` if the chain
-    /// is no longer this store's.
-    fn send_segment(&self, cursor: &mut LogCursor) -> Result<Option<bool>> {
-        let db = self.store.db();
-        let ready = cursor.ready.take().unwrap_or_else(|| {
-            let namespaces = db.namespaces();
-            let namespaces = namespaces
-                .iter()
-                .map(|namespace| (namespace.id(), namespace.name().to_owned()));
-            let namespaces: Namespaces = namespaces.collect();
-            let is_same = namespaces == cursor.logged_namespaces;
-            let listed = (!is_same).then(|| (self.store.time_ms(), &namespaces));
-            let builder = std::mem::take(&mut cursor.builder);
-            let ready = PendingSegment {
-                first: builder.first().unwrap_or_default(),
-                last: builder.last(),
-                body: builder.finish(db.format_level(), listed),
-            };
-            cursor.logged_namespaces = namespaces;
-            ready
-        });
-        let name = names::log(&cursor.chain, ready.first);
-        let created = self
-            .checked_repository()
-            .and_then(|repository| Ok((repository.create(&name, &ready.body)?, repository)));
-        let (created, repository) = match created {
-            Err(error) => {
-                cursor.ready = Some(ready);
-                return Err(error);
+        let (mut has_diverged, mut notice) = (false, None);
+        if let Some((destination, chain)) = records::marker(&db)? {
+            let (summary, relation) =
+                resume::compare(&repository, &chain, (&self.changes, &db, &self.env))?;
+            // A chain of an earlier release has no identity, and becomes this store's.
+            let is_own = summary
+                .info
+                .is_none_or(|info| info.identity.id == identity.id);
+            notice = (is_own && !summary.bases.is_empty()).then_some(Notice::Gap);
+            match relation {
+                Relation::Continues if is_own && !is_copy => {
+                    if destination != settings.destination {
+                        records::set_marker(&*self.store, &settings.destination, &chain)?;
+                    }
+                    let info = ChainInfo {
+                        start_version: summary.start_version,
+                        time_ms: summary.until_ms,
+                        ..self.describe(identity, summary.last_version)
+                    };
+                    let base_ms = summary.bases.last().map_or(0, |base| base.time_ms);
+                    self.status.lock().base_ms = base_ms;
+                    return Ok(Some(LogCursor::new(chain, info, base_ms)));
+                }
+                Relation::Lacks(next) if is_own && !is_copy && has_peers => {
+                    let waited = self
+                        .handover
+                        .lock()
+                        .record_gap(next, self.env.clock.monotonic());
+                    if waited.is_none() {
+                        records::set_version(&*self.store, records::WANTED, next)?;
+                    }
+                    if waited.is_none_or(|waited| waited < HANDOVER_PERIOD) {
+                        return Ok(None);
+                    }
+                }
+                Relation::Diverged => has_diverged = is_own,
+                _ => {}
             }
-            Ok(created) => created,
+        }
+        let mut own = catalog::survey(&repository)?;
+        own.retain(|chain| chain.store() == identity.id);
+        let version = db.snapshot().seqno();
+        has_diverged |= own
+            .iter()
+            .any(|chain| chain.has_log && chain.last_version > version);
+        if !is_copy && !has_diverged {
+            return self.start_chain(identity, notice).map(Some);
+        }
+        let shared_version = own
+            .iter()
+            .map(|chain| chain.last_version)
+            .max()
+            .filter(|_| !has_diverged);
+        let new = Identity {
+            id: StoreId::random(&self.env),
+            created_ms: self.env.clock.unix_ms(),
+            parent: identity.id,
+            parent_version: shared_version.unwrap_or_default().min(version),
+            restored_ms: 0,
         };
-        cursor.since = None;
-        if let Some(bytes) = created {
-            self.status.lock().sent_bytes += bytes;
-            self.times.forget_before(ready.last);
-            return Ok(Some(false));
+        records::set_identity(&*self.store, &new, &settings.home)?;
+        self.start_chain(new, Some(Notice::NewIdentity(identity.id, new.id)))
+            .map(Some)
+    }
+
+    /// Starts a chain at the store's current version.
+    fn start_chain(&self, identity: Identity, notice: Option<Notice>) -> Result<LogCursor> {
+        let chain = names::chain(self.env.clock.unix_ms(), self.env.entropy.next_u64());
+        let version = self.store.db().snapshot().seqno();
+        let info = self.describe(identity, version);
+        records::set_marker(&*self.store, &self.settings.destination, &chain)?;
+        self.status.lock().base_ms = 0;
+        self.observed.lock().notices.extend(notice);
+        Ok(LogCursor::new(chain, info, 0))
+    }
+
+    /// Collects new records and uploads the segments that are due. Returns why it stopped, or `None` if another server
+    /// has written to the chain or has replaced it.
+    fn ship(&self, cursor: &mut LogCursor, all: bool) -> Result<Option<Collected>> {
+        loop {
+            let db = self.store.db();
+            if records::marker(&db)?.is_some_and(|(_, chain)| chain != cursor.chain) {
+                return Ok(None);
+            }
+            let collected = cursor.collect(&self.changes, &db, &self.env)?;
+            self.report(cursor);
+            let is_due = |(_, since): (u64, Duration)| {
+                let age = self.env.clock.monotonic().saturating_sub(since);
+                all || collected != Collected::CaughtUp || age >= self.settings.lag * 2 / 5
+            };
+            if cursor.oldest_unsent().is_some_and(is_due) {
+                let first = cursor.next();
+                let Some(bytes) = cursor.send_segment(&*self.checked_repository()?, &db)? else {
+                    return Ok(None);
+                };
+                self.status.lock().sent_bytes += bytes;
+                self.release(first, cursor);
+                if collected == Collected::CaughtUp {
+                    self.report(cursor);
+                }
+            }
+            if collected != Collected::Full {
+                return Ok(Some(collected));
+            }
         }
-        // The segment exists. It came from this server (the response was lost), another leader, or a copy of the store.
-        match watch_after_segment(&repository, &db, &name)? {
-            Some(watch) => cursor.watch = watch,
-            None => return Ok(None),
+    }
+
+    /// Updates the status and the retention of the WAL.
+    fn report(&self, cursor: &LogCursor) {
+        // This fails if the changes are gone already, which the cursor notices itself.
+        let _ = self
+            .store
+            .db()
+            .keep_log(cursor.next(), self.settings.log_bytes);
+        // Nothing can be restored from a chain without a base.
+        if cursor.base_ms != 0 {
+            let unsent_ms = cursor
+                .oldest_unsent()
+                .map_or(cursor.time_ms(), |(time_ms, _)| time_ms);
+            self.status.lock().safe_ms =
+                unsent_ms.saturating_sub(millis(time_index::SAMPLE_INTERVAL));
         }
-        cursor.builder = SegmentBuilder::default();
-        // The existing segment may list fewer namespaces.
-        cursor.logged_namespaces.clear();
-        Ok(Some(true))
+    }
+
+    /// Drops what was kept for the changes before the segment that starts at `first` and was just uploaded.
+    fn release(&self, first: SeqNo, cursor: &LogCursor) {
+        match &self.changes {
+            ChangeLog::Wal(times) => times.forget_before(cursor.info.version),
+            ChangeLog::Spool(spool) => {
+                if spool.can_trim(first) && matches!(self.store.role(), BackupRole::Uploader { .. })
+                {
+                    // The next segment repeats this. Until then the spools are only larger than they need to be.
+                    let _ = records::set_version(&*self.store, records::UPLOADED, first);
+                }
+            }
+        }
     }
 
     /// Uploads a base if one is due or `now` is set. Returns whether it did.
@@ -487,161 +630,128 @@ impl Shipper {
     /// # Errors
     /// The destination or the store failed. The next call uploads only what is missing.
     pub fn send_base(&self, now: bool) -> Result<bool> {
-        if !matches!(self.store.role(), BackupRole::Uploader { .. }) {
-            return Ok(false);
-        }
-        let base_ms = self.status.lock().base_ms;
-        // Writes from now on go into the segment that starts at `log_from`, or a later one.
-        // The first base of a chain may be older than the last uploaded segment, so it needs the log from the start.
-        let end = |cursor: &LogCursor| match base_ms {
-            0 => (cursor.chain.clone(), cursor.first_version),
-            _ => (cursor.chain.clone(), cursor.next()),
-        };
-        let cursor = self.cursor.lock().as_ref().map(end);
-        let Some((chain, log_from)) = cursor else {
+        let BackupRole::Uploader { has_peers } = self.store.role() else {
             return Ok(false);
         };
-        let every = u64::try_from(self.settings.every.as_millis()).unwrap_or(u64::MAX);
-        let time_ms = self.store.time_ms();
-        if !now && time_ms >= base_ms && time_ms < base_ms.saturating_add(every) {
-            return Ok(false);
+        let (now_ms, every_ms) = (self.env.clock.unix_ms(), millis(self.settings.every));
+        let name = match &*self.cursor.lock() {
+            Some(cursor)
+                if now
+                    || cursor.base_ms == 0
+                    || now_ms >= cursor.base_ms.saturating_add(every_ms) =>
+            {
+                BaseName {
+                    chain: cursor.chain.clone(),
+                    version: SeqNo::ZERO,
+                    time_ms: cursor.time_ms(),
+                    // Writes from now on go into the segment that starts here, or a later one.
+                    log_from: cursor.next(),
+                }
+            }
+            _ => return Ok(false),
+        };
+        let sent = self.try_send_base(name, has_peers);
+        {
+            let mut status = self.status.lock();
+            status.sent_bytes += status.progress.take().unwrap_or_default().sent;
         }
-        let sent = self.try_send_base(&chain, log_from);
-        self.status.lock().progress = None;
         self.record_outcome(sent).map(|()| true)
     }
 
-    fn try_send_base(&self, chain: &str, log_from: SeqNo) -> Result<()> {
+    fn try_send_base(&self, mut name: BaseName, has_peers: bool) -> Result<()> {
         let repository = self.checked_repository()?;
-        let disk = |error: firn_io::error::Error| Error::Engine(error.into());
-        let scratch = ScratchDir::create(&self.env.fs, &self.settings.copy_dir).map_err(disk)?;
-        let sent = self.send_checkpoint(&repository, &scratch.path().join("db"), chain, log_from);
-        scratch.remove().map_err(disk)?;
-        let time_ms = sent?;
-        let is_current = |cursor: &LogCursor| cursor.chain == chain;
-        // Lock order: `cursor` before `status`.
-        let is_current = self.cursor.lock().as_ref().is_some_and(is_current);
-        {
-            let mut status = self.status.lock();
-            status.sent_bytes += status.progress.unwrap_or_default().sent;
-            if is_current {
-                status.base_ms = time_ms;
-            }
-        }
-        prune::prune(
+        let scratch = ScratchDir::create(&self.env.fs, &self.settings.copy_dir)?;
+        let sent = self.send_checkpoint(
             &repository,
-            &self.settings.keep,
-            self.env.clock.unix_ms(),
-            false,
-        )?;
-        Ok(())
+            &scratch.path().join("db"),
+            &mut name,
+            has_peers,
+        );
+        let removed = scratch.remove();
+        sent?;
+        if let Some(cursor) = self
+            .cursor
+            .lock()
+            .as_mut()
+            .filter(|cursor| cursor.chain == name.chain)
+        {
+            cursor.base_ms = name.time_ms;
+            self.status.lock().base_ms = name.time_ms;
+            self.report(cursor);
+        }
+        Ok(removed?)
     }
 
-    /// Creates a checkpoint in `dir` and uploads it as a base. Returns the time of the base, in Unix milliseconds.
+    /// Creates a checkpoint in `dir` and uploads it as a base. Fills in the version and the time of `name`.
     fn send_checkpoint(
         &self,
         repository: &Repository,
         dir: &Path,
-        chain: &str,
-        log_from: SeqNo,
-    ) -> Result<u64> {
+        name: &mut BaseName,
+        has_peers: bool,
+    ) -> Result<()> {
         let db = self.store.db();
-        let (version, checkpoint_ms) = db.checkpoint_since(dir, log_from)?;
-        let mut time_ms = checkpoint_ms.or_else(|| self.times.last_seen_at(version));
-        for _ in 0..MAX_TIME_POLLS {
-            if time_ms.is_some() {
-                break;
+        name.version = db.checkpoint_version(dir)?;
+        // No write in the base may be later than its time.
+        name.time_ms = name.time_ms.max(self.env.clock.unix_ms());
+        let format_version = db.format_level();
+        drop(db);
+        {
+            // A chain must cover every point in time up to its newest base, so upload the log first.
+            let cursor = &mut *self.cursor.lock();
+            if !matches!(self.store.role(), BackupRole::Uploader { .. }) {
+                return Err(Error::Cancelled);
             }
-            self.limiter.sleep(TIME_POLL_INTERVAL)?;
-            time_ms = self.times.last_seen_at(version);
+            self.lead(cursor, has_peers, true)?;
+            match cursor {
+                Some(cursor) if cursor.chain == name.chain && cursor.next() > name.version => {
+                    cursor.send_descriptions(repository)?;
+                }
+                _ => return Err(Error::Cancelled),
+            }
         }
-        let time_ms = time_ms.unwrap_or_else(|| self.store.time_ms());
         let files = LocalFiles {
             env: &self.env,
             dir,
         };
-        let name = BaseName {
-            chain: chain.to_owned(),
-            version,
-            time_ms,
-            log_from,
-        };
-        let format_version = db.format_level();
-        drop(db);
         let on_progress = |progress| self.status.lock().progress = Some(progress);
-        // A chain must cover every point in time up to its newest base, so upload the log first.
-        let sent = self.try_send_log(true).and_then(|()| {
-            let is_sent = |cursor: &LogCursor| cursor.chain == chain && cursor.next() > version;
-            if !self.cursor.lock().as_ref().is_some_and(is_sent) {
-                return Err(Error::Cancelled);
-            }
-            upload::upload_base(
-                repository,
+        upload::upload_base(
+            repository,
+            &self.env,
+            &files,
+            (name, format_version),
+            &self.limiter,
+            &on_progress,
+        )
+    }
+
+    /// Applies the retention policy to this store's backups. Returns `None` if this server is not the uploader, or has
+    /// not found its chain yet.
+    ///
+    /// # Errors
+    /// As [`prune::prune`].
+    pub fn prune(&self) -> Result<Option<Pruned>> {
+        let store = self
+            .cursor
+            .lock()
+            .as_ref()
+            .map(|cursor| cursor.info.identity.id);
+        let Some(store) = store else {
+            return Ok(None);
+        };
+        if self.settings.keep.age.is_none() {
+            // Everything is kept, so the destination need not permit deletes.
+            return Ok(Some(Pruned::default()));
+        }
+        let pruned = self.checked_repository().and_then(|repository| {
+            prune::prune(
+                &repository,
                 &self.env,
-                &files,
-                (&name, format_version),
-                &self.limiter,
-                &on_progress,
+                &self.settings.keep,
+                Scope::Automatic(store),
+                false,
             )
         });
-        sent?;
-        Ok(time_ms)
+        self.record_outcome(pruned).map(Some)
     }
-}
-
-impl LogCursor {
-    fn new(chain: String, watch: Watch, first_version: SeqNo) -> Self {
-        Self {
-            chain,
-            first_version,
-            watch,
-            builder: SegmentBuilder::default(),
-            since: None,
-            ready: None,
-            logged_namespaces: Namespaces::new(),
-        }
-    }
-
-    /// The first version that has not been uploaded.
-    fn next(&self) -> SeqNo {
-        let ready = self.ready.as_ref().map(|ready| ready.first);
-        let next = ready.or_else(|| self.builder.first());
-        next.unwrap_or_else(|| self.watch.next_version())
-    }
-}
-
-/// Returns a watch positioned after the segment `name`, if the store's own log has the same batches. Returns `None` if
-/// the batches differ or are no longer available.
-fn watch_after_segment(repository: &Repository, db: &Db, name: &str) -> Result<Option<Watch>> {
-    let bytes = repository.get_required(name)?;
-    let segment = Segment::read_object(name, &bytes)?;
-    let oldest = db.oldest_watchable()?;
-    let next = SeqNo(segment.last.0 + 1);
-    if oldest > next || db.snapshot().seqno() < segment.last {
-        return Ok(None);
-    }
-    // A restarted cluster node has its data but no longer the batches, so compare values.
-    if oldest == next && !segment.matches_store(db)? {
-        return Ok(None);
-    }
-    let from = segment.first.max(oldest);
-    let mut watch = match db.watch(WatchOptions::from(from)) {
-        // The version is not durable yet, or belongs to another store.
-        Err(EngineError::WatchTooOld { .. } | EngineError::InvalidArgument(_)) => return Ok(None),
-        watch => watch?,
-    };
-    let mut is_synced = false;
-    while watch.next_version() <= segment.last {
-        match watch.step()? {
-            Step::Batch(batch) if segment.has(batch.record()) == Some(true) => {}
-            Step::Passed => {}
-            // Writes of a killed process were recovered, but may not be durable yet.
-            Step::CaughtUp if !is_synced => {
-                db.sync()?;
-                is_synced = true;
-            }
-            Step::Batch(_) | Step::CaughtUp => return Ok(None),
-        }
-    }
-    Ok(Some(watch))
 }

@@ -1,13 +1,14 @@
 //! Maps versions to the times when they were written, because the WAL has no timestamps.
 //!
-//! The server samples the newest version at intervals of [`SAMPLE_INTERVAL`]. A version gets the time of the first
-//! sample that includes it, so restore times are accurate to that interval.
+//! A standalone server samples the newest version at intervals of [`SAMPLE_INTERVAL`]. A version was written between
+//! the last sample without it and the first sample with it. The samples hold what the wall clock showed, even if it
+//! went back.
 //!
-//! A standalone server keeps the samples in a file, so that after a kill it knows the times of writes that it has not
-//! uploaded. The file is not synced: after a power loss, versions may get the time of the next start.
+//! They are kept in a file, so that after a kill the server knows the times of writes that it has not uploaded. The
+//! file is not synced: after a power loss, the last versions are only known to precede the next start.
 //!
 //! ```text
-//! times  := boot time of the machine u64 | crc u32 over it | record*
+//! times  := 0 u64 (earlier releases: the machine's boot time) | crc u32 over it | record*
 //! record := version u64 | first seen u64 | last seen u64 | crc u32 over these       times in Unix milliseconds
 //! ```
 
@@ -25,15 +26,10 @@ use parking_lot::Mutex;
 
 /// The sampling interval.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
-const SAMPLE_INTERVAL_MS: u64 = SAMPLE_INTERVAL.as_millis() as u64;
 /// Maximum number of samples. Beyond it, every second sample in the older half is dropped.
 const MAX_SAMPLES: usize = 65_536;
 const RECORD_BYTES: usize = 28;
-/// Largest backward step of the wall clock that is tolerated. Version timestamps do not advance until it catches up.
-const MAX_CLOCK_STEP_MS: u64 = 60_000;
 const HEAD_BYTES: usize = 12;
-/// Tolerance for comparing boot times, which shift when the wall clock is adjusted.
-const BOOT_TIME_TOLERANCE_MS: u64 = 60_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Sample {
@@ -68,10 +64,6 @@ struct Inner {
     samples: VecDeque<Sample>,
     /// The file and its number of records.
     file: Option<(Arc<dyn File>, usize)>,
-    boot_ms: u64,
-    /// Time of the latest sample, even if that sample has been dropped.
-    latest_ms: u64,
-    clock_went_back: bool,
 }
 
 fn head(boot_ms: u64) -> Vec<u8> {
@@ -123,7 +115,7 @@ impl Inner {
         let Some((file, count)) = &mut self.file else {
             return;
         };
-        let mut all = head(self.boot_ms);
+        let mut all = head(0);
         all.extend(self.samples.iter().flat_map(|sample| sample.encode()));
         *count = self.samples.len();
         if file.set_len(0).is_err() || file.write_at(&all, 0).is_err() {
@@ -137,9 +129,8 @@ impl Inner {
 pub struct TimeIndex(Mutex<Inner>);
 
 impl TimeIndex {
-    /// Loads the samples from `path`, and creates the file if it is missing. `newest` is the store's newest version,
-    /// `boot_ms` the machine's boot time and `now_ms` the current time.
-    pub fn open(fs: &dyn Fs, path: &Path, newest: SeqNo, (boot_ms, now_ms): (u64, u64)) -> Self {
+    /// Loads the samples from `path`, and creates the file if it is missing. `newest` is the store's newest version.
+    pub fn open(fs: &dyn Fs, path: &Path, newest: SeqNo) -> Self {
         if matches!(is_index_file(fs, path), Ok(false)) {
             // Do not overwrite a foreign file. Keep the samples in memory only.
             return Self::default();
@@ -158,41 +149,16 @@ impl TimeIndex {
         let Ok((file, bytes)) = read() else {
             return Self::default();
         };
-        let (header, records) = bytes.split_at(bytes.len().min(HEAD_BYTES));
-        let stored_boot_ms = get_u64(header, 0).filter(|&boot_ms| head(boot_ms) == header);
-        let is_same_boot =
-            stored_boot_ms.is_some_and(|ms| ms.abs_diff(boot_ms) < BOOT_TIME_TOLERANCE_MS);
-        let mut samples: VecDeque<_> = records
-            .chunks(RECORD_BYTES)
-            .map_while(Sample::decode)
-            .collect();
-        let clock_went_back = samples
-            .back()
-            .is_some_and(|last| last.last_ms > now_ms + MAX_CLOCK_STEP_MS);
+        let records = bytes
+            .get(HEAD_BYTES..)
+            .unwrap_or_default()
+            .chunks(RECORD_BYTES);
+        let mut samples: VecDeque<_> = records.map_while(Sample::decode).collect();
         // Versions that were lost in a power loss will be assigned again.
         samples.truncate(samples.partition_point(|sample| sample.version <= newest));
-        if clock_went_back {
-            samples.clear();
-        }
-        if let Some(&last) = samples.back()
-            && last.version < newest
-            && is_same_boot
-        {
-            // The process died before it sampled these versions, so they were written within one interval of the last
-            // sample. That does not hold after a reboot, which may have lost unsynced samples.
-            let at_ms = last.last_ms + SAMPLE_INTERVAL_MS;
-            samples.push_back(Sample {
-                version: newest,
-                first_ms: at_ms,
-                last_ms: at_ms,
-            });
-        }
         let mut inner = Inner {
             samples,
             file: Some((file, 0)),
-            boot_ms,
-            latest_ms: 0,
-            clock_went_back,
         };
         inner.save_all();
         Self(Mutex::new(inner))
@@ -201,26 +167,17 @@ impl TimeIndex {
     /// Records that `version` is the newest at `ms`, in Unix milliseconds.
     pub fn record(&self, version: SeqNo, ms: u64) {
         let inner = &mut *self.0.lock();
-        if inner.latest_ms > ms + MAX_CLOCK_STEP_MS {
-            inner.samples.clear();
-            inner.save_all();
-            inner.clock_went_back = true;
-        }
-        inner.latest_ms = ms;
-        let mut first_ms = ms;
-        if let Some(last) = inner.samples.back_mut() {
-            if version <= last.version {
-                last.last_ms = last.last_ms.max(ms);
-                inner.save(false);
-                return;
-            }
-            // Keep times monotonic even if the clock went back.
-            first_ms = ms.max(last.last_ms);
+        if let Some(last) = inner.samples.back_mut()
+            && version <= last.version
+        {
+            last.last_ms = ms;
+            inner.save(false);
+            return;
         }
         inner.samples.push_back(Sample {
             version,
-            first_ms,
-            last_ms: first_ms,
+            first_ms: ms,
+            last_ms: ms,
         });
         if inner.samples.len() > MAX_SAMPLES {
             let mut at = 0;
@@ -232,27 +189,15 @@ impl TimeIndex {
         inner.save(true);
     }
 
-    /// Whether the clock was set back, which leaves uploaded records with future timestamps. Clears the flag.
-    pub fn clock_went_back(&self) -> bool {
-        std::mem::take(&mut self.0.lock().clock_went_back)
-    }
-
-    /// The last time at which `version` was seen as the newest, or else the time when it was written.
-    pub fn last_seen_at(&self, version: SeqNo) -> Option<u64> {
+    /// The earliest and the latest time at which `version` can have been written. The earliest is 0 if it is unknown.
+    /// Returns `None` if the version is newer than the last sample.
+    pub fn written_between(&self, version: SeqNo) -> Option<(u64, u64)> {
         let samples = &self.0.lock().samples;
         let at = samples.partition_point(|sample| sample.version < version);
-        let sample = samples.get(at)?;
-        Some(match sample.version == version {
-            true => sample.last_ms,
-            false => sample.first_ms,
-        })
-    }
-
-    /// The time when `version` was written, or `None` if it is newer than the last sample.
-    pub fn written_at(&self, version: SeqNo) -> Option<u64> {
-        let samples = &self.0.lock().samples;
-        let at = samples.partition_point(|sample| sample.version < version);
-        samples.get(at).map(|sample| sample.first_ms)
+        let earliest_ms = at
+            .checked_sub(1)
+            .map_or(0, |before| samples[before].last_ms);
+        Some((earliest_ms, samples.get(at)?.first_ms))
     }
 
     /// Drops the samples before `version`, which has been uploaded.
@@ -276,35 +221,17 @@ mod tests {
     }
 
     #[test]
-    fn a_version_has_the_time_of_the_first_sample_that_covers_it() {
+    fn a_version_was_written_between_two_samples() {
         let times = TimeIndex::default();
-        record(&times, &[(5, 100), (5, 200), (9, 300), (12, 250)]);
-        let of = |version| times.written_at(SeqNo(version));
-        assert_eq!([of(1), of(5), of(6), of(9)], [100, 100, 300, 300].map(Some));
-        assert_eq!(of(12), Some(300), "recorded times must not decrease");
-        assert_eq!(of(13), None);
-        times.forget_before(SeqNo(9));
-        assert_eq!(times.written_at(SeqNo(1)), Some(300));
-    }
-
-    #[test]
-    fn samples_from_the_future_are_dropped() {
-        let disk = MemFs::new();
-        let open = |ms| TimeIndex::open(&disk, Path::new("/times"), SeqNo(5), (500, ms));
-        let times = open(900_000_000);
-        record(&times, &[(3, 900_000_000), (5, 900_000_500)]);
-        assert!(!times.clock_went_back());
-        record(&times, &[(6, 1_000_000)]);
-        assert!(times.clock_went_back() && !times.clock_went_back());
+        record(&times, &[(5, 100), (5, 200), (9, 300)]);
+        let of = |version| times.written_between(SeqNo(version));
         assert_eq!(
-            (times.written_at(SeqNo(3)), times.last_seen_at(SeqNo(6))),
-            (Some(1_000_000), Some(1_000_000))
+            [of(5), of(6), of(9)],
+            [(0, 100), (200, 300), (200, 300)].map(Some)
         );
-        record(&times, &[(5, 900_000_500)]);
-        assert!(
-            open(1_000_000).clock_went_back(),
-            "the clock was corrected while the server was down"
-        );
+        assert_eq!(of(10), None);
+        times.forget_before(SeqNo(9));
+        assert_eq!(of(1), Some((0, 300)));
     }
 
     #[test]
@@ -314,37 +241,29 @@ mod tests {
             times.record(SeqNo(version), version);
         }
         assert!(times.0.lock().samples.len() <= MAX_SAMPLES);
-        assert!(times.written_at(SeqNo(1_000)).is_some_and(|ms| ms >= 1_000));
+        let (earliest_ms, latest_ms) = times.written_between(SeqNo(1_000)).unwrap();
+        assert!((earliest_ms..=latest_ms).contains(&1_000));
     }
 
     #[test]
     fn the_index_survives_a_crash() {
         let disk = MemFs::new();
-        let boot = |newest, ms| {
-            TimeIndex::open(&disk, Path::new("/times"), SeqNo(newest), (ms, 90_000_000))
-        };
-        let open = |newest| boot(newest, 500);
-        let times = open(0);
-        record(&times, &[(5, 1_000), (5, 9_000), (9, 9_100), (9, 20_000)]);
-        // Versions 10 and 11 were written after the last sample.
+        let open = |newest| TimeIndex::open(&disk, Path::new("/times"), SeqNo(newest));
+        record(&open(0), &[(5, 1_000), (5, 9_000), (9, 9_100), (9, 20_000)]);
+        // Versions 10 and 11 were written after the last sample, perhaps much later by another process.
         let times = open(11);
-        let of = |version| times.written_at(SeqNo(version));
-        assert_eq!([of(5), of(6), of(11)], [1_000, 9_100, 20_100].map(Some));
-        record(&times, &[(12, 50_000)]);
-        // A power loss took versions 10 to 12, so they are assigned again.
-        let times = boot(9, 55_000_000);
-        record(&times, &[(10, 60_000)]);
-        assert_eq!(open(10).written_at(SeqNo(10)), Some(60_000));
-        assert_eq!(
-            boot(11, 90_000_000).written_at(SeqNo(11)),
-            None,
-            "the next sample will include it"
-        );
+        record(&times, &[(11, 50_000)]);
+        assert_eq!(times.written_between(SeqNo(6)), Some((9_000, 9_100)));
+        assert_eq!(times.written_between(SeqNo(10)), Some((20_000, 50_000)));
+        // A power loss took versions 10 and 11, so they are assigned again.
+        record(&open(9), &[(10, 60_000)]);
+        assert_eq!(open(10).written_between(SeqNo(10)), Some((20_000, 60_000)));
         // A torn record ends the file.
         let mut bytes = disk.read_file("/times").unwrap();
         let end = bytes.len() - 1;
         bytes[end] ^= 1;
         disk.write_file("/times", &bytes).unwrap();
-        assert_eq!(open(9).written_at(SeqNo(9)), Some(9_100));
+        assert_eq!(open(10).written_between(SeqNo(10)), None);
+        assert_eq!(open(10).written_between(SeqNo(9)), Some((9_000, 9_100)));
     }
 }

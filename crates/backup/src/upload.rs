@@ -7,10 +7,11 @@ use std::time::Duration;
 use firn_io::Env;
 use firn_io::fs::OpenMode;
 
-use crate::base::{Base, CHUNK_BYTES, File, FileId, Uploaded};
+use crate::base::{Base, CHUNK_BYTES, File, FileId, Uploaded, read_chunk};
 use crate::catalog;
 use crate::error::{Error, Result};
-use crate::names::{self, BaseName};
+use crate::lease;
+use crate::names::{self, BaseName, ChunkId};
 use crate::rate_limit::RateLimiter;
 use crate::repository::{OBJECT_HEADER_BYTES, Repository};
 use crate::storage::ObjectInfo;
@@ -36,10 +37,6 @@ pub trait Files: Sync {
     fn read(&self, file: &FileId, offset: u64, len: usize, into: &mut Vec<u8>) -> Result<()>;
 }
 
-fn io_error(error: firn_io::error::Error) -> Error {
-    Error::Engine(error.into())
-}
-
 /// The files in a local directory.
 #[derive(Debug)]
 pub struct LocalFiles<'a> {
@@ -52,11 +49,11 @@ pub struct LocalFiles<'a> {
 impl Files for LocalFiles<'_> {
     fn list(&self) -> Result<Vec<FileId>> {
         let fs = &self.env.fs;
-        let entries = fs.list(self.dir).map_err(io_error)?;
+        let entries = fs.list(self.dir)?;
         let files = entries.into_iter().filter(|entry| !entry.is_dir);
         let files = files.map(|entry| {
             let path = self.dir.join(&entry.name);
-            let modified = fs.modified_ns(&path).map_err(io_error)?;
+            let modified = fs.modified_ns(&path)?;
             Ok(FileId {
                 name: entry.name,
                 len: entry.len,
@@ -68,12 +65,11 @@ impl Files for LocalFiles<'_> {
 
     fn read(&self, file: &FileId, offset: u64, len: usize, into: &mut Vec<u8>) -> Result<()> {
         let path = self.dir.join(&file.name);
-        let file = self.env.fs.open(&path, OpenMode::Read).map_err(io_error)?;
+        let file = self.env.fs.open(&path, OpenMode::Read)?;
         let begin = into.len();
         into.resize(begin + len, 0);
         // Do not evict these pages from the page cache: the file is a hard link to one that clients read.
-        file.read_exact_at(&mut into[begin..], offset)
-            .map_err(io_error)
+        Ok(file.read_exact_at(&mut into[begin..], offset)?)
     }
 }
 
@@ -115,16 +111,20 @@ pub fn find_uploaded(repository: &Repository, chain: &str, now_ms: u64) -> Resul
             }
         }
     }
-    let mut stored_chunks = HashMap::new();
+    uploaded.keep_only(stored_chunks(repository)?);
+    Ok(uploaded)
+}
+
+/// The length of each object that has a chunk's name.
+fn stored_chunks(repository: &Repository) -> Result<HashMap<ChunkId, u64>> {
+    let mut stored = HashMap::new();
     repository
         .storage()
         .list(names::DATA, None, &mut |listed| {
-            stored_chunks
-                .extend(names::parse_chunk(&listed.name).map(|chunk_id| (chunk_id, listed.len)));
+            stored.extend(names::parse_chunk(&listed.name).map(|chunk_id| (chunk_id, listed.len)));
             Ok(true)
         })?;
-    uploaded.keep_only(stored_chunks);
-    Ok(uploaded)
+    Ok(stored)
 }
 
 /// Refuses to replace an object of `len` bytes that has a chunk's name but was not written by FirnDB.
@@ -146,6 +146,52 @@ fn check_replaceable(repository: &Repository, name: String, len: u64) -> Result<
     )))
 }
 
+/// Uploads the chunks of files.
+struct FileSender<'a> {
+    repository: &'a Repository,
+    files: &'a dyn Files,
+    limiter: &'a RateLimiter,
+    on_progress: &'a dyn Fn(Progress),
+    uploaded: Uploaded,
+    progress: Progress,
+}
+
+impl FileSender<'_> {
+    /// Uploads the chunks of `file` that the destination lacks. Returns the IDs of all its chunks.
+    fn send(&mut self, file: &FileId) -> Result<Vec<ChunkId>> {
+        let mut chunk_ids = Vec::new();
+        for offset in (0..file.len).step_by(CHUNK_BYTES as usize) {
+            self.limiter.check()?;
+            let len = CHUNK_BYTES.min(file.len - offset);
+            let mut object = Vec::with_capacity(OBJECT_HEADER_BYTES + len as usize + 16);
+            object.resize(OBJECT_HEADER_BYTES, 0);
+            self.files.read(file, offset, len as usize, &mut object)?;
+            let chunk_id = self.repository.chunk_id(&object[OBJECT_HEADER_BYTES..]);
+            if self.uploaded.insert_chunk(chunk_id) {
+                let existing = self.uploaded.replaced_len(chunk_id);
+                if let Some(len) = existing {
+                    check_replaceable(self.repository, names::chunk(chunk_id), len)?;
+                }
+                self.limiter.acquire(len)?;
+                self.progress.sent += match self.repository.put_raw(&names::chunk(chunk_id), object)
+                {
+                    // Some buckets forbid replacing an object.
+                    Err(Error::Usage(_))
+                        if existing.is_some() && read_chunk(self.repository, chunk_id).is_ok() =>
+                    {
+                        0
+                    }
+                    sent => sent?,
+                };
+            }
+            chunk_ids.push(chunk_id);
+            self.progress.done = self.progress.total.min(self.progress.done + len);
+            (self.on_progress)(self.progress);
+        }
+        Ok(chunk_ids)
+    }
+}
+
 /// Uploads `files` as the base `name`. `format_version` is that of the database.
 ///
 /// # Errors
@@ -165,80 +211,71 @@ pub fn upload_base(
         format_version,
         files: Vec::new(),
     };
-    let mut uploaded = find_uploaded(repository, chain, env.clock.unix_ms())?;
     let list = files.list()?;
-    let mut progress = Progress {
-        total: list.iter().map(|file| file.len).sum(),
-        ..Progress::default()
+    let mut sender = FileSender {
+        repository,
+        files,
+        limiter,
+        on_progress,
+        uploaded: find_uploaded(repository, chain, env.clock.unix_ms())?,
+        progress: Progress {
+            total: list.iter().map(|file| file.len).sum(),
+            ..Progress::default()
+        },
     };
     let save_part = |base: &Base| {
         let part = Base {
             time_ms: env.clock.unix_ms(),
             ..base.clone()
         };
-        repository
-            .put(&names::part(chain), &part.encode())
-            .map(drop)
+        match repository.put(&names::part(chain), &part.encode()) {
+            // A bucket that forbids replacing an object also forbids the deletes that `part` protects from.
+            Ok(_) | Err(Error::Usage(_)) => Ok(()),
+            Err(error) => Err(error),
+        }
     };
-    let (new_files, reused_files): (Vec<_>, Vec<_>) = list
-        .into_iter()
-        .partition(|file| uploaded.file(file).is_none());
-    for file in reused_files {
-        progress.done += file.len;
-        let chunk_ids = uploaded.file(&file).cloned().unwrap_or_default();
-        base.files.push(File {
-            file,
-            chunks: chunk_ids,
-        });
+    let mut new_files = Vec::new();
+    for file in list {
+        match sender.uploaded.file(&file).cloned() {
+            Some(chunks) => {
+                sender.progress.done += file.len;
+                base.files.push(File { file, chunks });
+            }
+            None => new_files.push(file),
+        }
     }
     // The partial file list protects the reused chunks from pruning.
     save_part(&base)?;
-    on_progress(progress);
-    let mut send_file = |file: &FileId| -> Result<Vec<_>> {
-        let mut chunk_ids = Vec::new();
-        let mut offset = 0;
-        while offset < file.len {
-            let len = CHUNK_BYTES.min(file.len - offset);
-            let mut object = Vec::with_capacity(OBJECT_HEADER_BYTES + len as usize + 16);
-            object.resize(OBJECT_HEADER_BYTES, 0);
-            files.read(file, offset, len as usize, &mut object)?;
-            let chunk_id = repository.chunk_id(&object[OBJECT_HEADER_BYTES..]);
-            if uploaded.insert_chunk(chunk_id) {
-                if let Some(len) = uploaded.replaced_len(chunk_id) {
-                    check_replaceable(repository, names::chunk(chunk_id), len)?;
-                }
-                limiter.acquire(len)?;
-                progress.sent += repository.put_raw(&names::chunk(chunk_id), object)?;
-            } else {
-                limiter.check()?;
-            }
-            chunk_ids.push(chunk_id);
-            offset += len;
-            progress.done += len;
-            on_progress(progress);
-        }
-        Ok(chunk_ids)
-    };
+    on_progress(sender.progress);
     let mut saved_at = env.clock.monotonic();
     for file in new_files {
-        let chunk_ids = send_file(&file).inspect_err(|error| {
+        let chunks = sender.send(&file).inspect_err(|error| {
             // Save progress, except at shutdown. If that fails too, the retry uses the previous partial list.
             if !matches!(error, Error::Cancelled) {
                 let _ = save_part(&base);
             }
         })?;
-        base.files.push(File {
-            file,
-            chunks: chunk_ids,
-        });
+        base.files.push(File { file, chunks });
         if env.clock.monotonic().saturating_sub(saved_at) > PART_INTERVAL {
             save_part(&base)?;
             saved_at = env.clock.monotonic();
         }
     }
+    // A prune may have removed chunks before `part` listed them. From here on, none does.
+    save_part(&base)?;
+    lease::wait_for_prunes(repository, env, limiter)?;
+    let stored = stored_chunks(repository)?;
+    let is_incomplete = |file: &&File| file.chunks.iter().any(|id| !stored.contains_key(id));
+    let incomplete: Vec<_> = base.files.iter().filter(is_incomplete).collect();
+    sender.uploaded.keep_only(stored);
+    for file in incomplete {
+        sender.send(&file.file)?;
+    }
     base.files.sort_by(|a, b| a.file.name.cmp(&b.file.name));
     repository.put(&name.object(), &base.encode())?;
-    repository.storage().remove(&[names::part(chain)])
+    // The backup is complete even if the destination permits no deletes. A prune removes a leftover.
+    let _ = repository.storage().remove(&[names::part(chain)]);
+    Ok(())
 }
 
 #[cfg(test)]

@@ -2,11 +2,14 @@
 
 use std::collections::HashSet;
 
+use firn_engine::SeqNo;
+
 use crate::base::{Base, read_chunk};
 use crate::catalog::{self, Chain, log_after};
+use crate::chain_info::ChainInfo;
 use crate::error::{Error, Result};
 use crate::log::Segment;
-use crate::names::BaseName;
+use crate::names::{self, BaseName};
 use crate::rate_limit::RateLimiter;
 use crate::repository::{ChunkId, Repository};
 use crate::upload::Progress;
@@ -91,10 +94,30 @@ impl Verifier<'_> {
         for base in &chain.bases {
             self.base(base)?;
         }
-        match chain.bases.first() {
-            Some(first) => self.log(first),
-            None => Ok(()),
+        // Read the descriptions before the log, which a server may be extending.
+        let mut promised = SeqNo::ZERO;
+        for name in [names::info(&chain.name), names::head(&chain.name)] {
+            let body = record_damage(&mut self.report, self.repository.get(&name))?.flatten();
+            let info = body.as_deref().and_then(ChainInfo::decode);
+            promised = info.map_or(promised, |info| promised.max(info.version));
         }
+        let Some(first) = chain.bases.first() else {
+            return Ok(());
+        };
+        let promised = chain
+            .bases
+            .iter()
+            .map(|base| base.version)
+            .fold(promised, SeqNo::max);
+        if let Some(last) = self.log(first)?.filter(|&last| last < promised) {
+            let (name, first) = (&chain.name, last.0 + 1);
+            let problem = format!(
+                "{name}: the log of the versions {first} to {} is missing",
+                promised.0
+            );
+            self.report.problems.push(problem);
+        }
+        Ok(())
     }
 
     fn base(&mut self, base: &BaseName) -> Result<()> {
@@ -128,7 +151,8 @@ impl Verifier<'_> {
         Ok(())
     }
 
-    fn log(&mut self, first: &BaseName) -> Result<()> {
+    /// Checks the log after `first`. Returns its last version, unless the last segment is damaged.
+    fn log(&mut self, first: &BaseName) -> Result<Option<SeqNo>> {
         let mut last = Some(first.version);
         for listed in log_after(self.repository, first)? {
             self.limiter.acquire(listed.len)?;
@@ -151,6 +175,6 @@ impl Verifier<'_> {
             // Gaps cannot be detected right after a damaged segment.
             last = found.map(|(_, end)| last.map_or(end, |last| last.max(end)));
         }
-        Ok(())
+        Ok(last)
     }
 }

@@ -13,9 +13,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use http::Uri;
 use http::uri::Scheme;
+use http::{HeaderValue, Uri};
 use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use tokio::net::TcpStream;
@@ -38,12 +39,28 @@ pub struct Timeouts {
     pub idle: Option<Duration>,
 }
 
+/// An HTTP proxy.
+#[derive(Clone, Debug)]
+pub struct Proxy {
+    /// The proxy's `http://` address.
+    pub address: Uri,
+    /// The value of `Proxy-Authorization`. The connector sends it for `https` only; add it to `http` requests.
+    pub authorization: Option<HeaderValue>,
+}
+
+/// Chooses proxies.
+pub trait ProxyRules: std::fmt::Debug + Send + Sync {
+    /// The proxy for requests to `target`, or `None` for a direct connection.
+    fn proxy_for(&self, target: &Uri) -> Option<Proxy>;
+}
+
 /// Opens a [`Stream`] to the host of a URI, with TLS if the scheme is `https`.
 #[derive(Clone, Debug)]
 pub struct Connector {
     tcp: HttpConnector,
     tls: Option<Arc<ClientConfig>>,
     timeouts: Timeouts,
+    proxies: Option<Arc<dyn ProxyRules>>,
 }
 
 impl Connector {
@@ -53,8 +70,60 @@ impl Connector {
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(timeouts.connect));
-        Self { tcp, tls, timeouts }
+        Self {
+            tcp,
+            tls,
+            timeouts,
+            proxies: None,
+        }
     }
+
+    /// Connects through the proxies that `rules` choose.
+    #[must_use]
+    pub fn with_proxies(self, rules: Arc<dyn ProxyRules>) -> Self {
+        Self {
+            proxies: Some(rules),
+            ..self
+        }
+    }
+}
+
+/// Opens a TCP connection that leads to `target`: directly, through a `CONNECT` tunnel for `https`, or to a proxy that
+/// forwards `http` requests.
+async fn connect(
+    mut tcp: HttpConnector,
+    target: Uri,
+    proxy: Option<Proxy>,
+    limit: Duration,
+) -> Result<TcpStream, Box<dyn Error + Send + Sync>> {
+    let Some(Proxy {
+        address,
+        authorization,
+    }) = proxy
+    else {
+        return Ok(tcp.call(target).await?.into_inner());
+    };
+    let failed = |error: &(dyn Error + 'static)| {
+        let cause = error
+            .source()
+            .map(|cause| format!(": {cause}"))
+            .unwrap_or_default();
+        format!("the proxy {address}: {error}{cause}")
+    };
+    if target.scheme() != Some(&Scheme::HTTPS) {
+        return Ok(tcp
+            .call(address.clone())
+            .await
+            .map_err(|error| failed(&error))?
+            .into_inner());
+    }
+    let mut tunnel = Tunnel::new(address.clone(), tcp);
+    if let Some(authorization) = authorization {
+        tunnel = tunnel.with_auth(authorization);
+    }
+    let opened = timeout(limit * 2, tunnel.call(target)).await;
+    let opened = opened.map_err(|_| failed(&timed_out("no tunnel within", limit * 2)))?;
+    Ok(opened.map_err(|error| failed(&error))?.into_inner())
 }
 
 impl Service<Uri> for Connector {
@@ -67,10 +136,15 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let connecting = self.tcp.call(uri.clone());
+        let proxy = self
+            .proxies
+            .as_ref()
+            .and_then(|rules| rules.proxy_for(&uri));
+        let is_forwarded = proxy.is_some() && uri.scheme() != Some(&Scheme::HTTPS);
+        let connecting = connect(self.tcp.clone(), uri.clone(), proxy, self.timeouts.connect);
         let (config, timeouts) = (self.tls.clone(), self.timeouts);
         Box::pin(async move {
-            let tcp = connecting.await?.into_inner();
+            let tcp = connecting.await?;
             let stream = if uri.scheme() == Some(&Scheme::HTTPS) {
                 let config = config.ok_or("https:// requires a TLS configuration")?;
                 let handshake = tls::handshake(config, &uri, tcp);
@@ -83,7 +157,9 @@ impl Service<Uri> for Connector {
             } else {
                 Either::Left(tcp)
             };
-            Ok(TokioIo::new(Stream::new(stream, timeouts.idle)))
+            let mut stream = Stream::new(stream, timeouts.idle);
+            stream.is_forwarded = is_forwarded;
+            Ok(TokioIo::new(stream))
         })
     }
 }

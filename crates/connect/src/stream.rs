@@ -24,6 +24,8 @@ pub struct Stream<T> {
     /// The peer no longer accepts data.
     peer_closed: bool,
     idle: Option<IdleTimer>,
+    /// The peer is a proxy, which needs the whole URI in each request.
+    pub(crate) is_forwarded: bool,
 }
 
 #[derive(Debug)]
@@ -40,6 +42,7 @@ impl<T> Stream<T> {
         Self {
             inner,
             peer_closed: false,
+            is_forwarded: false,
             idle: idle_timeout.map(|timeout| IdleTimer {
                 timeout,
                 deadline: Box::pin(sleep(timeout)),
@@ -147,7 +150,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Stream<T> {
 
 impl<T> Connection for Stream<T> {
     fn connected(&self) -> Connected {
-        Connected::new()
+        Connected::new().proxy(self.is_forwarded)
     }
 }
 

@@ -587,6 +587,15 @@ impl Db {
         self.core().keep_log(from, (max_bytes, others))
     }
 
+    /// With an external log, calls `hook` on a background thread before each flush. Until it returns, a restart would
+    /// replay the writes of that flush. Replaces the previous hook.
+    #[doc(hidden)]
+    pub fn set_flush_hook(&self, hook: Arc<dyn Fn() + Send + Sync>) {
+        if let Some(external) = &self.core().external {
+            *external.flush_hook.0.lock() = Some(hook);
+        }
+    }
+
     // ---- maintenance ----------------------------------------------------------------------------
 
     /// Writes all memtables to SSTables and waits for it.

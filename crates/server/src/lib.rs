@@ -6,7 +6,6 @@
 //! | [`credentials`] | secrets and users loaded from files |
 //! | [`cluster`] | the server's Raft node: identity, bootstrap, membership, discovery |
 //! | [`backup`] | continuous backups |
-//! | `restore_test` | test restores of the newest backup |
 //! | [`http`] | the HTTP front end: routes, headers, bodies |
 //! | [`dialect`] | the HTTP APIs of older stores |
 //! | [`grpc`] | the gRPC front end, on the HTTP port: methods, messages, statuses |
@@ -26,7 +25,7 @@
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `blocking`, `net::socket`, `drain`,
 //! `config`, `credentials`, `net::bind_policy`, `telemetry`, `logging`, `net::stream`, `net::handshake`,
-//! `cluster`, `net::input_buffer`, `net::timeouts`, `process`, `restore_test`, `backup`, `metrics`, `net::listen`,
+//! `cluster`, `net::input_buffer`, `net::timeouts`, `process`, `backup`, `metrics`, `net::listen`,
 //! `health`, `http`, `cluster::bootstrap`, `cluster::join`, `dialect`, `grpc`, `http2`, `resp`, `tasks`, `serve`.
 #![recursion_limit = "256"]
 #![deny(missing_docs)]
@@ -47,7 +46,6 @@ pub mod metrics;
 pub mod net;
 mod process;
 pub mod resp;
-mod restore_test;
 pub mod serve;
 mod tasks;
 pub mod telemetry;

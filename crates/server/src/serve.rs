@@ -32,11 +32,13 @@ use crate::resp;
 use crate::serve::accept::{
     Builders, HttpListener, accept, connection_runtime, move_to, serve_connection, too_many,
 };
+use crate::serve::dir_guard::GuardedFs;
 use crate::serve::node::node_failed;
 use crate::serve::signals::reload_on_sighup;
 use crate::tasks;
 
 mod accept;
+mod dir_guard;
 mod error;
 mod node;
 mod signals;
@@ -54,6 +56,10 @@ const BACKGROUND_THREADS: usize = 2;
 /// Time for connections to close after they are aborted.
 const ABORT_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// Longest time for the upload of the remaining backup log at shutdown. With the default `drain_timeout`, the server
+/// then stops within the minute that the systemd unit allows.
+const FINAL_UPLOAD_TIMEOUT: Duration = Duration::from_secs(40);
+
 /// A server that listens but does not accept yet.
 #[derive(Debug)]
 pub struct Server {
@@ -66,6 +72,7 @@ pub struct Server {
     resp: Option<resp::RespFrontend>,
     tls: Option<Arc<Tls>>,
     backups: Option<Arc<Backups>>,
+    dir_guard: Arc<GuardedFs>,
     connection_threads: ConnectionThreads,
 }
 
@@ -123,7 +130,7 @@ impl Server {
         }
         tasks::spawn_all(&self.frontend, &stopping);
         if let Some(backups) = &self.backups {
-            backups.start(&stopping);
+            backups.start(&self.frontend.metrics.tasks, &stopping);
         }
         let timeouts = self.config.timeouts();
         let mut builder = http1::Builder::new();
@@ -155,6 +162,8 @@ impl Server {
         tokio::pin!(shutdown);
         let failed = node_failed(self.cluster.clone());
         tokio::pin!(failed);
+        let replaced = Arc::clone(&self.dir_guard).replaced();
+        tokio::pin!(replaced);
         let mut failure = None;
         let mut first_listener = 0;
         loop {
@@ -166,6 +175,10 @@ impl Server {
                     // Exit, because only a restart by the supervisor can recover the node.
                     tracing::error!("this node has failed and is shutting down: {reason}");
                     failure = Some(reason);
+                    break;
+                }
+                reason = &mut replaced => {
+                    tracing::error!("shutting down: {reason}");
                     break;
                 }
                 accepted = accept(&self.listeners, first_listener) => accepted,
@@ -201,6 +214,7 @@ impl Server {
             cluster,
             listeners,
             backups,
+            dir_guard,
             ..
         } = self;
         tracing::info!("draining");
@@ -240,8 +254,8 @@ impl Server {
                 tracing::error!("a thread that serves connections is stuck; stopping without it");
             }
         }
-        if let Some(backups) = backups {
-            backups.finish(Duration::from_secs(10)).await;
+        if let Some(backups) = &backups {
+            Arc::clone(backups).finish(FINAL_UPLOAD_TIMEOUT).await;
         }
         let task_core = core.clone();
         let removal = tokio::task::spawn_blocking(move || task_core.remove_temp_checkpoints());
@@ -250,19 +264,28 @@ impl Server {
         }
         // Data that is not flushed in time is recovered from the log.
         let remaining = config.drain_timeout.saturating_sub(draining.elapsed());
-        if let Some(cluster) = cluster {
-            let closed = cluster.close(remaining).await;
-            if let Some(reason) = failure {
-                return Err(ServeError::NodeFailed(reason));
-            }
-            closed?;
+        let closed = if let Some(cluster) = cluster {
+            cluster.close(remaining).await.map_err(ServeError::from)
         } else {
             let closing = tokio::task::spawn_blocking(move || {
                 let synced = core.engine().sync();
                 core.engine().close_within(remaining).and(synced)
             });
-            closing.await.map_err(io::Error::other)??;
+            closing
+                .await
+                .map_err(io::Error::other)?
+                .map_err(ServeError::from)
+        };
+        if let Some(backups) = backups {
+            backups.close();
         }
+        if let Some(reason) = dir_guard.failure() {
+            return Err(ServeError::DirectoryReplaced(reason));
+        }
+        if let Some(reason) = failure {
+            return Err(ServeError::NodeFailed(reason));
+        }
+        closed?;
         tracing::info!("stopped");
         Ok(())
     }

@@ -147,6 +147,10 @@ impl Directory {
 }
 
 impl Storage for Directory {
+    fn concurrency(&self) -> usize {
+        4
+    }
+
     fn put(&self, name: &str, bytes: Vec<u8>) -> Result<()> {
         let path = self.target(name)?;
         let temp_path = self.write_temp_file(&bytes)?;

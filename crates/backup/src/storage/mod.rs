@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use firn_io::Env;
 
-use crate::error::Result;
+use crate::error::{Error, Result};
 
 pub mod cloud;
 pub mod dir;
@@ -25,10 +25,31 @@ pub(crate) const OBJECT_MAGIC: &[u8; 8] = b"FIRNOBJ\0";
 /// # Errors
 /// The address is invalid, or credentials are missing.
 pub fn open(env: &Env, location: &str, variables: &[(String, String)]) -> Result<Arc<dyn Storage>> {
+    check_location(location)?;
     match location.contains("://") {
         true => cloud::open(location, variables),
         false => Ok(dir::Directory::at(env, Path::new(location))),
     }
+}
+
+/// Rejects a location that would be taken for a relative directory but looks like a mistyped address, such as
+/// `s3:bucket/path` or `host:/path`.
+///
+/// # Errors
+/// It is such a location.
+pub fn check_location(location: &str) -> Result<()> {
+    let first = location.split('/').next().unwrap_or_default();
+    let lacks_colon = ["s3//", "gs//", "az//"]
+        .iter()
+        .any(|start| location.to_ascii_lowercase().starts_with(start));
+    let is_mistyped = first.contains(':') || lacks_colon;
+    if location.contains("://") || !is_mistyped {
+        return Ok(());
+    }
+    Err(Error::Usage(format!(
+        "`{location}` is not a valid destination: write s3://bucket/path, gs://bucket/path, az://container/path, or \
+         the path of a mounted directory. For a local directory with this name, write ./{location}"
+    )))
 }
 
 /// Whether `name` is, or is inside, something that file systems and desktops put at the top of an otherwise empty
@@ -99,4 +120,7 @@ pub trait Storage: Send + Sync + Debug {
     /// # Errors
     /// As [`put`](Self::put).
     fn remove(&self, names: &[String]) -> Result<()>;
+
+    /// How many concurrent reads are worthwhile.
+    fn concurrency(&self) -> usize;
 }

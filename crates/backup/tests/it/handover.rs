@@ -1,15 +1,26 @@
 //! Log uploads during leader changes, and the boundary between two chains.
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use firn_backup::catalog;
 use firn_backup::failover::{BackupRole, HANDOVER_PERIOD};
-use firn_backup::shipper::Store as _;
+use firn_backup::names;
+use firn_backup::records::RecordStore as _;
+use firn_backup::shipper::Notice;
+use firn_io::fs::mem::CrashMode;
 
-use crate::harness::{Harness, state};
+use crate::harness::{Harness, at, latest, settings};
 use crate::maintenance::{put, send};
 
-const NEW_LEADER: BackupRole = BackupRole::Uploader { is_new: true };
+const LEADER: BackupRole = BackupRole::Uploader { has_peers: true };
+
+fn follower(term: u64) -> BackupRole {
+    BackupRole::Follower {
+        term,
+        has_leader: true,
+    }
+}
 
 fn backed_up() -> Harness {
     let harness = Harness::new(1, None);
@@ -21,8 +32,7 @@ fn backed_up() -> Harness {
 /// A node whose own log starts long after the end of the uploaded log.
 fn node_with_log_gap() -> Harness {
     let harness = backed_up();
-    *harness.store.role.lock() = BackupRole::Idle;
-    harness.shipper.send_log(true).unwrap();
+    chains_after(&harness, follower(1));
     for at in 0..3_000 {
         put(&harness, &format!("key{at}"));
     }
@@ -30,10 +40,10 @@ fn node_with_log_gap() -> Harness {
     harness
 }
 
-/// Uploads the log in the given role. Returns the resulting number of chains.
+/// Checks for log uploads once in the given role. Returns the resulting number of chains.
 fn chains_after(harness: &Harness, role: BackupRole) -> usize {
     *harness.store.role.lock() = role;
-    harness.shipper.send_log(true).unwrap();
+    harness.shipper.send_log(false).unwrap();
     catalog::chains(&harness.repository(None)).unwrap().len()
 }
 
@@ -44,133 +54,152 @@ fn outage(harness: &Harness, role: BackupRole) {
         .storage
         .failure_percent
         .store(100, Ordering::Relaxed);
-    assert!(harness.shipper.send_log(true).is_err());
+    assert!(harness.shipper.send_log(false).is_err());
     harness.clock.advance(4 * HANDOVER_PERIOD);
     harness.storage.failure_percent.store(0, Ordering::Relaxed);
 }
 
 fn restore_matches_database(harness: &Harness) -> bool {
-    let (found, _) = harness
-        .restored_at(&harness.repository(None), harness.now_ms())
-        .unwrap();
-    found == state(&harness.db(), harness.now_ms())
+    harness
+        .restored(&harness.repository(None), latest())
+        .unwrap()
+        .0
+        == harness.state()
 }
 
 #[test]
 fn repeated_elections_do_not_stop_backups() {
     let harness = node_with_log_gap();
     for role in [
-        NEW_LEADER,
-        BackupRole::Helper,
-        NEW_LEADER,
-        BackupRole::Helper,
+        LEADER,
+        follower(3),
+        LEADER,
+        follower(5),
+        LEADER,
+        follower(7),
     ] {
         assert_eq!(chains_after(&harness, role), 1);
-        harness.clock.advance(HANDOVER_PERIOD / 3);
+        harness.clock.advance(HANDOVER_PERIOD / 6);
     }
-    assert_eq!(harness.shipper.status().broken_chains, 0);
-    assert_eq!(chains_after(&harness, NEW_LEADER), 2);
-    assert_eq!(harness.shipper.status().broken_chains, 1);
+    assert_eq!(harness.shipper.take_notices(), []);
+    assert_eq!(chains_after(&harness, LEADER), 2);
+    assert_eq!(harness.shipper.take_notices(), [Notice::Gap]);
 }
 
 #[test]
 fn a_new_leader_waits_for_the_others_after_an_outage() {
     let harness = node_with_log_gap();
-    assert_eq!(chains_after(&harness, NEW_LEADER), 1);
-    outage(&harness, NEW_LEADER);
-    let leader = BackupRole::Uploader { is_new: false };
-    for _ in 0..3 {
-        assert_eq!(chains_after(&harness, leader), 1);
+    assert_eq!(chains_after(&harness, LEADER), 1);
+    outage(&harness, LEADER);
+    for _ in 0..2 {
+        assert_eq!(chains_after(&harness, LEADER), 1);
         harness.clock.advance(HANDOVER_PERIOD / 3);
     }
-    assert_eq!(chains_after(&harness, leader), 2);
+    assert_eq!(chains_after(&harness, LEADER), 2);
 }
 
 #[test]
-fn a_follower_uploads_until_it_has_reached_the_storage() {
+fn a_follower_uploads_only_when_the_leader_may_not() {
     let harness = backed_up();
     put(&harness, "b");
-    outage(&harness, BackupRole::Helper);
-    assert_eq!(chains_after(&harness, BackupRole::Idle), 1);
-    assert!(restore_matches_database(&harness));
+    outage(&harness, follower(2));
+    assert_eq!(chains_after(&harness, follower(2)), 1);
+    assert!(
+        restore_matches_database(&harness),
+        "after an election, until it has reached the destination"
+    );
     put(&harness, "c");
-    assert_eq!(chains_after(&harness, BackupRole::Idle), 1);
+    chains_after(&harness, follower(2));
     assert!(
         !restore_matches_database(&harness),
         "only the leader uploads later writes"
     );
+    chains_after(
+        &harness,
+        BackupRole::Follower {
+            term: 2,
+            has_leader: false,
+        },
+    );
+    assert!(restore_matches_database(&harness), "without a leader");
+    put(&harness, "d");
+    harness
+        .store
+        .write_record(b"wanted", &1_u64.to_le_bytes(), false)
+        .unwrap();
+    chains_after(&harness, follower(2));
+    assert!(
+        restore_matches_database(&harness),
+        "at the leader's request"
+    );
+}
+
+/// Another node with the same log has uploaded many small segments, which the leader finds one upload later.
+#[test]
+fn a_leader_catches_up_with_the_segments_of_another_node_at_once() {
+    let leader = backed_up();
+    let other = leader.beside(leader.disk.crash(1, CrashMode::KeepAll), 2, settings());
+    for at in 0..30 {
+        for node in [&leader, &other] {
+            node.db()
+                .put(format!("key{at}").as_bytes(), b"same")
+                .unwrap();
+            node.shipper.capture().unwrap();
+        }
+        other.shipper.send_log(true).unwrap();
+    }
+    put(&leader, "last");
+    for _ in 0..2 {
+        chains_after(&leader, LEADER);
+        leader.clock.advance(Duration::from_secs(5));
+    }
+    assert!(restore_matches_database(&leader));
+    assert_eq!(chains_after(&leader, LEADER), 1);
 }
 
 #[test]
 fn a_late_helper_does_not_extend_an_abandoned_chain() {
     let harness = backed_up();
+    let earlier_state = harness.state();
     put(&harness, "b");
-    let earlier_state = state(&harness.db(), harness.now_ms());
-    outage(&harness, BackupRole::Helper);
+    outage(&harness, follower(2));
+    let marker = format!("there\n{}", names::chain(harness.now_ms(), 7));
     harness
         .store
-        .set_chain_marker(b"there\nchains/another")
+        .write_record(b"note", marker.as_bytes(), false)
         .unwrap();
     put(&harness, "c");
-    assert_eq!(chains_after(&harness, BackupRole::Idle), 1);
-    assert_eq!(
-        harness
-            .restored_at(&harness.repository(None), harness.now_ms())
-            .unwrap()
-            .0,
-        earlier_state
-    );
+    assert_eq!(chains_after(&harness, follower(2)), 1);
+    harness.assert_restores(latest(), &earlier_state);
     // The leader that started the other chain uploaded nothing, so the next leader does not wait.
-    assert_eq!(chains_after(&harness, NEW_LEADER), 2);
+    assert_eq!(chains_after(&harness, LEADER), 2);
 }
 
 #[test]
 fn the_log_is_uploaded_before_the_next_base() {
     let harness = backed_up();
     put(&harness, "b");
-    let (at_ms, earlier_state) = (
-        harness.now_ms() - 500,
-        state(&harness.db(), harness.now_ms()),
-    );
+    let (at_ms, earlier_state) = (harness.now_ms() - 500, harness.state());
     put(&harness, "c");
     harness.shipper.send_base(true).unwrap();
     // The store is lost here.
-    assert_eq!(
-        harness
-            .restored_at(&harness.repository(None), at_ms)
-            .unwrap()
-            .0,
-        earlier_state
-    );
+    harness.assert_restores(at(at_ms), &earlier_state);
 }
 
 #[test]
 fn a_restore_point_before_the_first_base_of_a_new_chain_does_not_use_the_old_chain() {
     let harness = backed_up();
     // The store forgets its chain after its whole log is uploaded, so the next chain starts without a gap.
-    harness.store.set_chain_marker(b"").unwrap();
+    harness.store.write_record(b"note", b"", false).unwrap();
     harness.shipper.send_log(true).unwrap();
-    chains_after(&harness, BackupRole::Idle);
-    let (idle_ms, idle) = (
-        harness.now_ms() + 500,
-        state(&harness.db(), harness.now_ms()),
-    );
-    harness.clock.advance(HANDOVER_PERIOD);
-    assert_eq!(chains_after(&harness, NEW_LEADER), 2);
+    chains_after(&harness, follower(2));
+    let (idle_ms, idle) = (harness.now_ms() + 30_000, harness.state());
+    harness.clock.advance(Duration::from_secs(60));
+    assert_eq!(chains_after(&harness, LEADER), 2);
     put(&harness, "b");
     let at_ms = harness.now_ms() - 500;
     put(&harness, "c");
     send(&harness);
-    let error = harness
-        .restored_at(&harness.repository(None), at_ms)
-        .unwrap_err()
-        .to_string();
-    assert!(error.contains("have a gap between"), "{error}");
-    assert_eq!(
-        harness
-            .restored_at(&harness.repository(None), idle_ms)
-            .unwrap()
-            .0,
-        idle
-    );
+    harness.assert_refused(at(at_ms), "have a gap between");
+    harness.assert_restores(at(idle_ms), &idle);
 }

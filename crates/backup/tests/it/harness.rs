@@ -6,16 +6,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use firn_backup::choice::{Plan, Request, choose};
 use firn_backup::failover::BackupRole;
-use firn_backup::names::BaseName;
 use firn_backup::prune::Retention;
 use firn_backup::rate_limit::RateLimiter;
-use firn_backup::restore::{RestorePoint, restore};
-use firn_backup::shipper::{Settings, Shipper, Store};
+use firn_backup::records::{NAMESPACE, RecordStore};
+use firn_backup::restore::{RestorePoint, Transfer, restore};
+use firn_backup::shipper::{Backlog, Settings, Shipper, Store};
 use firn_backup::storage::dir::Directory;
 use firn_backup::storage::{ObjectInfo, Storage};
-use firn_backup::{Error, Repository, Result, catalog};
-use firn_engine::{Db, Options, ScanOptions, SeqNo, WriteBatch, WriteOptions};
+use firn_backup::{Error, Repository, Result};
+use firn_engine::{Db, Options, ScanOptions, SeqNo};
 use firn_io::Env;
 use firn_io::clock::{Clock, ManualClock};
 use firn_io::exec::ThreadPool;
@@ -24,12 +25,9 @@ use firn_io::rng::{Rng, SeededEntropy};
 use parking_lot::Mutex;
 
 pub(crate) const START_MS: u64 = 1_800_000_000_000;
-/// The namespace of the chain marker. Restored stores have none.
-const MARKER_NAMESPACE: &str = "\u{1}notes";
 pub(crate) const SECRET: &[u8] = b"a secret of a test, long enough";
 
 /// A destination that fails randomly, before or after it executes a call.
-#[derive(Debug)]
 pub(crate) struct Flaky {
     inner: Arc<dyn Storage>,
     rng: Mutex<Rng>,
@@ -38,12 +36,27 @@ pub(crate) struct Flaky {
     written: Mutex<BTreeMap<String, u64>>,
     /// Percentage of calls that fail.
     pub(crate) failure_percent: AtomicU64,
+    /// Sees the kind and the object of each call first, and may reject it.
+    pub(crate) rule: Mutex<Option<Rule>>,
+}
+
+pub(crate) type Rule = Arc<dyn Fn(&str, &str) -> Result<()> + Send + Sync>;
+
+impl std::fmt::Debug for Flaky {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.inner.fmt(f)
+    }
 }
 
 impl Flaky {
     fn record_write(&self, name: &str) {
         let now_ms = self.clock.unix_ms();
         self.written.lock().insert(name.into(), now_ms);
+    }
+
+    fn check(&self, kind: &str, name: &str) -> Result<()> {
+        let rule = self.rule.lock().clone();
+        rule.map_or(Ok(()), |rule| rule(kind, name))
     }
 
     fn attempt<T>(&self, call: impl FnOnce() -> Result<T>) -> Result<T> {
@@ -63,16 +76,19 @@ impl Flaky {
 
 impl Storage for Flaky {
     fn put(&self, name: &str, bytes: Vec<u8>) -> Result<()> {
+        self.check("put", name)?;
         self.record_write(name);
         self.attempt(|| self.inner.put(name, bytes))
     }
 
     fn create(&self, name: &str, bytes: Vec<u8>) -> Result<bool> {
+        self.check("put", name)?;
         self.record_write(name);
         self.attempt(|| self.inner.create(name, bytes))
     }
 
     fn get(&self, name: &str) -> Result<Option<Vec<u8>>> {
+        self.check("get", name)?;
         self.attempt(|| self.inner.get(name))
     }
 
@@ -101,7 +117,15 @@ impl Storage for Flaky {
     }
 
     fn remove(&self, names: &[String]) -> Result<()> {
+        names
+            .iter()
+            .try_for_each(|name| self.check("remove", name))?;
         self.attempt(|| self.inner.remove(names))
+    }
+
+    /// The failures depend only on the seed if the calls are sequential.
+    fn concurrency(&self) -> usize {
+        1
     }
 }
 
@@ -112,36 +136,23 @@ pub(crate) struct BackupSource {
     pub(crate) role: Mutex<BackupRole>,
 }
 
-impl Store for BackupSource {
+impl RecordStore for BackupSource {
     fn db(&self) -> Db {
         self.db.lock().clone()
     }
 
+    fn write_record(&self, key: &[u8], value: &[u8], if_absent: bool) -> Result<()> {
+        self.db().write_record(key, value, if_absent)
+    }
+}
+
+impl Store for BackupSource {
     fn role(&self) -> BackupRole {
         *self.role.lock()
     }
 
-    fn time_ms(&self) -> u64 {
-        self.clock.unix_ms()
-    }
-
-    fn chain_marker(&self) -> Result<Option<Vec<u8>>> {
-        let db = self.db();
-        let Ok(namespace) = db.namespace(MARKER_NAMESPACE) else {
-            return Ok(None);
-        };
-        Ok(db
-            .get_in(&namespace, b"chain")?
-            .map(|marker| marker.into_vec()))
-    }
-
-    fn set_chain_marker(&self, marker: &[u8]) -> Result<()> {
-        let db = self.db();
-        let namespace = db.namespace_or_create(MARKER_NAMESPACE)?;
-        let mut batch = WriteBatch::new();
-        batch.put(&namespace, b"chain", marker)?;
-        db.write(batch, &WriteOptions::sync())?;
-        Ok(())
+    fn expiry_time_ms(&self) -> Option<u64> {
+        Some(self.clock.unix_ms())
     }
 }
 
@@ -152,7 +163,37 @@ pub(crate) struct Harness {
     pub(crate) storage: Arc<Flaky>,
     pub(crate) store: Arc<BackupSource>,
     pub(crate) shipper: Shipper,
+    settings: Settings,
     seed: u64,
+}
+
+pub(crate) const STANDALONE: BackupRole = BackupRole::Uploader { has_peers: false };
+
+pub(crate) fn settings() -> Settings {
+    Settings {
+        destination: "there".into(),
+        home: "here".into(),
+        former_home: None,
+        lag: Duration::from_secs(10),
+        log_bytes: (1 << 20, 0),
+        every: Duration::from_secs(3_600),
+        copy_dir: "/db.checkpoints/.backup".into(),
+        backlog: Backlog::TimesFile("/db.times".into()),
+        keep: Retention::default(),
+    }
+}
+
+/// The request for the state at `at_ms`.
+pub(crate) fn at(at_ms: u64) -> Request<'static> {
+    Request {
+        at_ms: Some(at_ms),
+        ..Request::default()
+    }
+}
+
+/// The request for the latest state.
+pub(crate) fn latest() -> Request<'static> {
+    Request::default()
 }
 
 pub(crate) fn env(disk: &MemFs, clock: &Arc<ManualClock>, seed: u64) -> Env {
@@ -187,7 +228,7 @@ pub(crate) fn state(db: &Db, now_ms: u64) -> State {
     for namespace in db
         .namespaces()
         .iter()
-        .filter(|namespace| namespace.name() != MARKER_NAMESPACE)
+        .filter(|namespace| namespace.name() != NAMESPACE)
     {
         // Record empty namespaces too.
         state.insert((namespace.name().into(), Vec::new()), Default::default());
@@ -220,12 +261,33 @@ impl Harness {
         seed: u64,
         secret: Option<&'static [u8]>,
     ) -> Self {
+        Self::with(settings(), (disk, repository_disk), clock, seed, secret)
+    }
+
+    /// Opens another store that shares this one's destination and clock.
+    pub(crate) fn beside(&self, disk: MemFs, seed: u64, settings: Settings) -> Self {
+        Self::with(
+            settings,
+            (disk, self.repository_disk.clone()),
+            Arc::clone(&self.clock),
+            seed,
+            None,
+        )
+    }
+
+    pub(crate) fn with(
+        settings: Settings,
+        (disk, repository_disk): (MemFs, MemFs),
+        clock: Arc<ManualClock>,
+        seed: u64,
+        secret: Option<&'static [u8]>,
+    ) -> Self {
         let node_env = env(&disk, &clock, seed);
         let db = Db::open_with(node_env.clone(), "/db", options()).unwrap();
         let store = Arc::new(BackupSource {
             db: Mutex::new(db),
             clock: Arc::clone(&clock),
-            role: Mutex::new(BackupRole::Uploader { is_new: false }),
+            role: Mutex::new(STANDALONE),
         });
         let storage = Arc::new(Flaky {
             inner: Directory::at(&env(&repository_disk, &clock, !seed), Path::new("/backups")),
@@ -233,20 +295,19 @@ impl Harness {
             clock: Arc::clone(&clock),
             written: Mutex::default(),
             failure_percent: AtomicU64::new(0),
+            rule: Mutex::default(),
         });
-        let settings = Settings {
-            destination: "there".into(),
-            lag: Duration::from_secs(10),
-            log_bytes: (1 << 20, 0),
-            every: Duration::from_secs(3_600),
-            copy_dir: "/db.checkpoints/.backup".into(),
-            times_file: Some("/db.times".into()),
-            keep: Retention::default(),
-        };
         let shared_storage = Arc::clone(&storage);
         let open = move |is_new| Repository::open(Arc::clone(&shared_storage) as _, secret, is_new);
         let (source, rate_limiter) = (Arc::clone(&store) as _, limiter(&clock));
-        let shipper = Shipper::new(node_env, source, settings, rate_limiter, Box::new(open));
+        let shipper = Shipper::new(
+            node_env,
+            source,
+            settings.clone(),
+            rate_limiter,
+            Box::new(open),
+        )
+        .unwrap();
         Self {
             disk,
             clock,
@@ -254,6 +315,7 @@ impl Harness {
             storage,
             store,
             shipper,
+            settings,
             seed,
         }
     }
@@ -272,7 +334,13 @@ impl Harness {
         let (repository_disk, clock) = (self.repository_disk.clone(), Arc::clone(&self.clock));
         // The old instance closes on the old disk, which the new one does not see.
         drop(self.db().close());
-        Self::on(disk, repository_disk, clock, self.seed + 1, secret)
+        Self::with(
+            self.settings,
+            (disk, repository_disk),
+            clock,
+            self.seed + 1,
+            secret,
+        )
     }
 
     pub(crate) fn repository(&self, secret: Option<&[u8]>) -> Repository {
@@ -280,60 +348,108 @@ impl Harness {
         Repository::open(Arc::clone(&self.storage) as _, secret, false).unwrap()
     }
 
-    /// Restores a point in time onto a new disk.
-    fn restore(
-        &self,
-        repository: &Repository,
-        bases: &[BaseName],
-        at_ms: Option<u64>,
-    ) -> Result<(MemFs, RestorePoint)> {
-        let disk = MemFs::new();
-        let done = restore(
-            repository,
-            &env(&disk, &self.clock, 5),
-            (bases, at_ms),
-            (Path::new("/db"), &options()),
-            &limiter(&self.clock),
-            &|_| {},
-            &mut |db, _| Ok(db.drop_namespace(MARKER_NAMESPACE)?),
-        )?;
-        Ok((disk, done))
+    pub(crate) fn env(&self) -> Env {
+        env(&self.disk, &self.clock, self.now_ms())
     }
 
-    /// Restores a point in time and returns the disk, for starting a server on it.
+    /// Carries out a plan into `/db` on `disk`.
+    pub(crate) fn restore_onto(
+        &self,
+        disk: &MemFs,
+        repository: &Repository,
+        plan: &Plan,
+    ) -> Result<RestorePoint> {
+        let transfer = Transfer {
+            limiter: &limiter(&self.clock),
+            max_requests: 1,
+            on_progress: &|_| {},
+        };
+        let target = (Path::new("/db"), &options());
+        restore(
+            repository,
+            &env(disk, &self.clock, 5),
+            plan,
+            target,
+            transfer,
+            &mut |_, _| Ok(()),
+        )
+    }
+
+    /// Restores a request and returns the disk, for starting a server on it.
     pub(crate) fn restored_disk(
         &self,
         repository: &Repository,
-        bases: &[BaseName],
-        at_ms: Option<u64>,
+        request: Request<'_>,
     ) -> Result<MemFs> {
-        Ok(self.restore(repository, bases, at_ms)?.0)
+        let disk = MemFs::new();
+        self.restore_onto(&disk, repository, &choose(repository, &request)?)?;
+        Ok(disk)
     }
 
-    /// Restores a point in time and returns the store's contents.
-    pub(crate) fn restored(
-        &self,
-        repository: &Repository,
-        bases: &[BaseName],
-        at_ms: Option<u64>,
-    ) -> Result<(State, RestorePoint)> {
-        let (disk, done) = self.restore(repository, bases, at_ms)?;
-        let env = env(&disk, &self.clock, 5);
-        let db = Db::open_with(env, "/db", options()).unwrap();
+    /// The contents of the closed database on `disk`.
+    pub(crate) fn state_on(&self, disk: &MemFs) -> State {
+        let db = Db::open_with(env(disk, &self.clock, 5), "/db", options()).unwrap();
         assert!(db.verify().unwrap().problems.is_empty());
         let found = state(&db, self.now_ms());
         db.close().unwrap();
-        Ok((found, done))
+        found
     }
 
-    /// Returns the restored contents at `at_ms`, choosing the bases automatically.
+    /// Restores a request and returns the store's contents. The restore point also has the plan's warnings.
+    pub(crate) fn restored(
+        &self,
+        repository: &Repository,
+        request: Request<'_>,
+    ) -> Result<(State, RestorePoint)> {
+        let (disk, plan) = (MemFs::new(), choose(repository, &request)?);
+        let mut point = self.restore_onto(&disk, repository, &plan)?;
+        point.warnings.extend(plan.warnings);
+        Ok((self.state_on(&disk), point))
+    }
+
+    /// Returns the restored contents at `at_ms`.
     pub(crate) fn restored_at(
         &self,
         repository: &Repository,
         at_ms: u64,
     ) -> Result<(State, RestorePoint)> {
-        let bases = catalog::choose(repository, Some(at_ms), None)?;
-        self.restored(repository, &bases, Some(at_ms))
+        self.restored(repository, at(at_ms))
+    }
+
+    /// The contents of the running store.
+    pub(crate) fn state(&self) -> State {
+        state(&self.db(), self.now_ms())
+    }
+
+    /// Lets time pass while the server runs.
+    pub(crate) fn run_for(&self, time: Duration) {
+        let step = Duration::from_secs(100);
+        for _ in 0..time.as_millis().div_ceil(step.as_millis()) {
+            self.clock.advance(step.min(time));
+            self.shipper.capture().unwrap();
+            self.shipper.send_log(false).unwrap();
+        }
+    }
+
+    /// Checks that a request is refused with an error that contains `part`.
+    #[track_caller]
+    pub(crate) fn assert_refused(&self, request: Request<'_>, part: &str) {
+        match self.restored(&self.repository(None), request) {
+            Err(error) => assert!(error.to_string().contains(part), "{error}"),
+            Ok((_, point)) => panic!("restored {point:?}"),
+        }
+    }
+
+    /// Checks that a request restores `expected`.
+    #[track_caller]
+    pub(crate) fn assert_restores(&self, request: Request<'_>, expected: &State) {
+        let (found, point) = self.restored(&self.repository(None), request).unwrap();
+        assert!(
+            found.keys().eq(expected.keys()),
+            "{point:?}: {:?}",
+            found.keys()
+        );
+        assert!(found == *expected, "{point:?}");
     }
 }
 

@@ -4,6 +4,10 @@
 mod handover;
 mod harness;
 mod maintenance;
+mod model;
 mod ownership;
 mod point_in_time;
+mod resume;
+mod stores;
+mod times;
 mod upload;

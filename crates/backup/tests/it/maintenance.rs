@@ -5,20 +5,21 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use firn_backup::failover::BackupRole;
-use firn_backup::prune::{Retention, prune};
+use firn_backup::prune::{Retention, Scope, prune};
 use firn_backup::storage::{ObjectInfo, Storage as _};
 use firn_backup::verify::verify;
 use firn_backup::{Error, Repository, catalog};
 use firn_io::fs::Fs as _;
 use firn_io::fs::mem::CrashMode;
 
-use crate::harness::{Harness, SECRET, limiter, state};
+use crate::harness::{Harness, SECRET, STANDALONE, at, latest, limiter, state};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
 pub(crate) fn put(harness: &Harness, key: &str) {
+    harness.shipper.capture().unwrap();
     harness.db().put(key.as_bytes(), &[7; 900]).unwrap();
-    harness.shipper.sample_time();
+    harness.shipper.capture().unwrap();
     harness.clock.advance(Duration::from_secs(1));
 }
 
@@ -26,11 +27,11 @@ pub(crate) fn put(harness: &Harness, key: &str) {
 pub(crate) fn send(harness: &Harness) {
     harness.shipper.send_log(true).unwrap();
     // A real server samples the time continuously.
-    harness.shipper.sample_time();
+    harness.shipper.capture().unwrap();
     harness.shipper.send_base(true).unwrap();
 }
 
-fn names(repository: &Repository, folder: &str) -> Vec<String> {
+pub(crate) fn names(repository: &Repository, folder: &str) -> Vec<String> {
     let mut names = Vec::new();
     let mut each = |listed: ObjectInfo| {
         names.push(listed.name);
@@ -55,7 +56,7 @@ fn pruning_keeps_the_oldest_restore_point_of_the_retention_period() {
                 .unwrap();
         }
         states.push((harness.now_ms(), state(&harness.db(), harness.now_ms())));
-        harness.clock.advance(HOUR);
+        harness.run_for(HOUR);
     }
     let repository = harness.repository(None);
     let keep = Retention {
@@ -63,19 +64,22 @@ fn pruning_keeps_the_oldest_restore_point_of_the_retention_period() {
         count: 1,
     };
     let now_ms = harness.now_ms();
-    let dry_run = prune(&repository, &keep, now_ms, true).unwrap();
+    let dry_run = prune(&repository, &harness.env(), &keep, Scope::All, true).unwrap();
     let before = names(&repository, "chains").len();
     assert!(
         dry_run.bases == 5 && dry_run.logs > 50 && dry_run.chunks > 3,
         "{dry_run:?}"
     );
-    assert_eq!(prune(&repository, &keep, now_ms, false).unwrap(), dry_run);
+    assert_eq!(
+        prune(&repository, &harness.env(), &keep, Scope::All, false).unwrap(),
+        dry_run
+    );
     assert_eq!(
         names(&repository, "chains").len() as u64,
         before as u64 - dry_run.bases - dry_run.logs
     );
     assert_eq!(
-        prune(&repository, &keep, now_ms, false).unwrap(),
+        prune(&repository, &harness.env(), &keep, Scope::All, false).unwrap(),
         Default::default()
     );
     let report = verify(&repository, &limiter(&harness.clock), &|_| {}).unwrap();
@@ -129,8 +133,8 @@ fn damage_is_found_and_never_restored() {
     put(&harness, "log");
     harness.shipper.send_log(true).unwrap();
     let repository = harness.repository(None);
-    let base = catalog::choose(&repository, None, None).unwrap();
-    let later_segments = catalog::log_after(&repository, &base[0]).unwrap();
+    let base = &catalog::chains(&repository).unwrap()[0].bases[0];
+    let later_segments = catalog::log_after(&repository, base).unwrap();
     let later_segments: Vec<_> = later_segments
         .into_iter()
         .map(|listed| listed.name)
@@ -156,9 +160,14 @@ fn damage_is_found_and_never_restored() {
                     report.problems.iter().any(|detail| detail.contains(&name)),
                     "{name}: {report:?}"
                 );
-                let restored = harness.restored(&repository, &base, None);
+                let restored = harness.restored(&repository, latest());
+                // Each of these two can stand in for the other.
+                let is_redundant = name.ends_with("/info") || name.ends_with("/head");
                 assert!(
-                    matches!(restored, Err(Error::Damaged(_))),
+                    matches!(
+                        (&restored, is_redundant),
+                        (Err(Error::Damaged(_)), false) | (Ok(_), true)
+                    ),
                     "{name}: {restored:?}"
                 );
             };
@@ -173,7 +182,7 @@ fn damage_is_found_and_never_restored() {
             harness.storage.put(&name, original).unwrap();
         }
     }
-    assert!(harness.restored(&repository, &base, None).is_ok());
+    assert!(harness.restored(&repository, latest()).is_ok());
 }
 
 #[test]
@@ -214,50 +223,6 @@ fn encrypted_backups_require_their_key() {
 }
 
 #[test]
-fn another_store_starts_its_own_chain() {
-    let harness = Harness::new(5, None);
-    for key in ["a", "b", "c"] {
-        put(&harness, key);
-    }
-    harness.shipper.send_log(true).unwrap();
-    harness.shipper.send_base(true).unwrap();
-    put(&harness, "d");
-    harness.shipper.send_log(true).unwrap();
-    let repository = harness.repository(None);
-    // A second store with a similar number of writes but different data.
-    let other = Harness::on(
-        firn_io::fs::mem::MemFs::new(),
-        harness.repository_disk.clone(),
-        harness.clock.clone(),
-        6,
-        None,
-    );
-    for key in ["x", "y", "z", "v", "w"] {
-        put(&other, key);
-    }
-    other.shipper.send_log(true).unwrap();
-    other.shipper.send_base(true).unwrap();
-    assert_eq!(catalog::chains(&repository).unwrap().len(), 2);
-    // While both stores keep writing, a restore time is ambiguous.
-    harness.clock.advance(HOUR);
-    for (one, key) in [(&harness, "e"), (&other, "u")] {
-        put(one, key);
-        one.shipper.send_log(true).unwrap();
-    }
-    let error = catalog::choose(&repository, Some(harness.now_ms()), None).unwrap_err();
-    assert!(
-        error
-            .to_string()
-            .contains("two stores wrote to this destination"),
-        "{error}"
-    );
-    let first = catalog::chains(&repository).unwrap()[0].name.clone();
-    let base = catalog::choose(&repository, Some(harness.now_ms()), Some(&first)).unwrap();
-    let (found, _) = harness.restored(&repository, &base, None).unwrap();
-    assert_eq!(found, state(&harness.db(), harness.now_ms()));
-}
-
-#[test]
 fn a_restarted_server_continues_its_chain() {
     let mut harness = Harness::new(7, None);
     put(&harness, "a");
@@ -277,16 +242,19 @@ fn a_restarted_server_continues_its_chain() {
     let repository = harness.repository(None);
     assert_eq!(catalog::chains(&repository).unwrap().len(), 1);
     // A follower uploads nothing, and a new leader resumes the chain.
-    *harness.store.role.lock() = BackupRole::Idle;
+    *harness.store.role.lock() = BackupRole::Follower {
+        term: 1,
+        has_leader: true,
+    };
+    harness.shipper.send_log(false).unwrap();
     put(&harness, "e");
     let logs = names(&repository, "chains").len();
-    harness.shipper.send_log(true).unwrap();
+    harness.run_for(HOUR);
     assert!(!harness.shipper.send_base(true).unwrap());
     assert_eq!(names(&repository, "chains").len(), logs);
-    *harness.store.role.lock() = BackupRole::Uploader { is_new: false };
+    *harness.store.role.lock() = STANDALONE;
     harness.shipper.send_log(true).unwrap();
-    let base = catalog::choose(&repository, None, None).unwrap();
-    let (found, _) = harness.restored(&repository, &base, None).unwrap();
+    let (found, _) = harness.restored(&repository, latest()).unwrap();
     assert_eq!(found, state(&harness.db(), harness.now_ms()));
 }
 
@@ -307,7 +275,6 @@ fn log_is_kept_until_it_is_sent_or_too_long() {
             harness.clock.advance(HOUR);
             if at % 50 == 0 {
                 harness.db().flush().unwrap();
-                let _ = harness.shipper.send_log(true);
             }
         }
         assert!(harness.shipper.send_log(true).is_err());
@@ -322,45 +289,6 @@ fn log_is_kept_until_it_is_sent_or_too_long() {
     };
     assert_eq!(write(400), (true, 1), "log of 400 KB was kept for weeks");
     assert_eq!(write(4_000), (true, 2), "the log exceeded its limit");
-}
-
-/// A store is restored to a time before a bad write. It then reaches the original's version with an identical last
-/// write, so that only the earlier history differs.
-#[test]
-fn a_restored_store_does_not_continue_the_old_log() {
-    let harness = Harness::new(9, None);
-    put(&harness, "good");
-    send(&harness);
-    let before_ms = harness.now_ms();
-    harness.clock.advance(HOUR);
-    put(&harness, "mistake");
-    put(&harness, "same");
-    harness.shipper.send_log(true).unwrap();
-    let repository = harness.repository(None);
-    let bases = catalog::choose(&repository, Some(before_ms), None).unwrap();
-    let disk = harness
-        .restored_disk(&repository, &bases, Some(before_ms))
-        .unwrap();
-    let restarted = Harness::on(
-        disk,
-        harness.repository_disk.clone(),
-        harness.clock.clone(),
-        10,
-        None,
-    );
-    for key in ["other", "same"] {
-        put(&restarted, key);
-    }
-    send(&restarted);
-    let (found, _) = restarted
-        .restored(
-            &repository,
-            &catalog::choose(&repository, None, None).unwrap(),
-            None,
-        )
-        .unwrap();
-    assert_eq!(found, state(&restarted.db(), restarted.now_ms()));
-    assert!(!found.contains_key(&("default".into(), b"mistake".to_vec())));
 }
 
 #[test]
@@ -389,33 +317,8 @@ fn a_gap_between_two_chains_is_reported() {
     harness.shipper.send_base(false).unwrap();
     put(&harness, "c");
     harness.shipper.send_log(true).unwrap();
-    let error = catalog::choose(&repository, Some(lost_ms), None)
-        .unwrap_err()
-        .to_string();
-    assert!(error.contains("have a gap between"), "{error}");
-    assert!(catalog::choose(&repository, None, None).is_ok());
-}
-
-#[test]
-fn a_clock_that_was_ahead_does_not_stop_backups() {
-    let harness = Harness::new(12, None);
-    let year = 365 * 24 * HOUR;
-    harness
-        .clock
-        .set_unix_ms(harness.now_ms() + year.as_millis() as u64);
-    put(&harness, "a");
-    send(&harness);
-    harness
-        .clock
-        .set_unix_ms(harness.now_ms() - year.as_millis() as u64);
-    put(&harness, "b");
-    harness.shipper.send_log(true).unwrap();
-    assert!(harness.shipper.send_base(false).unwrap(), "a base is due");
-    put(&harness, "c");
-    harness.shipper.send_log(true).unwrap();
-    let repository = harness.repository(None);
-    let (found, _) = harness.restored_at(&repository, harness.now_ms()).unwrap();
-    assert_eq!(found, state(&harness.db(), harness.now_ms()));
+    harness.assert_refused(at(lost_ms), "have a gap between");
+    assert!(harness.restored(&repository, latest()).is_ok());
 }
 
 #[test]
@@ -436,12 +339,5 @@ fn an_unmounted_destination_is_not_initialized_again() {
     harness.repository_disk.rename(unmounted, mounted).unwrap();
     harness.shipper.send_log(true).unwrap();
     assert_eq!(catalog::chains(&repository).unwrap().len(), 1);
-    let (found, _) = harness
-        .restored(
-            &repository,
-            &catalog::choose(&repository, None, None).unwrap(),
-            None,
-        )
-        .unwrap();
-    assert_eq!(found, state(&harness.db(), harness.now_ms()));
+    harness.assert_restores(latest(), &harness.state());
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use firn_backup::names::{self, BaseName};
-use firn_backup::prune::{Retention, prune};
+use firn_backup::prune::{Retention, Scope, prune};
 use firn_backup::repository::HEADER;
 use firn_backup::storage::Storage as _;
 use firn_backup::verify::verify;
@@ -13,7 +13,7 @@ use firn_engine::SeqNo;
 use firn_io::fs::Fs as _;
 use firn_io::fs::mem::CrashMode;
 
-use crate::harness::{Harness, SECRET, limiter, state};
+use crate::harness::{Harness, SECRET, latest, limiter, state};
 use crate::maintenance::{put, send};
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -21,8 +21,7 @@ const FOREIGN: &[u8] = &[b'x'; 100];
 
 #[track_caller]
 fn assert_restores(harness: &Harness, repository: &Repository) {
-    let bases = catalog::choose(repository, None, None).unwrap();
-    let (found, _) = harness.restored(repository, &bases, None).unwrap();
+    let (found, _) = harness.restored(repository, latest()).unwrap();
     assert_eq!(found, state(&harness.db(), harness.now_ms()));
 }
 
@@ -144,7 +143,7 @@ fn prune_removes_leftovers_and_no_lookalikes() {
             age: Some(DAY),
             count: 1,
         };
-        let pruned = prune(&repository, &keep, harness.now_ms(), false).unwrap();
+        let pruned = prune(&repository, &harness.env(), &keep, Scope::All, false).unwrap();
         assert_eq!((pruned.bases, pruned.logs, pruned.chunks), (0, 1, 1));
         for name in [&orphan, &old_log] {
             assert_eq!(harness.storage.get(name).unwrap(), None);

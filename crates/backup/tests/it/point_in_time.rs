@@ -8,7 +8,7 @@ use firn_engine::{Db, SeqNo, WriteBatch, WriteOptions};
 use firn_io::fs::mem::CrashMode;
 use firn_io::rng::Rng;
 
-use crate::harness::{Harness, SECRET, State, state, version};
+use crate::harness::{Harness, SECRET, State, latest, state, version};
 
 const NAMESPACES: [&str; 4] = ["default", "shop", "logs", "\u{1}rows/2"];
 
@@ -75,8 +75,9 @@ fn check(seed: u64) -> (usize, usize) {
         .store(seed % 3 * 10, Ordering::Relaxed);
     for step in 0..600 {
         let db = harness.db();
+        harness.shipper.capture().unwrap();
         write(&db, &mut rng, harness.now_ms());
-        harness.shipper.sample_time();
+        harness.shipper.capture().unwrap();
         if rng.below(12) == 0 {
             points.push((harness.now_ms(), version(&db), state(&db, harness.now_ms())));
         }
@@ -112,7 +113,7 @@ fn check(seed: u64) -> (usize, usize) {
                 .failure_percent
                 .store(seed % 3 * 10, Ordering::Relaxed);
             harness.clock.advance(Duration::from_millis(150));
-            harness.shipper.sample_time();
+            harness.shipper.capture().unwrap();
         }
     }
     harness.storage.failure_percent.store(0, Ordering::Relaxed);
@@ -140,8 +141,7 @@ fn check(seed: u64) -> (usize, usize) {
         assert_eq!(more, None, "{context}");
     }
     // Restore the latest state too.
-    let base = firn_backup::catalog::choose(&repository, None, None).unwrap();
-    let (found, point) = harness.restored(&repository, &base, None).unwrap();
+    let (found, point) = harness.restored(&repository, latest()).unwrap();
     assert_eq!(point.version, version(&harness.db()));
     assert!(!found.is_empty());
     (points.len(), restored)

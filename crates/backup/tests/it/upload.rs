@@ -1,27 +1,36 @@
 //! Which chunks a backup uploads.
 
 use std::cell::Cell;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use firn_backup::base::FileId;
 use firn_backup::names::{self, BaseName};
+use firn_backup::prune::{Retention, Scope, prune};
 use firn_backup::upload::{Files, upload_base};
 use firn_backup::verify::verify;
 use firn_backup::{Error, Repository, Result};
 use firn_engine::SeqNo;
+use firn_io::clock::Clock as _;
+use firn_io::fs::mem::MemFs;
 
-use crate::harness::{Harness, env, limiter};
+use crate::harness::{Harness, env, latest, limiter, settings};
+use crate::maintenance::{names as objects, put, send};
 
 const FILE_BYTES: usize = 10_000;
 
 /// Five files, each filled with its number, which is also its modification time.
 struct FiveFiles {
     unreadable: Option<u64>,
+    /// Makes the names differ from those of other days' backups with the same contents.
+    prefix: u64,
 }
 
 impl Files for FiveFiles {
     fn list(&self) -> Result<Vec<FileId>> {
         let file = |number| FileId {
-            name: format!("{number}.sst"),
+            name: format!("{}{number}.sst", self.prefix),
             len: FILE_BYTES as u64,
             modified_ns: number,
         };
@@ -39,7 +48,7 @@ impl Files for FiveFiles {
 
 /// Backs up the five files in a new chain, as `firn backup` does. Returns how many were uploaded.
 fn back_up(harness: &Harness, repository: &Repository, unreadable: Option<u64>) -> Result<u64> {
-    harness.clock.advance(std::time::Duration::from_secs(1));
+    harness.clock.advance(Duration::from_secs(1));
     let name = BaseName {
         chain: names::chain(harness.now_ms(), 1),
         version: SeqNo(1),
@@ -50,7 +59,13 @@ fn back_up(harness: &Harness, repository: &Repository, unreadable: Option<u64>) 
         env(&harness.disk, &harness.clock, 1),
         limiter(&harness.clock),
     );
-    let (files, sent) = (FiveFiles { unreadable }, Cell::new(0));
+    let (files, sent) = (
+        FiveFiles {
+            unreadable,
+            prefix: harness.now_ms() / 86_400_000,
+        },
+        Cell::new(0),
+    );
     upload_base(repository, &env, &files, (&name, 1), &limiter, &|now| {
         sent.set(now.sent);
     })?;
@@ -98,4 +113,122 @@ fn a_foreign_object_with_the_name_of_a_chunk_is_not_replaced() {
     // A chunk left by an interrupted backup is replaced.
     repository.put(&name, b"").unwrap();
     assert_eq!(back_up(&harness, &repository, None).unwrap(), 3);
+}
+
+/// Runs a prune at each call that an upload makes to the destination. The upload reuses the chunks of an expired base.
+#[test]
+fn a_prune_at_any_point_of_an_upload_leaves_a_whole_backup() {
+    let mut removed_chunks = 0;
+    for point in 0.. {
+        let harness = Harness::new(4, None);
+        let repository = harness.shipper.repository().unwrap();
+        back_up(&harness, &repository, None).unwrap();
+        harness.clock.advance(Duration::from_secs(2 * 86_400));
+        let pruner = harness.beside(MemFs::new(), 5, settings());
+        let (other, env) = (pruner.repository(None), pruner.env());
+        let state = Arc::new(parking_lot::Mutex::new((0, None)));
+        let shared = Arc::clone(&state);
+        *harness.storage.rule.lock() = Some(Arc::new(move |_, _| {
+            let (calls, pruned) = &mut *shared.lock();
+            if *calls == point {
+                let keep = Retention {
+                    age: Some(Duration::from_secs(86_400)),
+                    count: 0,
+                };
+                *pruned = Some(prune(&other, &env, &keep, Scope::All, false)?);
+            }
+            *calls += 1;
+            Ok(())
+        }));
+        back_up(&harness, &repository, None).unwrap();
+        *harness.storage.rule.lock() = None;
+        let Some(pruned) = state.lock().1 else {
+            break;
+        };
+        removed_chunks += pruned.chunks;
+        let report = verify(&repository, &limiter(&harness.clock), &|_| {}).unwrap();
+        assert_eq!(
+            (report.bases, report.chunks, &report.problems[..]),
+            (1, 5, &[][..]),
+            "{point}"
+        );
+    }
+    assert!(removed_chunks > 10, "{removed_chunks}");
+}
+
+#[test]
+fn an_upload_waits_for_the_lease_of_a_prune_until_it_expires() {
+    let harness = Harness::new(5, None);
+    let repository = harness.shipper.repository().unwrap();
+    repository.put(&names::lease(7), b"").unwrap();
+    let before = harness.clock.monotonic();
+    back_up(&harness, &repository, None).unwrap();
+    assert!(
+        harness.clock.monotonic() - before >= Duration::from_secs(120),
+        "on the simulated clock"
+    );
+}
+
+#[test]
+fn backups_work_in_a_bucket_that_forbids_deleting_and_replacing() {
+    let harness = Harness::new(6, None);
+    let other = harness.beside(MemFs::new(), 7, settings()).storage;
+    *harness.storage.rule.lock() = Some(Arc::new(move |kind, name| {
+        use firn_backup::storage::Storage as _;
+        let is_mutable =
+            name.ends_with("/head") || name.ends_with("/part") || name.starts_with("data/");
+        match kind == "remove" || kind == "put" && is_mutable && other.get(name)?.is_some() {
+            true => Err(Error::Usage("access denied".into())),
+            false => Ok(()),
+        }
+    }));
+    for key in ["a", "b", "c"] {
+        put(&harness, key);
+        send(&harness);
+        harness.shipper.prune().unwrap();
+    }
+    assert!(!harness.shipper.send_base(false).unwrap());
+    assert_eq!(harness.shipper.status().failures, 0);
+    harness.assert_restores(latest(), &harness.state());
+}
+
+#[test]
+fn a_full_destination_is_pruned() {
+    let keep = Retention {
+        age: Some(Duration::from_secs(1)),
+        count: 1,
+    };
+    let harness = Harness::new(7, None).beside(
+        MemFs::new(),
+        8,
+        firn_backup::shipper::Settings { keep, ..settings() },
+    );
+    for key in ["a", "b", "c"] {
+        put(&harness, key);
+        harness
+            .db()
+            .compact_range(&harness.db().default_namespace(), None, None)
+            .unwrap();
+        send(&harness);
+    }
+    let before = objects(&harness.repository(None), "data").len();
+    let is_full = Arc::new(AtomicBool::new(true));
+    let shared = Arc::clone(&is_full);
+    *harness.storage.rule.lock() = Some(Arc::new(move |kind, _| {
+        match kind == "put" && shared.load(Ordering::Relaxed) {
+            true => Err(Error::Storage("quota exceeded".into())),
+            false => Ok(()),
+        }
+    }));
+    put(&harness, "d");
+    assert!(harness.shipper.send_log(true).is_err());
+    harness.clock.advance(Duration::from_secs(10));
+    assert_eq!(harness.shipper.prune().unwrap().unwrap().bases, 2);
+    assert!(
+        objects(&harness.repository(None), "data").len() < before,
+        "chunks of today are removed too"
+    );
+    is_full.store(false, Ordering::Relaxed);
+    harness.shipper.send_log(true).unwrap();
+    harness.assert_restores(latest(), &harness.state());
 }

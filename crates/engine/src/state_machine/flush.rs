@@ -22,6 +22,10 @@ pub fn flush_oldest(core: &Arc<Core>) -> Result<()> {
         return Ok(());
     };
     external.log.sync_to(cut.applied.index)?;
+    let hook = external.flush_hook.0.lock().clone();
+    if let Some(hook) = hook {
+        hook();
+    }
     let mut created = Vec::new();
     let ops = match write(core, &cut, &mut created) {
         Ok(ops) => ops,

@@ -133,6 +133,16 @@ struct Inner {
     flush_limit: Option<Applied>,
 }
 
+/// A function that runs before each flush of a cut.
+#[derive(Default)]
+pub(crate) struct FlushHook(pub(crate) Mutex<Option<Arc<dyn Fn() + Send + Sync>>>);
+
+impl std::fmt::Debug for FlushHook {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("FlushHook")
+    }
+}
+
 /// The state that a database keeps about its external log.
 #[derive(Debug)]
 pub struct External {
@@ -143,6 +153,7 @@ pub struct External {
     inner: Mutex<Inner>,
     /// The newest batches, for watches.
     pub history: Mutex<RecordBuffer>,
+    pub(crate) flush_hook: FlushHook,
     /// Log time of the last durable cut, in Unix milliseconds.
     flushed_ms: AtomicU64,
     /// Log time of the last cut, in Unix milliseconds.
@@ -201,6 +212,7 @@ impl External {
                 flush_limit: None,
             }),
             history: Mutex::new(RecordBuffer::new(SeqNo(versions.last_seqno().0 + 1))),
+            flush_hook: FlushHook::default(),
             flushed_ms,
             cut_ms,
             largest_memtable: AtomicUsize::new(0),

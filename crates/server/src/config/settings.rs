@@ -228,9 +228,9 @@ settings! {
          of new writes."
         backup.rate bytes;
     "backup.log_bytes" "FIRN_BACKUP_LOG_BYTES" "--backup-log-bytes" "SIZE" "1GiB"
-        "Size of the log retained while the backup destination is unreachable. Beyond it, point-in-time restore has a \
-         gap, and backups resume with a new incremental upload of the data files. A cluster uses changefeed.bytes \
-         instead."
+        "Size of the changes that a server, or each node of a cluster, retains on disk while the backup destination is \
+         unreachable. Beyond it, point-in-time restore has a gap, and backups resume with a new incremental upload of \
+         the data files."
         backup.log_bytes bytes;
     "backup.rehearse" "FIRN_BACKUP_REHEARSE" "--backup-rehearse" "DURATION" "0s"
         "Interval between test restores, which restore the newest backup next to the data directory, verify it \

@@ -63,6 +63,14 @@ impl Config {
                 return refuse(key, "must be at least 1");
             }
         }
+        if let Some(Err(error)) = self
+            .backup
+            .to
+            .as_deref()
+            .map(firn_backup::storage::check_location)
+        {
+            return refuse("backup.to", error.to_string());
+        }
         for (key, is_given) in [
             ("init_cluster", self.init_cluster),
             ("join", !self.join.is_empty()),

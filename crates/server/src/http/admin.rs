@@ -110,7 +110,10 @@ pub(crate) async fn create_temp_checkpoint(
     Params::parse(query, &[])?;
     Ok(json(
         StatusCode::CREATED,
-        &frontend.service.create_temp_checkpoint().await?,
+        &frontend
+            .service
+            .create_temp_checkpoint(crate::backup::identity_file)
+            .await?,
     ))
 }
 

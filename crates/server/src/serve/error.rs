@@ -25,6 +25,8 @@ pub enum ServeError {
     Replica(firn_replica::Error),
     /// The cluster node failed while running, for the given reason.
     NodeFailed(String),
+    /// The data directory was moved or replaced while the server was running, as described.
+    DirectoryReplaced(String),
     /// An I/O error in the runtime or on standard output.
     Io(io::Error),
 }
@@ -57,6 +59,7 @@ impl fmt::Display for ServeError {
             Self::Engine(error) => write!(f, "{error}"),
             Self::Replica(error) => write!(f, "{error}"),
             Self::NodeFailed(reason) => write!(f, "this node has failed, start it again: {reason}"),
+            Self::DirectoryReplaced(reason) => f.write_str(reason),
             Self::Io(error) => write!(f, "{error}"),
         }
     }
@@ -94,7 +97,7 @@ impl ServeError {
         match self {
             Self::Config(_) => 2,
             Self::Engine(error) if error.is_corruption() => 5,
-            Self::Engine(_) | Self::Replica(_) => 4,
+            Self::Engine(_) | Self::Replica(_) | Self::DirectoryReplaced(_) => 4,
             Self::Bind { .. } | Self::Io(_) => 3,
             Self::NodeFailed(_) => 6,
         }

@@ -29,6 +29,7 @@ use crate::net::socket::Socket;
 use crate::process::DataDisk;
 use crate::resp;
 use crate::serve::accept::{ConnectionThreads, HttpListener};
+use crate::serve::dir_guard::GuardedFs;
 use crate::serve::error::{ServeError, misconfigured};
 use crate::serve::node::{certificates, check_standalone, engine_options, start_node};
 use crate::serve::{BACKGROUND_THREADS, Server};
@@ -87,6 +88,9 @@ impl Server {
         let tls = certificates(&env, &config)?;
         let options = engine_options(&config);
         let mut env = env;
+        let dir_guard = GuardedFs::new(env.fs, &config.data_dir);
+        env.fs = Arc::clone(&dir_guard) as _;
+        let wall_clock_env = env.clone();
         if config.peer_addr.is_none() {
             // Standalone only: cluster nodes agree on their own clock.
             env.clock = Arc::new(StableClock::new(env.clock));
@@ -128,10 +132,11 @@ impl Server {
             let db = opening.await.map_err(io::Error::other)??;
             (Core::new(db, parts), None)
         };
+        dir_guard.arm();
         if config.no_scripts {
             core.scripts().disable();
         }
-        let backups = Backups::new(&env, &config, &core, cluster.as_ref());
+        let backups = Backups::new(&wall_clock_env, &config, &core, cluster.as_ref());
         let backups = backups.map_err(ServeError::Config)?;
         let disk = DataDisk::new(Arc::clone(&env.fs), config.data_dir.clone());
         let metrics = Metrics::new(
@@ -229,6 +234,7 @@ impl Server {
             resp,
             tls,
             backups,
+            dir_guard,
             connection_threads: ConnectionThreads::default(),
         })
     }

@@ -3,8 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
+use firn_backup::choice::{Request, choose};
 use firn_backup::rate_limit::RateLimiter;
-use firn_backup::restore::restore;
+use firn_backup::restore::{Transfer, restore};
 use firn_backup::{Repository, catalog, storage};
 use firn_engine::{Db, Options};
 use firn_io::Env;
@@ -66,7 +67,7 @@ async fn a_new_leader_continues_the_backups() {
     timeout(Duration::from_secs(60), shipped).await.unwrap();
     let repository = repository(&env, &to).unwrap();
     assert_eq!(catalog::chains(&repository).unwrap().len(), 1);
-    let base = catalog::choose(&repository, None, None).unwrap();
+    let plan = choose(&repository, &Request::default()).unwrap();
     let (target, limiter) = (
         scratch.path().join("store"),
         RateLimiter::new(env.clock.clone(), 0, Default::default()),
@@ -78,10 +79,13 @@ async fn a_new_leader_continues_the_backups() {
     restore(
         &repository,
         &env,
-        (&base, None),
+        &plan,
         (&target, &options),
-        &limiter,
-        &|_| {},
+        Transfer {
+            limiter: &limiter,
+            max_requests: 4,
+            on_progress: &|_| {},
+        },
         &mut |_, _| Ok(()),
     )
     .unwrap();

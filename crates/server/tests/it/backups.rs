@@ -4,8 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use firn_backup::choice::{Request, choose};
 use firn_backup::rate_limit::RateLimiter;
-use firn_backup::restore::restore;
+use firn_backup::restore::{Transfer, restore};
 use firn_backup::{Repository, catalog, storage};
 use firn_engine::{Db, Options};
 use firn_io::Env;
@@ -55,7 +56,7 @@ fn restored(to: &Path, target: &Path, key: &[u8]) -> Option<Vec<u8>> {
         1,
         "a restart must not start a new chain"
     );
-    let base = catalog::choose(&repository, None, None).unwrap();
+    let plan = choose(&repository, &Request::default()).unwrap();
     let limiter = RateLimiter::new(env.clock.clone(), 0, Default::default());
     let options = Options {
         memory_bytes: 16 << 20,
@@ -65,10 +66,13 @@ fn restored(to: &Path, target: &Path, key: &[u8]) -> Option<Vec<u8>> {
     restore(
         &repository,
         &env,
-        (&base, None),
+        &plan,
         to,
-        &limiter,
-        &|_| {},
+        Transfer {
+            limiter: &limiter,
+            max_requests: 4,
+            on_progress: &|_| {},
+        },
         &mut |_, _| Ok(()),
     )
     .unwrap();
@@ -106,8 +110,9 @@ async fn checkpoint_files_are_fetched_in_parts() {
     let server = Running::start().await;
     server.put("/v1/keys/a", &[7; 3_000]).await;
     let copy = server.client.copy().await.unwrap();
+    // The second write gave the store its ID.
     assert!(
-        copy.version == 1 && copy.time_ms > 1_700_000_000_000,
+        copy.version == 2 && copy.time_ms > 1_700_000_000_000,
         "{copy:?}"
     );
     let target = tempfile::tempdir().unwrap();

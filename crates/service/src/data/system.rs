@@ -1,10 +1,12 @@
 //! System namespaces, which clients cannot see, and the store's format version.
 
 use firn_api::code::Code;
+use firn_engine::{Condition, Durability};
 
 use crate::access::Scope;
 use crate::error::{Error, Result};
 use crate::service::Core;
+use crate::store::batch::Batch;
 use crate::store::{ScopedNamespace, find_namespace};
 
 /// The name of the system namespace that holds the subkeys of another namespace's large collections. Namespace IDs are
@@ -50,6 +52,30 @@ impl Core {
         }
         self.inner.store.create_namespace_blocking(name)?;
         self.system_namespace(name)?.ok_or_else(dropped)
+    }
+
+    /// Writes an entry of a system namespace durably, on all nodes. With `if_absent`, an existing entry is left
+    /// unchanged. Blocks.
+    ///
+    /// # Errors
+    /// The store cannot be written.
+    pub fn write_system_entry(
+        &self,
+        namespace: &str,
+        (key, value): (&[u8], &[u8]),
+        if_absent: bool,
+    ) -> Result<()> {
+        let scoped = self.create_system_namespace(namespace)?;
+        let mut batch = Batch::default();
+        if if_absent {
+            batch.require(&scoped, key, Condition::Absent)?;
+        }
+        batch.put(&scoped, key, value, None)?;
+        let ticket = self.submit(&mut batch, Durability::Sync);
+        match ticket.and_then(|ticket| ticket.wait()?.commit) {
+            Err(error) if error.code == Code::ConditionFailed => Ok(()),
+            written => written.map(drop),
+        }
     }
 
     /// The async variant of `create_system_namespace`.

@@ -2,53 +2,24 @@
 
 use std::collections::BTreeMap;
 
+use firn_api::code::Code;
 use firn_engine::types::NamespaceId;
-use firn_engine::{Durability, Error as EngineError, ScanOptions};
+use firn_engine::{Error as EngineError, ScanOptions};
 
 use crate::access::{Caller, USERS};
 use crate::data::system::owner_of_subkey_namespace;
 use crate::dedup::REPLY_NAMESPACE;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::redis::types::ttl_index;
 use crate::redis::value::Reply;
 use crate::service::Core;
-use crate::store::batch::Batch;
-use crate::store::read_error;
 
-/// The system namespace that records the location of the store's backups.
-const BACKUPS: &str = "\u{1}backups";
-const MARKER_KEY: &[u8] = b"note";
 /// Number of fields whose expiry is extended per batch.
 const BATCH_SIZE: usize = 1_000;
 
 impl Core {
-    /// The record written by [`Self::set_backup_marker`]. A restored store has none.
-    ///
-    /// # Errors
-    /// The store cannot be read.
-    pub fn backup_marker(&self) -> Result<Option<Vec<u8>>> {
-        let Some(scoped) = self.system_namespace(BACKUPS)? else {
-            return Ok(None);
-        };
-        let (db, namespace) = self.inner.store.resolve_namespace(&scoped.namespace)?;
-        let marker = db.get_in(&namespace, MARKER_KEY).map_err(read_error)?;
-        Ok(marker.map(|marker| marker.into_vec()))
-    }
-
-    /// Records the location of the backups in the store itself, replicated to all nodes. Blocks.
-    ///
-    /// # Errors
-    /// The store cannot be written.
-    pub fn set_backup_marker(&self, marker: &[u8]) -> Result<()> {
-        let scoped = self.create_system_namespace(BACKUPS)?;
-        let mut batch = Batch::default();
-        batch.put(&scoped, MARKER_KEY, marker, None)?;
-        let ticket = self.submit(&mut batch, Durability::Sync)?;
-        ticket.wait()?.commit.map(drop)
-    }
-
     /// Extends the expiry of hash fields by `by_ms`, and drops state that belongs to the original store: cached replies
-    /// of forwarded requests, the backup record and, unless `with_users` is set, the users. The core's clock decides
+    /// of forwarded requests and, unless `with_users` is set, the users. The core's clock decides
     /// which fields have expired. Returns whether the store had users.
     ///
     /// # Errors
@@ -56,11 +27,7 @@ impl Core {
     pub async fn post_restore(&self, by_ms: u64, with_users: bool) -> Result<bool> {
         let db = self.engine().clone();
         let has_users = db.namespace(USERS).is_ok();
-        for name in [
-            Some(REPLY_NAMESPACE),
-            Some(BACKUPS),
-            (!with_users).then_some(USERS),
-        ] {
+        for name in [Some(REPLY_NAMESPACE), (!with_users).then_some(USERS)] {
             match name.map_or(Ok(()), |name| db.drop_namespace(name)) {
                 Err(EngineError::NamespaceNotFound(_)) => {}
                 dropped => dropped?,
@@ -124,11 +91,17 @@ impl Core {
                 count,
             ];
             words.extend(fields.iter().cloned());
-            let found = service.command(namespace, &[words]).await;
-            let mut found = match found.as_deref() {
-                Ok([Reply::List(times)]) => times.iter(),
-                _ => [].iter(),
+            let found = match service.command(namespace, &[words]).await {
+                Err(error) if error.code == Code::WrongType => continue,
+                found => found?,
             };
+            let [Reply::List(times)] = &found[..] else {
+                return Err(Error::new(
+                    Code::Internal,
+                    format!("HPEXPIRETIME replied {found:?}"),
+                ));
+            };
+            let mut found = times.iter();
             let wanted = i64::try_from(at_ms).unwrap_or(i64::MAX);
             let has_expiry = |time: Option<&Reply>| time == Some(&Reply::Integer(wanted));
             fields.retain(|_| has_expiry(found.next()));
@@ -145,11 +118,7 @@ impl Core {
                 count,
             ];
             words.extend(fields);
-            if let Err(error) = service.command(namespace, &[words]).await
-                && error.code.http_status() >= 500
-            {
-                return Err(error);
-            }
+            service.command(namespace, &[words]).await?;
         }
         Ok(())
     }

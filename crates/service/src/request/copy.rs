@@ -19,6 +19,9 @@ fn io_error(error: firn_io::error::Error) -> Error {
     firn_engine::Error::from(error).into()
 }
 
+/// The name and content of a file.
+type NamedFile = (&'static str, Vec<u8>);
+
 fn missing(name: &str) -> Error {
     let detail =
         format!("temporary checkpoint {name:?} does not exist, or expired after ten idle minutes");
@@ -26,14 +29,19 @@ fn missing(name: &str) -> Error {
 }
 
 impl Service {
-    /// Creates a temporary checkpoint and lists its files.
+    /// Creates a temporary checkpoint and lists its files. `extra_file` may block, and returns the name and content of
+    /// a file to add.
     ///
     /// # Errors
     /// Permission denied, I/O.
-    pub async fn create_temp_checkpoint(&self) -> Result<CopyReply> {
+    pub async fn create_temp_checkpoint(
+        &self,
+        extra_file: fn(&Core) -> Option<NamedFile>,
+    ) -> Result<CopyReply> {
         self.caller().require_global(Right::Admin)?;
         let service = self.clone();
         self.blocking(move || {
+            let extra_file = extra_file(&service);
             let parts = &service.inner.parts;
             let (fs, dir) = (&parts.fs, &parts.checkpoint_dir);
             fs.create_dir_all(dir).map_err(io_error)?;
@@ -45,6 +53,10 @@ impl Service {
                 // The first error is the one to report.
                 let _ = scratch.remove();
             })?;
+            if let Some((name, content)) = extra_file {
+                fs.write_whole(&dir.join(name), &content)
+                    .map_err(io_error)?;
+            }
             let mut files = Vec::new();
             for entry in fs.list(&dir).map_err(io_error)? {
                 let modified = fs.modified_ns(&dir.join(&entry.name)).map_err(io_error)?;

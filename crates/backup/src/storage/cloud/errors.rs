@@ -95,6 +95,26 @@ impl ErrorResponse {
         matches!(self.status, 400 | 404 | 405 | 411 | 501) && !self.is_bucket_missing()
     }
 
+    /// Whether this is how Amazon rejects an object without a checksum in a bucket with Object Lock.
+    pub(super) fn may_need_checksum(&self) -> bool {
+        self.status == 400 && matches!(self.code.as_str(), "InvalidRequest" | "MissingContentMD5")
+    }
+
+    /// Whether the bucket's quota or the server's disk is full. Providers use many codes and statuses for that.
+    fn is_full(&self) -> bool {
+        let text = format!("{} {}", self.code, self.message).to_ascii_lowercase();
+        let is_rate_limit = self.status == 429;
+        !is_rate_limit
+            && [
+                "quota",
+                "insufficientstorage",
+                "storagefull",
+                "cap exceeded",
+            ]
+            .iter()
+            .any(|part| text.contains(part))
+    }
+
     /// Whether the server rejected the credentials.
     fn is_credentials(&self) -> bool {
         const CODES: &[&str] = &[
@@ -122,6 +142,21 @@ impl ErrorResponse {
 }
 
 impl ErrorContext {
+    /// Like [`explain`](Self::explain), for the failure of a delete.
+    pub(super) fn explain_delete(&self, error: &object_store::Error) -> Error {
+        match (self.explain(error), ErrorResponse::of(error)) {
+            (Error::Usage(_), Some(response)) if !response.is_bucket_missing() => {
+                Error::Usage(format!(
+                    "{}: the server does not permit deletes ({}). Backups still work, but old ones stay. Grant the \
+                 permission; or set backup.keep = \"0s\", and run `firn backup prune` with other credentials",
+                    self.address,
+                    response.summary()
+                ))
+            }
+            (error, _) => error,
+        }
+    }
+
     /// Converts a library error into one that names the cause and the fix.
     pub(super) fn explain(&self, error: &object_store::Error) -> Error {
         let address = &self.address;
@@ -131,9 +166,26 @@ impl ErrorContext {
                 _ if response.is_bucket_missing() => Error::Usage(format!(
                     "{address}: there is no such bucket: create it, or correct the address ({summary})"
                 )),
+                _ if response.is_full() => Error::Storage(format!(
+                    "{address} is full ({summary}): raise its quota, or remove old backups by lowering backup.keep or \
+                     with `firn backup prune`"
+                )),
+                _ if response.code == "RequestTimeTooSkewed" => Error::Storage(format!(
+                    "{address}: this machine's clock differs too much from the server's ({summary}): correct it"
+                )),
+                _ if matches!(
+                    response.code.as_str(),
+                    "InvalidObjectState" | "BlobArchived"
+                ) =>
+                {
+                    Error::Usage(format!(
+                        "{address}: an object is in an archive storage class ({summary}): restore the objects with the \
+                     provider's tools first"
+                    ))
+                }
                 _ if response.is_credentials() => Error::Usage(format!(
                     "{address}: the server rejected the credentials ({summary}): check {}, and that they may read, \
-                     write, list and delete there",
+                     write and list there",
                     self.variables
                 )),
                 300..=399 => Error::Usage(format!(

@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use firn_connect::Timeouts;
-use http::HeaderValue;
-use http::header::USER_AGENT;
+use firn_connect::{ProxyRules, Timeouts};
+use http::header::{PROXY_AUTHORIZATION, USER_AGENT};
 use http::uri::Scheme;
+use http::{HeaderValue, StatusCode};
 use http_body_util::BodyExt as _;
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
@@ -83,15 +83,25 @@ impl Attempts {
 
 /// Creates HTTP clients for `object_store` that share one connection pool.
 #[derive(Clone, Debug)]
-pub(super) struct Connector(Client<firn_connect::Connector, HttpRequestBody>);
+pub(super) struct Connector {
+    client: Client<firn_connect::Connector, HttpRequestBody>,
+    proxies: Arc<dyn ProxyRules>,
+}
 
 impl Connector {
-    pub(super) fn new(tls: Arc<ClientConfig>, timeouts: Timeouts) -> Self {
+    pub(super) fn new(
+        tls: Arc<ClientConfig>,
+        timeouts: Timeouts,
+        proxies: Arc<dyn ProxyRules>,
+    ) -> Self {
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(POOL_IDLE_TIMEOUT)
-            .build(firn_connect::Connector::new(Some(tls), timeouts));
-        Self(client)
+            .build(
+                firn_connect::Connector::new(Some(tls), timeouts)
+                    .with_proxies(Arc::clone(&proxies)),
+            );
+        Self { client, proxies }
     }
 }
 
@@ -99,7 +109,7 @@ impl HttpConnector for Connector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
         let allowed = options.get_config_value(&ClientConfigKey::AllowHttp);
         Ok(HttpClient::new(PooledHttpService {
-            client: self.0.clone(),
+            connector: self.clone(),
             is_http_allowed: allowed.as_deref() == Some("true"),
         }))
     }
@@ -108,7 +118,7 @@ impl HttpConnector for Connector {
 /// Sends requests.
 #[derive(Debug)]
 struct PooledHttpService {
-    client: Client<firn_connect::Connector, HttpRequestBody>,
+    connector: Connector,
     /// Whether requests without TLS are allowed.
     is_http_allowed: bool,
 }
@@ -127,11 +137,20 @@ impl HttpService for PooledHttpService {
         if let Some(Attempts(count)) = request.extensions().get() {
             count.fetch_add(1, Ordering::Relaxed);
         }
+        let is_plain = request.uri().scheme() != Some(&Scheme::HTTPS);
+        let proxy = self
+            .connector
+            .proxies
+            .proxy_for(request.uri())
+            .filter(|_| is_plain);
         let headers = request.headers_mut();
+        if let Some(authorization) = proxy.and_then(|proxy| proxy.authorization) {
+            headers.insert(PROXY_AUTHORIZATION, authorization);
+        }
         headers
             .entry(USER_AGENT)
             .or_insert(HeaderValue::from_static("firn"));
-        let response = self.client.request(request).await;
+        let response = self.connector.client.request(request).await;
         let response =
             response.map_err(|error| TransportError::of(&error, error.is_connect()).into_http())?;
         let body = |body: hyper::body::Incoming| {
@@ -139,6 +158,39 @@ impl HttpService for PooledHttpService {
                 body.map_err(|error| TransportError::of(&error, false).into_http()),
             )
         };
-        Ok(response.map(body))
+        correct_status(response.map(body)).await
     }
+}
+
+/// The library retries by status alone. This makes it retry the temporary failures that Amazon reports with status 400
+/// or 409, and not retry the permanent ones that have a status of 500 or more.
+async fn correct_status(response: HttpResponse) -> Result<HttpResponse, HttpError> {
+    if !matches!(response.status().as_u16(), 400 | 409 | 501 | 507) {
+        return Ok(response);
+    }
+    let (mut head, body) = response.into_parts();
+    let mut body = String::from_utf8_lossy(&body.bytes().await?).into_owned();
+    let temporary = [
+        "RequestTimeout",
+        "RequestTimeoutException",
+        "IncompleteBody",
+        "BadDigest",
+        "OperationAborted",
+    ];
+    let code = match head.status {
+        StatusCode::NOT_IMPLEMENTED => "NotImplemented",
+        StatusCode::INSUFFICIENT_STORAGE => "InsufficientStorage",
+        _ => {
+            if temporary
+                .iter()
+                .any(|code| body.contains(&format!("<Code>{code}</Code>")))
+            {
+                head.status = StatusCode::REQUEST_TIMEOUT;
+            }
+            return Ok(HttpResponse::from_parts(head, body.into()));
+        }
+    };
+    head.status = StatusCode::BAD_REQUEST;
+    body.insert_str(0, &format!("<Code>{code}</Code>"));
+    Ok(HttpResponse::from_parts(head, body.into()))
 }

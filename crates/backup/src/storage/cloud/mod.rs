@@ -21,6 +21,7 @@ use crate::error::{Error, Result};
 
 mod errors;
 mod http_client;
+mod proxy;
 mod settings;
 #[cfg(test)]
 mod tests;
@@ -35,6 +36,9 @@ const LIST_BATCH_SIZE: usize = 1000;
 
 /// How many requests for the first bytes of objects are in flight at once.
 const CONCURRENT_READS: usize = 16;
+
+/// How many whole objects are downloaded at once.
+const CONCURRENT_DOWNLOADS: usize = 8;
 
 /// Maximum attempts at a conditional write that conflicts with a concurrent write or delete.
 const MAX_CONFLICTS: u32 = 10;
@@ -56,6 +60,8 @@ pub fn open(address: &str, variables: &[(String, String)]) -> Result<Arc<dyn Sto
     Ok(Arc::new(Cloud {
         client,
         lacks_bulk_delete: AtomicBool::new(false),
+        lacks_conditional_put: AtomicBool::new(false),
+        needs_checksum: AtomicBool::new(false),
         runtime: BackgroundRuntime(Some(runtime)),
     }))
 }
@@ -86,6 +92,10 @@ struct Cloud {
     client: StoreClient,
     /// The server does not support bulk deletes.
     lacks_bulk_delete: AtomicBool,
+    /// The server does not support conditional writes.
+    lacks_conditional_put: AtomicBool,
+    /// The bucket rejects objects without a checksum.
+    needs_checksum: AtomicBool,
     runtime: BackgroundRuntime,
 }
 
@@ -143,13 +153,47 @@ impl Cloud {
         match self.client.store.get_range(&path, 0..len as u64).await {
             Ok(bytes) => Ok(bytes.into()),
             Err(error) if Self::is_not_found_error(&error) => Ok(Vec::new()),
+            // Some servers and proxies ignore the range. The library has no error kind for that.
+            Err(error) if error.to_string().contains("non-partial response") => {
+                let bytes = self.read(&path).await?.unwrap_or_default();
+                Ok(bytes[..len.min(bytes.len())].into())
+            }
             Err(error) => Err(self.explain(&error)),
         }
     }
 
+    /// Writes an object, with a checksum if the bucket turns out to require one.
+    async fn put_object(
+        &self,
+        path: &Path,
+        bytes: &Bytes,
+        options: impl Fn() -> PutOptions,
+    ) -> Result<(), StoreError> {
+        let put = async |store: &dyn ObjectStore| {
+            store
+                .put_opts(path, bytes.clone().into(), options())
+                .await
+                .map(drop)
+        };
+        let Some(fallbacks) = &self.client.fallbacks else {
+            return put(&self.client.store).await;
+        };
+        if !self.needs_checksum.load(Ordering::Relaxed) {
+            match put(&self.client.store).await {
+                Err(error)
+                    if ErrorResponse::of(&error)
+                        .is_some_and(|response| response.may_need_checksum()) => {}
+                outcome => return outcome,
+            }
+        }
+        put(&fallbacks.with_checksum).await?;
+        self.needs_checksum.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
     async fn write(&self, path: &Path, bytes: Bytes) -> Result<()> {
-        let written = self.client.store.put(path, bytes.into()).await;
-        written.map(drop).map_err(|error| self.explain(&error))
+        let written = self.put_object(path, &bytes, PutOptions::default).await;
+        written.map_err(|error| self.explain(&error))
     }
 
     async fn create_at(&self, path: &Path, bytes: Bytes) -> Result<bool> {
@@ -159,17 +203,18 @@ impl Cloud {
             Err(error) if Self::is_not_found_error(&error) => {}
             Err(error) => return Err(self.explain(&error)),
         }
-        for conflicts in 1.. {
+        for conflicts in (1..).take_while(|_| !self.lacks_conditional_put.load(Ordering::Relaxed)) {
             let attempts = Attempts::default();
-            let mut extensions = Extensions::new();
-            extensions.insert(attempts.clone());
-            let options = PutOptions {
-                mode: PutMode::Create,
-                extensions,
-                ..PutOptions::default()
+            let options = || {
+                let mut extensions = Extensions::new();
+                extensions.insert(attempts.clone());
+                PutOptions {
+                    mode: PutMode::Create,
+                    extensions,
+                    ..PutOptions::default()
+                }
             };
-            let store = &self.client.store;
-            let Err(error) = store.put_opts(path, bytes.clone().into(), options).await else {
+            let Err(error) = self.put_object(path, &bytes, options).await else {
                 return Ok(true);
             };
             let response = ErrorResponse::of(&error).unwrap_or_default();
@@ -188,7 +233,9 @@ impl Cloud {
                 }
                 StoreError::AlreadyExists { .. } => return Ok(false),
                 StoreError::NotImplemented { .. } => break,
-                _ if response.status == 501 => break,
+                _ if response.code == "NotImplemented" => {
+                    self.lacks_conditional_put.store(true, Ordering::Relaxed)
+                }
                 error => return Err(self.explain(&error)),
             }
         }
@@ -209,8 +256,10 @@ impl Cloud {
     }
 
     async fn remove_at(&self, paths: &[Path]) -> Result<(), StoreError> {
-        let StoreClient { store, single, .. } = &self.client;
-        let Some(single) = single else {
+        let StoreClient {
+            store, fallbacks, ..
+        } = &self.client;
+        let Some(fallbacks) = fallbacks else {
             return self.remove_with(store, paths).await;
         };
         if !self.lacks_bulk_delete.load(Ordering::Relaxed) {
@@ -221,7 +270,7 @@ impl Cloud {
                 outcome => return outcome,
             }
         }
-        self.remove_with(single, paths).await?;
+        self.remove_with(&fallbacks.single_delete, paths).await?;
         self.lacks_bulk_delete.store(true, Ordering::Relaxed);
         Ok(())
     }
@@ -312,7 +361,11 @@ impl Storage for Cloud {
     fn remove(&self, names: &[String]) -> Result<()> {
         let paths: Result<Vec<_>> = names.iter().map(|name| self.path(name)).collect();
         let removed = self.runtime.wait(self.remove_at(&paths?))?;
-        removed.map_err(|error| self.explain(&error))
+        removed.map_err(|error| self.client.context.explain_delete(&error))
+    }
+
+    fn concurrency(&self) -> usize {
+        CONCURRENT_DOWNLOADS
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use firn_connect::Timeouts;
 use firn_io::fs::os::OsFs;
 use firn_io::fs::{Fs as _, OpenMode};
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as S3};
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as S3, Checksum};
 use object_store::azure::{AzureConfigKey as Azure, MicrosoftAzureBuilder};
 use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey as Google};
 use object_store::path::Path;
@@ -16,6 +16,7 @@ use url::Url;
 
 use super::errors::ErrorContext;
 use super::http_client::Connector;
+use super::proxy::Proxies;
 use super::tls;
 use crate::error::{Error, Result};
 
@@ -31,11 +32,19 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 /// A configured object store client.
 pub(super) struct StoreClient {
     pub(super) store: Arc<dyn ObjectStore>,
-    /// A client that deletes objects one by one, as a fallback for bulk deletes. `None` if there is no such fallback.
-    pub(super) single: Option<Arc<dyn ObjectStore>>,
+    /// `None` for other providers than S3.
+    pub(super) fallbacks: Option<Fallbacks>,
     /// Prefix of all object names.
     pub(super) base: Path,
     pub(super) context: ErrorContext,
+}
+
+/// Clients for S3 servers and buckets that reject requests of the default client.
+pub(super) struct Fallbacks {
+    /// Deletes objects one by one.
+    pub(super) single_delete: Arc<dyn ObjectStore>,
+    /// Sends a checksum with each object, which Object Lock requires and some other servers reject.
+    pub(super) with_checksum: Arc<dyn ObjectStore>,
 }
 
 /// Environment variables. An empty value counts as unset.
@@ -123,7 +132,11 @@ impl ClientSettings {
             base: 3.0,
         };
         Ok(Self {
-            connector: Connector::new(tls::config(&files, !is_http)?, TIMEOUTS),
+            connector: Connector::new(
+                tls::config(&files, !is_http)?,
+                TIMEOUTS,
+                Arc::new(Proxies::new(|name| variables.get(name))?),
+            ),
             options: ClientOptions::new().with_allow_http(is_http),
             retry: RetryConfig {
                 backoff,
@@ -153,7 +166,7 @@ pub(super) fn open(address: &str, variables: &[(String, String)]) -> Result<Stor
         ObjectStoreScheme::parse(&url).map_err(|error| invalid_address(&error.to_string()))?;
     let variables = Variables(variables);
     let address = address.trim_end_matches('/').to_owned();
-    let (store, single, names) = match scheme {
+    let (store, fallbacks, names) = match scheme {
         ObjectStoreScheme::AmazonS3 => s3(&url, variables)?,
         ObjectStoreScheme::GoogleCloudStorage => google(&url, variables)?,
         ObjectStoreScheme::MicrosoftAzure => azure(&url, variables)?,
@@ -161,7 +174,7 @@ pub(super) fn open(address: &str, variables: &[(String, String)]) -> Result<Stor
     };
     Ok(StoreClient {
         store,
-        single,
+        fallbacks,
         base,
         context: ErrorContext {
             address,
@@ -170,12 +183,8 @@ pub(super) fn open(address: &str, variables: &[(String, String)]) -> Result<Stor
     })
 }
 
-/// The client, its fallback for single deletes, and the names of the credential variables.
-type BuiltClient = (
-    Arc<dyn ObjectStore>,
-    Option<Arc<dyn ObjectStore>>,
-    &'static str,
-);
+/// The client, its fallbacks, and the names of the credential variables.
+type BuiltClient = (Arc<dyn ObjectStore>, Option<Fallbacks>, &'static str);
 
 /// Converts the library's configuration errors.
 fn config_error(url: &Url) -> impl Fn(object_store::Error) -> Error {
@@ -208,7 +217,7 @@ fn s3(url: &Url, variables: Variables<'_>) -> Result<BuiltClient> {
         (false, false) => {
             return Err(Error::Usage(format!(
                 "{url}: no credentials: set {NAMES}; or AWS_ROLE_ARN and AWS_WEB_IDENTITY_TOKEN_FILE; or \
-                 AWS_EC2_METADATA_DISABLED=false to use the role of this EC2 instance"
+                 AWS_EC2_METADATA_DISABLED=false to use the role of this EC2 instance. Profiles in ~/.aws are not read"
             )));
         }
         _ => {
@@ -217,10 +226,12 @@ fn s3(url: &Url, variables: Variables<'_>) -> Result<BuiltClient> {
             )));
         }
     }
-    let single = builder.clone().with_disable_bulk_delete(true).build();
-    let store = builder.build().map_err(config_error(url))?;
-    let single = single.map_err(config_error(url))?;
-    Ok((Arc::new(store), Some(Arc::new(single)), NAMES))
+    let build = |builder: AmazonS3Builder| builder.build().map(Arc::new).map_err(config_error(url));
+    let fallbacks = Fallbacks {
+        single_delete: build(builder.clone().with_disable_bulk_delete(true))?,
+        with_checksum: build(builder.clone().with_checksum_algorithm(Checksum::SHA256))?,
+    };
+    Ok((build(builder)?, Some(fallbacks), NAMES))
 }
 
 /// Whether the variables select a credential provider or unsigned requests. Otherwise the library would query the

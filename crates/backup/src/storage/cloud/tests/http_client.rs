@@ -5,15 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use firn_connect::Timeouts;
+use firn_connect::{ProxyRules as _, Timeouts};
 use object_store::ClientOptions;
 use object_store::client::{HttpConnector as _, HttpError, HttpErrorKind, HttpRequestBody};
-use rcgen::{CertificateParams, KeyPair};
+use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
 use super::{closed_port, listen, receive, serve};
 use crate::storage::cloud::http_client::Connector;
+use crate::storage::cloud::proxy::Proxies;
 use crate::storage::cloud::tls;
 
 fn timeouts(stall: Duration) -> Timeouts {
@@ -38,7 +39,7 @@ fn put(
     len: usize,
 ) -> Result<(u16, Bytes), HttpError> {
     put_with(
-        timeouts(Duration::from_secs(60)),
+        (timeouts(Duration::from_secs(60)), None),
         url,
         trusted,
         options,
@@ -48,11 +49,18 @@ fn put(
 
 /// Sends an empty request to a server that stalls, and returns the timeout error.
 fn timeout_error(url: &str) -> HttpError {
-    put_with(timeouts(Duration::from_millis(300)), url, &[], plain(), 0).unwrap_err()
+    put_with(
+        (timeouts(Duration::from_millis(300)), None),
+        url,
+        &[],
+        plain(),
+        0,
+    )
+    .unwrap_err()
 }
 
 fn put_with(
-    timeouts: Timeouts,
+    (timeouts, proxy): (Timeouts, Option<&str>),
     url: &str,
     trusted: &[(String, Vec<u8>)],
     options: ClientOptions,
@@ -62,7 +70,12 @@ fn put_with(
         .enable_all()
         .build()
         .unwrap();
-    let connector = Connector::new(tls::config(trusted, false).unwrap(), timeouts);
+    let proxies = Proxies::new(|name| proxy.filter(|_| name == "HTTPS_PROXY")).unwrap();
+    let connector = Connector::new(
+        tls::config(trusted, false).unwrap(),
+        timeouts,
+        Arc::new(proxies),
+    );
     let client = connector.connect(&options).unwrap();
     let body = HttpRequestBody::from(vec![b'x'; len]);
     let request = http::Request::put(url).body(body).unwrap();
@@ -157,10 +170,9 @@ fn http_needs_permission() {
     assert!(error.to_string().contains("only https://"), "{error}");
 }
 
-#[test]
-fn tls_trusts_only_the_configured_cas() {
+/// The configuration of a server with a self-signed certificate, and a CA file that holds the certificate.
+fn self_signed(params: CertificateParams) -> (Arc<ServerConfig>, [(String, Vec<u8>); 1]) {
     let key = KeyPair::generate().unwrap();
-    let params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
     let cert = params.self_signed(&key).unwrap();
     let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
@@ -170,8 +182,98 @@ fn tls_trusts_only_the_configured_cas() {
         .with_no_client_auth()
         .with_single_cert(vec![cert.der().clone()], key)
         .unwrap();
-    let config = Arc::new(config);
-    let trusted = [("its.pem".to_owned(), cert.pem().into_bytes())];
+    (
+        Arc::new(config),
+        [("its.pem".to_owned(), cert.pem().into_bytes())],
+    )
+}
+
+#[test]
+fn a_certificate_that_is_its_own_ca_needs_the_right_name_and_time() {
+    for (name, until_year, is_named, error) in [
+        ("127.0.0.1", 4000, true, None),
+        ("127.0.0.1", 4000, false, Some("invalid peer certificate")),
+        ("other.invalid", 4000, true, Some("not valid for name")),
+        ("127.0.0.1", 2001, true, Some("expired")),
+    ] {
+        let mut params = CertificateParams::new(vec![name.to_owned()]).unwrap();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.not_after = rcgen::date_time_ymd(until_year, 1, 1);
+        let other = self_signed(params.clone()).1;
+        let ((config, own), (listener, port)) = (self_signed(params), listen());
+        let server = serve(listener, move |stream| {
+            let mut stream = StreamOwned::new(ServerConnection::new(config).unwrap(), stream);
+            match error {
+                None => answer(stream, "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"),
+                Some(_) => assert!(stream.read(&mut [0]).is_err()),
+            }
+        });
+        let trusted = if is_named { own } else { other };
+        match (
+            put(
+                &format!("https://127.0.0.1:{port}/"),
+                &trusted,
+                ClientOptions::new(),
+                0,
+            ),
+            error,
+        ) {
+            (Ok((200, _)), None) => {}
+            (Err(found), Some(error)) if found.to_string().contains(error) => {}
+            other => panic!("{name}, {until_year}: {other:?}"),
+        }
+        server.join().unwrap();
+    }
+}
+
+#[test]
+fn https_is_tunnelled_through_a_proxy() {
+    let (config, trusted) =
+        self_signed(CertificateParams::new(vec!["bucket.invalid".to_owned()]).unwrap());
+    let (listener, port) = listen();
+    let proxy = serve(listener, move |mut stream| {
+        let head = receive(&mut stream);
+        assert!(
+            head.starts_with("CONNECT bucket.invalid:443 ")
+                && head.contains("Basic YW5uOnNlY3JldA=="),
+            "{head}"
+        );
+        stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").unwrap();
+        let mut stream = StreamOwned::new(ServerConnection::new(config).unwrap(), stream);
+        assert!(
+            !receive(&mut stream).contains("Basic"),
+            "the server must not see the proxy's password"
+        );
+        stream
+            .write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+            .unwrap();
+    });
+    let address = format!("http://ann:secret@127.0.0.1:{port}");
+    let settings = (timeouts(Duration::from_secs(60)), Some(&*address));
+    let answer = put_with(
+        settings,
+        "https://bucket.invalid/",
+        &trusted,
+        ClientOptions::new(),
+        0,
+    );
+    assert_eq!(answer.unwrap().0, 200);
+    proxy.join().unwrap();
+
+    let exempt = |name: &str| {
+        [("https_proxy", &*address), ("NO_PROXY", ".invalid")]
+            .into_iter()
+            .find(|pair| pair.0 == name)
+    };
+    let proxies = Proxies::new(|name| exempt(name).map(|pair| pair.1)).unwrap();
+    let has_proxy = |url: &str| proxies.proxy_for(&url.parse().unwrap()).is_some();
+    assert!(has_proxy("https://bucket.test/") && !has_proxy("https://bucket.invalid/"));
+}
+
+#[test]
+fn tls_trusts_only_the_configured_cas() {
+    let (config, trusted) =
+        self_signed(CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap());
     for is_trusted in [true, false] {
         let (listener, port) = listen();
         let config = config.clone();

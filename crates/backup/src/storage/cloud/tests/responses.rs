@@ -113,6 +113,12 @@ fn rejected_credentials_are_not_retried() {
 fn transient_errors_are_retried() {
     let (storage, server) = bucket([
         ("PUT /b/p/x ", "503 Slow Down", "", ""),
+        (
+            "PUT /b/p/x ",
+            "400 Bad Request",
+            "",
+            "<Error><Code>RequestTimeout</Code></Error>",
+        ),
         ("PUT /b/p/x ", "", "", ""),
         ("PUT /b/p/x ", "200 OK", "ETag: \"e\"\r\n", ""),
     ]);
@@ -153,16 +159,114 @@ fn servers_without_conditional_writes_or_bulk_delete_work() {
     let (storage, server) = bucket([
         ("HEAD /b/p/x ", "404 Not Found", "", ""),
         ("PUT /b/p/x ", "501 Not Implemented", "", ""),
-        ("PUT /b/p/x ", "501 Not Implemented", "", ""),
         ("PUT /b/p/x ", "200 OK", "ETag: \"e\"\r\n", ""),
+        ("HEAD /b/p/y ", "404 Not Found", "", ""),
+        ("PUT /b/p/y ", "200 OK", "ETag: \"e\"\r\n", ""),
         ("POST /b?delete ", "405 Method Not Allowed", "", ""),
         ("DELETE /b/p/x ", "204 No Content", "", ""),
         ("DELETE /b/p/y ", "404 Not Found", "", ""),
     ]);
     assert!(storage.create("x", vec![1]).unwrap());
+    assert!(storage.create("y", vec![1]).unwrap());
     storage.remove(&["x".into()]).unwrap();
     storage.remove(&["y".into()]).unwrap();
+    let heads = server.join().unwrap();
+    let conditional = heads.iter().filter(|head| head.contains("if-none-match"));
+    assert_eq!(conditional.count(), 1, "the condition is tried only once");
+}
+
+#[test]
+fn a_server_that_ignores_ranges_works() {
+    let (storage, server) = bucket([("GET /b/p/x ", "200 OK", OBJECT, "object"); 2]);
+    assert_eq!(storage.prefixes(&["x".into()], 3).unwrap(), [b"obj"]);
     server.join().unwrap();
+}
+
+#[test]
+fn a_bucket_with_object_lock_gets_checksums() {
+    let (storage, server) = bucket([
+        (
+            "PUT /b/p/x ",
+            "400 Bad Request",
+            "",
+            "<Error><Code>InvalidRequest</Code></Error>",
+        ),
+        ("PUT /b/p/x ", "200 OK", OBJECT, ""),
+        ("HEAD /b/p/y ", "404 Not Found", "", ""),
+        ("PUT /b/p/y ", "200 OK", OBJECT, ""),
+    ]);
+    storage.put("x", vec![1]).unwrap();
+    assert!(storage.create("y", vec![1]).unwrap());
+    let heads = server.join().unwrap();
+    let has_checksum = heads
+        .iter()
+        .map(|head| head.contains("x-amz-checksum-sha256"));
+    assert_eq!(Vec::from_iter(has_checksum), [false, true, false, true]);
+}
+
+#[test]
+fn a_full_bucket_and_a_forbidden_delete_are_explained() {
+    let (storage, server) = bucket([
+        (
+            "PUT /b/p/x ",
+            "403 Forbidden",
+            "",
+            "<Error><Code>QuotaExceeded</Code></Error>",
+        ),
+        ("PUT /b/p/x ", "507 Insufficient Storage", "", ""),
+        (
+            "POST /b?delete ",
+            "403 Forbidden",
+            "",
+            "<Error><Code>AccessDenied</Code></Error>",
+        ),
+    ]);
+    for _ in 0..2 {
+        let error = storage.put("x", vec![1]).unwrap_err();
+        assert!(
+            matches!(&error, Error::Storage(detail) if detail.contains("is full")),
+            "{error}"
+        );
+    }
+    let detail = usage(storage.remove(&["x".into()]));
+    assert!(detail.contains("does not permit deletes"), "{detail}");
+    server.join().unwrap();
+}
+
+#[test]
+fn requests_go_through_the_proxy_unless_the_host_is_exempt() {
+    let open_with = |endpoint: &str, proxy: (&str, &str)| {
+        let keys = [("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "s")];
+        open(
+            "s3://b/p",
+            &variables(&[keys[0], keys[1], ("AWS_ENDPOINT_URL", endpoint), proxy]),
+        )
+    };
+    // Only the proxy on loopback is contacted, so the name is never resolved.
+    let (proxy, thread) = server(vec![(
+        "GET http://bucket.invalid/b/p/x ",
+        "200 OK",
+        OBJECT,
+        "object",
+    )]);
+    let proxy = proxy.replace("//", "//ann:secret@");
+    let storage = open_with("http://bucket.invalid", ("http_proxy", &proxy)).unwrap();
+    assert_eq!(storage.get("x").unwrap(), Some(b"object".to_vec()));
+    assert!(thread.join().unwrap()[0].contains("proxy-authorization: Basic YW5uOnNlY3JldA=="));
+
+    let (endpoint, thread) = server(vec![("GET /b/p/x ", "200 OK", OBJECT, "direct")]);
+    let storage = open_with(&endpoint, ("ALL_PROXY", &proxy)).unwrap();
+    assert_eq!(storage.get("x").unwrap(), Some(b"direct".to_vec()));
+    thread.join().unwrap();
+
+    let detail = usage(open_with(
+        &endpoint,
+        ("HTTPS_PROXY", "socks5://ann:secret@127.0.0.1:1"),
+    ));
+    assert!(
+        detail.contains("HTTPS_PROXY") && !detail.contains("secret"),
+        "{detail}"
+    );
 }
 
 #[test]

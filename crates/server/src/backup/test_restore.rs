@@ -2,10 +2,9 @@
 
 use std::path::Path;
 
-use firn_backup::base::Base;
-use firn_backup::names::BaseName;
+use firn_backup::choice::{Plan, Request, choose};
 use firn_backup::rate_limit::RateLimiter;
-use firn_backup::restore::restore;
+use firn_backup::restore::{Transfer, restore};
 use firn_backup::{Error, Repository, Result, catalog};
 use firn_engine::{Options, verify_dir};
 use firn_io::Env;
@@ -14,43 +13,38 @@ use firn_io::fs::scratch::ScratchDir;
 /// Memory budget of the temporary store.
 const MEMORY_BYTES: usize = 32 << 20;
 
-fn io_error(error: firn_io::error::Error) -> Error {
-    Error::Engine(error.into())
-}
-
 /// Restores and verifies the newest backup in a scratch directory named `name`. Returns its time and version as text.
 ///
 /// # Errors
 /// The restore or verification failed, or the disk has too little space.
-pub(crate) fn test_restore(
+pub(super) fn test_restore(
     env: &Env,
     name: &Path,
-    (repository, chain): (&Repository, Option<&str>),
+    (repository, chain): (&Repository, &str),
     limiter: &RateLimiter,
 ) -> Result<String> {
-    let bases = catalog::choose(repository, None, chain)?;
-    let scratch = ScratchDir::create(&env.fs, name).map_err(io_error)?;
+    let request = Request {
+        chain: Some(chain),
+        ..Request::default()
+    };
+    let plan = choose(repository, &request)?;
+    let scratch = ScratchDir::create(&env.fs, name)?;
     let dir = &scratch.path();
-    let restored = check_disk_space(env, dir, repository, &bases)
-        .and_then(|()| restore_in(env, dir, (repository, &bases), limiter));
+    let restored = check_disk_space(env, dir, repository, &plan)
+        .and_then(|()| restore_in(env, dir, (repository, &plan), limiter));
     // Free the space whether or not the restore succeeded.
-    scratch.remove().map_err(io_error)?;
+    scratch.remove()?;
     restored
 }
 
-fn check_disk_space(
-    env: &Env,
-    dir: &Path,
-    repository: &Repository,
-    bases: &[BaseName],
-) -> Result<()> {
-    let Some(base) = bases.first() else {
+fn check_disk_space(env: &Env, dir: &Path, repository: &Repository, plan: &Plan) -> Result<()> {
+    let Some(newest) = plan.candidates.first() else {
         return Ok(());
     };
-    let manifest = Base::decode(&repository.get_required(&base.object())?);
     // Allow a quarter more for the replayed log.
-    let needed = manifest.map_or(0, |manifest| manifest.bytes() + manifest.bytes() / 4);
-    let available = env.fs.space(dir).map_err(io_error)?.available;
+    let needed =
+        catalog::base_bytes(repository, &newest.base)?.map_or(0, |bytes| bytes + bytes / 4);
+    let available = env.fs.space(dir)?.available;
     if needed > available {
         let detail =
             format!("not enough disk space: {needed} bytes required, {available} available");
@@ -62,7 +56,7 @@ fn check_disk_space(
 fn restore_in(
     env: &Env,
     dir: &Path,
-    (repository, bases): (&Repository, &[BaseName]),
+    (repository, plan): (&Repository, &Plan),
     limiter: &RateLimiter,
 ) -> Result<String> {
     let target = dir.join("store");
@@ -70,14 +64,18 @@ fn restore_in(
         memory_bytes: MEMORY_BYTES,
         ..Options::default()
     };
-    let destination = (&*target, &options);
+    let transfer = Transfer {
+        limiter,
+        // More would take memory and bandwidth from the server.
+        max_requests: 1,
+        on_progress: &|_| {},
+    };
     let restored = restore(
         repository,
         env,
-        (bases, None),
-        destination,
-        limiter,
-        &|_| {},
+        plan,
+        (&target, &options),
+        transfer,
         &mut |_, _| Ok(()),
     )?;
     if let Some(skipped) = restored.skipped.first() {

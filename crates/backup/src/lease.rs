@@ -1,0 +1,76 @@
+//! Keeps a prune from removing chunks that a running upload relies on.
+//!
+//! * A prune writes a *lease* object, then reads which chunks are referenced, removes the others, and ends the lease.
+//! * An upload writes `part` with all its chunks, waits until there is no lease, and then checks that the chunks exist.
+//!
+//! Each side writes before it reads, so at least one sees the other: either the prune keeps the chunks, or the upload
+//! finds them missing and sends them again. The lease of a prune that crashed expires.
+
+use std::time::Duration;
+
+use firn_io::Env;
+
+use crate::error::Result;
+use crate::names;
+use crate::rate_limit::RateLimiter;
+use crate::repository::Repository;
+use crate::storage::ObjectInfo;
+
+/// A lease has expired if an upload has seen no renewal for this long.
+const TIMEOUT: Duration = Duration::from_secs(120);
+/// A lease has expired if it is this old. The value allows for different clocks at the destination and the client.
+const MAX_AGE_MS: u64 = 3_600_000;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Lists the leases: those that may be active, and the expired ones.
+fn list(repository: &Repository, env: &Env) -> Result<(Vec<ObjectInfo>, Vec<ObjectInfo>)> {
+    let mut leases = Vec::new();
+    repository
+        .storage()
+        .list(names::LEASES, None, &mut |listed| {
+            leases.extend(names::is_lease(&listed.name).then_some(listed));
+            Ok(true)
+        })?;
+    let now_ms = env.clock.unix_ms();
+    let leases = repository.retain_own(leases)?.into_iter();
+    Ok(leases.partition(|lease| lease.modified_ms + MAX_AGE_MS > now_ms))
+}
+
+/// Runs `work` under a lease. `work` gets a function that renews the lease, to call before each delete request.
+pub(crate) fn with_lease<T>(
+    repository: &Repository,
+    env: &Env,
+    work: impl FnOnce(&dyn Fn()) -> Result<T>,
+) -> Result<T> {
+    let name = names::lease(env.entropy.next_u64());
+    // Without the permission to delete, this fails before a lease is left behind.
+    let expired = list(repository, env)?.1.into_iter().map(|lease| lease.name);
+    repository
+        .storage()
+        .remove(&Vec::from_iter(expired.chain([name.clone()])))?;
+    // A full destination rejects the lease but must still be pruned. It rejects the objects of uploads too.
+    let renew = || drop(repository.put(&name, b""));
+    renew();
+    let done = work(&renew);
+    let released = repository.storage().remove(&[name]);
+    done.and_then(|done| released.map(|()| done))
+}
+
+/// Waits until no prune is removing chunks.
+pub(crate) fn wait_for_prunes(
+    repository: &Repository,
+    env: &Env,
+    limiter: &RateLimiter,
+) -> Result<()> {
+    let (mut seen, mut since) = (Vec::new(), env.clock.monotonic());
+    loop {
+        let (active, now) = (list(repository, env)?.0, env.clock.monotonic());
+        if active != seen {
+            (seen, since) = (active, now);
+        }
+        if seen.is_empty() || now.saturating_sub(since) >= TIMEOUT {
+            return Ok(());
+        }
+        limiter.sleep(POLL_INTERVAL)?;
+    }
+}

@@ -1,0 +1,227 @@
+//! The records about backups that a store keeps in itself, in the hidden namespace [`NAMESPACE`].
+//!
+//! They are ordinary entries, so all nodes of a cluster see them, and they are part of every backup. A restore replaces
+//! them by `origin`.
+//!
+//! ```text
+//! note      the destination as it is configured, a line feed, and the store's chain
+//! store     identity | home (the rest): the data directory or the cluster that it belongs to; empty if not known yet
+//! origin    identity with ID 0, which says what the store was restored from
+//! clock     i64: milliseconds by which the time that decides expiry is ahead of the wall clock; absent means 0
+//! uploaded  u64: cluster nodes need not keep the changes before this version
+//! wanted    u64: the leader lacks the changes from this version on, and asks the followers to upload them
+//!
+//! identity := version u8, 1 | ID u64 | creation time u64 | parent's ID u64 | parent's version u64 | restore time u64
+//! ```
+
+use std::fmt;
+
+use firn_engine::{Db, Error as EngineError, SeqNo, WriteBatch, WriteOptions};
+use firn_io::Env;
+use firn_io::codec::{Reader, put_u8, put_u64};
+
+use crate::error::{Error, Result};
+use crate::names;
+
+/// The namespace of the records.
+pub const NAMESPACE: &str = "\u{1}backups";
+/// The file in a temporary checkpoint that holds the store's [`Identity`]. It is not part of the database.
+pub const IDENTITY_FILE: &str = "STORE-ID";
+
+pub(crate) const UPLOADED: &[u8] = b"uploaded";
+pub(crate) const WANTED: &[u8] = b"wanted";
+const MARKER: &[u8] = b"note";
+const STORE: &[u8] = b"store";
+const ORIGIN: &[u8] = b"origin";
+const CLOCK: &[u8] = b"clock";
+const VERSION: u8 = 1;
+
+/// A store whose records can be read and written.
+pub trait RecordStore {
+    /// The current database.
+    fn db(&self) -> Db;
+    /// Writes an entry of [`NAMESPACE`] durably. With `if_absent`, an existing entry is left unchanged.
+    ///
+    /// # Errors
+    /// The write failed.
+    fn write_record(&self, key: &[u8], value: &[u8], if_absent: bool) -> Result<()>;
+}
+
+/// For a database that has no other writer.
+impl RecordStore for Db {
+    fn db(&self) -> Db {
+        self.clone()
+    }
+
+    fn write_record(&self, key: &[u8], value: &[u8], if_absent: bool) -> Result<()> {
+        if if_absent && read(self, key)?.is_some() {
+            return Ok(());
+        }
+        let mut batch = WriteBatch::new();
+        batch.put(&self.namespace_or_create(NAMESPACE)?, key, value)?;
+        self.write(batch, &WriteOptions::sync())?;
+        Ok(())
+    }
+}
+
+/// The random ID of a store.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct StoreId(pub u64);
+
+impl StoreId {
+    /// Stands for the stores that were backed up by releases without store IDs.
+    pub const UNKNOWN: Self = Self(0);
+
+    pub(crate) fn random(env: &Env) -> Self {
+        Self(env.entropy.next_u64().max(1))
+    }
+}
+
+impl fmt::Display for StoreId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::UNKNOWN => f.write_str("unknown"),
+            Self(id) => write!(f, "{id:016x}"),
+        }
+    }
+}
+
+/// Identifies a store, and the store that it was restored or copied from. Times are Unix milliseconds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Identity {
+    /// The store's ID.
+    pub id: StoreId,
+    /// When the store got its ID, which is at its first backup.
+    pub created_ms: u64,
+    /// The store that this one was restored or copied from. Any other store has the parent [`StoreId::UNKNOWN`],
+    /// because an earlier release may have backed it up.
+    pub parent: StoreId,
+    /// The parent's last version that this store contains.
+    pub parent_version: SeqNo,
+    /// When this store was restored from its parent's backups, or 0 if it was not.
+    pub restored_ms: u64,
+}
+
+impl Identity {
+    /// Serializes the identity.
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        put_u8(&mut out, VERSION);
+        put_u64(&mut out, self.id.0);
+        put_u64(&mut out, self.created_ms);
+        put_u64(&mut out, self.parent.0);
+        put_u64(&mut out, self.parent_version.0);
+        put_u64(&mut out, self.restored_ms);
+        out
+    }
+
+    /// Parses an identity. `None` if the bytes are truncated or from a newer build.
+    pub fn read(r: &mut Reader<'_>) -> Option<Self> {
+        r.u8().filter(|&version| version == VERSION)?;
+        Some(Self {
+            id: StoreId(r.u64()?),
+            created_ms: r.u64()?,
+            parent: StoreId(r.u64()?),
+            parent_version: SeqNo(r.u64()?),
+            restored_ms: r.u64()?,
+        })
+    }
+}
+
+fn read(db: &Db, key: &[u8]) -> Result<Option<(Vec<u8>, SeqNo)>> {
+    let namespace = match db.namespace(NAMESPACE) {
+        Err(EngineError::NamespaceNotFound(_)) => return Ok(None),
+        namespace => namespace?,
+    };
+    let entry = db.get_entry(&namespace, key)?;
+    Ok(entry.map(|entry| (entry.value.into_vec(), entry.version)))
+}
+
+/// Reads `store` or `origin`. Returns the identity and the home.
+fn read_identity(db: &Db, key: &[u8]) -> Result<Option<(Identity, String)>> {
+    let Some((bytes, _)) = read(db, key)? else {
+        return Ok(None);
+    };
+    let identity = Identity::read(&mut Reader::new(&bytes)).ok_or_else(|| {
+        Error::Damaged("the store's identity has an unsupported format: use a newer build".into())
+    })?;
+    let home = String::from_utf8_lossy(&bytes[identity.encode().len()..]).into_owned();
+    Ok(Some((identity, home)))
+}
+
+/// Returns the store's identity and home. A store that has none gets a new identity, with `home`.
+///
+/// # Errors
+/// The store cannot be read or written.
+pub fn ensure_identity(
+    store: &dyn RecordStore,
+    env: &Env,
+    home: &str,
+) -> Result<(Identity, String)> {
+    let db = store.db();
+    if let Some(found) = read_identity(&db, STORE)? {
+        return Ok(found);
+    }
+    let origin = read_identity(&db, ORIGIN)?.map(|(origin, _)| origin);
+    let identity = Identity {
+        id: StoreId::random(env),
+        created_ms: env.clock.unix_ms(),
+        ..origin.unwrap_or(Identity {
+            parent_version: db.snapshot().seqno(),
+            ..Identity::default()
+        })
+    };
+    store.write_record(STORE, &[&identity.encode(), home.as_bytes()].concat(), true)?;
+    // A concurrent caller may have been first. A follower may not have applied the write yet.
+    Ok(read_identity(&db, STORE)?.unwrap_or((identity, home.to_owned())))
+}
+
+pub(crate) fn set_identity(store: &dyn RecordStore, identity: &Identity, home: &str) -> Result<()> {
+    store.write_record(
+        STORE,
+        &[&identity.encode(), home.as_bytes()].concat(),
+        false,
+    )
+}
+
+/// Replaces the records of a restored database by its origin.
+pub(crate) fn reset(db: &Db, origin: &Identity) -> Result<()> {
+    match db.drop_namespace(NAMESPACE) {
+        Err(EngineError::NamespaceNotFound(_)) => {}
+        dropped => dropped?,
+    }
+    db.write_record(ORIGIN, &origin.encode(), false)
+}
+
+/// The store's destination and chain.
+pub(crate) fn marker(db: &Db) -> Result<Option<(String, String)>> {
+    let text = read(db, MARKER)?.and_then(|(bytes, _)| String::from_utf8(bytes).ok());
+    Ok(text.and_then(|text| {
+        let (destination, chain) = text.rsplit_once('\n')?;
+        names::is_chain(chain).then(|| (destination.to_owned(), chain.to_owned()))
+    }))
+}
+
+pub(crate) fn set_marker(store: &dyn RecordStore, destination: &str, chain: &str) -> Result<()> {
+    store.write_record(MARKER, format!("{destination}\n{chain}").as_bytes(), false)
+}
+
+/// Reads [`UPLOADED`] or [`WANTED`]. Returns the value and the version of the entry.
+pub(crate) fn version(db: &Db, key: &[u8]) -> Result<Option<(SeqNo, SeqNo)>> {
+    Ok(read(db, key)?
+        .and_then(|(bytes, written)| Some((SeqNo(Reader::new(&bytes).u64()?), written))))
+}
+
+pub(crate) fn set_version(store: &dyn RecordStore, key: &[u8], version: SeqNo) -> Result<()> {
+    store.write_record(key, &version.0.to_le_bytes(), false)
+}
+
+/// How far the time that decides expiry is ahead of the wall clock, in milliseconds.
+pub(crate) fn clock_offset_ms(db: &Db) -> Result<i64> {
+    let bytes = read(db, CLOCK)?.and_then(|(bytes, _)| bytes.try_into().ok());
+    Ok(bytes.map_or(0, i64::from_le_bytes))
+}
+
+pub(crate) fn set_clock_offset(store: &dyn RecordStore, offset_ms: i64) -> Result<()> {
+    store.write_record(CLOCK, &offset_ms.to_le_bytes(), false)
+}

@@ -1,0 +1,72 @@
+//! Checks whether a store can continue a chain.
+//!
+//! The store's own log must have the same batches as the chain's last segment. If that log starts right after the
+//! segment, the store must hold the values that the segment wrote.
+
+use firn_engine::{Db, SeqNo};
+use firn_io::Env;
+
+use crate::catalog::{self, Summary};
+use crate::change_log::{ChangeLog, ChangeReader, Read};
+use crate::error::Result;
+use crate::log::Segment;
+use crate::repository::Repository;
+
+/// How a store relates to the end of a chain.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Relation {
+    /// The store can append to the chain.
+    Continues,
+    /// The store does not have the change with this version, which the chain needs next.
+    Lacks(SeqNo),
+    /// The chain has writes that the store does not have: the store is an older or a changed copy.
+    Diverged,
+    /// The chain's last segment is missing or damaged.
+    Unreadable,
+}
+
+/// Compares the store with the end of `chain`.
+pub(crate) fn compare(
+    repository: &Repository,
+    chain: &str,
+    (log, db, env): (&ChangeLog, &Db, &Env),
+) -> Result<(Summary, Relation)> {
+    let (summary, mut last) = catalog::summarize(repository, chain)?;
+    if last.is_none()
+        && let Some(listed) = catalog::log(repository, chain, SeqNo::ZERO)?.pop()
+    {
+        // No segment was uploaded since the newest base.
+        last = repository.get_authentic(&listed.name)?;
+    }
+    let segment = last
+        .as_deref()
+        .and_then(|bytes| Segment::decode(bytes).ok());
+    // A segment that is uploaded again might span the version where a base's log starts.
+    let Some(segment) = segment.filter(|segment| segment.last >= summary.last_version) else {
+        return Ok((summary, Relation::Unreadable));
+    };
+    if db.snapshot().seqno() < segment.last {
+        return Ok((summary, Relation::Diverged));
+    }
+    if let ChangeLog::Wal(_) = log {
+        // Writes of a killed process were recovered, but may not be durable yet.
+        db.sync()?;
+    }
+    let next = SeqNo(segment.last.0 + 1);
+    let from = segment.first.max(log.oldest(db)?).min(next);
+    let mut reader = ChangeReader::new(from);
+    while reader.next_version() < next {
+        match reader.read(log, db, env)? {
+            Read::Change(change) if segment.has(change.record()) == Some(true) => {}
+            Read::Change(_) => return Ok((summary, Relation::Diverged)),
+            Read::CaughtUp | Read::Missing => break,
+        }
+    }
+    let is_proven = from < next && reader.next_version() == next || segment.matches_store(db)?;
+    let has_next = !matches!(ChangeReader::new(next).read(log, db, env)?, Read::Missing);
+    let relation = match is_proven && has_next {
+        true => Relation::Continues,
+        false => Relation::Lacks(next),
+    };
+    Ok((summary, relation))
+}
