@@ -3,7 +3,9 @@
 use std::io;
 use std::process::ExitCode;
 
+use firn_api::code::Code;
 use firn_import::error::Cause;
+use firn_import::redis::target::{Reason, Refusal};
 
 /// The result type of all commands.
 pub(crate) type Result<T> = std::result::Result<T, Failure>;
@@ -49,7 +51,8 @@ pub(crate) struct Failure {
     exit: Exit,
     message: Option<String>,
     advice: Option<String>,
-    too_large: bool,
+    /// What an import can do about a failed request.
+    reason: Reason,
 }
 
 impl Failure {
@@ -58,7 +61,7 @@ impl Failure {
             exit,
             message: Some(message.into()),
             advice: None,
-            too_large: false,
+            reason: Reason::Other,
         }
     }
 
@@ -68,7 +71,7 @@ impl Failure {
             exit,
             message: None,
             advice: None,
-            too_large: false,
+            reason: Reason::Other,
         }
     }
 
@@ -97,11 +100,6 @@ impl Failure {
     /// Whether the store refused the request. `firn bench` counts refusals and continues.
     pub(crate) fn is_refusal(&self) -> bool {
         self.exit == Exit::Refused
-    }
-
-    /// Whether the server rejected the request as too large. A smaller batch may succeed.
-    pub(crate) fn is_too_large(&self) -> bool {
-        self.too_large
     }
 
     /// Sets the advice line unless the failure already has one.
@@ -153,7 +151,12 @@ impl From<firn_io::Error> for Failure {
 impl From<firn_client::Error> for Failure {
     fn from(error: firn_client::Error) -> Self {
         let mut failure = Self::with_code(error.exit_code(), error.to_string());
-        failure.too_large = error.problem().is_some_and(|problem| problem.status == 413);
+        failure.reason = match (error.code(), error.problem()) {
+            (Some(code), _) => reason_of(code),
+            (None, Some(problem)) if problem.status == 413 => Reason::Rejected,
+            (None, _) if failure.exit == Exit::Unreachable => Reason::Transient,
+            (None, _) => Reason::Other,
+        };
         if matches!(error.kind, firn_client::ErrorKind::Unreachable) {
             return failure.advise(
                 "is the server running? Start one with `firn serve`, select another with --server ADDR, or open a \
@@ -182,6 +185,40 @@ impl From<firn_client::Error> for Failure {
             );
         }
         failure
+    }
+}
+
+impl From<firn_service::error::Error> for Failure {
+    fn from(error: firn_service::error::Error) -> Self {
+        Self {
+            reason: reason_of(error.code),
+            ..Self::with_code(error.code.exit_code(), error.detail)
+        }
+    }
+}
+
+fn reason_of(code: Code) -> Reason {
+    match code {
+        Code::InvalidArgument | Code::WrongType => Reason::Rejected,
+        Code::PermissionDenied => Reason::Denied,
+        Code::RateLimited | Code::Overloaded | Code::TooManyConnections => Reason::Transient,
+        Code::Internal => Reason::Other,
+        _ if code.http_status() == 413 => Reason::Rejected,
+        _ if code.exit_code() == Exit::Unreachable as u8 => Reason::Transient,
+        _ => Reason::Other,
+    }
+}
+
+impl From<Failure> for Refusal {
+    fn from(failure: Failure) -> Self {
+        let (reason, failure) = (failure.reason, failure.into());
+        Self { reason, failure }
+    }
+}
+
+impl From<Refusal> for Failure {
+    fn from(refusal: Refusal) -> Self {
+        refusal.failure.into()
     }
 }
 
@@ -218,6 +255,7 @@ impl From<firn_import::error::Failure> for Failure {
             Cause::Usage => Exit::Usage,
             Cause::Refused => Exit::Refused,
             Cause::Corruption => Exit::Corruption,
+            Cause::Unreachable => Exit::Unreachable,
             Cause::BrokenPipe => Exit::Ok,
             Cause::Callback(code) => Self::with_code(code, String::new()).exit,
         };

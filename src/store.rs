@@ -2,12 +2,15 @@
 //!
 //! Commands use [`Batch`], [`Range`] and [`Item`], which this module translates for `firn_engine` and `firn_client`.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use firn_client::PutOptions;
 use firn_engine::{Condition, Db, Namespace, Options, ScanOptions, SeqNo, WriteBatch};
-use firn_import::chunked;
-use firn_service::redis::dump;
+use firn_import::redis::rdb::Databases;
+use firn_import::redis::target::{Reason, Refusal, Target, database_of};
+use firn_service::redis::import::batch;
 
 use crate::embedded;
 use crate::exit::{Exit, Failure, Result};
@@ -22,6 +25,8 @@ const DEFAULT_SERVER: &str = "127.0.0.1:8080";
 const DEFAULT_PORT: u16 = 8080;
 /// Environment variable with the server address.
 const SERVER: &str = "FIRN_SERVER";
+/// The timeout of a Redis command. One from a replication stream may process a large collection.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
 /// The default namespace.
 pub(crate) const DEFAULT_NAMESPACE: &str = "default";
 
@@ -79,12 +84,6 @@ pub(crate) enum Op {
     DeleteRange {
         start: Vec<u8>,
         end: Vec<u8>,
-    },
-    /// Writes a hash, list or other non-string type with [`Store::restore`].
-    Restore {
-        key: Vec<u8>,
-        payload: Vec<u8>,
-        expiry: Option<Expiry>,
     },
 }
 
@@ -148,8 +147,6 @@ pub(crate) fn named_server(flag: Option<&String>) -> Option<String> {
 pub(crate) fn server(flag: Option<&String>) -> String {
     named_server(flag).unwrap_or_else(|| DEFAULT_SERVER.into())
 }
-
-const RESTORE_IN_BATCH: &str = "a DUMP payload cannot be part of a batch";
 
 /// Environment variable with the path of the CA bundle.
 const CA: &str = "FIRN_CA";
@@ -264,10 +261,11 @@ impl Store {
     pub(crate) fn open(args: &StoreArgs, access: Access) -> Result<Self> {
         let Some(dir) = &args.data_dir else {
             let client = args.tls.connect(&server(args.server.as_ref()))?;
-            if access == Access::Create && args.ns != DEFAULT_NAMESPACE {
-                client.create_namespace(&args.ns)?;
+            let store = Self::Remote(Box::new(client.namespace(&args.ns)));
+            if access == Access::Create {
+                store.ensure_namespace(&args.ns)?;
             }
-            return Ok(Self::Remote(Box::new(client.namespace(&args.ns))));
+            return Ok(store);
         };
         let db = open_db(dir, args.memory, access)?;
         let ns = match access {
@@ -291,7 +289,9 @@ impl Store {
             Self::Embedded { db, ns } => {
                 let entry = db.get_entry(ns, key)?;
                 let dumped = match &entry {
-                    Some(entry) if entry.value.is_typed() => embedded::dump(db, ns, key)?,
+                    Some(entry) if entry.value.is_typed() => {
+                        embedded::Dumper::new(db, ns)?.dump(key)?
+                    }
                     _ => None,
                 };
                 if let Some((Some(kind), _)) = dumped {
@@ -314,29 +314,39 @@ impl Store {
         }
     }
 
-    /// Replaces `key` with the value in a `DUMP` payload.
-    pub(crate) fn restore(&self, key: &[u8], payload: &[u8], expiry: Option<Expiry>) -> Result<()> {
-        let command = |words: &[&[u8]]| match self {
-            Self::Embedded { db, ns } => embedded::command(db, ns, words),
-            Self::Remote(client) => Ok(client.command(words).map(drop)?),
-        };
-        if payload.len() > chunked::MAX_RESTORE_BYTES
-            && let Ok(object) = dump::restore(payload, usize::MAX)
-        {
-            let mut run = command;
-            return chunked::rebuild(key, &object, expiry.map(Expiry::at_ms), &mut run);
+    /// Another handle to the same namespace. Only the original handle is closed.
+    pub(crate) fn share(&self) -> Self {
+        match self {
+            Self::Embedded { db, ns } => Self::Embedded {
+                db: db.clone(),
+                ns: ns.clone(),
+            },
+            Self::Remote(client) => Self::Remote(client.clone()),
         }
-        let expires_at = expiry.map_or(0, Expiry::at_ms).to_string();
-        let expires_at = expires_at.as_bytes();
-        let words = [
-            &b"RESTORE"[..],
-            key,
-            expires_at,
-            payload,
-            b"REPLACE",
-            b"ABSTTL",
-        ];
-        command(&words)
+    }
+
+    /// A handle to another namespace. Only the original handle is closed.
+    pub(crate) fn namespace(&self, name: &str) -> Result<Self> {
+        Ok(match self {
+            Self::Embedded { db, .. } => Self::Embedded {
+                db: db.clone(),
+                ns: db.namespace(name)?,
+            },
+            Self::Remote(client) => Self::Remote(Box::new(client.namespace(name))),
+        })
+    }
+
+    /// The existing namespaces of Redis databases, by number. A single database has the namespace `selected`.
+    pub(crate) fn databases(
+        &self,
+        databases: Databases,
+        selected: &str,
+    ) -> Result<BTreeMap<u64, String>> {
+        if let Databases::One(db) = databases {
+            return Ok(BTreeMap::from([(db, selected.to_owned())]));
+        }
+        let names = self.namespace_names()?.into_iter();
+        Ok((names.filter_map(|name| Some((database_of(&name)?, name)))).collect())
     }
 
     /// Writes a batch; returns the version of its last operation.
@@ -367,7 +377,6 @@ impl Store {
                         } => encoded.put_expiring(ns, &key, &value, expiry.at_ms())?,
                         Op::Delete { key } => encoded.delete(ns, &key)?,
                         Op::DeleteRange { start, end } => encoded.delete_range(ns, &start, &end)?,
-                        Op::Restore { .. } => return Err(Failure::usage(RESTORE_IN_BATCH)),
                     };
                 }
                 Ok(db.write(encoded, &durability.options())?.last.0)
@@ -388,10 +397,14 @@ impl Store {
                     reverse: range.reverse,
                     keys_only: range.keys_only,
                 };
-                let mut scan = db.scan(ns, options)?;
+                let (mut scan, mut dumper) = (db.scan(ns, options)?, None);
                 while left > 0 && scan.next()? {
                     let dumped = match scan.is_typed() && !range.keys_only {
-                        true => embedded::dump(db, ns, scan.key())?,
+                        true => match &mut dumper {
+                            Some(dumper) => dumper,
+                            none => none.insert(embedded::Dumper::new(db, ns)?),
+                        }
+                        .dump(scan.key())?,
                         false => None,
                     };
                     let (kind, value) = match &dumped {
@@ -510,6 +523,49 @@ impl Store {
     }
 }
 
+impl Target for Store {
+    fn command(&self, words: &[&[u8]]) -> std::result::Result<Vec<u8>, Refusal> {
+        let reply = match self {
+            Self::Embedded { db, ns } => return Ok(embedded::command(db, ns, words)?),
+            Self::Remote(client) => client
+                .deadline(COMMAND_TIMEOUT)
+                .command(words)
+                .map_err(Failure::from)?,
+        };
+        match reply["b64"].as_str() {
+            Some(text) => Ok(firn_api::text::base64_decode(text).map_err(Failure::usage)?),
+            None => Ok(reply.as_str().unwrap_or_default().into()),
+        }
+    }
+
+    fn namespace_names(&self) -> std::result::Result<Vec<String>, Refusal> {
+        Ok(self.namespaces()?.into_iter().map(|ns| ns.0).collect())
+    }
+
+    fn ensure_namespace(&self, name: &str) -> std::result::Result<(), Refusal> {
+        if name == DEFAULT_NAMESPACE {
+            return Ok(());
+        }
+        match self.create_namespace(name).map_err(Refusal::from) {
+            // Only administrators create namespaces, but any user may write to an existing one, or select a database.
+            Err(refusal) if refusal.reason == Reason::Denied => {
+                if self.namespace_names()?.iter().any(|other| other == name) {
+                    return Ok(());
+                }
+                let mut select = batch::HEADER.to_vec();
+                batch::put_select(&mut select, name);
+                let selected = self.namespace(DEFAULT_NAMESPACE)?.command(&[
+                    b"FIRN.IMPORT",
+                    b"APPLY",
+                    &select,
+                ]);
+                selected.map(drop).map_err(|_| refusal)
+            }
+            created => created.map(drop),
+        }
+    }
+}
+
 /// Writes a batch to a server. A single put or delete uses its own request with a raw body instead of the batch API.
 fn remote_write(
     client: &firn_client::blocking::Client,
@@ -554,7 +610,6 @@ fn remote_write(
             Op::Put { key, value, expiry } => sent.put_with(key, value, &put_options(expiry)),
             Op::Delete { key } => sent.delete(key),
             Op::DeleteRange { start, end } => sent.delete_range(start, end),
-            Op::Restore { .. } => return Err(Failure::usage(RESTORE_IN_BATCH)),
         };
     }
     let reply = client.batch_with(sent, durability)?;

@@ -19,9 +19,16 @@ const CRATES: &[(&str, &[&str])] = &[
     ("firn-connect", &[]),
     ("firn-backup", &["firn-connect", "firn-engine", "firn-io"]),
     ("firn-api", &[]),
+    ("firn-rdb", &[]),
     (
         "firn-service",
-        &["firn-api", "firn-replica", "firn-engine", "firn-io"],
+        &[
+            "firn-api",
+            "firn-rdb",
+            "firn-replica",
+            "firn-engine",
+            "firn-io",
+        ],
     ),
     (
         "firn-server",
@@ -38,7 +45,14 @@ const CRATES: &[(&str, &[&str])] = &[
     ("firn-client", &["firn-api", "firn-connect"]),
     (
         "firn-import",
-        &["firn-api", "firn-service", "firn-engine", "firn-io"],
+        &[
+            "firn-api",
+            "firn-connect",
+            "firn-rdb",
+            "firn-service",
+            "firn-engine",
+            "firn-io",
+        ],
     ),
     (
         "firn-sim",
@@ -57,6 +71,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "firn-backup",
             "firn-client",
             "firn-import",
+            "firn-rdb",
             "firn-service",
             "firn-server",
             "firn-peer",
@@ -98,6 +113,7 @@ const EMBEDDED: &[(&str, &[&str])] = &[
 
 /// Crates whose `lib.rs` has a "Module order" comment. A module may use only the modules listed before it.
 const ORDERED: &[&str] = &[
+    "crates/rdb",
     "crates/backup",
     "crates/import",
     "crates/io",
@@ -125,6 +141,7 @@ const MAX_CYCLE_FILES: usize = 3;
 
 /// Libraries of which every public item is documented.
 const DOCUMENTED: &[&str] = &[
+    "crates/rdb",
     "crates/backup",
     "crates/import",
     "crates/io",

@@ -17,6 +17,7 @@ mod manifest;
 pub mod mutate;
 mod peer;
 mod ranks;
+mod rdb;
 mod replica;
 mod resp;
 mod script;
@@ -40,6 +41,7 @@ pub use crate::log::{batch, log_frames, log_segment};
 pub use crate::manifest::{current, manifest, manifest_edits, version_edit};
 pub use crate::peer::peer;
 pub use crate::ranks::rank_index;
+pub use crate::rdb::rdb;
 pub use crate::replica::{replica_command, replica_entry, replica_message};
 pub use crate::resp::resp;
 pub use crate::script::script;
@@ -71,6 +73,7 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("dialects", dialects),
     ("grpc", grpc),
     ("resp", resp),
+    ("rdb", rdb),
     ("script", script),
     ("rank_index", rank_index),
     ("collections", collections),

@@ -2,7 +2,6 @@
 
 use firn_server::resp::parse;
 use firn_server::resp::parse::{ParseStatus, Parser};
-use firn_service::redis::dump;
 use firn_service::redis::glob;
 use firn_service::redis::number::{Float, Parsed};
 
@@ -38,7 +37,7 @@ fn requests(data: &[u8], sizes: &[usize]) -> (Vec<Vec<Vec<u8>>>, Option<String>)
 }
 
 /// Parses a connection's bytes. The requests and the error must not depend on how the bytes are split. Each argument is
-/// also decoded as a glob pattern, a number and, with a checksum appended, a `DUMP` payload.
+/// also decoded as a glob pattern and as a number.
 pub fn resp(data: &[u8]) {
     let unsplit = requests(data, &[data.len().max(1)]);
     assert_eq!(requests(data, &[1]), unsplit);
@@ -59,14 +58,6 @@ pub fn resp(data: &[u8]) {
             }
             if let Some(Parsed::Finite(float)) = Parsed::read(arg) {
                 let _: String = Float::print(float);
-            }
-            let dumped = [arg.as_slice(), &dump::crc64(0, arg).to_le_bytes()].concat();
-            if let Ok(value) = dump::restore(&dumped, MAX_BULK) {
-                let bytes = value.encode();
-                // Re-encoding a compressed value may exceed the size limit.
-                if let Ok(restored) = dump::restore(&dump::append_footer(bytes.clone()), MAX_BULK) {
-                    assert_eq!(restored.encode(), bytes);
-                }
             }
         }
     }

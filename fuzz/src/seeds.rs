@@ -150,6 +150,7 @@ pub fn all() -> Vec<(&'static str, Vec<Seed>)> {
         ("dialects", dialects()),
         ("grpc", messages()),
         ("resp", commands()),
+        ("rdb", crate::rdb::seeds()),
     ]
 }
 

@@ -1,6 +1,6 @@
 //! `firn batch`: applies operations from a file atomically.
 
-use std::io::{BufRead, Write};
+use std::io::Write;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -43,11 +43,8 @@ pub(crate) fn run(args: &BatchArgs) -> Result<()> {
     let mut input = input::open_text(&args.file)?;
     let mut parsed = Vec::new();
     let mut line = Vec::new();
-    for number in 1_u64.. {
-        line.clear();
-        if input.read_until(b'\n', &mut line)? == 0 {
-            break;
-        }
+    let mut number = 0;
+    while input::next_json_line(&mut input, &mut line, &mut number)? > 0 {
         if line.trim_ascii().is_empty() {
             continue;
         }

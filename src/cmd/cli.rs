@@ -9,6 +9,7 @@ use crate::cmd::backup::BackupArgs;
 use crate::cmd::batch::BatchArgs;
 use crate::cmd::checkpoint::CheckpointArgs;
 use crate::cmd::cluster::ClusterArgs;
+use crate::cmd::compare::CompareArgs;
 use crate::cmd::completions::{CompletionsArgs, ManArgs, ReferenceArgs};
 use crate::cmd::config::ConfigArgs;
 use crate::cmd::del::DelArgs;
@@ -63,6 +64,7 @@ pub(crate) enum CliCommand {
     Batch(BatchArgs),
     Import(ImportArgs),
     Export(ExportArgs),
+    Compare(CompareArgs),
     Ns(NsArgs),
     Cluster(ClusterArgs),
     User(UserArgs),

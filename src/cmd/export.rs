@@ -4,9 +4,13 @@ use std::io::Write;
 use std::path::Path;
 
 use firn_import::dump;
+use firn_import::redis::export;
+use firn_import::redis::rdb::Databases;
+use firn_import::redis::target::{Reason, Target as _, database_of};
 
 use crate::cmd::export_args::{ExportArgs, ExportFormat};
 use crate::exit::{Failure, Result};
+use crate::flags::redis::check_databases;
 use crate::host;
 use crate::output;
 use crate::progress::Progress;
@@ -17,6 +21,13 @@ pub(crate) fn run(args: &ExportArgs) -> Result<()> {
         snapshot: true,
         ..super::range_of(&args.range, args.keys)?
     };
+    let rdb = &args.rdb;
+    let has_rdb_flags = rdb.db.is_some() || rdb.rdb_version.is_some() || rdb.old_listpacks;
+    if has_rdb_flags && args.format != ExportFormat::Rdb {
+        return Err(Failure::usage(
+            "--db, --rdb-version and --old-listpacks require --format rdb",
+        ));
+    }
     if let Some(path) = &args.output {
         check_replaceable(path)?;
     }
@@ -24,13 +35,11 @@ pub(crate) fn run(args: &ExportArgs) -> Result<()> {
     let mut progress = Progress::new("export", None);
     match &args.output {
         Some(path) => {
-            host::create_output(path, |out| {
-                write(&store, &range, args.format, out, &mut progress)
-            })?;
+            host::create_output(path, |out| write(&store, &range, args, out, &mut progress))?;
         }
         None => {
             let mut out = output::stdout();
-            write(&store, &range, args.format, &mut out, &mut progress)?;
+            write(&store, &range, args, &mut out, &mut progress)?;
             out.flush()?;
         }
     }
@@ -46,7 +55,9 @@ fn check_replaceable(path: &Path) -> Result<()> {
     };
     let last_line = tail.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();
     let is_ndjson = last_line.is_some_and(|line| line.starts_with(br#"{"end":true,"count":"#));
-    if head.is_empty() || head.starts_with(b"FIRNDMP") || is_ndjson {
+    let is_rdb =
+        (head.get(9..)).is_some_and(|rest| rest.starts_with(firn_rdb::file::WRITER_PROPERTY));
+    if head.is_empty() || is_rdb || head.starts_with(b"FIRNDMP") || is_ndjson {
         return Ok(());
     }
     Err(Failure::usage(format!(
@@ -58,11 +69,12 @@ fn check_replaceable(path: &Path) -> Result<()> {
 fn write(
     store: &Store,
     range: &Range,
-    format: ExportFormat,
+    args: &ExportArgs,
     out: &mut dyn Write,
     progress: &mut Progress,
 ) -> Result<()> {
-    match format {
+    match args.format {
+        ExportFormat::Rdb => write_rdb(store, range, args, out, progress),
         ExportFormat::Dump => {
             let mut writer = dump::Writer::new(out)?;
             store.scan(range, &mut |entry| {
@@ -91,4 +103,53 @@ fn write(
             Ok(())
         }
     }
+}
+
+fn write_rdb(
+    store: &Store,
+    range: &Range,
+    args: &ExportArgs,
+    out: &mut dyn Write,
+    progress: &mut Progress,
+) -> Result<()> {
+    let ns = &args.store.ns;
+    let databases = args
+        .rdb
+        .db
+        .unwrap_or(Databases::One(database_of(ns).unwrap_or(0)));
+    check_databases(databases, &args.store)?;
+    let mut writer = export::Writer::new(args.rdb.rdb_version, args.rdb.old_listpacks)?;
+    match store.command(&[b"FUNCTION", b"DUMP"]) {
+        Ok(libraries) => writer.functions(&libraries)?,
+        Err(refusal) if matches!(refusal.reason, Reason::Denied | Reason::Rejected) => {
+            let why = refusal.failure.message.unwrap_or_default();
+            output::warn(format_args!("function libraries were left out: {why}"));
+        }
+        Err(refusal) => return Err(refusal.into()),
+    }
+    for (db, name) in store.databases(databases, ns)? {
+        store.namespace(&name)?.scan(range, &mut |entry| {
+            let value = (entry.value, entry.kind.is_some());
+            writer.key((db, entry.key), value, entry.expires_at_ms)?;
+            progress.advance(1, (entry.key.len() + entry.value.len()) as u64, 0);
+            Ok(true)
+        })?;
+    }
+    if args.rdb.db.is_none() {
+        let mut others = store.namespaces().unwrap_or_default();
+        others.retain(|(name, keys)| name != ns && *keys != Some(0) && database_of(name).is_some());
+        if !others.is_empty() {
+            output::warn(format_args!(
+                "{} other databases were left out: pass --db all",
+                others.len()
+            ));
+        }
+    }
+    let version = writer.finish(out)?;
+    output::note(format_args!(
+        "RDB version {}: for {}",
+        version.0,
+        version.servers()
+    ));
+    Ok(())
 }

@@ -1,45 +1,58 @@
 //! `firn import`: imports entries from a file, a directory or stdin.
 //!
 //! A format reader yields entries one at a time, and the importer writes them in batches. Memory use is therefore
-//! bounded by one batch and one entry. An interrupted import can resume with `--skip`, and repeating an import gives
-//! the same result.
+//! bounded by a few batches and one entry. An interrupted import can resume with `--skip`, and repeating an import
+//! gives the same result. The parts of a large collection count as one entry, which a resumed import writes again.
 
 use std::collections::HashSet;
 use std::ffi::OsString;
 use std::hash::{BuildHasher, RandomState};
+use std::io::IsTerminal as _;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 
 use clap::Args;
+use firn_api::limits::Limits;
 use firn_engine::options::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
-use firn_import::entry::Entry;
+use firn_import::entry::{Entry, Expiry, Kind, now_ms};
+use firn_import::input::{Input, Rewindable};
+use firn_import::messages::Omissions;
 use firn_import::read::{self, Options};
+use firn_import::redis::aof;
+use firn_import::redis::rdb::{self, Contents, Databases};
+use firn_import::redis::target::Target as _;
 use firn_import::source::ImportFormat;
+use firn_import::text::show_key;
 use firn_import::{detect, files, input, legacy};
+use firn_service::redis::database_name;
 
+use crate::cmd::follow::{self, FollowArgs};
+use crate::cmd::import_writer::{ResumePoint, Work, Writer};
 use crate::exit::{Exit, Failure, Result};
 use crate::flags::parse::parse_size;
+use crate::flags::redis::check_databases;
 use crate::flags::{DurabilityArgs, StoreArgs};
-use crate::host;
-use crate::output::note;
+use crate::host::{self, TempDir};
+use crate::output::{note, warn};
 use crate::progress::Progress;
-use crate::store::{Access, Batch, Op, Store};
+use crate::store::{Access, DEFAULT_NAMESPACE, Range, Store, open_db};
 use crate::text::{count, escape};
 
-/// Import entries from a file, a directory or stdin
+/// Import entries from a file, a directory or stdin, or follow a Redis server
 ///
 /// Entries are written in batches as they are read, so memory use is bounded. Repeating an import with the same input
 /// gives the same result. If a key occurs more than once, the last entry wins. After an error or a signal, the command
 /// reports how many entries were stored and the `--skip` value to resume with. Input may be compressed with gzip or
-/// zstd, and text may be UTF-8 or UTF-16.
+/// zstd, and text may be UTF-8 or UTF-16. An RDB file is verified before anything is stored. RDB data from a pipe,
+/// append-only files and `--follow` need space in TMPDIR.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  apt-cache dumpavail | firn import --format deb822 -\n  firn import --format dir /usr/share/doc --prefix doc/\n  firn import people.csv --key id --prefix people/\n  firn import --from put-read /var/lib/old/data\n  firn export | firn import --format ndjson - --ns copy --server other:8080"
+    after_help = "Examples:\n  apt-cache dumpavail | firn import --format deb822 -\n  firn import --format dir /usr/share/doc --prefix doc/\n  firn import people.csv --key id --prefix people/\n  firn import dump.rdb --db all\n  firn import --follow redis://127.0.0.1:6379\n  firn import --from put-read /var/lib/old/data\n  firn export | firn import --format ndjson - --ns copy --server other:8080"
 )]
 pub(crate) struct ImportArgs {
-    /// Input format [default: detected from the start of the file]
+    /// Input format [default: detected from the content, the file name and the flags]
     #[arg(
         long = "format",
         visible_alias = "from",
@@ -57,16 +70,17 @@ pub(crate) struct ImportArgs {
     /// the default is Package
     #[arg(long = "key", visible_alias = "key-field", value_name = "FIELD")]
     pub(crate) key_field: Option<String>,
-    /// Redis database number (rdb only) [default: 0]
+    /// Redis database to import into --ns, or `all` to import database N into the namespace dbN (rdb, aof and --follow)
+    /// [default: 0; with --follow, all]
     #[arg(long, value_name = "NUMBER")]
-    pub(crate) db: Option<u64>,
+    pub(crate) db: Option<Databases>,
     /// Number of copies to store, under PREFIX0000/, PREFIX0001/... (dir only)
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) repeat: Option<u64>,
     /// Number of input entries to skip, to resume an interrupted import
     #[arg(long, value_name = "COUNT", default_value_t = 0)]
     pub(crate) skip: u64,
-    /// Report and skip unreadable or oversized entries instead of stopping
+    /// Report and skip unreadable, unsupported or oversized entries and commands instead of stopping
     #[arg(long)]
     pub(crate) skip_bad: bool,
     /// Dry run: read and validate the input without writing
@@ -79,63 +93,67 @@ pub(crate) struct ImportArgs {
     pub(crate) durability: DurabilityArgs,
     #[command(flatten)]
     pub(crate) store: StoreArgs,
+    #[command(flatten)]
+    pub(crate) follow: FollowArgs,
 }
 
 /// Maximum number of keys tracked for duplicate detection. Duplicates are no longer counted after that.
 const MAX_TRACKED_KEYS: usize = 4 << 20;
 /// Maximum number of operations per batch.
-const MAX_BATCH_OPS: usize = 4096;
+const MAX_BATCH_OPS: usize = 8192;
 
 pub(crate) fn run(args: &ImportArgs) -> Result<()> {
-    let kind = match args.from {
-        Some(kind) => kind,
-        None => detect::detect_format(&args.path)?,
+    if let Some(url) = &args.follow.follow {
+        return follow::run(url, &args.follow, (args.db, args.skip_bad), &args.store);
+    }
+    let is_stdin = args.path == Path::new("-");
+    let (kind, input) = match args.from {
+        Some(kind) => (kind, None),
+        None if is_stdin && std::io::stdin().is_terminal() => {
+            return Err(Failure::usage(
+                "name a file, or pass --format to read from the terminal",
+            ));
+        }
+        None => {
+            let hints = detect::Hints {
+                has_key: args.key_field.is_some(),
+                has_repeat: args.repeat.is_some(),
+            };
+            detect::detect_format(&args.path, hints)?
+        }
     };
     let reads_directory = kind == ImportFormat::Dir || kind.legacy_format().is_some();
-    let refused = if reads_directory && args.path == Path::new("-") {
+    let refused = if reads_directory && is_stdin {
         "this format cannot be read from stdin: pass a directory"
     } else if args.repeat.is_some() && kind != ImportFormat::Dir {
         "--repeat requires --format dir"
     } else if args.key_field.is_some() && !kind.has_fields() {
         "--key requires --format csv, json, ndjson or deb822"
-    } else if args.db.is_some() && kind != ImportFormat::Rdb {
-        "--db requires --format rdb"
+    } else if args.db.is_some() && !matches!(kind, ImportFormat::Rdb | ImportFormat::Aof) {
+        "--db requires --format rdb or aof"
     } else {
         let mut importer = Importer::open(args, kind)?;
-        return match importer.process_input() {
-            Ok(()) => importer.finish(),
-            Err(failure) => importer.stop(failure),
-        };
+        let read = importer.process_input(input);
+        return importer.finish(read);
     };
     Err(Failure::usage(refused))
 }
 
-/// The import's progress, shared with the signal handler.
-#[derive(Debug, Default)]
-struct ResumePoint {
-    /// Entries stored by this import.
-    stored: AtomicU64,
-    /// Number of leading input entries that are stored or skipped. This is the `--skip` value for resuming.
-    done: AtomicU64,
+/// An empty store in a temporary directory.
+struct Scratch {
+    store: Store,
+    _dir: TempDir,
 }
 
-impl ResumePoint {
-    fn print_note(&self) {
-        let done = self.done.load(Ordering::Acquire);
-        note(format_args!(
-            "{} entries are stored; to resume, pass --skip {done}",
-            count(self.stored.load(Ordering::Acquire))
-        ));
-    }
-}
-
-/// Collects entries into batches and writes them.
+/// Collects entries into batches for the writer.
 struct Importer<'a> {
     args: &'a ImportArgs,
     kind: ImportFormat,
-    store: Option<Store>,
-    /// Pending operations, each with the number of its entry in the input.
-    batch: Vec<(u64, Op)>,
+    databases: Databases,
+    /// `None` in a dry run.
+    writer: Option<Writer>,
+    /// Pending entries, which belong to one database, each with the value of `processed` after it.
+    batch: Vec<(u64, Entry)>,
     batch_bytes: usize,
     progress: Progress,
     /// Bytes of input read.
@@ -143,9 +161,14 @@ struct Importer<'a> {
     /// Number of input entries processed so far: batched, stored or skipped.
     processed: u64,
     resume_point: Arc<ResumePoint>,
-    /// Set after a failed write. No further writes are attempted.
-    failed: bool,
+    /// Created when it is first needed. The signal handler removes its directory.
+    scratch: Option<Scratch>,
+    scratch_path: Arc<OnceLock<PathBuf>>,
+    /// Set while the remaining parts of a bad value are skipped.
+    skips_parts: bool,
     bad: u64,
+    omissions: Omissions,
+    started_ms: u64,
     duplicates: u64,
     first_duplicate: Option<Vec<u8>>,
     seen: HashSet<u64>,
@@ -154,264 +177,337 @@ struct Importer<'a> {
 
 impl<'a> Importer<'a> {
     fn open(args: &'a ImportArgs, kind: ImportFormat) -> Result<Self> {
-        let store = if args.dry_run {
-            None
-        } else {
-            Some(Store::open(&args.store, Access::Create)?)
-        };
-        let total = (kind != ImportFormat::Dir)
-            .then(|| input::len(&args.path))
-            .flatten();
-        let progress = Progress::new("import", total);
+        let databases = args.db.unwrap_or(Databases::One(0));
+        check_databases(databases, &args.store)?;
         let resume_point = Arc::new(ResumePoint::default());
-        if store.is_some() {
-            let (bar, resume_point) = (progress.bar(), Arc::clone(&resume_point));
-            host::on_signal(move || {
-                bar.finish_and_clear();
-                resume_point.print_note();
-            })?;
-        }
-        Ok(Self {
+        let writer = (!args.dry_run).then(|| {
+            let (store, durability) = (
+                Store::open(&args.store, Access::Create)?,
+                args.durability.durability,
+            );
+            Writer::start(store, durability, args.skip_bad, Arc::clone(&resume_point))
+        });
+        let total = (!matches!(kind, ImportFormat::Dir | ImportFormat::Aof))
+            .then(|| input::len(&args.path));
+        let importer = Self {
             args,
             kind,
-            store,
+            databases,
+            writer: writer.transpose()?,
             batch: Vec::new(),
             batch_bytes: 0,
-            progress,
+            progress: Progress::new("import", total.flatten()),
             position: 0,
             processed: 0,
             resume_point,
-            failed: false,
+            scratch: None,
+            scratch_path: Arc::default(),
+            skips_parts: false,
             bad: 0,
+            omissions: Omissions::default(),
+            started_ms: now_ms(),
             duplicates: 0,
             first_duplicate: None,
             seen: HashSet::new(),
             hasher: RandomState::new(),
-        })
+        };
+        let (bar, scratch_path) = (importer.progress.bar(), Arc::clone(&importer.scratch_path));
+        let resume_point = (!args.dry_run).then(|| Arc::clone(&importer.resume_point));
+        host::on_signal(move || {
+            bar.finish_and_clear();
+            resume_point.inspect(|point| point.print_note());
+            scratch_path.get().inspect(|path| host::remove_all(path));
+        })?;
+        Ok(importer)
     }
 
-    /// Reads and processes the whole input.
-    fn process_input(&mut self) -> Result<()> {
+    /// A handle to the scratch store.
+    fn scratch(&mut self) -> Result<Store> {
+        if let Some(scratch) = &self.scratch {
+            return Ok(scratch.store.share());
+        }
+        let dir = TempDir::new("firn-import")?;
+        self.scratch_path.get_or_init(|| dir.path().to_owned());
+        let db = open_db(dir.path(), None, Access::Create)?;
+        let ns = db.default_namespace();
+        let store = Store::Embedded { db, ns };
+        self.scratch = Some(Scratch { store, _dir: dir });
+        self.scratch()
+    }
+
+    /// Reads and processes the whole input. Format detection may have opened it.
+    fn process_input(&mut self, input: Option<Input>) -> Result<()> {
         let args = self.args;
-        let prefix = args.prefix.as_bytes();
+        let open = || input.map_or_else(|| input::open(&args.path), Ok);
         match (self.kind, self.kind.legacy_format()) {
-            (ImportFormat::Dir, _) => self.dir(&args.path, prefix, args.repeat.unwrap_or(1)),
-            (_, Some(legacy_format)) => {
-                legacy::read(legacy_format, &args.path, &mut |path, change| {
-                    let entry = change.map(|change| {
-                        let (key, deleted) =
-                            ([prefix, &change.key].concat(), change.value.is_none());
-                        let value = change.value.unwrap_or_default();
-                        Entry {
-                            deleted,
-                            ..Entry::of(key, value, change.read)
-                        }
+            (ImportFormat::Dir, _) => self.dir(&args.path, args.repeat.unwrap_or(1)),
+            (_, Some(legacy_format)) => Ok(legacy::read(
+                legacy_format,
+                &args.path,
+                &mut |path, change| {
+                    let entry = change.map(|change| Entry {
+                        deleted: change.value.is_none(),
+                        ..Entry::of(change.key, change.value.unwrap_or_default(), change.read)
                     });
                     Ok(self.process_entry(Some(path), entry.map_err(Failure::from))?)
-                })
-                .map_err(Failure::from)
+                },
+            )?),
+            (ImportFormat::Aof, _) => match aof::manifest_at(&args.path)? {
+                // Open all files now, because a rewrite by a running server deletes them.
+                Some(manifest) => {
+                    let paths = aof::listed_files(&manifest)?.into_iter();
+                    let inputs = paths.map(|path| input::open(&path).map(|input| (path, input)));
+                    self.aof(inputs.collect::<std::result::Result<_, _>>()?)
+                }
+                None => self.aof(vec![(args.path.clone(), open()?)]),
+            },
+            (ImportFormat::Rdb, _) => {
+                let file = Rewindable::new(&args.path, detect::require_rdb(open()?)?)?;
+                match rdb::verify(&file)? {
+                    Contents::Snapshot => {
+                        Ok(rdb::read_verified(&file, self.databases, &mut |entry| {
+                            self.on_entry(entry)
+                        })?)
+                    }
+                    Contents::SnapshotAndCommands => {
+                        self.aof(vec![(args.path.clone(), file.open()?)])
+                    }
+                }
             }
             (kind, None) => {
                 let options = Options {
                     key_field: args.key_field.as_deref(),
-                    db: args.db.unwrap_or(0),
                     namespace: &args.store.ns,
                 };
-                let input = read::open(kind, &args.path)?;
-                read::entries(kind, input, &options, &mut |entry| {
-                    let entry = entry.map(|entry| Entry {
-                        key: [prefix, &entry.key].concat(),
-                        ..entry
-                    });
-                    Ok(self.process_entry(None, entry.map_err(Failure::from))?)
-                })
-                .map_err(Failure::from)
+                Ok(read::entries(kind, open()?, &options, &mut |entry| {
+                    self.on_entry(entry)
+                })?)
             }
         }
     }
 
-    /// Processes one entry or parse error. `path` names the source file if the input has several.
+    /// Replays append-only files into the scratch store, and processes its keys.
+    fn aof(&mut self, inputs: Vec<(PathBuf, Input)>) -> Result<()> {
+        let scratch = self.scratch()?;
+        let replayed = aof::replay(inputs, &scratch, self.args.skip_bad)?;
+        self.bad += replayed.skipped;
+        let libraries = scratch.command(&[b"FUNCTION", b"DUMP"])?;
+        let libraries =
+            firn_rdb::payload::Payload::open(&libraries).and_then(|all| all.functions(usize::MAX));
+        for code in libraries.unwrap_or_default() {
+            self.process_entry(None, Ok(Entry::function(code)))?;
+        }
+        for (db, name) in replayed.namespaces {
+            let keys_only = !self.databases.contains(db);
+            let range = Range {
+                keys_only,
+                ..Range::default()
+            };
+            scratch.namespace(&name)?.scan(&range, &mut |found| {
+                if keys_only {
+                    self.omissions.add(&rdb::other_database(db), found.key);
+                    return Ok(true);
+                }
+                let value = (found.value, found.kind.is_some());
+                let entry = aof::released_entry((db, found.key), value, found.expires_at_ms)?;
+                rdb::split_dump(entry, &mut |entry| self.on_entry(entry))?;
+                Ok(true)
+            })?;
+        }
+        Ok(())
+    }
+
+    fn on_entry(
+        &mut self,
+        entry: firn_import::error::Result<Entry>,
+    ) -> firn_import::error::Result<()> {
+        Ok(self.process_entry(None, entry.map_err(Failure::from))?)
+    }
+
+    /// Processes one entry, part of an entry, or parse error. `path` names the source file if the input has several.
     fn process_entry(&mut self, path: Option<&Path>, entry: Result<Entry>) -> Result<()> {
+        // An error ends a value whose parts have begun.
+        let is_last = entry.as_ref().map_or(true, |entry| entry.kind.is_last());
+        self.position += entry.as_ref().map_or(0, |entry| entry.read);
         if self.processed < self.args.skip {
-            self.processed += 1;
-            self.position += entry.map_or(0, |entry| entry.read);
+            self.processed += u64::from(is_last);
             self.resume_point
                 .done
                 .store(self.processed, Ordering::Release);
             return Ok(());
         }
-        let entry = match entry.and_then(within_limits) {
-            Ok(entry) => entry,
-            Err(failure) => {
-                let failure = match path {
-                    Some(path) => failure.advise_if_unset(|| format!("in {}", path.display())),
-                    None => failure,
-                };
-                return self.skip_bad_entry(failure);
+        let is_first = entry.as_ref().is_ok_and(|entry| entry.kind.is_first());
+        let partial = entry
+            .as_ref()
+            .ok()
+            .filter(|_| !is_first)
+            .map(|part| (part.db, part.key.clone()));
+        if !self.skips_parts {
+            match entry.and_then(|entry| self.prepare(entry)) {
+                Ok(Some(entry)) => return self.add(entry),
+                Ok(None) => {}
+                Err(failure) => self.skip_bad_entry(path, failure, partial)?,
             }
+        }
+        self.skips_parts = !is_last;
+        self.processed += u64::from(is_last);
+        Ok(())
+    }
+
+    /// Adds the prefix, and checks what the store would refuse, so that a dry run finds it too.
+    fn prepare(&mut self, mut entry: Entry) -> Result<Option<Entry>> {
+        let args = self.args;
+        if entry.kind == Kind::Function {
+            let name = show_key(&entry.key);
+            // Libraries belong to the whole server, so they come only with its main data.
+            if !args.prefix.is_empty() || args.store.ns != DEFAULT_NAMESPACE {
+                warn(format_args!(
+                    "the function library {name} was left out, because the import has --ns or --prefix"
+                ));
+                return Ok(None);
+            }
+            if args.dry_run {
+                let loaded =
+                    self.scratch()?
+                        .command(&[b"FUNCTION", b"LOAD", b"REPLACE", &entry.value]);
+                let why = |refusal: firn_import::redis::target::Refusal| {
+                    refusal.failure.message.unwrap_or_default()
+                };
+                loaded.map_err(|refusal| {
+                    Failure::usage(format!("function library {name}: {}", why(refusal)))
+                })?;
+            }
+            return Ok(Some(entry));
+        }
+        if !args.prefix.is_empty() {
+            entry.key = [args.prefix.as_bytes(), &entry.key].concat();
+        }
+        if args.dry_run && matches!(entry.kind, Kind::Part { .. }) && !entry.deleted {
+            rdb::decode_part(&entry)?;
+        }
+        let refuse = |label: &str, len: usize, max: usize| {
+            let message = format!(
+                "{}: limit {label} exceeded: at most {max}, got {len}",
+                show_key(&entry.key)
+            );
+            Failure::new(Exit::Refused, message)
         };
-        self.position += entry.read;
-        let bytes = entry.key.len() + entry.value.len();
-        if self.seen.len() < MAX_TRACKED_KEYS && !self.seen.insert(self.hasher.hash_one(&entry.key))
+        let (len, server_limit) = (entry.value.len(), Limits::default().value_bytes as usize);
+        if entry.key.len() > MAX_KEY_BYTES {
+            return Err(refuse("key_bytes", entry.key.len(), MAX_KEY_BYTES));
+        } else if len > MAX_VALUE_BYTES {
+            return Err(refuse("value_bytes", len, MAX_VALUE_BYTES));
+        } else if len > server_limit && args.dry_run && args.store.data_dir.is_none() {
+            let advice = "a dry run assumes the server's default; limits.value_bytes raises it";
+            return Err(refuse("value_bytes", len, server_limit).advise(advice));
+        }
+        Ok(Some(entry))
+    }
+
+    fn has_unique_keys(&self) -> bool {
+        matches!(self.kind, ImportFormat::Rdb | ImportFormat::Aof)
+    }
+
+    /// Adds an entry to the batch.
+    fn add(&mut self, entry: Entry) -> Result<()> {
+        let (bytes, is_last) = (entry.key.len() + entry.value.len(), entry.kind.is_last());
+        if is_last && matches!(entry.expiry, Some(Expiry::AtMs(at)) if at <= self.started_ms) {
+            self.omissions
+                .add("expired entries were left out", &entry.key);
+        }
+        if !self.has_unique_keys()
+            && is_last
+            && self.seen.len() < MAX_TRACKED_KEYS
+            && !self.seen.insert(self.hasher.hash_one(&entry.key))
         {
             self.duplicates += 1;
             self.first_duplicate
                 .get_or_insert_with(|| entry.key.clone());
         }
-        if self.batch_bytes + bytes > self.args.batch_size || self.batch.len() >= MAX_BATCH_OPS {
+        // A leading part is as large as a batch should be once it is stored, however short its encoding.
+        let is_closed = |(_, last): &(u64, Entry)| last.db != entry.db || !last.kind.is_last();
+        if self.batch_bytes + bytes > self.args.batch_size
+            || self.batch.len() >= MAX_BATCH_OPS
+            || self.batch.last().is_some_and(is_closed)
+        {
             self.flush()?;
         }
-        self.processed += 1;
+        self.processed += u64::from(is_last);
         self.batch_bytes += bytes;
-        let Entry {
-            key,
-            value,
-            is_typed,
-            deleted,
-            expiry,
-            ..
-        } = entry;
-        let op = if deleted {
-            Op::Delete { key }
-        } else if is_typed {
-            let payload = value;
-            Op::Restore {
-                key,
-                payload,
-                expiry,
-            }
-        } else {
-            Op::Put { key, value, expiry }
-        };
-        self.batch.push((self.processed, op));
-        self.progress.advance(1, bytes as u64, self.position);
+        self.batch.push((self.processed, entry));
+        self.progress
+            .advance(is_last.into(), bytes as u64, self.position);
         Ok(())
     }
 
-    /// Reports and skips a bad entry with `--skip-bad`. Otherwise returns the failure.
-    fn skip_bad_entry(&mut self, failure: Failure) -> Result<()> {
+    /// Reports a bad entry with `--skip-bad`, and otherwise fails. `partial` is a key with accepted parts.
+    fn skip_bad_entry(
+        &mut self,
+        path: Option<&Path>,
+        failure: Failure,
+        partial: Option<(u64, Vec<u8>)>,
+    ) -> Result<()> {
+        let failure = match path {
+            Some(path) => failure.advise_if_unset(|| format!("in {}", path.display())),
+            None => failure,
+        };
+        if let Some((db, key)) = partial {
+            let (is_first, is_last) = (false, false);
+            self.add(Entry {
+                db,
+                kind: Kind::Part { is_first, is_last },
+                deleted: true,
+                ..Entry::of(key, Vec::new(), 0)
+            })?;
+        }
         if !self.args.skip_bad {
             return Err(failure);
         }
-        self.processed += 1;
         self.bad += 1;
         failure.report();
         Ok(())
     }
 
-    /// Writes the pending batch. On success, all entries processed so far count as done.
+    /// Hands the pending batch to the writer. Once it is written, all entries processed so far count as done.
     fn flush(&mut self) -> Result<()> {
-        let (numbers, ops): (Vec<_>, Vec<_>) = std::mem::take(&mut self.batch).into_iter().unzip();
+        let db = self
+            .batch
+            .first()
+            .filter(|_| self.databases == Databases::All);
+        let work = Work {
+            namespace: db.map(|(_, entry)| database_name(entry.db as usize)),
+            has_unique_keys: self.has_unique_keys(),
+            entries: std::mem::take(&mut self.batch),
+            done: self.processed,
+        };
         self.batch_bytes = 0;
-        let outcome = match numbers.is_empty() {
-            true => Ok(()),
-            false => self.write(numbers, ops),
-        };
-        if outcome.is_ok() {
-            self.resume_point
-                .done
-                .store(self.processed, Ordering::Release);
-        }
-        self.failed |= outcome.is_err();
-        outcome
+        self.writer
+            .as_ref()
+            .map_or(Ok(()), |writer| writer.send(work))
     }
 
-    /// Writes operations as one batch, or one by one if the server rejects the batch as too large.
-    fn write(&mut self, numbers: Vec<u64>, ops: Vec<Op>) -> Result<()> {
-        let mut individual_ops = ops;
-        if individual_ops.len() > 1 {
-            // Only a server can reject a batch of this size, so only then keep a copy for the retry.
-            let retry_ops =
-                matches!(self.store, Some(Store::Remote(_))).then(|| individual_ops.clone());
-            match (self.write_batch(individual_ops), retry_ops) {
-                (Ok(()), _) => return Ok(()),
-                (Err(failure), Some(ops)) if failure.is_too_large() => individual_ops = ops,
-                (Err(failure), _) => return Err(failure),
-            }
-        }
-        for (number, op) in numbers.into_iter().zip(individual_ops) {
-            let (Op::Put { key, .. }
-            | Op::Delete { key }
-            | Op::DeleteRange { start: key, .. }
-            | Op::Restore { key, .. }) = &op;
-            let key = key.get(..64).unwrap_or(key).to_vec();
-            if let Err(failure) = self.write_batch(vec![op]) {
-                let failure = failure.advise_if_unset(|| format!("the key is {}", escape(&key)));
-                if !failure.is_too_large() || !self.args.skip_bad {
-                    return Err(failure);
-                }
-                failure.report();
-                self.bad += 1;
-                self.progress.entries = self.progress.entries.saturating_sub(1);
-            }
-            self.resume_point.done.store(number, Ordering::Release);
-        }
-        Ok(())
-    }
-
-    fn write_batch(&self, ops: Vec<Op>) -> Result<()> {
-        let Some(store) = &self.store else {
-            return Ok(());
-        };
-        let write = |ops: &mut Vec<Op>| -> Result<()> {
-            let (requires, ops) = (Vec::new(), std::mem::take(ops));
-            let number = ops.len() as u64;
-            if number > 0 {
-                store.write(Batch { requires, ops }, self.args.durability.durability)?;
-                self.resume_point.stored.fetch_add(number, Ordering::AcqRel);
-            }
-            Ok(())
-        };
-        let mut plain = Vec::new();
-        for op in ops {
-            match op {
-                Op::Restore {
-                    key,
-                    payload,
-                    expiry,
-                } => {
-                    write(&mut plain)?;
-                    store.restore(&key, &payload, expiry)?;
-                    self.resume_point.stored.fetch_add(1, Ordering::AcqRel);
-                }
-                op => plain.push(op),
-            }
-        }
-        write(&mut plain)
-    }
-
-    /// Ends the import after an error: stores the pending entries and prints how to resume.
-    fn stop(mut self, mut failure: Failure) -> Result<()> {
-        if !self.failed
-            && let Err(second) = self.flush()
-        {
-            failure.report();
-            failure = second;
-        }
+    /// Stores the pending entries, and prints the result or how to resume.
+    fn finish(mut self, read: Result<()>) -> Result<()> {
+        let flushed = self.flush();
+        let written = self.writer.take().map_or(flushed, Writer::finish);
         self.progress.finish();
-        match self.store {
-            Some(store) => {
-                if self.processed > 0 {
-                    self.resume_point.print_note();
-                }
-                if let Err(second) = store.close() {
-                    failure.report();
-                    failure = second;
-                }
+        self.omissions.report();
+        if let (Err(first), Err(_)) = (&read, &written) {
+            first.report();
+        }
+        if let Err(failure) = written.and(read) {
+            match self.args.dry_run {
+                true => note(format_args!(
+                    "the import would stop after {} entries; nothing was stored",
+                    count(self.processed)
+                )),
+                false if self.processed > 0 => self.resume_point.print_note(),
+                false => {}
             }
-            None => note(format_args!(
-                "the import would stop after {} entries; nothing was stored",
-                count(self.processed)
-            )),
+            return Err(failure);
         }
-        Err(failure)
-    }
-
-    fn finish(mut self) -> Result<()> {
-        if let Err(failure) = self.flush() {
-            return self.stop(failure);
-        }
-        self.progress.finish();
+        let refused = self.resume_point.refused.load(Ordering::Acquire);
+        self.progress.entries = self.progress.entries.saturating_sub(refused);
         let verb = if self.args.dry_run {
             "would import"
         } else {
@@ -431,20 +527,17 @@ impl<'a> Importer<'a> {
                 "{number} duplicate keys, the first is {example}: the last entry won"
             ));
         }
-        if self.bad > 0 {
-            note(format_args!("{} bad entries skipped", count(self.bad)));
+        if let bad @ 1.. = self.bad + refused {
+            note(format_args!("{} bad entries skipped", count(bad)));
         }
-        match self.store {
-            Some(store) => store.close(),
-            None => Ok(()),
-        }
+        Ok(())
     }
 
-    fn dir(&mut self, root: &Path, prefix: &[u8], repeat: u64) -> Result<()> {
+    fn dir(&mut self, root: &Path, repeat: u64) -> Result<()> {
         for round in 0..repeat {
             let prefix = match repeat {
-                1 => prefix.to_vec(),
-                _ => [prefix, format!("{round:04}/").as_bytes()].concat(),
+                1 => Vec::new(),
+                _ => format!("{round:04}/").into_bytes(),
             };
             let skipped = files::walk(root, &mut |found| {
                 let relative = found.path.strip_prefix(root).unwrap_or(&found.path);
@@ -468,25 +561,9 @@ impl<'a> Importer<'a> {
     }
 }
 
-/// Checks the store's size limits in advance, so that the error can name the key.
-fn within_limits(entry: Entry) -> Result<Entry> {
-    let refuse = |label: &str, len: usize, max: usize| {
-        let key = escape(entry.key.get(..64).unwrap_or(&entry.key));
-        let message = format!("{key}: limit {label} exceeded: at most {max}, got {len}");
-        Err(Failure::new(Exit::Refused, message))
-    };
-    if entry.key.len() > MAX_KEY_BYTES {
-        return refuse("key_bytes", entry.key.len(), MAX_KEY_BYTES);
-    }
-    if entry.value.len() > MAX_VALUE_BYTES && !entry.is_typed {
-        return refuse("value_bytes", entry.value.len(), MAX_VALUE_BYTES);
-    }
-    Ok(entry)
-}
-
 #[cfg(test)]
 mod tests {
-    use firn_import::input::{Input, MAX_LINE_BYTES};
+    use firn_import::input::MAX_LINE_BYTES;
 
     use super::*;
 

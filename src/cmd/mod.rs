@@ -14,6 +14,7 @@ mod batch;
 mod checkpoint;
 pub(crate) mod cli;
 mod cluster;
+mod compare;
 mod completions;
 mod config;
 mod del;
@@ -21,9 +22,11 @@ mod demo;
 mod doctor;
 mod export;
 mod export_args;
+mod follow;
 mod get;
 mod health;
 mod import;
+mod import_writer;
 mod inspect;
 mod ns;
 mod put;
@@ -48,6 +51,7 @@ pub(crate) fn run(command: CliCommand) -> Result<()> {
         CliCommand::Batch(args) => batch::run(&args),
         CliCommand::Import(args) => import::run(&args),
         CliCommand::Export(args) => export::run(&args),
+        CliCommand::Compare(args) => compare::run(&args),
         CliCommand::Ns(args) => ns::run(args),
         CliCommand::Cluster(args) => cluster::run(args),
         CliCommand::User(args) => user::run(args),

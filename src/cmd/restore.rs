@@ -148,6 +148,7 @@ pub(crate) fn run(mut args: RestoreArgs) -> Result<()> {
             end: None,
         },
         format: ExportFormat::Dump,
+        rdb: Default::default(),
         output: Some(dump.clone()),
         keys,
         store: StoreArgs {
@@ -169,6 +170,7 @@ pub(crate) fn run(mut args: RestoreArgs) -> Result<()> {
         skip_bad: false,
         dry_run: false,
         batch_size: 1 << 20,
+        follow: Default::default(),
         durability: DurabilityArgs {
             durability: Durability::Sync,
         },

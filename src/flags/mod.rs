@@ -3,10 +3,12 @@
 mod backup;
 mod keys;
 pub(crate) mod parse;
+pub(crate) mod redis;
 mod settings;
 mod store;
 
 pub(crate) use crate::flags::backup::BackupLocationArgs;
 pub(crate) use crate::flags::keys::{KeyArgs, RangeArgs};
+pub(crate) use crate::flags::redis::SourceArgs;
 pub(crate) use crate::flags::settings::SettingArgs;
 pub(crate) use crate::flags::store::{Durability, DurabilityArgs, StoreArgs, TlsArgs};

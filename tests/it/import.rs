@@ -131,6 +131,21 @@ fn documents_of_other_stores_are_read() {
         {"key":"YXBwL25hbWU=","mod_revision":2,"value":"RmlybkRC"},
         {"key":"YXBwL3BvcnQ=","mod_revision":3,"value":"ODA4MA=="}],"count":2}"#;
     stores("json", &[], etcd, pairs);
+    // Only an entry with exactly Consul's fields is in base64.
+    let others = br#"[{"key":"flags","value":"true"},{"key":"m","value":"test","flags":["a"]},
+        {"key":"n","value":"test","flags":1,"note":"x"}]"#;
+    stores("json", &[], others, "flags\ttrue\nm\ttest\nn\ttest\n");
+    let leased = br#"{"header":{"cluster_id":1},"kvs":[{"key":"YQ==","lease":7}]}"#;
+    for (text, message) in [
+        (&leased[..], "leases"),
+        (br#"[{"key":"a","flags":4,"value":null}]"#, "flags"),
+    ] {
+        let output = import("json", &[], text).0;
+        assert!(
+            output.stderr.contains(&format!("{message} were left out")),
+            "{output:?}"
+        );
+    }
     let object = br#"{"app/name": "FirnDB", "app/port": 8080}"#;
     stores("json", &[], object, pairs);
     let page =
@@ -210,13 +225,40 @@ fn csv_files_have_a_key_column() {
     refuses("ndjson", &[], people, "--format csv");
 }
 
+#[test]
+fn an_unclosed_quote_swallows_no_rows() {
+    for table in [
+        "key,value\na,\"open\nb,2\n",
+        "key,value\na,\"5 inch\nb,\"y\"\nc,3\n",
+        "key\tvalue\ra\t\"Weird Al\rb\t2\r",
+    ] {
+        for flags in [&[][..], &["--skip-bad"]] {
+            refuses("csv", flags, table.as_bytes(), "a quote that opens a cell");
+        }
+    }
+    let table = b"key,value\na,\"Weird Al\" Yankovic\nb,5\" disk\nc,\"\"\"x\"\"\"";
+    refuses("csv", &[], table, "line 2: a quote");
+    stores("csv", &["--skip-bad"], table, "b\t5\" disk\nc\t\"x\"\n");
+}
+
+#[test]
+fn a_line_without_an_end_is_refused() {
+    let test_dir = TestDir::new();
+    for verb in ["import --format ndjson", "batch"] {
+        let line = format!("{verb} /dev/zero --data-dir d");
+        let output = test_dir.run(&Vec::from_iter(line.split(' '))).fails(2);
+        assert!(output.stderr.contains("line 1: longer than"), "{output:?}");
+    }
+    refuses("csv", &[], &[b','; 3 << 20], "more than 1048576 cells");
+}
+
 /// A file of Redis 7 with two strings, one of which expires, a list, and a string of database 1.
 #[test]
 fn redis_values_are_imported() {
     let mut file = b"REDIS0010\xfa\x09redis-ver\x057.0.0\xfe\0\xfb\x03\x01".to_vec();
     file.extend(b"\0\x01a\xc0\x07\xfc\0\0\0\0\0\x02\0\0\0\x01b\x05hello");
     file.extend(b"\x01\x01l\x02\x01x\x01y\xfe\x01\0\x01c\x011\xff");
-    let crc = firn_service::redis::dump::crc64(0, &file);
+    let crc = firn_rdb::crc64(0, &file);
     file.extend(crc.to_le_bytes());
     let (output, stored) = import("rdb", &[], &file);
     assert_eq!(
@@ -236,12 +278,16 @@ fn redis_values_are_imported() {
         .ok();
     let message = "\"expires_at_ms\":2199023255552";
     assert!(String::from_utf8(b).unwrap().contains(message));
-    // An append-only file, with or without an RDB preamble, is refused: its newest writes are stored as commands.
-    let commands = b"*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n";
-    for file in [&[&file[..], commands].concat()[..], commands] {
-        let (output, _) = self::import("rdb", &[], file);
-        assert!(output.fails(2).stderr.contains("BGSAVE"));
-    }
+    // The newest writes of an append-only file are commands after its RDB preamble.
+    let commands = b"*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n*2\r\n$4\r\nINCR\r\n$1\r\na\r\n";
+    stores(
+        "rdb",
+        &[],
+        &[&file[..], commands].concat(),
+        "a\t8\nb\thello\nl\t(list)\n",
+    );
+    stores("aof", &[], commands, "a\t1\n");
+    refuses("rdb", &[], commands, "--format aof");
     let at = file.len() - 12;
     file[at] ^= 1;
     assert_eq!(import_code(&file), 5);

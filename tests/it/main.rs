@@ -30,6 +30,7 @@ mod import;
 mod kill;
 mod kill_chunks;
 mod kill_types;
+mod migration;
 mod moved;
 mod node_dir;
 mod nodes;

@@ -131,10 +131,13 @@ fn import_detects_the_file_format() {
         .run(&["import", "rows.tsv", "--data-dir", "data"])
         .fails(2);
     assert!(either.stderr.contains("--format lines"), "{either:?}");
-    let stdin = test_dir
-        .run_with(&["import", "--data-dir", "data"], b"{}")
-        .fails(2);
-    assert!(stdin.stderr.contains("--format"), "{stdin:?}");
+    let stdin = |input: &[u8]| test_dir.run_with(&["import", "--data-dir", "data"], input);
+    stdin(b"key,value\nu/4,Bob\n").ok();
+    assert_eq!(
+        test_dir.run(&["get", "u/4", "--data-dir", "data"]).ok(),
+        b"Bob"
+    );
+    assert!(stdin(b"words\n").fails(2).stderr.contains("--format"));
 }
 
 /// However a benchmark ends, it leaves nothing on the server or in the temporary directory.

@@ -22,7 +22,7 @@ pub(crate) fn run_all() -> Result {
     run("clippy", &mut clippy)?;
     let mut rustdoc = cargo_command("doc --workspace --no-deps");
     run("rustdoc", rustdoc.env("RUSTDOCFLAGS", "-D warnings"))?;
-    long::REDIS.run(&["--commands", "4000"])?;
+    long::REDIS.run(&["--commands", "4000", "--scale", "1"])?;
     long::cluster(&["--seconds", "1"])?;
     run("xtask", &mut cargo_command("test --workspace --bin xtask"))?;
     simulator()?;

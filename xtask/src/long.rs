@@ -76,6 +76,7 @@ pub(crate) const REDIS: LongTest = LongTest {
     settings: &[
         ("--commands", "RESP_COMMANDS", Some("200000")),
         ("--seed", "RESP_SEED", None),
+        ("--scale", "MIGRATION_SCALE", Some("10")),
     ],
 };
 

@@ -52,8 +52,9 @@ Long test runs:
   cluster [--seconds S] [--privileged]
                   Inject faults into a three-node cluster, each for S seconds. --privileged runs the
                   network partitions and the full disk instead (needs root)
-  redis [--commands N] [--seed S]
-                  Compare replies with those of Redis (needs redis-server)
+  redis [--commands N] [--seed S] [--scale N]
+                  Compare replies with those of Redis, and migrate from and to it (needs
+                  redis-server; REDIS_SERVER names another binary for the migration tests)
   sim [FLAGS]     Run the cluster simulator; `sim --help` lists its flags
   sim --planted   Check that the simulator finds deliberately planted bugs
   loom [--preemptions N]

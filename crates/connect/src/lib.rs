@@ -1,8 +1,10 @@
-//! Outgoing HTTP/1.1 connections for `firn-client` and `firn-backup`. This crate is not a stable API.
+//! Outgoing connections for `firn-client`, `firn-backup` and `firn-import`. This crate is not a stable API.
 //!
 //! [`Connector`] opens TCP and TLS connections for hyper's connection pool. [`tls`] builds its TLS configuration.
+//! [`blocking`] has connections without an async runtime.
 #![deny(missing_docs)]
 
+pub mod blocking;
 mod stream;
 pub mod tls;
 

@@ -11,10 +11,13 @@ use firn_api::text::push_json_string;
 
 use crate::entry::{Entry, OnEntry};
 use crate::error::{Failure, Result};
-use crate::input::{Input, MAX_LINE_BYTES};
+use crate::input::{Input, MAX_PLAIN_LINE_BYTES, next_line};
+use crate::messages::note;
 
 /// Supported column separators.
 const SEPARATORS: [u8; 3] = [b',', b';', b'\t'];
+
+const MAX_COLUMNS: usize = 1 << 20;
 
 const NOT_UTF8: &str = "invalid UTF-8: save the file as UTF-8";
 
@@ -50,10 +53,19 @@ impl Columns {
         let names = names.cells().map(std::str::from_utf8);
         let names = names.collect::<std::result::Result<Vec<_>, _>>();
         let names = names.map_err(|_| format!("line 1: {NOT_UTF8}"))?;
+        let has_padding = names
+            .iter()
+            .skip(1)
+            .any(|name| name.starts_with(' ') && name.len() > 1);
         let mut names: Vec<_> = names
             .into_iter()
             .map(|name| name.trim().to_owned())
             .collect();
+        if has_padding {
+            note(format_args!(
+                "the header has spaces after its separators: in other rows, such spaces are stored"
+            ));
+        }
         // Some spreadsheets write trailing separators.
         while names.pop_if(|name| name.is_empty()).is_some() {}
         let at = |wanted: &str| {
@@ -68,20 +80,28 @@ impl Columns {
             }
         }
         let key = match wanted {
-            Some(name) => at(name).ok_or_else(|| format!("there is no column {name:?} among {shown}"))?,
+            Some(name) => at(name).ok_or_else(|| format!("there is no column {name:?} among {shown}: the header must be the first line"))?,
             None => at("key").ok_or_else(|| {
                 format!(
                     "line 1 must be a header with a key column, but has {shown}: if this is the header, select the \
-                     key column, as in --key {}; otherwise add a header line",
+                     key column, as in --key {}; otherwise add a header line, or remove the lines above it",
                     names.first().map_or("id", String::as_str)
                 )
             })?,
         };
         let value = at("value").filter(|_| names.len() == 2 && at("key") == Some(key));
+        if wanted.is_none() && value.is_none() {
+            note(format_args!(
+                "the columns are {shown}, not just key and value: each row is stored as a JSON object"
+            ));
+        }
         Ok(Self { names, key, value })
     }
 
     fn entry(&self, row: &Row) -> std::result::Result<Entry, String> {
+        if !row.has_valid_quotes {
+            return Err(BAD_QUOTE.into());
+        }
         let mut extra_cells = row.cells().skip(self.names.len());
         let advice = match row.len < self.names.len() {
             true => "quote cells that contain line breaks, and keep the separators of empty cells",
@@ -122,11 +142,43 @@ impl Columns {
     }
 }
 
+/// Checks the quotes of a row as RFC 4180 requires. The CSV parser accepts anything, so an unclosed quote would
+/// swallow the following rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Quoting {
+    CellStart,
+    Unquoted,
+    Quoted,
+    /// After a quote inside a quoted cell: it ends the cell, or is the first of two.
+    AfterQuote,
+    /// Text follows a closing quote.
+    Invalid,
+}
+
+impl Quoting {
+    fn after(self, byte: u8, separator: u8) -> Self {
+        match self {
+            Self::Invalid => self,
+            Self::Quoted if byte == b'"' => Self::AfterQuote,
+            Self::Quoted => self,
+            _ if byte == separator || byte == b'\r' || byte == b'\n' => Self::CellStart,
+            Self::CellStart | Self::AfterQuote if byte == b'"' => Self::Quoted,
+            Self::AfterQuote => Self::Invalid,
+            Self::CellStart | Self::Unquoted => Self::Unquoted,
+        }
+    }
+}
+
+const BAD_QUOTE: &str = "a quote that opens a cell does not close it: put the cell in quotes and double the quotes \
+                         in it, or pass --format lines for tab-separated text without quoting";
+
 /// A row's concatenated cells and their end offsets.
 struct Row {
     bytes: Vec<u8>,
     ends: Vec<usize>,
     len: usize,
+    separator: u8,
+    has_valid_quotes: bool,
 }
 
 impl Row {
@@ -138,7 +190,8 @@ impl Row {
 
     /// Reads the next row; `false` at the end.
     fn read(&mut self, input: &mut Input, reader: &mut Reader) -> Result<bool> {
-        let mut filled = 0;
+        let (mut filled, mut quoting, line) = (0, Quoting::CellStart, reader.line());
+        let row_error = |detail: &str| Err(Failure::usage(format!("line {line}: {detail}")));
         self.len = 0;
         loop {
             let bytes = input.fill_buf()?;
@@ -146,20 +199,39 @@ impl Row {
                 (&mut self.bytes[filled..], &mut self.ends[self.len..]);
             let (result, bytes_read, bytes_written, fields_read) =
                 reader.read_record(bytes, free_bytes, free_field_ends);
+            let check = |state: Quoting, byte: &u8| state.after(*byte, self.separator);
+            quoting = bytes[..bytes_read].iter().fold(quoting, check);
             input.consume(bytes_read);
             filled += bytes_written;
             self.len += fields_read;
             match result {
                 ReadRecordResult::InputEmpty => {}
-                ReadRecordResult::OutputFull if filled > MAX_LINE_BYTES => {
-                    let line = reader.line();
-                    let detail =
-                        "the row exceeds the maximum entry size: check for an unclosed quote";
-                    return Err(Failure::usage(format!("line {line}: {detail}")));
+                ReadRecordResult::OutputFull if filled >= MAX_PLAIN_LINE_BYTES => {
+                    return row_error(
+                        "the row exceeds the maximum entry size: check for an unclosed quote",
+                    );
                 }
-                ReadRecordResult::OutputFull => self.bytes.resize(2 * self.bytes.len(), 0),
+                ReadRecordResult::OutputEndsFull if self.len >= MAX_COLUMNS => {
+                    return row_error(&format!("the row has more than {MAX_COLUMNS} cells"));
+                }
+                ReadRecordResult::OutputFull => {
+                    self.bytes
+                        .resize(MAX_PLAIN_LINE_BYTES.min(2 * self.bytes.len()), 0);
+                }
                 ReadRecordResult::OutputEndsFull => self.ends.resize(2 * self.ends.len(), 0),
-                ReadRecordResult::Record => return Ok(true),
+                ReadRecordResult::Record => {
+                    self.has_valid_quotes = !matches!(quoting, Quoting::Quoted | Quoting::Invalid);
+                    // Such a row cannot be skipped, because it is not known which of its lines are rows.
+                    let has_lines = || {
+                        self.bytes[..filled]
+                            .iter()
+                            .any(|byte| b"\r\n".contains(byte))
+                    };
+                    return match self.has_valid_quotes || !has_lines() {
+                        true => Ok(true),
+                        false => row_error(BAD_QUOTE),
+                    };
+                }
                 ReadRecordResult::End => return Ok(false),
             }
         }
@@ -172,7 +244,7 @@ pub(crate) fn read(mut input: Input, key: Option<&str>, on_entry: &mut OnEntry<'
     let declared = head.strip_prefix(b"sep=").and_then(<[u8]>::first).copied();
     let separator = declared.or_else(|| separator(head)).unwrap_or(b',');
     if declared.is_some() {
-        input.read_until(b'\n', &mut Vec::new())?;
+        next_line(&mut input, &mut Vec::new(), &mut 0, 4096)?;
     }
     let mut reader = ReaderBuilder::new().delimiter(separator).build();
     reader.set_line(if declared.is_some() { 2 } else { 1 });
@@ -180,6 +252,8 @@ pub(crate) fn read(mut input: Input, key: Option<&str>, on_entry: &mut OnEntry<'
         bytes: vec![0; 4096],
         ends: vec![0; 64],
         len: 0,
+        separator,
+        has_valid_quotes: true,
     };
     if !row.read(&mut input, &mut reader)? {
         return Ok(());

@@ -4,7 +4,7 @@ use firn_engine::options::MAX_VALUE_BYTES;
 
 use crate::entry::{Entry, OnEntry};
 use crate::error::{Failure, Result};
-use crate::input::{Input, next_line};
+use crate::input::{Input, MAX_PLAIN_LINE_BYTES, next_line};
 
 /// Maximum stanza length. It exceeds the value limit, so that a slightly oversized stanza is a skippable error.
 const MAX_STANZA_BYTES: usize = MAX_VALUE_BYTES + (1 << 20);
@@ -17,7 +17,7 @@ pub(crate) fn deb822(mut input: Input, field: &str, on_entry: &mut OnEntry<'_>) 
     let mut key: Option<Vec<u8>> = None;
     let (mut first_line, mut blank_bytes) = (1, 0);
     loop {
-        let read = next_line(&mut input, &mut line, &mut number)?;
+        let read = next_line(&mut input, &mut line, &mut number, MAX_PLAIN_LINE_BYTES)?;
         let blank = line.trim_ascii().is_empty();
         if !blank {
             if stanza.is_empty() {

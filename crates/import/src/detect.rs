@@ -1,4 +1,4 @@
-//! Detects a file's format from its first bytes, when `--format` is missing or does not match the file.
+//! Detects a file's format from its first bytes, its name and the flags, when `--format` is missing or does not match.
 
 use std::path::Path;
 
@@ -7,13 +7,23 @@ use serde::de::IgnoredAny;
 
 use crate::csv;
 use crate::error::{Failure, Result};
-use crate::input;
+use crate::input::{self, Input};
+use crate::redis::aof;
 use crate::source::ImportFormat;
 
 /// Supported formats: magic bytes, format and description.
-const SUPPORTED: [(&[u8], ImportFormat, &str); 4] = [
+const SUPPORTED: [(&[u8], ImportFormat, &str); 5] = [
     (b"FIRNDMP", ImportFormat::Dump, "this is a FirnDB dump"),
-    (b"REDIS", ImportFormat::Rdb, "this is a Redis RDB file"),
+    (
+        b"*2\r\n$6\r\nSELECT\r\n",
+        ImportFormat::Aof,
+        "this is a Redis append-only file",
+    ),
+    (
+        b"#TS:",
+        ImportFormat::Aof,
+        "this is a Redis append-only file",
+    ),
     (
         b"Package: ",
         ImportFormat::Deb822,
@@ -27,12 +37,7 @@ const SUPPORTED: [(&[u8], ImportFormat, &str); 4] = [
 ];
 
 /// Unsupported formats: magic bytes, description and advice.
-const UNSUPPORTED: [(&[u8], &str, &str); 10] = [
-    (
-        b"*2\r\n$6\r\nSELECT\r\n",
-        "a Redis append-only file",
-        crate::rdb::AOF_ADVICE,
-    ),
+const UNSUPPORTED: [(&[u8], &str, &str); 9] = [
     (
         b"PK\x03\x04",
         "a ZIP archive or a workbook",
@@ -104,41 +109,119 @@ impl Detected {
     }
 }
 
-/// Detects the format of a file when `--format` is not given.
-pub fn detect_format(path: &Path) -> Result<ImportFormat> {
+/// The flags that only some formats take.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Hints {
+    /// `--key`
+    pub has_key: bool,
+    /// `--repeat`
+    pub has_repeat: bool,
+}
+
+/// Detects the format when `--format` is not given. Returns the opened input too, unless the format reads a directory.
+pub fn detect_format(path: &Path, hints: Hints) -> Result<(ImportFormat, Option<Input>)> {
     let unknown = |reason: &str| Failure::usage(format!("{}: {reason}", path.display()));
-    if path == Path::new("-") {
-        return Err(Failure::usage(
-            "--format is required when reading from stdin",
-        ));
+    if aof::manifest_at(path)?.is_some() {
+        return Ok((ImportFormat::Aof, None));
     }
     if path.is_dir() {
-        return Err(unknown(
-            "this is a directory: pass --format dir to import its files, or the format of the legacy server that \
-             wrote it",
-        ));
+        return hints.has_repeat.then_some((ImportFormat::Dir, None)).ok_or_else(|| {
+            unknown(
+                "this is a directory: pass --format dir to import its files, or the format of the legacy server \
+                 that wrote it",
+            )
+        });
     }
-    if !path.is_file() {
-        // Detection would consume the start of a pipe.
-        return Err(unknown(
-            "cannot detect the format of a pipe or a missing file; check the path, or pass --format",
-        ));
-    }
-    let (head, _) = input::peek_head(input::open(path)?)?;
+    let (head, input) = input::peek_head(input::open(path)?)?;
     if head.is_empty() {
-        return Err(unknown("the file is empty"));
+        return Err(unknown(
+            "the input is empty; pass --format if that is expected",
+        ));
     }
-    let detected = match detect_by_magic(&head) {
-        Some(detected) => Some(detected),
+    let (detected, input) = match detect_by_magic(&head) {
+        Some(detected) => (Some(detected), input),
         None => {
-            let (head, _) = input::peek_head(input::open_text(path)?)?;
-            detect_from_head(&head, None)
+            let (head, input) = input::peek_head(input::text(input)?)?;
+            (detect_text(&head, &extension(path), hints), input)
         }
     };
     match detected {
-        Some(Detected::Kind(kind, _)) => Ok(kind),
+        Some(Detected::Kind(ImportFormat::Rdb | ImportFormat::Aof, _))
+            if aof::is_one_of_several(path) =>
+        {
+            Err(unknown(
+                "this is one of several parts of an append-only file: import its directory, or pass --format to read \
+             only this part",
+            ))
+        }
+        Some(Detected::Kind(kind, _)) => Ok((kind, Some(input))),
         Some(Detected::Other(text)) => Err(unknown(&text)),
         None => Err(unknown("cannot detect the file format; pass --format")),
+    }
+}
+
+/// The extension in lower case, without that of a compressor.
+fn extension(path: &Path) -> String {
+    let name = path
+        .file_name()
+        .unwrap_or_default()
+        .to_string_lossy()
+        .to_lowercase();
+    let name = [".gz", ".zst", ".zstd"]
+        .iter()
+        .fold(&name[..], |name, end| name.trim_end_matches(end));
+    name.rsplit_once('.').map_or("", |(_, end)| end).to_owned()
+}
+
+/// Detects a format without magic bytes. The content decides between the forms of JSON where it can.
+fn detect_text(head: &[u8], extension: &str, hints: Hints) -> Option<Detected> {
+    let start = head.trim_ascii_start();
+    let line = start
+        .split(|byte| *byte == b'\n')
+        .next()
+        .unwrap_or_default();
+    let is_one_line = line.trim_ascii().len() == start.trim_ascii().len();
+    let cells = || line.split(|byte| *byte == b'\t').map(<[u8]>::trim_ascii);
+    let is_header = |cell: &[u8]| {
+        [&b"key"[..], b"\"key\""]
+            .iter()
+            .any(|key| cell.eq_ignore_ascii_case(key))
+    };
+    let kind = match extension {
+        "csv" => ImportFormat::Csv,
+        "tsv" | "tab" if hints.has_key || cells().count() != 2 || cells().any(is_header) => {
+            ImportFormat::Csv
+        }
+        // Two columns with other names are either a header or the first entry.
+        "tsv" | "tab" => return detect_from_head(b"a\tb", None),
+        "ndjson" | "jsonl" if !start.starts_with(b"[") => ImportFormat::Ndjson,
+        "rdb" => ImportFormat::Rdb,
+        "aof" => ImportFormat::Aof,
+        _ if start.starts_with(b"[") => ImportFormat::Json,
+        // With `--key`, one object can only be one entry.
+        _ if start.starts_with(b"{") && hints.has_key && is_one_line => ImportFormat::Ndjson,
+        _ if start.starts_with(b"{") => match detect_from_head(head, None) {
+            None if extension == "json" => ImportFormat::Json,
+            detected => return detected,
+        },
+        "json" => ImportFormat::Json,
+        _ if hints.has_key && is_field(&String::from_utf8_lossy(line)) => ImportFormat::Deb822,
+        _ if hints.has_key => ImportFormat::Csv,
+        _ => return detect_from_head(head, None),
+    };
+    Some(Detected::Kind(kind, ""))
+}
+
+/// Fails, with a hint at the right format, unless `input` starts like an RDB file.
+pub fn require_rdb(input: Input) -> Result<Input> {
+    let (head, input) = input::peek_head(input)?;
+    match firn_rdb::file::version_of(&head) {
+        Some(_) => Ok(input),
+        None => Err(with_format_hint(
+            Some(head),
+            ImportFormat::Rdb,
+            firn_rdb::Error::NotRdb.into(),
+        )),
     }
 }
 
@@ -157,6 +240,12 @@ pub(crate) fn with_format_hint(
 
 /// Detects a format by its magic bytes.
 fn detect_by_magic(head: &[u8]) -> Option<Detected> {
+    if firn_rdb::file::version_of(head).is_some() {
+        return Some(Detected::Kind(
+            ImportFormat::Rdb,
+            "this is a Redis RDB file",
+        ));
+    }
     if let Some((_, kind, description)) =
         SUPPORTED.iter().find(|(magic, ..)| head.starts_with(magic))
     {
@@ -192,7 +281,7 @@ fn detect_from_head(head: &[u8], requested: Option<ImportFormat>) -> Option<Dete
     if text.starts_with(['{', '[']) {
         // The output of `firn export` and `firn scan` starts with one of these prefixes.
         if requested.is_none()
-            && ["{\"key", "{\"end\""]
+            && ["{\"key\":", "{\"key_b64\":", "{\"end\":true"]
                 .iter()
                 .any(|prefix| text.starts_with(prefix))
         {
@@ -286,6 +375,40 @@ mod tests {
     }
 
     #[test]
+    fn the_name_and_the_flags_decide_what_the_content_does_not() {
+        let long = format!("{{\"id\":\"{}", "v".repeat(5_000));
+        for (name, head, has_key, expected) in [
+            ("ids.CSV.gz", "id\n1\n", false, ImportFormat::Csv),
+            ("hosts.csv", "REDIS_HOST,key\n", false, ImportFormat::Csv),
+            ("pairs.tsv", "id\tname\n", true, ImportFormat::Csv),
+            ("pairs.tsv", "id\tname\tcity\n", false, ImportFormat::Csv),
+            ("rows.jsonl", &long, false, ImportFormat::Ndjson),
+            ("map.json", &long, false, ImportFormat::Json),
+            ("map.json", "{\"keyboard\":1}", false, ImportFormat::Json),
+            (
+                "rows.json",
+                "{\"a\":1}\n{\"a\":2}\n",
+                true,
+                ImportFormat::Ndjson,
+            ),
+            ("-", "{\"a\":1}\n", true, ImportFormat::Ndjson),
+            ("-", "id\tname\n", true, ImportFormat::Csv),
+            ("-", "Source: x\n", true, ImportFormat::Deb822),
+        ] {
+            let hints = Hints {
+                has_key,
+                ..Hints::default()
+            };
+            assert!(detect_by_magic(head.as_bytes()).is_none());
+            let detected = detect_text(head.as_bytes(), &extension(Path::new(name)), hints);
+            assert!(
+                matches!(detected, Some(Detected::Kind(kind, _)) if kind == expected),
+                "{name}: {head}"
+            );
+        }
+    }
+
+    #[test]
     fn files_of_other_programs_are_recognized() {
         for (head, part) in [
             (&b"REDIS0011\xfa"[..], "--format rdb"),
@@ -298,7 +421,7 @@ mod tests {
             (b"a\t1\n", "--format lines"),
             (b"# settings\nDB_HOST=localhost\n", "s/=/\\t/"),
             (b"user/1 ==> Ada\n", "s/ ==> /\\t/"),
-            (b"*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n", "BGSAVE"),
+            (b"*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n", "--format aof"),
             (b"user/1: Ada\n", "s/: /\\t/"),
         ] {
             let detected = detect_from_head(head, Some(ImportFormat::Deb822))

@@ -25,7 +25,7 @@ use crate::error::{Failure, Result};
 use crate::input::Input;
 use crate::line::EntryParser;
 use crate::messages::note;
-use crate::text::json_error;
+use crate::text::{json_error, show_key};
 
 /// Maximum size of a field name or value.
 const MAX_BYTES: usize = crate::input::MAX_LINE_BYTES;
@@ -169,6 +169,9 @@ impl Tokenizer {
             if self.consume_separator(end)? {
                 return Ok(());
             }
+            if self.peek()? == end {
+                return Err(self.syntax_error("a comma before the closing bracket"));
+            }
         }
     }
 
@@ -269,15 +272,27 @@ fn entry(
     is_etcd: bool,
     parser: &mut EntryParser<'_>,
 ) -> std::result::Result<Entry, String> {
-    const FLAGS: &[u8] = b"\"flags\"";
     if let Some(name) = key {
         return keyed(element, name);
     }
-    if is_etcd || element.windows(FLAGS.len()).any(|text| text == FLAGS) {
-        let pair = serde_json::from_slice::<Object<Pair>>(element);
-        return pair.map_err(|e| json_error(&e))?.0.entry(element.len());
+    let (key, value, lost) = if is_etcd {
+        let pair = serde_json::from_slice::<Object<EtcdPair>>(element);
+        let pair = pair.map_err(|e| json_error(&e))?.0;
+        let key = base64_decode(&pair.key).map_err(|e| format!("key is {e}"))?;
+        let lost = "etcd leases were left out, so their keys do not expire";
+        (key, pair.value, pair.lease.map(|_| lost))
+    } else if let Ok(Object(pair)) = serde_json::from_slice::<Object<ConsulPair>>(element) {
+        let lost = (pair.flags != 0).then_some("Consul flags were left out");
+        (pair.key.into_bytes(), pair.value, lost)
+    } else {
+        return parser.entry(element);
+    };
+    let value = base64_decode(&value.unwrap_or_default());
+    let value = value.map_err(|e| format!("key {}: value is {e}", show_key(&key)))?;
+    if let Some(what) = lost {
+        parser.omissions.add(what, &key);
     }
-    parser.entry(element)
+    Ok(Entry::of(key, value, element.len() as u64))
 }
 
 /// Returns the bytes to store for a JSON value: the decoded text of a string, or else the JSON source.
@@ -314,23 +329,23 @@ pub(crate) fn keyed(text: &[u8], name: &str) -> std::result::Result<Entry, Strin
     ))
 }
 
-/// A key/value pair in a Consul or etcd export.
+/// An entry of etcd. Key and value are in base64.
 #[derive(Deserialize)]
-struct Pair {
+struct EtcdPair {
     key: String,
     value: Option<String>,
-    /// Present only in Consul exports, whose keys are not base64-encoded.
-    flags: Option<IgnoredAny>,
+    lease: Option<IgnoredAny>,
 }
 
-impl Pair {
-    fn entry(self, read: usize) -> std::result::Result<Entry, String> {
-        let bytes = |name, text: &str| base64_decode(text).map_err(|e| format!("{name} is {e}"));
-        let key = match self.flags {
-            Some(_) => self.key.into_bytes(),
-            None => bytes("key", &self.key)?,
-        };
-        let value = bytes("value", &self.value.unwrap_or_default())?;
-        Ok(Entry::of(key, value, read as u64))
-    }
+/// An entry of Consul, which has exactly these fields. The value is in base64.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ConsulPair {
+    key: String,
+    flags: u64,
+    value: Option<String>,
+    #[serde(rename = "namespace")]
+    _namespace: Option<String>,
+    #[serde(rename = "partition")]
+    _partition: Option<String>,
 }

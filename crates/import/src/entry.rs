@@ -8,14 +8,16 @@ use firn_io::clock::Clock;
 use crate::error::Result;
 
 /// An input entry.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Entry {
     /// The key, without the prefix that the caller may add.
     pub key: Vec<u8>,
     /// The value. It is empty if the entry deletes its key.
     pub value: Vec<u8>,
-    /// Whether `value` is the `DUMP` payload of a hash, list or other non-string type.
-    pub is_typed: bool,
+    /// What `value` holds.
+    pub kind: Kind,
+    /// The Redis database that the key comes from, or 0.
+    pub db: u64,
     /// Whether the entry deletes its key.
     pub deleted: bool,
     /// When the entry expires, if it does.
@@ -30,12 +32,74 @@ impl Entry {
         Self {
             key,
             value,
-            is_typed: false,
+            kind: Kind::String,
+            db: 0,
             deleted: false,
             expiry: None,
             read,
         }
     }
+
+    /// A function library.
+    pub fn function(code: Vec<u8>) -> Self {
+        Self {
+            kind: Kind::Function,
+            ..Self::of(library_name(&code).into_bytes(), code, 0)
+        }
+    }
+}
+
+/// The name in the first line of a library: `#!lua name=NAME`.
+pub(crate) fn library_name(code: &[u8]) -> String {
+    let line =
+        String::from_utf8_lossy(code.split(|byte| *byte == b'\n').next().unwrap_or_default());
+    let name = line
+        .split_whitespace()
+        .find_map(|word| word.strip_prefix("name="));
+    name.unwrap_or_default()
+        .trim_matches(['"', '\''])
+        .to_owned()
+}
+
+/// What the value of an [`Entry`] holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// The bytes of a string.
+    String,
+    /// A `DUMP` payload. [`crate::redis::rdb::split_dump`] turns it into the other kinds.
+    Dump,
+    /// A Redis value or a part of one, encoded for a batch of `FIRN.IMPORT`. The parts of a value are consecutive.
+    Part {
+        /// Whether it replaces the key. Later parts add to it.
+        is_first: bool,
+        /// Whether it completes the value.
+        is_last: bool,
+    },
+    /// The code of a function library. The key is its name.
+    Function,
+}
+
+impl Kind {
+    /// Whether no earlier entry has a part of the same value.
+    pub fn is_first(self) -> bool {
+        !matches!(
+            self,
+            Self::Part {
+                is_first: false,
+                ..
+            }
+        )
+    }
+
+    /// Whether no later entry has a part of the same value.
+    pub fn is_last(self) -> bool {
+        !matches!(self, Self::Part { is_last: false, .. })
+    }
+}
+
+/// This machine's time, in Unix milliseconds.
+pub fn now_ms() -> u64 {
+    firn_io::clock::SystemClock::new().unix_ms()
 }
 
 /// When an entry expires.
@@ -65,8 +129,7 @@ impl Expiry {
         match self {
             Self::AtMs(at) => at,
             Self::After(ttl) => {
-                let now = firn_io::clock::SystemClock::new().unix_ms();
-                now.saturating_add(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX))
+                now_ms().saturating_add(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX))
             }
         }
     }

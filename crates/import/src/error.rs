@@ -14,6 +14,8 @@ pub enum Cause {
     Refused,
     /// The input is damaged or truncated.
     Corruption,
+    /// A source server cannot be reached. A retry may succeed.
+    Unreachable,
     /// The other end of a pipe was closed.
     BrokenPipe,
     /// The caller's callback failed, with a code that the caller defines.

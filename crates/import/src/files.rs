@@ -8,7 +8,7 @@ use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 
-use crate::error::{Failure, Result};
+use crate::error::{Cause, Failure, Result};
 
 fn error_for(path: &Path) -> impl Fn(io::Error) -> Failure {
     let path = path.to_path_buf();
@@ -28,6 +28,35 @@ pub fn open_input(path: &Path) -> Result<BufReader<Box<dyn Read>>> {
         Box::new(file)
     };
     Ok(BufReader::with_capacity(BUFFER, input))
+}
+
+/// Opens `path` if it is a regular file.
+pub(crate) fn open_regular(path: &Path) -> Result<Option<File>> {
+    let is_regular = path != Path::new("-") && path.is_file();
+    let file = is_regular.then(|| File::open(path).map_err(error_for(path)));
+    file.transpose()
+}
+
+/// Creates a file without a name in `$TMPDIR`. It disappears when it is closed, even after a crash.
+pub(crate) fn temporary() -> Result<File> {
+    tempfile::tempfile().map_err(temporary_error)
+}
+
+pub(crate) fn temporary_error(error: io::Error) -> Failure {
+    let dir = std::env::temp_dir();
+    let message = format!(
+        "cannot write a temporary file in {}: {error}",
+        dir.display()
+    );
+    Failure::new(Cause::Refused, message).advise("set TMPDIR to a directory with enough space")
+}
+
+/// The paths in a directory, in name order.
+pub(crate) fn list(dir: &Path) -> Result<Vec<PathBuf>> {
+    let paths = std::fs::read_dir(dir).and_then(|all| all.map(|entry| Ok(entry?.path())).collect());
+    let mut paths: Vec<_> = paths.map_err(error_for(dir))?;
+    paths.sort();
+    Ok(paths)
 }
 
 /// The length of a regular file, for progress reports; `None` for a pipe.
@@ -78,14 +107,7 @@ fn walk_into(
     each: &mut dyn FnMut(WalkEntry) -> Result<()>,
     skipped: &mut SkippedPaths,
 ) -> Result<()> {
-    let mut names: Vec<_> = std::fs::read_dir(root)
-        .and_then(Iterator::collect::<io::Result<Vec<_>>>)
-        .map_err(error_for(root))?
-        .into_iter()
-        .map(|entry| entry.path())
-        .collect();
-    names.sort();
-    for path in names {
+    for path in list(root)? {
         let link_metadata = std::fs::symlink_metadata(&path).map_err(error_for(&path))?;
         if link_metadata.is_dir() {
             walk_into(&path, each, skipped)?;

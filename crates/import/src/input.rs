@@ -1,6 +1,7 @@
 //! Input decoding: gzip and zstd decompression, UTF-16 conversion and removal of the byte order mark (BOM).
 
-use std::io::{self, BufRead, BufReader, Cursor, Read};
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Cursor, Read, Seek as _, Write as _};
 use std::path::Path;
 
 use firn_api::text::{utf16_order, without_mark};
@@ -24,7 +25,10 @@ const ZSTD_SKIPPABLE: &[u8] = b"\x2a\x4d\x18";
 
 /// Opens an input file and decompresses gzip or zstd data; `-` is stdin.
 pub fn open(path: &Path) -> Result<Input> {
-    let mut input = files::open_input(path)?;
+    decompressed(files::open_input(path)?)
+}
+
+fn decompressed(mut input: Input) -> Result<Input> {
     let first = first_bytes(&mut input)?;
     let compression = compression(&first);
     let rejoined = BufReader::new(Cursor::new(first.clone()).chain(input));
@@ -33,6 +37,37 @@ pub fn open(path: &Path) -> Result<Input> {
         Some(name) => decompressor(name, Frames::new(rejoined)),
         None => Box::new(rejoined),
     }))
+}
+
+/// An input that can be read several times, one after the other.
+#[derive(Debug)]
+pub struct Rewindable(File);
+
+impl Rewindable {
+    /// Takes the unread `input` of `path`. A pipe is copied to a temporary file.
+    pub fn new(path: &Path, mut input: Input) -> Result<Self> {
+        if let Some(file) = files::open_regular(path)? {
+            return Ok(Self(file));
+        }
+        let mut file = files::temporary()?;
+        while let bytes @ [_, ..] = input.fill_buf()? {
+            let len = bytes.len();
+            file.write_all(bytes).map_err(files::temporary_error)?;
+            input.consume(len);
+        }
+        Ok(Self(file))
+    }
+
+    pub(crate) fn of(file: File) -> Self {
+        Self(file)
+    }
+
+    /// Starts to read from the beginning.
+    pub fn open(&self) -> Result<Input> {
+        let mut file = self.0.try_clone()?;
+        file.rewind()?;
+        decompressed(boxed(Box::new(file)))
+    }
 }
 
 /// Like [`open`], but also strips the BOM and converts UTF-16 to UTF-8.
@@ -61,7 +96,8 @@ pub fn len(path: &Path) -> Option<u64> {
     compression(&first).is_none().then_some(len)
 }
 
-fn text(mut input: Input) -> Result<Input> {
+/// Strips the BOM and converts UTF-16 to UTF-8.
+pub(crate) fn text(mut input: Input) -> Result<Input> {
     let first = first_bytes(&mut input)?;
     if let Some(order) = utf16_order(&first) {
         let rest = Cursor::new(first[2..].to_vec()).chain(input);
@@ -250,19 +286,48 @@ impl<R: Read> Read for Utf16<R> {
 /// Maximum line length: the largest key and value at six bytes per JSON-escaped byte, plus framing.
 pub const MAX_LINE_BYTES: usize = (MAX_KEY_BYTES + MAX_VALUE_BYTES) * 6 + 4096;
 
+/// Maximum length of a line or row that has a key and a value without escapes.
+pub(crate) const MAX_PLAIN_LINE_BYTES: usize = MAX_KEY_BYTES + MAX_VALUE_BYTES + (1 << 20);
+/// A line of JSON that is longer must start like an object.
+const MAX_OTHER_LINE_BYTES: usize = 1 << 20;
+
 /// Reads the next line, including its newline, into `line`. Returns its length, or 0 at the end of the input.
-pub(crate) fn next_line(input: &mut Input, line: &mut Vec<u8>, number: &mut u64) -> Result<usize> {
+pub(crate) fn next_line(
+    input: &mut Input,
+    line: &mut Vec<u8>,
+    number: &mut u64,
+    max_bytes: usize,
+) -> Result<usize> {
     line.clear();
-    let read = input
-        .by_ref()
-        .take(MAX_LINE_BYTES as u64)
-        .read_until(b'\n', line)?;
-    if read == MAX_LINE_BYTES {
-        return Err(Failure::usage(format!(
-            "line {}: longer than {MAX_LINE_BYTES} bytes",
-            *number + 1
-        )));
-    }
     *number += 1;
-    Ok(read)
+    extend_line(input, line, *number, max_bytes)
+}
+
+/// Like `next_line`, for a JSON object.
+pub fn next_json_line(input: &mut Input, line: &mut Vec<u8>, number: &mut u64) -> Result<usize> {
+    match next_line(input, line, number, MAX_OTHER_LINE_BYTES) {
+        Err(_)
+            if line.len() == MAX_OTHER_LINE_BYTES && line.trim_ascii_start().starts_with(b"{") =>
+        {
+            extend_line(input, line, *number, MAX_LINE_BYTES)
+        }
+        read => read,
+    }
+}
+
+fn extend_line(
+    input: &mut Input,
+    line: &mut Vec<u8>,
+    number: u64,
+    max_bytes: usize,
+) -> Result<usize> {
+    let room = (max_bytes - line.len()) as u64;
+    input.by_ref().take(room).read_until(b'\n', line)?;
+    if line.len() == max_bytes && !line.ends_with(b"\n") {
+        let message = format!("line {number}: longer than {max_bytes} bytes");
+        return Err(
+            Failure::usage(message).advise("check the format and the line endings of the input")
+        );
+    }
+    Ok(line.len())
 }

@@ -1,14 +1,13 @@
 //! The file formats of `firn import` and `firn export`.
 //!
 //! [`detect`] identifies a file's format, [`read`] yields its entries, and [`legacy`] reads the data directories of
-//! older servers. This crate opens no store: the caller writes the entries.
+//! older servers. [`redis`] has the files and the replication of Redis. This crate opens no store: the caller does.
 //!
-//! Module order, bottom first (a module uses only modules before it in this list): `error`, `messages`, `text`,
-//! `files`, `input`, `entry`, `chunked`, `dump`, `legacy`, `source`, `line`, `document`, `csv`, `deb822`, `mdb_dump`,
-//! `ndjson`, `rdb`, `tsv`, `detect`, `read`.
+//! Module order, bottom first (a module uses only modules before it in this list): `error`, `text`, `messages`,
+//! `files`, `input`, `entry`, `dump`, `legacy`, `source`, `line`, `document`, `csv`, `deb822`, `mdb_dump`, `ndjson`,
+//! `redis`, `tsv`, `detect`, `read`.
 #![deny(missing_docs)]
 
-pub mod chunked;
 mod csv;
 mod deb822;
 pub mod detect;
@@ -23,8 +22,8 @@ mod line;
 mod mdb_dump;
 pub mod messages;
 mod ndjson;
-mod rdb;
 pub mod read;
+pub mod redis;
 pub mod source;
 pub mod text;
 mod tsv;

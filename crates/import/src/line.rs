@@ -7,8 +7,8 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Map, Value};
 
-use crate::entry::{Entry, Expiry};
-use crate::messages::note;
+use crate::entry::{Entry, Expiry, Kind};
+use crate::messages::{Omissions, note};
 use crate::text::{count, escape, json_error};
 
 /// The recognized fields of an entry.
@@ -60,6 +60,8 @@ pub(crate) struct EntryParser<'a> {
     /// The import's target namespace.
     namespace: &'a str,
     unknown_fields: BTreeMap<String, u64>,
+    /// Anything else that the entries have and the store does not.
+    pub(crate) omissions: Omissions,
 }
 
 impl<'a> EntryParser<'a> {
@@ -67,6 +69,7 @@ impl<'a> EntryParser<'a> {
         Self {
             namespace,
             unknown_fields: BTreeMap::new(),
+            omissions: Omissions::default(),
         }
     }
 
@@ -113,7 +116,11 @@ impl<'a> EntryParser<'a> {
         Ok(Entry {
             key,
             value,
-            is_typed: line.kind.is_some_and(|kind| kind != "string"),
+            kind: match line.kind.as_deref() {
+                Some(kind) if kind != "string" && !deleted => Kind::Dump,
+                _ => Kind::String,
+            },
+            db: 0,
             deleted,
             expiry,
             read: object.len() as u64,
@@ -128,10 +135,11 @@ impl<'a> EntryParser<'a> {
         }
         members.retain(|name, _| {
             let is_known = KNOWN_FIELDS.contains(&name.as_str());
-            if !is_known
-                && (self.unknown_fields.len() < 8 || self.unknown_fields.contains_key(name))
-            {
-                *self.unknown_fields.entry(name.clone()).or_default() += 1;
+            if !is_known {
+                let is_listed =
+                    self.unknown_fields.len() < 8 || self.unknown_fields.contains_key(name);
+                let name = if is_listed { name } else { "others" };
+                *self.unknown_fields.entry(name.to_owned()).or_default() += 1;
             }
             is_known
         });
@@ -140,6 +148,7 @@ impl<'a> EntryParser<'a> {
 
     /// Reports the unknown fields that were ignored.
     pub(crate) fn print_note(&self) {
+        self.omissions.report();
         if self.unknown_fields.is_empty() {
             return;
         }

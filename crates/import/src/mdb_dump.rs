@@ -12,14 +12,14 @@
 
 use crate::entry::{Entry, OnEntry};
 use crate::error::{Cause, Failure, Result};
-use crate::input::{Input, next_line};
+use crate::input::{Input, MAX_PLAIN_LINE_BYTES, next_line};
 use crate::text::hex_decode;
 
 pub(crate) fn read(mut input: Input, on_entry: &mut OnEntry<'_>) -> Result<()> {
     let (mut line, mut number) = (Vec::new(), 0);
     let (mut is_print, mut in_header, mut databases) = (false, true, 0);
     let mut key = None;
-    while next_line(&mut input, &mut line, &mut number)? > 0 {
+    while next_line(&mut input, &mut line, &mut number, 3 * MAX_PLAIN_LINE_BYTES)? > 0 {
         let text = line.strip_suffix(b"\n").unwrap_or(&line);
         let text = text.strip_suffix(b"\r").unwrap_or(text);
         let line_error = |detail: &str| Failure::usage(format!("line {number}: {detail}"));

@@ -1,7 +1,10 @@
 //! Notes and warnings about the input. The program decides how to print them.
 
+use std::collections::BTreeMap;
 use std::fmt::Arguments;
 use std::sync::OnceLock;
+
+use crate::text::{count, show_key};
 
 /// The functions that print messages.
 #[derive(Clone, Copy, Debug)]
@@ -28,5 +31,32 @@ pub(crate) fn note(message: Arguments<'_>) {
 pub(crate) fn warn(message: Arguments<'_>) {
     if let Some(printer) = PRINTER.get() {
         (printer.warn)(message);
+    }
+}
+
+/// Counts what was left out or changed: for each description, how often, and for which key first.
+#[derive(Debug, Default)]
+pub struct Omissions(BTreeMap<String, (u64, String)>);
+
+impl Omissions {
+    /// Records that `what` has happened to `key`.
+    pub fn add(&mut self, what: &str, key: &[u8]) {
+        match self.0.get_mut(what) {
+            Some((times, _)) => *times += 1,
+            None => drop(self.0.insert(what.to_owned(), (1, show_key(key)))),
+        }
+    }
+
+    /// Prints one warning for each description.
+    pub fn report(&self) {
+        for (what, (times, first)) in &self.0 {
+            match times {
+                1 => warn(format_args!("{what} (the key {first})")),
+                _ => warn(format_args!(
+                    "{what} ({} keys, the first is {first})",
+                    count(*times)
+                )),
+            }
+        }
     }
 }

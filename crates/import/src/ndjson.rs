@@ -5,7 +5,7 @@ use firn_api::http::{EntryBody, StreamEnd};
 use crate::document;
 use crate::entry::OnEntry;
 use crate::error::{Cause, Failure, Result};
-use crate::input::{Input, next_line};
+use crate::input::{Input, next_json_line};
 use crate::line::EntryParser;
 use crate::messages::note;
 
@@ -21,7 +21,7 @@ pub(crate) fn ndjson(
     let mut entries = 0;
     let mut has_trailer = false;
     loop {
-        let read = next_line(&mut input, &mut line, &mut number)?;
+        let read = next_json_line(&mut input, &mut line, &mut number)?;
         if read == 0 {
             break;
         }

@@ -1,19 +1,17 @@
 //! Reads a file or a stream in one of the formats.
 
-use std::path::Path;
-
 use crate::csv;
 use crate::deb822::deb822;
 use crate::detect;
 use crate::document;
 use crate::dump;
-use crate::entry::{Entry, Expiry, OnEntry};
+use crate::entry::{Entry, Expiry, Kind, OnEntry};
 use crate::error::Result;
 use crate::input::{self, Input};
 use crate::line::EntryParser;
 use crate::mdb_dump;
 use crate::ndjson::ndjson;
-use crate::rdb;
+use crate::redis::rdb;
 use crate::source::ImportFormat;
 use crate::tsv;
 
@@ -25,29 +23,22 @@ const KEY_FIELD: &str = "Package";
 pub struct Options<'a> {
     /// The field or column that holds the key.
     pub key_field: Option<&'a str>,
-    /// The Redis database to read from an RDB file.
-    pub db: u64,
     /// The namespace that the entries are imported into.
     pub namespace: &'a str,
 }
 
-/// Opens `path` as binary data or as text, depending on the format. `-` is stdin.
-pub fn open(kind: ImportFormat, path: &Path) -> Result<Input> {
-    match kind {
-        ImportFormat::Dump | ImportFormat::Rdb => input::open(path),
-        _ => input::open_text(path),
-    }
-}
-
 /// Calls `each` with every entry of `input`. Directories are read with [`crate::files::walk`] or
-/// [`crate::legacy::read`] instead.
+/// [`crate::legacy::read`] instead, and the files of Redis with [`crate::redis`].
 pub fn entries(
     kind: ImportFormat,
     input: Input,
     options: &Options<'_>,
     each: &mut OnEntry<'_>,
 ) -> Result<()> {
-    let (head, input) = input::peek_head(input)?;
+    let (head, input) = input::peek_head(match kind {
+        ImportFormat::Dump => input,
+        _ => input::text(input)?,
+    })?;
     let mut parser = EntryParser::of(options.namespace);
     // Keep the file's first bytes until an entry parses: an earlier error may mean that the format is
     // wrong.
@@ -64,7 +55,10 @@ pub fn entries(
                 failure,
             )),
         };
-        each(entry)
+        match entry {
+            Ok(entry) if entry.kind == Kind::Dump => rdb::split_dump(entry, each),
+            entry => each(entry),
+        }
     };
     let key = options.key_field;
     let read = match kind {
@@ -74,7 +68,6 @@ pub fn entries(
         ImportFormat::Json => document::read(input, key, &mut parser, &mut on_entry),
         ImportFormat::Csv => csv::read(input, key, &mut on_entry),
         ImportFormat::MdbDump => mdb_dump::read(input, &mut on_entry),
-        ImportFormat::Rdb => rdb::read(input, options.db, &mut on_entry),
         _ => tsv::lines(input, &mut on_entry),
     };
     if read.is_ok() {
@@ -97,7 +90,8 @@ fn read_dump(input: Input, on_entry: &mut OnEntry<'_>) -> Result<()> {
         on_entry(Ok(Entry {
             key,
             value,
-            is_typed,
+            kind: if is_typed { Kind::Dump } else { Kind::String },
+            db: 0,
             deleted: false,
             expiry: expires_at_ms.map(Expiry::AtMs),
             read,

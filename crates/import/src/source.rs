@@ -22,8 +22,10 @@ pub enum ImportFormat {
     /// CSV with a header row. If the only columns are `key` and `value`, they are stored as such; otherwise the value
     /// is the row as a JSON object
     Csv,
-    /// Redis RDB file: all data types except module types, with expiry times
+    /// RDB file of Redis or Valkey: keys with their expiry times, and function libraries
     Rdb,
+    /// Append-only file of Redis or Valkey, or the directory that has its manifest
+    Aof,
     /// Output of LMDB's `mdb_dump`
     MdbDump,
     /// Output of `firn export --format dump`
@@ -63,6 +65,7 @@ impl ImportFormat {
             | Self::Json
             | Self::Csv
             | Self::Rdb
+            | Self::Aof
             | Self::MdbDump
             | Self::Dump
             | Self::Lines => return None,

@@ -39,6 +39,14 @@ pub fn escape(bytes: &[u8]) -> String {
     out
 }
 
+/// Escapes the start of a key for a message.
+pub fn show_key(key: &[u8]) -> String {
+    match key.get(..100).filter(|_| key.len() > 100) {
+        Some(start) => escape(start) + "...",
+        None => escape(key),
+    }
+}
+
 fn push_hex(out: &mut String, bytes: &[u8]) {
     const DIGITS: [char; 16] = [
         '0', '1', '2', '3', '4', '5', '6', '7', '8', '9', 'a', 'b', 'c', 'd', 'e', 'f',

@@ -2,7 +2,7 @@
 
 use crate::entry::{Entry, OnEntry};
 use crate::error::{Failure, Result};
-use crate::input::{Input, next_line};
+use crate::input::{Input, MAX_PLAIN_LINE_BYTES, next_line};
 use crate::messages::note;
 
 /// Reads lines of key, tab and value. The value may contain tabs. If the first line ends in CRLF, CRLF is stripped from
@@ -11,7 +11,7 @@ pub(crate) fn lines(mut input: Input, on_entry: &mut OnEntry<'_>) -> Result<()> 
     let (mut line, mut number) = (Vec::new(), 0);
     let mut end: &[u8] = b"\n";
     loop {
-        let read = next_line(&mut input, &mut line, &mut number)? as u64;
+        let read = next_line(&mut input, &mut line, &mut number, MAX_PLAIN_LINE_BYTES)? as u64;
         if read == 0 {
             return Ok(());
         }

@@ -30,7 +30,8 @@ const FOR_ALL_USERS: &str = "
     command|docs, command|getkeys, info, time, lolwut, role, wait, waitaof, lastsave, acl|whoami, acl|cat,
     acl|genpass, readonly, readwrite, cluster|info, cluster|myid, cluster|keyslot, cluster|slots, cluster|shards,
     cluster|nodes, unsubscribe, punsubscribe, sunsubscribe, pubsub|shardchannels, pubsub|channels, pubsub|numpat,
-    firn.durability, script|load, script|exists, script|debug, function|list, function|dump, function|stats";
+    firn.durability, firn.import,
+    script|load, script|exists, script|debug, function|list, function|dump, function|stats";
 
 #[test]
 fn operations_without_a_permission_are_listed() {

@@ -112,3 +112,6 @@ pub const OUT_OF_MEMORY: CommandError =
 /// The error for an argument or value that is not an integer.
 pub const NOT_AN_INTEGER: CommandError =
     command_error("ERR value is not an integer or out of range");
+/// The error for a damaged payload of `DUMP` or `FUNCTION DUMP`.
+pub(crate) const BAD_FOOTER: CommandError =
+    command_error("ERR DUMP payload version or checksum are wrong");

@@ -7,7 +7,8 @@
 //! |---|---|
 //! | [`args`], [`reply`], [`error`], [`event`] | arguments, replies, errors and waits, keyspace notifications |
 //! | [`glob`], [`number`] | glob patterns, floating-point numbers |
-//! | [`dump`], [`rdb`], `objects` | the `DUMP` payload, RDB encodings, conversion to and from stored values |
+//! | `objects` | `DUMP` and `RESTORE`; conversion between stored values and those of `firn-rdb` |
+//! | [`import`] | `FIRN.IMPORT`: batches of `firn import`, and the state of its follower |
 //! | [`databases`], [`prefetch`] | numbered databases; prefetching for pipelined `GET`s |
 //! | `meter` | the work and memory of a command |
 //! | [`context`] | the execution context of commands |
@@ -34,7 +35,6 @@ pub mod blocking;
 pub(crate) mod commands;
 pub mod context;
 pub mod databases;
-pub mod dump;
 pub(crate) mod encoding;
 pub mod error;
 pub mod event;
@@ -42,6 +42,7 @@ pub(crate) mod field_expiry;
 mod forward;
 pub(crate) mod gc;
 pub mod glob;
+pub mod import;
 mod job;
 mod local;
 pub(crate) mod meter;
@@ -50,7 +51,6 @@ pub mod number;
 pub(crate) mod objects;
 pub(crate) mod post_restore;
 pub mod prefetch;
-pub mod rdb;
 pub mod recent_writes;
 pub mod reply;
 pub(crate) mod reply_limit;

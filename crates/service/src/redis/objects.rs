@@ -1,8 +1,11 @@
 //! `DUMP` and `RESTORE`: conversion between stored values and in-memory objects.
 
 use firn_api::code::Code;
+use firn_rdb::Object;
+use firn_rdb::decode::Sink;
+use firn_rdb::payload::{self, Payload};
 
-use crate::budget::Usage;
+use crate::budget::{Account, Usage};
 use crate::data::read::CollectionSnapshot;
 use crate::error::Error;
 use crate::expiry::Expiry;
@@ -11,10 +14,10 @@ use crate::redis::commands::hash;
 use crate::redis::commands::stream::Stream;
 use crate::redis::commands::strings::int;
 use crate::redis::context::{Context, max_bulk, max_request};
-use crate::redis::dump;
-use crate::redis::error::{CommandError, CommandResult, SYNTAX, command_error, command_error_with};
+use crate::redis::error::{
+    BAD_FOOTER, CommandError, CommandResult, SYNTAX, command_error, command_error_with,
+};
 use crate::redis::event::notify;
-use crate::redis::rdb::{Budget, Object};
 use crate::redis::table::COMMANDS;
 use crate::redis::types::hash::Fields;
 use crate::redis::types::list::{End, List};
@@ -25,6 +28,10 @@ use crate::store::ScopedNamespace;
 
 /// CPU time for a byte of a `RESTORE` payload, which may expand to 88 bytes.
 const DECODE_NANOS_PER_BYTE: usize = 40;
+/// Bytes charged per element in addition to its length, so that empty elements are not free.
+const ELEMENT_OVERHEAD_BYTES: usize = 16;
+
+pub(crate) const BAD_DATA: CommandError = command_error("ERR Bad data format");
 
 /// Loads the whole value at `key`.
 pub(crate) fn read(s: &mut Context, key: &[u8]) -> Result<Option<Object>, CommandError> {
@@ -74,17 +81,32 @@ pub(crate) fn read(s: &mut Context, key: &[u8]) -> Result<Option<Object>, Comman
     }))
 }
 
-/// Stores a value at `key`, which must not exist.
+/// Stores a value at `key` without reading the key. With `is_continuation`, adds it to the value that is there.
 pub(crate) fn write(
     s: &mut Context,
     key: &[u8],
     object: &Object,
     expiry: Option<Expiry>,
+    is_continuation: bool,
 ) -> CommandResult {
+    let open = |s: &mut Context, kind: Type| -> Result<Collection, CommandError> {
+        let found = match is_continuation {
+            true => Collection::fetch(s, key, kind)?,
+            false => None,
+        };
+        let mut collection = found.unwrap_or_else(|| Collection::new(key, kind));
+        collection.expiry = expiry;
+        Ok(collection)
+    };
     match object {
+        Object::String(_) if is_continuation => Err(BAD_DATA),
         Object::String(value) => s.put(key, value, expiry),
         Object::List(all) => {
-            let mut list = List::new(key);
+            let found = match is_continuation {
+                true => List::fetch(s, key)?,
+                false => None,
+            };
+            let mut list = found.unwrap_or_else(|| List::new(key));
             list.collection.expiry = expiry;
             for element in all {
                 list.push(s, End::Right, element)?;
@@ -92,42 +114,35 @@ pub(crate) fn write(
             list.store(s)
         }
         Object::Set(all) => {
-            let mut set = Fields::new(key, Type::Set);
-            set.0.expiry = expiry;
+            let mut set = Fields(open(s, Type::Set)?);
             for member in all {
                 set.put(s, member, b"")?;
             }
             set.store(s)
         }
         Object::Hash(all) => {
-            let mut fields = Fields::new(key, Type::Hash);
-            fields.0.expiry = expiry;
+            let mut fields = Fields(open(s, Type::Hash)?);
             for (field, value) in all {
                 hash::put(s, &mut fields, field, value)?;
             }
             fields.store(s)
         }
         Object::HashWithExpiry(all) => {
-            let mut fields = Fields::new(key, Type::Hash);
-            fields.0.expiry = expiry;
+            let mut fields = Fields(open(s, Type::Hash)?);
             for field in all {
                 hash::put_expiring(s, &mut fields, field)?;
             }
             fields.store(s)
         }
         Object::SortedSet(all) => {
-            let mut set = SortedSet::new(key);
-            set.0.expiry = expiry;
+            let mut set = SortedSet(open(s, Type::SortedSet)?);
             for (member, score) in all {
-                if score.is_nan() {
-                    return Err(command_error("ERR Bad data format"));
-                }
                 let old = set.score(s, member)?;
                 set.put(s, member, *score, old)?;
             }
             set.store(s)
         }
-        Object::Stream(stream) => Stream::from_object(s, key, stream, expiry),
+        Object::Stream(stream) => Stream::of(open(s, Type::Stream)?).add_object(s, stream, expiry),
     }
 }
 
@@ -167,7 +182,7 @@ impl SnapshotDumper {
         if let Object::String(value) = object {
             return Ok((None, value));
         }
-        let payload = dump::append_footer(object.encode());
+        let payload = payload::dump(&object);
         drop(object);
         self.0.memory().set(Usage::Intermediate, payload.len())?;
         Ok((kind, payload))
@@ -194,7 +209,7 @@ impl Service {
 }
 
 pub(crate) fn dump(s: &mut Context, args: Args<'_>) -> CommandResult {
-    let dumped = read(s, args.get(1))?.map(|object| dump::append_footer(object.encode()));
+    let dumped = read(s, args.get(1))?.map(|object| payload::dump(&object));
     // The elements are freed by now, so charge only the payload.
     let len = dumped.as_ref().map_or(0, Vec::len);
     s.memory().set(Usage::Intermediate, len)?;
@@ -202,23 +217,52 @@ pub(crate) fn dump(s: &mut Context, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-/// Decodes the payload of `RESTORE`, and gives up early on a value that no transaction could write.
-fn decode(s: &Context, payload: &[u8]) -> Result<Object, CommandError> {
+/// Limits what a payload may expand to. Compressed strings, packed integers and the shared field names of a stream all
+/// let a short payload describe far more data than it has bytes.
+struct Budget {
+    string_bytes: usize,
+    bytes_left: usize,
+    /// Where the elements are counted against the server's memory budget, and why that refused one.
+    account: Account,
+    refusal: Option<Error>,
+}
+
+impl Sink for Budget {
+    fn max_string_bytes(&self) -> usize {
+        self.string_bytes
+    }
+
+    fn add_element(&mut self, bytes: usize) -> bool {
+        self.refusal = self.account.add_element(bytes).err();
+        self.bytes_left = (self.bytes_left).saturating_sub(bytes + ELEMENT_OVERHEAD_BYTES);
+        self.refusal.is_none() && self.bytes_left > 0
+    }
+}
+
+/// Decodes a value, and gives up early on one that no transaction could write.
+pub(crate) fn decode(s: &Context, payload: Payload<'_>) -> Result<Object, CommandError> {
     let limits = s.service().limits();
     let max_bytes = max_request(limits);
-    // Allow three times the transaction limit, because the budget charges more for short elements than a transaction.
-    let mut budget = Budget::new(max_bulk(limits), max_bytes.saturating_mul(3));
-    budget.account = Some(s.memory());
-    let object = dump::restore_within(payload, &mut budget);
-    if let Some(refusal) = budget.refusal.take() {
-        return Err(refusal.into());
-    }
-    object.map_err(|error| match budget.is_exceeded() {
-        true => command_error_with(format!(
+    let mut budget = Budget {
+        string_bytes: max_bulk(limits),
+        // Three times the transaction limit, because the budget charges more for short elements than a transaction.
+        bytes_left: max_bytes.saturating_mul(3),
+        account: s.memory(),
+        refusal: None,
+    };
+    match (payload.value(&mut budget), budget.refusal) {
+        (_, Some(refusal)) => Err(refusal.into()),
+        (Ok(decoded), None) => decoded
+            .object
+            .map_err(|why| match why.ends_with("not supported") {
+                true => command_error_with(format!("ERR Bad data format: {why}")),
+                false => BAD_DATA,
+            }),
+        (Err(firn_rdb::Error::Stopped), None) => Err(command_error_with(format!(
             "ERR the payload expands to more than the {max_bytes} bytes that a transaction may write: add the elements in several commands"
-        )),
-        false => command_error(error),
-    })
+        ))),
+        (Err(_), None) => Err(BAD_DATA),
+    }
 }
 
 pub(crate) fn restore(s: &mut Context, args: Args<'_>) -> CommandResult {
@@ -260,7 +304,7 @@ pub(crate) fn restore(s: &mut Context, args: Args<'_>) -> CommandResult {
         return Err(command_error("ERR Invalid TTL value, must be >= 0"));
     }
     s.spend(args.get(3).len() * DECODE_NANOS_PER_BYTE)?;
-    let object = decode(s, args.get(3))?;
+    let object = decode(s, Payload::open(args.get(3)).ok_or(BAD_FOOTER)?)?;
     let now = s.time_ms();
     let expiry = match ttl {
         0 => None,
@@ -271,7 +315,7 @@ pub(crate) fn restore(s: &mut Context, args: Args<'_>) -> CommandResult {
         s.delete_found(key, old)?;
     }
     if expiry.is_none_or(|expiry| expiry.at_ms > now) {
-        write(s, key, &object, expiry)?;
+        write(s, key, &object, expiry, false)?;
         s.event(notify::GENERIC, "restore", key);
     }
     s.out.ok();

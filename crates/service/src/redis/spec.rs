@@ -356,6 +356,8 @@ impl<R> Command<R> {
         match self.rights(false) {
             _ if self.flags.is_open => Requirement::Open,
             _ if self.is("admin") => Requirement::Admin,
+            // Like `MULTI`, an import batch needs the permissions of its commands.
+            _ if self.name == "firn.import" => Requirement::Authenticated,
             // Any user may load a script, because its name is its hash. A function can be replaced under the same name.
             _ if self.group == "scripting" && !has_keys => match self.changes_scripts() {
                 true => Requirement::Range(Right::Write),

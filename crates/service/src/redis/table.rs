@@ -16,9 +16,9 @@ use crate::redis::commands::{
 };
 use crate::redis::context::Context;
 use crate::redis::error::CommandResult;
-use crate::redis::objects;
 use crate::redis::script::{self, library};
 use crate::redis::spec::{Command, DataCommand, DataHandler, ExecMode, Flags, KeyAccess, Table};
+use crate::redis::{import, objects};
 
 // Wraps every handler in the permission check of its keys.
 macro_rules! commands {
@@ -562,6 +562,9 @@ commands! {
         "Compare-and-set: writes a key only if it has the given version (0 for a missing key). Returns the new version, or null." firn::cas;
     "firn.cad" 3 "write" Modify (1 1 1) "firn" "0.1.0" "key version"
         "Compare-and-delete: deletes a key only if it has the given version. Returns 1 or 0." firn::cad;
+    "firn.import" -2 "write denyoom noscript" RangeWrite (0 0 0) "firn" "0.1.0"
+        "APPLY batch [owner sequence state] | STATE | CLAIM owner | FOREIGN namespace cursor | RELEASE namespace cursor"
+        "Applies a batch of `firn import`. Each command in the batch needs its own permissions." import::import;
     "firn.durability" -1 "fast" Direct (0 0 0) "firn" "0.1.0" "[sync | buffered]"
         "Returns, and optionally sets, the durability of this connection's writes." firn::durability;
 }

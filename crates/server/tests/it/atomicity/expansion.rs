@@ -1,6 +1,6 @@
 //! A short request cannot make the server allocate or compute without bound.
 
-use firn_service::redis::dump::append_footer;
+use firn_rdb::payload::append_footer;
 
 use super::checks::{CommandLine, is_error, run, texts, words};
 use super::start;

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use firn_io::rng::Rng;
+use firn_rdb::payload::append_footer;
 use firn_service::redis::args::ArgBuffer;
-use firn_service::redis::dump::append_footer;
 use firn_service::redis::table::COMMANDS;
 
 use super::checks::samples::{self, KEYS, WRITES};
@@ -194,8 +194,8 @@ fn every_data_command_is_probed() {
         [words[0].clone(), words[..words.len().min(2)].join("|")]
     });
     let names: BTreeSet<String> = names.collect();
-    // These take no argument but a flag. Scripts have their own tests.
-    let exempt = ["flushdb", "flushall", "pfselftest"];
+    // These take no argument but a flag. Scripts and imports have their own tests.
+    let exempt = ["flushdb", "flushall", "pfselftest", "firn.import"];
     let rows = COMMANDS
         .rows
         .iter()

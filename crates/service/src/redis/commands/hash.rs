@@ -4,6 +4,7 @@
 //! that expires also has an entry in the TTL index ([`ttl_index`]), and its hash's `meta` is the byte 1.
 
 use firn_io::codec::{get_u64, put_u8, put_u64};
+use firn_rdb::{ExpiringField, Object};
 
 use crate::redis::args::Args;
 use crate::redis::commands::strings::int;
@@ -11,7 +12,6 @@ use crate::redis::context::Context;
 use crate::redis::error::{CommandError, CommandResult, SYNTAX, command_error, command_error_with};
 use crate::redis::event::notify;
 use crate::redis::number::Parsed;
-use crate::redis::rdb::{ExpiringField, Object};
 use crate::redis::reply::{Proto, ReplyBuffer};
 use crate::redis::reply_limit::RepeatLimit;
 use crate::redis::scan_options::{PageOptions, write_page};

@@ -8,13 +8,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
+use firn_rdb::payload::{self, Payload};
 use mlua::{Function, Lua, LuaString, RegistryKey, Table};
 
 use crate::redis::args::Args;
 use crate::redis::commands::keys::scan_range;
 use crate::redis::context::{Context, max_bulk};
-use crate::redis::dump;
-use crate::redis::error::{CommandError, CommandResult, command_error, command_error_with};
+use crate::redis::error::{
+    BAD_FOOTER, CommandError, CommandResult, command_error, command_error_with,
+};
 use crate::redis::glob;
 use crate::redis::script::entry::{Callback, Task};
 use crate::redis::script::flags::Flags;
@@ -28,8 +30,6 @@ const LIBRARIES: &str = "\u{1}functions";
 const BAD_NAME: CommandError = command_error(
     "ERR Library names can only contain letters, numbers, or underscores(_) and must be at least one character long",
 );
-/// A library in the payload of `FUNCTION DUMP`, as in an RDB file.
-const OPCODE: u8 = 245;
 /// Time that the code of a new library has to register its functions, as in Redis.
 const LOAD_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -462,12 +462,8 @@ pub(crate) fn stats(s: &mut Context, _: Args<'_>) -> CommandResult {
 
 pub(crate) fn dump(s: &mut Context, _: Args<'_>) -> CommandResult {
     let all = libraries(s)?;
-    let mut payload = Vec::new();
-    for library in &all {
-        payload.push(OPCODE);
-        dump::put_string(&mut payload, &library.code);
-    }
-    s.out.bulk(&dump::append_footer(payload));
+    let sources = all.iter().map(|library| &library.code[..]);
+    s.out.bulk(&payload::dump_functions(sources));
     Ok(())
 }
 
@@ -482,13 +478,8 @@ pub(crate) fn restore(s: &mut Context, args: Args<'_>) -> CommandResult {
         ));
     }
     let max = max_bulk(s.service().limits());
-    let mut payload = dump::open(args.get(2)).map_err(command_error)?;
-    let mut sources = Vec::new();
-    while !payload.0.is_empty() {
-        let is_library = payload.byte() == Some(OPCODE);
-        let source = payload.string(max).filter(|_| is_library);
-        sources.push(source.ok_or(command_error("ERR given type is not a function"))?);
-    }
+    let sources = Payload::open(args.get(2)).ok_or(BAD_FOOTER)?.functions(max);
+    let sources = sources.ok_or(command_error("ERR given type is not a function"))?;
     Vm::with(s, Kind::Function, |vm, s| {
         let before = catalog(s, vm)?;
         let mut after = match policy.as_slice() {

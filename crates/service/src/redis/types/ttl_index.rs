@@ -7,13 +7,13 @@
 //! Index entries share a namespace with the subkeys of large collections, none of which starts with `00 00`. Deleting a
 //! whole hash leaves its entries behind; they have no effect when they become due.
 
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 
 use firn_io::codec::{Reader, put_bytes};
 
 use crate::range::Bounds;
 use crate::redis::context::Context;
-use crate::redis::error::CommandResult;
+use crate::redis::error::{CommandError, CommandResult};
 use crate::redis::types::{from_ordered, ordered};
 
 const PREFIX: [u8; 2] = [0, 0];
@@ -52,6 +52,31 @@ pub(crate) fn remove(s: &mut Context, (key, field): (&[u8], &[u8]), at_ms: u64) 
 pub(crate) fn before(at_ms: u64) -> Bounds {
     let end = [&PREFIX[..], &ordered(at_ms)].concat();
     (Bound::Included(PREFIX.to_vec()), Bound::Excluded(end))
+}
+
+/// An index entry: its subkey and its value.
+pub(crate) type Entry = (Vec<u8>, Vec<u8>);
+
+/// The first `limit` entries that are due within `times_ms` and do not precede the subkey `from`.
+pub(crate) fn entries(
+    s: &mut Context,
+    times_ms: Range<u64>,
+    from: &[u8],
+    limit: usize,
+) -> Result<Vec<Entry>, CommandError> {
+    let start = [&PREFIX[..], &ordered(times_ms.start)].concat();
+    let bounds = (
+        Bound::Included(start.max(from.to_vec())),
+        before(times_ms.end).1,
+    );
+    let (mut found, memory) = (Vec::new(), s.memory());
+    s.walk_rows(bounds, false, false, |row| {
+        let value = row.value.unwrap_or_default();
+        memory.add_element(value.len())?;
+        found.push((row.key.to_vec(), value.to_vec()));
+        Ok(found.len() < limit)
+    })?;
+    Ok(found)
 }
 
 /// The expiry time of an index entry, in Unix milliseconds.

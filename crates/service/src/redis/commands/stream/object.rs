@@ -1,12 +1,13 @@
 //! Conversion between stored streams and in-memory objects, for `DUMP` and `RESTORE`.
 
+use firn_rdb::{GroupObject, PendingObject, StreamObject};
+
 use crate::expiry::Expiry;
 use crate::redis::commands::stream::Stream;
 use crate::redis::commands::stream::group::{Group, Pending};
 use crate::redis::commands::stream::id::Id;
 use crate::redis::context::Context;
 use crate::redis::error::{CommandError, CommandResult, command_error};
-use crate::redis::rdb::{GroupObject, PendingObject, StreamObject};
 
 const BAD_DATA: CommandError = command_error("ERR Bad data format");
 
@@ -57,18 +58,20 @@ impl Stream {
         })
     }
 
-    pub(crate) fn from_object(
+    /// Adds a stream, or the next part of one, to this stream, and stores it.
+    pub(crate) fn add_object(
+        mut self,
         s: &mut Context,
-        key: &[u8],
         object: &StreamObject,
         expiry: Option<Expiry>,
     ) -> CommandResult {
-        // Repeated or unordered ids would give a length and bounds that disagree with the entries.
-        let ids = || object.entries.iter().map(|(id, _)| *id);
-        if !ids().is_sorted_by(|a, b| a < b) || ids().next_back() > Some(object.last) {
+        let stream = &mut self;
+        // The decoder has checked the order within the part. IDs that go back would disagree with length and bounds.
+        let first = object.entries.first().map_or(object.last, |(id, _)| *id);
+        let is_repeated = first == pair(stream.last) && !object.entries.is_empty();
+        if stream.len > 0 && (first < pair(stream.last) || is_repeated) {
             return Err(BAD_DATA);
         }
-        let mut stream = Self::new(key);
         stream.rows.0.expiry = expiry;
         for (at, fields) in &object.entries {
             let fields: Vec<&[u8]> = fields.iter().map(Vec::as_slice).collect();
@@ -76,11 +79,13 @@ impl Stream {
         }
         (stream.last, stream.max_deleted) = (id(object.last), id(object.max_deleted));
         stream.added = object.added;
-        for given in &object.groups {
-            if stream.group(s, &given.name)?.is_some() {
-                return Err(BAD_DATA);
-            }
-            let mut group = Group::new(&given.name, id(given.last), given.read);
+        for (index, given) in object.groups.iter().enumerate() {
+            let mut group = match stream.group(s, &given.name)? {
+                None => Group::new(&given.name, id(given.last), given.read),
+                // A part may continue the last group of the part before it.
+                Some(group) if index == 0 => group,
+                Some(_) => return Err(BAD_DATA),
+            };
             // Start the counters while the group is empty.
             stream.save_group(s, &mut group)?;
             for (name, seen_ms, active_ms) in &given.consumers {

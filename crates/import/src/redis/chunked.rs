@@ -1,16 +1,13 @@
-//! Writes a large collection as a series of small commands.
+//! Writes the parts of a value with ordinary commands, for a server or user without `FIRN.IMPORT`.
 //!
-//! Servers limit the request size, so a collection that is too large for one `RESTORE` is deleted and rebuilt in
-//! chunks, as in a Redis AOF rewrite. This is not atomic: concurrent readers see a partial collection. If an import is
-//! interrupted, resuming it rebuilds the collection from the start.
+//! The first part is a `RESTORE`, and the others are added as in a Redis AOF rewrite. For later parts of a stream this
+//! loses the times of consumers, and pending entries that were deleted.
 
-use firn_service::redis::rdb::Object;
-use firn_service::redis::rdb::stream::StreamObject;
+use firn_rdb::payload;
+use firn_rdb::{Object, StreamObject};
 
-/// Maximum payload size in bytes for a single `RESTORE`.
-pub const MAX_RESTORE_BYTES: usize = 16 << 20;
 /// Maximum number of elements per command. `MAX_COMMAND_BYTES` limits their total size.
-pub const MAX_COMMAND_ELEMENTS: usize = 1_000;
+const MAX_COMMAND_ELEMENTS: usize = 1_000;
 const MAX_COMMAND_BYTES: usize = 4 << 20;
 
 type Run<'r, E> = &'r mut dyn FnMut(&[&[u8]]) -> Result<(), E>;
@@ -54,25 +51,23 @@ fn stream<E>(run: Run<'_, E>, key: &[u8], stream: &StreamObject) -> Result<(), E
         words.extend(fields.iter().map(Vec::as_slice));
         run(&words)?;
     }
-    if stream.entries.is_empty() {
-        // Create the empty stream through a temporary consumer group.
-        run(&[b"XGROUP", b"CREATE", key, b"-", b"0", b"MKSTREAM"])?;
-        run(&[b"XGROUP", b"DESTROY", key, b"-"])?;
+    // The counters come with the last entries.
+    if stream.added > 0 {
+        let (last, added, deleted) = (
+            id(stream.last),
+            number(stream.added),
+            id(stream.max_deleted),
+        );
+        run(&[
+            b"XSETID",
+            key,
+            &last,
+            b"ENTRIESADDED",
+            &added,
+            b"MAXDELETEDID",
+            &deleted,
+        ])?;
     }
-    let (last, added, deleted) = (
-        id(stream.last),
-        number(stream.added),
-        id(stream.max_deleted),
-    );
-    run(&[
-        b"XSETID",
-        key,
-        &last,
-        b"ENTRIESADDED",
-        &added,
-        b"MAXDELETEDID",
-        &deleted,
-    ])?;
     for group in &stream.groups {
         let (name, last) = (&group.name, id(group.last));
         let read = group.read.map(number);
@@ -106,14 +101,24 @@ fn stream<E>(run: Run<'_, E>, key: &[u8], stream: &StreamObject) -> Result<(), E
     Ok(())
 }
 
-/// Replaces `key` with `object`, calling `run` for each command.
-pub fn rebuild<E>(
+/// Calls `run` with the commands that write a part. `run` must ignore `BUSYGROUP`, because parts can share a group.
+pub fn write_part<E>(
     key: &[u8],
-    object: &Object,
+    (object, is_first): (&Object, bool),
     expires_at_ms: Option<u64>,
     run: Run<'_, E>,
 ) -> Result<(), E> {
-    run(&[b"DEL", key])?;
+    if is_first {
+        let at = number(expires_at_ms.map_or(0, |at| at.max(1)));
+        return run(&[
+            b"RESTORE",
+            key,
+            &at,
+            &payload::dump(object),
+            b"REPLACE",
+            b"ABSTTL",
+        ]);
+    }
     match object {
         Object::String(value) => run(&[b"SET", key, value])?,
         Object::List(all) | Object::Set(all) => {

@@ -1,0 +1,233 @@
+//! Connections to a Redis or Valkey server.
+
+use std::fmt;
+use std::io::{self, BufReader, Write as _};
+use std::time::Duration;
+
+use firn_api::text::percent_decode;
+use firn_connect::blocking::{Socket, Tls};
+
+use crate::error::{Cause, Failure, Result};
+use crate::redis::resp::{self, Reply};
+
+/// How long a server may be silent. It is the default of `repl-timeout`.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+const DEFAULT_PORT: u16 = 6379;
+
+/// The address and credentials of a server.
+#[derive(Clone)]
+pub struct Source {
+    host: String,
+    port: u16,
+    user: Option<Vec<u8>>,
+    password: Option<Vec<u8>>,
+    tls: Option<Tls>,
+    /// The database that the URL names.
+    pub db: Option<u64>,
+}
+
+/// Shows no credentials.
+impl fmt::Debug for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.address())
+    }
+}
+
+/// Settings of a [`Source`] that are not part of its URL.
+#[derive(Default)]
+pub struct Secrets {
+    /// The password, if the URL has none.
+    pub password: Option<Vec<u8>>,
+    /// The trusted CAs, in PEM.
+    pub ca: Option<Vec<u8>>,
+    /// A client certificate and its key, in PEM.
+    pub identity: Option<(Vec<u8>, Vec<u8>)>,
+}
+
+impl fmt::Debug for Secrets {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Secrets").finish_non_exhaustive()
+    }
+}
+
+impl Source {
+    /// Parses a URL. An error never repeats it, because it may contain a password.
+    pub fn new(url: &str, secrets: Secrets) -> Result<Self> {
+        let invalid = || {
+            Failure::usage(
+                "the source must be redis://[USER[:PASSWORD]@]HOST[:PORT][/DB], or rediss:// for TLS",
+            )
+        };
+        let (scheme, rest) = url.split_once("://").ok_or_else(invalid)?;
+        let identity = (secrets.identity.as_ref()).map(|(pem, key)| (&pem[..], &key[..]));
+        let tls = match scheme {
+            "rediss" | "valkeys" => {
+                Some(Tls::new(secrets.ca.as_deref(), identity).map_err(Failure::usage)?)
+            }
+            "redis" | "valkey" if secrets.ca.is_none() && identity.is_none() => None,
+            "redis" | "valkey" => return Err(Failure::usage("certificates require rediss://")),
+            _ => return Err(invalid()),
+        };
+        let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
+        let (user, password) = match login.split_once(':') {
+            Some(both) => both,
+            // As for `redis-cli`, a single word is the password.
+            None if secrets.password.is_none() => ("", login),
+            None => (login, ""),
+        };
+        let decode = |text: &str| match text {
+            "" => Ok(None),
+            text => percent_decode(text).map(Some).map_err(|_| invalid()),
+        };
+        let (address, db) = rest.split_once('/').unwrap_or((rest, ""));
+        let (host, port) = match address.rsplit_once(':').filter(|_| !address.ends_with(']')) {
+            Some((host, port)) => (host, port.parse().map_err(|_| invalid())?),
+            None => (address, DEFAULT_PORT),
+        };
+        let db = (!db.is_empty()).then(|| db.parse().map_err(|_| invalid()));
+        if host.is_empty() {
+            return Err(invalid());
+        }
+        Ok(Self {
+            host: host.trim_matches(['[', ']']).to_owned(),
+            port,
+            user: decode(user)?,
+            password: decode(password)?.or(secrets.password),
+            tls,
+            db: db.transpose()?,
+        })
+    }
+
+    /// The host and port.
+    pub fn address(&self) -> String {
+        format!("{}:{}", self.host, self.port)
+    }
+
+    /// Connects and authenticates. An error of [`Cause::Unreachable`] may go away.
+    pub(crate) fn connect(&self) -> Result<Connection> {
+        let address = self.address();
+        let socket = Socket::connect(&self.host, self.port, self.tls.as_ref(), TIMEOUT);
+        let socket = socket.map_err(|error| lost(&address, &error))?;
+        let input = BufReader::with_capacity(64 << 10, socket);
+        let mut connection = Connection { input, address };
+        if let Some(password) = &self.password {
+            let mut words = vec![&b"AUTH"[..]];
+            words.extend(self.user.as_deref());
+            words.push(password);
+            connection.call(&words)?;
+        }
+        Ok(connection)
+    }
+}
+
+/// The failure for a broken connection. Invalid data and TLS errors are permanent.
+pub(crate) fn lost(address: &str, error: &io::Error) -> Failure {
+    let detail = match error.kind() {
+        io::ErrorKind::InvalidData => {
+            let advice =
+                "use rediss:// for a TLS port, with --source-ca and --source-cert as it requires";
+            return Failure::usage(format!("the source {address}: {error}")).advise(advice);
+        }
+        io::ErrorKind::UnexpectedEof => "the connection was closed".into(),
+        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => "no answer in time".into(),
+        _ => error.to_string(),
+    };
+    Failure::new(
+        Cause::Unreachable,
+        format!("the source {address}: {detail}"),
+    )
+}
+
+#[derive(Debug)]
+pub(crate) struct Connection {
+    pub(crate) input: BufReader<Socket>,
+    pub(crate) address: String,
+}
+
+impl Connection {
+    pub(crate) fn send(&mut self, bytes: &[u8]) -> Result<()> {
+        let socket = self.input.get_mut();
+        let sent = socket.write_all(bytes).and_then(|()| socket.flush());
+        sent.map_err(|error| lost(&self.address, &error))
+    }
+
+    /// Reads the reply to the command `name`. An error reply becomes a failure.
+    pub(crate) fn reply(&mut self, name: &[u8]) -> Result<Reply> {
+        let reply = resp::reply(&mut self.input, 0).map_err(|error| lost(&self.address, &error))?;
+        let Reply::Error(text) = reply else {
+            return Ok(reply);
+        };
+        let (address, name) = (&self.address, name.escape_ascii());
+        let message = format!("the source {address} refused {name}: {text}");
+        Err(match text.split(' ').next() {
+            Some("LOADING" | "NOMASTERLINK" | "MASTERDOWN" | "BUSY" | "TRYAGAIN") => {
+                Failure::new(Cause::Unreachable, message)
+            }
+            Some("NOAUTH" | "WRONGPASS") => Failure::usage(message).advise(
+                "name the user in the URL, and pass its password with --source-password-file",
+            ),
+            _ => Failure::usage(message),
+        })
+    }
+
+    pub(crate) fn call(&mut self, words: &[impl AsRef<[u8]>]) -> Result<Reply> {
+        let mut bytes = Vec::new();
+        resp::put_command(&mut bytes, words);
+        self.send(&bytes)?;
+        self.reply(words[0].as_ref())
+    }
+
+    /// Runs a command whose reply is a string.
+    pub(crate) fn text(&mut self, words: &[&str]) -> Result<String> {
+        match self.call(words)? {
+            Reply::Text(text) => Ok(String::from_utf8_lossy(&text).into_owned()),
+            _ => Err(self.unexpected(words[0])),
+        }
+    }
+
+    pub(crate) fn unexpected(&self, command: &str) -> Failure {
+        let address = &self.address;
+        Failure::usage(format!(
+            "the source {address} sent an unexpected reply to {command}"
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn urls_are_parsed() {
+        let parse = |url: &str, password: Option<&str>| {
+            let secrets = Secrets {
+                password: password.map(Vec::from),
+                ..Secrets::default()
+            };
+            let source = Source::new(url, secrets).ok()?;
+            let text = |bytes: &Option<Vec<u8>>| {
+                bytes.as_deref().unwrap_or(b"-").escape_ascii().to_string()
+            };
+            let (user, password) = (text(&source.user), text(&source.password));
+            Some(format!("{user} {password} {source:?} {:?}", source.db))
+        };
+        for (url, password, expected) in [
+            ("redis://db", None, "- - db:6379 None"),
+            ("redis://[::1]/2", None, "- - ::1:6379 Some(2)"),
+            ("redis://ada:p%40@[::1]:7/", None, "ada p@ ::1:7 None"),
+            ("redis://secret@db:1", None, "- secret db:1 None"),
+            ("redis://ada@db:1", Some("file"), "ada file db:1 None"),
+        ] {
+            assert_eq!(parse(url, password).as_deref(), Some(expected));
+        }
+        for url in [
+            "db:6379",
+            "http://db",
+            "redis://",
+            "redis://db:x",
+            "redis://db/x",
+        ] {
+            assert_eq!(parse(url, None), None, "{url}");
+        }
+    }
+}

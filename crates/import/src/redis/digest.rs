@@ -1,0 +1,328 @@
+//! Summaries of keys, which are equal if a client sees the same data.
+//!
+//! A digest covers the elements of a value in any encoding, and the expiry of hash fields. Of a stream it covers the
+//! entries, the last ID, the groups and the owners of pending entries. It leaves out what Redis does not replicate
+//! exactly: delivery times and counts, idle consumers, read counters, and the cached count of a HyperLogLog.
+
+use std::collections::BTreeSet;
+
+use firn_rdb::Object;
+use firn_rdb::decode::Sink;
+use firn_rdb::payload::Payload;
+use firn_service::redis::import::held;
+use xxhash_rust::xxh3::Xxh3;
+
+use crate::entry::now_ms;
+use crate::error::{Cause, Result};
+use crate::redis::connection::{Connection, Source};
+use crate::redis::resp::{self, Reply};
+
+/// The number of keys in one round trip.
+const PAGE_KEYS: usize = 500;
+
+/// What is compared of a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Summary {
+    /// The name of the type, or `unsupported`.
+    pub kind: &'static str,
+    /// A hash of the value.
+    pub digest: u128,
+    /// The expiry time, in Unix milliseconds.
+    pub expires_at_ms: Option<u64>,
+}
+
+/// Sums the hashes of elements, so that neither their order nor the division into parts matters.
+#[derive(Default)]
+struct Digest {
+    hasher: Xxh3,
+    sum: u128,
+    elements: u64,
+    part_bytes: usize,
+    groups: BTreeSet<Vec<u8>>,
+    now_ms: u64,
+}
+
+fn id_bytes(id: (u64, u64)) -> [u8; 16] {
+    (u128::from(id.0) << 64 | u128::from(id.1)).to_le_bytes()
+}
+
+impl Digest {
+    fn add<'a>(&mut self, words: impl IntoIterator<Item = &'a [u8]>) {
+        self.hasher.reset();
+        for word in words {
+            self.hasher.update(&(word.len() as u64).to_le_bytes());
+            self.hasher.update(word);
+        }
+        self.sum = self.sum.wrapping_add(self.hasher.digest128());
+        self.elements += 1;
+    }
+
+    fn add_object(&mut self, object: &Object) {
+        match object {
+            Object::String(value) => {
+                self.add([registers(value).as_ref().unwrap_or(value).as_slice()])
+            }
+            Object::List(all) => {
+                for element in all {
+                    self.add([&self.elements.to_le_bytes()[..], element]);
+                }
+            }
+            Object::Set(all) => all.iter().for_each(|member| self.add([&member[..]])),
+            Object::Hash(all) => all.iter().for_each(|(f, v)| self.add([&f[..], v])),
+            Object::HashWithExpiry(all) => {
+                for (field, value, at) in all {
+                    match at.map(held::release) {
+                        None => self.add([&field[..], value]),
+                        Some(at) if at > self.now_ms => {
+                            self.add([field, value, &at.to_le_bytes()[..]])
+                        }
+                        Some(_) => {}
+                    }
+                }
+            }
+            Object::SortedSet(all) => {
+                for (member, score) in all {
+                    // Adding zero turns -0 into 0.
+                    self.add([member, &(score + 0.0).to_le_bytes()[..]]);
+                }
+            }
+            Object::Stream(stream) => {
+                for (id, fields) in &stream.entries {
+                    let id = id_bytes(*id);
+                    self.add(
+                        [&id[..]]
+                            .into_iter()
+                            .chain(fields.iter().map(Vec::as_slice)),
+                    );
+                }
+                for group in &stream.groups {
+                    if self.groups.insert(group.name.clone()) {
+                        self.add([&b"group"[..], &group.name, &id_bytes(group.last)]);
+                    }
+                    for one in &group.pending {
+                        self.add([
+                            &b"pending"[..],
+                            &group.name,
+                            &id_bytes(one.id),
+                            &one.consumer,
+                        ]);
+                    }
+                }
+            }
+        }
+    }
+}
+
+impl Sink for Digest {
+    fn max_string_bytes(&self) -> usize {
+        1 << 30
+    }
+
+    fn add_element(&mut self, bytes: usize) -> bool {
+        self.part_bytes += bytes + 32;
+        true
+    }
+
+    fn wants_part(&self) -> bool {
+        self.part_bytes > 1 << 20
+    }
+
+    fn part(&mut self, part: Object) -> bool {
+        self.add_object(&part);
+        self.part_bytes = 0;
+        true
+    }
+}
+
+/// The registers of a HyperLogLog, one per byte. `None` for any other string.
+fn registers(value: &[u8]) -> Option<Vec<u8>> {
+    const REGISTERS: usize = 16_384;
+    let (is_sparse, mut rest) = (
+        *value.strip_prefix(b"HYLL")?.first()? == 1,
+        value.get(16..)?,
+    );
+    let mut all = Vec::with_capacity(REGISTERS);
+    while !rest.is_empty() && all.len() < REGISTERS {
+        if !is_sparse {
+            // Four registers of six bits.
+            let bytes = rest.split_off(..3)?;
+            let bits = u32::from_le_bytes([bytes[0], bytes[1], bytes[2], 0]);
+            all.extend([0, 6, 12, 18].map(|shift| (bits >> shift) as u8 & 63));
+            continue;
+        }
+        let code = usize::from(*rest.split_off_first()?);
+        let (count, register) = match code >> 6 {
+            0 => (code, 0),
+            1 => ((code & 63) << 8 | usize::from(*rest.split_off_first()?), 0),
+            _ => (code & 3, (code >> 2 & 31) as u8 + 1),
+        };
+        all.resize(all.len() + count + 1, register);
+    }
+    (rest.is_empty() && all.len() == REGISTERS).then_some(all)
+}
+
+/// Summarizes a key. With `is_payload`, the value is that of `DUMP`. Returns `None` if the key has expired.
+pub fn summarize(value: &[u8], is_payload: bool, expires_at_ms: Option<u64>) -> Option<Summary> {
+    let mut digest = Digest {
+        now_ms: now_ms(),
+        ..Digest::default()
+    };
+    let last = match is_payload {
+        true => (Payload::open(value).and_then(|payload| payload.value(&mut digest).ok()))
+            .and_then(|decoded| decoded.object.ok()),
+        false => Some(Object::String(value.to_vec())),
+    };
+    match &last {
+        Some(Object::Stream(stream)) => digest.add([&id_bytes(stream.last)[..]]),
+        None => digest.add([value]),
+        Some(_) => {}
+    }
+    last.iter().for_each(|last| digest.add_object(last));
+    let expires_at_ms = expires_at_ms.map(held::release);
+    let is_alive = digest.elements > 0 && expires_at_ms.is_none_or(|at| at > digest.now_ms);
+    is_alive.then_some(Summary {
+        kind: last.map_or("unsupported", |last| last.type_name()),
+        digest: digest.sum,
+        expires_at_ms,
+    })
+}
+
+/// Reads summaries from a Redis server.
+#[derive(Debug)]
+pub struct Summaries {
+    connection: Connection,
+    /// Whether the server has `PEXPIRETIME`. Otherwise expiry times are estimated from `PTTL`.
+    pub has_exact_expiry: bool,
+    db: u64,
+}
+
+/// Receives a key with its summary, or with `None` if it does not exist.
+pub type OnSummary<'a> = dyn FnMut(Vec<u8>, Option<Summary>) + 'a;
+
+impl Summaries {
+    /// Connects to the server.
+    pub fn open(source: &Source) -> Result<Self> {
+        let mut connection = source.connect()?;
+        let has_exact_expiry = match connection.call(&["PEXPIRETIME", ""]) {
+            Err(failure) if failure.cause == Cause::Unreachable => return Err(failure),
+            Err(failure) => !failure
+                .message
+                .unwrap_or_default()
+                .contains("unknown command"),
+            Ok(_) => true,
+        };
+        Ok(Self {
+            connection,
+            has_exact_expiry,
+            db: 0,
+        })
+    }
+
+    /// The databases that have keys.
+    pub fn databases(&mut self) -> Result<Vec<u64>> {
+        let info = self.connection.text(&["INFO", "keyspace"])?;
+        let number = |line: &str| line.strip_prefix("db")?.split_once(':')?.0.parse().ok();
+        Ok(info.lines().filter_map(number).collect())
+    }
+
+    fn select(&mut self, db: u64) -> Result<()> {
+        if std::mem::replace(&mut self.db, db) != db {
+            self.connection.call(&["SELECT", &db.to_string()])?;
+        }
+        Ok(())
+    }
+
+    /// Summarizes every key of a database. A key may occur more than once.
+    pub fn all(&mut self, db: u64, each: &mut OnSummary<'_>) -> Result<()> {
+        self.select(db)?;
+        let (mut cursor, count) = (b"0".to_vec(), PAGE_KEYS.to_string());
+        loop {
+            let reply =
+                (self.connection).call(&[&b"SCAN"[..], &cursor, b"COUNT", count.as_bytes()])?;
+            let Reply::Array(reply) = reply else {
+                return Err(self.connection.unexpected("SCAN"));
+            };
+            let Ok([Reply::Text(next), Reply::Array(keys)]) = <[Reply; 2]>::try_from(reply) else {
+                return Err(self.connection.unexpected("SCAN"));
+            };
+            let keys = keys.into_iter().filter_map(|key| match key {
+                Reply::Text(key) => Some(key),
+                _ => None,
+            });
+            self.some(db, &keys.collect::<Vec<_>>(), each)?;
+            if next == b"0" {
+                return Ok(());
+            }
+            cursor = next;
+        }
+    }
+
+    /// Summarizes the given keys.
+    pub fn some(&mut self, db: u64, keys: &[Vec<u8>], each: &mut OnSummary<'_>) -> Result<()> {
+        self.select(db)?;
+        let expiry: &[u8] = if self.has_exact_expiry {
+            b"PEXPIRETIME"
+        } else {
+            b"PTTL"
+        };
+        for keys in keys.chunks(PAGE_KEYS) {
+            let mut requests = Vec::new();
+            for key in keys {
+                resp::put_command(&mut requests, &[&b"DUMP"[..], key]);
+                resp::put_command(&mut requests, &[expiry, key]);
+            }
+            let base_ms = if self.has_exact_expiry { 0 } else { now_ms() };
+            self.connection.send(&requests)?;
+            for key in keys {
+                let summary = match (
+                    self.connection.reply(b"DUMP")?,
+                    self.connection.reply(expiry)?,
+                ) {
+                    (Reply::Text(payload), Reply::Integer(time @ -1..)) => summarize(
+                        &payload,
+                        true,
+                        u64::try_from(time).ok().map(|ms| base_ms + ms),
+                    ),
+                    _ => None,
+                };
+                each(key.clone(), summary);
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use firn_rdb::payload::dump;
+
+    use super::*;
+
+    #[test]
+    fn order_matters_only_in_lists() {
+        let of = |make: fn(Vec<Vec<u8>>) -> Object, all: [&str; 2]| {
+            summarize(&dump(&make(all.map(Vec::from).into())), true, None).unwrap()
+        };
+        assert_eq!(of(Object::Set, ["a", "b"]), of(Object::Set, ["b", "a"]));
+        assert_ne!(of(Object::Set, ["a", "b"]), of(Object::Set, ["ab", ""]));
+        assert_ne!(of(Object::List, ["a", "b"]), of(Object::List, ["b", "a"]));
+    }
+
+    #[test]
+    fn a_hyperloglog_is_compared_by_its_registers() {
+        let header =
+            |encoding: u8, cache: u8| [&b"HYLL"[..], &[encoding, 0, 0, 0], &[cache; 8]].concat();
+        // The second register is 3.
+        let sparse = [header(1, 7), vec![0, 0x88, 0x7f, 0xfd]].concat();
+        let mut dense = [header(0, 0), vec![0; 12_288]].concat();
+        assert_ne!(
+            summarize(&sparse, false, None),
+            summarize(&dense, false, None)
+        );
+        dense[16] = 3 << 6;
+        assert_eq!(
+            summarize(&sparse, false, None),
+            summarize(&dense, false, None)
+        );
+    }
+}

@@ -1,0 +1,406 @@
+//! Follows a Redis or Valkey server as its replica, and cuts over.
+//!
+//! # Invariants
+//!
+//! 1. **The target equals the source at the stored position.** Each batch stores the replication ID, the offset and
+//!    the selected database atomically with its writes, and ends between two commands or transactions.
+//! 2. **A command is applied once.** The target accepts a batch only from the follower that claimed it last, and only
+//!    in sequence. A batch without an answer is sent again unchanged.
+//! 3. **Only the source expires keys.** Expiry times are [held](firn_service::redis::import::held) until the cut-over,
+//!    so no amount of lag or downtime removes a key that a later command needs.
+//! 4. **Only the import's own data is deleted.** Before a snapshot or a flush empties a namespace, the target checks
+//!    that followers wrote all its keys. Anything else needs `--replace`.
+//! 5. **A snapshot is verified before the target changes,** and the source is told only offsets that the target has
+//!    confirmed.
+//!
+//! # What a crash leaves
+//!
+//! | Stored phase | The target has | The next run |
+//! |---|---|---|
+//! | none | what it had | loads a snapshot |
+//! | loading | a part of a snapshot | deletes it and loads a new one |
+//! | streaming | the source's data at the position | resumes there, or loads a snapshot if the source cannot |
+//! | releasing | all data, with some expiry times held | finishes the cut-over, without the source |
+//! | finished | all data | changes nothing |
+#![allow(
+    clippy::disallowed_methods,
+    reason = "following another server runs on real time"
+)]
+
+mod link;
+mod session;
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use firn_rdb::file::{Reader, Record};
+
+use crate::error::{Cause, Failure, Result};
+use crate::input::Rewindable;
+use crate::messages::{note, warn};
+use crate::redis::connection::{Connection, Source};
+use crate::redis::follow::link::{Start, Stream};
+use crate::redis::follow::session::{Phase, RETRY_INTERVAL, Session, State};
+use crate::redis::rdb::{self, Databases};
+use crate::redis::replay::{Destination as _, Next, Replayer, Settings};
+use crate::redis::target::Target;
+use crate::text::count;
+
+const IDLE_INTERVAL: Duration = Duration::from_millis(10);
+/// How often the source's offset is read, and how often the lag is printed.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+/// A cut-over waits until the source has had no write for this long.
+const QUIET_PERIOD: Duration = Duration::from_millis(100);
+
+/// When to end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Until {
+    /// Follow until the process is stopped.
+    Stopped,
+    /// Cut over once the source is idle and everything is applied.
+    CaughtUp,
+    /// Cut over with what the target has, without the source.
+    Now,
+}
+
+/// The settings of [`follow`].
+#[derive(Clone, Copy, Debug)]
+pub struct Options<'a> {
+    /// The server to follow.
+    pub source: &'a Source,
+    /// Its databases.
+    pub databases: Databases,
+    /// The namespace that has the follower's state, and the keys of [`Databases::One`].
+    pub namespace: &'a str,
+    /// When to end.
+    pub until: Until,
+    /// Whether to skip keys and commands that cannot be applied.
+    pub skip_bad: bool,
+    /// Whether data that the follower did not write may be deleted.
+    pub replace: bool,
+    /// Whether to start with a new snapshot even if the source could resume.
+    pub resync: bool,
+}
+
+struct Follower<'a> {
+    options: Options<'a>,
+    replayer: Replayer<'a, Session<'a>>,
+    needs_snapshot: bool,
+    /// Whether the source has ever accepted this process as a replica.
+    has_started: bool,
+}
+
+/// Follows the source. Returns after a cut-over, or with an error that a retry would not fix.
+pub fn follow(target: &dyn Target, options: Options<'_>) -> Result<()> {
+    let settings = Settings {
+        databases: options.databases,
+        namespace: options.namespace,
+        skip_bad: options.skip_bad,
+    };
+    let mut follower = Follower {
+        options,
+        replayer: Replayer::new(Session::new(target, options.replace), settings),
+        needs_snapshot: options.resync,
+        has_started: false,
+    };
+    let done = follower.run();
+    follower.replayer.omissions.report();
+    if let skipped @ 1.. = follower.replayer.skipped {
+        warn(format_args!(
+            "{} keys and commands were skipped",
+            count(skipped)
+        ));
+    }
+    done
+}
+
+impl<'a> Follower<'a> {
+    fn session(&mut self) -> &mut Session<'a> {
+        &mut self.replayer.destination
+    }
+
+    /// Whether the source is still needed. Fails if these options must not be used on a target with this state.
+    fn check(&self, state: Option<&State>) -> Result<bool> {
+        let options = &self.options;
+        let refuse = |message: String, advice: &str| {
+            Err(Failure::new(Cause::Refused, message).advise(advice))
+        };
+        let phase = state.map_or(Phase::Loading, |state| state.phase);
+        let is_over = matches!(phase, Phase::Releasing | Phase::Finished);
+        let starts_again = options.replace && options.resync;
+        if is_over && options.until == Until::Stopped && !starts_again {
+            let advice = match phase {
+                Phase::Releasing => "finish the cut-over with --cut-over",
+                _ => "to delete its data and follow again, pass --resync --replace",
+            };
+            return refuse(
+                "the target was cut over, and clients may write to it".into(),
+                advice,
+            );
+        }
+        if options.until == Until::Now && phase == Phase::Loading {
+            return refuse(
+                "the target has no complete snapshot".into(),
+                "follow the source first",
+            );
+        }
+        let needs_source = options.until != Until::Now && (!is_over || starts_again);
+        match state {
+            Some(state) if state.databases != options.databases.to_string() && !starts_again => {
+                refuse(
+                    format!("the target follows --db {}", state.databases),
+                    "pass the same --db, or start again with --resync --replace",
+                )
+            }
+            Some(state)
+                if needs_source && state.source != options.source.address() && !options.replace =>
+            {
+                refuse(
+                    format!("the target follows another source, {}", state.source),
+                    "pass --replace to switch; the target's keys are deleted unless the new source can resume the stream",
+                )
+            }
+            _ => Ok(needs_source),
+        }
+    }
+
+    fn run(&mut self) -> Result<()> {
+        // Check everything that can be checked before taking over from a follower that works.
+        let state = self.session().peek()?;
+        let mut first = match self.check(state.as_ref())? {
+            true => Some(self.options.source.connect()?),
+            false => None,
+        };
+        if let Some(connection) = &mut first {
+            connection.call(&["REPLCONF", "capa", "eof"])?;
+        }
+        let state = self.session().claim()?;
+        if self.check(state.as_ref())? {
+            let mut last_message = None;
+            loop {
+                let connection = first
+                    .take()
+                    .map_or_else(|| self.options.source.connect(), Ok);
+                match connection.and_then(|connection| self.replicate(connection)) {
+                    Ok(Next::Continue) => break,
+                    Ok(Next::Resync(why)) => {
+                        note(format_args!("{why}, which needs a new snapshot"));
+                        self.needs_snapshot = true;
+                    }
+                    Err(failure) if failure.cause == Cause::Unreachable && self.has_started => {
+                        if failure.message != last_message {
+                            let message = failure.message.as_deref().unwrap_or_default();
+                            warn(format_args!("{message}; reconnecting"));
+                            last_message = failure.message;
+                        }
+                        std::thread::sleep(RETRY_INTERVAL);
+                        if self.session().is_stale {
+                            self.session().claim()?;
+                        }
+                    }
+                    Err(failure) => return Err(failure),
+                }
+            }
+        }
+        self.cut_over()
+    }
+
+    /// Runs one replication connection. [`Next::Continue`] means that the target is ready for the cut-over.
+    fn replicate(&mut self, mut connection: Connection) -> Result<Next> {
+        let state = self.session().state.clone();
+        self.replayer.rewind(state.position.clone());
+        let resumes = state.phase == Phase::Streaming && !self.needs_snapshot;
+        if state.replication_id.is_empty() {
+            // Spare the source a snapshot that could not be loaded.
+            for namespace in self.replayer.namespaces()? {
+                self.session().check_deletable(&namespace)?;
+            }
+        }
+        let resume = resumes.then_some((&state.replication_id[..], state.position.offset));
+        let start = link::psync(&mut connection, resume)?;
+        self.has_started = true;
+        self.session().state.source = self.options.source.address();
+        let stream = match start {
+            Start::Partial(id) => {
+                note(format_args!("resuming at offset {}", state.position.offset));
+                self.session().state.replication_id = id.unwrap_or(state.replication_id);
+                Stream::start(connection, state.position.offset)?
+            }
+            Start::Full(id, offset) => {
+                note(format_args!(
+                    "receiving a snapshot from {}",
+                    connection.address
+                ));
+                let snapshot = Rewindable::of(link::download(&mut connection)?);
+                let stream = Stream::start(connection, offset)?;
+                self.load(&snapshot, id, offset)?;
+                stream
+            }
+        };
+        self.apply_stream(stream)
+    }
+
+    fn load(&mut self, snapshot: &Rewindable, id: String, offset: u64) -> Result<()> {
+        rdb::verify(snapshot)?;
+        let old = &self.replayer.destination.state;
+        let has_restarted = old.phase == Phase::Streaming && old.replication_id != id;
+        if has_restarted && !self.options.replace && !self.options.resync && is_empty(snapshot)? {
+            let message =
+                "the source has restarted without any keys, so the target may have the only copy";
+            let advice =
+                "keep the target's data with --cut-over --offline, or delete it with --resync";
+            return Err(Failure::new(Cause::Refused, message).advise(advice));
+        }
+        let databases = self.options.databases.to_string();
+        let state = &mut self.session().state;
+        (state.phase, state.replication_id, state.databases) = (Phase::Loading, id, databases);
+        (self.needs_snapshot, self.options.resync) = (false, false);
+        (self.replayer.position.offset, self.replayer.keys) = (offset, 0);
+        self.replayer.clear()?;
+        self.replayer.flush()?;
+        self.replayer.load(&mut snapshot.open()?, false)?;
+        self.replayer.flush()?;
+        let position = self.replayer.position.clone();
+        self.session().enter(Phase::Streaming, &position)?;
+        note(format_args!("loaded {} keys", count(self.replayer.keys)));
+        Ok(())
+    }
+
+    fn apply_stream(&mut self, mut stream: Stream) -> Result<Next> {
+        let mut lag = Lag::new(self.options.source);
+        let (mut writes, mut quiet_since) = (self.replayer.client_writes, Instant::now());
+        loop {
+            let is_idle = !stream.is_ready(Duration::ZERO);
+            if is_idle {
+                self.replayer.flush()?;
+            }
+            let state = &self.replayer.destination.state;
+            let applied = state.position.offset;
+            stream.acknowledge(applied);
+            lag.tick(
+                state,
+                stream.received_offset(),
+                self.replayer.commands,
+                self.options.until,
+            );
+            if !is_idle {
+                let words = stream.command().or_else(|failure| {
+                    self.replayer.flush()?;
+                    Err(failure)
+                })?;
+                match self.replayer.command(words, stream.offset)? {
+                    Next::Continue => continue,
+                    resync => return Ok(resync),
+                }
+            }
+            if writes != self.replayer.client_writes {
+                (writes, quiet_since) = (self.replayer.client_writes, Instant::now());
+            }
+            if self.options.until == Until::CaughtUp
+                && quiet_since.elapsed() >= QUIET_PERIOD
+                && lag.source_offset(state)? == Some(applied)
+            {
+                return Ok(Next::Continue);
+            }
+            stream.is_ready(IDLE_INTERVAL);
+        }
+    }
+
+    fn cut_over(&mut self) -> Result<()> {
+        let State {
+            phase, position, ..
+        } = self.session().state.clone();
+        if phase == Phase::Finished {
+            note(format_args!("the target was already cut over"));
+            return Ok(());
+        }
+        self.session().enter(Phase::Releasing, &position)?;
+        note(format_args!(
+            "cut over at offset {}: clients can use FirnDB now",
+            position.offset
+        ));
+        let mut released = 0;
+        for namespace in self.replayer.namespaces()? {
+            released += self.session().release(&namespace)?;
+        }
+        self.session().enter(Phase::Finished, &position)?;
+        note(format_args!("activated {} expiry times", count(released)));
+        Ok(())
+    }
+}
+
+fn is_empty(snapshot: &Rewindable) -> Result<bool> {
+    let mut input = snapshot.open()?;
+    let mut reader = Reader::new(&mut input, false)?;
+    while let Some(record) = reader.record()? {
+        if matches!(record, Record::Key(_)) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Measures and prints how far the target is behind, with a second connection to the source.
+struct Lag<'a> {
+    source: &'a Source,
+    connection: Option<Connection>,
+    /// Offsets of the source that are not applied yet, with the time when each was seen.
+    samples: VecDeque<(u64, Instant)>,
+    next_sample: Instant,
+    next_report: Instant,
+}
+
+impl<'a> Lag<'a> {
+    fn new(source: &'a Source) -> Self {
+        let next_sample = Instant::now() + SAMPLE_INTERVAL;
+        Self {
+            source,
+            connection: None,
+            samples: VecDeque::new(),
+            next_sample,
+            next_report: next_sample,
+        }
+    }
+
+    /// The end of the source's stream. `None` if another history answers at its address, as after a failover.
+    fn source_offset(&mut self, state: &State) -> Result<Option<u64>> {
+        let mut connection = (self.connection.take()).map_or_else(|| self.source.connect(), Ok)?;
+        let info = connection.text(&["INFO", "replication"])?;
+        self.connection = Some(connection);
+        let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name));
+        let is_same = field("master_replid:").is_none_or(|id| id == state.replication_id);
+        Ok(field("master_repl_offset:").and_then(|text| text.parse().ok().filter(|_| is_same)))
+    }
+
+    fn tick(&mut self, state: &State, received: u64, commands: u64, until: Until) {
+        let (now, applied) = (Instant::now(), state.position.offset);
+        if now < self.next_sample {
+            return;
+        }
+        // Without the permission for `INFO`, count only what has arrived.
+        let newest = self.source_offset(state).ok().flatten().unwrap_or(received);
+        self.samples.push_back((newest, now));
+        while self
+            .samples
+            .pop_front_if(|(offset, _)| *offset <= applied)
+            .is_some()
+        {}
+        self.next_sample = Instant::now() + SAMPLE_INTERVAL;
+        if now >= self.next_report {
+            self.next_report = now + REPORT_INTERVAL;
+            let seconds = self
+                .samples
+                .front()
+                .map_or(0.0, |(_, at)| (now - *at).as_secs_f64());
+            let (bytes, commands) = (count(newest.saturating_sub(applied)), count(commands));
+            let waiting = match until {
+                Until::CaughtUp => "; the cut-over waits for writes to the source to stop",
+                _ => "",
+            };
+            note(format_args!(
+                "lag {bytes} bytes, at least {seconds:.1} s; {commands} commands applied{waiting}"
+            ));
+        }
+    }
+}

@@ -1,0 +1,215 @@
+//! The follower's state in the target, and its requests to the target.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::time::Duration;
+
+use firn_io::clock::{Clock as _, SystemClock};
+use firn_service::redis::import::{FENCED, OUT_OF_SEQUENCE, Page, batch};
+use serde::{Deserialize, Serialize};
+
+use crate::error::{Cause, Failure, Result};
+use crate::messages::{note, warn};
+use crate::redis::replay::{Destination, Position};
+use crate::redis::target::{Reason, Refusal, Target, database_of};
+use crate::text::show_key;
+
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Phase {
+    /// The target has nothing, or a part of a snapshot.
+    #[default]
+    Loading,
+    /// The target equals the source at the stored position.
+    Streaming,
+    /// The cut-over has begun, and some expiry times are still held.
+    Releasing,
+    Finished,
+}
+
+/// What is stored with every batch, as JSON.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct State {
+    pub(super) phase: Phase,
+    /// The address of the source, and the value of `--db`.
+    pub(super) source: String,
+    pub(super) databases: String,
+    pub(super) replication_id: String,
+    pub(super) position: Position,
+}
+
+impl State {
+    /// `None` if no follower has written to the namespace.
+    fn decode(bytes: &[u8]) -> Result<Option<Self>> {
+        let state = (!bytes.is_empty()).then(|| serde_json::from_slice(bytes));
+        (state.transpose()).map_err(|_| {
+            Failure::usage("a newer firn has stored the state of the import: use that")
+        })
+    }
+}
+
+pub(super) struct Session<'a> {
+    target: &'a dyn Target,
+    owner: String,
+    sequence: u64,
+    /// The position is that of the last confirmed batch. The next batch stores the other fields as they are then.
+    pub(super) state: State,
+    /// Whether keys that no follower wrote may be deleted.
+    replaces: bool,
+    /// Set when the target has lost confirmed batches, so that the state must be read again.
+    pub(super) is_stale: bool,
+}
+
+impl<'a> Session<'a> {
+    pub(super) fn new(target: &'a dyn Target, replaces: bool) -> Self {
+        Self {
+            target,
+            owner: String::new(),
+            sequence: 0,
+            state: State::default(),
+            replaces,
+            is_stale: false,
+        }
+    }
+
+    /// Repeats a request for as long as the target is unavailable.
+    fn retry<T>(
+        &self,
+        request: impl Fn() -> std::result::Result<T, Refusal>,
+    ) -> std::result::Result<T, Refusal> {
+        let mut has_failed = false;
+        loop {
+            match request() {
+                Err(refusal) if refusal.reason == Reason::Transient => {
+                    if !std::mem::replace(&mut has_failed, true) {
+                        let message = refusal.failure.message.unwrap_or_default();
+                        warn(format_args!("waiting for the target: {message}"));
+                    }
+                    SystemClock::new().sleep(RETRY_INTERVAL);
+                }
+                done => {
+                    if has_failed {
+                        note(format_args!("the target answers again"));
+                    }
+                    return done;
+                }
+            }
+        }
+    }
+
+    fn call(&self, words: &[&[u8]]) -> std::result::Result<Vec<u8>, Refusal> {
+        let words = [&[&b"FIRN.IMPORT"[..]], words].concat();
+        self.retry(|| self.target.command(&words))
+    }
+
+    /// Reads the state without taking over. Fails at once if the target is unreachable.
+    pub(super) fn peek(&self) -> Result<Option<State>> {
+        match self.target.command(&[b"FIRN.IMPORT", b"STATE"]) {
+            Err(refusal) if refusal.says("\"FIRN.IMPORT\" is no") => Err(Failure::usage(
+                "the server is too old for --follow: upgrade it",
+            )),
+            reply => State::decode(&reply?),
+        }
+    }
+
+    /// Takes over from any other follower, and returns the state that it has left.
+    pub(super) fn claim(&mut self) -> Result<Option<State>> {
+        self.owner = format!("{:x}", RandomState::new().hash_one(std::process::id()));
+        let state = State::decode(&self.call(&[b"CLAIM", self.owner.as_bytes()])?)?;
+        (self.state, self.sequence) = (state.clone().unwrap_or_default(), 0);
+        self.is_stale = false;
+        Ok(state)
+    }
+
+    /// Stores a new phase.
+    pub(super) fn enter(&mut self, phase: Phase, position: &Position) -> Result<()> {
+        self.state.phase = phase;
+        Ok(self.apply(&batch::HEADER, position)?)
+    }
+
+    /// Makes one pass through a namespace, in steps. Returns the last step, with the total of `found`.
+    fn pass(&self, verb: &[u8], namespace: &str, stops_if_found: bool) -> Result<Page> {
+        let mut page = Page::default();
+        loop {
+            let reply = self.call(&[verb, namespace.as_bytes(), &page.cursor])?;
+            let earlier = page.found;
+            page = Page::decode(&reply)
+                .ok_or_else(|| Failure::usage("the target sent an invalid reply"))?;
+            page.found += earlier;
+            if page.cursor.is_empty() || stops_if_found && page.found > 0 {
+                return Ok(page);
+            }
+        }
+    }
+
+    /// Restores the expiry times of a namespace, and returns their number.
+    pub(super) fn release(&self, namespace: &str) -> Result<u64> {
+        let mut total = 0;
+        // A client may rename a key to a name that the pass has already visited.
+        while let found @ 1.. = self.pass(b"RELEASE", namespace, false)?.found {
+            total += found;
+        }
+        Ok(total)
+    }
+
+    fn namespace_names(&self) -> Result<Vec<String>> {
+        Ok(self.retry(|| self.target.namespace_names())?)
+    }
+}
+
+impl Destination for Session<'_> {
+    fn apply(&mut self, batch: &[u8], after: &Position) -> std::result::Result<(), Refusal> {
+        let mut state = self.state.clone();
+        state.position.clone_from(after);
+        let bytes = serde_json::to_vec(&state).unwrap_or_default();
+        let sequence = (self.sequence + 1).to_string();
+        let words = [
+            b"APPLY",
+            batch,
+            self.owner.as_bytes(),
+            sequence.as_bytes(),
+            &bytes,
+        ];
+        let failure = match self.call(&words) {
+            Ok(_) => {
+                (self.state, self.sequence) = (state, self.sequence + 1);
+                return Ok(());
+            }
+            Err(refusal) if refusal.says(FENCED) => Failure::new(Cause::Refused, FENCED).advise(
+                "only one `firn import --follow` can write to a namespace; this one has stopped",
+            ),
+            Err(refusal) if refusal.says(OUT_OF_SEQUENCE) => {
+                self.is_stale = true;
+                Failure::new(Cause::Unreachable, "the target has lost its newest writes")
+            }
+            Err(refusal) => return Err(refusal),
+        };
+        let reason = Reason::Other;
+        Err(Refusal { reason, failure })
+    }
+
+    fn existing_databases(&mut self) -> Result<Vec<u64>> {
+        let names = self.namespace_names()?;
+        Ok(names.iter().filter_map(|name| database_of(name)).collect())
+    }
+
+    fn create(&mut self, namespace: &str) -> Result<()> {
+        Ok(self.retry(|| self.target.ensure_namespace(namespace))?)
+    }
+
+    fn check_deletable(&mut self, namespace: &str) -> Result<()> {
+        if self.replaces {
+            return Ok(());
+        }
+        let page = self.pass(b"FOREIGN", namespace, true)?;
+        if page.found == 0 {
+            return Ok(());
+        }
+        let key = show_key(&page.key);
+        let message = format!(
+            "the namespace {namespace} must be emptied, but it has keys that this import did not write, such as {key}"
+        );
+        let advice = "nothing was deleted: use another store or --db N --ns NAME, or pass --replace to delete them";
+        Err(Failure::new(Cause::Refused, message).advise(advice))
+    }
+}

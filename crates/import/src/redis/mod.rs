@@ -1,0 +1,25 @@
+//! Moves data from and to Redis and Valkey.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | [`rdb`] | reads RDB files as entries |
+//! | [`export`] | writes RDB files |
+//! | [`chunked`] | large values as ordinary commands, for servers without `FIRN.IMPORT` |
+//! | `resp`, [`connection`] | the Redis protocol; a connection to a source server |
+//! | [`target`] | the store that commands are applied to |
+//! | `rewrite`, `replay` | adapts one command of a source; applies snapshots and command streams in batches |
+//! | [`aof`] | append-only files |
+//! | [`follow`] | follows a server as its replica |
+//! | [`digest`] | summaries of values, for comparing two servers |
+
+pub mod aof;
+pub mod chunked;
+pub mod connection;
+pub mod digest;
+pub mod export;
+pub mod follow;
+pub mod rdb;
+mod replay;
+mod resp;
+mod rewrite;
+pub mod target;

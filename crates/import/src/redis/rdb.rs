@@ -1,0 +1,341 @@
+//! Reads RDB files and `DUMP` payloads as entries. A large collection becomes several entries, one for each part.
+
+use std::fmt;
+use std::io::{BufRead, Read as _};
+use std::str::FromStr;
+
+use firn_engine::options::MAX_VALUE_BYTES;
+use firn_rdb::decode::{Decoded, Sink, Whole};
+use firn_rdb::file::{self, Reader, Record, Value};
+use firn_rdb::payload::Payload;
+use firn_rdb::{Error, Object};
+use firn_service::redis::import::batch;
+
+use crate::entry::{Entry, Expiry, Kind, OnEntry};
+use crate::error::{Cause, Failure, Result};
+use crate::input::Rewindable;
+use crate::messages::{Omissions, warn};
+use crate::text::show_key;
+
+/// The approximate size of a part when it is stored, and what an element adds to it besides its bytes and its key.
+const PART_BYTES: usize = 1 << 20;
+const ELEMENT_OVERHEAD_BYTES: usize = 32;
+/// A smaller packed collection is passed on as it is, and only the store decodes it.
+const MAX_PACKED_BYTES: usize = 4 << 10;
+/// A string with a later expiry is written like a collection, because the key/value API refuses times after 9999.
+const MAX_PLAIN_EXPIRY_MS: u64 = 1 << 47;
+
+/// The Redis databases to read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Databases {
+    /// Every database, each with its own namespace.
+    All,
+    /// One database, with the namespace that the user names.
+    One(u64),
+}
+
+impl Databases {
+    /// Whether the database `db` is one of them.
+    pub fn contains(self, db: u64) -> bool {
+        self == Self::All || self == Self::One(db)
+    }
+}
+
+impl FromStr for Databases {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> std::result::Result<Self, Self::Err> {
+        match text {
+            "all" => Ok(Self::All),
+            _ => (text.parse().map(Self::One)).map_err(|_| "expected a number or `all`"),
+        }
+    }
+}
+
+impl fmt::Display for Databases {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::All => f.write_str("all"),
+            Self::One(db) => db.fmt(f),
+        }
+    }
+}
+
+/// The report for keys of a database that was not selected.
+pub fn other_database(db: u64) -> String {
+    let namespace = firn_service::redis::database_name(db as usize);
+    format!("database {db} was left out; pass --db all, or --db {db} --ns {namespace}")
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Io(error) => error.into(),
+            Error::Damaged { .. } => Self::new(Cause::Corruption, format!("RDB data: {error}")),
+            Error::Unknown(_) => Self::usage(error.to_string()).advise(
+                "the data is damaged, or from a server newer than Redis 8.8 and Valkey 9.1",
+            ),
+            Error::NotRdb | Error::Stopped => Self::usage(error.to_string()),
+        }
+    }
+}
+
+/// Passes the parts of one value on as entries.
+struct Parts<'a, 'e> {
+    /// The key, its database and its expiry.
+    template: Entry,
+    on_entry: &'a mut OnEntry<'e>,
+    bytes: usize,
+    is_first: bool,
+    failure: Option<Failure>,
+}
+
+impl Sink for Parts<'_, '_> {
+    fn max_string_bytes(&self) -> usize {
+        MAX_VALUE_BYTES
+    }
+
+    fn add_element(&mut self, bytes: usize) -> bool {
+        self.bytes += bytes + self.template.key.len() + ELEMENT_OVERHEAD_BYTES;
+        true
+    }
+
+    fn wants_part(&self) -> bool {
+        self.bytes >= PART_BYTES
+    }
+
+    fn part(&mut self, part: Object) -> bool {
+        let entry = self.leading_entry(batch::encode(&part));
+        (self.bytes, self.is_first) = (0, false);
+        self.failure = (self.on_entry)(Ok(entry)).err();
+        self.failure.is_none()
+    }
+}
+
+impl<'a, 'e> Parts<'a, 'e> {
+    fn new(template: Entry, on_entry: &'a mut OnEntry<'e>) -> Self {
+        Self {
+            template,
+            on_entry,
+            bytes: 0,
+            is_first: true,
+            failure: None,
+        }
+    }
+
+    fn leading_entry(&self, value: Vec<u8>) -> Entry {
+        Entry {
+            key: self.template.key.clone(),
+            value,
+            kind: Kind::Part {
+                is_first: self.is_first,
+                is_last: false,
+            },
+            read: 0,
+            ..self.template
+        }
+    }
+
+    /// Passes on the last part, or the reason why the value cannot be imported.
+    fn finish(self, last: std::result::Result<Object, String>) -> Result<()> {
+        let is_plain = (self.template.expiry).is_none_or(|at| at.at_ms() < MAX_PLAIN_EXPIRY_MS);
+        let (value, kind) = match last {
+            Ok(Object::String(value)) if is_plain => (value, Kind::String),
+            Ok(object) => {
+                let (is_first, is_last) = (self.is_first, true);
+                (batch::encode(&object), Kind::Part { is_first, is_last })
+            }
+            Err(why) => {
+                if !self.is_first {
+                    let mut undo = self.leading_entry(Vec::new());
+                    undo.deleted = true;
+                    (self.on_entry)(Ok(undo))?;
+                }
+                let message = format!("key {}: {why}", show_key(&self.template.key));
+                let advice = "--skip-bad leaves such keys out";
+                return (self.on_entry)(Err(Failure::usage(message).advise(advice)));
+            }
+        };
+        (self.on_entry)(Ok(Entry {
+            value,
+            kind,
+            ..self.template
+        }))
+    }
+}
+
+/// Decodes an entry of [`Kind::Part`] as the store would.
+pub fn decode_part(entry: &Entry) -> Result<Object> {
+    let decoded = batch::payload_of(&entry.value).value(&mut Whole(usize::MAX));
+    let object = decoded
+        .map_err(Failure::from)
+        .and_then(|decoded| decoded.object.map_err(Failure::usage));
+    object.map_err(|failure| in_key(failure, &entry.key))
+}
+
+/// Decodes an entry of [`Kind::Dump`], and passes on its parts.
+pub fn split_dump(mut entry: Entry, on_entry: &mut OnEntry<'_>) -> Result<()> {
+    let payload = std::mem::take(&mut entry.value);
+    let mut parts = Parts::new(entry, on_entry);
+    let last = match Payload::open(&payload).map(|payload| payload.value(&mut parts)) {
+        None => Err("the value is not a DUMP payload, or its checksum is wrong".into()),
+        Some(Ok(decoded)) => decoded.object,
+        Some(Err(error)) => Err(error.to_string()),
+    };
+    match parts.failure.take() {
+        Some(failure) => Err(failure),
+        None => parts.finish(last),
+    }
+}
+
+/// Discards a value.
+struct Discard;
+
+impl Sink for Discard {
+    fn max_string_bytes(&self) -> usize {
+        0
+    }
+
+    fn wants_part(&self) -> bool {
+        true
+    }
+}
+
+/// What a verified file contains.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Contents {
+    /// A snapshot and nothing else.
+    Snapshot,
+    /// A snapshot and then commands: it is an append-only file.
+    SnapshotAndCommands,
+}
+
+/// Checks a whole file. Call it before anything is stored, because the checksum comes last.
+pub fn verify(file: &Rewindable) -> Result<Contents> {
+    if file::ends_with_checksum(&mut file.open()?)? {
+        return Ok(Contents::Snapshot);
+    }
+    let (mut input, mut rest) = (file.open()?, Vec::new());
+    let mut reader = Reader::new(&mut input, true)?;
+    while let Some(record) = reader.record().map_err(nothing_stored)? {
+        if let Record::Key(key) = record {
+            let read = reader.value(&key, &mut Discard);
+            read.map_err(|error| in_key(nothing_stored(error), &key.name))?;
+        }
+    }
+    let offset = reader.offset();
+    input.take(41).read_to_end(&mut rest)?;
+    match rest[..] {
+        [b'*' | b'#', ..] => Ok(Contents::SnapshotAndCommands),
+        // `redis-cli --rdb -` cannot remove the mark with which the server ends a transfer.
+        _ if matches!(rest.len(), 0 | 40) && rest.iter().all(u8::is_ascii_hexdigit) => {
+            Ok(Contents::Snapshot)
+        }
+        _ => {
+            let detail = "data after the end";
+            Err(nothing_stored(Error::Damaged { detail, offset }))
+        }
+    }
+}
+
+fn nothing_stored(error: Error) -> Failure {
+    let mut failure = Failure::from(error);
+    if failure.cause == Cause::Corruption {
+        failure.advice = Some("nothing was stored: copy or save the file again".into());
+    }
+    failure
+}
+
+fn in_key(mut failure: Failure, key: &[u8]) -> Failure {
+    failure.message = (failure.message).map(|text| format!("key {}: {text}", show_key(key)));
+    failure
+}
+
+/// The properties of a file that an import uses.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Properties {
+    /// The database that a replication stream continues in.
+    pub(crate) stream_db: u64,
+    pub(crate) is_aof_base: bool,
+}
+
+/// Reads the keys of `databases` and the function libraries, up to the end of the RDB data.
+pub(crate) fn read(
+    input: &mut dyn BufRead,
+    databases: Databases,
+    verifies: bool,
+    on_entry: &mut OnEntry<'_>,
+) -> Result<Properties> {
+    let mut reader = Reader::new(input, verifies)?;
+    let (mut properties, mut omissions, mut offset) =
+        (Properties::default(), Omissions::default(), 0);
+    while let Some(record) = reader.record()? {
+        match record {
+            Record::Property(name, value) => match &name[..] {
+                b"aof-base" => properties.is_aof_base = value == b"1",
+                b"repl-stream-db" => {
+                    properties.stream_db = String::from_utf8_lossy(&value).parse().unwrap_or(0);
+                }
+                _ => {}
+            },
+            Record::ModuleData(name) => warn(format_args!(
+                "the global data of the module {name} was left out"
+            )),
+            Record::Function(code) => on_entry(Ok(Entry::function(code)))?,
+            Record::Key(key) if !databases.contains(key.db) => {
+                let read = reader.value(&key, &mut Discard);
+                read.map_err(|error| in_key(error.into(), &key.name))?;
+                omissions.add(&other_database(key.db), &key.name);
+            }
+            Record::Key(mut key) => {
+                let template = Entry {
+                    db: key.db,
+                    expiry: key.expires_at_ms.map(Expiry::AtMs),
+                    ..Entry::of(std::mem::take(&mut key.name), Vec::new(), 0)
+                };
+                let mut parts = Parts::new(template, on_entry);
+                let value = reader.value_or_packed(&key, MAX_PACKED_BYTES, &mut parts);
+                let value = value.map_err(|error| {
+                    let failure = parts.failure.take();
+                    failure.unwrap_or_else(|| in_key(error.into(), &parts.template.key))
+                })?;
+                parts.template.read = reader.offset() - offset;
+                offset = reader.offset();
+                match value {
+                    Value::Packed(value) => {
+                        let (is_first, is_last) = (true, true);
+                        let kind = Kind::Part { is_first, is_last };
+                        (parts.on_entry)(Ok(Entry {
+                            value,
+                            kind,
+                            ..parts.template
+                        }))?;
+                    }
+                    Value::Decoded(Decoded { object, losses }) => {
+                        for loss in losses {
+                            omissions.add(loss, &parts.template.key);
+                        }
+                        parts.finish(object)?;
+                    }
+                }
+            }
+        }
+    }
+    omissions.report();
+    Ok(properties)
+}
+
+/// Reads a file for which [`verify`] has returned [`Contents::Snapshot`].
+pub fn read_verified(
+    file: &Rewindable,
+    databases: Databases,
+    on_entry: &mut OnEntry<'_>,
+) -> Result<()> {
+    if read(&mut file.open()?, databases, false, on_entry)?.is_aof_base {
+        warn(format_args!(
+            "this is only the base of an append-only file (AOF): for the newer writes, import the directory that has \
+             its manifest"
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,574 @@
+//! Applies snapshots and command streams to a [`Target`], with every expiry time held.
+//!
+//! The input is cut into *units*: a key or a part of one, a command, or `MULTI` to `EXEC`. A batch holds whole units
+//! and is atomic. If the target rejects a batch, its units are sent one by one, so that all units before the bad one
+//! are applied and the error names it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::BufRead;
+
+use firn_rdb::Object;
+use firn_rdb::decode::Whole;
+use firn_rdb::payload::Payload;
+use firn_service::redis::args::ArgBuffer;
+use firn_service::redis::import::batch;
+use firn_service::redis::table::COMMANDS;
+use firn_service::redis::{DATABASES, database_name};
+use serde::{Deserialize, Serialize};
+
+use crate::entry::{Entry, Kind, library_name};
+use crate::error::{Cause, Failure, Result};
+use crate::messages::{Omissions, warn};
+use crate::redis::rdb::{self, Databases};
+use crate::redis::resp::{Words, number};
+use crate::redis::rewrite::{self, Outcome, Problem, rewrite};
+use crate::redis::target::{Reason, Refusal};
+use crate::text::show_key;
+
+/// A batch is sent when it has this many bytes or units.
+const BATCH_BYTES: usize = 1 << 20;
+const BATCH_UNITS: usize = 4_096;
+/// A longer string is written in pieces, because a request is smaller than the largest value.
+const STRING_PIECE_BYTES: usize = 16 << 20;
+/// The largest transaction that is buffered. No store accepts a larger one.
+const MAX_BLOCK_BYTES: usize = 512 << 20;
+
+/// A point in a command stream, with what the later commands depend on.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Position {
+    pub(super) offset: u64,
+    /// The selected database.
+    pub(super) db: u64,
+    /// The function libraries that came from the source.
+    pub(super) libraries: BTreeSet<String>,
+}
+
+/// What differs between following a server and loading an append-only file.
+pub(super) trait Destination {
+    /// Applies a batch atomically. `after` is the position at its end.
+    fn apply(&mut self, batch: &[u8], after: &Position) -> std::result::Result<(), Refusal>;
+
+    /// The databases that have a namespace.
+    fn existing_databases(&mut self) -> Result<Vec<u64>>;
+
+    /// Creates a namespace that a batch does not create by selecting it.
+    fn create(&mut self, namespace: &str) -> Result<()>;
+
+    /// Fails if the import must not delete the keys of this namespace.
+    fn check_deletable(&mut self, namespace: &str) -> Result<()>;
+}
+
+/// What to read, and where to store it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Settings<'a> {
+    /// The databases of the source.
+    pub(super) databases: Databases,
+    /// The namespace for [`Databases::One`].
+    pub(super) namespace: &'a str,
+    /// Whether to report and skip what cannot be applied, instead of stopping.
+    pub(super) skip_bad: bool,
+}
+
+#[derive(Debug)]
+struct Unit {
+    records: Vec<u8>,
+    /// The command and key, for an error message.
+    label: String,
+    after: Position,
+    /// For a part of a large value: its database and key.
+    part_of: Option<(u64, Vec<u8>)>,
+}
+
+/// What the caller must do after a command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Next {
+    Continue,
+    /// The command cannot be expressed as writes, but a new snapshot has its effect.
+    Resync(&'static str),
+}
+
+pub(super) struct Replayer<'a, D> {
+    pub(super) destination: D,
+    settings: Settings<'a>,
+    /// The position after the last queued unit.
+    pub(super) position: Position,
+    /// For each database that `SWAPDB` has moved, the one that stores it. `None` if swaps cannot be tracked.
+    pub(super) swaps: Option<BTreeMap<u64, u64>>,
+    /// The databases that were selected so far.
+    used: BTreeSet<u64>,
+    units: Vec<Unit>,
+    unit_bytes: usize,
+    /// The commands since `MULTI`, and their size.
+    block: Option<(Vec<Words>, usize)>,
+    /// A large value whose remaining parts are skipped.
+    abandoned: Option<(u64, Vec<u8>)>,
+    pub(super) keys: u64,
+    pub(super) commands: u64,
+    /// The commands other than those with which a source deletes expired data.
+    pub(super) client_writes: u64,
+    pub(super) skipped: u64,
+    pub(super) omissions: Omissions,
+}
+
+/// Why a command was not translated.
+enum Stop {
+    Problem(Problem),
+    Failed(Failure),
+    Resync(&'static str),
+}
+
+impl From<Failure> for Stop {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(failure)
+    }
+}
+
+impl From<Problem> for Stop {
+    fn from(problem: Problem) -> Self {
+        Self::Problem(problem)
+    }
+}
+
+fn database(word: Option<&Vec<u8>>) -> std::result::Result<u64, Problem> {
+    let db = word.and_then(|word| number::<u32>(word));
+    db.map(u64::from).ok_or_else(|| "invalid database".into())
+}
+
+fn label_of(words: &Words) -> String {
+    let name = show_key(&words[0]).to_uppercase();
+    (words.get(1)).map_or_else(|| name.clone(), |key| format!("{name} {}", show_key(key)))
+}
+
+impl<'a, D: Destination> Replayer<'a, D> {
+    pub(super) fn new(destination: D, settings: Settings<'a>) -> Self {
+        Self {
+            destination,
+            settings,
+            position: Position::default(),
+            swaps: None,
+            used: BTreeSet::new(),
+            units: Vec::new(),
+            unit_bytes: 0,
+            block: None,
+            abandoned: None,
+            keys: 0,
+            commands: 0,
+            client_writes: 0,
+            skipped: 0,
+            omissions: Omissions::default(),
+        }
+    }
+
+    /// Discards all input that is not applied, and continues at `position`.
+    pub(super) fn rewind(&mut self, position: Position) {
+        (self.position, self.unit_bytes, self.block) = (position, 0, None);
+        self.units.clear();
+    }
+
+    pub(super) fn is_in_transaction(&self) -> bool {
+        self.block.is_some()
+    }
+
+    /// The database that stores the source's database `db`.
+    pub(super) fn storage_of(&self, db: u64) -> u64 {
+        *(self.swaps.as_ref().and_then(|swaps| swaps.get(&db))).unwrap_or(&db)
+    }
+
+    fn namespace_of(&self, db: u64) -> String {
+        match self.settings.databases {
+            Databases::All => database_name(self.storage_of(db) as usize),
+            Databases::One(_) => self.settings.namespace.to_owned(),
+        }
+    }
+
+    /// Libraries belong to the whole server, so they come only with its main data.
+    fn takes_functions(&self) -> bool {
+        self.settings.namespace == firn_service::DEFAULT_NAMESPACE
+    }
+
+    fn put_select(&mut self, records: &mut Vec<u8>, db: u64) -> Result<()> {
+        let (namespace, stored) = (self.namespace_of(db), self.storage_of(db));
+        if !self.used.contains(&stored) && stored >= DATABASES as u64 {
+            self.destination.create(&namespace)?;
+        }
+        self.used.insert(stored);
+        batch::put_select(records, &namespace);
+        Ok(())
+    }
+
+    // ---- batches --------------------------------------------------------------------------------
+
+    fn queue(
+        &mut self,
+        records: Vec<u8>,
+        label: String,
+        part_of: Option<(u64, Vec<u8>)>,
+    ) -> Result<()> {
+        if self.unit_bytes + records.len() > BATCH_BYTES || self.units.len() == BATCH_UNITS {
+            self.flush()?;
+        }
+        self.unit_bytes += records.len();
+        self.units.push(Unit {
+            records,
+            label,
+            after: self.position.clone(),
+            part_of,
+        });
+        Ok(())
+    }
+
+    /// Applies all queued units.
+    pub(super) fn flush(&mut self) -> Result<()> {
+        let mut units = std::mem::take(&mut self.units);
+        units.retain(|unit| unit.part_of.is_none() || unit.part_of != self.abandoned);
+        self.unit_bytes = 0;
+        if let [_, .., last] = &units[..] {
+            let mut all = batch::HEADER.to_vec();
+            units.iter().for_each(|unit| all.extend(&unit.records));
+            match self.destination.apply(&all, &last.after) {
+                Err(refusal) if matches!(refusal.reason, Reason::Rejected | Reason::Denied) => {}
+                done => return Ok(done?),
+            }
+        }
+        units
+            .into_iter()
+            .try_for_each(|unit| self.apply_alone(unit))
+    }
+
+    fn apply_alone(&mut self, unit: Unit) -> Result<()> {
+        if unit.part_of.is_some() && unit.part_of == self.abandoned {
+            return Ok(());
+        }
+        let all = [&batch::HEADER[..], &unit.records].concat();
+        let Err(refusal) = self.destination.apply(&all, &unit.after) else {
+            return Ok(());
+        };
+        let is_skippable = match refusal.reason {
+            Reason::Rejected => true,
+            Reason::Denied => unit.label.starts_with("FUNCTION"),
+            Reason::Transient | Reason::Other => return Err(refusal.failure),
+        };
+        self.skip(&unit.label, refusal.failure, is_skippable)?;
+        let mut undo = batch::HEADER.to_vec();
+        if let Some((db, key)) = &unit.part_of {
+            self.put_select(&mut undo, *db)?;
+            batch::put_command(&mut undo, &[&b"DEL"[..], key]);
+            self.abandoned = unit.part_of;
+        }
+        Ok(self.destination.apply(&undo, &unit.after)?)
+    }
+
+    /// Reports what cannot be applied if it may be skipped, and otherwise fails.
+    fn skip(&mut self, label: &str, failure: Failure, is_skippable: bool) -> Result<()> {
+        let message = format!(
+            "cannot apply {label}: {}",
+            failure.message.unwrap_or_default()
+        );
+        if !is_skippable || !self.settings.skip_bad {
+            let advice = is_skippable.then(|| "--skip-bad continues without it".to_owned());
+            return Err(Failure {
+                advice,
+                ..Failure::new(Cause::Refused, message)
+            });
+        }
+        self.skipped += 1;
+        warn(format_args!("skipped: {message}"));
+        Ok(())
+    }
+
+    // ---- snapshots ------------------------------------------------------------------------------
+
+    /// Queues the keys and function libraries of RDB data.
+    pub(super) fn load(&mut self, input: &mut dyn BufRead, verifies: bool) -> Result<()> {
+        self.abandoned = None;
+        let databases = self.settings.databases;
+        let properties = rdb::read(input, databases, verifies, &mut |entry| match entry {
+            Ok(entry) => self.entry(entry),
+            Err(failure) => self.skip("the snapshot", failure, true),
+        })?;
+        self.position.db = properties.stream_db;
+        Ok(())
+    }
+
+    fn entry(&mut self, mut entry: Entry) -> Result<()> {
+        let mut records = Vec::with_capacity(entry.key.len() + entry.value.len() + 32);
+        if entry.kind == Kind::Function {
+            self.load_library(&mut records, &entry.value);
+            let label = format!("FUNCTION LOAD {}", show_key(&entry.key));
+            return self.queue(records, label, None);
+        }
+        let (is_first, is_last) = (entry.kind.is_first(), entry.kind.is_last());
+        self.keys += u64::from(is_last);
+        let (mut rest, label) = (Vec::new(), format!("key {}", show_key(&entry.key)));
+        if entry.kind == Kind::String {
+            rest = entry
+                .value
+                .split_off(entry.value.len().min(STRING_PIECE_BYTES));
+            entry.value = batch::encode(&Object::String(entry.value));
+        }
+        let is_whole = is_first && is_last && rest.is_empty();
+        let part_of = (!is_whole).then(|| (entry.db, entry.key.clone()));
+        self.put_select(&mut records, entry.db)?;
+        let selection = records.clone();
+        match hold_entry(&mut entry) {
+            Ok(at) if !entry.deleted => {
+                batch::put_value(&mut records, &entry.key, &entry.value, at, !is_first);
+            }
+            held => {
+                batch::put_command(&mut records, &[&b"DEL"[..], &entry.key]);
+                if let Err(problem) = held
+                    && (part_of.is_none() || part_of != self.abandoned)
+                {
+                    self.skip(&label, Failure::usage(problem), true)?;
+                    self.flush()?;
+                    self.abandoned = part_of;
+                }
+                return self.queue(records, label, None);
+            }
+        }
+        for piece in rest.chunks(STRING_PIECE_BYTES) {
+            let earlier = std::mem::replace(&mut records, selection.clone());
+            self.queue(earlier, label.clone(), part_of.clone())?;
+            batch::put_command(&mut records, &[&b"APPEND"[..], &entry.key, piece]);
+        }
+        self.queue(records, label, part_of)
+    }
+
+    /// Queues the deletion of all keys of the followed databases, and of the libraries that came from the source.
+    pub(super) fn clear(&mut self) -> Result<()> {
+        let mut records = Vec::new();
+        self.flush_all(&mut records)?;
+        self.flush_libraries(&mut records);
+        self.queue(records, "FLUSHALL".into(), None)
+    }
+
+    /// The namespaces of the followed databases that may have keys.
+    pub(super) fn namespaces(&mut self) -> Result<Vec<String>> {
+        if self.settings.databases != Databases::All {
+            return Ok(vec![self.settings.namespace.to_owned()]);
+        }
+        let mut all = BTreeSet::from_iter(self.destination.existing_databases()?);
+        all.extend(&self.used);
+        Ok((all.into_iter().map(|db| database_name(db as usize))).collect())
+    }
+
+    fn flush_all(&mut self, records: &mut Vec<u8>) -> Result<()> {
+        for namespace in self.namespaces()? {
+            self.flush_namespace(records, &namespace)?;
+        }
+        Ok(())
+    }
+
+    fn flush_namespace(&mut self, records: &mut Vec<u8>, namespace: &str) -> Result<()> {
+        self.flush()?;
+        self.destination.check_deletable(namespace)?;
+        batch::put_select(records, namespace);
+        batch::put_command(records, &["FLUSHDB"]);
+        Ok(())
+    }
+
+    // ---- function libraries ---------------------------------------------------------------------
+
+    fn load_library(&mut self, records: &mut Vec<u8>, code: &[u8]) {
+        let name = library_name(code);
+        if !self.takes_functions() {
+            return warn(format_args!(
+                "the function library {name} was left out, because the import has --ns"
+            ));
+        }
+        batch::put_command(records, &[&b"FUNCTION"[..], b"LOAD", b"REPLACE", code]);
+        self.position.libraries.insert(name);
+    }
+
+    fn delete_library(&mut self, records: &mut Vec<u8>, name: &str) {
+        if self.position.libraries.remove(name) {
+            // Replace the library first, so that its deletion also succeeds if it was skipped or is gone.
+            let stub = format!(
+                "#!lua name={name}\nredis.register_function('{name}_deleted', function() end)"
+            );
+            batch::put_command(records, &["FUNCTION", "LOAD", "REPLACE", &stub]);
+            batch::put_command(records, &["FUNCTION", "DELETE", name]);
+        }
+    }
+
+    fn flush_libraries(&mut self, records: &mut Vec<u8>) {
+        for name in self.position.libraries.clone() {
+            self.delete_library(records, &name);
+        }
+    }
+
+    fn function(
+        &mut self,
+        words: &Words,
+        records: &mut Vec<u8>,
+    ) -> std::result::Result<(), Problem> {
+        let word = |at: usize| words.get(at).map_or(&[][..], Vec::as_slice);
+        match &word(1).to_ascii_lowercase()[..] {
+            b"load" => self.load_library(records, word(words.len() - 1)),
+            b"delete" => self.delete_library(records, &String::from_utf8_lossy(word(2))),
+            b"flush" => self.flush_libraries(records),
+            b"restore" => {
+                let libraries =
+                    Payload::open(word(2)).and_then(|all| all.functions(MAX_BLOCK_BYTES));
+                if word(3).eq_ignore_ascii_case(b"flush") {
+                    self.flush_libraries(records);
+                }
+                for code in libraries.ok_or("invalid payload")? {
+                    self.load_library(records, &code);
+                }
+            }
+            _ => return Err("unknown subcommand".into()),
+        }
+        Ok(())
+    }
+
+    // ---- commands -------------------------------------------------------------------------------
+
+    /// Queues a command that ends at `offset`.
+    pub(super) fn command(&mut self, words: Words, offset: u64) -> Result<Next> {
+        let is = |name: &str| {
+            (words.first()).is_some_and(|word| word.eq_ignore_ascii_case(name.as_bytes()))
+        };
+        let commands = match &mut self.block {
+            None if is("multi") => {
+                self.block = Some((Vec::new(), 0));
+                return Ok(Next::Continue);
+            }
+            None => vec![words],
+            Some(_) if is("exec") => self.block.take().unwrap_or_default().0,
+            Some((block, bytes)) => {
+                *bytes += words.iter().map(|word| word.len() + 32).sum::<usize>();
+                block.push(words);
+                if *bytes > MAX_BLOCK_BYTES {
+                    let message = "cannot apply MULTI: the transaction is larger than 512 MiB";
+                    return Err(Failure::new(Cause::Refused, message));
+                }
+                return Ok(Next::Continue);
+            }
+        };
+        let (mut records, mut labels) = (Vec::new(), Vec::new());
+        for mut words in commands.into_iter().filter(|words| !words.is_empty()) {
+            let (label, before) = (label_of(&words), records.len());
+            match self.translate(&mut words, &mut records) {
+                Ok(()) if records.len() > before && labels.len() < 16 => labels.push(label),
+                Ok(()) => {}
+                Err(Stop::Resync(why)) => return Ok(Next::Resync(why)),
+                Err(Stop::Failed(failure)) => return Err(failure),
+                Err(Stop::Problem(problem)) => {
+                    self.flush()?;
+                    self.skip(&label, Failure::usage(problem), true)?;
+                }
+            }
+        }
+        self.position.offset = offset;
+        self.queue(records, labels.join(", "), None)?;
+        Ok(Next::Continue)
+    }
+
+    fn translate(
+        &mut self,
+        words: &mut Words,
+        records: &mut Vec<u8>,
+    ) -> std::result::Result<(), Stop> {
+        let (name, db) = (words[0].to_ascii_lowercase(), self.position.db);
+        let databases = self.settings.databases;
+        match &name[..] {
+            b"select" => {
+                self.position.db = database(words.get(1))?;
+                return Ok(());
+            }
+            b"function" => return Ok(self.function(words, records)?),
+            b"flushall" => return Ok(self.flush_all(records)?),
+            b"swapdb" => return self.swap(database(words.get(1))?, database(words.get(2))?),
+            b"move" | b"copy" if !self.retarget(&name, words)? => return Ok(()),
+            _ if !databases.contains(db) => return Ok(()),
+            b"flushdb" => {
+                self.put_select(records, db)?;
+                return Ok(self.flush_namespace(records, &self.namespace_of(db))?);
+            }
+            _ => {}
+        }
+        match rewrite(&name, words)? {
+            Outcome::Apply => {}
+            Outcome::Ignore => return Ok(()),
+            Outcome::WithoutProducer { applies } => {
+                let what = "the deduplication state of idempotent stream producers was left out";
+                self.omissions
+                    .add(what, words.get(1).map_or(&[], |key| key));
+                if !applies {
+                    return Ok(());
+                }
+            }
+        }
+        let words: &Words = words;
+        let row = COMMANDS.row_of(ArgBuffer::from_iter(words.iter().take(2)).args());
+        if row.is_none() {
+            return Err(Stop::Problem("FirnDB does not have this command".into()));
+        }
+        self.commands += 1;
+        self.client_writes += u64::from(!matches!(&name[..], b"del" | b"unlink" | b"hdel"));
+        self.put_select(records, db)?;
+        batch::put_command(records, words);
+        Ok(())
+    }
+
+    fn swap(&mut self, one: u64, other: u64) -> std::result::Result<(), Stop> {
+        let (databases, stored) = (
+            self.settings.databases,
+            [one, other].map(|db| self.storage_of(db)),
+        );
+        match &mut self.swaps {
+            Some(swaps) => swaps.extend([(one, stored[1]), (other, stored[0])]),
+            None if one != other && (databases.contains(one) || databases.contains(other)) => {
+                return Err(Stop::Resync("the source ran SWAPDB"));
+            }
+            None => {}
+        }
+        Ok(())
+    }
+
+    /// Adapts the destination database of `MOVE` or `COPY`. Returns whether the command has an effect.
+    fn retarget(&mut self, name: &[u8], words: &mut Words) -> std::result::Result<bool, Stop> {
+        let is_option = |word: &Vec<u8>| word.eq_ignore_ascii_case(b"db");
+        let at = match name {
+            b"move" => Some(2),
+            _ => words.iter().skip(3).position(is_option).map(|at| at + 4),
+        };
+        let (databases, from) = (self.settings.databases, self.position.db);
+        let Some(at) = at else {
+            return Ok(databases.contains(from));
+        };
+        let to = database(words.get(at))?;
+        match (databases.contains(from), databases.contains(to)) {
+            (false, true) => {
+                return Err(Stop::Resync(
+                    "a key came from a database that is not followed",
+                ));
+            }
+            (true, false) if name == b"move" => {
+                words[0] = b"DEL".to_vec();
+                words.truncate(2);
+            }
+            (_, false) => return Ok(false),
+            (true, true) if from == to => drop(words.drain(at - 1..=at)),
+            (true, true) => {
+                self.used.insert(self.storage_of(to));
+                words[at] = self.storage_of(to).to_string().into_bytes();
+            }
+        }
+        Ok(true)
+    }
+}
+
+/// Holds the expiry times of an entry's fields, and returns the held time of its key.
+fn hold_entry(entry: &mut Entry) -> std::result::Result<Option<u64>, Problem> {
+    let payload = batch::payload_of(&entry.value);
+    if payload.has_field_expiry() {
+        let decoded = payload.value(&mut Whole(usize::MAX));
+        let mut object = decoded.map_err(|error| error.to_string())?.object?;
+        rewrite::hold_fields(&mut object)?;
+        entry.value = batch::encode(&object);
+    }
+    let at = entry.expiry.map(|expiry| rewrite::hold(expiry.at_ms()));
+    at.transpose()
+}

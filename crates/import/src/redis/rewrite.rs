@@ -1,0 +1,205 @@
+//! Adapts a command of a replication stream or append-only file, apart from the databases that it names.
+
+use firn_rdb::Object;
+use firn_rdb::decode::Whole;
+use firn_rdb::payload::{self, Payload};
+use firn_service::redis::import::held;
+
+use crate::entry::now_ms;
+use crate::redis::resp::{Words, number};
+
+/// Why a command cannot be applied.
+pub(super) type Problem = String;
+
+/// What [`rewrite`] has done.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    /// The command is ready.
+    Apply,
+    /// The command changes no data.
+    Ignore,
+    /// The command is ready or must be ignored, and its idempotent producer is not recorded.
+    WithoutProducer { applies: bool },
+}
+
+fn is(word: &[u8], name: &str) -> bool {
+    word.eq_ignore_ascii_case(name.as_bytes())
+}
+
+/// The time to store for an expiry.
+pub(super) fn hold(at_ms: u64) -> Result<u64, Problem> {
+    held::hold(at_ms).ok_or_else(|| "an expiry in the years 3084 to 3642 is not supported".into())
+}
+
+/// Holds the expiry times of hash fields. Returns whether there are any.
+pub(super) fn hold_fields(object: &mut Object) -> Result<bool, Problem> {
+    let Object::HashWithExpiry(fields) = object else {
+        return Ok(false);
+    };
+    for (_, _, at) in fields {
+        *at = at.map(hold).transpose()?;
+    }
+    Ok(true)
+}
+
+/// Replaces a time by a held time in Unix milliseconds. `unit` is `EX`, `PX`, `EXAT` or `PXAT`.
+fn hold_word(word: Option<&mut Vec<u8>>, unit: &[u8]) -> Result<(), Problem> {
+    let word = word.ok_or("the expiry is missing")?;
+    let time: i64 = number(word).ok_or("the expiry is not a number")?;
+    let ms = time.saturating_mul(if is(&unit[..1], "e") { 1_000 } else { 1 });
+    let at = ms.saturating_add(if unit.len() == 2 { now_ms() as i64 } else { 0 });
+    *word = hold(at.max(0) as u64)?.to_string().into_bytes();
+    Ok(())
+}
+
+/// Holds the expiry among the options that start at `at`.
+fn hold_option(words: &mut Words, mut at: usize) -> Result<(), Problem> {
+    while let Some(option) = words.get(at).map(|word| word.to_ascii_lowercase()) {
+        at += match &option[..] {
+            b"ex" | b"px" | b"exat" | b"pxat" => {
+                words[at] = b"PXAT".to_vec();
+                return hold_word(words.get_mut(at + 1), &option);
+            }
+            b"ifeq" | b"ifne" | b"ifdeq" | b"ifdne" => 2,
+            // Options may follow the fields.
+            b"fields" => {
+                let count = words.get(at + 1).and_then(|word| number::<u32>(word));
+                let words_per_field = if is(&words[0], "hsetex") { 2 } else { 1 };
+                2 + words_per_field * count.unwrap_or(0) as usize
+            }
+            _ => 1,
+        };
+    }
+    Ok(())
+}
+
+/// Removes the options of `XADD` and `XTRIM` that only a replica accepts. Returns whether one named a producer.
+fn strip_stream_options(words: &mut Words) -> bool {
+    let (mut at, mut has_producer) = (2, false);
+    while let Some(option) = words.get(at).map(|word| word.to_ascii_lowercase()) {
+        let has_sign = matches!(words.get(at + 1).map(Vec::as_slice), Some(b"=" | b"~"));
+        let (kept, removed) = match &option[..] {
+            b"nomkstream" | b"keepref" | b"delref" | b"acked" => (1, 0),
+            b"maxlen" | b"minid" => (2 + usize::from(has_sign), 0),
+            // The source has replaced the threshold by the exact result.
+            b"limit" => (0, 2),
+            b"idmpauto" => (0, 2),
+            b"idmp" => (0, 3),
+            _ => break,
+        };
+        has_producer |= option.starts_with(b"idmp");
+        words.drain(at..words.len().min(at + removed));
+        at += kept;
+    }
+    has_producer
+}
+
+fn hold_restore(words: &mut Words) -> Result<(), Problem> {
+    words[0] = b"RESTORE".to_vec();
+    if words.get(2).is_some_and(|ttl| ttl != b"0") {
+        let is_absolute = words.iter().skip(4).any(|word| is(word, "absttl"));
+        hold_word(words.get_mut(2), if is_absolute { b"pxat" } else { b"px" })?;
+        words.push(b"ABSTTL".to_vec());
+    }
+    let payload = words.get(3).and_then(|payload| Payload::open(payload));
+    let decoded = (payload.ok_or("invalid payload")?).value(&mut Whole(512 << 20));
+    let mut object = decoded.map_err(|error| error.to_string())?.object?;
+    if hold_fields(&mut object)? {
+        words[3] = payload::dump(&object);
+    }
+    Ok(())
+}
+
+/// Makes every expiry of a command absolute and held. `name` is in lower case.
+pub(super) fn rewrite(name: &[u8], words: &mut Words) -> Result<Outcome, Problem> {
+    match name {
+        b"ping" | b"replconf" | b"publish" | b"spublish" | b"script" => return Ok(Outcome::Ignore),
+        b"xcfgset" | b"xidmprecord" => return Ok(Outcome::WithoutProducer { applies: false }),
+        b"xadd" | b"xtrim" if strip_stream_options(words) => {
+            return Ok(Outcome::WithoutProducer { applies: true });
+        }
+        b"eval" | b"evalsha" | b"fcall" => {
+            return Err(
+                "scripts must be replicated as their effects, which is the default from Redis 5 on"
+                    .into(),
+            );
+        }
+        b"set" => hold_option(words, 3)?,
+        b"getex" | b"hgetex" | b"hsetex" => hold_option(words, 2)?,
+        b"msetex" => {
+            let pairs = words.get(1).and_then(|word| number::<u32>(word));
+            hold_option(words, 2 + 2 * pairs.unwrap_or(0) as usize)?;
+        }
+        b"setex" | b"psetex" if words.len() == 4 => {
+            let unit = if name == b"setex" { b"EX" } else { b"PX" };
+            words[0] = b"SET".to_vec();
+            words.swap(2, 3);
+            words.insert(3, unit.to_vec());
+            hold_option(words, 3)?;
+        }
+        b"restore" | b"restore-asking" => hold_restore(words)?,
+        _ => {
+            let unit: &[u8] = match name.strip_prefix(b"h").unwrap_or(name) {
+                b"expire" => b"ex",
+                b"pexpire" => b"px",
+                b"expireat" => b"exat",
+                b"pexpireat" => b"pxat",
+                _ => return Ok(Outcome::Apply),
+            };
+            hold_word(words.get_mut(2), unit)?;
+            if name[0] == b'h' {
+                words[0] = b"HPEXPIREAT".to_vec();
+            } else {
+                // The source sends the command only if its condition held.
+                words[0] = b"PEXPIREAT".to_vec();
+                words.truncate(3);
+            }
+        }
+    }
+    Ok(Outcome::Apply)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rewritten(line: &str) -> String {
+        let mut words: Words = line.split(' ').map(Vec::from).collect();
+        rewrite(&words[0].to_ascii_lowercase(), &mut words).unwrap();
+        let held = hold(5_000).unwrap().to_string();
+        (String::from_utf8(words.join(&b' ')).unwrap()).replace(&held, "HELD")
+    }
+
+    #[test]
+    fn only_expiry_times_are_held() {
+        for (line, expected) in [
+            ("SET ex px NX PXAT 5000", "SET ex px NX PXAT HELD"),
+            ("set k v IFEQ ex exat 5", "set k v IFEQ ex PXAT HELD"),
+            ("MSETEX 1 ex 7 PXAT 5000", "MSETEX 1 ex 7 PXAT HELD"),
+            ("EXPIREAT k 5 GT", "PEXPIREAT k HELD"),
+            (
+                "hexpireat k 5 GT FIELDS 1 f",
+                "HPEXPIREAT k HELD GT FIELDS 1 f",
+            ),
+            (
+                "HSETEX k FIELDS 1 px 7 EXAT 5",
+                "HSETEX k FIELDS 1 px 7 PXAT HELD",
+            ),
+            (
+                "HSETEX k KEEPTTL FIELDS 1 px 7",
+                "HSETEX k KEEPTTL FIELDS 1 px 7",
+            ),
+            (
+                "XADD k MAXLEN = 3 LIMIT 9 1-1 limit 2",
+                "XADD k MAXLEN = 3 1-1 limit 2",
+            ),
+            ("XADD k IDMP p i 1-1 f v", "XADD k 1-1 f v"),
+            ("XTRIM k MINID = 3 LIMIT", "XTRIM k MINID = 3"),
+        ] {
+            assert_eq!(rewritten(line), expected);
+        }
+        let line = rewritten("SETEX k 100 v");
+        let at: u64 = line.strip_prefix("SET k v PXAT ").unwrap().parse().unwrap();
+        assert!(held::release(at) < at && held::release(at) > now_ms() - 1_000_000);
+    }
+}

@@ -1,0 +1,59 @@
+//! The store that an import writes to. The caller of this crate implements it.
+
+use crate::error::Failure;
+
+/// Why the store did not confirm a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reason {
+    /// The request is invalid or too large. Nothing was written.
+    Rejected,
+    /// The user lacks a permission. Nothing was written.
+    Denied,
+    /// The store is unreachable or overloaded. The request may have been applied, and a retry may succeed.
+    Transient,
+    /// Any other failure.
+    Other,
+}
+
+/// An error of the store.
+#[derive(Debug)]
+pub struct Refusal {
+    /// What the caller can do about it.
+    pub reason: Reason,
+    /// The error to report.
+    pub failure: Failure,
+}
+
+impl Refusal {
+    /// Whether the message contains `text`.
+    pub fn says(&self, text: &str) -> bool {
+        (self.failure.message.as_ref()).is_some_and(|message| message.contains(text))
+    }
+}
+
+impl From<Refusal> for Failure {
+    fn from(refusal: Refusal) -> Self {
+        refusal.failure
+    }
+}
+
+/// A FirnDB server or data directory.
+pub trait Target {
+    /// Runs a Redis command in the import's namespace. Returns the reply if it is a string, and otherwise nothing.
+    fn command(&self, words: &[&[u8]]) -> Result<Vec<u8>, Refusal>;
+
+    /// The names of the namespaces that the user can see.
+    fn namespace_names(&self) -> Result<Vec<String>, Refusal>;
+
+    /// Creates a namespace unless it exists.
+    fn ensure_namespace(&self, name: &str) -> Result<(), Refusal>;
+}
+
+/// The number of the Redis database that has this namespace with `--db all`.
+pub fn database_of(namespace: &str) -> Option<u64> {
+    let db = match namespace.strip_prefix("db") {
+        Some(digits) => digits.parse().ok()?,
+        None => 0,
+    };
+    (firn_service::redis::database_name(db) == namespace).then_some(db as u64)
+}

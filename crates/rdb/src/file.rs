@@ -1,0 +1,266 @@
+//! Reads and writes RDB files.
+
+use std::fmt;
+use std::io::{self, BufRead, Write};
+
+use crate::checksum::crc64;
+use crate::decode::{self, Decoded, Sink};
+use crate::encode::{put_number, put_string};
+use crate::error::{Error, Result};
+use crate::format::{Encoding, Version, kind, opcode};
+use crate::input::Input;
+use crate::object::Object;
+use crate::payload::Payload;
+
+/// Files have a checksum from this version on.
+const FIRST_WITH_CHECKSUM: Version = Version(5);
+/// The longest key, property or function library that is read, in bytes.
+pub const MAX_NAME_BYTES: usize = 64 << 20;
+
+/// The version of a file that starts with `head`, or `None` if it is not an RDB file.
+pub fn version_of(head: &[u8]) -> Option<Version> {
+    let head = head.get(..9)?;
+    let digits = (head.strip_prefix(b"REDIS")).or_else(|| head.strip_prefix(b"VALKEY"))?;
+    let append = |number: u16, digit: &u8| {
+        (digit.is_ascii_digit()).then(|| number * 10 + u16::from(digit - b'0'))
+    };
+    digits.iter().try_fold(0, append).map(Version)
+}
+
+/// Whether `file` ends with the checksum of all its other bytes. This is much faster than decoding it. The answer is
+/// also `false` for a sound file that has no checksum or is followed by other data.
+pub fn ends_with_checksum(file: &mut dyn BufRead) -> io::Result<bool> {
+    let mut crc = 0;
+    loop {
+        let bytes = file.fill_buf()?;
+        if bytes.is_empty() {
+            // The checksum of data followed by its checksum is zero.
+            return Ok(crc == 0);
+        }
+        crc = crc64(crc, bytes);
+        let len = bytes.len();
+        file.consume(len);
+    }
+}
+
+/// A key whose value comes next.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Key {
+    /// The number of its database.
+    pub db: u64,
+    /// Its name.
+    pub name: Vec<u8>,
+    /// When it expires, in Unix milliseconds.
+    pub expires_at_ms: Option<u64>,
+    kind: u8,
+}
+
+/// An item of a file. Hints for hash tables and eviction are skipped.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Record {
+    /// A key. [`Reader::value`] must be called next.
+    Key(Key),
+    /// The code of a function library.
+    Function(Vec<u8>),
+    /// A property of the file, such as `redis-ver`: name and value.
+    Property(Vec<u8>, Vec<u8>),
+    /// Data of the named module that is not the value of a key. It was skipped.
+    ModuleData(String),
+}
+
+/// The result of [`Reader::value_or_packed`].
+#[derive(Debug)]
+pub enum Value {
+    /// The type byte and the value.
+    Packed(Vec<u8>),
+    /// Any other value.
+    Decoded(Decoded),
+}
+
+/// Reads a file record by record. It consumes nothing after the file's end.
+pub struct Reader<'a> {
+    input: Input<'a>,
+    version: Version,
+    db: u64,
+}
+
+impl fmt::Debug for Reader<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Reader").finish_non_exhaustive()
+    }
+}
+
+impl<'a> Reader<'a> {
+    /// Reads the header. With `verifies`, a wrong checksum is an error at the end of the file.
+    pub fn new(from: &'a mut dyn BufRead, verifies: bool) -> Result<Self> {
+        let mut input = Input::new(from);
+        input.crc = verifies.then_some(0);
+        let version = version_of(&input.array::<9>()?).ok_or(Error::NotRdb)?;
+        let db = 0;
+        Ok(Self { input, version, db })
+    }
+
+    /// The number of bytes read.
+    pub fn offset(&self) -> u64 {
+        self.input.offset
+    }
+
+    fn name(&mut self) -> Result<Vec<u8>> {
+        let name = self.input.string(MAX_NAME_BYTES)?;
+        name.map_err(|len| Error::Unknown(format!("a key or function library of {len} bytes")))
+    }
+
+    /// The next record, or `None` at the end of the file.
+    pub fn record(&mut self) -> Result<Option<Record>> {
+        let mut expires_at_ms = None;
+        loop {
+            let input = &mut self.input;
+            match input.byte()? {
+                opcode::END => return self.end().map(|()| None),
+                opcode::DATABASE => self.db = input.length()?,
+                // A negative time is in the past.
+                opcode::EXPIRY_MS => expires_at_ms = Some((input.u64()? as i64).max(1) as u64),
+                opcode::EXPIRY_SECONDS => {
+                    let seconds = u32::from_le_bytes(input.array()?);
+                    expires_at_ms = Some(u64::from(seconds.max(1)) * 1_000);
+                }
+                opcode::TABLE_SIZES => input.skip_lengths(2)?,
+                opcode::SLOT_SIZES => input.skip_lengths(3)?,
+                opcode::IDLE_TIME => input.skip_lengths(1)?,
+                opcode::FREQUENCY => input.skip(1)?,
+                opcode::KEY_METADATA if self.version.is_valkey() => {
+                    let what = "a file that was saved during a slot migration";
+                    return Err(Error::Unknown(what.into()));
+                }
+                opcode::KEY_METADATA => input.skip_key_metadata()?,
+                opcode::MODULE_DATA => return Ok(Some(Record::ModuleData(input.skip_module()?))),
+                opcode::FUNCTION => return Ok(Some(Record::Function(self.name()?))),
+                opcode::PROPERTY => return Ok(Some(Record::Property(self.name()?, self.name()?))),
+                unknown @ 128.. => {
+                    let version = self.version.0;
+                    let what = format!("record type {unknown} of RDB version {version}");
+                    return Err(Error::Unknown(what));
+                }
+                kind => {
+                    return Ok(Some(Record::Key(Key {
+                        db: self.db,
+                        name: self.name()?,
+                        expires_at_ms,
+                        kind,
+                    })));
+                }
+            }
+        }
+    }
+
+    /// Reads the value of the key that [`Reader::record`] has just returned.
+    pub fn value(&mut self, key: &Key, sink: &mut dyn Sink) -> Result<Decoded> {
+        decode::value(&mut self.input, key.kind, self.version, sink)
+    }
+
+    /// Like [`Reader::value`], but a hash, set or sorted set that is one packed string of at most `max_bytes` is
+    /// returned as the body of a payload instead. Its elements are neither decoded nor checked.
+    pub fn value_or_packed(
+        &mut self,
+        key: &Key,
+        max_bytes: usize,
+        sink: &mut dyn Sink,
+    ) -> Result<Value> {
+        use kind::{HASH_LISTPACK, SET_INTSET, SET_LISTPACK, ZSET_LISTPACK};
+        if !matches!(
+            key.kind,
+            HASH_LISTPACK | SET_INTSET | SET_LISTPACK | ZSET_LISTPACK
+        ) {
+            return self.value(key, sink).map(Value::Decoded);
+        }
+        let max_string_bytes = sink.max_string_bytes();
+        let packed = match self.input.string(max_string_bytes)? {
+            Ok(packed) => packed,
+            Err(len) => {
+                let (object, losses) = (Err(decode::too_long(len, max_string_bytes)), Vec::new());
+                return Ok(Value::Decoded(Decoded { object, losses }));
+            }
+        };
+        let mut body = Vec::with_capacity(packed.len() + 8);
+        body.push(key.kind);
+        put_string(&mut body, &packed);
+        let version = self.version;
+        match packed.len() <= max_bytes {
+            true => Ok(Value::Packed(body)),
+            false => Payload {
+                body: &body,
+                version,
+            }
+            .value(sink)
+            .map(Value::Decoded),
+        }
+    }
+
+    fn end(&mut self) -> Result<()> {
+        if self.version < FIRST_WITH_CHECKSUM {
+            return Ok(());
+        }
+        match (self.input.crc, self.input.u64()?) {
+            // Zero: the server ran with `rdbchecksum no`.
+            (Some(computed), stored @ 1..) if computed != stored => {
+                Err(self.input.damaged("wrong checksum"))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Appends the record that selects a database.
+pub fn put_database(out: &mut Vec<u8>, db: u64) {
+    out.push(opcode::DATABASE);
+    put_number(out, db);
+}
+
+/// Appends a function library, which needs [`Version::REDIS_7_0`].
+pub fn put_function(out: &mut Vec<u8>, code: &[u8]) {
+    out.push(opcode::FUNCTION);
+    put_string(out, code);
+}
+
+/// Appends a key with its value.
+pub fn put_key(
+    out: &mut Vec<u8>,
+    key: &[u8],
+    expires_at_ms: Option<u64>,
+    object: &Object,
+    encoding: impl Into<Encoding>,
+) {
+    if let Some(at) = expires_at_ms {
+        out.push(opcode::EXPIRY_MS);
+        out.extend_from_slice(&at.min(i64::MAX as u64).to_le_bytes());
+    }
+    // The key goes between the type byte and the value.
+    let start = out.len();
+    put_string(out, key);
+    let type_at = out.len();
+    object.encode(encoding, out);
+    out[start..=type_at].rotate_right(1);
+}
+
+/// Writes a file: the header, the `records` of the `put_` functions, and the checksum.
+pub fn write(out: &mut dyn Write, version: Version, records: &mut dyn BufRead) -> io::Result<()> {
+    let mut head = match version.is_valkey() {
+        true => format!("VALKEY{:03}", version.0).into_bytes(),
+        false => format!("REDIS{:04}", version.0).into_bytes(),
+    };
+    head.extend_from_slice(WRITER_PROPERTY);
+    let mut crc = 0;
+    let mut put = |bytes: &[u8]| {
+        crc = crc64(crc, bytes);
+        out.write_all(bytes).map(|()| bytes.len())
+    };
+    put(&head)?;
+    while let len @ 1.. = put(records.fill_buf()?)? {
+        records.consume(len);
+    }
+    put(&[opcode::END])?;
+    out.write_all(&crc.to_le_bytes())
+}
+
+/// The first record of the files that [`write()`] writes: the property `writer` with the value `firn`.
+pub const WRITER_PROPERTY: &[u8] = b"\xfa\x06writer\x04firn";

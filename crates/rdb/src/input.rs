@@ -1,0 +1,166 @@
+//! Reads lengths, numbers and strings.
+
+use std::io::{self, BufRead};
+
+use crate::checksum::crc64;
+use crate::error::{Error, Result};
+use crate::lzf;
+
+/// The most memory that is reserved for a string before its bytes have arrived.
+const MAX_RESERVED_BYTES: u64 = 64 << 10;
+
+pub(crate) struct Input<'a> {
+    from: &'a mut dyn BufRead,
+    pub(crate) offset: u64,
+    /// The checksum of the bytes so far, if it is computed.
+    pub(crate) crc: Option<u64>,
+}
+
+pub(crate) fn big_endian(bytes: &[u8]) -> u64 {
+    (bytes.iter()).fold(0, |sum, byte| sum << 8 | u64::from(*byte))
+}
+
+impl<'a> Input<'a> {
+    pub(crate) fn new(from: &'a mut dyn BufRead) -> Self {
+        let (offset, crc) = (0, None);
+        Self { from, offset, crc }
+    }
+
+    pub(crate) fn damaged(&self, detail: &'static str) -> Error {
+        let offset = self.offset;
+        Error::Damaged { detail, offset }
+    }
+
+    /// Passes the next `len` bytes to `each`, in pieces.
+    fn read(&mut self, mut len: u64, mut each: impl FnMut(&[u8])) -> Result<()> {
+        while len > 0 {
+            let buffer = match self.from.fill_buf() {
+                Ok([]) => return Err(self.damaged("cut short")),
+                Ok(buffer) => buffer,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                Err(error) => return Err(Error::Io(error)),
+            };
+            let taken = len.min(buffer.len() as u64) as usize;
+            each(&buffer[..taken]);
+            self.crc = self.crc.map(|crc| crc64(crc, &buffer[..taken]));
+            self.from.consume(taken);
+            self.offset += taken as u64;
+            len -= taken as u64;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn skip(&mut self, len: u64) -> Result<()> {
+        self.read(len, |_| {})
+    }
+
+    pub(crate) fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
+        let (mut bytes, mut filled) = ([0; N], 0);
+        self.read(N as u64, |piece| {
+            bytes[filled..filled + piece.len()].copy_from_slice(piece);
+            filled += piece.len();
+        })?;
+        Ok(bytes)
+    }
+
+    pub(crate) fn byte(&mut self) -> Result<u8> {
+        Ok(self.array::<1>()?[0])
+    }
+
+    pub(crate) fn u64(&mut self) -> Result<u64> {
+        self.array().map(u64::from_le_bytes)
+    }
+
+    pub(crate) fn bytes(&mut self, len: u64) -> Result<Vec<u8>> {
+        let mut bytes = Vec::with_capacity(len.min(MAX_RESERVED_BYTES) as usize);
+        self.read(len, |piece| bytes.extend_from_slice(piece))?;
+        Ok(bytes)
+    }
+
+    /// Reads a length, or another number in the same encoding.
+    pub(crate) fn length(&mut self) -> Result<u64> {
+        let first = self.byte()?;
+        self.length_after(first)
+    }
+
+    fn length_after(&mut self, first: u8) -> Result<u64> {
+        Ok(match first {
+            0..0x40 => first.into(),
+            0x40..0x80 => big_endian(&[first & 0x3f, self.byte()?]),
+            0x80 => big_endian(&self.array::<4>()?),
+            0x81 => big_endian(&self.array::<8>()?),
+            _ => return Err(self.damaged("invalid length")),
+        })
+    }
+
+    pub(crate) fn skip_lengths(&mut self, count: usize) -> Result<()> {
+        (0..count).try_for_each(|_| self.length().map(drop))
+    }
+
+    /// Reads a string. One that is longer than `max_bytes` is skipped, and the inner error is its length.
+    pub(crate) fn string(&mut self, max_bytes: usize) -> Result<std::result::Result<Vec<u8>, u64>> {
+        let max_bytes = max_bytes as u64;
+        let number = match self.byte()? {
+            0xc0 => i32::from(i8::from_le_bytes(self.array()?)),
+            0xc1 => i32::from(i16::from_le_bytes(self.array()?)),
+            0xc2 => i32::from_le_bytes(self.array()?),
+            0xc3 => {
+                let (stored, len) = (self.length()?, self.length()?);
+                if len > max_bytes {
+                    return self.skip(stored).map(|()| Err(len));
+                }
+                // Literals of one byte are the longest way to store a string.
+                let bytes = match stored <= len.saturating_mul(2) {
+                    true => lzf::decompress(&self.bytes(stored)?, len as usize),
+                    false => None,
+                };
+                return (bytes.map(Ok)).ok_or_else(|| self.damaged("invalid compressed string"));
+            }
+            first => {
+                return match self.length_after(first)? {
+                    len if len > max_bytes => self.skip(len).map(|()| Err(len)),
+                    len => self.bytes(len).map(Ok),
+                };
+            }
+        };
+        Ok(Ok(number.to_string().into_bytes()))
+    }
+
+    pub(crate) fn skip_string(&mut self) -> Result<()> {
+        self.string(0).map(drop)
+    }
+
+    /// Reads a module's ID, skips its data, and returns the name of its type.
+    pub(crate) fn skip_module(&mut self) -> Result<String> {
+        const LETTERS: &[u8; 64] =
+            b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+        // Nine letters of six bits, then ten bits of version.
+        let id = self.length()?;
+        self.skip_module_fields()?;
+        let letter = |at: u32| char::from(LETTERS[(id >> (58 - 6 * at)) as usize & 63]);
+        Ok((0..9).map(letter).collect())
+    }
+
+    /// Skips the data that modules have attached to a key.
+    pub(crate) fn skip_key_metadata(&mut self) -> Result<()> {
+        for _ in 0..self.length()? {
+            self.skip(4)?;
+            self.skip_module_fields()?;
+        }
+        Ok(())
+    }
+
+    /// Skips the tagged fields that a module has written, and their terminator.
+    fn skip_module_fields(&mut self) -> Result<()> {
+        loop {
+            match self.length()? {
+                0 => return Ok(()),
+                1 | 2 => self.skip_lengths(1)?,
+                3 => self.skip(4)?,
+                4 => self.skip(8)?,
+                5 => self.skip_string()?,
+                _ => return Err(self.damaged("invalid module data")),
+            }
+        }
+    }
+}

@@ -1,0 +1,182 @@
+//! `firn compare`: reports the keys that differ between a Redis server and FirnDB.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write as _;
+use std::time::Duration;
+
+use clap::Args;
+use firn_import::entry::now_ms;
+use firn_import::redis::digest::{Summaries, Summary, summarize};
+use firn_import::redis::rdb::Databases;
+use firn_io::clock::{Clock as _, SystemClock};
+
+use crate::exit::{Exit, Failure, Result};
+use crate::flags::{SourceArgs, StoreArgs};
+use crate::output;
+use crate::store::{Access, Range, Store};
+use crate::text::{count, escape};
+
+/// Compare the keys of a Redis or Valkey server with those of FirnDB
+///
+/// Prints one line for each key whose type, value or expiry differs, or that only one side has: the database, the
+/// difference and the key, separated by tabs. The exit code is 1 if any key differs. Keys that differ are read again a
+/// few times, so that writes which a follower has not applied yet are not reported. Memory use is about 150 bytes for
+/// each key of the largest database.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  firn compare redis://127.0.0.1:6379\n  firn compare rediss://ada@cache:6380 --db 2 --ns shop"
+)]
+pub(crate) struct CompareArgs {
+    /// Redis server: redis://USER@HOST:PORT, or rediss:// for TLS
+    #[arg(value_name = "URL")]
+    url: String,
+    /// Redis database to compare with --ns, or `all` [default: all]
+    #[arg(long, value_name = "NUMBER")]
+    db: Option<Databases>,
+    /// Number of times to read differing keys again
+    #[arg(long, value_name = "COUNT", default_value_t = 3)]
+    recheck: u32,
+    #[command(flatten)]
+    store: StoreArgs,
+    #[command(flatten)]
+    source: SourceArgs,
+}
+
+const RECHECK_DELAY: Duration = Duration::from_millis(300);
+/// More differences than this are not caused by lag, and are not read again.
+const MAX_RECHECKED_KEYS: usize = 100_000;
+/// How far expiry times may differ if the source reports only TTLs.
+const TTL_TOLERANCE_MS: u64 = 2_000;
+
+/// One database on both sides.
+struct Pair<'a> {
+    source: &'a mut Summaries,
+    db: u64,
+    /// `None` if FirnDB does not have the namespace.
+    store: Option<Store>,
+}
+
+type Differences = BTreeMap<Vec<u8>, String>;
+
+pub(crate) fn run(args: &CompareArgs) -> Result<()> {
+    let (source, databases) = args.source.source(&args.url, args.db, &args.store)?;
+    let mut source = Summaries::open(&source)?;
+    let store = Store::open(&args.store, Access::Read)?;
+    let stored = store.databases(databases, &args.store.ns)?;
+    let mut numbers = BTreeSet::from_iter(stored.keys().copied());
+    if databases == Databases::All {
+        numbers.extend(source.databases()?);
+    }
+    let (mut out, mut compared, mut different) = (output::stdout(), 0, 0);
+    for db in numbers {
+        let store = stored.get(&db).map(|name| store.namespace(name));
+        let mut pair = Pair {
+            source: &mut source,
+            db,
+            store: store.transpose()?,
+        };
+        let mut differences = pair.compare_all(&mut compared)?;
+        for _ in 0..args.recheck {
+            if (1..=MAX_RECHECKED_KEYS).contains(&differences.len()) {
+                SystemClock::new().sleep(RECHECK_DELAY);
+                differences = pair.compare_again(differences.into_keys().collect())?;
+            }
+        }
+        different += differences.len() as u64;
+        // The exit code reports the differences even if nobody reads them.
+        let _ = (differences.iter())
+            .try_for_each(|(key, what)| writeln!(out, "{db}\t{what}\t{}", escape(key)));
+    }
+    let _ = out.flush();
+    let (compared, differing) = (count(compared), count(different));
+    output::note(format_args!("compared {compared} keys; {differing} differ"));
+    store.close()?;
+    match different {
+        0 => Ok(()),
+        _ => Err(Failure::silent(Exit::NotFound)),
+    }
+}
+
+impl Pair<'_> {
+    fn scan(&self, range: &Range, each: &mut dyn FnMut(&[u8], Option<Summary>)) -> Result<()> {
+        self.store.iter().try_for_each(|store| {
+            store.scan(range, &mut |entry| {
+                each(
+                    entry.key,
+                    summarize(entry.value, entry.kind.is_some(), entry.expires_at_ms),
+                );
+                Ok(true)
+            })
+        })
+    }
+
+    fn difference(&self, source: Option<Summary>, target: Option<Summary>) -> Option<String> {
+        let is_alive = |summary: &Summary| summary.expires_at_ms.is_none_or(|at| at > now_ms());
+        let (source, target) = match (source.filter(is_alive), target) {
+            (None, target) if !target.as_ref().is_some_and(is_alive) => return None,
+            (None, _) => return Some("only in FirnDB".into()),
+            (Some(_), None) => return Some("only in Redis".into()),
+            (Some(source), Some(target)) => (source, target),
+        };
+        let tolerance_ms = if self.source.has_exact_expiry {
+            0
+        } else {
+            TTL_TOLERANCE_MS
+        };
+        let show = |at: Option<u64>| at.map_or("none".into(), |at| at.to_string());
+        match (source.expires_at_ms, target.expires_at_ms) {
+            _ if source.kind != target.kind => Some(format!(
+                "type: {} in Redis, {} in FirnDB",
+                source.kind, target.kind
+            )),
+            _ if source.digest != target.digest => Some("value".into()),
+            (None, None) => None,
+            (Some(one), Some(other)) if one.abs_diff(other) <= tolerance_ms => None,
+            (one, other) => Some(format!(
+                "expiry: {} in Redis, {} in FirnDB",
+                show(one),
+                show(other)
+            )),
+        }
+    }
+
+    fn compare_all(&mut self, compared: &mut u64) -> Result<Differences> {
+        let (mut unmatched, mut differences) = (BTreeMap::new(), Differences::new());
+        self.source.all(self.db, &mut |key, summary| {
+            unmatched.extend(summary.map(|summary| (key, summary)));
+        })?;
+        self.scan(&Range::default(), &mut |key, summary| {
+            *compared += 1;
+            let difference = self.difference(unmatched.remove(key), summary);
+            differences.extend(difference.map(|what| (key.to_vec(), what)));
+        })?;
+        *compared += unmatched.len() as u64;
+        for (key, summary) in unmatched {
+            differences.extend(self.difference(Some(summary), None).map(|what| (key, what)));
+        }
+        Ok(differences)
+    }
+
+    fn compare_again(&mut self, keys: Vec<Vec<u8>>) -> Result<Differences> {
+        let mut differences = Differences::new();
+        for key in keys {
+            let (mut source, mut target) = (None, None);
+            let keys = std::slice::from_ref(&key);
+            self.source
+                .some(self.db, keys, &mut |_, summary| source = summary)?;
+            let from_key = Range {
+                start: key.clone(),
+                limit: Some(1),
+                ..Range::default()
+            };
+            // FirnDB cannot have a key that is too long to start a range.
+            if key.len() <= firn_engine::options::MAX_KEY_BYTES {
+                self.scan(&from_key, &mut |found, summary| {
+                    target = summary.filter(|_| found == key)
+                })?;
+            }
+            differences.extend(self.difference(source, target).map(|what| (key, what)));
+        }
+        Ok(differences)
+    }
+}

@@ -1,0 +1,311 @@
+//! The thread of `firn import` that writes batches, while the next one is read.
+//!
+//! Batches are written in order, and each atomically. If the store rejects one, its entries are written one by one, so
+//! that the error names the key and `--skip-bad` skips nothing else. Batches that cannot share a key overlap, so that
+//! the store decodes one while it syncs another. Their results are still handled in order.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc::{self, Receiver, SyncSender};
+use std::thread::JoinHandle;
+
+use firn_import::entry::{Entry, Expiry, Kind};
+use firn_import::redis::target::{Reason, Refusal, Target as _};
+use firn_import::redis::{chunked, rdb};
+use firn_import::text::show_key;
+use firn_service::redis::import::batch;
+
+use crate::exit::{Exit, Failure, Result};
+use crate::flags::Durability;
+use crate::output::note;
+use crate::store::{Batch, Op, Store};
+use crate::text::count;
+
+const MAX_OVERLAPPING_BATCHES: usize = 3;
+
+/// The import's progress, shared with the signal handler.
+#[derive(Debug, Default)]
+pub(super) struct ResumePoint {
+    /// Entries stored by this import.
+    stored: AtomicU64,
+    /// Number of leading input entries that are stored or skipped. This is the `--skip` value for resuming.
+    pub(super) done: AtomicU64,
+    /// Entries that the store refused and `--skip-bad` skipped.
+    pub(super) refused: AtomicU64,
+}
+
+impl ResumePoint {
+    pub(super) fn print_note(&self) {
+        let done = self.done.load(Ordering::Acquire);
+        note(format_args!(
+            "{} entries are stored; to resume, pass --skip {done}",
+            count(self.stored.load(Ordering::Acquire))
+        ));
+    }
+}
+
+/// Entries of one namespace.
+pub(super) struct Work {
+    /// `None` is the namespace of `--ns`.
+    pub(super) namespace: Option<String>,
+    /// Each entry with the number of input entries that are done once it is stored.
+    pub(super) entries: Vec<(u64, Entry)>,
+    /// That number for the whole batch.
+    pub(super) done: u64,
+    /// Whether the input has each key once.
+    pub(super) has_unique_keys: bool,
+}
+
+/// A handle to the thread.
+pub(super) struct Writer {
+    sender: SyncSender<Work>,
+    thread: JoinHandle<Result<()>>,
+}
+
+impl Writer {
+    pub(super) fn start(
+        store: Store,
+        durability: Durability,
+        skip_bad: bool,
+        point: Arc<ResumePoint>,
+    ) -> Result<Self> {
+        let (sender, receiver) = mpsc::sync_channel::<Work>(0);
+        let state = State {
+            durability,
+            skip_bad,
+            point,
+            has_import_command: AtomicBool::new(true),
+        };
+        let thread = std::thread::Builder::new().name("firn-import".into());
+        let thread = thread.spawn(move || {
+            let written = state.write_all(&store, &receiver);
+            let closed = store.close();
+            written.and(closed)
+        })?;
+        Ok(Self { sender, thread })
+    }
+
+    /// Waits for the previous batch, and hands over the next. If that fails, [`Writer::finish`] has the reason.
+    pub(super) fn send(&self, work: Work) -> Result<()> {
+        (self.sender.send(work)).map_err(|_| Failure::silent(Exit::Refused))
+    }
+
+    /// Waits for the last batch, and closes the store.
+    pub(super) fn finish(self) -> Result<()> {
+        drop(self.sender);
+        (self.thread.join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    }
+}
+
+struct State {
+    durability: Durability,
+    skip_bad: bool,
+    point: Arc<ResumePoint>,
+    /// Cleared if the server is too old for `FIRN.IMPORT`, or the user's rules do not allow it.
+    has_import_command: AtomicBool,
+}
+
+type Written = std::result::Result<(), Refusal>;
+
+impl State {
+    fn write_all(&self, store: &Store, receiver: &Receiver<Work>) -> Result<()> {
+        // Set while the remaining parts of a refused value are skipped.
+        let mut skips_parts = false;
+        std::thread::scope(|scope| {
+            let mut running = VecDeque::<std::thread::ScopedJoinHandle<'_, _>>::new();
+            let mut works = receiver.iter();
+            loop {
+                let work = works.next();
+                let may_overlap = work.as_ref().is_some_and(|work| {
+                    let is_whole =
+                        |(_, entry): &(u64, Entry)| entry.kind.is_first() && entry.kind.is_last();
+                    work.has_unique_keys
+                        && work.entries.len() > 1
+                        && work.entries.iter().all(is_whole)
+                });
+                let kept = if may_overlap {
+                    MAX_OVERLAPPING_BATCHES - 1
+                } else {
+                    0
+                };
+                for thread in running.drain(..running.len().saturating_sub(kept)) {
+                    let tried = thread
+                        .join()
+                        .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+                    self.complete(tried, &mut skips_parts)?;
+                }
+                let Some(work) = work else {
+                    return Ok(());
+                };
+                let store = match &work.namespace {
+                    Some(name) => {
+                        store.ensure_namespace(name)?;
+                        store.namespace(name)?
+                    }
+                    None => store.share(),
+                };
+                let is_batch = work.entries.len() > 1 && (may_overlap || !skips_parts);
+                let attempt = move || {
+                    let written = is_batch.then(|| self.write_together(&store, &work.entries));
+                    (store, work, written)
+                };
+                match may_overlap {
+                    true => {
+                        running.push_back(std::thread::Builder::new().spawn_scoped(scope, attempt)?)
+                    }
+                    false => self.complete(attempt(), &mut skips_parts)?,
+                }
+            }
+        })
+    }
+
+    /// Records a batch as done, after writing its entries one by one unless they were `written` together.
+    fn complete(
+        &self,
+        (store, work, written): (Store, Work, Option<Written>),
+        skips_parts: &mut bool,
+    ) -> Result<()> {
+        match written {
+            Some(Ok(())) => *skips_parts = false,
+            Some(Err(refusal)) if !matches!(refusal.reason, Reason::Rejected | Reason::Denied) => {
+                return Err(refusal.into());
+            }
+            _ => {
+                for (done, entry) in work.entries {
+                    self.write_alone(&store, entry, skips_parts)?;
+                    self.point.done.store(done, Ordering::Release);
+                }
+            }
+        }
+        self.point.done.store(work.done, Ordering::Release);
+        Ok(())
+    }
+
+    fn write_plain(&self, store: &Store, ops: Vec<Op>) -> Written {
+        let requires = Vec::new();
+        Ok(store
+            .write(Batch { requires, ops }, self.durability)
+            .map(drop)?)
+    }
+
+    fn write_together(&self, store: &Store, entries: &[(u64, Entry)]) -> Written {
+        let entries = entries.iter().map(|(_, entry)| entry);
+        let complete = entries.clone().filter(|entry| entry.kind.is_last()).count();
+        match entries.clone().all(|entry| entry.kind == Kind::String) {
+            true => self.write_plain(store, entries.cloned().map(op_of).collect())?,
+            false => self.apply(store, entries)?,
+        }
+        self.point
+            .stored
+            .fetch_add(complete as u64, Ordering::AcqRel);
+        Ok(())
+    }
+
+    /// Writes entries of any kind with `FIRN.IMPORT`.
+    fn apply<'e>(&self, store: &Store, entries: impl Iterator<Item = &'e Entry>) -> Written {
+        if !self.has_import_command.load(Ordering::Acquire) {
+            let (reason, failure) = (Reason::Rejected, Failure::silent(Exit::Refused).into());
+            return Err(Refusal { reason, failure });
+        }
+        let mut records = batch::HEADER.to_vec();
+        for entry in entries {
+            let (key, at) = (&entry.key[..], entry.expiry.map(Expiry::at_ms));
+            match entry.kind {
+                _ if entry.deleted => batch::put_command(&mut records, &[b"DEL", key]),
+                Kind::Function => batch::put_command(&mut records, &load_command(entry)),
+                Kind::String => {
+                    let value = batch::encode(&firn_rdb::Object::String(entry.value.clone()));
+                    batch::put_value(&mut records, key, &value, at, false);
+                }
+                kind => batch::put_value(&mut records, key, &entry.value, at, !kind.is_first()),
+            }
+        }
+        let applied = store.command(&[b"FIRN.IMPORT", b"APPLY", &records]);
+        applied.map(drop).inspect_err(|refusal| {
+            if refusal.says("FIRN.IMPORT") {
+                self.has_import_command.store(false, Ordering::Release);
+            }
+        })
+    }
+
+    fn write_part(&self, store: &Store, entry: &Entry) -> Written {
+        match self.apply(store, [entry].into_iter()) {
+            Err(_) if !self.has_import_command.load(Ordering::Acquire) => {}
+            applied => return applied,
+        }
+        let object = rdb::decode_part(entry).map_err(Failure::from)?;
+        let (part, at) = (
+            (&object, entry.kind.is_first()),
+            entry.expiry.map(Expiry::at_ms),
+        );
+        chunked::write_part(
+            &entry.key,
+            part,
+            at,
+            &mut |words| match store.command(words) {
+                Err(refusal) if !refusal.says("BUSYGROUP") => Err(refusal),
+                _ => Ok(()),
+            },
+        )
+    }
+
+    fn write_alone(&self, store: &Store, entry: Entry, skips_parts: &mut bool) -> Result<()> {
+        let (kind, key) = (entry.kind, entry.key.clone());
+        *skips_parts &= !kind.is_first();
+        if *skips_parts {
+            return Ok(());
+        }
+        let delete = || store.command(&[b"DEL", &key]).map(drop);
+        let written = match kind {
+            Kind::Function => store.command(&load_command(&entry)).map(drop),
+            Kind::String => self.write_plain(store, vec![op_of(entry)]),
+            _ if entry.deleted => delete(),
+            _ => self.write_part(store, &entry),
+        };
+        let Err(mut refusal) = written else {
+            self.point
+                .stored
+                .fetch_add(kind.is_last().into(), Ordering::AcqRel);
+            return Ok(());
+        };
+        let subject = if kind == Kind::Function {
+            "function library"
+        } else {
+            "key"
+        };
+        let message = refusal.failure.message.take().unwrap_or_default();
+        refusal.failure.message = Some(format!("{subject} {}: {message}", show_key(&key)));
+        let is_skippable = refusal.reason == Reason::Rejected
+            || refusal.reason == Reason::Denied && kind == Kind::Function;
+        if is_skippable && !kind.is_first() {
+            delete()?;
+        }
+        if !is_skippable || !self.skip_bad {
+            return Err(refusal.into());
+        }
+        Failure::from(refusal).report();
+        self.point.refused.fetch_add(1, Ordering::AcqRel);
+        *skips_parts = !kind.is_last();
+        Ok(())
+    }
+}
+
+fn load_command(library: &Entry) -> [&[u8]; 4] {
+    [b"FUNCTION", b"LOAD", b"REPLACE", &library.value]
+}
+
+fn op_of(
+    Entry {
+        key,
+        value,
+        expiry,
+        deleted,
+        ..
+    }: Entry,
+) -> Op {
+    match deleted {
+        true => Op::Delete { key },
+        false => Op::Put { key, value, expiry },
+    }
+}

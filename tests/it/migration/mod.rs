@@ -1,0 +1,12 @@
+//! Migration from and to Redis: RDB files, append-only files, `--follow` and `firn compare`.
+//!
+//! The ignored tests run with `cargo xtask redis`. They use the `redis-server` on `PATH`, or the Redis or Valkey binary
+//! that `REDIS_SERVER` names. `MIGRATION_SCALE` multiplies their sizes; 10 is the full form.
+
+mod files;
+mod follow;
+mod servers;
+
+fn scale() -> usize {
+    std::env::var("MIGRATION_SCALE").map_or(1, |text| text.parse().unwrap())
+}
