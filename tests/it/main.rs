@@ -33,6 +33,7 @@ mod kill;
 mod kill_chunks;
 mod kill_types;
 mod member_health;
+mod migration;
 mod moved;
 mod node_dir;
 mod nodes;
