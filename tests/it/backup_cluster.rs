@@ -224,10 +224,7 @@ fn start_seaweedfs(test_dir: &TestDir, endpoint: &str) -> Running {
     for name in ["master", "volume", "filer", "s3"] {
         command.arg(format!("-{name}.port.grpc={}", port(&free_address())));
     }
-    // Without credentials of its own, the server accepts all.
-    command
-        .env_remove("AWS_ACCESS_KEY_ID")
-        .env_remove("AWS_SECRET_ACCESS_KEY");
+    // The server takes its credentials from the same variables as the nodes.
     let running = Running(
         command
             .stdout(Stdio::null())
@@ -235,10 +232,28 @@ fn start_seaweedfs(test_dir: &TestDir, endpoint: &str) -> Running {
             .spawn()
             .unwrap(),
     );
+    let credentials =
+        ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].map(|name| std::env::var(name).expect(name));
     until("SeaweedFS does not start", || {
-        let reply = Connection::open(endpoint)
-            .and_then(|mut connection| connection.request("PUT", "/firn", b""));
-        reply.ok().filter(|reply| reply.status == 200)
+        let mut curl = Command::new("curl");
+        curl.args([
+            "-sf",
+            "-X",
+            "PUT",
+            "--aws-sigv4",
+            "aws:amz:us-east-1:s3",
+            "-u",
+            &credentials.join(":"),
+        ]);
+        curl.args([
+            "-H",
+            "x-amz-content-sha256: UNSIGNED-PAYLOAD",
+            &format!("http://{endpoint}/firn"),
+        ]);
+        crate::child::output(&mut curl)
+            .status
+            .success()
+            .then_some(())
     });
     running
 }
