@@ -15,7 +15,7 @@ use firn_backup::chain_info::{ChainInfo, ChainKind};
 use firn_backup::names::{self, BaseName};
 use firn_backup::prune::{Retention, Scope, prune};
 use firn_backup::rate_limit::RateLimiter;
-use firn_backup::records::{self, IDENTITY_FILE, Identity, StoreId};
+use firn_backup::records::{self, Home, IDENTITY_FILE, Identity, StoreId};
 use firn_backup::upload::{self, Files, LocalFiles, Progress as TransferProgress};
 use firn_backup::verify::verify;
 use firn_backup::{Error as BackupError, Repository, storage};
@@ -351,6 +351,8 @@ fn upload_checkpoint(
         .unwrap_or_default();
     match checkpoint.identity {
         Some(identity) => {
+            let identity =
+                catalog::link_to_earlier_release(repository, identity, &checkpoint.files.list()?)?;
             let kind = ChainKind::Manual { clock_offset_ms };
             ChainInfo {
                 identity,
@@ -424,7 +426,7 @@ fn back_up(env: &Env, args: &BackupArgs) -> Result<()> {
     // Open the repository first. Otherwise the scratch directory could take the destination's name.
     let repository = args.destination.open(env, true)?;
     // A store that rejects writes can still be backed up.
-    let identity = records::ensure_identity(&db, env, "")
+    let identity = records::ensure_identity(&db, env, &Home::directory(&dir))
         .ok()
         .map(|(identity, _)| identity);
     let scratch = ScratchDir::create(&env.fs, &sibling(&dir, ".backup"))?;

@@ -4,6 +4,8 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use firn_backup::records::{self, Home};
+use firn_io::Env;
 
 use crate::exit::Result;
 use crate::flags::TlsArgs;
@@ -37,6 +39,8 @@ pub(crate) fn run(args: &CheckpointArgs) -> Result<()> {
             let dir = store::existing_dir(dir)?;
             let target = host::absolute(Path::new(&args.target));
             let db = store::open_db(&dir, None, Access::Write)?;
+            // With an ID, the backups of all checkpoints count as one store. A checkpoint works without one too.
+            let _ = records::ensure_identity(&db, &Env::os(1), &Home::directory(&dir));
             db.checkpoint(&target)?;
             db.close()?;
             target.display().to_string()

@@ -91,6 +91,13 @@ fn an_outage_with_restarts_of_all_nodes_leaves_no_gap() {
         nodes.iter_mut().for_each(Node::start);
         wait_until_all_ready(&nodes, 3);
     }
+    let follower = &nodes[(uploader(&nodes) + 1) % 3];
+    until("a follower does not report the late backups", || {
+        follower.json("/v1/status")["cluster"]["summary"]
+            .as_str()?
+            .contains("backups are late")
+            .then_some(())
+    });
     std::fs::rename(&away, &backups).unwrap();
     let leader = uploader(&nodes);
     wait_until_uploaded(&nodes[leader].http);
@@ -163,6 +170,41 @@ fn other_nodes_upload_what_the_leader_lacks_or_cannot_send() {
             .then_some(())
     });
     assert_eq!(chains(&test_dir), 1);
+}
+
+#[test]
+fn a_base_completes_while_the_spool_is_trimmed() {
+    let test_dir = TestDir::new();
+    let to = test_dir.path("backups");
+    let mut node = Node::new(&test_dir, "node");
+    // Only the thread that makes the bases uploads the log.
+    let flags = [
+        "--backup-lag",
+        "1h",
+        "--backup-every",
+        "1s",
+        "--backup-log-bytes",
+        "1MiB",
+    ];
+    node.flags(
+        &[
+            &["--init-cluster", "--backup-to", to.to_str().unwrap()][..],
+            &flags,
+        ]
+        .concat(),
+    );
+    node.start();
+    node.wait_until_ready();
+    until("there are no bases", || {
+        node.put("key", &[7; 30_000]);
+        (node.log_text().matches("backup complete").count() >= 4).then_some(())
+    });
+    assert_eq!(
+        metric(&node.http, "firn_backup_failures_total"),
+        Some(0.0),
+        "{}",
+        node.log_text()
+    );
 }
 
 /// Writes numbered keys through any node that answers. Returns the flag that stops it, and the acknowledged keys.

@@ -331,6 +331,52 @@ fn restore_times_are_unambiguous() {
     );
 }
 
+#[test]
+fn checkpoints_count_as_their_store_until_a_server_runs_on_them() {
+    let test_dir = TestDir::new();
+    let run = |words: &str| crate::foreign_files::run(&test_dir, words);
+    for day in ["monday", "tuesday"] {
+        run(&format!("put day {day} --data-dir data")).ok();
+        run(&format!("checkpoint {day} --data-dir data")).ok();
+        run(&format!("backup there --data-dir {day}")).ok();
+    }
+    run("restore there first").ok();
+    assert_eq!(run("get day --data-dir first").ok(), b"tuesday");
+    let staging = Server::start(&test_dir.path("tuesday"), &[]);
+    run(&format!("put day staging --server {}", staging.address)).ok();
+    drop(staging);
+    run("backup there --data-dir tuesday").ok();
+    assert!(
+        run("restore there second")
+            .fails(2)
+            .stderr
+            .contains("several stores")
+    );
+}
+
+#[test]
+fn manual_backups_continue_those_of_an_earlier_release() {
+    let test_dir = TestDir::new();
+    let run = |words: &str| crate::foreign_files::run(&test_dir, words);
+    run("put a 1 --data-dir data").ok();
+    run("backup there --data-dir data").ok();
+    let chain = std::fs::read_dir(test_dir.path("there/chains"))
+        .unwrap()
+        .next()
+        .unwrap()
+        .unwrap();
+    std::fs::remove_file(chain.path().join("info")).unwrap();
+    // An earlier release would have left the store without an ID too.
+    let db = firn_engine::Db::open(test_dir.path("data"), firn_engine::Options::default()).unwrap();
+    db.drop_namespace(firn_backup::records::NAMESPACE).unwrap();
+    db.close().unwrap();
+    drop(db);
+    run("put a 2 --data-dir data").ok();
+    run("backup there --data-dir data").ok();
+    run("restore there new").ok();
+    assert_eq!(run("get a --data-dir new").ok(), b"2");
+}
+
 /// Opens a pseudoterminal. Returns the user's side and the program's side.
 fn open_terminal() -> (std::fs::File, OwnedFd) {
     let (mut user, mut program) = (0, 0);

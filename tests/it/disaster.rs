@@ -128,7 +128,7 @@ fn a_server_stops_when_its_directory_is_replaced() {
     std::fs::rename(test_dir.path("data"), test_dir.path("data.old")).unwrap();
     std::fs::rename(test_dir.path("restored"), test_dir.path("data")).unwrap();
     // The shutdown would flush into the new directory.
-    assert_eq!(server.wait(), 4);
+    assert_eq!(server.wait(), 2);
     assert!(crate::foreign_files::read_tree(&test_dir.path("data")) == before);
     test_dir.run(&["verify", "--data-dir", "data.old"]).ok();
     assert_eq!(

@@ -46,6 +46,9 @@ pub struct MemberHealth {
     pub lag: Option<u64>,
     /// The member's server version. `None` if it never responded, or runs a release that does not report it.
     pub version: Option<String>,
+    /// What needs attention on the member although it responds, such as late backups or a failing task.
+    #[serde(default)]
+    pub problems: Vec<String>,
 }
 
 /// The health of one background task.
@@ -92,9 +95,9 @@ macro_rules! states {
 states! {
     /// The overall state of a cluster.
     ClusterState {
-        /// There is a leader, and all members are live.
+        /// There is a leader, and all members are live and report no problem.
         Healthy = "healthy",
-        /// There is a leader with a quorum, but a member is suspect or dead.
+        /// There is a leader with a quorum, but a member is suspect or dead, or reports a problem.
         Degraded = "degraded",
         /// The node reaches a quorum of voters, but no leader.
         NoLeader = "no_leader",

@@ -2,13 +2,13 @@
 
 use firn_engine::SeqNo;
 
-use crate::base::Base;
+use crate::base::{Base, FileId};
 use crate::chain_info::{ChainInfo, ChainKind};
 use crate::error::{Error, Result};
 use crate::log::Segment;
 use crate::names::{self, BaseName, Interval, IntervalKind};
 use crate::parallel;
-use crate::records::StoreId;
+use crate::records::{Identity, StoreId};
 use crate::repository::Repository;
 use crate::storage::{OBJECT_MAGIC, ObjectInfo};
 
@@ -234,6 +234,49 @@ pub fn survey(repository: &Repository) -> Result<Vec<Summary>> {
         },
     )?;
     Ok(summaries)
+}
+
+/// Returns `identity` with evidence that the store continues the manual backups of an earlier release, if there is any:
+/// their newest base has one of the store's `files`, or an earlier backup of the store has found that.
+///
+/// # Errors
+/// The destination failed.
+pub fn link_to_earlier_release(
+    repository: &Repository,
+    identity: Identity,
+    files: &[FileId],
+) -> Result<Identity> {
+    if (identity.parent, identity.parent_version) != (StoreId::UNKNOWN, SeqNo::ZERO) {
+        return Ok(identity);
+    }
+    let chains = survey(repository)?;
+    let own = chains
+        .iter()
+        .filter_map(|chain| chain.info)
+        .filter(|info| info.identity.id == identity.id);
+    let mut parent_version = own
+        .map(|info| info.identity.parent_version)
+        .max()
+        .unwrap_or_default();
+    if let Some(newest) = chains
+        .iter()
+        .rfind(|chain| chain.info.is_none() && !chain.bases.is_empty())
+        && let Some(base) = newest.bases.last()
+        && let Some(Ok(list)) = repository
+            .get_authentic(&base.object())?
+            .as_deref()
+            .map(Base::decode)
+        && list
+            .files
+            .iter()
+            .any(|old| old.file.modified_ns != 0 && files.contains(&old.file))
+    {
+        parent_version = parent_version.max(newest.last_version);
+    }
+    Ok(Identity {
+        parent_version,
+        ..identity
+    })
 }
 
 /// The total size of a base's files in bytes, or `None` if its file list is damaged.

@@ -115,10 +115,14 @@ impl StoreChains<'_> {
     }
 
     /// Whether this store makes a choice of `other` unnecessary: it continues `other`, or the operator passed over
-    /// `other` by restoring the store that this one continues.
+    /// `other` by restoring the store that this one continues. Only a store that started empty and stayed behind the
+    /// restored one can be passed over, such as a server that was restarted without its disk.
     fn supersedes(&self, other: &Self, all: &[Self]) -> bool {
         let was_passed_over = other.until_ms() < self.identity.restored_ms
-            && other.identity.id != self.identity.id
+            && other.identity.id != StoreId::UNKNOWN
+            && (other.identity.parent, other.identity.parent_version)
+                == (StoreId::UNKNOWN, SeqNo::ZERO)
+            && other.last_version() < self.identity.parent_version
             && all.iter().any(|parent| self.continues(parent));
         self.continues(other) || was_passed_over
     }
@@ -181,7 +185,10 @@ fn group<'a>(chains: &[&'a Summary]) -> Vec<StoreChains<'a>> {
             identity,
             chains: Vec::new(),
         };
-        stores.entry(identity.id).or_insert(new).chains.push(chain);
+        let store = stores.entry(identity.id).or_insert(new);
+        // A manual backup may have found evidence that the store's own record lacks.
+        store.identity.parent_version = store.identity.parent_version.max(identity.parent_version);
+        store.chains.push(chain);
     }
     stores.into_values().collect()
 }
@@ -402,13 +409,11 @@ fn choose_store(
     };
     let is_continued = |store| stores.iter().any(|other| other.continues(store));
     for (at, store) in stores.iter().enumerate() {
-        let is_assumed =
-            store.identity.id == StoreId::UNKNOWN && stores[chosen].identity.restored_ms == 0;
-        if at != chosen && (is_assumed || !is_continued(store)) {
+        if at != chosen && !is_continued(store) {
             let id = stores[chosen].identity.id;
             let other = store.describe(repository)?;
             warnings.push(format!(
-                "restoring store {id}. The destination also holds earlier backups:{other}"
+                "restoring store {id}. The destination also holds an unrelated store:{other}"
             ));
         }
     }

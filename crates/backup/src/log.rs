@@ -246,11 +246,11 @@ impl<'a> Segment<'a> {
     }
 
     /// Whether `db` holds the last values that this segment wrote, ignoring keys that were overwritten later. Used when
-    /// the store's own log starts after this segment. Returns `false` if no key is left to compare.
+    /// the store's own log starts after this segment. Returns `None` if no key is left to compare.
     ///
     /// # Errors
     /// The database failed.
-    pub fn matches_store(&self, db: &Db) -> Result<bool> {
+    pub fn matches_store(&self, db: &Db) -> Result<Option<bool>> {
         let mut seen = BTreeSet::new();
         let mut found = false;
         for record in self.records.iter().rev() {
@@ -279,22 +279,22 @@ impl<'a> Segment<'a> {
                 match db.get_entry(namespace, op.key)? {
                     Some(entry) if entry.version.0 == version => {
                         if *entry.value != *value {
-                            return Ok(false);
+                            return Ok(Some(false));
                         }
                         found = true;
                     }
                     // The key was overwritten later.
                     Some(entry) if entry.version > self.last => {}
-                    Some(_) => return Ok(false),
+                    Some(_) => return Ok(Some(false)),
                     // A missing key proves nothing: it may have been deleted later.
                     None => {}
                 }
                 if seen.len() > MAX_COMPARED_KEYS {
-                    return Ok(found);
+                    return Ok(found.then_some(true));
                 }
             }
         }
-        Ok(found)
+        Ok(found.then_some(true))
     }
 
     /// Replays the records that are newer than `applied.last` and not later than `until_ms`. Returns whether it reached

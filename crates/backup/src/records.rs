@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! note      the destination as it is configured, a line feed, and the store's chain
-//! store     identity | home (the rest): the data directory or the cluster that it belongs to; empty if not known yet
+//! store     identity | home (the rest): the data directory or the cluster that it belongs to
 //! origin    identity with ID 0, which says what the store was restored from
 //! clock     i64: milliseconds by which the time that decides expiry is ahead of the wall clock; absent means 0
 //! uploaded  u64: cluster nodes need not keep the changes before this version
@@ -15,6 +15,7 @@
 //! ```
 
 use std::fmt;
+use std::path::{Path, PathBuf};
 
 use firn_engine::{Db, Error as EngineError, SeqNo, WriteBatch, WriteOptions};
 use firn_io::Env;
@@ -93,10 +94,10 @@ pub struct Identity {
     pub id: StoreId,
     /// When the store got its ID, which is at its first backup.
     pub created_ms: u64,
-    /// The store that this one was restored or copied from. Any other store has the parent [`StoreId::UNKNOWN`],
-    /// because an earlier release may have backed it up.
+    /// The store that this one was restored or copied from. [`StoreId::UNKNOWN`] for any other store, and for one that an
+    /// earlier release backed up.
     pub parent: StoreId,
-    /// The parent's last version that this store contains.
+    /// The parent's last version that this store is known to contain.
     pub parent_version: SeqNo,
     /// When this store was restored from its parent's backups, or 0 if it was not.
     pub restored_ms: u64,
@@ -128,6 +129,57 @@ impl Identity {
     }
 }
 
+/// Where a store is. A store whose record names another home is a copy, or was moved.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Home {
+    /// The present home.
+    pub name: String,
+    /// The home that the store had if it was converted to its present form.
+    pub former: Option<String>,
+}
+
+/// The absolute form of a path that may not exist yet, with the links in its existing part resolved.
+pub fn resolved(path: &Path) -> PathBuf {
+    let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    let resolve = |above: &Path| {
+        Some(
+            above
+                .canonicalize()
+                .ok()?
+                .join(path.strip_prefix(above).ok()?),
+        )
+    };
+    let resolved = path
+        .ancestors()
+        .find_map(resolve)
+        .unwrap_or_else(|| path.clone());
+    resolved.components().collect()
+}
+
+impl Home {
+    /// The home of a standalone store.
+    pub fn directory(data_dir: &Path) -> Self {
+        Self {
+            name: format!("directory {}", resolved(data_dir).display()),
+            former: None,
+        }
+    }
+
+    /// The home of a cluster that may have been bootstrapped from this home.
+    #[must_use]
+    pub fn converted_to_cluster(self, cluster_id: impl fmt::Display) -> Self {
+        Self {
+            name: format!("cluster {cluster_id}"),
+            former: Some(self.name),
+        }
+    }
+
+    /// Whether a store that recorded `recorded` as its home is still there.
+    pub(crate) fn is(&self, recorded: &str) -> bool {
+        self.name == recorded || self.former.as_deref() == Some(recorded)
+    }
+}
+
 fn read(db: &Db, key: &[u8]) -> Result<Option<(Vec<u8>, SeqNo)>> {
     let namespace = match db.namespace(NAMESPACE) {
         Err(EngineError::NamespaceNotFound(_)) => return Ok(None),
@@ -149,39 +201,80 @@ fn read_identity(db: &Db, key: &[u8]) -> Result<Option<(Identity, String)>> {
     Ok(Some((identity, home)))
 }
 
-/// Returns the store's identity and home. A store that has none gets a new identity, with `home`.
+/// Returns the store's identity and recorded home. A store that has none gets a new identity, with `home`.
 ///
 /// # Errors
 /// The store cannot be read or written.
 pub fn ensure_identity(
     store: &dyn RecordStore,
     env: &Env,
-    home: &str,
+    home: &Home,
 ) -> Result<(Identity, String)> {
     let db = store.db();
-    if let Some(found) = read_identity(&db, STORE)? {
-        return Ok(found);
+    if let Some((identity, recorded)) = read_identity(&db, STORE)? {
+        if recorded != home.name && home.is(&recorded) {
+            set_identity(store, &identity, home)?;
+        }
+        return Ok((identity, recorded));
     }
+    // A marker without an identity shows that an earlier release backed up this store.
+    let parent_version = marker(&db)?
+        .map(|_| db.snapshot().seqno())
+        .unwrap_or_default();
     let origin = read_identity(&db, ORIGIN)?.map(|(origin, _)| origin);
     let identity = Identity {
         id: StoreId::random(env),
         created_ms: env.clock.unix_ms(),
         ..origin.unwrap_or(Identity {
-            parent_version: db.snapshot().seqno(),
+            parent_version,
             ..Identity::default()
         })
     };
-    store.write_record(STORE, &[&identity.encode(), home.as_bytes()].concat(), true)?;
-    // A concurrent caller may have been first. A follower may not have applied the write yet.
-    Ok(read_identity(&db, STORE)?.unwrap_or((identity, home.to_owned())))
-}
-
-pub(crate) fn set_identity(store: &dyn RecordStore, identity: &Identity, home: &str) -> Result<()> {
     store.write_record(
         STORE,
-        &[&identity.encode(), home.as_bytes()].concat(),
+        &[&identity.encode(), home.name.as_bytes()].concat(),
+        true,
+    )?;
+    // A concurrent caller may have been first. A follower may not have applied the write yet.
+    Ok(read_identity(&db, STORE)?.unwrap_or((identity, home.name.clone())))
+}
+
+fn set_identity(store: &dyn RecordStore, identity: &Identity, home: &Home) -> Result<()> {
+    store.write_record(
+        STORE,
+        &[&identity.encode(), home.name.as_bytes()].concat(),
         false,
     )
+}
+
+/// Gives the store a new identity, as a copy of `parent` that is known to contain its writes up to `parent_version`.
+pub(crate) fn renew_identity(
+    store: &dyn RecordStore,
+    env: &Env,
+    home: &Home,
+    (parent, parent_version): (StoreId, SeqNo),
+) -> Result<Identity> {
+    let identity = Identity {
+        id: StoreId::random(env),
+        created_ms: env.clock.unix_ms(),
+        parent,
+        parent_version,
+        restored_ms: 0,
+    };
+    set_identity(store, &identity, home).map(|()| identity)
+}
+
+/// Gives the store a new identity if it has one that belongs to another home.
+///
+/// # Errors
+/// The store cannot be read or written.
+pub fn separate_copy(store: &dyn RecordStore, env: &Env, home: &Home) -> Result<()> {
+    match read_identity(&store.db(), STORE)? {
+        Some((old, recorded)) if !home.is(&recorded) => {
+            renew_identity(store, env, home, (old.id, SeqNo::ZERO)).map(drop)
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Replaces the records of a restored database by its origin.

@@ -160,8 +160,8 @@ fn fetch_intact_base<'a>(
     Err(Error::Damaged(format!("{reason}. {advice}")))
 }
 
-/// Postpones the expiry of every entry by `by_ms`.
-fn shift_expiry(db: &Db, by_ms: u64) -> Result<()> {
+/// Shifts the expiry of every entry by `by_ms`.
+fn shift_expiry(db: &Db, by_ms: i64) -> Result<()> {
     for namespace in db.namespaces() {
         let mut scan = db.scan(&namespace, ScanOptions::all())?;
         let mut batch = WriteBatch::new();
@@ -169,7 +169,7 @@ fn shift_expiry(db: &Db, by_ms: u64) -> Result<()> {
             let Some(at_ms) = scan.expires_at_ms() else {
                 continue;
             };
-            let at_ms = at_ms.saturating_add(by_ms);
+            let at_ms = at_ms.saturating_add_signed(by_ms).max(1);
             if scan.is_typed() {
                 batch.put_typed(&namespace, scan.key(), scan.value(), Some((None, at_ms)))?;
             } else {
@@ -197,10 +197,10 @@ fn unlimited_stall() -> WriteOptions {
 /// The time frame of a store that is being restored.
 #[derive(Clone, Debug)]
 pub struct RestoreTime {
-    /// A clock frozen at the restored time.
+    /// A clock frozen at the restored time, or at the present if the store's clock was ahead of that.
     pub clock: Arc<dyn Clock>,
-    /// Milliseconds between the restored time and now. Expiry times were shifted by this amount.
-    pub elapsed_ms: u64,
+    /// Milliseconds from the restored time to now. Expiry times were shifted by this amount.
+    pub elapsed_ms: i64,
 }
 
 /// Callback that modifies the restored store before it is renamed to the target.
@@ -261,9 +261,9 @@ pub fn restore(
             point.time_ms.saturating_add_signed(offset_ms),
             env.clock.unix_ms(),
         );
-        clock.at_ms.store(then_ms, Ordering::Relaxed);
-        // If the store's clock was ahead of the present, keys keep their expiry times.
-        let elapsed_ms = now_ms.saturating_sub(then_ms);
+        // No key that is alive at the restored time may look expired, before or after the shift.
+        clock.at_ms.store(then_ms.min(now_ms), Ordering::Relaxed);
+        let elapsed_ms = now_ms.checked_signed_diff(then_ms).unwrap_or_default();
         shift_expiry(&db, elapsed_ms)?;
         finish(&db, &RestoreTime { clock, elapsed_ms })?;
         let origin = Identity {

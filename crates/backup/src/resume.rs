@@ -17,8 +17,13 @@ use crate::repository::Repository;
 pub(crate) enum Relation {
     /// The store can append to the chain.
     Continues,
-    /// The store does not have the change with this version, which the chain needs next.
-    Lacks(SeqNo),
+    /// The store cannot append to the chain.
+    Lacks {
+        /// The version that the chain needs next.
+        next: SeqNo,
+        /// Whether the store is known to contain the chain's writes.
+        is_proven: bool,
+    },
     /// The chain has writes that the store does not have: the store is an older or a changed copy.
     Diverged,
     /// The chain's last segment is missing or damaged.
@@ -62,11 +67,17 @@ pub(crate) fn compare(
             Read::CaughtUp | Read::Missing => break,
         }
     }
-    let is_proven = from < next && reader.next_version() == next || segment.matches_store(db)?;
+    let is_proven = match from < next && reader.next_version() == next {
+        true => true,
+        false => match segment.matches_store(db)? {
+            Some(false) => return Ok((summary, Relation::Diverged)),
+            matches => matches.is_some(),
+        },
+    };
     let has_next = !matches!(ChangeReader::new(next).read(log, db, env)?, Read::Missing);
     let relation = match is_proven && has_next {
         true => Relation::Continues,
-        false => Relation::Lacks(next),
+        false => Relation::Lacks { next, is_proven },
     };
     Ok((summary, relation))
 }

@@ -34,7 +34,7 @@ use crate::failover::{BackupRole, FollowerState, HANDOVER_PERIOD, Handover};
 use crate::names::{self, BaseName, Interval, IntervalKind};
 use crate::prune::{self, Pruned, Retention, Scope};
 use crate::rate_limit::RateLimiter;
-use crate::records::{self, Identity, RecordStore, StoreId};
+use crate::records::{self, Home, Identity, RecordStore, StoreId};
 use crate::repository::Repository;
 use crate::resume::{self, Relation};
 use crate::spool::Spool;
@@ -66,11 +66,8 @@ pub enum Backlog {
 pub struct Settings {
     /// The destination as the user wrote it.
     pub destination: String,
-    /// Where the store is, such as its cluster or its data directory. A store that was recorded with another home is a
-    /// copy.
-    pub home: String,
-    /// The home that the store had if it was converted to its present form.
-    pub former_home: Option<String>,
+    /// Where the store is.
+    pub home: Home,
     /// Maximum age of a write that has not been uploaded.
     pub lag: Duration,
     /// Retention limits for changes, in bytes: the first applies while uploads fail, the second to other changefeed
@@ -113,6 +110,8 @@ pub enum Notice {
     Gap,
     /// A new chain was started because the clock was set back.
     ClockSetBack,
+    /// The chain's newest base has disappeared from the destination, so a new one is due.
+    BaseMissing,
     /// The store is a copy of the store with the first ID, and has taken the second.
     NewIdentity(StoreId, StoreId),
 }
@@ -190,7 +189,7 @@ impl Shipper {
                 ChangeLog::Wal(TimeIndex::open(&*env.fs, path, db.snapshot().seqno()))
             }
             Backlog::SpoolDir(dir) => {
-                let spool = Spool::open(&env, dir, &settings.home, settings.log_bytes.0)?;
+                let spool = Spool::open(&env, dir, &settings.home.name, settings.log_bytes.0)?;
                 spool.set_clock_offset(records::clock_offset_ms(&db).unwrap_or_default());
                 ChangeLog::Spool(spool)
             }
@@ -381,7 +380,18 @@ impl Shipper {
         let now = self.env.clock.monotonic();
         match cursor {
             Some(cursor) if is_forced || cursor.is_head_due(now) => {
-                cursor.send_head(&*self.checked_repository()?, now)
+                let repository = self.checked_repository()?;
+                // Without this check the log would grow on top of nothing until the next base is due.
+                let is_newest = |base: &BaseName| base.time_ms == cursor.base_ms;
+                if cursor.base_ms != 0
+                    && !catalog::bases(&repository, &cursor.chain)?
+                        .iter()
+                        .any(is_newest)
+                {
+                    (cursor.base_ms, self.status.lock().base_ms) = (0, 0);
+                    self.observed.lock().notices.push(Notice::BaseMissing);
+                }
+                cursor.send_head(&repository, now)
             }
             _ => Ok(()),
         }
@@ -481,13 +491,9 @@ impl Shipper {
         let (repository, db, settings) =
             (self.checked_repository()?, self.store.db(), &self.settings);
         let (identity, home) = records::ensure_identity(&*self.store, &self.env, &settings.home)?;
-        let is_copy = !home.is_empty()
-            && home != settings.home
-            && Some(&home) != settings.former_home.as_ref();
-        if !is_copy && home != settings.home {
-            records::set_identity(&*self.store, &identity, &settings.home)?;
-        }
-        let (mut has_diverged, mut notice) = (false, None);
+        let is_copy = !settings.home.is(&home);
+        // `shared_version` is the chain's last version if the store is proven to contain it.
+        let (mut has_diverged, mut shared_version, mut notice) = (false, SeqNo::ZERO, None);
         if let Some((destination, chain)) = records::marker(&db)? {
             let (summary, relation) =
                 resume::compare(&repository, &chain, (&self.changes, &db, &self.env))?;
@@ -496,6 +502,18 @@ impl Shipper {
                 .info
                 .is_none_or(|info| info.identity.id == identity.id);
             notice = (is_own && !summary.bases.is_empty()).then_some(Notice::Gap);
+            if is_own
+                && matches!(
+                    relation,
+                    Relation::Continues
+                        | Relation::Lacks {
+                            is_proven: true,
+                            ..
+                        }
+                )
+            {
+                shared_version = summary.last_version;
+            }
             match relation {
                 Relation::Continues if is_own && !is_copy => {
                     if destination != settings.destination {
@@ -510,7 +528,7 @@ impl Shipper {
                     self.status.lock().base_ms = base_ms;
                     return Ok(Some(LogCursor::new(chain, info, base_ms)));
                 }
-                Relation::Lacks(next) if is_own && !is_copy && has_peers => {
+                Relation::Lacks { next, .. } if is_own && !is_copy && has_peers => {
                     let waited = self
                         .handover
                         .lock()
@@ -535,19 +553,12 @@ impl Shipper {
         if !is_copy && !has_diverged {
             return self.start_chain(identity, notice).map(Some);
         }
-        let shared_version = own
-            .iter()
-            .map(|chain| chain.last_version)
-            .max()
-            .filter(|_| !has_diverged);
-        let new = Identity {
-            id: StoreId::random(&self.env),
-            created_ms: self.env.clock.unix_ms(),
-            parent: identity.id,
-            parent_version: shared_version.unwrap_or_default().min(version),
-            restored_ms: 0,
-        };
-        records::set_identity(&*self.store, &new, &settings.home)?;
+        let new = records::renew_identity(
+            &*self.store,
+            &self.env,
+            &settings.home,
+            (identity.id, shared_version),
+        )?;
         self.start_chain(new, Some(Notice::NewIdentity(identity.id, new.id)))
             .map(Some)
     }

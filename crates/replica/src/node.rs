@@ -319,6 +319,11 @@ impl Node {
         self.inner.time_ms()
     }
 
+    /// Like [`time_ms`](Self::time_ms), but `None` until the node has learned the cluster's time after its start.
+    pub fn known_time_ms(&self) -> Option<u64> {
+        self.inner.time.now_ms().map(|_| self.time_ms())
+    }
+
     /// Blocks until this node's whole log is durable.
     pub fn sync_log(&self) -> Result<()> {
         Ok(self.inner.log.sync()?)

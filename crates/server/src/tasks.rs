@@ -13,6 +13,7 @@ use tokio::sync::watch;
 use crate::cluster::Cluster;
 use crate::drain::{Phase, reached};
 use crate::http::HttpFrontend;
+use crate::metrics::Metrics;
 use crate::process;
 use crate::telemetry::history::{self, Resources};
 use crate::telemetry::task_health::{Task, TaskHealth};
@@ -86,6 +87,25 @@ async fn pause(phase: &mut watch::Receiver<Phase>, duration: Duration) -> bool {
     }
 }
 
+/// What needs attention on this server, in words that any user may see.
+fn problems(metrics: &Metrics) -> Vec<String> {
+    let is_late = metrics
+        .backups
+        .as_ref()
+        .is_some_and(|backups| backups.status().is_late);
+    let failing = metrics
+        .tasks
+        .check()
+        .into_iter()
+        .filter(|task| task.state != TaskState::Ok);
+    let failing = failing.map(|task| format!("task {} is {}", task.name, task.state));
+    is_late
+        .then(|| "backups are late".to_owned())
+        .into_iter()
+        .chain(failing)
+        .collect()
+}
+
 /// Samples metrics for the console, and records changes of leader or membership as events.
 async fn record_history(
     frontend: Arc<HttpFrontend>,
@@ -98,6 +118,7 @@ async fn record_history(
         let sample = move || {
             let mut stats = sampled.core.engine_stats();
             if let Some(cluster) = &sampled.cluster {
+                cluster.set_problems(problems(&sampled.metrics));
                 // The Raft log takes the place of the engine's WAL.
                 let log = cluster.node().stats().log;
                 stats.log.disk_bytes = log.disk_bytes;

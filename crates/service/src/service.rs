@@ -133,7 +133,12 @@ pub(crate) struct Inner {
     pub(crate) watch_index: WatchIndex,
     access: Access,
     pub(crate) temp_checkpoints: TempCheckpoints,
+    pub(crate) checkpoint_hook: OnceLock<CheckpointHook>,
 }
+
+/// Runs before a checkpoint, and may block. Returns the name and content of a file to add to a temporary checkpoint.
+pub(crate) type CheckpointHook =
+    Arc<dyn Fn(&Core) -> Option<(&'static str, Vec<u8>)> + Send + Sync>;
 
 impl fmt::Debug for Core {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -200,6 +205,7 @@ impl Core {
             watch_index: WatchIndex::default(),
             access: Access::new(parts.access.clone()),
             temp_checkpoints: TempCheckpoints::default(),
+            checkpoint_hook: OnceLock::new(),
             parts,
         };
         Self {

@@ -10,7 +10,7 @@ use firn_backup::choice::{Plan, Request, choose};
 use firn_backup::failover::BackupRole;
 use firn_backup::prune::Retention;
 use firn_backup::rate_limit::RateLimiter;
-use firn_backup::records::{NAMESPACE, RecordStore};
+use firn_backup::records::{Home, NAMESPACE, RecordStore};
 use firn_backup::restore::{RestorePoint, Transfer, restore};
 use firn_backup::shipper::{Backlog, Settings, Shipper, Store};
 use firn_backup::storage::dir::Directory;
@@ -172,8 +172,10 @@ pub(crate) const STANDALONE: BackupRole = BackupRole::Uploader { has_peers: fals
 pub(crate) fn settings() -> Settings {
     Settings {
         destination: "there".into(),
-        home: "here".into(),
-        former_home: None,
+        home: Home {
+            name: "here".into(),
+            former: None,
+        },
         lag: Duration::from_secs(10),
         log_bytes: (1 << 20, 0),
         every: Duration::from_secs(3_600),

@@ -5,9 +5,10 @@ use std::time::Duration;
 use firn_backup::catalog;
 use firn_backup::choice::Request;
 use firn_backup::prune::{Retention, Scope, prune};
-use firn_backup::records::StoreId;
+use firn_backup::records::{Home, StoreId};
 use firn_backup::shipper::{Notice, Settings};
 use firn_backup::storage::Storage as _;
+use firn_io::fs::Fs as _;
 use firn_io::fs::mem::{CrashMode, MemFs};
 
 use crate::harness::{Harness, at, latest, settings};
@@ -18,7 +19,7 @@ const HOUR: Duration = Duration::from_secs(3_600);
 /// A store with two bases an hour apart, and a write after them. Also returns a time between the bases.
 fn original() -> (Harness, u64) {
     let harness = Harness::new(1, None);
-    put(&harness, "a");
+    (0..20).for_each(|at| put(&harness, &format!("a{at}")));
     send(&harness);
     let between_ms = harness.now_ms() + 1_000;
     harness.run_for(HOUR);
@@ -37,7 +38,10 @@ fn short_retention(home: &str) -> Settings {
     };
     Settings {
         keep,
-        home: home.into(),
+        home: Home {
+            name: home.into(),
+            former: None,
+        },
         ..settings()
     }
 }
@@ -185,6 +189,53 @@ fn a_restored_store_continues_the_lost_one_and_supersedes_an_empty_one() {
     harness.assert_restores(latest(), &restored.state());
 }
 
+#[test]
+fn a_second_restore_does_not_supersede_the_first() {
+    let (harness, _) = original();
+    let id = id_of(&harness).to_string();
+    for seed in [20, 30] {
+        let request = Request {
+            store: Some(&id),
+            ..latest()
+        };
+        run_beside(
+            &harness,
+            harness
+                .restored_disk(&harness.repository(None), request)
+                .unwrap(),
+            seed,
+            "here",
+        );
+    }
+    harness.assert_refused(latest(), "several stores");
+}
+
+#[test]
+fn a_copy_that_overtook_the_original_does_not_continue_it() {
+    let (harness, _) = original();
+    let copy = harness.beside(harness.disk.crash(1, CrashMode::KeepAll), 10, settings());
+    put(&harness, "newer");
+    harness.shipper.send_log(true).unwrap();
+    // The copy's log no longer shows where the two differ.
+    (0..50).for_each(|at| put(&copy, &format!("junk{at}")));
+    copy.db().checkpoint("/checkpoint".as_ref()).unwrap();
+    let disk = copy.disk.crash(1, CrashMode::KeepAll);
+    disk.remove_dir_all("/db".as_ref()).unwrap();
+    disk.rename("/checkpoint".as_ref(), "/db".as_ref()).unwrap();
+    run_beside(&harness, disk, 20, "elsewhere");
+    harness.assert_refused(latest(), "several stores");
+}
+
+#[test]
+fn an_unrelated_store_does_not_continue_an_earlier_release() {
+    let (harness, _) = original();
+    make_anonymous(&harness);
+    let other = harness.beside(MemFs::new(), 20, settings());
+    (0..50).for_each(|at| put(&other, &format!("key{at}")));
+    send(&other);
+    harness.assert_refused(latest(), "--store unknown");
+}
+
 /// Removes the objects that earlier releases did not write.
 fn make_anonymous(harness: &Harness) {
     let mut objects = names(&harness.repository(None), "chains");
@@ -196,7 +247,7 @@ fn make_anonymous(harness: &Harness) {
 fn chains_without_an_identity_are_compared_by_versions_and_times() {
     let (harness, _) = original();
     let other = harness.beside(MemFs::new(), 20, settings());
-    for at in 0..20 {
+    for at in 0..40 {
         send(&other);
         put(&other, &format!("key{at}"));
     }

@@ -209,3 +209,38 @@ fn a_time_that_the_clock_showed_twice_needs_a_choice() {
     );
     harness.assert_restores(latest(), &harness.state());
 }
+
+#[test]
+fn keys_keep_their_ttl_if_the_clock_was_ahead() {
+    let harness = backed_up();
+    let (db, mut batch) = (harness.db(), firn_engine::WriteBatch::new());
+    for (key, ttl_ms) in [(b"alive", 60_000), (b"ended", 100)] {
+        batch
+            .put_expiring(
+                &db.default_namespace(),
+                key,
+                b"x",
+                harness.now_ms() + ttl_ms,
+            )
+            .unwrap();
+    }
+    db.write(batch, &firn_engine::WriteOptions::sync()).unwrap();
+    let (_, state) = point(&harness, "a");
+    shift_clock(&harness, -YEAR_MS);
+    harness.assert_restores(latest(), &state);
+}
+
+#[test]
+fn a_base_that_disappears_is_uploaded_again() {
+    let harness = backed_up();
+    point(&harness, "a");
+    let repository = harness.repository(None);
+    harness
+        .storage
+        .remove(&[names(&repository, "chains"), names(&repository, "data")].concat())
+        .unwrap();
+    harness.run_for(HOUR / 60);
+    assert_eq!(harness.shipper.take_notices(), [Notice::BaseMissing]);
+    assert!(harness.shipper.send_base(false).unwrap());
+    harness.assert_restores(latest(), &harness.state());
+}

@@ -4,14 +4,15 @@
 //! low-priority thread uploads bases, prunes, and runs test restores. Failures are retried with backoff.
 
 use std::ffi::OsString;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use firn_api::history::BackupBody;
 use firn_backup::prune::Retention;
 use firn_backup::rate_limit::RateLimiter;
+use firn_backup::records::resolved;
 use firn_backup::shipper::{Backlog, Notice, Settings, Shipper, Status as ShipperStatus};
 use firn_backup::{Error, Repository, spool, storage, time_index};
 use firn_io::Env;
@@ -28,10 +29,9 @@ use crate::credentials;
 use crate::drain::{Phase, reached};
 use crate::telemetry::task_health::{Task, TaskHealth};
 
+mod identity;
 mod store;
 mod test_restore;
-
-pub(crate) use crate::backup::store::identity_file;
 
 /// Longest interval between checks for log records or a base to upload.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -91,22 +91,7 @@ pub struct Backups {
     /// Runs base uploads, prunes and test restores at low priority.
     threads: ThreadPool,
     restore_test_failed: AtomicBool,
-}
-
-/// The absolute form of a path that may not exist yet, with the links in its existing part resolved.
-fn resolved(path: &Path) -> PathBuf {
-    let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-    let resolve = |above: &Path| {
-        Some(
-            above
-                .canonicalize()
-                .ok()?
-                .join(path.strip_prefix(above).ok()?),
-        )
-    };
-    path.ancestors()
-        .find_map(resolve)
-        .unwrap_or_else(|| path.clone())
+    panics: AtomicU64,
 }
 
 impl Backups {
@@ -128,6 +113,8 @@ impl Backups {
             origin: setting.into(),
             detail: error.to_string(),
         };
+        let home = identity::home(config, cluster.map(|cluster| &**cluster));
+        identity::install(env, config, core, home.clone());
         let Some(to) = config.backup.to.clone() else {
             // Without backups these are not updated, so they would become stale.
             time_index::remove(&*env.fs, &times_file);
@@ -156,19 +143,14 @@ impl Backups {
             core: core.clone(),
             cluster: cluster.cloned(),
         });
-        let data_dir = format!("directory {}", data_dir.components().as_path().display());
-        let (home, former_home, backlog) = match cluster {
-            Some(cluster) => {
-                let home = format!("cluster {}", cluster.identity().cluster);
-                (home, Some(data_dir), Backlog::SpoolDir(spool_dir))
-            }
-            None => (data_dir, None, Backlog::TimesFile(times_file)),
+        let backlog = match cluster {
+            Some(_) => Backlog::SpoolDir(spool_dir),
+            None => Backlog::TimesFile(times_file),
         };
         let settings = &config.backup;
         let settings = Settings {
             destination: to.clone(),
             home,
-            former_home,
             lag: settings.lag,
             log_bytes: (settings.log_bytes, config.changefeed_bytes),
             every: settings.every,
@@ -201,6 +183,7 @@ impl Backups {
             stopped,
             threads: ThreadPool::new(2),
             restore_test_failed: AtomicBool::new(false),
+            panics: AtomicU64::new(0),
         })))
     }
 
@@ -227,7 +210,7 @@ impl Backups {
             age,
             is_late,
             sent_bytes: status.sent_bytes,
-            failures: status.failures,
+            failures: status.failures + self.panics.load(Ordering::Relaxed),
             restore_test_failed: self.restore_test_failed.load(Ordering::Relaxed),
         }
     }
@@ -273,6 +256,12 @@ impl Backups {
         }
     }
 
+    /// Counts a panic of the backup code, and returns it as an error.
+    fn panicked(&self) -> Error {
+        self.panics.fetch_add(1, Ordering::Relaxed);
+        Error::Storage("the backup thread panicked, which is a bug in FirnDB".into())
+    }
+
     /// Runs `work` on the blocking pool.
     async fn blocking(
         self: &Arc<Self>,
@@ -280,7 +269,7 @@ impl Backups {
     ) -> Result<(), Error> {
         let this = Arc::clone(self);
         match tokio::task::spawn_blocking(move || work(&this.shipper)).await {
-            Err(error) if error.is_panic() => Err(panicked()),
+            Err(error) if error.is_panic() => Err(self.panicked()),
             done => done.unwrap_or(Err(Error::Cancelled)),
         }
     }
@@ -292,9 +281,12 @@ impl Backups {
         work: fn(&Self) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let (this, (sender, mut receiver)) = (Arc::clone(self), oneshot::channel());
+        let runtime = tokio::runtime::Handle::current();
         let job = move || {
+            // On a cluster node, writing a record needs the runtime.
+            let _entered = runtime.enter();
             let done = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| work(&this)));
-            let _ = sender.send(done.unwrap_or_else(|_| Err(panicked())));
+            let _ = sender.send(done.unwrap_or_else(|_| Err(this.panicked())));
         };
         self.threads.submit(Priority::Low, Box::new(job));
         tokio::select! {
@@ -437,10 +429,6 @@ impl Backups {
     }
 }
 
-fn panicked() -> Error {
-    Error::Storage("the backup thread panicked, which is a bug in FirnDB".into())
-}
-
 fn log_notice(notice: Notice) {
     match notice {
         Notice::Gap => tracing::warn!(
@@ -452,7 +440,11 @@ fn log_notice(notice: Notice) {
         }
         Notice::NewIdentity(old, new) => tracing::warn!(
             "this store is a copy or an older state of store {old}, or was moved: its backups now have the ID {new}. \
-             It does not prune those of {old}; use `firn backup prune --store {old}` when they are no longer needed"
+             It does not prune those of {old}. If {old} is still in use, turn off backup.to here or change it"
+        ),
+        Notice::BaseMissing => tracing::error!(
+            "the newest base backup has disappeared from the destination; uploading a new one. Check for lifecycle \
+             rules or other programs that remove objects"
         ),
     }
 }

@@ -7,7 +7,6 @@ use firn_backup::failover::BackupRole;
 use firn_backup::records::{self, RecordStore};
 use firn_backup::shipper::Store;
 use firn_engine::Db;
-use firn_io::Env;
 use firn_replica::{Replicator as _, Role};
 use firn_service::Core;
 
@@ -54,26 +53,9 @@ impl Store for ServerStore {
     }
 
     fn expiry_time_ms(&self) -> Option<u64> {
-        let is_known = self
-            .cluster
-            .as_ref()
-            .is_none_or(|cluster| cluster.unready_reason().is_none());
-        is_known.then(|| self.core.time_ms())
-    }
-}
-
-/// Returns the file that tells `firn backup` the store's identity, and creates the identity if there is none. A store
-/// that rejects writes can still be backed up, without the file.
-pub(crate) fn identity_file(core: &Core) -> Option<(&'static str, Vec<u8>)> {
-    let store = ServerStore {
-        core: core.clone(),
-        cluster: None,
-    };
-    match records::ensure_identity(&store, &Env::os(1), "") {
-        Ok((identity, _)) => Some((records::IDENTITY_FILE, identity.encode())),
-        Err(error) => {
-            tracing::warn!(%error, "cannot give the store an ID; the backup is made without one");
-            None
+        match &self.cluster {
+            Some(cluster) => cluster.node().known_time_ms(),
+            None => Some(self.core.time_ms()),
         }
     }
 }

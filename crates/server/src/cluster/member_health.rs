@@ -39,6 +39,7 @@ struct Report {
     round: u64,
     version: Option<String>,
     unready_reason: Option<String>,
+    problems: Vec<String>,
     /// The leader's view of all members. Empty on other nodes.
     members: Vec<MemberHealth>,
 }
@@ -62,6 +63,8 @@ pub(super) struct MemberMonitor {
     /// The pause between rounds.
     pub(super) interval: Duration,
     observations: Mutex<Observations>,
+    /// What needs attention on this node.
+    pub(super) problems: Mutex<Vec<String>>,
 }
 
 impl MemberMonitor {
@@ -69,6 +72,7 @@ impl MemberMonitor {
         Self {
             interval: election_timeout.max(MIN_INTERVAL),
             observations: Mutex::default(),
+            problems: Mutex::default(),
         }
     }
 
@@ -83,6 +87,7 @@ impl MemberMonitor {
             round,
             version: Some(VERSION.into()),
             unready_reason,
+            problems: self.problems.lock().clone(),
             members,
         };
         // Serializing a plain struct cannot fail.
@@ -171,7 +176,10 @@ impl MemberMonitor {
             ClusterState::NoQuorum
         } else if leader.is_none() || !is_leader_ready && unready_reason.is_some() {
             ClusterState::NoLeader
-        } else if members.iter().all(|it| it.state == MemberState::Live) {
+        } else if members
+            .iter()
+            .all(|it| it.state == MemberState::Live && it.problems.is_empty())
+        {
             ClusterState::Healthy
         } else {
             ClusterState::Degraded
@@ -190,6 +198,7 @@ impl MemberMonitor {
         if id == status.node {
             (member.state, member.silent_ms) = (MemberState::Live, Some(0));
             (member.version, member.lag) = (Some(VERSION.into()), is_leader.then_some(0));
+            member.problems.clone_from(&self.problems.lock());
             return member;
         }
         let heartbeat = status.last_contact.get(&id).copied().flatten();
@@ -209,6 +218,10 @@ impl MemberMonitor {
         };
         member.silent_ms = silence.map(|silence| silence.as_millis() as u64);
         member.version = seen.and_then(|seen| seen.report.version.clone());
+        let current = seen.filter(|_| member.state == MemberState::Live);
+        member.problems = current
+            .map(|seen| seen.report.problems.clone())
+            .unwrap_or_default();
         let matched = status.progress.get(&id).copied().flatten();
         let indexes = status.last_index.zip(matched).filter(|_| is_leader);
         member.lag = indexes.map(|(last, matched)| last.saturating_sub(matched));
@@ -231,6 +244,17 @@ fn summary(health: &ClusterHealth) -> String {
     for member in unwell {
         let role = if member.voter { "Node" } else { "Learner" };
         text.push_str(&format!("{role} {} is {}. ", member.node, member.state));
+    }
+    for member in health
+        .members
+        .iter()
+        .filter(|member| !member.problems.is_empty())
+    {
+        text.push_str(&format!(
+            "On node {}, {}. ",
+            member.node,
+            member.problems.join(" and ")
+        ));
     }
     let tolerance = match health.failures_tolerated {
         0 => "The cluster tolerates no further failure.".into(),

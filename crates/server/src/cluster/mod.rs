@@ -307,6 +307,11 @@ impl Cluster {
         Ok(())
     }
 
+    /// Sets what needs attention on this node, for all members to report.
+    pub(crate) fn set_problems(&self, problems: Vec<String>) {
+        *self.member_monitor.problems.lock() = problems;
+    }
+
     /// Spawns the readiness probe and the member monitor, which end when the cluster is dropped.
     pub fn spawn_probes(self: &Arc<Self>, tasks: &TaskHealth) {
         let task = tasks.register("readiness_probe").periodic();

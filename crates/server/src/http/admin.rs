@@ -110,10 +110,7 @@ pub(crate) async fn create_temp_checkpoint(
     Params::parse(query, &[])?;
     Ok(json(
         StatusCode::CREATED,
-        &frontend
-            .service
-            .create_temp_checkpoint(crate::backup::identity_file)
-            .await?,
+        &frontend.service.create_temp_checkpoint().await?,
     ))
 }
 

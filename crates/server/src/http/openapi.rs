@@ -1076,7 +1076,7 @@ fn schemas() -> Value {
         "MemberHealth": object(&["node", "voter", "state"], json!({
             "node": number(), "voter": flag(), "state": { "type": "string", "enum": ["live", "suspect", "dead"] },
             "reason": maybe("string"), "silent_ms": maybe("integer"), "lag": maybe("integer"),
-            "version": maybe("string"),
+            "version": maybe("string"), "problems": { "type": "array", "items": text() },
         })),
         "Task": object(&["name", "state", "failures"], json!({
             "name": text(), "state": { "type": "string", "enum": ["ok", "failing", "stuck", "panicked"] },

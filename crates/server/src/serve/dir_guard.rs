@@ -69,8 +69,8 @@ impl GuardedFs {
     fn reason(&self) -> String {
         format!(
             "the data directory {} was moved, removed or replaced while the server was running. The server has \
-             changed nothing there since, and the original directory has all acknowledged writes. Start the server \
-             again to use the directory that is there now",
+             changed nothing there since. If the original directory was moved, it has all acknowledged writes. Start \
+             the server again once the right directory is in place",
             self.dir.display()
         )
     }

@@ -97,7 +97,9 @@ impl ServeError {
         match self {
             Self::Config(_) => 2,
             Self::Engine(error) if error.is_corruption() => 5,
-            Self::Engine(_) | Self::Replica(_) | Self::DirectoryReplaced(_) => 4,
+            Self::Engine(_) | Self::Replica(_) => 4,
+            // A supervisor must not restart the server: that would create an empty store in the directory's place.
+            Self::DirectoryReplaced(_) => 2,
             Self::Bind { .. } | Self::Io(_) => 3,
             Self::NodeFailed(_) => 6,
         }

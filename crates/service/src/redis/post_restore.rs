@@ -14,17 +14,17 @@ use crate::redis::types::ttl_index;
 use crate::redis::value::Reply;
 use crate::service::Core;
 
-/// Number of fields whose expiry is extended per batch.
+/// Number of fields whose expiry is shifted per batch.
 const BATCH_SIZE: usize = 1_000;
 
 impl Core {
-    /// Extends the expiry of hash fields by `by_ms`, and drops state that belongs to the original store: cached replies
+    /// Shifts the expiry of hash fields by `by_ms`, and drops state that belongs to the original store: cached replies
     /// of forwarded requests and, unless `with_users` is set, the users. The core's clock decides
     /// which fields have expired. Returns whether the store had users.
     ///
     /// # Errors
     /// The store cannot read or write.
-    pub async fn post_restore(&self, by_ms: u64, with_users: bool) -> Result<bool> {
+    pub async fn post_restore(&self, by_ms: i64, with_users: bool) -> Result<bool> {
         let db = self.engine().clone();
         let has_users = db.namespace(USERS).is_ok();
         for name in [Some(REPLY_NAMESPACE), (!with_users).then_some(USERS)] {
@@ -62,7 +62,7 @@ impl Core {
                     count += 1;
                 }
                 if count == BATCH_SIZE || !has_more {
-                    self.extend_expiry(owner.name(), std::mem::take(&mut fields), by_ms)
+                    self.shift_expiry(owner.name(), std::mem::take(&mut fields), by_ms)
                         .await?;
                     count = 0;
                 }
@@ -74,11 +74,11 @@ impl Core {
         Ok(has_users)
     }
 
-    async fn extend_expiry(
+    async fn shift_expiry(
         &self,
         namespace: &str,
         fields: BTreeMap<(Vec<u8>, u64), Vec<Vec<u8>>>,
-        by_ms: u64,
+        by_ms: i64,
     ) -> Result<()> {
         let service = self.serve(Caller::UNRESTRICTED);
         for ((key, at_ms), mut fields) in fields {
@@ -108,7 +108,11 @@ impl Core {
             if fields.is_empty() {
                 continue;
             }
-            let at_ms = at_ms.saturating_add(by_ms).to_string().into_bytes();
+            let at_ms = at_ms
+                .saturating_add_signed(by_ms)
+                .max(1)
+                .to_string()
+                .into_bytes();
             let count = fields.len().to_string().into_bytes();
             let mut words = vec![
                 b"hpexpireat".to_vec(),

@@ -86,6 +86,7 @@ impl Service {
                 let detail = format!("{} already exists", path.display());
                 return Err(Error::new(Code::CheckpointExists, detail));
             }
+            service.run_checkpoint_hook();
             service.engine().checkpoint(&path)?;
             Ok(path.display().to_string())
         })

@@ -9,7 +9,7 @@ use firn_io::fs::scratch::ScratchDir;
 
 use crate::access::Right;
 use crate::error::{Error, Result};
-use crate::service::{Core, Service};
+use crate::service::{CheckpointHook, Core, Service};
 use crate::temp_checkpoints::{TempCheckpoint, clear, dir_of};
 
 /// Maximum size of one read, in bytes.
@@ -19,9 +19,6 @@ fn io_error(error: firn_io::error::Error) -> Error {
     firn_engine::Error::from(error).into()
 }
 
-/// The name and content of a file.
-type NamedFile = (&'static str, Vec<u8>);
-
 fn missing(name: &str) -> Error {
     let detail =
         format!("temporary checkpoint {name:?} does not exist, or expired after ten idle minutes");
@@ -29,19 +26,15 @@ fn missing(name: &str) -> Error {
 }
 
 impl Service {
-    /// Creates a temporary checkpoint and lists its files. `extra_file` may block, and returns the name and content of
-    /// a file to add.
+    /// Creates a temporary checkpoint and lists its files.
     ///
     /// # Errors
     /// Permission denied, I/O.
-    pub async fn create_temp_checkpoint(
-        &self,
-        extra_file: fn(&Core) -> Option<NamedFile>,
-    ) -> Result<CopyReply> {
+    pub async fn create_temp_checkpoint(&self) -> Result<CopyReply> {
         self.caller().require_global(Right::Admin)?;
         let service = self.clone();
         self.blocking(move || {
-            let extra_file = extra_file(&service);
+            let extra_file = service.run_checkpoint_hook();
             let parts = &service.inner.parts;
             let (fs, dir) = (&parts.fs, &parts.checkpoint_dir);
             fs.create_dir_all(dir).map_err(io_error)?;
@@ -147,6 +140,15 @@ impl Service {
 }
 
 impl Core {
+    /// Sets the function that runs before each checkpoint. Only the first call has an effect.
+    pub fn set_checkpoint_hook(&self, hook: CheckpointHook) {
+        let _ = self.inner.checkpoint_hook.set(hook);
+    }
+
+    pub(crate) fn run_checkpoint_hook(&self) -> Option<(&'static str, Vec<u8>)> {
+        self.inner.checkpoint_hook.get()?(self)
+    }
+
     /// Removes the temporary checkpoints that an earlier process left. Blocks.
     ///
     /// # Errors
