@@ -114,6 +114,10 @@ pub struct Config {
     pub advertise_http: Option<String>,
     /// `advertise_resp`
     pub advertise_resp: Option<String>,
+    /// `sentinel_name`
+    pub sentinel_name: String,
+    /// `resp_replica_role`
+    pub resp_replica_role: bool,
     /// `peer_cert`
     pub peer_cert: Option<PathBuf>,
     /// `peer_key`
@@ -203,6 +207,8 @@ impl Default for Config {
             advertise_peer: None,
             advertise_http: None,
             advertise_resp: None,
+            sentinel_name: "mymaster".into(),
+            resp_replica_role: false,
             peer_cert: None,
             peer_key: None,
             peer_ca: None,

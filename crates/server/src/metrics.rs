@@ -58,6 +58,8 @@ pub struct Metrics {
     /// Connections for which `accept` failed.
     pub failed_accepts: Counter,
     failed_handshakes: Counter,
+    /// Pub/sub messages that another node may have missed.
+    pub dropped_messages: Counter,
     /// Recent history for the console.
     pub history: Arc<History>,
     /// The backup task, if backups are configured.
@@ -108,6 +110,9 @@ impl Metrics {
         let failed_handshakes = Counter::default();
         let help = "Connections that failed the TLS handshake, or sent plaintext to a TLS port";
         registry.register("handshakes_failed", help, failed_handshakes.clone());
+        let dropped_messages = Counter::default();
+        let help = "Pub/sub messages that an unreachable or stalled node may have missed, once for each such node";
+        registry.register("pubsub_dropped_messages", help, dropped_messages.clone());
         let help = "Log lines dropped because the log output failed or was too slow";
         registry.register("log_lines_lost", help, crate::logging::dropped_lines());
         let history = Arc::new(History::new(core.shared_clock()));
@@ -133,6 +138,7 @@ impl Metrics {
             refused_connections,
             failed_accepts,
             failed_handshakes,
+            dropped_messages,
             history,
             backups,
             tasks,

@@ -1,5 +1,16 @@
 //! Pub/sub messages.
 
+use firn_replica::transport::BoxFuture;
+
+/// The channel on which the server announces failovers to Sentinel clients. They follow what they receive there, so no
+/// client may publish to it.
+pub const FAILOVER_CHANNEL: &[u8] = b"+switch-master";
+/// The error for a message to [`FAILOVER_CHANNEL`].
+pub const RESERVED_CHANNEL: &str =
+    "ERR only the server publishes to +switch-master, because Sentinel clients follow it";
+/// The first byte of the calls between the RESP front ends of two nodes, and of their answers.
+pub const RELAYED: u8 = 0xfd;
+
 /// The kind of a message sent with `SPUBLISH`.
 pub const SHARDED: &str = "smessage";
 
@@ -22,4 +33,16 @@ impl Message<'_> {
             false => "message",
         }
     }
+}
+
+/// The front end that has this server's subscribers.
+pub trait Subscribers: Send + Sync {
+    /// The number of this server's subscribers that would receive a message.
+    fn count(&self, message: Message<'_>) -> usize;
+    /// Sends a message to this server's subscribers.
+    fn deliver(&self, message: Message<'_>);
+    /// Sends messages to the subscribers on all nodes. The future resolves when the reachable nodes have them.
+    fn publish(&self, messages: &[Message<'_>]) -> BoxFuture<'static, ()>;
+    /// Answers a call that begins with [`RELAYED`]. `None` if it cannot be decoded.
+    fn answer(&self, call: &[u8]) -> Option<Vec<u8>>;
 }

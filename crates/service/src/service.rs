@@ -41,7 +41,7 @@ use crate::key_counts::KeyCounts;
 use crate::key_counts::summary::Summaries;
 use crate::limits::Watches;
 use crate::maxmemory::MaxMemory;
-use crate::message::Message;
+use crate::message::Subscribers;
 use crate::pool::Pool;
 use crate::scripts::Scripts;
 use crate::store::{DbRef, Node, ScopedNamespace, Store, is_system};
@@ -100,9 +100,6 @@ pub struct Service {
     caller: Caller,
 }
 
-/// Callback that delivers a pub/sub message to local subscribers.
-pub(crate) type Listener = Box<dyn Fn(Message<'_>) + Send + Sync>;
-
 pub(crate) struct Inner {
     pub(crate) store: Store,
     pub(crate) parts: Parts,
@@ -127,8 +124,8 @@ pub(crate) struct Inner {
     max_memory: MaxMemory,
     scripts: Scripts,
     pub(crate) forwarding: Forwarding,
-    /// Receives the messages that clients of other nodes publish.
-    pub(crate) listener: OnceLock<Listener>,
+    /// Set if the server has a front end for pub/sub.
+    pub(crate) subscribers: OnceLock<Box<dyn Subscribers>>,
     pub(crate) watches: Watches,
     pub(crate) watch_index: WatchIndex,
     access: Access,
@@ -168,8 +165,12 @@ impl Core {
 
     /// Creates the core of a standalone server.
     pub fn new(db: Db, parts: Parts) -> Self {
-        let default = db.default_namespace();
-        Self::of(Store::Local { db, default }, parts)
+        let store = Store::Local {
+            default: db.default_namespace(),
+            db,
+            last_sync: Arc::default(),
+        };
+        Self::of(store, parts)
     }
 
     /// Creates the core of a cluster node.
@@ -200,7 +201,7 @@ impl Core {
             max_memory: MaxMemory::default(),
             scripts: Scripts::default(),
             forwarding: Forwarding::default(),
-            listener: OnceLock::new(),
+            subscribers: OnceLock::new(),
             watches: Watches::new(parts.limits.watches),
             watch_index: WatchIndex::default(),
             access: Access::new(parts.access.clone()),
@@ -229,6 +230,15 @@ impl Core {
     /// The engine's stats.
     pub fn engine_stats(&self) -> Stats {
         self.engine().stats()
+    }
+
+    /// A version that the changefeed has or is about to have. It covers all acknowledged `sync` writes.
+    pub fn durable_version(&self) -> u64 {
+        let published = self.engine().last_seqno().0;
+        match &self.inner.store {
+            Store::Local { last_sync, .. } => published.min(last_sync.load(Ordering::Acquire)),
+            Store::Node(_) => published,
+        }
     }
 
     /// Whether the server is a node of a cluster.

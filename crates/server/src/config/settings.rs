@@ -142,6 +142,13 @@ settings! {
     "advertise_resp" "FIRN_ADVERTISE_RESP" "--advertise-resp" "ADDR" ""
         "RESP address to advertise for clients. Default: resp."
         advertise_resp optional_address;
+    "sentinel_name" "FIRN_SENTINEL_NAME" "--sentinel-name" "NAME" "mymaster"
+        "Master name that Redis Sentinel clients ask for. In a cluster, set the same name on every node."
+        sentinel_name word;
+    "resp_replica_role" "FIRN_RESP_REPLICA_ROLE" "--resp-replica-role" "BOOL" "false"
+        "Makes a follower tell Redis clients that it is a replica, for Sentinel clients that read from replicas and \
+         verify their role. It still accepts writes."
+        resp_replica_role boolean;
     "peer_cert" "FIRN_PEER_CERT" "--peer-cert" "FILE" ""
         "Certificate (PEM) that identifies this node to its peers. Without it, peer connections are limited to \
          loopback unless insecure is set. Reloaded on SIGHUP, with peer_key and peer_ca."
@@ -382,6 +389,12 @@ kinds! {
             text => super::address::read(text).map(Some),
         },
         |address| address.clone().unwrap_or_default();
+    word String,
+        |text| match !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic()) {
+            true => Ok(text.into()),
+            false => Err(format!("{text:?} is not a name: use printable ASCII without spaces")),
+        },
+        String::clone;
     optional_text Option<String>,
         |text| Ok((!text.is_empty()).then(|| text.into())),
         |text| text.clone().unwrap_or_default();

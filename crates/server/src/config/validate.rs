@@ -78,7 +78,6 @@ impl Config {
             ("cluster_id", self.cluster_id.is_some()),
             ("advertise_peer", self.advertise_peer.is_some()),
             ("advertise_http", self.advertise_http.is_some()),
-            ("advertise_resp", self.advertise_resp.is_some()),
             ("peer_cert", self.peer_cert.is_some()),
             ("tls_ca", self.tls_ca.is_some()),
         ] {

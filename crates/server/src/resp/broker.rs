@@ -18,6 +18,14 @@ use crate::resp::clients::{Client, ClientMessage};
 pub(super) type Subscribers = BTreeMap<u64, Arc<Client>>;
 pub(super) type Names = BTreeMap<Vec<u8>, Subscribers>;
 
+/// The kind of a subscription. The numbers are part of the calls between nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Channels = 0,
+    Patterns = 1,
+    Shards = 2,
+}
+
 /// The subscribers of each channel and pattern.
 #[derive(Debug, Default)]
 pub struct Broker {
@@ -44,8 +52,17 @@ impl Subscriptions {
 }
 
 impl Broker {
-    /// Sends a message and returns the number of receivers.
-    pub fn publish(&self, message: Message<'_>) -> usize {
+    pub(super) fn names(&self, kind: Kind) -> &RwLock<Names> {
+        match kind {
+            Kind::Channels => &self.channels,
+            Kind::Patterns => &self.patterns,
+            Kind::Shards => &self.shards,
+        }
+    }
+
+    /// Calls `visit` with each group of subscribers that a message is for, and the elements of their push. Returns the
+    /// number of subscribers.
+    fn route(&self, message: Message<'_>, visit: impl Fn(&Subscribers, &[&[u8]])) -> usize {
         let Message { channel, text, .. } = message;
         let names = match message.is_sharded {
             true => &self.shards,
@@ -53,19 +70,43 @@ impl Broker {
         };
         let mut receivers = 0;
         if let Some(listeners) = names.read().get(channel) {
-            let encoded = Encoded::of(&[message.kind().as_bytes(), channel, text]);
-            receivers += encoded.send(listeners);
+            visit(listeners, &[message.kind().as_bytes(), channel, text]);
+            receivers += listeners.len();
         }
         if message.is_sharded {
             return receivers;
         }
         for (pattern, listeners) in &*self.patterns.read() {
             if glob::matches(pattern, channel) {
-                let encoded = Encoded::of(&[b"pmessage", pattern, channel, text]);
-                receivers += encoded.send(listeners);
+                visit(listeners, &[b"pmessage", pattern, channel, text]);
+                receivers += listeners.len();
             }
         }
         receivers
+    }
+
+    /// Sends a message and returns the number of receivers.
+    pub fn publish(&self, message: Message<'_>) -> usize {
+        self.route(message, |listeners, parts| {
+            Encoded::of(parts).send(listeners)
+        })
+    }
+
+    /// The number of subscribers that would receive a message.
+    pub fn count(&self, message: Message<'_>) -> usize {
+        self.route(message, |_, _| {})
+    }
+
+    /// The number of subscribers of one channel or pattern.
+    pub(crate) fn subscribers(&self, kind: Kind, name: &[u8]) -> usize {
+        self.names(kind).read().get(name).map_or(0, BTreeMap::len)
+    }
+
+    /// The channels or patterns that have subscribers and match `pattern`.
+    pub(crate) fn list(&self, kind: Kind, pattern: Option<&[u8]>) -> BTreeSet<Vec<u8>> {
+        let is_match = |name: &&Vec<u8>| pattern.is_none_or(|p| glob::matches(p, name));
+        let names = self.names(kind).read();
+        names.keys().filter(is_match).cloned().collect()
     }
 
     /// The numbers of channels and of patterns that have subscribers.
@@ -118,12 +159,11 @@ impl Encoded {
         }))
     }
 
-    /// Queues the message for each subscriber, and returns their number.
-    fn send(&self, listeners: &Subscribers) -> usize {
+    /// Queues the message for each subscriber.
+    fn send(&self, listeners: &Subscribers) {
         for client in listeners.values() {
             let encoded = &self.0[usize::from(client.is_v3())];
             client.push(ClientMessage::Message(encoded.clone()), encoded.len());
         }
-        listeners.len()
     }
 }

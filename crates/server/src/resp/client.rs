@@ -18,6 +18,7 @@ use crate::resp::session::{
     CommandError, NOT_AN_INTEGER, ReplyMode, SYNTAX, Session, command_error, command_error_with,
 };
 use crate::resp::shared::Shared;
+use crate::resp::view::reported_master;
 
 type CommandResult = Result<(), CommandError>;
 
@@ -198,7 +199,8 @@ pub(crate) fn hello(s: &mut Session, args: Args<'_>) -> CommandResult {
     s.out.bulk(b"id");
     s.out.int(id);
     field(s, "mode", "standalone");
-    field(s, "role", "master");
+    let master = reported_master(&s.shared, &s.client);
+    field(s, "role", master.map_or("master", |_| "replica"));
     s.out.bulk(b"modules");
     s.out.array(0);
     field(s, "firn_version", env!("CARGO_PKG_VERSION"));

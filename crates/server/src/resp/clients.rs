@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use firn_service::redis::reply::Proto;
 use parking_lot::Mutex;
-use tokio::sync::mpsc::UnboundedSender;
+use tokio::sync::mpsc::{Sender, UnboundedSender};
 
 use crate::resp::invalidation::Invalidation;
 
@@ -23,6 +23,8 @@ pub enum ClientMessage {
     Message(bytes::Bytes),
     /// An invalidation for the client's cache.
     Changed(Invalidation),
+    /// Drop this once the messages before it are sent, or if the client does not read them.
+    Receipt(Sender<()>),
     /// The server is shutting down: finish the pending commands, then close.
     Drain,
     /// Close at once.
@@ -69,6 +71,7 @@ pub struct Client {
     shards: AtomicUsize,
     is_blocked: AtomicBool,
     is_paused: AtomicBool,
+    is_idle: AtomicBool,
     is_monitor: AtomicBool,
     /// Client ID of the redirect target of invalidations: 0 for this connection, -1 if tracking is off.
     tracking: AtomicI64,
@@ -104,6 +107,7 @@ impl Client {
             shards: AtomicUsize::new(0),
             is_blocked: AtomicBool::new(false),
             is_paused: AtomicBool::new(false),
+            is_idle: AtomicBool::new(false),
             is_monitor: AtomicBool::new(false),
             tracking: AtomicI64::new(-1),
             input: AtomicUsize::new(0),
@@ -142,6 +146,27 @@ impl Client {
     /// Subtracts from the count of queued bytes.
     pub fn dequeue_bytes(&self, bytes: usize) {
         self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
+    }
+
+    /// The bytes of this state and of the queued messages.
+    pub fn memory_bytes(&self) -> usize {
+        size_of::<Self>() + self.queued_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Whether messages are queued.
+    pub fn has_messages(&self) -> bool {
+        self.queued_bytes.load(Ordering::Relaxed) > 0
+    }
+
+    /// Records whether the connection has no command to run, so that it sends a message at once.
+    #[inline]
+    pub fn record_idle(&self, is_idle: bool) {
+        self.is_idle.store(is_idle, Ordering::Relaxed);
+    }
+
+    /// Whether the connection has no command to run.
+    pub fn is_idle(&self) -> bool {
+        self.is_idle.load(Ordering::Relaxed)
     }
 
     /// The connection name.

@@ -9,6 +9,7 @@
 //! A command that waited runs again only after `Socket::ensure_connected`, so that a disconnected client consumes no
 //! element. Messages are sent only after [`Session::check_login`].
 
+mod caching;
 mod executor;
 mod pool;
 
@@ -246,6 +247,7 @@ pub(crate) async fn serve_connection(
         timeouts,
         input_buffer,
         messages: Vec::new(),
+        receipts: Vec::new(),
         shutting_down: false,
         unblock: None,
     };
@@ -266,7 +268,14 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
                 Next::Input | Next::Flush | Next::Close => {
                     connection.session.settle().await;
                     connection.session.acked();
-                    connection.session.invalidate_written_keys();
+                    if let Some(answers) = connection.session.relayed.take() {
+                        answers.collect(None).await;
+                    }
+                    if connection.session.shared.trackers.any() {
+                        Box::pin(caching::before_replies(&mut connection.session, socket)).await?;
+                    } else {
+                        connection.session.writes = Default::default();
+                    }
                     if !connection.session.out.bytes.is_empty() {
                         // Let other ready connections run first, so that their replies are sent together. A client
                         // process with many connections is then woken once instead of once per reply.
@@ -274,6 +283,8 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
                     }
                     if next == Next::Flush && !connection.session.closing {
                         socket.write(&mut connection.session).await?;
+                        socket.client.record_idle(false);
+                        socket.receipts.clear();
                         next = connection.run();
                         continue;
                     }
@@ -285,20 +296,28 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
                     let (stale, at_least) = connection.session.read_point();
                     let service = connection.session.service().clone();
                     let point = service.read_barrier(stale, at_least).await;
-                    connection.session.barrier_done(point);
+                    let session = &mut connection.session;
+                    session.barrier_done(point);
+                    if session.tracking.is_some() && session.executed.is_none() {
+                        Box::pin(caching::before_commands(session, socket)).await?;
+                    }
                 }
                 Next::Wait(Wait::Outcome) => executor::run(&mut connection.session, socket).await?,
                 Next::Wait(Wait::Reservation) => connection.session.admit_plain().await,
                 Next::Wait(Wait::FrontEnd) => {
                     connection.session.settle().await;
+                    connection.session.wait_for_answers().await;
+                    if connection.session.writes.delay_command {
+                        connection.session.acked();
+                        Box::pin(caching::after_writes(&mut connection.session, socket)).await?;
+                    }
                     if let Some((credentials, from)) = connection.session.take_login() {
                         let core = connection.session.shared.core.clone();
                         let outcome = core.login(&from, &credentials).await;
                         connection.session.set_login_result(outcome);
                     }
                     if let Some(pause) = connection.session.paused.take() {
-                        connection.session.acked();
-                        socket.write(&mut connection.session).await?;
+                        socket.write_before_waiting(&mut connection.session).await?;
                         socket.client.record_paused(true);
                         let waited = socket.wait(pause, &mut connection.session).await;
                         socket.client.record_paused(false);
@@ -311,8 +330,7 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
                         }
                     }
                     if let Some((delay, reply)) = connection.session.delay.take() {
-                        connection.session.acked();
-                        socket.write(&mut connection.session).await?;
+                        socket.write_before_waiting(&mut connection.session).await?;
                         socket.wait(delay, &mut connection.session).await?;
                         connection.session.finish_wait(reply);
                         connection.has_request = false;
@@ -368,6 +386,9 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
             _ => {}
         }
         connection.session.received();
+        if connection.session.tracking.is_some() {
+            Box::pin(caching::before_commands(&mut connection.session, socket)).await?;
+        }
     }
 }
 
@@ -389,6 +410,8 @@ struct Socket {
     input_buffer: InputBuffer,
     /// Pushed messages that have not been sent yet.
     messages: Vec<bytes::Bytes>,
+    /// Dropped once those messages are sent, or cannot be sent now.
+    receipts: Vec<mpsc::Sender<()>>,
     /// The server is shutting down: close once no commands are pending.
     shutting_down: bool,
     /// Set by `CLIENT UNBLOCK`. The flag says whether to reply with an error.
@@ -425,6 +448,7 @@ impl Socket {
                         self.messages.push(message.into());
                     }
                 }
+                Some(ClientMessage::Receipt(receipt)) => self.receipts.push(receipt),
                 // This message only wakes the task, which then checks whether users have changed.
                 Some(ClientMessage::CheckLogin) => {}
                 Some(ClientMessage::Drain) => self.shutting_down = true,
@@ -439,12 +463,14 @@ impl Socket {
     async fn read(&mut self, buffer: &mut Vec<u8>, session: &mut Session) -> io::Result<usize> {
         let idle = self.timeouts.idle;
         let mut timer = (!idle.is_zero()).then(|| Box::pin(tokio::time::sleep(idle)));
+        self.client.record_idle(true);
         while session.check_login() {
             let read = poll_fn(|cx| {
                 self.poll_mailbox(cx)?;
                 if !self.messages.is_empty() {
                     return Poll::Ready(Ok(None));
                 }
+                self.receipts.clear();
                 if !self.input_buffer.is_empty() {
                     let before = buffer.len();
                     let spare_capacity = buffer.capacity() - before;
@@ -468,6 +494,7 @@ impl Socket {
             });
             match read.await? {
                 Some(read) => {
+                    self.client.record_idle(false);
                     self.counters.lock().traffic.input_bytes += read as u64;
                     return Ok(read);
                 }
@@ -489,6 +516,15 @@ impl Socket {
         session.out.bytes.clear();
         session.release_replies();
         self.send_messages(session).await
+    }
+
+    /// Writes the replies to earlier commands, whose writes are acknowledged, before a command waits for long.
+    async fn write_before_waiting(&mut self, session: &mut Session) -> io::Result<()> {
+        session.acked();
+        if session.writes.any && session.shared.trackers.any() {
+            Box::pin(caching::after_writes(session, self)).await?;
+        }
+        self.write(session).await
     }
 
     async fn send_messages(&mut self, session: &mut Session) -> io::Result<()> {
@@ -518,6 +554,7 @@ impl Socket {
                     return Poll::Ready(written);
                 }
                 self.poll_mailbox(cx)?;
+                self.receipts.clear();
                 loop {
                     if is_stuck
                         && may_read_ahead
@@ -600,6 +637,8 @@ impl Socket {
     /// could discard the last reply.
     async fn close(&mut self) -> io::Result<()> {
         use tokio::io::AsyncWriteExt as _;
+        // A client whose invalidations are redirected here must learn that they no longer arrive.
+        self.inbox.close();
         let drain_input = async {
             self.stream.shutdown().await?;
             let mut rest = [0; 1024];

@@ -24,6 +24,7 @@ const GROUPS: &[(&str, &str)] = &[
     ("server", "Server"),
     ("pubsub", "Pub/sub"),
     ("cluster", "Cluster"),
+    ("sentinel", "Sentinel"),
     ("firn", "FirnDB extensions"),
 ];
 

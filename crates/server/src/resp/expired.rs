@@ -2,7 +2,7 @@
 //!
 //! Expiry causes no write: reads skip an expired value, and compaction removes it. While the notification is enabled,
 //! each server collects expiry times from the changefeed, for writes of all clients and protocols, and publishes the
-//! event when a key is due. Keys that expire while it is disabled cause no event.
+//! event to its own subscribers when a key is due. Keys that expire while it is disabled cause no event.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -120,13 +120,13 @@ impl scan::Sink for ExistingKeys {
 
 /// Whether the notification is enabled, or a `BCAST` client needs invalidations for expired keys.
 fn is_wanted(shared: &Shared) -> bool {
-    shared.notify() & notify::EXPIRED != 0 || shared.trackers.has_prefixes()
+    shared.notifications.enabled() & notify::EXPIRED != 0 || shared.trackers.has_prefixes()
 }
 
 async fn begin(shared: &Shared) -> Result<Feed<Expiries>> {
     let service = shared.core.serve(Caller::UNRESTRICTED);
     // Start at the version at which the notification was enabled: keys written since may already have expired.
-    let from = shared.expired_from.swap(0, Ordering::Relaxed);
+    let from = shared.notifications.expired_from.swap(0, Ordering::Relaxed);
     let query = WatchQuery {
         from: (from > 0).then_some(from),
         ..WatchQuery::default()
@@ -153,29 +153,55 @@ async fn begin(shared: &Shared) -> Result<Feed<Expiries>> {
     Ok(feed)
 }
 
+/// Tells this server's clients that a key has expired. Every other node finds that out by itself.
+fn report(shared: &Shared, (db, key): Key) {
+    shared.trackers.expired(&key);
+    let event = Event {
+        db,
+        class: notify::EXPIRED,
+        name: "expired".into(),
+        key,
+    };
+    shared.messages_of(&event, |message| {
+        shared.broker.publish(message);
+    });
+}
+
 /// Follows the changefeed and publishes expirations while they are needed.
 async fn follow(shared: &Shared, mut feed: Feed<Expiries>) -> Result<()> {
+    let core = &shared.core;
     while is_wanted(shared) {
-        let core = shared.core.clone();
+        // This feed has those versions, and a later one must not report their keys again.
+        shared
+            .notifications
+            .expired_from
+            .store(0, Ordering::Relaxed);
+        let now_ms = core.time_ms();
+        let mut is_due = feed.sink.due.first().is_some_and(|(at, _)| *at <= now_ms);
+        // A node that lags must not report a key whose expiry was postponed.
+        if is_due && core.read_barrier(false, None).await.is_err() {
+            is_due = false;
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        let newest = core.engine().last_seqno().0;
         feed.sink.bytes = 0;
-        feed = shared
-            .core
-            .serve(Caller::UNRESTRICTED)
-            .blocking(move || feed.fill(CHUNK_BYTES).map(|_| feed))
-            .await?;
-        let due = feed.sink.take(core.clock().unix_ms());
-        due.iter().for_each(|(_, key)| shared.trackers.expired(key));
-        let is_enabled = shared.notify() & notify::EXPIRED != 0;
-        let due = due.into_iter().filter(|_| is_enabled);
-        let events = due.map(|(db, key)| Event {
-            db,
-            class: notify::EXPIRED,
-            name: "expired".into(),
-            key,
-        });
-        shared.publish_events(&events.collect::<Vec<_>>());
+        let fill = move || {
+            feed.fill(CHUNK_BYTES)
+                .map(|is_caught_up| (feed, is_caught_up))
+        };
+        let is_caught_up;
+        (feed, is_caught_up) = core.blocking(fill).await?;
+        if is_due && (is_caught_up || feed.progress() >= newest) {
+            feed.sink
+                .take(now_ms)
+                .into_iter()
+                .for_each(|key| report(shared, key));
+        }
+        if !is_caught_up {
+            continue;
+        }
         let next = feed.sink.due.first().map_or(u64::MAX, |(at, _)| *at);
-        let delay = Duration::from_millis(next.saturating_sub(core.clock().unix_ms()).max(1));
+        let delay = Duration::from_millis(next.saturating_sub(core.time_ms()).max(1));
         tokio::select! {
             () = feed.changed() => {}
             () = tokio::time::sleep(delay.min(POLL_INTERVAL)) => {}

@@ -1,5 +1,6 @@
 //! Invalidation messages for client-side caching.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use firn_service::redis::recent_writes::RecentWrites;
@@ -70,6 +71,8 @@ impl Invalidation {
         if let Some(recent_writes) = &self.recent_writes {
             keys.retain(|(_, version)| !recent_writes.has(*version));
         }
+        let mut listed = HashSet::new();
+        let keys: Vec<_> = keys.iter().filter(|(key, _)| listed.insert(key)).collect();
         out.array(keys.len());
         keys.iter().for_each(|(key, _)| out.bulk(key));
         (!keys.is_empty()).then_some(out.bytes)

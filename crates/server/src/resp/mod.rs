@@ -11,7 +11,9 @@
 //! | [`shared`] | state shared by all connections |
 //! | [`stats`] | the counters of `INFO` |
 //! | [`clients`], [`broker`] | connected clients, and the pub/sub broker |
-//! | `expired` | the `expired` keyspace notification |
+//! | [`notifications`], `expired` | which keyspace notifications are sent; the `expired` notification |
+//! | [`relay`], `relayed` | pub/sub between nodes: the sending and the receiving side |
+//! | `view`, `sentinel` | the nodes as clients see them; `SENTINEL` |
 //! | `auth` | client certificates and channel permissions |
 //! | [`queue`] | the commands queued by `MULTI` |
 //! | `txn`, [`client`], `pubsub`, `commands`, `topology`, `acl` | connection and server commands |
@@ -41,10 +43,14 @@ pub mod docgen;
 mod expired;
 pub mod invalidation;
 pub mod monitor;
+pub mod notifications;
 pub mod parse;
 pub mod pause;
 mod pubsub;
 pub mod queue;
+pub mod relay;
+mod relayed;
+mod sentinel;
 pub mod session;
 pub mod shared;
 pub mod stats;
@@ -52,6 +58,7 @@ pub mod table;
 mod topology;
 pub mod tracking;
 mod txn;
+mod view;
 mod watchdog;
 
 use std::sync::Arc;
@@ -100,15 +107,15 @@ impl RespFrontend {
     ) -> Self {
         let port = listener.local_addr().map_or(0, |address| address.port());
         let names = COMMANDS.rows.iter().map(|command| command.name).collect();
-        let mut shared = Shared::new(backend, metrics, entropy, port, names);
-        shared.max_clients = config.connections;
-        let shared = Arc::new(shared);
-        let weak = Arc::downgrade(&shared);
-        shared.core.on_message(move |message| {
-            if let Some(shared) = weak.upgrade() {
-                shared.broker.publish(message);
-            }
-        });
+        let shared = Arc::new(Shared::new(
+            backend,
+            metrics,
+            entropy,
+            (config, port),
+            names,
+        ));
+        let receiver = relayed::Receiver(Arc::downgrade(&shared));
+        shared.core.set_subscribers(receiver);
         Self {
             listener,
             shared,
@@ -141,6 +148,7 @@ impl RespFrontend {
             |beat: &Heartbeat| start_worker(&shared, timeouts, &handshake, &phase, beat.clone());
         tokio::spawn(watch_user_changes(Arc::clone(&shared), phase.clone()));
         tokio::spawn(sample_stats(Arc::clone(&shared), phase.clone()));
+        tokio::spawn(sentinel::announce(Arc::clone(&shared), phase.clone()));
         tokio::spawn(expired::run(Arc::clone(&shared), phase.clone()));
         tokio::spawn(tracking::follow::run(Arc::clone(&shared), phase.clone()));
         let workers: Vec<_> = heartbeats.iter().map(worker).collect();

@@ -1,16 +1,18 @@
-//! Pub/sub commands, such as `SUBSCRIBE`, `PSUBSCRIBE` and `PUBLISH`.
+//! Pub/sub commands, such as `SUBSCRIBE`, `PSUBSCRIBE` and `PUBLISH`. In a cluster they cover all nodes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use firn_service::message::Message;
-use firn_service::redis::glob;
-use parking_lot::RwLock;
+use firn_service::message::{FAILOVER_CHANNEL, Message, RESERVED_CHANNEL};
+use firn_service::redis::event::Event;
+use firn_service::redis::reply::ReplyBuffer;
+use firn_service::redis::{CommandRequest, CommandResponse};
 
 use crate::resp::auth::may_use;
-use crate::resp::broker::{Broker, Names, Subscriptions, remove};
+use crate::resp::broker::{Kind, Subscriptions, remove};
 use crate::resp::clients::ClientMessage;
 use crate::resp::parse::Args;
+use crate::resp::relay::wire::{self, Item, Messages};
 use crate::resp::session::{
     CommandError, Session, bad_subcommand, command_error, command_error_with,
 };
@@ -20,14 +22,6 @@ type CommandResult = Result<(), CommandError>;
 
 /// Maximum number of subscriptions of each kind per connection.
 const MAX_SUBSCRIPTIONS: usize = 100_000;
-
-/// The kind of a subscription.
-#[derive(Clone, Copy, Debug)]
-enum Kind {
-    Channels,
-    Patterns,
-    Shards,
-}
 
 impl Kind {
     /// The names of the subscribe and unsubscribe confirmations.
@@ -44,14 +38,6 @@ impl Kind {
             Self::Channels => &mut subscriptions.channels,
             Self::Patterns => &mut subscriptions.patterns,
             Self::Shards => &mut subscriptions.shards,
-        }
-    }
-
-    fn broker_names(self, broker: &Broker) -> &RwLock<Names> {
-        match self {
-            Self::Channels => &broker.channels,
-            Self::Patterns => &broker.patterns,
-            Self::Shards => &broker.shards,
         }
     }
 }
@@ -84,7 +70,7 @@ fn add_subscriptions(s: &mut Session, args: Args<'_>, kind: Kind) -> CommandResu
             .client_names(&mut s.subscriptions)
             .insert(name.to_vec())
         {
-            let mut all = kind.broker_names(&s.shared.broker).write();
+            let mut all = s.shared.broker.names(kind).write();
             let listeners = all.entry(name.to_vec()).or_default();
             listeners.insert(s.client.id, Arc::clone(&s.client));
         }
@@ -108,7 +94,7 @@ fn remove_subscriptions(s: &mut Session, args: Args<'_>, kind: Kind) -> CommandR
     }
     for name in names {
         if kind.client_names(&mut s.subscriptions).remove(&name) {
-            let mut all = kind.broker_names(&s.shared.broker).write();
+            let mut all = s.shared.broker.names(kind).write();
             remove(&mut all, &name, s.client.id);
         }
         confirm(s, kind, confirmation, Some(&name));
@@ -152,47 +138,93 @@ pub(crate) fn leave_all(s: &mut Session) {
     s.client.record_subscriptions(0, 0, 0);
 }
 
-fn publish_as(s: &mut Session, args: Args<'_>, is_sharded: bool) -> CommandResult {
-    let message = Message {
+/// The message in the arguments of `PUBLISH` or `SPUBLISH`.
+fn message_of(args: Args<'_>) -> Message<'_> {
+    Message {
         channel: args.get(1),
         text: args.get(2),
-        is_sharded,
+        is_sharded: args.get(0).eq_ignore_ascii_case(b"spublish"),
+    }
+}
+
+/// `PUBLISH` and `SPUBLISH`. A subscriber must see the writes that the client made before it published.
+pub(crate) fn publish(s: &mut Session, args: Args<'_>) -> CommandResult {
+    let message = message_of(args);
+    if message.channel == FAILOVER_CHANNEL {
+        return Err(command_error(RESERVED_CHANNEL));
+    }
+    let mut receivers = [0];
+    if s.shared.relay.is_some() {
+        if !s.is_in_exec {
+            s.start_publishing(args);
+            return Ok(());
+        }
+        let Some(answers) = s.take_answers() else {
+            s.need_acked()?;
+            s.acked();
+            let mut messages = Messages::default();
+            messages.push(message);
+            return Err(s.ask_nodes(messages.into(), None));
+        };
+        wire::add_counts(&mut receivers, &answers);
+    }
+    receivers[0] += if s.is_acked() && !s.has_events() {
+        s.shared.broker.publish(message)
+    } else {
+        s.add_events(vec![Event::of_message(message)]);
+        s.shared.broker.count(message)
     };
-    let receivers = s.shared.broker.publish(message);
-    s.service().broadcast_message(message);
-    s.out.count(receivers);
+    s.out.count(receivers[0]);
     Ok(())
 }
 
-pub(crate) fn publish(s: &mut Session, args: Args<'_>) -> CommandResult {
-    publish_as(s, args, false)
+/// Runs a pipeline of `PUBLISH` and `SPUBLISH` commands on a cluster node.
+pub(crate) async fn publish_all(shared: &Shared, request: &CommandRequest) -> CommandResponse {
+    let (mut messages, mut receivers) = (Messages::default(), Vec::new());
+    for message in request.commands.rows().map(|(_, args)| message_of(args)) {
+        messages.push(message);
+        receivers.push(shared.broker.publish(message));
+    }
+    if let Some(relay) = &shared.relay {
+        let answers = relay.send(messages.into()).collect(None).await;
+        wire::add_counts(&mut receivers, &answers);
+    }
+    let (mut out, mut ends) = (ReplyBuffer::new(), Vec::new());
+    for count in receivers {
+        out.count(count);
+        ends.push(out.bytes.len());
+    }
+    CommandResponse {
+        reply: out.bytes,
+        ends,
+        db: request.db,
+        ..CommandResponse::default()
+    }
 }
 
-pub(crate) fn spublish(s: &mut Session, args: Args<'_>) -> CommandResult {
-    publish_as(s, args, true)
+/// The channels or patterns that match `pattern` and have subscribers on any node.
+fn names_in_cluster(
+    s: &mut Session,
+    kind: Kind,
+    pattern: Option<&[u8]>,
+) -> Result<BTreeSet<Vec<u8>>, CommandError> {
+    let answers = s.answers_to(|| Item::list(kind, pattern), None)?;
+    let mut names = s.shared.broker.list(kind, pattern);
+    let others = answers
+        .iter()
+        .filter_map(|answer| wire::decode_names(answer));
+    names.extend(others.flatten().map(<[u8]>::to_vec));
+    Ok(names)
 }
 
 fn list_channels(s: &mut Session, args: Args<'_>, kind: Kind) -> CommandResult {
     if args.len() > 3 {
         return Err(bad_subcommand("PUBSUB", args));
     }
-    let pattern = (args.len() > 2).then(|| args.get(2));
-    let shared = Arc::clone(&s.shared);
-    let (channels, caller) = (
-        kind.broker_names(&shared.broker).read(),
-        s.service().caller().clone(),
-    );
-    let matching = || {
-        let names = channels.keys();
-        let matches_pattern = move |name: &&Vec<u8>| pattern.is_none_or(|p| glob::matches(p, name));
-        names
-            .filter(matches_pattern)
-            .filter(|name| may_use(&caller, name, false))
-    };
-    s.out.array(matching().count());
-    for name in matching() {
-        s.out.bulk(name);
-    }
+    let mut names = names_in_cluster(s, kind, (args.len() > 2).then(|| args.get(2)))?;
+    names.retain(|name| may_use(s.service().caller(), name, false));
+    s.out.array(names.len());
+    names.iter().for_each(|name| s.out.bulk(name));
     Ok(())
 }
 
@@ -204,29 +236,30 @@ pub(crate) fn shardchannels(s: &mut Session, args: Args<'_>) -> CommandResult {
     list_channels(s, args, Kind::Shards)
 }
 
-fn count_subscribers(s: &mut Session, args: Args<'_>, kind: Kind) {
-    let shared = Arc::clone(&s.shared);
-    let channels = kind.broker_names(&shared.broker).read();
+fn count_subscribers(s: &mut Session, args: Args<'_>, kind: Kind) -> CommandResult {
     let names = args.from(2);
+    let answers = s.answers_to(|| Item::count(kind, names.iter()), None)?;
+    let local = |name| s.shared.broker.subscribers(kind, name);
+    let mut counts: Vec<_> = names.iter().map(local).collect();
+    wire::add_counts(&mut counts, &answers);
     s.out.array(2 * names.len());
-    for name in names.iter() {
+    for (name, count) in names.iter().zip(counts) {
         s.out.bulk(name);
-        s.out.count(channels.get(name).map_or(0, BTreeMap::len));
+        s.out.count(count);
     }
+    Ok(())
 }
 
 pub(crate) fn numsub(s: &mut Session, args: Args<'_>) -> CommandResult {
-    count_subscribers(s, args, Kind::Channels);
-    Ok(())
+    count_subscribers(s, args, Kind::Channels)
 }
 
 pub(crate) fn shardnumsub(s: &mut Session, args: Args<'_>) -> CommandResult {
-    count_subscribers(s, args, Kind::Shards);
-    Ok(())
+    count_subscribers(s, args, Kind::Shards)
 }
 
 pub(crate) fn numpat(s: &mut Session, _: Args<'_>) -> CommandResult {
-    let count = s.shared.broker.patterns.read().len();
+    let count = names_in_cluster(s, Kind::Patterns, None)?.len();
     s.out.count(count);
     Ok(())
 }

@@ -11,8 +11,10 @@
 //! A submission may return a ticket, and the connection waits for the last ticket before it sends any reply. If that
 //! ticket fails, every reply since the first unacknowledged write becomes an error.
 
+mod caching;
 mod caller;
 mod hooks;
+mod nodes;
 mod requests;
 
 use std::net::SocketAddr;
@@ -25,6 +27,7 @@ use firn_api::code::Code;
 use firn_service::access::{Credentials, rate_limit};
 use firn_service::error::Error;
 use firn_service::redis::context::CallStats;
+use firn_service::redis::event::{Event, notify};
 use firn_service::redis::prefetch::MAX_KEYS;
 use firn_service::redis::reply::Proto;
 use firn_service::redis::spec::ExecMode;
@@ -40,10 +43,11 @@ use crate::resp::command::{Allowed, Command, CommandHandler, Table};
 use crate::resp::monitor::redact;
 use crate::resp::parse::{Args, peek_get_keys};
 use crate::resp::queue::{Executed, Queue};
+use crate::resp::relay::{Answers, Question};
 use crate::resp::shared::Shared;
 use crate::resp::stats::ThreadCounters;
 use crate::resp::tracking::options::TrackingOptions;
-use crate::resp::tracking::table::Key;
+use crate::resp::tracking::writes::Writes;
 
 pub use firn_service::redis::error::{
     CommandError, CommandResult, NOT_AN_INTEGER, OUT_OF_MEMORY, SYNTAX, Wait, command_error,
@@ -144,8 +148,14 @@ pub struct Session {
     pub blocked: Option<Blocked>,
     /// The options of `CLIENT TRACKING`, if it is on.
     pub tracking: Option<TrackingOptions>,
-    /// The keys that this tracking client has written since its replies were last sent.
-    written_keys: Vec<Key>,
+    /// The writes whose invalidations must be sent before their replies.
+    pub(crate) writes: Writes,
+    /// What this tracking client's scripts have read, and is not tracked yet.
+    script_reads: Vec<Event>,
+    /// The current command's question to the other nodes.
+    question: Option<Question>,
+    /// The other nodes' answers to the last events, which must arrive before the replies are sent.
+    pub(crate) relayed: Option<Answers>,
     /// How long the current command must sleep because of `CLIENT PAUSE`.
     pub paused: Option<Duration>,
     /// How long `WAIT` sleeps, and its reply afterwards.
@@ -214,7 +224,10 @@ impl Session {
             login_result: None,
             blocked: None,
             tracking: None,
-            written_keys: Vec::new(),
+            writes: Writes::default(),
+            script_reads: Vec::new(),
+            question: None,
+            relayed: None,
             paused: None,
             delay: None,
         };
@@ -277,6 +290,9 @@ impl Session {
         let blind = command.is_some_and(|c| c.exec_mode == ExecMode::Blind) && self.queue.is_none();
         if !blind {
             self.flush_plain_writes()?;
+        }
+        if self.writes.concern_own_cache && self.must_invalidate_before(command) {
+            return Err(Wait::FrontEnd);
         }
         if args.size() > INLINE_WRITE_BYTES && !self.may_block {
             return Err(Wait::BlockingPool);
@@ -392,6 +408,7 @@ impl Session {
     ) {
         self.waiting_since = None;
         self.admitted = false;
+        self.question = None;
         if self.blocked.take().is_some() {
             self.client.record_blocked(false);
         }
@@ -453,10 +470,10 @@ impl Session {
             if elapsed.as_micros() >= u128::from(slow_log.threshold()) && is_run() {
                 slow_log.add(&self.shared, &self.client, args, failed, elapsed);
             }
+            if command.flags.writes && has_run && !failed {
+                self.record_writes(command, args);
+            }
             if self.tracking.is_some() {
-                if !failed && self.queue.is_none() {
-                    self.record_writes(command, args);
-                }
                 self.reset_caching_override(command);
             }
         }
@@ -672,8 +689,11 @@ impl Session {
     /// Publishes pending events. Call this once the writes that caused them are acknowledged.
     pub fn acked(&mut self) {
         if self.has_events() {
-            let events = self.take_events();
-            self.shared.publish_events(&events);
+            let mut events = self.take_events();
+            let reads = events.extract_if(.., |event| event.class == notify::READ);
+            self.script_reads.extend(reads);
+            // Each node answers in order, so the last answers cover the earlier ones.
+            self.relayed = self.shared.publish_events(&events).or(self.relayed.take());
         }
     }
 

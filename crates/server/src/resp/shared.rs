@@ -2,7 +2,7 @@
 //! of `CONFIG SET`.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -17,36 +17,21 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
 
 use crate::cluster::Cluster;
+use crate::config::Config;
 use crate::metrics::Metrics;
 use crate::resp::broker::Broker;
 use crate::resp::clients::Client;
 use crate::resp::monitor::{Monitors, redact};
+use crate::resp::notifications::Notifications;
 use crate::resp::parse::Args;
 use crate::resp::pause::Pause;
+use crate::resp::relay::{Answers, Relay, wire};
 use crate::resp::stats::{External, Stats};
 use crate::resp::tracking::table::Trackers;
 
 /// Maximum number of arguments in a slow log entry, and maximum bytes of each.
 const SLOW_ARGS: usize = 32;
 const SLOW_ARG_BYTES: usize = 128;
-
-/// The flags of `notify-keyspace-events`, by their letters.
-pub const NOTIFY: &[(u8, u32)] = &[
-    (b'K', notify::KEYSPACE),
-    (b'E', notify::KEYEVENT),
-    (b'g', notify::GENERIC),
-    (b'$', notify::STRING),
-    (b'l', 1 << 4),
-    (b's', 1 << 5),
-    (b'h', 1 << 6),
-    (b'z', 1 << 7),
-    (b'x', 1 << 8),
-    (b'e', 1 << 9),
-    (b't', 1 << 10),
-    (b'd', 1 << 11),
-    (b'm', 1 << 12),
-    (b'n', notify::NEW),
-];
 
 /// Parameters that `CONFIG SET` accepts but that have no effect here, with their initial values.
 const IGNORED_PARAMETERS: [(&str, &str); 4] = [
@@ -71,6 +56,16 @@ pub struct Shared {
     pub clients: Mutex<BTreeMap<u64, Arc<Client>>>,
     /// The pub/sub broker.
     pub broker: Broker,
+    /// The links to the other nodes, if the server is one of a cluster.
+    pub relay: Option<Relay>,
+    /// Which keyspace notifications are sent.
+    pub notifications: Arc<Notifications>,
+    /// The setting `sentinel_name`.
+    pub sentinel_name: String,
+    /// The setting `resp_replica_role`.
+    pub has_replica_role: bool,
+    /// The setting `advertise_resp`.
+    pub advertised: Option<String>,
     /// The clients in `MONITOR` mode.
     pub monitors: Monitors,
     /// The tracking table for client-side caching.
@@ -108,11 +103,6 @@ pub struct Shared {
     /// The names of the commands, indexed by their row in the command table.
     pub names: Vec<&'static str>,
     next_client: AtomicU64,
-    /// The first version written after `expired` notifications were enabled.
-    pub expired_from: AtomicU64,
-    notify: AtomicU32,
-    /// The flags as the client set them, even if they enable no notification.
-    requested_notify_flags: AtomicU32,
     counters: Vec<[OnceLock<Counter>; 2]>,
     /// Latency histograms of pipelines: by row for those of a single command type, and one for mixed pipelines.
     durations: Vec<OnceLock<Histogram>>,
@@ -125,7 +115,7 @@ impl Shared {
         (core, cluster): (Core, Option<Arc<Cluster>>),
         metrics: Arc<Metrics>,
         entropy: Arc<dyn Entropy>,
-        port: u16,
+        (config, port): (&Config, u16),
         names: Vec<&'static str>,
     ) -> Self {
         let limits = core.limits();
@@ -135,7 +125,17 @@ impl Shared {
         let run_id: String = (0..5)
             .map(|_| format!("{:08x}", entropy.next_u64() as u32))
             .collect();
+        let notifications = Arc::new(Notifications::new(core.clone()));
+        let relay = cluster.clone().map(|cluster| {
+            let dropped = metrics.dropped_messages.clone();
+            Relay::new(cluster, Arc::clone(&notifications), dropped)
+        });
         Self {
+            relay,
+            notifications,
+            sentinel_name: config.sentinel_name.clone(),
+            has_replica_role: config.resp_replica_role,
+            advertised: config.advertise_resp.clone(),
             dir: core.engine().dir().display().to_string(),
             core,
             cluster,
@@ -150,7 +150,7 @@ impl Shared {
             entropy,
             max_bulk,
             max_request,
-            max_clients: u64::MAX,
+            max_clients: config.connections,
             started: (monotonic, unix_ms),
             port,
             run_id,
@@ -164,9 +164,6 @@ impl Shared {
             running_saves: AtomicU64::new(0),
             has_save_failed: AtomicBool::new(false),
             next_client: AtomicU64::new(1),
-            expired_from: AtomicU64::new(0),
-            notify: AtomicU32::new(0),
-            requested_notify_flags: AtomicU32::new(0),
             counters: names.iter().map(|_| Default::default()).collect(),
             durations: names.iter().map(|_| OnceLock::new()).collect(),
             pipelines: OnceLock::new(),
@@ -217,6 +214,7 @@ impl Shared {
         External {
             rejected_connections: self.metrics.refused_connections.get(),
             expired: self.core.engine_stats().counters.expired_dropped,
+            dropped_messages: self.metrics.dropped_messages.get(),
             hits,
             misses,
         }
@@ -236,66 +234,32 @@ impl Shared {
 
     // ---- events ---------------------------------------------------------------------------------
 
-    /// The mask of enabled keyspace notifications.
-    #[inline]
-    pub fn notify(&self) -> u32 {
-        self.notify.load(Ordering::Relaxed)
-    }
-
-    /// Sets `notify-keyspace-events`. Returns `false` if `text` contains an unknown flag.
-    pub fn set_notify(&self, text: &[u8]) -> bool {
-        let mut flags = 0;
-        for letter in text {
-            match NOTIFY.iter().find(|(known, _)| known == letter) {
-                Some((_, flag)) => flags |= flag,
-                None if *letter == b'A' => flags |= notify::ALL,
-                None => return false,
+    /// Calls `send` with each message that an event causes.
+    pub fn messages_of(&self, event: &Event, mut send: impl FnMut(Message<'_>)) {
+        if let Some(message) = event.message() {
+            return send(message);
+        }
+        let enabled = self.notifications.enabled();
+        let mut send_if = |flag: u32, channel: &[u8], text: &[u8]| {
+            if enabled & flag != 0 && enabled & event.class != 0 {
+                send(Message {
+                    channel,
+                    text,
+                    is_sharded: false,
+                });
             }
-        }
-        self.requested_notify_flags.store(flags, Ordering::Relaxed);
-        // Without `K` or `E`, no notification is sent.
-        if flags & (notify::KEYSPACE | notify::KEYEVENT) == 0 {
-            flags = 0;
-        }
-        if flags & !self.notify() & notify::EXPIRED != 0 {
-            let next = self.core.engine_stats().last_seqno.0 + 1;
-            self.expired_from.store(next, Ordering::Relaxed);
-        }
-        self.notify.store(flags, Ordering::Relaxed);
-        true
+        };
+        let channel = [format!("__keyspace@{}__:", event.db).as_bytes(), &event.key].concat();
+        send_if(notify::KEYSPACE, &channel, event.name.as_bytes());
+        let channel = format!("__keyevent@{}__:{}", event.db, event.name);
+        send_if(notify::KEYEVENT, channel.as_bytes(), &event.key);
     }
 
-    /// The value of `notify-keyspace-events`, formatted as in Redis.
-    pub fn notify_text(&self) -> String {
-        let flags = self.requested_notify_flags.load(Ordering::Relaxed);
-        let mut text = String::new();
-        let all = flags & notify::ALL == notify::ALL;
-        if all {
-            text.push('A');
-        }
-        // Redis prints `K` and `E` after the classes of `A`.
-        let (channel_flags, classes) = NOTIFY.split_at(2);
-        for (letter, flag) in classes[..10]
-            .iter()
-            .chain(channel_flags)
-            .chain(&classes[10..])
-        {
-            if flags & flag != 0 && !(all && notify::ALL & flag != 0) {
-                text.push(char::from(*letter));
-            }
-        }
-        text
-    }
-
-    /// Delivers events to subscribers and monitors.
-    pub fn publish_events(&self, events: &[Event]) {
-        let flags = self.notify();
+    /// Delivers events to the subscribers on all nodes, and to this server's monitors. Returns the answers of the other
+    /// nodes, if anything was sent to them.
+    pub fn publish_events(&self, events: &[Event]) -> Option<Answers> {
+        let mut relayed = wire::Messages::default();
         for event in events {
-            if let Some(message) = event.message() {
-                self.broker.publish(message);
-                self.core.broadcast_message(message);
-                continue;
-            }
             if let Some(args) = event.command() {
                 let now = self.core.clock().unix_ms();
                 let args: ArgBuffer = args.collect();
@@ -303,23 +267,15 @@ impl Shared {
                     .broadcast(now, event.db, "lua", redact::script_args(args.args()));
                 continue;
             }
-            let publish_notification = |channel: &[u8], text: &[u8]| {
-                self.broker.publish(Message {
-                    channel,
-                    text,
-                    is_sharded: false,
-                });
-            };
-            if flags & notify::KEYSPACE != 0 {
-                let mut channel = format!("__keyspace@{}__:", event.db).into_bytes();
-                channel.extend_from_slice(&event.key);
-                publish_notification(&channel, event.name.as_bytes());
-            }
-            if flags & notify::KEYEVENT != 0 {
-                let channel = format!("__keyevent@{}__:{}", event.db, event.name);
-                publish_notification(channel.as_bytes(), &event.key);
-            }
+            self.messages_of(event, |message| {
+                self.broker.publish(message);
+                if self.relay.is_some() {
+                    relayed.push(message);
+                }
+            });
         }
+        let relay = self.relay.as_ref().filter(|_| !relayed.is_empty())?;
+        Some(relay.send(relayed.into()))
     }
 }
 

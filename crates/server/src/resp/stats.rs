@@ -203,6 +203,8 @@ pub struct External {
     pub rejected_connections: u64,
     /// Expired entries that compactions have dropped.
     pub expired: u64,
+    /// Pub/sub messages that another node may have missed.
+    pub dropped_messages: u64,
     /// Keys that the read-only commands of transactions and scripts found.
     pub hits: u64,
     /// Keys that they did not find.
@@ -289,6 +291,7 @@ impl Stats {
             rejected_connections: (now.rejected_connections)
                 .saturating_sub(before.rejected_connections),
             expired: now.expired.saturating_sub(before.expired),
+            dropped_messages: now.dropped_messages.saturating_sub(before.dropped_messages),
             hits: now.hits.saturating_sub(before.hits),
             misses: now.misses.saturating_sub(before.misses),
         }

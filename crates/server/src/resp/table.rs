@@ -10,7 +10,7 @@ use firn_service::redis::spec::{ExecMode, Flags, KeyAccess, Table};
 
 use crate::resp::command::{Channels, Command, CommandHandler};
 use crate::resp::commands::{self, command, config, info, latency, memory, persistence, slowlog};
-use crate::resp::{acl, client, pubsub, topology, tracking, txn};
+use crate::resp::{acl, client, pubsub, sentinel, topology, tracking, txn};
 
 macro_rules! commands {
     ($($name:literal $arity:literal $flags:literal $exec_mode:ident $($channels:ident)?
@@ -174,7 +174,7 @@ commands! {
     "latency|reset" -2 "admin noscript loading stale" Direct (0 0 0) "server" "2.8.13" "[event ...]"
         "Returns 0, because latency events are not recorded." commands::zero;
     "role" 1 "noscript loading stale fast" Direct (0 0 0) "server" "2.8.12" ""
-        "Returns the replication role, which is always master because every node accepts writes." topology::role;
+        "Returns the replication role, which by default is master because every node accepts writes." topology::role;
     "wait" 3 "noscript" Direct (0 0 0) "generic" "3.0.0" "numreplicas timeout"
         "Waits for replicas to have this connection's writes, or for the timeout, and returns their number." persistence::wait;
     "waitaof" 4 "noscript" BlockingPool (0 0 0) "generic" "7.2.0" "numlocal numreplicas timeout"
@@ -232,6 +232,28 @@ commands! {
     "cluster|nodes" 2 "loading stale" Direct (0 0 0) "cluster" "3.0.0" ""
         "Lists the nodes of the cluster." topology::nodes;
 
+    // Sentinel.
+    "sentinel" -2 "noscript loading stale" Container (0 0 0) "sentinel" "2.8.4" "subcommand"
+        "Commands with which Sentinel clients find a live node." commands::container;
+    "sentinel|get-master-addr-by-name" 3 "noscript loading stale" Direct (0 0 0) "sentinel" "2.8.4" "name"
+        "Returns the host and port of the node to use, or null without a quorum." sentinel::master_address;
+    "sentinel|master" 3 "noscript loading stale" Direct (0 0 0) "sentinel" "2.8.4" "name"
+        "Describes the node to use." sentinel::master;
+    "sentinel|masters" 2 "noscript loading stale" Direct (0 0 0) "sentinel" "2.8.4" ""
+        "Returns a list with the description of the node to use." sentinel::masters;
+    "sentinel|replicas" 3 "noscript loading stale" Direct (0 0 0) "sentinel" "5.0.0" "name"
+        "Describes the nodes other than the master." sentinel::replicas;
+    "sentinel|slaves" 3 "noscript loading stale" Direct (0 0 0) "sentinel" "2.8.0" "name"
+        "The older name of SENTINEL REPLICAS." sentinel::replicas;
+    "sentinel|sentinels" 3 "noscript loading stale" Direct (0 0 0) "sentinel" "2.8.4" "name"
+        "Describes the nodes other than this one." sentinel::sentinels;
+    "sentinel|myid" 2 "noscript loading stale" Direct (0 0 0) "sentinel" "6.2.0" ""
+        "Returns this node's ID." topology::myid;
+    "sentinel|ckquorum" 3 "noscript loading stale" Direct (0 0 0) "sentinel" "2.8.4" "name"
+        "Checks that this node reaches a quorum." sentinel::ckquorum;
+    "sentinel|failover" 3 "admin noscript loading stale" Direct (0 0 0) "sentinel" "2.8.4" "name"
+        "Starts to transfer leadership to another node." sentinel::failover;
+
     // Pub/sub.
     "subscribe" -2 "pubsub noscript loading stale" Direct Names (0 0 0) "pubsub" "2.0.0" "channel [channel ...]"
         "Subscribes to channels, including those of keyspace notifications." pubsub::subscribe;
@@ -248,7 +270,7 @@ commands! {
     "sunsubscribe" -1 "pubsub noscript loading stale" Direct (0 0 0) "pubsub" "7.0.0" "[shardchannel ...]"
         "Unsubscribes from the given shard channels, or from all." pubsub::sunsubscribe;
     "spublish" 3 "pubsub loading stale fast" Direct Name (0 0 0) "pubsub" "7.0.0" "shardchannel message"
-        "Sends a message to a shard channel's subscribers on every node." pubsub::spublish;
+        "Sends a message to a shard channel's subscribers on every node." pubsub::publish;
     "pubsub" -2 "" Container (0 0 0) "pubsub" "2.8.0" "subcommand"
         "Commands that inspect subscriptions." commands::container;
     "pubsub|channels" -2 "pubsub loading stale" Direct (0 0 0) "pubsub" "2.8.0" "[pattern]"

@@ -2,87 +2,27 @@
 //!
 //! Every node accepts writes and forwards them to the leader. Each node therefore reports itself as the master of all
 //! slots, and the others as replicas. A client that writes only to masters can use any node, and a cluster-aware client
-//! fails over to another node. The `raft_*` fields of `INFO replication` show the actual leader.
+//! fails over to another node. The `raft_*` fields of `INFO replication` show the actual leader. With
+//! `resp_replica_role`, `ROLE` and `INFO` of a follower report it as a replica instead.
 
 use std::fmt::Write as _;
-use std::net::IpAddr;
+
+use firn_service::redis::reply::{Proto, ReplyBuffer};
 
 use crate::resp::parse::Args;
 use crate::resp::session::{CommandResult, Session};
-use crate::resp::shared::Shared;
+use crate::resp::view::{Instance, View, reported_master, split};
 
 const SLOTS: i64 = 16_384;
 
-/// Splits an address into host and port. A missing or invalid port is 0.
-fn split(address: &str) -> (&str, i64) {
-    let (host, port) = address.rsplit_once(':').unwrap_or((address, "0"));
-    (host, port.parse().unwrap_or(0))
-}
-
-/// Another node.
-struct Replica {
-    id: String,
-    host: String,
-    port: i64,
-    /// The node's last replicated log index. Known only on the leader.
-    offset: u64,
-    /// Milliseconds since this node last heard from the other node, if known.
-    heard_ms: Option<u64>,
-}
-
-/// This node and the others.
-struct View {
-    id: String,
-    offset: u64,
-    is_healthy: bool,
-    term: u64,
-    replicas: Vec<Replica>,
-}
-
-/// Formats a node ID as 40 hexadecimal digits, as in Redis.
-fn node_id(node: u64) -> String {
-    format!("{node:040x}")
-}
-
-fn view(shared: &Shared) -> View {
-    let Some(cluster) = &shared.cluster else {
-        return View {
-            id: shared.run_id.clone(),
-            offset: 0,
-            is_healthy: true,
-            term: 0,
-            replicas: Vec::new(),
-        };
-    };
-    let status = cluster.describe();
-    let last = status.last_index.unwrap_or(0);
-    let others = status.members.iter();
-    let others = others.filter(|m| m.node != status.node && !m.resp.is_empty());
-    let replicas = others.map(|member| {
-        let (host, port) = split(&member.resp);
-        Replica {
-            id: node_id(member.node),
-            host: host.to_owned(),
-            port,
-            offset: member.lag.map_or(0, |lag| last.saturating_sub(lag)),
-            heard_ms: member.heard_ms,
-        }
-    });
-    View {
-        id: node_id(status.node),
-        offset: status.applied_index.unwrap_or(0),
-        is_healthy: status.trouble.is_none(),
-        term: status.term,
-        replicas: replicas.collect(),
+/// The view of the asking client, with this node at the address that the client has connected to.
+fn view(s: &Session) -> View {
+    let mut view = View::of(&s.shared, Some(&s.client));
+    if s.shared.advertised.is_none() {
+        let (host, port) = split(&s.client.local);
+        (view.own.host, view.own.port) = (host.to_owned(), port);
     }
-}
-
-/// Host and port at which the asking client reached this server.
-fn local_endpoint(s: &Session) -> (String, i64) {
-    match s.client.local.rsplit_once(':') {
-        Some((host, port)) => (host.to_owned(), port.parse().unwrap_or(0)),
-        None => (String::new(), i64::from(s.shared.port)),
-    }
+    view
 }
 
 fn number(value: u64) -> i64 {
@@ -90,13 +30,21 @@ fn number(value: u64) -> i64 {
 }
 
 /// Writes the `replication` section of `INFO`.
-pub(crate) fn info_replication(shared: &Shared, page: &mut String) {
-    let view = view(shared);
+pub(crate) fn info_replication(s: &Session, page: &mut String) {
+    let (shared, view) = (&s.shared, view(s));
+    let _ = match reported_master(shared, &s.client) {
+        Some(Instance { host, port, .. }) => write!(
+            page,
+            "role:slave\r\nmaster_host:{host}\r\nmaster_port:{port}\r\nmaster_link_status:up\r\n\
+             slave_repl_offset:{}\r\nslave_read_only:0\r\n",
+            view.own.offset
+        ),
+        None => write!(page, "role:master\r\n"),
+    };
     // Only the leader knows how far the other nodes are.
-    let heard = |r: &Replica| Some(r.heard_ms? / 1_000).filter(|seconds| *seconds < 5);
-    let online = view.replicas.iter().filter_map(|r| Some((r, heard(r)?)));
-    let count = online.clone().count();
-    let _ = write!(page, "role:master\r\nconnected_slaves:{count}\r\n");
+    let heard = |r: &Instance| Some(r.heard_ms? / 1_000).filter(|seconds| *seconds < 5);
+    let online = view.others.iter().filter_map(|r| Some((r, heard(r)?)));
+    let _ = write!(page, "connected_slaves:{}\r\n", online.clone().count());
     for (at, (replica, seconds)) in online.enumerate() {
         let _ = write!(
             page,
@@ -108,7 +56,7 @@ pub(crate) fn info_replication(shared: &Shared, page: &mut String) {
         page,
         "master_failover_state:no-failover\r\nmaster_replid:{}\r\nmaster_repl_offset:{}\r\n\
          repl_backlog_active:0\r\n",
-        shared.run_id, view.offset
+        shared.run_id, view.own.offset
     );
     if let Some(cluster) = &shared.cluster {
         let status = cluster.describe();
@@ -125,12 +73,21 @@ pub(crate) fn info_replication(shared: &Shared, page: &mut String) {
 }
 
 pub(crate) fn role(s: &mut Session, _: Args<'_>) -> CommandResult {
-    let view = view(&s.shared);
+    let view = view(s);
+    if let Some(master) = reported_master(&s.shared, &s.client) {
+        s.out.array(5);
+        s.out.bulk(b"slave");
+        s.out.bulk(master.host.as_bytes());
+        s.out.int(master.port);
+        s.out.bulk(b"connected");
+        s.out.int(number(view.own.offset));
+        return Ok(());
+    }
     s.out.array(3);
     s.out.bulk(b"master");
-    s.out.int(number(view.offset));
-    s.out.array(view.replicas.len());
-    for replica in &view.replicas {
+    s.out.int(number(view.own.offset));
+    s.out.array(view.others.len());
+    for replica in &view.others {
         s.out.array(3);
         s.out.bulk(replica.host.as_bytes());
         s.out.bulk(replica.port.to_string().as_bytes());
@@ -140,14 +97,14 @@ pub(crate) fn role(s: &mut Session, _: Args<'_>) -> CommandResult {
 }
 
 pub(crate) fn info(s: &mut Session, _: Args<'_>) -> CommandResult {
-    let view = view(&s.shared);
+    let view = view(s);
     let state = if view.is_healthy { "ok" } else { "fail" };
     let page = format!(
         "cluster_enabled:0\r\ncluster_state:{state}\r\ncluster_slots_assigned:16384\r\n\
          cluster_slots_ok:16384\r\ncluster_slots_pfail:0\r\ncluster_slots_fail:0\r\n\
          cluster_known_nodes:{}\r\ncluster_size:1\r\ncluster_current_epoch:{}\r\n\
          cluster_my_epoch:{}\r\n",
-        view.replicas.len() + 1,
+        view.others.len() + 1,
         view.term,
         view.term,
     );
@@ -156,7 +113,7 @@ pub(crate) fn info(s: &mut Session, _: Args<'_>) -> CommandResult {
 }
 
 pub(crate) fn myid(s: &mut Session, _: Args<'_>) -> CommandResult {
-    let id = view(&s.shared).id;
+    let id = view(s).own.id;
     s.out.bulk(id.as_bytes());
     Ok(())
 }
@@ -188,43 +145,43 @@ pub(crate) fn keyslot(s: &mut Session, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-/// Whether a client that reached this server at `local_host` reaches a node at `host`.
-fn is_reachable(host: &str, local_host: &str) -> bool {
-    let address = |text: &str| {
-        let text = text.trim_start_matches('[').trim_end_matches(']');
-        text.parse::<IpAddr>().ok()
-    };
-    let is_local = address(local_host).is_some_and(|ip| ip.is_loopback());
-    match address(host) {
-        Some(ip) => !ip.is_unspecified() && (is_local || !ip.is_loopback()),
-        // A host name.
-        None => !host.is_empty(),
+/// Writes one entry of `CLUSTER SLOTS`. The first node is the master.
+fn slot_range(out: &mut ReplyBuffer, (first, last): (i64, i64), nodes: &[&Instance]) {
+    out.array(2 + nodes.len());
+    out.int(first);
+    out.int(last);
+    for node in nodes {
+        out.array(4);
+        out.bulk(node.host.as_bytes());
+        out.int(node.port);
+        out.bulk(node.id.as_bytes());
+        out.array(0);
     }
 }
 
+/// Most clients fetch the slot map again when their node dies. phpredis never does: it only tries the other masters
+/// that it knows. So for a client that could be phpredis, which speaks RESP2 and does not name its library, each other
+/// live node is the master of one slot. Other clients get one master, so that they run `SCAN` or `DBSIZE` only once.
 pub(crate) fn slots(s: &mut Session, _: Args<'_>) -> CommandResult {
-    let ((host, port), mut view) = (local_endpoint(s), view(&s.shared));
-    view.replicas.retain(|r| is_reachable(&r.host, &host));
-    let replicas = view.replicas.iter().map(|r| (&r.host, r.port, &r.id));
-    let nodes: Vec<_> = std::iter::once((&host, port, &view.id))
-        .chain(replicas)
+    let view = view(s);
+    let is_unknown = s.out.proto == Proto::V2 && s.client.names.lock().library.is_empty();
+    let fallbacks: Vec<_> = view
+        .others
+        .iter()
+        .filter(|n| is_unknown && n.is_up)
         .collect();
-    s.out.array(1);
-    s.out.array(2 + nodes.len());
-    s.out.int(0);
-    s.out.int(SLOTS - 1);
-    for (host, port, id) in nodes {
-        s.out.array(4);
-        s.out.bulk(host.as_bytes());
-        s.out.int(port);
-        s.out.bulk(id.as_bytes());
-        s.out.array(0);
+    let own_slots = SLOTS - fallbacks.len() as i64;
+    s.out.array(1 + fallbacks.len());
+    slot_range(&mut s.out, (0, own_slots - 1), &Vec::from_iter(view.all()));
+    for (slot, node) in (own_slots..).zip(fallbacks) {
+        slot_range(&mut s.out, (slot, slot), &[node]);
     }
     Ok(())
 }
 
 pub(crate) fn shards(s: &mut Session, _: Args<'_>) -> CommandResult {
-    let ((host, port), view) = (local_endpoint(s), view(&s.shared));
+    let view = view(s);
+    let (host, port) = (&view.own.host, view.own.port);
     s.out.array(1);
     s.out.map(2);
     s.out.bulk(b"slots");
@@ -232,7 +189,7 @@ pub(crate) fn shards(s: &mut Session, _: Args<'_>) -> CommandResult {
     s.out.int(0);
     s.out.int(SLOTS - 1);
     s.out.bulk(b"nodes");
-    s.out.array(1 + view.replicas.len());
+    s.out.array(1 + view.others.len());
     let mut node =
         |id: &str, (host, port): (&str, i64), role: &str, is_healthy: bool, offset: u64| {
             s.out.map(7);
@@ -253,31 +210,27 @@ pub(crate) fn shards(s: &mut Session, _: Args<'_>) -> CommandResult {
             }
         };
     node(
-        &view.id,
-        (&host, port),
+        &view.own.id,
+        (host, port),
         "master",
         view.is_healthy,
-        view.offset,
+        view.own.offset,
     );
-    for r in &view.replicas {
-        // A follower has no information about other followers, so assume that they are healthy.
-        let is_healthy = r.heard_ms.is_none_or(|ms| ms < 5_000);
-        node(&r.id, (&r.host, r.port), "replica", is_healthy, r.offset);
+    for r in &view.others {
+        node(&r.id, (&r.host, r.port), "replica", r.is_up, r.offset);
     }
     Ok(())
 }
 
 pub(crate) fn nodes(s: &mut Session, _: Args<'_>) -> CommandResult {
-    let ((host, port), view) = (local_endpoint(s), view(&s.shared));
-    let (id, term) = (&view.id, view.term);
+    let view = view(s);
+    let (host, port) = (&view.own.host, view.own.port);
+    let (id, term) = (&view.own.id, view.term);
     let mut page =
         format!("{id} {host}:{port}@{port} myself,master - 0 0 {term} connected 0-16383\n");
-    for r in &view.replicas {
+    for r in &view.others {
         let (replica_id, host, port) = (&r.id, &r.host, r.port);
-        let link = match r.heard_ms {
-            Some(5_000..) => "disconnected",
-            _ => "connected",
-        };
+        let link = if r.is_up { "connected" } else { "disconnected" };
         let _ = writeln!(
             page,
             "{replica_id} {host}:{port}@{port} slave {id} 0 0 {term} {link}"
@@ -290,26 +243,6 @@ pub(crate) fn nodes(s: &mut Session, _: Args<'_>) -> CommandResult {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn advertised_addresses_are_reachable_by_the_client() {
-        for (host, local_host, expected) in [
-            ("10.0.0.2", "10.0.0.1", true),
-            ("db2.example", "10.0.0.1", true),
-            ("127.0.0.1", "127.0.0.1", true),
-            ("127.0.0.1", "10.0.0.1", false),
-            ("0.0.0.0", "10.0.0.1", false),
-            ("[::]", "::1", false),
-            ("[::1]", "[::1]", true),
-            ("", "10.0.0.1", false),
-        ] {
-            assert_eq!(
-                is_reachable(host, local_host),
-                expected,
-                "{host} {local_host}"
-            );
-        }
-    }
 
     #[test]
     fn hash_slots_match_redis() {

@@ -147,6 +147,12 @@ fn start_exec(s: &mut Session) -> CommandResult {
         for (row, args) in commands.rows() {
             let command = &s.table.rows[usize::from(row)];
             s.record_reads(command, args)?;
+        }
+    }
+    for (row, args) in commands.rows() {
+        let command = &s.table.rows[usize::from(row)];
+        // After `SELECT`, the keys are those of another database.
+        if command.flags.writes || command.name == "select" {
             s.record_writes(command, args);
         }
     }
@@ -198,6 +204,7 @@ fn finish_exec(s: &mut Session, executed: Executed) -> CommandResult {
             }
             Err(error) => s.write_error(error),
         }
+        s.take_answers();
         s.count_queued(row, &s.out.bytes[reply_at..]);
         done.extend(s.out.bytes.drain(reply_at..));
     }

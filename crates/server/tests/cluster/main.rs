@@ -25,6 +25,7 @@ mod permissions;
 #[allow(dead_code, reason = "shared with the `it` tests")]
 #[path = "../it/protocols.rs"]
 mod protocols;
+mod pubsub;
 #[path = "../it/redis.rs"]
 mod redis;
 #[allow(dead_code, reason = "shared with the `it` tests")]
@@ -35,6 +36,7 @@ mod resp_client;
 mod rpc;
 mod sandbox;
 mod scripts;
+mod sentinel;
 mod stream_groups;
 #[allow(dead_code, reason = "shared with the `it` tests")]
 #[path = "../it/support.rs"]

@@ -40,6 +40,7 @@ mod resp_client;
 mod resp_handshakes;
 mod resp_info;
 mod resp_redis;
+mod resp_sentinel;
 mod resp_tracking;
 mod rpc;
 mod sandbox;

@@ -30,6 +30,8 @@ const FOR_ALL_USERS: &str = "
     command|docs, command|getkeys, info, time, lolwut, role, wait, waitaof, lastsave, acl|whoami, acl|cat,
     acl|genpass, readonly, readwrite, cluster|info, cluster|myid, cluster|keyslot, cluster|slots, cluster|shards,
     cluster|nodes, unsubscribe, punsubscribe, sunsubscribe, pubsub|shardchannels, pubsub|channels, pubsub|numpat,
+    sentinel|get-master-addr-by-name, sentinel|master, sentinel|masters, sentinel|replicas, sentinel|slaves,
+    sentinel|sentinels, sentinel|myid, sentinel|ckquorum,
     firn.durability, firn.import,
     script|load, script|exists, script|debug, function|list, function|dump, function|stats";
 

@@ -355,3 +355,121 @@ async fn key_specifications_locate_counted_keys() {
     assert_eq!(find_keys[3].items()[4..], [bulk("keystep"), Reply::Int(1)]);
     assert_eq!(client.line("ACL DRYRUN default SET k v").await, ok());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn invalidations_precede_the_reply_to_the_write_and_all_later_replies() {
+    let (server, mut client, mut other) = start().await;
+    client.pipeline(&["HELLO 3", "CLIENT TRACKING on"]).await;
+    let script = "EVAL return(redis.call('set','a',1)) 0";
+    for durability in ["sync", "buffered"] {
+        other.line(&format!("FIRN.DURABILITY {durability}")).await;
+        for write in ["SET a 1", "INCR a", script, "DEL a"].repeat(10) {
+            client.line("GET a").await;
+            other.line(write).await;
+            client.send(b"PING\r\n").await;
+            let invalidated = next_invalidation(&mut client).await;
+            assert_eq!(invalidated, keys(&["a"]), "{durability} {write}");
+            assert_eq!(client.reply().await.text(), "PONG");
+        }
+    }
+    for _ in 0..20 {
+        client.line("GET a").await;
+        server.put("/v1/keys/a", b"1").await;
+        client.send(b"PING\r\n").await;
+        assert_eq!(next_invalidation(&mut client).await, keys(&["a"]));
+        assert_eq!(client.reply().await.text(), "PONG");
+    }
+    // The order also holds within the client's own pipeline.
+    client.send(b"GET a\r\nSET a 2\r\nGET a\r\n").await;
+    assert_eq!(
+        [client.reply().await, client.reply().await],
+        [bulk("1"), ok()]
+    );
+    assert_eq!(next_invalidation(&mut client).await, keys(&["a"]));
+    assert_eq!(client.reply().await, bulk("2"));
+    other.line("FLUSHALL").await;
+    client.send(b"PING\r\n").await;
+    assert_eq!(next_invalidation(&mut client).await, Reply::Null);
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_buffered_write_is_synced_only_if_its_key_is_cached() {
+    let (server, mut client, mut other) = start().await;
+    client
+        .pipeline(&["HELLO 3", "CLIENT TRACKING on", "GET a"])
+        .await;
+    other.line("FIRN.DURABILITY buffered").await;
+    let syncs = || server.service.engine_stats().counters.log_syncs;
+    let before = syncs();
+    for _ in 0..200 {
+        other.line("SET b 1").await;
+    }
+    assert!(syncs() - before < 100);
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn keys_that_a_script_reads_without_declaring_them_are_tracked() {
+    let (server, mut client, mut other) = start().await;
+    other.line("MSET pointer target target 1").await;
+    client.pipeline(&["HELLO 3", "CLIENT TRACKING on"]).await;
+    let follow = "EVAL_RO return(redis.call('get',redis.call('get',KEYS[1]))) 1 pointer";
+    assert_eq!(client.line(follow).await, bulk("1"));
+    other.line("SET target 2").await;
+    assert_eq!(next_invalidation(&mut client).await, keys(&["target"]));
+    // The key has changed before it could be registered.
+    let swap = "local old = redis.call('get', 'target') redis.call('set', 'target', 3) return old";
+    assert_eq!(client.run(&["EVAL", swap, "0"]).await, bulk("2"));
+    assert_eq!(next_invalidation(&mut client).await, keys(&["target"]));
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_broadcast_prefix_has_its_own_message() {
+    let (server, mut client, mut other) = start().await;
+    let track = "CLIENT TRACKING on BCAST PREFIX a: PREFIX b:";
+    client.pipeline(&["HELLO 3", track]).await;
+    other.line("MSET a:1 1 b:1 1 a:2 1 a:1 2").await;
+    assert_eq!(next_invalidation(&mut client).await, keys(&["a:1", "a:2"]));
+    assert_eq!(next_invalidation(&mut client).await, keys(&["b:1"]));
+    // The write, and then the expiry, even of a key that expires right after tracking began.
+    other.line("SET b:2 1 PX 1").await;
+    for _ in 0..2 {
+        assert_eq!(next_invalidation(&mut client).await, keys(&["b:2"]));
+    }
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_follows_the_writes_that_were_pipelined_before_it() {
+    let (server, mut client, mut listener) = start().await;
+    client.line("CONFIG SET notify-keyspace-events E$").await;
+    listener.line("SUBSCRIBE __keyevent@0__:set").await;
+    listener.line("SUBSCRIBE done").await;
+    let script = "EVAL return(redis.call('publish','done','2')) 0";
+    let replies = client
+        .pipeline(&["SET a 1", "PUBLISH done 1", script])
+        .await;
+    assert_eq!(replies, [ok(), Reply::Int(1), Reply::Int(1)]);
+    for text in ["a", "1", "2"] {
+        assert_eq!(listener.reply().await.items()[2], bulk(text));
+    }
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_blocked_client_gets_invalidations_while_it_waits_and_before_its_reply() {
+    let (server, mut client, mut other) = start().await;
+    client
+        .pipeline(&["HELLO 3", "CLIENT TRACKING on", "MGET a b"])
+        .await;
+    client.send(b"BLPOP jobs 0\r\n").await;
+    while !other.line("CLIENT LIST").await.text().contains("flags=b") {}
+    other.line("SET a 1").await;
+    assert_eq!(next_invalidation(&mut client).await, keys(&["a"]));
+    other.pipeline(&["SET b 1", "LPUSH jobs one"]).await;
+    assert_eq!(next_invalidation(&mut client).await, keys(&["b"]));
+    assert_eq!(client.reply().await, keys(&["jobs", "one"]));
+    server.stop().await;
+}

@@ -49,7 +49,8 @@ pub(crate) use crate::txn::write_set::KeyPart;
 use crate::txn::write_set::PendingWrite;
 pub use crate::txn::write_set::{Bytes, KeyEntry, WriteSet};
 
-/// Maximum bytes that the scripts of one command or transaction may queue for `PUBLISH`, and separately for `MONITOR`.
+/// Maximum bytes that the scripts of one command or transaction may queue for `PUBLISH`, and separately for `MONITOR`
+/// and client-side caching.
 const MAX_SCRIPT_EVENT_BYTES: usize = 16 << 20;
 
 /// A watched key.
@@ -71,6 +72,8 @@ struct PlainWrites {
     batch: Batch,
     /// Buffer offset of their first reply, and the number of replies before it.
     from: (usize, u64),
+    /// The number of events before theirs.
+    events: usize,
     commands: usize,
 }
 
@@ -222,6 +225,8 @@ pub struct Context {
     last_unacked: SeqNo,
     /// Buffer offset of the first reply that waits for the ticket, and the number of replies before it.
     unacked: (usize, u64),
+    /// The number of events of writes that were acknowledged before the ticket was taken.
+    acked_events: usize,
 }
 
 impl Context {
@@ -266,6 +271,7 @@ impl Context {
             ticket: None,
             last_unacked: SeqNo::ZERO,
             unacked: (0, 0),
+            acked_events: 0,
         }
     }
 

@@ -1,13 +1,13 @@
-//! Keyspace notifications, and the messages and `MONITOR` entries that scripts emit.
+//! Keyspace notifications, and the messages, reads and `MONITOR` entries of scripts.
 
 use std::borrow::Cow;
 
-use firn_io::codec::{Reader, put_bytes};
+use firn_io::codec::{Reader, put_bytes, put_varint_u64};
 
 use crate::message::{Message, SHARDED};
 use crate::redis::args::Args;
 
-/// A keyspace notification, or a script's message or command.
+/// A keyspace notification, or a script's message, read or command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
     /// The number of the database.
@@ -16,13 +16,13 @@ pub struct Event {
     pub class: u32,
     /// The event name, such as `del`.
     pub name: Cow<'static, str>,
-    /// The affected key, or the encoded message or command.
+    /// The affected key, or the encoded message, read or command.
     pub key: Vec<u8>,
 }
 
 impl Event {
-    /// Wraps a message that a script published.
-    pub(crate) fn of_message(message: Message<'_>) -> Self {
+    /// Wraps a message that is published once the writes before it are acknowledged.
+    pub fn of_message(message: Message<'_>) -> Self {
         let mut key = Vec::new();
         put_bytes(&mut key, message.channel);
         key.extend_from_slice(message.text);
@@ -43,6 +43,29 @@ impl Event {
             text: r.rest(),
             is_sharded: self.name == SHARDED,
         })
+    }
+
+    /// Wraps a key that a script read, with the version that it found (0: none). `None` stands for keys that are not
+    /// reported, because there are too many.
+    pub(crate) fn of_read(db: usize, read: Option<(&[u8], u64)>) -> Self {
+        let mut encoded = Vec::new();
+        if let Some((key, version)) = read {
+            put_varint_u64(&mut encoded, version);
+            encoded.extend_from_slice(key);
+        }
+        Self {
+            db,
+            class: notify::READ,
+            name: Cow::Borrowed("read"),
+            key: encoded,
+        }
+    }
+
+    /// The key and version in an event of the class [`notify::READ`]. `None` if it stands for unreported keys.
+    pub fn read(&self) -> Option<(&[u8], u64)> {
+        let mut r = Reader::new(&self.key);
+        let version = r.varint_u64()?;
+        Some((r.rest(), version))
     }
 
     /// Wraps a command that a script ran, for `MONITOR`.
@@ -86,6 +109,8 @@ pub mod notify {
     pub const MESSAGE: u32 = 1 << 31;
     /// Internal: a command that a script ran.
     pub const COMMAND: u32 = 1 << 30;
+    /// Internal: a key that a script read, for client-side caching.
+    pub const READ: u32 = 1 << 29;
     /// `expired`.
     pub const EXPIRED: u32 = 1 << 8;
     /// Stream commands.

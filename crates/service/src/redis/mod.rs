@@ -76,3 +76,4 @@ pub use multi::CommandList;
 pub use objects::Dumped;
 pub use request::{CommandRequest, CommandResponse, Form};
 pub use spec::{DataCommand, DataHandler};
+pub use wire::encode_published;

@@ -15,7 +15,7 @@ use crate::access::Caller;
 use crate::dedup::RequestId;
 use crate::error::Error;
 use crate::forwarding::Unblock;
-use crate::message::Message;
+use crate::message::{Message, RELAYED, Subscribers};
 use crate::redis::local::Origin;
 use crate::redis::request::{AttemptResult, CommandResponse};
 use crate::redis::wire::{self, Header};
@@ -106,12 +106,16 @@ impl Core {
     }
 
     async fn answer(&self, message: &[u8], unblock: &Unblock) -> Vec<u8> {
+        let subscribers = self.inner.subscribers.get();
         if let Some(published) = wire::decode_published(message) {
-            self.inner
-                .listener
-                .get()
-                .inspect(|deliver| deliver(published));
+            subscribers.inspect(|subscribers| subscribers.deliver(published));
             return Vec::new();
+        }
+        // Without a front end, this call is refused as by a build that does not know it.
+        if message.first() == Some(&RELAYED)
+            && let Some(answer) = subscribers.and_then(|subscribers| subscribers.answer(message))
+        {
+            return answer;
         }
         let is_version_1 = message.first() != Some(&wire::VERSION);
         let answer = match self.run_forwarded(message, unblock).await {
@@ -157,24 +161,22 @@ impl Core {
             .await
     }
 
-    /// Broadcasts a message that a local client has published to the other nodes.
-    pub fn broadcast_message(&self, message: Message<'_>) {
-        if let Some(node) = self.inner.store.node() {
-            node.broadcast(&wire::encode_published(message).into());
+    /// Publishes messages to the subscribers on all nodes.
+    pub(crate) async fn publish(&self, messages: &[Message<'_>]) {
+        match (self.inner.subscribers.get(), self.inner.store.node()) {
+            _ if messages.is_empty() => {}
+            (Some(subscribers), _) => subscribers.publish(messages).await,
+            (None, Some(node)) => {
+                for &message in messages {
+                    node.broadcast(&wire::encode_published(message).into());
+                }
+            }
+            (None, None) => {}
         }
     }
 
-    /// Publishes a message to the subscribers on all nodes.
-    pub(crate) fn publish(&self, message: Message<'_>) {
-        self.inner
-            .listener
-            .get()
-            .inspect(|deliver| deliver(message));
-        self.broadcast_message(message);
-    }
-
-    /// Registers the callback for messages that are published on other nodes. Only the first registration takes effect.
-    pub fn on_message(&self, deliver: impl Fn(Message<'_>) + Send + Sync + 'static) {
-        let _ = self.inner.listener.set(Box::new(deliver));
+    /// Registers the front end for pub/sub. Only the first registration takes effect.
+    pub fn set_subscribers(&self, subscribers: impl Subscribers + 'static) {
+        let _ = self.inner.subscribers.set(Box::new(subscribers));
     }
 }

@@ -154,9 +154,8 @@ impl Service {
             ..CommandRequest::of(command_list)
         };
         let answer = self.call(Arc::new(request)).await.map_err(error_of)?;
-        for message in answer.events.iter().filter_map(Event::message) {
-            self.publish(message);
-        }
+        let messages: Vec<_> = answer.events.iter().filter_map(Event::message).collect();
+        self.publish(&messages).await;
         let (mut at, mut replies) = (0, Vec::with_capacity(commands.len()));
         while replies.len() < commands.len() {
             let reply = Reply::read(&answer.reply, &mut at);

@@ -65,7 +65,8 @@ pub(super) fn encode_unblock(id: RequestId) -> Vec<u8> {
     out
 }
 
-pub(super) fn encode_published(message: Message<'_>) -> Vec<u8> {
+/// Encodes one message as a call that every build understands.
+pub fn encode_published(message: Message<'_>) -> Vec<u8> {
     let mut out = vec![PUBLISHED];
     put_bytes(&mut out, message.channel);
     put_bytes(&mut out, message.text);

@@ -233,6 +233,11 @@ impl<S: Sink> Feed<S> {
         }
     }
 
+    /// All changes up to this version were delivered or filtered out.
+    pub fn progress(&self) -> u64 {
+        self.progress
+    }
+
     /// Reads the next batch that may match.
     fn step(&mut self) -> Result<Step> {
         match self.subscription.as_ref().map(Subscription::next) {

@@ -22,6 +22,7 @@ pub mod write;
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -178,7 +179,12 @@ impl Node for firn_replica::Node {
 #[derive(Clone)]
 pub(crate) enum Store {
     /// The database of a standalone server.
-    Local { db: Db, default: Namespace },
+    Local {
+        db: Db,
+        default: Namespace,
+        /// The last version of the newest batch that was submitted with `sync` durability.
+        last_sync: Arc<AtomicU64>,
+    },
     /// A node of a cluster.
     Node(Arc<dyn Node>),
 }

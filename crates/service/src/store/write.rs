@@ -2,6 +2,7 @@
 //! `Store::finish_write` waits for the cluster.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use firn_api::code::Code;
@@ -55,10 +56,13 @@ impl Store {
     /// Submits a batch without waiting for its outcome.
     pub(crate) fn submit(&self, batch: &mut Batch, durability: Durability) -> Result<Ticket> {
         let node = match self {
-            Self::Local { db, .. } => {
-                return Ok(Ticket::Local(
-                    db.submit_reusing(&mut batch.0, &options(durability))?,
-                ));
+            Self::Local { db, last_sync, .. } => {
+                let is_synced = durability == Durability::Sync && !batch.is_empty();
+                let ticket = db.submit_reusing(&mut batch.0, &options(durability))?;
+                if is_synced {
+                    last_sync.fetch_max(ticket.commit().last.0, Ordering::Release);
+                }
+                return Ok(Ticket::Local(ticket));
             }
             Self::Node(node) => Arc::clone(node),
         };
@@ -90,7 +94,9 @@ impl Store {
     #[inline]
     pub(crate) fn write_now(&self, batch: &mut Batch, mode: WriteMode) -> Option<Result<Receipt>> {
         match self {
-            Self::Local { db, .. } if !mode.may_block => Some(append(db, batch, mode)),
+            Self::Local { db, last_sync, .. } if !mode.may_block => {
+                Some(append(db, last_sync, batch, mode))
+            }
             _ => None,
         }
     }
@@ -99,7 +105,7 @@ impl Store {
     /// overloaded, with a delay after which to retry.
     pub(crate) fn begin_write(&self, batch: &mut Batch, mode: WriteMode) -> Result<PendingCommit> {
         let receipt = match self {
-            Self::Local { db, .. } => append(db, batch, mode)?,
+            Self::Local { db, last_sync, .. } => append(db, last_sync, batch, mode)?,
             Self::Node(node) if mode.is_optimistic && batch.is_empty() => Receipt {
                 commit: validate(&node.db(), batch.conditions())?,
                 index: None,
@@ -148,12 +154,16 @@ impl Store {
     }
 }
 
-fn append(db: &Db, batch: &mut Batch, mode: WriteMode) -> Result<Receipt> {
+fn append(db: &Db, last_sync: &AtomicU64, batch: &mut Batch, mode: WriteMode) -> Result<Receipt> {
+    let is_synced = mode.durability == Durability::Sync && !batch.is_empty();
     let options = options(mode.durability);
     let ticket = match mode.is_optimistic {
         true => db.submit_optimistic(&mut batch.0, &options, mode.holds_at)?,
         false => db.submit_reusing(&mut batch.0, &options)?,
     };
+    if is_synced {
+        last_sync.fetch_max(ticket.commit().last.0, Ordering::Release);
+    }
     Ok(Receipt {
         commit: ticket.commit(),
         index: None,

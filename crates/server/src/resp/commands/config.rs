@@ -3,7 +3,9 @@
 use firn_service::redis::{DATABASES, glob};
 
 use crate::resp::commands::CommandResult;
+use crate::resp::notifications;
 use crate::resp::parse::{Args, integer};
+use crate::resp::relay::wire::Item;
 use crate::resp::session::{Session, command_error, command_error_with};
 
 /// The parameters that `CONFIG GET` knows, with Redis's names.
@@ -30,7 +32,7 @@ fn parameters(s: &Session) -> Vec<(&'static str, String)> {
         ("maxmemory", max.to_string()),
         ("maxmemory-policy", "noeviction".into()),
         ("maxmemory-samples", "5".into()),
-        ("notify-keyspace-events", shared.notify_text()),
+        ("notify-keyspace-events", shared.notifications.text()),
         ("port", shared.port.to_string()),
         ("proto-max-bulk-len", shared.max_bulk.to_string()),
         ("replicaof", String::new()),
@@ -83,7 +85,11 @@ pub(crate) fn config_get(s: &mut Session, args: Args<'_>) -> CommandResult {
 }
 
 pub(crate) fn config_set(s: &mut Session, args: Args<'_>) -> CommandResult {
-    let pairs = args.from(2);
+    if s.take_answers().is_some() {
+        s.out.ok();
+        return Ok(());
+    }
+    let (pairs, mut concerns_all_nodes) = (args.from(2), false);
     if pairs.len() % 2 == 1 {
         return Err(command_error(
             "ERR wrong number of arguments for 'config|set' command",
@@ -110,17 +116,12 @@ pub(crate) fn config_set(s: &mut Session, args: Args<'_>) -> CommandResult {
             };
             match name.as_str() {
                 "notify-keyspace-events" => {
-                    let known = value.iter().all(|l| {
-                        *l == b'A' || crate::resp::shared::NOTIFY.iter().any(|(k, _)| k == l)
-                    });
-                    if !known {
-                        return Err(failed(
-                            &name,
-                            "Invalid event class character. Use 'Ag$lshzxeKEtmdn'.",
-                        ));
-                    }
+                    let invalid = "Invalid event class character. Use 'Ag$lshzxeKEtmdn'.";
+                    let flags =
+                        notifications::parse(value).ok_or_else(|| failed(&name, invalid))?;
                     if !check_only {
-                        s.shared.set_notify(value);
+                        s.shared.notifications.set(flags);
+                        concerns_all_nodes = s.shared.relay.is_some();
                     }
                 }
                 "maxmemory" => {
@@ -193,6 +194,10 @@ pub(crate) fn config_set(s: &mut Session, args: Args<'_>) -> CommandResult {
                 }
             }
         }
+    }
+    if concerns_all_nodes {
+        // Every call carries the value, so the nodes that have answered this one send notifications.
+        return Err(s.ask_nodes(Item::ping(), None));
     }
     s.out.ok();
     Ok(())

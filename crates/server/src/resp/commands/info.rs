@@ -26,9 +26,7 @@ const SECTIONS: &[(&str, &str, Section)] = &[
         info_persistence(&s.shared, page)
     }),
     ("stats", "Stats", |s, page| info_stats(&s.shared, page)),
-    ("replication", "Replication", |s, page| {
-        info_replication(&s.shared, page)
-    }),
+    ("replication", "Replication", info_replication),
     ("cpu", "CPU", |_, page| info_cpu(page)),
     ("modules", "Modules", |_, _| {}),
     ("commandstats", "Commandstats", |s, page| {
@@ -119,9 +117,7 @@ fn info_memory(shared: &Shared, page: &mut String) {
             "used_memory_rss": rss,
             "used_memory_rss_human": human(rss),
             "mem_fragmentation_bytes": rss.saturating_sub(used),
-        }
-        if used > 0 {
-            lines! { page, "mem_fragmentation_ratio": format_args!("{:.2}", ratio(rss, used)), }
+            "mem_fragmentation_ratio": format_args!("{:.2}", ratio(rss, used)),
         }
     }
 }
@@ -180,6 +176,7 @@ fn info_stats(shared: &Shared, page: &mut String) {
         "pubsub_channels": shared.broker.len().0,
         "pubsub_patterns": shared.broker.len().1,
         "pubsubshard_channels": shard_channels,
+        "pubsub_dropped_messages": external.dropped_messages,
         "tracking_total_keys": shared.trackers.key_count(),
         "total_error_replies": total.errors,
     }

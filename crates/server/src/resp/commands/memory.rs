@@ -1,6 +1,9 @@
 //! The memory figures of `INFO`, and `MEMORY STATS`.
 
+use std::sync::Arc;
+
 use crate::process;
+use crate::resp::clients::Client;
 use crate::resp::commands::CommandResult;
 use crate::resp::parse::Args;
 use crate::resp::session::Session;
@@ -9,7 +12,8 @@ use crate::resp::shared::Shared;
 /// The memory that the server accounts for, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Memory {
-    /// `dataset`, the indexes and filters of SSTables, the changefeed's buffer, and large requests in flight.
+    /// `dataset`, the indexes and filters of SSTables, the changefeed's buffer, large requests in flight, and the
+    /// connections with their queued messages. So it is never 0 for a client that asks.
     pub(crate) used: u64,
     /// Memtables and the block cache.
     pub(crate) dataset: u64,
@@ -24,7 +28,9 @@ pub(crate) fn measure(shared: &Shared) -> Memory {
     let stats = shared.core.engine_stats();
     let dataset = stats.memory.memtables + stats.memory.block_cache;
     let buffers = stats.watch.memory_bytes + shared.core.budget().used_bytes();
-    let used = dataset + stats.memory.tables + buffers;
+    let of_client = |client: &Arc<Client>| (size_of::<Session>() + client.memory_bytes()) as u64;
+    let clients: u64 = shared.clients.lock().values().map(of_client).sum();
+    let used = dataset + stats.memory.tables + buffers + clients;
     Memory {
         used,
         dataset,
@@ -60,7 +66,7 @@ pub(crate) fn memory_stats(s: &mut Session, _: Args<'_>) -> CommandResult {
     ];
     if let Some(rss) = process::stats().map(|process| process.resident_bytes) {
         sizes.push(("fragmentation.bytes", rss.saturating_sub(used)));
-        ratios.extend((used > 0).then(|| ("fragmentation", ratio(rss, used))));
+        ratios.push(("fragmentation", ratio(rss, used)));
     }
     s.out.map(sizes.len() + ratios.len());
     for (name, value) in sizes {

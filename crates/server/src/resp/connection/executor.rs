@@ -9,9 +9,10 @@ use std::time::Duration;
 use firn_service::forwarding::Unblock;
 use tokio::time::timeout;
 
-use super::Socket;
+use super::{Socket, caching};
 use crate::net::input_buffer::Peer;
 use crate::resp::blocked::UnblockReason;
+use crate::resp::pubsub::publish_all;
 use crate::resp::session::Session;
 
 /// How long a blocked command may take to leave its queue after its client is gone. Then it is dropped, so that it
@@ -22,6 +23,14 @@ const FIRST_TRY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs the session's request, and hands it the result.
 pub(super) async fn run(session: &mut Session, socket: &mut Socket) -> io::Result<()> {
+    if session.is_publishing() {
+        // Earlier notifications go first.
+        session.acked();
+        let request = session.take_request();
+        let response = Box::pin(publish_all(&session.shared, &request)).await;
+        session.complete(request, Ok(response));
+        return Ok(());
+    }
     let (request, service, unblock) = (
         session.take_request(),
         session.service().clone(),
@@ -37,6 +46,12 @@ pub(super) async fn run(session: &mut Session, socket: &mut Socket) -> io::Resul
             Poll::Pending => call.await,
         }
     };
+    if let Ok(response) = &outcome
+        && session.blocked.is_some()
+        && session.tracking.is_some()
+    {
+        Box::pin(caching::after_blocking(session, socket, &request, response)).await?;
+    }
     if session.complete(request, outcome) {
         // The pipeline took long, so give other connections a turn.
         tokio::task::yield_now().await;
@@ -68,17 +83,27 @@ async fn wait_blocked<T>(
         session.settle().await;
         session.acked();
         if !session.out.bytes.is_empty() {
-            socket.write(session).await?;
+            socket.write_before_waiting(session).await?;
         }
         session.release_replies();
-        poll_fn(|cx| match must_end(session, socket, cx)? {
-            None => call
-                .as_mut()
-                .poll(cx)
-                .map(|outcome| Ok((Some(outcome), false))),
-            Some(is_gone) => Poll::Ready(Ok((None, is_gone))),
-        })
-        .await
+        loop {
+            let ended = poll_fn(|cx| {
+                if let Some(is_gone) = must_end(session, socket, cx)? {
+                    return Poll::Ready(io::Result::Ok(Some((None, is_gone))));
+                }
+                socket.receipts.clear();
+                match call.as_mut().poll(cx) {
+                    Poll::Ready(outcome) => Poll::Ready(Ok(Some((Some(outcome), false)))),
+                    Poll::Pending if socket.messages.is_empty() => Poll::Pending,
+                    Poll::Pending => Poll::Ready(Ok(None)),
+                }
+            });
+            match ended.await? {
+                Some(ended) => break Ok(ended),
+                // Messages and invalidations do not wait for the command either.
+                None => socket.send_messages(session).await?,
+            }
+        }
     };
     let waited: io::Result<_> = wait.await;
     unblock.set();

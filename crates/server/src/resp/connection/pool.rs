@@ -25,7 +25,7 @@ pub(super) async fn run(
         && !(connection.parser.args(&connection.buffer).get(0)).eq_ignore_ascii_case(b"client");
     let session = &mut connection.session;
     session.out.stream = has_reply.then(|| ReplyStream::new(sink, session.replies));
-    if session.is_acked() {
+    if session.is_acked() && session.plain_bytes().is_none() {
         // Publish pending events now, so that subscribers do not wait while this client reads a streamed reply.
         session.acked();
     }

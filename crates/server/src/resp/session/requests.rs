@@ -25,12 +25,10 @@ const KEPT_PIPELINE_BYTES: usize = 4 << 10;
 impl Session {
     /// The classes of events that commands must collect.
     pub(super) fn notify_flags_now(&self) -> u32 {
-        self.shared.notify()
-            | if self.shared.monitors.any() {
-                notify::COMMAND
-            } else {
-                0
-            }
+        let when = |is_wanted: bool, class: u32| if is_wanted { class } else { 0 };
+        self.shared.notifications.enabled()
+            | when(self.shared.monitors.any(), notify::COMMAND)
+            | when(self.tracks_reads(), notify::READ)
     }
 
     /// Adds a command to the pipeline, if it passes the usual checks and the connection needs no per-command work such
@@ -41,13 +39,14 @@ impl Session {
         };
         let command = &self.table.rows[usize::from(row)];
         let fits = match command.exec_mode {
+            _ if self.is_publishing() => self.may_publish(command, args),
+            _ if !matches!(command.run, CommandHandler::Data(_)) => false,
             ExecMode::Modify | ExecMode::Blind => !command.flags.blocks,
             // Other reads may be large, and stream their replies.
             ExecMode::Read => command.flags.is_fast,
             _ => false,
         };
         let joins = fits
-            && matches!(command.run, CommandHandler::Data(_))
             && command.accepts_arity(args.len())
             && !args.get(0).contains(&b'|')
             && self.pipeline.len() < MAX_PIPELINE_COMMANDS

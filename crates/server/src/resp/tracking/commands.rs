@@ -28,12 +28,13 @@ fn redirect_id(s: &Session, text: &[u8]) -> Result<u64, CommandError> {
 /// Rejects overlapping prefixes, which would cause duplicate invalidations.
 fn check_prefixes(prefixes: &[Vec<u8>], new: &[Vec<u8>]) -> CommandResult {
     let text = |prefix: &[u8]| String::from_utf8_lossy(prefix).into_owned();
-    let others = |at: usize| prefixes.iter().chain(&new[..at]);
     for (at, prefix) in new.iter().enumerate() {
         let overlaps = |other: &&Vec<u8>| other.starts_with(prefix) || prefix.starts_with(other);
-        if let Some(other) = others(at).find(overlaps) {
+        let existing = prefixes.iter().find(overlaps).map(|p| ("an existing", p));
+        let provided = new[at + 1..].iter().find(overlaps);
+        if let Some((which, other)) = existing.or(provided.map(|p| ("another provided", p))) {
             return Err(command_error_with(format!(
-                "ERR Prefix '{}' overlaps with an existing prefix '{}'. Prefixes for a single client must not overlap.",
+                "ERR Prefix '{}' overlaps with {which} prefix '{}'. Prefixes for a single client must not overlap.",
                 text(prefix),
                 text(other)
             )));
@@ -174,6 +175,9 @@ pub(crate) fn tracking(s: &mut Session, args: Args<'_>) -> CommandResult {
         recent_writes: s.recent_writes.clone().filter(|_| opts.no_loop),
     };
     let version = s.shared.core.engine_stats().last_seqno;
+    if matches!(opts.keys, TrackingMode::Broadcast(_)) && !s.shared.trackers.has_prefixes() {
+        s.shared.notifications.collect_expiries();
+    }
     s.shared.trackers.join(tracker, version.0);
     s.client.record_tracking(Some(opts.redirect.unwrap_or(0)));
     s.tracking = Some(opts);

@@ -1,6 +1,7 @@
 //! Turns the changefeed into invalidations for tracking clients.
 
 use std::sync::Arc;
+use std::sync::atomic::{Ordering, fence};
 use std::time::Duration;
 
 use firn_engine::Change;
@@ -8,15 +9,19 @@ use firn_service::Caller;
 use firn_service::error::Result;
 use firn_service::redis::databases::database_of;
 use firn_service::request::watch::{ChangeRef, Sink, WatchQuery};
+use tokio::sync::mpsc;
 use tokio::sync::watch::Receiver;
 
 use crate::drain::{Phase, reached};
+use crate::resp::clients::{Client, ClientMessage};
 use crate::resp::shared::Shared;
 use crate::resp::tracking::table::Key;
 
 /// Interval between checks for expired keys.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const CHUNK_BYTES: usize = 1 << 20;
+/// The longest wait for idle connections to send their invalidations.
+const SEND_TIMEOUT: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
 struct Changes {
@@ -51,6 +56,21 @@ impl Sink for Changes {
     }
 }
 
+/// Waits until the idle ones of these clients have sent their invalidations. A client that caches does not send a
+/// request before it uses its cache: it only looks whether an invalidation has arrived.
+async fn wait_until_sent(clients: Vec<Arc<Client>>) {
+    if clients.is_empty() {
+        return;
+    }
+    let (receipt, mut all_dropped) = mpsc::channel(1);
+    fence(Ordering::SeqCst);
+    for client in clients.iter().filter(|client| client.is_idle()) {
+        client.send(ClientMessage::Receipt(receipt.clone()));
+    }
+    drop(receipt);
+    let _ = tokio::time::timeout(SEND_TIMEOUT, all_dropped.recv()).await;
+}
+
 /// Follows the changefeed and sends invalidations until no client is tracking.
 async fn follow(shared: &Shared, from: u64) -> Result<()> {
     let service = shared.core.serve(Caller::UNRESTRICTED);
@@ -59,6 +79,7 @@ async fn follow(shared: &Shared, from: u64) -> Result<()> {
         ..WatchQuery::default()
     };
     let mut feed = service.watch(query, Changes::default()).await?;
+    let progress = &shared.trackers.progress;
     while shared.trackers.from().is_some() {
         let (returned_feed, is_caught_up) = service
             .blocking(move || {
@@ -68,11 +89,18 @@ async fn follow(shared: &Shared, from: u64) -> Result<()> {
             .await?;
         feed = returned_feed;
         let changes = std::mem::take(&mut feed.sink);
-        if changes.is_all {
-            shared.trackers.invalidate_all(None);
-        }
-        let now_ms = shared.core.time_ms();
-        shared.trackers.changed(&changes.keys, now_ms);
+        progress.begin_sending(feed.progress());
+        let mut clients = match changes.is_all {
+            true => shared.trackers.invalidate_all(None),
+            false => Vec::new(),
+        };
+        clients.extend(
+            shared
+                .trackers
+                .changed(&changes.keys, shared.core.time_ms()),
+        );
+        wait_until_sent(clients).await;
+        progress.advance(feed.progress());
         if is_caught_up {
             tokio::select! {
                 () = feed.changed() => {}
@@ -94,8 +122,9 @@ pub(crate) async fn run(shared: Arc<Shared>, mut phase: Receiver<Phase>) {
             if let Err(error) = follow(&shared, from).await {
                 tracing::debug!(%error.detail, "changefeed failed; invalidating all client caches");
                 tokio::time::sleep(POLL_INTERVAL).await;
-                let next = shared.core.engine_stats().last_seqno.0 + 1;
-                shared.trackers.invalidate_all(Some(next));
+                let newest = shared.core.engine().last_seqno().0;
+                wait_until_sent(shared.trackers.invalidate_all(Some(newest + 1))).await;
+                shared.trackers.progress.advance(newest);
             }
         }
     };
@@ -103,4 +132,6 @@ pub(crate) async fn run(shared: Arc<Shared>, mut phase: Receiver<Phase>) {
         () = work => {}
         () = reached(&mut phase, Phase::Draining) => {}
     }
+    // The connections are about to close, which empties their clients' caches.
+    shared.trackers.progress.advance(u64::MAX);
 }

@@ -11,6 +11,7 @@ use tokio::sync::Notify;
 use crate::resp::clients::{Client, ClientMessage};
 use crate::resp::invalidation::{Invalidation, InvalidationKind};
 use crate::resp::tracking::options::{TrackingMode, TrackingOptions};
+use crate::resp::tracking::progress::Progress;
 
 /// Maximum number of tracked keys, as in Redis. Adding another key invalidates an arbitrary one.
 const MAX_KEYS: usize = 1_000_000;
@@ -48,7 +49,8 @@ pub(super) struct Tracker {
 }
 
 impl Tracker {
-    fn send_invalidations(&self, kind: InvalidationKind) {
+    /// Returns the client that was sent the message.
+    fn send_invalidations(&self, kind: InvalidationKind) -> Arc<Client> {
         let is_redirected = self.opts.redirect.is_some();
         let (target, kind) = match is_redirected && self.target.is_gone() {
             true => (
@@ -64,11 +66,13 @@ impl Tracker {
         };
         let size = changed.size();
         target.push(ClientMessage::Changed(changed), size);
+        Arc::clone(target)
     }
 }
 
-/// Pending invalidations: the changed keys and their versions, by client ID.
-type Invalidations = BTreeMap<u64, Vec<(Vec<u8>, u64)>>;
+/// Pending invalidations: the changed keys and their versions, by client ID and `BCAST` prefix. Each entry becomes one
+/// message.
+type Invalidations = BTreeMap<(u64, Vec<u8>), Vec<(Vec<u8>, u64)>>;
 
 #[derive(Debug, Default)]
 struct State {
@@ -83,7 +87,10 @@ struct State {
 #[derive(Debug, Default)]
 pub struct Trackers {
     state: Mutex<State>,
+    has_clients: AtomicBool,
     has_prefixes: AtomicBool,
+    /// How far the changefeed has been followed.
+    pub(crate) progress: Progress,
     /// Notified when a client enables tracking.
     pub(super) tracking_enabled: Notify,
 }
@@ -104,7 +111,7 @@ impl State {
                 };
                 if is_old {
                     invalidated
-                        .entry(*reader)
+                        .entry((*reader, Vec::new()))
                         .or_default()
                         .push((key.1.clone(), version));
                 }
@@ -122,10 +129,10 @@ impl State {
     fn change_prefix(&self, key: &[u8], version: u64, invalidated: &mut Invalidations) {
         for (id, tracker) in &self.trackers {
             if let TrackingMode::Broadcast(prefixes) = &tracker.opts.keys
-                && prefixes.iter().any(|prefix| key.starts_with(prefix))
+                && let Some(prefix) = prefixes.iter().find(|prefix| key.starts_with(prefix))
             {
                 invalidated
-                    .entry(*id)
+                    .entry((*id, prefix.clone()))
                     .or_default()
                     .push((key.to_vec(), version));
             }
@@ -134,6 +141,31 @@ impl State {
 }
 
 impl Trackers {
+    /// Whether any client is tracking.
+    #[inline]
+    pub(crate) fn any(&self) -> bool {
+        self.has_clients.load(Ordering::SeqCst)
+    }
+
+    /// Whether a change of one of these keys would cause an invalidation.
+    pub(crate) fn concern(&self, keys: &[Key]) -> bool {
+        let (state, mut invalidated) = (&*self.state.lock(), Invalidations::new());
+        keys.iter().any(|key| {
+            if self.has_prefixes() {
+                state.change_prefix(&key.1, 0, &mut invalidated);
+            }
+            !invalidated.is_empty() || state.keys.contains_key(key)
+        })
+    }
+
+    /// Whether a version of a key is registered for a client.
+    pub(crate) fn is_tracked(&self, (db, key): (usize, &[u8]), reader: u64) -> bool {
+        let state = self.state.lock();
+        let readers = state.keys.get(&(db, key.to_vec())).map(|key| &key.readers);
+        (readers.into_iter().flatten())
+            .any(|(id, seen)| *id == reader && matches!(seen, ReadState::Version(_)))
+    }
+
     /// Whether any client is in `BCAST` mode.
     pub(crate) fn has_prefixes(&self) -> bool {
         self.has_prefixes.load(Ordering::Relaxed)
@@ -149,18 +181,22 @@ impl Trackers {
         self.state.lock().keys.len()
     }
 
-    fn update_has_prefixes(&self, state: &State) {
+    fn update_flags(&self, state: &State) {
         let mut trackers = state.trackers.values();
         let has = trackers.any(|tracker| matches!(tracker.opts.keys, TrackingMode::Broadcast(_)));
         self.has_prefixes.store(has, Ordering::Relaxed);
+        (self.has_clients).store(!state.trackers.is_empty(), Ordering::SeqCst);
     }
 
     /// Registers a tracking client. `version` is the store's newest version.
     pub(super) fn join(&self, tracker: Tracker, version: u64) {
         let state = &mut *self.state.lock();
+        if state.trackers.is_empty() {
+            self.progress.restart(version);
+        }
         state.trackers.insert(tracker.client.id, tracker);
         state.from.get_or_insert(version + 1);
-        self.update_has_prefixes(state);
+        self.update_flags(state);
         self.tracking_enabled.notify_one();
     }
 
@@ -168,8 +204,9 @@ impl Trackers {
     pub(crate) fn leave(&self, id: u64) {
         let state = &mut *self.state.lock();
         state.trackers.remove(&id);
-        self.update_has_prefixes(state);
+        self.update_flags(state);
         if state.trackers.is_empty() {
+            self.progress.advance(u64::MAX);
             state.keys = HashMap::new();
             state.expiries = BTreeSet::new();
         }
@@ -253,18 +290,20 @@ impl Trackers {
         true
     }
 
-    /// Stops tracking a key for one reader. Returns whether it was tracked. The caller must then invalidate it.
-    pub(crate) fn untrack(&self, key: &Key, reader: u64) -> bool {
+    /// Invalidates one key for one reader, or else its whole cache.
+    pub(crate) fn invalidate_for(&self, reader: u64, key: Option<Key>) {
         let state = &mut *self.state.lock();
-        let Some(tracked) = state.keys.get_mut(key) else {
-            return false;
-        };
-        let at = tracked.readers.iter().position(|(id, _)| *id == reader);
-        at.map(|at| tracked.readers.swap_remove(at)).is_some()
+        if let Some(tracked) = key.as_ref().and_then(|key| state.keys.get_mut(key)) {
+            tracked.readers.retain(|(id, _)| *id != reader);
+        }
+        if let Some(tracker) = state.trackers.get(&reader) {
+            let one = |(_, key)| InvalidationKind::Keys(vec![(key, u64::MAX)]);
+            tracker.send_invalidations(key.map_or(InvalidationKind::All, one));
+        }
     }
 
-    /// Sends invalidations for changed keys and for keys that have expired.
-    pub(super) fn changed(&self, keys: &[(Key, u64)], now_ms: u64) {
+    /// Sends invalidations for changed keys and for keys that have expired. Returns their receivers.
+    pub(super) fn changed(&self, keys: &[(Key, u64)], now_ms: u64) -> Vec<Arc<Client>> {
         let state = &mut *self.state.lock();
         let mut invalidated = Invalidations::new();
         for (key, version) in keys {
@@ -284,7 +323,7 @@ impl Trackers {
                 state.change((&key, u64::MAX), &mut invalidated);
             }
         }
-        send_invalidations(state, invalidated);
+        send_invalidations(state, invalidated)
     }
 
     /// Sends invalidations for an expired key to `BCAST` clients.
@@ -295,27 +334,27 @@ impl Trackers {
         send_invalidations(state, invalidated);
     }
 
-    /// Invalidates every client's whole cache. If `version` is set, the changefeed restarts there.
-    pub(super) fn invalidate_all(&self, version: Option<u64>) {
+    /// Invalidates every client's whole cache. If `version` is set, the changefeed restarts there. Returns the
+    /// receivers.
+    pub(super) fn invalidate_all(&self, version: Option<u64>) -> Vec<Arc<Client>> {
         let state = &mut *self.state.lock();
         state.keys = HashMap::new();
         state.expiries = BTreeSet::new();
         if version.is_some() {
             state.from = version;
         }
-        for tracker in state.trackers.values() {
-            tracker.send_invalidations(InvalidationKind::All);
-        }
+        let send = |tracker: &Tracker| tracker.send_invalidations(InvalidationKind::All);
+        state.trackers.values().map(send).collect()
     }
 }
 
-fn send_invalidations(state: &State, invalidated: Invalidations) {
-    for (id, keys) in invalidated {
+fn send_invalidations(state: &State, invalidated: Invalidations) -> Vec<Arc<Client>> {
+    let send = |((id, _), keys): ((u64, _), _)| {
         // A client that has left may still be listed as a reader.
-        if let Some(tracker) = state.trackers.get(&id) {
-            tracker.send_invalidations(InvalidationKind::Keys(keys));
-        }
-    }
+        let tracker = state.trackers.get(&id)?;
+        Some(tracker.send_invalidations(InvalidationKind::Keys(keys)))
+    };
+    invalidated.into_iter().filter_map(send).collect()
 }
 
 #[cfg(test)]

@@ -25,6 +25,9 @@ impl Context {
         }
         self.check_size(key, value.len())?;
         self.touch_watched_key(key);
+        if self.plain.batch.is_empty() {
+            self.plain.events = self.events.len();
+        }
         self.plain.batch.put(&self.ns, key, value, expiry)?;
         Ok(())
     }
@@ -74,7 +77,7 @@ impl Context {
             recent_writes.record(commit);
         }
         let (from, replies) = self.plain.from;
-        self.record_ticket(ticket, from, replies);
+        self.record_ticket(ticket, (from, replies), self.plain.events);
         self.clear_plain();
         Ok(())
     }
@@ -86,7 +89,7 @@ impl Context {
         for _ in before..self.replies {
             self.write_failure(error);
         }
-        self.events.clear();
+        self.events.truncate(self.plain.events);
         self.clear_plain();
     }
 
@@ -97,7 +100,11 @@ impl Context {
 
     /// Makes the replies from here on wait for a ticket.
     pub fn wait_for_ticket(&mut self, ticket: Ticket) {
-        self.record_ticket(ticket, self.out.bytes.len(), self.replies);
+        self.record_ticket(
+            ticket,
+            (self.out.bytes.len(), self.replies),
+            self.events.len(),
+        );
     }
 
     /// Whether a transaction that starts now sees all of the client's writes.
@@ -106,14 +113,14 @@ impl Context {
         self.ticket.as_ref().is_none_or(Ticket::is_visible)
     }
 
-    fn record_ticket(&mut self, ticket: Ticket, reply_at: usize, replies: u64) {
+    fn record_ticket(&mut self, ticket: Ticket, first_reply: (usize, u64), events: usize) {
         if ticket.is_acked() {
             // Acknowledgements are in order, so all earlier writes are acknowledged too.
             self.take_ticket();
             return;
         }
         if self.ticket.is_none() {
-            self.unacked = (reply_at, replies);
+            (self.unacked, self.acked_events) = (first_reply, events);
         }
         self.last_unacked = ticket.commit().map_or(SeqNo::ZERO, |commit| commit.last);
         self.ticket = Some(ticket);
@@ -147,10 +154,10 @@ impl Context {
         !self.events.is_empty()
     }
 
-    /// Drops the queued events and the replies that depend on unacknowledged writes.
+    /// Drops the events and the replies that depend on unacknowledged writes.
     pub fn forget_unacked(&mut self) {
         self.out.bytes.truncate(self.unacked.0);
-        self.events.clear();
+        self.events.truncate(self.acked_events);
     }
 
     /// Handles a WAL failure: replaces the replies that wait for the ticket with `error`.
@@ -160,6 +167,6 @@ impl Context {
         for _ in before..self.replies {
             self.write_failure(error);
         }
-        self.events.clear();
+        self.events.truncate(self.acked_events);
     }
 }

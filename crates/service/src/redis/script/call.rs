@@ -5,7 +5,7 @@ use std::io::Write as _;
 use mlua::{MultiValue, Value};
 
 use crate::access::Caller;
-use crate::message::Message;
+use crate::message::{FAILOVER_CHANNEL, Message, RESERVED_CHANNEL};
 use crate::redis::args::{Args, Span};
 use crate::redis::context::{CallOutcome, Context, max_request};
 use crate::redis::error::{CommandError, CommandResult, OUT_OF_MEMORY, command_error};
@@ -33,7 +33,7 @@ const READ_ONLY: CommandError =
     command_error("ERR Write commands are not allowed from read-only scripts.");
 
 /// Connection and server commands that scripts cannot call.
-const CONNECTION_COMMANDS: [&str; 27] = [
+const CONNECTION_COMMANDS: [&str; 28] = [
     "acl",
     "auth",
     "bgrewriteaof",
@@ -54,6 +54,7 @@ const CONNECTION_COMMANDS: [&str; 27] = [
     "quit",
     "reset",
     "save",
+    "sentinel",
     "shutdown",
     "slowlog",
     "ssubscribe",
@@ -135,12 +136,18 @@ fn run_standalone(
             if !s.charge_event(args.get(1).len() + args.get(2).len(), true) {
                 return Err(command_error("ERR a script publishes at most 16 MiB"));
             }
-            s.events.push(Event::of_message(Message {
+            if args.get(1) == FAILOVER_CHANNEL {
+                return Err(command_error(RESERVED_CHANNEL));
+            }
+            let message = Message {
                 channel: args.get(1),
                 text: args.get(2),
                 is_sharded: name == b"spublish",
-            }));
-            s.out.int(0);
+            };
+            s.events.push(Event::of_message(message));
+            let subscribers = s.service().inner.subscribers.get();
+            let receivers = subscribers.map_or(0, |subscribers| subscribers.count(message));
+            s.out.count(receivers);
         }
         _ => return Err(WRONG_ARITY),
     }
@@ -323,6 +330,30 @@ pub(crate) fn is_permitted(s: &Context, args: &MultiValue) -> Result<bool, Strin
     Ok(may_use && command.is_allowed_to(caller))
 }
 
+/// Reports the keys that a read-only command is about to read, for a client that caches the script's reply.
+#[cold]
+fn report_reads(s: &mut Context, args: Args<'_>) {
+    let (table, db) = (s.commands, s.db);
+    let command = table.row_of(args).map(|row| &table.rows[usize::from(row)]);
+    let Some(command) = command.filter(|c| !c.flags.writes && c.accepts_arity(args.len())) else {
+        return;
+    };
+    s.lookups.begin(args, false);
+    for key in command.key_positions(args).map(|at| args.get(at)) {
+        if !s.charge_event(key.len(), false) {
+            let too_many = Event::of_read(db, None);
+            if s.events.last() != Some(&too_many) {
+                s.events.push(too_many);
+            }
+            return;
+        }
+        // The command itself reports an error. No key has this version, so the client's copy is invalidated.
+        let found = s.fetch_metadata(key);
+        let version = found.map_or(u64::MAX, |found| found.map_or(0, |found| found.version));
+        s.events.push(Event::of_read(db, Some((key, version))));
+    }
+}
+
 /// How a command ended, and what [`Buffers::reply`] holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
@@ -357,6 +388,9 @@ pub(crate) fn call(
     let bytes = || args.iter().map(<[u8]>::len).sum();
     if s.notify_flags & notify::COMMAND != 0 && s.charge_event(bytes(), false) {
         s.events.push(Event::of_command(s.db, args));
+    }
+    if s.notify_flags & notify::READ != 0 {
+        report_reads(s, args);
     }
     let events = s.events.len();
     reply.bytes.clear();

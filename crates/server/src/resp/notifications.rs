@@ -1,0 +1,131 @@
+//! The parameter `notify-keyspace-events`.
+//!
+//! A cluster has one value. It carries the time at which it was set, every call between nodes and every answer has the
+//! sender's value, and a node adopts a value that is newer than its own. So a node that restarts or joins gets the
+//! value from the others, and the value is lost only when all nodes stop.
+
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+
+use firn_service::Core;
+use firn_service::redis::event::notify;
+use parking_lot::Mutex;
+
+/// The flags of `notify-keyspace-events`, by their letters.
+const NOTIFY: &[(u8, u32)] = &[
+    (b'K', notify::KEYSPACE),
+    (b'E', notify::KEYEVENT),
+    (b'g', notify::GENERIC),
+    (b'$', notify::STRING),
+    (b'l', 1 << 4),
+    (b's', 1 << 5),
+    (b'h', 1 << 6),
+    (b'z', 1 << 7),
+    (b'x', 1 << 8),
+    (b'e', 1 << 9),
+    (b't', 1 << 10),
+    (b'd', 1 << 11),
+    (b'm', 1 << 12),
+    (b'n', notify::NEW),
+];
+
+/// A value of the parameter. Of two values, the greater one wins.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Setting {
+    /// When it was set, in Unix milliseconds, but later than every value that its node knew.
+    pub stamp: u64,
+    /// The flags as the client set them, even if they enable no notification.
+    pub flags: u32,
+}
+
+/// Parses flags. Returns `None` if there is an unknown one.
+pub(crate) fn parse(text: &[u8]) -> Option<u32> {
+    text.iter().try_fold(0, |flags, letter| {
+        let known = NOTIFY.iter().chain(&[(b'A', notify::ALL)]);
+        let mut found = known.filter(|(known, _)| known == letter);
+        found.next().map(|(_, flag)| flags | flag)
+    })
+}
+
+/// Which keyspace notifications are sent.
+#[derive(Debug)]
+pub struct Notifications {
+    core: Core,
+    setting: Mutex<Setting>,
+    enabled: AtomicU32,
+    /// The first version whose expiry is needed, or 0 if the task that collects expiries has it.
+    pub(crate) expired_from: AtomicU64,
+}
+
+impl Notifications {
+    /// No notification is enabled at first.
+    pub(crate) fn new(core: Core) -> Self {
+        Self {
+            core,
+            setting: Mutex::default(),
+            enabled: AtomicU32::new(0),
+            expired_from: AtomicU64::new(0),
+        }
+    }
+
+    /// The mask of enabled notifications.
+    #[inline]
+    pub(crate) fn enabled(&self) -> u32 {
+        self.enabled.load(Ordering::Relaxed)
+    }
+
+    /// The current value.
+    pub(crate) fn setting(&self) -> Setting {
+        *self.setting.lock()
+    }
+
+    /// Sets the flags for a client of this server.
+    pub(crate) fn set(&self, flags: u32) {
+        let stamp = (self.setting().stamp.saturating_add(1)).max(self.core.clock().unix_ms());
+        self.adopt(Setting { stamp, flags });
+    }
+
+    /// Adopts a value, unless the current one is newer.
+    pub(crate) fn adopt(&self, new: Setting) {
+        let mut setting = self.setting.lock();
+        if new <= *setting {
+            return;
+        }
+        *setting = new;
+        let known = NOTIFY.iter().fold(0, |all, (_, flag)| all | flag);
+        // Without `K` or `E`, no notification is sent.
+        let has_channel = new.flags & (notify::KEYSPACE | notify::KEYEVENT) != 0;
+        let enabled = if has_channel { new.flags & known } else { 0 };
+        if enabled & !self.enabled() & notify::EXPIRED != 0 {
+            self.collect_expiries();
+        }
+        self.enabled.store(enabled, Ordering::Relaxed);
+    }
+
+    /// Notes that the expiry of keys written from now on is needed. The task that collects it starts a little later.
+    pub(crate) fn collect_expiries(&self) {
+        let next = self.core.engine().last_seqno().0 + 1;
+        self.expired_from.store(next, Ordering::Relaxed);
+    }
+
+    /// The value, formatted as in Redis.
+    pub(crate) fn text(&self) -> String {
+        let flags = self.setting().flags;
+        let mut text = String::new();
+        let all = flags & notify::ALL == notify::ALL;
+        if all {
+            text.push('A');
+        }
+        // Redis prints `K` and `E` after the classes of `A`.
+        let (channel_flags, classes) = NOTIFY.split_at(2);
+        for (letter, flag) in classes[..10]
+            .iter()
+            .chain(channel_flags)
+            .chain(&classes[10..])
+        {
+            if flags & flag != 0 && !(all && notify::ALL & flag != 0) {
+                text.push(char::from(*letter));
+            }
+        }
+        text
+    }
+}

@@ -1,0 +1,149 @@
+//! Calls between the RESP front ends of a cluster's nodes: published messages, keyspace notifications, and questions
+//! about subscribers.
+//!
+//! Each other node has a *link*: a queue of items, and a task that sends them in batches, one call at a time. Items
+//! therefore arrive in order. Nothing is stored and nothing is sent twice, so an item arrives at most once.
+//!
+//! * While a link is **up**, the client that caused an item gets its reply only after the node has answered. That is
+//!   the backpressure: the queue needs no limit, and no message is dropped.
+//! * A link is **down** after a call has failed or stalled. All its waiting clients continue at once, and later ones do
+//!   not wait for it. Its queue then has a limit. Messages beyond that, and those of failed calls, are counted as
+//!   dropped. The link is up again after a call that is answered in time.
+//!
+//! An idle link sends heartbeats, so its state also tells whether the node is alive.
+//!
+//! | Module | Owns |
+//! |---|---|
+//! | [`wire`] | the format of calls and answers |
+//! | `link` | the queue and the task for one node |
+//!
+//! `resp::relayed` is the receiving side.
+
+mod link;
+pub mod wire;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use firn_replica::transport::Transport;
+use firn_replica::{NodeId, Replicator};
+use parking_lot::{Mutex, MutexGuard};
+use prometheus_client::metrics::counter::Counter;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, timeout_at};
+
+use crate::cluster::Cluster;
+use crate::resp::notifications::Notifications;
+use link::Link;
+use wire::Item;
+
+/// The pending answers of the other nodes to one item.
+#[derive(Debug, Default)]
+pub struct Answers(Vec<oneshot::Receiver<Bytes>>);
+
+impl Answers {
+    /// Waits until each node has answered or its link is down, but no longer than `limit`.
+    pub async fn collect(self, limit: Option<Duration>) -> Vec<Bytes> {
+        let (deadline, mut all) = (limit.map(|limit| Instant::now() + limit), Vec::new());
+        for answer in self.0 {
+            all.extend(match deadline {
+                Some(deadline) => timeout_at(deadline, answer).await.ok().and_then(Result::ok),
+                None => answer.await.ok(),
+            });
+        }
+        all
+    }
+}
+
+/// A command's question to the other nodes.
+#[derive(Debug)]
+pub(crate) enum Question {
+    /// The answers to come, and the longest wait for them.
+    Sent(Answers, Option<Duration>),
+    Answered(Vec<Bytes>),
+}
+
+/// A link and its task, which ends when this is dropped.
+#[derive(Debug)]
+struct Running {
+    link: Arc<Link>,
+    task: AbortHandle,
+    has_resp: bool,
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// The links to all other members.
+#[derive(Debug)]
+pub struct Relay {
+    cluster: Arc<Cluster>,
+    transport: Arc<dyn Transport>,
+    notifications: Arc<Notifications>,
+    dropped: Counter,
+    links: Mutex<BTreeMap<NodeId, Running>>,
+    runtime: Handle,
+}
+
+impl Relay {
+    /// The links will run on the current runtime.
+    pub(crate) fn new(
+        cluster: Arc<Cluster>,
+        notifications: Arc<Notifications>,
+        dropped: Counter,
+    ) -> Self {
+        Self {
+            transport: cluster.network().transport(),
+            cluster,
+            notifications,
+            dropped,
+            links: Mutex::default(),
+            runtime: Handle::current(),
+        }
+    }
+
+    /// The links, after they have been adjusted to the current membership.
+    fn links(&self) -> MutexGuard<'_, BTreeMap<NodeId, Running>> {
+        let mut links = self.links.lock();
+        let status = self.cluster.node().status();
+        let members = status.membership.nodes;
+        links.retain(|id, _| members.contains_key(id));
+        for (id, member) in members.into_iter().filter(|(id, _)| *id != status.node) {
+            let running = links.entry(id).or_insert_with(|| {
+                let (transport, dropped) = (Arc::clone(&self.transport), self.dropped.clone());
+                let link = Arc::new(Link::new((id, member.address.clone()), transport, dropped));
+                let run = Arc::clone(&link).run(Arc::clone(&self.notifications));
+                Running {
+                    link,
+                    task: self.runtime.spawn(run).abort_handle(),
+                    has_resp: false,
+                }
+            });
+            running.has_resp = !member.resp.is_empty();
+            running.link.set_address(member.address);
+        }
+        links
+    }
+
+    /// Queues an item for every other node that serves RESP.
+    pub(crate) fn send(&self, item: Item) -> Answers {
+        let links = self.links();
+        let receivers = links.values().filter(|running| running.has_resp);
+        let answers = receivers.filter_map(|running| running.link.push(item.clone()));
+        Answers(answers.collect())
+    }
+
+    /// The other members that answer.
+    pub(crate) fn live_nodes(&self) -> Vec<NodeId> {
+        let links = self.links();
+        let live = links.iter().filter(|(_, running)| running.link.is_up());
+        live.map(|(id, _)| *id).collect()
+    }
+}

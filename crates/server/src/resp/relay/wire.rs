@@ -1,0 +1,200 @@
+//! The format of the relay's calls and answers. `docs/peer-protocol.md` describes it.
+
+use bytes::Bytes;
+use firn_io::codec::{Reader, put_bytes, put_u32, put_varint_u64};
+use firn_service::message::{Message, RELAYED};
+
+use crate::resp::broker::Kind;
+use crate::resp::notifications::Setting;
+
+const PING: u8 = 0;
+const PUBLISH: u8 = 1;
+const COUNT: u8 = 2;
+const LIST: u8 = 3;
+const FAIL_OVER: u8 = 4;
+const KINDS: [Kind; 3] = [Kind::Channels, Kind::Patterns, Kind::Shards];
+
+/// Encodes a call with its items, or an answer with one entry for each item.
+pub(crate) fn encode<'a>(setting: Setting, entries: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
+    let mut out = vec![RELAYED];
+    put_varint_u64(&mut out, setting.stamp);
+    put_u32(&mut out, setting.flags);
+    entries.for_each(|entry| put_bytes(&mut out, entry));
+    out
+}
+
+/// Decodes what [`encode`] has encoded.
+pub(crate) fn decode(bytes: &[u8]) -> Option<(Setting, Vec<&[u8]>)> {
+    let mut r = Reader::new(bytes.strip_prefix(&[RELAYED])?);
+    let (stamp, flags) = (r.varint_u64()?, r.u32()?);
+    Some((Setting { stamp, flags }, decode_names(r.rest())?))
+}
+
+/// Encodes a list of byte strings.
+pub(crate) fn encode_names<'a>(mut out: Vec<u8>, names: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
+    names.for_each(|name| put_bytes(&mut out, name));
+    out
+}
+
+/// Decodes a list of byte strings.
+pub(crate) fn decode_names(bytes: &[u8]) -> Option<Vec<&[u8]>> {
+    let mut r = Reader::new(bytes);
+    std::iter::from_fn(|| (!r.is_empty()).then(|| r.bytes())).collect()
+}
+
+/// Encodes a list of counts.
+pub(crate) fn encode_counts(counts: impl Iterator<Item = usize>) -> Vec<u8> {
+    let mut out = Vec::new();
+    counts.for_each(|count| put_varint_u64(&mut out, count as u64));
+    out
+}
+
+/// Adds the counts in the other nodes' answers to this node's.
+pub(crate) fn add_counts(counts: &mut [usize], answers: &[Bytes]) {
+    for answer in answers {
+        let mut r = Reader::new(answer);
+        for count in &mut *counts {
+            *count = count.saturating_add(r.varint_u64().unwrap_or(0) as usize);
+        }
+    }
+}
+
+/// What one client sends to the other nodes at one time.
+#[derive(Clone, Debug)]
+pub struct Item {
+    pub(crate) body: Bytes,
+    /// The number of published messages in it.
+    pub(crate) messages: u64,
+}
+
+impl Item {
+    fn question(body: Vec<u8>) -> Self {
+        Self {
+            body: body.into(),
+            messages: 0,
+        }
+    }
+
+    /// Asks for an empty answer.
+    pub(crate) fn ping() -> Self {
+        Self::question(vec![PING])
+    }
+
+    /// Asks for the number of subscribers of each name.
+    pub(crate) fn count<'a>(kind: Kind, names: impl Iterator<Item = &'a [u8]>) -> Self {
+        Self::question(encode_names(vec![COUNT, kind as u8], names))
+    }
+
+    /// Asks for the names that have subscribers and match a pattern.
+    pub(crate) fn list(kind: Kind, pattern: Option<&[u8]>) -> Self {
+        Self::question(encode_names(vec![LIST, kind as u8], pattern.into_iter()))
+    }
+
+    /// Asks the leader to hand over to another node. Its answer is the count 1.
+    pub(crate) fn fail_over() -> Self {
+        Self::question(vec![FAIL_OVER])
+    }
+}
+
+/// Collects messages for an item. The answer to it is the number of receivers of each.
+#[derive(Debug, Default)]
+pub(crate) struct Messages {
+    body: Vec<u8>,
+    count: u64,
+}
+
+impl Messages {
+    pub(crate) fn push(&mut self, message: Message<'_>) {
+        if self.is_empty() {
+            self.body.push(PUBLISH);
+        }
+        self.body.push(u8::from(message.is_sharded));
+        put_bytes(&mut self.body, message.channel);
+        put_bytes(&mut self.body, message.text);
+        self.count += 1;
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+}
+
+impl From<Messages> for Item {
+    fn from(messages: Messages) -> Self {
+        Self {
+            body: messages.body.into(),
+            messages: messages.count,
+        }
+    }
+}
+
+/// A decoded item.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Query<'a> {
+    Publish(Vec<Message<'a>>),
+    Count(Kind, Vec<&'a [u8]>),
+    List(Kind, Option<&'a [u8]>),
+    FailOver,
+}
+
+impl<'a> Query<'a> {
+    /// Returns `None` for a ping, and for what this build does not know. Both get an empty answer.
+    pub(crate) fn decode(body: &'a [u8]) -> Option<Self> {
+        let kind_of = |byte: &u8| KINDS.get(usize::from(*byte)).copied();
+        Some(match body {
+            [PUBLISH, rest @ ..] => {
+                let (mut r, mut messages) = (Reader::new(rest), Vec::new());
+                while let Some(sharded) = r.u8() {
+                    messages.push(Message {
+                        channel: r.bytes()?,
+                        text: r.bytes()?,
+                        is_sharded: sharded == 1,
+                    });
+                }
+                Self::Publish(messages)
+            }
+            [COUNT, kind, rest @ ..] => Self::Count(kind_of(kind)?, decode_names(rest)?),
+            [LIST, kind, rest @ ..] => Self::List(kind_of(kind)?, decode_names(rest)?.pop()),
+            [FAIL_OVER] => Self::FailOver,
+            _ => return None,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn golden_bytes() {
+        let message = Message {
+            channel: b"c",
+            text: b"hi",
+            is_sharded: true,
+        };
+        let mut messages = Messages::default();
+        messages.push(message);
+        let items = [
+            Item::ping(),
+            messages.into(),
+            Item::count(Kind::Shards, [&b"c"[..]].into_iter()),
+            Item::list(Kind::Patterns, None),
+            Item::fail_over(),
+        ];
+        let setting = Setting { stamp: 7, flags: 9 };
+        let call = encode(setting, items.iter().map(|item| &*item.body));
+        let expected =
+            b"\xfd\x07\x09\0\0\0\x01\0\x07\x01\x01\x01c\x02hi\x04\x02\x02\x01c\x02\x03\x01\x01\x04";
+        assert_eq!(call, expected);
+        let (decoded, bodies) = decode(&call).unwrap();
+        let queries: Vec<_> = bodies.into_iter().filter_map(Query::decode).collect();
+        let expected = [
+            Query::Publish(vec![message]),
+            Query::Count(Kind::Shards, vec![b"c"]),
+            Query::List(Kind::Patterns, None),
+            Query::FailOver,
+        ];
+        assert_eq!((decoded, &queries[..]), (setting, &expected[..]));
+        assert_eq!(decode(&call[..call.len() - 1]), None);
+    }
+}

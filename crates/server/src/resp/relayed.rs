@@ -1,0 +1,69 @@
+//! The receiving side of the relay, and the service's access to this server's subscribers.
+
+use std::sync::Weak;
+
+use firn_replica::transport::BoxFuture;
+use firn_service::message::{FAILOVER_CHANNEL, Message, Subscribers};
+use firn_service::redis::event::Event;
+
+use crate::resp::relay::wire::{self, Query};
+use crate::resp::sentinel;
+use crate::resp::shared::Shared;
+
+/// The front end as the service sees it. The reference is weak, because the front end owns the service.
+pub(super) struct Receiver(pub(super) Weak<Shared>);
+
+fn answer_item(shared: &Shared, body: &[u8]) -> Vec<u8> {
+    let broker = &shared.broker;
+    match Query::decode(body) {
+        None => Vec::new(),
+        Some(Query::Publish(messages)) => {
+            wire::encode_counts(messages.into_iter().map(|message| broker.publish(message)))
+        }
+        Some(Query::Count(kind, names)) => {
+            wire::encode_counts(names.into_iter().map(|name| broker.subscribers(kind, name)))
+        }
+        Some(Query::List(kind, pattern)) => {
+            let names = broker.list(kind, pattern);
+            wire::encode_names(Vec::new(), names.iter().map(Vec::as_slice))
+        }
+        Some(Query::FailOver) => {
+            wire::encode_counts(std::iter::once(sentinel::hand_over(shared).into()))
+        }
+    }
+}
+
+impl Subscribers for Receiver {
+    fn count(&self, message: Message<'_>) -> usize {
+        let shared = self.0.upgrade();
+        shared.map_or(0, |shared| shared.broker.count(message))
+    }
+
+    fn deliver(&self, message: Message<'_>) {
+        // An older build lets its clients publish to any channel.
+        if let Some(shared) = self.0.upgrade()
+            && message.channel != FAILOVER_CHANNEL
+        {
+            shared.broker.publish(message);
+        }
+    }
+
+    fn publish(&self, messages: &[Message<'_>]) -> BoxFuture<'static, ()> {
+        let events: Vec<_> = messages.iter().copied().map(Event::of_message).collect();
+        let answers = (self.0.upgrade()).and_then(|shared| shared.publish_events(&events));
+        Box::pin(async move {
+            answers.unwrap_or_default().collect(None).await;
+        })
+    }
+
+    fn answer(&self, call: &[u8]) -> Option<Vec<u8>> {
+        let (shared, (setting, items)) = (self.0.upgrade()?, wire::decode(call)?);
+        shared.notifications.adopt(setting);
+        let answers: Vec<_> = items
+            .iter()
+            .map(|item| answer_item(&shared, item))
+            .collect();
+        let setting = shared.notifications.setting();
+        Some(wire::encode(setting, answers.iter().map(Vec::as_slice)))
+    }
+}

@@ -1,0 +1,163 @@
+//! A connection's part in client-side caching: it registers what it reads, and notes what it writes.
+
+use firn_engine::Durability;
+use firn_service::Service;
+use firn_service::access::Right;
+use firn_service::redis::database_name;
+use firn_service::redis::spec::ExecMode;
+use firn_service::store::ScopedNamespace;
+
+use super::{CommandResult, Session, Wait};
+use crate::resp::command::Command;
+use crate::resp::parse::Args;
+use crate::resp::tracking::options::TrackingOptions;
+use crate::resp::tracking::table::Trackers;
+
+/// Maximum attempts to read the version of a tracked key that keeps changing.
+const MAX_ATTEMPTS: usize = 4;
+
+/// Registers a key for a client. Returns the version that it has now (0: none), or `None` if it was registered already.
+fn track(
+    (trackers, service): (&Trackers, &Service),
+    (db, ns): (usize, &ScopedNamespace),
+    key: &[u8],
+    id: u64,
+) -> Option<u64> {
+    if !trackers.track_read(db, key, id) {
+        return None;
+    }
+    (1..=MAX_ATTEMPTS).find_map(|attempt| {
+        // The command itself reports a denied permission. No key has this version.
+        let Ok(entry) = service.read_metadata(ns, key) else {
+            return Some(u64::MAX - 1);
+        };
+        let version = entry.as_ref().map_or(0, |entry| entry.version.0);
+        let found = (version, entry.and_then(|entry| entry.expires_at_ms));
+        let is_last = attempt == MAX_ATTEMPTS;
+        (trackers.finish_read((db, key), id, found, is_last) || is_last).then_some(version)
+    })
+}
+
+impl Session {
+    /// Whether the keys that the current command reads are tracked.
+    #[inline]
+    pub(super) fn tracks_reads(&self) -> bool {
+        (self.tracking.as_ref()).is_some_and(TrackingOptions::tracks_reads)
+    }
+
+    /// Registers the keys that a command will read.
+    #[cold]
+    pub(crate) fn record_reads(&mut self, command: &Command, args: Args<'_>) -> CommandResult {
+        // A script reports what it has read, unless it runs on a leader of an earlier release.
+        let may_read = match command.group {
+            "scripting" => self.service().is_node(),
+            _ => command.is("readonly"),
+        };
+        if !self.tracks_reads() || !may_read {
+            return Ok(());
+        }
+        let mut keys = command.key_positions(args).peekable();
+        if keys.peek().is_some() && !self.may_block && !self.service().reads_are_cheap() {
+            return Err(Wait::BlockingPool.into());
+        }
+        let (server, database) = ((&self.shared.trackers, self.service()), (self.db, &self.ns));
+        for at in keys {
+            track(server, database, args.get(at), self.client.id);
+        }
+        Ok(())
+    }
+
+    /// Registers the keys that scripts have read, which they need not declare. A key that has changed since is
+    /// invalidated.
+    pub(crate) async fn record_script_reads(&mut self) {
+        let (mut reads, id) = (std::mem::take(&mut self.script_reads), self.client.id);
+        let (shared, service) = (self.shared.clone(), self.service().clone());
+        let trackers = &self.shared.trackers;
+        reads.retain(|event| {
+            (event.read()).is_none_or(|(key, _)| !trackers.is_tracked((event.db, key), id))
+        });
+        if reads.is_empty() || self.tracking.is_none() {
+            return;
+        }
+        let register = move || {
+            let trackers = &shared.trackers;
+            for event in reads {
+                let ns = service.scoped_namespace(&database_name(event.db));
+                let (Some((key, seen)), Ok(ns)) = (event.read(), ns) else {
+                    return Ok(false);
+                };
+                let now = track((trackers, &service), (event.db, &ns), key, id);
+                if now.is_some_and(|now| now != seen) {
+                    trackers.invalidate_for(id, Some((event.db, key.to_vec())));
+                }
+            }
+            Ok(true)
+        };
+        if !matches!(self.shared.core.blocking(register).await, Ok(true)) {
+            self.shared.trackers.invalidate_for(id, None);
+        }
+    }
+
+    /// Notes that a command writes.
+    #[inline]
+    pub(crate) fn record_writes(&mut self, command: &Command, args: Args<'_>) {
+        self.writes.any = true;
+        let is_buffered = self.durability == Durability::Buffered;
+        match self.shared.trackers.any() {
+            true => self.record_written_keys(command, args, is_buffered),
+            false => self.writes.has_unknown_buffered_keys |= is_buffered,
+        }
+    }
+
+    #[cold]
+    fn record_written_keys(&mut self, command: &Command, args: Args<'_>, is_buffered: bool) {
+        if !is_buffered && self.tracking.is_none() {
+            return;
+        }
+        let is_unknown = command.group == "scripting"
+            || command.exec_mode == ExecMode::RangeWrite
+            || matches!(command.name, "move" | "copy" | "select");
+        let written = command
+            .uses(args)
+            .filter(|(right, _)| *right == Right::Write);
+        let keys: Vec<_> = written.map(|(_, key)| (self.db, key.to_vec())).collect();
+        // The invalidation may be in the mailbox already.
+        self.writes.concern_own_cache |= self.tracking.is_some()
+            && (is_unknown || self.shared.trackers.concern(&keys) || self.client.has_messages());
+        if is_buffered {
+            self.writes.has_unknown_buffered_keys |= is_unknown;
+            self.writes.buffered_keys.extend(keys);
+        }
+    }
+
+    /// Whether a command must wait for the invalidations that this client's earlier writes cause. Another write need
+    /// not, so that pipelined writes still share an fsync.
+    #[cold]
+    pub(super) fn must_invalidate_before(&mut self, command: Option<&Command>) -> bool {
+        self.writes.delay_command = command.is_some_and(|command| !command.flags.writes)
+            && self.queue.is_none()
+            && self.executed.is_none()
+            && self.waiting.is_none()
+            && self.blocked.is_none();
+        self.writes.delay_command
+    }
+
+    /// Resets `CLIENT CACHING`, which applies to one command or one transaction.
+    #[cold]
+    pub(super) fn reset_caching_override(&mut self, command: &Command) {
+        let is_finished = self.queue.is_none() && command.container() != Some("client");
+        if let Some(opts) = self.tracking.as_mut().filter(|_| is_finished) {
+            opts.has_caching_override = false;
+        }
+    }
+
+    /// Turns tracking off.
+    pub(crate) fn stop_tracking(&mut self) {
+        if self.tracking.take().is_some() {
+            self.shared.trackers.leave(self.client.id);
+            self.client.record_tracking(None);
+            self.recent_writes = None;
+            self.script_reads.clear();
+        }
+    }
+}

@@ -1,0 +1,223 @@
+//! Pub/sub, keyspace notifications and client-side caching across nodes.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use crate::nodes::Cluster;
+use crate::resp_client::{Reply, Resp, bulk, ok};
+use crate::support::until;
+
+/// A connection to each node that has run `command`, once all nodes are in contact.
+async fn on_every_node(cluster: &Cluster, command: &str) -> Vec<Resp> {
+    let mut clients = Vec::new();
+    for at in 0..3 {
+        let mut client = cluster.resp(at).await;
+        until("the node is in contact with the others", async || {
+            let quorum = client.line("SENTINEL CKQUORUM mymaster").await;
+            quorum.text().starts_with("OK 3 ")
+        })
+        .await;
+        client.line(command).await;
+        clients.push(client);
+    }
+    clients
+}
+
+async fn next_text(listener: &mut Resp) -> String {
+    listener.reply().await.items().last().unwrap().text()
+}
+
+async fn dropped_messages(client: &mut Resp) -> u64 {
+    let info = client.line("INFO stats").await.text();
+    let mut lines = info.lines();
+    let count = lines.find_map(|line| line.strip_prefix("pubsub_dropped_messages:"));
+    count.unwrap().parse().unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_burst_reaches_every_node_in_order_and_a_lost_node_is_counted() {
+    let cluster = Cluster::three_nodes().await;
+    let mut listeners = on_every_node(&cluster, "SUBSCRIBE news").await;
+    let mut client = cluster.resp(1).await;
+    let lines: Vec<_> = (0..5_000).map(|n| format!("PUBLISH news {n}")).collect();
+    let lines: Vec<_> = lines.iter().map(String::as_str).collect();
+    assert_eq!(client.pipeline(&lines).await, vec![Reply::Int(3); 5_000]);
+    // Other commands, transactions and scripts keep their place in the order.
+    let mixed = [
+        "PUBLISH news 5000",
+        "SPUBLISH news none",
+        "INCR n",
+        "EVAL redis.call('publish','news',5001) 0",
+        "PUBLISH news 5002",
+        "MULTI",
+        "PUBLISH news 5003",
+        "INCR n",
+        "PUBLISH news 5004",
+        "EXEC",
+    ];
+    let replies = client.pipeline(&mixed).await;
+    assert_eq!(replies[..3], [3, 0, 1].map(Reply::Int));
+    assert_eq!(replies[9].items(), [3, 2, 3].map(Reply::Int));
+    let script = br#"["EVAL","redis.call('publish','news',5005)","0"]"#;
+    let sent = cluster.send(2, "POST", "/v1/command", &[], script).await;
+    assert_eq!(sent.status, 200, "{}", sent.text());
+    for listener in &mut listeners {
+        for n in 0..=5_005 {
+            assert_eq!(next_text(listener).await, n.to_string());
+        }
+    }
+    assert_eq!(dropped_messages(&mut client).await, 0);
+
+    let node = cluster.unplug(2);
+    assert_eq!(client.line("PUBLISH news lost").await, Reply::Int(2));
+    until("the message is counted", async || {
+        dropped_messages(&mut client).await == 1
+    })
+    .await;
+    cluster.plug(2, node);
+    until("the node is back", async || {
+        client.line("PUBSUB NUMSUB news").await.items()[1] == Reply::Int(3)
+    })
+    .await;
+    assert_eq!(client.line("PUBLISH news back").await, Reply::Int(3));
+    assert_eq!(next_text(&mut listeners[2]).await, "back");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_of_an_earlier_release_gets_every_message_in_order() {
+    let cluster = Cluster::three_nodes().await;
+    let mut clients = on_every_node(&cluster, "PING").await;
+    // Such a node takes single messages, and refuses calls that it does not know with an error of version 1.
+    let received = Arc::new(Mutex::new(Vec::new()));
+    let (old, calls) = (cluster.unplug(2), Arc::clone(&received));
+    old.set_call_handler(Arc::new(move |call: Bytes| {
+        let is_message = call[0] == 0xff;
+        calls.lock().extend(is_message.then_some(call));
+        let answer: &[u8] = if is_message { b"" } else { b"\x01\x03" };
+        Box::pin(std::future::ready(Some(Bytes::from_static(answer))))
+    }));
+    cluster.plug(2, old);
+    drop(on_every_node(&cluster, "PING").await);
+    let lines: Vec<_> = (1_000..3_000).map(|n| format!("PUBLISH c {n}")).collect();
+    let lines: Vec<_> = lines.iter().map(String::as_str).collect();
+    clients[0].pipeline(&lines).await;
+    let call = |n| Bytes::from([b"\xff\x01c\x04", format!("{n}\0").as_bytes()].concat());
+    assert_eq!(*received.lock(), Vec::from_iter((1_000..3_000).map(call)));
+    assert_eq!(clients[0].line("PUBSUB NUMPAT").await, Reply::Int(0));
+    assert_eq!(dropped_messages(&mut clients[0]).await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn subscribers_of_all_nodes_are_listed_and_counted() {
+    let cluster = Cluster::three_nodes().await;
+    let mut listeners = on_every_node(&cluster, "SUBSCRIBE all").await;
+    for (at, listener) in listeners.iter_mut().enumerate() {
+        let (own, shard) = (
+            format!("SUBSCRIBE own{at}"),
+            format!("SSUBSCRIBE s{}", at / 2),
+        );
+        let pattern = format!("PSUBSCRIBE p{}*", at / 2);
+        listener.pipeline(&[&own, &shard, &pattern]).await;
+    }
+    for mut client in on_every_node(&cluster, "PING").await {
+        let counts = client.line("PUBSUB NUMSUB all own2 none").await;
+        let counts: Vec<_> = counts.items().chunks(2).map(|pair| pair[1].int()).collect();
+        assert_eq!(counts, [3, 1, 0]);
+        let channels = client.line("PUBSUB CHANNELS").await;
+        assert_eq!(channels.items(), ["all", "own0", "own1", "own2"].map(bulk));
+        assert_eq!(
+            client.line("PUBSUB CHANNELS *1").await.items(),
+            [bulk("own1")]
+        );
+        let shards = client.line("PUBSUB SHARDCHANNELS").await;
+        assert_eq!(shards.items(), ["s0", "s1"].map(bulk));
+        let lines = ["MULTI", "PUBSUB NUMPAT", "PUBSUB SHARDNUMSUB s0", "EXEC"];
+        let replies = client.pipeline(&lines).await.pop().unwrap();
+        assert_eq!(replies.items()[0], Reply::Int(2));
+        assert_eq!(replies.items()[1].items()[1], Reply::Int(2));
+        let counts = client.pipeline(&["PUBLISH p0x m", "SPUBLISH s1 m"]).await;
+        assert_eq!(counts, [2, 1].map(Reply::Int));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_node_sends_each_keyspace_notification_once() {
+    let mut cluster = Cluster::three_nodes().await;
+    let mut listeners = on_every_node(&cluster, "PSUBSCRIBE __keyspace@0__:*").await;
+    let mut writers = on_every_node(&cluster, "PING").await;
+    let enable = "CONFIG SET notify-keyspace-events KA";
+    assert_eq!(writers[1].line(enable).await, ok());
+    for writer in &mut writers {
+        let lines = [
+            "SET a 1",
+            "MULTI",
+            "INCR a",
+            "RPUSH l x",
+            "EXEC",
+            "EVAL redis.call('del','a') 0",
+            "BLPOP l 0",
+            "SET short 1 PX 50",
+        ];
+        writer.pipeline(&lines).await;
+        for listener in &mut listeners {
+            let mut events = Vec::new();
+            while events.len() < 9 {
+                events.push(next_text(listener).await);
+            }
+            // Each node sends `expired` by itself, so on a busy machine it can overtake the others.
+            events.sort_by_key(|event| event == "expired");
+            let expected = "set incrby rpush del lpop del set expire expired";
+            assert_eq!(events.join(" "), expected);
+        }
+    }
+    writers[0].line("SADD last x").await;
+    for listener in &mut listeners {
+        assert_eq!(next_text(listener).await, "sadd");
+    }
+    // A node that restarts gets the setting from the others.
+    drop((writers, listeners));
+    cluster.stop(1).await;
+    cluster.start(1).await;
+    let mut client = cluster.resp(1).await;
+    until("the setting is back", async || {
+        client
+            .line("CONFIG GET notify-keyspace-events")
+            .await
+            .items()[1]
+            == bulk("AK")
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_invalidation_precedes_every_reply_that_could_show_the_write() {
+    let cluster = Cluster::three_nodes().await;
+    let mut writers = on_every_node(&cluster, "PING").await;
+    for (at, mut client) in on_every_node(&cluster, "HELLO 3")
+        .await
+        .into_iter()
+        .enumerate()
+    {
+        assert_eq!(client.line("CLIENT TRACKING on").await, ok());
+        for round in 0..18 {
+            // The script does not declare its key. It runs on the leader, so this node must have caught up.
+            let read = ["GET a", "EVAL return(redis.call('get','a')) 0"][round % 2];
+            client.pipeline(&["GET other", read]).await;
+            writers[round % 3]
+                .line(["SET a 1", "INCR a"][round / 9])
+                .await;
+            // On another node, only a read waits for the write.
+            let next: &[u8] = if round % 3 == at {
+                b"PING\r\n"
+            } else {
+                b"GET other\r\n"
+            };
+            client.send(next).await;
+            let pushed = client.reply().await;
+            assert_eq!(pushed.items()[1].items(), [bulk("a")], "{at} {round}");
+            assert!(!matches!(client.reply().await, Reply::Push(_)));
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! How Sentinel clients and cluster clients find a live node.
+
+use std::time::Duration;
+
+use crate::nodes::Cluster;
+use crate::resp_client::{Reply, Resp, bulk, ok};
+use crate::support::until;
+
+/// The index of the node that a Sentinel names as the master.
+async fn master(cluster: &Cluster, sentinel: &mut Resp) -> Option<usize> {
+    let found = sentinel
+        .line("SENTINEL get-master-addr-by-name mymaster")
+        .await;
+    let Reply::Array(found) = found else {
+        return None;
+    };
+    let address = format!("{}:{}", found[0].text(), found[1].text());
+    cluster.resp.iter().position(|a| a.to_string() == address)
+}
+
+/// The value of one field in each description of a list.
+fn column(list: &Reply, field: &str) -> Vec<String> {
+    let pairs = list.items().iter().flat_map(|node| node.items().chunks(2));
+    let mut values: Vec<_> = (pairs.filter(|pair| pair[0] == bulk(field)))
+        .map(|pair| pair[1].text())
+        .collect();
+    values.sort();
+    values
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_node_names_the_leader_and_announces_the_next() {
+    let cluster = Cluster::three_nodes().await;
+    for at in 0..3 {
+        let mut sentinel = cluster.resp(at).await;
+        until("the node names the leader", async || {
+            let replicas = sentinel.line("SENTINEL REPLICAS mymaster").await;
+            column(&replicas, "flags") == ["slave"; 2]
+                && master(&cluster, &mut sentinel).await == Some(cluster.leader().await)
+        })
+        .await;
+        let others = sentinel.line("SENTINEL SENTINELS mymaster").await;
+        let (ports, own) = (column(&others, "port"), cluster.resp[at].port().to_string());
+        assert!(ports.len() == 2 && !ports.contains(&own), "{ports:?}");
+    }
+    let old = cluster.leader().await;
+    let (mut at_old, mut sentinel) = (cluster.resp(old).await, cluster.resp((old + 1) % 3).await);
+    let mut listener = cluster.resp((old + 1) % 3).await;
+    listener.line("SUBSCRIBE +switch-master").await;
+    // The announcer must have seen the old master.
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    let node = cluster.unplug(old);
+    until(
+        "another node is named, and the isolated node names none",
+        async || {
+            (master(&cluster, &mut sentinel).await).is_some_and(|named| named != old)
+                && master(&cluster, &mut at_old).await.is_none()
+        },
+    )
+    .await;
+    let announced = listener.reply().await.items()[2].text();
+    let from = format!("mymaster 127.0.0.1 {} 127.0.0.1 ", cluster.resp[old].port());
+    assert!(announced.starts_with(&from), "{announced}");
+    let replicas = sentinel.line("SENTINEL SLAVES mymaster").await;
+    assert_eq!(column(&replicas, "flags"), ["s_down,slave", "slave"]);
+    let masters = at_old.line("SENTINEL MASTERS").await;
+    assert_eq!(column(&masters, "flags"), ["s_down,o_down,master"]);
+    let quorum = at_old.line("SENTINEL CKQUORUM mymaster").await;
+    assert!(quorum.error().starts_with("NOQUORUM"), "{quorum:?}");
+
+    cluster.plug(old, node);
+    cluster.ready(&[0, 1, 2]).await;
+    let leader = cluster.leader().await;
+    let mut follower = cluster.resp((leader + 1) % 3).await;
+    until("the failover starts", async || {
+        follower.line("SENTINEL FAILOVER mymaster").await == ok()
+    })
+    .await;
+    until("leadership has moved", async || {
+        cluster.leader().await != leader
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn followers_can_report_the_role_of_a_replica() {
+    let cluster = Cluster::configured(|config| config.resp_replica_role = true, |_| {}).await;
+    let leader = cluster.leader().await;
+    let role = cluster.resp(leader).await.line("ROLE").await;
+    assert_eq!(role.items()[0], bulk("master"));
+    let mut follower = cluster.resp((leader + 1) % 3).await;
+    let port = Reply::Int(cluster.resp[leader].port().into());
+    until("the follower is a replica", async || {
+        let role = follower.line("ROLE").await;
+        role.items()[..3] == [bulk("slave"), bulk("127.0.0.1"), port.clone()]
+    })
+    .await;
+    let info = follower.line("INFO replication").await.text();
+    assert!(info.contains("role:slave\r\n"), "{info}");
+    assert_eq!(follower.line("SET a 1").await, ok());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_client_that_does_not_name_its_library_gets_several_masters() {
+    let cluster = Cluster::three_nodes().await;
+    let mut client = cluster.resp(0).await;
+    let ranges = async |client: &mut Resp| -> Vec<_> {
+        let slots = client.line("CLUSTER SLOTS").await;
+        let range = |entry: &Reply| (entry.items()[0].int(), entry.items()[1].int());
+        slots.items().iter().map(range).collect()
+    };
+    until("every node has a slot", async || {
+        ranges(&mut client).await == [(0, 16_381), (16_382, 16_382), (16_383, 16_383)]
+    })
+    .await;
+    client.line("CLIENT SETINFO LIB-NAME redis-py").await;
+    assert_eq!(ranges(&mut client).await, [(0, 16_383)]);
+}

@@ -1,0 +1,75 @@
+//! A standalone server answers as its own Sentinel.
+
+use crate::certificates::authority;
+use crate::resp_client::{Reply, Resp, bulk, ok};
+use crate::support::Running;
+use crate::tls::{client_tls, start, tunnel};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standalone_server_names_itself() {
+    let server = Running::start().await;
+    let address = server.resp.unwrap();
+    let mut client = Resp::connect(address).await;
+    let found = client
+        .line("SENTINEL get-master-addr-by-name mymaster")
+        .await;
+    let port = bulk(&address.port().to_string());
+    assert_eq!(found.items(), [bulk("127.0.0.1"), port]);
+    let master = client.line("SENTINEL MASTER mymaster").await;
+    assert_eq!(master.items()[8..10], [bulk("flags"), bulk("master")]);
+    assert_eq!(client.line("SENTINEL MASTERS").await.items(), [master]);
+    for list in ["REPLICAS", "SLAVES", "SENTINELS"] {
+        let listed = client.line(&format!("SENTINEL {list} mymaster")).await;
+        assert_eq!(listed.items(), []);
+    }
+    let quorum = client.line("SENTINEL CKQUORUM mymaster").await;
+    assert!(quorum.text().starts_with("OK 1 "), "{quorum:?}");
+    assert_eq!(client.line("SENTINEL MYID").await.text().len(), 40);
+    let unknown = client.line("SENTINEL get-master-addr-by-name other").await;
+    assert_eq!(unknown, Reply::NullArray);
+    for (line, reason) in [
+        ("SENTINEL MASTER other", "sentinel_name is 'mymaster'"),
+        ("SENTINEL FAILOVER mymaster", "NOGOODSLAVE"),
+        ("PUBLISH +switch-master x", "only the server"),
+        (
+            "EVAL redis.call('publish','+switch-master','x') 0",
+            "only the server",
+        ),
+    ] {
+        let refused = client.line(line).await;
+        assert!(refused.error().contains(reason), "{refused:?}");
+    }
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn any_user_finds_the_advertised_address_over_tls() {
+    let (ca, dir) = (authority(1), tempfile::tempdir().unwrap());
+    let server = start(&ca, |config| {
+        config.sentinel_name = "shop".into();
+        config.advertise_resp = Some("db.example:6380".into());
+    })
+    .await;
+    let (tls, _) = client_tls(dir.path(), &ca, "client");
+    let address = tunnel(server.resp.unwrap(), &tls, &[]).await;
+    let mut admin = Resp::connect(address).await;
+    let lines = [
+        "ACL SETUSER boss on nopass ~* &* +@all",
+        "AUTH boss any",
+        "ACL SETUSER app on nopass +sentinel",
+    ];
+    assert_eq!(admin.pipeline(&lines).await, [ok(), ok(), ok()]);
+    let (mut app, query) = (
+        Resp::connect(address).await,
+        "SENTINEL get-master-addr-by-name shop",
+    );
+    assert!(app.line(query).await.error().starts_with("NOAUTH"));
+    assert_eq!(app.line("AUTH app any").await, ok());
+    assert_eq!(
+        app.line(query).await.items(),
+        [bulk("db.example"), bulk("6380")]
+    );
+    let refused = app.line("SENTINEL FAILOVER shop").await;
+    assert!(refused.error().starts_with("NOPERM"), "{refused:?}");
+    server.stop().await;
+}
