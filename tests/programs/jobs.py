@@ -2,7 +2,8 @@
 
 A job notes in a file that it ran, so what was done does not depend on what the server says. run.sh
 says by variables where the server is (REDIS_URL), how many jobs there are (JOBS), where files go
-(SCRATCH), and whether a server is killed in the middle (MIDWAY).
+(SCRATCH), and whether a server is killed in the middle (MIDWAY). With FAILOVER, the program finds its
+node by asking the Sentinels at PORTS.
 """
 
 import collections
@@ -11,6 +12,7 @@ import os
 import subprocess
 import sys
 import time
+from collections.abc import Callable
 
 URL = os.environ["REDIS_URL"]
 COUNT = int(os.environ.get("JOBS", 1000))
@@ -80,3 +82,30 @@ def wait(in_flight, seconds=60):
     allowed = in_flight if "MIDWAY" in os.environ else 0
     assert again <= allowed, f"{again} jobs were done twice, of {in_flight} in flight"
     return f"{COUNT} jobs done, {again} of them twice"
+
+
+def survive(enqueue: Callable[[range], object], in_flight: int, seconds: int = 90) -> str:
+    """Enqueues the jobs in four rounds, and has a node killed during each of the first three.
+
+    A job that the killed node was handing to the worker is lost, as with any Redis. The last round loses none.
+    """
+
+    def until(numbers: range, enough: int) -> None:
+        deadline = time.time() + seconds
+        while (now := len(done().keys() & numbers)) < enough:
+            assert time.time() < deadline, f"{now} jobs of {numbers} were done"
+            time.sleep(0.02)
+
+    size = COUNT // 4
+    for first in range(0, 4 * size, size):
+        numbers = range(first, first + size)
+        enqueue(numbers)
+        if numbers.stop < 4 * size:
+            until(numbers, size // 4)
+            midway()
+    until(numbers, size)
+    until(range(4 * size), 4 * size - 3 * in_flight)
+    time.sleep(0.5)  # for those that come again
+    lost, again = 4 * size - len(done()), sum(done().values()) - len(done())
+    assert again <= 3 * in_flight, f"{again} jobs were done twice, of {in_flight} in flight"
+    return f"{4 * size - lost} jobs done, {again} of them twice, {lost} lost in flight"

@@ -1,16 +1,18 @@
 #!/bin/sh
 # Runs programs that were written for Redis, unchanged: job queues, locks, rate limiters, caches. Each
 # runs with a redis-server (if there is one), with a server of ours, and with three nodes of a cluster
-# of which the leader is killed in the middle.
+# of which the leader is killed in the middle. Some also run with clients on all three nodes (`nodes`),
+# or find a node by Sentinel or by the slot map while each node is killed in turn (`failover`).
 #
 #   tests/programs/run.sh [BINARY]
 #
 # BINARY is `firn` (default: target/release/firn, built if it is not there). Installs the programs
 # from PyPI and npm into a scratch directory, PROGRAMS_DIR (default: target/programs); Sidekiq is the
-# one of Debian, ruby-sidekiq. What lacks its tools is skipped, and said to be.
+# one of Debian, ruby-sidekiq, and so is phpredis, php-redis. What lacks its tools is skipped, and said
+# to be.
 #
 # JOBS is how many jobs a queue gets (default: 1000). PROGRAMS and SERVERS choose among the names below,
-# as PROGRAMS="celery rq" SERVERS="redis firn cluster".
+# as PROGRAMS="celery rq" SERVERS="redis firn cluster nodes failover".
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
 root=$(cd "$here/../.." && pwd)
@@ -18,8 +20,8 @@ target=${CARGO_TARGET_DIR:-$root/target}
 binary=${1:-$target/release/firn}
 scratch=${PROGRAMS_DIR:-$target/programs}
 programs=${PROGRAMS:-celery bullmq rq redis_py_locks flask_limiter django_redis rate_limiter_flexible \
-    dramatiq huey arq redlock socket_io sidekiq}
-servers=${SERVERS:-redis firn cluster}
+    dramatiq huey arq redlock socket_io sidekiq redis_py_cache phpredis}
+servers=${SERVERS:-redis firn cluster nodes failover}
 [ -x "$binary" ] || cargo build --release --manifest-path "$root/Cargo.toml"
 binary=$(cd "$(dirname "$binary")" && pwd)/$(basename "$binary")
 mkdir -p "$scratch"
@@ -48,8 +50,12 @@ field() { sed -n "s/.* $2=[^ ]*:\([0-9]*\).*/\1/p" "$data/ready$1"; } # node, na
 node() { # number, flag of `firn serve`...
     number=$1
     shift
+    http=0 resp=0
+    if [ -e "$data/ready$number" ]; then # a restart keeps the ports
+        http=$(field "$number" http) resp=$(field "$number" resp)
+    fi
     : >"$data/ready$number"
-    "$binary" serve --data-dir "$data/node$number" --http 127.0.0.1:0 --resp 127.0.0.1:0 \
+    "$binary" serve --data-dir "$data/node$number" --http "127.0.0.1:$http" --resp "127.0.0.1:$resp" \
         --log-level error "$@" >"$data/ready$number" 2>"$data/log$number" &
     eval "pid$number=$!"
     started="$started $!"
@@ -74,18 +80,49 @@ start_firn() {
 }
 voters() { [ "$(status 1 | grep -c '"role": "voter"')" = 2 ]; }
 status() { "$binary" cluster status --format json --server "127.0.0.1:$(field "$1" http)"; }
-# The program talks to node 2. It makes the file MIDWAY when it wants the leader killed, and goes on when
-# the file is gone.
-start_cluster() {
+# PORTS has the RESP ports of all nodes.
+start_nodes() {
     node 1 --peer-addr 127.0.0.1:0 --init-cluster
     first=127.0.0.1:$(field 1 http)
     node 2 --peer-addr 127.0.0.1:0 --join "$first"
     node 3 --peer-addr 127.0.0.1:0 --join "$first"
     within 300 voters || { echo "the nodes found no cluster"; exit 1; }
     port=$(field 2 resp)
+    PORTS="$(field 1 resp) $port $(field 3 resp)"
+    export PORTS
+}
+# The program talks to node 2. It makes the file MIDWAY when it wants the leader killed, and goes on when
+# the file is gone.
+start_cluster() {
+    start_nodes
     export MIDWAY="$data/midway"
     kill_leader &
     watcher=$!
+}
+# The program makes the file MIDWAY three times. Each time the next node is killed, and the one before it
+# is running again.
+start_failover() {
+    start_nodes
+    export MIDWAY="$data/midway" FAILOVER=yes
+    kill_each &
+    watcher=$!
+}
+is_ready() { status "$1" >/dev/null 2>&1; }
+kill_each() {
+    started=
+    trap 'stop $started; exit' TERM
+    for victim in 1 2 3; do
+        until [ -e "$MIDWAY" ]; do sleep 0.02; done
+        if [ $victim -gt 1 ]; then
+            node $((victim - 1)) --peer-addr "$peer"
+            within 300 is_ready $((victim - 1))
+        fi
+        peer=$(status $victim | tr -d ' \n' |
+            sed -n "s/.*\"peer\":\"\([^\"]*\)\",\"resp\":\"[^\"]*:$(field $victim resp)\".*/\1/p")
+        eval "kill -9 \$pid$victim"
+        rm "$MIDWAY"
+    done
+    wait
 }
 kill_leader() {
     until [ -e "$MIDWAY" ]; do sleep 0.02; done
@@ -122,13 +159,15 @@ judge() { # name command...
 against() { # server, name, command...
     server=$1
     shift
-    unset MIDWAY
+    unset MIDWAY PORTS FAILOVER
     started= watcher=
     "start_$server"
     case $server in
         redis) with=", redis-server" ;;
         firn) with=", firn" ;;
         cluster) with=", three nodes, leader killed" ;;
+        nodes) with=", three nodes, clients on all" ;;
+        failover) with=", three nodes, each killed in turn" ;;
     esac
     judge "$@"
     stop $watcher $started
@@ -136,8 +175,11 @@ against() { # server, name, command...
     rm -rf "$data"
     mkdir "$data"
 }
-everywhere() { # name, command...
+on() { # servers, name, command...
+    suitable=$1
+    shift
     for server in $servers; do
+        case " $suitable " in *" $server "*) ;; *) continue ;; esac
         if [ "$server" = redis ] && ! { has redis-server && has redis-cli; }; then
             skipped "$1, redis-server" "not installed"
         else
@@ -145,6 +187,7 @@ everywhere() { # name, command...
         fi
     done
 }
+everywhere() { on "redis firn cluster" "$@"; } # name, command...
 
 # What the programs are.
 chosen() { case " $programs " in *" $1 "*) ;; *) return 1 ;; esac; }
@@ -153,7 +196,8 @@ if has python3; then
     arq=$scratch/arq/bin/python
     [ -x "$python" ] || python3 -m venv "$scratch/python"
     "$python" -m pip install --quiet redis==8.2.1 celery==5.7.0 rq==3.1.0 Flask-Limiter==4.1.1 \
-        Flask==3.1.3 django-redis==7.0.0 Django==5.2.20 dramatiq==2.2.1 huey==3.5.5
+        Flask==3.1.3 django-redis==7.0.0 Django==5.2.20 dramatiq==2.2.1 huey==3.5.5 pytest==9.2.0 \
+        pytest-asyncio==1.5.0
     # It wants an older redis-py than the others.
     [ -x "$arq" ] || python3 -m venv "$scratch/arq"
     "$arq" -m pip install --quiet redis==5.3.1 arq==0.28.0
@@ -164,7 +208,7 @@ if has node && has npm; then
     mkdir -p "$scratch/node"
     (cd "$scratch/node" && npm install --silent --no-fund --no-audit bullmq@6.7.12 ioredis@6.2.0 redis@6.4.0 \
         rate-limiter-flexible@11.6.2 redlock@4.2.0 socket.io@4.8.4 socket.io-client@4.8.4 \
-        @socket.io/redis-streams-adapter@0.3.1 >/dev/null 2>&1)
+        @socket.io/redis-streams-adapter@0.3.1 @socket.io/redis-adapter@8.3.0 >/dev/null 2>&1)
     export NODE_PATH="$scratch/node/node_modules"
     node=yes
 else
@@ -189,11 +233,50 @@ python_program django_redis "django-redis" django_redis_cache.py
 node_program rate_limiter_flexible "rate-limiter-flexible" rate_limiter_flexible.js
 python_program dramatiq "dramatiq" dramatiq_jobs.py
 python_program huey "huey" huey_jobs.py
+if chosen celery && [ -n "$python" ]; then on failover "Celery by Sentinel" "$python" "$here/celery_jobs.py"; fi
+if chosen redis_py_cache && [ -n "$python" ]; then
+    # Only the source distribution has the tests. Every address that they use must be one of our servers.
+    if [ ! -d "$scratch/redis-8.2.1" ]; then
+        "$python" -m pip download --quiet --no-deps --no-binary redis --dest "$scratch" redis==8.2.1
+        tar -xzf "$scratch/redis-8.2.1.tar.gz" -C "$scratch"
+    fi
+    on "firn nodes" "redis-py cache tests" sh -ec '
+        cd "$1"
+        for port in ${PORTS:-${REDIS_URL##*:}}; do
+            url=redis://127.0.0.1:$port
+            "$2" -m pytest -q --protocol 3 --redis-url "$url/0" --redis-mod-url "$url" \
+                tests/test_cache.py::TestCache
+        done' sh "$scratch/redis-8.2.1" "$python"
+fi
 python=$arq
 python_program arq "arq" arq_jobs.py
 node_program redlock "redlock" redlock_locks.js
 node_program socket_io "socket.io" socket_io.js
-if chosen sidekiq; then
-    if has sidekiq; then everywhere "Sidekiq" ruby "$here/sidekiq_jobs.rb"; else skipped "Sidekiq" "no ruby-sidekiq"; fi
+if chosen socket_io && [ -n "$node" ]; then
+    on "redis firn nodes" "socket.io fetchSockets" node "$here/socket_io.js" fetch
+fi
+if chosen sidekiq && has sidekiq; then
+    everywhere "Sidekiq" ruby "$here/sidekiq_jobs.rb"
+    on failover "Sidekiq by Sentinel" ruby "$here/sidekiq_jobs.rb"
+elif chosen sidekiq; then
+    skipped "Sidekiq" "no ruby-sidekiq"
+fi
+if chosen phpredis && has php && php -r 'exit(class_exists("RedisCluster") ? 0 : 1);'; then
+    # One object for the whole run. A command may fail during an election, and may then have been applied.
+    on failover "phpredis RedisCluster" php -r '
+        $seeds = array_map(fn ($port) => "127.0.0.1:$port", explode(" ", getenv("PORTS")));
+        [$redis, $failed] = [new RedisCluster(null, $seeds, 10, 10), 0];
+        for ($done = 0; $done < 400;) {
+            try { $count = $redis->incr("count"); } catch (Exception $error) { $count = false; }
+            if (!$count && ++$failed > 6) throw $error ?? new Exception($redis->getLastError());
+            if ($count && ++$done % 100 == 0 && $done < 400) {
+                touch(getenv("MIDWAY"));
+                for (; file_exists(getenv("MIDWAY")); clearstatcache()) usleep(10000);
+            }
+        }
+        if ($count < 400 || $count > 400 + $failed) throw new Exception("the counter is $count");
+        echo "400 commands done, $failed failed\n";'
+elif chosen phpredis; then
+    skipped "phpredis" "no php-cli or php-redis"
 fi
 exit $failed

@@ -7,6 +7,13 @@ COUNT = Integer(ENV.fetch("JOBS", "1000"))
 NOTES = File.join(ENV.fetch("SCRATCH"), "done")
 CONCURRENCY = 4
 
+if ENV["FAILOVER"]
+  sentinels = ENV.fetch("PORTS").split.map { |port| { host: "127.0.0.1", port: Integer(port) } }
+  redis = { url: "redis://mymaster", sentinels: sentinels, role: :master }
+  Sidekiq.configure_server { |config| config.redis = redis }
+  Sidekiq.configure_client { |config| config.redis = redis }
+end
+
 class Job
   include Sidekiq::Worker
 
@@ -69,4 +76,28 @@ def main
   end
 end
 
-main if $PROGRAM_NAME == __FILE__
+# Four rounds of jobs, and a node is killed during each of the first three. A job that the killed node was handing
+# to the worker is lost, as with any Redis. The last round loses none.
+def survive
+  worker = spawn("sidekiq", "--require", __FILE__, "--concurrency", CONCURRENCY.to_s, "--timeout", "5",
+                 out: File::NULL)
+  size = COUNT / 4
+  4.times do |round|
+    numbers = (round * size...(round + 1) * size).map(&:to_s)
+    Job.perform_bulk(numbers.map { |n| [n] })
+    wait_until(-> { "round #{round} was not done" }) { (numbers & done).size >= (round < 3 ? size / 4 : size) }
+    next if round == 3
+
+    File.write(ENV.fetch("MIDWAY"), "")
+    sleep 0.01 while File.exist?(ENV.fetch("MIDWAY"))
+  end
+  lost = 4 * size - done.uniq.size
+  again = done.size - done.uniq.size
+  raise "#{lost} jobs were lost and #{again} done twice" if lost > 3 * CONCURRENCY || again > 3 * CONCURRENCY
+  puts "#{done.uniq.size} jobs done, #{again} of them twice, #{lost} lost in flight"
+ensure
+  Process.kill("TERM", worker)
+  Process.wait(worker)
+end
+
+(ENV["FAILOVER"] ? survive : main) if $PROGRAM_NAME == __FILE__

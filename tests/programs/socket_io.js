@@ -1,6 +1,8 @@
-// socket.io with its adapter for streams: two servers, a client at each.
+// socket.io with its adapter for streams: two servers, a client at each. With the argument `fetch`: its
+// adapter for pub/sub, and three servers, each at another node if there are several.
 const assert = require("node:assert");
 const { createAdapter } = require("@socket.io/redis-streams-adapter");
+const pubsub = require("@socket.io/redis-adapter");
 const { Redis } = require("ioredis");
 const { Server } = require("socket.io");
 const { io: connect } = require("socket.io-client");
@@ -66,7 +68,29 @@ async function main() {
   console.log(`${texts.length} messages to two clients at two servers, ${again} of them twice`);
 }
 
-main().then(
+// The adapter asks PUBSUB NUMSUB how many servers will answer.
+async function fetchSockets() {
+  const urls = process.env.PORTS?.split(" ").map((port) => `redis://127.0.0.1:${port}`);
+  const servers = [];
+  let heard = 0;
+  for (const url of urls ?? Array(3).fill(process.env.REDIS_URL)) {
+    const subscriber = new Redis(url);
+    const server = new Server(0, { adapter: pubsub.createAdapter(new Redis(url), subscriber) });
+    await subscriber.ping(); // after the adapter's subscriptions
+    const client = connect(`http://127.0.0.1:${server.httpServer.address().port}`);
+    client.on("said", () => heard++);
+    await new Promise((connected) => client.once("connect", connected));
+    servers.push(server);
+  }
+  for (const server of servers) {
+    for (let n = 0; n < 20; n++) assert.equal((await server.fetchSockets()).length, 3);
+    for (let n = 0; n < 2000; n++) server.emit("said", n);
+  }
+  await until(() => heard === 3 * 3 * 2000, "messages were lost");
+  console.log(`each of three servers found three sockets, which got all ${heard} messages`);
+}
+
+(process.argv[2] === "fetch" ? fetchSockets() : main()).then(
   () => process.exit(0),
   (error) => {
     console.error(error);
