@@ -22,6 +22,7 @@ use tokio::sync::watch::Receiver;
 
 use crate::drain::{Phase, reached};
 use crate::resp::shared::Shared;
+use crate::telemetry::task_health::Task;
 
 /// Maximum number of keys with a pending expiry. Further keys cause no event.
 const MAX_KEYS: usize = 1 << 20;
@@ -168,7 +169,7 @@ fn report(shared: &Shared, (db, key): Key) {
 }
 
 /// Follows the changefeed and publishes expirations while they are needed.
-async fn follow(shared: &Shared, mut feed: Feed<Expiries>) -> Result<()> {
+async fn follow(shared: &Shared, mut feed: Feed<Expiries>, task: &Task) -> Result<()> {
     let core = &shared.core;
     while is_wanted(shared) {
         // This feed has those versions, and a later one must not report their keys again.
@@ -201,6 +202,7 @@ async fn follow(shared: &Shared, mut feed: Feed<Expiries>) -> Result<()> {
             continue;
         }
         let next = feed.sink.due.first().map_or(u64::MAX, |(at, _)| *at);
+        task.skip();
         let delay = Duration::from_millis(next.saturating_sub(core.time_ms()).max(1));
         tokio::select! {
             () = feed.changed() => {}
@@ -211,19 +213,20 @@ async fn follow(shared: &Shared, mut feed: Feed<Expiries>) -> Result<()> {
 }
 
 /// The background task that publishes `expired` notifications until shutdown.
-pub(crate) async fn run(shared: Arc<Shared>, mut phase: Receiver<Phase>) {
+pub(crate) async fn run(shared: Arc<Shared>, mut phase: Receiver<Phase>, task: Task) {
     let work = async {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             if !is_wanted(&shared) {
+                task.skip();
                 continue;
             }
             let followed = match begin(&shared).await {
-                Ok(feed) => follow(&shared, feed).await,
+                Ok(feed) => follow(&shared, feed, &task).await,
                 Err(error) => Err(error),
             };
             if let Err(error) = followed {
-                tracing::debug!(%error.detail, "expired notifications are interrupted; retrying");
+                task.fail(&error.detail);
             }
         }
     };

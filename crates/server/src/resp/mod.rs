@@ -146,17 +146,18 @@ impl RespFrontend {
         let heartbeats: Vec<_> = (0..worker_count()).map(|_| Heartbeat::default()).collect();
         let worker =
             |beat: &Heartbeat| start_worker(&shared, timeouts, &handshake, &phase, beat.clone());
-        tokio::spawn(watch_user_changes(Arc::clone(&shared), phase.clone()));
-        tokio::spawn(sample_stats(Arc::clone(&shared), phase.clone()));
-        tokio::spawn(sentinel::announce(Arc::clone(&shared), phase.clone()));
-        tokio::spawn(expired::run(Arc::clone(&shared), phase.clone()));
-        tokio::spawn(tracking::follow::run(Arc::clone(&shared), phase.clone()));
+        let task = |name| shared.metrics.tasks.register(name);
+        task("resp_user_changes").spawn(|_| watch_user_changes(Arc::clone(&shared), phase.clone()));
+        task("resp_statistics").spawn(|_| sample_stats(Arc::clone(&shared), phase.clone()));
+        task("sentinel_announcements")
+            .spawn(|_| sentinel::announce(Arc::clone(&shared), phase.clone()));
+        task("expired_notifications")
+            .spawn(|task| expired::run(Arc::clone(&shared), phase.clone(), task));
+        task("cache_invalidation")
+            .spawn(|task| tracking::follow::run(Arc::clone(&shared), phase.clone(), task));
         let workers: Vec<_> = heartbeats.iter().map(worker).collect();
-        tokio::spawn(watchdog::run(
-            shared.core.clone(),
-            heartbeats,
-            phase.clone(),
-        ));
+        task("resp_watchdog")
+            .spawn(|_| watchdog::run(shared.core.clone(), heartbeats, phase.clone()));
         let mut next_worker = 0;
         let mut limiter = ConnectionLimiter::new(&shared.metrics, shared.max_clients, TOO_MANY);
         loop {

@@ -16,6 +16,7 @@ use crate::drain::{Phase, reached};
 use crate::resp::clients::{Client, ClientMessage};
 use crate::resp::shared::Shared;
 use crate::resp::tracking::table::Key;
+use crate::telemetry::task_health::Task;
 
 /// Interval between checks for expired keys.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -72,7 +73,7 @@ async fn wait_until_sent(clients: Vec<Arc<Client>>) {
 }
 
 /// Follows the changefeed and sends invalidations until no client is tracking.
-async fn follow(shared: &Shared, from: u64) -> Result<()> {
+async fn follow(shared: &Shared, from: u64, task: &Task) -> Result<()> {
     let service = shared.core.serve(Caller::UNRESTRICTED);
     let query = WatchQuery {
         from: Some(from),
@@ -102,6 +103,7 @@ async fn follow(shared: &Shared, from: u64) -> Result<()> {
         wait_until_sent(clients).await;
         progress.advance(feed.progress());
         if is_caught_up {
+            task.skip();
             tokio::select! {
                 () = feed.changed() => {}
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
@@ -112,15 +114,19 @@ async fn follow(shared: &Shared, from: u64) -> Result<()> {
 }
 
 /// The background task that sends invalidations until shutdown.
-pub(crate) async fn run(shared: Arc<Shared>, mut phase: Receiver<Phase>) {
+pub(crate) async fn run(shared: Arc<Shared>, mut phase: Receiver<Phase>, task: Task) {
     let work = async {
         loop {
             let Some(from) = shared.trackers.from() else {
+                task.skip();
                 shared.trackers.tracking_enabled.notified().await;
                 continue;
             };
-            if let Err(error) = follow(&shared, from).await {
-                tracing::debug!(%error.detail, "changefeed failed; invalidating all client caches");
+            if let Err(error) = follow(&shared, from, &task).await {
+                task.fail(format_args!(
+                    "{}; invalidating all client caches",
+                    error.detail
+                ));
                 tokio::time::sleep(POLL_INTERVAL).await;
                 let newest = shared.core.engine().last_seqno().0;
                 wait_until_sent(shared.trackers.invalidate_all(Some(newest + 1))).await;
