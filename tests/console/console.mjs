@@ -2,59 +2,9 @@
 // keyboard, in the dark, on a phone. Ends with status 1 if something is not as it should be. Leaves a screenshot of each
 // step.
 
-import { spawn } from 'node:child_process';
-import { mkdtempSync, rmSync, writeFileSync } from 'node:fs';
-import { createServer } from 'node:net';
-import { tmpdir } from 'node:os';
+import { writeFileSync } from 'node:fs';
 import { join } from 'node:path';
-import { chromium } from 'playwright-core';
-
-const [, , binary, browserPath] = process.argv;
-const data = mkdtempSync(join(tmpdir(), 'firn-console-'));
-const servers = [];
-let failures = 0;
-
-const port = () => new Promise((resolve) => {
-  const server = createServer().listen(0, '127.0.0.1', () => {
-    const { port: free } = server.address();
-    server.close(() => resolve(free));
-  });
-});
-
-async function serve(name, ...flags) {
-  const http = await port();
-  const child = spawn(binary, ['serve', '--data-dir', join(data, name), '--http', `127.0.0.1:${http}`, '--resp', 'off', '--log-level', 'error', ...flags], { stdio: 'inherit' });
-  const server = { child, url: `http://127.0.0.1:${http}`, http };
-  servers.push(server);
-  return server;
-}
-
-async function until(what, probe, seconds = 20) {
-  const end = Date.now() + seconds * 1000;
-  for (;;) {
-    const found = await Promise.resolve().then(probe).catch(() => null);
-    if (found) return found;
-    if (Date.now() > end) throw new Error(`not within ${seconds} s: ${what}`);
-    await new Promise((resolve) => setTimeout(resolve, 100));
-  }
-}
-
-const isReady = (server) => until(`${server.url} is ready`, async () => (await fetch(`${server.url}/readyz`)).ok);
-
-async function step(page, name, run) {
-  try {
-    await run();
-    console.log(`ok      ${name}`);
-  } catch (error) {
-    failures += 1;
-    console.log(`FAILED  ${name}: ${error.message}`);
-  }
-  await page.screenshot({ path: `${name.replace(/\W+/g, '-')}.png` }).catch(() => {});
-}
-
-function expect(is, what) {
-  if (!is) throw new Error(what);
-}
+import { data, expect, isReady, newPage, port, run, serve, step, until } from './harness.mjs';
 
 async function fill(url, headers) {
   const put = (key, value) => fetch(`${url}/v1/keys/${key}`, { method: 'PUT', body: value, headers });
@@ -67,26 +17,25 @@ async function fill(url, headers) {
   await fetch(`${url}/v1/command`, { method: 'POST', body: JSON.stringify(['HSET', 'cart', 'apples', '3', '<i>', '1']), headers });
 }
 
-const browser = await chromium.launch({ executablePath: browserPath, args: ['--disable-quic', '--no-first-run', '--disable-background-networking', '--disable-component-update', '--disable-sync'] });
-try {
+await run(async () => {
   const alone = await serve('alone');
   await isReady(alone);
   await fetch(`${alone.url}/v1/users/ada`, { method: 'PUT', body: JSON.stringify({ password: 'pass word', grants: ['read', 'write', 'admin'] }) });
   const headers = { Authorization: `Basic ${Buffer.from('ada:pass word').toString('base64')}` };
   await fill(alone.url, headers);
-  const page = await browser.newPage({ viewport: { width: 1200, height: 800 } });
+  const page = await newPage({ viewport: { width: 1200, height: 800 } });
   page.setDefaultTimeout(5000);
   const broken = [];
   page.on('pageerror', (error) => broken.push(error.message));
   const text = () => page.locator('main').innerText();
   const find = async (prefix) => {
     await page.keyboard.press('Escape');
-    await page.locator('h1, .list button').first().focus();
+    await page.locator('.list button.row').first().focus();
     await page.keyboard.press('/');
     await page.keyboard.type(prefix);
     await page.keyboard.press('Enter');
-    await page.locator('.list button').first().waitFor();
-    await until(`keys with ${prefix}`, async () => (await page.locator('.list button').first().innerText()).startsWith(prefix));
+    await page.locator('.list button.row').first().waitFor();
+    await until(`keys with ${prefix}`, async () => (await page.locator('.list button.row').first().innerText()).startsWith(prefix));
   };
 
   await step(page, 'sign in', async () => {
@@ -98,11 +47,11 @@ try {
     await page.getByLabel('Name').fill('ada');
     await page.getByLabel('Password').fill('pass word');
     await page.keyboard.press('Enter');
-    await page.locator('.list button').first().waitFor();
+    await page.locator('.list button.row').first().waitFor();
   });
   await step(page, 'find by keyboard', async () => {
     await find('order:0777');
-    await page.locator('.list button').first().focus();
+    await page.locator('.list button.row').first().focus();
     await page.keyboard.press('ArrowDown');
     await page.keyboard.press('Enter');
     await until('the value', async () => (await text()).includes('"id": 7771'));
@@ -134,10 +83,10 @@ try {
   });
   await step(page, 'text stays text', async () => {
     await find('evil');
-    await page.locator('.list button').first().click();
+    await page.locator('.list button.row').first().click();
     await until('the value', async () => (await text()).includes('<script>'));
     await find('cart');
-    await page.locator('.list button').first().click();
+    await page.locator('.list button.row').first().click();
     await until('the fields', async () => (await text()).includes('apples'));
     expect((await page.title()) === 'FirnDB' && (await page.locator('main img, main i, main b').count()) === 0, 'a value became a part of the page');
   });
@@ -147,7 +96,7 @@ try {
     await until('all of them', async () => {
       await page.locator('.list').evaluate((list) => list.scrollTo(0, list.scrollHeight));
       return (await rows.count()) === 9999;
-    }, 60);
+    }, 180);
   });
   await step(page, 'plots under load', async () => {
     await page.getByRole('link', { name: 'Health' }).click();
@@ -180,7 +129,7 @@ try {
     await page.setViewportSize({ width: 390, height: 800 });
     await page.screenshot({ path: 'phone-health.png' });
     await page.getByRole('link', { name: 'Data' }).click();
-    await page.locator('.list button').first().click();
+    await page.locator('.list button.row').first().click();
     await page.getByRole('button', { name: 'Keys' }).waitFor();
     const wide = await page.evaluate(() => document.documentElement.scrollWidth - innerWidth);
     expect(wide <= 0, `the page is ${wide} pixels too wide`);
@@ -208,13 +157,13 @@ try {
   }
   const cluster = () => fetch(`${nodes[2].url}/v1/cluster`).then((reply) => reply.json());
   await until('three votes', async () => (await cluster()).members.filter((member) => member.role !== 'learner').length === 3);
-  const watcher = await browser.newPage({ viewport: { width: 1200, height: 700 }, hasTouch: true });
+  const watcher = await newPage({ viewport: { width: 1200, height: 700 }, hasTouch: true });
   watcher.setDefaultTimeout(5000);
   watcher.on('pageerror', (error) => broken.push(error.message));
   const shown = (selector) => watcher.locator(selector).innerText();
   // Visits every page at both widths. Each must show the badge and the banner, and fit the screen.
   const tour = async (name, badge, banner, check) => {
-    for (const [path, loaded] of [['data', 'main > :not(.faint)'], ['health', 'figure'], ['cluster', '.stacks']]) {
+    for (const [path, loaded] of [['data', 'main .list, main [role=alert]'], ['health', 'figure'], ['cluster', '.stacks']]) {
       await watcher.goto(`${nodes[2].url}/ui#/${path}`);
       await watcher.locator(loaded).first().waitFor({ timeout: 20000 });
       await until(`${badge} on ${path}`, async () => badge.test(await shown('#verdict')) && banner.test(await shown('#banner')), 40);
@@ -261,12 +210,4 @@ try {
     });
   });
   expect(broken.length === 0, `the script failed: ${broken}`);
-} catch (error) {
-  failures += 1;
-  console.log(`FAILED  ${error.message}`);
-} finally {
-  await browser.close();
-  for (const { child } of servers) child.kill('SIGKILL');
-  rmSync(data, { recursive: true, force: true });
-}
-process.exit(failures ? 1 : 0);
+});

@@ -1,11 +1,12 @@
 #!/bin/sh
-# Uses the console as people do, in a headless Chromium: console.mjs says how.
+# Uses the console as people do, in a headless Chromium: console.mjs and browser.mjs say how.
 #
 #   tests/console/run.sh [BINARY]
 #
 # BINARY is `firn` (default: target/debug/firn, built if it is not there). Needs Node.js and Chromium: the one on the
 # PATH, or CHROMIUM. Playwright comes from npm into a scratch directory, CONSOLE_DIR (default: target/console), where
-# the screenshots are afterwards.
+# the screenshots are afterwards. CONSOLE_TESTS selects the files to run, CONSOLE_KEYS sets the size of the large folder
+# and collections, and CONSOLE_SOURCE names a directory whose files replace the console in the binary.
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
 root=$(cd "$here/../.." && pwd)
@@ -24,5 +25,9 @@ if [ ! -d node_modules/playwright-core ]; then
     [ -f package.json ] || echo '{"private":true}' >package.json
     PLAYWRIGHT_SKIP_BROWSER_DOWNLOAD=1 npm install --silent playwright-core
 fi
-cp "$here/console.mjs" .
-exec node console.mjs "$binary" "$browser"
+cp "$here"/*.mjs .
+status=0
+for test in ${CONSOLE_TESTS:-console.mjs browser.mjs}; do
+    node "$test" "$binary" "$browser" || status=1
+done
+exit $status

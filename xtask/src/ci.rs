@@ -17,6 +17,7 @@ const SEPARATE_CRATES: [&str; 4] = [
 
 pub(crate) fn run_all() -> Result {
     rustfmt(&["--check"])?;
+    crate::javascript::check()?;
     dependencies()?;
     let mut clippy = cargo_command("clippy --workspace --all-targets -- -D warnings");
     run("clippy", &mut clippy)?;

@@ -13,6 +13,7 @@ mod ci;
 mod clients;
 mod compat;
 mod fuzz;
+mod javascript;
 mod long;
 mod package;
 mod tools;

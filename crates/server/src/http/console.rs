@@ -16,32 +16,32 @@ use crate::http::{Reply, text_page};
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
                       img-src 'self' blob: data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-const FILES: [(&str, &str, &str); 8] = [
-    (
-        "",
-        "text/html; charset=utf-8",
-        include_str!("console/index.html"),
-    ),
-    (
-        "style.css",
-        "text/css; charset=utf-8",
-        include_str!("console/style.css"),
-    ),
-    ("app.js", SCRIPT, include_str!("console/app.js")),
-    ("api.js", SCRIPT, include_str!("console/api.js")),
-    ("page.js", SCRIPT, include_str!("console/page.js")),
-    ("data.js", SCRIPT, include_str!("console/data.js")),
-    ("health.js", SCRIPT, include_str!("console/health.js")),
-    ("cluster.js", SCRIPT, include_str!("console/cluster.js")),
-];
-const SCRIPT: &str = "text/javascript; charset=utf-8";
+/// Pairs each file name with the contents of that file.
+macro_rules! embed {
+    ($($name:literal)*) => {
+        &[$(($name, include_str!(concat!("console/", $name)))),*]
+    };
+}
+
+const FILES: &[(&str, &str)] = embed! {
+    "index.html" "style.css"
+    "api.js" "app.js" "bytes.js" "cluster.js" "create.js" "data.js" "elements.js" "expiry.js" "forms.js"
+    "glob.js" "groups.js" "health.js" "inputs.js" "keylist.js" "link.js" "page.js"
+    "pager.js" "permissions.js" "scan.js" "types.js" "users.js"
+};
 
 /// `GET /ui` and below.
 pub(crate) fn answer(file: &str) -> Result<Reply> {
-    let found = FILES.iter().find(|(name, ..)| *name == file);
-    let Some((_, kind, text)) = found else {
+    let file = if file.is_empty() { "index.html" } else { file };
+    let found = FILES.iter().find(|(name, _)| *name == file);
+    let Some((_, text)) = found else {
         let detail = "the console is at /ui";
         return Err(Error::new(Code::RouteNotFound, detail));
+    };
+    let kind = match file.rsplit_once('.') {
+        Some((_, "js")) => "text/javascript; charset=utf-8",
+        Some((_, "css")) => "text/css; charset=utf-8",
+        _ => "text/html; charset=utf-8",
     };
     let mut reply = text_page(StatusCode::OK, (*text).to_owned());
     let headers = reply.headers_mut();

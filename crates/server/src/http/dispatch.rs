@@ -23,7 +23,8 @@ use crate::http::request::Request;
 use crate::http::route::Target;
 use crate::http::{
     HttpFrontend, Reply, RequestHandler, admin, batch, cluster, coding, command, console,
-    discard_body, empty, json, kv, openapi, problem, range, rate, text_page, users, watch,
+    discard_body, empty, json, kv, openapi, permissions, problem, range, rate, text_page, users,
+    watch,
 };
 use crate::net::timeouts::Activity;
 
@@ -204,6 +205,7 @@ impl RequestHandler {
             Target::History => admin::history(self, query).await,
             Target::Status => admin::status(self, query),
             Target::Console { file } => console::answer(file),
+            Target::ConsolePermissions => permissions::answer(self).await,
             Target::Cluster => cluster::describe(self, query),
             Target::Claim => cluster::claim(self, query, body).await,
             Target::Members => cluster::admit(self, parts, body).await,
@@ -311,6 +313,7 @@ fn redirect(frontend: &HttpFrontend, parts: &Parts, target: Target<'_>) -> Resul
             | Target::History
             | Target::Status
             | Target::Console { .. }
+            | Target::ConsolePermissions
     );
     if !is_requested || is_about_this_node {
         return Ok(None);

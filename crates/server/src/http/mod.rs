@@ -19,6 +19,7 @@ mod dispatch;
 pub(crate) mod kv;
 pub mod openapi;
 pub(crate) mod origin;
+mod permissions;
 pub(crate) mod problem;
 mod query;
 mod range;

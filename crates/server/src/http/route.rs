@@ -67,6 +67,7 @@ pub(crate) enum Target<'a> {
     Console {
         file: &'a str,
     },
+    ConsolePermissions,
 }
 
 impl<'a> Target<'a> {
@@ -78,6 +79,7 @@ impl<'a> Target<'a> {
             "/metrics" => Self::Metrics,
             "/openapi.json" => Self::OpenApi,
             "/ui" | "/ui/" => Self::Console { file: "" },
+            "/ui/permissions" => Self::ConsolePermissions,
             _ if path.starts_with("/ui/") => Self::Console { file: &path[4..] },
             _ => {
                 let rest = path.strip_prefix("/v1/")?;
@@ -174,6 +176,7 @@ impl<'a> Target<'a> {
             | Self::History
             | Self::Status
             | Self::Console { .. }
+            | Self::ConsolePermissions
             | Self::Cluster
             | Self::Users
             | Self::Roles
@@ -193,7 +196,9 @@ impl<'a> Target<'a> {
             Self::Metrics => Requirement::Metrics,
             // Each command checks its own permissions.
             Self::Command { .. } => Requirement::Authenticated,
-            Self::OpenApi | Self::Namespaces | Self::Status => Requirement::Authenticated,
+            Self::OpenApi | Self::Namespaces | Self::Status | Self::ConsolePermissions => {
+                Requirement::Authenticated
+            }
             Self::Key { .. } if writes => Requirement::Keys(WRITE),
             Self::Key { .. } | Self::Mget { .. } => Requirement::Keys(READ),
             Self::Range { .. } if writes => Requirement::Range(Right::Write),
@@ -242,7 +247,7 @@ impl<'a> Target<'a> {
             Self::Stats => "stats",
             Self::History => "history",
             Self::Status => "status",
-            Self::Console { .. } => "console",
+            Self::Console { .. } | Self::ConsolePermissions => "console",
             Self::Cluster => "cluster",
             Self::Claim => "cluster_claim",
             Self::Members => "cluster_join",

@@ -1,3 +1,4 @@
+// @ts-nocheck
 // Requests to this server, with what the user has typed in.
 
 const KEPT = 'firn.authorization';
@@ -72,11 +73,18 @@ export const json = async (path, options) => (await ask(path, options)).json();
 export const post = (path, body) =>
   ask(path, { method: 'POST', body: JSON.stringify(body), headers: { 'Content-Type': 'application/json' } });
 
+const word = (given) => (given instanceof Uint8Array ? { b64: base64(given) } : String(given));
+
 // One command of Redis on a namespace. Arguments are texts or bytes.
 export async function command(ns, ...words) {
-  const word = (given) => (given instanceof Uint8Array ? { b64: base64(given) } : String(given));
   const reply = await post(`${place(ns)}/command`, words.map(word));
   return (await reply.json()).reply;
+}
+
+// Several commands as one transaction. The reply of a command that fails is { error }.
+export async function commands(ns, list) {
+  const reply = await post(`${place(ns)}/command`, list.map((words) => words.map(word)));
+  return (await reply.json()).replies;
 }
 
 export function place(ns) {

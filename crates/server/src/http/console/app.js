@@ -5,8 +5,10 @@ import { button, make, note, problemsOf } from './page.js';
 import * as data from './data.js';
 import * as health from './health.js';
 import * as cluster from './cluster.js';
+import * as users from './users.js';
+import { Permissions } from './permissions.js';
 
-const PAGES = { data, health, cluster };
+const PAGES = { data, health, cluster, users };
 const LOOK_INTERVAL_MS = 3000;
 const main = document.getElementById('main');
 let leave = () => {};
@@ -41,6 +43,7 @@ export function failed(error) {
   if (error.name === 'AbortError') return;
   if (error instanceof Refused && error.status === 401) {
     const why = isSignedIn() ? error.message : '';
+    leave();
     signOut();
     showUser();
     askWho(why);
@@ -57,7 +60,7 @@ const forget = () => main.querySelectorAll('[data-failed]').forEach((failure) =>
 async function show() {
   leave();
   leave = () => {};
-  const [, name = 'data', ...rest] = location.hash.split('/');
+  const [, name = 'data', ...rest] = location.hash.split('?')[0].split('/');
   const page = PAGES[name] || data;
   for (const link of document.querySelectorAll('nav a')) {
     if (link.hash === `#/${name}`) link.setAttribute('aria-current', 'page');
@@ -66,11 +69,18 @@ async function show() {
   showUser();
   isStatusRefused = false;
   look();
-  main.replaceChildren(make('p', { class: 'faint' }, 'Loading…'));
+  const permissions = Permissions.load();
+  permissions.then(({ isAdmin }) => document.querySelectorAll('[data-admin]').forEach((link) => (link.hidden = !isAdmin)), () => {});
+  // Each visit has its own element, so that a slow page cannot draw over the next one.
+  const view = make('div', {}, make('p', { class: 'faint' }, 'Loading…'));
+  main.replaceChildren(view);
   try {
-    leave = (await page.show(main, rest.map(decodeURIComponent), failed)) || (() => {});
+    const stop = (await page.show(view, rest, failed, permissions)) || (() => {});
+    if (view.isConnected) leave = stop;
+    else stop();
   } catch (error) {
-    main.replaceChildren();
+    if (!view.isConnected) return;
+    view.replaceChildren();
     failed(error);
   }
 }
@@ -110,7 +120,12 @@ async function look() {
   if (banner.textContent !== lines.map((line) => line.textContent).join('')) banner.replaceChildren(...lines);
 }
 
-addEventListener('hashchange', show);
+addEventListener('hashchange', (event) => (event.isTrusted && data.followLink()) || show());
+// The fragment holds the page and the key, so this link must not replace it.
+document.querySelector('.skip').addEventListener('click', (event) => {
+  event.preventDefault();
+  main.focus();
+});
 addEventListener('keydown', (event) => {
   const box = document.querySelector('[data-search]');
   if (event.key === '/' && box && !/INPUT|TEXTAREA|SELECT/.test(event.target.tagName)) {

@@ -88,7 +88,7 @@ export async function show(main, _, failed) {
     return () => {};
   }
   const timer = setInterval(() => {
-    const isBusy = document.hidden || document.querySelector('dialog[open]') || main.contains(document.activeElement) && document.activeElement !== main;
+    const isBusy = document.hidden || document.querySelector('dialog[open]') || main.contains(document.activeElement);
     if (!isBusy) load().catch(failed);
   }, 2000);
   return () => clearInterval(timer);

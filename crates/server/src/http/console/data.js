@@ -1,32 +1,21 @@
 // Namespaces, keys in order, one value: as it is, to change, to delete.
 
-import { ask, base64, command, fromBase64, json, keyPath, lines, lookUp, place, Refused } from './api.js';
-import { button, count, make, note, question, size, table, until } from './page.js';
+import { ask, command, fromBase64, json, keyPath, lines, lookUp, place, Refused } from './api.js';
+import { EMPTY, encode, percentEncode, preview, readable, textOf } from './bytes.js';
+import { createKey } from './create.js';
+import { Elements } from './elements.js';
+import { changeTtl } from './expiry.js';
+import { Glob } from './glob.js';
+import { groupsView } from './groups.js';
+import { KeyList } from './keylist.js';
+import { formatLink, parseLink } from './link.js';
+import { button, count, make, note, question, size, until } from './page.js';
+import { describe } from './scan.js';
+import { TYPES } from './types.js';
 
-const PAGE = 500;
 const SHOWN_BYTES = 1 << 20;
-const ELEMENTS = 200;
 // JSON is indented so often at most.
 const DEEPEST = 40;
-
-const encode = (text) => new TextEncoder().encode(text);
-
-// `isPart`: the last letter may be cut.
-function textOf(bytes, isPart = false) {
-  try {
-    return new TextDecoder('utf-8', { fatal: true, ignoreBOM: true }).decode(bytes, { stream: isPart });
-  } catch {
-    return null;
-  }
-}
-
-// Bytes of a key for people: what is no text is \xNN.
-export function readable(bytes) {
-  const text = textOf(bytes);
-  if (text !== null && !text.trim()) return JSON.stringify(text);
-  if (text !== null) return text.replace(/[\x00-\x1f\x7f]/g, (c) => `\\x${c.charCodeAt(0).toString(16).padStart(2, '0')}`);
-  return [...bytes].map((b) => (b > 31 && b < 127 ? String.fromCharCode(b) : `\\x${b.toString(16).padStart(2, '0')}`)).join('');
-}
 
 const keyOf = (entry) => (entry.key_b64 === undefined ? encode(entry.key) : fromBase64(entry.key_b64));
 
@@ -119,12 +108,15 @@ function expiryOf(text, kept) {
 }
 
 class Pane {
-  constructor(root, ns, changed, failed) {
-    Object.assign(this, { root, ns, changed, failed });
+  // `list` is told about changes. `leave` goes back to it.
+  constructor(root, ns, may, list, leave, failed) {
+    Object.assign(this, { root, ns, may, list, leave, failed });
   }
 
   fill(...children) {
-    this.root.replaceChildren(make('div', { class: 'back' }, button('← Keys', () => this.close())), ...children);
+    const hadFocus = this.root.contains(document.activeElement);
+    this.root.replaceChildren(make('div', { class: 'back' }, button('← Keys', this.leave)), ...children.filter(Boolean));
+    if (hadFocus) this.root.focus();
   }
 
   close() {
@@ -152,14 +144,36 @@ class Pane {
   wrong(error) {
     if (error.status === 401) this.failed(error);
     else if (error.status === 404) {
-      this.changed(this.key);
-      this.fill(make('h1', { class: 'key' }, readable(this.key)), note('The key no longer exists.'));
+      this.list.remove(this.key);
+      this.fill(this.title(), note('The key no longer exists.'));
     }
     else this.fill(note(error.message, 'bad'));
   }
 
+  title() {
+    return make('h1', { class: 'key' }, readable(this.key));
+  }
+
   head(facts) {
-    return [make('h1', { class: 'key' }, readable(this.key)), make('p', { class: 'faint' }, facts.filter(Boolean).join(' · '))];
+    return [this.title(), make('p', { class: 'faint' }, facts.filter(Boolean).join(' · '))];
+  }
+
+  // What can be done with a key of any type.
+  actions(remove) {
+    const { ns, key, may } = this;
+    const link = make('a', { class: 'button', href: formatLink({ ns, key }), onclick: (event) => {
+      // Without HTTPS there is no clipboard, and the link leads to the address to copy.
+      if (!navigator.clipboard || event.ctrlKey || event.metaKey) return;
+      event.preventDefault();
+      navigator.clipboard.writeText(link.href).then(() => (link.textContent = 'Copied'), () => location.assign(link.href));
+    } }, 'Copy link');
+    const ttl = async () => {
+      if (!(await changeTtl(ns, key))) return;
+      this.list.refresh([key]);
+      if (this.key === key) await this.open(key);
+    };
+    const canWrite = may.canWrite(ns, key);
+    return [canWrite && may.canRun('PEXPIRE', 'PERSIST') && button('Change TTL', ttl), link, canWrite && button('Delete', remove, { class: 'danger' })];
   }
 
   value(found) {
@@ -172,11 +186,11 @@ class Pane {
       forms.map((name) => make('option', { value: name, selected: name === form }, name === 'json' ? 'JSON' : name)));
     // A text field has one kind of line end.
     const ends = text !== null && text.includes('\r') ? (/[^\r]\n|^\n|\r(?!\n)/.test(text) ? null : '\r\n') : '\n';
-    const edit = button('Edit', () => this.edit(found, text, ends), { disabled: text === null || ends === null || !found.isWhole });
+    const edit = this.may.canWrite(this.ns, this.key) && button('Edit', () => this.edit(found, text, ends), { disabled: text === null || ends === null || !found.isWhole });
     const facts = [size(found.length), `version ${version.replaceAll('"', '')}`, expires ? `expires ${until(expires * 1000)}` : 'does not expire',
       !found.isWhole && `showing the first ${size(bytes.length)}`];
     this.fill(...this.head(facts),
-      make('div', { class: 'bar' }, make('label', {}, 'View as', choose), edit, button('Delete', () => this.remove(version), { class: 'danger' })),
+      make('div', { class: 'bar' }, make('label', {}, 'View as', choose), edit, this.actions(() => this.remove(version))),
       view);
   }
 
@@ -197,7 +211,7 @@ class Pane {
     const condition = found.version ? { 'If-Match': found.version } : { 'If-None-Match': '*' };
     try {
       await ask(path, { method: 'PUT', body: bytes, headers: condition });
-      this.changed();
+      this.list.refresh([key]);
       if (this.key === key) await this.open(key);
     } catch (error) {
       if (error.status === 412) await this.conflict(key, found, bytes, expiry).catch((other) => this.say(key, other.message));
@@ -232,35 +246,47 @@ class Pane {
         return;
       }
     }
-    this.changed(key);
-    if (this.key === key) this.close();
+    this.list.remove(key);
+    if (this.key === key) this.leave();
   }
 
   // ---- hashes, lists and the rest ----
 
   async collection() {
-    const { ns, key } = this;
-    const [kind, entry] = [await command(ns, 'TYPE', key), await lookUp(ns, key)];
-    if (!entry || !LENGTHS[kind]) throw new Refused(404, {});
-    const [length, ttl] = [await command(ns, LENGTHS[kind], key), await command(ns, 'PTTL', key)];
-    const holder = make('div');
-    let next = 0;
-    const rows = [];
-    const more = button('More', () => load().catch((error) => holder.append(note(error.message, 'bad'))));
-    const load = async () => {
-      const [found, after] = await ELEMENTS_OF[kind](ns, key, next);
-      rows.push(...found);
-      next = after;
-      more.hidden = next === null;
-      holder.replaceChildren(table(HEADS[kind], rows, 'No elements.'));
+    const { ns, key, may } = this;
+    const summary = make('p', { class: 'faint' });
+    let version;
+    // Delete is conditional on the version that the summary describes.
+    const summarize = async () => {
+      const entry = await lookUp(ns, key);
+      const [{ type, ttlMs, length }] = await describe(ns, [key], may);
+      if (!entry || !TYPES.has(type)) throw new Refused(404, {});
+      version = `"${entry.version}"`;
+      summary.textContent = [TYPES.get(type).title, length !== null && `${count(length)} element${length === 1 ? '' : 's'}`,
+        ttlMs >= 0 ? `expires ${until(Date.now() + ttlMs)}` : 'does not expire'].filter(Boolean).join(' · ');
+      return type;
     };
-    await load();
+    const kind = await summarize();
+    const isWritable = may.canWrite(ns, key);
+    const hasScripts = isWritable && await may.canRunScripts(ns);
     if (this.key !== key) return;
-    const facts = [kind === 'zset' ? 'sorted set' : kind, `${count(length)} elements`, ttl >= 0 ? `expires ${until(Date.now() + ttl)}` : 'does not expire'];
-    this.fill(...this.head(facts), make('div', { class: 'bar' }, button('Delete', () => this.remove(`"${entry.version}"`), { class: 'danger' })), holder, more, this.prompt(kind));
+    const canWrite = (...names) => isWritable && may.canRun(...names) && (hasScripts || !names.includes('EVAL'));
+    const elements = new Elements(ns, key, kind, canWrite, () => {
+      this.list.refresh([key]);
+      summarize().catch((error) => this.key === key && this.wrong(error));
+    });
+    const body = make('div', {}, elements.node);
+    const tabs = [['Entries', () => elements.node], ['Consumer groups', () => groupsView(ns, key)]].map(([text, view], at) => button(text, () => {
+      tabs.forEach((tab, other) => tab.setAttribute('aria-pressed', other === at));
+      body.replaceChildren(view());
+    }, { 'aria-pressed': String(at === 0) }));
+    this.fill(this.title(), summary, make('div', { class: 'bar' }, this.actions(() => this.remove(version))),
+      isWritable && !hasScripts && note('Editing in place needs scripts, which are turned off for you or for this server. Use a command below instead.'),
+      kind === 'stream' && make('div', { class: 'tabs' }, tabs), body, isWritable && this.prompt(kind));
+    await elements.pager.reload();
   }
 
-  // Elements are changed by the commands that programs use, too.
+  // For what the table cannot do, such as trimming or acknowledging.
   prompt(kind) {
     const line = make('input', { value: `${EXAMPLES[kind]}`, spellcheck: 'false', 'aria-label': 'Command' });
     const out = make('pre', { hidden: true });
@@ -268,7 +294,7 @@ class Pane {
       event.preventDefault();
       try {
         const reply = await command(this.ns, ...wordsOf(line.value).map((word) => (word === 'KEY' ? this.key : word)));
-        this.changed();
+        this.list.refresh([this.key]);
         await this.collection().catch((error) => this.wrong(error));
         this.root.append(make('pre', {}, JSON.stringify(reply, null, 1)));
       } catch (error) {
@@ -297,127 +323,80 @@ function wordsOf(line) {
   });
 }
 
-const LENGTHS = { hash: 'HLEN', list: 'LLEN', set: 'SCARD', zset: 'ZCARD', stream: 'XLEN' };
-const HEADS = { hash: ['Field', 'Value'], list: ['#Index', 'Element'], set: ['Member'], zset: ['#Score', 'Member'], stream: ['ID', 'Fields'] };
 const EXAMPLES = { hash: 'HSET KEY field value', list: 'RPUSH KEY element', set: 'SADD KEY member', zset: 'ZADD KEY 1 member', stream: 'XADD KEY * field value' };
-
-const shown = (word) => {
-  if (word && word.b64 !== undefined) return readable(fromBase64(word.b64));
-  return typeof word === 'object' ? JSON.stringify(word) : String(word);
-};
-const pairs = (list) => (Array.isArray(list) ? list.flatMap((item, at) => (at % 2 ? [] : [[shown(item), shown(list[at + 1])]])) : Object.entries(list).map(([name, value]) => [name, shown(value)]));
-
-async function scan(ns, key, name, cursor) {
-  const [next, found] = await command(ns, name, key, cursor, 'COUNT', ELEMENTS);
-  return [found, Number(next) === 0 ? null : next];
-}
-
-async function span(ns, key, words, at, row) {
-  const found = await command(ns, words[0], key, at, at + ELEMENTS - 1, ...words.slice(1));
-  return [found.map((item, nth) => row(item, at + nth)), found.length < ELEMENTS ? null : at + ELEMENTS];
-}
-
-// Rows from a place on, and where to go on.
-const ELEMENTS_OF = {
-  hash: async (ns, key, cursor) => {
-    const [found, next] = await scan(ns, key, 'HSCAN', cursor);
-    return [pairs(found), next];
-  },
-  set: async (ns, key, cursor) => {
-    const [found, next] = await scan(ns, key, 'SSCAN', cursor);
-    return [found.map((member) => [shown(member)]), next];
-  },
-  list: (ns, key, at) => span(ns, key, ['LRANGE'], at, (item, position) => [String(position), shown(item)]),
-  zset: (ns, key, at) => span(ns, key, ['ZRANGE', 'WITHSCORES'], at, ([member, score]) => [shown(score), shown(member)]),
-  stream: async (ns, key, from) => {
-    const found = await command(ns, 'XRANGE', key, from ? `(${from}` : '-', '+', 'COUNT', ELEMENTS);
-    const last = found.length ? found[found.length - 1][0] : null;
-    return [found.map(([id, fields]) => [id, pairs(fields).map((pair) => pair.join(': ')).join(', ')]), found.length < ELEMENTS ? null : last];
-  },
-};
 
 // ---- all keys ----
 
-export async function show(main, [ns = 'default', prefix = ''], failed) {
+// Set while the page is shown.
+let follow = null;
+// The control of the search form that had the focus before the page was redrawn.
+let refocus = -1;
+
+// Opens the key in the URL without reloading the list. Returns false if more than the key has changed.
+export const followLink = () => Boolean(follow?.());
+
+export async function show(main, _, failed, permissions) {
+  const may = await permissions;
   const { namespaces } = await json('/v1/ns');
-  const names = namespaces.map(({ name }) => name);
+  const names = [...new Set([...namespaces.map(({ name }) => name), ...may.grants.flatMap(({ namespace }) => namespace ?? [])])];
+  const current = () => {
+    const found = parseLink(location.hash);
+    return { ...found, ns: found.ns || (names.includes('default') ? 'default' : names[0] ?? 'default') };
+  };
+  const link = current();
+  const { ns } = link;
   if (!names.includes(ns)) names.unshift(ns);
-  const go = (where, begin) => {
-    const hash = `#/data/${encodeURIComponent(where)}/${encodeURIComponent(begin)}`;
+  if (!main.isConnected) return () => {};
+  const glob = new Glob(link.search);
+  const readablePrefixes = may.prefixes('read', ns, glob.prefix);
+  const reload = (changes) => {
+    const hash = formatLink({ ...current(), ...changes });
     // The same again looks again.
-    if (location.hash === hash) dispatchEvent(new Event('hashchange'));
-    else location.hash = hash;
+    if (location.hash !== hash) history.pushState(null, '', hash);
+    refocus = form.contains(document.activeElement) ? [...form.elements].indexOf(document.activeElement) : -1;
+    dispatchEvent(new Event('hashchange'));
   };
-  const choose = make('select', { 'aria-label': 'Namespace', onchange: () => go(choose.value, '') },
-    names.map((name) => make('option', { value: name, selected: name === ns }, name)));
-  const search = make('input', { type: 'search', 'data-search': true, value: prefix, placeholder: 'key prefix  ( / )', 'aria-label': 'Key prefix' });
-  const list = make('div', { class: 'list', role: 'group', 'aria-label': 'Keys', onkeydown: step });
-  const more = button('More', () => load());
-  const root = make('section', { class: 'card', 'aria-label': 'Value', 'aria-live': 'polite' }, make('p', { class: 'faint' }, 'Select a key.'));
+  const find = () => reload({ search: search.value, type: type.value, isFlat: view.value === 'list', key: null });
+  const select = (label, options, chosen, onchange, given = {}) => make('select', { 'aria-label': label, onchange, ...given },
+    options.map(([value, text]) => make('option', { value, selected: value === chosen }, text)));
+  const choose = select('Namespace', names.map((name) => [name, name]), ns, () => reload({ ns: choose.value, search: '', key: null }));
+  const search = make('input', { type: 'search', 'data-search': true, value: link.search, placeholder: 'prefix or glob, such as user:*:cart', 'aria-label': 'Search keys', autocapitalize: 'off' });
+  const type = select('Type', [['', 'all types'], ['string', 'string'], ...[...TYPES].map(([name, { title }]) => [name, title])], link.type, find, { hidden: !may.canRun('SCAN') });
+  // Search results are always a list.
+  const isSearch = !glob.isPrefix || link.type !== '';
+  const view = select('View', [['tree', isSearch ? 'list' : 'tree'], ['list', 'list']], link.isFlat ? 'list' : 'tree', find, { disabled: isSearch });
+  const root = make('section', { class: 'card', 'aria-label': 'Value', tabindex: '-1' });
   const stop = new AbortController();
-  let [cursor, isLoading] = [null, false];
 
-  const load = async () => {
-    if (isLoading) return;
-    isLoading = true;
-    try {
-      const query = `prefix=${encodeURIComponent(prefix)}&limit=${PAGE}&keys_only` + (cursor ? `&cursor=${encodeURIComponent(cursor)}` : '');
-      const page = await json(`${place(ns)}/range?${query}`, { signal: stop.signal });
-      more.remove();
-      list.append(...page.entries.map(row));
-      cursor = page.next_cursor;
-      if (cursor) list.append(more);
-      else if (!list.children.length) list.append(make('p', { class: 'faint', style: null }, prefix ? 'No keys have this prefix.' : 'No keys.'));
-    } catch (error) {
-      failed(error);
-    } finally {
-      isLoading = false;
-    }
+  const openKey = (key) => {
+    const hash = formatLink({ ...link, key });
+    if (location.hash !== hash) history.pushState(null, '', hash);
+    showKey(key);
   };
-  const row = (entry) => {
-    const key = keyOf(entry);
-    const open = (event) => {
-      list.querySelector('[aria-current]')?.removeAttribute('aria-current');
-      event.currentTarget.setAttribute('aria-current', 'true');
-      pane.open(key);
-    };
-    const item = button('', open, { 'data-key': base64(key) });
-    item.append(make('span', { class: 'key' }, readable(key)), make('span', { class: 'faint' }, entry.type || '', entry.expires_at_ms ? ' ⏱' : ''));
-    return item;
+  const list = new KeyList(link, glob, may, openKey);
+  const pane = new Pane(root, ns, may, list, () => openKey(null), failed);
+  const showKey = (key) => {
+    list.select(key);
+    if (key) pane.open(key);
+    else pane.close();
+    // A narrow screen shows either the list or the key.
+    if (!list.node.offsetParent) root.focus();
+    else if (!key && [document.body, root].includes(document.activeElement)) list.tabStop?.focus();
   };
-  const pane = new Pane(root, ns, (gone) => {
-    if (gone) list.querySelector(`[data-key="${CSS.escape(base64(gone))}"]`)?.remove();
-  }, failed);
 
-  const add = async () => {
-    const key = make('input', { 'aria-label': 'Key', value: prefix, placeholder: 'key' });
-    const value = make('textarea', { 'aria-label': 'Value', spellcheck: 'false' });
-    const expiry = make('input', { value: 'never', size: '8' });
-    const said = make('div');
-    const content = [said, make('div', { class: 'bar' }, make('span', { class: 'wide' }, key)), value, make('div', { class: 'bar' }, make('label', {}, 'Expires in', expiry))];
-    // What was typed stays until it is written.
-    while (await question('New key', content, [{ text: 'Create', value: true, kind: 'main' }])) {
-      const bytes = encode(key.value);
-      try {
-        await ask(keyPath(ns, bytes) + expiryOf(expiry.value), { method: 'PUT', body: encode(value.value), headers: { 'If-None-Match': '*' } });
-        go(ns, prefix);
-        return;
-      } catch (error) {
-        said.replaceChildren(note(error.status === 412 ? 'The key already exists.' : error.message, 'bad'));
-      }
-    }
-  };
+  const writable = [...may.prefixes('write', ns, glob.prefix), ...may.prefixes('write', ns, EMPTY)];
+  const add = () => createKey(ns, writable[0], may).then((key) => key && reload({ key }), failed);
 
   const changes = make('div', { hidden: true });
   const live = button('Live', async () => {
     live.disabled = true;
     const out = make('div', { class: 'list', style: null });
     changes.hidden = false;
-    changes.replaceChildren(make('h2', {}, 'Live changes'), out);
+    changes.replaceChildren(make('h2', {}, 'Live changes', readablePrefixes[0].length > 0 && [' of ', make('span', { class: 'key' }, preview(readablePrefixes[0]), '*')]), out);
     try {
-      for await (const line of lines(`${place(ns)}/watch?prefix=${encodeURIComponent(prefix)}&keys_only`, stop.signal)) {
+      for await (const line of lines(`${place(ns)}/watch?prefix=${percentEncode(readablePrefixes[0])}&keys_only`, stop.signal)) {
         if (!line.op) continue;
-        const what = line.key === undefined && line.key_b64 === undefined ? '' : readable(keyOf(line));
+        const what = line.key === undefined && line.key_b64 === undefined ? '' : preview(keyOf(line));
         out.prepend(make('div', { class: 'bar' }, make('span', { class: 'faint' }, new Date().toLocaleTimeString()), make('span', {}, line.op), make('span', { class: 'key' }, what)));
         while (out.children.length > 200) out.lastChild.remove();
       }
@@ -430,26 +409,26 @@ export async function show(main, [ns = 'default', prefix = ''], failed) {
 
   const form = make('form', { class: 'bar', role: 'search', onsubmit: (event) => {
     event.preventDefault();
-    go(ns, search.value);
-  } }, choose, make('span', { class: 'wide' }, search), make('button', {}, 'Find'), button('New key', add), live);
-  main.replaceChildren(form, make('div', { class: 'two' }, make('div', { class: 'keys' }, list, changes), root));
+    find();
+  } }, choose, make('span', { class: 'wide' }, search), type, view, make('button', {}, 'Find'),
+  writable.length > 0 && button('New key', add), readablePrefixes.length === 1 && live);
+  main.replaceChildren(form, make('div', { class: 'two' }, make('div', { class: 'keys' }, list.node, changes), root));
+  form.elements[refocus]?.focus();
+  refocus = -1;
+  list.root.load();
+  showKey(link.key);
 
-  // The next page comes before the end is reached.
-  const eye = new IntersectionObserver((seen) => seen.some((one) => one.isIntersecting) && load(), { rootMargin: '600px' });
-  eye.observe(more);
-  await load();
-  return () => {
-    stop.abort();
-    eye.disconnect();
+  const followHere = () => {
+    const now = current();
+    const isSameList = location.hash.startsWith('#/data/') && formatLink({ ...now, key: null }) === formatLink({ ...link, key: null });
+    if (!main.isConnected || !isSameList) return false;
+    showKey(now.key);
+    return true;
   };
-}
-
-// Arrow keys go from key to key.
-function step(event) {
-  const to = { ArrowDown: 'nextElementSibling', ArrowUp: 'previousElementSibling' }[event.key];
-  const next = to && event.target.closest('button')?.[to];
-  if (next) {
-    event.preventDefault();
-    next.focus();
-  }
+  follow = followHere;
+  return () => {
+    if (follow === followHere) follow = null;
+    stop.abort();
+    list.observer.disconnect();
+  };
 }

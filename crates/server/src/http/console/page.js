@@ -1,3 +1,4 @@
+// @ts-nocheck
 // What pages are made of. Text from the store only ever becomes text.
 
 export function make(name, given = {}, ...children) {

@@ -1,0 +1,47 @@
+// The dialog that creates a key of any type. It never replaces a key that exists.
+
+import { ask, keyPath, Refused } from './api.js';
+import { EMPTY } from './bytes.js';
+import { ttlInput } from './expiry.js';
+import { bytesInput, formDialog, labelled } from './forms.js';
+import { elementInputs } from './inputs.js';
+import { make } from './page.js';
+import { callOn, TYPES } from './types.js';
+
+const EXISTS = 'The key already exists.';
+const CREATE = `if redis.call('EXISTS', KEYS[1]) == 1 then return 'exists' end
+redis.call(ARGV[2], KEYS[1], unpack(ARGV, 3))
+if ARGV[1] ~= '' then redis.call('PEXPIRE', KEYS[1], ARGV[1]) end`;
+
+/**
+ * Resolves to the new key, or to null if the user cancels.
+ * @param {string} ns
+ * @param {Uint8Array} prefix The start of the key's name.
+ * @param {import('./permissions.js').Permissions} may
+ */
+export async function createKey(ns, prefix, may) {
+  const hasScripts = may.canRun('EXISTS') && await may.canRunScripts(ns);
+  const offered = [...TYPES].filter(([, type]) => hasScripts && may.canRun(type.addCommand));
+  /** @type {HTMLSelectElement} */
+  const kind = make('select', {}, make('option', {}, 'string'), offered.map(([value, { title }]) => make('option', { value }, title)));
+  const [name, value, ttl] = [bytesInput('Key', prefix), bytesInput('Value', EMPTY, 5), ttlInput('never')];
+  let element = elementInputs('set');
+  /** @type {HTMLElement} */
+  const content = make('div', {}, value.node);
+  kind.onchange = () => {
+    if (kind.value !== 'string') element = elementInputs(kind.value);
+    content.replaceChildren(kind.value === 'string' ? value.node : element.node);
+  };
+  const isCreated = await formDialog('New key', [name.node, labelled('Type', kind), content, ttl.node], 'Create', async () => {
+    const [key, ms, type] = [name.read(), ttl.read(), TYPES.get(kind.value)];
+    if (type) {
+      if (await callOn(ns, key)('EVAL', CREATE, ms ?? '', ...type.add(element.read())) === 'exists') throw new Error(EXISTS);
+      return;
+    }
+    const request = { method: 'PUT', body: value.read(), headers: { 'If-None-Match': '*' } };
+    await ask(keyPath(ns, key) + (ms ? `&ttl=${ms}ms` : ''), request).catch((error) => {
+      throw error instanceof Refused && error.status === 412 ? new Error(EXISTS) : error;
+    });
+  });
+  return isCreated ? name.read() : null;
+}

@@ -1,0 +1,160 @@
+// The elements of a collection: a paged table in which they are added, edited and removed.
+
+import { bytesOf, preview } from './bytes.js';
+import { focusFirst, form, formDialog } from './forms.js';
+import { elementInputs } from './inputs.js';
+import { button, make, table } from './page.js';
+import { Pager } from './pager.js';
+import { callOn, TYPES } from './types.js';
+
+/** @typedef {import('./types.js').Item} Item */
+
+const EXISTS = 'An element with this name already exists. Nothing was changed.';
+
+/** @type {(bytes: Uint8Array) => HTMLElement} */
+const text = (bytes) => make('span', { class: 'key' }, preview(bytes));
+
+class Conflict extends Error {
+  /** @param {Uint8Array | null} current The element's value now. */
+  constructor(current) {
+    super(current
+      ? `Another client has changed this element to ${preview(current)}. Your change was not saved.`
+      : 'Another client has removed this element. Your change was not saved.');
+    this.current = current;
+  }
+}
+
+export class Elements {
+  /**
+   * @param {string} ns
+   * @param {Uint8Array} key
+   * @param {string} kind A key of TYPES.
+   * @param {(...commands: string[]) => boolean} canWrite Whether the user may change the key with these commands.
+   * @param {() => void} changed
+   */
+  constructor(ns, key, kind, canWrite, changed) {
+    this.kind = kind;
+    this.type = /** @type {import('./types.js').Type} */ (TYPES.get(kind));
+    this.call = callOn(ns, key);
+    this.changed = changed;
+    this.canEdit = canWrite(...this.type.edit.needs);
+    this.canRemove = canWrite(...this.type.remove.needs);
+    this.filter = '';
+    this.pager = new Pager(
+      (position, effort) => this.type.read(this.call, this.filter, position, effort),
+      (items) => this.render(items));
+    const [label, placeholder] = this.type.filter;
+    /** @type {HTMLInputElement} */
+    const input = make('input', { type: 'search', 'aria-label': label, placeholder, autocapitalize: 'off' });
+    const onsubmit = (/** @type {Event} */ event) => {
+      event.preventDefault();
+      this.filter = input.value;
+      this.pager.restart();
+    };
+    /** @type {HTMLElement} */
+    this.adding = make('div');
+    /** @type {HTMLButtonElement} */
+    this.addButton = button('Add', () => this.add());
+    /** @type {HTMLElement} */
+    this.node = make('div', { class: `elements ${kind}` },
+      make('form', { class: 'bar', onsubmit }, make('span', { class: 'wide' }, input), make('button', {}, 'Show'),
+        canWrite(this.type.addCommand) && this.addButton),
+      this.adding, this.pager.node);
+  }
+
+  /** @param {Item[]} items */
+  render(items) {
+    const hasActions = this.canEdit || this.canRemove;
+    const rows = items.map((item, at) => {
+      const cells = this.kind === 'stream' ? [text(item[0]), fieldsOf(item)] : item.map(text);
+      /** @type {HTMLElement} */
+      const actions = make('span', { class: 'actions' },
+        this.canEdit && button('Edit', () => this.edit(item, at, actions)),
+        this.canRemove && button('Remove', () => this.remove(item, at), { class: 'danger' }));
+      return hasActions ? [...cells, actions] : cells;
+    });
+    return table(hasActions ? [...this.type.heads, '#Actions'] : this.type.heads, rows, this.filter ? 'No elements match.' : 'No elements.');
+  }
+
+  /** @param {import('./types.js').Words} words */
+  async change(words) {
+    const reply = await this.call(...words);
+    if (reply === 'exists') throw new Error(EXISTS);
+    if (Array.isArray(reply)) throw new Conflict(reply.length ? bytesOf(reply[0]) : null);
+  }
+
+  /**
+   * Reads the page again, and gives the focus back to a row.
+   * @param {number} at
+   */
+  async reload(at) {
+    this.changed();
+    await this.pager.reload();
+    const rows = this.pager.body.querySelectorAll('tbody tr');
+    const target = rows[Math.min(at, rows.length - 1)]?.querySelector('button') ?? this.pager.node;
+    if (document.activeElement === document.body) target.focus();
+  }
+
+  add() {
+    const inputs = elementInputs(this.kind);
+    const editor = form([inputs.node], 'Save', async () => {
+      if (await this.call(...this.type.add(inputs.read())) === 0) throw new Error(EXISTS);
+    }, (isDone) => {
+      editor.remove();
+      this.addButton.focus();
+      if (isDone) this.reload(0);
+    });
+    this.adding.replaceChildren(editor);
+    focusFirst(editor);
+  }
+
+  /**
+   * @param {Item} item
+   * @param {number} at
+   * @param {HTMLElement} actions
+   */
+  edit(item, at, actions) {
+    const row = /** @type {HTMLTableRowElement} */ (actions.closest('tr'));
+    const inputs = elementInputs(this.kind, item);
+    const { valueColumn } = this.type;
+    let [expected, isStale] = [item, false];
+    const editor = form([inputs.node], 'Save', () => this.change(this.type.edit.words(expected, inputs.read())).catch((error) => {
+      isStale ||= error instanceof Conflict;
+      // In a list, the index may belong to another element by now, so overwriting is not offered.
+      if (error instanceof Conflict && error.current && valueColumn !== undefined) {
+        expected = item.with(valueColumn, error.current);
+        editor.querySelector('[type=submit]')?.replaceChildren('Overwrite');
+      }
+      throw error;
+    }), (isDone) => {
+      editing.replaceWith(row);
+      if (isDone || isStale) this.reload(at);
+      else actions.querySelector('button')?.focus();
+    });
+    /** @type {HTMLElement} */
+    const editing = make('tr', {}, make('td', { colspan: row.cells.length, class: 'editing' }, editor));
+    // Saving reads the page again, which would discard a second editor.
+    const other = this.pager.body.querySelector('.editor');
+    if (!other) row.replaceWith(editing);
+    focusFirst(other instanceof HTMLElement ? other : editor);
+  }
+
+  /**
+   * @param {Item} item
+   * @param {number} at
+   */
+  async remove(item, at) {
+    const shown = this.type.heads.map((head, column) => make('p', {}, make('span', { class: 'faint' }, `${head.replace('#', '')} `),
+      this.kind === 'stream' && column ? fieldsOf(item) : text(item[column])));
+    let wasSent = false;
+    await formDialog('Remove this element?', shown, 'Remove', () => {
+      wasSent = true;
+      return this.change(this.type.remove.words(item, item));
+    }, 'danger');
+    if (wasSent) this.reload(at);
+  }
+}
+
+/** @type {(entry: Item) => HTMLElement} */
+const fieldsOf = ([, ...fields]) => make('span', { class: 'fields' },
+  fields.flatMap((name, at) => (at % 2 ? [] : [make('span', {}, make('span', { class: 'faint' }, text(name), ' '), text(fields[at + 1]))])));

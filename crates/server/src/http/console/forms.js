@@ -1,0 +1,111 @@
+// Form controls, and forms that keep what was typed until the server has accepted it.
+
+import { EMPTY, encode, fromEscaped, plainText, toEscaped } from './bytes.js';
+import { button, make, note } from './page.js';
+
+/**
+ * @template T
+ * @typedef {{ node: HTMLElement, read: () => T }} Input
+ */
+
+/** @type {(error: unknown) => string} */
+export const messageOf = (error) => (error instanceof Error ? error.message : String(error));
+
+/** @type {(label: string, control: HTMLElement, hint?: string) => HTMLElement} */
+export const labelled = (label, control, hint) => make('div', { class: 'field' },
+  make('label', {}, make('span', {}, label), control), hint && make('small', { class: 'faint' }, hint));
+
+/**
+ * An input for any bytes. Those that are not plain text are edited as \xNN escapes.
+ * @param {string} label
+ * @param {Uint8Array} bytes
+ * @param {number} rows The height. With one row, Enter submits the form.
+ * @returns {Input<Uint8Array>}
+ */
+export function bytesInput(label, bytes = EMPTY, rows = 1) {
+  const plain = plainText(bytes);
+  /** @type {HTMLTextAreaElement} */
+  const area = make('textarea', { 'aria-label': label, rows, spellcheck: 'false', autocapitalize: 'off' });
+  area.value = plain ?? toEscaped(bytes);
+  area.onkeydown = (event) => {
+    if (event.key !== 'Enter' || event.shiftKey || event.isComposing || (rows > 1 && !event.ctrlKey)) return;
+    event.preventDefault();
+    area.form?.requestSubmit();
+  };
+  /** @type {HTMLInputElement} */
+  const escapes = make('input', { type: 'checkbox', checked: plain === null, 'aria-label': `\\xNN escapes in ${label}` });
+  const read = () => (escapes.checked ? fromEscaped(area.value) : encode(area.value));
+  const heading = make('div', { class: 'heading' }, make('span', {}, label), make('label', { class: 'faint' }, escapes, '\\xNN escapes'));
+  return { node: make('div', { class: 'field' }, heading, area), read };
+}
+
+/**
+ * A form that runs `submit` once at a time and shows its error. `close` is called after success, or on Cancel.
+ * @param {(Node | false | null)[]} content
+ * @param {string} action The text of the submit button.
+ * @param {() => Promise<unknown>} submit
+ * @param {(isDone: boolean) => void} close
+ * @param {string} kind The class of the submit button.
+ * @returns {HTMLFormElement}
+ */
+export function form(content, action, submit, close, kind = 'main') {
+  const problem = make('div');
+  let isBusy = false;
+  const onsubmit = async (/** @type {Event} */ event) => {
+    event.preventDefault();
+    if (isBusy) return;
+    isBusy = true;
+    try {
+      await submit();
+      close(true);
+    } catch (error) {
+      problem.replaceChildren(note(messageOf(error), 'bad'));
+    }
+    isBusy = false;
+  };
+  const onkeydown = (/** @type {KeyboardEvent} */ event) => {
+    if (event.key !== 'Escape') return;
+    event.preventDefault();
+    close(false);
+  };
+  return make('form', { class: 'editor', onsubmit, onkeydown }, content, problem, make('div', { class: 'bar' },
+    make('button', { type: 'submit', class: kind }, action), button('Cancel', () => close(false))));
+}
+
+/**
+ * Shows a form in a modal dialog. Resolves to whether it was submitted successfully.
+ * @param {string} title
+ * @param {(Node | false | null)[]} content
+ * @param {string} action
+ * @param {() => Promise<unknown>} submit
+ * @param {string} [kind]
+ * @returns {Promise<boolean>}
+ */
+export function formDialog(title, content, action, submit, kind) {
+  return new Promise((resolve) => {
+    const node = form(content, action, submit, (isDone) => {
+      dialog.close();
+      dialog.remove();
+      resolve(isDone);
+    }, kind);
+    /** @type {HTMLDialogElement} */
+    const dialog = make('dialog', { class: 'form', 'aria-label': title }, make('h1', {}, title), node);
+    dialog.onclose = () => {
+      dialog.remove();
+      resolve(false);
+    };
+    // Inside the page, so that it goes when the user leaves the page.
+    document.getElementById('main')?.append(dialog);
+    dialog.showModal();
+    focusFirst(node);
+  });
+}
+
+/**
+ * Focuses the first text control, or else Cancel.
+ * @param {HTMLElement} node
+ */
+export function focusFirst(node) {
+  const first = node.querySelector('textarea, input:not([type=checkbox])') ?? node.querySelector('.bar:last-child [type=button]');
+  if (first instanceof HTMLElement) first.focus();
+}
