@@ -2,8 +2,10 @@
 // desktop and of a phone.
 
 import assert from 'node:assert/strict';
+import { writeFileSync } from 'node:fs';
+import { join } from 'node:path';
 import { isDeepStrictEqual } from 'node:util';
-import { isReady, newPage, port, run, serve, step, until } from './harness.mjs';
+import { data, isReady, newPage, port, run, serve, step, until } from './harness.mjs';
 
 const LARGE = Number(process.env.CONSOLE_KEYS ?? 30000);
 const MARKUP = '<img src=x onerror="document.title=1"><b>bold</b>';
@@ -54,7 +56,8 @@ await run(async () => {
   const follower = await serve('follower', '--peer-addr', `127.0.0.1:${await port()}`, '--join', `127.0.0.1:${leader.http}`);
   await isReady(follower);
   url = leader.url;
-  await fetch(`${url}/v1/users/ada`, { method: 'PUT', body: JSON.stringify({ password: PASSWORD, grants: ['read', 'write', 'admin'] }) });
+  await until('the format version for users', async () => (await fetch(`${url}/v1/cluster/upgrade`, { method: 'POST', body: '{}' })).ok);
+  await request('PUT', '/v1/users/ada', { password: PASSWORD, grants: ['read', 'write', 'admin'] });
   await fill();
 
   const page = await newPage({ viewport: { width: 1200, height: 800 } });
@@ -192,7 +195,7 @@ await run(async () => {
     await type('Value', '4', pane);
     await redis('HSET', 'user:1:cart', 'apples', 'theirs');
     await press('Save');
-    await page.getByText('changed this element to theirs').waitFor();
+    await page.getByText('changed this element to "theirs"').waitFor();
     await shoot('conflict');
     assert.equal(await redis('HGET', 'user:1:cart', 'apples'), 'theirs');
     await redis('HEXPIRE', 'user:1:cart', 9000, 'FIELDS', 1, 'apples');
@@ -222,7 +225,7 @@ await run(async () => {
     await press('Remove', element('b'));
     await redis('LPOP', 'jobs');
     await press('Remove', dialog);
-    await dialog.getByText('changed this element to c').waitFor();
+    await dialog.getByText('changed this element to "c"').waitFor();
     await press('Cancel');
     await eventually(() => column(2), ['b', 'c']);
     await press('Edit', element('c'));
@@ -428,8 +431,13 @@ await run(async () => {
     await press('Cancel');
     await press('New key');
     assert.equal(await dialog.getByLabel('Key', { exact: true }).inputValue(), 'user:2:');
+    await dialog.locator('select').selectOption('hash');
+    await type('Field', 'plan');
     await press('Create');
-    await eventually(() => redis('EXISTS', 'user:2:'), 1);
+    await press('Edit', element('plan'));
+    await type('Value', 'pro', pane);
+    await saved();
+    assert.equal(await redis('HGET', 'user:2:', 'plan'), 'pro');
     assert.deepEqual(refusals, []);
     assert.equal((await fetch(`${follower.url}/ui/permissions`)).status, 401);
   });
@@ -458,6 +466,19 @@ await run(async () => {
     await page.getByText('needs scripts').waitFor();
     await remove(element('a'));
     await eventually(() => pane.locator('tbody tr').allTextContents(), ['bRemove']);
+  });
+  await step(page, 'a users file with command rules', async () => {
+    const file = join(data, 'users.toml');
+    writeFileSync(file, '[user.default]\nnopass = true\ngrants = ["read", "write", "admin"]\ncommands = ["+@all", "-srem", "-pexpire"]\n');
+    const server = await serve('users-file', '--users-file', file);
+    await isReady(server);
+    await fetch(`${server.url}/v1/command`, { method: 'POST', body: JSON.stringify(['SADD', 'tags', 'a']) });
+    await visit('#/data/default/?key=tags', server);
+    await element('a').waitFor();
+    assert.deepEqual(await pane.locator('button:visible').allTextContents(), ['Delete', 'Show', 'Add', 'Run']);
+    await page.getByRole('link', { name: 'Users' }).click();
+    await page.getByText('come from the users file').waitFor();
+    assert.equal(await page.locator('main button').count(), 0);
   });
   assert.deepEqual(errors, []);
 });

@@ -93,7 +93,7 @@ export function place(ns) {
   return ns === 'default' ? '/v1' : `/v1/ns/${encodeURIComponent(ns)}`;
 }
 
-const base64url = (bytes) => base64(bytes).replaceAll('+', '-').replaceAll('/', '_').replace(/=+$/, '');
+export const base64url = (bytes) => base64(bytes).replaceAll('+', '-').replaceAll('/', '_').replace(/=+$/, '');
 
 // A key of any bytes in a path.
 export const keyPath = (ns, key) => `${place(ns)}/keys/${base64url(key)}?key_enc=base64url`;

@@ -373,7 +373,7 @@ export async function show(main, _, failed, permissions) {
     if (location.hash !== hash) history.pushState(null, '', hash);
     showKey(key);
   };
-  const list = new KeyList(link, glob, may, openKey);
+  const list = new KeyList(link, glob, may, openKey, failed);
   const pane = new Pane(root, ns, may, list, () => openKey(null), failed);
   const showKey = (key) => {
     list.select(key);
@@ -420,7 +420,7 @@ export async function show(main, _, failed, permissions) {
 
   const followHere = () => {
     const now = current();
-    const isSameList = location.hash.startsWith('#/data/') && formatLink({ ...now, key: null }) === formatLink({ ...link, key: null });
+    const isSameList = /^(#\/data\b|$)/.test(location.hash) && formatLink({ ...now, key: null }) === formatLink({ ...link, key: null });
     if (!main.isConnected || !isSameList) return false;
     showKey(now.key);
     return true;

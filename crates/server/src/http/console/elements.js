@@ -18,7 +18,7 @@ class Conflict extends Error {
   /** @param {Uint8Array | null} current The element's value now. */
   constructor(current) {
     super(current
-      ? `Another client has changed this element to ${preview(current)}. Your change was not saved.`
+      ? `Another client has changed this element to "${preview(current)}". Your change was not saved.`
       : 'Another client has removed this element. Your change was not saved.');
     this.current = current;
   }
@@ -56,7 +56,7 @@ export class Elements {
     /** @type {HTMLButtonElement} */
     this.addButton = button('Add', () => this.add());
     /** @type {HTMLElement} */
-    this.node = make('div', { class: `elements ${kind}` },
+    this.node = make('div', { class: 'elements', 'data-type': kind },
       make('form', { class: 'bar', onsubmit }, make('span', { class: 'wide' }, input), make('button', {}, 'Show'),
         canWrite(this.type.addCommand) && this.addButton),
       this.adding, this.pager.node);

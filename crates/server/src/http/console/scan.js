@@ -2,8 +2,8 @@
 //
 // Each step costs the same with ten keys as with a million. A step that fails can be repeated.
 
-import { command, commands, fromBase64, json, place, Refused } from './api.js';
-import { bytesOf, compare, concat, percentEncode, prefixEnd, startsWith } from './bytes.js';
+import { base64url, command, commands, fromBase64, json, place, Refused } from './api.js';
+import { bytesOf, compare, concat, prefixEnd, startsWith } from './bytes.js';
 import { prefixPattern } from './glob.js';
 import { TYPES } from './types.js';
 
@@ -32,7 +32,7 @@ async function readKeys(ns, prefixes, start) {
   for (const prefix of prefixes) {
     const [from, end] = [compare(start, prefix) > 0 ? start : prefix, prefixEnd(prefix)];
     if (end && compare(from, end) >= 0) continue;
-    const bounds = `start=${percentEncode(from)}${end ? `&end=${percentEncode(end)}` : ''}`;
+    const bounds = `key_enc=base64url&start=${base64url(from)}${end ? `&end=${base64url(end)}` : ''}`;
     /** @type {{ entries: { key_b64: string }[], next_cursor?: string }} */
     const page = await json(`${place(ns)}/range?${bounds}&limit=${STEP_KEYS - keys.length}&keys_only&enc=base64`)
       .catch((error) => {

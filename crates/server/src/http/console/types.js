@@ -89,7 +89,7 @@ const list = {
   title: 'list',
   lengthCommand: 'LLEN',
   heads: ['#Index', 'Element'],
-  filter: ['Start at index', 'index; -10 for the last ten'],
+  filter: ['Start at index', 'from index: 0, -10'],
   read: async (call, filter, position) => {
     let start = Number(position || filter);
     if (!Number.isSafeInteger(start)) throw new Error('The index must be an integer.');
@@ -159,7 +159,7 @@ const stream = {
   title: 'stream',
   lengthCommand: 'XLEN',
   heads: ['ID', 'Fields'],
-  filter: ['Start at ID', 'ID; newest come first'],
+  filter: ['Start at ID', 'from ID, backward'],
   read: async (call, filter, position) => {
     /** @type {[string, Scalar[]][]} */
     const found = await call('XREVRANGE', position || filter || '+', '-', 'COUNT', PAGE_ITEMS + 1);

@@ -1,6 +1,6 @@
 // The page on which administrators manage users, their tokens, and roles.
 
-import { ask, json } from './api.js';
+import { ask, json, user as signedIn } from './api.js';
 import { formDialog, labelled } from './forms.js';
 import { button, make, note, table } from './page.js';
 
@@ -144,9 +144,12 @@ export async function show(main, _path, failed, permissions) {
     [...page.querySelectorAll('button')].find((other) => other.ariaLabel === label)?.focus();
   }, { 'aria-label': label, class: kind });
 
-  /** @type {(user: User, roles: Roles) => unknown[]} */
-  const userRow = (user, roles) => {
+  /** @type {(user: User, roles: Roles, isLast: boolean) => unknown[]} */
+  const userRow = (user, roles, isLast) => {
     const { name } = user;
+    const effects = ['Its passwords and tokens stop working, and its clients are disconnected.',
+      name === signedIn && 'You are signed in as this user.',
+      isLast && 'Without users, a server that listens only on loopback may allow anonymous access.'];
     const login = user.nopass ? 'needs no password' : user.passwords ? 'has a password' : 'has no password';
     const tokens = user.tokens.map((label) => make('span', { class: 'actions' }, make('code', {}, label),
       action('Revoke', `Revoke token ${label} of ${name}`, () => confirmed(`Revoke token ${label}?`,
@@ -161,7 +164,7 @@ export async function show(main, _path, failed, permissions) {
         action('Edit', `Edit user ${name}`, () => editUser(roles, user)),
         action('New token', `New token for ${name}`, () => createToken(name)),
         action('Delete', `Delete user ${name}`, () => confirmed(`Delete user ${name}?`,
-          'Its passwords and tokens stop working, and its clients are disconnected.', 'Delete', () => write('users', name)), 'danger')),
+          effects.filter(Boolean).join(' '), 'Delete', () => write('users', name)), 'danger')),
     ];
   };
 
@@ -179,7 +182,7 @@ export async function show(main, _path, failed, permissions) {
     page.replaceChildren(
       make('div', { class: 'bar title' }, make('h1', {}, 'Users'), action('New user', 'New user', () => editUser(roles))),
       may.areUsersInFile ? note('Users and roles come from the users file. Edit that file and send SIGHUP to change them.') : '',
-      list(['Name', 'State', 'Roles', 'Permissions', 'Tokens'], users.map((user) => userRow(user, roles)),
+      list(['Name', 'State', 'Roles', 'Permissions', 'Tokens'], users.map((user) => userRow(user, roles, users.length === 1)),
         'No users. Once a user exists, every client must authenticate, so give the first one a password and the permissions read, write and admin.'),
       make('div', { class: 'bar title' }, make('h1', {}, 'Roles'), action('New role', 'New role', () => editRole())),
       list(['Name', 'Permissions'], [...roles].map(roleRow), 'No roles.'));
