@@ -43,7 +43,7 @@ pub(crate) enum Collected {
 struct PendingSegment {
     first: SeqNo,
     last: SeqNo,
-    /// Time of the last record.
+    /// The segment has all writes from before this time.
     time_ms: u64,
     body: Vec<u8>,
 }
@@ -59,8 +59,6 @@ pub(crate) struct LogCursor {
     builder: SegmentBuilder,
     /// The latest time that a record was given, or at which there was no new change.
     time_ms: u64,
-    /// Time of the last collected record.
-    record_ms: u64,
     /// The wall time of the oldest record that has not been uploaded, and the monotonic time when it was collected.
     oldest_unsent: Option<(u64, Duration)>,
     /// A finished segment, kept until its upload succeeds.
@@ -83,7 +81,6 @@ impl LogCursor {
             reader: ChangeReader::new(SeqNo(info.version.0 + 1)),
             builder: SegmentBuilder::default(),
             time_ms: info.time_ms,
-            record_ms: info.time_ms,
             oldest_unsent: None,
             ready: None,
             logged_namespaces: Namespaces::new(),
@@ -148,7 +145,6 @@ impl LogCursor {
             });
         }
         self.builder.push(change.record(), to_ms);
-        self.record_ms = to_ms;
         self.oldest_unsent.get_or_insert((change.latest_ms, now));
         true
     }
@@ -218,7 +214,7 @@ impl LogCursor {
                 let ready = PendingSegment {
                     first: builder.first().unwrap_or_default(),
                     last: builder.last(),
-                    time_ms: self.record_ms,
+                    time_ms: self.time_ms,
                     body: builder.finish(
                         db.format_level(),
                         is_listed.then_some((self.time_ms, &namespaces)),
