@@ -15,8 +15,8 @@ pub fn backup_base(data: &[u8]) {
     if let Ok(base) = Base::decode(data) {
         assert!(base.files.len() <= data.len());
     }
-    if let Some(info) = ChainInfo::decode(data) {
-        assert_eq!(info.encode(), data);
+    if let Some((info, intervals)) = ChainInfo::decode(data) {
+        assert_eq!(info.encode(&intervals), data);
     }
     if let Ok(name) = std::str::from_utf8(data) {
         let _ = (names::parse_chunk(name), names::Interval::parse(name));

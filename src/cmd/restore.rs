@@ -233,6 +233,7 @@ fn restore_to_dir(
 ) -> Result<(RestorePoint, Vec<String>)> {
     let request = Request {
         at_ms,
+        now_ms: Some(env.clock.unix_ms()),
         store: args.store.as_deref(),
         chain: args.chain.as_deref(),
         allow_older: args.allow_older,

@@ -1,5 +1,7 @@
 //! Lists the chains and bases in a destination, and summarizes what each chain holds.
 
+use std::collections::BTreeSet;
+
 use firn_engine::SeqNo;
 
 use crate::base::{Base, FileId};
@@ -42,7 +44,7 @@ pub struct Summary {
     pub until_ms: u64,
     /// The store's version at that time. The chain holds it unless objects are missing.
     pub last_version: SeqNo,
-    /// The intervals in which times need care.
+    /// The intervals in which times need care, sorted by their start.
     pub intervals: Vec<Interval>,
 }
 
@@ -151,7 +153,7 @@ pub(crate) fn summarize(
     repository: &Repository,
     chain: &str,
 ) -> Result<(Summary, Option<Vec<u8>>)> {
-    let info = ChainInfo::load(repository, chain)?;
+    let (info, in_head) = ChainInfo::load(repository, chain)?.unzip();
     let mut bases = bases(repository, chain)?;
     // Foreign objects with the names of bases must neither be restored nor displace real backups.
     let mut has_own_base = info.is_some();
@@ -193,6 +195,8 @@ pub(crate) fn summarize(
     let start_version = info
         .map(|info| info.start_version)
         .or(bases.first().map(|base| base.version));
+    let intervals = intervals.into_iter().map(|(interval, _)| interval);
+    let intervals: BTreeSet<_> = intervals.chain(in_head.into_iter().flatten()).collect();
     let summary = Summary {
         name: chain.to_owned(),
         info,
@@ -205,10 +209,7 @@ pub(crate) fn summarize(
         start_version: start_version.or_else(before_log).unwrap_or_default(),
         until_ms: ends.clone().map(|end| end.1).max().unwrap_or(started_ms),
         last_version: ends.map(|end| end.0).max().unwrap_or_default(),
-        intervals: intervals
-            .into_iter()
-            .map(|(interval, _)| interval)
-            .collect(),
+        intervals: intervals.into_iter().collect(),
         bases,
     };
     Ok((summary, body))

@@ -5,6 +5,7 @@
 //! log segments are missing. Either object identifies the chain. Chains of earlier releases have neither.
 //!
 //! ```text
+//! head := info | (start u64 | end u64 | kind u8)*       the newest intervals, in case their own objects are lost
 //! info := identity | version at the start u64 | version u64 | time u64
 //!         | 0 u8 and the lag in milliseconds u64 (continuous), or 1 u8 and the clock offset i64 (manual)
 //! ```
@@ -13,7 +14,7 @@ use firn_engine::SeqNo;
 use firn_io::codec::{Reader, put_u8, put_u64};
 
 use crate::error::{Error, Result};
-use crate::names;
+use crate::names::{self, Interval, IntervalKind};
 use crate::records::Identity;
 use crate::repository::Repository;
 
@@ -48,8 +49,8 @@ pub struct ChainInfo {
 }
 
 impl ChainInfo {
-    /// Serializes the description.
-    pub fn encode(&self) -> Vec<u8> {
+    /// Serializes the description, followed by `intervals`.
+    pub fn encode(&self, intervals: &[Interval]) -> Vec<u8> {
         let mut out = self.identity.encode();
         put_u64(&mut out, self.start_version.0);
         put_u64(&mut out, self.version.0);
@@ -60,11 +61,16 @@ impl ChainInfo {
         };
         put_u8(&mut out, kind);
         put_u64(&mut out, value);
+        for interval in intervals {
+            put_u64(&mut out, interval.from_ms);
+            put_u64(&mut out, interval.to_ms);
+            put_u8(&mut out, interval.kind as u8);
+        }
         out
     }
 
     /// Parses a description. `None` if the bytes are invalid or from a newer build.
-    pub fn decode(bytes: &[u8]) -> Option<Self> {
+    pub fn decode(bytes: &[u8]) -> Option<(Self, Vec<Interval>)> {
         let mut r = Reader::new(bytes);
         let info = Self {
             identity: Identity::read(&mut r)?,
@@ -79,7 +85,17 @@ impl ChainInfo {
                 _ => return None,
             },
         };
-        r.is_empty().then_some(info)
+        let mut intervals = Vec::new();
+        while !r.is_empty() {
+            let (from_ms, to_ms) = (r.u64()?, r.u64()?);
+            let kind = *IntervalKind::ALL.get(usize::from(r.u8()?))?;
+            intervals.push(Interval {
+                from_ms,
+                to_ms,
+                kind,
+            });
+        }
+        Some((info, intervals))
     }
 
     /// Writes the object `info` of `chain`, unless it exists.
@@ -88,7 +104,7 @@ impl ChainInfo {
     /// The destination failed.
     pub fn create(&self, repository: &Repository, chain: &str) -> Result<()> {
         repository
-            .create(&names::info(chain), &self.encode())
+            .create(&names::info(chain), &self.encode(&[]))
             .map(drop)
     }
 
@@ -96,7 +112,7 @@ impl ChainInfo {
     ///
     /// # Errors
     /// The destination failed, or a newer build wrote the description.
-    pub fn load(repository: &Repository, chain: &str) -> Result<Option<Self>> {
+    pub fn load(repository: &Repository, chain: &str) -> Result<Option<(Self, Vec<Interval>)>> {
         for name in [names::head(chain), names::info(chain)] {
             if let Some(bytes) = repository.get_authentic(&name)? {
                 let unknown =
@@ -137,8 +153,21 @@ mod tests {
             .chain([1])
             .chain([0xff; 8])
             .collect();
-        assert_eq!(info.encode(), golden);
-        assert_eq!(ChainInfo::decode(&golden), Some(info));
+        assert_eq!(info.encode(&[]), golden);
+        let step = Interval {
+            from_ms: 9,
+            to_ms: 10,
+            kind: IntervalKind::Step,
+        };
+        let head = [
+            &golden[..],
+            &9_u64.to_le_bytes(),
+            &10_u64.to_le_bytes(),
+            &[2],
+        ]
+        .concat();
+        assert_eq!(info.encode(&[step]), head);
+        assert_eq!(ChainInfo::decode(&head), Some((info, vec![step])));
         assert!((0..golden.len()).all(|len| ChainInfo::decode(&golden[..len]).is_none()));
     }
 }

@@ -32,6 +32,8 @@ const DEFAULT_LAG_MS: u64 = 10_000;
 pub struct Request<'a> {
     /// The restore time in Unix milliseconds. `None` means the latest state.
     pub at_ms: Option<u64>,
+    /// The present time in Unix milliseconds, if it is known. It reveals a server's clock that was ahead.
+    pub now_ms: Option<u64>,
     /// The store's ID, or a prefix of it.
     pub store: Option<&'a str>,
     /// The chain's name, or a suffix of it.
@@ -134,9 +136,10 @@ impl StoreChains<'_> {
             None => "no complete backup".to_owned(),
             Some(base) => match catalog::base_bytes(repository, base)? {
                 None => "the newest backup is damaged".to_owned(),
-                Some(bytes) => {
-                    format!("newest backup {:.1} MiB", bytes as f64 / f64::from(1 << 20))
+                Some(bytes @ ..0x10_0000) => {
+                    format!("newest backup {} KiB", bytes.div_ceil(1 << 10))
                 }
+                Some(bytes) => format!("newest backup {} MiB", bytes >> 20),
             },
         };
         let Identity {
@@ -285,7 +288,7 @@ fn resolve_repeated_time<'a>(chains: &[&'a Summary], at_ms: u64) -> Result<Vec<&
 fn shortfall(
     best: &Summary,
     all: &[&Summary],
-    at_ms: u64,
+    (at_ms, now_ms): (u64, Option<u64>),
     warnings: &mut Vec<String>,
 ) -> Result<Option<String>> {
     let around = best
@@ -314,10 +317,12 @@ fn shortfall(
                         && chain.last_version > best.last_version
                         && interval.contains(chain.start_ms)
                 };
-                if all.iter().any(corrects_it) {
+                let is_in_the_future =
+                    now_ms.is_some_and(|now_ms| interval.to_ms > now_ms.saturating_add(OVERLAP_MS));
+                if is_in_the_future || all.iter().any(corrects_it) {
                     return Ok(Some(format!(
-                        "the server's clock jumped from {from} to {to} and was corrected later, so the writes in \
-                         between have no usable times: choose a time before the jump or after the correction"
+                        "the server's clock jumped from {from} to {to}, which was wrong, so the writes from then on \
+                         have no usable times: choose a time before the jump or after its correction"
                     )));
                 }
             }
@@ -509,7 +514,7 @@ pub fn choose(repository: &Repository, request: &Request<'_>) -> Result<Plan> {
         return Err(Error::Usage(detail));
     };
     let cause = match request.at_ms {
-        Some(at_ms) => shortfall(best, all_chains, at_ms, &mut warnings)?,
+        Some(at_ms) => shortfall(best, all_chains, (at_ms, request.now_ms), &mut warnings)?,
         None => (best.last_version < store.last_version()).then(|| {
             format!(
                 "the destination shows writes until {}, but their base backup is incomplete or missing: the newest \

@@ -19,6 +19,8 @@ use crate::repository::Repository;
 const SEGMENT_BYTES: usize = 8 << 20;
 /// Interval between writes of `head`.
 const HEAD_INTERVAL: Duration = Duration::from_secs(60);
+/// Number of the newest intervals that `head` repeats.
+const MAX_HEAD_INTERVALS: usize = 200;
 /// Largest backward step of the clock within a chain. Times do not advance until the clock has caught up.
 const MAX_BACKWARD_STEP_MS: u64 = 60_000;
 /// A longer time without a change or a check for changes is recorded as [`IntervalKind::Stopped`].
@@ -66,6 +68,8 @@ pub(crate) struct LogCursor {
     /// The namespace list that was last written to the log.
     logged_namespaces: Namespaces,
     unsent_intervals: Vec<Interval>,
+    /// The intervals that the destination has.
+    pub(crate) sent_intervals: Vec<Interval>,
     has_sent_info: bool,
     /// Monotonic time of the last write of `head`.
     head_at: Option<Duration>,
@@ -85,6 +89,7 @@ impl LogCursor {
             ready: None,
             logged_namespaces: Namespaces::new(),
             unsent_intervals: Vec::new(),
+            sent_intervals: Vec::new(),
             has_sent_info: false,
             head_at: None,
         }
@@ -190,7 +195,8 @@ impl LogCursor {
         }
         while let Some(interval) = self.unsent_intervals.last() {
             repository.create(&interval.object(&self.chain), b"")?;
-            self.unsent_intervals.pop();
+            self.sent_intervals.extend(self.unsent_intervals.pop());
+            self.head_at = None;
         }
         Ok(())
     }
@@ -243,7 +249,12 @@ impl LogCursor {
     /// Writes `head`.
     pub(crate) fn send_head(&mut self, repository: &Repository, now: Duration) -> Result<()> {
         self.send_descriptions(repository)?;
-        match repository.put(&names::head(&self.chain), &self.info.encode()) {
+        self.sent_intervals
+            .drain(..self.sent_intervals.len().saturating_sub(MAX_HEAD_INTERVALS));
+        match repository.put(
+            &names::head(&self.chain),
+            &self.info.encode(&self.sent_intervals),
+        ) {
             // Some buckets forbid replacing an object. A restore then knows only the time of the last write.
             Ok(_) | Err(Error::Usage(_)) => self.head_at = Some(now),
             Err(error) => return Err(error),

@@ -137,8 +137,13 @@ pub enum IntervalKind {
     Step,
 }
 
+impl IntervalKind {
+    /// All kinds. A kind's index is its stored number.
+    pub(crate) const ALL: [Self; 3] = [Self::Stopped, Self::Untimed, Self::Step];
+}
+
 /// A time interval in which a chain's times need care. The object's name holds all the information.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Interval {
     /// The start in Unix milliseconds, exclusive.
     pub from_ms: u64,
@@ -174,12 +179,7 @@ impl Interval {
         let (chain, last) = name.rsplit_once("/time/")?;
         let mut times = last.split('-').map(|digits| digits.parse().ok());
         let (from_ms, to_ms) = (times.next()??, times.next()??);
-        let kinds = [
-            IntervalKind::Stopped,
-            IntervalKind::Untimed,
-            IntervalKind::Step,
-        ];
-        let mut candidates = kinds.into_iter().map(|kind| Self {
+        let mut candidates = IntervalKind::ALL.into_iter().map(|kind| Self {
             from_ms,
             to_ms,
             kind,

@@ -526,7 +526,9 @@ impl Shipper {
                     };
                     let base_ms = summary.bases.last().map_or(0, |base| base.time_ms);
                     self.status.lock().base_ms = base_ms;
-                    return Ok(Some(LogCursor::new(chain, info, base_ms)));
+                    let mut cursor = LogCursor::new(chain, info, base_ms);
+                    cursor.sent_intervals = summary.intervals;
+                    return Ok(Some(cursor));
                 }
                 Relation::Lacks { next, .. } if is_own && !is_copy && has_peers => {
                     let waited = self

@@ -99,7 +99,7 @@ impl Verifier<'_> {
         for name in [names::info(&chain.name), names::head(&chain.name)] {
             let body = record_damage(&mut self.report, self.repository.get(&name))?.flatten();
             let info = body.as_deref().and_then(ChainInfo::decode);
-            promised = info.map_or(promised, |info| promised.max(info.version));
+            promised = info.map_or(promised, |(info, _)| promised.max(info.version));
         }
         let Some(first) = chain.bases.first() else {
             return Ok(());

@@ -238,6 +238,8 @@ impl World {
         let named = named.map(|id| id.to_string());
         let request = Request {
             at_ms,
+            // The clock of the machine that restores is right.
+            now_ms: Some(now_ms),
             store: named.as_deref(),
             chain: None,
             allow_older: self.rng.below(5) == 0,
@@ -263,7 +265,7 @@ impl World {
                 return;
             }
         };
-        let context = format!("{context}: {point:?}, {survey:#?}");
+        let context = format!("{context}: {point:?}, {survey:?}");
         let at = self
             .stores
             .iter()

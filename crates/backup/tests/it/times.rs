@@ -128,6 +128,10 @@ fn writes_without_times_are_neither_included_nor_left_out_silently() {
     let harness = harness.crash(CrashMode::KeepAll, None);
     let (after_ms, after) = point(&harness, "b");
     harness.assert_refused(at(after_ms - 60_000), "no exact times");
+    let mut intervals = names(&harness.repository(None), "chains");
+    intervals.retain(|name| name.contains("/time/"));
+    harness.storage.remove(&intervals).unwrap();
+    harness.assert_refused(at(after_ms - 60_000), "no exact times");
     harness.assert_restores(older(at(after_ms - 60_000)), &before);
     harness.assert_restores(at(before_ms), &before);
     harness.assert_restores(at(after_ms), &after);
@@ -243,4 +247,18 @@ fn a_base_that_disappears_is_uploaded_again() {
     assert_eq!(harness.shipper.take_notices(), [Notice::BaseMissing]);
     assert!(harness.shipper.send_base(false).unwrap());
     harness.assert_restores(latest(), &harness.state());
+}
+
+#[test]
+fn a_jump_into_the_future_is_refused_before_the_server_has_corrected_it() {
+    let harness = backed_up();
+    let (before_ms, _) = point(&harness, "a");
+    shift_clock(&harness, YEAR_MS);
+    let harness = harness.crash(CrashMode::KeepAll, None);
+    point(&harness, "b");
+    let request = Request {
+        now_ms: Some(before_ms + 600_000),
+        ..at(before_ms + 300_000)
+    };
+    harness.assert_refused(request, "clock jumped");
 }
