@@ -60,7 +60,7 @@ impl Dumper {
     }
 }
 
-/// Runs a Redis data command. Returns the reply if it is a string, and otherwise nothing.
+/// Runs a Redis data command. Returns the text of a string or integer reply.
 pub(crate) fn command(db: &Db, ns: &Namespace, words: &[&[u8]]) -> Result<Vec<u8>> {
     let words = words.iter().map(|word| word.to_vec()).collect();
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -71,6 +71,7 @@ pub(crate) fn command(db: &Db, ns: &Namespace, words: &[&[u8]]) -> Result<Vec<u8
         .pop()
     {
         Some(Reply::Bytes(bytes)) => Ok(bytes),
+        Some(Reply::Integer(number)) => Ok(number.to_string().into()),
         _ => Ok(Vec::new()),
     }
 }

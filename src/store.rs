@@ -9,7 +9,7 @@ use std::time::Duration;
 use firn_client::PutOptions;
 use firn_engine::{Condition, Db, Namespace, Options, ScanOptions, SeqNo, WriteBatch};
 use firn_import::redis::rdb::Databases;
-use firn_import::redis::target::{Reason, Refusal, Target, database_of};
+use firn_import::redis::target::{MAX_EXACT_KEYS, Reason, Refusal, Target, database_of};
 use firn_service::redis::import::batch;
 
 use crate::embedded;
@@ -534,12 +534,37 @@ impl Target for Store {
         };
         match reply["b64"].as_str() {
             Some(text) => Ok(firn_api::text::base64_decode(text).map_err(Failure::usage)?),
+            None if reply.is_number() => Ok(reply.to_string().into()),
             None => Ok(reply.as_str().unwrap_or_default().into()),
         }
     }
 
     fn namespace_names(&self) -> std::result::Result<Vec<String>, Refusal> {
         Ok(self.namespaces()?.into_iter().map(|ns| ns.0).collect())
+    }
+
+    fn count_keys(&self, namespace: &str) -> std::result::Result<u64, Refusal> {
+        if !self.namespace_names()?.iter().any(|name| name == namespace) {
+            return Ok(0);
+        }
+        let store = self.namespace(namespace)?;
+        let counted = String::from_utf8_lossy(&store.command(&[b"DBSIZE"])?).parse();
+        let counted = counted.map_err(|_| Failure::usage("invalid reply to DBSIZE"))?;
+        if counted <= MAX_EXACT_KEYS {
+            return Ok(counted);
+        }
+        // The estimate includes flushed keys until they are compacted, so check that there are many keys at all.
+        let (keys_only, limit, mut seen) = (true, Some(MAX_EXACT_KEYS / 20), 0);
+        let first_keys = Range {
+            keys_only,
+            limit,
+            ..Range::default()
+        };
+        store.scan(&first_keys, &mut |_| {
+            seen += 1;
+            Ok(true)
+        })?;
+        Ok(if Some(seen) == limit { counted } else { seen })
     }
 
     fn ensure_namespace(&self, name: &str) -> std::result::Result<(), Refusal> {

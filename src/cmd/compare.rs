@@ -1,5 +1,6 @@
 //! `firn compare`: reports the keys that differ between a Redis server and FirnDB.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
 use std::time::Duration;
@@ -7,8 +8,10 @@ use std::time::Duration;
 use clap::Args;
 use firn_import::entry::now_ms;
 use firn_import::redis::digest::{Summaries, Summary, summarize};
+use firn_import::redis::export::HELD_EXPIRY;
 use firn_import::redis::rdb::Databases;
 use firn_io::clock::{Clock as _, SystemClock};
+use firn_service::redis::import::held;
 
 use crate::exit::{Exit, Failure, Result};
 use crate::flags::{SourceArgs, StoreArgs};
@@ -54,6 +57,8 @@ struct Pair<'a> {
     db: u64,
     /// `None` if FirnDB does not have the namespace.
     store: Option<Store>,
+    /// Set if a key of FirnDB has a held expiry time, which is compared by its real time.
+    has_held_expiry: &'a Cell<bool>,
 }
 
 type Differences = BTreeMap<Vec<u8>, String>;
@@ -68,12 +73,14 @@ pub(crate) fn run(args: &CompareArgs) -> Result<()> {
         numbers.extend(source.databases()?);
     }
     let (mut out, mut compared, mut different) = (output::stdout(), 0, 0);
+    let has_held_expiry = Cell::new(false);
     for db in numbers {
         let store = stored.get(&db).map(|name| store.namespace(name));
         let mut pair = Pair {
             source: &mut source,
             db,
             store: store.transpose()?,
+            has_held_expiry: &has_held_expiry,
         };
         let mut differences = pair.compare_all(&mut compared)?;
         for _ in 0..args.recheck {
@@ -88,6 +95,11 @@ pub(crate) fn run(args: &CompareArgs) -> Result<()> {
             .try_for_each(|(key, what)| writeln!(out, "{db}\t{what}\t{}", escape(key)));
     }
     let _ = out.flush();
+    if has_held_expiry.get() {
+        output::note(format_args!(
+            "keys do not expire in FirnDB yet: {HELD_EXPIRY}"
+        ));
+    }
     let (compared, differing) = (count(compared), count(different));
     output::note(format_args!("compared {compared} keys; {differing} differ"));
     store.close()?;
@@ -101,6 +113,9 @@ impl Pair<'_> {
     fn scan(&self, range: &Range, each: &mut dyn FnMut(&[u8], Option<Summary>)) -> Result<()> {
         self.store.iter().try_for_each(|store| {
             store.scan(range, &mut |entry| {
+                if entry.expires_at_ms.is_some_and(held::is_held) {
+                    self.has_held_expiry.set(true);
+                }
                 each(
                     entry.key,
                     summarize(entry.value, entry.kind.is_some(), entry.expires_at_ms),

@@ -4,9 +4,11 @@ use std::io::Write;
 use std::path::Path;
 
 use firn_import::dump;
+use firn_import::messages::Omissions;
 use firn_import::redis::export;
 use firn_import::redis::rdb::Databases;
 use firn_import::redis::target::{Reason, Target as _, database_of};
+use firn_service::redis::import::held;
 
 use crate::cmd::export_args::{ExportArgs, ExportFormat};
 use crate::exit::{Failure, Result};
@@ -14,7 +16,7 @@ use crate::flags::redis::check_databases;
 use crate::host;
 use crate::output;
 use crate::progress::Progress;
-use crate::store::{Access, Range, Store};
+use crate::store::{Access, Range, Store, Visit};
 
 pub(crate) fn run(args: &ExportArgs) -> Result<()> {
     let range = Range {
@@ -66,6 +68,19 @@ fn check_replaceable(path: &Path) -> Result<()> {
     )))
 }
 
+/// Scans a range, and warns about keys that a follower has stored without their real expiry.
+fn scan(store: &Store, range: &Range, visit: &mut Visit<'_>) -> Result<()> {
+    let mut held_keys = Omissions::default();
+    store.scan(range, &mut |entry| {
+        if entry.expires_at_ms.is_some_and(held::is_held) {
+            held_keys.add(export::HELD_EXPIRY, entry.key);
+        }
+        visit(entry)
+    })?;
+    held_keys.report();
+    Ok(())
+}
+
 fn write(
     store: &Store,
     range: &Range,
@@ -77,7 +92,7 @@ fn write(
         ExportFormat::Rdb => write_rdb(store, range, args, out, progress),
         ExportFormat::Dump => {
             let mut writer = dump::Writer::new(out)?;
-            store.scan(range, &mut |entry| {
+            scan(store, range, &mut |entry| {
                 writer.entry(
                     entry.key,
                     entry.value,
@@ -91,7 +106,7 @@ fn write(
         }
         ExportFormat::Ndjson => {
             let mut line = Vec::new();
-            store.scan(range, &mut |entry| {
+            scan(store, range, &mut |entry| {
                 line.clear();
                 output::push_scan_entry(&mut line, entry, true);
                 line.push(b'\n');
@@ -128,7 +143,7 @@ fn write_rdb(
         Err(refusal) => return Err(refusal.into()),
     }
     for (db, name) in store.databases(databases, ns)? {
-        store.namespace(&name)?.scan(range, &mut |entry| {
+        scan(&store.namespace(&name)?, range, &mut |entry| {
             let value = (entry.value, entry.kind.is_some());
             writer.key((db, entry.key), value, entry.expires_at_ms)?;
             progress.advance(1, (entry.key.len() + entry.value.len()) as u64, 0);

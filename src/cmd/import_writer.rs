@@ -76,12 +76,13 @@ impl Writer {
             skip_bad,
             point,
             has_import_command: AtomicBool::new(true),
+            needs_sync: AtomicBool::new(false),
         };
         let thread = std::thread::Builder::new().name("firn-import".into());
         let thread = thread.spawn(move || {
             let written = state.write_all(&store, &receiver);
-            let closed = store.close();
-            written.and(closed)
+            let synced = state.sync(&store);
+            written.and(synced).and(store.close())
         })?;
         Ok(Self { sender, thread })
     }
@@ -104,6 +105,8 @@ struct State {
     point: Arc<ResumePoint>,
     /// Cleared if the server is too old for `FIRN.IMPORT`, or the user's rules do not allow it.
     has_import_command: AtomicBool,
+    /// Set once a Redis command has written, because it has the server's default durability.
+    needs_sync: AtomicBool,
 }
 
 type Written = std::result::Result<(), Refusal>;
@@ -138,6 +141,13 @@ impl State {
                 let Some(work) = work else {
                     return Ok(());
                 };
+                if work
+                    .entries
+                    .iter()
+                    .any(|(_, entry)| entry.kind != Kind::String)
+                {
+                    self.needs_sync.store(true, Ordering::Release);
+                }
                 let store = match &work.namespace {
                     Some(name) => {
                         store.ensure_namespace(name)?;
@@ -180,6 +190,18 @@ impl State {
         }
         self.point.done.store(work.done, Ordering::Release);
         Ok(())
+    }
+
+    /// Gives the writes of Redis commands the requested durability, unless `FIRN.IMPORT` is unavailable.
+    fn sync(&self, store: &Store) -> Result<()> {
+        if !matches!(self.durability, Durability::Sync) || !self.needs_sync.load(Ordering::Acquire)
+        {
+            return Ok(());
+        }
+        match store.sync() {
+            Err(refusal) if !refusal.says("FIRN.IMPORT") => Err(refusal.into()),
+            _ => Ok(()),
+        }
     }
 
     fn write_plain(&self, store: &Store, ops: Vec<Op>) -> Written {

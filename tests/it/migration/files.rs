@@ -125,6 +125,47 @@ fn a_damaged_file_stores_nothing_even_from_a_pipe() {
 }
 
 #[test]
+fn concatenated_files_are_not_taken_for_one() {
+    let (firn, both) = (Firn::start(""), [REDIS_7_0, VALKEY_9_1].concat());
+    for line in ["import --dry-run", "import"] {
+        firn.run_with(line, &both).says(2, "a second RDB file");
+    }
+}
+
+#[test]
+fn collections_are_synced_on_a_server_that_buffers_by_default() {
+    let firn = Firn::start("--durability buffered");
+    let file = rdb_of(&[("list", Object::List(vec![b"a".to_vec()]))]);
+    // The server also syncs on a timer, so one import that is followed by an fsync proves little.
+    for _ in 0..5 {
+        let before = firn.fsyncs();
+        firn.run_with("import", &file).ok();
+        assert!(firn.fsyncs() > before);
+    }
+}
+
+#[test]
+fn held_expiry_times_are_reported_and_activated_without_the_followers_state() {
+    let firn = Firn::start("");
+    let (mut client, at) = (firn.client(), 4_000_000_000_000_i64);
+    let held = at + (1 << 45);
+    client.run(&format!(
+        "SET k v PXAT {held}; HSETEX h PXAT {held} FIELDS 1 f v"
+    ));
+    for format in ["dump", "ndjson", "rdb"] {
+        firn.run(&format!("export --format {format}"))
+            .says(0, "--cut-over (the key k)");
+    }
+    firn.run("export --format rdb")
+        .says(0, "--cut-over (the key h)");
+    // `--offline` does not contact the source.
+    let offline = format!("import --follow redis://{} --cut-over --offline", firn.resp);
+    firn.run(&offline).says(0, "activated 2 expiry times");
+    assert_eq!(client.run("PEXPIRETIME k"), Reply::Int(at));
+    firn.run(&offline).says(4, "no complete snapshot");
+}
+
+#[test]
 fn large_collections_are_written_in_parts_and_a_refused_one_leaves_nothing() {
     let firn = Firn::start("--access-control --limits-value-bytes 2MiB");
     let elements = |last: usize| {
@@ -192,12 +233,7 @@ fn small_collections_share_a_write() {
     firn.run_with("import --batch-size 1500", &file)
         .says(2, "key 990: ")
         .says(2, "--skip 990");
-    let mut http = crate::http::Connection::open(&firn.http).unwrap();
-    let metrics = String::from_utf8(http.request("GET", "/metrics", b"").unwrap().body).unwrap();
-    let syncs = metrics
-        .lines()
-        .find_map(|line| line.strip_prefix("firn_wal_fsync_duration_seconds_count "));
-    assert!(syncs.unwrap().parse::<u32>().unwrap() < 150, "{syncs:?}");
+    assert!(firn.fsyncs() < 150);
     firn.run_with("import --skip 990 --skip-bad", &file)
         .says(0, "imported 9 entries");
     assert_eq!(firn.client().run("DBSIZE"), Reply::Int(999));

@@ -104,6 +104,7 @@ const LOAD: &str = "INCR n#|INCRBYFLOAT float# 0.5|APPEND text# @|SET s# @ EX 90
     SORT l# STORE sorted|SADD set# @ @ #|SPOP set#|SMOVE set# set# #|SUNIONSTORE union set# set#|ZINCRBY z# 0.1 m#|\
     ZADD z# @ m@|ZPOPMIN z#|ZUNIONSTORE zunion 2 z# z#|HINCRBY h# f# 1|HINCRBYFLOAT h# g# 0.5|HSET h# @ @|HDEL h# f#|\
     HPEXPIRE h# 1# FIELDS 1 f#|HEXPIRE h# 900 GT FIELDS 2 f# g#|HEXPIRE h# 800 FIELDS 1 g#|HPERSIST h# FIELDS 1 f#|\
+    HEXPIRE h# 700 FIELDS 1 f# NX|\
     HSETEX h# EX 900 FIELDS 1 g# 1|HGETDEL h# FIELDS 1 f#|XADD x# * f @|XADD x# MAXLEN ~ 20 LIMIT 100 * f @|\
     XTRIM x# MAXLEN ~ 0 LIMIT 200|XGROUP CREATE x# g 0 MKSTREAM|XREADGROUP GROUP g c# COUNT 2 STREAMS x# >|\
     XGROUP DELCONSUMER x# g c#|PFADD p# @|PFCOUNT p#|PFMERGE p# p#|SETBIT b# #00 1|BITOP XOR b# b# b#|\
@@ -342,6 +343,26 @@ fn a_follower_of_redis_deletes_only_what_it_wrote() {
 
 #[test]
 #[ignore = "needs redis-server: cargo xtask redis"]
+fn a_cut_over_from_redis_refuses_a_target_that_has_lost_keys() {
+    let (mut redis, firn) = (Redis::new(""), Firn::start(""));
+    let (mut source, url) = (redis.start(), redis.url());
+    source.run("SET a 1 EX 900; SELECT 1; MSET b 1 c 1");
+    let mut follower = Follower::of(&firn, &url);
+    follower.wait_for("loaded");
+    firn.run(&format!("compare {url}"))
+        .says(0, "keys do not expire in FirnDB yet");
+    drop(follower);
+    let cut_over = format!("{url} --cut-over");
+    firn.client().run("SELECT 1; DEL b");
+    Follower::of(&firn, &cut_over).ends(4, "db1 has 1 keys, but database 1 of the source has 2");
+    firn.client().run("FLUSHALL");
+    Follower::of(&firn, &cut_over).ends(4, "default has 0 keys");
+    Follower::of(&firn, &format!("{cut_over} --resync")).ends(0, "activated 1 expiry times");
+    firn.run(&format!("compare {url}")).ok();
+}
+
+#[test]
+#[ignore = "needs redis-server: cargo xtask redis"]
 fn a_restricted_user_follows_one_database_of_redis_over_tls() {
     let firn = Firn::start("--access-control --limits-value-bytes 100KiB");
     let (ca, tls_address) = (authority(1), free_address());
@@ -396,9 +417,11 @@ fn a_restricted_user_follows_one_database_of_redis_over_tls() {
         "SET before 1; MULTI; SET c 1; SET large {}; EXEC; SET later 1",
         "x".repeat(200_000)
     ));
+    follower.wait_for("--resync loads a new snapshot");
     follower.ends(4, "cannot apply SET c, SET large");
     assert_eq!(keys(), "a\nb\nbefore\nin\nmarker\n");
-    Follower::of(&firn, &format!("{line} --skip-bad --cut-over"))
-        .ends(0, "1 keys and commands were skipped");
+    Follower::of(&firn, &format!("{line} --skip-bad")).catch_up(&mut source);
+    // A later run still reports what was skipped.
+    Follower::of(&firn, &format!("{line} --cut-over")).ends(0, "1 keys and commands were skipped");
     assert_eq!(keys(), "a\nb\nbefore\nin\nlater\nmarker\n");
 }

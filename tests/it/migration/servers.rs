@@ -352,6 +352,16 @@ impl Firn {
         Client::connect(&self.resp)
     }
 
+    /// How often the server has synced its WAL.
+    pub(super) fn fsyncs(&self) -> u32 {
+        let mut http = crate::http::Connection::open(&self.http).unwrap();
+        let metrics =
+            String::from_utf8(http.request("GET", "/metrics", b"").unwrap().body).unwrap();
+        let count = (metrics.lines())
+            .find_map(|line| line.strip_prefix("firn_wal_fsync_duration_seconds_count "));
+        count.unwrap().parse().unwrap()
+    }
+
     /// Runs a command line against the server. Its arguments are separated by spaces.
     pub(super) fn run(&self, line: &str) -> ProcessOutput {
         self.run_with(line, b"")

@@ -7,11 +7,16 @@ use std::io::{BufReader, BufWriter, Seek as _, Write};
 use firn_rdb::decode::Whole;
 use firn_rdb::payload::Payload;
 use firn_rdb::{Encoding, Object, Version, file};
+use firn_service::redis::import::held;
 
 use crate::error::{Cause, Failure, Result};
 use crate::files;
 use crate::messages::{Omissions, warn};
 use crate::text::show_key;
+
+/// The warning for data of a follower that was not cut over.
+pub const HELD_EXPIRY: &str =
+    "expiry times are 1,115 years late, as `firn import --follow` stores them until its --cut-over";
 
 /// Collects the contents of a file.
 #[derive(Debug)]
@@ -103,6 +108,10 @@ impl Writer {
                 version
             }
             Object::HashWithExpiry(all) if all.iter().any(|field| field.2.is_some()) => {
+                if all.iter().any(|field| field.2.is_some_and(held::is_held)) {
+                    self.omissions
+                        .add(&format!("hash fields: {HELD_EXPIRY}"), key);
+                }
                 let version = self.require(Version::REDIS_7_4);
                 if version < Version::REDIS_7_4 {
                     let what = "the expiry times of hash fields were left out; they need --rdb-version 12 or 80";

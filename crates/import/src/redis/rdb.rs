@@ -331,11 +331,18 @@ pub fn read_verified(
     databases: Databases,
     on_entry: &mut OnEntry<'_>,
 ) -> Result<()> {
-    if read(&mut file.open()?, databases, false, on_entry)?.is_aof_base {
+    let (mut input, mut rest) = (file.open()?, Vec::new());
+    if read(&mut input, databases, false, on_entry)?.is_aof_base {
         warn(format_args!(
             "this is only the base of an append-only file (AOF): for the newer writes, import the directory that has \
              its manifest"
         ));
+    }
+    // Sound files that were concatenated also end with the checksum of all their bytes.
+    input.take(9).read_to_end(&mut rest)?;
+    if file::version_of(&rest).is_some() {
+        let failure = Failure::usage("a second RDB file follows the first, and was not read");
+        return Err(failure.advise("import each file on its own, without --skip"));
     }
     Ok(())
 }

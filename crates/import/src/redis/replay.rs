@@ -56,6 +56,14 @@ pub(super) trait Destination {
 
     /// Fails if the import must not delete the keys of this namespace.
     fn check_deletable(&mut self, namespace: &str) -> Result<()>;
+
+    /// Whether a new snapshot would have the effect of a command that cannot be applied.
+    fn can_resync(&self) -> bool {
+        false
+    }
+
+    /// Records that the next batch comes after a skipped key or command.
+    fn count_skipped(&mut self) {}
 }
 
 /// What to read, and where to store it.
@@ -174,7 +182,7 @@ impl<'a, D: Destination> Replayer<'a, D> {
         *(self.swaps.as_ref().and_then(|swaps| swaps.get(&db))).unwrap_or(&db)
     }
 
-    fn namespace_of(&self, db: u64) -> String {
+    pub(super) fn namespace_of(&self, db: u64) -> String {
         match self.settings.databases {
             Databases::All => database_name(self.storage_of(db) as usize),
             Databases::One(_) => self.settings.namespace.to_owned(),
@@ -265,13 +273,17 @@ impl<'a, D: Destination> Replayer<'a, D> {
             failure.message.unwrap_or_default()
         );
         if !is_skippable || !self.settings.skip_bad {
-            let advice = is_skippable.then(|| "--skip-bad continues without it".to_owned());
+            let advice = is_skippable.then(|| match self.destination.can_resync() {
+                true => "--resync loads a new snapshot, which has its effect; --skip-bad continues without it".into(),
+                false => "--skip-bad continues without it".into(),
+            });
             return Err(Failure {
                 advice,
                 ..Failure::new(Cause::Refused, message)
             });
         }
         self.skipped += 1;
+        self.destination.count_skipped();
         warn(format_args!("skipped: {message}"));
         Ok(())
     }

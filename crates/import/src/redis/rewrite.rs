@@ -61,16 +61,23 @@ fn hold_option(words: &mut Words, mut at: usize) -> Result<(), Problem> {
                 return hold_word(words.get_mut(at + 1), &option);
             }
             b"ifeq" | b"ifne" | b"ifdeq" | b"ifdne" => 2,
-            // Options may follow the fields.
-            b"fields" => {
-                let count = words.get(at + 1).and_then(|word| number::<u32>(word));
-                let words_per_field = if is(&words[0], "hsetex") { 2 } else { 1 };
-                2 + words_per_field * count.unwrap_or(0) as usize
-            }
+            b"fields" => break,
             _ => 1,
         };
     }
     Ok(())
+}
+
+/// Moves the options that follow the fields of a hash command, which only Redis 8 accepts, before `FIELDS`.
+fn move_fields_last(words: &mut Words, words_per_field: usize) {
+    let Some(at) = (2..words.len()).find(|at| is(&words[*at], "fields")) else {
+        return;
+    };
+    let count = words.get(at + 1).and_then(|word| number::<u32>(word));
+    let len = 2 + words_per_field * count.unwrap_or(0) as usize;
+    if at + len < words.len() {
+        words[at..].rotate_left(len);
+    }
 }
 
 /// Removes the options of `XADD` and `XTRIM` that only a replica accepts. Returns whether one named a producer.
@@ -125,7 +132,11 @@ pub(super) fn rewrite(name: &[u8], words: &mut Words) -> Result<Outcome, Problem
             );
         }
         b"set" => hold_option(words, 3)?,
-        b"getex" | b"hgetex" | b"hsetex" => hold_option(words, 2)?,
+        b"getex" => hold_option(words, 2)?,
+        b"hgetex" | b"hsetex" => {
+            move_fields_last(words, if name == b"hsetex" { 2 } else { 1 });
+            hold_option(words, 2)?;
+        }
         b"msetex" => {
             let pairs = words.get(1).and_then(|word| number::<u32>(word));
             hold_option(words, 2 + 2 * pairs.unwrap_or(0) as usize)?;
@@ -149,6 +160,7 @@ pub(super) fn rewrite(name: &[u8], words: &mut Words) -> Result<Outcome, Problem
             hold_word(words.get_mut(2), unit)?;
             if name[0] == b'h' {
                 words[0] = b"HPEXPIREAT".to_vec();
+                move_fields_last(words, 1);
             } else {
                 // The source sends the command only if its condition held.
                 words[0] = b"PEXPIREAT".to_vec();
@@ -183,7 +195,11 @@ mod tests {
             ),
             (
                 "HSETEX k FIELDS 1 px 7 EXAT 5",
-                "HSETEX k FIELDS 1 px 7 PXAT HELD",
+                "HSETEX k PXAT HELD FIELDS 1 px 7",
+            ),
+            (
+                "HPEXPIREAT k 5000 FIELDS 1 f NX",
+                "HPEXPIREAT k HELD NX FIELDS 1 f",
             ),
             (
                 "HSETEX k KEEPTTL FIELDS 1 px 7",

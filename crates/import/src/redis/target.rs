@@ -1,5 +1,7 @@
 //! The store that an import writes to. The caller of this crate implements it.
 
+use firn_service::redis::import::batch;
+
 use crate::error::Failure;
 
 /// Why the store did not confirm a request.
@@ -37,9 +39,12 @@ impl From<Refusal> for Failure {
     }
 }
 
+/// The number of keys up to which `DBSIZE` is exact.
+pub const MAX_EXACT_KEYS: u64 = 1_000_000;
+
 /// A FirnDB server or data directory.
 pub trait Target {
-    /// Runs a Redis command in the import's namespace. Returns the reply if it is a string, and otherwise nothing.
+    /// Runs a Redis command in the import's namespace. Returns the text of a string or integer reply.
     fn command(&self, words: &[&[u8]]) -> Result<Vec<u8>, Refusal>;
 
     /// The names of the namespaces that the user can see.
@@ -47,6 +52,15 @@ pub trait Target {
 
     /// Creates a namespace unless it exists.
     fn ensure_namespace(&self, name: &str) -> Result<(), Refusal>;
+
+    /// The number of keys in a namespace. A number above [`MAX_EXACT_KEYS`] is an estimate.
+    fn count_keys(&self, namespace: &str) -> Result<u64, Refusal>;
+
+    /// Makes the writes of earlier commands durable, whatever the store's default durability is.
+    fn sync(&self) -> Result<(), Refusal> {
+        self.command(&[b"FIRN.IMPORT", b"APPLY", &batch::HEADER])
+            .map(drop)
+    }
 }
 
 /// The number of the Redis database that has this namespace with `--db all`.

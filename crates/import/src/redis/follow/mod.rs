@@ -12,6 +12,8 @@
 //!    that followers wrote all its keys. Anything else needs `--replace`.
 //! 5. **A snapshot is verified before the target changes,** and the source is told only offsets that the target has
 //!    confirmed.
+//! 6. **A cut-over checks and syncs first.** Invariant 1 does not hold if someone else deletes keys in the target, so
+//!    the numbers of keys are compared. Clients are invited only when all data is durable.
 //!
 //! # What a crash leaves
 //!
@@ -43,7 +45,7 @@ use crate::redis::follow::link::{Start, Stream};
 use crate::redis::follow::session::{Phase, RETRY_INTERVAL, Session, State};
 use crate::redis::rdb::{self, Databases};
 use crate::redis::replay::{Destination as _, Next, Replayer, Settings};
-use crate::redis::target::Target;
+use crate::redis::target::{MAX_EXACT_KEYS, Target};
 use crate::text::count;
 
 const IDLE_INTERVAL: Duration = Duration::from_millis(10);
@@ -106,9 +108,9 @@ pub fn follow(target: &dyn Target, options: Options<'_>) -> Result<()> {
     };
     let done = follower.run();
     follower.replayer.omissions.report();
-    if let skipped @ 1.. = follower.replayer.skipped {
+    if let skipped @ 1.. = follower.session().state.skipped {
         warn(format_args!(
-            "{} keys and commands were skipped",
+            "{} keys and commands were skipped since the last snapshot",
             count(skipped)
         ));
     }
@@ -168,6 +170,13 @@ impl<'a> Follower<'a> {
     fn run(&mut self) -> Result<()> {
         // Check everything that can be checked before taking over from a follower that works.
         let state = self.session().peek()?;
+        // A restore or an import can copy held keys without the follower's state.
+        if state.is_none() && self.options.until == Until::Now && self.release()? > 0 {
+            warn(format_args!(
+                "the target has no record of a follower, so it is unknown whether its data is complete"
+            ));
+            return Ok(());
+        }
         let mut first = match self.check(state.as_ref())? {
             true => Some(self.options.source.connect()?),
             false => None,
@@ -177,6 +186,11 @@ impl<'a> Follower<'a> {
         }
         let state = self.session().claim()?;
         if self.check(state.as_ref())? {
+            if self.options.until == Until::Stopped {
+                note(format_args!(
+                    "keys will not expire in FirnDB until you run this command with --cut-over"
+                ));
+            }
             let mut last_message = None;
             loop {
                 let connection = first
@@ -255,6 +269,7 @@ impl<'a> Follower<'a> {
         let databases = self.options.databases.to_string();
         let state = &mut self.session().state;
         (state.phase, state.replication_id, state.databases) = (Phase::Loading, id, databases);
+        state.skipped = 0;
         (self.needs_snapshot, self.options.resync) = (false, false);
         (self.replayer.position.offset, self.replayer.keys) = (offset, 0);
         self.replayer.clear()?;
@@ -299,12 +314,53 @@ impl<'a> Follower<'a> {
             }
             if self.options.until == Until::CaughtUp
                 && quiet_since.elapsed() >= QUIET_PERIOD
-                && lag.source_offset(state)? == Some(applied)
+                && let Some(progress) = lag.source_progress(state)?
+                && progress.offset == applied
             {
+                self.check_key_counts(&progress.keys)?;
                 return Ok(Next::Continue);
             }
             stream.is_ready(IDLE_INTERVAL);
         }
+    }
+
+    /// Fails if a database has fewer keys than in the source, and nothing that was skipped explains it.
+    fn check_key_counts(&mut self, source: &[(u64, u64)]) -> Result<()> {
+        let databases = self.options.databases;
+        for &(db, expected) in source.iter().filter(|(db, _)| databases.contains(*db)) {
+            let namespace = self.replayer.namespace_of(db);
+            let Some(found) = self.session().count_keys(&namespace)? else {
+                warn(format_args!(
+                    "the keys of {namespace} were not counted, because the user may not run DBSIZE there"
+                ));
+                continue;
+            };
+            if found >= expected || found > MAX_EXACT_KEYS && found >= expected / 2 {
+                continue;
+            }
+            let (found, expected) = (count(found), count(expected));
+            let message = format!(
+                "the namespace {namespace} has {found} keys, but database {db} of the source has {expected}"
+            );
+            if self.session().state.skipped == 0 {
+                let advice = "keys were deleted in FirnDB, so there was no cut-over: copy them again with --resync, \
+                              or accept the loss with --cut-over --offline";
+                return Err(Failure::new(Cause::Refused, message).advise(advice));
+            }
+            warn(format_args!("{message}"));
+        }
+        Ok(())
+    }
+
+    /// Activates the held expiry times, and returns their number.
+    fn release(&mut self) -> Result<u64> {
+        let mut released = 0;
+        for namespace in self.replayer.namespaces()? {
+            released += self.session().release(&namespace)?;
+        }
+        self.session().sync()?;
+        note(format_args!("activated {} expiry times", count(released)));
+        Ok(released)
     }
 
     fn cut_over(&mut self) -> Result<()> {
@@ -316,17 +372,13 @@ impl<'a> Follower<'a> {
             return Ok(());
         }
         self.session().enter(Phase::Releasing, &position)?;
+        self.session().sync()?;
         note(format_args!(
             "cut over at offset {}: clients can use FirnDB now",
             position.offset
         ));
-        let mut released = 0;
-        for namespace in self.replayer.namespaces()? {
-            released += self.session().release(&namespace)?;
-        }
-        self.session().enter(Phase::Finished, &position)?;
-        note(format_args!("activated {} expiry times", count(released)));
-        Ok(())
+        self.release()?;
+        self.session().enter(Phase::Finished, &position)
     }
 }
 
@@ -339,6 +391,14 @@ fn is_empty(snapshot: &Rewindable) -> Result<bool> {
         }
     }
     Ok(true)
+}
+
+/// The source at one moment.
+struct SourceProgress {
+    /// The end of its stream.
+    offset: u64,
+    /// Each database that has keys, with their number.
+    keys: Vec<(u64, u64)>,
 }
 
 /// Measures and prints how far the target is behind, with a second connection to the source.
@@ -363,14 +423,22 @@ impl<'a> Lag<'a> {
         }
     }
 
-    /// The end of the source's stream. `None` if another history answers at its address, as after a failover.
-    fn source_offset(&mut self, state: &State) -> Result<Option<u64>> {
+    /// `None` if another history answers at the source's address, as after a failover.
+    fn source_progress(&mut self, state: &State) -> Result<Option<SourceProgress>> {
         let mut connection = (self.connection.take()).map_or_else(|| self.source.connect(), Ok)?;
-        let info = connection.text(&["INFO", "replication"])?;
+        let info = connection.text(&["INFO"])?;
         self.connection = Some(connection);
         let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name));
         let is_same = field("master_replid:").is_none_or(|id| id == state.replication_id);
-        Ok(field("master_repl_offset:").and_then(|text| text.parse().ok().filter(|_| is_same)))
+        let keys = info.lines().filter_map(|line| {
+            let (db, rest) = line.strip_prefix("db")?.split_once(":keys=")?;
+            Some((db.parse().ok()?, rest.split(',').next()?.parse().ok()?))
+        });
+        let offset = field("master_repl_offset:").and_then(|text| text.parse().ok());
+        Ok(offset.filter(|_| is_same).map(|offset| SourceProgress {
+            offset,
+            keys: keys.collect(),
+        }))
     }
 
     fn tick(&mut self, state: &State, received: u64, commands: u64, until: Until) {
@@ -379,7 +447,8 @@ impl<'a> Lag<'a> {
             return;
         }
         // Without the permission for `INFO`, count only what has arrived.
-        let newest = self.source_offset(state).ok().flatten().unwrap_or(received);
+        let newest = self.source_progress(state).ok().flatten();
+        let newest = newest.map_or(received, |progress| progress.offset);
         self.samples.push_back((newest, now));
         while self
             .samples

@@ -36,6 +36,9 @@ pub(super) struct State {
     pub(super) databases: String,
     pub(super) replication_id: String,
     pub(super) position: Position,
+    /// The keys and commands that `--skip-bad` has skipped since the snapshot began.
+    #[serde(default)]
+    pub(super) skipped: u64,
 }
 
 impl State {
@@ -127,6 +130,19 @@ impl<'a> Session<'a> {
         Ok(self.apply(&batch::HEADER, position)?)
     }
 
+    /// Makes all confirmed batches durable.
+    pub(super) fn sync(&self) -> Result<()> {
+        Ok(self.retry(|| self.target.sync())?)
+    }
+
+    /// `None` if the user may not count the keys.
+    pub(super) fn count_keys(&self, namespace: &str) -> Result<Option<u64>> {
+        match self.retry(|| self.target.count_keys(namespace)) {
+            Err(refusal) if refusal.reason == Reason::Denied => Ok(None),
+            counted => Ok(Some(counted?)),
+        }
+    }
+
     /// Makes one pass through a namespace, in steps. Returns the last step, with the total of `found`.
     fn pass(&self, verb: &[u8], namespace: &str, stops_if_found: bool) -> Result<Page> {
         let mut page = Page::default();
@@ -195,6 +211,14 @@ impl Destination for Session<'_> {
 
     fn create(&mut self, namespace: &str) -> Result<()> {
         Ok(self.retry(|| self.target.ensure_namespace(namespace))?)
+    }
+
+    fn can_resync(&self) -> bool {
+        self.state.phase == Phase::Streaming
+    }
+
+    fn count_skipped(&mut self) {
+        self.state.skipped += 1;
     }
 
     fn check_deletable(&mut self, namespace: &str) -> Result<()> {

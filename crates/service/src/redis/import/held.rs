@@ -33,6 +33,11 @@ pub fn hold(at_ms: u64) -> Option<u64> {
     }
 }
 
+/// Whether a stored time is a held one.
+pub fn is_held(stored_ms: u64) -> bool {
+    HELD.contains(&stored_ms)
+}
+
 /// The real time of a stored one.
 pub fn release(stored_ms: u64) -> u64 {
     match HELD.contains(&stored_ms) {

@@ -3,6 +3,7 @@
 //! | Form | Effect | Reply |
 //! |---|---|---|
 //! | `APPLY batch` | applies a [`batch`] atomically; any error undoes all of it | `OK` |
+//! | `APPLY batch` without records | makes all acknowledged writes durable, also buffered ones | `OK` |
 //! | `APPLY batch owner sequence state` | also stores `state`, if `owner` and `sequence` are the expected ones | `OK` |
 //! | `STATE` | | the stored state |
 //! | `CLAIM owner` | makes `owner` the only follower that may write, from sequence number 1 | the stored state |
@@ -17,6 +18,7 @@ pub mod held;
 mod page;
 mod state;
 
+use firn_engine::Durability;
 use firn_rdb::payload::PackedHash;
 
 use crate::access::Right;
@@ -51,6 +53,7 @@ pub(crate) fn import(s: &mut Context, args: Args<'_>) -> CommandResult {
     }
     let apply = |s: &mut Context| keeping_selection(s, |s| apply_records(s, args.get(2)));
     let reply = match form {
+        (b"apply", 3) if args.get(2) == batch::HEADER => sync(s).map(|()| None)?,
         (b"apply", 3) => apply(s).map(|()| None)?,
         (b"apply", 6) => {
             let sequence = integer(args.get(4)).ok_or(SYNTAX)? as u64;
@@ -66,6 +69,7 @@ pub(crate) fn import(s: &mut Context, args: Args<'_>) -> CommandResult {
             Some(state::find_foreign(s, &ns, args.get(3))?.encode())
         }
         (b"release", 4) => {
+            allowed_command(s, Args::new(b"pexpireat", &[(0, 9)]))?;
             let release = |s: &mut Context| {
                 select(s, name_of(args.get(2))?)?;
                 held::release_page(s, args.get(3))
@@ -77,6 +81,14 @@ pub(crate) fn import(s: &mut Context, args: Args<'_>) -> CommandResult {
     match reply {
         Some(bytes) => s.out.bulk(&bytes),
         None => s.out.ok(),
+    }
+    Ok(())
+}
+
+fn sync(s: &Context) -> CommandResult {
+    // A cluster has no buffered writes.
+    if s.service().effective_durability(Durability::Buffered) == Durability::Buffered {
+        (s.service().engine().sync()).map_err(crate::error::Error::from)?;
     }
     Ok(())
 }
