@@ -136,7 +136,6 @@ fn concatenated_files_are_not_taken_for_one() {
 fn collections_are_synced_on_a_server_that_buffers_by_default() {
     let firn = Firn::start("--durability buffered");
     let file = rdb_of(&[("list", Object::List(vec![b"a".to_vec()]))]);
-    // The server also syncs on a timer, so one import that is followed by an fsync proves little.
     for _ in 0..5 {
         let before = firn.fsyncs();
         firn.run_with("import", &file).ok();

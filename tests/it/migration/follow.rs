@@ -399,7 +399,15 @@ fn a_restricted_user_follows_one_database_of_redis_over_tls() {
     let line = format!("{url} {identity} --source-password-file password --source-ca {ca}");
     let mut follower = Follower::of(&firn, &line);
     follower.catch_up(&mut source);
-    source.run("MOVE out 3; COPY a b DB 2; SELECT 0; SET ignored 1; FLUSHDB; SET in 1; MOVE in 2; SELECT 2");
+    source.run("COPY a b DB 2");
+    follower.catch_up(&mut source);
+    assert_eq!(
+        firn.run(&format!("get b --ns shop {admin}"))
+            .ok()
+            .trim_ascii(),
+        b"1"
+    );
+    source.run("MOVE out 3; SELECT 0; SET ignored 1; FLUSHDB; SET in 1; MOVE in 2; SELECT 2");
     follower.wait_for("needs a new snapshot");
     follower.catch_up(&mut source);
     follower.wait_for("lag ");

@@ -1,4 +1,4 @@
-//! Applies snapshots and command streams to a [`Target`], with every expiry time held.
+//! Applies snapshots and command streams to a [`Target`](crate::redis::target::Target), with every expiry time held.
 //!
 //! The input is cut into *units*: a key or a part of one, a command, or `MULTI` to `EXEC`. A batch holds whole units
 //! and is atomic. If the target rejects a batch, its units are sent one by one, so that all units before the bad one
@@ -11,6 +11,7 @@ use firn_rdb::Object;
 use firn_rdb::decode::Whole;
 use firn_rdb::payload::Payload;
 use firn_service::redis::args::ArgBuffer;
+use firn_service::redis::databases::database_of;
 use firn_service::redis::import::batch;
 use firn_service::redis::table::COMMANDS;
 use firn_service::redis::{DATABASES, database_name};
@@ -513,6 +514,19 @@ impl<'a, D: Destination> Replayer<'a, D> {
             }
         }
         let words: &Words = words;
+        // Without the option `DB`, the store's `COPY` writes to a numbered database, even if another one is selected.
+        if name == b"copy"
+            && !words
+                .iter()
+                .skip(3)
+                .any(|word| word.eq_ignore_ascii_case(b"db"))
+            && database_of(&self.namespace_of(db)).is_none()
+        {
+            return Err(match self.swaps {
+                None => Stop::Resync("the source ran COPY"),
+                Some(_) => Stop::Problem("COPY is supported only in the databases 0 to 15".into()),
+            });
+        }
         let row = COMMANDS.row_of(ArgBuffer::from_iter(words.iter().take(2)).args());
         if row.is_none() {
             return Err(Stop::Problem("FirnDB does not have this command".into()));
