@@ -1,4 +1,4 @@
-//! Applies snapshots and command streams to a [`Target`], with every expiry time held.
+//! Applies snapshots and command streams to a [`Target`](crate::redis::target::Target), with every expiry time held.
 //!
 //! The input is cut into *units*: a key or a part of one, a command, or `MULTI` to `EXEC`. A batch holds whole units
 //! and is atomic. If the target rejects a batch, its units are sent one by one, so that all units before the bad one
@@ -11,6 +11,7 @@ use firn_rdb::Object;
 use firn_rdb::decode::Whole;
 use firn_rdb::payload::Payload;
 use firn_service::redis::args::ArgBuffer;
+use firn_service::redis::databases::database_of;
 use firn_service::redis::import::batch;
 use firn_service::redis::table::COMMANDS;
 use firn_service::redis::{DATABASES, database_name};
@@ -56,6 +57,14 @@ pub(super) trait Destination {
 
     /// Fails if the import must not delete the keys of this namespace.
     fn check_deletable(&mut self, namespace: &str) -> Result<()>;
+
+    /// Whether a new snapshot would have the effect of a command that cannot be applied.
+    fn can_resync(&self) -> bool {
+        false
+    }
+
+    /// Records that the next batch comes after a skipped key or command.
+    fn count_skipped(&mut self) {}
 }
 
 /// What to read, and where to store it.
@@ -174,7 +183,7 @@ impl<'a, D: Destination> Replayer<'a, D> {
         *(self.swaps.as_ref().and_then(|swaps| swaps.get(&db))).unwrap_or(&db)
     }
 
-    fn namespace_of(&self, db: u64) -> String {
+    pub(super) fn namespace_of(&self, db: u64) -> String {
         match self.settings.databases {
             Databases::All => database_name(self.storage_of(db) as usize),
             Databases::One(_) => self.settings.namespace.to_owned(),
@@ -265,13 +274,17 @@ impl<'a, D: Destination> Replayer<'a, D> {
             failure.message.unwrap_or_default()
         );
         if !is_skippable || !self.settings.skip_bad {
-            let advice = is_skippable.then(|| "--skip-bad continues without it".to_owned());
+            let advice = is_skippable.then(|| match self.destination.can_resync() {
+                true => "--resync loads a new snapshot, which has its effect; --skip-bad continues without it".into(),
+                false => "--skip-bad continues without it".into(),
+            });
             return Err(Failure {
                 advice,
                 ..Failure::new(Cause::Refused, message)
             });
         }
         self.skipped += 1;
+        self.destination.count_skipped();
         warn(format_args!("skipped: {message}"));
         Ok(())
     }
@@ -501,6 +514,19 @@ impl<'a, D: Destination> Replayer<'a, D> {
             }
         }
         let words: &Words = words;
+        // Without the option `DB`, the store's `COPY` writes to a numbered database, even if another one is selected.
+        if name == b"copy"
+            && !words
+                .iter()
+                .skip(3)
+                .any(|word| word.eq_ignore_ascii_case(b"db"))
+            && database_of(&self.namespace_of(db)).is_none()
+        {
+            return Err(match self.swaps {
+                None => Stop::Resync("the source ran COPY"),
+                Some(_) => Stop::Problem("COPY is supported only in the databases 0 to 15".into()),
+            });
+        }
         let row = COMMANDS.row_of(ArgBuffer::from_iter(words.iter().take(2)).args());
         if row.is_none() {
             return Err(Stop::Problem("FirnDB does not have this command".into()));
