@@ -265,6 +265,11 @@ if chosen phpredis && has php && php -r 'exit(class_exists("RedisCluster") ? 0 :
     # One object for the whole run. A command may fail during an election, and may then have been applied.
     on failover "phpredis RedisCluster" php -r '
         $seeds = array_map(fn ($port) => "127.0.0.1:$port", explode(" ", getenv("PORTS")));
+        foreach (explode(" ", getenv("PORTS")) as $port) {
+            $node = new Redis();
+            $node->connect("127.0.0.1", (int) $port);
+            $node->config("SET", "cluster-fallback-masters", "yes");
+        }
         [$redis, $failed] = [new RedisCluster(null, $seeds, 10, 10), 0];
         for ($done = 0; $done < 400;) {
             try { $count = $redis->incr("count"); } catch (Exception $error) { $count = false; }

@@ -2,12 +2,11 @@
 
 use firn_replica::transport::BoxFuture;
 
-/// The channel on which the server announces failovers to Sentinel clients. They follow what they receive there, so no
-/// client may publish to it.
+/// The channel on which the server announces failovers to Sentinel clients.
 pub const FAILOVER_CHANNEL: &[u8] = b"+switch-master";
-/// The error for a message to [`FAILOVER_CHANNEL`].
-pub const RESERVED_CHANNEL: &str =
-    "ERR only the server publishes to +switch-master, because Sentinel clients follow it";
+/// The error for a message that [`Subscribers::is_reserved`].
+pub const RESERVED_MESSAGE: &str = "ERR only the server announces a failover of its own master name on +switch-master, \
+                                    because Sentinel clients follow it. See the setting sentinel_name";
 /// The first byte of the calls between the RESP front ends of two nodes, and of their answers.
 pub const RELAYED: u8 = 0xfd;
 
@@ -37,6 +36,8 @@ impl Message<'_> {
 
 /// The front end that has this server's subscribers.
 pub trait Subscribers: Send + Sync {
+    /// Whether Sentinel clients would take a message for this server's announcement of a failover.
+    fn is_reserved(&self, message: Message<'_>) -> bool;
     /// The number of this server's subscribers that would receive a message.
     fn count(&self, message: Message<'_>) -> usize;
     /// Sends a message to this server's subscribers.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use firn_service::message::{FAILOVER_CHANNEL, Message, RESERVED_CHANNEL};
+use firn_service::message::RESERVED_MESSAGE;
 use firn_service::redis::event::Event;
 use firn_service::redis::reply::ReplyBuffer;
 use firn_service::redis::{CommandRequest, CommandResponse};
@@ -13,6 +13,7 @@ use crate::resp::broker::{Kind, Subscriptions, remove};
 use crate::resp::clients::ClientMessage;
 use crate::resp::parse::Args;
 use crate::resp::relay::wire::{self, Item, Messages};
+use crate::resp::session::nodes::message_of;
 use crate::resp::session::{
     CommandError, Session, bad_subcommand, command_error, command_error_with,
 };
@@ -138,43 +139,25 @@ pub(crate) fn leave_all(s: &mut Session) {
     s.client.record_subscriptions(0, 0, 0);
 }
 
-/// The message in the arguments of `PUBLISH` or `SPUBLISH`.
-fn message_of(args: Args<'_>) -> Message<'_> {
-    Message {
-        channel: args.get(1),
-        text: args.get(2),
-        is_sharded: args.get(0).eq_ignore_ascii_case(b"spublish"),
-    }
-}
-
 /// `PUBLISH` and `SPUBLISH`. A subscriber must see the writes that the client made before it published.
 pub(crate) fn publish(s: &mut Session, args: Args<'_>) -> CommandResult {
     let message = message_of(args);
-    if message.channel == FAILOVER_CHANNEL {
-        return Err(command_error(RESERVED_CHANNEL));
+    if s.shared.is_reserved(message) {
+        return Err(command_error(RESERVED_MESSAGE));
     }
-    let mut receivers = [0];
-    if s.shared.relay.is_some() {
-        if !s.is_in_exec {
+    let receivers = match s.shared.relay {
+        Some(_) if s.is_in_exec => s.remote_receivers + s.shared.broker.publish(message),
+        Some(_) => {
             s.start_publishing(args);
             return Ok(());
         }
-        let Some(answers) = s.take_answers() else {
-            s.need_acked()?;
-            s.acked();
-            let mut messages = Messages::default();
-            messages.push(message);
-            return Err(s.ask_nodes(messages.into(), None));
-        };
-        wire::add_counts(&mut receivers, &answers);
-    }
-    receivers[0] += if s.is_acked() && !s.has_events() {
-        s.shared.broker.publish(message)
-    } else {
-        s.add_events(vec![Event::of_message(message)]);
-        s.shared.broker.count(message)
+        None if s.is_acked() && !s.has_events() => s.shared.broker.publish(message),
+        None => {
+            s.add_events(vec![Event::of_message(message)]);
+            s.shared.broker.count(message)
+        }
     };
-    s.out.count(receivers[0]);
+    s.out.count(receivers);
     Ok(())
 }
 

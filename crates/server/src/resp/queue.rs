@@ -73,4 +73,6 @@ pub struct Executed {
     /// The index of the next command, and the replies of all commands before it.
     pub(crate) next: usize,
     pub(crate) done: Vec<u8>,
+    /// For the next `PUBLISH` commands, whose messages the other nodes already have: their receivers there.
+    pub(crate) receivers: std::collections::VecDeque<usize>,
 }

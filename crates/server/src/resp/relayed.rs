@@ -3,7 +3,7 @@
 use std::sync::Weak;
 
 use firn_replica::transport::BoxFuture;
-use firn_service::message::{FAILOVER_CHANNEL, Message, Subscribers};
+use firn_service::message::{Message, Subscribers};
 use firn_service::redis::event::Event;
 
 use crate::resp::relay::wire::{self, Query};
@@ -13,12 +13,21 @@ use crate::resp::shared::Shared;
 /// The front end as the service sees it. The reference is weak, because the front end owns the service.
 pub(super) struct Receiver(pub(super) Weak<Shared>);
 
+/// Sends another node's message to this node's subscribers, and returns their number.
+fn deliver(shared: &Shared, message: Message<'_>) -> usize {
+    // The other node may be of an earlier release, or have another `sentinel_name`.
+    match shared.is_reserved(message) {
+        true => 0,
+        false => shared.broker.publish(message),
+    }
+}
+
 fn answer_item(shared: &Shared, body: &[u8]) -> Vec<u8> {
     let broker = &shared.broker;
     match Query::decode(body) {
         None => Vec::new(),
         Some(Query::Publish(messages)) => {
-            wire::encode_counts(messages.into_iter().map(|message| broker.publish(message)))
+            wire::encode_counts(messages.into_iter().map(|message| deliver(shared, message)))
         }
         Some(Query::Count(kind, names)) => {
             wire::encode_counts(names.into_iter().map(|name| broker.subscribers(kind, name)))
@@ -34,17 +43,18 @@ fn answer_item(shared: &Shared, body: &[u8]) -> Vec<u8> {
 }
 
 impl Subscribers for Receiver {
+    fn is_reserved(&self, message: Message<'_>) -> bool {
+        (self.0.upgrade()).is_some_and(|shared| shared.is_reserved(message))
+    }
+
     fn count(&self, message: Message<'_>) -> usize {
         let shared = self.0.upgrade();
         shared.map_or(0, |shared| shared.broker.count(message))
     }
 
     fn deliver(&self, message: Message<'_>) {
-        // An older build lets its clients publish to any channel.
-        if let Some(shared) = self.0.upgrade()
-            && message.channel != FAILOVER_CHANNEL
-        {
-            shared.broker.publish(message);
+        if let Some(shared) = self.0.upgrade() {
+            deliver(&shared, message);
         }
     }
 

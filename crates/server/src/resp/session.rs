@@ -14,7 +14,7 @@
 mod caching;
 mod caller;
 mod hooks;
-mod nodes;
+pub(crate) mod nodes;
 mod requests;
 
 use std::net::SocketAddr;
@@ -154,6 +154,8 @@ pub struct Session {
     script_reads: Vec<Event>,
     /// The current command's question to the other nodes.
     question: Option<Question>,
+    /// Inside `EXEC`: the number of receivers that the current `PUBLISH` had on the other nodes.
+    pub(crate) remote_receivers: usize,
     /// The other nodes' answers to the last events, which must arrive before the replies are sent.
     pub(crate) relayed: Option<Answers>,
     /// How long the current command must sleep because of `CLIENT PAUSE`.
@@ -227,6 +229,7 @@ impl Session {
             writes: Writes::default(),
             script_reads: Vec::new(),
             question: None,
+            remote_receivers: 0,
             relayed: None,
             paused: None,
             delay: None,

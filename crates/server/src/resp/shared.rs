@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use firn_io::rng::Entropy;
 use firn_service::Core;
-use firn_service::message::Message;
+use firn_service::message::{FAILOVER_CHANNEL, Message};
 use firn_service::redis::args::ArgBuffer;
 use firn_service::redis::context::{CallStats, max_bulk, max_request};
 use firn_service::redis::event::{Event, notify};
@@ -64,6 +64,8 @@ pub struct Shared {
     pub sentinel_name: String,
     /// The setting `resp_replica_role`.
     pub has_replica_role: bool,
+    /// The parameter `cluster-fallback-masters`.
+    pub has_fallback_masters: AtomicBool,
     /// The setting `advertise_resp`.
     pub advertised: Option<String>,
     /// The clients in `MONITOR` mode.
@@ -135,6 +137,7 @@ impl Shared {
             notifications,
             sentinel_name: config.sentinel_name.clone(),
             has_replica_role: config.resp_replica_role,
+            has_fallback_masters: AtomicBool::new(false),
             advertised: config.advertise_resp.clone(),
             dir: core.engine().dir().display().to_string(),
             core,
@@ -234,10 +237,22 @@ impl Shared {
 
     // ---- events ---------------------------------------------------------------------------------
 
+    /// Whether Sentinel clients would take a message for this server's announcement of a failover.
+    pub fn is_reserved(&self, message: Message<'_>) -> bool {
+        message.channel == FAILOVER_CHANNEL
+            && !message.is_sharded
+            && message.text.split(|byte| *byte == b' ').next()
+                == Some(self.sentinel_name.as_bytes())
+    }
+
     /// Calls `send` with each message that an event causes.
     pub fn messages_of(&self, event: &Event, mut send: impl FnMut(Message<'_>)) {
         if let Some(message) = event.message() {
-            return send(message);
+            // The script may have run on a leader that does not refuse such a message.
+            if !self.is_reserved(message) {
+                send(message);
+            }
+            return;
         }
         let enabled = self.notifications.enabled();
         let mut send_if = |flag: u32, channel: &[u8], text: &[u8]| {

@@ -6,6 +6,7 @@
 //! `resp_replica_role`, `ROLE` and `INFO` of a follower report it as a replica instead.
 
 use std::fmt::Write as _;
+use std::sync::atomic::Ordering;
 
 use firn_service::redis::reply::{Proto, ReplyBuffer};
 
@@ -160,15 +161,18 @@ fn slot_range(out: &mut ReplyBuffer, (first, last): (i64, i64), nodes: &[&Instan
 }
 
 /// Most clients fetch the slot map again when their node dies. phpredis never does: it only tries the other masters
-/// that it knows. So for a client that could be phpredis, which speaks RESP2 and does not name its library, each other
-/// live node is the master of one slot. Other clients get one master, so that they run `SCAN` or `DBSIZE` only once.
+/// that it knows. So with `cluster-fallback-masters`, each other live node is the master of one slot for a client that
+/// could be phpredis, which speaks RESP2 and does not name its library. That is not the default, because clients run
+/// `KEYS`, `SCAN` and `DBSIZE` on every master, and then find each key several times.
 pub(crate) fn slots(s: &mut Session, _: Args<'_>) -> CommandResult {
     let view = view(s);
-    let is_unknown = s.out.proto == Proto::V2 && s.client.names.lock().library.is_empty();
+    let needs_fallbacks = s.shared.has_fallback_masters.load(Ordering::Relaxed)
+        && s.out.proto == Proto::V2
+        && s.client.names.lock().library.is_empty();
     let fallbacks: Vec<_> = view
         .others
         .iter()
-        .filter(|n| is_unknown && n.is_up)
+        .filter(|n| needs_fallbacks && n.is_up)
         .collect();
     let own_slots = SLOTS - fallbacks.len() as i64;
     s.out.array(1 + fallbacks.len());

@@ -113,6 +113,7 @@ pub(crate) fn exec(s: &mut Session, _: Args<'_>) -> CommandResult {
         replies: response.reply,
         ends: response.ends,
         next: 0,
+        receivers: Default::default(),
         done: s.out.bytes.split_off(before),
     };
     finish_exec(s, executed)
@@ -176,6 +177,7 @@ fn finish_exec(s: &mut Session, executed: Executed) -> CommandResult {
         ends,
         next,
         mut done,
+        mut receivers,
     } = executed;
     s.is_in_exec = true;
     let mut suspended = None;
@@ -191,6 +193,8 @@ fn finish_exec(s: &mut Session, executed: Executed) -> CommandResult {
             ExecMode::BlockingPool => s.need_acked().and_then(|()| s.need_blocking_pool()),
             _ => Ok(()),
         };
+        let rest = queue.commands.rows().skip(at);
+        let run = run.and_then(|()| s.relay_queued(command, rest, &mut receivers));
         let run = run.and_then(|()| s.check_command(row));
         let run = run.and_then(|()| s.run_row(command, args));
         if run.is_err() {
@@ -216,6 +220,7 @@ fn finish_exec(s: &mut Session, executed: Executed) -> CommandResult {
             ends,
             next,
             done,
+            receivers,
         });
         return Err(wait.into());
     }

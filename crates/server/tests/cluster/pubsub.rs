@@ -110,6 +110,51 @@ async fn a_node_of_an_earlier_release_gets_every_message_in_order() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_messages_of_a_transaction_share_calls() {
+    let cluster = Cluster::three_nodes().await;
+    let mut listeners = on_every_node(&cluster, "SUBSCRIBE news").await;
+    // This node refuses calls like one of an earlier release. It counts those that have messages.
+    let calls = Arc::new(Mutex::new(0));
+    let (node, counted) = (cluster.unplug(2), Arc::clone(&calls));
+    node.set_call_handler(Arc::new(move |call: Bytes| {
+        let has_messages = call[0] == 0xfd && call.windows(4).any(|part| part == b"news");
+        *counted.lock() += usize::from(has_messages);
+        Box::pin(std::future::ready(Some(Bytes::from_static(b"\x01\x03"))))
+    }));
+    cluster.plug(2, node);
+    let mut client = on_every_node(&cluster, "PING").await.remove(0);
+    let (mut lines, mut expected) = (vec!["MULTI".to_owned()], Vec::new());
+    for n in 0..100 {
+        lines.extend([
+            format!("PUBLISH news {n}"),
+            format!("PUBLISH none {n}"),
+            "INCR n".into(),
+        ]);
+        expected.extend([2, 0, n + 1].map(Reply::Int));
+    }
+    lines.extend(
+        [
+            "PUBLISH +switch-master mymaster",
+            "PUBLISH news 100",
+            "EXEC",
+        ]
+        .map(String::from),
+    );
+    let lines: Vec<_> = lines.iter().map(String::as_str).collect();
+    let replies = client.pipeline(&lines).await.pop().unwrap();
+    assert_eq!(replies.items()[..300], expected);
+    assert!(replies.items()[300].error().contains("only the server"));
+    assert_eq!(replies.items()[301], Reply::Int(2));
+    assert_eq!(*calls.lock(), 2);
+    client.line("PUBLISH news 101").await;
+    for listener in &mut listeners[..2] {
+        for n in 0..=101 {
+            assert_eq!(next_text(listener).await, n.to_string());
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn subscribers_of_all_nodes_are_listed_and_counted() {
     let cluster = Cluster::three_nodes().await;
     let mut listeners = on_every_node(&cluster, "SUBSCRIBE all").await;

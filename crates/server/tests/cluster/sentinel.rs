@@ -101,7 +101,7 @@ async fn followers_can_report_the_role_of_a_replica() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_a_client_that_does_not_name_its_library_gets_several_masters() {
+async fn several_masters_are_opt_in_and_only_for_a_client_that_does_not_name_its_library() {
     let cluster = Cluster::three_nodes().await;
     let mut client = cluster.resp(0).await;
     let ranges = async |client: &mut Resp| -> Vec<_> {
@@ -109,6 +109,18 @@ async fn only_a_client_that_does_not_name_its_library_gets_several_masters() {
         let range = |entry: &Reply| (entry.items()[0].int(), entry.items()[1].int());
         slots.items().iter().map(range).collect()
     };
+    until("all nodes are in contact", async || {
+        let quorum = client.line("SENTINEL CKQUORUM mymaster").await;
+        quorum.text().starts_with("OK 3 ")
+    })
+    .await;
+    assert_eq!(ranges(&mut client).await, [(0, 16_383)]);
+    let refused = client.line("CONFIG SET cluster-fallback-masters 1").await;
+    assert!(refused.error().contains("'yes' or 'no'"), "{refused:?}");
+    assert_eq!(
+        client.line("CONFIG SET cluster-fallback-masters yes").await,
+        ok()
+    );
     until("every node has a slot", async || {
         ranges(&mut client).await == [(0, 16_381), (16_382, 16_382), (16_383, 16_383)]
     })

@@ -30,14 +30,32 @@ async fn a_standalone_server_names_itself() {
     for (line, reason) in [
         ("SENTINEL MASTER other", "sentinel_name is 'mymaster'"),
         ("SENTINEL FAILOVER mymaster", "NOGOODSLAVE"),
-        ("PUBLISH +switch-master x", "only the server"),
+        ("PUBLISH +switch-master mymaster", "only the server"),
         (
-            "EVAL redis.call('publish','+switch-master','x') 0",
+            "EVAL redis.call('publish','+switch-master','mymaster') 0",
             "only the server",
         ),
     ] {
         let refused = client.line(line).await;
         assert!(refused.error().contains(reason), "{refused:?}");
+    }
+    let forged = ["PUBLISH", "+switch-master", "mymaster a 1 b 2"]
+        .map(|word| format!("${}\r\n{word}\r\n", word.len()));
+    client
+        .send(format!("*3\r\n{}", forged.concat()).as_bytes())
+        .await;
+    assert!(client.reply().await.error().contains("only the server"));
+    // Sentinel clients of this server ignore these.
+    let mut listener = Resp::connect(address).await;
+    listener
+        .pipeline(&["SUBSCRIBE +switch-master", "SSUBSCRIBE +switch-master"])
+        .await;
+    for line in [
+        "PUBLISH +switch-master mymaster2",
+        "SPUBLISH +switch-master mymaster",
+        "EVAL return(redis.call('publish','+switch-master','x')) 0",
+    ] {
+        assert_eq!(client.line(line).await, Reply::Int(1), "{line}");
     }
     server.stop().await;
 }

@@ -1,5 +1,7 @@
 //! `CONFIG` and its subcommands.
 
+use std::sync::atomic::Ordering;
+
 use firn_service::redis::{DATABASES, glob};
 
 use crate::resp::commands::CommandResult;
@@ -23,6 +25,13 @@ fn parameters(s: &Session) -> Vec<(&'static str, String)> {
         ),
         ("appendonly", "yes".into()),
         ("bind", String::new()),
+        (
+            "cluster-fallback-masters",
+            match shared.has_fallback_masters.load(Ordering::Relaxed) {
+                true => "yes".into(),
+                false => "no".into(),
+            },
+        ),
         ("databases", DATABASES.to_string()),
         ("dbfilename", String::new()),
         ("dir", shared.dir.clone()),
@@ -122,6 +131,15 @@ pub(crate) fn config_set(s: &mut Session, args: Args<'_>) -> CommandResult {
                     if !check_only {
                         s.shared.notifications.set(flags);
                         concerns_all_nodes = s.shared.relay.is_some();
+                    }
+                }
+                "cluster-fallback-masters" => {
+                    let is_on = value.eq_ignore_ascii_case(b"yes");
+                    if !is_on && !value.eq_ignore_ascii_case(b"no") {
+                        return Err(failed(&name, "argument must be 'yes' or 'no'"));
+                    }
+                    if !check_only {
+                        (s.shared.has_fallback_masters).store(is_on, Ordering::Relaxed);
                     }
                 }
                 "maxmemory" => {

@@ -1,22 +1,32 @@
 //! A connection's exchanges with the other nodes of the cluster.
 //!
 //! A handler asks with [`Session::ask_nodes`] and is called again once the answers are there. Consecutive `PUBLISH`
-//! commands instead form a pipeline, so that they share one round trip.
+//! commands instead form a pipeline, so that they share one round trip. So do those of a transaction.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
-use firn_service::message::FAILOVER_CHANNEL;
+use firn_service::message::Message;
 
-use super::{CommandError, Session, Wait};
+use super::{CommandError, CommandResult, Session, Wait};
 use crate::resp::auth::may_use;
-use crate::resp::command::Command;
+use crate::resp::command::{Command, CommandHandler};
 use crate::resp::parse::Args;
 use crate::resp::relay::Question;
-use crate::resp::relay::wire::Item;
+use crate::resp::relay::wire::{self, Item, Messages};
 
 fn is_publish(command: &Command) -> bool {
     matches!(command.name, "publish" | "spublish")
+}
+
+/// The message in the arguments of `PUBLISH` or `SPUBLISH`.
+pub(crate) fn message_of(args: Args<'_>) -> Message<'_> {
+    Message {
+        channel: args.get(1),
+        text: args.get(2),
+        is_sharded: args.get(0).eq_ignore_ascii_case(b"spublish"),
+    }
 }
 
 impl Session {
@@ -70,10 +80,49 @@ impl Session {
         first.is_some_and(|(row, _)| is_publish(&self.table.rows[usize::from(row)]))
     }
 
-    /// Whether a command publishes to a channel that the client may use.
+    /// Prepares a connection or server command of a committed transaction. `rest` is that command and all later ones.
+    ///
+    /// A `PUBLISH` sends its message to the other nodes together with those that follow it, up to the next connection
+    /// or server command of another kind. `receivers` has the other nodes' counts for the messages sent ahead.
+    pub(crate) fn relay_queued<'a>(
+        &mut self,
+        command: &Command,
+        rest: impl Iterator<Item = (u16, Args<'a>)>,
+        receivers: &mut VecDeque<usize>,
+    ) -> CommandResult {
+        if self.shared.relay.is_none() || !is_publish(command) {
+            return Ok(());
+        }
+        if receivers.is_empty() {
+            // The transaction's notifications go first.
+            self.need_acked()?;
+            self.acked();
+            let mut messages = Messages::default();
+            for (row, args) in rest {
+                let command = &self.table.rows[usize::from(row)];
+                if self.may_publish(command, args) && self.may_run(row) {
+                    messages.push(message_of(args));
+                    receivers.push_back(0);
+                } else if !matches!(command.run, CommandHandler::Data(_)) {
+                    break;
+                }
+            }
+            if !messages.is_empty() {
+                return Err(self.ask_nodes(messages.into(), None));
+            }
+        }
+        if let Some(answers) = self.take_answers() {
+            wire::add_counts(receivers.make_contiguous(), &answers);
+        }
+        self.remote_receivers = receivers.pop_front().unwrap_or(0);
+        Ok(())
+    }
+
+    /// Whether a command publishes a message that the client may send.
     pub(super) fn may_publish(&self, command: &Command, args: Args<'_>) -> bool {
         is_publish(command)
-            && args.get(1) != FAILOVER_CHANNEL
+            && command.accepts_arity(args.len())
+            && !self.shared.is_reserved(message_of(args))
             && may_use(self.service().caller(), args.get(1), false)
     }
 }

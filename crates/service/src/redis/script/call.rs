@@ -5,7 +5,7 @@ use std::io::Write as _;
 use mlua::{MultiValue, Value};
 
 use crate::access::Caller;
-use crate::message::{FAILOVER_CHANNEL, Message, RESERVED_CHANNEL};
+use crate::message::{Message, RESERVED_MESSAGE};
 use crate::redis::args::{Args, Span};
 use crate::redis::context::{CallOutcome, Context, max_request};
 use crate::redis::error::{CommandError, CommandResult, OUT_OF_MEMORY, command_error};
@@ -136,17 +136,17 @@ fn run_standalone(
             if !s.charge_event(args.get(1).len() + args.get(2).len(), true) {
                 return Err(command_error("ERR a script publishes at most 16 MiB"));
             }
-            if args.get(1) == FAILOVER_CHANNEL {
-                return Err(command_error(RESERVED_CHANNEL));
-            }
             let message = Message {
                 channel: args.get(1),
                 text: args.get(2),
                 is_sharded: name == b"spublish",
             };
-            s.events.push(Event::of_message(message));
             let subscribers = s.service().inner.subscribers.get();
+            if subscribers.is_some_and(|subscribers| subscribers.is_reserved(message)) {
+                return Err(command_error(RESERVED_MESSAGE));
+            }
             let receivers = subscribers.map_or(0, |subscribers| subscribers.count(message));
+            s.events.push(Event::of_message(message));
             s.out.count(receivers);
         }
         _ => return Err(WRONG_ARITY),
