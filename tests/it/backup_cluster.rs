@@ -207,8 +207,11 @@ fn a_base_completes_while_the_spool_is_trimmed() {
     );
 }
 
+/// Keys, each with the time when its write was acknowledged.
+type Acknowledged = Vec<(String, Instant)>;
+
 /// Writes numbered keys through any node that answers. Returns the flag that stops it, and the acknowledged keys.
-fn write_continuously(nodes: &[Node]) -> (Arc<AtomicBool>, Arc<Mutex<Vec<(String, Instant)>>>) {
+fn write_continuously(nodes: &[Node]) -> (Arc<AtomicBool>, Arc<Mutex<Acknowledged>>) {
     let (stop, acknowledged) = (
         Arc::new(AtomicBool::new(false)),
         Arc::new(Mutex::new(Vec::new())),

@@ -297,10 +297,7 @@ fn oversized_entries_can_be_skipped() {
             .ok()
     };
     let output = with(&[]).fails(4);
-    let (message, key) = (
-        "1 entries are stored; to resume, pass --skip 1",
-        "the key is b",
-    );
+    let (message, key) = ("1 entries are stored; to resume, pass --skip 1", "key b: ");
     assert!(
         output.stderr.contains(message) && output.stderr.contains(key),
         "{}",

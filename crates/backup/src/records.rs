@@ -94,8 +94,8 @@ pub struct Identity {
     pub id: StoreId,
     /// When the store got its ID, which is at its first backup.
     pub created_ms: u64,
-    /// The store that this one was restored or copied from. [`StoreId::UNKNOWN`] for any other store, and for one that an
-    /// earlier release backed up.
+    /// The store that this one was restored or copied from. [`StoreId::UNKNOWN`] for any other store, and for one that
+    /// an earlier release backed up.
     pub parent: StoreId,
     /// The parent's last version that this store is known to contain.
     pub parent_version: SeqNo,

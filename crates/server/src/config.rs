@@ -118,6 +118,8 @@ pub struct Config {
     pub sentinel_name: String,
     /// `resp_replica_role`
     pub resp_replica_role: bool,
+    /// `resp_fallback_masters`
+    pub resp_fallback_masters: bool,
     /// `peer_cert`
     pub peer_cert: Option<PathBuf>,
     /// `peer_key`
@@ -209,6 +211,7 @@ impl Default for Config {
             advertise_resp: None,
             sentinel_name: "mymaster".into(),
             resp_replica_role: false,
+            resp_fallback_masters: false,
             peer_cert: None,
             peer_key: None,
             peer_ca: None,

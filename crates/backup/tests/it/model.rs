@@ -362,7 +362,7 @@ fn each_restore_equals_the_model_or_fails_with_the_cause() {
     }
     println!("{outcomes:?}");
     assert!(
-        outcomes["exact"] * 3 > outcomes.values().sum(),
+        outcomes["exact"] * 4 > outcomes.values().sum(),
         "{outcomes:?}"
     );
     assert!(

@@ -11,7 +11,6 @@ use firn_rdb::Object;
 use firn_rdb::decode::Whole;
 use firn_rdb::payload::Payload;
 use firn_service::redis::args::ArgBuffer;
-use firn_service::redis::databases::database_of;
 use firn_service::redis::import::batch;
 use firn_service::redis::table::COMMANDS;
 use firn_service::redis::{DATABASES, database_name};
@@ -514,19 +513,6 @@ impl<'a, D: Destination> Replayer<'a, D> {
             }
         }
         let words: &Words = words;
-        // Without the option `DB`, the store's `COPY` writes to a numbered database, even if another one is selected.
-        if name == b"copy"
-            && !words
-                .iter()
-                .skip(3)
-                .any(|word| word.eq_ignore_ascii_case(b"db"))
-            && database_of(&self.namespace_of(db)).is_none()
-        {
-            return Err(match self.swaps {
-                None => Stop::Resync("the source ran COPY"),
-                Some(_) => Stop::Problem("COPY is supported only in the databases 0 to 15".into()),
-            });
-        }
         let row = COMMANDS.row_of(ArgBuffer::from_iter(words.iter().take(2)).args());
         if row.is_none() {
             return Err(Stop::Problem("FirnDB does not have this command".into()));

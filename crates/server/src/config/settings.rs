@@ -149,6 +149,10 @@ settings! {
         "Makes a follower tell Redis clients that it is a replica, for Sentinel clients that read from replicas and \
          verify their role. It still accepts writes."
         resp_replica_role boolean;
+    "resp_fallback_masters" "FIRN_RESP_FALLBACK_MASTERS" "--resp-fallback-masters" "BOOL" "false"
+        "Lists the other nodes as masters in CLUSTER SLOTS, so that a phpredis RedisCluster survives the loss of its \
+         node. A client that runs KEYS on every master then finds each key several times."
+        resp_fallback_masters boolean;
     "peer_cert" "FIRN_PEER_CERT" "--peer-cert" "FILE" ""
         "Certificate (PEM) that identifies this node to its peers. Without it, peer connections are limited to \
          loopback unless insecure is set. Reloaded on SIGHUP, with peer_key and peer_ca."

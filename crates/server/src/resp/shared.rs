@@ -137,7 +137,7 @@ impl Shared {
             notifications,
             sentinel_name: config.sentinel_name.clone(),
             has_replica_role: config.resp_replica_role,
-            has_fallback_masters: AtomicBool::new(false),
+            has_fallback_masters: AtomicBool::new(config.resp_fallback_masters),
             advertised: config.advertise_resp.clone(),
             dir: core.engine().dir().display().to_string(),
             core,

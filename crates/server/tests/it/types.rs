@@ -235,3 +235,16 @@ async fn replaced_field_ttls_leave_no_index_entries() {
     }
     server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copy_stays_in_a_namespace_that_is_not_a_numbered_database() {
+    let server = Running::start().await;
+    assert!(server.put("/v1/ns/shop", b"").await.status < 300);
+    server.put("/v1/ns/shop/keys/a", b"1").await;
+    let copied = server
+        .send("POST", "/v1/ns/shop/command", &[], br#"["COPY","a","b"]"#)
+        .await;
+    assert_eq!(copied.status, 200, "{}", copied.text());
+    assert_eq!(server.get("/v1/ns/shop/keys/b").await.text(), "1");
+    assert_eq!(server.get("/v1/keys/b").await.status, 404);
+}

@@ -10,6 +10,7 @@ use crate::access::{Caller, USERS};
 use crate::data::system::owner_of_subkey_namespace;
 use crate::dedup::REPLY_NAMESPACE;
 use crate::error::{Error, Result};
+use crate::redis::import;
 use crate::redis::types::ttl_index;
 use crate::redis::value::Reply;
 use crate::service::Core;
@@ -19,15 +20,19 @@ const BATCH_SIZE: usize = 1_000;
 
 impl Core {
     /// Shifts the expiry of hash fields by `by_ms`, and drops state that belongs to the original store: cached replies
-    /// of forwarded requests and, unless `with_users` is set, the users. The core's clock decides
-    /// which fields have expired. Returns whether the store had users.
+    /// of forwarded requests, the position of `firn import --follow` and, unless `with_users` is set, the users. The
+    /// core's clock decides which fields have expired. Returns whether the store had users.
     ///
     /// # Errors
     /// The store cannot read or write.
     pub async fn post_restore(&self, by_ms: i64, with_users: bool) -> Result<bool> {
         let db = self.engine().clone();
         let has_users = db.namespace(USERS).is_ok();
-        for name in [Some(REPLY_NAMESPACE), (!with_users).then_some(USERS)] {
+        for name in [
+            Some(REPLY_NAMESPACE),
+            Some(import::NAMESPACE),
+            (!with_users).then_some(USERS),
+        ] {
             match name.map_or(Ok(()), |name| db.drop_namespace(name)) {
                 Err(EngineError::NamespaceNotFound(_)) => {}
                 dropped => dropped?,

@@ -301,7 +301,11 @@ pub(crate) fn copy(s: &mut Context, args: Args<'_>) -> CommandResult {
             "ERR source and destination objects are the same",
         ));
     }
-    let target = database_or_new(s, db)?;
+    // The selected namespace need not be a numbered database.
+    let target = match db == s.db {
+        true => s.ns.clone(),
+        false => database_or_new(s, db)?,
+    };
     let copied = match s.view_assembled(from)? {
         Some(found) => with_database(s, (target, db), |s, source_ns| {
             let copied = copy_into(s, source_ns, (from, to), &found, replace)?;

@@ -34,6 +34,7 @@ use crate::redis::types::Type;
 use crate::redis::types::hash::Fields;
 
 pub use page::Page;
+pub(crate) use state::NAMESPACE;
 pub use state::{FENCED, OUT_OF_SEQUENCE};
 
 const BAD_BATCH: CommandError = command_error("ERR invalid import batch");

@@ -28,7 +28,7 @@ use crate::redis::types::{from_ordered, ordered};
 use crate::store::ScopedNamespace;
 use crate::txn::write_set::PendingWrite;
 
-const NAMESPACE: &str = "\u{1}import";
+pub(crate) const NAMESPACE: &str = "\u{1}import";
 
 /// The error for a follower after another one has claimed the namespace.
 pub const FENCED: &str = "another follower has taken over";
