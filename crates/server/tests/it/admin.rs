@@ -152,7 +152,8 @@ async fn administration_works() {
 
     let stats = server.client.stats().await.unwrap();
     assert!(stats.last_version >= 100);
-    assert_eq!(stats.counters["writes"], 100);
+    // The first checkpoint wrote the store's ID.
+    assert_eq!(stats.counters["writes"], 101);
     assert_eq!(stats.namespaces[0].name, "default");
     assert!(stats.connections >= 1);
     server.stop().await;
