@@ -71,7 +71,7 @@ fn backup_log() -> Vec<u8> {
 
 fn backup_times() -> Vec<u8> {
     let disk = MemFs::new();
-    let times = TimeIndex::open(&disk, Path::new("/TIMES"), SeqNo(0), (5, 1_000));
+    let times = TimeIndex::open(&disk, Path::new("/TIMES"), SeqNo(0));
     times.record(SeqNo(3), 1_000);
     times.record(SeqNo(9), 2_000);
     disk.read_file("/TIMES").expect("a file in memory")
