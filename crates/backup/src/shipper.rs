@@ -4,7 +4,7 @@
 //! [`Shipper::prune`]. In a cluster every node makes these calls, and [the failover module](crate::failover) decides
 //! which of them uploads.
 //!
-//! **A store continues only its own chain.** The chain's name and the store's identity are [records](crate::records)
+//! **A store continues only its own chain.** The chain's name and the store's identity are [`records`]
 //! in the store. To resume, the shipper compares the store's log with the chain's last segment.
 //!
 //! | Finding | Result |
