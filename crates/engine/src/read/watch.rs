@@ -340,7 +340,7 @@ impl<'a> Iterator for Events<'a> {
 ///
 /// * **Only durable writes are returned**, whatever durability the writer chose. Power loss cannot undo a batch that a
 ///   watch has returned, nor the version that it starts after (opening a watch syncs the WAL if needed). A durable
-///   write is available to watches before it is acknowledged; a buffered write follows within
+///   write reaches watches right after it is acknowledged; a buffered write follows within
 ///   [`Options::background_sync`](crate::base::options::Options::background_sync).
 /// * **Returned batches are published**: a later read sees them.
 /// * **Batches are whole and in order.** Each operation has its own version, and [`WatchBatch::version`] is that of the
