@@ -305,7 +305,7 @@ fn start_seaweedfs(test_dir: &TestDir, endpoint: &str) -> Running {
 
 /// The recovery point objective on a real S3 server. See `docs/testing.md` for the variables that it needs.
 #[test]
-#[ignore = "needs SeaweedFS, and takes a quarter of an hour"]
+#[ignore = "needs SeaweedFS, and takes ten minutes"]
 fn a_restore_lacks_at_most_the_lag_whenever_all_nodes_are_lost() {
     const LAG: Duration = Duration::from_secs(10);
     let endpoint = std::env::var("AWS_ENDPOINT_URL").expect("set AWS_ENDPOINT_URL");

@@ -403,3 +403,92 @@ fn sync(inner: &mut Inner) -> Result<()> {
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use firn_io::fs::mem::MemFs;
+
+    use super::*;
+
+    fn open(disk: &MemFs, home: &str, max_bytes: u64) -> Arc<Spool> {
+        let env = Env {
+            fs: Arc::new(disk.clone()),
+            ..Env::os(1)
+        };
+        Spool::open(&env, Path::new("/spool"), home, max_bytes).unwrap()
+    }
+
+    /// Appends a frame with one record for each version.
+    fn append(spool: &Spool, versions: std::ops::Range<u64>, payload_bytes: usize) {
+        for version in versions.map(SeqNo) {
+            let record = Committed {
+                first: version,
+                last: version,
+                end: Lsn::ZERO,
+                kind: 1,
+                payload: vec![7; payload_bytes].into(),
+                names: vec![(NamespaceId(0), "default".into())],
+                time_ms: 0,
+            };
+            let mut frame = vec![0; FRAME_HEAD_BYTES];
+            encode(&mut frame, &record, 5);
+            spool
+                .append(&mut spool.inner.lock(), frame, (version, version))
+                .unwrap();
+        }
+    }
+
+    fn versions_from(spool: &Spool, from: u64) -> Vec<u64> {
+        let records = spool.read(SeqNo(from), &mut Position::default()).unwrap();
+        records.iter().map(|record| record.last.0).collect()
+    }
+
+    #[test]
+    fn a_bad_byte_ends_its_file_and_no_reader_skips_the_gap() {
+        let disk = MemFs::new();
+        let spool = open(&disk, "home", 1 << 20);
+        append(&spool, 1..4, 3);
+        append(&spool, 6..7, 3);
+        assert_eq!(versions_from(&spool, 2), [2, 3]);
+        assert_eq!(versions_from(&spool, 4), [0; 0]);
+        let path = spool.file_path(SeqNo(1));
+        drop(spool);
+        let original = disk.read_file(&path).unwrap();
+        for at in 0..original.len() {
+            let mut bytes = original.clone();
+            bytes[at] ^= 1;
+            disk.write_file(&path, &bytes).unwrap();
+            let (spool, damaged) = (
+                open(&disk, "home", 1 << 20),
+                1 + (at * 3 / original.len()) as u64,
+            );
+            assert_eq!(versions_from(&spool, 1), Vec::from_iter(1..damaged), "{at}");
+            assert_eq!(versions_from(&spool, damaged), [0; 0], "{at}");
+            assert_eq!(versions_from(&spool, 6), [6], "{at}");
+        }
+    }
+
+    #[test]
+    fn the_spool_is_bounded_and_belongs_to_one_cluster() {
+        let (disk, max_bytes) = (MemFs::new(), 256 << 10);
+        let spool = open(&disk, "home", max_bytes);
+        append(&spool, 1..301, 10_000);
+        let bytes: u64 = disk
+            .list(&spool.path)
+            .unwrap()
+            .iter()
+            .map(|file| file.len)
+            .sum();
+        assert!(
+            (max_bytes / 2..max_bytes * 3 / 2).contains(&bytes),
+            "{bytes}"
+        );
+        assert_eq!(
+            (versions_from(&spool, 1), versions_from(&spool, 300)),
+            (vec![], vec![300])
+        );
+        drop(spool);
+        let other = open(&disk, "another home", max_bytes);
+        assert!(other.oldest().is_none() && disk.list(&other.path).unwrap().is_empty());
+    }
+}

@@ -79,6 +79,12 @@ impl Target {
                     false => fs.remove_file(&path.join(entry.name))?,
                 }
             }
+            // The list must not vouch for files that appear later.
+            if !moved.is_empty() {
+                fs.sync_dir(path)?;
+                fs.remove_file(&list)?;
+                fs.sync_dir(&scratch.path())?;
+            }
         }
         Ok(Self {
             fs: Arc::clone(fs),

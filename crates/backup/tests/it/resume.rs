@@ -84,6 +84,12 @@ fn an_empty_directory_is_a_valid_target() {
     disk.write_file("/db/000999.sst", b"moved").unwrap();
     assert_refused("/db/000998.sst");
 
+    // An attempt that removes the leftover and then fails gives up its claim to the name.
+    *harness.storage.rule.lock() = Some(Arc::new(|_, _| Err(Error::Cancelled)));
+    assert!(harness.restore_onto(&disk, &repository, &plan).is_err());
+    *harness.storage.rule.lock() = None;
+    assert_refused("/db/000999.sst");
+
     harness.restore_onto(&disk, &repository, &plan).unwrap();
     for (name, exists) in [
         ("/db/lost+found", true),
