@@ -20,6 +20,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("firn-backup", &["firn-connect", "firn-engine", "firn-io"]),
     ("firn-api", &[]),
     ("firn-rdb", &[]),
+    ("firn-model", &[]),
     (
         "firn-service",
         &[
@@ -123,6 +124,7 @@ const ORDERED: &[&str] = &[
     "crates/service",
     "crates/server",
     "crates/sim",
+    "crates/model",
 ];
 
 /// Folders whose modules need not be adjacent in the module order, because their policy and state come before the code
@@ -154,6 +156,7 @@ const DOCUMENTED: &[&str] = &[
     "crates/client",
     "crates/connect",
     "crates/sim",
+    "crates/model",
 ];
 
 /// The formatter keeps code within 100 where it can; strings may be longer.

@@ -1,7 +1,8 @@
 //! `cargo xtask ci`: the checks that `.ci/run` runs after `cargo test`. None of them changes the source.
 //!
 //! Steps select `--workspace`, which has the same features as `cargo test` and reuses its build. `--package` would
-//! compile the dependencies again with other features.
+//! compile the dependencies again with other features. So would `firn-model`, which enables more features of serde: it
+//! is excluded from builds of the workspace, and tested on its own.
 
 use std::process::Command;
 
@@ -25,7 +26,10 @@ pub(crate) fn run_all() -> Result {
     run("rustdoc", rustdoc.env("RUSTDOCFLAGS", "-D warnings"))?;
     long::REDIS.run(&["--commands", "4000", "--scale", "1"])?;
     long::cluster(&["--seconds", "1"])?;
-    run("xtask", &mut cargo_command("test --workspace --bin xtask"))?;
+    let mut xtask = cargo_command("test --workspace --exclude firn-model --bin xtask");
+    run("xtask", &mut xtask)?;
+    let mut model = cargo_command("test --package firn-model");
+    run("shard model", &mut model)?;
     simulator()?;
     fuzz::fuzz(&["--seconds", "10"])?;
     long::loom(&["--preemptions", "1"])?;

@@ -131,6 +131,8 @@ pub(crate) fn run_all(args: &[&str]) -> Result {
     for test in [CRASH, MODEL, FAULTS, KILL, CLUSTER, REDIS, SLOW_UNIT_TESTS] {
         test.run(args)?;
     }
+    let mut model = long_command("test --package firn-model -- --ignored --nocapture");
+    run("shard model", &mut model)?;
     sim(&["--from", "1000", "--seeds", "1000", "--nodes", "mix"])?;
     sim(&["--planted"])?;
     loom(&[])?;

@@ -41,7 +41,7 @@ Generated files:
 
 Long test runs:
   long            Run crash, model, faults, kill, cluster, redis, sim, sim --planted, loom and fuzz
-                  with their defaults, and the slow unit tests
+                  with their defaults, the slow unit tests, and the largest case of the shard model
   crash [--points N] [--seed S]
                   Simulate power loss at N file operations
   model [--seeds N] [--seed S]
@@ -168,7 +168,7 @@ fn proto() -> Result {
 ///
 /// `--test tidy` makes cargo resolve features as for `cargo test`, so the dependencies are not compiled a second time.
 fn build_like_tests(binary: &str) -> Result<PathBuf> {
-    let mut build = cargo_command("build --workspace --test tidy --bin");
+    let mut build = cargo_command("build --workspace --exclude firn-model --test tidy --bin");
     run("build", build.arg(binary))?;
     Ok(target("debug").join(binary))
 }
