@@ -15,16 +15,19 @@
 //! | 2 | the version number itself: in manifests, in a node's `HOME` file and in the replicated log |
 //! | 3 | typed values (kinds 6 and 7), which store Redis collections |
 //! | 4 | rank indexes and counters in Redis collections |
+//! | 5 | shards |
 
 /// The format version of a database that does not record one.
 pub const OLDEST: u16 = 1;
 /// The newest format version that this build supports.
-pub const NEWEST: u16 = 4;
+pub const NEWEST: u16 = 5;
 /// The format version that introduced typed values.
 pub const TYPED: u16 = 3;
 /// The format version that introduced rank indexes and counters in collections, which older builds would not update,
 /// and segmented strings, which they cannot read.
 pub const INDEXED: u16 = 4;
+/// The format version that introduced shards. An older build would accept writes to keys that its shard does not own.
+pub const SHARDED: u16 = 5;
 
 /// Returns an error message if this build does not support format version `level`.
 pub fn unknown(level: u16) -> Option<String> {

@@ -28,7 +28,7 @@ use crate::base::error::{Error, Result};
 use crate::base::event::WatchStats;
 use crate::base::key::{Kind, NamespaceId, SeqNo, prefix_end};
 use crate::core::changefeed::{Committed, DropRecord, RetentionHold, Ring, WakeFn};
-use crate::core::{Core, RECORD_BATCH, RECORD_DROP};
+use crate::core::{Core, RECORD_BATCH, RECORD_DROP, RECORD_SPAN};
 
 /// Maximum size of the records in the ring buffer, in bytes.
 const RING_BYTES: usize = 8 << 20;
@@ -248,6 +248,9 @@ impl<'a> Source<'a> {
     fn of(record: &'a Committed) -> Self {
         if record.kind == RECORD_DROP {
             return Self::Drop(record.names.first().map(|(id, _)| *id));
+        }
+        if record.kind == RECORD_SPAN {
+            return Self::Drop(None);
         }
         // The payload was validated when it was read from the log.
         match BatchReader::new(&record.payload) {

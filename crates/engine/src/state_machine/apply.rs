@@ -13,7 +13,9 @@ use crate::base::options::MAX_NAMESPACE_BYTES;
 use crate::compaction::reclaim;
 use crate::compaction::scheduler;
 use crate::core::changefeed::Committed;
-use crate::core::{CommitState, Core, MAX_IMMUTABLES, RECORD_BATCH, RECORD_DROP, Trees, closing};
+use crate::core::{
+    CommitState, Core, MAX_IMMUTABLES, RECORD_BATCH, RECORD_DROP, RECORD_SPAN, Trees, closing,
+};
 use crate::integrity::checkpoint::checkpoint;
 use crate::state_machine::state::{AppliedState, External};
 use crate::tree::Tree;
@@ -69,6 +71,112 @@ pub enum Outcome {
 #[derive(Debug)]
 pub struct Applier {
     core: Arc<Core>,
+}
+
+/// Applies the changes of one entry, for an owner that decides on each change from the outcomes of earlier ones.
+pub struct EntryWriter<'a> {
+    applier: &'a Applier,
+    external: &'a External,
+    commit: &'a mut CommitState,
+    feed_batches: Vec<Committed>,
+    time_ms: u64,
+}
+
+impl std::fmt::Debug for EntryWriter<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("EntryWriter").finish_non_exhaustive()
+    }
+}
+
+impl EntryWriter<'_> {
+    /// Applies a change. It sees the earlier ones.
+    #[inline]
+    pub fn apply(&mut self, change: &Change<'_>) -> Result<Outcome> {
+        let (applier, feed_batches) = (self.applier, &mut self.feed_batches);
+        match change {
+            Change::Write {
+                requirements,
+                batch,
+            } => applier.write(self.commit, requirements, batch, feed_batches),
+            Change::CreateNamespace(name) => Ok(applier.create(self.external, name)),
+            Change::DropNamespace(name) => {
+                applier.drop(self.external, self.commit, name, feed_batches)
+            }
+        }
+    }
+
+    /// The outcome of a write with these conditions, if one of them does not hold.
+    pub fn check(&self, requirements: &[Requirement]) -> Result<Option<Outcome>> {
+        let core = &self.applier.core;
+        check(core, &core.trees.load(), requirements)
+    }
+
+    /// Leaves the versions up to `last` unused, so that the next write gets a higher one. The changefeed has a record
+    /// for them. Requires format version [`SHARDED`](crate::base::formats::SHARDED).
+    pub fn skip_versions_to(&mut self, last: SeqNo) {
+        if last > self.commit.last_seqno {
+            let first = SeqNo(self.commit.last_seqno.0 + 1);
+            self.commit.last_seqno = last;
+            self.feed_batches.push(Committed {
+                first,
+                last,
+                end: Lsn::ZERO,
+                kind: RECORD_SPAN,
+                payload: [first.0.to_le_bytes(), last.0.to_le_bytes()]
+                    .concat()
+                    .into(),
+                names: Vec::new(),
+                time_ms: 0,
+            });
+        }
+    }
+
+    /// The version of the last operation so far.
+    pub fn last_seqno(&self) -> SeqNo {
+        self.commit.last_seqno
+    }
+
+    /// The log time as of this entry, in Unix milliseconds.
+    pub fn time_ms(&self) -> u64 {
+        self.time_ms
+    }
+
+    /// Whether a namespace exists.
+    pub fn has_namespace(&self, id: NamespaceId) -> bool {
+        self.applier.core.trees.load().get(id).is_some()
+    }
+
+    /// Looks up a namespace by name.
+    pub fn namespace_id(&self, name: &str) -> Option<NamespaceId> {
+        let trees = self.applier.core.trees.load();
+        trees.by_name(name).map(|tree| tree.id)
+    }
+
+    /// All namespaces, ordered by ID.
+    pub fn namespaces(&self) -> Vec<(NamespaceId, Arc<str>)> {
+        let trees = self.applier.core.trees.load();
+        let all = trees.iter().map(|tree| (tree.id, Arc::clone(&tree.name)));
+        let mut all: Vec<_> = all.collect();
+        all.sort();
+        all
+    }
+}
+
+/// Evaluates conditions. Returns the outcome for the first that does not hold.
+#[inline]
+fn check(core: &Core, trees: &Trees, requirements: &[Requirement]) -> Result<Option<Outcome>> {
+    for (index, requirement) in requirements.iter().enumerate() {
+        let Some(tree) = trees.get(requirement.namespace) else {
+            return Ok(Some(Outcome::NamespaceNotFound));
+        };
+        let state = tree.pin_state();
+        let actual = core.version_at(&state, &requirement.key, SeqNo::MAX)?;
+        if !requirement.condition.holds(actual) {
+            let index = index as u32;
+            return Ok(Some(Outcome::ConditionFailed { index, actual }));
+        }
+    }
+    Ok(None)
 }
 
 /// The sequence number `count` operations after `before`.
@@ -167,6 +275,19 @@ impl Applier {
         owner: Option<Arc<[u8]>>,
         changes: &[Change<'_>],
     ) -> Result<Vec<Outcome>> {
+        self.apply_with(position, time_ms, owner, |entry| {
+            changes.iter().map(|change| entry.apply(change)).collect()
+        })
+    }
+
+    /// Like [`Applier::apply`], with the changes that `write` makes. It must be deterministic.
+    pub fn apply_with<T>(
+        &self,
+        position: Applied,
+        time_ms: u64,
+        owner: Option<Arc<[u8]>>,
+        write: impl FnOnce(&mut EntryWriter<'_>) -> Result<T>,
+    ) -> Result<T> {
         let core = &self.core;
         let external = self.external()?;
         core.check_open()?;
@@ -180,22 +301,16 @@ impl Applier {
             )));
         }
         let time_ms = external.clock.advance(time_ms);
-        let mut outcomes = Vec::with_capacity(changes.len());
-        let mut feed_batches = Vec::new();
-        for change in changes {
-            let outcome = match change {
-                Change::Write {
-                    requirements,
-                    batch,
-                } => self.write(&mut commit, requirements, batch, &mut feed_batches),
-                Change::CreateNamespace(name) => Ok(self.create(external, name)),
-                Change::DropNamespace(name) => {
-                    self.drop(external, &mut commit, name, &mut feed_batches)
-                }
-            };
-            // On error, earlier changes of this entry may already be in the memtables.
-            outcomes.push(outcome.inspect_err(|_| external.fail())?);
-        }
+        let mut entry = EntryWriter {
+            applier: self,
+            external,
+            commit: &mut commit,
+            feed_batches: Vec::new(),
+            time_ms,
+        };
+        // On error, earlier changes of this entry may already be in the memtables.
+        let outcomes = write(&mut entry).inspect_err(|_| external.fail())?;
+        let feed_batches = entry.feed_batches;
         external.set_applied(position, time_ms, owner);
         if core.snapshots.published() < commit.last_seqno {
             core.snapshots.number().set(commit.last_seqno);
@@ -269,16 +384,8 @@ impl Applier {
                 return Ok(Outcome::NamespaceNotFound);
             }
         }
-        for (index, requirement) in requirements.iter().enumerate() {
-            let Some(tree) = trees.get(requirement.namespace) else {
-                return Ok(Outcome::NamespaceNotFound);
-            };
-            let state = tree.pin_state();
-            let actual = core.version_at(&state, &requirement.key, SeqNo::MAX)?;
-            if !requirement.condition.holds(actual) {
-                let index = index as u32;
-                return Ok(Outcome::ConditionFailed { index, actual });
-            }
+        if let Some(failed) = check(core, &trees, requirements)? {
+            return Ok(failed);
         }
         let last = seqno_after(commit.last_seqno, u64::from(batch.count))?;
         let before = commit.last_seqno;
