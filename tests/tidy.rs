@@ -134,6 +134,7 @@ const SCATTERED_FOLDERS: &[&str] = &[
     "crates/engine/src/state_machine",
     "crates/server/src/cluster",
     "crates/server/src/net",
+    "crates/service/src/shard",
 ];
 
 /// Crates whose import cycles are limited in size.

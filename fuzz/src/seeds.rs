@@ -14,9 +14,7 @@ use firn_engine::sstable::{TableOptions, TableWriter};
 use firn_engine::types::Step;
 use firn_engine::version::edit::{Applied, Op, VersionEdit};
 use firn_engine::version::manifest::ManifestWriter;
-use firn_engine::{
-    Compression, Condition, Db, Options, Outcome, WatchOptions, WriteBatch, WriteOptions,
-};
+use firn_engine::{Compression, Condition, Db, Options, WatchOptions, WriteBatch, WriteOptions};
 use firn_io::error::Error;
 use firn_io::fs::mem::MemFs;
 use firn_io::fs::{Fs, OpenMode};
@@ -26,7 +24,7 @@ use firn_peer::frame::{self as peer, Frame};
 use firn_peer::handshake::{Hello, Welcome};
 use firn_replica::command::{CommandBuilder, Write};
 use firn_replica::transport::Class;
-use firn_replica::{message, types as replica};
+use firn_replica::{Outcome, message, types as replica};
 
 use crate::{manifest, put_bytes, sim_env, table};
 

@@ -155,6 +155,10 @@ codes! {
     Unsupported "unsupported" 409 "ERR" Unimplemented 2
         "Not supported in this server configuration",
         "The detail says what is required.";
+    CrossShard "cross_shard" 409 "ERR" FailedPrecondition 2
+        "The command needs keys of more than one shard",
+        "Give the keys a common prefix and keep that prefix in one shard, or use one command for each key. \
+         Nothing was written.";
     Internal "internal" 500 "ERR" Internal 3
         "Internal server error",
         "Report a bug and include the server log from that time.";
@@ -182,6 +186,12 @@ codes! {
     NotLeader "not_leader" 503 "TRYAGAIN" Unavailable 3
         "This node is not the leader",
         "Send the request to the node in the leader field, or retry later. Nothing was changed.";
+    WrongShard "wrong_shard" 503 "TRYAGAIN" Unavailable 3
+        "No shard owns the key at the moment",
+        "Retry after the Retry-After delay. If that does not help, run firn shards status. Nothing was written.";
+    KeyLocked "key_locked" 503 "TRYAGAIN" Unavailable 3
+        "A move or a write over several shards holds the key",
+        "Retry after the Retry-After delay. Nothing was written.";
     LogPoisoned "log_poisoned" 503 "ERR" Unavailable 4
         "Writes are disabled after a write-ahead log failure",
         "Fix the disk and restart the server. Nothing was written. Reads still work, and no \
@@ -214,6 +224,8 @@ impl Code {
                 | Self::TooManyConnections
                 | Self::ShuttingDown
                 | Self::NoLeader
+                | Self::WrongShard
+                | Self::KeyLocked
         )
     }
 }

@@ -7,6 +7,7 @@
 //! | [`checkpoint`] | temporary checkpoints for backup clients |
 //! | [`history`] | a server's metrics and events of the last hour |
 //! | [`status`] | the health of cluster members and of background tasks |
+//! | [`shards`] | the administration of a sharded store |
 //! | [`lenient_json`] | a lenient JSON pull parser for the dialects |
 //! | [`text`] | text encodings of bytes: percent-encoding, base64, JSON strings |
 //! | [`cursor`] | the pagination token of range scans |
@@ -24,6 +25,7 @@ pub mod history;
 pub mod http;
 pub mod lenient_json;
 pub mod limits;
+pub mod shards;
 pub mod size;
 pub mod status;
 pub mod text;

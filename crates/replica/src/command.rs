@@ -6,9 +6,10 @@
 //!              1  requirements, then a batch in the format of `firn_engine::batch`
 //!              2  create a namespace: its name      3  drop a namespace: its name
 //!             12  upgrade the format version: varint (2 or later); must be the command's only write
+//!             13  a step of a shard: its causes, the step (see `shard::step`), then the body of kind 1
 //! requirements n varint, n times: namespace varint | key bytes | condition
 //! condition    0  absent      1  exists      2 version varint  the key has this version
-//! outcome      kind u8 | numbers as varints (see `put_outcome`); part of message version 1
+//! outcome      kind u8 | numbers as varints (see `Outcome`); part of message version 1
 //! ```
 //!
 //! A command with time 0 and no writes is a *flush marker*: every node rotates its memtables after it, so all
@@ -31,10 +32,13 @@ use firn_engine::batch::{BatchReader, Condition, Requirement, Ttl};
 use firn_engine::key::{Kind, NamespaceId};
 use firn_engine::options::{MAX_BATCH_BYTES, MAX_KEY_BYTES, MAX_NAMESPACE_BYTES, MAX_VALUE_BYTES};
 use firn_engine::state_machine::apply::Change;
-use firn_engine::{Outcome, SeqNo, WriteBatch};
+use firn_engine::{SeqNo, WriteBatch};
 use firn_io::codec::{Reader, put_bytes, put_u8, put_u64, put_varint_u32, put_varint_u64};
 
-use crate::codec::{DecodeError, decode_all, get_option, put_option};
+use crate::codec::{DecodeError, decode_all};
+use crate::shard::apply::StepWrite;
+use crate::shard::{Causes, Step};
+use crate::wire::Wire;
 
 /// The command format version that this build reads and writes.
 pub const COMMAND_VERSION: u8 = 1;
@@ -47,6 +51,7 @@ const KIND_BATCH: u8 = 1;
 const KIND_CREATE: u8 = 2;
 const KIND_DROP: u8 = 3;
 const KIND_UPGRADE: u8 = 12;
+const KIND_STEP: u8 = 13;
 
 /// One encoded client write, which is applied atomically.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,19 +74,24 @@ fn set_expiry_times(bytes: &mut [u8], ttl_list: &[Ttl], time_ms: u64) {
 impl Write {
     /// Encodes a batch and its conditions.
     pub fn batch(batch: &mut WriteBatch) -> Self {
-        let mut out = vec![KIND_BATCH];
+        Self::with_header(vec![KIND_BATCH], batch)
+    }
+
+    /// Encodes a step of a shard, with its batch and conditions. Requires format version
+    /// [`SHARDED`](firn_engine::formats::SHARDED).
+    pub fn step(step: &Step, causes: &Causes, batch: &mut WriteBatch) -> Self {
+        let mut out = vec![KIND_STEP];
+        causes.put(&mut out);
+        step.put(&mut out);
+        Self::with_header(out, batch)
+    }
+
+    fn with_header(mut out: Vec<u8>, batch: &mut WriteBatch) -> Self {
         put_varint_u64(&mut out, batch.requirements().len() as u64);
         for requirement in batch.requirements() {
             put_varint_u32(&mut out, requirement.namespace.0);
             put_bytes(&mut out, &requirement.key);
-            match requirement.condition {
-                Condition::Absent => put_u8(&mut out, 0),
-                Condition::Exists => put_u8(&mut out, 1),
-                Condition::VersionEquals(version) => {
-                    put_u8(&mut out, 2);
-                    put_varint_u64(&mut out, version.0);
-                }
-            }
+            requirement.condition.put(&mut out);
         }
         let before = out.len();
         let ttl_list = batch.lifetimes().map(|ttl| Ttl {
@@ -124,11 +134,7 @@ impl Write {
         }
         let parsed = Parsed::read(&bytes)?;
         let mut unmatched_ttls = ttl_list.iter().peekable();
-        if let Parsed::Batch {
-            requirements,
-            batch,
-        } = parsed
-        {
+        if let Some((requirements, batch)) = parsed.into_batch() {
             if requirements.iter().any(|r| r.key.len() > MAX_KEY_BYTES) {
                 return Err(error("the key of a condition is too long"));
             }
@@ -189,33 +195,35 @@ impl Write {
 
     /// A reader of the write's operations, if it is a batch.
     pub fn batch_reader(&self) -> Option<BatchReader<'_>> {
-        match Parsed::read(&self.bytes) {
-            Ok(Parsed::Batch { batch, .. }) => Some(batch),
-            _ => None,
-        }
+        let (_, batch) = Parsed::read(&self.bytes).ok()?.into_batch()?;
+        Some(batch)
     }
 
     /// Whether the write only deletes. Such writes are accepted on a full disk because they free space.
     pub fn only_deletes(&self) -> bool {
-        match Parsed::read(&self.bytes) {
-            Ok(Parsed::Batch { batch, .. }) => batch.operations().all(|operation| {
+        let parsed = match Parsed::read(&self.bytes) {
+            Ok(Parsed::Drop(_)) => return true,
+            Ok(parsed) => parsed,
+            Err(_) => return false,
+        };
+        parsed.into_batch().is_some_and(|(_, batch)| {
+            batch.operations().all(|operation| {
                 let kind = operation.map(|operation| operation.kind);
                 matches!(kind, Ok(Kind::Delete | Kind::RangeDelete))
-            }),
-            Ok(Parsed::Drop(_)) => true,
-            Ok(Parsed::Create(_)) | Err(_) => false,
-        }
+            })
+        })
     }
 }
 
 /// A parsed write.
-enum Parsed<'a> {
+pub(crate) enum Parsed<'a> {
     Batch {
         requirements: Vec<Requirement>,
         batch: BatchReader<'a>,
     },
     Create(&'a str),
     Drop(&'a str),
+    Step(Box<StepWrite<'a>>),
 }
 
 impl<'a> Parsed<'a> {
@@ -226,18 +234,35 @@ impl<'a> Parsed<'a> {
         };
         let mut r = Reader::new(bytes);
         let kind = r.u8().ok_or(error("empty input"))?;
-        if kind == KIND_BATCH {
-            let requirements = get_requirements(&mut r).ok_or(error("conditions"))?;
+        let read_batch = |r: &mut Reader<'a>| {
+            let requirements = get_requirements(r).ok_or(error("conditions"))?;
             let batch = BatchReader::new(r.rest()).map_err(error)?;
             // Reject the whole batch if its operation count does not match its contents.
             let mut operations = batch.clone().operations();
             if operations.by_ref().any(|operation| operation.is_err()) {
                 return Err(error("invalid operation in the batch"));
             }
+            Ok((requirements, batch))
+        };
+        if kind == KIND_BATCH {
+            let (requirements, batch) = read_batch(&mut r)?;
             return Ok(Self::Batch {
                 requirements,
                 batch,
             });
+        }
+        if kind == KIND_STEP {
+            let causes: Causes = Wire::get(&mut r).ok_or(error("causes"))?;
+            let kind = r.rest().first().copied().unwrap_or_default();
+            let step = Step::get(&mut r).ok_or(error("its step is not supported by this build"))?;
+            let (conditions, batch) = read_batch(&mut r)?;
+            return Ok(Self::Step(Box::new(StepWrite {
+                kind,
+                step,
+                causes,
+                conditions,
+                batch,
+            })));
         }
         let name = str::from_utf8(r.rest()).map_err(|_| error("the name is not valid UTF-8"))?;
         if name.is_empty() || name.len() > MAX_NAMESPACE_BYTES {
@@ -249,6 +274,34 @@ impl<'a> Parsed<'a> {
             _ => Err(error("its kind is not supported by this build")),
         }
     }
+
+    fn into_batch(self) -> Option<(Vec<Requirement>, BatchReader<'a>)> {
+        match self {
+            Self::Batch {
+                requirements,
+                batch,
+            } => Some((requirements, batch)),
+            Self::Step(step) => Some((step.conditions, step.batch)),
+            Self::Create(_) | Self::Drop(_) => None,
+        }
+    }
+
+    /// The change that the engine applies, or else the step that the write is.
+    #[inline]
+    pub(crate) fn change(&self) -> Result<Change<'_>, &StepWrite<'a>> {
+        Ok(match self {
+            Self::Batch {
+                requirements,
+                batch,
+            } => Change::Write {
+                requirements,
+                batch: batch.clone(),
+            },
+            Self::Create(name) => Change::CreateNamespace(name),
+            Self::Drop(name) => Change::DropNamespace(name),
+            Self::Step(step) => return Err(step),
+        })
+    }
 }
 
 fn get_requirements(r: &mut Reader<'_>) -> Option<Vec<Requirement>> {
@@ -256,12 +309,7 @@ fn get_requirements(r: &mut Reader<'_>) -> Option<Vec<Requirement>> {
     for _ in 0..r.varint_u64().filter(|&n| n <= MAX_REQUIREMENTS as u64)? {
         let namespace = NamespaceId(r.varint_u32()?);
         let key = r.bytes()?.to_vec();
-        let condition = match r.u8()? {
-            0 => Condition::Absent,
-            1 => Condition::Exists,
-            2 => Condition::VersionEquals(SeqNo(r.varint_u64()?)),
-            _ => return None,
-        };
+        let condition = Condition::get(r)?;
         requirements.push(Requirement {
             namespace,
             key,
@@ -405,73 +453,17 @@ impl<'a> Command<'a> {
         u16::try_from(format_version).ok()
     }
 
-    /// Parses the writes and passes them to `f` as engine changes.
+    /// Parses the writes.
+    pub(crate) fn parse(&self) -> Result<Vec<Parsed<'a>>, DecodeError> {
+        self.writes.iter().map(|w| Parsed::read(w)).collect()
+    }
+
+    /// Parses the writes, and passes those that are not steps to `f` as engine changes.
     pub fn with_changes<T>(&self, f: impl FnOnce(&[Change<'_>]) -> T) -> Result<T, DecodeError> {
-        let parsed: Result<Vec<_>, _> = self.writes.iter().map(|w| Parsed::read(w)).collect();
-        let parsed = parsed?;
-        let changes: Vec<Change<'_>> = parsed
-            .iter()
-            .map(|write| match write {
-                Parsed::Batch {
-                    requirements,
-                    batch,
-                } => Change::Write {
-                    requirements,
-                    batch: batch.clone(),
-                },
-                Parsed::Create(name) => Change::CreateNamespace(name),
-                Parsed::Drop(name) => Change::DropNamespace(name),
-            })
-            .collect();
+        let parsed = self.parse()?;
+        let changes: Vec<_> = parsed.iter().filter_map(|w| w.change().ok()).collect();
         Ok(f(&changes))
     }
-}
-
-pub(crate) fn put_outcome(out: &mut Vec<u8>, outcome: &Outcome) {
-    match outcome {
-        Outcome::Written { first, last } => {
-            put_u8(out, 1);
-            put_varint_u64(out, first.0);
-            put_varint_u64(out, last.0);
-        }
-        Outcome::ConditionFailed { index, actual } => {
-            put_u8(out, 2);
-            put_varint_u32(out, *index);
-            put_option(out, actual.as_ref(), |out, version| {
-                put_varint_u64(out, version.0);
-            });
-        }
-        Outcome::NamespaceNotFound => put_u8(out, 3),
-        Outcome::NamespaceExists(id) => {
-            put_u8(out, 4);
-            put_varint_u32(out, id.0);
-        }
-        Outcome::Created(id) => {
-            put_u8(out, 5);
-            put_varint_u32(out, id.0);
-        }
-        Outcome::Dropped => put_u8(out, 6),
-        Outcome::Refused => put_u8(out, 7),
-    }
-}
-
-pub(crate) fn get_outcome(r: &mut Reader<'_>) -> Option<Outcome> {
-    Some(match r.u8()? {
-        1 => Outcome::Written {
-            first: SeqNo(r.varint_u64()?),
-            last: SeqNo(r.varint_u64()?),
-        },
-        2 => Outcome::ConditionFailed {
-            index: r.varint_u32()?,
-            actual: get_option(r, |r| r.varint_u64().map(SeqNo))?,
-        },
-        3 => Outcome::NamespaceNotFound,
-        4 => Outcome::NamespaceExists(NamespaceId(r.varint_u32()?)),
-        5 => Outcome::Created(NamespaceId(r.varint_u32()?)),
-        6 => Outcome::Dropped,
-        7 => Outcome::Refused,
-        _ => return None,
-    })
 }
 
 #[cfg(test)]
@@ -480,6 +472,7 @@ pub(crate) mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::outcome::Outcome;
 
     #[test]
     fn a_flush_marker_is_a_command_without_writes() {
@@ -707,8 +700,8 @@ pub(crate) mod tests {
         #[test]
         fn outcomes_are_decoded_as_encoded(outcome in any_outcome()) {
             let mut out = Vec::new();
-            put_outcome(&mut out, &outcome);
-            prop_assert_eq!(decode_all("outcome", &out, get_outcome), Ok(outcome));
+            outcome.put(&mut out);
+            prop_assert_eq!(decode_all("outcome", &out, Outcome::get), Ok(outcome));
         }
 
         #[test]

@@ -16,7 +16,8 @@
 //! ```
 //!
 //! [`types`], [`command`] and [`message`] define the stored and wire formats, each with its own version. No openraft
-//! type appears in a file, a message or the public API.
+//! type appears in a file, a message or the public API. If the cluster is a [`shard`] of a larger store, its state
+//! machine also checks that the shard owns the keys of each write.
 //!
 //! # Write path
 //!
@@ -51,9 +52,10 @@
 //! failures and partitions, reproducibly from a seed.
 //!
 //! Module order, bottom first (a module uses only modules before it in this list): `planted`, `sim_control`,
-//! `task_report`, `batching`, `time`, `clock_offset`, `codec`, `types`, `log_retention`, `command`, `message`, `error`,
-//! `log_store`, `data_dir`, `check`, `machine`, `adopt`, `transport`, `transfer`, `raft::watch`, `raft::rt`,
-//! `raft::config`, `raft::errors`, `raft::log`, `raft::machine`, `raft::net`, `replicator`, `node`.
+//! `task_report`, `batching`, `time`, `clock_offset`, `codec`, `wire`, `types`, `log_retention`, `outcome`, `shard`,
+//! `command`, `message`, `error`, `log_store`, `data_dir`, `check`, `machine`, `adopt`, `transport`, `transfer`,
+//! `raft::watch`, `raft::rt`, `raft::config`, `raft::errors`, `raft::log`, `raft::machine`, `raft::net`, `replicator`,
+//! `node`.
 
 #![deny(missing_docs)]
 
@@ -70,19 +72,23 @@ pub mod log_store;
 pub mod machine;
 pub mod message;
 pub mod node;
+pub mod outcome;
 pub mod planted;
 mod raft;
 pub mod replicator;
+pub mod shard;
 pub mod sim_control;
 pub mod task_report;
 mod time;
 pub mod transfer;
 pub mod transport;
 pub mod types;
+pub mod wire;
 
 pub use crate::command::Write;
 pub use crate::error::{Error, Result};
 pub use crate::node::{Node, NodeEnv, NodeOptions, NodeStats, NodeThread, Timing};
+pub use crate::outcome::Outcome;
 pub use crate::replicator::{
     MemberChange, ReadLevel, ReadPoint, Replicator, Role, Status, Written,
 };

@@ -39,7 +39,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use firn_engine::version::edit::Applied;
 use firn_engine::version::set::VersionSet;
-use firn_engine::{Applier, Db, ExternalLog, Options, Outcome, ScanOptions, formats, verify_dir};
+use firn_engine::{Applier, Db, ExternalLog, Options, ScanOptions, formats, verify_dir};
 use firn_io::Env;
 use firn_io::codec::put_u8;
 use firn_io::exec::Priority;
@@ -55,7 +55,10 @@ use crate::data_dir::DataDir;
 use crate::error::{Error, Result};
 use crate::log_store::{LogStore, LogStoreOptions};
 use crate::message::{SnapshotFile, SnapshotMeta};
+use crate::outcome::Outcome;
 use crate::planted::{self, Bug};
+use crate::shard::apply::ShardApplier;
+use crate::shard::{Fence, ShardState, ShardView};
 use crate::types::{Entry, LogId, Membership, NodeId, Payload};
 
 const METADATA_VERSION: u8 = 1;
@@ -282,6 +285,7 @@ struct Shared {
     options: Options,
     link: Arc<LogLink>,
     db: ArcSwap<Db>,
+    fence: Fence,
     opened: Mutex<Opened>,
     watch: AppliedWatch,
     /// See [`StateMachine::rotation_due`]. 0 if no rotation is due.
@@ -327,6 +331,7 @@ struct State {
     applier: Applier,
     applied: Option<LogId>,
     metadata: RaftMetadata,
+    shard: Option<Arc<ShardState>>,
 }
 
 fn open_state(env: &Env, dir: &Path, options: &Options, link: &Arc<LogLink>) -> Result<State> {
@@ -336,6 +341,7 @@ fn open_state(env: &Env, dir: &Path, options: &Options, link: &Arc<LogLink>) -> 
     Ok(State {
         metadata: RaftMetadata::decode(dir, &metadata)?,
         applied: applied.map(log_id),
+        shard: ShardState::load(&db)?.map(Arc::new),
         db,
         applier,
     })
@@ -392,7 +398,10 @@ impl StateMachine {
             failed: None,
             has_applied: false,
         };
+        let fence = Fence::default();
+        drop(fence.publish(state.shard));
         let shared = Shared {
+            fence,
             env,
             options,
             link,
@@ -445,6 +454,17 @@ impl StateMachine {
     /// The current database, for reads. Installing a snapshot replaces it.
     pub(crate) fn db(&self) -> Db {
         Db::clone(&self.shared.db.load())
+    }
+
+    /// The state of the shard, if the cluster is one.
+    #[inline]
+    pub(crate) fn fence(&self) -> &Fence {
+        &self.shared.fence
+    }
+
+    /// The data and the state of the shard as of one entry.
+    pub(crate) fn shard_view(&self) -> Option<ShardView> {
+        self.shared.fence.view(|| self.db())
     }
 
     /// The last entry that was applied.
@@ -505,11 +525,14 @@ impl StateMachine {
             (Arc::clone(&opened.applier), metadata, apply_twice)
         };
         if apply_twice {
-            apply(&applier, &before, entry, |_| Ok(()))?;
+            apply((&applier, &shared.fence), &before, entry, |_| Ok(()))?;
         }
-        let applied = apply(&applier, &before, entry, |format_version| {
-            self.raise_format_version(format_version)
-        });
+        let applied = apply(
+            (&applier, &shared.fence),
+            &before,
+            entry,
+            |format_version| self.raise_format_version(format_version),
+        );
         let opened = &mut *shared.opened.lock();
         let (outcomes, metadata) = match applied {
             Ok(applied) => applied,
@@ -834,7 +857,13 @@ impl StateMachine {
         if let Some(listener) = &*engine_listener {
             state.db.set_listener(Arc::clone(listener));
         }
+        let shard = match planted::is(Bug::FenceNotRebuilt) {
+            true => shared.fence.state().or(state.shard),
+            false => state.shard,
+        };
+        let publishing = shared.fence.publish(shard);
         shared.db.store(Arc::new(state.db));
+        drop(publishing);
         drop(engine_listener);
         if let Some(last) = snapshot.meta.last {
             shared.watch.set(last.index);
@@ -917,41 +946,65 @@ impl StateMachine {
 /// of the writes, and the new metadata if it changed. Calls `raise_format_version` if the entry upgrades the format
 /// version.
 fn apply(
-    applier: &Applier,
+    (applier, fence): (&Applier, &Fence),
     before: &RaftMetadata,
     entry: &Entry,
     raise_format_version: impl FnOnce(u16) -> Result<()>,
 ) -> Result<(Vec<Outcome>, Option<RaftMetadata>)> {
     let position = position(entry.id);
+    let apply_empty = |time_ms, owner| applier.apply(position, time_ms, owner, &[]);
     match &entry.payload {
-        Payload::Blank => Ok((applier.apply(position, 0, None, &[])?, None)),
+        Payload::Blank => apply_empty(0, None)?,
         Payload::Command(bytes) => {
             let command = Command::decode(bytes)?;
-            let time_ms = command.time_ms;
-            if let Some(format_version) = command.upgrade_target() {
-                raise_format_version(format_version)?;
-                return Ok((applier.apply(position, time_ms, None, &[])?, None));
-            }
-            let outcomes = command
-                .with_changes(|changes| applier.apply(position, time_ms, None, changes))??;
-            if command.is_flush_marker() {
-                applier.flush_soon()?;
-            }
-            Ok((outcomes, None))
+            let Some(format_version) = command.upgrade_target() else {
+                let outcomes = apply_writes((applier, fence), position, &command)?;
+                if command.is_flush_marker() {
+                    applier.flush_soon()?;
+                }
+                return Ok((outcomes, None));
+            };
+            raise_format_version(format_version)?;
+            apply_empty(command.time_ms, None)?
+        }
+        Payload::Membership(_)
+            if planted::is(Bug::SkippedMembership) && before.membership_id.is_some() =>
+        {
+            apply_empty(0, Some(before.encode()))?
         }
         Payload::Membership(membership) => {
-            if planted::is(Bug::SkippedMembership) && before.membership_id.is_some() {
-                let before = Some(before.encode());
-                return Ok((applier.apply(position, 0, before, &[])?, None));
-            }
             let metadata = RaftMetadata {
                 membership_id: Some(entry.id),
                 membership: membership.clone(),
             };
-            let outcomes = applier.apply(position, 0, Some(metadata.encode()), &[])?;
-            Ok((outcomes, Some(metadata)))
+            apply_empty(0, Some(metadata.encode()))?;
+            return Ok((Vec::new(), Some(metadata)));
         }
-    }
+    };
+    Ok((Vec::new(), None))
+}
+
+/// Applies the writes of a command, and publishes the shard's new state together with them.
+fn apply_writes(
+    (applier, fence): (&Applier, &Fence),
+    position: Applied,
+    command: &Command<'_>,
+) -> Result<Vec<Outcome>> {
+    let (writes, before) = (command.parse()?, fence.state());
+    let (outcomes, _publishing) = applier.apply_with(position, command.time_ms, None, |entry| {
+        let state = before.clone();
+        let mut shard = ShardApplier { entry, state };
+        let mut outcomes = Vec::with_capacity(writes.len());
+        for write in &writes {
+            outcomes.push(match write.change() {
+                Ok(change) => shard.change(&change)?,
+                Err(step) => shard.step(step)?,
+            });
+        }
+        let is_changed = shard.state.as_ref().map(Arc::as_ptr) != before.as_ref().map(Arc::as_ptr);
+        Ok((outcomes, is_changed.then(|| fence.publish(shard.state))))
+    })?;
+    Ok(outcomes)
 }
 
 /// Durably moves all files of a directory, which must already be synced, into another. Copies them if the file systems

@@ -27,11 +27,12 @@ use bytes::Bytes;
 use firn_engine::batch::Ttl;
 use firn_engine::key::NamespaceId;
 use firn_engine::version::KeyRange;
-use firn_engine::{Outcome, RangeView, SeqNo, ViewEntry};
+use firn_engine::{RangeView, SeqNo, ViewEntry};
 use firn_io::codec::{Reader, put_bytes, put_u8, put_u32, put_u64, put_varint_u32, put_varint_u64};
 
 use crate::codec::{DecodeError, decode_all, get_bool, get_option, put_bool, put_option};
-use crate::command::{Write, get_outcome, put_outcome};
+use crate::command::Write;
+use crate::outcome::Outcome;
 use crate::types::{Entry, GROUP, LogId, Member, Membership, NodeId, Vote};
 
 /// The message format version that this build sends and accepts.
@@ -757,7 +758,7 @@ impl Response {
                 id.put(&mut out);
                 put_varint_u64(&mut out, outcomes.len() as u64);
                 for outcome in outcomes {
-                    put_outcome(&mut out, outcome);
+                    crate::wire::Wire::put(outcome, &mut out);
                 }
                 out
             }
@@ -873,7 +874,7 @@ impl Response {
                     let id = LogId::get(r)?;
                     let mut outcomes = Vec::new();
                     for _ in 0..r.varint_u64()? {
-                        outcomes.push(get_outcome(r)?);
+                        outcomes.push(crate::wire::Wire::get(r)?);
                     }
                     Self::Propose(id, outcomes)
                 }

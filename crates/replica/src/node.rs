@@ -70,6 +70,7 @@ use crate::raft::config::{Types, log_id, membership};
 use crate::raft::machine::RaftMachine;
 use crate::raft::rt::LocalInstant;
 use crate::replicator::{MemberChange, ReadLevel, ReadPoint, Replicator, Role, Status, Written};
+use crate::shard::{Fence, ShardView};
 use crate::sim_control::{self, SimProcess};
 use crate::task_report::TaskReporter;
 use crate::time::ClusterTime;
@@ -293,6 +294,28 @@ impl Node {
     /// The local database. Reads from it may be stale.
     pub fn db(&self) -> Db {
         self.inner.machine.db()
+    }
+
+    /// The state of the shard, if this node's cluster is one.
+    #[inline]
+    pub fn fence(&self) -> &Fence {
+        self.inner.machine.fence()
+    }
+
+    /// The local data and the state of the shard, as of one entry. `None` if the cluster is not a shard.
+    pub fn shard_view(&self) -> Option<ShardView> {
+        self.inner.machine.shard_view()
+    }
+
+    /// This node's ID.
+    pub fn id(&self) -> NodeId {
+        self.inner.id
+    }
+
+    /// The current leader, if it is known and has contact with its quorum.
+    pub fn leader_id(&self) -> Option<NodeId> {
+        let (_, leader) = self.inner.term_and_leader();
+        leader.filter(|_| !self.inner.is_isolated.load(Ordering::Relaxed))
     }
 
     /// Whether this node has applied the entry at `index`.

@@ -55,10 +55,64 @@ pub enum Bug {
     UnvalidatedError,
     /// The cached reply of a forwarded request is ignored, so a retry applies the request again.
     SkippedDedup,
+    /// A shard checks a write's conditions before it checks that it owns the keys.
+    FenceAfterConditions,
+    /// A node keeps its shard's old state after it installs a snapshot.
+    FenceNotRebuilt,
+    /// A write passes the fence although an intent locks its key.
+    WriteIgnoresIntent,
+    /// An intent does not lock the keys of its conditions.
+    ConditionNotLocked,
+    /// A transaction is reported as aborted without a record, so it can still commit.
+    AbortWithoutRecord,
+    /// A transaction commits after its deadline.
+    CommitAfterDeadline,
+    /// A committed record is deleted before all intents are finished.
+    ForgetEarly,
+    /// A transaction is prepared a second time under the same ID.
+    PrepareTwice,
+    /// A get returns the stored value of a key that an intent locks.
+    ReaderIgnoresIntent,
+    /// A get checks that the shard owns its key before the read barrier.
+    OwnerCheckedEarly,
+    /// A scan over shards pins its snapshots without holding writes or comparing versions.
+    ScanWithoutHold,
+    /// A scan over shards trusts a leader's snapshot without a quorum.
+    ScanWithoutConfirm,
+    /// A scan judges an intent by the home's current state instead of its snapshot.
+    ScanAsksNow,
+    /// A scan returns keys that the shard does not own.
+    ScanReturnsIncoming,
+    /// A frozen piece takes a write.
+    WriteToFrozenPiece,
+    /// A piece is copied from a snapshot taken before its intents were resolved.
+    CopyBeforeResolve,
+    /// The target accepts a piece before the source has released it.
+    AcceptBeforeRelease,
+    /// A released piece is thawed.
+    ThawAfterRelease,
+    /// The target discards a piece after a timeout, without asking the source.
+    DiscardOnTimeout,
+    /// A copy of a piece is written although the piece is no longer arriving.
+    LateCopy,
+    /// The target of a move does not raise its version counter above the source's.
+    VersionNotRaised,
+    /// The subkeys of moving collections are selected by the key range of the piece.
+    RowsByKeyRange,
+    /// The subkeys of a moving collection are copied before its metadata.
+    RowsBeforeHead,
+    /// A collection keeps its ID when it moves.
+    RowsUnderOldId,
+    /// A command with an unknown outcome is repeated at its key's new owner.
+    RetryAtNewOwner,
+    /// A write is acknowledged while it is still being retried, so its client's next write can overtake it.
+    OvertakingWrite,
+    /// A restore cuts each shard by time alone.
+    RestoreIgnoresCauses,
 }
 
 impl Bug {
-    /// Every variant.
+    /// The bugs that need no shards.
     pub const ALL: [Self; 25] = [
         Self::EarlyAck,
         Self::LostVote,
@@ -85,6 +139,37 @@ impl Bug {
         Self::DirtyRead,
         Self::UnvalidatedError,
         Self::SkippedDedup,
+    ];
+
+    /// The bugs of sharded stores.
+    pub const SHARDED: [Self; 27] = [
+        Self::FenceAfterConditions,
+        Self::FenceNotRebuilt,
+        Self::WriteIgnoresIntent,
+        Self::ConditionNotLocked,
+        Self::AbortWithoutRecord,
+        Self::CommitAfterDeadline,
+        Self::ForgetEarly,
+        Self::PrepareTwice,
+        Self::ReaderIgnoresIntent,
+        Self::OwnerCheckedEarly,
+        Self::ScanWithoutHold,
+        Self::ScanWithoutConfirm,
+        Self::ScanAsksNow,
+        Self::ScanReturnsIncoming,
+        Self::WriteToFrozenPiece,
+        Self::CopyBeforeResolve,
+        Self::AcceptBeforeRelease,
+        Self::ThawAfterRelease,
+        Self::DiscardOnTimeout,
+        Self::LateCopy,
+        Self::VersionNotRaised,
+        Self::RowsByKeyRange,
+        Self::RowsBeforeHead,
+        Self::RowsUnderOldId,
+        Self::RetryAtNewOwner,
+        Self::OvertakingWrite,
+        Self::RestoreIgnoresCauses,
     ];
 }
 

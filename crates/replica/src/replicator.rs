@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use firn_engine::{Db, Outcome};
+use firn_engine::Db;
 
 use crate::command::Write;
 use crate::error::Result;
+use crate::outcome::Outcome;
 use crate::transport::BoxFuture;
 use crate::types::{LogId, Member, Membership, NodeId};
 

@@ -2,6 +2,7 @@
 
 use firn_api::code::Code;
 use firn_engine::Error as EngineError;
+use firn_replica::wire::{Reader, Wire};
 
 /// The result of a request.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -78,6 +79,30 @@ impl Error {
             retry_after_ms: Some(retry_after_ms),
             ..Self::new(Code::Overloaded, detail)
         }
+    }
+
+    /// This shard does not own a key of the request.
+    pub(crate) fn wrong_shard() -> Self {
+        let detail = "a key of the request is moving between shards; nothing was written";
+        Self {
+            retry_after_ms: Some(100),
+            ..Self::new(Code::WrongShard, detail)
+        }
+    }
+
+    /// An intent or a move holds a key of the request.
+    pub(crate) fn key_locked() -> Self {
+        let detail =
+            "a move or a write over several shards holds a key of the request; nothing was written";
+        Self {
+            retry_after_ms: Some(100),
+            ..Self::new(Code::KeyLocked, detail)
+        }
+    }
+
+    /// Whether a shard's fence refused the request, so that it wrote nothing and can be routed again.
+    pub(crate) fn is_fenced(&self) -> bool {
+        matches!(self.code, Code::WrongShard | Code::KeyLocked)
     }
 
     /// Logs errors that concern the operator: denied permissions, and internal, I/O and corruption errors.
@@ -172,6 +197,29 @@ impl From<EngineError> for Error {
             EngineError::Closed(_) => Self::shutting_down(),
             _ => Self::new(Code::Internal, detail),
         }
+    }
+}
+
+/// The form in which shards send errors to each other. A code that this build does not know becomes `internal`.
+impl Wire for Error {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.code.name().to_owned().put(out);
+        self.detail.put(out);
+        ((self.limit, self.actual), (self.version, self.index)).put(out);
+        (self.oldest_version, self.retry_after_ms).put(out);
+    }
+
+    fn get(r: &mut Reader<'_>) -> Option<Self> {
+        Some(Self {
+            code: Code::from_name(&String::get(r)?).unwrap_or(Code::Internal),
+            detail: Wire::get(r)?,
+            limit: Wire::get(r)?,
+            actual: Wire::get(r)?,
+            version: Wire::get(r)?,
+            index: Wire::get(r)?,
+            oldest_version: Wire::get(r)?,
+            retry_after_ms: Wire::get(r)?,
+        })
     }
 }
 

@@ -23,10 +23,12 @@
 //! | [`data`] | reads and writes with the caller's permissions |
 //! | [`redis`] | Redis commands, and their forwarding to the leader |
 //! | [`request`] | get, write, batch, scan, watch, namespaces, administration |
+//! | [`shard`] | a store of several clusters: routing, writes and reads over shards, moves |
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `error`, `message`, `limits`,
 //! `budget`, `pool`, `maxmemory`, `temp_checkpoints`, `cursors`, `key_counts`, `encodings`, `scripts`, `dedup`,
-//! `forwarding`, `access`, `expiry`, `range`, `store`, `watch_index`, `txn`, `service`, `data`, `redis`, `request`.
+//! `forwarding`, `access`, `expiry`, `range`, `store`, `watch_index`, `txn`, `shard::transport`, `shard::routes`,
+//! `shard::runtime`, `service`, `data`, `redis`, `request`, `shard`.
 #![deny(missing_docs)]
 
 pub mod access;
@@ -48,6 +50,7 @@ pub mod redis;
 pub mod request;
 pub(crate) mod scripts;
 pub mod service;
+pub mod shard;
 pub mod store;
 pub(crate) mod temp_checkpoints;
 pub mod txn;

@@ -44,6 +44,7 @@ use crate::maxmemory::MaxMemory;
 use crate::message::Subscribers;
 use crate::pool::Pool;
 use crate::scripts::Scripts;
+use crate::shard::runtime::Shards;
 use crate::store::{DbRef, Node, ScopedNamespace, Store, is_system};
 use crate::temp_checkpoints::TempCheckpoints;
 use crate::txn::executor::{Executor as TxnExecutor, WAKEUP_TASK};
@@ -124,6 +125,7 @@ pub(crate) struct Inner {
     max_memory: MaxMemory,
     scripts: Scripts,
     pub(crate) forwarding: Forwarding,
+    pub(crate) shards: Shards,
     /// Set if the server has a front end for pub/sub.
     pub(crate) subscribers: OnceLock<Box<dyn Subscribers>>,
     pub(crate) watches: Watches,
@@ -201,6 +203,7 @@ impl Core {
             max_memory: MaxMemory::default(),
             scripts: Scripts::default(),
             forwarding: Forwarding::default(),
+            shards: Shards::default(),
             subscribers: OnceLock::new(),
             watches: Watches::new(parts.limits.watches),
             watch_index: WatchIndex::default(),
@@ -245,6 +248,15 @@ impl Core {
     #[inline]
     pub fn is_node(&self) -> bool {
         self.inner.store.node().is_some()
+    }
+
+    /// Whether the server is a node of a sharded store. This is what tells the sharded paths from the others.
+    ///
+    /// A lagging node learns that during a read barrier, so a read must test it after its barrier.
+    #[inline]
+    pub fn is_sharded(&self) -> bool {
+        let node = self.inner.store.node();
+        node.is_some_and(|node| node.fence().is_sharded())
     }
 
     /// Corrects the error of a read from a closed database. Unless the server is shutting down, the store is replacing

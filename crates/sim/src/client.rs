@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use firn_engine::batch::Condition;
 use firn_engine::key::NamespaceId;
-use firn_engine::{Db, Outcome, ScanOptions, SeqNo, WriteBatch};
+use firn_engine::{Db, ScanOptions, SeqNo, WriteBatch};
 use firn_io::rng::Rng;
-use firn_replica::{Error, Node, ReadLevel, Replicator, Write, Written};
+use firn_replica::{Error, Node, Outcome, ReadLevel, Replicator, Write, Written};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};

@@ -9,11 +9,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use firn_engine::Outcome;
 use firn_io::checksum::xxh3_64_seeded;
 use firn_replica::machine::ApplyListener;
 use firn_replica::types::Entry;
-use firn_replica::{Node, NodeId, Role, Status};
+use firn_replica::{Node, NodeId, Outcome, Role, Status};
 use parking_lot::Mutex;
 
 #[derive(Debug, Default)]

@@ -11,11 +11,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use firn_engine::WriteBatch;
 use firn_engine::batch::Condition;
 use firn_engine::key::NamespaceId;
-use firn_engine::{Outcome, WriteBatch};
 use firn_io::rng::Rng;
-use firn_replica::{Error, Node, ReadLevel, Replicator, Write};
+use firn_replica::{Error, Node, Outcome, ReadLevel, Replicator, Write};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};

@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use firn_engine::Outcome;
 use openraft::errors::ClientWriteError;
 use openraft_rt::Instant as _;
 use parking_lot::Mutex;
@@ -21,6 +20,7 @@ use crate::node::{
     ENTRIES_IN_FLIGHT, Inner, Leader, MAINTENANCE_INTERVAL, MAX_BATCH_BYTES, MAX_BATCH_WRITES,
     Queue,
 };
+use crate::outcome::Outcome;
 use crate::planted::{self, Bug};
 use crate::raft::config::{Data, Reply, log_id};
 use crate::raft::errors::refused;

@@ -23,12 +23,12 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
-use firn_engine::Outcome;
 use openraft::impls::leader_id_std;
 use openraft::raft::responder::Responder;
 use openraft::{Config, RaftTypeConfig, SnapshotPolicy, StepDownPolicy};
 
 use crate::error::{Error, Result};
+use crate::outcome::Outcome;
 use crate::raft::rt::Runtime;
 use crate::types::{Entry, LogId, Member, Membership, NodeId, Payload, Vote};
 

@@ -3,13 +3,13 @@
 use std::io;
 use std::time::Duration;
 
-use firn_engine::Outcome;
 use futures_util::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
 
 use crate::machine::{Snapshot, StateMachine};
 use crate::message::SnapshotMeta;
+use crate::outcome::Outcome;
 use crate::raft::config::{
     CommittedLeaderId, RaftLogId, RaftSnapshotMeta, RaftStoredMembership, Types, entry,
     raft_log_id, raft_membership,

@@ -2,4 +2,4 @@
 
 pub mod read;
 pub(crate) mod system;
-mod write;
+pub(crate) mod write;

@@ -9,6 +9,25 @@ use crate::store::batch::Batch;
 use crate::store::ticket::Ticket;
 use crate::store::write::{INLINE_WRITE_BYTES, WriteMode};
 
+/// The versions that the operations of a batch have written.
+#[derive(Debug)]
+pub(crate) enum Versions {
+    /// One store has written all operations.
+    Consecutive(Commit),
+    /// Several shards have written them. A version is `None` if its shard failed after the batch was committed.
+    ByOperation(Vec<Option<u64>>),
+}
+
+impl Versions {
+    /// The version of the operation with this index.
+    pub(crate) fn of(&self, operation: u64) -> Option<u64> {
+        match self {
+            Self::Consecutive(commit) => Some(commit.first.0 + operation),
+            Self::ByOperation(versions) => *versions.get(operation as usize)?,
+        }
+    }
+}
+
 impl Core {
     /// Checks the size limits of a key and a value.
     ///
@@ -26,7 +45,35 @@ impl Core {
     /// # Errors
     /// As [`Service::write`].
     pub fn submit(&self, batch: &mut Batch, durability: Durability) -> Result<Ticket> {
-        self.inner.store.submit(batch, durability)
+        match self.is_sharded() {
+            true => Ok(self.submit_to_shards(std::mem::take(batch))),
+            false => self.inner.store.submit(batch, durability),
+        }
+    }
+
+    /// Writes a batch to this server's own store, with retries under backpressure, and waits for the acknowledgement.
+    /// The batch is `None` afterwards only if the blocking pool lost it.
+    pub(crate) async fn write_here(
+        &self,
+        batch: &mut Option<Batch>,
+        durability: Durability,
+        may_block: bool,
+    ) -> Result<Commit> {
+        let executor = self.executor();
+        if let Some(batch) = batch {
+            executor.reservations.admit(batch, None).await;
+        }
+        let mode = WriteMode {
+            holds_at: None,
+            durability,
+            is_optimistic: false,
+            may_block,
+        };
+        let receipt = executor.write(batch, mode).await?;
+        match receipt.ack {
+            Some(ticket) => Ticket::Local(ticket).acked().await?.commit,
+            None => Ok(receipt.commit),
+        }
     }
 }
 
@@ -43,26 +90,23 @@ impl Service {
         has_conditions: bool,
         durability: Durability,
         build: F,
-    ) -> Result<Commit>
+    ) -> Result<Versions>
     where
         F: FnOnce() -> Result<Batch> + Send + 'static,
     {
-        let mut batch = match bytes <= INLINE_WRITE_BYTES {
+        let mut batch = Some(match bytes <= INLINE_WRITE_BYTES {
             true => build()?,
             false => self.blocking(build).await?,
-        };
-        let executor = self.executor();
-        executor.reservations.admit(&mut batch, None).await;
-        let mode = WriteMode {
-            holds_at: None,
-            durability,
-            is_optimistic: false,
-            may_block: bytes > INLINE_WRITE_BYTES || has_conditions,
-        };
-        let receipt = executor.write(&mut Some(batch), mode).await?;
-        match receipt.ack {
-            Some(ticket) => Ticket::Local(ticket).acked().await?.commit,
-            None => Ok(receipt.commit),
+        });
+        if !self.is_sharded() {
+            let may_block = bytes > INLINE_WRITE_BYTES || has_conditions;
+            match self.write_here(&mut batch, durability, may_block).await {
+                // The store has become sharded since the test above.
+                Err(error) if error.is_fenced() => {}
+                written => return written.map(Versions::Consecutive),
+            }
         }
+        let batch = batch.ok_or_else(|| self.pool().lost_job())?;
+        Box::pin(self.write_to_shards(batch)).await
     }
 }

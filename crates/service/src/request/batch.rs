@@ -144,7 +144,7 @@ impl Service {
         })?;
         let versions = offsets
             .into_iter()
-            .map(|o| o.map(|o| commit.first.0 + o))
+            .map(|o| o.and_then(|o| commit.of(o)))
             .collect();
         Ok(BatchWritten {
             versions,

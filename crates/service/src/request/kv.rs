@@ -75,9 +75,16 @@ impl Service {
     ) -> Result<Option<Entry>> {
         limits::key(self.limits(), &key)?;
         self.scope_of(namespace)?.need(Right::Read, &key)?;
-        let work = move |core: &Core, db: &Db, ns: &Namespace| core.timed_get(db, ns, &key);
-        self.read_consistently(namespace, consistency, true, work)
-            .await
+        if !self.is_sharded() {
+            let key = key.clone();
+            let work = move |core: &Core, db: &Db, ns: &Namespace| core.timed_get(db, ns, &key);
+            let read = self.read_consistently(namespace, consistency, true, work);
+            let entry = read.await;
+            if !self.is_sharded() {
+                return entry;
+            }
+        }
+        Box::pin(self.get_from_owner(namespace, key, consistency)).await
     }
 
     /// Reads many keys from one snapshot, and returns their entries in request order.
@@ -188,14 +195,15 @@ impl Service {
                 }
             })?;
         Ok(Written {
-            version: commit.first.0,
+            // One key is in one shard, so its version is known.
+            version: commit.of(0).unwrap_or_default(),
             durability,
         })
     }
 }
 
 /// Rejects a collection: only the commands of its type can interpret its metadata.
-fn need_string(entry: Option<&Entry>) -> Result<()> {
+pub(crate) fn need_string(entry: Option<&Entry>) -> Result<()> {
     match entry {
         Some(entry) if entry.value.is_typed() => {
             let detail = format!("the key holds a {}", type_name(&entry.value, true));

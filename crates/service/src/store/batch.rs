@@ -13,7 +13,7 @@ pub(crate) const OPERATION_BYTES: usize = 24;
 
 /// Writes and conditions that have passed the permission checks.
 #[derive(Debug, Default)]
-pub struct Batch(pub(super) WriteBatch);
+pub struct Batch(pub(crate) WriteBatch);
 
 impl Batch {
     /// Creates an empty batch with a capacity of `bytes`.

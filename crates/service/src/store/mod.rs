@@ -28,12 +28,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use firn_api::code::Code;
 use firn_engine::{
-    Commit, DEFAULT_NAMESPACE, Db, Entry, EntryPart, Namespace, Outcome, Scan, ScanOptions,
-    SelectPart, SeqNo,
+    Commit, DEFAULT_NAMESPACE, Db, Entry, EntryPart, Namespace, Scan, ScanOptions, SelectPart,
+    SeqNo,
 };
 use firn_replica::node::{CallHandler, WriteGate};
+use firn_replica::shard::{Fence, ShardView};
 use firn_replica::transport::BoxFuture;
-use firn_replica::{Error as ReplicaError, ReadLevel, Replicator, Written};
+use firn_replica::{Error as ReplicaError, NodeId, Outcome, ReadLevel, Replicator};
 
 use crate::access::{Right, Scope};
 use crate::error::{Error, Result};
@@ -115,6 +116,14 @@ pub trait Node: Replicator + fmt::Debug {
     fn register_call_handler(&self, serve: CallHandler);
     /// Registers the check that may delay the writes that other nodes forward.
     fn set_write_gate(&self, gate: WriteGate);
+    /// This node's ID.
+    fn id(&self) -> NodeId;
+    /// The leader's ID, if it is known.
+    fn leader_id(&self) -> Option<NodeId>;
+    /// The state of the shard, if the cluster is one.
+    fn fence(&self) -> &Fence;
+    /// The data and the state of the shard as of one log entry.
+    fn shard_view(&self) -> Option<ShardView>;
 }
 
 impl Node for firn_replica::Node {
@@ -172,6 +181,22 @@ impl Node for firn_replica::Node {
 
     fn set_write_gate(&self, gate: WriteGate) {
         self.set_write_gate(gate);
+    }
+
+    fn id(&self) -> NodeId {
+        self.id()
+    }
+
+    fn leader_id(&self) -> Option<NodeId> {
+        self.leader_id()
+    }
+
+    fn fence(&self) -> &Fence {
+        self.fence()
+    }
+
+    fn shard_view(&self) -> Option<ShardView> {
+        self.shard_view()
     }
 }
 
@@ -451,8 +476,10 @@ impl From<ReplicaError> for Error {
 }
 
 /// Converts the outcome of a replicated batch to the result of a local write.
-pub(crate) fn commit_of(written: Written) -> Result<Commit> {
-    match written.outcome {
+pub(crate) fn commit_of(outcome: Outcome) -> Result<Commit> {
+    match outcome {
+        Outcome::WrongShard => Err(Error::wrong_shard()),
+        Outcome::Locked => Err(Error::key_locked()),
         Outcome::Written { first, last } => Ok(Commit { first, last }),
         Outcome::ConditionFailed { index, actual } => Err(Error {
             version: actual.map(|version| version.0),

@@ -3,8 +3,8 @@
 
 use firn_api::code::Code;
 use firn_engine::options::MAX_NAMESPACE_BYTES;
-use firn_engine::{DEFAULT_NAMESPACE, Db, Error as EngineError, Outcome};
-use firn_replica::{Error as ReplicaError, Write};
+use firn_engine::{DEFAULT_NAMESPACE, Db, Error as EngineError};
+use firn_replica::{Error as ReplicaError, Outcome, Write};
 use tokio::runtime::Handle;
 
 use super::{Node, Store};

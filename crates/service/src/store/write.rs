@@ -72,7 +72,7 @@ impl Store {
             let written = node.propose(write).await;
             let outcome = written.map_err(Error::from).map(|written| WriteOutcome {
                 index: written.id.index,
-                commit: commit_of(written),
+                commit: commit_of(written.outcome),
             });
             // The receiver is gone if the connection has closed.
             let _ = sender.send(outcome);
@@ -126,12 +126,13 @@ impl Store {
         };
         let written = node.propose(write).await?;
         let index = written.id.index;
-        let commit = commit_of(written);
-        // Catch up, so that the next attempt sees this write, the conflicting one, or the dropped namespace.
-        let is_dropped = commit
+        let commit = commit_of(written.outcome);
+        // Catch up, so that the next attempt sees this write, the conflicting one, the dropped namespace, or the state
+        // of the shard that refused it.
+        let is_outdated = commit
             .as_ref()
-            .is_err_and(|error| error.code == Code::NamespaceNotFound);
-        if (mode.is_optimistic || is_dropped) && !node.is_applied(index) {
+            .is_err_and(|error| error.code == Code::NamespaceNotFound || error.is_fenced());
+        if (mode.is_optimistic || is_outdated) && !node.is_applied(index) {
             let applied = node.wait_applied(index).await;
             // Ignore a failed wait if the write committed: an error would make the client repeat its request.
             if commit.is_err() {
@@ -178,8 +179,14 @@ fn options(durability: Durability) -> WriteOptions {
     }
 }
 
-/// Encodes a batch for the Raft log. No node could apply an entry with too many conditions.
+/// Encodes a batch for the Raft log.
 fn encode(batch: &mut Batch) -> Result<Write> {
+    check_condition_count(batch)?;
+    Ok(Write::batch(&mut batch.0))
+}
+
+/// Refuses a batch with more conditions than a log entry may have.
+pub(crate) fn check_condition_count(batch: &Batch) -> Result<()> {
     let (max, count) = (MAX_REQUIREMENTS as u64, batch.conditions().len() as u64);
     limits::within(
         Code::LimitExceeded,
@@ -190,8 +197,7 @@ fn encode(batch: &mut Batch) -> Result<Write> {
     .map_err(|error| Error {
         detail: format!("{}; name fewer keys at a time", error.detail),
         ..error
-    })?;
-    Ok(Write::batch(&mut batch.0))
+    })
 }
 
 /// Checks that all conditions hold in one snapshot.

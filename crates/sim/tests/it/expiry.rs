@@ -3,8 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use firn_engine::Outcome;
-use firn_replica::{NodeId, ReadLevel, Replicator};
+use firn_replica::{NodeId, Outcome, ReadLevel, Replicator};
 use firn_sim::cluster::{Cluster, put};
 use firn_sim::locks::acquire;
 use tokio::time::sleep;

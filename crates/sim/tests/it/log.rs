@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use firn_engine::{Outcome, WriteBatch};
+use firn_engine::WriteBatch;
 use firn_io::fs::fault::OpKind;
 use firn_io::fs::mem::MemFs;
 use firn_io::rng::Rng;
-use firn_replica::{MemberChange, NodeId, Replicator, Write};
+use firn_replica::{MemberChange, NodeId, Outcome, Replicator, Write};
 use firn_sim::cluster::{Cluster, Settings, member, put};
 use firn_sim::net::{HEALTHY, NetworkFaults};
 use parking_lot::Mutex;

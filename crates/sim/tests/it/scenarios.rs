@@ -10,13 +10,15 @@ use std::time::Duration;
 use firn_engine::batch::Condition;
 use firn_engine::key::{NamespaceId, SeqNo};
 use firn_engine::watch::{Step as WatchStep, WatchOptions};
-use firn_engine::{Change, Outcome, ScanOptions, WriteBatch};
+use firn_engine::{Change, ScanOptions, WriteBatch};
 use firn_io::fs::Fs;
 use firn_io::fs::fault::{Fault, OpKind, Rule};
 use firn_io::fs::mem::{CrashMode, MemFs};
 use firn_replica::message::{Refusal, Request, Response, VoteRequest};
 use firn_replica::types::Vote;
-use firn_replica::{Error, LogId, MemberChange, NodeId, ReadLevel, Replicator, Role, Write};
+use firn_replica::{
+    Error, LogId, MemberChange, NodeId, Outcome, ReadLevel, Replicator, Role, Write,
+};
 use firn_sim::client::{Load, LoadSettings};
 use firn_sim::clock::EPOCH_MS;
 use firn_sim::cluster::{Cluster, Settings, is_corruption, member, put};

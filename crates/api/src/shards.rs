@@ -1,0 +1,148 @@
+//! The bodies of `/v1/shards`: the administration of a sharded store. Keys in them are percent-encoded.
+//!
+//! The structures may gain fields. Build one from its default value.
+
+use serde::{Deserialize, Serialize};
+
+/// The shards of a store and its move jobs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ShardStatus {
+    /// The ID of the store, as 16 hexadecimal digits.
+    pub store: String,
+    /// The shards that have not been removed, ordered by number.
+    pub shards: Vec<ShardSummary>,
+    /// The unfinished jobs and the most recent finished ones, oldest first.
+    pub jobs: Vec<MoveJob>,
+}
+
+/// One shard. If it is not reachable, only the catalog's fields are set.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ShardSummary {
+    /// The shard's number.
+    pub shard: u16,
+    /// `joining`, `active` or `removing`.
+    pub state: String,
+    /// The nodes of the shard.
+    pub members: Vec<ShardNode>,
+    /// Why the shard could not be asked, if it is not reachable.
+    pub error: Option<String>,
+    /// The node ID of its leader.
+    pub leader: Option<u64>,
+    /// The ranges that it owns, ordered by namespace and key.
+    pub ranges: Vec<ShardRange>,
+    /// An estimate of its number of keys.
+    pub approximate_keys: u64,
+    /// The size of its data on one node, in bytes.
+    pub bytes: u64,
+    /// The number of its prepared parts of writes over several shards.
+    pub intents: u64,
+    /// The version of its copy of the catalog.
+    pub catalog_version: u64,
+}
+
+/// A node of a shard.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ShardNode {
+    /// Its ID within the shard.
+    pub node: u64,
+    /// Its address for other nodes.
+    pub address: String,
+    /// Its address for HTTP clients.
+    pub http: String,
+}
+
+/// A key range that one shard owns.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ShardRange {
+    /// The namespace.
+    pub namespace: String,
+    /// The first key.
+    pub start: String,
+    /// The end (exclusive). `None` is unbounded.
+    pub end: Option<String>,
+    /// An estimate of its size on disk, in bytes.
+    pub approximate_bytes: u64,
+}
+
+/// A job that moves a key range to a shard.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct MoveJob {
+    /// The job's number.
+    pub id: u64,
+    /// The namespace.
+    pub namespace: String,
+    /// The first key.
+    pub start: String,
+    /// The end (exclusive). `None` is unbounded.
+    pub end: Option<String>,
+    /// The target shard.
+    pub to: u16,
+    /// `queued`, `running`, `paused`, `done`, `failed` or `cancelled`.
+    pub state: String,
+    /// Why the job is paused or has failed.
+    pub detail: Option<String>,
+    /// The number of keys that it has moved.
+    pub moved_keys: u64,
+    /// The size of those keys and their values, in bytes.
+    pub moved_bytes: u64,
+}
+
+impl MoveJob {
+    /// Whether the job will move no more keys.
+    pub fn is_finished(&self) -> bool {
+        matches!(&*self.state, "done" | "failed" | "cancelled")
+    }
+}
+
+/// The result of checking a sharded store.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ShardCheck {
+    /// The number of shards that were checked.
+    pub shards: u64,
+    /// The number of ranges that they own.
+    pub ranges: u64,
+    /// What is wrong. Empty if the store is consistent.
+    pub problems: Vec<String>,
+}
+
+/// What a cluster says about itself when a store wants to add it as a shard.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Candidate {
+    /// The cluster's ID. The server sets it.
+    pub cluster: String,
+    /// Its nodes.
+    pub members: Vec<ShardNode>,
+    /// The ID of the store of which it is already a shard.
+    pub store: Option<String>,
+    /// Its number in that store.
+    pub shard: Option<u16>,
+}
+
+/// What a store sends to a cluster that it adds as a shard.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Invitation {
+    /// The ID of the store.
+    pub store: String,
+    /// The number of the new shard.
+    pub shard: u16,
+    /// The ID of the cluster for which the number is reserved.
+    pub cluster: String,
+    /// The shards of the store, with their numbers, states and members.
+    pub shards: Vec<ShardSummary>,
+}

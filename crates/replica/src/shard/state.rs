@@ -1,0 +1,308 @@
+//! A shard's state in memory, and the checks of the fence.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, LazyLock};
+
+use firn_engine::batch::{BatchReader, Operation, Requirement};
+use firn_engine::key::NamespaceId;
+use firn_engine::{Db, Error, ScanOptions, SeqNo, WriteBatch};
+
+use crate::planted::{self, Bug};
+use crate::shard::intent::Intent;
+use crate::shard::operations::deleted_span;
+use crate::shard::rows::{self, SelfRow};
+use crate::shard::span::{Span, SpanMap};
+use crate::shard::types::{
+    CATALOG_SHARD, CatalogVersion, Identity, Piece, PieceState, Record, TxnId,
+};
+
+static EVERYTHING: LazyLock<SpanMap<u64>> = LazyLock::new(|| SpanMap::of(Span::ALL, 0));
+static NOTHING: LazyLock<SpanMap<u64>> = LazyLock::new(SpanMap::default);
+
+/// Who may write a namespace.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NamespaceKind {
+    /// A namespace of users. Each key has an owner.
+    User,
+    /// A part of the catalog, which only the catalog shard changes.
+    Catalog,
+    /// The shard's state, which only steps change.
+    State,
+    /// A system namespace of which each shard has its own, such as that of subkeys.
+    Local,
+}
+
+impl NamespaceKind {
+    /// The kind of the namespace with this name.
+    pub fn of(name: &str) -> Self {
+        match name {
+            rows::NAMESPACE => Self::State,
+            _ if !name.starts_with(char::is_control) => Self::User,
+            _ if rows::COPIED_NAMESPACES.contains(&name) => Self::Catalog,
+            _ => Self::Local,
+        }
+    }
+}
+
+/// Why the fence refuses a write or a read.
+#[derive(Clone, Debug)]
+pub enum Blocker {
+    /// The shard does not own a key.
+    WrongShard,
+    /// This intent locks a key.
+    Intent(Arc<Intent>),
+    /// A key is in the frozen piece with this ID.
+    Frozen(u64),
+}
+
+/// The state of a shard as of one log entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ShardState {
+    /// Which shard this is.
+    pub identity: Identity,
+    /// Whether the shard has left the store.
+    pub is_retired: bool,
+    /// The version of its catalog.
+    pub catalog: Arc<CatalogVersion>,
+    /// The piece that is leaving.
+    pub outgoing: Option<PieceState>,
+    /// The piece that is arriving. Its keys are in the database, but the shard does not own them.
+    pub incoming: Option<PieceState>,
+    /// The prepared parts of transactions.
+    pub intents: BTreeMap<TxnId, Arc<Intent>>,
+    /// The decisions about transactions whose home is this shard.
+    pub records: BTreeMap<TxnId, Arc<Record>>,
+    /// The rows of owned ranges.
+    pub(super) ranges: Arc<BTreeMap<NamespaceId, SpanMap<u64>>>,
+    /// The kinds of the system namespaces.
+    pub(super) system: Arc<BTreeMap<NamespaceId, NamespaceKind>>,
+}
+
+impl ShardState {
+    /// The state of a shard without rows, in a database with these namespaces.
+    pub(super) fn new<'a>(
+        identity: Identity,
+        namespaces: impl Iterator<Item = (NamespaceId, &'a str)>,
+    ) -> Self {
+        let kinds = namespaces.map(|(id, name)| (id, NamespaceKind::of(name)));
+        let system = kinds.filter(|(_, kind)| *kind != NamespaceKind::User);
+        Self {
+            identity,
+            is_retired: false,
+            catalog: Arc::default(),
+            outgoing: None,
+            incoming: None,
+            intents: BTreeMap::new(),
+            records: BTreeMap::new(),
+            ranges: Arc::default(),
+            system: Arc::new(system.collect()),
+        }
+    }
+
+    /// Reads the state from a database that nothing writes to. Returns `None` if it is not that of a shard.
+    pub fn load(db: &Db) -> Result<Option<Self>, Error> {
+        let all = db.namespaces();
+        let Some(namespace) = all.iter().find(|ns| ns.name() == rows::NAMESPACE) else {
+            return Ok(None);
+        };
+        let Some(row) = db.get_in(namespace, rows::SELF.as_bytes())? else {
+            return Ok(None);
+        };
+        let unreadable = |key: &[u8]| {
+            let detail = format!("the shard's row {} cannot be decoded", key.escape_ascii());
+            Error::from(firn_io::Error::corruption(db.dir(), 0, detail))
+        };
+        let row: SelfRow = rows::decode(&row).ok_or_else(|| unreadable(rows::SELF.as_bytes()))?;
+        let mut state = Self::new(row.identity, all.iter().map(|ns| (ns.id(), ns.name())));
+        state.is_retired = row.is_retired;
+        let mut scan = db.scan(namespace, ScanOptions::all())?;
+        while scan.next()? {
+            let loaded = state.load_row(scan.key(), scan.value());
+            loaded.ok_or_else(|| unreadable(scan.key()))?;
+        }
+        // A backup may end between the drop of a namespace and the removal of its rows.
+        state.forget_namespaces(|id| all.iter().all(|ns| ns.id() != id));
+        Ok(Some(state))
+    }
+
+    fn load_row(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
+        let key = str::from_utf8(key).ok()?;
+        match key.split_once('/').unwrap_or((key, "")) {
+            (rows::SELF | rows::STEP, _) => {}
+            (rows::CATALOG, _) => self.catalog = Arc::new(rows::decode(value)?),
+            (rows::OUTGOING, _) => self.outgoing = Some(rows::decode(value)?),
+            (rows::INCOMING, _) => self.incoming = Some(rows::decode(value)?),
+            ("ranges", id) => {
+                let id = NamespaceId(id.parse().ok()?);
+                Arc::make_mut(&mut self.ranges).insert(id, rows::decode(value)?);
+            }
+            ("intent", _) => {
+                let intent: Intent = rows::decode(value)?;
+                self.intents.insert(intent.txn.id, Arc::new(intent));
+            }
+            ("record", _) => {
+                let record: Record = rows::decode(value)?;
+                self.records.insert(record.id, Arc::new(record));
+            }
+            _ => return None,
+        }
+        Some(())
+    }
+
+    /// Removes the ranges and pieces of dropped namespaces. Returns the keys of their rows.
+    pub(super) fn forget_namespaces(
+        &mut self,
+        is_dropped: impl Fn(NamespaceId) -> bool,
+    ) -> Vec<String> {
+        let dropped = Arc::make_mut(&mut self.ranges).extract_if(.., |id, _| is_dropped(*id));
+        let mut keys: Vec<String> = dropped.map(|(id, _)| rows::ranges(id)).collect();
+        let pieces = [
+            (rows::OUTGOING, &mut self.outgoing),
+            (rows::INCOMING, &mut self.incoming),
+        ];
+        for (key, slot) in pieces {
+            let taken = slot.take_if(|state| is_dropped(state.piece.namespace));
+            keys.extend(taken.map(|_| key.to_owned()));
+        }
+        Arc::make_mut(&mut self.system).retain(|id, _| !is_dropped(*id));
+        keys
+    }
+
+    /// Whether this shard holds the catalog.
+    pub fn is_catalog_shard(&self) -> bool {
+        self.identity.shard == CATALOG_SHARD
+    }
+
+    /// The kind of a namespace. A dropped one counts as a user's.
+    #[inline]
+    pub fn kind_of(&self, namespace: NamespaceId) -> NamespaceKind {
+        let kind = self.system.get(&namespace).copied();
+        kind.unwrap_or(NamespaceKind::User)
+    }
+
+    /// The owned spans of a user's namespace, with their epochs. Adjacent spans are joined.
+    #[inline]
+    pub fn ranges(&self, namespace: NamespaceId) -> &SpanMap<u64> {
+        match self.ranges.get(&namespace) {
+            Some(ranges) => ranges,
+            None if self.is_catalog_shard() => &EVERYTHING,
+            None => &NOTHING,
+        }
+    }
+
+    /// Whether the shard owns a key of a user's namespace.
+    #[inline]
+    pub fn owns(&self, namespace: NamespaceId, key: &[u8]) -> bool {
+        self.ranges(namespace).get(key).is_some()
+    }
+
+    /// Whether the shard owns nothing and takes part in no transaction or move. Never true of the catalog shard.
+    pub fn is_unused(&self) -> bool {
+        !self.is_catalog_shard()
+            && self.ranges.values().all(SpanMap::is_empty)
+            && self.intents.is_empty()
+            && self.records.is_empty()
+            && self.outgoing.is_none()
+            && self.incoming.is_none()
+    }
+
+    /// The outgoing piece, unless it is released.
+    pub fn frozen(&self) -> Option<&Piece> {
+        let outgoing = self.outgoing.as_ref();
+        outgoing.and_then(|state| (!state.is_released).then_some(&state.piece))
+    }
+
+    /// The intents that lock a key of `span`.
+    pub fn intents_in<'a>(
+        &'a self,
+        namespace: NamespaceId,
+        span: &'a Span,
+    ) -> impl Iterator<Item = &'a Arc<Intent>> {
+        let intents = self.intents.values();
+        intents.filter(move |intent| intent.locks_any(namespace, span))
+    }
+
+    /// Checks that the stored value of a key is its current one: the shard owns it, and no intent locks it.
+    #[inline]
+    pub fn check_read(&self, namespace: NamespaceId, key: &[u8]) -> Result<(), Blocker> {
+        if self.kind_of(namespace) != NamespaceKind::User {
+            return Ok(());
+        }
+        if !self.owns(namespace, key) {
+            return Err(Blocker::WrongShard);
+        }
+        let mut intents = self.intents.values();
+        match intents.find(|intent| intent.locks(namespace, key)) {
+            Some(intent) => Err(Blocker::Intent(Arc::clone(intent))),
+            None => Ok(()),
+        }
+    }
+
+    /// Like [`ShardState::check_read`], for all keys of a span.
+    pub fn check_read_span(&self, namespace: NamespaceId, span: &Span) -> Result<(), Blocker> {
+        if self.kind_of(namespace) != NamespaceKind::User {
+            return Ok(());
+        }
+        if !self.ranges(namespace).covers(span) {
+            return Err(Blocker::WrongShard);
+        }
+        match self.intents_in(namespace, span).next() {
+            Some(intent) => Err(Blocker::Intent(Arc::clone(intent))),
+            None => Ok(()),
+        }
+    }
+
+    /// Like [`ShardState::check_write`], for a batch that is not encoded yet.
+    pub fn check_batch(&self, batch: &mut WriteBatch) -> Result<(), Blocker> {
+        let conditions = self.check_write(batch.requirements(), std::iter::empty());
+        let reader = BatchReader::new(batch.seal(SeqNo::ZERO)).into_iter();
+        match self.check_write(&[], reader.flat_map(BatchReader::operations).flatten()) {
+            Err(Blocker::WrongShard) => Err(Blocker::WrongShard),
+            writes => conditions.and(writes),
+        }
+    }
+
+    /// The fence: checks every key and range of a write. [`Blocker::WrongShard`] takes precedence over locks.
+    pub fn check_write<'a>(
+        &self,
+        conditions: &[Requirement],
+        operations: impl Iterator<Item = Operation<'a>>,
+    ) -> Result<(), Blocker> {
+        let frozen = self
+            .frozen()
+            .filter(|_| !planted::is(Bug::WriteToFrozenPiece));
+        let check_frozen = |namespace, is_inside: &dyn Fn(&Span) -> bool| match frozen {
+            Some(piece) if piece.namespace == namespace && is_inside(&piece.span) => {
+                Err(Blocker::Frozen(piece.id))
+            }
+            _ => Ok(()),
+        };
+        let check_key = |namespace, key: &[u8]| {
+            self.check_read(namespace, key)?;
+            check_frozen(namespace, &|piece| piece.contains(key))
+        };
+        let checks = conditions.iter().map(|c| check_key(c.namespace, &c.key));
+        let writes = operations.map(|operation| {
+            let namespace = operation.namespace;
+            match (self.kind_of(namespace), deleted_span(&operation)) {
+                (NamespaceKind::Local, _) => Ok(()),
+                (NamespaceKind::Catalog, _) if self.is_catalog_shard() => Ok(()),
+                (NamespaceKind::Catalog | NamespaceKind::State, _) => Err(Blocker::WrongShard),
+                (NamespaceKind::User, None) => check_key(namespace, operation.key),
+                (NamespaceKind::User, Some(span)) => {
+                    self.check_read_span(namespace, &span)?;
+                    check_frozen(namespace, &|piece| piece.overlaps(&span))
+                }
+            }
+        });
+        let mut lock = Ok(());
+        for checked in checks.chain(writes) {
+            match checked {
+                Err(Blocker::WrongShard) => return checked,
+                Err(Blocker::Intent(_)) if planted::is(Bug::WriteIgnoresIntent) => {}
+                _ => lock = lock.and(checked),
+            }
+        }
+        lock
+    }
+}

@@ -1,0 +1,163 @@
+//! Steps: the writes that change a shard's state. **Stored in the log: never change or reuse a tag.**
+//!
+//! A step comes with conditions and a batch, which most steps leave empty. Its outcome is
+//! [`Written`](crate::Outcome::Written), with the versions of that batch, unless its description says otherwise. If
+//! its precondition does not hold, the outcome is [`Refused`](crate::Outcome::Refused).
+
+use firn_engine::SeqNo;
+
+use crate::shard::intent::TxnInfo;
+use crate::shard::types::{CatalogVersion, Identity, Piece, ShardId, StoreId, TxnId};
+use crate::wire_enum;
+
+/// A change of a shard's state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Makes an unsharded cluster the catalog shard, which owns all keys, and writes the batch.
+    Enable {
+        /// The ID of the new store.
+        store: StoreId,
+    },
+    /// Makes an unsharded cluster a shard that owns nothing, and writes the batch.
+    Join {
+        /// Which shard it becomes.
+        identity: Identity,
+        /// Its last version, at which the caller found it empty. The step is refused after any other write.
+        at_version: SeqNo,
+    },
+    /// Takes the shard out of service, if it [is unused](crate::shard::state::ShardState::is_unused).
+    Retire,
+    /// Writes the batch to the catalog if the conditions hold. Raises the catalog's version in the catalog shard. In
+    /// another shard it changes only the copy.
+    WriteCatalog,
+    /// Updates the copy of the catalog: creates and drops users' namespaces, and writes the batch. A namespace whose ID
+    /// in the catalog shard has changed is dropped and created again.
+    CopyCatalog {
+        /// The version that the copy must have.
+        base: u64,
+        /// The version that it has afterwards.
+        version: CatalogVersion,
+    },
+    /// Passes the fence, checks the conditions, and stores the batch as an intent. Must be proposed at most once.
+    Prepare {
+        /// The transaction.
+        txn: TxnInfo,
+    },
+    /// At the home: passes the fence, checks the conditions, and writes the batch and a committed record. The outcome
+    /// is `Aborted` or `Expired` if the transaction can no longer commit. Must be proposed at most once.
+    Commit {
+        /// The transaction.
+        id: TxnId,
+        /// The last time at which it can commit.
+        deadline_ms: u64,
+        /// The shards that have prepared it.
+        participants: Vec<ShardId>,
+        /// As in [`Step::Forget`], if this transaction commits.
+        finished: Vec<TxnId>,
+    },
+    /// At the home: writes an aborted record, unless there is a record or the deadline has passed. The outcome is
+    /// `Committed`, `Aborted` or `Expired`.
+    Abort {
+        /// The transaction.
+        id: TxnId,
+        /// The last time at which it can commit.
+        deadline_ms: u64,
+    },
+    /// Deletes an intent. If the transaction is committed, writes the intent's batch and returns its versions.
+    /// Operations on dropped namespaces are left out, and the outcome is then `NamespaceNotFound`.
+    Finish {
+        /// The transaction.
+        id: TxnId,
+        /// The decision of its home.
+        is_committed: bool,
+    },
+    /// At the home: deletes records of transactions that have no intents left.
+    Forget {
+        /// Committed transactions whose coordinator knows their outcome.
+        finished: Vec<TxnId>,
+        /// Other transactions. Each is forgotten only if its deadline has passed.
+        expired: Vec<TxnId>,
+    },
+    /// At the source: stops writes to a piece that the shard owns. Refused while another piece is leaving. Must be
+    /// proposed at most once: a late copy could freeze the piece again after it was thawed and written.
+    Freeze {
+        /// The piece.
+        piece: Piece,
+        /// As [`Step::Close`], for the previous piece.
+        closes: Option<u64>,
+    },
+    /// At the source: lets a frozen piece take writes again.
+    Thaw {
+        /// The piece's ID.
+        id: u64,
+    },
+    /// At the target: begins to receive a piece, and writes the batch as [`Step::Copy`] does. Refused while another
+    /// piece is arriving, or if the shard owns a key of the piece. Must be proposed at most once.
+    Open {
+        /// The piece.
+        piece: Piece,
+        /// The source's version. Later writes get higher versions.
+        least_version: SeqNo,
+    },
+    /// At the target: writes keys of the arriving piece, and their subkeys.
+    Copy {
+        /// The piece's ID.
+        id: u64,
+    },
+    /// At the source: gives up a frozen piece and deletes its keys. This decides the move. The outcome is `Locked`
+    /// while an intent locks a key of the piece.
+    Release {
+        /// The piece's ID.
+        id: u64,
+    },
+    /// At the target: takes ownership of the arriving piece.
+    Accept {
+        /// The piece's ID.
+        id: u64,
+    },
+    /// At the source: forgets a released piece.
+    Close {
+        /// The piece's ID.
+        id: u64,
+    },
+    /// At the target: deletes the keys of the arriving piece, and forgets it.
+    Discard {
+        /// The piece's ID.
+        id: u64,
+    },
+}
+
+wire_enum!(Step {
+    1 => Enable { store },
+    2 => Join { identity, at_version },
+    3 => Retire {},
+    4 => WriteCatalog {},
+    5 => CopyCatalog { base, version },
+    10 => Prepare { txn },
+    11 => Commit { id, deadline_ms, participants, finished },
+    12 => Abort { id, deadline_ms },
+    13 => Finish { id, is_committed },
+    14 => Forget { finished, expired },
+    20 => Freeze { piece, closes },
+    21 => Thaw { id },
+    22 => Open { piece, least_version },
+    23 => Copy { id },
+    24 => Release { id },
+    25 => Accept { id },
+    26 => Close { id },
+    27 => Discard { id },
+});
+
+impl Step {
+    /// Whether the step may be proposed again after an unknown outcome.
+    pub fn is_repeatable(&self) -> bool {
+        !matches!(
+            self,
+            Self::WriteCatalog
+                | Self::Prepare { .. }
+                | Self::Commit { .. }
+                | Self::Freeze { .. }
+                | Self::Open { .. }
+        )
+    }
+}

@@ -1,0 +1,115 @@
+//! The small types of sharding. **Stored: never reorder their fields.**
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use firn_engine::SeqNo;
+use firn_engine::key::NamespaceId;
+
+use crate::shard::span::Span;
+use crate::wire_struct;
+
+/// The number of a shard. Numbers are never reused.
+pub type ShardId = u16;
+/// The random ID of a sharded store, which all its shards have.
+pub type StoreId = u64;
+
+/// The shard that holds the catalog.
+pub const CATALOG_SHARD: ShardId = 0;
+
+/// For each shard, the last version that the author of a step had seen. A restore includes the step only together with
+/// those versions.
+pub type Causes = BTreeMap<ShardId, SeqNo>;
+
+/// Which shard of which store a cluster is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Identity {
+    /// The store.
+    pub store: StoreId,
+    /// The shard.
+    pub shard: ShardId,
+}
+wire_struct!(Identity { store, shard });
+
+/// The random ID of one try of a write over several shards.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TxnId {
+    /// The upper half.
+    pub high: u64,
+    /// The lower half.
+    pub low: u64,
+}
+wire_struct!(TxnId { high, low });
+
+impl fmt::Display for TxnId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}{:016x}", self.high, self.low)
+    }
+}
+
+/// The decision about a transaction, which its home shard stores.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Record {
+    /// The transaction.
+    pub id: TxnId,
+    /// Whether it is committed, and not aborted.
+    pub is_committed: bool,
+    /// The last time at which it could commit, in the home's cluster time.
+    pub deadline_ms: u64,
+    /// The shards that prepared an intent. Empty if it is aborted.
+    pub participants: Vec<ShardId>,
+}
+wire_struct!(Record {
+    id,
+    is_committed,
+    deadline_ms,
+    participants
+});
+
+/// A key range that moves between two shards in one go.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Piece {
+    /// The random ID of this try to move the range.
+    pub id: u64,
+    /// The namespace, by its ID in the shard that stores this value.
+    pub namespace: NamespaceId,
+    /// The keys.
+    pub span: Span,
+    /// The other shard: the target at the source, and the source at the target.
+    pub peer: ShardId,
+    /// The epoch that the range will have at the target.
+    pub epoch: u64,
+}
+wire_struct!(Piece {
+    id,
+    namespace,
+    span,
+    peer,
+    epoch
+});
+
+/// A piece that is leaving or arriving.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PieceState {
+    /// The piece.
+    pub piece: Piece,
+    /// When it was frozen or opened, in this shard's cluster time.
+    pub since_ms: u64,
+    /// Whether the source has given it up. Always `false` at the target.
+    pub is_released: bool,
+}
+wire_struct!(PieceState {
+    piece,
+    since_ms,
+    is_released
+});
+
+/// The version of the catalog that a shard has.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CatalogVersion {
+    /// Counts the changes of the catalog. 0 before the first copy.
+    pub number: u64,
+    /// The users' namespaces with their IDs in the catalog shard, as last copied. Empty in the catalog shard.
+    pub namespaces: BTreeMap<String, NamespaceId>,
+}
+wire_struct!(CatalogVersion { number, namespaces });

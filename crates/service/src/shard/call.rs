@@ -1,0 +1,207 @@
+//! Sends calls to shards: finds a node that can serve a call, and retries where that is safe.
+
+use std::time::Duration;
+
+use firn_api::code::Code;
+use firn_replica::shard::ShardId;
+use firn_replica::transport::TransportError;
+use tokio::time::sleep;
+
+use crate::error::{Error, Result};
+use crate::service::Core;
+use crate::shard::member::ShardMember;
+use crate::shard::message::{Call, Header, decode_response, encode_request};
+use crate::shard::transport::ShardPeer;
+
+/// The first and the longest pause before a call is sent to another node.
+const MIN_BACKOFF: Duration = Duration::from_millis(2);
+const MAX_BACKOFF: Duration = Duration::from_millis(100);
+
+/// The error for a call that a shard has not served.
+pub(crate) fn unavailable(shard: ShardId, cause: &str) -> Error {
+    Error {
+        retry_after_ms: Some(1_000),
+        ..Error::new(
+            Code::NoLeader,
+            format!("shard {shard} is unavailable: {cause}"),
+        )
+    }
+}
+
+impl Core {
+    /// The time after which a request to the store fails.
+    pub(crate) fn shard_timeout(&self) -> Duration {
+        let node = self.inner.store.node();
+        node.map_or(Duration::ZERO, |node| node.request_timeout())
+    }
+
+    /// Sends a call to a shard, which may be this node's own.
+    ///
+    /// # Errors
+    /// The call's own error; `no_leader` if no node served it in time; `outcome_unknown` if it is not repeatable and
+    /// may have been served. A repeatable call that fails may have been served, too.
+    pub(crate) async fn call_shard<C: Call>(&self, shard: ShardId, call: &C) -> Result<C::Reply> {
+        Ok(self.call_shard_node(shard, call).await?.1)
+    }
+
+    /// Like [`Core::call_shard`], and also returns the node that served the call.
+    pub(crate) async fn call_shard_node<C: Call>(
+        &self,
+        shard: ShardId,
+        call: &C,
+    ) -> Result<(ShardPeer, C::Reply)> {
+        let deadline = self.clock().monotonic() + self.shard_timeout();
+        let mut backoff = MIN_BACKOFF;
+        loop {
+            let error = match self.try_shard(shard, call).await {
+                Ok(served) => return Ok(served),
+                Err(error) => error,
+            };
+            let may_retry = match error.code {
+                Code::NoLeader => true,
+                Code::OutcomeUnknown => call.is_repeatable(),
+                _ => false,
+            };
+            if !may_retry {
+                return Err(error);
+            }
+            if self.clock().monotonic() + backoff >= deadline || self.is_draining() {
+                return Err(unavailable(shard, &error.detail));
+            }
+            sleep(backoff).await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
+        }
+    }
+
+    /// Sends a call once, to the node of a shard that is most likely to serve it.
+    pub(crate) async fn try_shard<C: Call>(
+        &self,
+        shard: ShardId,
+        call: &C,
+    ) -> Result<(ShardPeer, C::Reply)> {
+        let peer = self.choose_node(shard, call.needs_leader())?;
+        let reply = self.call_node(&peer, call).await?;
+        Ok((peer, reply))
+    }
+
+    fn choose_node(&self, shard: ShardId, needs_leader: bool) -> Result<ShardPeer> {
+        let (node, shards) = (self.shard_node()?, &self.inner.shards);
+        let is_own = self.shard_state()?.identity.shard == shard;
+        if is_own && (!needs_leader || node.is_leader()) {
+            let (node, address) = (node.id(), String::new());
+            return Ok(ShardPeer {
+                shard,
+                node,
+                address,
+            });
+        }
+        let (target, failures) = shards.link(shard, |link| (link.target.clone(), link.failures));
+        let leader = is_own.then(|| node.leader_id());
+        if let Some(target) = target.filter(|peer| leader.is_none_or(|id| id == Some(peer.node))) {
+            return Ok(target);
+        }
+        let members = self.members_of(shard)?;
+        let chosen = match leader {
+            Some(leader) => members.into_iter().find(|peer| Some(peer.node) == leader),
+            None => members.get(failures % members.len().max(1)).cloned(),
+        };
+        let cause = match is_own {
+            true => "no leader is known",
+            false => {
+                "the catalog has no address of it; `firn shards add` with one of its nodes reattaches it"
+            }
+        };
+        let chosen = chosen.ok_or_else(|| Error::new(Code::NoLeader, cause))?;
+        shards.link(shard, |link| link.target = Some(chosen.clone()));
+        Ok(chosen)
+    }
+
+    fn members_of(&self, shard: ShardId) -> Result<Vec<ShardPeer>> {
+        let members = match self.shard_state()?.identity.shard == shard {
+            true => ShardMember::all_of(self.shard_node()?.status().membership),
+            false => (self.shard_info(shard)?).map_or_else(Vec::new, |info| info.members),
+        };
+        let peer = |member: ShardMember| ShardPeer {
+            shard,
+            node: member.node,
+            address: member.address,
+        };
+        Ok(members.into_iter().map(peer).collect())
+    }
+
+    /// Sends a call once to one node, which may be this one.
+    ///
+    /// # Errors
+    /// The call's own error; `no_leader` if it was not served; `outcome_unknown` if it may have been.
+    pub(crate) async fn call_node<C: Call>(&self, peer: &ShardPeer, call: &C) -> Result<C::Reply> {
+        let (identity, shards) = (self.shard_state()?.identity, &self.inner.shards);
+        if peer.shard == identity.shard && peer.node == self.shard_node()?.id() {
+            return self.serve_call(call.clone()).await;
+        }
+        let not_served = |cause: String| Error::new(Code::NoLeader, cause);
+        let Some((transport, _)) = shards.started.get() else {
+            return Err(not_served("this node is still starting".into()));
+        };
+        // Wait longer than the receiver, whose own timeout yields a more exact error.
+        let (request, timeout) = (encode_request(call).into(), self.shard_timeout() * 3 / 2);
+        let unknown = |cause: &dyn std::fmt::Display| {
+            let (shard, node) = (peer.shard, peer.node);
+            let detail = format!("the request to node {node} of shard {shard} failed: {cause}");
+            Error::new(Code::OutcomeUnknown, detail)
+        };
+        let (header, result) = match transport.call(identity, peer, request, timeout).await {
+            Ok(response) => match decode_response(&response) {
+                Some((header, result)) => (Some(header), result),
+                None => (None, Err(unknown(&"its response cannot be decoded"))),
+            },
+            Err(TransportError::Unreachable(cause)) => {
+                let cause = format!("node {} at {}: {cause}", peer.node, peer.address);
+                (None, Err(not_served(cause)))
+            }
+            Err(error) => (None, Err(unknown(&error))),
+        };
+        let result = result.map_err(|error| match error.code {
+            Code::ShuttingDown => not_served(format!("node {} is shutting down", peer.node)),
+            _ => error,
+        });
+        let code = result.as_ref().err().map(|error| error.code);
+        let has_failed = matches!(code, Some(Code::NoLeader | Code::OutcomeUnknown));
+        match code {
+            _ if has_failed => shards.stats.forwarded_failed.add(1),
+            Some(Code::WrongShard) => shards.stats.forwarded_refused.add(1),
+            _ => shards.stats.forwarded_ok.add(1),
+        }
+        self.update_link(peer, header, has_failed);
+        result
+    }
+
+    /// Records a shard's version, and chooses the node for the next call: the leader, or else another node.
+    fn update_link(&self, peer: &ShardPeer, header: Option<Header>, has_failed: bool) {
+        let leader = header.and_then(|header| header.leader);
+        let other_leader = leader.filter(|leader| *leader != peer.node).and_then(|id| {
+            let members = self.members_of(peer.shard).ok()?;
+            members.into_iter().find(|member| member.node == id)
+        });
+        self.inner.shards.link(peer.shard, |link| {
+            link.seen = header.map_or(link.seen, |header| header.version.max(link.seen));
+            if link.target.as_ref().is_some_and(|target| target != peer) {
+                return;
+            }
+            if other_leader.is_some() {
+                link.target = other_leader;
+            } else if has_failed || leader.is_none() {
+                (link.target, link.failures) = (None, link.failures + 1);
+            }
+        });
+    }
+
+    /// Serves a call on this node.
+    pub(crate) async fn serve_call<C: Call>(&self, call: C) -> Result<C::Reply> {
+        let node = self.shard_node()?;
+        if call.needs_leader() && !node.is_leader() {
+            let detail = format!("node {} is not the leader", node.id());
+            return Err(Error::new(Code::NoLeader, detail));
+        }
+        call.serve(self).await
+    }
+}

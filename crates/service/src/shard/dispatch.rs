@@ -1,0 +1,58 @@
+//! The receiver of calls between shards.
+
+use bytes::Bytes;
+use firn_api::code::Code;
+use firn_replica::wire::Wire;
+
+use crate::error::{Error, Result};
+use crate::service::Core;
+use crate::shard::get::GetCall;
+use crate::shard::message::{Call, Header, encode_response, split_request};
+use crate::shard::route::RangesCall;
+use crate::shard::step::StepCall;
+use crate::shard::write::WriteCall;
+
+impl Core {
+    /// Serves a call from another node of the store. `None` means that its outcome is unknown.
+    pub async fn handle_shard_call(&self, request: Bytes) -> Option<Bytes> {
+        let (kind, call) = split_request(&request).unwrap_or_default();
+        let response = match kind {
+            RangesCall::KIND => self.answer_call::<RangesCall>(call).await,
+            GetCall::KIND => self.answer_call::<GetCall>(call).await,
+            WriteCall::KIND => self.answer_call::<WriteCall>(call).await,
+            StepCall::KIND => self.answer_call::<StepCall>(call).await,
+
+            // Scans and multi-gets.
+
+            // Commands.
+
+            // The catalog and administration.
+
+            // Moves.
+            _ => self.respond::<()>(&Err(unknown_call())),
+        };
+        response.map(Bytes::from)
+    }
+
+    async fn answer_call<C: Call>(&self, call: &[u8]) -> Option<Vec<u8>> {
+        let result = match C::from_bytes(call) {
+            Some(call) => self.serve_call(call).await,
+            None => Err(unknown_call()),
+        };
+        self.respond(&result)
+    }
+
+    fn respond<R: Wire>(&self, result: &Result<R>) -> Option<Vec<u8>> {
+        let node = self.inner.store.node()?;
+        // Under the view's lock, so that the version covers any state that the call has seen.
+        let version = node.shard_view()?.snapshot.seqno();
+        let leader = node.leader_id();
+        Some(encode_response(Header { leader, version }, result))
+    }
+}
+
+fn unknown_call() -> Error {
+    let detail =
+        "a node of another shard runs a build that does not know this request; upgrade all shards";
+    Error::new(Code::Unsupported, detail)
+}

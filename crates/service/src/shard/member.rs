@@ -1,0 +1,128 @@
+//! The catalog's list of shards: one row `shard/NNNNN` for each shard that the store has ever had.
+
+use std::sync::Arc;
+
+use firn_api::code::Code;
+use firn_engine::ScanOptions;
+use firn_replica::shard::{Identity, ShardId, ShardState, ShardView, rows};
+use firn_replica::{Membership, NodeId, wire_enum, wire_struct};
+
+use crate::error::{Error, Result};
+use crate::service::Core;
+use crate::store::{Node, find_namespace, read_error};
+
+const PREFIX: &str = "shard/";
+
+/// How far a shard has joined or left. **Stored.**
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Phase {
+    /// Its number is reserved.
+    Joining,
+    /// It may receive ranges.
+    Active,
+    /// It receives no more ranges.
+    Removing,
+    /// It has retired, without ranges, intents or records.
+    Removed,
+}
+wire_enum!(Phase { 1 => Joining {}, 2 => Active {}, 3 => Removing {}, 4 => Removed {} });
+
+/// A node of a shard. **Stored.**
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ShardMember {
+    pub(crate) node: NodeId,
+    pub(crate) address: String,
+    pub(crate) http: String,
+}
+wire_struct!(ShardMember {
+    node,
+    address,
+    http
+});
+
+impl ShardMember {
+    /// The members of a cluster.
+    pub(crate) fn all_of(membership: Membership) -> Vec<Self> {
+        let member = |(node, member): (_, firn_replica::Member)| Self {
+            node,
+            address: member.address,
+            http: member.http,
+        };
+        membership.nodes.into_iter().map(member).collect()
+    }
+}
+
+/// The catalog's row for a shard. **Stored.**
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ShardInfo {
+    pub(crate) shard: ShardId,
+    pub(crate) phase: Phase,
+    /// The ID of the cluster for which the number was reserved.
+    pub(crate) cluster: String,
+    pub(crate) members: Vec<ShardMember>,
+}
+wire_struct!(ShardInfo {
+    shard,
+    phase,
+    cluster,
+    members
+});
+
+impl ShardInfo {
+    /// The key of a shard's row.
+    pub(crate) fn key(shard: ShardId) -> String {
+        format!("{PREFIX}{shard:05}")
+    }
+}
+
+/// The error for a request that needs shards.
+pub(crate) fn not_sharded() -> Error {
+    let detail = "this store is not sharded; `firn shards enable` makes a cluster the first shard";
+    Error::new(Code::Unsupported, detail)
+}
+
+impl Core {
+    /// This server's cluster node.
+    pub(crate) fn shard_node(&self) -> Result<&Arc<dyn Node>> {
+        self.inner.store.node().ok_or_else(not_sharded)
+    }
+
+    /// The state of this node's shard, as far as the node has applied the log.
+    #[inline]
+    pub(crate) fn shard_state(&self) -> Result<Arc<ShardState>> {
+        self.shard_node()?.fence().state().ok_or_else(not_sharded)
+    }
+
+    /// That state, with the data of the same log entry.
+    pub(crate) fn shard_view(&self) -> Result<ShardView> {
+        self.shard_node()?.shard_view().ok_or_else(not_sharded)
+    }
+
+    /// Which shard of which store this node belongs to, if any.
+    pub fn shard_identity(&self) -> Option<Identity> {
+        let state = self.inner.store.node()?.fence().state()?;
+        Some(state.identity)
+    }
+
+    /// All shards in this node's copy of the catalog, including removed ones, ordered by number.
+    pub(crate) fn shard_list(&self) -> Result<Vec<ShardInfo>> {
+        let db = self.engine();
+        let Some(catalog) = find_namespace(&db, rows::CATALOG_NAMESPACE)? else {
+            return Ok(Vec::new());
+        };
+        let scan = db.scan(&catalog, ScanOptions::prefix(PREFIX.as_bytes()));
+        let (mut scan, mut shards) = (scan.map_err(read_error)?, Vec::new());
+        while scan.next().map_err(read_error)? {
+            let detail = "a shard's row in the catalog cannot be decoded; verify this node's data";
+            let info = rows::decode(scan.value());
+            shards.push(info.ok_or_else(|| Error::new(Code::Corruption, detail))?);
+        }
+        Ok(shards)
+    }
+
+    /// One shard in this node's copy of the catalog.
+    pub(crate) fn shard_info(&self, shard: ShardId) -> Result<Option<ShardInfo>> {
+        let mut all = self.shard_list()?.into_iter();
+        Ok(all.find(|info| info.shard == shard))
+    }
+}

@@ -1,0 +1,87 @@
+//! The format of calls between shards.
+//!
+//! ```text
+//! request   version u8 (1) | kind u8 | the call
+//! response  version u8 (1) | leader: optional node ID | the shard's last version | result: the reply, or an error
+//! ```
+//!
+//! Fields have the [encoding](firn_replica::wire) of their types. Calls name a namespace by its name, because its ID
+//! differs between shards. A receiver answers a version or kind that it does not know with an error, without effect.
+
+use firn_engine::SeqNo;
+use firn_replica::NodeId;
+use firn_replica::transport::BoxFuture;
+use firn_replica::wire::{Reader, Wire};
+
+use crate::error::Result;
+use crate::service::Core;
+
+const VERSION: u8 = 1;
+
+/// The kinds of calls. **Never change or reuse a number.**
+pub(crate) mod kind {
+    pub(crate) const RANGES: u8 = 1;
+    pub(crate) const GET: u8 = 2;
+    pub(crate) const WRITE: u8 = 3;
+    pub(crate) const STEP: u8 = 4;
+
+    // Scans and multi-gets: 10 to 19.
+
+    // Commands: 20 to 29.
+
+    // The catalog and administration: 30 to 39.
+
+    // Moves: 40 to 49.
+}
+
+/// A request that a node of a shard serves.
+pub(crate) trait Call: Wire + Clone + Send + Sync + 'static {
+    /// One of [`kind`].
+    const KIND: u8;
+    type Reply: Wire + Send + 'static;
+
+    /// Whether the call may be sent again after an unknown outcome.
+    fn is_repeatable(&self) -> bool;
+
+    /// Whether only the leader may serve the call.
+    fn needs_leader(&self) -> bool {
+        false
+    }
+
+    /// Serves the call in the shard that it was sent to. The errors `no_leader` and `shutting_down` must mean that it
+    /// had no effect, because the sender then tries another node.
+    fn serve(self, core: &Core) -> BoxFuture<'_, Result<Self::Reply>>;
+}
+
+/// What every response says about its shard.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Header {
+    pub(crate) leader: Option<NodeId>,
+    /// At least the version of everything that the call has read or stepped.
+    pub(crate) version: SeqNo,
+}
+
+pub(crate) fn encode_request<C: Call>(call: &C) -> Vec<u8> {
+    let mut out = vec![VERSION, C::KIND];
+    call.put(&mut out);
+    out
+}
+
+/// The kind and the encoded call.
+pub(crate) fn split_request(request: &[u8]) -> Option<(u8, &[u8])> {
+    let (kind, call) = request.strip_prefix(&[VERSION])?.split_first()?;
+    Some((*kind, call))
+}
+
+pub(crate) fn encode_response<R: Wire>(header: Header, result: &Result<R>) -> Vec<u8> {
+    let mut out = vec![VERSION];
+    (header.leader, header.version).put(&mut out);
+    result.put(&mut out);
+    out
+}
+
+pub(crate) fn decode_response<R: Wire>(response: &[u8]) -> Option<(Header, Result<R>)> {
+    let mut r = Reader::new(response.strip_prefix(&[VERSION])?);
+    let (leader, version) = Wire::get(&mut r)?;
+    Some((Header { leader, version }, Wire::from_bytes(r.rest())?))
+}

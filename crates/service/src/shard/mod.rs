@@ -1,0 +1,48 @@
+//! Shards: a store of several clusters, each of which owns ranges of keys.
+//!
+//! [`firn_replica::shard`] holds a shard's replicated state and applies its steps. This module routes requests and
+//! decides which steps to propose. None of it runs unless [`Core::is_sharded`](crate::Core::is_sharded).
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | [`transport`] | the interface to the network, and the settings |
+//! | `routes` | this node's cache of which shard owns what |
+//! | [`runtime`] | this node's in-memory state and counters |
+//! | `member` | the catalog's list of shards |
+//! | `message`, `call`, `dispatch` | calls between shards: their format, the sender and the receiver |
+//! | `route` | finds the owners of keys, and retries while they move |
+//! | `part` | one shard's part of a batch, in the form that other shards understand |
+//! | `step` | proposes steps in any shard |
+//! | `resolve` | waits for intents, and resolves abandoned ones |
+//! | `commit` | two-phase commit |
+//! | `write`, `get` | writes and point reads |
+//! | `tasks` | the background tasks |
+//!
+//! # Invariants
+//!
+//! 1. **Only the owner's fence provides safety.** Routes are a cache. A request that reaches the wrong shard is refused
+//!    without effect, and is routed again.
+//! 2. **A write with an unknown outcome is never sent again,** unless its shard can recognize it.
+//! 3. **A read checks ownership and intents after its read barrier,** in the state of the same log entry as its data.
+//! 4. **Every step carries its causes:** the highest version that its author has seen of each shard.
+//! 5. **Any node may do any background work.** Leaders do it only to avoid duplicate effort.
+
+mod call;
+mod commit;
+mod dispatch;
+mod get;
+mod member;
+mod message;
+mod part;
+mod resolve;
+mod route;
+pub(crate) mod routes;
+pub mod runtime;
+mod step;
+mod tasks;
+pub mod transport;
+mod write;
+
+pub use firn_replica::shard::{Identity, ShardId, StoreId};
+pub use runtime::ShardMetrics;
+pub use transport::{ShardOptions, ShardPeer, ShardTransport};

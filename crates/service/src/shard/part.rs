@@ -1,0 +1,229 @@
+//! One shard's part of a batch, with namespaces by name, and the splitting of a batch into parts.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use firn_api::code::Code;
+use firn_engine::batch::{BatchReader, Operation};
+use firn_engine::key::{Kind, NamespaceId};
+use firn_engine::{Condition, Namespace, SeqNo, WriteBatch};
+use firn_replica::shard::operations::{append, deleted_span};
+use firn_replica::shard::types::CATALOG_SHARD;
+use firn_replica::shard::{NamespaceKind, ShardId};
+use firn_replica::wire_struct;
+
+use crate::error::{Error, Result};
+use crate::service::Core;
+use crate::store::batch::{Batch, OPERATION_BYTES};
+use crate::store::write::check_condition_count;
+
+/// An operation of a [`Part`].
+#[derive(Clone, Debug)]
+pub(crate) struct PartOperation {
+    /// An index into [`Part::namespaces`].
+    namespace: u32,
+    /// The stored number of its [`Kind`].
+    kind: u16,
+    key: Bytes,
+    /// As in the engine's batch: it begins with the expiry time, if there is one.
+    value: Bytes,
+    /// Set if the expiry was given as a time to live, which counts from the owner's clock.
+    ttl_ms: Option<u64>,
+}
+wire_struct!(PartOperation {
+    namespace,
+    kind,
+    key,
+    value,
+    ttl_ms
+});
+
+#[derive(Clone, Debug)]
+struct PartCondition {
+    namespace: u32,
+    key: Bytes,
+    condition: Condition,
+}
+wire_struct!(PartCondition {
+    namespace,
+    key,
+    condition
+});
+
+/// Conditions and writes that any shard can turn into a batch. Their permissions have been checked.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Part {
+    namespaces: Vec<String>,
+    conditions: Vec<PartCondition>,
+    operations: Vec<PartOperation>,
+}
+wire_struct!(Part {
+    namespaces,
+    conditions,
+    operations
+});
+
+impl Part {
+    fn index_of(&mut self, namespace: &str) -> u32 {
+        let known = self.namespaces.iter().rposition(|name| name == namespace);
+        known.unwrap_or_else(|| {
+            self.namespaces.push(namespace.to_owned());
+            self.namespaces.len() - 1
+        }) as u32
+    }
+
+    /// Adds a condition.
+    pub(crate) fn require(&mut self, namespace: &str, key: &[u8], condition: Condition) {
+        let (namespace, key) = (self.index_of(namespace), Bytes::copy_from_slice(key));
+        self.conditions.push(PartCondition {
+            namespace,
+            key,
+            condition,
+        });
+    }
+
+    /// Adds an operation. `value` has the encoding that `kind` has in the engine's batch.
+    pub(crate) fn push(
+        &mut self,
+        namespace: &str,
+        kind: Kind,
+        (key, value): (&[u8], &[u8]),
+        ttl_ms: Option<u64>,
+    ) {
+        let namespace = self.index_of(namespace);
+        self.operations.push(PartOperation {
+            namespace,
+            kind: kind as u16,
+            key: Bytes::copy_from_slice(key),
+            value: Bytes::copy_from_slice(value),
+            ttl_ms,
+        });
+    }
+
+    /// The approximate size in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        let size = |op: &PartOperation| op.key.len() + op.value.len() + OPERATION_BYTES;
+        self.operations.iter().map(size).sum()
+    }
+}
+
+/// A part of a split batch, with the indexes that its conditions and operations have in the batch.
+#[derive(Debug, Default)]
+pub(crate) struct Share {
+    pub(crate) part: Part,
+    conditions: Vec<u32>,
+    pub(crate) operations: Vec<usize>,
+}
+
+impl Share {
+    /// Makes an error of this part refer to the whole batch.
+    pub(crate) fn explain(&self, error: Error) -> Error {
+        let in_batch = |index: u32| self.conditions.get(index as usize).copied();
+        match error.code {
+            Code::ConditionFailed => Error {
+                index: error.index.and_then(in_batch),
+                ..error
+            },
+            _ => error,
+        }
+    }
+}
+
+/// A reader of a batch's operations.
+pub(crate) fn reader(batch: &mut Batch) -> Result<BatchReader<'_>> {
+    let reader = BatchReader::new(batch.0.seal(SeqNo::ZERO));
+    reader.map_err(|detail| Error::new(Code::Internal, detail))
+}
+
+impl Core {
+    /// Splits a batch by the presumed owners of its keys. A range delete is cut where the owner changes.
+    ///
+    /// # Errors
+    /// `wrong_shard` if a key has no known owner; a namespace was dropped.
+    pub(crate) fn split(&self, batch: &mut Batch) -> Result<BTreeMap<ShardId, Share>> {
+        let (state, all) = (self.shard_state()?, self.engine().namespaces());
+        let namespace_of = |id: NamespaceId| {
+            let found = all.iter().find(|namespace| namespace.id() == id);
+            found.ok_or_else(|| Error::new(Code::NamespaceNotFound, "the namespace was dropped"))
+        };
+        let owner_of = |namespace: &Namespace, key: &[u8]| match state.kind_of(namespace.id()) {
+            NamespaceKind::User => self.owner_of(&state, namespace, key),
+            NamespaceKind::Catalog => Ok(CATALOG_SHARD),
+            NamespaceKind::Local | NamespaceKind::State => Ok(state.identity.shard),
+        };
+        let mut shares = BTreeMap::<ShardId, Share>::new();
+        for (index, required) in (0..).zip(batch.conditions()) {
+            let (namespace, key) = (namespace_of(required.namespace)?, &required.key);
+            let share = shares.entry(owner_of(namespace, key)?).or_default();
+            share
+                .part
+                .require(namespace.name(), key, required.condition);
+            share.conditions.push(index);
+        }
+        let mut ttls = batch
+            .0
+            .lifetimes()
+            .collect::<Vec<_>>()
+            .into_iter()
+            .peekable();
+        let begin = batch.0.seal(SeqNo::ZERO).as_ptr().addr();
+        for (index, operation) in reader(batch)?.operations().flatten().enumerate() {
+            let namespace = namespace_of(operation.namespace)?;
+            let position = operation.value.as_ptr().addr().wrapping_sub(begin);
+            let ttl = ttls.next_if(|ttl| operation.kind.is_expiring() && ttl.position == position);
+            let mut add = |shard, entry: (&[u8], &[u8])| {
+                let share: &mut Share = shares.entry(shard).or_default();
+                let ttl_ms = ttl.map(|ttl| ttl.ms);
+                (share.part).push(namespace.name(), operation.kind, entry, ttl_ms);
+                share.operations.push(index);
+            };
+            match deleted_span(&operation) {
+                Some(span) if state.kind_of(namespace.id()) == NamespaceKind::User => {
+                    for (part, shard) in self.owners_of(&state, namespace, &span)?.spans() {
+                        let end = part.end.as_deref().unwrap_or(operation.value);
+                        add(*shard, (&part.start, end));
+                    }
+                }
+                _ => add(
+                    owner_of(namespace, operation.key)?,
+                    (operation.key, operation.value),
+                ),
+            }
+        }
+        Ok(shares)
+    }
+
+    /// Turns a part into a batch of this shard.
+    ///
+    /// # Errors
+    /// A namespace does not exist here; the part is malformed or exceeds a limit.
+    pub(crate) async fn batch_of(&self, part: &Part) -> Result<Batch> {
+        let mut ids = Vec::with_capacity(part.namespaces.len());
+        for name in &part.namespaces {
+            ids.push(self.inner.store.namespace_to_write(name).await?.id());
+        }
+        let malformed = || Error::invalid("another shard sent a malformed batch");
+        let id_of = |index: u32| ids.get(index as usize).copied().ok_or_else(malformed);
+        let mut batch = WriteBatch::with_capacity(part.bytes());
+        for required in &part.conditions {
+            batch.require(
+                id_of(required.namespace)?,
+                &required.key,
+                required.condition,
+            )?;
+        }
+        for operation in &part.operations {
+            let kind = u8::try_from(operation.kind).ok().and_then(Kind::from_u8);
+            let local = Operation {
+                kind: kind.ok_or_else(malformed)?,
+                namespace: id_of(operation.namespace)?,
+                key: &operation.key,
+                value: &operation.value,
+            };
+            append(&mut batch, local, operation.ttl_ms)?;
+        }
+        let batch = Batch(batch);
+        check_condition_count(&batch)?;
+        Ok(batch)
+    }
+}

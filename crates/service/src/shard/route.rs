@@ -1,0 +1,215 @@
+//! Finds the owners of keys: first in the own shard's state, then in the cached routes.
+//!
+//! A request that finds no owner, or that a shard refuses, asks all shards for their ranges and tries again
+//! ([`Retry`]). The routes are also refreshed once a second.
+
+use std::time::Duration;
+
+use firn_api::code::Code;
+use firn_engine::Namespace;
+use firn_replica::shard::{NamespaceKind, ShardId, ShardState, Span, SpanMap};
+use firn_replica::transport::BoxFuture;
+use firn_replica::wire_struct;
+use tokio::time::timeout;
+
+use crate::error::{Error, Result};
+use crate::service::Core;
+use crate::shard::call::unavailable;
+use crate::shard::member::Phase;
+use crate::shard::message::{Call, kind};
+use crate::shard::routes::OwnedSpans;
+
+/// The first and the longest wait for new routes.
+const MIN_PAUSE: Duration = Duration::from_millis(1);
+const MAX_PAUSE: Duration = Duration::from_millis(32);
+
+/// Asks a shard which ranges it owns, without a read barrier.
+#[derive(Clone, Debug)]
+pub(crate) struct RangesCall {}
+wire_struct!(RangesCall {});
+
+#[derive(Debug)]
+pub(crate) struct RangesReply {
+    owned: OwnedSpans,
+    catalog_version: u64,
+    has_leader: bool,
+}
+wire_struct!(RangesReply {
+    owned,
+    catalog_version,
+    has_leader
+});
+
+impl Call for RangesCall {
+    const KIND: u8 = kind::RANGES;
+    type Reply = RangesReply;
+
+    fn is_repeatable(&self) -> bool {
+        true
+    }
+
+    fn serve(self, core: &Core) -> BoxFuture<'_, Result<RangesReply>> {
+        Box::pin(async move {
+            let view = core.shard_view()?;
+            Ok(RangesReply {
+                owned: owned_spans(&view.state, &view.db.namespaces()),
+                catalog_version: view.state.catalog.number,
+                has_leader: core.shard_node()?.leader_id().is_some(),
+            })
+        })
+    }
+}
+
+/// The spans that a shard owns in the users' namespaces among `namespaces`.
+pub(crate) fn owned_spans(state: &ShardState, namespaces: &[Namespace]) -> OwnedSpans {
+    let of_users = namespaces
+        .iter()
+        .filter(|namespace| NamespaceKind::of(namespace.name()) == NamespaceKind::User);
+    let owned = of_users.filter_map(|namespace| {
+        let ranges = state.ranges(namespace.id());
+        let spans = ranges.spans().iter().map(|(span, _)| span.clone());
+        (!ranges.is_empty()).then(|| (namespace.name().to_owned(), spans.collect()))
+    });
+    owned.collect()
+}
+
+/// The tries of one request whose keys may be moving.
+#[derive(Debug)]
+pub(crate) struct Retry {
+    /// The monotonic time at which the request fails.
+    pub(crate) deadline: Duration,
+    pause: Duration,
+}
+
+impl Retry {
+    pub(crate) fn new(core: &Core) -> Self {
+        Self {
+            deadline: core.clock().monotonic() + core.shard_timeout(),
+            pause: MIN_PAUSE,
+        }
+    }
+
+    /// Waits until a request that failed with `wrong_shard` is worth another try.
+    ///
+    /// # Errors
+    /// Any other error is returned as it is, and this one once the request has timed out.
+    pub(crate) async fn reroute(&mut self, core: &Core, error: Error) -> Result<()> {
+        if error.code != Code::WrongShard {
+            return Err(error);
+        }
+        if core.clock().monotonic() >= self.deadline || core.is_draining() {
+            let cause = "it does not answer or has no leader, and no other shard owns the key";
+            let shard = core.unreachable_shards().first().copied();
+            return Err(shard.map_or(error, |shard| unavailable(shard, cause)));
+        }
+        let changed = core.inner.shards.routes_changed.notified();
+        core.refresh_routes();
+        let _ = timeout(self.pause, changed).await;
+        self.pause = (self.pause * 2).min(MAX_PAUSE);
+        Ok(())
+    }
+}
+
+impl Core {
+    /// The presumed owner of a key of a user's namespace.
+    ///
+    /// # Errors
+    /// `wrong_shard` if none is known.
+    #[inline]
+    pub(crate) fn owner_of(
+        &self,
+        state: &ShardState,
+        namespace: &Namespace,
+        key: &[u8],
+    ) -> Result<ShardId> {
+        if state.owns(namespace.id(), key) {
+            return Ok(state.identity.shard);
+        }
+        let routes = self.inner.shards.routes.read();
+        let owner = routes.of(namespace.name()).and_then(|map| map.get(key));
+        owner.ok_or_else(Error::wrong_shard)
+    }
+
+    /// The presumed owners of all keys of a span, in key order.
+    ///
+    /// # Errors
+    /// `wrong_shard` if a key has no known owner.
+    pub(crate) fn owners_of(
+        &self,
+        state: &ShardState,
+        namespace: &Namespace,
+        span: &Span,
+    ) -> Result<SpanMap<ShardId>> {
+        let mut owners = SpanMap::default();
+        if let Some(routes) = self.inner.shards.routes.read().of(namespace.name()) {
+            for (part, shard) in routes.within(span) {
+                owners.insert(part, shard);
+            }
+        }
+        for (part, _) in state.ranges(namespace.id()).within(span) {
+            owners.insert(part, state.identity.shard);
+        }
+        match owners.covers(span) {
+            true => Ok(owners),
+            false => Err(Error::wrong_shard()),
+        }
+    }
+
+    /// The shards of the store besides this node's, as far as they may own keys.
+    pub(crate) fn other_shards(&self) -> Result<Vec<ShardId>> {
+        let own = self.shard_state()?.identity.shard;
+        let all = self.shard_list()?.into_iter();
+        let others = all.filter(|info| info.shard != own && info.phase != Phase::Removed);
+        Ok(others.map(|info| info.shard).collect())
+    }
+
+    fn unreachable_shards(&self) -> Vec<ShardId> {
+        let mut shards = self.other_shards().unwrap_or_default();
+        shards.retain(|shard| !self.inner.shards.link(*shard, |link| link.is_reachable));
+        shards
+    }
+
+    /// Asks each other shard for its ranges in the background, unless it is being asked.
+    pub(crate) fn refresh_routes(&self) {
+        // The catalog cannot be read while a snapshot replaces the database. The next refresh catches up.
+        let Ok(others) = self.other_shards() else {
+            return;
+        };
+        let shards = &self.inner.shards;
+        let known: Vec<ShardId> = shards.links.lock().keys().copied().collect();
+        for removed in known.into_iter().filter(|shard| !others.contains(shard)) {
+            shards.routes.write().learn(removed, OwnedSpans::new());
+        }
+        for shard in others {
+            if !shards.link(shard, |link| {
+                std::mem::replace(&mut link.is_refreshing, true)
+            }) {
+                let core = self.clone();
+                tokio::spawn(async move { core.refresh_route(shard).await });
+            }
+        }
+    }
+
+    async fn refresh_route(&self, shard: ShardId) {
+        let shards = &self.inner.shards;
+        let mut answer = self.try_shard(shard, &RangesCall {}).await;
+        // One node that is down does not make its shard unreachable.
+        for _ in 0..2 {
+            if !answer.as_ref().is_ok_and(|(_, reply)| reply.has_leader) {
+                answer = self.try_shard(shard, &RangesCall {}).await.or(answer);
+            }
+        }
+        let reply = answer.ok().map(|(_, reply)| reply);
+        let (is_reachable, version) = (reply.as_ref()).map_or((false, 0), |reply| {
+            (reply.has_leader, reply.catalog_version)
+        });
+        let is_changed = reply.is_some_and(|reply| shards.routes.write().learn(shard, reply.owned));
+        shards.link(shard, |link| {
+            (link.is_refreshing, link.is_reachable) = (false, is_reachable);
+            link.catalog_version = link.catalog_version.max(version);
+        });
+        if is_changed {
+            shards.routes_changed.notify_waiters();
+        }
+    }
+}

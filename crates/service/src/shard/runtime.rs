@@ -1,0 +1,115 @@
+//! The in-memory state of a node of a sharded store. A restart loses it, and nothing depends on that.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use firn_engine::SeqNo;
+use firn_replica::shard::{ShardId, TxnId};
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::Notify;
+
+use crate::shard::routes::Routes;
+use crate::shard::transport::{ShardOptions, ShardPeer, ShardTransport};
+
+/// What this node knows about a shard from its replies.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Link {
+    /// The node that gets the next call: the leader if it is known.
+    pub(crate) target: Option<ShardPeer>,
+    /// Counts failed calls, so that the next one tries another node.
+    pub(crate) failures: usize,
+    /// The highest version that the shard has reported.
+    pub(crate) seen: SeqNo,
+    /// Whether the last request for its ranges was answered by a node that knew a leader.
+    pub(crate) is_reachable: bool,
+    /// Whether such a request is in flight.
+    pub(crate) is_refreshing: bool,
+    /// The version of its catalog, as of the last such request.
+    pub(crate) catalog_version: u64,
+}
+
+/// A counter or a gauge.
+#[derive(Debug, Default)]
+pub(crate) struct Count(AtomicU64);
+
+impl Count {
+    pub(crate) fn add(&self, amount: u64) {
+        self.0.fetch_add(amount, Ordering::Relaxed);
+    }
+
+    pub(crate) fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+/// The counters behind [`ShardMetrics`].
+#[derive(Debug, Default)]
+pub(crate) struct Stats {
+    pub(crate) forwarded_ok: Count,
+    pub(crate) forwarded_refused: Count,
+    pub(crate) forwarded_failed: Count,
+    pub(crate) commits: Count,
+    pub(crate) aborts: Count,
+    pub(crate) unknown_commits: Count,
+    pub(crate) marks: Count,
+    pub(crate) mark_hold_micros: Count,
+    pub(crate) move_bytes: Count,
+    pub(crate) moved_pieces: Count,
+    pub(crate) move_frozen_micros: Count,
+    /// Counts the tries of writes that keep meeting this shard's moving pieces. The mover pauses for them.
+    pub(crate) starved_writes: Count,
+}
+
+/// The state of sharding in this process.
+#[derive(Debug, Default)]
+pub(crate) struct Shards {
+    /// Set by `Core::start_shards`.
+    pub(crate) started: OnceLock<(Arc<dyn ShardTransport>, ShardOptions)>,
+    pub(crate) links: Mutex<BTreeMap<ShardId, Link>>,
+    pub(crate) routes: RwLock<Routes>,
+    pub(crate) routes_changed: Notify,
+    /// Committed transactions of this coordinator that have no intents left, and whose records are still there.
+    pub(crate) finished: Mutex<Vec<TxnId>>,
+    /// The transactions that a task of this node is resolving.
+    pub(crate) resolving: Mutex<BTreeSet<TxnId>>,
+    pub(crate) stats: Stats,
+}
+
+impl Shards {
+    /// Reads or changes what is known about a shard.
+    pub(crate) fn link<T>(&self, shard: ShardId, with: impl FnOnce(&mut Link) -> T) -> T {
+        with(self.links.lock().entry(shard).or_default())
+    }
+}
+
+/// The metrics of a node of a sharded store. Counters count from the start of the process.
+#[derive(Clone, Debug, Default)]
+pub struct ShardMetrics {
+    /// This node's shard.
+    pub shard: ShardId,
+    /// The number of ranges that it owns.
+    pub ranges: u64,
+    /// Whether each other shard answers and has a leader.
+    pub reachable: Vec<(ShardId, bool)>,
+    /// Calls to other nodes, by result: `ok`, `wrong_shard` or `failed`.
+    pub forwarded: [(&'static str, u64); 3],
+    /// Tries of writes over several shards that this node coordinated: `committed`, `aborted` or `unknown`.
+    pub cross_shard_writes: [(&'static str, u64); 3],
+    /// The age of the shard's oldest intent, in seconds. 0 if it has none.
+    pub intent_oldest_seconds: f64,
+    /// How often this node held writes for a scan.
+    pub marks: u64,
+    /// The total duration of those holds, in seconds.
+    pub mark_hold_seconds: f64,
+    /// The bytes that this node has moved to other shards.
+    pub move_bytes: u64,
+    /// The number of pieces that it has moved.
+    pub moved_pieces: u64,
+    /// How long those pieces were frozen in total, in seconds.
+    pub move_frozen_seconds: f64,
+    /// The number of jobs in the catalog that are not finished.
+    pub unfinished_jobs: u64,
+    /// How many versions this shard's copy of the catalog is behind.
+    pub catalog_lag_versions: u64,
+}

@@ -1,0 +1,144 @@
+//! Proposes steps, in this node's shard or in another.
+
+use std::sync::Arc;
+
+use firn_api::code::Code;
+use firn_replica::shard::{Blocker, Causes, ShardId, Step};
+use firn_replica::transport::BoxFuture;
+use firn_replica::{Outcome, Write, wire_struct};
+
+use crate::error::{Error, Result};
+use crate::service::Core;
+use crate::shard::message::{Call, kind};
+use crate::shard::part::Part;
+use crate::store::batch::Batch;
+
+/// Proposes a step. A step that names a namespace by its ID can be sent only to the sender's own shard.
+#[derive(Clone, Debug)]
+pub(crate) struct StepCall {
+    pub(crate) step: Step,
+    pub(crate) causes: Causes,
+    pub(crate) part: Part,
+    /// Whether a `Prepare` waits for the locks on its keys.
+    pub(crate) waits_for_locks: bool,
+}
+wire_struct!(StepCall {
+    step,
+    causes,
+    part,
+    waits_for_locks
+});
+
+impl Call for StepCall {
+    const KIND: u8 = kind::STEP;
+    type Reply = Outcome;
+
+    fn is_repeatable(&self) -> bool {
+        self.step.is_repeatable()
+    }
+
+    /// The leader's mover must learn of the writes that wait for it.
+    fn needs_leader(&self) -> bool {
+        self.waits_for_locks
+    }
+
+    fn serve(self, core: &Core) -> BoxFuture<'_, Result<Outcome>> {
+        Box::pin(async move {
+            let mut batch = core.batch_of(&self.part).await?;
+            if !matches!(self.step, Step::Prepare { .. } | Step::Commit { .. }) {
+                return core
+                    .propose_step(&self.step, &self.causes, &mut batch)
+                    .await;
+            }
+            let deadline = core.clock().monotonic() + core.shard_timeout() / 2;
+            loop {
+                if self.waits_for_locks && core.shard_state()?.outgoing.is_some() {
+                    core.inner.shards.stats.starved_writes.add(1);
+                }
+                match core.blocker_of(&mut batch)? {
+                    // A follower's state may lack a range that its shard has just accepted.
+                    None | Some(Blocker::WrongShard) => {}
+                    Some(lock) if self.waits_for_locks => {
+                        core.wait_for_unlock(&lock, deadline).await?;
+                        continue;
+                    }
+                    Some(_) => return Ok(Outcome::Locked),
+                }
+                core.executor().reservations.admit(&mut batch, None).await;
+                let proposed = core.propose_step(&self.step, &self.causes, &mut batch);
+                match proposed.await? {
+                    Outcome::Locked if self.waits_for_locks => {}
+                    outcome => return Ok(outcome),
+                }
+                if core.clock().monotonic() >= deadline {
+                    return Ok(Outcome::Locked);
+                }
+            }
+        })
+    }
+}
+
+impl Core {
+    /// The highest version that this node has seen of each shard.
+    pub(crate) fn causes(&self) -> Causes {
+        let links = self.inner.shards.links.lock();
+        let seen = links.iter().filter(|(_, link)| link.seen.0 > 0);
+        let mut causes: Causes = seen.map(|(shard, link)| (*shard, link.seen)).collect();
+        drop(links);
+        if let Ok(view) = self.shard_view() {
+            let own = causes.entry(view.state.identity.shard).or_default();
+            *own = view.snapshot.seqno().max(*own);
+        }
+        causes
+    }
+
+    /// Proposes a step without a batch in any shard.
+    ///
+    /// # Errors
+    /// As [`Core::call_shard`].
+    pub(crate) async fn step(&self, shard: ShardId, step: Step) -> Result<Outcome> {
+        self.step_with(shard, step, Part::default()).await
+    }
+
+    /// Like [`Core::step`], with conditions and writes.
+    pub(crate) async fn step_with(
+        &self,
+        shard: ShardId,
+        step: Step,
+        part: Part,
+    ) -> Result<Outcome> {
+        let call = StepCall {
+            step,
+            causes: self.causes(),
+            part,
+            waits_for_locks: false,
+        };
+        self.call_shard(shard, &call).await
+    }
+
+    /// Proposes a step once in this node's cluster, and waits until this node has applied it.
+    ///
+    /// # Errors
+    /// The code says whether the step may have been applied.
+    pub(crate) async fn propose_step(
+        &self,
+        step: &Step,
+        causes: &Causes,
+        batch: &mut Batch,
+    ) -> Result<Outcome> {
+        let node = Arc::clone(self.shard_node()?);
+        let written = node
+            .propose(Write::step(step, causes, &mut batch.0))
+            .await?;
+        // Otherwise this node would report a version from before the step, and later steps would lack a cause.
+        match node.wait_applied(written.id.index).await {
+            Ok(()) => Ok(written.outcome),
+            Err(error) => Err(Error::new(Code::OutcomeUnknown, error.to_string())),
+        }
+    }
+
+    /// Why the fence would refuse a batch, judging by this node's state.
+    pub(crate) fn blocker_of(&self, batch: &mut Batch) -> Result<Option<Blocker>> {
+        Ok(self.shard_state()?.check_batch(&mut batch.0).err())
+    }
+}

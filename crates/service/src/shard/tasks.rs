@@ -1,0 +1,131 @@
+//! Starts the background tasks of a shard's node, and reports its metrics.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use firn_api::code::Code;
+use firn_replica::shard::types::CATALOG_SHARD;
+use firn_replica::task_report::TaskEvent;
+use firn_replica::transport::BoxFuture;
+use tokio::time::sleep;
+
+use crate::error::Result;
+use crate::service::Core;
+use crate::shard::route::owned_spans;
+use crate::shard::runtime::ShardMetrics;
+use crate::shard::transport::{ShardOptions, ShardTransport};
+
+/// A task that runs on every node of a sharded store, with a pause between its runs.
+struct Task {
+    name: &'static str,
+    pause: Duration,
+    run: for<'a> fn(&'a Core) -> BoxFuture<'a, Result<()>>,
+}
+
+const TASKS: &[Task] = &[
+    Task {
+        name: "shard_routes",
+        pause: Duration::from_secs(1),
+        run: |core| {
+            core.refresh_routes();
+            Box::pin(std::future::ready(Ok(())))
+        },
+    },
+    Task {
+        name: "shard_transactions",
+        pause: Duration::from_secs(1),
+        run: |core| Box::pin(core.clean_up_transactions()),
+    },
+    // Scans.
+
+    // The catalog.
+
+    // Moves.
+];
+
+const TASK_NAMES: [&str; TASKS.len()] = {
+    let (mut names, mut at) = ([""; TASKS.len()], 0);
+    while at < TASKS.len() {
+        names[at] = TASKS[at].name;
+        at += 1;
+    }
+    names
+};
+
+impl Core {
+    /// The names of the background tasks of shards. They report only once the store is sharded.
+    pub const SHARD_TASKS: &[&str] = &TASK_NAMES;
+
+    /// Prepares a cluster node for being part of a sharded store, now or later. Its tasks run on the current runtime
+    /// until the server shuts down. Only the first call has an effect.
+    pub fn start_shards(&self, transport: Arc<dyn ShardTransport>, options: ShardOptions) {
+        if !self.is_node() || self.inner.shards.started.set((transport, options)).is_err() {
+            return;
+        }
+        for task in TASKS {
+            let core = self.clone();
+            tokio::spawn(self.tasks().supervise(task.name, async move {
+                tokio::select! {
+                    biased;
+                    () = core.draining() => {}
+                    _ = core.repeat(task) => {}
+                }
+            }));
+        }
+    }
+
+    async fn repeat(&self, task: &Task) -> Result<()> {
+        let fence = self.shard_node()?.fence();
+        loop {
+            let changed = fence.changed();
+            if !fence.is_sharded() {
+                changed.await;
+                continue;
+            }
+            self.tasks().report(task.name, TaskEvent::Started);
+            match (task.run)(self).await {
+                // Other metrics report a shard without a leader.
+                Err(error) if matches!(error.code, Code::NoLeader | Code::OutcomeUnknown) => {
+                    tracing::debug!(task = task.name, %error, "a shard's task waits for a leader");
+                }
+                result => self.tasks().record(task.name, &result),
+            }
+            sleep(task.pause).await;
+        }
+    }
+
+    /// The metrics of sharding. `None` if the store is not sharded.
+    pub fn shard_metrics(&self) -> Option<ShardMetrics> {
+        let (view, shards) = (self.shard_view().ok()?, &self.inner.shards);
+        let (state, stats) = (&view.state, &shards.stats);
+        let owned = owned_spans(state, &view.db.namespaces());
+        let is_reachable = |shard| (shard, shards.link(shard, |link| link.is_reachable));
+        let others = self.other_shards().unwrap_or_default();
+        let oldest_ms = state.intents.values().map(|intent| intent.since_ms).min();
+        let age_ms = oldest_ms.map_or(0, |since_ms| self.time_ms().saturating_sub(since_ms));
+        let newest_catalog = shards.link(CATALOG_SHARD, |link| link.catalog_version);
+        Some(ShardMetrics {
+            shard: state.identity.shard,
+            ranges: owned.values().map(|spans| spans.len() as u64).sum(),
+            reachable: others.into_iter().map(is_reachable).collect(),
+            forwarded: [
+                ("ok", stats.forwarded_ok.get()),
+                ("wrong_shard", stats.forwarded_refused.get()),
+                ("failed", stats.forwarded_failed.get()),
+            ],
+            cross_shard_writes: [
+                ("committed", stats.commits.get()),
+                ("aborted", stats.aborts.get()),
+                ("unknown", stats.unknown_commits.get()),
+            ],
+            intent_oldest_seconds: age_ms as f64 / 1e3,
+            marks: stats.marks.get(),
+            mark_hold_seconds: stats.mark_hold_micros.get() as f64 / 1e6,
+            move_bytes: stats.move_bytes.get(),
+            moved_pieces: stats.moved_pieces.get(),
+            move_frozen_seconds: stats.move_frozen_micros.get() as f64 / 1e6,
+            unfinished_jobs: 0,
+            catalog_lag_versions: newest_catalog.saturating_sub(state.catalog.number),
+        })
+    }
+}

@@ -1,0 +1,185 @@
+//! Writes a batch to the shards that own its keys: as one log entry if that is one shard, and otherwise by two-phase
+//! commit. A try that a fence refuses has written nothing, and is repeated with newer routes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use firn_api::code::Code;
+use firn_engine::{Commit, Durability, SeqNo};
+use firn_replica::planted::{self, Bug};
+use firn_replica::shard::{Blocker, ShardId};
+use firn_replica::transport::BoxFuture;
+use firn_replica::wire_struct;
+use tokio::sync::oneshot;
+use tokio::time::sleep;
+
+use crate::data::write::Versions;
+use crate::error::{Error, Result, unacknowledged};
+use crate::service::{Core, INLINE_WRITE_BYTES};
+use crate::shard::commit::{Commits, FIRST_ORDERED_TRY};
+use crate::shard::message::{Call, kind};
+use crate::shard::part::{Part, Share};
+use crate::shard::route::Retry;
+use crate::store::batch::Batch;
+use crate::store::ticket::{Ticket, WriteOutcome};
+
+/// The longest random pause after a conflict between transactions, in microseconds.
+const MAX_CONFLICT_PAUSE_MICROS: u64 = 10_000;
+
+/// Writes a batch whose keys are all in the receiver's shard.
+#[derive(Clone, Debug)]
+pub(crate) struct WriteCall {
+    pub(crate) part: Part,
+}
+wire_struct!(WriteCall { part });
+
+impl Call for WriteCall {
+    const KIND: u8 = kind::WRITE;
+    type Reply = Commit;
+
+    fn is_repeatable(&self) -> bool {
+        false
+    }
+
+    fn serve(self, core: &Core) -> BoxFuture<'_, Result<Commit>> {
+        Box::pin(async move {
+            let mut batch = Some(core.batch_of(&self.part).await?);
+            let deadline = core.clock().monotonic() + core.shard_timeout() / 2;
+            core.write_owned(&mut batch, deadline).await
+        })
+    }
+}
+
+impl Core {
+    /// Starts [`Core::write_to_shards`] in the background. The ticket's versions are meaningful only if one shard
+    /// writes the batch.
+    pub(crate) fn submit_to_shards(&self, batch: Batch) -> Ticket {
+        let ((sender, receiver), core) = (oneshot::channel(), self.clone());
+        tokio::spawn(async move {
+            let (first, last) = (SeqNo::ZERO, SeqNo::ZERO);
+            let outcome = core
+                .write_to_shards(batch)
+                .await
+                .map(|versions| WriteOutcome {
+                    index: 0,
+                    commit: Ok(match versions {
+                        Versions::Consecutive(commit) => commit,
+                        Versions::ByOperation(_) => Commit { first, last },
+                    }),
+                });
+            // The receiver is gone if the connection has closed.
+            let _ = sender.send(outcome);
+        });
+        Ticket::Node(receiver)
+    }
+
+    /// Writes a batch atomically, whichever shards own its keys.
+    ///
+    /// # Errors
+    /// As [`Service::batch`](crate::Service::batch), with the index of a failed condition among the batch's conditions.
+    pub(crate) async fn write_to_shards(&self, batch: Batch) -> Result<Versions> {
+        let (mut batch, mut retry) = (Some(batch), Retry::new(self));
+        let mut try_number = 0;
+        loop {
+            let error = match self.try_write(&mut batch, &retry, try_number).await {
+                Err(error) if error.is_fenced() => error,
+                written => return written,
+            };
+            if planted::is(Bug::OvertakingWrite)
+                && let Some(batch) = batch.take_if(|batch| batch.conditions().is_empty())
+            {
+                self.write_later(batch);
+                return Ok(Versions::ByOperation(Vec::new()));
+            }
+            try_number += 1;
+            if error.code == Code::WrongShard {
+                retry.reroute(self, error).await?;
+            } else if self.clock().monotonic() >= retry.deadline || self.is_draining() {
+                return Err(error);
+            } else if try_number < FIRST_ORDERED_TRY {
+                sleep(Duration::from_micros(
+                    self.random() % MAX_CONFLICT_PAUSE_MICROS,
+                ))
+                .await;
+            }
+        }
+    }
+
+    /// Only a planted bug does this.
+    fn write_later(&self, batch: Batch) {
+        let core = self.clone();
+        tokio::spawn(async move {
+            sleep(Duration::from_millis(30)).await;
+            core.submit_to_shards(batch)
+        });
+    }
+
+    async fn try_write(
+        &self,
+        slot: &mut Option<Batch>,
+        retry: &Retry,
+        try_number: u32,
+    ) -> Result<Versions> {
+        let batch = slot.as_mut().ok_or_else(|| self.pool().lost_job())?;
+        if !matches!(self.blocker_of(batch)?, Some(Blocker::WrongShard)) {
+            let written = self.write_owned(slot, retry.deadline).await;
+            return written.map(Versions::Consecutive);
+        }
+        let (operations, mut shares) = (batch.len(), self.split(batch)?);
+        if shares.len() == 1
+            && let Some((shard, mut share)) = shares.pop_first()
+        {
+            let part = std::mem::take(&mut share.part);
+            let written = self.call_shard(shard, &WriteCall { part }).await;
+            let commit = written.map_err(|error| share.explain(error))?;
+            return Ok(match share.operations.len() == operations {
+                true => Versions::Consecutive(commit),
+                false => versions_of(
+                    operations,
+                    &[(shard, share)].into(),
+                    &[(shard, commit)].into(),
+                ),
+            });
+        }
+        let core = self.clone();
+        let committed = tokio::spawn(async move {
+            let commits = core.commit_shares(&shares, try_number).await?;
+            Ok(versions_of(operations, &shares, &commits))
+        });
+        committed.await.map_err(|_| unacknowledged(None))?
+    }
+
+    /// Writes a batch in this shard, and waits for the locks on its keys until the monotonic time `deadline`.
+    async fn write_owned(&self, slot: &mut Option<Batch>, deadline: Duration) -> Result<Commit> {
+        loop {
+            let batch = slot.as_mut().ok_or_else(|| self.pool().lost_job())?;
+            let is_large = batch.encoded_len() > INLINE_WRITE_BYTES;
+            // A follower's state may lack a range that its shard has just accepted, so let the fence decide on that.
+            match self.blocker_of(batch)? {
+                None | Some(Blocker::WrongShard) => {}
+                Some(lock) => {
+                    self.wait_for_unlock(&lock, deadline).await?;
+                    continue;
+                }
+            }
+            match self.write_here(slot, Durability::Sync, is_large).await {
+                Err(Error {
+                    code: Code::KeyLocked,
+                    ..
+                }) if self.clock().monotonic() < deadline => {}
+                written => return written,
+            }
+        }
+    }
+}
+
+/// The version of each operation of a split batch. A range delete has that of its part in the lowest shard.
+fn versions_of(count: usize, shares: &BTreeMap<ShardId, Share>, commits: &Commits) -> Versions {
+    let mut versions = vec![None; count];
+    for (shard, commit) in commits {
+        for (version, &index) in (commit.first.0..).zip(&shares[shard].operations) {
+            versions[index].get_or_insert(version);
+        }
+    }
+    Versions::ByOperation(versions)
+}
