@@ -17,6 +17,8 @@ pub enum Bug {
     ThawAfterRelease,
     /// The target discards a piece without asking the source.
     DiscardAfterTimeout,
+    /// The mover takes a refused Release for a thaw and sends Discard, although its earlier Release may have applied.
+    DiscardAfterRefusedRelease,
     /// Open applies although the target owns keys of the piece.
     OpenOverOwnedKeys,
     /// Copy applies whatever piece is open.

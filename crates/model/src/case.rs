@@ -10,6 +10,8 @@ pub struct Case {
     pub owners: [u8; KEYS],
     /// Up to three attempts to move a piece. Each has its own piece id. They start in this order.
     pub moves: &'static [Move],
+    /// Whether each Copy may also arrive a second time.
+    pub repeats_copies: bool,
     /// Up to two writes over several shards.
     pub batches: &'static [Batch],
     /// The plain writes of one connection, in order.

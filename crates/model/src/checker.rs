@@ -130,6 +130,7 @@ impl World {
             }
             Step::Open { piece, .. } => self.continue_copy(case, piece, 0, outcome),
             Step::Copy { piece, key, .. } => self.continue_copy(case, piece, key + 1, outcome),
+            Step::Release(piece) => self.release_answered(case, piece, outcome),
             Step::Accept(piece) => self.accept_answered(case, piece),
             _ => {}
         }

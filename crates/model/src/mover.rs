@@ -68,13 +68,25 @@ impl World {
             self.movers[id] = Mover::Done;
         } else if let Some(key) = members(piece.keys).find(is_left) {
             let (key, value) = (key as u8, values[key]);
-            self.send(it.to, Step::Copy { piece, key, value }, Delivery::Once);
+            let copy = Step::Copy { piece, key, value };
+            self.send(it.to, copy, Delivery::Once);
+            if case.repeats_copies {
+                self.send(it.to, copy, Delivery::Abandoned);
+            }
         } else {
             self.movers[id] = Mover::Done;
             self.send(it.from, Step::Release(piece), Delivery::Repeated);
             if case.has(Bug::AcceptBeforeRelease) {
                 self.send(it.to, Step::Accept(piece), Delivery::Repeated);
             }
+        }
+    }
+
+    /// A refusal does not tell whether the piece was thawed, or released by an earlier Release.
+    pub(crate) fn release_answered(&mut self, case: &Case, piece: Piece, outcome: Outcome) {
+        if outcome == Outcome::Refused && case.has(Bug::DiscardAfterRefusedRelease) {
+            let target = case.moves[usize::from(piece.id)].to;
+            self.send(target, Step::Discard(piece), Delivery::Once);
         }
     }
 

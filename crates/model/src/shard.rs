@@ -253,7 +253,10 @@ impl Shard {
                 {
                     piece.id = out.piece.id;
                 }
-                require(self.is_frozen(piece) && self.intents_on(piece.keys) == 0)?;
+                require(self.is_frozen(piece))?;
+                if self.intents_on(piece.keys) != 0 {
+                    return Err(Outcome::Locked);
+                }
                 self.owned &= !piece.keys;
                 self.clear(piece.keys);
                 let released = true;

@@ -46,6 +46,7 @@ const fn third_try(home: u8, write: Part) -> Batch {
 const EMPTY: Case = Case {
     owners: [0, 1],
     moves: &[],
+    repeats_copies: false,
     batches: &[],
     puts: &[],
     call: None,
@@ -74,18 +75,21 @@ const HOME_MOVES: Case = Case {
 const TWO_MOVERS: Case = Case {
     owners: [0, 0],
     moves: &[moves(A | B, 0, 1), moves(A | B, 0, 1)],
+    repeats_copies: true,
     puts: &[put_if_unchanged(A, 2, A), put(B, 0), put(A, 3)],
     ..EMPTY
 };
 
 const THERE_AND_BACK: Case = Case {
     moves: &[moves(A, 0, 1), moves(A, 1, 0), moves(A, 0, 1)],
+    repeats_copies: true,
     puts: &[put(A, 2), put(A, 0), put(A, 3)],
     ..EMPTY
 };
 
 const ONWARD: Case = Case {
     moves: &[moves(A, 0, 1), moves(A, 1, 2), moves(A, 2, 0)],
+    repeats_copies: true,
     puts: &[put(A, 2), put(A, 3)],
     ..EMPTY
 };
@@ -236,6 +240,7 @@ mod planted {
         accept_before_release: AcceptBeforeRelease in TWO_MOVERS => AT_MOST_ONE_OWNER;
         thaw_after_release: ThawAfterRelease in TWO_MOVERS => OWNER_AT_REST;
         discard_after_timeout: DiscardAfterTimeout in TWO_MOVERS => OWNER_AT_REST;
+        discard_after_refused_release: DiscardAfterRefusedRelease in TWO_MOVERS => OWNER_AT_REST;
         open_over_owned_keys: OpenOverOwnedKeys in TWO_MOVERS => NO_WRITE_LOST;
         copy_without_open_piece: CopyWithoutOpenPiece in TWO_MOVERS => NO_WRITE_LOST;
         release_ignores_piece_id: ReleaseIgnoresPieceId in TWO_MOVERS => OWNER_AT_REST;
