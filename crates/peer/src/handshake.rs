@@ -27,6 +27,10 @@ pub const MAX_VERSION: u16 = formats::NEWEST;
 /// Maximum body length of a handshake frame.
 pub const MAX_HANDSHAKE_BYTES: usize = 2048;
 const MAX_TEXT_BYTES: usize = 1024;
+/// Wire code of the class `shard`, which carries calls between the shards of a store.
+pub(crate) const SHARD_CLASS_CODE: u8 = 5;
+/// The first protocol version that has the class `shard`.
+pub(crate) const MIN_SHARD_VERSION: u16 = formats::SHARDED;
 
 /// Identifies a cluster. Chosen at bootstrap and shared by all its nodes. Nodes with different cluster IDs refuse each
 /// other's connections.
@@ -222,10 +226,19 @@ impl fmt::Display for Refusal {
 impl Hello {
     /// Encodes the frame body.
     pub fn encode(&self) -> Vec<u8> {
+        self.encode_as(class_code(self.class))
+    }
+
+    /// Encodes the frame body for a connection between shards.
+    pub fn encode_for_shard(&self) -> Vec<u8> {
+        self.encode_as(SHARD_CLASS_CODE)
+    }
+
+    fn encode_as(&self, class_code: u8) -> Vec<u8> {
         let mut out = MAGIC.to_vec();
         put_u16(&mut out, self.min);
         put_u16(&mut out, self.max);
-        put_u8(&mut out, class_code(self.class));
+        put_u8(&mut out, class_code);
         out.extend_from_slice(&self.cluster.0);
         put_u64(&mut out, self.from);
         put_u64(&mut out, self.incarnation);
@@ -235,6 +248,18 @@ impl Hello {
 
     /// Decodes a frame body. Returns `None` if it is malformed.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
+        Self::decode_with(bytes, class_from_code)
+    }
+
+    /// Decodes the frame body of a connection between shards, whose `class` is [`Class::Call`]. Returns `None` if it is
+    /// malformed or belongs to a connection within a cluster.
+    pub fn decode_for_shard(bytes: &[u8]) -> Option<Self> {
+        Self::decode_with(bytes, |code| {
+            (code == SHARD_CLASS_CODE).then_some(Class::Call)
+        })
+    }
+
+    fn decode_with(bytes: &[u8], class_from_code: fn(u8) -> Option<Class>) -> Option<Self> {
         let mut r = Reader::new(bytes);
         if r.array::<8>()? != *MAGIC {
             return None;
@@ -375,7 +400,7 @@ mod tests {
             .negotiate_version(min_version)
         };
         assert_eq!(negotiate(1, 1, 1), Ok(1));
-        assert_eq!(negotiate(1, 0, 9), Ok(4));
+        assert_eq!(negotiate(1, 0, 9), Ok(5));
         assert_eq!(negotiate(2, 1, 2), Ok(2));
         let error = negotiate(1, 98, 99).unwrap_err();
         assert_eq!(error.reason, Reason::Version);

@@ -7,6 +7,8 @@
 //! 3. Requests are passed to the [`Handler`] in arrival order: each is polled once before the next one starts.
 //!    Responses are sent as they complete.
 //!
+//! A connection of the class `shard` differs in its hello and its handler: see [`crate::shard_link`].
+//!
 //! # Flow control
 //!
 //! The [`Welcome`] reply to the hello sets the *window*: limits on the total size and the number of unanswered
@@ -30,6 +32,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::future::{Future, poll_fn};
 use std::io;
+use std::mem::discriminant;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -38,6 +41,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_replica::message::{Refusal as MessageRefusal, Request, Response};
+use firn_replica::shard::types::{Identity, ShardId};
 use firn_replica::transport::{BoxFuture, Class};
 use firn_replica::{Node, NodeId};
 use futures_util::StreamExt as _;
@@ -48,9 +52,12 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep, timeout};
 
 use crate::frame::{Frame, Kind};
-use crate::handshake::{Hello, Reason, Refusal, Welcome, class_code};
+use crate::handshake::{
+    Hello, MIN_SHARD_VERSION, Reason, Refusal, SHARD_CLASS_CODE, Welcome, class_code,
+};
 use crate::incarnations::Incarnations;
 use crate::options::{ALPN, ClassLimits, PeerOptions};
+use crate::shard_link::{self, HandlerSlot, ShardHandler};
 use crate::stats::{Counters, Direction, Registry, add, set};
 use crate::versions::PeerVersions;
 use crate::wire::{FLUSH_THRESHOLD_BYTES, FramedConnection, Stream, WireError};
@@ -92,6 +99,7 @@ pub struct Listener {
     pub(crate) incarnations: Arc<Incarnations>,
     pub(crate) versions: Arc<PeerVersions>,
     pub(crate) registry: Arc<Registry>,
+    pub(crate) shard_handler: Arc<HandlerSlot>,
     pub(crate) closed: watch::Receiver<bool>,
 }
 
@@ -103,8 +111,28 @@ impl fmt::Debug for Listener {
     }
 }
 
-/// The current connection for each node and class, with the signal that closes it.
-type ConnectionTable = Mutex<BTreeMap<(NodeId, Class), Arc<Notify>>>;
+/// The caller of a connection. It has at most one connection at a time.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Caller {
+    /// A node of this cluster, for one class.
+    Member(NodeId, Class),
+    /// A node of the store. The incarnation tells apart nodes whose IDs differ only in the bits that the hello omits.
+    Shard {
+        shard: ShardId,
+        node: NodeId,
+        incarnation: u64,
+    },
+}
+
+/// The current connection of each caller, with the signal that closes it.
+type ConnectionTable = Mutex<BTreeMap<Caller, Arc<Notify>>>;
+
+/// Serves the requests of a connection.
+enum Receiver {
+    Member(Arc<dyn Handler>),
+    /// The handler, and the identity that it had at the handshake.
+    Shard(Arc<dyn ShardHandler>, Identity),
+}
 
 struct Acceptor {
     options: Arc<PeerOptions>,
@@ -112,6 +140,7 @@ struct Acceptor {
     versions: Arc<PeerVersions>,
     registry: Arc<Registry>,
     handler: Arc<dyn Handler>,
+    shard_handler: Arc<HandlerSlot>,
     connection_table: ConnectionTable,
     /// When the last refusal was logged as a warning.
     last_refusal_warning: Mutex<Option<Instant>>,
@@ -122,7 +151,7 @@ struct Acceptor {
 /// it.
 struct ConnectionSlot {
     acceptor: Arc<Acceptor>,
-    key: (NodeId, Class),
+    key: Caller,
     close_signal: Arc<Notify>,
 }
 
@@ -152,6 +181,7 @@ impl Listener {
             versions: self.versions,
             registry: self.registry,
             handler,
+            shard_handler: self.shard_handler,
             connection_table: ConnectionTable::default(),
             last_refusal_warning: Mutex::default(),
             closed: self.closed.clone(),
@@ -199,8 +229,14 @@ impl Listener {
 /// A connection that has completed the handshake.
 struct Accepted {
     wire: FramedConnection,
-    hello: Hello,
+    admitted: Admitted,
+}
+
+/// What an accepted hello leads to.
+struct Admitted {
+    welcome: Welcome,
     slot: ConnectionSlot,
+    receiver: Receiver,
     counters: Arc<Counters>,
 }
 
@@ -237,34 +273,16 @@ impl Acceptor {
         };
         let mut wire = FramedConnection::new(stream, 0, Arc::default());
         let frame = wire.frame().await.map_err(|error| error.to_string())?;
-        let admitted = self.admit(&frame).await;
-        match admitted {
-            Ok((hello, slot)) => {
-                let class = hello.class;
-                let limits = self.options.limits(class);
-                let min_version = self.versions.min_version();
-                let version = hello
-                    .negotiate_version(min_version)
-                    .map_err(|refusal| refusal.text)?;
-                self.versions.record(hello.from, version);
-                let welcome = Welcome {
-                    version,
-                    cluster: self.options.cluster,
-                    node: self.options.node,
-                    incarnation: self.options.incarnation,
-                    window: limits.window_bytes,
-                    requests: limits.requests,
-                };
-                wire.push(Kind::Welcome, 0, welcome.encode().into());
+        match self.admit(&frame).await {
+            Ok(admitted) => {
+                wire.push(Kind::Welcome, 0, admitted.welcome.encode().into());
                 wire.flush().await.map_err(|error| error.to_string())?;
-                let counters = self.registry.link(hello.from, class, Direction::Incoming);
-                wire.finish_handshake(u32::from(class_code(class)), Arc::clone(&counters));
-                Ok(Accepted {
-                    wire,
-                    hello,
-                    slot,
-                    counters,
-                })
+                let stream = match admitted.slot.key {
+                    Caller::Member(_, class) => class_code(class),
+                    Caller::Shard { .. } => SHARD_CLASS_CODE,
+                };
+                wire.finish_handshake(u32::from(stream), Arc::clone(&admitted.counters));
+                Ok(Accepted { wire, admitted })
             }
             Err(refusal) => {
                 wire.push(Kind::Refusal, 0, refusal.encode().into());
@@ -275,18 +293,42 @@ impl Acceptor {
         }
     }
 
-    /// Validates the hello and registers the connection, closing any older one of the same node and class.
-    async fn admit(self: &Arc<Self>, frame: &Frame) -> Result<(Hello, ConnectionSlot), Refusal> {
-        let hello = Some(frame)
-            .filter(|frame| frame.kind == Kind::Hello)
-            .and_then(|frame| Hello::decode(&frame.body));
-        let malformed = || {
-            Refusal::new(
-                Reason::Malformed,
-                "the connection did not start with a hello",
-            )
+    /// Validates the hello and registers the connection.
+    async fn admit(self: &Arc<Self>, frame: &Frame) -> Result<Admitted, Refusal> {
+        if frame.kind == Kind::Hello {
+            if let Some(hello) = Hello::decode(&frame.body) {
+                return self.admit_member(hello).await;
+            }
+            if let Some(hello) = Hello::decode_for_shard(&frame.body) {
+                return self.admit_shard(hello);
+            }
+        }
+        let text = "the connection did not start with a hello";
+        Err(Refusal::new(Reason::Malformed, text))
+    }
+
+    fn admit_shard(self: &Arc<Self>, hello: Hello) -> Result<Admitted, Refusal> {
+        let version = hello.negotiate_version(MIN_SHARD_VERSION)?;
+        let Some(handler) = self.shard_handler.lock().clone() else {
+            let text = "this node is starting or stopping, and takes no calls from shards";
+            return Err(Refusal::new(Reason::Busy, text));
         };
-        let hello = hello.ok_or_else(malformed)?;
+        let identity = shard_link::check_hello(&hello, self.options.node, handler.identity())?;
+        let (shard, node) = shard_link::split(hello.from);
+        let caller = Caller::Shard {
+            shard,
+            node,
+            incarnation: hello.incarnation,
+        };
+        Ok(Admitted {
+            welcome: self.welcome(&hello, version),
+            slot: self.register(caller, self.options.max_shard_connections)?,
+            receiver: Receiver::Shard(handler, identity),
+            counters: Arc::default(),
+        })
+    }
+
+    async fn admit_member(self: &Arc<Self>, hello: Hello) -> Result<Admitted, Refusal> {
         hello.negotiate_version(self.versions.min_version())?;
         let options = &self.options;
         if hello.cluster != options.cluster {
@@ -314,39 +356,67 @@ impl Acceptor {
             let checked = checked.unwrap_or_else(|error| Err(error.to_string()));
             checked.map_err(|text| Refusal::new(Reason::Incarnation, text))?;
         }
-        let key = (hello.from, hello.class);
-        let close_signal = Arc::new(Notify::new());
-        {
-            let mut connection_table = self.connection_table.lock();
-            let max_connections = options.max_connections;
-            if connection_table.len() >= max_connections && !connection_table.contains_key(&key) {
-                let text = format!("too many peer connections (limit {max_connections})");
-                return Err(Refusal::new(Reason::Busy, text));
-            }
-            if let Some(before) = connection_table.insert(key, Arc::clone(&close_signal)) {
-                before.notify_one();
-            }
+        let (node, class) = (hello.from, hello.class);
+        let slot = self.register(Caller::Member(node, class), options.max_connections)?;
+        // The minimum may have risen while the incarnation was recorded.
+        let version = hello.negotiate_version(self.versions.min_version())?;
+        self.versions.record(node, version);
+        Ok(Admitted {
+            welcome: self.welcome(&hello, version),
+            slot,
+            receiver: Receiver::Member(Arc::clone(&self.handler)),
+            counters: self.registry.link(node, class, Direction::Incoming),
+        })
+    }
+
+    /// The reply to a hello that names this node correctly.
+    fn welcome(&self, hello: &Hello, version: u16) -> Welcome {
+        let limits = self.options.limits(hello.class);
+        Welcome {
+            version,
+            cluster: hello.cluster,
+            node: hello.to,
+            incarnation: self.options.incarnation,
+            window: limits.window_bytes,
+            requests: limits.requests,
         }
-        let slot = ConnectionSlot {
+    }
+
+    /// Registers a connection and closes any older one of the caller. `limit` applies to callers of the same kind.
+    fn register(self: &Arc<Self>, key: Caller, limit: usize) -> Result<ConnectionSlot, Refusal> {
+        let close_signal = Arc::new(Notify::new());
+        let mut connection_table = self.connection_table.lock();
+        let is_rival =
+            |other: &&Caller| **other != key && discriminant(*other) == discriminant(&key);
+        if connection_table.keys().filter(is_rival).count() >= limit {
+            let text = format!("too many peer connections (limit {limit})");
+            return Err(Refusal::new(Reason::Busy, text));
+        }
+        if let Some(before) = connection_table.insert(key, Arc::clone(&close_signal)) {
+            before.notify_one();
+        }
+        Ok(ConnectionSlot {
             acceptor: Arc::clone(self),
             key,
             close_signal,
-        };
-        Ok((hello, slot))
+        })
     }
 
     /// Serves requests until the connection ends.
     async fn serve_connection(self: Arc<Self>, connection: Accepted, from: SocketAddr) {
-        let (hello, slot, counters) = (connection.hello, connection.slot, connection.counters);
-        let (node, class) = (hello.from, hello.class);
+        let (slot, counters) = (connection.admitted.slot, connection.admitted.counters);
+        let (shard, node, class) = match slot.key {
+            Caller::Member(node, class) => (None, node, class),
+            Caller::Shard { shard, node, .. } => (Some(shard), node, Class::Call),
+        };
         add(&counters.connects, 1);
         set(&counters.connected, 1);
-        tracing::debug!(node, %from, ?class, "peer connected");
+        tracing::debug!(shard, node, %from, ?class, "peer connected");
         let mut serving = IncomingConnection {
             from: node,
             class,
             limits: self.options.limits(class),
-            handler: &*self.handler,
+            receiver: connection.admitted.receiver,
             wire: connection.wire,
             running: FuturesUnordered::new(),
             in_flight_bytes: 0,
@@ -374,10 +444,10 @@ impl Acceptor {
             u64::from(Arc::strong_count(&slot.close_signal) == 1),
         );
         match close_reason {
-            WireError::Closed => tracing::debug!(node, %from, ?class, "peer disconnected"),
+            WireError::Closed => tracing::debug!(shard, node, %from, ?class, "peer disconnected"),
             error => {
                 add(&counters.losses, 1);
-                tracing::info!(node, %from, ?class, "peer connection closed: {error}");
+                tracing::info!(shard, node, %from, ?class, "peer connection closed: {error}");
             }
         }
     }
@@ -407,11 +477,11 @@ impl Future for InFlightRequest {
 }
 
 /// State of an established incoming connection.
-struct IncomingConnection<'a> {
+struct IncomingConnection {
     from: NodeId,
     class: Class,
     limits: ClassLimits,
-    handler: &'a dyn Handler,
+    receiver: Receiver,
     wire: FramedConnection,
     running: FuturesUnordered<InFlightRequest>,
     /// Bytes of unanswered requests.
@@ -425,7 +495,7 @@ struct IncomingConnection<'a> {
     tick: Interval,
 }
 
-impl IncomingConnection<'_> {
+impl IncomingConnection {
     /// Drives the connection. Ready with the reason when the connection ends.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<WireError> {
         match self.step(cx) {
@@ -504,10 +574,20 @@ impl IncomingConnection<'_> {
         self.in_flight_bytes += bytes;
         add(&self.counters.requests, 1);
         set(&self.counters.waiting_bytes, self.in_flight_bytes);
+        let answer = match &self.receiver {
+            Receiver::Member(handler) => handler.handle(self.from, self.class, frame.body),
+            Receiver::Shard(handler, identity) if handler.identity() == Some(*identity) => {
+                let answer = handler.handle(frame.body);
+                Box::pin(async move { answer.await.unwrap_or_default() })
+            }
+            Receiver::Shard(..) => {
+                return Err(WireError::Protocol("this node has left the store".into()));
+            }
+        };
         let mut running = InFlightRequest {
             id: frame.id,
             bytes,
-            answer: self.handler.handle(self.from, self.class, frame.body),
+            answer,
         };
         // Poll once now so that requests start in order. `FuturesUnordered` polls the request again with a real waker.
         let mut noop_context = Context::from_waker(Waker::noop());

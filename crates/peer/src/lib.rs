@@ -20,6 +20,8 @@
 //!   ID, node ID and incarnation ([`handshake`], [`incarnations`](Peers::new)).
 //! * A call fails at its timeout, or earlier if the node is unreachable. The error tells whether the request may have
 //!   been executed ([`TransportError`](firn_replica::transport::TransportError)).
+//! * A call to another shard of a sharded store ([`Peers::call_shard`]) is delivered only if the receiver has the
+//!   expected store ID, shard number and node ID.
 //! * Every resource that a remote party can consume is bounded ([`PeerOptions`]).
 //!
 //! # Failure detection
@@ -28,7 +30,8 @@
 //! peer that went away without closing its socket, for example after a power failure.
 //!
 //! Module order, bottom first (a module uses only modules before it in this list): `frame`, `handshake`,
-//! `stats`, `incarnations`, `address_book`, `versions`, `tls`, `options`, `wire`, `outgoing`, `incoming`, `peers`.
+//! `shard_link`, `stats`, `incarnations`, `address_book`, `versions`, `tls`, `options`, `wire`, `outgoing`, `incoming`,
+//! `peers`.
 
 #![deny(missing_docs)]
 
@@ -40,6 +43,7 @@ mod incoming;
 mod options;
 mod outgoing;
 mod peers;
+mod shard_link;
 mod stats;
 mod tls;
 mod versions;
@@ -50,5 +54,6 @@ pub use crate::incarnations::MAX_INCARNATIONS;
 pub use crate::incoming::{Handler, Listener};
 pub use crate::options::{ClassLimits, PeerError, PeerOptions};
 pub use crate::peers::Peers;
+pub use crate::shard_link::ShardHandler;
 pub use crate::stats::{Direction, LinkStats};
 pub use crate::tls::{ListenerTlsFiles, Tls, TlsError, TlsFiles, client_cert_name};

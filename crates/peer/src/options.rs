@@ -54,15 +54,17 @@ pub struct PeerOptions {
     /// Initial and maximum reconnect backoff. Default: 25 ms and 100 ms. The maximum is short because reconnecting is
     /// the only way to notice that a node is back.
     pub reconnect_backoff: (Duration, Duration),
-    /// Maximum number of incoming connections. Default: 256.
+    /// Maximum number of incoming connections from the nodes of this cluster. Default: 256.
     pub max_connections: usize,
+    /// Maximum number of incoming connections of the class `shard`, one for each node of a sharded store. Default: 512.
+    pub max_shard_connections: usize,
     /// Limits for urgent requests: votes, heartbeats and read indexes.
     pub urgent: ClassLimits,
     /// Limits for log replication and forwarded writes.
     pub log: ClassLimits,
     /// Limits for snapshot transfers.
     pub bulk: ClassLimits,
-    /// Limits for requests that the service layer forwards.
+    /// Limits for requests that the service layer forwards, within the cluster or to another shard.
     pub call: ClassLimits,
 }
 
@@ -87,6 +89,7 @@ impl PeerOptions {
             idle_timeout: Duration::from_secs(60),
             reconnect_backoff: (Duration::from_millis(25), Duration::from_millis(100)),
             max_connections: 256,
+            max_shard_connections: 512,
             urgent: limits(1 << 20, 1024, 1 << 20),
             // Raft has up to 32 requests of about 2 MiB in flight to one node.
             log: limits(16 << 20, 1024, 96 << 20),

@@ -17,6 +17,8 @@
 //! * When a connection is lost, requests that were sent fail with [`TransportError::Lost`] and may have been executed.
 //!   Unsent requests fail with [`TransportError::Unreachable`].
 //! * A queued request is dropped if its caller has timed out or cancelled the call.
+//!
+//! A node has one pool of channels for its own cluster, and one for each shard that it calls.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -30,6 +32,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use firn_io::rng::Entropy;
 use firn_replica::NodeId;
+use firn_replica::shard::types::{Identity, ShardId};
 use firn_replica::transport::{BoxFuture, Class, Peer, TransportError};
 use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
@@ -40,9 +43,12 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval, timeout, time
 
 use crate::address_book::{AddressBook, PeerAddress};
 use crate::frame::{Frame, Kind, MAX_BODY_BYTES};
-use crate::handshake::{Hello, MAX_VERSION, Reason, Refusal, Welcome, class_code};
+use crate::handshake::{
+    Hello, MAX_VERSION, MIN_SHARD_VERSION, Reason, Refusal, SHARD_CLASS_CODE, Welcome, class_code,
+};
 use crate::incarnations::Incarnations;
 use crate::options::{ALPN, PeerOptions};
+use crate::shard_link::{self, node_number, store_field};
 use crate::stats::{Counters, Direction, Registry, add, set};
 use crate::versions::PeerVersions;
 use crate::wire::{FLUSH_THRESHOLD_BYTES, FramedConnection, Stream, WireError};
@@ -106,8 +112,10 @@ struct Channel {
     counters: Arc<Counters>,
 }
 
-/// All outgoing channels of this node.
+/// The outgoing channels to the nodes of one cluster.
 pub(crate) struct ChannelPool {
+    /// For the class `shard`: this node's identity, and the shard that it calls.
+    shards: Option<(Identity, ShardId)>,
     options: Arc<PeerOptions>,
     incarnations: Arc<Incarnations>,
     versions: Arc<PeerVersions>,
@@ -138,6 +146,7 @@ impl ChannelPool {
         (runtime, closed): (Handle, watch::Receiver<bool>),
     ) -> Self {
         Self {
+            shards: None,
             options,
             incarnations,
             versions,
@@ -147,6 +156,22 @@ impl ChannelPool {
             channels: Mutex::default(),
             address_book: AddressBook::default(),
             closed,
+        }
+    }
+
+    /// Creates the pool for calls to the nodes of shard `to`. It has its own addresses, versions and counters, because
+    /// node IDs are unique only within a cluster.
+    pub(crate) fn for_shard(&self, from: Identity, to: ShardId) -> Self {
+        let pool = Self::new(
+            Arc::clone(&self.options),
+            (Arc::clone(&self.incarnations), Arc::default()),
+            Arc::clone(&self.entropy),
+            Arc::default(),
+            (self.runtime.clone(), self.closed.clone()),
+        );
+        Self {
+            shards: Some((from, to)),
+            ..pool
         }
     }
 
@@ -298,6 +323,7 @@ impl ChannelPool {
                 _ = closed.wait_for(|closed| *closed) => Err("this node is shutting down".into()),
             };
             let (id, address, class) = (channel.peer.id, &channel.peer.address, channel.class);
+            let shard = self.shards.map(|(_, to)| to);
             let reason = match connected {
                 Err(reason) => {
                     add(&channel.counters.connect_failures, 1);
@@ -307,9 +333,9 @@ impl ChannelPool {
                         state.failures
                     };
                     if failures == 0 {
-                        tracing::warn!(node = id, %address, ?class, "cannot connect: {reason}");
+                        tracing::warn!(shard, node = id, %address, ?class, "cannot connect: {reason}");
                     } else {
-                        tracing::debug!(node = id, %address, ?class, "cannot connect: {reason}");
+                        tracing::debug!(shard, node = id, %address, ?class, "cannot connect: {reason}");
                     }
                     reason
                 }
@@ -321,7 +347,7 @@ impl ChannelPool {
                         (state.failures, state.failed_connects) = (0, 0);
                     }
                     self.reset_backoff(id);
-                    tracing::debug!(node = id, %address, ?class, "connected");
+                    tracing::debug!(shard, node = id, %address, ?class, "connected");
                     let mut connection = Connection::new(&self, &channel, wire, &welcome);
                     let result = tokio::select! {
                         result = poll_fn(|cx| connection.poll(cx)) => result,
@@ -338,7 +364,7 @@ impl ChannelPool {
                         Err(error) => {
                             add(&channel.counters.losses, 1);
                             let reason = format!("peer connection closed: {error}");
-                            tracing::info!(node = id, %address, ?class, "{reason}");
+                            tracing::info!(shard, node = id, %address, ?class, "{reason}");
                             connection.fail_in_flight(&reason);
                             reason
                         }
@@ -455,7 +481,7 @@ impl ChannelPool {
         };
         let mut wire = FramedConnection::new(stream, 0, Arc::clone(&channel.counters));
         let options = &self.options;
-        let hello = Hello {
+        let mut hello = Hello {
             min: self.versions.min_version(),
             max: MAX_VERSION,
             class: channel.class,
@@ -464,13 +490,22 @@ impl ChannelPool {
             incarnation: options.incarnation,
             to: channel.peer.id,
         };
-        wire.push(Kind::Hello, 0, hello.encode().into());
+        let (body, stream) = match self.shards {
+            None => (hello.encode(), class_code(channel.class)),
+            Some((from, to)) => {
+                hello.min = MIN_SHARD_VERSION;
+                hello.cluster = store_field(from.store);
+                hello.from = node_number(from.shard, options.node);
+                hello.to = node_number(to, channel.peer.id);
+                (hello.encode_for_shard(), SHARD_CLASS_CODE)
+            }
+        };
+        wire.push(Kind::Hello, 0, body.into());
         let failed = |error: WireError| format!("the handshake failed: {error}");
         wire.flush().await.map_err(failed)?;
         let frame = wire.frame().await.map_err(failed)?;
-        let welcomed = self.check_welcome(channel, target, &frame).await;
-        let stream = u32::from(class_code(channel.class));
-        wire.finish_handshake(stream, Arc::clone(&channel.counters));
+        let welcomed = self.check_welcome(&hello, target, &frame).await;
+        wire.finish_handshake(u32::from(stream), Arc::clone(&channel.counters));
         match welcomed {
             Ok(welcome) => Ok((wire, welcome)),
             Err(reason) => {
@@ -487,7 +522,7 @@ impl ChannelPool {
 
     async fn check_welcome(
         &self,
-        channel: &Channel,
+        hello: &Hello,
         target: &PeerAddress,
         frame: &Frame,
     ) -> Result<Welcome, String> {
@@ -497,11 +532,17 @@ impl ChannelPool {
                     "the peer refused the connection: {refusal}; upgrade the older of the two \
                      nodes"
                 ),
+                Some(refusal) if refusal.reason == Reason::Malformed && self.shards.is_some() => {
+                    "the peer runs a build without shards: upgrade it".into()
+                }
                 Some(refusal) => format!("the peer refused the connection: {refusal}"),
                 None => "the peer refused the connection for an unknown reason".into(),
             }),
             Kind::Welcome => {
                 let welcome = Welcome::decode(&frame.body).ok_or("malformed welcome frame")?;
+                if self.shards.is_some() {
+                    return shard_link::check_welcome(hello, &welcome).map(|()| welcome);
+                }
                 let options = &self.options;
                 if welcome.cluster != options.cluster {
                     return Err(format!(
@@ -509,10 +550,10 @@ impl ChannelPool {
                         welcome.cluster, options.cluster
                     ));
                 }
-                if welcome.node != channel.peer.id {
+                if welcome.node != hello.to {
                     return Err(format!(
                         "the address belongs to node {}, not node {}",
-                        welcome.node, channel.peer.id
+                        welcome.node, hello.to
                     ));
                 }
                 let min_version = self.versions.min_version();

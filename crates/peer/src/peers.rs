@@ -1,5 +1,6 @@
 //! A node's peer transport: outgoing connections and the listener.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
@@ -8,7 +9,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use firn_io::Env;
 use firn_replica::NodeId;
+use firn_replica::shard::types::{Identity, ShardId, StoreId};
 use firn_replica::transport::{BoxFuture, Class, Peer, Transport, TransportError};
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
@@ -16,8 +19,12 @@ use crate::incarnations::Incarnations;
 use crate::incoming::{self, Listener};
 use crate::options::{PeerError, PeerOptions};
 use crate::outgoing::ChannelPool;
+use crate::shard_link::{HandlerSlot, ShardHandler};
 use crate::stats::{Direction, LinkStats, Registry};
 use crate::versions::PeerVersions;
+
+/// The channels to other shards, by this node's store and shard and by the shard that they lead to.
+type ShardPools = BTreeMap<(StoreId, ShardId, ShardId), Arc<ChannelPool>>;
 
 /// A node's connections to its peers. Implements [`Transport`].
 pub struct Peers {
@@ -26,6 +33,8 @@ pub struct Peers {
     versions: Arc<PeerVersions>,
     registry: Arc<Registry>,
     channels: Arc<ChannelPool>,
+    shard_pools: Mutex<ShardPools>,
+    shard_handler: Arc<HandlerSlot>,
     close: watch::Sender<bool>,
 }
 
@@ -69,6 +78,8 @@ impl Peers {
             versions,
             registry,
             channels: Arc::new(channels),
+            shard_pools: Mutex::default(),
+            shard_handler: Arc::default(),
             close,
         }))
     }
@@ -95,11 +106,42 @@ impl Peers {
             incarnations: Arc::clone(&self.incarnations),
             versions: Arc::clone(&self.versions),
             registry: Arc::clone(&self.registry),
+            shard_handler: Arc::clone(&self.shard_handler),
             closed: self.close.subscribe(),
         })
     }
 
-    /// Connection statistics by node, class and direction.
+    /// Passes calls from the nodes of a sharded store to `handler`, until [`Peers::close`]. Without a handler, their
+    /// connections are refused.
+    pub fn serve_shards(&self, handler: Arc<dyn ShardHandler>) {
+        *self.shard_handler.lock() = Some(handler);
+    }
+
+    /// Calls node `to` of shard `shard`, which may be this node's own. `from` is this node's store and shard. The
+    /// guarantees are those of [`Transport::call`]: only [`TransportError::Unreachable`] means that the call was not
+    /// delivered.
+    pub fn call_shard(
+        &self,
+        from: Identity,
+        shard: ShardId,
+        to: &Peer,
+        request: Bytes,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
+        let pool = Arc::clone(
+            (self.shard_pools.lock())
+                .entry((from.store, from.shard, shard))
+                .or_insert_with(|| Arc::new(self.channels.for_shard(from, shard))),
+        );
+        let response = pool.call(to, Class::Call, request, timeout);
+        Box::pin(async move {
+            let unknown = || TransportError::Lost("the node does not know the outcome".into());
+            let response = Some(response.await?).filter(|response| !response.is_empty());
+            response.ok_or_else(unknown)
+        })
+    }
+
+    /// Statistics of the connections within the cluster, by node, class and direction.
     pub fn stats(&self) -> Vec<(NodeId, Class, Direction, LinkStats)> {
         self.registry.read()
     }
@@ -107,6 +149,9 @@ impl Peers {
     /// Closes all connections and stops accepting new ones. In-flight requests fail.
     pub fn close(&self) {
         self.close.send_replace(true);
+        // The handler usually owns this transport. It is dropped after the lock is released.
+        let handler = self.shard_handler.lock().take();
+        drop(handler);
     }
 }
 

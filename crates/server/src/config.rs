@@ -134,6 +134,10 @@ pub struct Config {
     pub request_timeout: Duration,
     /// `cluster.log_bytes`
     pub cluster_log_bytes: u64,
+    /// `shards.move_rate`, in bytes per second; 0 means no limit.
+    pub move_rate: u64,
+    /// `shards.largest_move`, in bytes.
+    pub largest_move: u64,
     /// `memory`, in bytes.
     pub memory_bytes: u64,
     /// `durability`
@@ -219,6 +223,8 @@ impl Default for Config {
             election_timeout: Duration::from_millis(500),
             request_timeout: Duration::from_secs(10),
             cluster_log_bytes: 256 << 20,
+            move_rate: 16 << 20,
+            largest_move: 64 << 20,
             memory_bytes: 512 << 20,
             durability: Durability::Sync,
             changefeed_bytes: 64 << 20,

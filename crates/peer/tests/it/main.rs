@@ -14,4 +14,5 @@ mod cluster;
 mod common;
 mod hostile;
 mod loopback;
+mod shards;
 mod tls;

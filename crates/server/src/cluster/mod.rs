@@ -29,6 +29,7 @@ pub mod identity;
 pub mod join;
 mod member_health;
 pub mod network;
+mod shard_network;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -42,13 +43,16 @@ use firn_api::http::{ClusterReply, FORMAT_VERSION_HEADER, MemberReply};
 use firn_api::status::{ClusterHealth, ClusterState};
 use firn_engine::Options;
 use firn_io::Env;
+use firn_peer::ShardHandler;
 use firn_replica::adopt::Recovered;
 use firn_replica::transport::Transport;
 use firn_replica::{
     Member, MemberChange, Node, NodeEnv, NodeOptions, NodeThread, ReadLevel, Replicator, Role,
     Status, formats,
 };
+use firn_service::Core;
 use firn_service::error::{Error, Result};
+use firn_service::shard::transport::{ShardOptions, ShardTransport};
 use parking_lot::Mutex;
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
@@ -58,6 +62,7 @@ use crate::cluster::discovery::OwnAddresses;
 use crate::cluster::http_client::NodeClient;
 use crate::cluster::identity::Identity;
 use crate::cluster::member_health::MemberMonitor;
+use crate::cluster::shard_network::IncomingCalls;
 use crate::config::{ClusterId, Config};
 use crate::telemetry::task_health::{Task, TaskHealth};
 
@@ -90,6 +95,11 @@ pub trait Network: fmt::Debug + Send + Sync {
     }
     /// Starts delivering requests from peers to `node`.
     fn attach(&self, node: Node);
+    /// Starts delivering calls from the nodes of a sharded store to `handler`, and returns the transport for outgoing
+    /// calls. `None` if this network cannot connect shards.
+    fn attach_shards(&self, _handler: Arc<dyn ShardHandler>) -> Option<Arc<dyn ShardTransport>> {
+        None
+    }
     /// Stops accepting requests from peers.
     fn detach(&self);
     /// Reloads the peer certificates, if any, for new connections. Blocks.
@@ -305,6 +315,22 @@ impl Cluster {
             }
         }
         Ok(())
+    }
+
+    /// Connects `core` to the other shards. Its tasks and incoming calls run on the current runtime, and are idle
+    /// until the cluster is part of a sharded store.
+    pub(crate) fn start_shards(&self, core: &Core, config: &Config) {
+        let incoming = IncomingCalls {
+            core: core.clone(),
+            runtime: Handle::current(),
+        };
+        let options = ShardOptions {
+            move_rate: config.move_rate,
+            largest_move: config.largest_move,
+        };
+        if let Some(transport) = self.network.attach_shards(Arc::new(incoming)) {
+            core.start_shards(transport, options);
+        }
     }
 
     /// Sets what needs attention on this node, for all members to report.

@@ -7,14 +7,16 @@ use std::path::Path;
 use std::sync::Arc;
 
 use firn_io::Env;
-use firn_peer::{Direction, LinkStats, Listener, PeerOptions, Peers, Tls, TlsFiles};
+use firn_peer::{Direction, LinkStats, Listener, PeerOptions, Peers, ShardHandler, Tls, TlsFiles};
 use firn_replica::data_dir::DataDir;
 use firn_replica::transport::Transport;
 use firn_replica::{Node, Timing};
+use firn_service::shard::transport::ShardTransport;
 use parking_lot::Mutex;
 use tokio::runtime::{Handle, Runtime};
 
 use crate::cluster::identity::Identity;
+use crate::cluster::shard_network::OutgoingCalls;
 use crate::cluster::{Network, NetworkBuilder};
 use crate::config::Config;
 
@@ -128,6 +130,11 @@ impl Network for TcpNetwork {
         if let Some(listener) = self.listener.lock().take() {
             self.handle.spawn(listener.serve(Arc::new(node)));
         }
+    }
+
+    fn attach_shards(&self, handler: Arc<dyn ShardHandler>) -> Option<Arc<dyn ShardTransport>> {
+        self.peers.serve_shards(handler);
+        Some(Arc::new(OutgoingCalls(Arc::clone(&self.peers))))
     }
 
     fn detach(&self) {

@@ -195,6 +195,13 @@ settings! {
     "cluster.log_bytes" "FIRN_CLUSTER_LOG_BYTES" "--cluster-log-bytes" "SIZE" "256MiB"
         "Size limit of the Raft log. Beyond it the node takes a snapshot and truncates the log."
         cluster_log_bytes bytes;
+    "shards.move_rate" "FIRN_SHARDS_MOVE_RATE" "--shards-move-rate" "SIZE" "16MiB"
+        "Rate limit for moving a range from this shard to another, in bytes per second. 0 means no limit."
+        move_rate bytes;
+    "shards.largest_move" "FIRN_SHARDS_LARGEST_MOVE" "--shards-largest-move" "SIZE" "64MiB"
+        "Size of the largest collection that a move takes from this shard. Writes to a collection wait while it is \
+         copied, so a move stops before a larger one."
+        largest_move bytes;
     "dialects.rate_requests" "FIRN_DIALECTS_RATE_REQUESTS" "--dialects-rate-requests" "COUNT" "10"
         "Requests allowed per connection and window in the kv-json dialect. 0 means no limit."
         dialects.rate_requests count;

@@ -173,6 +173,9 @@ impl Server {
         let removed = core.blocking(remove).await;
         tasks.register(tasks::CHECKPOINT_CLEANUP).record(&removed);
         load_users(&core, &config.data_dir, &tasks).await?;
+        if let Some(cluster) = &cluster {
+            cluster.start_shards(&core, &config);
+        }
         let frontend = Arc::new(HttpFrontend {
             core: core.clone(),
             cluster: cluster.clone(),

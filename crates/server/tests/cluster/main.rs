@@ -37,6 +37,7 @@ mod rpc;
 mod sandbox;
 mod scripts;
 mod sentinel;
+mod shards;
 mod stream_groups;
 #[allow(dead_code, reason = "shared with the `it` tests")]
 #[path = "../it/support.rs"]
