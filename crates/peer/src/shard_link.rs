@@ -28,8 +28,8 @@ pub trait ShardHandler: Send + Sync + 'static {
     /// The store and shard that this node belongs to now, if any.
     fn identity(&self) -> Option<Identity>;
 
-    /// Handles a call and returns the response, which must not be empty, or `None` if the outcome is unknown. The future
-    /// is dropped if the connection is lost, so work that must finish belongs in a task of its own.
+    /// Handles a call and returns the response, which must not be empty, or `None` if the outcome is unknown. The
+    /// future is dropped if the connection is lost, so work that must finish belongs in a task of its own.
     fn handle(&self, request: Bytes) -> BoxFuture<'static, Option<Bytes>>;
 }
 

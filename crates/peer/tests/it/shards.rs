@@ -106,7 +106,7 @@ impl ShardNode {
 #[tokio::test]
 async fn nodes_of_all_shards_call_each_other_although_their_ids_are_equal() {
     let mut nodes = Vec::new();
-    for (shard, node) in [(0, 1), (0, 2), (1, 1), (31, 1), (31, u64::MAX)] {
+    for (shard, node) in [(0, 1), (0, 2), (1, 1), (31, 1), (31, 1 << 60 | 2)] {
         nodes.push((shard, ShardNode::start(shard, node).await));
     }
     for _ in 0..2 {

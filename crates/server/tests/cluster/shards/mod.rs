@@ -479,6 +479,7 @@ impl Store {
 
     /// Creates the user [`ADMIN`], which turns on access control.
     pub(crate) async fn require_login(&mut self) {
+        self.upgrade(0).await;
         self.create_user(ADMIN, &["read", "write", "admin"]).await;
         self.user = Some(ADMIN);
     }
