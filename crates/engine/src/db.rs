@@ -392,6 +392,28 @@ impl Db {
         self.core().snapshots.published()
     }
 
+    /// Leaves the versions up to `last` unused, so that a restore can repeat the history of a shard. The WAL has no
+    /// record of them: they count after a restart only if a write follows, and a watch from before them is too old.
+    #[doc(hidden)]
+    pub fn skip_versions_to(&self, last: SeqNo) -> Result<()> {
+        let core = self.core();
+        core.check_open()?;
+        let log = core.log()?;
+        if last >= SeqNo::MAX {
+            let detail = format!("version {last} is out of range");
+            return Err(Error::InvalidArgument(detail));
+        }
+        let mut commit = core.lock_commit();
+        if last > commit.last_seqno {
+            commit.last_seqno = last;
+            let published = core.snapshots.number();
+            commit
+                .unpublished
+                .place(published, last, log.appended(), false);
+        }
+        Ok(())
+    }
+
     /// Makes everything written so far durable, buffered writes too.
     pub fn sync(&self) -> Result<()> {
         self.core().check_open()?;

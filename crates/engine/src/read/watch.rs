@@ -519,6 +519,25 @@ impl Watch {
     ///
     /// Errors: see [`Watch`](Watch#errors).
     pub fn step(&mut self) -> Result<Step> {
+        let Some(batch) = self.step_record()? else {
+            return Ok(Step::CaughtUp);
+        };
+        let events = batch.events().count();
+        if events == 0 {
+            return Ok(Step::Passed);
+        }
+        if !self.is_internal {
+            let counters = &self.core.observer.counters;
+            counters.watch_batches.add(1);
+            counters.watch_events.add(events as u64);
+        }
+        Ok(Step::Batch(batch))
+    }
+
+    /// Like [`Watch::step`], but also returns records without events, such as a span of unused versions. `None` means
+    /// that the watch has caught up.
+    #[doc(hidden)]
+    pub fn step_record(&mut self) -> Result<Option<WatchBatch>> {
         self.seen_epoch = self.core.feed.epoch();
         let fetched = self.fetch();
         let counters = &self.core.observer.counters;
@@ -527,7 +546,7 @@ impl Watch {
             Ok(None) => {
                 return match &*self.core.poisoned.lock() {
                     Some(text) => Err(Error::Poisoned(text.clone())),
-                    None => Ok(Step::CaughtUp),
+                    None => Ok(None),
                 };
             }
             Err(error) => {
@@ -541,20 +560,11 @@ impl Watch {
         let from = std::mem::replace(&mut self.next, SeqNo(record.last.0 + 1));
         (self.at, self.exact) = (record.end, true);
         self.position.store(self.next.0, Ordering::Relaxed);
-        let batch = WatchBatch {
+        Ok(Some(WatchBatch {
             record,
             filter: Arc::clone(&self.filter),
             from,
-        };
-        let events = batch.events().count();
-        if events == 0 {
-            return Ok(Step::Passed);
-        }
-        if !self.is_internal {
-            counters.watch_batches.add(1);
-            counters.watch_events.add(events as u64);
-        }
-        Ok(Step::Batch(batch))
+        }))
     }
 
     /// Blocks for at most `time` until there may be new batches since the last step. Returns `false` on timeout.
