@@ -13,6 +13,7 @@
 //! | [`state`] | the state in memory, and the checks of the fence |
 //! | [`fence`] | publishes the state to readers |
 //! | [`step`] | the writes that change the state |
+//! | [`cut`] | chooses a consistent cut through the shards' logs, for a restore |
 //! | `apply` | applies writes and steps |
 //!
 //! # Invariants
@@ -27,6 +28,7 @@
 //! 5. **Intents and records never move.** A piece is released only when no intent holds a key of it.
 
 pub(crate) mod apply;
+pub mod cut;
 pub mod fence;
 pub mod intent;
 pub mod operations;
