@@ -1,4 +1,5 @@
-//! Checks that the cost of Redis commands grows neither with the data nor with time. Linux only: it reads `/proc`.
+//! Measures real server processes: how the cost of Redis commands grows with the data and with time, and what shards
+//! cost. Linux only: it reads `/proc`.
 #![allow(
     clippy::print_stdout,
     clippy::print_stderr,
@@ -13,6 +14,7 @@ mod client;
 mod growth;
 mod leaderboard;
 mod server;
+mod shards;
 mod soak;
 
 use std::path::Path;
@@ -22,6 +24,7 @@ const HELP: &str = "\
 Usage: cargo xtask workloads growth FIRN [NAME...]
        cargo xtask workloads soak FIRN [MINUTES]
        cargo xtask workloads leaderboard FIRN REDIS OLD
+       cargo xtask workloads shards FIRN OLD [PART...]
 
 FIRN is the binary to measure, usually target/release/firn.
 
@@ -32,6 +35,9 @@ FIRN is the binary to measure, usually target/release/firn.
   leaderboard
           Compare CPU time on a sorted set of a million members with the redis-server REDIS, and
           with OLD, a firn without the rank index
+  shards  Measure two shards of three nodes, and compare an unsharded cluster with one of OLD, a
+          firn without shards. PART is unsharded, requests, moves or scale. scale gives each node
+          a CPU quota, which needs root
 ";
 
 type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
@@ -48,6 +54,9 @@ fn main() -> ExitCode {
         },
         ["leaderboard", firn, redis, old] => {
             leaderboard::run(firn.as_ref(), redis.as_ref(), old.as_ref()).map(|()| true)
+        }
+        ["shards", firn, old, ref parts @ ..] => {
+            shards::run(firn.as_ref(), old.as_ref(), parts).map(|()| true)
         }
         _ => {
             eprint!("{HELP}");

@@ -89,6 +89,10 @@ impl Server {
             .ok_or_else(|| "redis-server did not start".into())
     }
 
+    pub(crate) fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
     fn proc(&self, file: &str) -> Result<String> {
         Ok(fs::read_to_string(format!(
             "/proc/{}/{file}",
