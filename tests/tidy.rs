@@ -411,6 +411,8 @@ fn modules_follow_the_module_order() {
                 for named in named_paths(line) {
                     let location = format!("{}:{number}", shown(&path));
                     match order.rank(named) {
+                        // An exported macro has no path but the crate's root.
+                        None if named.starts_with("wire_") => {}
                         _ if named.is_empty() => problems
                             .push(format!("{location}: one full path a line, not crate::{{...}}")),
                         None => problems.push(format!(

@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use firn_io::rng::Rng;
@@ -28,6 +28,7 @@ use serde_json::Value;
 use crate::address::free_address;
 use crate::child;
 use crate::http::{Connection, Reply};
+use crate::network::TestNetwork;
 use crate::nodes::until;
 use crate::process::{Server, TestDir, command_of};
 
@@ -39,105 +40,12 @@ const CLUSTER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Held by the tests that saturate the CPU. Side by side they would starve each other's heartbeats.
 static HEAVY_TEST: Mutex<()> = Mutex::new(());
 
-fn run_alone() -> MutexGuard<'static, ()> {
+pub(crate) fn run_alone() -> MutexGuard<'static, ()> {
     HEAVY_TEST.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn run(program: &str, args: &[&str]) {
     child::succeed(Command::new(program).args(args));
-}
-
-/// Network namespaces for three nodes, with a link between each pair and from the test process to each node. There is
-/// no bridge, because the host's firewall may drop bridged traffic.
-struct TestNetwork {
-    tag: String,
-    net: u32,
-}
-
-impl TestNetwork {
-    fn new() -> Self {
-        // Each instance gets new names, because the kernel removes the old ones asynchronously.
-        static NEXT_ID: AtomicU64 = AtomicU64::new(0);
-        let number = NEXT_ID.fetch_add(1, Ordering::Relaxed) as u32;
-        let id = std::process::id() % 10_000;
-        let network = Self {
-            tag: format!("firn{id}{number}"),
-            net: (id + number) % 250,
-        };
-        for at in 0..3 {
-            let ns = network.ns(at);
-            run("ip", &["netns", "add", &ns]);
-            run("ip", &["-n", &ns, "link", "set", "lo", "up"]);
-            let own_address = format!("{}/32", network.host(at));
-            run("ip", &["-n", &ns, "addr", "add", &own_address, "dev", "lo"]);
-        }
-        // Index 3 is the namespace of the test process.
-        for one in 0..3 {
-            for other in one + 1..4 {
-                network.connect(one, other);
-            }
-        }
-        network
-    }
-
-    fn connect(&self, one: usize, other: usize) {
-        let (near, far) = (
-            format!("{}{one}{other}", self.tag),
-            format!("{}{other}{one}", self.tag),
-        );
-        let add = ["link", "add", &near, "type", "veth", "peer", "name", &far];
-        run("ip", &add);
-        for (link, at, to) in [(&near, one, other), (&far, other, one)] {
-            let ns = self.ns(at);
-            let namespace_args: &[&str] = if at < 3 { &["-n", &ns] } else { &[] };
-            if at < 3 {
-                run("ip", &["link", "set", link, "netns", &ns]);
-            } else {
-                let own_address = format!("{}/32", self.host(at));
-                run("ip", &["addr", "add", &own_address, "dev", link]);
-            }
-            run(
-                "ip",
-                &[namespace_args, &["link", "set", link, "up"]].concat(),
-            );
-            let (from, to) = (self.host(at), self.host(to));
-            // The high metric lets a blackhole route take precedence.
-            let route = [
-                "route", "add", &to, "dev", link, "src", &from, "metric", "100",
-            ];
-            run("ip", &[namespace_args, &route].concat());
-        }
-    }
-
-    fn ns(&self, at: usize) -> String {
-        format!("{}n{at}", self.tag)
-    }
-
-    fn host(&self, at: usize) -> String {
-        format!("10.213.{}.{}", self.net, at + 1)
-    }
-
-    /// Blocks or unblocks traffic from `from` to `to`, in that direction only.
-    fn set_direction(&self, from: usize, to: usize, open: bool) {
-        let (verb, host) = (if open { "del" } else { "add" }, self.host(to));
-        run(
-            "ip",
-            &["-n", &self.ns(from), "route", verb, "blackhole", &host],
-        );
-    }
-
-    fn set_link(&self, one: usize, other: usize, open: bool) {
-        self.set_direction(one, other, open);
-        self.set_direction(other, one, open);
-    }
-}
-
-impl Drop for TestNetwork {
-    fn drop(&mut self) {
-        for at in 0..3 {
-            child::output(Command::new("ip").args(["netns", "del", &self.ns(at)]));
-        }
-    }
 }
 
 pub(crate) struct Cluster {
@@ -146,7 +54,11 @@ pub(crate) struct Cluster {
     pub(crate) peer: Vec<String>,
     pub(crate) resp: Vec<String>,
     pub(crate) servers: Vec<Option<Server>>,
-    network: Option<TestNetwork>,
+    network: Option<Arc<TestNetwork>>,
+    /// The index of the first node in that network.
+    first_host: usize,
+    /// Flags for every start of a node.
+    pub(crate) flags: Vec<String>,
     /// Mount points of the nodes' separate file systems.
     mounts: Vec<PathBuf>,
     /// The binary of each node. `None` is this build.
@@ -163,12 +75,12 @@ fn fetch_status(http: &str) -> Option<Value> {
 impl Cluster {
     /// Three nodes on loopback addresses, not yet started.
     pub(crate) fn on_loopback() -> Self {
-        Self::new(None)
+        Self::new(None, 0)
     }
 
-    fn new(network: Option<TestNetwork>) -> Self {
+    pub(crate) fn new(network: Option<Arc<TestNetwork>>, first_host: usize) -> Self {
         let address = |at: usize, port: u16| match &network {
-            Some(network) => format!("{}:{port}", network.host(at)),
+            Some(network) => format!("{}:{port}", network.host(first_host + at)),
             None => free_address(),
         };
         Self {
@@ -178,6 +90,8 @@ impl Cluster {
             resp: (0..3).map(|at| address(at, 6379)).collect(),
             servers: (0..3).map(|_| None).collect(),
             network,
+            first_host,
+            flags: Vec::new(),
             mounts: Vec::new(),
             builds: Default::default(),
         }
@@ -201,7 +115,7 @@ impl Cluster {
         let mut command = match &self.network {
             Some(network) => {
                 let mut command = Command::new("ip");
-                let ns = network.ns(at);
+                let ns = network.ns(self.first_host + at);
                 command
                     .args(["netns", "exec", &ns])
                     .arg(program.get_program());
@@ -222,7 +136,7 @@ impl Cluster {
         if self.network.is_some() {
             command.arg("--insecure");
         }
-        command.args(extra);
+        command.args(&self.flags).args(extra);
         let pipes = command
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
@@ -843,7 +757,7 @@ fn flap(cluster: &mut Cluster, load: &Load, phase: Duration) {
 #[test]
 fn the_leader_is_killed() {
     let _alone = run_alone();
-    let mut cluster = Cluster::new(None);
+    let mut cluster = Cluster::on_loopback();
     cluster.start_all();
     run_scenario(
         "kill -9 of the leader",
@@ -856,7 +770,7 @@ fn the_leader_is_killed() {
 #[test]
 fn a_rolling_restart_loses_nothing() {
     let _alone = run_alone();
-    let mut cluster = Cluster::new(None);
+    let mut cluster = Cluster::on_loopback();
     cluster.start_all();
     run_scenario(
         "rolling restart",
@@ -869,7 +783,7 @@ fn a_rolling_restart_loses_nothing() {
 /// After forced recovery, the last of three nodes runs alone with its own data, and new nodes can join it.
 #[test]
 fn a_surviving_node_recovers_the_cluster() {
-    let mut cluster = Cluster::new(None);
+    let mut cluster = Cluster::on_loopback();
     cluster.start_all();
     let mut connection = Connection::open(&cluster.http[1]).unwrap();
     let put = connection.request("PUT", "/v1/keys/kept", b"yes").unwrap();
@@ -917,7 +831,7 @@ fn a_surviving_node_recovers_the_cluster() {
 /// Versions are the same on all nodes, so a client can resume a watch on another node.
 #[test]
 fn a_watch_resumes_on_another_node() {
-    let mut cluster = Cluster::new(None);
+    let mut cluster = Cluster::on_loopback();
     cluster.start_all();
     let put = |at: usize, from: u64| {
         let mut connection = Connection::open(&cluster.http[at]).unwrap();
@@ -1113,7 +1027,7 @@ mod faults {
     #[ignore = "needs an idle machine: cargo xtask cluster"]
     fn large_values_cause_no_election() {
         let _alone = run_alone();
-        let mut cluster = Cluster::new(None);
+        let mut cluster = Cluster::on_loopback();
         cluster.start_all();
         let term = cluster.cluster_status(cluster.leader()).unwrap()["term"].clone();
         for (number, mebibytes) in [16, 24, 64, 32].into_iter().enumerate() {
@@ -1137,7 +1051,7 @@ mod privileged {
     use super::*;
 
     fn in_namespaces() -> Cluster {
-        Cluster::new(Some(TestNetwork::new()))
+        Cluster::new(Some(Arc::new(TestNetwork::new(3))), 0)
     }
 
     #[test]

@@ -14,6 +14,7 @@ mod access;
 mod address;
 mod backup_cluster;
 mod backups;
+mod bank;
 mod bootstrap;
 mod bucket;
 #[path = "../../crates/peer/tests/it/certificates.rs"]
@@ -35,6 +36,7 @@ mod kill_types;
 mod member_health;
 mod migration;
 mod moved;
+mod network;
 mod node_dir;
 mod nodes;
 mod old_backups;
@@ -50,5 +52,6 @@ mod renewal;
 #[path = "../../crates/server/tests/it/resp_client.rs"]
 mod resp_client;
 mod serve;
+mod sharded_store;
 mod terminal;
 mod tls;

@@ -68,6 +68,16 @@ const PRIVILEGED_CLUSTER: LongTest = LongTest {
     ..CLUSTER
 };
 
+pub(crate) const SHARDS: LongTest = LongTest {
+    name: "shards",
+    binaries: "--test command",
+    filter: "--ignored sharded_store::privileged::",
+    settings: &[
+        ("--seconds", "FIRN_SHARDS_SECONDS", Some("1800")),
+        ("--seed", "FIRN_SHARDS_SEED", None),
+    ],
+};
+
 /// Selects every ignored test whose name contains `_redis`.
 pub(crate) const REDIS: LongTest = LongTest {
     name: "redis",

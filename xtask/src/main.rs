@@ -53,6 +53,9 @@ Long test runs:
   cluster [--seconds S] [--privileged]
                   Inject faults into a three-node cluster, each for S seconds. --privileged runs the
                   network partitions and the full disk instead (needs root)
+  shards [--seconds S] [--seed S]
+                  Transfer between accounts in two shards while ranges move and nodes are killed and
+                  cut off, then restore the run to 20 points in time (needs root)
   redis [--commands N] [--seed S] [--scale N]
                   Compare replies with those of Redis, and migrate from and to it (needs
                   redis-server; REDIS_SERVER names another binary for the migration tests)
@@ -68,8 +71,8 @@ Long test runs:
   sanitize [ARGS] Run the unit tests of firn-io and firn-engine under AddressSanitizer (needs a
                   nightly toolchain)
 
-  crash, model, faults, kill, cluster, redis, fuzz and long take --release. The optimized build takes
-  minutes, which pays off only for runs far longer than the default.
+  crash, model, faults, kill, cluster, shards, redis, fuzz and long take --release. The optimized
+  build takes minutes, which pays off only for runs far longer than the default.
 
 Third-party clients (need python3 and a package registry):
   clients [BINARY]
@@ -82,8 +85,9 @@ Third-party clients (need python3 and a package registry):
 Other:
   test [ARGS]     Run `cargo test`
   bench [ARGS]    Run `firn bench` in a release build
-  workloads growth|soak|leaderboard FIRN ...
-                  Measure how the cost of Redis commands grows with the data and with time
+  workloads growth|soak|leaderboard|shards FIRN ...
+                  Measure how the cost of Redis commands grows with the data and with time, or what
+                  shards cost
   package [--binary FILE] [--image]
                   Build a tarball and a Debian package in target/package. --image also builds the
                   container image (needs Docker)
@@ -107,6 +111,7 @@ fn main() -> ExitCode {
         Some("faults") => long::FAULTS.run(&words),
         Some("kill") => long::KILL.run(&words),
         Some("cluster") => long::cluster(&words),
+        Some("shards") => long::SHARDS.run(&words),
         Some("redis") => long::REDIS.run(&words),
         Some("sim") => long::sim(&words),
         Some("loom") => long::loom(&words),

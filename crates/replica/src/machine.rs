@@ -985,7 +985,7 @@ fn apply(
 }
 
 /// Applies the writes of a command, and publishes the shard's new state together with them.
-fn apply_writes(
+pub(crate) fn apply_writes(
     (applier, fence): (&Applier, &Fence),
     position: Applied,
     command: &Command<'_>,

@@ -36,6 +36,8 @@ pub mod rows;
 pub mod span;
 pub mod state;
 pub mod step;
+#[cfg(test)]
+mod tests;
 pub mod types;
 
 pub use fence::{Fence, ShardView};

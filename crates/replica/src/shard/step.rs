@@ -99,7 +99,7 @@ pub enum Step {
         /// The source's version. Later writes get higher versions.
         least_version: SeqNo,
     },
-    /// At the target: writes keys of the arriving piece, and their subkeys.
+    /// At the target: writes keys of the arriving piece, and their subkeys. Must be proposed at most once.
     Copy {
         /// The piece's ID.
         id: u64,
@@ -158,6 +158,7 @@ impl Step {
                 | Self::Commit { .. }
                 | Self::Freeze { .. }
                 | Self::Open { .. }
+                | Self::Copy { .. }
         )
     }
 }

@@ -1,0 +1,330 @@
+//! Fault tests of two shards of three server processes, under the workload of [`Bank`].
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant, SystemTime};
+
+use firn_io::rng::Rng;
+use serde_json::Value;
+
+use crate::bank::{ACCOUNTS, Bank, account};
+use crate::cluster::{Cluster, run_alone};
+use crate::network::TestNetwork;
+use crate::nodes::{Node, until};
+use crate::process::{ProcessOutput, TestDir};
+
+/// Runs `firn shards` through a node.
+fn shards(server: &str, args: &[&str]) -> ProcessOutput {
+    TestDir::new().run(&[&["shards"], args, &["--server", server]].concat())
+}
+
+/// Waits until `firn shards check` finds no problem.
+#[track_caller]
+fn check(server: &str) {
+    let started_at = Instant::now();
+    loop {
+        let checked = shards(server, &["check"]);
+        if checked.code == 0 {
+            return;
+        }
+        assert!(started_at.elapsed().as_secs() < 60, "{checked:?}");
+        std::thread::sleep(Duration::from_millis(500));
+    }
+}
+
+fn setting(variable: &str) -> Option<u64> {
+    Some(std::env::var(variable).ok()?.parse().unwrap())
+}
+
+struct Store {
+    shards: [Cluster; 2],
+    network: Option<Arc<TestNetwork>>,
+    backups: TestDir,
+}
+
+impl Store {
+    fn start(network: Option<TestNetwork>, backup_every: &str) -> Self {
+        let (network, backups) = (network.map(Arc::new), TestDir::new());
+        let shards = [0, 3].map(|first_host| {
+            let mut cluster = Cluster::new(network.clone(), first_host);
+            let to = backups.path("backups").display().to_string();
+            let flags = [
+                "--backup-to",
+                &to,
+                "--backup-lag",
+                "1s",
+                "--backup-every",
+                backup_every,
+            ];
+            cluster.flags = flags.map(str::to_owned).to_vec();
+            cluster
+        });
+        let mut store = Self {
+            shards,
+            network,
+            backups,
+        };
+        store.shards[0].start_all();
+        let first = store.shards[0].http[0].clone();
+        shards_enable(&first);
+        store.shards[1].start_all();
+        self::shards(&first, &["add", &store.shards[1].http[0]]).ok();
+        store
+    }
+
+    fn nodes(&self) -> Vec<String> {
+        [&self.shards[0].http[..], &self.shards[1].http[..]].concat()
+    }
+
+    /// Cuts or repairs the links between two groups of nodes. Nodes 3 to 5 are those of shard 1.
+    fn set_links(&self, near: &[usize], far: &[usize], is_open: bool) {
+        for &one in near {
+            for &other in far.iter().filter(|other| !near.contains(other)) {
+                self.network.as_ref().unwrap().set_link(one, other, is_open);
+            }
+        }
+    }
+
+    /// Injects a fault, and heals it. Returns its name.
+    fn inject_fault(&mut self, rng: &mut Rng, bank: &Bank) -> &'static str {
+        let shard = rng.index(2);
+        let at = match rng.index(3) {
+            0 => rng.index(3),
+            _ => self.shards[shard].leader(),
+        };
+        let pause = Duration::from_millis(500 + rng.index(4_000) as u64);
+        let cut = |near: &[usize], far: &[usize], has_quorum: bool| {
+            self.set_links(near, far, false);
+            if has_quorum {
+                bank.must_progress("while a node is cut off");
+            }
+            std::thread::sleep(pause);
+            self.set_links(near, far, true);
+        };
+        match rng.index(if self.network.is_some() { 7 } else { 2 }) {
+            0 | 1 => {
+                self.shards[shard].kill(at);
+                bank.must_progress("while a node is down");
+                self.shards[shard].start(at, &[]);
+                "a node is killed"
+            }
+            2 => {
+                (0..3).for_each(|at| self.shards[shard].kill(at));
+                std::thread::sleep(pause);
+                (0..3).for_each(|at| self.shards[shard].start(at, &[]));
+                "a shard is killed"
+            }
+            3 => {
+                cut(&[3 * shard + at], &[0, 1, 2, 3, 4, 5], true);
+                "a node is cut off"
+            }
+            4 => {
+                let own: Vec<usize> = (3 * shard..3 * shard + 3).collect();
+                cut(&[3 * shard + at], &own, true);
+                "a node is cut off from its own shard"
+            }
+            5 => {
+                cut(&[0, 1, 2], &[3, 4, 5], false);
+                "the shards are cut off from each other"
+            }
+            _ => {
+                let server = self.shards[shard].servers[at].as_ref().unwrap();
+                server.signal("STOP");
+                std::thread::sleep(pause);
+                server.signal("CONT");
+                "a node is paused"
+            }
+        }
+    }
+
+    /// Restores the store as of `at`, starts its shards, and returns the number of transfers that it has.
+    fn check_restore(&self, bank: &Bank, at: SystemTime) -> usize {
+        let dir = TestDir::new();
+        let at = chrono::DateTime::<chrono::Utc>::from(at).format("%Y-%m-%d %H:%M:%S%.3fZ");
+        let from = self.backups.path("backups").display().to_string();
+        dir.run(&["restore", &from, ".", "--at", &at.to_string()])
+            .ok();
+        let nodes = ["shard-0", "shard-1"].map(|name| {
+            let mut node = Node::new(&dir, name);
+            node.flags(&["--init-cluster"]);
+            node.start();
+            node
+        });
+        nodes.iter().for_each(Node::wait_until_ready);
+        shards(&nodes[0].http, &["add", &nodes[1].http]).ok();
+        let receipts = bank.check_books(&[nodes[0].http.clone(), nodes[1].http.clone()]);
+        check(&nodes[1].http);
+        receipts.len()
+    }
+}
+
+fn shards_enable(server: &str) {
+    shards(server, &["enable", "--preview", "--yes"]).ok();
+}
+
+/// Moves random ranges of accounts and receipts while the bank serves. Counts the moves that end.
+fn move_ranges(bank: &Bank, nodes: &[String], mut rng: Rng, moves: &AtomicU64) {
+    while bank.is_serving() {
+        let (start, end) = match rng.index(3) {
+            0 => {
+                let first = rng.index(900);
+                let last = first + 1 + rng.index(99);
+                (format!("receipt/{first:03}"), format!("receipt/{last:03}"))
+            }
+            _ => {
+                let first = rng.index(ACCOUNTS);
+                (account(first), account(first + 1 + rng.index(ACCOUNTS / 3)))
+            }
+        };
+        let (to, server) = (rng.index(2).to_string(), &nodes[rng.index(nodes.len())]);
+        let args = [
+            "move", "--ns", "default", "--start", &start, "--end", &end, "--to", &to, "--wait",
+        ];
+        // The command fails if its node does. The job goes on.
+        if shards(server, &args).code == 0 {
+            moves.fetch_add(1, Ordering::Relaxed);
+        }
+        std::thread::sleep(Duration::from_millis(300));
+    }
+}
+
+/// Runs transfers, moves and faults for `duration`, and then restores the run to `restores` points in time.
+fn run(mut store: Store, duration: Duration, restores: u32) {
+    let seed = setting("FIRN_SHARDS_SEED").unwrap_or(u64::from(std::process::id()));
+    let (mut rng, nodes, moves) = (Rng::new(seed), store.nodes(), AtomicU64::new(0));
+    let bank = Bank::open(&nodes);
+    let half = account(ACCOUNTS / 2);
+    shards(
+        &nodes[0],
+        &[
+            "move", "--ns", "default", "--start", &half, "--to", "1", "--wait",
+        ],
+    )
+    .ok();
+    until("a shard has no backup", || {
+        let from = store.backups.path("backups").display().to_string();
+        (TestDir::new().run(&["restore", &from, "."]).code == 0).then_some(())
+    });
+    let (began_at, mut faults) = (SystemTime::now(), std::collections::BTreeMap::new());
+    std::thread::scope(|scope| {
+        bank.serve_during(|| {
+            scope.spawn(|| move_ranges(&bank, &nodes, Rng::new(!seed), &moves));
+            while faults.is_empty() || began_at.elapsed().unwrap() < duration {
+                let moved = moves.load(Ordering::Relaxed);
+                until("no move ends", || {
+                    (moves.load(Ordering::Relaxed) > moved).then_some(())
+                });
+                let fault = store.inject_fault(&mut rng, &bank);
+                *faults.entry(fault).or_insert(0) += 1;
+                store.shards.iter().for_each(Cluster::wait_until_all_ready);
+                bank.must_progress(&format!("after this fault: {fault}"));
+            }
+        });
+    });
+    let length = began_at.elapsed().unwrap();
+    check(&nodes[0]);
+    bank.check_complete(&nodes);
+    println!(
+        "seed {seed}, {length:.0?}: {} transfers, {:?} scans, {moves:?} moves, {} failed requests, {faults:?}",
+        bank.transfers(),
+        bank.audits,
+        bank.failures.lock().unwrap().len(),
+    );
+    let mut earlier = 0;
+    for number in 1..=restores {
+        let restored = store.check_restore(&bank, began_at + length * number / (restores + 1));
+        println!("restore {number}: {restored} transfers");
+        assert!(restored > earlier, "a later restore has no more transfers");
+        earlier = restored;
+    }
+}
+
+#[test]
+fn transfers_and_a_restore_keep_the_total_while_ranges_move_and_a_node_is_killed() {
+    let _alone = run_alone();
+    run(Store::start(None, "1h"), Duration::from_secs(3), 1);
+}
+
+/// This scenario creates network namespaces, and fails without root.
+mod privileged {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root: cargo xtask shards"]
+    fn transfers_and_restores_keep_the_total_under_all_faults() {
+        let duration = Duration::from_secs(setting("FIRN_SHARDS_SECONDS").unwrap_or(60));
+        run(Store::start(Some(TestNetwork::new(6)), "3m"), duration, 20);
+    }
+}
+
+mod compat {
+    use super::*;
+    use crate::releases::Release;
+
+    /// The command lines of `docs/sharding.md` under `heading` that begin with `firn shards` or `firn cluster`.
+    fn commands_of_the_manual(heading: &str) -> Vec<&'static str> {
+        let (_, rest) = include_str!("../../docs/sharding.md")
+            .split_once(heading)
+            .unwrap();
+        let lines = rest.split("\n## ").next().unwrap().lines();
+        let is_command =
+            |line: &&str| line.starts_with("firn shards") || line.starts_with("firn cluster");
+        lines.filter(is_command).collect()
+    }
+
+    #[test]
+    #[ignore = "needs an older release: cargo xtask compat"]
+    fn a_cluster_of_the_previous_release_gains_a_shard_by_the_manual() {
+        let _alone = run_alone();
+        let (mut old, mut new) = (Cluster::on_loopback(), Cluster::on_loopback());
+        old.builds = std::array::from_fn(|_| Some(Release::Previous.binary()));
+        old.start_all();
+        let (bank, dir) = (Bank::open(&old.http), TestDir::new());
+        // A collection of the previous release, in the half that moves.
+        let fill = r#"["EVAL", "for i = 1, 3000 do redis.call('ZADD', 'scores', i, i) end", 0]"#;
+        let command = |node: &str, body: &str| {
+            let mut connection = crate::http::Connection::open(node).unwrap();
+            let reply = connection.request("POST", "/v1/command", body.as_bytes());
+            let reply = reply.unwrap();
+            assert_eq!(
+                reply.status,
+                200,
+                "{}",
+                String::from_utf8_lossy(&reply.body)
+            );
+            serde_json::from_slice::<Value>(&reply.body).unwrap()["reply"].take()
+        };
+        command(&old.http[0], fill);
+        bank.serve_during(|| {
+            for at in 0..3 {
+                bank.must_progress("during the upgrade");
+                old.change_build(at, None);
+            }
+            new.start_all();
+        });
+        bank.failures.lock().unwrap().clear();
+        bank.serve_during(|| {
+            let commands = commands_of_the_manual("## Grow from three nodes to six");
+            assert!(commands.len() >= 5, "{commands:?}");
+            for line in commands {
+                let line = line.replace("127.0.0.1:8084", &new.http[0]);
+                let mut args: Vec<&str> = line.split(' ').skip(1).collect();
+                // The commands that ask for confirmation have no terminal here.
+                args.extend(matches!(args[1], "enable" | "upgrade").then_some("--yes"));
+                dir.run(&[&args[..], &["--server", &old.http[1]]].concat())
+                    .ok();
+                bank.must_progress(&format!("after {line}"));
+            }
+        });
+        assert_eq!(*bank.failures.lock().unwrap(), Vec::<String>::new());
+        bank.check_complete(&new.http);
+        assert_eq!(
+            command(&old.http[0], r#"["ZRANK", "scores", "2000"]"#),
+            1999
+        );
+        for (key, owner) in [("account/000", "0"), ("receipt/", "1"), ("scores", "1")] {
+            let status = shards(&new.http[2], &["status", "--key", key]);
+            assert!(status.text().contains(owner), "{key}: {status:?}");
+        }
+    }
+}
