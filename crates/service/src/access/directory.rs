@@ -245,7 +245,17 @@ impl Access {
 
     /// Replaces the users with those of the store, whose credentials have markers.
     pub(crate) fn set_with_markers(&self, user_set: UserSet, markers: &Markers) {
-        let is_on = self.settings.is_required || self.is_from_file() || !user_set.user.is_empty();
+        let has_users = !user_set.user.is_empty();
+        self.replace(user_set, markers, has_users);
+    }
+
+    /// Removes all users. With `stays_on`, clients must still authenticate, which only the administrator can.
+    pub(crate) fn set_locked(&self, stays_on: bool) {
+        self.replace(UserSet::default(), &Markers::new(), stays_on);
+    }
+
+    fn replace(&self, user_set: UserSet, markers: &Markers, needs_login: bool) {
+        let is_on = self.settings.is_required || self.is_from_file() || needs_login;
         let current = self.directory.upgradable_read();
         let next = current.next(user_set, markers, self.generation() + 1);
         let mut current = RwLockUpgradableReadGuard::upgrade(current);

@@ -1,13 +1,13 @@
 //! System namespaces, which clients cannot see, and the store's format version.
 
 use firn_api::code::Code;
-use firn_engine::{Condition, Durability};
+use firn_engine::{Condition, Durability, Entry};
 
 use crate::access::Scope;
 use crate::error::{Error, Result};
 use crate::service::Core;
 use crate::store::batch::Batch;
-use crate::store::{ScopedNamespace, find_namespace};
+use crate::store::{ScopedNamespace, find_namespace, read_error};
 
 /// The name of the system namespace that holds the subkeys of another namespace's large collections. Namespace IDs are
 /// never reused.
@@ -43,6 +43,15 @@ impl Core {
     pub(crate) fn system_namespace(&self, name: &str) -> Result<Option<ScopedNamespace>> {
         let (namespace, scope) = (find_namespace(&self.engine(), name)?, Scope::EVERYTHING);
         Ok(namespace.map(|namespace| ScopedNamespace { namespace, scope }))
+    }
+
+    /// A row of a system namespace on this node.
+    pub(crate) fn system_row(&self, namespace: &str, key: &[u8]) -> Result<Option<Entry>> {
+        let db = self.engine();
+        match find_namespace(&db, namespace)? {
+            Some(namespace) => db.get_entry(&namespace, key).map_err(read_error),
+            None => Ok(None),
+        }
     }
 
     /// Looks up a system namespace, and creates it if it is missing. Blocks.

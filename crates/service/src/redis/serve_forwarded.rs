@@ -15,7 +15,7 @@ use crate::access::Caller;
 use crate::dedup::RequestId;
 use crate::error::Error;
 use crate::forwarding::Unblock;
-use crate::message::{Message, RELAYED, Subscribers};
+use crate::message::{Message, RELAYED, Subscribers, UPGRADE_FOR_SHARDS};
 use crate::redis::local::Origin;
 use crate::redis::request::{AttemptResult, CommandResponse};
 use crate::redis::wire::{self, Header};
@@ -110,6 +110,9 @@ impl Core {
         if let Some(published) = wire::decode_published(message) {
             subscribers.inspect(|subscribers| subscribers.deliver(published));
             return Vec::new();
+        }
+        if message == [UPGRADE_FOR_SHARDS] {
+            return self.answer_upgrade().await;
         }
         // Without a front end, this call is refused as by a build that does not know it.
         if message.first() == Some(&RELAYED)

@@ -13,7 +13,19 @@ use firn_engine::types::LevelStats;
 use crate::access::Right;
 use crate::error::{Error, Result};
 use crate::range::Range;
-use crate::service::Service;
+use crate::service::{Core, Service};
+
+impl Core {
+    /// Refuses a checkpoint of a shard, which would pass for a copy of the store.
+    pub(crate) fn check_can_checkpoint(&self) -> Result<()> {
+        let detail = "a sharded store has no checkpoints, because one node holds only a part of the keys; use `firn \
+                      export`, or set backup.to for continuous backups";
+        match self.is_sharded() {
+            true => Err(Error::new(Code::Unsupported, detail)),
+            false => Ok(()),
+        }
+    }
+}
 
 impl Service {
     /// Writes all memtables to SSTables.
@@ -62,9 +74,10 @@ impl Service {
     /// Creates a checkpoint called `name` in the checkpoint directory and returns its path.
     ///
     /// # Errors
-    /// The name is not a single plain path component, or already exists; I/O.
+    /// The name is not a single plain path component, or already exists; the store is sharded; I/O.
     pub async fn checkpoint(&self, name: Option<String>) -> Result<String> {
         self.caller().require_global(Right::Admin)?;
+        self.check_can_checkpoint()?;
         let name = name.unwrap_or_else(|| format!("checkpoint-{}", self.clock().unix_ms()));
         let plain = |b: u8| b.is_ascii_alphanumeric() || b"-_.".contains(&b);
         if name.is_empty() || name.len() > 100 || name.starts_with('.') || !name.bytes().all(plain)

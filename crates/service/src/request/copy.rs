@@ -29,9 +29,10 @@ impl Service {
     /// Creates a temporary checkpoint and lists its files.
     ///
     /// # Errors
-    /// Permission denied, I/O.
+    /// Permission denied; the store is sharded; I/O.
     pub async fn create_temp_checkpoint(&self) -> Result<CopyReply> {
         self.caller().require_global(Right::Admin)?;
+        self.check_can_checkpoint()?;
         let service = self.clone();
         self.blocking(move || {
             let extra_file = service.run_checkpoint_hook();

@@ -2,13 +2,15 @@
 
 use firn_api::code::Code;
 use firn_api::http::NamespaceBody;
+use tokio::runtime::Handle;
 
 use crate::error::{Error, Result};
 use crate::service::{Consistency, Service};
 use crate::store::{ScopedNamespace, is_system};
 
 impl Service {
-    /// The namespaces that the caller can access, with their sizes, sorted by name.
+    /// The namespaces that the caller can access, with their sizes, sorted by name. In a sharded store, the sizes are
+    /// the sums over the shards that answer.
     ///
     /// # Errors
     /// The server is shutting down, or the cluster has no leader.
@@ -18,7 +20,11 @@ impl Service {
             .scan_barrier(Consistency::Linearizable)
             .await?;
         let service = self.clone();
-        self.blocking(move || Ok(service.namespaces_now())).await
+        let mut list = self.blocking(move || Ok(service.namespaces_now())).await?;
+        if self.is_sharded() {
+            Box::pin(self.add_sizes_of_shards(&mut list)).await?;
+        }
+        Ok(list)
     }
 
     pub(crate) fn namespaces_now(&self) -> Vec<NamespaceBody> {
@@ -72,7 +78,20 @@ impl Service {
             )));
         }
         self.caller().scope(name).need_admin()?;
-        self.inner.store.create_namespace(self.pool(), name).await
+        self.create_in_store(name).await
+    }
+
+    /// Creates a namespace without checking permissions.
+    async fn create_in_store(&self, name: &str) -> Result<bool> {
+        if !self.is_sharded() {
+            // The store may become sharded during this write.
+            match self.inner.store.create_namespace(self.pool(), name).await {
+                Err(error) if error.is_fenced() => {}
+                Ok(true) => return Box::pin(self.publish_catalog()).await.map(|()| true),
+                created => return created,
+            }
+        }
+        Box::pin(self.create_in_shards(name)).await
     }
 
     /// Drops a namespace with everything in it. Durable on return.
@@ -83,7 +102,14 @@ impl Service {
         self.check_name(name)?;
         self.caller().scope(name).need_admin()?;
         self.need_command("flushdb")?;
-        self.inner.store.drop_namespace(self.pool(), name).await
+        if !self.is_sharded() {
+            match self.inner.store.drop_namespace(self.pool(), name).await {
+                Err(error) if error.is_fenced() => {}
+                Ok(()) => return Box::pin(self.publish_catalog()).await,
+                failed => return failed,
+            }
+        }
+        Box::pin(self.drop_in_shards(name)).await
     }
 
     /// Looks up a namespace and creates it if it is missing. Creating it blocks on the disk.
@@ -97,7 +123,10 @@ impl Service {
                 if scope.is_empty() {
                     scope.need_admin()?;
                 }
-                self.inner.store.create_namespace_blocking(name)?;
+                match self.is_node() {
+                    true => Handle::current().block_on(self.create_in_store(name))?,
+                    false => self.inner.store.create_namespace_blocking(name)?,
+                };
                 self.scoped_namespace(name)
             }
             found => found,

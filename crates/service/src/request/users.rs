@@ -5,13 +5,16 @@
 //! takes effect soon on every node, and immediately on the node that received it. A change is one batch, conditional on
 //! no concurrent change of users or roles. The batch also updates the markers of the user's credentials
 //! (`access::credential`).
+//!
+//! In a sharded store the namespace is part of the catalog. Its copies have versions of their own, and take only rows
+//! whose values differ. So each change writes a new random value to `changed` and to the markers that it adds.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use firn_api::code::Code;
-use firn_engine::{Condition, ScanOptions, SeqNo};
+use firn_engine::{Condition, Entry, ScanOptions};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -24,7 +27,7 @@ use crate::store::batch::Batch;
 use crate::store::read_error;
 use crate::txn::closure;
 
-const CHANGED: &[u8] = b"changed";
+pub(crate) const CHANGED: &[u8] = b"changed";
 const USER: &str = "user/";
 const ROLE: &str = "role/";
 /// The format version that introduced users. An older build would ignore them and admit every client.
@@ -32,6 +35,20 @@ const USERS_FORMAT_VERSION: u16 = 2;
 /// How long a client waits for the node to load its users.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The value of `Access::loaded` on a node of a removed shard.
+const RETIRED: u64 = u64::MAX - 1;
+
+/// A prepared change of one user or role.
+#[derive(Debug)]
+pub(crate) struct UserEdits {
+    /// The entry `changed` as it was before the users were read.
+    pub(crate) base: Option<Entry>,
+    /// The entries to write, and without a value those to delete.
+    pub(crate) rows: Vec<(Vec<u8>, Option<Vec<u8>>)>,
+    /// Whether the record existed.
+    pub(crate) existed: bool,
+}
 
 /// Whether users and roles were reloaded.
 type WasReloaded = bool;
@@ -107,6 +124,16 @@ impl Core {
         ))
     }
 
+    /// Whether the users in effect are those of the local store.
+    pub(crate) fn has_current_users(&self) -> Result<bool> {
+        let access = self.access();
+        let stored_version = match self.is_retired() {
+            true => RETIRED,
+            false => (self.system_row(USERS, CHANGED)?).map_or(0, |entry| entry.version.0),
+        };
+        Ok(access.is_from_file() || stored_version == access.loaded.load(Ordering::Acquire))
+    }
+
     /// Reloads users and roles if they have changed. Blocks.
     ///
     /// # Errors
@@ -118,19 +145,14 @@ impl Core {
         }
         // Serialize reloads, so that an older read cannot overwrite a newer one.
         let _guard = access.refreshing.lock();
-        let stored_version = {
-            let db = self.engine();
-            match db.namespace(USERS) {
-                Ok(namespace) => {
-                    let changed = db.get_entry(&namespace, CHANGED).map_err(read_error)?;
-                    changed.map_or(0, |entry| entry.version.0)
-                }
-                Err(firn_engine::Error::NamespaceNotFound(_)) => 0,
-                Err(error) => return Err(read_error(error)),
-            }
-        };
-        if stored_version == access.loaded.load(Ordering::Acquire) {
+        if self.has_current_users()? {
             return Ok(false);
+        }
+        if self.is_retired() {
+            // The copy no longer learns of revocations, so none of its users may log in.
+            access.set_locked(!self.stored_users()?.1.user.is_empty());
+            access.loaded.store(RETIRED, Ordering::Release);
+            return Ok(true);
         }
         let (version, user_set, markers) = self.stored_users()?;
         access.set_with_markers(user_set, &markers);
@@ -154,6 +176,9 @@ impl Service {
             .store
             .scan_barrier(Consistency::Linearizable)
             .await?;
+        if self.is_sharded() {
+            self.require_membership()?;
+        }
         let core = Core::clone(self);
         self.blocking(move || Ok(core.stored_users()?.1)).await
     }
@@ -259,21 +284,16 @@ impl Service {
         self.blocking(move || Ok(core.engine().need_format_level(USERS_FORMAT_VERSION)?))
             .await?;
         self.read_barrier(false, None).await?;
-        let users = self.ensure_system_namespace(USERS).await?;
         let (core, owned_key) = (Core::clone(self), key.to_owned());
-        let body = move |batch: &mut Batch| {
-            let key = owned_key.as_bytes();
+        let prepare = move || {
             // The change is validated against all users and roles, and every change rewrites this entry.
-            let (version, user_set, _) = core.stored_users()?;
-            let unchanged = match version {
-                0 => Condition::Absent,
-                version => Condition::VersionEquals(SeqNo(version)),
+            let base = core.system_row(USERS, CHANGED)?;
+            let (_, user_set, _) = core.stored_users()?;
+            let before = match core.system_namespace(USERS)? {
+                Some(users) => core.get_newest(&users, owned_key.as_bytes())?,
+                None => None,
             };
-            batch.require(&users, CHANGED, unchanged)?;
-            let before = core
-                .get_newest(&users, key)?
-                .map(|entry| decode(&entry.value))
-                .transpose();
+            let before = before.map(|entry| decode(&entry.value)).transpose();
             let before = before
                 .map_err(|error| Error::new(Code::Corruption, format!("{owned_key}: {error}")))?;
             let (existed, old_markers) = (
@@ -282,28 +302,58 @@ impl Service {
             );
             let after = change(before, user_set)?;
             let new_markers = after.as_ref().map(&markers).unwrap_or_default();
-            match &after {
-                Some(record) => batch.put(&users, key, &encode(record), None)?,
-                None => batch.delete(&users, key)?,
-            }
-            for added in new_markers.difference(&old_markers) {
-                batch.put(&users, added.as_bytes(), &[], None)?;
-            }
-            for removed in old_markers.difference(&new_markers) {
-                batch.delete(&users, removed.as_bytes())?;
-            }
-            batch.put(&users, CHANGED, &[], None)?;
-            Ok(existed)
+            let stamp = core.random().to_le_bytes().to_vec();
+            let mut rows = vec![(owned_key.clone().into(), after.as_ref().map(encode))];
+            let added = new_markers.difference(&old_markers);
+            rows.extend(added.map(|key| (key.clone().into(), Some(stamp.clone()))));
+            let removed = old_markers.difference(&new_markers);
+            rows.extend(removed.map(|key| (key.clone().into(), None)));
+            rows.push((CHANGED.to_vec(), Some(stamp)));
+            Ok(UserEdits {
+                base,
+                rows,
+                existed,
+            })
         };
         // A separate task audits and applies the change, even if the client cancels its request.
         let (service, key) = (self.clone(), key.to_owned());
         let apply = tokio::spawn(async move {
-            let existed = closure::run(service.executor(), USERS.as_bytes(), body).await?;
+            let existed = match service.is_sharded() {
+                true => service.change_users_in_catalog(prepare).await?,
+                false => service.change_users_here(prepare).await?,
+            };
             tracing::warn!(target: "audit", by = service.caller().name(), "changed {key}");
+            let published = service.publish_catalog().await;
             let core = Core::clone(&service);
             service.blocking(move || core.refresh_access()).await?;
-            Ok(existed)
+            published.map(|()| existed)
         });
         apply.await.map_err(|_| Error::shutting_down())?
+    }
+
+    /// Writes a change in this server's own store. `prepare` runs again after a concurrent change.
+    async fn change_users_here(
+        &self,
+        mut prepare: impl FnMut() -> Result<UserEdits> + Send + 'static,
+    ) -> Result<bool> {
+        let users = self.ensure_system_namespace(USERS).await?;
+        let core = Core::clone(self);
+        let body = move |batch: &mut Batch| {
+            // An error of `prepare` is final only if this condition holds, too.
+            let unchanged = match core.system_row(USERS, CHANGED)? {
+                None => Condition::Absent,
+                Some(entry) => Condition::VersionEquals(entry.version),
+            };
+            batch.require(&users, CHANGED, unchanged)?;
+            let edits = prepare()?;
+            for (key, value) in &edits.rows {
+                match value {
+                    Some(value) => batch.put(&users, key, value, None)?,
+                    None => batch.delete(&users, key)?,
+                }
+            }
+            Ok(edits.existed)
+        };
+        closure::run(self.executor(), USERS.as_bytes(), body).await
     }
 }

@@ -10,6 +10,9 @@
 //! up, it waits for [`Feed::changed`], [`Core::draining`] or the next heartbeat. The front end's [`StreamEncoder`]
 //! encodes the progress, end and error events. It also subscribes the feed to the watch index, so that
 //! the feed costs nothing while other keys change. At most `limits.watches` feeds are open.
+//!
+//! A sharded store has no watches: one node's changefeed lacks the keys of other shards. Open watches end with an error
+//! when the store becomes sharded.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -172,6 +175,7 @@ impl<S: Sink> Feed<S> {
         // Reading a segmented string takes long even if it yields no value, so it ends the chunk.
         let mut has_read_string = false;
         loop {
+            self.core.check_can_watch()?;
             if let Some((batch, cursor)) = self.batch.take() {
                 let mut events = batch.events_at(cursor);
                 while let Some(event) = events.next() {
@@ -283,6 +287,14 @@ impl<S: Sink> Feed<S> {
 
     /// Resolves when there may be more than the last [`Feed::fill`] found.
     pub async fn changed(&self) {
+        tokio::select! {
+            biased;
+            () = self.has_news() => {}
+            () = self.core.became_sharded() => {}
+        }
+    }
+
+    async fn has_news(&self) {
         if let Some(subscription) = &self.subscription {
             return subscription.changed().await;
         }
@@ -401,12 +413,37 @@ async fn send<S: StreamEncoder>(
     Some(sent)
 }
 
+impl Core {
+    fn check_can_watch(&self) -> Result<()> {
+        let detail = "watches do not work in a sharded store yet; poll with scans, or keep the watched keys in a store \
+                      without shards";
+        match self.is_sharded() {
+            true => Err(Error::new(Code::Unsupported, detail)),
+            false => Ok(()),
+        }
+    }
+
+    /// Resolves once the store is sharded.
+    async fn became_sharded(&self) {
+        let Some(node) = self.inner.store.node() else {
+            return std::future::pending().await;
+        };
+        loop {
+            let changed = node.fence().changed();
+            if self.is_sharded() {
+                return;
+            }
+            changed.await;
+        }
+    }
+}
+
 impl Service {
     /// Opens a watch.
     ///
     /// # Errors
     /// There is no leader; the version is too old (the error has the oldest available one) or does not exist
-    /// yet; namespace not found; an empty range; too many watches.
+    /// yet; namespace not found; an empty range; too many watches; the store is sharded.
     pub async fn watch<S: Sink>(&self, query: WatchQuery, sink: S) -> Result<Feed<S>> {
         for bound in [&query.range.start, &query.range.end].into_iter().flatten() {
             limits::key(self.limits(), bound)?;
@@ -433,6 +470,7 @@ impl Service {
             .store
             .scan_barrier(Consistency::Linearizable)
             .await?;
+        self.check_can_watch()?;
         let service = self.clone();
         self.blocking(move || {
             let watch = service.engine().watch(WatchOptions {

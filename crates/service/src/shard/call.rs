@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use crate::error::{Error, Result};
 use crate::service::Core;
 use crate::shard::member::ShardMember;
-use crate::shard::message::{Call, Header, decode_response, encode_request};
+use crate::shard::message::{Call, Header, decode_response, encode_request, kind};
 use crate::shard::transport::ShardPeer;
 
 /// The first and the longest pause before a call is sent to another node.
@@ -50,6 +50,9 @@ impl Core {
         shard: ShardId,
         call: &C,
     ) -> Result<(ShardPeer, C::Reply)> {
+        if C::KIND != kind::STEP && !kind::CATALOG_KINDS.contains(&C::KIND) {
+            self.require_membership()?;
+        }
         let deadline = self.clock().monotonic() + self.shard_timeout();
         let mut backoff = MIN_BACKOFF;
         loop {

@@ -6,9 +6,15 @@ use firn_replica::wire::Wire;
 
 use crate::error::{Error, Result};
 use crate::service::Core;
+use crate::shard::catalog::change::ChangeCall;
+use crate::shard::catalog::copy::{CopyCall, FetchCall};
+use crate::shard::catalog::members::{MemberCall, RetireCall};
+use crate::shard::catalog::publish::VersionCall;
+use crate::shard::check::CheckCall;
 use crate::shard::get::GetCall;
 use crate::shard::message::{Call, Header, encode_response, split_request};
 use crate::shard::route::RangesCall;
+use crate::shard::status::{OwnsCall, StatusCall};
 use crate::shard::step::StepCall;
 use crate::shard::write::WriteCall;
 
@@ -27,6 +33,15 @@ impl Core {
             // Commands.
 
             // The catalog and administration.
+            FetchCall::KIND => self.answer_call::<FetchCall>(call).await,
+            CopyCall::KIND => self.answer_call::<CopyCall>(call).await,
+            VersionCall::KIND => self.answer_call::<VersionCall>(call).await,
+            ChangeCall::KIND => self.answer_call::<ChangeCall>(call).await,
+            MemberCall::KIND => self.answer_call::<MemberCall>(call).await,
+            RetireCall::KIND => self.answer_call::<RetireCall>(call).await,
+            StatusCall::KIND => self.answer_call::<StatusCall>(call).await,
+            OwnsCall::KIND => self.answer_call::<OwnsCall>(call).await,
+            CheckCall::KIND => self.answer_call::<CheckCall>(call).await,
 
             // Moves.
             _ => self.respond::<()>(&Err(unknown_call())),

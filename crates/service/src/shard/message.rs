@@ -30,6 +30,16 @@ pub(crate) mod kind {
     // Commands: 20 to 29.
 
     // The catalog and administration: 30 to 39.
+    pub(crate) const CATALOG_KINDS: std::ops::Range<u8> = 30..40;
+    pub(crate) const FETCH_CATALOG: u8 = 30;
+    pub(crate) const COPY_CATALOG: u8 = 31;
+    pub(crate) const CATALOG_VERSION: u8 = 32;
+    pub(crate) const CHANGE_CATALOG: u8 = 33;
+    pub(crate) const CHANGE_SHARDS: u8 = 34;
+    pub(crate) const RETIRE: u8 = 35;
+    pub(crate) const STATUS: u8 = 36;
+    pub(crate) const OWNS: u8 = 37;
+    pub(crate) const CHECK: u8 = 38;
 
     // Moves: 40 to 49.
 }

@@ -16,6 +16,8 @@
 //! | `resolve` | waits for intents, and resolves abandoned ones |
 //! | `commit` | two-phase commit |
 //! | `write`, `get` | writes and point reads |
+//! | `catalog` | changes the catalog, and copies it to all shards |
+//! | `admin`, `status`, `check` | the requests of `firn shards`, except moves |
 //! | `tasks` | the background tasks |
 //!
 //! # Invariants
@@ -27,7 +29,10 @@
 //! 4. **Every step carries its causes:** the highest version that its author has seen of each shard.
 //! 5. **Any node may do any background work.** Leaders do it only to avoid duplicate effort.
 
+mod admin;
 mod call;
+mod catalog;
+mod check;
 mod commit;
 mod dispatch;
 mod get;
@@ -38,6 +43,7 @@ mod resolve;
 mod route;
 pub(crate) mod routes;
 pub mod runtime;
+mod status;
 mod step;
 mod tasks;
 pub mod transport;

@@ -125,6 +125,7 @@ impl Core {
         if state.owns(namespace.id(), key) {
             return Ok(state.identity.shard);
         }
+        self.require_membership()?;
         let routes = self.inner.shards.routes.read();
         let owner = routes.of(namespace.name()).and_then(|map| map.get(key));
         owner.ok_or_else(Error::wrong_shard)
@@ -140,6 +141,7 @@ impl Core {
         namespace: &Namespace,
         span: &Span,
     ) -> Result<SpanMap<ShardId>> {
+        self.require_membership()?;
         let mut owners = SpanMap::default();
         if let Some(routes) = self.inner.shards.routes.read().of(namespace.name()) {
             for (part, shard) in routes.within(span) {

@@ -1,8 +1,9 @@
 //! The in-memory state of a node of a sharded store. A restart loses it, and nothing depends on that.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use firn_engine::SeqNo;
 use firn_replica::shard::{ShardId, TxnId};
@@ -69,6 +70,14 @@ pub(crate) struct Shards {
     pub(crate) links: Mutex<BTreeMap<ShardId, Link>>,
     pub(crate) routes: RwLock<Routes>,
     pub(crate) routes_changed: Notify,
+    /// Set once this node's shard is active, and the node has loaded the store's users.
+    pub(crate) has_joined: AtomicBool,
+    /// When this node last compared its copy with the catalog, in monotonic time. Locked while it copies.
+    pub(crate) catalog_compared_at: tokio::sync::Mutex<Option<Duration>>,
+    /// Locked while this node, as the leader of shard 0, changes namespaces or users.
+    pub(crate) catalog_changes: tokio::sync::Mutex<()>,
+    /// Locked while this node prepares and sends a change of users.
+    pub(crate) user_changes: tokio::sync::Mutex<()>,
     /// Committed transactions of this coordinator that have no intents left, and whose records are still there.
     pub(crate) finished: Mutex<Vec<TxnId>>,
     /// The transactions that a task of this node is resolving.

@@ -39,7 +39,21 @@ const TASKS: &[Task] = &[
     // Scans.
 
     // The catalog.
-
+    Task {
+        name: "shard_catalog",
+        pause: Duration::from_millis(250),
+        run: |core| Box::pin(core.follow_catalog()),
+    },
+    Task {
+        name: "shard_users",
+        pause: Duration::from_millis(5),
+        run: |core| Box::pin(core.follow_users()),
+    },
+    Task {
+        name: "shard_members",
+        pause: Duration::from_secs(1),
+        run: |core| Box::pin(core.maintain_members()),
+    },
     // Moves.
 ];
 

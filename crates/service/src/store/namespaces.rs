@@ -86,6 +86,7 @@ async fn create_replicated(node: &dyn Node, name: &str) -> Result<bool> {
     match written.outcome {
         Outcome::Created(_) => Ok(true),
         Outcome::NamespaceExists(_) => Ok(false),
+        Outcome::WrongShard => Err(Error::wrong_shard()),
         other => Err(unexpected(&other)),
     }
 }
@@ -108,6 +109,7 @@ async fn drop_replicated(node: &dyn Node, name: &str) -> Result<()> {
     match written.outcome {
         Outcome::Dropped => Ok(()),
         Outcome::NamespaceNotFound => Err(missing()),
+        Outcome::WrongShard => Err(Error::wrong_shard()),
         other => Err(unexpected(&other)),
     }
 }

@@ -1,0 +1,466 @@
+//! The requests that make a cluster a sharded store, and that add and remove shards.
+//!
+//! `add` has four steps, which alternate between the new cluster and the store: [`Core::shard_candidate`],
+//! [`Service::invite_shard`], [`Core::join_store`] and [`Service::activate_shard`]. Each may be repeated. For a cluster
+//! that already is a shard of the store, the same steps exchange the current addresses.
+
+use std::time::Duration;
+
+use firn_api::code::Code;
+use firn_api::shards::{Candidate, Invitation, ShardNode, ShardStatus};
+use firn_engine::{ScanOptions, SeqNo, formats};
+use firn_replica::shard::rows::CATALOG_NAMESPACE;
+use firn_replica::shard::types::CATALOG_SHARD;
+use firn_replica::shard::{Causes, Identity, NamespaceKind, ShardId, Step};
+use firn_replica::wire::Wire;
+use firn_replica::{Error as ReplicaError, Outcome};
+use futures_util::future::join_all;
+use tokio::time::{sleep, timeout};
+
+use crate::access::{Right, USERS};
+use crate::error::{Error, Result};
+use crate::message::UPGRADE_FOR_SHARDS;
+use crate::request::users::CHANGED;
+use crate::service::{Core, Service};
+use crate::shard::catalog::members::{MemberCall, no_such_shard, put_shard};
+use crate::shard::catalog::publish::{VersionCall, serving};
+use crate::shard::catalog::rows::{FUNCTIONS, add_edit};
+use crate::shard::member::{Phase, ShardInfo, ShardMember};
+use crate::shard::part::Part;
+use crate::shard::status::{node_body, phase_named, store_name, summary_of};
+use crate::shard::transport::ShardPeer;
+use crate::store::read_error;
+
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// How long `remove` waits for the last transactions of a shard. Their records stay for 10 s or more.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(25);
+/// How long `add` waits for the first copy of the catalog, which may be large.
+const FIRST_COPY_TIMEOUT: Duration = Duration::from_secs(20);
+
+fn members_of(nodes: &[ShardNode]) -> Vec<ShardMember> {
+    let member = |node: &ShardNode| ShardMember {
+        node: node.node,
+        address: node.address.clone(),
+        http: node.http.clone(),
+    };
+    nodes.iter().map(member).collect()
+}
+
+fn was_removed(shard: ShardId) -> Error {
+    Error::invalid(format!(
+        "shard {shard} was removed from the store, and numbers are never used again; start its nodes with empty \
+         directories, and add them as a new shard"
+    ))
+}
+
+fn of_another_store(store: &str) -> Error {
+    Error::invalid(format!(
+        "the cluster is a shard of another store ({store}); add a new cluster without data"
+    ))
+}
+
+impl Core {
+    fn require_cluster(&self) -> Result<()> {
+        let detail = "only a cluster can be a shard, and this server is standalone; start it as a node of a cluster, \
+                      which may have a single node";
+        match self.is_node() {
+            true => Ok(()),
+            false => Err(Error::new(Code::Unsupported, detail)),
+        }
+    }
+
+    /// Raises the cluster's format version to that of shards, through its leader.
+    async fn upgrade_for_shards(&self) -> Result<()> {
+        let node = self.shard_node()?;
+        let deadline = self.clock().monotonic() + self.shard_timeout();
+        while self.engine().format_level() < formats::SHARDED {
+            let upgraded = match node.forward(vec![UPGRADE_FOR_SHARDS].into(), true).await? {
+                None => self.upgrade_as_leader().await,
+                Some(answer) => decode_upgrade(&answer),
+            };
+            match upgraded {
+                Ok(()) => return self.read_barrier(false, None).await,
+                Err(error)
+                    if error.code == Code::NoLeader && self.clock().monotonic() < deadline =>
+                {
+                    sleep(RETRY_PAUSE).await;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    async fn upgrade_as_leader(&self) -> Result<()> {
+        match self.shard_node()?.upgrade(formats::SHARDED).await {
+            Err(ReplicaError::InvalidArgument(detail)) => {
+                Err(Error::new(Code::Unsupported, detail))
+            }
+            upgraded => Ok(upgraded.map(drop)?),
+        }
+    }
+
+    /// Serves a follower's [`UPGRADE_FOR_SHARDS`]. The answer is that byte and the result.
+    pub(crate) async fn answer_upgrade(&self) -> Vec<u8> {
+        let mut answer = vec![UPGRADE_FOR_SHARDS];
+        self.upgrade_as_leader().await.put(&mut answer);
+        answer
+    }
+
+    /// The version at which this cluster has no keys and no functions.
+    async fn version_without_data(&self) -> Result<SeqNo> {
+        self.read_barrier(false, None).await?;
+        let core = self.clone();
+        self.blocking(move || {
+            let db = core.engine();
+            let snapshot = db.snapshot();
+            for namespace in db.namespaces() {
+                let name = namespace.name();
+                let what = match NamespaceKind::of(name) {
+                    NamespaceKind::User => format!("keys in the namespace {name:?}"),
+                    _ if name == FUNCTIONS => "Redis functions".to_owned(),
+                    _ => continue,
+                };
+                let options = ScanOptions {
+                    keys_only: true,
+                    ..ScanOptions::all()
+                };
+                let mut scan = snapshot.scan(&namespace, options).map_err(read_error)?;
+                while scan.next().map_err(read_error)? {
+                    // The empty key of the functions is their stamp.
+                    if name != FUNCTIONS || !scan.key().is_empty() {
+                        return Err(Error::invalid(format!(
+                            "the cluster has {what}, and only a cluster without data can become a shard; export and \
+                             delete that data, or add a new cluster"
+                        )));
+                    }
+                }
+            }
+            Ok(snapshot.seqno())
+        })
+        .await
+    }
+
+    /// The first step of `add`, on the new cluster: describes it. The caller checks the join secret, and sets the ID.
+    ///
+    /// # Errors
+    /// The server is standalone; the cluster has data and is no shard; there is no leader.
+    pub async fn shard_candidate(&self) -> Result<Candidate> {
+        self.require_cluster()?;
+        self.read_barrier(false, None).await?;
+        let (mut candidate, identity) = (Candidate::default(), self.shard_identity());
+        match identity {
+            Some(identity) if self.is_retired() => return Err(was_removed(identity.shard)),
+            Some(_) => {}
+            None => drop(self.version_without_data().await?),
+        }
+        candidate.members = self.own_members()?.iter().map(node_body).collect();
+        candidate.store = identity.map(|identity| store_name(identity.store));
+        candidate.shard = identity.map(|identity| identity.shard);
+        Ok(candidate)
+    }
+
+    /// The third step of `add`, on the new cluster: makes it a shard. If it is that shard already, it learns the
+    /// addresses of the others. The caller checks the join secret and the cluster's ID.
+    ///
+    /// # Errors
+    /// The cluster has data, or is another shard; the invitation is malformed; there is no leader.
+    pub async fn join_store(&self, invitation: Invitation) -> Result<()> {
+        self.require_cluster()?;
+        let (identity, shards) = parse_invitation(&invitation)?;
+        let deadline = self.clock().monotonic() + self.shard_timeout();
+        loop {
+            self.read_barrier(false, None).await?;
+            match self.shard_identity() {
+                Some(own) if own == identity => return self.learn_addresses(&shards).await,
+                Some(own) if own.store != identity.store => {
+                    return Err(of_another_store(&store_name(own.store)));
+                }
+                Some(Identity { shard, .. }) => {
+                    let detail = format!("the cluster is already shard {shard} of this store");
+                    return Err(Error::invalid(detail));
+                }
+                None if identity.shard == CATALOG_SHARD => {
+                    return Err(Error::invalid("a cluster cannot join a store as shard 0"));
+                }
+                None => {}
+            }
+            if self.try_join(identity, &shards).await? {
+                return Ok(());
+            }
+            if self.clock().monotonic() >= deadline {
+                let detail =
+                    "the new cluster keeps taking writes; stop its clients, and repeat the command";
+                return Err(Error::overloaded(detail, 1_000));
+            }
+        }
+    }
+
+    /// Returns `false` if another write came first.
+    async fn try_join(&self, identity: Identity, shards: &[ShardInfo]) -> Result<bool> {
+        // Before the upgrade, which cannot be undone.
+        self.version_without_data().await?;
+        self.upgrade_for_shards().await?;
+        let mut part = Part::default();
+        for name in [CATALOG_NAMESPACE, USERS] {
+            self.ensure_system_namespace(name).await?;
+        }
+        for mut info in shards.iter().cloned() {
+            // The shard serves clients only after it has copied a catalog in which it is active.
+            if info.shard == identity.shard {
+                info.phase = Phase::Joining;
+            }
+            put_shard(&mut part, &info);
+        }
+        // The first copy then changes this entry, which makes every node load the store's users.
+        let stamp = self.random().to_le_bytes();
+        add_edit(&mut part, USERS, CHANGED, Some(&stamp));
+        let mut batch = self.batch_of(&part).await?;
+        let step = Step::Join {
+            identity,
+            at_version: self.version_without_data().await?,
+        };
+        let outcome = self.propose_step(&step, &Causes::new(), &mut batch).await?;
+        Ok(matches!(outcome, Outcome::Written { .. }))
+    }
+
+    /// Writes the addresses of shard 0 to this shard's copy of the catalog. The next copy brings the rest.
+    async fn learn_addresses(&self, shards: &[ShardInfo]) -> Result<()> {
+        let state = self.shard_state()?;
+        if state.is_retired {
+            return Err(was_removed(state.identity.shard));
+        }
+        let first = shards.iter().find(|info| info.shard == CATALOG_SHARD);
+        if let Some(first) = first.filter(|_| !state.is_catalog_shard()) {
+            let update = |info: &mut ShardInfo| info.members.clone_from(&first.members);
+            self.update_shard(CATALOG_SHARD, update).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the reachable shards have the current catalog. The others copy it when they return.
+    async fn copy_to_reachable(&self) -> Result<()> {
+        let (own, (number, all)) = (self.shard_identity(), self.current_catalog().await?);
+        let is_own = |shard| own.is_some_and(|own| own.shard == shard);
+        let is_reachable = |shard| self.inner.shards.link(shard, |link| link.is_reachable);
+        let shards = serving(&all).filter(|shard| is_own(*shard) || is_reachable(*shard));
+        join_all(shards.map(|shard| self.copy_to(shard, Some(number)))).await;
+        Ok(())
+    }
+
+    /// Makes the nodes of a shard load the users now, so that they serve the next request. Others do so by themselves.
+    async fn reload_users_of(&self, info: &ShardInfo) {
+        let reload = async |member: &ShardMember| {
+            let peer = ShardPeer {
+                shard: info.shard,
+                node: member.node,
+                address: member.address.clone(),
+            };
+            let call = VersionCall {
+                reloads_users: true,
+            };
+            let _ = timeout(self.shard_timeout() / 2, self.call_node(&peer, &call)).await;
+        };
+        join_all(info.members.iter().map(reload)).await;
+    }
+}
+
+fn decode_upgrade(answer: &[u8]) -> Result<()> {
+    let result = answer.strip_prefix(&[UPGRADE_FOR_SHARDS]);
+    result.and_then(Wire::from_bytes).unwrap_or_else(|| {
+        let detail =
+            "the leader runs a build without shards; start every node with this build first";
+        Err(Error::new(Code::Unsupported, detail))
+    })
+}
+
+fn parse_invitation(invitation: &Invitation) -> Result<(Identity, Vec<ShardInfo>)> {
+    let malformed = |what| Error::invalid(format!("the invitation {what}; use `firn shards add`"));
+    let store = u64::from_str_radix(&invitation.store, 16);
+    let store = store.map_err(|_| malformed("has no valid store ID"))?;
+    let mut shards = Vec::new();
+    for summary in &invitation.shards {
+        shards.push(ShardInfo {
+            shard: summary.shard,
+            phase: phase_named(&summary.state).ok_or_else(|| malformed("has an unknown state"))?,
+            cluster: String::new(),
+            members: members_of(&summary.members),
+        });
+    }
+    let shard = invitation.shard;
+    for needed in [CATALOG_SHARD, shard] {
+        if !(shards.iter()).any(|info| info.shard == needed && !info.members.is_empty()) {
+            return Err(malformed(
+                "lacks the addresses of shard 0 or of the new shard",
+            ));
+        }
+    }
+    Ok((Identity { store, shard }, shards))
+}
+
+impl Service {
+    /// Checks that the caller may administer the store, and that this node belongs to one.
+    pub(crate) async fn begin_shard_admin(&self) -> Result<Identity> {
+        self.caller().require_global(Right::Admin)?;
+        if !self.is_sharded() {
+            self.read_barrier(false, None).await?;
+        }
+        let identity = self.shard_state()?.identity;
+        // A lagging node may not know yet that its shard is active.
+        if self.require_membership().is_err() {
+            self.read_barrier(false, None).await?;
+            self.require_membership()?;
+        }
+        Ok(identity)
+    }
+
+    /// Makes this cluster shard 0 of a new store, and the owner of all keys. Raises its format version. Does nothing if
+    /// the store is already sharded.
+    ///
+    /// # Errors
+    /// Permission denied; the server is standalone; a member is down or runs an older build; there is no leader.
+    pub async fn enable_shards(&self) -> Result<ShardStatus> {
+        self.caller().require_global(Right::Admin)?;
+        self.require_cluster()?;
+        self.read_barrier(false, None).await?;
+        if !self.is_sharded() {
+            self.upgrade_for_shards().await?;
+            self.ensure_system_namespace(CATALOG_NAMESPACE).await?;
+            let mut part = Part::default();
+            let first = ShardInfo {
+                shard: CATALOG_SHARD,
+                phase: Phase::Active,
+                cluster: String::new(),
+                members: self.own_members()?,
+            };
+            put_shard(&mut part, &first);
+            let (store, mut batch) = (self.random(), self.batch_of(&part).await?);
+            // The step is refused only if the cluster has become a shard in the meantime.
+            self.propose_step(&Step::Enable { store }, &Causes::new(), &mut batch)
+                .await?;
+            tracing::warn!(target: "audit", by = self.caller().name(), "enabled shards");
+        }
+        self.shard_status().await
+    }
+
+    /// The second step of `add`: reserves a number for a cluster, or stores the addresses of a known shard.
+    ///
+    /// # Errors
+    /// Permission denied; the candidate cannot be added; the store has 32 shards; shard 0 is unavailable.
+    pub async fn invite_shard(&self, candidate: Candidate) -> Result<Invitation> {
+        let own = self.begin_shard_admin().await?;
+        let (store, cluster) = (store_name(own.store), candidate.cluster.clone());
+        let members = members_of(&candidate.members);
+        let is_addressed = !members.is_empty() && members.iter().all(|m| !m.address.is_empty());
+        if cluster.is_empty() || !is_addressed {
+            let detail = "the candidate lacks its cluster's ID or addresses; use `firn shards add`";
+            return Err(Error::invalid(detail));
+        }
+        let call = match (candidate.store, candidate.shard) {
+            (None, None) => MemberCall::Reserve { cluster, members },
+            (Some(other), _) if other != store => return Err(of_another_store(&other)),
+            (Some(_), Some(CATALOG_SHARD)) if own.shard == CATALOG_SHARD => {
+                return Err(Error::invalid(
+                    "that node belongs to shard 0 of this store; name a node of the new cluster",
+                ));
+            }
+            (Some(_), Some(CATALOG_SHARD)) => {
+                let update = |info: &mut ShardInfo| info.members.clone_from(&members);
+                self.update_shard(CATALOG_SHARD, update).await?;
+                MemberCall::Report {
+                    shard: own.shard,
+                    cluster: None,
+                    members: self.own_members()?,
+                }
+            }
+            (Some(_), Some(shard)) => MemberCall::Report {
+                shard,
+                cluster: Some(cluster),
+                members,
+            },
+            _ => {
+                return Err(Error::invalid(
+                    "the candidate needs both a store and a shard",
+                ));
+            }
+        };
+        let info = self.call_shard(CATALOG_SHARD, &call).await?;
+        if info.phase == Phase::Removed {
+            return Err(was_removed(info.shard));
+        }
+        let (_, mut all) = self.current_catalog().await?;
+        all.retain(|info| info.phase != Phase::Removed);
+        // After a restore, shard 0's leader may not have stored its addresses yet.
+        let local = match own.shard {
+            CATALOG_SHARD => self.own_members()?,
+            _ => (self.shard_info(CATALOG_SHARD)?).map_or_else(Vec::new, |info| info.members),
+        };
+        if let Some(first) = all.first_mut() {
+            first.members = local;
+        }
+        let mut invitation = Invitation::default();
+        (invitation.store, invitation.cluster) = (store, candidate.cluster);
+        invitation.shard = candidate.shard.unwrap_or(info.shard);
+        invitation.shards = all.iter().map(summary_of).collect();
+        Ok(invitation)
+    }
+
+    /// The last step of `add`: waits until the shard has the catalog and is active.
+    ///
+    /// # Errors
+    /// Permission denied; there is no such shard; it or shard 0 is unavailable.
+    pub async fn activate_shard(&self, shard: ShardId) -> Result<ShardStatus> {
+        self.begin_shard_admin().await?;
+        self.catch_up_catalog().await?;
+        match self.shard_info(shard)?.map(|info| info.phase) {
+            None => return Err(no_such_shard(shard)),
+            Some(Phase::Removed) => return Err(was_removed(shard)),
+            Some(_) => {}
+        }
+        let deadline = self.clock().monotonic() + FIRST_COPY_TIMEOUT;
+        while let Err(error) = self.copy_to(shard, None).await {
+            let is_late = self.clock().monotonic() >= deadline || self.is_draining();
+            if error.code != Code::NoLeader || is_late {
+                let advice = "check that the shards reach each other's peer addresses, and repeat the command";
+                let detail = format!("{}; {advice}", error.detail);
+                return Err(Error { detail, ..error });
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+        let call = MemberCall::Activate { shard };
+        let info = self.call_shard(CATALOG_SHARD, &call).await?;
+        if info.phase == Phase::Removed {
+            return Err(was_removed(shard));
+        }
+        tracing::warn!(target: "audit", by = self.caller().name(), "added shard {shard}");
+        let (number, _) = self.current_catalog().await?;
+        self.copy_to(shard, Some(number)).await?;
+        self.copy_to_reachable().await?;
+        self.reload_users_of(&info).await;
+        self.shard_status().await
+    }
+
+    /// Removes a shard that owns no keys, after its last transactions have ended. Its nodes can then be stopped.
+    ///
+    /// # Errors
+    /// Permission denied; the shard is shard 0, owns ranges or is the target of a job; it or shard 0 is unavailable.
+    pub async fn remove_shard(&self, shard: ShardId) -> Result<ShardStatus> {
+        self.begin_shard_admin().await?;
+        let deadline = self.clock().monotonic() + REMOVAL_TIMEOUT;
+        let call = MemberCall::Remove { shard };
+        while self.call_shard(CATALOG_SHARD, &call).await?.phase != Phase::Removed {
+            if self.clock().monotonic() >= deadline || self.is_draining() {
+                let detail = format!(
+                    "shard {shard} still takes part in a transaction or a move; stop sending requests to its nodes. \
+                     It is removed as soon as those have ended, which `firn shards status` shows"
+                );
+                return Err(Error::new(Code::OutcomeUnknown, detail));
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+        tracing::warn!(target: "audit", by = self.caller().name(), "removed shard {shard}");
+        self.copy_to_reachable().await?;
+        let (_, all) = self.current_catalog().await?;
+        self.status_of(&all).await
+    }
+}

@@ -1,0 +1,223 @@
+//! Changes namespaces and users through any node of a sharded store. Shard 0's leader makes the change.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use firn_api::code::Code;
+use firn_engine::{Condition, DEFAULT_NAMESPACE, ScanOptions, SeqNo};
+use firn_replica::shard::Step;
+use firn_replica::shard::rows::CATALOG_NAMESPACE;
+use firn_replica::shard::types::CATALOG_SHARD;
+use firn_replica::transport::BoxFuture;
+use firn_replica::{Outcome, wire_enum, wire_struct};
+use tokio::time::sleep;
+
+use crate::access::USERS;
+use crate::error::{Error, Result};
+use crate::request::users::{CHANGED, UserEdits};
+use crate::service::Core;
+use crate::shard::catalog::rows::{add_edit, unchanged};
+use crate::shard::message::{Call, kind};
+use crate::shard::part::Part;
+use crate::store::{commit_of, find_namespace, read_error};
+
+const DROPPED: &str = "dropped/";
+/// The longest random pause after a concurrent change of users, in microseconds.
+const MAX_CONFLICT_PAUSE_MICROS: u64 = 20_000;
+
+/// A change that shard 0's leader makes.
+#[derive(Clone, Debug)]
+pub(crate) enum ChangeCall {
+    Create {
+        name: String,
+        /// The version of the row `dropped/NAME`, if all shards are known to have that drop.
+        released: Option<SeqNo>,
+    },
+    Drop {
+        name: String,
+    },
+    Users {
+        /// The value that the entry `changed` must have. Its versions differ between shards.
+        stamp: Option<Bytes>,
+        part: Part,
+    },
+}
+wire_enum!(ChangeCall {
+    1 => Create { name, released },
+    2 => Drop { name },
+    3 => Users { stamp, part },
+});
+
+#[derive(Debug, Default)]
+pub(crate) struct ChangeReply {
+    is_changed: bool,
+    /// The version of the row `dropped/NAME` that prevents a creation.
+    dropped: Option<SeqNo>,
+}
+wire_struct!(ChangeReply {
+    is_changed,
+    dropped
+});
+
+impl Call for ChangeCall {
+    const KIND: u8 = kind::CHANGE_CATALOG;
+    type Reply = ChangeReply;
+
+    fn is_repeatable(&self) -> bool {
+        false
+    }
+
+    fn needs_leader(&self) -> bool {
+        true
+    }
+
+    fn serve(self, core: &Core) -> BoxFuture<'_, Result<ChangeReply>> {
+        Box::pin(async move {
+            let _guard = core.inner.shards.catalog_changes.lock().await;
+            core.read_barrier(false, None).await?;
+            let (store, mut reply) = (&core.inner.store, ChangeReply::default());
+            match self {
+                Self::Create { name, .. } if core.has_namespace(&name)? => {}
+                Self::Create { name, released } => {
+                    let row = core.catalog_row(&format!("{DROPPED}{name}"))?;
+                    let version = row.map(|row| row.version);
+                    reply.dropped = version.filter(|_| version != released);
+                    if reply.dropped.is_none() {
+                        reply.is_changed = store.create_namespace(core.pool(), &name).await?;
+                    }
+                }
+                Self::Drop { name } => {
+                    if name != DEFAULT_NAMESPACE && core.has_namespace(&name)? {
+                        let (mut part, key) = (Part::default(), format!("{DROPPED}{name}"));
+                        add_edit(&mut part, CATALOG_NAMESPACE, key.as_bytes(), Some(&[]));
+                        core.write_own_catalog(part).await?;
+                    }
+                    store.drop_namespace(core.pool(), &name).await?;
+                    reply.is_changed = true;
+                }
+                Self::Users { stamp, mut part } => {
+                    core.ensure_system_namespace(USERS).await?;
+                    let row = core.system_row(USERS, CHANGED)?;
+                    if row.as_ref().map(|row| &*row.value) == stamp.as_deref() {
+                        part.require(USERS, CHANGED, unchanged(row.as_ref()));
+                        reply.is_changed = core.write_own_catalog(part).await?;
+                    }
+                }
+            }
+            Ok(reply)
+        })
+    }
+}
+
+impl Core {
+    fn has_namespace(&self, name: &str) -> Result<bool> {
+        Ok(find_namespace(&self.engine(), name)?.is_some())
+    }
+
+    /// Writes to the catalog in shard 0, and to the copy in another shard. Returns whether the conditions held.
+    pub(crate) async fn write_own_catalog(&self, part: Part) -> Result<bool> {
+        let own = self.shard_state()?.identity.shard;
+        match self.step_with(own, Step::WriteCatalog, part).await? {
+            Outcome::ConditionFailed { .. } => Ok(false),
+            outcome => commit_of(outcome).map(|_| true),
+        }
+    }
+
+    /// Creates a user's namespace in all shards. Returns `false` if it already exists.
+    pub(crate) async fn create_in_shards(&self, name: &str) -> Result<bool> {
+        self.require_membership()?;
+        let mut released = None;
+        loop {
+            let name = name.to_owned();
+            let call = ChangeCall::Create { name, released };
+            let reply = self.call_shard(CATALOG_SHARD, &call).await?;
+            if reply.is_changed {
+                return self.publish_catalog().await.map(|()| true);
+            }
+            if reply.dropped.is_none() {
+                return self.catch_up_catalog().await.map(|()| false);
+            }
+            self.copy_everywhere().await.map_err(|cause| {
+                let detail = format!(
+                    "a namespace of this name was dropped, but {cause}. Nothing was created; bring that shard back, \
+                     or choose another name"
+                );
+                Error {
+                    retry_after_ms: Some(1_000),
+                    ..Error::new(Code::NoLeader, detail)
+                }
+            })?;
+            released = reply.dropped;
+        }
+    }
+
+    /// Drops a user's namespace in all shards.
+    pub(crate) async fn drop_in_shards(&self, name: &str) -> Result<()> {
+        self.require_membership()?;
+        let name = name.to_owned();
+        let call = ChangeCall::Drop { name };
+        self.call_shard(CATALOG_SHARD, &call).await?;
+        self.publish_catalog().await
+    }
+
+    /// On shard 0's leader: deletes the rows `dropped/NAME` of the drops that all shards have.
+    pub(crate) async fn release_dropped_names(&self) -> Result<()> {
+        // A drop holds the lock between the row and the namespace.
+        let guard = self.inner.shards.catalog_changes.lock().await;
+        let core = self.clone();
+        let part = self.blocking(move || core.dropped_names()).await?;
+        drop(guard);
+        if part.bytes() > 0 && self.copy_everywhere().await.is_ok() {
+            self.write_own_catalog(part).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes of some rows `dropped/NAME`, each on the condition that the name is not dropped again. Blocks.
+    fn dropped_names(&self) -> Result<Part> {
+        let (db, mut part) = (self.engine(), Part::default());
+        let Some(catalog) = find_namespace(&db, CATALOG_NAMESPACE)? else {
+            return Ok(part);
+        };
+        let scan = db.scan(&catalog, ScanOptions::prefix(DROPPED.as_bytes()));
+        let mut scan = scan.map_err(read_error)?;
+        while part.bytes() < 64 << 10 && scan.next().map_err(read_error)? {
+            let condition = Condition::VersionEquals(scan.version());
+            part.require(CATALOG_NAMESPACE, scan.key(), condition);
+            add_edit(&mut part, CATALOG_NAMESPACE, scan.key(), None);
+        }
+        Ok(part)
+    }
+
+    /// Changes users or roles in shard 0. `prepare` reads this node's copy, and runs again after a concurrent change.
+    /// Returns whether the record existed. The caller publishes the change.
+    pub(crate) async fn change_users_in_catalog(
+        &self,
+        mut prepare: impl FnMut() -> Result<UserEdits> + Send + 'static,
+    ) -> Result<bool> {
+        self.require_membership()?;
+        let _guard = self.inner.shards.user_changes.lock().await;
+        let deadline = self.clock().monotonic() + self.shard_timeout();
+        loop {
+            self.catch_up_catalog().await?;
+            let edits;
+            (edits, prepare) = self.blocking(move || Ok((prepare()?, prepare))).await?;
+            let mut part = Part::default();
+            for (key, value) in &edits.rows {
+                add_edit(&mut part, USERS, key, value.as_deref());
+            }
+            let stamp = (edits.base).map(|row| Bytes::copy_from_slice(&row.value));
+            let call = ChangeCall::Users { stamp, part };
+            if self.call_shard(CATALOG_SHARD, &call).await?.is_changed {
+                return Ok(edits.existed);
+            }
+            if self.clock().monotonic() >= deadline {
+                let detail =
+                    "other changes of users or roles keep coming first; nothing was changed";
+                return Err(Error::overloaded(detail, 100));
+            }
+            let pause = self.random() % MAX_CONFLICT_PAUSE_MICROS;
+            sleep(Duration::from_micros(pause)).await;
+        }
+    }
+}

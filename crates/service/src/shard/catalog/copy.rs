@@ -1,0 +1,252 @@
+//! Brings a shard's copy of the catalog up to date.
+//!
+//! The shard's leader sends the hashes of its buckets to shard 0, gets the rows of those that differ, and writes the
+//! difference in one step. A crash before that step leaves the old version. The leader copies when it is told to, when
+//! the routes report a newer version, and once a minute in any case.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use firn_api::code::Code;
+use firn_replica::shard::rows::COPIED_NAMESPACES;
+use firn_replica::shard::types::{CATALOG_SHARD, CatalogVersion};
+use firn_replica::shard::{ShardView, Step};
+use firn_replica::transport::BoxFuture;
+use firn_replica::{Outcome, wire_struct};
+
+use crate::error::{Error, Result};
+use crate::service::Core;
+use crate::shard::catalog::rows::{
+    Hashes, SCRIPTS, add_edit, bucket_of, hashes, user_namespaces, visit_rows,
+};
+use crate::shard::message::{Call, kind};
+use crate::shard::part::Part;
+use crate::store::{find_namespace, read_error};
+
+/// A reply takes no further bucket of scripts once it has this many bytes of them.
+const MAX_SCRIPT_BYTES: usize = 4 << 20;
+/// How often a copy is compared although its version is current.
+const COMPARE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The rows of some buckets of one namespace. A bucket without rows is listed, too.
+type Buckets = BTreeMap<u16, BTreeMap<Bytes, Bytes>>;
+
+/// Asks shard 0 for the buckets whose hashes differ from these.
+#[derive(Clone, Debug)]
+pub(crate) struct FetchCall {
+    known: Hashes,
+}
+wire_struct!(FetchCall { known });
+
+#[derive(Debug)]
+pub(crate) struct Difference {
+    /// `None` if the reply has only a part of the scripts, and no other rows.
+    version: Option<CatalogVersion>,
+    namespaces: BTreeMap<String, Buckets>,
+}
+wire_struct!(Difference {
+    version,
+    namespaces
+});
+
+impl Call for FetchCall {
+    const KIND: u8 = kind::FETCH_CATALOG;
+    type Reply = Difference;
+
+    fn is_repeatable(&self) -> bool {
+        true
+    }
+
+    fn needs_leader(&self) -> bool {
+        true
+    }
+
+    fn serve(self, core: &Core) -> BoxFuture<'_, Result<Difference>> {
+        Box::pin(async move {
+            core.read_barrier(false, None).await?;
+            // Otherwise the copy could replace the addresses that work with older ones.
+            core.report_members().await?;
+            let view = core.shard_view()?;
+            core.blocking(move || difference(&view, &self.known)).await
+        })
+    }
+}
+
+/// What a copy with the hashes `known` lacks. Blocks.
+fn difference(view: &ShardView, known: &Hashes) -> Result<Difference> {
+    let (current, none) = (hashes(view)?, BTreeMap::new());
+    let mut namespaces = BTreeMap::new();
+    for name in COPIED_NAMESPACES {
+        let [ours, theirs] = [&current, known].map(|all| all.get(name).unwrap_or(&none));
+        let all = ours.keys().chain(theirs.keys());
+        let differing = all.filter(|bucket| ours.get(bucket) != theirs.get(bucket));
+        let mut buckets: Buckets = differing.map(|bucket| (*bucket, BTreeMap::new())).collect();
+        if buckets.is_empty() {
+            continue;
+        }
+        visit_rows(view, name, |key, value| {
+            if let Some(rows) = buckets.get_mut(&bucket_of(key)) {
+                rows.insert(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
+            }
+        })?;
+        if name == SCRIPTS && !read_scripts(view, &mut buckets)? {
+            return Ok(Difference {
+                version: None,
+                namespaces: [(name.to_owned(), buckets)].into(),
+            });
+        }
+        namespaces.insert(name.to_owned(), buckets);
+    }
+    let version = Some(CatalogVersion {
+        number: view.state.catalog.number,
+        namespaces: user_namespaces(&view.db),
+    });
+    Ok(Difference {
+        version,
+        namespaces,
+    })
+}
+
+/// Fills in the values of scripts, and removes the buckets beyond the size limit. Returns whether all fit.
+fn read_scripts(view: &ShardView, buckets: &mut Buckets) -> Result<bool> {
+    let Some(namespace) = find_namespace(&view.db, SCRIPTS)? else {
+        return Ok(true);
+    };
+    let (mut bytes, mut first_omitted) = (0, None);
+    for (bucket, rows) in buckets.iter_mut() {
+        if bytes >= MAX_SCRIPT_BYTES {
+            first_omitted = Some(*bucket);
+            break;
+        }
+        for (key, value) in rows {
+            let stored = view.snapshot.get(&namespace, key).map_err(read_error)?;
+            *value = Bytes::copy_from_slice(stored.as_deref().unwrap_or_default());
+            bytes += value.len();
+        }
+    }
+    buckets.retain(|bucket, _| first_omitted.is_none_or(|first| *bucket < first));
+    Ok(first_omitted.is_none())
+}
+
+/// The writes that give the copy these buckets. Equal rows keep their versions, on which logins depend. Blocks.
+fn edits(view: &ShardView, namespaces: BTreeMap<String, Buckets>) -> Result<Part> {
+    let mut part = Part::default();
+    for (name, mut buckets) in namespaces {
+        visit_rows(view, &name, |key, value| {
+            let Some(rows) = buckets.get_mut(&bucket_of(key)) else {
+                return;
+            };
+            match rows.get(key) {
+                None => add_edit(&mut part, &name, key, None),
+                Some(wanted) if name == SCRIPTS || wanted == value => drop(rows.remove(key)),
+                Some(_) => {}
+            }
+        })?;
+        for (key, value) in buckets.values().flatten() {
+            add_edit(&mut part, &name, key, Some(value));
+        }
+    }
+    Ok(part)
+}
+
+/// Tells a shard to copy the catalog, and waits for that.
+#[derive(Clone, Debug)]
+pub(crate) struct CopyCall {
+    /// The copy is left as it is if it has this version. `None` compares it in any case.
+    pub(crate) at_least: Option<u64>,
+}
+wire_struct!(CopyCall { at_least });
+
+impl Call for CopyCall {
+    const KIND: u8 = kind::COPY_CATALOG;
+    type Reply = ();
+
+    fn is_repeatable(&self) -> bool {
+        true
+    }
+
+    fn needs_leader(&self) -> bool {
+        true
+    }
+
+    fn serve(self, core: &Core) -> BoxFuture<'_, Result<()>> {
+        Box::pin(core.copy_catalog(self.at_least))
+    }
+}
+
+impl Core {
+    /// Copies the catalog into this shard, unless the copy has the version `at_least`.
+    async fn copy_catalog(&self, at_least: Option<u64>) -> Result<()> {
+        let mut compared_at = self.inner.shards.catalog_compared_at.lock().await;
+        loop {
+            let state = self.shard_state()?;
+            let is_current = at_least.is_some_and(|number| state.catalog.number >= number);
+            if state.is_catalog_shard() || state.is_retired || is_current {
+                return Ok(());
+            }
+            if self.try_copy().await? {
+                *compared_at = Some(self.clock().monotonic());
+                return Ok(());
+            }
+            if self.is_draining() {
+                return Err(Error::shutting_down());
+            }
+        }
+    }
+
+    /// Returns whether the copy now equals what shard 0 had when this call began.
+    async fn try_copy(&self) -> Result<bool> {
+        self.read_barrier(false, None).await?;
+        let view = self.shard_view()?;
+        let (own, old) = (view.state.identity.shard, view.state.catalog.clone());
+        let (known, view) = self.blocking(move || Ok((hashes(&view)?, view))).await?;
+        let Difference {
+            version,
+            namespaces,
+        } = self.call_shard(CATALOG_SHARD, &FetchCall { known }).await?;
+        if let Some(version) = version.as_ref().filter(|new| new.number < old.number) {
+            let detail = format!(
+                "shard 0 has version {} of the catalog, but shard {own} has already copied version {}; shard 0 has \
+                 lost changes, so restore all shards from a backup",
+                version.number, old.number
+            );
+            return Err(Error::new(Code::Corruption, detail));
+        }
+        if namespaces.is_empty() && version.as_ref() == Some(&*old) {
+            return Ok(true);
+        }
+        let names: BTreeSet<String> = namespaces.keys().cloned().collect();
+        let part = self.blocking(move || edits(&view, namespaces)).await?;
+        for name in &names {
+            self.ensure_system_namespace(name).await?;
+        }
+        let is_complete = version.is_some();
+        let step = Step::CopyCatalog {
+            base: old.number,
+            version: version.unwrap_or_else(|| CatalogVersion::clone(&old)),
+        };
+        match self.step_with(own, step, part).await? {
+            Outcome::Written { .. } => Ok(is_complete),
+            _ if self.shard_state()?.catalog.number != old.number => Ok(false),
+            outcome => {
+                let detail =
+                    format!("shard {own} cannot write its copy of the catalog: {outcome:?}");
+                Err(Error::new(Code::Internal, detail))
+            }
+        }
+    }
+
+    /// The background task: lets the leader copy what no one has told it about.
+    pub(crate) async fn follow_catalog(&self) -> Result<()> {
+        let shards = &self.inner.shards;
+        if !self.shard_node()?.is_leader() {
+            return Ok(());
+        }
+        let compared_at = *shards.catalog_compared_at.lock().await;
+        let now = self.clock().monotonic();
+        let is_recent = compared_at.is_some_and(|at| now < at + COMPARE_INTERVAL);
+        let newest = || shards.link(CATALOG_SHARD, |link| link.catalog_version);
+        self.copy_catalog(is_recent.then(newest)).await
+    }
+}

@@ -1,0 +1,373 @@
+//! Changes the catalog's list of shards. Shard 0's leader makes each change, and continues unfinished ones.
+//!
+//! | Step | Effect | After a crash |
+//! |---|---|---|
+//! | Reserve | The row is `Joining`. | Repeating `add` finds the row by the cluster's ID. `remove` frees its slot. |
+//! | Join | The new cluster becomes a shard, and copies the catalog. | Shard 0's leader activates it. |
+//! | Activate | The row is `Active`. The shard serves clients once it has copied that. | Nothing is left. |
+//! | Mark | The row is `Removing`, so no job starts. | Shard 0's leader continues. |
+//! | Retire | The shard retires if it is unused. If it has ranges, the row is `Active` again. | The same. |
+//! | Remove | The row is `Removed`. | Nothing is left. |
+//!
+//! A shard that is still `Joining` has served nothing, so it is removed without being asked.
+
+use firn_api::code::Code;
+use firn_replica::shard::rows::{self, CATALOG_NAMESPACE};
+use firn_replica::shard::types::CATALOG_SHARD;
+use firn_replica::shard::{ShardId, Step};
+use firn_replica::transport::BoxFuture;
+use firn_replica::{Outcome, wire_enum, wire_struct};
+
+use crate::error::{Error, Result};
+use crate::service::Core;
+use crate::shard::catalog::rows::{add_edit, unchanged};
+use crate::shard::member::{Phase, ShardInfo, ShardMember};
+use crate::shard::message::{Call, kind};
+use crate::shard::part::Part;
+use crate::shard::route::owned_spans;
+
+/// The most shards that a store has at one time.
+const MAX_SHARDS: usize = 32;
+
+/// A change of the list of shards.
+#[derive(Clone, Debug)]
+pub(crate) enum MemberCall {
+    /// Reserves a number for a cluster that is no shard yet.
+    Reserve {
+        cluster: String,
+        members: Vec<ShardMember>,
+    },
+    /// Stores the addresses of a shard, and its cluster's ID if that is given.
+    Report {
+        shard: ShardId,
+        cluster: Option<String>,
+        members: Vec<ShardMember>,
+    },
+    Activate {
+        shard: ShardId,
+    },
+    /// Removes a shard as far as that is possible now.
+    Remove {
+        shard: ShardId,
+    },
+    /// The shard has retired.
+    Retired {
+        shard: ShardId,
+    },
+}
+wire_enum!(MemberCall {
+    1 => Reserve { cluster, members },
+    2 => Report { shard, cluster, members },
+    3 => Activate { shard },
+    4 => Remove { shard },
+    5 => Retired { shard },
+});
+
+impl Call for MemberCall {
+    const KIND: u8 = kind::CHANGE_SHARDS;
+    /// The shard's row afterwards.
+    type Reply = ShardInfo;
+
+    fn is_repeatable(&self) -> bool {
+        true
+    }
+
+    fn needs_leader(&self) -> bool {
+        true
+    }
+
+    fn serve(self, core: &Core) -> BoxFuture<'_, Result<ShardInfo>> {
+        Box::pin(async move {
+            core.read_barrier(false, None).await?;
+            match self {
+                Self::Reserve { cluster, members } => core.reserve(cluster, members).await,
+                Self::Report {
+                    shard,
+                    cluster,
+                    members,
+                } => {
+                    let update = |info: &mut ShardInfo| {
+                        if info.phase != Phase::Removed {
+                            info.members.clone_from(&members);
+                            if let Some(cluster) = &cluster {
+                                info.cluster.clone_from(cluster);
+                            }
+                        }
+                    };
+                    core.update_shard(shard, update).await
+                }
+                Self::Activate { shard } => core.activate(shard).await,
+                Self::Remove { shard } => core.begin_removal(shard).await,
+                Self::Retired { shard } => core.mark_removed(shard).await,
+            }
+        })
+    }
+}
+
+/// Tells a shard to retire if it is unused.
+#[derive(Clone, Debug)]
+pub(crate) struct RetireCall {}
+wire_struct!(RetireCall {});
+
+#[derive(Debug)]
+pub(crate) enum Retirement {
+    Done,
+    /// It has intents, records or a released piece, which end by themselves.
+    Later,
+    Refused {
+        reason: String,
+    },
+}
+wire_enum!(Retirement { 1 => Done {}, 2 => Later {}, 3 => Refused { reason } });
+
+impl Call for RetireCall {
+    const KIND: u8 = kind::RETIRE;
+    type Reply = Retirement;
+
+    fn is_repeatable(&self) -> bool {
+        true
+    }
+
+    fn serve(self, core: &Core) -> BoxFuture<'_, Result<Retirement>> {
+        Box::pin(async move {
+            let own = core.shard_state()?.identity.shard;
+            if let Outcome::Written { .. } = core.step(own, Step::Retire).await? {
+                return Ok(Retirement::Done);
+            }
+            let view = core.shard_view()?;
+            let owned = owned_spans(&view.state, &view.db.namespaces());
+            let count: usize = owned.values().map(Vec::len).sum();
+            Ok(match owned.keys().next() {
+                Some(name) => Retirement::Refused {
+                    reason: format!(
+                        "it owns key ranges ({count}, the first in the namespace {name:?}); `firn shards drain {own}` \
+                         moves them to other shards"
+                    ),
+                },
+                None => Retirement::Later,
+            })
+        })
+    }
+}
+
+/// The error for a number that the catalog does not have.
+pub(crate) fn no_such_shard(shard: ShardId) -> Error {
+    let detail = format!("the store has no shard {shard}; `firn shards status` lists its shards");
+    Error::new(Code::NotFound, detail)
+}
+
+/// Adds the write of a shard's row.
+pub(crate) fn put_shard(part: &mut Part, info: &ShardInfo) {
+    let (key, value) = (ShardInfo::key(info.shard), rows::encode(info));
+    add_edit(part, CATALOG_NAMESPACE, key.as_bytes(), Some(&value));
+}
+
+/// The row for a cluster that wants to become a shard.
+fn reservation(all: &[ShardInfo], cluster: &str, members: &[ShardMember]) -> Result<ShardInfo> {
+    let live = || all.iter().filter(|info| info.phase != Phase::Removed);
+    let shard = match live().find(|info| info.cluster == cluster) {
+        Some(info) if info.phase == Phase::Joining => info.shard,
+        Some(ShardInfo { shard, .. }) => {
+            return Err(Error::invalid(format!(
+                "the cluster {cluster} is shard {shard} of this store, but it does not have that shard's data; add a \
+                 cluster with a new ID, or the restored shard"
+            )));
+        }
+        None if live().count() >= MAX_SHARDS => {
+            let (limit, actual) = (MAX_SHARDS as u64, live().count() as u64 + 1);
+            let error = Error::limit(Code::LimitExceeded, "the limit of shards", limit, actual);
+            let detail = format!("{}; `firn shards remove` frees a slot", error.detail);
+            return Err(Error { detail, ..error });
+        }
+        None => {
+            let next = all.last().map_or(Some(1), |last| last.shard.checked_add(1));
+            let detail = "the store has used all 65,535 shard numbers";
+            next.ok_or_else(|| Error::new(Code::LimitExceeded, detail))?
+        }
+    };
+    Ok(ShardInfo {
+        shard,
+        phase: Phase::Joining,
+        cluster: cluster.to_owned(),
+        members: members.to_vec(),
+    })
+}
+
+impl Core {
+    /// Changes a shard's row in this shard's catalog, and returns it.
+    pub(crate) async fn update_shard(
+        &self,
+        shard: ShardId,
+        update: impl Fn(&mut ShardInfo),
+    ) -> Result<ShardInfo> {
+        let key = ShardInfo::key(shard);
+        loop {
+            let row = self.catalog_row(&key)?;
+            let before: Option<ShardInfo> = row.as_ref().and_then(|row| rows::decode(&row.value));
+            let before = before.ok_or_else(|| no_such_shard(shard))?;
+            let (mut after, mut part) = (before.clone(), Part::default());
+            update(&mut after);
+            part.require(CATALOG_NAMESPACE, key.as_bytes(), unchanged(row.as_ref()));
+            put_shard(&mut part, &after);
+            if after == before || self.write_own_catalog(part).await? {
+                return Ok(after);
+            }
+        }
+    }
+
+    async fn change_phase(&self, shard: ShardId, from: Phase, to: Phase) -> Result<ShardInfo> {
+        let update = |info: &mut ShardInfo| {
+            if info.phase == from {
+                info.phase = to;
+            }
+        };
+        self.update_shard(shard, update).await
+    }
+
+    async fn reserve(&self, cluster: String, members: Vec<ShardMember>) -> Result<ShardInfo> {
+        loop {
+            let all = self.shard_list()?;
+            let info = reservation(&all, &cluster, &members)?;
+            if all.iter().any(|known| known.shard == info.shard) {
+                let update = |known: &mut ShardInfo| known.members.clone_from(&members);
+                return self.update_shard(info.shard, update).await;
+            }
+            let (mut part, key) = (Part::default(), ShardInfo::key(info.shard));
+            part.require(CATALOG_NAMESPACE, key.as_bytes(), unchanged(None));
+            put_shard(&mut part, &info);
+            if self.write_own_catalog(part).await? {
+                return Ok(info);
+            }
+        }
+    }
+
+    async fn activate(&self, shard: ShardId) -> Result<ShardInfo> {
+        self.change_phase(shard, Phase::Joining, Phase::Active)
+            .await
+    }
+
+    async fn mark_removed(&self, shard: ShardId) -> Result<ShardInfo> {
+        let update = |info: &mut ShardInfo| info.phase = Phase::Removed;
+        self.update_shard(shard, update).await
+    }
+
+    async fn begin_removal(&self, shard: ShardId) -> Result<ShardInfo> {
+        if shard == CATALOG_SHARD {
+            return Err(Error::invalid(
+                "shard 0 holds the catalog and cannot be removed; `firn shards drain 0` moves its keys away",
+            ));
+        }
+        let mark = |info: &mut ShardInfo| {
+            info.phase = match info.phase {
+                Phase::Joining | Phase::Removed => Phase::Removed,
+                Phase::Active | Phase::Removing => Phase::Removing,
+            };
+        };
+        match self.update_shard(shard, mark).await? {
+            info if info.phase == Phase::Removed => Ok(info),
+            info => self.continue_removal(info).await,
+        }
+    }
+
+    /// Tries once to retire a shard that is `Removing`.
+    async fn continue_removal(&self, info: ShardInfo) -> Result<ShardInfo> {
+        let shard = info.shard;
+        let jobs = self.listed_jobs().await?;
+        let job = (jobs.iter()).find(|job| job.to == shard && !job.is_finished());
+        let answer = match job {
+            Some(job) => Retirement::Refused {
+                reason: format!(
+                    "job {0} is moving keys to it; `firn shards cancel {0}` stops the job",
+                    job.id
+                ),
+            },
+            None => self.call_shard(shard, &RetireCall {}).await?,
+        };
+        match answer {
+            Retirement::Done => self.mark_removed(shard).await,
+            Retirement::Later => Ok(info),
+            Retirement::Refused { reason } => {
+                self.change_phase(shard, Phase::Removing, Phase::Active)
+                    .await?;
+                let detail = format!("shard {shard} cannot be removed: {reason}");
+                Err(Error::invalid(detail))
+            }
+        }
+    }
+
+    /// The nodes of this node's cluster.
+    pub(crate) fn own_members(&self) -> Result<Vec<ShardMember>> {
+        Ok(ShardMember::all_of(self.shard_node()?.status().membership))
+    }
+
+    /// Stores this shard's addresses in the catalog, if they have changed.
+    pub(crate) async fn report_members(&self) -> Result<()> {
+        let (shard, members) = (self.shard_state()?.identity.shard, self.own_members()?);
+        let listed = self.shard_info(shard)?;
+        if listed.is_some_and(|info| info.members != members && info.phase != Phase::Removed) {
+            let call = MemberCall::Report {
+                shard,
+                cluster: None,
+                members,
+            };
+            self.call_shard(CATALOG_SHARD, &call).await?;
+        }
+        Ok(())
+    }
+
+    /// The background task: a leader reports its addresses, and continues `add` and `remove`.
+    pub(crate) async fn maintain_members(&self) -> Result<()> {
+        let state = self.shard_state()?;
+        let (shard, shards) = (state.identity.shard, &self.inner.shards);
+        if !self.shard_node()?.is_leader() {
+            return Ok(());
+        }
+        let phase = self.shard_info(shard)?.map(|info| info.phase);
+        match (state.is_retired, phase == Some(Phase::Removed)) {
+            (true, true) => return Ok(()),
+            (false, true) => return self.step(shard, Step::Retire).await.map(drop),
+            (true, false) => {
+                let call = MemberCall::Retired { shard };
+                self.call_shard(CATALOG_SHARD, &call).await?;
+                return self.mark_removed(shard).await.map(drop);
+            }
+            (false, false) => self.report_members().await?,
+        }
+        if !state.is_catalog_shard() {
+            return Ok(());
+        }
+        for info in self.shard_list()? {
+            let has_copy = || shards.link(info.shard, |link| link.catalog_version > 0);
+            match info.phase {
+                Phase::Joining if has_copy() => drop(self.activate(info.shard).await?),
+                Phase::Removing => {
+                    if let Err(error) = self.continue_removal(info).await {
+                        tracing::warn!(%error, "a shard has not been removed");
+                    }
+                }
+                _ => {}
+            }
+        }
+        self.release_dropped_names().await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_are_never_reused_and_live_shards_are_limited() {
+        let mut all: Vec<ShardInfo> = Vec::new();
+        for index in 0..MAX_SHARDS {
+            all.push(reservation(&all, &format!("c{index}"), &[]).unwrap());
+        }
+        let number = |all: &[ShardInfo], cluster| reservation(all, cluster, &[]).map(|r| r.shard);
+        assert_eq!(number(&all, "c4"), Ok(5), "a repeated reservation");
+        assert_eq!(number(&all, "new").unwrap_err().code, Code::LimitExceeded);
+        all[4].phase = Phase::Active;
+        assert_eq!(number(&all, "c4").unwrap_err().code, Code::InvalidArgument);
+        all[31].phase = Phase::Removed;
+        assert_eq!(number(&all, "c31"), Ok(33));
+    }
+}

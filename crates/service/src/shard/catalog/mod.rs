@@ -1,0 +1,37 @@
+//! The catalog: the shards, move jobs, users' namespaces, users, roles, functions and stored scripts of a store.
+//!
+//! Shard 0 holds the catalog and raises its version with every change. The leader of each other shard keeps a copy.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `rows` | reads and hashes the rows of the catalog |
+//! | `copy` | brings a shard's copy up to date |
+//! | `publish` | waits until all shards have a change; decides whether a node may serve clients |
+//! | `change` | changes namespaces and users through any node |
+//! | `members` | changes the list of shards |
+//!
+//! # Invariants
+//!
+//! 1. **Only shard 0 decides.** A change that another shard has prepared from its copy is conditional on what it read.
+//! 2. **A copy is a version of the catalog.** One step replaces the rows, the namespaces and the version, on the
+//!    condition that the copy still has the version that was compared. Only stored scripts, which are independent of
+//!    each other, and addresses may arrive earlier.
+//! 3. **A change is acknowledged when every active shard has it.** Otherwise its outcome is unknown, and the missing
+//!    shards copy it when they return.
+//! 4. **A dropped name is not used again while a shard may have the old namespace.** The row `dropped/NAME` is written
+//!    before the drop, and deleted only after all shards have the drop.
+//! 5. **A node serves clients only while its shard is a member,** and after it has loaded the store's users.
+//!
+//! # Rows of `\u{1}catalog`
+//!
+//! | Key | Value |
+//! |---|---|
+//! | `shard/NNNNN` | a shard's phase, cluster ID and addresses |
+//! | `dropped/NAME` | empty |
+//! | `job/...` | a move job |
+
+pub(crate) mod change;
+pub(crate) mod copy;
+pub(crate) mod members;
+pub(crate) mod publish;
+pub(crate) mod rows;
