@@ -82,6 +82,7 @@ mod address_update;
 mod disk_space;
 mod format_version;
 mod forward;
+mod holds;
 mod maintenance;
 mod members;
 mod monitoring;
@@ -95,6 +96,7 @@ mod time;
 mod writes;
 
 pub use crate::node::forward::{CallHandler, WriteGate};
+pub use crate::node::holds::{HoldCost, WriteHold};
 pub use crate::node::options::{NodeEnv, NodeOptions};
 pub use crate::node::start::NodeThread;
 pub use crate::raft::config::Timing;

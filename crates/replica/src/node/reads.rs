@@ -43,7 +43,7 @@ impl Node {
 
 impl Inner {
     /// Confirms leadership with a quorum and returns the read index.
-    async fn quorum_index(&self) -> Result<u64> {
+    pub(super) async fn quorum_index(&self) -> Result<u64> {
         if planted::is(Bug::LocalRead) {
             return Ok(self.machine.applied().map_or(0, |id| id.index));
         }

@@ -16,6 +16,7 @@ use crate::batching::Batcher;
 use crate::command::{self, CommandBuilder, Write};
 use crate::error::{Error, Result};
 use crate::message::{Refusal, Request, Response};
+use crate::node::holds::Holds;
 use crate::node::{
     ENTRIES_IN_FLIGHT, Inner, Leader, MAINTENANCE_INTERVAL, MAX_BATCH_BYTES, MAX_BATCH_WRITES,
     Queue,
@@ -89,6 +90,7 @@ impl DelayedWindow {
 pub(super) struct Writes {
     queue: Queue<PendingWrite>,
     pub(super) delayed: DelayedWindow,
+    pub(super) holds: Holds,
     /// Bytes of queued writes.
     bytes: AtomicUsize,
     /// Number of queued writes.
@@ -133,7 +135,8 @@ impl Writes {
         self.slot_freed.notify_one();
     }
 
-    fn count(&self) -> usize {
+    /// The number of queued writes.
+    pub(super) fn count(&self) -> usize {
         self.count.load(Ordering::Acquire)
     }
 }
@@ -333,6 +336,7 @@ impl Inner {
             *writes.last_completed_at.lock() = Some(LocalInstant::now());
             inner.writes.in_flight.fetch_sub(1, Ordering::AcqRel);
             inner.writes.slot_freed.notify_one();
+            inner.writes.holds.entry_completed();
             match result {
                 Ok(Ok(response)) => {
                     let id = log_id(&response.log_id);
@@ -511,6 +515,7 @@ pub(super) async fn propose(inner: Arc<Inner>) {
                     continue;
                 }
                 inner.wait_for_write_budget().await;
+                let _turn = inner.wait_for_holds().await;
                 inner.propose_rotation().await;
                 let pending = inner.reject_over_limit(inner.take_writes());
                 if !pending.is_empty() {

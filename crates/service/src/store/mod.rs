@@ -31,7 +31,7 @@ use firn_engine::{
     Commit, DEFAULT_NAMESPACE, Db, Entry, EntryPart, Namespace, Scan, ScanOptions, SelectPart,
     SeqNo,
 };
-use firn_replica::node::{CallHandler, WriteGate};
+use firn_replica::node::{CallHandler, WriteGate, WriteHold};
 use firn_replica::shard::{Fence, ShardView};
 use firn_replica::transport::BoxFuture;
 use firn_replica::{Error as ReplicaError, NodeId, Outcome, ReadLevel, Replicator};
@@ -124,6 +124,12 @@ pub trait Node: Replicator + fmt::Debug {
     fn fence(&self) -> &Fence;
     /// The data and the state of the shard as of one log entry.
     fn shard_view(&self) -> Option<ShardView>;
+    /// Stops proposing writes for a moment, and waits for those in flight.
+    fn hold_writes(&self) -> BoxFuture<'_, firn_replica::Result<WriteHold>>;
+    /// Confirms leadership with a quorum, and waits until all committed entries are applied. Works during a hold.
+    fn confirm_applied(&self) -> BoxFuture<'_, firn_replica::Result<()>>;
+    /// The time by which reads judge expiry, in Unix milliseconds.
+    fn applied_time_ms(&self) -> u64;
 }
 
 impl Node for firn_replica::Node {
@@ -197,6 +203,18 @@ impl Node for firn_replica::Node {
 
     fn shard_view(&self) -> Option<ShardView> {
         self.shard_view()
+    }
+
+    fn hold_writes(&self) -> BoxFuture<'_, firn_replica::Result<WriteHold>> {
+        Box::pin(self.hold_writes())
+    }
+
+    fn confirm_applied(&self) -> BoxFuture<'_, firn_replica::Result<()>> {
+        Box::pin(self.confirm_applied())
+    }
+
+    fn applied_time_ms(&self) -> u64 {
+        self.applied_time_ms()
     }
 }
 
