@@ -16,6 +16,7 @@
 //! | [`access`] | authentication, permissions and rate limits |
 //! | [`expiry`] | expiry times and TTLs |
 //! | [`range`] | key ranges and their iterator |
+//! | [`chunk`] | entries in the form in which shards send them |
 //! | [`store`] | a local database or a cluster node behind one interface |
 //! | `watch_index` | finds the watches that a change concerns |
 //! | [`txn`] | the transaction executor |
@@ -27,12 +28,13 @@
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `error`, `message`, `limits`,
 //! `budget`, `pool`, `maxmemory`, `temp_checkpoints`, `cursors`, `key_counts`, `encodings`, `scripts`, `dedup`,
-//! `forwarding`, `access`, `expiry`, `range`, `store`, `watch_index`, `txn`, `shard::transport`, `shard::routes`,
-//! `shard::runtime`, `service`, `data`, `redis`, `request`, `shard`.
+//! `forwarding`, `access`, `expiry`, `range`, `chunk`, `store`, `watch_index`, `txn`, `shard::transport`,
+//! `shard::routes`, `shard::pins`, `shard::runtime`, `service`, `data`, `redis`, `request`, `shard`.
 #![deny(missing_docs)]
 
 pub mod access;
 pub mod budget;
+pub mod chunk;
 pub(crate) mod cursors;
 pub mod data;
 pub mod dedup;

@@ -91,6 +91,14 @@ pub struct EntryRef<'a> {
     pub expires_at_ms: Option<u64>,
 }
 
+impl EntryRef<'_> {
+    /// The bytes that count against the limit of a page.
+    #[inline]
+    pub(crate) fn bytes(&self) -> u64 {
+        (self.key.len() + self.value.map_or(0, <[u8]>::len)) as u64
+    }
+}
+
 /// A transaction's uncommitted write: the key and its entry, or `None` for a delete.
 type PendingEntry<'w> = (&'w [u8], Option<EntryRef<'w>>);
 

@@ -17,7 +17,7 @@ use firn_service::range::EntryRef;
 use firn_service::request::scan::{RangeQuery, RangeScan, Sink};
 use tokio::task::JoinHandle;
 
-use crate::http::body::{Chunks, ReplyBody, spawn_counted};
+use crate::http::body::{Chunks, RenderedChunk, ReplyBody, spawn_fill};
 use crate::http::request::Request;
 
 /// Writes a JSON string that is safe to embed in HTML: `<`, `>`, `&`, U+2028 and U+2029 are escaped. Invalid UTF-8
@@ -193,8 +193,7 @@ pub(crate) async fn range(service: &Service, query: RangeQuery, shape: Shape) ->
         first: true,
     };
     let scan = Box::new(service.stream(query, sink).await?);
-    let filled = service.blocking(move || Ok(fill_now(scan))).await?;
-    let (chunk, rest) = take(filled)?;
+    let (chunk, rest) = take(scan.fill_async(CHUNK_BYTES).await)?;
     // The original store always sent this format with chunked encoding.
     if rest.is_none() && shape != Shape::Values {
         return Ok(ReplyBody::full(chunk));
@@ -216,15 +215,9 @@ pub(crate) fn empty_range(shape: Shape) -> ReplyBody {
     }
 }
 
-type RenderedChunk = (Box<RangeScan<Rows>>, Result<()>);
-
-fn fill_now(mut scan: Box<RangeScan<Rows>>) -> RenderedChunk {
-    let outcome = scan.fill(CHUNK_BYTES);
-    (scan, outcome)
-}
-
 /// Takes the rendered bytes from a scan, and returns the scan too if it is not finished.
-fn take((mut scan, outcome): RenderedChunk) -> Result<(Bytes, Option<Box<RangeScan<Rows>>>)> {
+fn take(rendered: RenderedChunk<Rows>) -> Result<(Bytes, Option<Box<RangeScan<Rows>>>)> {
+    let (mut scan, outcome) = rendered?;
     outcome?;
     let mut chunk = std::mem::take(&mut scan.sink.out);
     if scan.is_done() {
@@ -246,7 +239,7 @@ struct Stream {
 #[derive(Debug)]
 enum State {
     Idle(Box<RangeScan<Rows>>),
-    Rendering(JoinHandle<RenderedChunk>),
+    Rendering(JoinHandle<RenderedChunk<Rows>>),
     Done,
 }
 
@@ -263,7 +256,7 @@ impl Chunks for Stream {
             match std::mem::replace(&mut self.state, State::Done) {
                 State::Done => return Poll::Ready(Ok(Bytes::new())),
                 State::Idle(scan) => {
-                    let job = spawn_counted(request, move || fill_now(scan));
+                    let job = spawn_fill(scan, CHUNK_BYTES, request);
                     self.state = State::Rendering(job);
                 }
                 State::Rendering(mut job) => {

@@ -25,7 +25,7 @@ use crate::grpc::proto::RangeRequest;
 use crate::grpc::unary::CallBody;
 use crate::grpc::{BufferedCall, Reply, kv, status};
 use crate::http::RequestHandler;
-use crate::http::body::spawn_counted;
+use crate::http::body::{RenderedChunk, spawn_fill};
 use crate::http::request::Request;
 
 /// Target size of a message. A single entry may exceed it.
@@ -71,7 +71,7 @@ impl ServerStreamingService<RangeRequest> for Method {
                 Ok(scan) => {
                     // Counted as cancelled unless the stream reaches its end.
                     running.set_code("cancelled");
-                    let state = State::Rendering(fill(Box::new(scan), &running));
+                    let state = fill(Box::new(scan), &running);
                     Ok(tonic::Response::new(Chunks { state, running }))
                 }
                 Err(error) => {
@@ -156,18 +156,14 @@ struct Chunks {
 }
 
 enum State {
-    Rendering(JoinHandle<RenderedChunk>),
+    Rendering(JoinHandle<RenderedChunk<ProtoSink>>),
+    /// The scan has lost a shard. Its last entries and its cursor were sent.
+    Failed(Error),
     Done,
 }
 
-/// A scan and the result of rendering its latest chunk.
-type RenderedChunk = (Box<RangeScan<ProtoSink>>, Result<()>);
-
-fn fill(mut scan: Box<RangeScan<ProtoSink>>, running: &Arc<Request>) -> JoinHandle<RenderedChunk> {
-    spawn_counted(Some(running), move || {
-        let outcome = scan.fill(CHUNK_BYTES);
-        (scan, outcome)
-    })
+fn fill(scan: Box<RangeScan<ProtoSink>>, running: &Arc<Request>) -> State {
+    State::Rendering(spawn_fill(scan, CHUNK_BYTES, Some(running)))
 }
 
 impl Chunks {
@@ -183,19 +179,25 @@ impl Stream for Chunks {
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         match std::mem::replace(&mut self.state, State::Done) {
             State::Done => Poll::Ready(None),
+            State::Failed(error) => self.fail(&error),
             State::Rendering(mut job) => {
                 let Poll::Ready(finished) = Pin::new(&mut job).poll(cx) else {
                     self.state = State::Rendering(job);
                     return Poll::Pending;
                 };
                 // The job is cancelled only when the runtime shuts down.
-                let Ok((mut scan, outcome)) = finished else {
+                let Ok(Ok((mut scan, outcome))) = finished else {
                     return self.fail(&Error::shutting_down());
                 };
-                if let Err(error) = outcome {
-                    return self.fail(&error);
-                }
                 let mut chunk = std::mem::take(&mut scan.sink.out);
+                if let Err(error) = outcome {
+                    let Some(cursor) = scan.next_cursor() else {
+                        return self.fail(&error);
+                    };
+                    push_bytes(NEXT_CURSOR, cursor.as_bytes(), &mut chunk);
+                    self.state = State::Failed(error);
+                    return Poll::Ready(Some(Ok(chunk.into())));
+                }
                 if scan.is_done() {
                     self.running.set_code("ok");
                     if let Some(cursor) = scan.next_cursor() {
@@ -204,7 +206,7 @@ impl Stream for Chunks {
                     // An empty range is an empty stream.
                     return Poll::Ready((!chunk.is_empty()).then(|| Ok(chunk.into())));
                 }
-                self.state = State::Rendering(fill(scan, &self.running));
+                self.state = fill(scan, &self.running);
                 Poll::Ready(Some(Ok(chunk.into())))
             }
         }

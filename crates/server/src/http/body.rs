@@ -420,26 +420,25 @@ struct EntryStream {
 #[derive(Debug)]
 enum State {
     Idle(Box<RangeScan<JsonSink>>),
-    Rendering(JoinHandle<RenderedChunk>),
+    Rendering(JoinHandle<RenderedChunk<JsonSink>>),
     Done,
 }
-
-/// A scan and the result of rendering its latest chunk.
-type RenderedChunk = (Box<RangeScan<JsonSink>>, Result<()>);
 
 impl EntryStream {
     fn poll_chunk(&mut self, cx: &mut Context<'_>, request: Option<&Arc<Request>>) -> Poll<Bytes> {
         loop {
             match std::mem::replace(&mut self.state, State::Done) {
                 State::Done => return Poll::Ready(Bytes::new()),
-                State::Idle(scan) => self.state = State::Rendering(fill(scan, request)),
+                State::Idle(scan) => {
+                    self.state = State::Rendering(spawn_fill(scan, CHUNK_BYTES, request))
+                }
                 State::Rendering(mut job) => {
                     let Poll::Ready(finished) = Pin::new(&mut job).poll(cx) else {
                         self.state = State::Rendering(job);
                         return Poll::Pending;
                     };
                     // The job is cancelled only when the runtime shuts down. The stream ends without its trailer line.
-                    let Ok((mut scan, outcome)) = finished else {
+                    let Ok(Ok((mut scan, outcome))) = finished else {
                         return Poll::Ready(Bytes::new());
                     };
                     let mut chunk = std::mem::take(&mut scan.sink.out);
@@ -448,14 +447,17 @@ impl EntryStream {
                             // The status was already sent, so the last line reports the error in place of the trailer
                             // line.
                             let problem = problem::body_of(&error, &self.path);
-                            let line = serde_json::json!({ "error": problem });
+                            let mut line = serde_json::json!({ "error": problem });
+                            if let Some(cursor) = scan.next_cursor() {
+                                line["next_cursor"] = cursor.into();
+                            }
                             chunk.extend_from_slice(line.to_string().as_bytes());
                             chunk.push(b'\n');
                         }
                         Ok(()) if scan.is_done() => push_end(&mut chunk, &scan),
                         Ok(()) => {
                             scan.sink.out = Vec::with_capacity(CHUNK_BYTES + 4096);
-                            self.state = State::Rendering(fill(scan, request));
+                            self.state = State::Rendering(spawn_fill(scan, CHUNK_BYTES, request));
                         }
                     }
                     return Poll::Ready(chunk.into());
@@ -465,13 +467,21 @@ impl EntryStream {
     }
 }
 
-fn fill(
-    mut scan: Box<RangeScan<JsonSink>>,
+/// A scan and the result of rendering its latest chunk, or an error if the scan was lost at shutdown.
+pub(crate) type RenderedChunk<S> = Result<(Box<RangeScan<S>>, Result<()>)>;
+
+/// Renders the next chunk of a scan in the background.
+pub(crate) fn spawn_fill<S: Sink>(
+    mut scan: Box<RangeScan<S>>,
+    chunk_bytes: usize,
     request: Option<&Arc<Request>>,
-) -> JoinHandle<RenderedChunk> {
+) -> JoinHandle<RenderedChunk<S>> {
+    if scan.needs_network() {
+        return tokio::spawn(scan.fill_async(chunk_bytes));
+    }
     spawn_counted(request, move || {
-        let outcome = scan.fill(CHUNK_BYTES);
-        (scan, outcome)
+        let outcome = scan.fill(chunk_bytes);
+        Ok((scan, outcome))
     })
 }
 

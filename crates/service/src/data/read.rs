@@ -2,7 +2,9 @@
 
 use std::ops::Bound;
 
-use firn_engine::{Entry, EntryPart, Namespace, Scan, ScanOptions, SelectPart, SeqNo, Snapshot};
+use firn_engine::{
+    Db, Entry, EntryPart, Namespace, Scan, ScanOptions, SelectPart, SeqNo, Snapshot,
+};
 
 use crate::access::Right;
 use crate::data::system::subkey_namespace_name;
@@ -13,7 +15,7 @@ use crate::service::{Core, Service};
 use crate::store::{ScopedNamespace, find_namespace, read_error};
 
 /// A snapshot of a namespace and of its collections' subkeys, for commands that read more than one entry.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct CollectionSnapshot {
     snapshot: Snapshot,
     namespace: Namespace,
@@ -21,6 +23,15 @@ pub(crate) struct CollectionSnapshot {
 }
 
 impl CollectionSnapshot {
+    /// A namespace of `db` in one of its snapshots.
+    pub(crate) fn new(db: &Db, snapshot: Snapshot, namespace: Namespace) -> Result<Self> {
+        Ok(Self {
+            subkeys: find_namespace(db, &subkey_namespace_name(namespace.id().0))?,
+            snapshot,
+            namespace,
+        })
+    }
+
     /// Reads a top-level key. The caller must have checked permissions.
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Entry>> {
         Ok(self.snapshot.get_entry(&self.namespace, key)?)

@@ -4,11 +4,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use firn_api::code::Code;
+use firn_api::limits::Limits;
 use firn_engine::Durability;
 use firn_engine::key::SeqNo;
 use firn_engine::{Condition as EngineCondition, Db, Entry, Namespace};
 
 use crate::access::Right;
+use crate::chunk::KeyValue;
 use crate::error::{Error, Result};
 use crate::expiry::Expiry;
 use crate::limits;
@@ -106,11 +108,25 @@ impl Service {
             allowed.map_err(|e| e.at(index))?;
         }
         let keys = Arc::new(keys);
-        let read = Arc::clone(&keys);
-        let work = move |core: &Core, db: &Db, ns: &Namespace| core.multi_get_now(db, ns, &read);
-        let entries = self
-            .read_consistently(namespace, consistency, false, work)
-            .await?;
+        let entries = 'read: {
+            if !self.is_sharded() {
+                let read = Arc::clone(&keys);
+                let work =
+                    move |core: &Core, db: &Db, ns: &Namespace| core.multi_get_now(db, ns, &read);
+                let read = self.read_consistently(namespace, consistency, false, work);
+                let entries = read.await;
+                if !self.is_sharded() {
+                    break 'read entries?;
+                }
+            }
+            let keys = keys.iter().map(|key| Bytes::copy_from_slice(key)).collect();
+            let found = Box::pin(self.read_keys_over_shards(namespace, keys, consistency)).await?;
+            let entries = found.into_iter().enumerate().map(|(index, found)| {
+                let entry = found.map(string_entry).transpose();
+                entry.map_err(|error| error.at(index))
+            });
+            entries.collect::<Result<_>>()?
+        };
         Ok(Arc::unwrap_or_clone(keys)
             .into_iter()
             .zip(entries)
@@ -205,12 +221,38 @@ impl Service {
 /// Rejects a collection: only the commands of its type can interpret its metadata.
 pub(crate) fn need_string(entry: Option<&Entry>) -> Result<()> {
     match entry {
-        Some(entry) if entry.value.is_typed() => {
-            let detail = format!("the key holds a {}", type_name(&entry.value, true));
-            Err(Error::new(Code::WrongType, detail))
-        }
+        Some(entry) if entry.value.is_typed() => Err(wrong_type(type_name(&entry.value, true))),
         _ => Ok(()),
     }
+}
+
+fn wrong_type(kind: &str) -> Error {
+    Error::new(Code::WrongType, format!("the key holds a {kind}"))
+}
+
+/// Like [`need_string`], for a key that was read over shards.
+fn string_entry(found: KeyValue) -> Result<Entry> {
+    match found.kind {
+        Some(kind) => Err(wrong_type(&kind)),
+        None => Ok(Entry {
+            value: found.value.into(),
+            version: SeqNo(found.version),
+            expires_at_ms: found.expires_at_ms,
+        }),
+    }
+}
+
+/// Checks the total size of the keys and values that a multi-get has found.
+pub(crate) fn check_reply_bytes(limits: &Limits, bytes: u64) -> Result<()> {
+    let max = limits.body_bytes;
+    let within = limits::within(Code::LimitExceeded, "limits.body_bytes", max, bytes);
+    within.map_err(|e| Error {
+        detail: format!(
+            "{} bytes of reply so far; request fewer keys at a time",
+            e.detail
+        ),
+        ..e
+    })
 }
 
 impl Core {
@@ -233,20 +275,13 @@ impl Core {
         keys: &[Vec<u8>],
     ) -> Result<Vec<Option<Entry>>> {
         let snapshot = db.snapshot();
-        let (max, mut bytes) = (self.limits().body_bytes, 0);
+        let mut bytes = 0;
         let mut found = Vec::with_capacity(keys.len());
         for key in keys {
             let entry = get_assembled((db, &snapshot), namespace, key)?;
             need_string(entry.as_ref()).map_err(|e| e.at(found.len()))?;
             bytes += entry.as_ref().map_or(0, |e| key.len() + e.value.len()) as u64;
-            let within = limits::within(Code::LimitExceeded, "limits.body_bytes", max, bytes);
-            within.map_err(|e| Error {
-                detail: format!(
-                    "{} bytes of reply so far; request fewer keys at a time",
-                    e.detail
-                ),
-                ..e
-            })?;
+            check_reply_bytes(self.limits(), bytes)?;
             found.push(entry);
         }
         Ok(found)

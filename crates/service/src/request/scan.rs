@@ -4,18 +4,28 @@
 //! the front end sends the chunk. Dropping it frees the engine's scan. Entries go to the front end's [`Sink`], which
 //! encodes them without an intermediate copy.
 //!
-//! Each page reads its own snapshot. A stream reads one snapshot throughout.
+//! Each page reads its own snapshot. A stream reads one snapshot throughout. On a sharded store, the entries may come
+//! from other nodes. They are then fetched asynchronously, between the runs on the blocking pool.
 
-use std::ops::Bound;
+use std::collections::VecDeque;
+use std::ops::{Bound, ControlFlow};
 
+use firn_api::code::Code;
 use firn_api::cursor;
 use firn_api::limits::{DEFAULT_PAGE_BYTES, DEFAULT_PAGE_ENTRIES};
 use firn_engine::ScanOptions;
+use firn_replica::shard::Span;
+use firn_replica::transport::BoxFuture;
 
+use crate::access::Right;
+use crate::chunk::Chunk;
+use crate::data::read::CollectionSnapshot;
 use crate::error::{Error, Result};
 use crate::limits;
 use crate::range::{EntryRef, Range, RangeIter};
 use crate::redis::objects::SnapshotDumper;
+use crate::redis::types::segments::is_segmented;
+use crate::redis::types::type_name;
 use crate::request::permit::Permit;
 use crate::service::{Consistency, Core, Service};
 use crate::store::ScopedNamespace;
@@ -50,23 +60,131 @@ pub trait Sink: Send + 'static {
     fn entry(&mut self, entry: EntryRef<'_>) -> Result<()>;
     /// The number of bytes buffered in the sink.
     fn waiting_bytes(&self) -> usize;
+    /// Whether a keys-only scan must look up [`EntryRef::kind`], which costs a read for each collection.
+    fn needs_types(&self) -> bool {
+        false
+    }
+}
+
+/// How much of each entry a scan reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Detail {
+    Keys,
+    /// The keys, and the types of collections.
+    Types,
+    Values,
+}
+
+/// Completes the entries of collections and segmented strings, of which a scan finds only the metadata.
+pub(crate) struct TypedValues {
+    /// `None` for [`Detail::Keys`].
+    snapshot: Option<CollectionSnapshot>,
+    /// Set for [`Detail::Values`].
+    dumper: Option<SnapshotDumper>,
+}
+
+impl TypedValues {
+    pub(crate) fn new(
+        service: &Service,
+        scoped: &ScopedNamespace,
+        snapshot: CollectionSnapshot,
+        detail: Detail,
+    ) -> Self {
+        let has_values = detail == Detail::Values;
+        Self {
+            dumper: has_values.then(|| SnapshotDumper::new(service, scoped, snapshot.clone())),
+            snapshot: (detail != Detail::Keys).then_some(snapshot),
+        }
+    }
+
+    /// Completes an entry, whose value may then be in `buffer`. Returns `None` if it has expired during the scan.
+    #[inline]
+    pub(crate) fn resolve<'a>(
+        &mut self,
+        mut entry: EntryRef<'a>,
+        buffer: &'a mut Vec<u8>,
+    ) -> Result<Option<EntryRef<'a>>> {
+        let Some(snapshot) = self.snapshot.as_ref().filter(|_| entry.is_typed) else {
+            return Ok(Some(entry));
+        };
+        if let Some(dumper) = &mut self.dumper {
+            (entry.kind, *buffer) = match dumper.dump(entry.key) {
+                Err(_) if snapshot.get(entry.key)?.is_none() => return Ok(None),
+                dumped => dumped?,
+            };
+            entry.value = Some(buffer);
+        } else {
+            let Some(head) = snapshot.get(entry.key)? else {
+                return Ok(None);
+            };
+            entry.kind = (!is_segmented(&head.value, true)).then(|| type_name(&head.value, true));
+        }
+        entry.is_typed = entry.kind.is_some();
+        Ok(Some(entry))
+    }
+}
+
+/// A scan of a sharded store, after its cursor and its permissions were checked.
+#[derive(Clone, Debug)]
+pub(crate) struct ShardedScan {
+    pub(crate) namespace: String,
+    /// The keys. It is not empty.
+    pub(crate) span: Span,
+    pub(crate) reverse: bool,
+    pub(crate) detail: Detail,
+    pub(crate) limit: Option<u64>,
+    pub(crate) max_bytes: Option<u64>,
+    pub(crate) consistency: Consistency,
+    pub(crate) is_page: bool,
+}
+
+/// Fetches the entries of a stream from the nodes that have them.
+pub(crate) trait ChunkSource: Send + Sync {
+    /// The next entries, or `None` if there are no more or the limits of the scan need no more.
+    fn next(&mut self) -> BoxFuture<'_, Result<Option<Chunk>>>;
+}
+
+/// Where the entries of a [`ShardedScan`] are.
+pub(crate) enum ShardedEntries {
+    /// All in this snapshot of the own shard.
+    Local(CollectionSnapshot),
+    /// Already fetched.
+    Complete(VecDeque<Chunk>),
+    /// Still to be fetched.
+    Streamed(Box<dyn ChunkSource>),
+}
+
+/// The remaining entries of a scan.
+#[allow(
+    clippy::large_enum_variant,
+    reason = "a scan has one, and it is mostly the large variant"
+)]
+enum Source {
+    Local(RangeIter<'static>, TypedValues),
+    Fetched {
+        chunks: VecDeque<Chunk>,
+        /// The position in the first chunk.
+        offset: usize,
+        /// `None` once everything is fetched.
+        more: Option<Box<dyn ChunkSource>>,
+    },
+    Done,
 }
 
 /// A scan in progress.
 pub struct RangeScan<S> {
     /// The receiver of the entries.
     pub sink: S,
+    core: Core,
     query: RangeQuery,
-    iter: Option<RangeIter<'static>>,
-    /// Reads collections and segmented strings. `None` for a keys-only scan.
-    dumper: Option<SnapshotDumper>,
+    source: Source,
     entries_left: u64,
     bytes_left: u64,
     count: u64,
     last_key: Vec<u8>,
     next_cursor: Option<String>,
     /// Set if a logged-in user streams the range. The user's permission is checked before each chunk.
-    permit: Option<(Core, Permit)>,
+    permit: Option<Permit>,
 }
 
 impl<S> std::fmt::Debug for RangeScan<S> {
@@ -86,43 +204,117 @@ impl<S: Sink> RangeScan<S> {
 
     /// Whether the scan has finished.
     pub fn is_done(&self) -> bool {
-        self.iter.is_none()
+        matches!(self.source, Source::Done)
     }
 
-    /// The cursor of the next page, if a limit ended the scan.
+    /// The cursor of the next page, if a limit ended the scan, or if it has lost a shard after its first entry.
     pub fn next_cursor(&self) -> Option<&str> {
         self.next_cursor.as_deref()
+    }
+
+    /// Whether entries must still be fetched from other nodes. Only [`RangeScan::fill_async`] does that.
+    pub fn needs_network(&self) -> bool {
+        matches!(self.source, Source::Fetched { more: Some(_), .. })
     }
 
     /// Scans until the sink holds `chunk_bytes` or the scan ends. Blocks.
     ///
     /// # Errors
-    /// Any error of the engine or of the sink.
+    /// Any error of the engine or of the sink; or the scan [needs the network](RangeScan::needs_network).
     pub fn fill(&mut self, chunk_bytes: usize) -> Result<()> {
-        let Some(iter) = &mut self.iter else {
-            return Ok(());
-        };
-        if let Some((core, permit)) = &mut self.permit {
-            permit.renew(core.access())?;
+        if self.needs_network() {
+            let detail = "a scan over shards cannot be read by a blocking call";
+            return Err(Error::new(Code::Internal, detail));
+        }
+        self.fill_from_source(chunk_bytes)
+    }
+
+    /// Like [`RangeScan::fill`], for any scan and without blocking. Returns the scan and the result.
+    ///
+    /// # Errors
+    /// The scan is lost, because the server is shutting down.
+    pub async fn fill_async(
+        mut self: Box<Self>,
+        chunk_bytes: usize,
+    ) -> Result<(Box<Self>, Result<()>)> {
+        let core = self.core.clone();
+        loop {
+            let mut outcome = self.fetch().await;
+            if outcome.is_ok() {
+                let fill = move || {
+                    let outcome = self.fill_from_source(chunk_bytes);
+                    Ok((self, outcome))
+                };
+                (self, outcome) = core.blocking(fill).await?;
+            }
+            if outcome.is_err() || self.is_done() || self.sink.waiting_bytes() >= chunk_bytes {
+                return Ok((self, outcome));
+            }
+        }
+    }
+
+    /// Fetches more entries if all that were fetched have gone to the sink.
+    async fn fetch(&mut self) -> Result<()> {
+        if let Source::Fetched { chunks, more, .. } = &mut self.source
+            && let Some(source) = more.as_mut().filter(|_| chunks.is_empty())
+        {
+            match source.next().await {
+                Ok(Some(chunk)) => chunks.push_back(chunk),
+                Ok(None) => *more = None,
+                Err(error) => {
+                    self.next_cursor = (self.count > 0).then(|| self.cursor());
+                    return Err(error);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn cursor(&self) -> String {
+        cursor::encode(&self.query.fingerprint(), &self.last_key)
+    }
+
+    /// Scans until the sink holds `chunk_bytes`, the scan ends, or more entries must be fetched.
+    fn fill_from_source(&mut self, chunk_bytes: usize) -> Result<()> {
+        if let Some(permit) = &mut self.permit
+            && !matches!(self.source, Source::Done)
+        {
+            permit.renew(self.core.access())?;
         }
         while self.sink.waiting_bytes() < chunk_bytes {
-            let Some(mut entry) = iter.next()? else {
-                self.iter = None;
+            let mut dumped = Vec::new();
+            let entry = match &mut self.source {
+                Source::Local(iter, typed) => match iter.next()? {
+                    Some(entry) => match typed.resolve(entry, &mut dumped)? {
+                        None => continue,
+                        entry => entry,
+                    },
+                    None => None,
+                },
+                Source::Fetched {
+                    chunks,
+                    offset,
+                    more,
+                } => match chunks.front().map(|chunk| chunk.read(offset)).transpose()? {
+                    Some(Some(entry)) => Some(entry),
+                    Some(None) => {
+                        chunks.pop_front();
+                        *offset = 0;
+                        continue;
+                    }
+                    None if more.is_some() => return Ok(()),
+                    None => None,
+                },
+                Source::Done => None,
+            };
+            let Some(entry) = entry else {
+                self.source = Source::Done;
                 return Ok(());
             };
-            let dumped;
-            if entry.is_typed
-                && let Some(dumper) = &mut self.dumper
-            {
-                (entry.kind, dumped) = dumper.dump(entry.key)?;
-                entry.is_typed = entry.kind.is_some();
-                entry.value = Some(&dumped);
-            }
-            let bytes = (entry.key.len() + entry.value.map_or(0, <[u8]>::len)) as u64;
+            let bytes = entry.bytes();
             if self.entries_left == 0 || bytes > self.bytes_left && self.count > 0 {
-                let query = &self.query;
-                self.next_cursor = Some(cursor::encode(&query.fingerprint(), &self.last_key));
-                self.iter = None;
+                self.next_cursor = Some(self.cursor());
+                self.source = Source::Done;
                 return Ok(());
             }
             self.sink.entry(entry)?;
@@ -133,6 +325,22 @@ impl<S: Sink> RangeScan<S> {
             self.last_key.extend_from_slice(entry.key);
         }
         Ok(())
+    }
+
+    fn detail(&self) -> Detail {
+        match (self.query.keys_only, self.sink.needs_types()) {
+            (false, _) => Detail::Values,
+            (true, true) => Detail::Types,
+            (true, false) => Detail::Keys,
+        }
+    }
+
+    /// Sends all entries of a page to the sink. Blocks.
+    fn finish_page(mut self, is_page: bool) -> Result<Self> {
+        while is_page && !self.is_done() {
+            self.fill(usize::MAX)?;
+        }
+        Ok(self)
     }
 }
 
@@ -159,7 +367,7 @@ impl Service {
         let bytes = query
             .max_bytes
             .unwrap_or(DEFAULT_PAGE_BYTES.min(self.limits().page_bytes));
-        let code = firn_api::code::Code::InvalidArgument;
+        let code = Code::InvalidArgument;
         limits::within(
             code,
             "limits.page_entries",
@@ -168,16 +376,7 @@ impl Service {
         )?;
         limits::within(code, "limits.page_bytes", self.limits().page_bytes, bytes)?;
         (query.limit, query.max_bytes) = (Some(limit), Some(bytes));
-        self.inner.store.scan_barrier(query.consistency).await?;
-        let service = self.clone();
-        self.blocking(move || {
-            let mut scan = service.open_scan(query, sink)?;
-            while !scan.is_done() {
-                scan.fill(usize::MAX)?;
-            }
-            Ok(scan)
-        })
-        .await
+        self.start_scan(query, sink, true).await
     }
 
     /// Starts a streaming scan. Only the query's own limits apply.
@@ -185,23 +384,114 @@ impl Service {
     /// # Errors
     /// As [`Service::page`].
     pub async fn stream<S: Sink>(&self, query: RangeQuery, sink: S) -> Result<RangeScan<S>> {
-        self.inner.store.scan_barrier(query.consistency).await?;
-        let permit = self.caller().login().map(|_| {
-            let permit = Permit {
-                caller: self.caller().clone(),
-                namespace: Some(query.namespace.clone()),
-                range: query.range.clone(),
-            };
-            (Core::clone(self), permit)
+        let permit = self.caller().login().map(|_| Permit {
+            caller: self.caller().clone(),
+            namespace: Some(query.namespace.clone()),
+            range: query.range.clone(),
         });
-        let service = self.clone();
-        let scan = self
-            .blocking(move || service.open_scan(query, sink))
-            .await?;
+        let scan = self.start_scan(query, sink, false).await?;
         Ok(RangeScan { permit, ..scan })
     }
 
-    fn open_scan<S: Sink>(&self, query: RangeQuery, sink: S) -> Result<RangeScan<S>> {
+    /// Opens a scan. A page is also read.
+    async fn start_scan<S: Sink>(
+        &self,
+        query: RangeQuery,
+        sink: S,
+        is_page: bool,
+    ) -> Result<RangeScan<S>> {
+        let mut scan = RangeScan {
+            sink,
+            core: Core::clone(self),
+            source: Source::Done,
+            entries_left: query.limit.unwrap_or(u64::MAX),
+            bytes_left: query.max_bytes.unwrap_or(u64::MAX),
+            count: 0,
+            last_key: Vec::new(),
+            next_cursor: None,
+            permit: None,
+            query,
+        };
+        if !self.is_sharded() {
+            (self.inner.store)
+                .scan_barrier(scan.query.consistency)
+                .await?;
+            let service = self.clone();
+            let read = self.blocking(move || {
+                let (scoped, options) = service.scan_options(&scan.query)?;
+                let snapshot = service.snapshot_of(&scoped)?;
+                if service.is_sharded() {
+                    return Ok(ControlFlow::Continue(scan));
+                }
+                scan.source = service.local_source(&scoped, options, snapshot, scan.detail())?;
+                scan.finish_page(is_page).map(ControlFlow::Break)
+            });
+            scan = match read.await? {
+                ControlFlow::Break(scan) => return Ok(scan),
+                ControlFlow::Continue(scan) => scan,
+            };
+        }
+        Box::pin(self.start_sharded_scan(scan, is_page)).await
+    }
+
+    async fn start_sharded_scan<S: Sink>(
+        &self,
+        mut scan: RangeScan<S>,
+        is_page: bool,
+    ) -> Result<RangeScan<S>> {
+        let (detail, query) = (scan.detail(), &scan.query);
+        self.scope_of(&query.namespace)?;
+        self.catch_up_with_namespace(&query.namespace, query.consistency)
+            .await?;
+        let (scoped, options) = self.scan_options(query)?;
+        let span = span_of(&options);
+        if span.is_empty() {
+            return Ok(scan);
+        }
+        (scoped.scope).need_range(Right::Read, &span.start, span.end.as_deref())?;
+        let request = ShardedScan {
+            namespace: query.namespace.clone(),
+            span,
+            reverse: query.reverse,
+            detail,
+            limit: query.limit,
+            max_bytes: query.max_bytes,
+            consistency: query.consistency,
+            is_page,
+        };
+        let (service, entries) = (self.clone(), self.scan_shards(&request).await?);
+        let fetched = |chunks, more| Source::Fetched {
+            chunks,
+            offset: 0,
+            more,
+        };
+        self.blocking(move || {
+            scan.source = match entries {
+                ShardedEntries::Local(snapshot) => {
+                    service.local_source(&scoped, options, snapshot, detail)?
+                }
+                ShardedEntries::Complete(chunks) => fetched(chunks, None),
+                ShardedEntries::Streamed(more) => fetched(VecDeque::new(), Some(more)),
+            };
+            scan.finish_page(is_page)
+        })
+        .await
+    }
+
+    fn local_source(
+        &self,
+        scoped: &ScopedNamespace,
+        options: ScanOptions,
+        snapshot: CollectionSnapshot,
+        detail: Detail,
+    ) -> Result<Source> {
+        let iter = self.iter_snapshot(scoped, options, &snapshot)?;
+        let typed = TypedValues::new(self, scoped, snapshot, detail);
+        Ok(Source::Local(iter, typed))
+    }
+
+    /// Checks a query, and applies its cursor.
+    fn scan_options(&self, query: &RangeQuery) -> Result<(ScopedNamespace, ScanOptions)> {
         let scope = self.scope_of(&query.namespace)?;
         let namespace = self.inner.store.namespace(&query.namespace)?;
         let scoped = ScopedNamespace { namespace, scope };
@@ -214,7 +504,7 @@ impl Service {
         let (mut start, mut end) = query.range.bounds();
         if let Some(token) = &query.cursor {
             let last = cursor::decode(&query.fingerprint(), token)
-                .map_err(|e| Error::new(firn_api::code::Code::InvalidCursor, e))?;
+                .map_err(|e| Error::new(Code::InvalidCursor, e))?;
             match query.reverse {
                 true => end = Bound::Excluded(last),
                 false => start = Bound::Excluded(last),
@@ -226,25 +516,37 @@ impl Service {
             reverse: query.reverse,
             keys_only: query.keys_only,
         };
-        let (iter, dumper) = match query.keys_only {
-            true => (self.iter_range(&scoped, options, None)?, None),
-            false => {
-                let snapshot = self.snapshot_of(&scoped)?;
-                let iter = self.iter_snapshot(&scoped, options, &snapshot)?;
-                (iter, Some(SnapshotDumper::new(self, &scoped, snapshot)))
-            }
-        };
-        Ok(RangeScan {
-            sink,
-            iter: Some(iter),
-            dumper,
-            entries_left: query.limit.unwrap_or(u64::MAX),
-            bytes_left: query.max_bytes.unwrap_or(u64::MAX),
-            count: 0,
-            last_key: Vec::new(),
-            next_cursor: None,
-            permit: None,
-            query,
-        })
+        Ok((scoped, options))
+    }
+}
+
+impl Core {
+    /// Waits until this node knows a namespace that may be new, unless the read is `stale`.
+    pub(crate) async fn catch_up_with_namespace(
+        &self,
+        name: &str,
+        level: Consistency,
+    ) -> Result<()> {
+        if level != Consistency::Stale {
+            self.inner.store.namespace_to_write(name).await?;
+        }
+        Ok(())
+    }
+}
+
+/// The keys of a scan.
+fn span_of(options: &ScanOptions) -> Span {
+    let successor = |key: &[u8]| [key, &[0]].concat();
+    Span {
+        start: match &options.start {
+            Bound::Unbounded => Vec::new(),
+            Bound::Included(key) => key.clone(),
+            Bound::Excluded(key) => successor(key),
+        },
+        end: match &options.end {
+            Bound::Unbounded => None,
+            Bound::Included(key) => Some(successor(key)),
+            Bound::Excluded(key) => Some(key.clone()),
+        },
     }
 }

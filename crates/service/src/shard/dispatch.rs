@@ -14,6 +14,9 @@ use crate::shard::check::CheckCall;
 use crate::shard::get::GetCall;
 use crate::shard::message::{Call, Header, encode_response, split_request};
 use crate::shard::route::RangesCall;
+use crate::shard::scan::keys::KeysCall;
+use crate::shard::scan::mark::{ConfirmCall, LeaderCall, MarkCall, RenewCall};
+use crate::shard::scan::read::{ReadAloneCall, ReadCall};
 use crate::shard::status::{OwnsCall, StatusCall};
 use crate::shard::step::StepCall;
 use crate::shard::write::WriteCall;
@@ -29,6 +32,13 @@ impl Core {
             StepCall::KIND => self.answer_call::<StepCall>(call).await,
 
             // Scans and multi-gets.
+            MarkCall::KIND => self.answer_call::<MarkCall>(call).await,
+            ConfirmCall::KIND => self.answer_call::<ConfirmCall>(call).await,
+            RenewCall::KIND => self.answer_call::<RenewCall>(call).await,
+            LeaderCall::KIND => self.answer_call::<LeaderCall>(call).await,
+            ReadCall::KIND => self.answer_call::<ReadCall>(call).await,
+            ReadAloneCall::KIND => self.answer_call::<ReadAloneCall>(call).await,
+            KeysCall::KIND => self.answer_call::<KeysCall>(call).await,
 
             // Commands.
 

@@ -26,6 +26,13 @@ pub(crate) mod kind {
     pub(crate) const STEP: u8 = 4;
 
     // Scans and multi-gets: 10 to 19.
+    pub(crate) const MARK: u8 = 10;
+    pub(crate) const CONFIRM: u8 = 11;
+    pub(crate) const RENEW: u8 = 12;
+    pub(crate) const LEADER: u8 = 13;
+    pub(crate) const READ: u8 = 14;
+    pub(crate) const READ_ALONE: u8 = 15;
+    pub(crate) const KEYS: u8 = 16;
 
     // Commands: 20 to 29.
 

@@ -18,6 +18,7 @@
 //! | `write`, `get` | writes and point reads |
 //! | `catalog` | changes the catalog, and copies it to all shards |
 //! | `admin`, `status`, `check` | the requests of `firn shards`, except moves |
+//! | `pins`, `scan` | scans and multi-gets |
 //! | `tasks` | the background tasks |
 //!
 //! # Invariants
@@ -39,10 +40,12 @@ mod get;
 mod member;
 mod message;
 mod part;
+pub(crate) mod pins;
 mod resolve;
 mod route;
 pub(crate) mod routes;
 pub mod runtime;
+mod scan;
 mod status;
 mod step;
 mod tasks;

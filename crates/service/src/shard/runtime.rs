@@ -10,6 +10,7 @@ use firn_replica::shard::{ShardId, TxnId};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
+use crate::shard::pins::Pins;
 use crate::shard::routes::Routes;
 use crate::shard::transport::{ShardOptions, ShardPeer, ShardTransport};
 
@@ -78,6 +79,7 @@ pub(crate) struct Shards {
     pub(crate) catalog_changes: tokio::sync::Mutex<()>,
     /// Locked while this node prepares and sends a change of users.
     pub(crate) user_changes: tokio::sync::Mutex<()>,
+    pub(crate) pins: Pins,
     /// Committed transactions of this coordinator that have no intents left, and whose records are still there.
     pub(crate) finished: Mutex<Vec<TxnId>>,
     /// The transactions that a task of this node is resolving.

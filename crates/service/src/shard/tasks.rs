@@ -37,7 +37,14 @@ const TASKS: &[Task] = &[
         run: |core| Box::pin(core.clean_up_transactions()),
     },
     // Scans.
-
+    Task {
+        name: "shard_pins",
+        pause: Duration::from_secs(1),
+        run: |core| {
+            core.expire_pins();
+            Box::pin(std::future::ready(Ok(())))
+        },
+    },
     // The catalog.
     Task {
         name: "shard_catalog",

@@ -1,0 +1,104 @@
+//! The writes of committed intents, which a read lays over the snapshot that still has them as intents.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use firn_api::code::Code;
+use firn_engine::batch::Operation;
+use firn_engine::key::{Kind, NamespaceId};
+use firn_replica::shard::operations::deleted_span;
+use firn_replica::shard::{ShardState, Span, SpanMap, TxnId};
+
+use crate::error::{Error, Result};
+use crate::range::{EntryRef, PendingWrites};
+
+/// The effect of some intents on one namespace.
+#[derive(Debug, Default)]
+pub(super) struct Overlay<'a> {
+    /// The last write of each key. `None` if it deletes the key, or has expired.
+    keys: BTreeMap<&'a [u8], Option<EntryRef<'a>>>,
+    /// The deleted ranges. The writes in `keys` are later.
+    deleted: SpanMap<()>,
+}
+
+impl<'a> Overlay<'a> {
+    /// Collects the writes of the `committed` transactions that have an intent in `state`.
+    pub(super) fn new(
+        state: &'a ShardState,
+        committed: &[TxnId],
+        namespace: NamespaceId,
+        now_ms: u64,
+    ) -> Result<Self> {
+        let mut overlay = Self::default();
+        // Intents lock their keys, so the order among them does not matter.
+        for intent in committed.iter().filter_map(|id| state.intents.get(id)) {
+            for operation in intent.operations().filter(|op| op.namespace == namespace) {
+                if let Some(span) = deleted_span(&operation) {
+                    let keys = overlay
+                        .keys
+                        .extract_if(operation.key..operation.value, |_, _| true);
+                    keys.for_each(drop);
+                    overlay.deleted.insert(span, ());
+                    continue;
+                }
+                let entry = entry_of(operation, intent.version.0)?;
+                let entry = entry.filter(|entry| entry.expires_at_ms.is_none_or(|at| at > now_ms));
+                overlay.keys.insert(operation.key, entry);
+            }
+        }
+        Ok(overlay)
+    }
+
+    /// The entry of a key, or `None` if the stored one counts.
+    pub(super) fn get(&self, key: &[u8]) -> Option<Option<EntryRef<'a>>> {
+        let written = self.keys.get(key).copied();
+        written.or_else(|| self.deleted.get(key).map(|()| None))
+    }
+
+    /// The writes of single keys within a span, which must not be empty.
+    pub(super) fn writes_in<'s>(&'s self, span: &Span) -> PendingWrites<'s> {
+        let end = span
+            .end
+            .as_deref()
+            .map_or(Bound::Unbounded, Bound::Excluded);
+        let writes = (self.keys).range::<[u8], _>((Bound::Included(&span.start[..]), end));
+        Box::new(writes.map(|(key, entry)| (*key, *entry)))
+    }
+
+    /// Whether a range delete has removed the key, and no later write has put it back.
+    #[inline]
+    pub(super) fn hides(&self, key: &[u8]) -> bool {
+        self.deleted.get(key).is_some() && !self.keys.contains_key(key)
+    }
+
+    /// Whether range deletes have removed all stored keys of a span.
+    pub(super) fn hides_all(&self, span: &Span) -> bool {
+        self.deleted.covers(span)
+    }
+}
+
+/// The entry that an operation on one key writes, or `None` for a delete.
+fn entry_of(operation: Operation<'_>, version: u64) -> Result<Option<EntryRef<'_>>> {
+    let Operation {
+        kind, key, value, ..
+    } = operation;
+    if kind == Kind::Delete {
+        return Ok(None);
+    }
+    if kind.is_typed() {
+        let detail = "a write over several shards holds a collection of this read; try again";
+        return Err(Error::new(Code::KeyLocked, detail));
+    }
+    let (expires_at_ms, value) = match value.split_first_chunk() {
+        Some((at_ms, value)) if kind.is_expiring() => (Some(u64::from_le_bytes(*at_ms)), value),
+        _ => (None, value),
+    };
+    Ok(Some(EntryRef {
+        key,
+        value: Some(value),
+        is_typed: false,
+        kind: None,
+        version,
+        expires_at_ms,
+    }))
+}

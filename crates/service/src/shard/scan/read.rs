@@ -1,0 +1,235 @@
+//! The owner's side of reading ranges: from a pin, or from its current state if it can answer alone.
+
+use std::sync::Arc;
+
+use firn_engine::ScanOptions;
+use firn_replica::shard::{Span, TxnId};
+use firn_replica::transport::BoxFuture;
+use firn_replica::{wire_enum, wire_struct};
+
+use crate::access::Caller;
+use crate::chunk::{Chunk, Demand};
+use crate::data::read::CollectionSnapshot;
+use crate::error::{Error, Result};
+use crate::range::RangeIter;
+use crate::request::scan::{Detail, TypedValues};
+use crate::service::{Consistency, Core};
+use crate::shard::message::{Call, kind};
+use crate::shard::pins::Pin;
+use crate::shard::scan::overlay::Overlay;
+
+/// A reply ends with the entry that brings it to this size.
+const REPLY_BYTES: usize = 1 << 20;
+
+wire_enum!(Detail { 0 => Keys {}, 1 => Types {}, 2 => Values {} });
+
+/// What to read.
+#[derive(Clone, Debug)]
+pub(super) struct Selection {
+    pub(super) namespace: String,
+    /// Spans that the shard owns, in the order of the scan. None is empty.
+    pub(super) spans: Vec<Span>,
+    pub(super) reverse: bool,
+    pub(super) detail: Detail,
+    pub(super) demand: Demand,
+}
+wire_struct!(Selection {
+    namespace,
+    spans,
+    reverse,
+    detail,
+    demand
+});
+
+/// The first entries of a span. A reply has one for each of its first spans, and only the last may have a rest.
+#[derive(Debug)]
+pub(crate) struct Portion {
+    pub(super) chunk: Chunk,
+    /// The part of the span that was not read.
+    pub(super) rest: Option<Span>,
+}
+wire_struct!(Portion { chunk, rest });
+
+/// Reads from a pin. It is sent to the pin's node.
+#[derive(Clone, Debug)]
+pub(crate) struct ReadCall {
+    pub(super) pin: u64,
+    /// The transactions whose intents count as written.
+    pub(super) committed: Vec<TxnId>,
+    pub(super) selection: Selection,
+}
+wire_struct!(ReadCall {
+    pin,
+    committed,
+    selection
+});
+
+impl Call for ReadCall {
+    const KIND: u8 = kind::READ;
+    type Reply = Vec<Portion>;
+
+    fn is_repeatable(&self) -> bool {
+        true
+    }
+
+    fn serve(self, core: &Core) -> BoxFuture<'_, Result<Vec<Portion>>> {
+        Box::pin(async move {
+            let pin = core.with_pin(self.pin, |slot| Arc::clone(&slot.pin))?;
+            core.read_pin(pin, self.committed, self.selection).await
+        })
+    }
+}
+
+/// Begins to read one span from the shard's current state.
+#[derive(Clone, Debug)]
+pub(crate) struct ReadAloneCall {
+    pub(super) consistency: Consistency,
+    pub(super) selection: Selection,
+}
+wire_struct!(ReadAloneCall {
+    consistency,
+    selection
+});
+
+impl Call for ReadAloneCall {
+    const KIND: u8 = kind::READ_ALONE;
+    /// The first entries, and the pin that has the rest if that is needed. `None` if the read meets an intent.
+    type Reply = Option<(Portion, Option<u64>)>;
+
+    fn is_repeatable(&self) -> bool {
+        true
+    }
+
+    fn serve(self, core: &Core) -> BoxFuture<'_, Result<Self::Reply>> {
+        Box::pin(async move {
+            let Selection {
+                namespace,
+                spans,
+                reverse,
+                demand,
+                ..
+            } = self.selection.clone();
+            let Ok([span]) = <[Span; 1]>::try_from(spans) else {
+                return Err(Error::invalid("a read of one shard has one span"));
+            };
+            let pin = Arc::new(core.pin_span(&namespace, &span, self.consistency).await?);
+            let read = core.read_pin(Arc::clone(&pin), Vec::new(), self.selection);
+            let portion = read.await?.pop().ok_or_else(Error::wrong_shard)?;
+            let is_met = demand.after(&portion.chunk).is_met();
+            // Intents beyond the end of a full page do not matter.
+            let needed = match (portion.rest.clone().filter(|_| is_met), reverse) {
+                (None, _) => span,
+                (Some(rest), false) => Span::new(&span.start, Some(&rest.start)),
+                (Some(rest), true) => Span::new(&rest.end.unwrap_or_default(), span.end.as_deref()),
+            };
+            if pin.meets_intent(&namespace, &needed, self.consistency)? {
+                return Ok(None);
+            }
+            let kept = (portion.rest.is_some() && !is_met).then(|| core.keep_pin(pin, None));
+            Ok(Some((portion, kept.transpose()?)))
+        })
+    }
+}
+
+impl Pin {
+    /// Whether a read of a span must learn the fate of an intent.
+    pub(super) fn meets_intent(&self, name: &str, span: &Span, level: Consistency) -> Result<bool> {
+        let mut intents = self.view.state.intents_in(self.namespace(name)?.id(), span);
+        Ok(level != Consistency::Stale && intents.next().is_some())
+    }
+
+    /// The data of a namespace and of its collections.
+    pub(super) fn snapshot_of(&self, name: &str) -> Result<CollectionSnapshot> {
+        let (snapshot, namespace) = (self.view.snapshot.clone(), self.namespace(name)?.clone());
+        CollectionSnapshot::new(&self.view.db, snapshot, namespace)
+    }
+}
+
+impl Core {
+    /// Passes the read barrier, and takes a snapshot in which this shard owns a span.
+    ///
+    /// # Errors
+    /// `wrong_shard` if it does not.
+    pub(super) async fn pin_span(
+        &self,
+        name: &str,
+        span: &Span,
+        level: Consistency,
+    ) -> Result<Pin> {
+        self.inner.store.scan_barrier(level).await?;
+        let pin = self.pin(&[name.to_owned()])?;
+        match pin
+            .view
+            .state
+            .ranges(pin.namespace(name)?.id())
+            .covers(span)
+        {
+            true => Ok(pin),
+            false => Err(Error::wrong_shard()),
+        }
+    }
+
+    async fn read_pin(
+        &self,
+        pin: Arc<Pin>,
+        committed: Vec<TxnId>,
+        selection: Selection,
+    ) -> Result<Vec<Portion>> {
+        let core = self.clone();
+        let read = self.blocking(move || core.read_spans(&pin, &committed, &selection));
+        read.await.map_err(|error| self.explain_closed(error))
+    }
+
+    fn read_spans(
+        &self,
+        pin: &Pin,
+        committed: &[TxnId],
+        selection: &Selection,
+    ) -> Result<Vec<Portion>> {
+        let (reverse, keys_only) = (selection.reverse, selection.detail != Detail::Values);
+        let namespace = pin.namespace(&selection.namespace)?;
+        let now_ms = self.shard_node()?.applied_time_ms();
+        let overlay = Overlay::new(&pin.view.state, committed, namespace.id(), now_ms)?;
+        // The reader's node has checked the permissions.
+        let service = self.serve(Caller::UNRESTRICTED);
+        let scoped = service.scope_namespace(namespace.clone());
+        let snapshot = pin.snapshot_of(&selection.namespace)?;
+        let mut typed = TypedValues::new(&service, &scoped, snapshot, selection.detail);
+        let (mut portions, mut demand, mut room) = (Vec::new(), selection.demand, REPLY_BYTES);
+        for span in selection.spans.iter().take_while(|span| !span.is_empty()) {
+            let writes = Some(overlay.writes_in(span));
+            let mut iter = RangeIter::from_pending_writes(writes, reverse, keys_only);
+            if !overlay.hides_all(span) {
+                let options = ScanOptions {
+                    reverse,
+                    keys_only,
+                    ..span.scan_options()
+                };
+                iter = iter.with(pin.view.snapshot.scan(namespace, options)?);
+            }
+            let mut chunk = Chunk::default();
+            while let Some(entry) = iter.next()? {
+                let mut dumped = Vec::new();
+                if overlay.hides(entry.key) {
+                    continue;
+                }
+                let Some(entry) = typed.resolve(entry, &mut dumped)? else {
+                    continue;
+                };
+                chunk.push(entry);
+                if demand.after(&chunk).is_met() || chunk.encoded_bytes() >= room {
+                    let rest = match reverse {
+                        false => Span::new(&[entry.key, &[0]].concat(), span.end.as_deref()),
+                        true => Span::new(&span.start, Some(entry.key)),
+                    };
+                    let rest = Some(rest).filter(|rest| !rest.is_empty());
+                    portions.push(Portion { chunk, rest });
+                    return Ok(portions);
+                }
+            }
+            (demand, room) = (demand.after(&chunk), room - chunk.encoded_bytes());
+            portions.push(Portion { chunk, rest: None });
+        }
+        Ok(portions)
+    }
+}
