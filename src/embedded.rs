@@ -19,7 +19,12 @@ use crate::exit::Result;
 static ENV: LazyLock<Env> = LazyLock::new(|| Env::os(1));
 
 fn service(db: &Db) -> Service {
-    core(db, Arc::clone(&ENV.clock)).serve(Caller::UNRESTRICTED)
+    core_of(db).serve(Caller::UNRESTRICTED)
+}
+
+/// A service for a database that no server has open.
+pub(crate) fn core_of(db: &Db) -> Core {
+    core(db, Arc::clone(&ENV.clock))
 }
 
 fn core(db: &Db, clock: Arc<dyn Clock>) -> Core {

@@ -17,7 +17,10 @@ const CRATES: &[(&str, &[&str])] = &[
     ("firn-replica", &["firn-engine", "firn-io"]),
     ("firn-peer", &["firn-replica", "firn-engine", "firn-io"]),
     ("firn-connect", &[]),
-    ("firn-backup", &["firn-connect", "firn-engine", "firn-io"]),
+    (
+        "firn-backup",
+        &["firn-connect", "firn-replica", "firn-engine", "firn-io"],
+    ),
     ("firn-api", &[]),
     ("firn-rdb", &[]),
     ("firn-model", &[]),

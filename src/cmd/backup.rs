@@ -482,6 +482,8 @@ fn list(repository: &Repository, format: ReportFormat) -> Result<()> {
             json!({
                 "chain": chain.short_name(),
                 "store": chain.info.map(|info| info.identity.id.to_string()),
+                "sharded_store": chain.shard.map(|tag| format!("{:016x}", tag.store)),
+                "shard": chain.shard.map(|tag| tag.shard),
                 "time_ms": time_ms,
                 "bytes": bytes,
                 "until_ms": chain.until_ms,
@@ -490,7 +492,17 @@ fn list(repository: &Repository, format: ReportFormat) -> Result<()> {
         });
         return output::print_json(&rows.collect());
     }
-    let mut table = Table::new(&["BACKUP", "SIZE", "RESTORABLE UNTIL", "CHAIN", "STORE"]);
+    let has_shards = chains.iter().any(|chain| chain.shard.is_some());
+    let columns = [
+        "BACKUP",
+        "SIZE",
+        "RESTORABLE UNTIL",
+        "CHAIN",
+        "STORE",
+        "SHARD",
+    ];
+    let width = columns.len() - usize::from(!has_shards);
+    let mut table = Table::new(&columns[..width]);
     for (chain, time_ms, bytes, _) in rows {
         // Both times are rounded so that `firn restore --at` accepts them.
         let until = match chain.has_log {
@@ -498,13 +510,19 @@ fn list(repository: &Repository, format: ReportFormat) -> Result<()> {
             false => "-".into(),
         };
         let bytes = bytes.map_or_else(|| "damaged".into(), text::size);
-        table.row([
+        let shard = chain.shard.map_or_else(
+            || "-".into(),
+            |tag| format!("{} of {:016x}", tag.shard, tag.store),
+        );
+        let cells = [
             utc_ceil(time_ms),
             bytes,
             until,
             chain.short_name().into(),
             chain.store().to_string(),
-        ]);
+            shard,
+        ];
+        table.row(cells.into_iter().take(width));
     }
     let mut out = output::stdout();
     table.print(&mut out)?;

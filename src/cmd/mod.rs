@@ -32,6 +32,7 @@ mod ns;
 mod put;
 mod repair;
 mod restore;
+mod restore_shards;
 mod scan;
 mod serve;
 mod user;

@@ -10,8 +10,11 @@ use chrono::{
 };
 use clap::Args;
 use firn_backup::catalog::utc;
-use firn_backup::choice::{Request, choose};
+use firn_backup::choice::Request;
 use firn_backup::restore::{RestorePoint, RestoreTime, Transfer, restore};
+use firn_backup::shard_choice::{Choice, choose_restore};
+use firn_backup::shard_restore::{RestoredShards, restore_shards};
+use firn_backup::shard_tag::ShardTag;
 use firn_backup::{Error as BackupError, Repository};
 use firn_engine::{Db, Options};
 use firn_import::source::ImportFormat;
@@ -20,6 +23,7 @@ use firn_io::Env;
 use crate::cmd::backup::ByteProgress;
 use crate::cmd::export_args::{ExportArgs, ExportFormat};
 use crate::cmd::import::{self, ImportArgs};
+use crate::cmd::restore_shards::{ShardFinisher, print_next_steps};
 use crate::cmd::{confirm, export};
 use crate::embedded;
 use crate::exit::{Exit, Failure, Result};
@@ -29,7 +33,7 @@ use crate::flags::{
 };
 use crate::host;
 use crate::output;
-use crate::store::DEFAULT_NAMESPACE;
+use crate::store::{self, Access, DEFAULT_NAMESPACE};
 use crate::text::KeyEncoding;
 
 /// Restore a store from backups, optionally to a point in time
@@ -37,6 +41,8 @@ use crate::text::KeyEncoding;
 /// With DIR, creates a data directory for `firn serve`. With --server or --data-dir, writes the entries of one
 /// namespace into an existing store, overwriting entries with the same keys; the whole backup is first restored into
 /// the system's temporary directory. Keys keep the remaining time to live that they had at the restore point.
+///
+/// A sharded store is restored to a consistent cut of all shards, with one data directory DIR/shard-N for each.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  firn restore /mnt/backups ./data\n  firn restore s3://bucket/shop ./data --at '2026-12-20 14:05'\n  firn restore /mnt/backups --from-ns shop --prefix user/ --server db:8080 --ns rescued"
@@ -51,7 +57,8 @@ pub(crate) struct RestoreArgs {
     /// [default: the last write in the backups]
     #[arg(long, value_name = "TIME")]
     pub(crate) at: Option<String>,
-    /// ID of the store to restore, as shown by `firn backup list`, if several stores wrote to the destination
+    /// ID of the store to restore, as shown by `firn backup list`, if several stores wrote to the destination; the
+    /// ID of any shard selects its sharded store
     #[arg(long, value_name = "ID", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub(crate) store: Option<String>,
     /// Accept an older state if the backups do not reach the restore point or the newest writes
@@ -137,14 +144,14 @@ pub(crate) fn run(mut args: RestoreArgs) -> Result<()> {
     let repository = args.destination.open(&env, false)?;
     if let Some(target) = &args.target {
         let target = host::absolute(target);
-        let (restore_point, _) = restore_to_dir(&env, &repository, &args, at_ms, &target)?;
+        let restored = restore_to_dir(&env, &repository, &args, at_ms, &target)?;
         let mut out = output::stdout();
-        writeln!(
-            out,
-            "{}: as of {}",
-            target.display(),
-            restore_point.describe()
-        )?;
+        for (dir, point) in restored.databases() {
+            writeln!(out, "{}: as of {}", dir.display(), point.describe())?;
+        }
+        if let Restored::Sharded(shards) = &restored {
+            print_next_steps(&mut out, shards)?;
+        }
         return Ok(out.flush()?);
     }
     let [from, to] = [&args.from_ns, &args.ns]
@@ -155,7 +162,16 @@ pub(crate) fn run(mut args: RestoreArgs) -> Result<()> {
     // Restore to a temporary directory, then export and import, which handles all data types.
     let scratch = host::TempDir::new("firn-restore")?;
     let (dir, dump) = (scratch.path().join("store"), scratch.path().join("dump"));
-    let (restore_point, namespaces) = restore_to_dir(&env, &repository, &args, at_ms, &dir)?;
+    let restored = restore_to_dir(&env, &repository, &args, at_ms, &dir)?;
+    let (mut namespaces, mut sources) = (Vec::new(), Vec::new());
+    for (dir, _) in restored.databases() {
+        let own = namespaces_in(dir)?;
+        // A restored shard holds only the keys that it owns, so each key is written once.
+        sources.extend(own.contains(&from).then_some(dir));
+        if namespaces.is_empty() {
+            namespaces = own;
+        }
+    }
     if !namespaces.contains(&from) {
         let detail = format!(
             "the backup has no namespace {from:?}: pass --from-ns with one of {namespaces:?}"
@@ -172,6 +188,45 @@ pub(crate) fn run(mut args: RestoreArgs) -> Result<()> {
             false => output::note(format_args!("{warning}")),
         }
     }
+    for dir in sources {
+        copy_entries(&args, (dir, &from), &dump, &to)?;
+    }
+    match &restored {
+        Restored::Whole((_, point)) => {
+            output::note(format_args!(
+                "restored the entries as of {}",
+                point.describe()
+            ));
+        }
+        Restored::Sharded(restored) => {
+            for (shard, (_, point)) in &restored.shards {
+                let state = point.describe();
+                output::note(format_args!(
+                    "restored the entries of shard {shard} as of {state}"
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The names of the clients' namespaces in a data directory.
+fn namespaces_in(dir: &Path) -> Result<Vec<String>> {
+    let db = store::open_db(dir, None, Access::Read)?;
+    let names = db.namespaces().into_iter().map(|ns| ns.name().to_owned());
+    let names = names.filter(|name| !name.starts_with(char::is_control));
+    let names = names.collect();
+    db.close()?;
+    Ok(names)
+}
+
+/// Copies the entries of the namespace `from` in `dir` to the namespace `to` of the target, through the file `dump`.
+fn copy_entries(
+    args: &RestoreArgs,
+    (dir, from): (&Path, &str),
+    dump: &Path,
+    to: &str,
+) -> Result<()> {
     let keys = KeyArgs {
         key_encoding: KeyEncoding::Text,
     };
@@ -183,19 +238,19 @@ pub(crate) fn run(mut args: RestoreArgs) -> Result<()> {
         },
         format: ExportFormat::Dump,
         rdb: Default::default(),
-        output: Some(dump.clone()),
+        output: Some(dump.to_owned()),
         keys,
         store: StoreArgs {
             server: None,
-            data_dir: Some(dir),
-            ns: from,
+            data_dir: Some(dir.to_owned()),
+            ns: from.to_owned(),
             memory: None,
             tls: TlsArgs::default(),
         },
     })?;
     import::run(&ImportArgs {
         from: Some(ImportFormat::Dump),
-        path: dump,
+        path: dump.to_owned(),
         prefix: Default::default(),
         key_field: None,
         db: None,
@@ -209,28 +264,39 @@ pub(crate) fn run(mut args: RestoreArgs) -> Result<()> {
             durability: Durability::Sync,
         },
         store: StoreArgs {
-            server: args.server,
-            data_dir: args.data_dir,
-            ns: to,
+            server: args.server.clone(),
+            data_dir: args.data_dir.clone(),
+            ns: to.to_owned(),
             memory: None,
-            tls: args.tls,
+            tls: args.tls.clone(),
         },
-    })?;
-    output::note(format_args!(
-        "restored the entries as of {}",
-        restore_point.describe()
-    ));
-    Ok(())
+    })
 }
 
-/// Restores the backup into the directory `target`. Also returns the names of the clients' namespaces.
+/// What a restore has created.
+enum Restored {
+    Whole((PathBuf, RestorePoint)),
+    Sharded(RestoredShards),
+}
+
+impl Restored {
+    /// The data directories and their states. Shard 0, which has all namespaces, is the first.
+    fn databases(&self) -> Vec<&(PathBuf, RestorePoint)> {
+        match self {
+            Self::Whole(database) => vec![database],
+            Self::Sharded(restored) => restored.shards.values().collect(),
+        }
+    }
+}
+
+/// Restores the backup into the directory `target`.
 fn restore_to_dir(
     env: &Env,
     repository: &Repository,
     args: &RestoreArgs,
     at_ms: Option<u64>,
     target: &Path,
-) -> Result<(RestorePoint, Vec<String>)> {
+) -> Result<Restored> {
     let request = Request {
         at_ms,
         now_ms: Some(env.clock.unix_ms()),
@@ -238,7 +304,7 @@ fn restore_to_dir(
         chain: args.chain.as_deref(),
         allow_older: args.allow_older,
     };
-    let plan = choose(repository, &request).map_err(|error| {
+    let choice = choose_restore(repository, &request).map_err(|error| {
         match at_ms.filter(|&at_ms| at_ms > env.clock.unix_ms()) {
             Some(at_ms) => Failure::from(error).advise(format!(
                 "{} is in the future; --at may need a date",
@@ -251,40 +317,58 @@ fn restore_to_dir(
         output::note(format_args!("restoring the state of {}", utc(at_ms)));
     }
     let warn = |warning: &String| output::warn(format_args!("warning: {warning}"));
-    plan.warnings.iter().for_each(warn);
     let progress_bar = ByteProgress::new("restore");
-    let (mut had_users, mut namespaces) = (false, Vec::new());
-    let mut finish = |db: &Db, restore_time: &RestoreTime| {
-        namespaces.extend(
-            db.namespaces()
-                .iter()
-                .map(|namespace| namespace.name().to_owned()),
-        );
-        namespaces.retain(|name| !name.starts_with(char::is_control));
-        let result = embedded::post_restore(db, restore_time, args.with_users);
-        had_users = result.map_err(BackupError::Usage)?;
-        Ok(())
-    };
     let transfer = Transfer {
         limiter: &args.destination.rate_limiter(env),
         max_requests: usize::MAX,
         on_progress: &|progress| progress_bar.update(progress),
     };
-    let restore_point = restore(
-        repository,
-        env,
-        &plan,
-        (target, &Options::default()),
-        transfer,
-        &mut finish,
-    );
+    let (into, with_users) = ((target, &Options::default()), args.with_users);
+    let mut had_users = false;
+    let restored = match &choice {
+        Choice::Whole(plan) => {
+            plan.warnings.iter().for_each(warn);
+            let mut finish = |db: &Db, restore_time: &RestoreTime| {
+                if let Some(ShardTag { shard, .. }) = ShardTag::of(db)? {
+                    return Err(BackupError::Usage(format!(
+                        "this backup holds only shard {shard} of a sharded store, and no cut of all shards. Restore a \
+                         backup that the servers made with backup.to: see `firn backup list`"
+                    )));
+                }
+                let result = embedded::post_restore(db, restore_time, with_users);
+                had_users = result.map_err(BackupError::Usage)?;
+                Ok(())
+            };
+            let point = restore(repository, env, plan, into, transfer, &mut finish);
+            point.map(|point| Restored::Whole((target.to_owned(), point)))
+        }
+        Choice::Sharded(plan) => {
+            plan.warnings.iter().for_each(warn);
+            let mut finisher = ShardFinisher {
+                with_users,
+                had_users,
+            };
+            let shards = restore_shards(repository, env, plan, into, transfer, &mut finisher);
+            had_users = finisher.had_users;
+            shards.map(Restored::Sharded)
+        }
+    };
     progress_bar.finish();
-    let restore_point = restore_point?;
-    restore_point.warnings.iter().for_each(warn);
-    for skipped in &restore_point.skipped {
-        output::note(format_args!(
-            "a newer backup is damaged, so an older backup and more of the log were used: {skipped}"
-        ));
+    let restored = restored?;
+    for (_, point) in restored.databases() {
+        point.warnings.iter().for_each(warn);
+        for skipped in &point.skipped {
+            output::note(format_args!(
+                "a newer backup is damaged, so an older backup and more of the log were used: {skipped}"
+            ));
+        }
+    }
+    if let Restored::Sharded(RestoredShards { left_out, .. }) = &restored {
+        for shard in left_out {
+            output::note(format_args!(
+                "shard {shard} has no backup from that time and owned no keys: the restored store does not include it"
+            ));
+        }
     }
     if had_users && !args.with_users && args.target.is_some() {
         output::note(format_args!(
@@ -292,7 +376,7 @@ fn restore_to_dir(
              users or restore with --with-users"
         ));
     }
-    Ok((restore_point, namespaces))
+    Ok(restored)
 }
 
 /// Parses the argument of `--at` into Unix milliseconds.

@@ -1,8 +1,9 @@
 //! Lists the chains and bases in a destination, and summarizes what each chain holds.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use firn_engine::SeqNo;
+use firn_replica::shard::{self, ShardId};
 
 use crate::base::{Base, FileId};
 use crate::chain_info::{ChainInfo, ChainKind};
@@ -12,6 +13,7 @@ use crate::names::{self, BaseName, Interval, IntervalKind};
 use crate::parallel;
 use crate::records::{Identity, StoreId};
 use crate::repository::Repository;
+use crate::shard_tag::{self, ShardTag};
 use crate::storage::{OBJECT_MAGIC, ObjectInfo};
 
 /// A continuous log and the bases taken along it.
@@ -46,6 +48,10 @@ pub struct Summary {
     pub last_version: SeqNo,
     /// The intervals in which times need care, sorted by their start.
     pub intervals: Vec<Interval>,
+    /// The shard, if the chain's cluster is one.
+    pub shard: Option<ShardTag>,
+    /// In a chain of shard 0: the shards that have left the store, and the times by which they had.
+    pub removed_shards: BTreeMap<ShardId, u64>,
 }
 
 impl Summary {
@@ -197,7 +203,18 @@ pub(crate) fn summarize(
         .or(bases.first().map(|base| base.version));
     let intervals = intervals.into_iter().map(|(interval, _)| interval);
     let intervals: BTreeSet<_> = intervals.chain(in_head.into_iter().flatten()).collect();
+    // Read the tag last: it is written before the first segment that needs it.
+    let shard = match is_manual {
+        true => None,
+        false => ShardTag::load(repository, chain)?,
+    };
+    let removed_shards = match shard.is_some_and(|tag| tag.is_catalog_shard()) {
+        true => shard_tag::removed_shards(repository, chain)?,
+        false => BTreeMap::new(),
+    };
     let summary = Summary {
+        shard,
+        removed_shards,
         name: chain.to_owned(),
         info,
         is_recognized: has_own_base || body.is_some(),
@@ -235,6 +252,17 @@ pub fn survey(repository: &Repository) -> Result<Vec<Summary>> {
         },
     )?;
     Ok(summaries)
+}
+
+/// The shards that have left the sharded store `store`, and the times by which they had.
+pub(crate) fn removed_shards(chains: &[Summary], store: shard::StoreId) -> BTreeMap<ShardId, u64> {
+    let is_own = |chain: &&Summary| chain.shard.is_some_and(|tag| tag.store == store);
+    let mut removed = BTreeMap::new();
+    for (&shard, &time_ms) in chains.iter().filter(is_own).flat_map(|c| &c.removed_shards) {
+        let earliest_ms = removed.entry(shard).or_insert(time_ms);
+        *earliest_ms = time_ms.min(*earliest_ms);
+    }
+    removed
 }
 
 /// Returns `identity` with evidence that the store continues the manual backups of an earlier release, if there is any:

@@ -5,7 +5,6 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use firn_engine::feed::Committed;
-use firn_engine::types::Step;
 use firn_engine::{Db, Error as EngineError, SeqNo, Watch, WatchBatch, WatchOptions};
 use firn_io::Env;
 
@@ -37,7 +36,7 @@ enum Source {
     Spool(Committed),
 }
 
-/// A batch or a dropped namespace, and when it was written, in Unix milliseconds of the wall clock.
+/// A record of the changefeed, and when it was written, in Unix milliseconds of the wall clock.
 #[derive(Debug)]
 pub(crate) struct Change {
     source: Source,
@@ -137,17 +136,11 @@ impl ChangeReader {
             Some(watch) => watch,
             none => none.insert(db.watch(WatchOptions::from(self.next))?.internal()),
         };
-        loop {
-            let step = watch.step()?;
-            self.next = watch.next_version();
-            match step {
-                Step::Batch(batch) => return Ok(Some(batch)),
-                Step::Passed => {}
-                Step::CaughtUp => {
-                    watch.rest();
-                    return Ok(None);
-                }
-            }
+        let batch = watch.step_record()?;
+        self.next = watch.next_version();
+        if batch.is_none() {
+            watch.rest();
         }
+        Ok(batch)
     }
 }

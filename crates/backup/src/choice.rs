@@ -425,13 +425,24 @@ fn choose_store(
     Ok(chosen)
 }
 
-/// Plans the restore of a request.
+/// Plans the restore of one store or one shard. [`choose_restore`](crate::shard_choice::choose_restore) also handles a
+/// whole sharded store.
 ///
 /// # Errors
 /// The destination failed. No backup covers the time, the choice is ambiguous, or the state would be incomplete.
 pub fn choose(repository: &Repository, request: &Request<'_>) -> Result<Plan> {
     let survey = catalog::survey(repository)?;
-    let all: Vec<_> = survey.iter().filter(|chain| chain.is_recognized).collect();
+    choose_among(repository, &Vec::from_iter(&survey), request)
+}
+
+/// Like [`choose`], as if the destination had only `chains`.
+pub(crate) fn choose_among(
+    repository: &Repository,
+    chains: &[&Summary],
+    request: &Request<'_>,
+) -> Result<Plan> {
+    let mut all = chains.to_vec();
+    all.retain(|chain| chain.is_recognized);
     let mut stores = group(&all);
     for store in &mut stores {
         let id = store.identity.id.to_string();

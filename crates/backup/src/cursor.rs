@@ -1,19 +1,22 @@
 //! Appends to a chain's log: collects changes, gives them times that never decrease, and uploads them.
 //!
-//! The objects of a chain are written in this order: `info`, the [intervals](Interval) that concern a segment, the
-//! segment, `head`. So whatever a crash leaves, the destination claims no more than it holds.
+//! The objects of a chain are written in this order: `info`, `shard` and the [intervals](Interval) that concern a
+//! segment, the segment, `head`. So whatever a crash leaves, the destination claims no more than it holds.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use firn_engine::{Db, SeqNo};
 use firn_io::Env;
+use firn_replica::shard::ShardId;
 
-use crate::chain_info::ChainInfo;
+use crate::chain_info::{ChainInfo, ChainKind};
 use crate::change_log::{Change, ChangeLog, ChangeReader, Read};
 use crate::error::{Error, Result};
 use crate::log::{Namespaces, SegmentBuilder};
 use crate::names::{self, Interval, IntervalKind};
 use crate::repository::Repository;
+use crate::shard_tag::ShardTag;
 
 /// Segment size in bytes that triggers an upload before the lag limit does.
 const SEGMENT_BYTES: usize = 8 << 20;
@@ -73,6 +76,13 @@ pub(crate) struct LogCursor {
     has_sent_info: bool,
     /// Monotonic time of the last write of `head`.
     head_at: Option<Duration>,
+    /// The time of the last record or the last `head`, whichever is later.
+    shown_ms: u64,
+    /// Set once the store is a shard.
+    pub(crate) shard: Option<ShardTag>,
+    has_sent_shard: bool,
+    /// The removed shards that the chain is known to record.
+    pub(crate) sent_removed: BTreeSet<ShardId>,
 }
 
 impl LogCursor {
@@ -92,6 +102,10 @@ impl LogCursor {
             sent_intervals: Vec::new(),
             has_sent_info: false,
             head_at: None,
+            shown_ms: info.time_ms,
+            shard: None,
+            has_sent_shard: false,
+            sent_removed: BTreeSet::new(),
         }
     }
 
@@ -150,6 +164,7 @@ impl LogCursor {
             });
         }
         self.builder.push(change.record(), to_ms);
+        self.shown_ms = to_ms;
         self.oldest_unsent.get_or_insert((change.latest_ms, now));
         true
     }
@@ -182,16 +197,28 @@ impl LogCursor {
         Ok(Collected::Full)
     }
 
+    /// Notices that the store has become a shard. Call it between collecting changes and uploading them.
+    pub(crate) fn observe_shard(&mut self, db: &Db) -> Result<()> {
+        if self.shard.is_none() {
+            self.shard = ShardTag::of(db)?;
+        }
+        Ok(())
+    }
+
     /// Leaves it to the leader to write `info`.
     pub(crate) fn skip_info(&mut self) {
         self.has_sent_info = true;
     }
 
-    /// Uploads `info` and the intervals, if that has not been done.
+    /// Uploads `info`, `shard` and the intervals, if that has not been done.
     pub(crate) fn send_descriptions(&mut self, repository: &Repository) -> Result<()> {
         if !self.has_sent_info {
             self.info.create(repository, &self.chain)?;
             self.has_sent_info = true;
+        }
+        if let (Some(tag), false) = (self.shard, self.has_sent_shard) {
+            repository.create(&names::shard(&self.chain), &tag.encode())?;
+            self.has_sent_shard = true;
         }
         while let Some(interval) = self.unsent_intervals.last() {
             repository.create(&interval.object(&self.chain), b"")?;
@@ -216,7 +243,8 @@ impl LogCursor {
                 // The list is current only if no change has been left unread.
                 let is_current = self.reader.next_version() > db.snapshot().seqno();
                 let is_listed = is_current && namespaces != self.logged_namespaces;
-                let builder = std::mem::take(&mut self.builder);
+                let mut builder = std::mem::take(&mut self.builder);
+                builder.name_for_steps(&namespaces);
                 let ready = PendingSegment {
                     first: builder.first().unwrap_or_default(),
                     last: builder.last(),
@@ -242,8 +270,10 @@ impl LogCursor {
 
     /// Whether `head` should be written again.
     pub(crate) fn is_head_due(&self, now: Duration) -> bool {
-        self.head_at
-            .is_none_or(|at| now.saturating_sub(at) >= HEAD_INTERVAL)
+        // A restore needs a time that all shards are known to reach, so an idle one reports as often as a busy one.
+        let is_idle_shard = matches!(self.info.kind, ChainKind::Continuous { lag_ms }
+            if self.shard.is_some() && self.info.time_ms > self.shown_ms.saturating_add(lag_ms / 5 * 2));
+        is_idle_shard || (self.head_at).is_none_or(|at| now.saturating_sub(at) >= HEAD_INTERVAL)
     }
 
     /// Writes `head`.
@@ -259,6 +289,7 @@ impl LogCursor {
             Ok(_) | Err(Error::Usage(_)) => self.head_at = Some(now),
             Err(error) => return Err(error),
         }
+        self.shown_ms = self.shown_ms.max(self.info.time_ms);
         Ok(())
     }
 }

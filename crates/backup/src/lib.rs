@@ -14,6 +14,7 @@
 //! chains/C/part                            the partial file list of an upload in progress
 //! chains/C/log/VERSION                     a log segment: timestamped batches from this version on
 //! chains/C/time/TIME-TIME-KIND             an interval in which the chain's times need care
+//! chains/C/shard, chains/C/removed/N       the shard that the chain belongs to; a shard that has left its store
 //! prune/RANDOM                             the lease of a prune that is removing chunks
 //! ```
 //!
@@ -25,6 +26,9 @@
 //!
 //! A restore selects a store and a chain ([`choice`]), downloads the last base before the requested time, and replays
 //! the log up to that time ([`restore`]). All times in a destination are readings of the server's wall clock.
+//!
+//! Each shard of a sharded store has its own chains, in the same destination ([`shard_tag`]). A restore cuts their logs
+//! consistently ([`shard_choice`]), and restores the shards together ([`shard_restore`]).
 //!
 //! # Crash safety
 //!
@@ -52,8 +56,9 @@
 //! * Local working files are in [scratch directories](firn_io::fs::scratch).
 
 // Module order, bottom first: `error`, `parallel`, `storage`, `rate_limit`, `names`, `repository`, `records`,
-// `chain_info`, `time_index`, `base`, `log`, `catalog`, `choice`, `lease`, `prune`, `upload`, `spool`, `change_log`,
-// `cursor`, `resume`, `failover`, `shipper`, `verify`, `download`, `target`, `restore`.
+// `chain_info`, `shard_tag`, `time_index`, `base`, `log`, `catalog`, `choice`, `lease`, `prune`, `upload`, `spool`,
+// `change_log`, `cursor`, `resume`, `failover`, `shipper`, `verify`, `download`, `target`, `restore`, `shard_log`,
+// `shard_choice`, `shard_resolve`, `shard_restore`.
 
 #![deny(missing_docs)]
 
@@ -76,6 +81,11 @@ pub mod records;
 pub mod repository;
 pub mod restore;
 mod resume;
+pub mod shard_choice;
+mod shard_log;
+mod shard_resolve;
+pub mod shard_restore;
+pub mod shard_tag;
 pub mod shipper;
 pub mod spool;
 pub mod storage;

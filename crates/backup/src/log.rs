@@ -1,7 +1,7 @@
 //! Log segments: objects that hold consecutive batches, each with its time.
 //!
 //! ```text
-//! log    := version u8, 1 | format version varint | first write varint | last write varint
+//! log    := version u8, 1 or 2 | format version varint | first write varint | last write varint
 //!         | time of the full namespace list u64 (0: unchanged since the previous segment)
 //!         | n varint | n * (namespace varint | name bytes | 1 u8 if it is in the full list, else 0)
 //!         | n varint | n * record
@@ -11,6 +11,10 @@
 //! Kind and payload are those of the engine's WAL: 1 is a batch, 2 a dropped namespace. A restored store keeps the
 //! namespace IDs, because its entries may refer to them. The full list lets a restore create namespaces that have no
 //! writes yet.
+//!
+//! Kind 3 occurs only in the log of a shard: a span of versions that no write uses, as its first and last version, each
+//! a u64. A segment has version 2 if it has a span, so that older builds do not report it as damaged. A segment with a
+//! step of a shard names all namespaces, because the step may refer to one without writing to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,15 +24,27 @@ use firn_engine::feed::{Committed, DropRecord};
 use firn_engine::key::Kind;
 use firn_engine::types::NamespaceId;
 use firn_engine::{Db, Error as EngineError, SeqNo, WriteBatch, WriteOptions};
-use firn_io::codec::{Reader, put_bytes, put_u8, put_u64, put_varint_u64};
+use firn_io::codec::{Reader, get_u64, put_bytes, put_u8, put_u64, put_varint_u64};
+use firn_replica::shard::cut::{LogRecord, causes_of};
+use firn_replica::shard::{Causes, rows};
 
 use crate::error::{Error, Result};
 
 const VERSION: u8 = 1;
+const VERSION_WITH_SPANS: u8 = 2;
 const BATCH: u8 = 1;
 const DROP: u8 = 2;
+const SPAN: u8 = 3;
 /// Maximum number of keys that are looked up to check that a segment came from a store.
 const MAX_COMPARED_KEYS: usize = 1_000;
+
+/// The error for a log whose next segment after version `last` starts at `next`.
+pub(crate) fn gap(last: SeqNo, next: SeqNo) -> Error {
+    let (last, next) = (last.0, next.0);
+    Error::Damaged(format!(
+        "the log has a gap between version {last} and {next}"
+    ))
+}
 
 /// Builds a log segment.
 #[derive(Debug, Default)]
@@ -38,6 +54,7 @@ pub struct SegmentBuilder {
     names: BTreeMap<NamespaceId, String>,
     records: Vec<u8>,
     count: u64,
+    has_span: bool,
 }
 
 impl SegmentBuilder {
@@ -85,6 +102,14 @@ impl SegmentBuilder {
         self.first.get_or_insert(record.first);
         self.last = record.last;
         self.count += 1;
+        self.has_span |= record.kind == SPAN;
+    }
+
+    /// Adds the names of `namespaces` if the segment has a step of a shard.
+    pub(crate) fn name_for_steps(&mut self, namespaces: &Namespaces) {
+        if self.names.values().any(|name| name == rows::NAMESPACE) {
+            self.names.extend(namespaces.clone());
+        }
     }
 
     /// Serializes the segment. `listed` is a time and all namespaces at that time, if they changed since the last
@@ -95,7 +120,11 @@ impl SegmentBuilder {
         let all = listed.into_iter().flat_map(|(_, namespaces)| namespaces);
         names.extend(all.map(|(id, name)| (*id, (&**name, true))));
         let mut out = Vec::with_capacity(self.records.len() + 64);
-        put_u8(&mut out, VERSION);
+        let version = match self.has_span {
+            true => VERSION_WITH_SPANS,
+            false => VERSION,
+        };
+        put_u8(&mut out, version);
         put_varint_u64(&mut out, format_version.into());
         put_varint_u64(&mut out, self.first.unwrap_or_default().0);
         put_varint_u64(&mut out, self.last.0);
@@ -122,6 +151,8 @@ pub struct ReplayState {
     pub last: SeqNo,
     /// Time of that write, in Unix milliseconds.
     pub time_ms: u64,
+    /// The last version to replay, if there is such a limit.
+    pub(crate) until: Option<SeqNo>,
     dropped: BTreeSet<NamespaceId>,
     listed: Namespaces,
 }
@@ -134,6 +165,11 @@ impl ReplayState {
             time_ms,
             ..Self::default()
         }
+    }
+
+    /// Whether the log so far has dropped a namespace.
+    pub(crate) fn has_dropped(&self, id: NamespaceId) -> bool {
+        self.dropped.contains(&id)
     }
 
     /// Creates the namespaces that have no writes yet.
@@ -151,7 +187,7 @@ impl ReplayState {
     }
 }
 
-/// A batch, or a dropped namespace.
+/// A batch, a dropped namespace, or a span of unused versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record<'a> {
     /// Time of the write, in Unix milliseconds.
@@ -184,7 +220,7 @@ impl<'a> Segment<'a> {
     /// A newer build wrote the bytes, or they are not a log segment.
     pub fn decode(bytes: &'a [u8]) -> Result<Self, &'static str> {
         let mut r = Reader::new(bytes);
-        if r.u8() != Some(VERSION) {
+        if !matches!(r.u8(), Some(VERSION | VERSION_WITH_SPANS)) {
             return Err("unsupported format: use a newer build");
         }
         Self::read(&mut r).ok_or("not a valid log segment")
@@ -212,6 +248,9 @@ impl<'a> Segment<'a> {
                     SeqNo((batch.base.0 + u64::from(batch.count)).checked_sub(1)?)
                 }
                 DROP => DropRecord::decode(payload).ok()?.seqno,
+                SPAN if payload.len() == 16 => {
+                    Some(SeqNo(get_u64(payload, 8)?)).filter(|last| *last < SeqNo::MAX)?
+                }
                 _ => return None,
             };
             segment.records.push(Record {
@@ -230,6 +269,28 @@ impl<'a> Segment<'a> {
     /// The segment is damaged or from a newer build.
     pub fn read_object(name: &str, bytes: &'a [u8]) -> Result<Self> {
         Self::decode(bytes).map_err(|detail| Error::Damaged(format!("{name}: {detail}")))
+    }
+
+    /// The name of a namespace, if the segment has it.
+    pub(crate) fn name_of(&self, id: NamespaceId) -> Option<&'a str> {
+        self.names.get(&id).map(|(name, _)| *name)
+    }
+
+    /// The records, with the causes of those that are steps of a shard. `None` if a step cannot be decoded.
+    pub(crate) fn with_causes(&self) -> Option<Vec<LogRecord>> {
+        let mut names = self.names.iter();
+        let shard_rows = names.find(|(_, (name, _))| *name == rows::NAMESPACE);
+        let convert = |record: &Record<'_>| {
+            Some(LogRecord {
+                version: record.last,
+                time_ms: record.time_ms,
+                causes: match (shard_rows, record.kind) {
+                    (Some((id, _)), BATCH) => causes_of(record.payload, *id)?,
+                    _ => Causes::new(),
+                },
+            })
+        };
+        self.records.iter().map(convert).collect()
     }
 
     /// Whether this segment contains `record`, which comes from a running store. `None` if the segment ends before
@@ -254,7 +315,7 @@ impl<'a> Segment<'a> {
         let mut seen = BTreeSet::new();
         let mut found = false;
         for record in self.records.iter().rev() {
-            let Ok(batch) = BatchReader::new(record.payload) else {
+            let (BATCH, Ok(batch)) = (record.kind, BatchReader::new(record.payload)) else {
                 continue;
             };
             let (base, operations) = (batch.base, batch.operations());
@@ -307,10 +368,7 @@ impl<'a> Segment<'a> {
             db.need_format_level(self.format_version)?;
         }
         if self.first.0 > applied.last.0 + 1 {
-            return Err(Error::Damaged(format!(
-                "the log has a gap between version {} and {}",
-                applied.last.0, self.first.0
-            )));
+            return Err(gap(applied.last, self.first));
         }
         let mut batch = WriteBatch::new();
         // Wait out write stalls: replay may outrun the disk.
@@ -319,21 +377,22 @@ impl<'a> Segment<'a> {
             ..WriteOptions::buffered()
         };
         for record in &self.records {
-            if record.time_ms > until_ms {
+            if record.time_ms > until_ms || applied.until.is_some_and(|last| record.last > last) {
                 return Ok(false);
             }
+            let dropped = (record.kind == DROP).then(|| DropRecord::decode(record.payload));
+            let dropped = dropped.transpose();
+            let dropped = dropped.map_err(|detail| Error::Damaged(detail.into()))?;
+            applied.dropped.extend(dropped.map(|drop| drop.namespace));
             if record.last <= applied.last {
                 continue;
             }
-            if record.kind == DROP {
-                let dropped = DropRecord::decode(record.payload);
-                let dropped = dropped.map_err(|detail| Error::Damaged(detail.into()))?;
-                applied.dropped.insert(dropped.namespace);
-                match db.drop_namespace(dropped.name) {
-                    // The namespace was created and dropped without a write.
-                    Err(EngineError::NamespaceNotFound(_)) => {}
-                    done => done?,
-                }
+            if let Some(dropped) = dropped {
+                // The namespace may have been created and dropped without a write. The drop still takes a version.
+                self.ensure_namespace(db, dropped.namespace, dropped.name)?;
+                db.drop_namespace(dropped.name)?;
+            } else if record.kind == SPAN {
+                db.skip_versions_to(record.last)?;
             } else {
                 self.decode_batch(db, &mut batch, record.payload)?;
                 db.write_reusing(&mut batch, &options)?;

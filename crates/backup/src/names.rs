@@ -6,6 +6,7 @@
 use std::fmt;
 
 use firn_engine::SeqNo;
+use firn_replica::shard::ShardId;
 
 /// The folder of chains.
 pub const CHAINS: &str = "chains";
@@ -105,6 +106,28 @@ pub fn info(chain: &str) -> String {
 /// The name of a chain's newest description.
 pub fn head(chain: &str) -> String {
     format!("{chain}/head")
+}
+
+/// The name of the object that says which shard a chain belongs to.
+pub fn shard(chain: &str) -> String {
+    format!("{chain}/shard")
+}
+
+/// The folder of a chain's records of removed shards.
+pub fn removed_shards(chain: &str) -> String {
+    format!("{chain}/removed")
+}
+
+/// The name of the record that `shard` has left its store.
+pub fn removed_shard(chain: &str, shard: ShardId) -> String {
+    format!("{chain}/removed/{shard:05}")
+}
+
+/// Parses the name of the record of a removed shard.
+pub fn parse_removed_shard(name: &str) -> Option<ShardId> {
+    let (chain, digits) = name.rsplit_once("/removed/")?;
+    let shard = digits.parse().ok()?;
+    (is_chain(chain) && removed_shard(chain, shard) == name).then_some(shard)
 }
 
 /// The name of a prune's lease.
@@ -252,6 +275,9 @@ mod tests {
         let object = format!("{chain}/time/0000000000005-0000000000007-untimed");
         assert_eq!(interval.object(&chain), object);
         assert_eq!(Interval::parse(&object), Some(interval));
+        assert_eq!(shard(&chain), format!("{chain}/shard"));
+        let removed = |digits| parse_removed_shard(&format!("{chain}/removed/{digits}"));
+        assert_eq!((removed("00012"), removed("12")), (Some(12), None));
         assert!(is_lease("prune/00000000000000ab") && !is_lease("prune/ab"));
         let id = ChunkId([0xab; 32]);
         assert_eq!(chunk(id), format!("data/ab/{}", "ab".repeat(32)));

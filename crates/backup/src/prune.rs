@@ -9,6 +9,9 @@
 //! A server does not count long periods without backups toward the retention period. So neither a start with a clock
 //! that is far ahead nor a long outage removes the history before it.
 //!
+//! A shard's backups are useful only together with those of the other shards. So its period starts a little earlier,
+//! and no later than the end of the backups of any shard that is still in the store.
+//!
 //! # Proof of ownership
 //!
 //! A destination may hold foreign objects under any name. An object is removed only if it has exactly a name that
@@ -16,7 +19,7 @@
 //!
 //! | Object | Proof |
 //! |---|---|
-//! | file list of a base, `part` | its checksum or tag, which covers its name |
+//! | file list of a base, `part`, `shard`, record of a removed shard | its checksum or tag, which covers its name |
 //! | log segment, `info`, `head`, interval | its header, and an authentic object in the same chain |
 //! | chunk | its header, and an authentic file list that references it, or else its own checksum or tag |
 //!
@@ -24,7 +27,7 @@
 //! read before anything is removed. Removal goes from file lists to the log to chunks, so a crash leaves only
 //! unreferenced objects, and the next run removes those.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
 
 use firn_engine::SeqNo;
@@ -37,6 +40,7 @@ use crate::lease;
 use crate::names::{self, BaseName};
 use crate::records::StoreId;
 use crate::repository::{ChunkId, Repository};
+use crate::shard_tag::CUT_MARGIN_MS;
 use crate::storage::ObjectInfo;
 
 /// Minimum age before a chunk that no file list has referenced is removed: an upload may be about to list it.
@@ -111,6 +115,25 @@ fn cutoff_without_outages(chains: &[&Summary], age_ms: u64, now_ms: u64) -> u64 
         reached_ms = reached_ms.min(from_ms);
     }
     cutoff_ms
+}
+
+/// Moves `cutoff_ms` back so far that a consistent cut remains, if `own` are the chains of a shard.
+fn cutoff_for_shards(own: &[&Summary], all: &[Summary], cutoff_ms: u64) -> u64 {
+    let Some(store) = own.iter().find_map(|chain| Some(chain.shard?.store)) else {
+        return cutoff_ms;
+    };
+    let (removed, mut ends) = (catalog::removed_shards(all, store), BTreeMap::new());
+    for chain in all.iter().filter(|chain| !chain.bases.is_empty()) {
+        if let Some(tag) = chain.shard
+            && tag.store == store
+            && !removed.contains_key(&tag.shard)
+        {
+            let end_ms = ends.entry(tag.shard).or_insert(0);
+            *end_ms = chain.until_ms.max(*end_ms);
+        }
+    }
+    let earliest_ms = ends.into_values().fold(cutoff_ms, u64::min);
+    earliest_ms.saturating_sub(2 * CUT_MARGIN_MS)
 }
 
 /// The bases of one store that are older than `cutoff_ms` and that nothing else retains.
@@ -274,7 +297,10 @@ impl Remover<'_> {
                 .retain_own(intervals.into_iter().map(|(_, listed)| listed).collect())?;
             names.extend(own.into_iter().map(|listed| listed.name));
         }
-        for name in [names::head(&chain.name), names::info(&chain.name)] {
+        let removed = chain.removed_shards.keys();
+        let removed = removed.map(|&shard| names::removed_shard(&chain.name, shard));
+        let descriptions = [names::head, names::info, names::shard].map(|name| name(&chain.name));
+        for name in removed.chain(descriptions) {
             if before_ms.is_none() && self.repository.get_authentic(&name)?.is_some() {
                 names.push(name);
             }
@@ -350,6 +376,11 @@ pub fn prune(
         let cutoff_ms = match scope {
             Scope::Automatic(_) => cutoff_without_outages(&own, age_ms, now_ms),
             _ => now_ms.saturating_sub(age_ms),
+        };
+        // A count of 0 asks to give up a store, for example a shard whose backups have ended for good.
+        let cutoff_ms = match keep.count {
+            0 => cutoff_ms,
+            _ => cutoff_for_shards(&own, &chains, cutoff_ms),
         };
         expired.extend(expired_bases(&own, keep.count, cutoff_ms, now_ms));
         let newest = own.iter().map(|chain| chain.last_version).max();

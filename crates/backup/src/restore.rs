@@ -53,7 +53,7 @@ pub struct RestorePoint {
 
 /// A clock whose wall time is frozen.
 #[derive(Debug)]
-struct FrozenClock {
+pub(crate) struct FrozenClock {
     at_ms: AtomicU64,
     inner: Arc<dyn Clock>,
 }
@@ -138,26 +138,57 @@ fn assemble_database(downloads: &Downloads<'_>, list: &Base, store: &Path) -> Re
     Ok(fs.sync_dir(store)?)
 }
 
-/// Downloads the first of the plan's bases that is intact. Also returns why earlier ones were skipped.
-fn fetch_intact_base<'a>(
+/// Makes `store` a database from the first of the bases that is intact. Also returns why earlier ones were skipped.
+/// `advice` ends the error if none is intact.
+pub(crate) fn fetch_database<'a>(
     downloads: &Downloads<'_>,
-    plan: &'a Plan,
-) -> Result<(&'a Candidate, Base, Vec<String>)> {
+    candidates: &'a [Candidate],
+    store: &Path,
+    advice: &str,
+) -> Result<(&'a Candidate, Vec<String>)> {
+    if downloads.env.fs.exists(store)? {
+        downloads.env.fs.remove_dir_all(store)?;
+    }
     let mut skipped = Vec::new();
-    for candidate in &plan.candidates {
+    for candidate in candidates {
         match downloads.fetch_base(&candidate.base) {
             Err(Error::Damaged(reason)) => skipped.push(reason),
-            list => return Ok((candidate, list?, skipped)),
+            list => {
+                assemble_database(downloads, &list?, store)?;
+                return Ok((candidate, skipped));
+            }
         }
     }
-    let advice = match plan.allow_older {
-        true => "No backup is intact: run `firn backup verify` for details",
-        false => "To try the older backups of other chains, pass --allow-older",
-    };
     let reason = skipped
         .first()
         .map_or("no complete backup exists", String::as_str);
     Err(Error::Damaged(format!("{reason}. {advice}")))
+}
+
+/// Opens the database in `store` for `work`, and closes it. Nothing expires until `work` sets the clock.
+pub(crate) fn with_database<T>(
+    env: &Env,
+    store: &Path,
+    options: &Options,
+    work: impl FnOnce(&Db, &Arc<FrozenClock>) -> Result<T>,
+) -> Result<T> {
+    let clock = Arc::new(FrozenClock {
+        at_ms: AtomicU64::new(0),
+        inner: Arc::clone(&env.clock),
+    });
+    let frozen_env = Env {
+        clock: Arc::clone(&clock) as _,
+        ..env.clone()
+    };
+    let options = Options {
+        create_if_missing: false,
+        ..options.clone()
+    };
+    let db = Db::open_with(frozen_env, store, options)?;
+    let (done, closed) = (work(&db, &clock), db.close());
+    let done = done?;
+    closed?;
+    Ok(done)
 }
 
 /// Shifts the expiry of every entry by `by_ms`.
@@ -187,7 +218,7 @@ fn shift_expiry(db: &Db, by_ms: i64) -> Result<()> {
     Ok(())
 }
 
-fn unlimited_stall() -> WriteOptions {
+pub(crate) fn unlimited_stall() -> WriteOptions {
     WriteOptions {
         max_delay: Some(Duration::MAX),
         ..WriteOptions::buffered()
@@ -205,6 +236,33 @@ pub struct RestoreTime {
 
 /// Callback that modifies the restored store before it is renamed to the target.
 pub type Finish<'a> = dyn FnMut(&Db, &RestoreTime) -> Result<()> + 'a;
+
+/// Shifts expiry times to the present, applies `finish`, and records the database's origin. The time that decided
+/// expiry was `offset_ms` ahead of the restored time.
+pub(crate) fn finish_database(
+    env: &Env,
+    (db, clock): (&Db, &Arc<FrozenClock>),
+    point: &RestorePoint,
+    offset_ms: i64,
+    finish: &mut Finish<'_>,
+) -> Result<()> {
+    let then_ms = point.time_ms.saturating_add_signed(offset_ms);
+    let now_ms = env.clock.unix_ms();
+    // No key that is alive at the restored time may look expired, before or after the shift.
+    clock.at_ms.store(then_ms.min(now_ms), Ordering::Relaxed);
+    let elapsed_ms = now_ms.checked_signed_diff(then_ms).unwrap_or_default();
+    shift_expiry(db, elapsed_ms)?;
+    let clock = Arc::clone(clock) as _;
+    finish(db, &RestoreTime { clock, elapsed_ms })?;
+    let origin = Identity {
+        parent: point.store,
+        parent_version: point.version,
+        restored_ms: now_ms,
+        ..Identity::default()
+    };
+    records::reset(db, &origin)?;
+    Ok(db.flush()?)
+}
 
 /// Carries out a plan. `target` must be a new or empty directory. If a base is damaged, the restore uses the plan's
 /// next one and replays more log.
@@ -230,62 +288,27 @@ pub fn restore(
         },
         dir.join("store"),
     );
-    if env.fs.exists(&store)? {
-        env.fs.remove_dir_all(&store)?;
-    }
-    let (candidate, list, skipped) = fetch_intact_base(&downloads, plan)?;
-    assemble_database(&downloads, &list, &store)?;
-    // The time that decides expiry is known only after the replay. Until then nothing may expire.
-    let clock = Arc::new(FrozenClock {
-        at_ms: AtomicU64::new(0),
-        inner: Arc::clone(&env.clock),
-    });
-    let frozen_env = Env {
-        clock: Arc::clone(&clock) as _,
-        ..env.clone()
+    let advice = match plan.allow_older {
+        true => "No backup is intact: run `firn backup verify` for details",
+        false => "To try the older backups of other chains, pass --allow-older",
     };
-    let options = Options {
-        create_if_missing: false,
-        ..options.clone()
-    };
-    let db = Db::open_with(frozen_env, &store, options)?;
-    let modify = || {
-        let point = replay_log(&downloads, &db, &candidate.base, plan)?;
+    let (candidate, skipped) = fetch_database(&downloads, &plan.candidates, &store, advice)?;
+    let point = with_database(env, &store, options, |db, clock| {
+        let point = RestorePoint {
+            store: candidate.store,
+            skipped,
+            ..replay_log(&downloads, db, &candidate.base, plan)?
+        };
         let offset_ms = match candidate.kind {
             Some(ChainKind::Manual { clock_offset_ms }) => clock_offset_ms,
-            Some(ChainKind::Continuous { .. }) => records::clock_offset_ms(&db)?,
+            Some(ChainKind::Continuous { .. }) => records::clock_offset_ms(db)?,
             // Earlier releases recorded the time that decides expiry.
             None => 0,
         };
-        let (then_ms, now_ms) = (
-            point.time_ms.saturating_add_signed(offset_ms),
-            env.clock.unix_ms(),
-        );
-        // No key that is alive at the restored time may look expired, before or after the shift.
-        clock.at_ms.store(then_ms.min(now_ms), Ordering::Relaxed);
-        let elapsed_ms = now_ms.checked_signed_diff(then_ms).unwrap_or_default();
-        shift_expiry(&db, elapsed_ms)?;
-        finish(&db, &RestoreTime { clock, elapsed_ms })?;
-        let origin = Identity {
-            parent: candidate.store,
-            parent_version: point.version,
-            restored_ms: now_ms,
-            ..Identity::default()
-        };
-        records::reset(&db, &origin)?;
-        db.flush()?;
-        Ok::<_, Error>(point)
-    };
-    let (point, closed) = (modify(), db.close());
-    drop(db);
-    let point = point?;
-    closed?;
+        finish_database(env, (db, clock), &point, offset_ms, finish).map(|()| point)
+    })?;
     target.install(&store)?;
-    Ok(RestorePoint {
-        store: candidate.store,
-        skipped,
-        ..point
-    })
+    Ok(point)
 }
 
 impl RestorePoint {

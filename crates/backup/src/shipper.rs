@@ -23,6 +23,7 @@ use std::time::Duration;
 use firn_engine::{Error as EngineError, SeqNo};
 use firn_io::Env;
 use firn_io::fs::scratch::ScratchDir;
+use firn_replica::shard::ShardId;
 use parking_lot::Mutex;
 
 use crate::catalog;
@@ -50,6 +51,11 @@ pub trait Store: RecordStore + Send + Sync {
     fn role(&self) -> BackupRole;
     /// The time that decides expiry, in Unix milliseconds. `None` while a cluster node does not know it.
     fn expiry_time_ms(&self) -> Option<u64>;
+    /// The shards that the catalog lists as removed. Called only if the store is shard 0.
+    ///
+    /// # Errors
+    /// The catalog cannot be read.
+    fn removed_shards(&self) -> Result<Vec<ShardId>>;
 }
 
 /// Where a server keeps what it needs to upload its changes after a restart.
@@ -366,7 +372,8 @@ impl Shipper {
         let sent = match role {
             BackupRole::Uploader { has_peers } => {
                 let sent = self.lead(cursor, has_peers, all);
-                sent.and_then(|()| self.send_head(cursor, all))
+                sent.and_then(|()| self.send_removed_shards(cursor))
+                    .and_then(|()| self.send_head(cursor, all))
             }
             BackupRole::Follower { term, has_leader } => {
                 *cursor = None;
@@ -374,6 +381,25 @@ impl Shipper {
             }
         };
         self.record_outcome(sent)
+    }
+
+    /// Records the shards that have left the store, so that a restore of a later time does not wait for their logs.
+    fn send_removed_shards(&self, cursor: &mut Option<LogCursor>) -> Result<()> {
+        let is_catalog =
+            |cursor: &&mut LogCursor| cursor.shard.is_some_and(|t| t.is_catalog_shard());
+        let Some(cursor) = cursor.as_mut().filter(is_catalog) else {
+            return Ok(());
+        };
+        for shard in self.store.removed_shards()? {
+            if !cursor.sent_removed.contains(&shard) {
+                let (repository, now_ms) = (self.checked_repository()?, self.env.clock.unix_ms());
+                cursor.send_descriptions(&repository)?;
+                let name = names::removed_shard(&cursor.chain, shard);
+                repository.create(&name, &now_ms.to_le_bytes())?;
+                cursor.sent_removed.insert(shard);
+            }
+        }
+        Ok(())
     }
 
     fn send_head(&self, cursor: &mut Option<LogCursor>, is_forced: bool) -> Result<()> {
@@ -585,6 +611,7 @@ impl Shipper {
                 return Ok(None);
             }
             let collected = cursor.collect(&self.changes, &db, &self.env)?;
+            cursor.observe_shard(&db)?;
             self.report(cursor);
             let is_due = |(_, since): (u64, Duration)| {
                 let age = self.env.clock.monotonic().saturating_sub(since);

@@ -25,7 +25,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use firn_engine::feed::Committed;
-use firn_engine::types::{NamespaceId, Step};
+use firn_engine::types::NamespaceId;
 use firn_engine::{Db, Error as EngineError, SeqNo, Watch, WatchOptions};
 use firn_io::Env;
 use firn_io::checksum::{crc32c, crc32c_append, mask};
@@ -324,8 +324,8 @@ impl Spool {
             while frame.len() < FRAME_BYTES
                 && let Some(watch) = &mut inner.watch
             {
-                match watch.step() {
-                    Ok(Step::Batch(batch)) => {
+                match watch.step_record() {
+                    Ok(Some(batch)) => {
                         let record = batch.record();
                         encode(
                             &mut frame,
@@ -334,8 +334,7 @@ impl Spool {
                         );
                         range = Some((range.map_or(record.first, |range| range.0), record.last));
                     }
-                    Ok(Step::Passed) => {}
-                    Ok(Step::CaughtUp) => break,
+                    Ok(None) => break,
                     // The database was replaced, or the changes have left its memory. `capture` opens a new watch.
                     Err(_) => inner.watch = None,
                 }

@@ -4,7 +4,8 @@
 //!   target in one step.
 //! * **An empty directory,** which may be a mount point. The scratch directory is `TARGET/.restoring`, and the
 //!   database's entries are moved one by one, `CURRENT` last. A crash in between leaves files that no server opens. The
-//!   list `MOVING` in the scratch directory names them, so that the next restore can remove them.
+//!   list `MOVING` in the scratch directory names them, so that the next restore can remove them. For a
+//!   sharded store the entries are the shards' directories, and that of shard 0 is moved last.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,12 +13,24 @@ use std::sync::Arc;
 use firn_engine::filenames::CURRENT;
 use firn_io::fs::scratch::{ScratchDir, sibling};
 use firn_io::fs::{Fs, OpenMode, parent_of};
+use firn_replica::shard::ShardId;
+use firn_replica::shard::types::CATALOG_SHARD;
 
 use crate::error::{Error, Result};
 use crate::storage::is_system_entry;
 
 const INNER_SCRATCH: &str = ".restoring";
 const MOVING: &str = "MOVING";
+
+/// The name of a shard's directory in the target.
+pub(crate) fn shard_dir(shard: ShardId) -> String {
+    format!("shard-{shard}")
+}
+
+/// Whether an entry makes the target usable, and is therefore moved last.
+fn is_last(name: &str) -> bool {
+    name == CURRENT || name == shard_dir(CATALOG_SHARD)
+}
 
 /// A directory that a restore is filling.
 pub(crate) struct Target {
@@ -47,7 +60,7 @@ impl Target {
         let inner = path.join(INNER_SCRATCH);
         if existed
             && !leftovers()?.is_empty()
-            && (fs.exists(&path.join(CURRENT))? || !fs.exists(&inner)?)
+            && (leftovers()?.iter().any(|entry| is_last(&entry.name)) || !fs.exists(&inner)?)
         {
             return Err(not_empty());
         }
@@ -99,7 +112,7 @@ impl Target {
         self.scratch.path()
     }
 
-    /// Moves the closed database in `store` to the target, and removes the scratch directory.
+    /// Moves the closed database or shards in `store` to the target, and removes the scratch directory.
     pub(crate) fn install(self, store: &Path) -> Result<()> {
         let fs = &self.fs;
         if self.existed {
@@ -109,12 +122,12 @@ impl Target {
                 .map(|entry| entry.name)
                 .collect();
             fs.write_whole(&self.work_dir().join(MOVING), names.join("\n").as_bytes())?;
-            for name in names.iter().filter(|name| *name != CURRENT) {
-                fs.rename(&store.join(name), &self.path.join(name))?;
+            for last in [false, true] {
+                for name in names.iter().filter(|name| is_last(name) == last) {
+                    fs.rename(&store.join(name), &self.path.join(name))?;
+                }
+                fs.sync_dir(&self.path)?;
             }
-            fs.sync_dir(&self.path)?;
-            fs.rename(&store.join(CURRENT), &self.path.join(CURRENT))?;
-            fs.sync_dir(&self.path)?;
         } else {
             fs.rename(store, &self.path)?;
             parent_of(&self.path).map_or(Ok(()), |parent| fs.sync_dir(parent))?;

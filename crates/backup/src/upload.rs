@@ -14,6 +14,7 @@ use crate::lease;
 use crate::names::{self, BaseName, ChunkId};
 use crate::rate_limit::RateLimiter;
 use crate::repository::{OBJECT_HEADER_BYTES, Repository};
+use crate::shard_tag::ShardTag;
 use crate::storage::ObjectInfo;
 
 /// Interval between writes of the partial file list, which lets a retry skip the uploaded chunks.
@@ -85,15 +86,24 @@ pub struct Progress {
 }
 
 /// Finds the files and chunks that an upload can reuse: those in the newest base and the partial file list of `chain`
-/// and of the newest chains. Chunks that are missing from the destination are left out, so that they are uploaded
-/// again.
+/// and of the newest chains of the same shard. Chunks that are missing from the destination are left out, so that they
+/// are uploaded again.
 ///
 /// # Errors
 /// The destination failed.
 pub fn find_uploaded(repository: &Repository, chain: &str, now_ms: u64) -> Result<Uploaded> {
     let mut uploaded = Uploaded::default();
     let chains = catalog::chains(repository)?;
-    let newest = chains.iter().rev().take(MAX_REUSED_CHAINS);
+    // Shards make their checkpoints independently, so files of equal name, length and time may differ.
+    let shard_of =
+        |chain: &str| Ok::<_, Error>(ShardTag::load(repository, chain)?.map(|t| t.shard));
+    let (shard, mut newest) = (shard_of(chain)?.unwrap_or_default(), Vec::new());
+    for listed in chains.iter().rev() {
+        if newest.len() < MAX_REUSED_CHAINS && shard_of(&listed.name)?.unwrap_or_default() == shard
+        {
+            newest.push(listed);
+        }
+    }
     let same_chain = chains.iter().filter(|listed| listed.name == chain);
     for chain in same_chain.chain(newest) {
         let newest = chain.bases.last().map(BaseName::object);

@@ -101,6 +101,8 @@ impl Verifier<'_> {
             let info = body.as_deref().and_then(ChainInfo::decode);
             promised = info.map_or(promised, |(info, _)| promised.max(info.version));
         }
+        let tag = self.repository.get(&names::shard(&chain.name));
+        record_damage(&mut self.report, tag)?;
         let Some(first) = chain.bases.first() else {
             return Ok(());
         };

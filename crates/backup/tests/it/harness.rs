@@ -154,6 +154,10 @@ impl Store for BackupSource {
     fn expiry_time_ms(&self) -> Option<u64> {
         Some(self.clock.unix_ms())
     }
+
+    fn removed_shards(&self) -> Result<Vec<u16>> {
+        Ok(Vec::new())
+    }
 }
 
 pub(crate) struct Harness {

@@ -22,7 +22,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::backup::store::ServerStore;
-use crate::backup::test_restore::test_restore;
+use crate::backup::test_restore::{check_shards, test_restore};
 use crate::cluster::Cluster;
 use crate::config::{Config, ConfigError};
 use crate::credentials;
@@ -87,6 +87,7 @@ pub struct Backups {
     env: Env,
     config: Config,
     shipper: Shipper,
+    store: Arc<ServerStore>,
     stopped: Arc<AtomicBool>,
     /// Runs base uploads, prunes and test restores at low priority.
     threads: ThreadPool,
@@ -175,9 +176,11 @@ impl Backups {
             }
             Ok(repository)
         };
-        let shipper = Shipper::new(env.clone(), store, settings, limiter, Box::new(open));
+        let source = Arc::clone(&store) as _;
+        let shipper = Shipper::new(env.clone(), source, settings, limiter, Box::new(open));
         Ok(Some(Arc::new(Self {
             shipper: shipper.map_err(|error| refuse("data_dir", error))?,
+            store,
             env: env.clone(),
             config: config.clone(),
             stopped,
@@ -392,12 +395,10 @@ impl Backups {
         );
         let dir = self.config.checkpoint_dir().join(".rehearsal");
         let chain = self.shipper.chain().ok_or(Error::Cancelled)?;
-        test_restore(
-            &self.env,
-            &dir,
-            (&*self.shipper.repository()?, &chain),
-            &limiter,
-        )
+        let destination = (&*self.shipper.repository()?, chain.as_str());
+        let summary = test_restore(&self.env, &dir, destination, &limiter)?;
+        check_shards(destination, &self.store.listed_shards()?.serving)?;
+        Ok(summary)
     }
 
     /// Uploads the rest of the log at shutdown. Waits while that makes progress, but at most for `limit`.

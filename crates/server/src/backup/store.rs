@@ -7,14 +7,25 @@ use firn_backup::failover::BackupRole;
 use firn_backup::records::{self, RecordStore};
 use firn_backup::shipper::Store;
 use firn_engine::Db;
+use firn_replica::shard::ShardId;
 use firn_replica::{Replicator as _, Role};
 use firn_service::Core;
+use firn_service::shard::restored::ListedShards;
 
 use crate::cluster::Cluster;
 
+#[derive(Debug)]
 pub(super) struct ServerStore {
     pub(super) core: Core,
     pub(super) cluster: Option<Arc<Cluster>>,
+}
+
+impl ServerStore {
+    /// The shards in the catalog. Empty if the store is not sharded.
+    pub(super) fn listed_shards(&self) -> Result<ListedShards, Error> {
+        let listed = self.core.listed_shards();
+        listed.map_err(|error| Error::Storage(format!("the store: {}", error.detail)))
+    }
 }
 
 impl RecordStore for ServerStore {
@@ -57,5 +68,9 @@ impl Store for ServerStore {
             Some(cluster) => cluster.node().known_time_ms(),
             None => Some(self.core.time_ms()),
         }
+    }
+
+    fn removed_shards(&self) -> Result<Vec<ShardId>, Error> {
+        Ok(self.listed_shards()?.removed.into_iter().collect())
     }
 }

@@ -1,14 +1,19 @@
 //! Test restores: restores the newest backup next to the data, verifies it and removes it.
+//!
+//! The leader of a shard restores only its own shard. It also checks that the destination has a cut of all shards.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use firn_backup::choice::{Plan, Request, choose};
 use firn_backup::rate_limit::RateLimiter;
 use firn_backup::restore::{Transfer, restore};
+use firn_backup::shard_choice::{Choice, choose_restore};
 use firn_backup::{Error, Repository, Result, catalog};
 use firn_engine::{Options, verify_dir};
 use firn_io::Env;
 use firn_io::fs::scratch::ScratchDir;
+use firn_replica::shard::ShardId;
 
 /// Memory budget of the temporary store.
 const MEMORY_BYTES: usize = 32 << 20;
@@ -35,6 +40,37 @@ pub(super) fn test_restore(
     // Free the space whether or not the restore succeeded.
     scratch.remove()?;
     restored
+}
+
+/// Checks that a restore of the sharded store to which `chain` belongs would include `shards`.
+///
+/// # Errors
+/// A shard has no backup, or the backups of the shards have no cut.
+pub(super) fn check_shards(
+    (repository, chain): (&Repository, &str),
+    shards: &BTreeSet<ShardId>,
+) -> Result<()> {
+    // A store with one shard may have been enabled too recently for its backups to show that.
+    if shards.len() < 2 {
+        return Ok(());
+    }
+    let request = Request {
+        chain: Some(chain),
+        // The other shards may not have confirmed the time of a first base yet, and they test their own logs.
+        allow_older: true,
+        ..Request::default()
+    };
+    let choice = choose_restore(repository, &request)?;
+    let is_covered = |shard: &ShardId| match &choice {
+        Choice::Sharded(plan) => plan.shards.contains_key(shard),
+        Choice::Whole(_) => *shard == 0,
+    };
+    match shards.iter().find(|shard| !is_covered(shard)) {
+        None => Ok(()),
+        Some(shard) => Err(Error::Usage(format!(
+            "the destination has no backup of shard {shard}: all shards need the same backup.to"
+        ))),
+    }
 }
 
 fn check_disk_space(env: &Env, dir: &Path, repository: &Repository, plan: &Plan) -> Result<()> {

@@ -9,6 +9,7 @@
 //! | `routes` | this node's cache of which shard owns what |
 //! | [`runtime`] | this node's in-memory state and counters |
 //! | `member` | the catalog's list of shards |
+//! | [`restored`] | the catalog, as backups and restores see it |
 //! | `message`, `call`, `dispatch` | calls between shards: their format, the sender and the receiver |
 //! | `route` | finds the owners of keys, and retries while they move |
 //! | `part` | one shard's part of a batch, in the form that other shards understand |
@@ -42,6 +43,7 @@ mod message;
 mod part;
 pub(crate) mod pins;
 mod resolve;
+pub mod restored;
 mod route;
 pub(crate) mod routes;
 pub mod runtime;
