@@ -327,6 +327,7 @@ impl Cluster {
         let options = ShardOptions {
             move_rate: config.move_rate,
             largest_move: config.largest_move,
+            ..ShardOptions::default()
         };
         if let Some(transport) = self.network.attach_shards(Arc::new(incoming)) {
             core.start_shards(transport, options);

@@ -3,15 +3,20 @@
 //! Reads never return an expired field, but it counts towards the hash's length and takes space until it is deleted. So
 //! the TTL index ([`crate::redis::types::ttl_index`]) is scanned every second, in a cluster by the leader. A crash
 //! between deleting a field and deleting its index entry is harmless: the field is checked again.
+//!
+//! On a sharded store a pass takes only the entries of keys that its shard owns and may write. The others stay: an
+//! arriving or locked key gets its turn later, and garbage collection deletes the entries of keys that have left.
 
 use std::collections::BTreeMap;
 
+use firn_api::code::Code;
 use firn_engine::types::NamespaceId;
 use firn_engine::{Durability, ScanOptions};
 
 use crate::access::{Caller, Scope};
 use crate::data::system::owner_of_subkey_namespace;
 use crate::error::Result;
+use crate::redis::gc::Custody;
 use crate::redis::types::ttl_index;
 use crate::service::Core;
 use crate::store::ScopedNamespace;
@@ -28,10 +33,18 @@ const MAX_CLOCK_SKEW_MS: u64 = 1_000;
 struct ExpiredFields {
     subkeys: ScopedNamespace,
     namespace: String,
+    /// The number of index entries.
+    count: usize,
+    /// By the key of the hash.
+    hashes: BTreeMap<Vec<u8>, ExpiredHash>,
+}
+
+/// The expired fields of one hash.
+#[derive(Default)]
+struct ExpiredHash {
     /// Keys of the index entries.
-    keys: Vec<Vec<u8>>,
-    /// Expired fields, grouped by the key of their hash.
-    fields: BTreeMap<Vec<u8>, Vec<Vec<u8>>>,
+    entries: Vec<Vec<u8>>,
+    fields: Vec<Vec<u8>>,
 }
 
 impl Core {
@@ -47,34 +60,34 @@ impl Core {
         let all = self.blocking(move || core.find_expired()).await?;
         let mut is_full = false;
         for expired in all {
-            is_full |= expired.keys.len() == BATCH_SIZE;
-            let purge = expired.fields.into_iter().map(|(key, mut fields)| {
+            let (mut commands, mut entries) = (Vec::new(), Vec::new());
+            for (key, mut hash) in expired.hashes {
                 let mut words = vec![b"firn.hpurge".to_vec(), key];
-                words.append(&mut fields);
-                words
-            });
-            let all: Vec<_> = purge.collect();
+                words.append(&mut hash.fields);
+                commands.push(words);
+                entries.push(hash.entries);
+            }
+            let (mut batch, service) = (Batch::default(), self.serve(Caller::UNRESTRICTED));
             // Each chunk is one transaction.
-            for commands in all.chunks(HASHES_PER_TXN) {
-                let service = self.serve(Caller::UNRESTRICTED);
-                let purged = service.command(&expired.namespace, commands).await;
-                // Ignore client errors: a key may hold another type by now.
-                if let Err(error) = purged
-                    && error.code.http_status() >= 500
-                {
-                    return Err(error);
+            let chunks = commands.chunks(HASHES_PER_TXN);
+            for (commands, entries) in chunks.zip(entries.chunks(HASHES_PER_TXN)) {
+                match service.command(&expired.namespace, commands).await {
+                    // A key has moved since the scan. The next pass leaves it out.
+                    Err(error) if error.code == Code::CrossShard || error.is_fenced() => continue,
+                    Err(error) if error.code.http_status() >= 500 => return Err(error),
+                    // Ignore client errors: a key may hold another type by now.
+                    _ => {}
+                }
+                for entry in entries.iter().flatten() {
+                    batch.delete(&expired.subkeys, entry)?;
                 }
             }
-            let core = self.clone();
-            self.blocking(move || {
-                let mut batch = Batch::default();
-                for key in &expired.keys {
-                    batch.delete(&expired.subkeys, key)?;
-                }
-                let ticket = core.submit(&mut batch, Durability::Buffered)?;
-                ticket.wait()?.commit.map(drop)
-            })
-            .await?;
+            if !batch.is_empty() {
+                is_full |= expired.count == BATCH_SIZE;
+                let core = self.clone();
+                let submit = move || core.submit(&mut batch, Durability::Buffered);
+                self.blocking(submit).await?.acked().await?.commit?;
+            }
         }
         Ok(is_full)
     }
@@ -82,13 +95,15 @@ impl Core {
     fn find_expired(&self) -> Result<Vec<ExpiredFields>> {
         let (start, end) = ttl_index::before(self.time_ms().saturating_sub(MAX_CLOCK_SKEW_MS));
         let db = self.engine();
+        // The state may be older than the entries. That only postpones some, because the commands are routed.
+        let state = (self.inner.store.node()).and_then(|node| node.fence().state());
         let (namespaces, mut all) = (db.namespaces(), Vec::new());
         for subkeys in &namespaces {
             let id = owner_of_subkey_namespace(subkeys.name()).map(NamespaceId);
             let Some(owner) = namespaces.iter().find(|ns| Some(ns.id()) == id) else {
                 continue;
             };
-            let (mut keys, mut fields) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
+            let (mut count, mut hashes) = (0, BTreeMap::<_, ExpiredHash>::new());
             let mut scan = db.scan(
                 subkeys,
                 ScanOptions {
@@ -97,20 +112,24 @@ impl Core {
                     ..ScanOptions::all()
                 },
             )?;
-            while keys.len() < BATCH_SIZE && scan.next()? {
-                if let Some((key, field)) = ttl_index::read(scan.key(), scan.value()) {
-                    fields.entry(key.to_vec()).or_default().push(field.to_vec());
+            while count < BATCH_SIZE && scan.next()? {
+                // An entry that cannot be decoded names nothing that has expired, and is deleted like the others.
+                let (key, field) = ttl_index::read(scan.key(), scan.value()).unwrap_or_default();
+                if Custody::of(state.as_deref(), owner.id(), key) == Custody::Owned {
+                    let hash = hashes.entry(key.to_vec()).or_default();
+                    hash.fields.push(field.to_vec());
+                    hash.entries.push(scan.key().to_vec());
+                    count += 1;
                 }
-                keys.push(scan.key().to_vec());
             }
-            if !keys.is_empty() {
+            if count > 0 {
                 let namespace = subkeys.clone();
                 let scope = Scope::EVERYTHING;
                 all.push(ExpiredFields {
                     subkeys: ScopedNamespace { namespace, scope },
                     namespace: owner.name().to_owned(),
-                    keys,
-                    fields,
+                    count,
+                    hashes,
                 });
             }
         }

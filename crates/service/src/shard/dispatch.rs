@@ -13,6 +13,7 @@ use crate::shard::catalog::publish::VersionCall;
 use crate::shard::check::CheckCall;
 use crate::shard::get::GetCall;
 use crate::shard::message::{Call, Header, encode_response, split_request};
+use crate::shard::mover::{CopyCall, JobsCall, OutgoingCall, OwnedCall, ProbeCall, SendCall};
 use crate::shard::route::RangesCall;
 use crate::shard::scan::keys::KeysCall;
 use crate::shard::scan::mark::{ConfirmCall, LeaderCall, MarkCall, RenewCall};
@@ -54,6 +55,12 @@ impl Core {
             CheckCall::KIND => self.answer_call::<CheckCall>(call).await,
 
             // Moves.
+            JobsCall::KIND => self.answer_call::<JobsCall>(call).await,
+            OwnedCall::KIND => self.answer_call::<OwnedCall>(call).await,
+            SendCall::KIND => self.answer_call::<SendCall>(call).await,
+            ProbeCall::KIND => self.answer_call::<ProbeCall>(call).await,
+            CopyCall::KIND => self.answer_call::<CopyCall>(call).await,
+            OutgoingCall::KIND => self.answer_call::<OutgoingCall>(call).await,
             _ => self.respond::<()>(&Err(unknown_call())),
         };
         response.map(Bytes::from)

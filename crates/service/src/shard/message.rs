@@ -49,6 +49,12 @@ pub(crate) mod kind {
     pub(crate) const CHECK: u8 = 38;
 
     // Moves: 40 to 49.
+    pub(crate) const MOVE_JOBS: u8 = 40;
+    pub(crate) const MOVE_OWNED: u8 = 41;
+    pub(crate) const MOVE_SEND: u8 = 42;
+    pub(crate) const MOVE_PROBE: u8 = 43;
+    pub(crate) const MOVE_COPY: u8 = 44;
+    pub(crate) const MOVE_OUTGOING: u8 = 45;
 }
 
 /// A request that a node of a shard serves.

@@ -20,6 +20,7 @@
 //! | `catalog` | changes the catalog, and copies it to all shards |
 //! | `admin`, `status`, `check` | the requests of `firn shards`, except moves |
 //! | `pins`, `scan` | scans and multi-gets |
+//! | `move_state`, `mover` | moves of key ranges: what a node remembers about them, and the jobs and pieces |
 //! | `tasks` | the background tasks |
 //!
 //! # Invariants
@@ -40,6 +41,8 @@ mod dispatch;
 mod get;
 mod member;
 mod message;
+pub(crate) mod move_state;
+mod mover;
 mod part;
 pub(crate) mod pins;
 mod resolve;

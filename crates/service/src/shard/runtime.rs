@@ -10,6 +10,7 @@ use firn_replica::shard::{ShardId, TxnId};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
+use crate::shard::move_state::Moves;
 use crate::shard::pins::Pins;
 use crate::shard::routes::Routes;
 use crate::shard::transport::{ShardOptions, ShardPeer, ShardTransport};
@@ -84,6 +85,7 @@ pub(crate) struct Shards {
     pub(crate) finished: Mutex<Vec<TxnId>>,
     /// The transactions that a task of this node is resolving.
     pub(crate) resolving: Mutex<BTreeSet<TxnId>>,
+    pub(crate) moves: Moves,
     pub(crate) stats: Stats,
 }
 

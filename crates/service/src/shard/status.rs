@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use firn_api::code::Code;
 use firn_api::http::NamespaceBody;
-use firn_api::shards::{MoveJob, ShardNode, ShardRange, ShardStatus, ShardSummary};
+use firn_api::shards::{ShardNode, ShardRange, ShardStatus, ShardSummary};
 use firn_api::text::percent_encode;
 use firn_replica::shard::{ShardId, ShardView, Span, StoreId};
 use firn_replica::transport::BoxFuture;
@@ -187,11 +187,6 @@ impl Call for OwnsCall {
 }
 
 impl Core {
-    /// The move jobs.
-    pub(crate) async fn listed_jobs(&self) -> Result<Vec<MoveJob>> {
-        std::future::ready(Ok(Vec::new())).await
-    }
-
     /// The status of these shards.
     pub(crate) async fn status_of(&self, shards: &[ShardInfo]) -> Result<ShardStatus> {
         let listed = shards.iter().filter(|info| info.phase != Phase::Removed);

@@ -62,6 +62,21 @@ const TASKS: &[Task] = &[
         run: |core| Box::pin(core.maintain_members()),
     },
     // Moves.
+    Task {
+        name: "shard_move_jobs",
+        pause: Duration::ZERO,
+        run: |core| Box::pin(core.schedule_jobs()),
+    },
+    Task {
+        name: "shard_outgoing_piece",
+        pause: Duration::from_millis(100),
+        run: |core| Box::pin(core.recover_outgoing()),
+    },
+    Task {
+        name: "shard_incoming_piece",
+        pause: Duration::from_millis(200),
+        run: |core| Box::pin(core.recover_incoming()),
+    },
 ];
 
 const TASK_NAMES: [&str; TASKS.len()] = {
@@ -145,7 +160,7 @@ impl Core {
             move_bytes: stats.move_bytes.get(),
             moved_pieces: stats.moved_pieces.get(),
             move_frozen_seconds: stats.move_frozen_micros.get() as f64 / 1e6,
-            unfinished_jobs: 0,
+            unfinished_jobs: self.unfinished_jobs(),
             catalog_lag_versions: newest_catalog.saturating_sub(state.catalog.number),
         })
     }

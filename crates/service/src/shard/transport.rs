@@ -41,6 +41,8 @@ pub struct ShardOptions {
     pub move_rate: u64,
     /// The size of the largest collection that a job moves, in bytes.
     pub largest_move: u64,
+    /// The size of the largest piece, in bytes. The first has a 16th of it, the smallest a 64th, and a batch a quarter.
+    pub max_piece_bytes: u64,
 }
 
 impl Default for ShardOptions {
@@ -48,6 +50,7 @@ impl Default for ShardOptions {
         Self {
             move_rate: 16 << 20,
             largest_move: 64 << 20,
+            max_piece_bytes: 4 << 20,
         }
     }
 }

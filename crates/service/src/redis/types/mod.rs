@@ -53,6 +53,7 @@ pub(crate) mod segments;
 pub(crate) mod stream;
 mod subkeys;
 mod tombstones;
+pub(crate) mod transfer;
 pub(crate) mod ttl_index;
 pub(crate) mod unfinished;
 pub(crate) mod zset;

@@ -18,7 +18,8 @@ use crate::redis::types::{from_ordered, ordered};
 
 const PREFIX: [u8; 2] = [0, 0];
 
-fn row(key: &[u8], field: &[u8], at_ms: u64) -> (Vec<u8>, Vec<u8>) {
+/// The subkey and the value of the entry for a field that expires at `at_ms`.
+pub(crate) fn row(key: &[u8], field: &[u8], at_ms: u64) -> (Vec<u8>, Vec<u8>) {
     let mut value = Vec::with_capacity(key.len() + field.len() + 4);
     put_bytes(&mut value, key);
     value.extend_from_slice(field);

@@ -1,0 +1,40 @@
+//! What a move between shards needs to know about a collection, outside of any command.
+
+use crate::redis::types::{Collection, External, Location, Rows, Type, ordered};
+
+/// Whether this metadata is all that its collection stores: it has neither subkeys nor TTL index entries.
+#[inline]
+pub(crate) fn is_self_contained(metadata: &[u8]) -> bool {
+    matches!(metadata, [kind, 0, meta_len, ..] if *kind != Type::Hash as u8 || *meta_len == 0)
+}
+
+impl Collection {
+    /// Decodes the metadata stored under `key`, without its expiry.
+    pub(crate) fn from_metadata(key: &[u8], metadata: &[u8]) -> Option<Self> {
+        Self::decode_value(key, metadata, None, 0)
+    }
+
+    /// The encoded metadata.
+    pub(crate) fn metadata(&self) -> Vec<u8> {
+        self.encode()
+    }
+
+    /// The common prefix of the subkeys, which is also the key of the marker. `None` for an inline collection.
+    pub(crate) fn subkey_prefix(&self) -> Option<&[u8]> {
+        self.external().map(External::prefix)
+    }
+
+    /// Gives an external collection another id. Only the metadata and the prefix contain the id.
+    pub(crate) fn change_id(&mut self, id: u64) {
+        if let Rows::External(external) = &mut self.rows {
+            let owner = &external.prefix()[..external.prefix().len() - size_of::<u64>()];
+            let prefix = [owner, &ordered(id)].concat();
+            external.location = Location { id, prefix };
+        }
+    }
+
+    /// Whether this is a hash that may have fields in the TTL index.
+    pub(crate) fn has_expiring_fields(&self) -> bool {
+        self.kind == Type::Hash && !self.meta.is_empty()
+    }
+}

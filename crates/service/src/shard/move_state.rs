@@ -1,0 +1,106 @@
+//! What a node remembers about moves. A restart loses it, and only the counts of moved keys depend on that.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use firn_replica::shard::ShardId;
+use firn_replica::{wire_enum, wire_struct};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+/// An amount of moved data. **Stored.**
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Progress {
+    pub(crate) pieces: u64,
+    pub(crate) keys: u64,
+    pub(crate) bytes: u64,
+}
+wire_struct!(Progress {
+    pieces,
+    keys,
+    bytes
+});
+
+impl Progress {
+    pub(crate) fn add(&mut self, other: Self) {
+        self.pieces += other.pieces;
+        self.keys += other.keys;
+        self.bytes += other.bytes;
+    }
+}
+
+/// What a source says about its part of a job.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum SourceStatus {
+    /// It has more to move.
+    Running,
+    /// It owns nothing of the job's range, and has no outgoing piece.
+    Finished,
+    /// A piece was not moved. Another try may succeed at once.
+    Interrupted { reason: String },
+    /// The target cannot take pieces for now.
+    Paused { reason: String },
+    /// The job cannot continue without the operator.
+    Failed { reason: String },
+}
+wire_enum!(SourceStatus {
+    1 => Running {},
+    2 => Finished {},
+    3 => Interrupted { reason },
+    4 => Paused { reason },
+    5 => Failed { reason },
+});
+
+/// The job for which this node sends pieces, or has last sent some.
+#[derive(Debug, Default)]
+pub(crate) struct Sending {
+    pub(crate) job: u64,
+    /// Whether the task that sends the pieces runs.
+    pub(crate) is_active: bool,
+    /// The monotonic time after which that task begins no piece.
+    pub(crate) lease_end: Duration,
+    /// The monotonic time before which it begins no piece.
+    pub(crate) not_before: Duration,
+    /// How the task ended, until that is reported.
+    pub(crate) result: Option<SourceStatus>,
+    pub(crate) unreported: Progress,
+    /// The size of the next piece.
+    pub(crate) piece_bytes: u64,
+}
+
+/// What the scheduler knows about a job besides its row. Times are monotonic.
+#[derive(Debug, Default)]
+pub(crate) struct Scheduled {
+    /// The source and the target, while a task runs the job.
+    pub(crate) shards: Option<[ShardId; 2]>,
+    /// When a paused job is tried again.
+    pub(crate) not_before: Duration,
+    /// The progress that the row lacks.
+    pub(crate) unsaved: Progress,
+    pub(crate) saved_at: Duration,
+    /// Since when every try has been interrupted.
+    pub(crate) interrupted_since: Option<Duration>,
+}
+
+/// Says why this node's shard should take no pieces for now. May block.
+pub(crate) struct MoveGate(pub(crate) Box<dyn Fn() -> Option<String> + Send + Sync>);
+
+impl fmt::Debug for MoveGate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("MoveGate")
+    }
+}
+
+/// The state of moves in this process.
+#[derive(Debug, Default)]
+pub(crate) struct Moves {
+    pub(crate) sending: Mutex<Sending>,
+    pub(crate) sending_ended: Notify,
+    /// By job number. Used by the leader of the catalog shard.
+    pub(crate) scheduled: Mutex<BTreeMap<u64, Scheduled>>,
+    /// Wakes the scheduler.
+    pub(crate) jobs_changed: Notify,
+    pub(crate) gate: OnceLock<MoveGate>,
+}

@@ -1,0 +1,335 @@
+//! Starts, cancels and lists move jobs. Any node takes these requests, and passes them to the catalog shard's leader.
+
+use std::time::Duration;
+
+use firn_api::code::Code;
+use firn_api::shards::MoveJob;
+use firn_engine::options::MAX_KEY_BYTES;
+use firn_engine::{Condition, SeqNo};
+use firn_replica::shard::types::CATALOG_SHARD;
+use firn_replica::shard::{ShardId, Span, SpanMap, rows};
+use firn_replica::transport::BoxFuture;
+use firn_replica::wire_enum;
+use tokio::time::{sleep, timeout};
+
+use crate::access::Right;
+use crate::error::{Error, Result};
+use crate::limits;
+use crate::range::Range;
+use crate::service::{Core, Service};
+use crate::shard::member::{Phase, ShardInfo};
+use crate::shard::message::{Call, kind};
+use crate::shard::mover::job::{Job, JobState, NamespaceRef, Order};
+use crate::shard::mover::schedule::OwnedCall;
+use crate::store::batch::Batch;
+use crate::store::find_namespace;
+
+/// The finished jobs that stay in the catalog when a job is added.
+const KEPT_JOBS: usize = 50;
+/// No move is started while this many jobs are unfinished. A drain adds as many as it needs.
+const MAX_UNFINISHED_JOBS: usize = 1_000;
+/// How often a cancellation looks whether the job has stopped.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// A request about jobs. The reply has the jobs that it concerns.
+#[derive(Clone, Debug)]
+pub(crate) enum JobsCall {
+    List,
+    Move {
+        namespace: String,
+        span: Span,
+        to: ShardId,
+    },
+    Drain {
+        shard: ShardId,
+    },
+    Cancel {
+        id: u64,
+    },
+}
+wire_enum!(JobsCall {
+    1 => List {},
+    2 => Move { namespace, span, to },
+    3 => Drain { shard },
+    4 => Cancel { id },
+});
+
+impl Call for JobsCall {
+    const KIND: u8 = kind::MOVE_JOBS;
+    type Reply = Vec<Job>;
+
+    fn is_repeatable(&self) -> bool {
+        !matches!(self, Self::Move { .. })
+    }
+
+    fn needs_leader(&self) -> bool {
+        true
+    }
+
+    fn serve(self, core: &Core) -> BoxFuture<'_, Result<Vec<Job>>> {
+        Box::pin(async move {
+            core.inner.store.read_barrier(false, None).await?;
+            match self {
+                Self::List => core.current_jobs(),
+                Self::Move {
+                    namespace,
+                    span,
+                    to,
+                } => core.add_move(&namespace, &span, to).await,
+                Self::Drain { shard } => core.add_drain(shard).await,
+                Self::Cancel { id } => core.cancel_job(id).await,
+            }
+        })
+    }
+}
+
+impl Service {
+    /// Starts a job that moves a range of a namespace to a shard, from whichever shards own it.
+    ///
+    /// # Errors
+    /// The caller is no administrator; the store is not sharded; the namespace does not exist; the range is empty; the
+    /// shard is not active; the catalog shard is unavailable.
+    pub async fn start_move(&self, namespace: &str, range: Range, to: ShardId) -> Result<MoveJob> {
+        self.caller().require_global(Right::Admin)?;
+        self.check_name(namespace)?;
+        for bound in [&range.start, &range.end].into_iter().flatten() {
+            let (max, len) = (MAX_KEY_BYTES as u64, bound.len() as u64);
+            limits::within(Code::KeyTooLarge, "key_bytes", max, len)?;
+        }
+        if range.is_empty() {
+            let detail = "the range to move is empty: its start must be before its end";
+            return Err(Error::invalid(detail));
+        }
+        let call = JobsCall::Move {
+            namespace: namespace.to_owned(),
+            span: Span {
+                start: range.start.unwrap_or_default(),
+                end: range.end,
+            },
+            to,
+        };
+        only(self.call_jobs(call).await?)
+    }
+
+    /// Starts jobs that move all ranges of a shard to the other active shards. Returns the unfinished jobs that drain
+    /// the shard, including those of earlier calls.
+    ///
+    /// # Errors
+    /// The caller is no administrator; the store is not sharded; the shard is unknown, unavailable, the only active one
+    /// or the target of a job; the catalog shard is unavailable.
+    pub async fn drain_shard(&self, shard: ShardId) -> Result<Vec<MoveJob>> {
+        self.call_jobs(JobsCall::Drain { shard }).await
+    }
+
+    /// Stops a job after its current piece. What it has moved stays moved. A finished job is left as it is.
+    ///
+    /// # Errors
+    /// The caller is no administrator; the store is not sharded; there is no such job; the catalog shard is
+    /// unavailable.
+    pub async fn cancel_move(&self, job: u64) -> Result<MoveJob> {
+        only(self.call_jobs(JobsCall::Cancel { id: job }).await?)
+    }
+
+    /// The unfinished jobs and the most recent finished ones, oldest first.
+    ///
+    /// # Errors
+    /// The caller is no administrator; the store is not sharded; the catalog shard is unavailable.
+    pub async fn move_jobs(&self) -> Result<Vec<MoveJob>> {
+        self.call_jobs(JobsCall::List).await
+    }
+
+    async fn call_jobs(&self, call: JobsCall) -> Result<Vec<MoveJob>> {
+        self.caller().require_global(Right::Admin)?;
+        if !self.is_sharded() {
+            self.inner.store.read_barrier(false, None).await?;
+        }
+        let jobs = self.call_shard(CATALOG_SHARD, &call).await?;
+        Ok(jobs.into_iter().map(Job::describe).collect())
+    }
+}
+
+fn only(mut jobs: Vec<MoveJob>) -> Result<MoveJob> {
+    let missing = || Error::new(Code::Internal, "the catalog shard returned no job");
+    jobs.pop().ok_or_else(missing)
+}
+
+fn unknown_shard(shard: ShardId) -> Error {
+    Error::invalid(format!(
+        "the store has no shard {shard}; `firn shards status` lists its shards"
+    ))
+}
+
+impl Core {
+    /// The jobs for a status: from the catalog shard, or from this node's copy if that shard does not answer soon.
+    pub(crate) async fn listed_jobs(&self) -> Result<Vec<MoveJob>> {
+        let asked = self.call_shard(CATALOG_SHARD, &JobsCall::List);
+        let jobs = match timeout(self.shard_timeout() / 4, asked).await {
+            Ok(Ok(jobs)) => jobs,
+            _ => self.stored_jobs()?,
+        };
+        Ok(jobs.into_iter().map(Job::describe).collect())
+    }
+
+    /// The jobs with what only the scheduler knows.
+    fn current_jobs(&self) -> Result<Vec<Job>> {
+        let mut jobs = self.stored_jobs()?;
+        let all = self.inner.shards.moves.scheduled.lock();
+        for job in &mut jobs {
+            job.cancel_if_dropped(&self.engine())?;
+            if let Some(scheduled) = all.get(&job.id) {
+                job.moved.add(scheduled.unsaved);
+                if job.state == JobState::Queued && scheduled.shards.is_some() {
+                    job.state = JobState::Running;
+                }
+            }
+        }
+        Ok(jobs)
+    }
+
+    /// Makes `batch` conditional on the shard being active.
+    fn require_active(&self, batch: &mut Batch, shard: ShardId) -> Result<()> {
+        let (catalog, key) = (self.job_namespace()?, ShardInfo::key(shard));
+        let entry = self
+            .inner
+            .store
+            .get(&catalog, key.as_bytes(), SeqNo::ZERO)?;
+        let entry = entry.ok_or_else(|| unknown_shard(shard))?;
+        let problem = match rows::decode(&entry.value).map(|info: ShardInfo| info.phase) {
+            Some(Phase::Active) => {
+                let unchanged = Condition::VersionEquals(entry.version);
+                batch.0.require(&catalog, key.as_bytes(), unchanged)?;
+                return Ok(());
+            }
+            Some(Phase::Joining) => "has not finished joining; run `firn shards add` again",
+            Some(Phase::Removing) => "is being removed; choose another shard",
+            Some(Phase::Removed) | None => return Err(unknown_shard(shard)),
+        };
+        Err(Error::invalid(format!("shard {shard} {problem}")))
+    }
+
+    /// Adds jobs after the `stored` ones. Returns `None` if the catalog has changed meanwhile.
+    async fn add_jobs(&self, stored: &[Job], orders: Vec<Order>) -> Result<Option<Vec<Job>>> {
+        let (catalog, mut batch) = (self.job_namespace()?, Batch::default());
+        let first = stored.last().map_or(1, |job| job.id + 1);
+        (batch.0).require(&catalog, &Job::key(first), Condition::Absent)?;
+        if first > 1 {
+            // The row `first` may also be absent because it was added and deleted since.
+            (batch.0).require(&catalog, &Job::key(first - 1), Condition::Exists)?;
+        }
+        let mut targets: Vec<ShardId> = orders.iter().map(|order| order.to).collect();
+        targets.sort_unstable();
+        targets.dedup();
+        for target in targets {
+            self.require_active(&mut batch, target)?;
+        }
+        let finished = stored.iter().rev().filter(|job| job.is_finished());
+        for job in finished.skip(KEPT_JOBS) {
+            batch.0.delete(&catalog, &Job::key(job.id))?;
+        }
+        let mut jobs = Vec::new();
+        for (id, order) in (first..).zip(orders) {
+            let job = Job {
+                id,
+                order,
+                state: JobState::Queued,
+                detail: None,
+                moved: Default::default(),
+            };
+            batch.0.put(&catalog, &Job::key(id), &rows::encode(&job))?;
+            jobs.push(job);
+        }
+        let is_added = self.write_jobs(batch).await?;
+        self.inner.shards.moves.jobs_changed.notify_one();
+        Ok(is_added.then_some(jobs))
+    }
+
+    async fn add_move(&self, namespace: &str, span: &Span, to: ShardId) -> Result<Vec<Job>> {
+        loop {
+            let stored = self.stored_jobs()?;
+            if stored.iter().filter(|job| !job.is_finished()).count() >= MAX_UNFINISHED_JOBS {
+                let detail = format!(
+                    "{MAX_UNFINISHED_JOBS} move jobs are unfinished; wait for them, or cancel some"
+                );
+                return Err(Error::new(Code::LimitExceeded, detail));
+            }
+            let order = Order {
+                namespace: NamespaceRef::of(&self.inner.store.namespace(namespace)?),
+                span: span.clone(),
+                to,
+                from: None,
+            };
+            if let Some(added) = self.add_jobs(&stored, vec![order]).await? {
+                return Ok(added);
+            }
+        }
+    }
+
+    /// Adds a job for each range of a shard that has none. The other active shards take turns as their targets.
+    async fn add_drain(&self, shard: ShardId) -> Result<Vec<Job>> {
+        loop {
+            let mut targets = self.shard_list()?;
+            if !(targets.iter()).any(|info| info.shard == shard && info.phase != Phase::Removed) {
+                return Err(unknown_shard(shard));
+            }
+            targets.retain(|info| info.shard != shard && info.phase == Phase::Active);
+            if targets.is_empty() {
+                return Err(Error::invalid(format!(
+                    "no other shard can take the keys of shard {shard}; `firn shards add` adds one"
+                )));
+            }
+            let stored = self.stored_jobs()?;
+            let unfinished = stored.iter().filter(|job| !job.is_finished());
+            if let Some(Job { id, .. }) = unfinished.clone().find(|job| job.order.to == shard) {
+                return Err(Error::invalid(format!(
+                    "job {id} moves keys to shard {shard}; wait for it, or run `firn shards cancel {id}`"
+                )));
+            }
+            let draining = unfinished.filter(|job| job.order.from == Some(shard));
+            let mut jobs: Vec<Job> = draining.cloned().collect();
+            let mut orders = Vec::new();
+            for (name, spans) in self
+                .call_shard(shard, &OwnedCall { namespace: None })
+                .await?
+            {
+                let Some(namespace) = find_namespace(&self.engine(), &name)? else {
+                    continue;
+                };
+                let (namespace, mut left) = (NamespaceRef::of(&namespace), SpanMap::default());
+                spans.into_iter().for_each(|span| left.insert(span, ()));
+                let planned = jobs.iter().filter(|job| job.order.namespace == namespace);
+                planned.for_each(|job| left.remove(&job.order.span));
+                for (span, ()) in left.spans() {
+                    orders.push(Order {
+                        namespace: namespace.clone(),
+                        span: span.clone(),
+                        to: targets[orders.len() % targets.len()].shard,
+                        from: Some(shard),
+                    });
+                }
+            }
+            if orders.is_empty() {
+                return Ok(jobs);
+            }
+            if let Some(added) = self.add_jobs(&stored, orders).await? {
+                jobs.extend(added);
+                return Ok(jobs);
+            }
+        }
+    }
+
+    async fn cancel_job(&self, id: u64) -> Result<Vec<Job>> {
+        let cancel = |job: &mut Job| job.set_state(JobState::Cancelled, None);
+        let Some(cancelled) = self.update_job(id, cancel).await? else {
+            let detail = format!("there is no move job {id}; `firn shards status` lists the jobs");
+            return Err(Error::new(Code::NotFound, detail));
+        };
+        let moves = &self.inner.shards.moves;
+        moves.jobs_changed.notify_one();
+        let deadline = self.clock().monotonic() + self.shard_timeout() / 2;
+        let is_running = || (moves.scheduled.lock().get(&id)).is_some_and(|s| s.shards.is_some());
+        while is_running() && self.clock().monotonic() < deadline {
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(vec![self.stored_job(id)?.map_or(cancelled, |(job, _)| job)])
+    }
+}

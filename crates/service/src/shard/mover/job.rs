@@ -1,0 +1,247 @@
+//! The catalog's move jobs: one row `job/NUMBER` each, with 20 decimal digits.
+//!
+//! Every change of a row is copied to all shards, so progress is saved seldom. Rows of finished jobs are deleted only
+//! when a job is added. The row with the highest number therefore stays, and no number is used twice.
+
+use firn_api::code::Code;
+use firn_api::shards::MoveJob;
+use firn_api::text::percent_encode;
+use firn_engine::key::NamespaceId;
+use firn_engine::{Condition, DEFAULT_NAMESPACE, Db, Namespace, ScanOptions, SeqNo};
+use firn_replica::shard::{ShardId, ShardView, Span, Step, rows};
+use firn_replica::{Outcome, wire_enum, wire_struct};
+
+use crate::error::{Error, Result};
+use crate::service::Core;
+use crate::shard::move_state::Progress;
+use crate::shard::resolve::unexpected;
+use crate::store::batch::Batch;
+use crate::store::{find_namespace, read_error};
+
+const PREFIX: &str = "job/";
+
+/// A user's namespace, told apart from earlier and later ones of the same name. **Stored.**
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct NamespaceRef {
+    pub(super) name: String,
+    /// Its ID in the catalog shard.
+    pub(super) origin: NamespaceId,
+}
+wire_struct!(NamespaceRef { name, origin });
+
+impl NamespaceRef {
+    /// Refers to a namespace of the catalog shard.
+    pub(super) fn of(namespace: &Namespace) -> Self {
+        let (name, origin) = (namespace.name().to_owned(), namespace.id());
+        Self { name, origin }
+    }
+
+    /// The namespace in this node's shard.
+    ///
+    /// # Errors
+    /// It was dropped, or the shard's copy of the catalog does not have it yet.
+    pub(super) fn find(&self, core: &Core) -> Result<(ShardView, Namespace)> {
+        // The list of namespaces is not part of a view. It matches the state only if that does not change meanwhile.
+        let (view, found) = loop {
+            let view = core.shard_view()?;
+            let found = find_namespace(&view.db, &self.name)?;
+            if core.shard_state()?.catalog.number == view.state.catalog.number {
+                break (view, found);
+            }
+        };
+        let is_same = |namespace: &Namespace| match view.state.is_catalog_shard() {
+            _ if self.name == DEFAULT_NAMESPACE => true,
+            true => namespace.id() == self.origin,
+            false => view.state.catalog.namespaces.get(&self.name) == Some(&self.origin),
+        };
+        let Some(namespace) = found.filter(is_same) else {
+            let (shard, name) = (view.state.identity.shard, &self.name);
+            let detail = format!("shard {shard} does not have the namespace {name:?}");
+            return Err(Error::new(Code::NamespaceNotFound, detail));
+        };
+        Ok((view, namespace))
+    }
+}
+
+/// What a job moves, and where to. **Stored.**
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Order {
+    pub(super) namespace: NamespaceRef,
+    pub(super) span: Span,
+    pub(super) to: ShardId,
+    /// Set if only the keys of this shard move.
+    pub(super) from: Option<ShardId>,
+}
+wire_struct!(Order {
+    namespace,
+    span,
+    to,
+    from
+});
+
+impl Order {
+    pub(super) fn overlaps(&self, other: &Self) -> bool {
+        self.namespace.origin == other.namespace.origin && self.span.overlaps(&other.span)
+    }
+}
+
+/// **Stored.**
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum JobState {
+    Queued,
+    Running,
+    Paused,
+    Done,
+    Failed,
+    Cancelled,
+}
+wire_enum!(JobState {
+    1 => Queued {},
+    2 => Running {},
+    3 => Paused {},
+    4 => Done {},
+    5 => Failed {},
+    6 => Cancelled {},
+});
+
+/// The row of a job. **Stored.**
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Job {
+    pub(super) id: u64,
+    pub(super) order: Order,
+    pub(super) state: JobState,
+    /// The reason for the state.
+    pub(super) detail: Option<String>,
+    pub(super) moved: Progress,
+}
+wire_struct!(Job {
+    id,
+    order,
+    state,
+    detail,
+    moved
+});
+
+impl Job {
+    pub(super) fn key(id: u64) -> Vec<u8> {
+        format!("{PREFIX}{id:020}").into_bytes()
+    }
+
+    fn decode(value: &[u8]) -> Result<Self> {
+        let detail = "a move job's row in the catalog cannot be decoded; verify this node's data";
+        rows::decode(value).ok_or_else(|| Error::new(Code::Corruption, detail))
+    }
+
+    pub(super) fn is_finished(&self) -> bool {
+        use JobState::{Cancelled, Done, Failed};
+        matches!(self.state, Done | Failed | Cancelled)
+    }
+
+    /// Changes the state, unless the job is finished.
+    pub(super) fn set_state(&mut self, state: JobState, detail: Option<String>) {
+        if !self.is_finished() {
+            (self.state, self.detail) = (state, detail);
+        }
+    }
+
+    /// Cancels the job if `db`, which is that of the catalog shard, no longer has its namespace.
+    pub(super) fn cancel_if_dropped(&mut self, db: &Db) -> Result<()> {
+        let NamespaceRef { name, origin } = &self.order.namespace;
+        if find_namespace(db, name)?.is_none_or(|namespace| namespace.id() != *origin) {
+            let detail = "the namespace was dropped".to_owned();
+            self.set_state(JobState::Cancelled, Some(detail));
+        }
+        Ok(())
+    }
+
+    pub(super) fn describe(self) -> MoveJob {
+        let (mut shown, span) = (MoveJob::default(), self.order.span);
+        shown.id = self.id;
+        shown.namespace = self.order.namespace.name;
+        shown.start = percent_encode(&span.start, true);
+        shown.end = span.end.map(|end| percent_encode(&end, true));
+        shown.to = self.order.to;
+        shown.state = String::from(match self.state {
+            JobState::Queued => "queued",
+            JobState::Running => "running",
+            JobState::Paused => "paused",
+            JobState::Done => "done",
+            JobState::Failed => "failed",
+            JobState::Cancelled => "cancelled",
+        });
+        shown.detail = self.detail;
+        (shown.moved_keys, shown.moved_bytes) = (self.moved.keys, self.moved.bytes);
+        shown
+    }
+}
+
+impl Core {
+    /// The namespace of the catalog's rows.
+    pub(super) fn job_namespace(&self) -> Result<Namespace> {
+        self.inner.store.namespace(rows::CATALOG_NAMESPACE)
+    }
+
+    /// The jobs in this node's copy of the catalog, ordered by number.
+    pub(super) fn stored_jobs(&self) -> Result<Vec<Job>> {
+        let db = self.engine();
+        let Some(catalog) = find_namespace(&db, rows::CATALOG_NAMESPACE)? else {
+            return Ok(Vec::new());
+        };
+        let scan = db.scan(&catalog, ScanOptions::prefix(PREFIX.as_bytes()));
+        let (mut scan, mut jobs) = (scan.map_err(read_error)?, Vec::new());
+        while scan.next().map_err(read_error)? {
+            jobs.push(Job::decode(scan.value())?);
+        }
+        Ok(jobs)
+    }
+
+    /// One job in this node's copy of the catalog, with the version of its row.
+    pub(super) fn stored_job(&self, id: u64) -> Result<Option<(Job, SeqNo)>> {
+        let (catalog, key) = (self.job_namespace()?, Job::key(id));
+        let entry = self.inner.store.get(&catalog, &key, SeqNo::ZERO)?;
+        let decoded = entry.map(|entry| Ok((Job::decode(&entry.value)?, entry.version)));
+        decoded.transpose()
+    }
+
+    /// The number of unfinished jobs in this node's copy of the catalog.
+    pub(crate) fn unfinished_jobs(&self) -> u64 {
+        let jobs = self.stored_jobs().unwrap_or_default();
+        jobs.iter().filter(|job| !job.is_finished()).count() as u64
+    }
+
+    /// Writes rows of jobs in the catalog shard. Returns `false` if a condition failed.
+    pub(super) async fn write_jobs(&self, mut batch: Batch) -> Result<bool> {
+        let (step, causes) = (Step::WriteCatalog, self.causes());
+        match self.propose_step(&step, &causes, &mut batch).await? {
+            Outcome::Written { .. } => Ok(true),
+            Outcome::ConditionFailed { .. } => Ok(false),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Changes a job in the catalog shard. Returns it as it is afterwards, if it exists.
+    pub(super) async fn update_job(
+        &self,
+        id: u64,
+        change: impl Fn(&mut Job) + Send,
+    ) -> Result<Option<Job>> {
+        while let Some((old, version)) = self.stored_job(id)? {
+            let mut job = old.clone();
+            change(&mut job);
+            if job == old {
+                return Ok(Some(job));
+            }
+            let (catalog, key, mut batch) = (self.job_namespace()?, Job::key(id), Batch::default());
+            (batch.0).require(&catalog, &key, Condition::VersionEquals(version))?;
+            batch.0.put(&catalog, &key, &rows::encode(&job))?;
+            if self.write_jobs(batch).await? {
+                if job.state != old.state {
+                    let (state, detail) = (job.state, job.detail.as_deref());
+                    tracing::info!(job = id, ?state, detail, "a move job changed its state");
+                }
+                return Ok(Some(job));
+            }
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,193 @@
+//! The target's side of a move: says whether it can take pieces, and writes their batches.
+
+use bytes::Bytes;
+use firn_api::code::Code;
+use firn_engine::batch::{BatchReader, Operation};
+use firn_engine::key::NamespaceId;
+use firn_engine::{SeqNo, WriteBatch};
+use firn_replica::shard::operations::append;
+use firn_replica::shard::{Causes, Piece, Step};
+use firn_replica::transport::BoxFuture;
+use firn_replica::{Outcome, wire_struct};
+
+use crate::data::system::subkey_namespace_name;
+use crate::error::{Error, Result};
+use crate::service::Core;
+use crate::shard::message::{Call, kind};
+use crate::shard::move_state::MoveGate;
+use crate::shard::mover::job::NamespaceRef;
+use crate::shard::mover::read::{KEYS, SUBKEYS};
+use crate::store::batch::Batch;
+
+/// A shard takes no pieces while its leader's disk is fuller than this.
+const MAX_DISK_PERCENT: u64 = 85;
+
+/// Asks a shard whether it can take pieces. It first ends a piece that an earlier try has left behind.
+#[derive(Clone, Debug)]
+pub(crate) struct ProbeCall {
+    pub(super) namespace: NamespaceRef,
+}
+wire_struct!(ProbeCall { namespace });
+
+#[derive(Debug)]
+pub(crate) struct ProbeReply {
+    /// The shard's cluster time.
+    pub(super) time_ms: u64,
+    /// Why it takes no pieces for now.
+    pub(super) obstacle: Option<String>,
+}
+wire_struct!(ProbeReply { time_ms, obstacle });
+
+impl Call for ProbeCall {
+    const KIND: u8 = kind::MOVE_PROBE;
+    type Reply = ProbeReply;
+
+    fn is_repeatable(&self) -> bool {
+        true
+    }
+
+    fn needs_leader(&self) -> bool {
+        true
+    }
+
+    fn serve(self, core: &Core) -> BoxFuture<'_, Result<ProbeReply>> {
+        Box::pin(async move {
+            // No piece should be frozen for a leader that has lost its quorum.
+            core.inner.store.read_barrier(false, None).await?;
+            self.namespace.find(core)?;
+            if let Some(incoming) = &core.shard_state()?.incoming {
+                core.end_incoming(incoming).await?;
+            }
+            if let Some(incoming) = &core.shard_state()?.incoming {
+                let source = incoming.piece.peer;
+                let detail = format!("the target is still receiving keys from shard {source}");
+                return Err(Error::new(Code::KeyLocked, detail));
+            }
+            let blocking = core.clone();
+            let obstacle = core.blocking(move || Ok(blocking.move_obstacle())).await?;
+            let time_ms = core.time_ms();
+            Ok(ProbeReply { time_ms, obstacle })
+        })
+    }
+}
+
+/// Writes a batch of a piece, as [`Step::Open`] or [`Step::Copy`].
+#[derive(Clone, Debug)]
+pub(crate) struct CopyCall {
+    pub(super) namespace: NamespaceRef,
+    /// Its peer is the source. The receiver replaces its namespace ID.
+    pub(super) piece: Piece,
+    /// Set in the first batch: the version of the source's snapshot.
+    pub(super) opens_at: Option<SeqNo>,
+    pub(super) causes: Causes,
+    /// `None` if the piece is empty.
+    pub(super) batch: Option<Bytes>,
+}
+wire_struct!(CopyCall {
+    namespace,
+    piece,
+    opens_at,
+    causes,
+    batch
+});
+
+impl Call for CopyCall {
+    const KIND: u8 = kind::MOVE_COPY;
+    type Reply = Outcome;
+
+    fn is_repeatable(&self) -> bool {
+        false
+    }
+
+    fn needs_leader(&self) -> bool {
+        true
+    }
+
+    fn serve(self, core: &Core) -> BoxFuture<'_, Result<Outcome>> {
+        Box::pin(async move {
+            let namespace = self.namespace.find(core)?.1.id();
+            let mut batch = match self.batch {
+                Some(sent) => core.local_batch(sent, namespace).await?,
+                None => Batch::default(),
+            };
+            let piece = Piece {
+                namespace,
+                ..self.piece
+            };
+            let step = match self.opens_at {
+                Some(least_version) => Step::Open {
+                    piece,
+                    least_version,
+                },
+                None => Step::Copy { id: piece.id },
+            };
+            core.propose_step(&step, &self.causes, &mut batch).await
+        })
+    }
+}
+
+/// Gives a batch of a piece the namespace IDs of this shard. `None` if it has subkeys but `subkeys` is not set.
+fn translate(
+    sent: &[u8],
+    keys: NamespaceId,
+    subkeys: Option<NamespaceId>,
+) -> Result<Option<Batch>> {
+    let malformed = || Error::invalid("another shard sent a malformed piece");
+    let mut batch = WriteBatch::with_capacity(sent.len());
+    for operation in BatchReader::new(sent)
+        .map_err(|_| malformed())?
+        .operations()
+    {
+        let operation = operation.map_err(|_| malformed())?;
+        let namespace = match (operation.namespace, subkeys) {
+            (KEYS, _) => keys,
+            (SUBKEYS, Some(subkeys)) => subkeys,
+            (SUBKEYS, None) => return Ok(None),
+            _ => return Err(malformed()),
+        };
+        let local = Operation {
+            namespace,
+            ..operation
+        };
+        append(&mut batch, local, None)?;
+    }
+    Ok(Some(Batch(batch)))
+}
+
+impl Core {
+    /// Registers a check that pauses moves to this node's shard while it returns a reason. It is called on the
+    /// shard's leader about once a second during a move, and may block. Only the first call has an effect.
+    pub fn set_move_gate(&self, gate: impl Fn() -> Option<String> + Send + Sync + 'static) {
+        let _ = self.inner.shards.moves.gate.set(MoveGate(Box::new(gate)));
+    }
+
+    /// Why this shard should take no pieces for now. Blocks.
+    fn move_obstacle(&self) -> Option<String> {
+        let space = self.inner.parts.fs.space(self.engine().dir()).ok();
+        let is_full = space.is_some_and(|space| {
+            let used = space.total.saturating_sub(space.available);
+            u128::from(used) * 100 > u128::from(space.total) * u128::from(MAX_DISK_PERCENT)
+        });
+        match is_full {
+            true => Some(format!(
+                "its disk is more than {MAX_DISK_PERCENT} % full; free some space"
+            )),
+            false => (self.inner.shards.moves.gate.get()?.0)(),
+        }
+    }
+
+    /// Translates a batch of a piece, and creates the namespace of subkeys if it needs one.
+    async fn local_batch(&self, sent: Bytes, keys: NamespaceId) -> Result<Batch> {
+        let name = subkey_namespace_name(keys.0);
+        let mut subkeys = self.system_namespace(&name)?;
+        loop {
+            let (bytes, id) = (sent.clone(), subkeys.map(|found| found.namespace.id()));
+            let translated =
+                self.inline_or_blocking(sent.len(), move |_| translate(&bytes, keys, id));
+            match translated.await? {
+                Some(batch) => return Ok(batch),
+                None => subkeys = Some(self.ensure_system_namespace(&name).await?),
+            }
+        }
+    }
+}

@@ -1,0 +1,348 @@
+//! The source's loop over the pieces of a job: their size, the rate, and the reasons to pause.
+//!
+//! The loop is a task of its own, because one piece may take longer than a call. Each [`SendCall`] extends its lease.
+//! So it ends soon after the job is cancelled or the catalog shard stops asking.
+
+use std::time::Duration;
+
+use firn_api::code::Code;
+use firn_replica::shard::{Piece, Span, Step};
+use firn_replica::transport::BoxFuture;
+use firn_replica::wire_struct;
+use tokio::time::{sleep, timeout};
+
+use crate::error::{Error, Result};
+use crate::service::Core;
+use crate::shard::message::{Call, kind};
+use crate::shard::move_state::{Progress, Sending, SourceStatus};
+use crate::shard::mover::job::Order;
+use crate::shard::mover::piece::Moved;
+use crate::shard::mover::read::Source;
+use crate::shard::mover::receive::ProbeCall;
+
+/// How long after a [`SendCall`] the source begins new pieces.
+const LEASE: Duration = Duration::from_secs(2);
+/// How long a [`SendCall`] waits for the loop to end.
+const REPORT_INTERVAL: Duration = Duration::from_millis(200);
+/// How often the target is asked whether it can take pieces.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a pausing loop looks at its lease.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a piece should be frozen.
+const FROZEN_TIME: Duration = Duration::from_millis(50);
+/// A move changes the remaining lifetime of a key by the difference of the shards' times.
+const MAX_CLOCK_DIFFERENCE_MS: u64 = 100;
+/// The first and the longest pause for writes that the moving boundary keeps refusing.
+const MIN_COURTESY: Duration = Duration::from_millis(100);
+const MAX_COURTESY: Duration = Duration::from_millis(1_600);
+
+/// Asks a shard's leader to send its keys of a job's range, or to stop after the current piece.
+#[derive(Clone, Debug)]
+pub(crate) struct SendCall {
+    pub(super) job: u64,
+    pub(super) order: Order,
+    pub(super) stops: bool,
+}
+wire_struct!(SendCall { job, order, stops });
+
+impl Call for SendCall {
+    const KIND: u8 = kind::MOVE_SEND;
+    /// With what was moved since the last reply. After `stops`, `Running` means that a piece is still moving.
+    type Reply = (SourceStatus, Progress);
+
+    fn is_repeatable(&self) -> bool {
+        true
+    }
+
+    fn needs_leader(&self) -> bool {
+        true
+    }
+
+    fn serve(self, core: &Core) -> BoxFuture<'_, Result<Self::Reply>> {
+        Box::pin(async move {
+            let moves = &core.inner.shards.moves;
+            let ended = moves.sending_ended.notified();
+            if core.renew_lease(&self) {
+                let _ = timeout(REPORT_INTERVAL, ended).await;
+            }
+            let mut sending = moves.sending.lock();
+            let interrupted = |reason: &str| SourceStatus::Interrupted {
+                reason: reason.to_owned(),
+            };
+            if sending.job != self.job {
+                let status = interrupted("the source is still busy with another job");
+                return Ok((status, Progress::default()));
+            }
+            let status = match sending.result.take() {
+                Some(result) => result,
+                None if sending.is_active => SourceStatus::Running,
+                None => interrupted("the source is not sending"),
+            };
+            Ok((status, std::mem::take(&mut sending.unreported)))
+        })
+    }
+}
+
+/// Publishes the end of the loop, even if it panics.
+struct Sender {
+    core: Core,
+    job: u64,
+    order: Order,
+    /// The piece that was accepted and is not closed yet.
+    accepted: Option<u64>,
+    result: Option<SourceStatus>,
+}
+
+impl Drop for Sender {
+    fn drop(&mut self) {
+        let moves = &self.core.inner.shards.moves;
+        let mut sending = moves.sending.lock();
+        (sending.is_active, sending.result) = (false, self.result.take());
+        drop(sending);
+        moves.sending_ended.notify_waiters();
+    }
+}
+
+impl Core {
+    /// Starts, extends or ends the loop's lease. Returns whether the loop runs.
+    fn renew_lease(&self, call: &SendCall) -> bool {
+        let mut sending = self.inner.shards.moves.sending.lock();
+        if sending.job != call.job {
+            if sending.is_active || call.stops {
+                return sending.is_active && !call.stops;
+            }
+            *sending = Sending {
+                job: call.job,
+                piece_bytes: self.move_options().max_piece_bytes / 16,
+                ..Sending::default()
+            };
+        }
+        if call.stops {
+            sending.lease_end = Duration::ZERO;
+            return sending.is_active;
+        }
+        sending.lease_end = self.clock().monotonic() + LEASE;
+        if sending.is_active || sending.result.is_some() {
+            return sending.is_active;
+        }
+        sending.is_active = true;
+        drop(sending);
+        let mut sender = Sender {
+            core: self.clone(),
+            job: call.job,
+            order: call.order.clone(),
+            accepted: None,
+            result: None,
+        };
+        tokio::spawn(async move {
+            let status = sender.run().await.unwrap_or_else(status_of);
+            sender.result = Some(status);
+            drop(sender);
+        });
+        true
+    }
+}
+
+fn status_of(error: Error) -> SourceStatus {
+    let reason = error.detail;
+    match error.code {
+        Code::LimitExceeded | Code::Corruption => SourceStatus::Failed { reason },
+        Code::DiskFull => SourceStatus::Paused { reason },
+        _ => SourceStatus::Interrupted { reason },
+    }
+}
+
+/// The size of the piece after one of `size` bytes.
+fn next_size(size: u64, moved: &Moved) -> u64 {
+    // Smaller pieces do not shorten the other steps. If those are slow, copy for as long as they take.
+    let overhead = moved.frozen.saturating_sub(moved.copying);
+    let wanted = FROZEN_TIME.saturating_sub(overhead).max(overhead);
+    let fitting = u128::from(moved.progress.bytes) * wanted.as_micros();
+    let fitting = u64::try_from(fitting / moved.copying.as_micros().max(1)).unwrap_or(u64::MAX);
+    match moved.copying <= wanted {
+        true => fitting.clamp(size, size.saturating_mul(2)),
+        false => fitting.clamp(size / 2, size),
+    }
+}
+
+impl Sender {
+    fn state<T>(&self, with: impl FnOnce(&mut Sending) -> T) -> T {
+        with(&mut self.core.inner.shards.moves.sending.lock())
+    }
+
+    async fn run(&mut self) -> Result<SourceStatus> {
+        let core = self.core.clone();
+        core.inner.store.read_barrier(false, None).await?;
+        if let Some(outgoing) = &core.shard_state()?.outgoing {
+            core.end_outgoing(outgoing.piece.id).await?;
+        }
+        let status = self.send_pieces().await;
+        self.close().await?;
+        status
+    }
+
+    async fn close(&mut self) -> Result<()> {
+        if let Some(id) = self.accepted.take() {
+            let own = self.core.shard_state()?.identity.shard;
+            self.core.step(own, Step::Close { id }).await?;
+        }
+        Ok(())
+    }
+
+    /// Whether another piece may begin.
+    fn has_lease(&self) -> Result<bool> {
+        let core = &self.core;
+        // The call that gave the lease may have been delayed beyond the end of its job.
+        let is_finished = (core.stored_job(self.job)?).is_some_and(|(job, _)| job.is_finished());
+        Ok(
+            core.clock().monotonic() < self.state(|sending| sending.lease_end)
+                && core.inner.store.is_leader()
+                && !core.is_draining()
+                && !is_finished,
+        )
+    }
+
+    async fn send_pieces(&mut self) -> Result<SourceStatus> {
+        let core = self.core.clone();
+        let starved = &core.inner.shards.stats.starved_writes;
+        let (mut next_probe, mut courtesy) = (Duration::ZERO, Duration::ZERO);
+        let mut starved_before = starved.get();
+        loop {
+            let (view, keys) = self.order.namespace.find(&core)?;
+            let first = (view.state.ranges(keys.id()).within(&self.order.span)).next();
+            drop(view);
+            let Some((rest, epoch)) = first else {
+                return Ok(SourceStatus::Finished);
+            };
+            if !self.has_lease()? {
+                let reason = "the source's leader has stopped sending".to_owned();
+                return Ok(SourceStatus::Interrupted { reason });
+            }
+            let now = core.clock().monotonic();
+            let pause = self.state(|sending| sending.not_before).saturating_sub(now);
+            if !pause.is_zero() {
+                self.close().await?;
+                let rest = (now + pause).saturating_sub(core.clock().monotonic());
+                sleep(rest.min(POLL_INTERVAL)).await;
+                continue;
+            }
+            if now >= next_probe {
+                if let Some(reason) = self.probe().await? {
+                    return Ok(SourceStatus::Paused { reason });
+                }
+                next_probe = core.clock().monotonic() + PROBE_INTERVAL;
+                // The probe may have outlasted the lease.
+                continue;
+            }
+            let piece = Piece {
+                id: core.random(),
+                namespace: keys.id(),
+                span: self.choose_piece(rest).await?,
+                peer: self.order.to,
+                epoch: epoch + 1,
+            };
+            let moved = self.send_piece(&piece).await?;
+            // A write over the boundary needs it to stand still while it is split and prepared.
+            let starved_earlier = std::mem::replace(&mut starved_before, starved.get());
+            courtesy = match starved_before > starved_earlier {
+                true => (courtesy * 2).clamp(MIN_COURTESY, MAX_COURTESY),
+                false => Duration::ZERO,
+            };
+            let for_rate = (moved.progress.bytes.saturating_mul(1_000_000))
+                .checked_div(core.move_options().move_rate)
+                .map_or(Duration::ZERO, Duration::from_micros);
+            let not_before = (now + for_rate).max(core.clock().monotonic() + courtesy);
+            self.state(|sending| sending.not_before = not_before);
+        }
+    }
+
+    /// Returns why the target cannot take pieces.
+    async fn probe(&self) -> Result<Option<String>> {
+        let (core, target) = (&self.core, self.order.to);
+        let namespace = self.order.namespace.clone();
+        let before_ms = core.time_ms();
+        let answer = core.try_shard(target, &ProbeCall { namespace }).await;
+        let (_, reply) = answer.map_err(|error| error.about(&format!("shard {target}")))?;
+        let behind_ms = before_ms.saturating_sub(reply.time_ms);
+        let difference_ms = behind_ms.max(reply.time_ms.saturating_sub(core.time_ms()));
+        if difference_ms > MAX_CLOCK_DIFFERENCE_MS {
+            let own = core.shard_state()?.identity.shard;
+            return Ok(Some(format!(
+                "the clocks of shards {own} and {target} differ by {difference_ms} ms, the limit is \
+                 {MAX_CLOCK_DIFFERENCE_MS} ms; synchronize the clocks of their nodes"
+            )));
+        }
+        Ok((reply.obstacle).map(|reason| format!("shard {target} takes no keys because {reason}")))
+    }
+
+    /// The next piece of `rest`, which this shard owns.
+    async fn choose_piece(&self, rest: Span) -> Result<Span> {
+        let (core, options) = (&self.core, self.core.move_options());
+        let (view, keys) = self.order.namespace.find(core)?;
+        let namespace = keys.id();
+        let source = Source::new(view, keys, options.largest_move)?;
+        let mut bytes = self.state(|sending| sending.piece_bytes);
+        if options.move_rate > 0 {
+            bytes = bytes.min(options.move_rate / 4);
+        }
+        let span = core
+            .blocking(move || source.first_piece(&rest, bytes))
+            .await?;
+        // An intent whose home is down must not keep the piece's other keys frozen.
+        core.wait_for_intents(namespace, &span).await?;
+        Ok(span)
+    }
+
+    async fn send_piece(&mut self, piece: &Piece) -> Result<Moved> {
+        let (core, max) = (&self.core, self.core.move_options().max_piece_bytes);
+        let moved = (core.move_piece(&self.order.namespace, piece, self.accepted)).await;
+        self.state(|sending| {
+            let size = sending.piece_bytes;
+            let size = moved.as_ref().map_or(size / 2, |m| next_size(size, m));
+            sending.piece_bytes = size.clamp(max / 64, max).max(1);
+        });
+        let moved = match moved {
+            Ok(moved) => moved,
+            Err(error) => {
+                core.end_outgoing(piece.id).await?;
+                return Err(error);
+            }
+        };
+        let stats = &core.inner.shards.stats;
+        stats.moved_pieces.add(1);
+        stats.move_bytes.add(moved.progress.bytes);
+        (stats.move_frozen_micros).add(moved.frozen.as_micros() as u64);
+        self.state(|sending| sending.unreported.add(moved.progress));
+        self.accepted = Some(piece.id);
+        Ok(moved)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The size at which pieces settle if a MiB takes `ms_per_mib` to copy, and the other steps take `overhead_ms`.
+    fn settled_kib(ms_per_mib: u64, overhead_ms: u64) -> u64 {
+        let settled = (0..20).fold(256 << 10, |bytes, _| {
+            let copying = Duration::from_micros((bytes * ms_per_mib * 1_000) >> 20);
+            let moved = Moved {
+                progress: Progress {
+                    bytes,
+                    ..Progress::default()
+                },
+                frozen: copying + Duration::from_millis(overhead_ms),
+                copying,
+            };
+            next_size(bytes, &moved)
+        });
+        (settled + 512) >> 10
+    }
+
+    #[test]
+    fn pieces_fill_the_frozen_time_but_slow_steps_do_not_shrink_them() {
+        assert_eq!(settled_kib(40, 10), 1_024);
+        assert_eq!(settled_kib(320, 10), 128);
+        assert_eq!(settled_kib(40, 80), 2_048);
+    }
+}
