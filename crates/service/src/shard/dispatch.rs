@@ -13,7 +13,9 @@ use crate::shard::catalog::publish::VersionCall;
 use crate::shard::check::CheckCall;
 use crate::shard::get::GetCall;
 use crate::shard::message::{Call, Header, encode_response, split_request};
-use crate::shard::mover::{CopyCall, JobsCall, OutgoingCall, OwnedCall, ProbeCall, SendCall};
+use crate::shard::mover::{
+    CopyCall as PieceCopyCall, JobsCall, OutgoingCall, OwnedCall, ProbeCall, SendCall,
+};
 use crate::shard::route::RangesCall;
 use crate::shard::scan::keys::KeysCall;
 use crate::shard::scan::mark::{ConfirmCall, LeaderCall, MarkCall, RenewCall};
@@ -59,7 +61,7 @@ impl Core {
             OwnedCall::KIND => self.answer_call::<OwnedCall>(call).await,
             SendCall::KIND => self.answer_call::<SendCall>(call).await,
             ProbeCall::KIND => self.answer_call::<ProbeCall>(call).await,
-            CopyCall::KIND => self.answer_call::<CopyCall>(call).await,
+            PieceCopyCall::KIND => self.answer_call::<PieceCopyCall>(call).await,
             OutgoingCall::KIND => self.answer_call::<OutgoingCall>(call).await,
             _ => self.respond::<()>(&Err(unknown_call())),
         };
