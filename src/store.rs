@@ -249,6 +249,15 @@ pub(crate) fn open_db(dir: &Path, memory_bytes: Option<usize>, access: Access) -
         }
     }
     let db = Db::open(dir, options)?;
+    // A damaged database must stay readable, so only a writer fails on an error here.
+    match firn_server::serve::shard_data_warning(&db, dir) {
+        Ok(Some(detail)) if access == Access::Read => {
+            crate::output::warn(format_args!("warning: {detail}"));
+        }
+        Ok(Some(detail)) => return Err(Failure::usage(detail)),
+        Err(error) if access != Access::Read => return Err(error.into()),
+        Ok(None) | Err(_) => {}
+    }
     if access != Access::Read {
         // Remove the backup time index, which maps the server's writes to times and would not cover these writes.
         firn_backup::time_index::remove(&*firn_io::Env::os(1).fs, &dir.join("TIMES"));

@@ -1,4 +1,5 @@
-# Alerting rules for FirnDB. They assume one cluster, or one single server, in the scrape job `firn`.
+# Alerting rules for FirnDB. They assume one store in the scrape job `firn`: a single server, a cluster, or all shards of
+# a sharded store. Only the metrics of a sharded store have the label `shard`.
 # `severity: page` needs immediate action; `severity: ticket` can wait for working hours.
 #
 # Test changes with `promtool test rules alerts_test.yml`. tests/it/deploy.rs checks that every metric exists, and
@@ -23,7 +24,7 @@ groups:
           description: "Check the hosts and the network first, then the server logs. If the job has no targets, check the scrape configuration of Prometheus."
 
       - alert: FirnTwoClusters
-        expr: sum by (job) (firn_raft_is_leader) > 1
+        expr: sum by (job, shard) (firn_raft_is_leader) > 1
         for: 1m
         labels: {severity: page}
         annotations:
@@ -31,7 +32,7 @@ groups:
           description: "Unless the job scrapes several clusters on purpose, their data is diverging. Run `firn cluster status` on every node to see which cluster it belongs to. Send all clients to one cluster and export the missing data from the other. Only then rejoin the other cluster's nodes with empty data directories."
 
       - alert: FirnMemberDown
-        expr: sum by (job, node, peer) (firn_raft_member_state{state!="live"} and on (job, instance) firn_raft_is_leader == 1) > 0
+        expr: sum by (job, shard, node, peer) (firn_raft_member_state{state!="live"} and on (job, instance) firn_raft_is_leader == 1) > 0
         for: 1m
         labels: {severity: ticket}
         annotations:
@@ -39,7 +40,7 @@ groups:
           description: "`firn cluster status` shows the reason. If the node is running, check that the leader can reach its peer address."
 
       - alert: FirnOneMoreFailureStops
-        expr: max by (job) (firn_raft_failures_tolerated) == 0 and min by (job) (firn_raft_voters_down) > 0
+        expr: max by (job, shard) (firn_raft_failures_tolerated) == 0 and min by (job, shard) (firn_raft_voters_down) > 0
         for: 1m
         labels: {severity: page}
         annotations:
@@ -47,7 +48,7 @@ groups:
           description: "Restore a failed node, or remove it and join a new one, before any other maintenance."
 
       - alert: FirnNoLeader
-        expr: max by (job) (firn_raft_is_leader) == 0
+        expr: max by (job, shard) (firn_raft_is_leader) == 0
         for: 15s
         labels: {severity: page}
         annotations:
@@ -63,14 +64,14 @@ groups:
           description: "`/readyz?verbose` on the node shows the failed check."
 
       - alert: FirnLeaderChangesOften
-        expr: max by (job) (increase(firn_raft_leader_changes_total[10m])) > 5
+        expr: max by (job, shard) (increase(firn_raft_leader_changes_total[10m])) > 5
         labels: {severity: ticket}
         annotations:
           summary: "More than 5 leader changes in 10 minutes"
           description: "A slow disk or network can trigger elections. Check the log fsync latency and the setting cluster.election_timeout."
 
       - alert: FirnNodeBehind
-        expr: max by (job, node, peer) (firn_raft_lag_entries) > 10000
+        expr: max by (job, shard, node, peer) (firn_raft_lag_entries) > 10000
         for: 5m
         labels: {severity: ticket}
         annotations:
@@ -79,7 +80,7 @@ groups:
 
       - alert: FirnErrors
         expr: >-
-          sum by (job, code) (rate(firn_requests_total{code=~"internal|io_error|corruption|overloaded|log_poisoned|disk_full|deadline_exceeded|no_leader|outcome_unknown"}[5m]))
+          sum by (job, code) (rate(firn_requests_total{code=~"internal|io_error|corruption|overloaded|log_poisoned|disk_full|deadline_exceeded|no_leader|outcome_unknown|wrong_shard|key_locked"}[5m]))
           / on (job) group_left sum by (job) (rate(firn_requests_total[5m])) > 0.01
         for: 5m
         labels: {severity: page}
@@ -159,7 +160,7 @@ groups:
           description: "Reads of the affected keys fail on this server; other keys are readable. A cluster node repairs corrupt SSTables from its peers. Run `firn verify --server ADDR` to see what is still corrupt. Only if corruption remains, remove the node and rejoin it with an empty disk. For a single server, see docs/operations.md."
 
       - alert: FirnBackupLate
-        expr: max by (job) (firn_backup_late) == 1
+        expr: max by (job, shard) (firn_backup_late) == 1
         for: 5m
         labels: {severity: ticket}
         annotations:
@@ -172,3 +173,34 @@ groups:
         annotations:
           summary: "The test restore of the latest backup failed"
           description: "The log of {{ $labels.instance }} shows the cause. Run `firn backup verify` to find corrupt files. Setting backup.to to a new location starts a full backup."
+
+      - alert: FirnShardUnreachable
+        expr: max by (job, shard, peer) (firn_shard_reachable) == 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "Shard {{ $labels.shard }} cannot reach shard {{ $labels.peer }}: requests for its keys fail"
+          description: "`firn shards status` shows the reason. A majority of that shard's nodes must be running, and the nodes of all shards must reach their peer addresses."
+
+      - alert: FirnIntentStuck
+        expr: max by (job, shard) (firn_intent_oldest_seconds) > 60
+        labels: {severity: page}
+        annotations:
+          summary: "A write over several shards has locked keys of shard {{ $labels.shard }} for more than a minute"
+          description: "The shard that decides the write is down or unreachable. `firn shards status` shows which. The keys are released when it is back."
+
+      - alert: FirnMoveStalled
+        expr: max by (job) (firn_move_jobs_unfinished) > 0 and sum by (job) (increase(firn_move_frozen_seconds_count[5m])) == 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "A move between shards makes no progress"
+          description: "`firn shards status` shows why the job is paused. It continues by itself once the cause is gone. `firn shards cancel` stops it."
+
+      - alert: FirnCatalogBehind
+        expr: min by (job, shard) (firn_catalog_lag_versions) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Shard {{ $labels.shard }} lacks recent changes of users, namespaces or functions"
+          description: "The shard cannot copy the catalog from shard 0. Check the log of its leader, and that it can reach shard 0 and has free disk space."

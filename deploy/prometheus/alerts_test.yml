@@ -172,3 +172,64 @@ tests:
               summary: "Backups are overdue: recent writes are not backed up"
               description: "The log of the leader, or of the single server, shows the cause. Backups resume automatically once the backup storage is reachable."
       - {eval_time: 18m, alertname: FirnBackupLate}
+
+  # Two shards have a leader each. After 2 minutes shard 1 loses its leader, and a write stays prepared in shard 0.
+  - interval: 10s
+    input_series:
+      - {series: 'firn_raft_is_leader{job="firn", instance="a", shard="0"}', values: '1x40'}
+      - {series: 'firn_raft_is_leader{job="firn", instance="c", shard="1"}', values: '1x12 0x28'}
+      - {series: 'firn_shard_reachable{job="firn", instance="a", shard="0", peer="1"}', values: '1x12 0x28'}
+      # A single node that is cut off must not fire the alert.
+      - {series: 'firn_shard_reachable{job="firn", instance="b", shard="0", peer="1"}', values: '0x40'}
+      - {series: 'firn_intent_oldest_seconds{job="firn", instance="a", shard="0"}', values: '0x12 0+10x28'}
+    alert_rule_test:
+      - {eval_time: 110s, alertname: FirnTwoClusters}
+      - {eval_time: 110s, alertname: FirnShardUnreachable}
+      - {eval_time: 3m, alertname: FirnIntentStuck}
+      - eval_time: 4m
+        alertname: FirnNoLeader
+        exp_alerts:
+          - exp_labels: {severity: page, job: firn, shard: "1"}
+            exp_annotations:
+              summary: "The cluster has no leader: writes and linearizable reads fail"
+              description: "A majority of the voters must be running and able to reach each other's peer addresses. Run `firn cluster status` on any node to see its view of the cluster."
+      - eval_time: 4m
+        alertname: FirnShardUnreachable
+        exp_alerts:
+          - exp_labels: {severity: page, job: firn, shard: "0", peer: "1"}
+            exp_annotations:
+              summary: "Shard 0 cannot reach shard 1: requests for its keys fail"
+              description: "`firn shards status` shows the reason. A majority of that shard's nodes must be running, and the nodes of all shards must reach their peer addresses."
+      - eval_time: 4m
+        alertname: FirnIntentStuck
+        exp_alerts:
+          - exp_labels: {severity: page, job: firn, shard: "0"}
+            exp_annotations:
+              summary: "A write over several shards has locked keys of shard 0 for more than a minute"
+              description: "The shard that decides the write is down or unreachable. `firn shards status` shows which. The keys are released when it is back."
+
+  # A move runs for 20 minutes, pauses for 20, and is cancelled. Shard 1 copies the catalog once, and later fails to.
+  - interval: 1m
+    input_series:
+      - {series: 'firn_move_jobs_unfinished{job="firn", instance="a", shard="0"}', values: '1x40 0x10'}
+      - {series: 'firn_move_frozen_seconds_count{job="firn", instance="a", shard="0"}', values: '0x50'}
+      - {series: 'firn_move_frozen_seconds_count{job="firn", instance="c", shard="1"}', values: '0+100x20 2000x30'}
+      - {series: 'firn_catalog_lag_versions{job="firn", instance="c", shard="1"}', values: '0 1 0x18 1x30'}
+    alert_rule_test:
+      - {eval_time: 19m, alertname: FirnMoveStalled}
+      - {eval_time: 19m, alertname: FirnCatalogBehind}
+      - eval_time: 38m
+        alertname: FirnMoveStalled
+        exp_alerts:
+          - exp_labels: {severity: ticket, job: firn}
+            exp_annotations:
+              summary: "A move between shards makes no progress"
+              description: "`firn shards status` shows why the job is paused. It continues by itself once the cause is gone. `firn shards cancel` stops it."
+      - eval_time: 38m
+        alertname: FirnCatalogBehind
+        exp_alerts:
+          - exp_labels: {severity: ticket, job: firn, shard: "1"}
+            exp_annotations:
+              summary: "Shard 1 lacks recent changes of users, namespaces or functions"
+              description: "The shard cannot copy the catalog from shard 0. Check the log of its leader, and that it can reach shard 0 and has free disk space."
+      - {eval_time: 45m, alertname: FirnMoveStalled}

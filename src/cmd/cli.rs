@@ -26,6 +26,7 @@ use crate::cmd::repair::RepairArgs;
 use crate::cmd::restore::RestoreArgs;
 use crate::cmd::scan::ScanArgs;
 use crate::cmd::serve::ServeArgs;
+use crate::cmd::shards::ShardsArgs;
 use crate::cmd::user::{RoleArgs, UserArgs};
 use crate::cmd::verify::VerifyArgs;
 use crate::cmd::watch::WatchArgs;
@@ -67,6 +68,7 @@ pub(crate) enum CliCommand {
     Compare(CompareArgs),
     Ns(NsArgs),
     Cluster(ClusterArgs),
+    Shards(ShardsArgs),
     User(UserArgs),
     Role(RoleArgs),
     Watch(WatchArgs),

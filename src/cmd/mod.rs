@@ -35,6 +35,7 @@ mod restore;
 mod restore_shards;
 mod scan;
 mod serve;
+mod shards;
 mod user;
 mod verify;
 mod watch;
@@ -55,6 +56,7 @@ pub(crate) fn run(command: CliCommand) -> Result<()> {
         CliCommand::Compare(args) => compare::run(&args),
         CliCommand::Ns(args) => ns::run(args),
         CliCommand::Cluster(args) => cluster::run(args),
+        CliCommand::Shards(args) => shards::run(args),
         CliCommand::User(args) => user::run(args),
         CliCommand::Role(args) => user::roles(args),
         CliCommand::Watch(args) => watch::run(&args),

@@ -67,7 +67,7 @@ fn samples(page: &str) -> BTreeSet<String> {
     names
 }
 
-/// The metrics that a cluster's first node exports after some requests.
+/// The metrics that a cluster's first node exports after some requests, once it is a shard.
 fn exported() -> BTreeSet<String> {
     let test_dir = TestDir::new();
     let backups = test_dir.path("backups");
@@ -85,6 +85,9 @@ fn exported() -> BTreeSet<String> {
         let reply = connection.request(method, target, b"v").unwrap();
         assert!(reply.status < 300, "{reply:?}");
     }
+    let enable = br#"{"preview":true}"#;
+    let reply = connection.request("POST", "/v1/shards/enable", enable);
+    assert_eq!(reply.as_ref().unwrap().status, 200, "{reply:?}");
     let page = connection.request("GET", "/metrics", b"").unwrap();
     samples(std::str::from_utf8(&page.body).unwrap())
 }
@@ -141,6 +144,7 @@ fn every_alert_has_a_test_that_causes_it() {
         "tests/it",
         "crates/server/tests/it",
         "crates/server/tests/cluster",
+        "crates/server/tests/cluster/shards",
     ] {
         let paths = fs::read_dir(root.join(dir))
             .unwrap()

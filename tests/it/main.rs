@@ -53,5 +53,6 @@ mod renewal;
 mod resp_client;
 mod serve;
 mod sharded_store;
+mod shards;
 mod terminal;
 mod tls;

@@ -9,6 +9,7 @@ use firn_api::checkpoint::CopyReply;
 use firn_api::http::{
     BatchReply, ClusterReply, NamespaceBody, StatsReply, UserBody, UserReply, VerifyReply,
 };
+use firn_api::shards::{MoveJob, ShardCheck, ShardStatus, ShardSummary};
 use firn_api::status::StatusReply;
 use tokio::runtime::Runtime;
 
@@ -166,6 +167,26 @@ impl Client {
         transfer(node: Option<u64>) -> u64;
         /// Raises the cluster's format version and returns the new version.
         upgrade() -> u16;
+        /// Returns the shards with their ranges, and the move jobs.
+        shards() -> ShardStatus;
+        /// Returns the shard that owns a key.
+        key_owner(key: impl AsRef<[u8]>) -> u16;
+        /// Makes the server's cluster shard 0 of a sharded store.
+        enable_shards(preview: bool) -> ShardStatus;
+        /// Adds an empty cluster as a shard.
+        add_shard(address: &str) -> ShardSummary;
+        /// Removes a shard that owns no keys.
+        remove_shard(shard: u16) -> ShardStatus;
+        /// Starts jobs that move all ranges of a shard to other shards.
+        drain_shard(shard: u16) -> Vec<MoveJob>;
+        /// Starts a job that moves a key range to a shard.
+        start_move(start: &[u8], end: Option<&[u8]>, to: u16) -> MoveJob;
+        /// Lists the unfinished move jobs and the most recent finished ones.
+        move_jobs() -> Vec<MoveJob>;
+        /// Stops a move job after its current piece.
+        cancel_move(job: u64) -> MoveJob;
+        /// Verifies the ownership of all keys and the copies of the catalog.
+        check_shards() -> ShardCheck;
     }
 
     /// Scans a range.

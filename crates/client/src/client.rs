@@ -438,6 +438,10 @@ impl Client {
         Watch::new(self.clone(), options)
     }
 
+    pub(crate) fn namespace_name(&self) -> &str {
+        &self.namespace
+    }
+
     pub(crate) fn transport(&self) -> &Transport {
         &self.transport
     }

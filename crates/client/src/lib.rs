@@ -26,6 +26,7 @@
 //! | [`batch`] | atomic write batches |
 //! | [`scan`] | range scans, paginated or from one snapshot |
 //! | [`watch`] | the changefeed, with automatic reconnection |
+//! | `shards` | the client's requests that administer a sharded store |
 //! | [`error`] | error types |
 //! | `tls` | trusted CAs and the client certificate |
 //! | [`stream`] | `Stream` adapters for scans and watches |
@@ -40,6 +41,7 @@ pub mod client;
 pub mod error;
 mod lines;
 pub mod scan;
+mod shards;
 pub mod stream;
 mod tls;
 mod transport;

@@ -21,9 +21,12 @@ use prometheus_client::registry::{Registry, Unit};
 
 use crate::backup::Backups;
 use crate::cluster::Cluster;
+use crate::metrics::shards::{ShardCollector, with_shard_label};
 use crate::process::{self, DataDisk};
 use crate::telemetry::history::History;
 use crate::telemetry::task_health::TaskHealth;
+
+mod shards;
 
 /// Labels of the request counter.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -42,6 +45,7 @@ struct OpLabels {
 /// The counters of the server.
 #[derive(Debug)]
 pub struct Metrics {
+    core: Core,
     registry: Registry,
     /// Process metrics, under the standard unprefixed names.
     process: Registry,
@@ -117,10 +121,11 @@ impl Metrics {
         registry.register("log_lines_lost", help, crate::logging::dropped_lines());
         let history = Arc::new(History::new(core.shared_clock()));
         registry.register_collector(Box::new(EngineCollector {
-            core,
+            core: core.clone(),
             cluster,
             disk: disk.clone(),
         }));
+        registry.register_collector(Box::new(ShardCollector(core.clone())));
         registry.register_collector(Box::new(TaskCollector(Arc::clone(&tasks))));
         if let Some(backups) = &backups {
             registry.register_collector(Box::new(BackupCollector(Arc::clone(backups))));
@@ -128,6 +133,7 @@ impl Metrics {
         let mut process = Registry::default();
         process.register_collector(Box::new(ProcessCollector));
         Arc::new(Self {
+            core,
             registry,
             process,
             requests,
@@ -224,7 +230,10 @@ impl Metrics {
         let mut page = String::with_capacity(16 << 10);
         text::encode_registry(&mut page, &self.process)?;
         text::encode(&mut page, &self.registry)?;
-        Ok(page)
+        match self.core.shard_identity() {
+            Some(identity) => with_shard_label(&page, identity.shard),
+            None => Ok(page),
+        }
     }
 }
 

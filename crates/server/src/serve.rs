@@ -46,7 +46,7 @@ mod start;
 
 pub use crate::serve::accept::ConnectionThreads;
 pub use crate::serve::error::ServeError;
-pub use crate::serve::node::prepare_node;
+pub use crate::serve::node::{prepare_node, shard_data_warning};
 pub use crate::serve::signals::termination;
 pub use crate::serve::start::check_addresses;
 

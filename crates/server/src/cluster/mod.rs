@@ -22,6 +22,7 @@
 //! Node IDs are never reused: a new ID is greater than every existing ID and every log index so far, and the entry that
 //! admits the node advances the log.
 
+mod add_shard;
 pub mod bootstrap;
 pub mod discovery;
 pub mod http_client;

@@ -9,6 +9,7 @@ use firn_service::DEFAULT_NAMESPACE;
 use firn_service::access::Requirement;
 use firn_service::access::rate_limit::Client;
 use firn_service::error::{Error, Result};
+use firn_service::shard::KeyLocation;
 use http::header::{
     ACCEPT, ALLOW, CACHE_CONTROL, CONNECTION, CONTENT_TYPE, HOST, LOCATION, RETRY_AFTER, VARY,
 };
@@ -23,8 +24,8 @@ use crate::http::request::Request;
 use crate::http::route::Target;
 use crate::http::{
     HttpFrontend, Reply, RequestHandler, admin, batch, cluster, coding, command, console,
-    discard_body, empty, json, kv, openapi, permissions, problem, range, rate, text_page, users,
-    watch,
+    discard_body, empty, json, key_of, kv, openapi, permissions, problem, range, rate, shards,
+    text_page, users, watch,
 };
 use crate::net::timeouts::Activity;
 
@@ -213,6 +214,7 @@ impl RequestHandler {
             Target::Promote | Target::Demote | Target::Remove | Target::Transfer => {
                 cluster::change(self, target, query, body).await
             }
+            Target::Shards(route) => Box::pin(shards::answer(self, route, parts, body)).await,
             Target::Users | Target::User { .. } | Target::Roles | Target::Role { .. } => {
                 users::answer(self, target, parts, body).await
             }
@@ -292,10 +294,12 @@ impl RequestHandler {
     }
 }
 
-/// Handles `?redirect=1`: redirects the client to the leader instead of forwarding the request.
+/// Handles `?redirect=1`: redirects the client to the leader instead of forwarding the request. For a key of a sharded
+/// store, that is the leader of the key's shard.
 fn redirect(frontend: &HttpFrontend, parts: &Parts, target: Target<'_>) -> Result<Option<Reply>> {
-    let pairs = parts.uri.query().unwrap_or_default().split('&');
+    let mut pairs = parts.uri.query().unwrap_or_default().split('&');
     let value = pairs
+        .clone()
         .filter_map(|pair| pair.strip_prefix("redirect"))
         .next_back();
     let is_requested = match value {
@@ -318,11 +322,24 @@ fn redirect(frontend: &HttpFrontend, parts: &Parts, target: Target<'_>) -> Resul
     if !is_requested || is_about_this_node {
         return Ok(None);
     }
-    let Some(leader) = frontend
-        .cluster
-        .as_ref()
-        .and_then(|cluster| cluster.leader_http())
-    else {
+    let Some(cluster) = &frontend.cluster else {
+        return Ok(None);
+    };
+    let location = match target {
+        Target::Key { ns, key } if frontend.core.shard_identity().is_some() => {
+            let is_base64 = pairs.any(|pair| pair == "key_enc=base64url");
+            frontend
+                .core
+                .locate_key(&namespace(ns)?, &key_of(key, is_base64)?)
+        }
+        _ => KeyLocation::OwnCluster,
+    };
+    let leader = match location {
+        KeyLocation::OwnCluster => cluster.leader_http(),
+        KeyLocation::OtherShard(leader) => Some(leader),
+        KeyLocation::Unknown => None,
+    };
+    let Some(leader) = leader else {
         return Ok(None);
     };
     let path = parts.uri.path_and_query().map_or("/", |path| path.as_str());

@@ -4,7 +4,10 @@
 use firn_service::access::Requirement;
 use serde_json::{Value, json};
 
+use crate::http::openapi::schemas::schemas;
 use crate::http::route::Target;
+
+mod schemas;
 
 /// One HTTP method on one path.
 #[derive(Debug)]
@@ -139,6 +142,8 @@ pub const PARAMETERS: &[Parameter] = &[
          `all=true`.",
     ),
     parameter("ns", "query", "string", "The namespace; default `default`."),
+    parameter("key", "query", "string", "The key."),
+    parameter("to", "query", "integer", "Number of the target shard."),
     parameter(
         "all_ns",
         "query",
@@ -198,6 +203,7 @@ pub const PARAMETERS: &[Parameter] = &[
     ),
 ];
 
+const NOT_SHARDED: &str = "The store is not sharded.";
 const READ: &[&str] = &["consistency", "key_enc", "If-Match", "If-None-Match"];
 const RANGE: &[&str] = &[
     "start",
@@ -576,6 +582,140 @@ pub const OPERATIONS: &[Operation] = &[
                 "Problem",
             ),
         ],
+    },
+    Operation {
+        method: "get",
+        path: "/v1/shards",
+        summary: "Get the shards with their nodes and ranges, and the move jobs.",
+        parameters: &[],
+        body: None,
+        replies: &[
+            (
+                200,
+                "The status. A shard that cannot be reached has `error`.",
+                "Shards",
+            ),
+            (409, NOT_SHARDED, "Problem"),
+        ],
+    },
+    Operation {
+        method: "get",
+        path: "/v1/shards/owner",
+        summary: "Find the shard that owns a key.",
+        parameters: &["ns", "key", "key_enc"],
+        body: None,
+        replies: &[
+            (200, "The owner.", "ShardNumber"),
+            (409, NOT_SHARDED, "Problem"),
+        ],
+    },
+    Operation {
+        method: "post",
+        path: "/v1/shards/enable",
+        summary: "Make this cluster shard 0 of a sharded store. This changes some guarantees and cannot be undone.",
+        parameters: &[],
+        body: Some("EnableShards"),
+        replies: &[
+            (200, "The store is sharded.", "Shards"),
+            (400, "`preview` is not true.", "Problem"),
+            (
+                409,
+                "The server is standalone, or a member runs an older build.",
+                "Problem",
+            ),
+        ],
+    },
+    Operation {
+        method: "post",
+        path: "/v1/shards/add",
+        summary: "Add an empty cluster as a shard, or record the addresses of a known one. Safe to repeat.",
+        parameters: &[],
+        body: Some("AddShard"),
+        replies: &[
+            (200, "The shard is active.", "Shard"),
+            (
+                400,
+                "The cluster cannot be reached or cannot become a shard.",
+                "Problem",
+            ),
+            (409, NOT_SHARDED, "Problem"),
+        ],
+    },
+    Operation {
+        method: "post",
+        path: "/v1/shards/remove",
+        summary: "Remove a shard that owns no ranges.",
+        parameters: &[],
+        body: Some("ShardNumber"),
+        replies: &[
+            (200, "The remaining shards.", "Shards"),
+            (409, NOT_SHARDED, "Problem"),
+        ],
+    },
+    Operation {
+        method: "post",
+        path: "/v1/shards/drain",
+        summary: "Start jobs that move all ranges of a shard to other shards.",
+        parameters: &[],
+        body: Some("ShardNumber"),
+        replies: &[
+            (200, "The jobs.", "MoveJobs"),
+            (409, NOT_SHARDED, "Problem"),
+        ],
+    },
+    Operation {
+        method: "get",
+        path: "/v1/shards/moves",
+        summary: "List the unfinished move jobs and the most recent finished ones.",
+        parameters: &[],
+        body: None,
+        replies: &[
+            (200, "The jobs, oldest first.", "MoveJobs"),
+            (409, NOT_SHARDED, "Problem"),
+        ],
+    },
+    Operation {
+        method: "post",
+        path: "/v1/shards/moves",
+        summary: "Start a job that moves a key range, by default the whole namespace, to a shard.",
+        parameters: &["ns", "start", "end", "prefix", "key_enc", "to"],
+        body: None,
+        replies: &[(201, "The job.", "MoveJob"), (409, NOT_SHARDED, "Problem")],
+    },
+    Operation {
+        method: "post",
+        path: "/v1/shards/cancel",
+        summary: "Stop a move job after its current piece.",
+        parameters: &[],
+        body: Some("JobNumber"),
+        replies: &[(200, "The job.", "MoveJob"), (409, NOT_SHARDED, "Problem")],
+    },
+    Operation {
+        method: "post",
+        path: "/v1/shards/check",
+        summary: "Verify the ownership of all keys and the copies of the catalog.",
+        parameters: &[],
+        body: None,
+        replies: &[
+            (200, "The report.", "ShardCheck"),
+            (409, NOT_SHARDED, "Problem"),
+        ],
+    },
+    Operation {
+        method: "post",
+        path: "/v1/shards/candidate",
+        summary: "Ask a cluster whether it can become a shard. `/v1/shards/add` uses this.",
+        parameters: &[],
+        body: None,
+        replies: &[(200, "The cluster's ID and nodes.", "Candidate")],
+    },
+    Operation {
+        method: "post",
+        path: "/v1/shards/join",
+        summary: "Make a cluster a shard of the caller's store. `/v1/shards/add` uses this.",
+        parameters: &[],
+        body: Some("Invitation"),
+        replies: &[(204, "The cluster is a shard.", "")],
     },
     Operation {
         method: "get",
@@ -959,7 +1099,7 @@ fn parameter_schema(parameter: &Parameter) -> Value {
             return json!({ "type": "array", "items": one });
         }
         "limit" => return json!({ "type": kind, "minimum": 1 }),
-        "from" | "offset" | "bytes" => return json!({ "type": kind, "minimum": 0 }),
+        "from" | "offset" | "bytes" | "to" => return json!({ "type": kind, "minimum": 0 }),
         "If-Match" | "If-None-Match" => {
             let tag = "(W/)?\"[^\"]*\"";
             let pattern = format!("^(\\*|{tag}( *, *{tag})*)$");
@@ -973,123 +1113,6 @@ fn parameter_schema(parameter: &Parameter) -> Value {
         _ => return json!({ "type": kind }),
     };
     json!({ "type": kind, "enum": values })
-}
-
-fn schemas() -> Value {
-    let object = |required: &[&str], properties: Value| json!({ "type": "object", "required": required, "properties": properties });
-    let text = || json!({ "type": "string" });
-    let texts = || json!({ "type": "array", "items": { "type": "string" } });
-    let base64 = || json!({ "type": "string", "contentEncoding": "base64" });
-    let number = || json!({ "type": "integer", "minimum": 0 });
-    let flag = || json!({ "type": "boolean" });
-    let maybe = |kind: &str| json!({ "type": [kind, "null"] });
-    let list = |name: &str| json!({ "type": "array", "items": { "$ref": format!("#/components/schemas/{name}") } });
-    let counts = || json!({ "type": "object", "additionalProperties": { "type": "integer" } });
-    let kind = || json!({ "type": "string", "enum": ["hash", "list", "set", "zset", "stream"] });
-    let entry = json!({ "key": text(), "key_b64": base64(), "type": kind(), "value": text(), "value_b64": base64(), "version": number(), "expires_at_ms": number() });
-    let word = json!({ "anyOf": [text(), { "type": "number" }, object(&["b64"], json!({ "b64": base64() }))] });
-    let words = json!({ "type": "array", "items": word });
-    json!({
-        "Problem": object(&["type", "title", "status", "detail", "code"], json!({
-            "type": text(), "title": text(), "status": number(), "detail": text(), "instance": text(),
-            "code": { "type": "string", "enum": firn_api::code::Code::ALL.iter().map(|c| c.name()).collect::<Vec<_>>() },
-            "limit": number(), "actual": number(), "version": number(), "index": number(), "oldest_version": number(), "retry_after_ms": number(),
-        })),
-        "Entry": object(&["version"], entry),
-        "WatchLine": object(&[], json!({
-            "op": { "type": "string", "enum": ["put", "delete", "delete_range", "drop_namespace"] },
-            "version": number(), "commit": number(), "more": flag(), "ns": text(),
-            "key": text(), "key_b64": base64(), "type": kind(), "value": text(), "value_b64": base64(), "expires_at_ms": number(),
-            "start": text(), "start_b64": base64(), "to": text(), "to_b64": base64(),
-            "progress": number(), "end": flag(), "error": { "$ref": "#/components/schemas/Problem" },
-        })),
-        "Page": object(&["entries", "count", "next_cursor"], json!({ "entries": list("Entry"), "count": number(), "next_cursor": maybe("string") })),
-        "Batch": object(&["ops"], json!({ "ops": list("BatchOp") })),
-        "BatchOp": object(&["op"], json!({
-            "op": { "type": "string", "enum": ["put", "delete", "delete_range", "check"] },
-            "ns": text(), "key": text(), "key_b64": base64(), "value": text(), "value_b64": base64(),
-            "ttl": { "type": ["string", "integer"] }, "expires_at_ms": number(),
-            "start": text(), "start_b64": base64(), "end": text(), "end_b64": base64(), "prefix": text(), "prefix_b64": base64(),
-            "if_absent": flag(), "if_exists": flag(), "if_version": number(),
-        })),
-        "BatchReply": object(&["versions", "durability"], json!({ "versions": { "type": "array", "items": maybe("integer") }, "durability": text() })),
-        "Mget": object(&["keys"], json!({ "keys": { "type": "array", "items": { "anyOf": [text(), object(&["b64"], json!({ "b64": base64() }))] } } })),
-        "MgetReply": object(&["entries"], json!({ "entries": { "type": "array", "items": { "anyOf": [{ "$ref": "#/components/schemas/Entry" }, { "type": "null" }] } } })),
-        "Command": json!({ "anyOf": [words, { "type": "array", "items": words }] }),
-        "CommandReply": object(&[], json!({ "reply": {}, "replies": { "type": "array" } })),
-        "Namespace": object(&["name"], json!({ "name": text(), "approximate_keys": number(), "disk_bytes": number(), "memtable_bytes": number() })),
-        "Namespaces": object(&["namespaces"], json!({ "namespaces": list("Namespace") })),
-        "Checkpoint": object(&[], json!({ "name": { "type": ["string", "null"], "pattern": "^[A-Za-z0-9_-][A-Za-z0-9_.-]{0,99}$" } })),
-        "Users": object(&["users"], json!({ "users": list("User") })),
-        "User": object(&["name", "enabled"], json!({
-            "name": text(), "enabled": flag(), "nopass": flag(), "passwords": number(), "tokens": texts(),
-            "roles": texts(), "grants": texts(), "keys": texts(), "commands": texts(), "channels": texts(),
-        })),
-        "UserChange": object(&[], json!({
-            "enabled": flag(), "password": text(), "nopass": flag(), "roles": texts(), "grants": texts(),
-            "channels": texts(), "new_token": text(), "delete_token": text(),
-        })),
-        "Token": object(&["token"], json!({ "token": text() })),
-        "Roles": object(&["roles"], json!({ "roles": { "type": "object", "additionalProperties": texts() } })),
-        "Role": object(&["grants"], json!({ "grants": texts() })),
-        "Copy": object(&["copy", "version", "time_ms", "level", "files"], json!({
-            "copy": text(), "version": number(), "time_ms": number(), "level": number(), "files": list("CopyFile"),
-        })),
-        "CopyFile": object(&["name", "bytes"], json!({ "name": text(), "bytes": number(), "modified_ns": number() })),
-        "CheckpointReply": object(&["path"], json!({ "path": text() })),
-        "Cluster": object(&["cluster", "node", "role", "term", "members"], json!({
-            "cluster": text(), "node": number(), "role": { "type": "string", "enum": ["leader", "follower", "candidate", "learner", "stopped"] },
-            "leader": maybe("integer"), "term": number(), "last_index": maybe("integer"), "committed_index": maybe("integer"),
-            "applied_index": maybe("integer"), "trouble": maybe("string"), "level": number(), "members": list("Member"),
-        })),
-        "Member": object(&["node", "role", "peer"], json!({
-            "node": number(), "role": { "type": "string", "enum": ["leader", "voter", "learner"] }, "peer": text(), "http": text(), "resp": text(),
-            "lag": maybe("integer"), "heard_ms": maybe("integer"), "knows_level": maybe("integer"),
-        })),
-        "Claim": object(&[], json!({ "claim": number() })),
-        "Claimed": object(&["member", "yields", "peer"], json!({ "member": flag(), "yields": flag(), "claim": number(), "peer": text() })),
-        "Level": object(&["level"], json!({ "level": number() })),
-        "Join": object(&["peer"], json!({ "peer": text(), "http": text(), "resp": text(), "node": number() })),
-        "Joined": object(&["cluster", "node"], json!({ "cluster": text(), "node": number() })),
-        "Node": object(&[], json!({ "node": number(), "force": flag() })),
-        "VerifyReply": object(&["clean", "problems"], json!({
-            "clean": flag(), "files": number(), "bytes": number(), "entries": number(),
-            "log_operations": number(),
-            "problems": { "type": "array", "items": object(&["path", "detail"], json!({ "path": text(), "offset": maybe("integer"), "detail": text() })) },
-        })),
-        "History": object(&["every_ms", "samples"], json!({
-            "every_ms": number(), "samples": { "type": "array", "items": counts() },
-            "slow": { "type": "array", "items": object(&["at_ms", "path", "took_ms"], json!({ "at_ms": number(), "proto": text(), "op": text(), "code": text(), "path": text(), "took_ms": number() })) },
-            "events": { "type": "array", "items": object(&["at_ms", "text"], json!({ "at_ms": number(), "severity": { "type": "string", "enum": ["info", "warning", "error"] }, "text": text() })) },
-            "resources": { "type": "array", "items": object(&[], json!({ "resident_bytes": maybe("integer"), "disk_free_bytes": maybe("integer") })) },
-            "merges": { "type": "array", "items": counts() },
-            "backup": object(&["sends", "late"], json!({ "sends": flag(), "lag_ms": number(), "age_ms": maybe("integer"), "late": flag() })),
-            "trees": { "type": "array", "items": object(&["id", "name", "levels"], json!({ "id": number(), "name": text(), "levels": { "type": "array", "items": counts() } })) },
-        })),
-        "Status": object(&["cluster", "tasks"], json!({
-            "cluster": { "type": ["object", "null"], "properties": {
-                "state": { "type": "string", "enum": ["healthy", "degraded", "no_leader", "no_quorum", "not_member"] },
-                "summary": text(), "failures_tolerated": number(), "members": list("MemberHealth"),
-            } },
-            "tasks": list("Task"),
-        })),
-        "MemberHealth": object(&["node", "voter", "state"], json!({
-            "node": number(), "voter": flag(), "state": { "type": "string", "enum": ["live", "suspect", "dead"] },
-            "reason": maybe("string"), "silent_ms": maybe("integer"), "lag": maybe("integer"),
-            "version": maybe("string"), "problems": { "type": "array", "items": text() },
-        })),
-        "Task": object(&["name", "state", "failures"], json!({
-            "name": text(), "state": { "type": "string", "enum": ["ok", "failing", "stuck", "panicked"] },
-            "failures": number(), "failing_ms": maybe("integer"), "last_error": maybe("string"),
-        })),
-        "Stats": object(&[], json!({
-            "server_version": text(), "uptime_ms": number(), "connections": number(), "last_version": number(), "disk_bytes": number(),
-            "compaction_debt_bytes": number(), "snapshots": number(), "oldest_snapshot_version": number(),
-            "disk_full": flag(), "poisoned": maybe("string"), "background_error": maybe("string"),
-            "memory": counts(), "log": counts(), "blobs": counts(), "counters": counts(), "namespaces": list("Namespace"),
-            "levels": { "type": "array", "items": object(&["level"], json!({ "level": number(), "files": number(), "bytes": number() })) },
-        })),
-    })
 }
 
 /// The page `docs/api/http.md`.

@@ -52,6 +52,7 @@ pub(crate) enum Target<'a> {
     Remove,
     Transfer,
     Upgrade,
+    Shards(ShardRoute),
     Users,
     User {
         name: &'a str,
@@ -68,6 +69,22 @@ pub(crate) enum Target<'a> {
         file: &'a str,
     },
     ConsolePermissions,
+}
+
+/// The routes under `/v1/shards`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ShardRoute {
+    Status,
+    Owner,
+    Enable,
+    Add,
+    Remove,
+    Drain,
+    Moves,
+    Cancel,
+    Check,
+    Candidate,
+    Join,
 }
 
 impl<'a> Target<'a> {
@@ -101,6 +118,17 @@ impl<'a> Target<'a> {
                     "cluster/remove" => Self::Remove,
                     "cluster/transfer" => Self::Transfer,
                     "cluster/upgrade" => Self::Upgrade,
+                    "shards" => Self::Shards(ShardRoute::Status),
+                    "shards/owner" => Self::Shards(ShardRoute::Owner),
+                    "shards/enable" => Self::Shards(ShardRoute::Enable),
+                    "shards/add" => Self::Shards(ShardRoute::Add),
+                    "shards/remove" => Self::Shards(ShardRoute::Remove),
+                    "shards/drain" => Self::Shards(ShardRoute::Drain),
+                    "shards/moves" => Self::Shards(ShardRoute::Moves),
+                    "shards/cancel" => Self::Shards(ShardRoute::Cancel),
+                    "shards/check" => Self::Shards(ShardRoute::Check),
+                    "shards/candidate" => Self::Shards(ShardRoute::Candidate),
+                    "shards/join" => Self::Shards(ShardRoute::Join),
                     "users" => Self::Users,
                     "roles" => Self::Roles,
                     _ => match rest.strip_prefix("ns/") {
@@ -156,6 +184,9 @@ impl<'a> Target<'a> {
             Self::Range { .. } => &[Method::GET, Method::HEAD, Method::DELETE],
             Self::Watch { .. } | Self::TempCheckpoint { file: Some(_), .. } => &[Method::GET],
             Self::TempCheckpoint { file: None, .. } => &[Method::DELETE],
+            Self::Shards(ShardRoute::Status | ShardRoute::Owner) => &[Method::GET, Method::HEAD],
+            Self::Shards(ShardRoute::Moves) => &[Method::GET, Method::HEAD, Method::POST],
+            Self::Shards(_) => &[Method::POST],
             Self::Batch { .. }
             | Self::Mget { .. }
             | Self::Command { .. }
@@ -207,6 +238,8 @@ impl<'a> Target<'a> {
             Self::Namespace { .. } if writes => Requirement::Namespace,
             Self::Namespace { .. } => Requirement::Authenticated,
             Self::Compact => Requirement::Namespace,
+            Self::Shards(ShardRoute::Candidate | ShardRoute::Join) => Requirement::Join,
+            Self::Shards(_) => Requirement::Admin,
             Self::Flush
             | Self::Checkpoint
             | Self::TempCheckpoints
@@ -256,6 +289,7 @@ impl<'a> Target<'a> {
             Self::Remove => "cluster_remove",
             Self::Transfer => "cluster_transfer",
             Self::Upgrade => "cluster_upgrade",
+            Self::Shards(_) => "shards",
             Self::Users | Self::User { .. } | Self::Roles | Self::Role { .. } => "access",
             Self::Livez | Self::Readyz => "health",
             Self::Metrics => "metrics",

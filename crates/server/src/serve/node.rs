@@ -5,11 +5,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use firn_engine::Options;
+use firn_engine::{Db, Options};
 use firn_io::Env;
 use firn_io::exec::ThreadPool;
 use firn_peer::Tls;
 use firn_replica::log_store::LogStoreOptions;
+use firn_replica::shard::ShardState;
 use firn_replica::{Member, NodeOptions};
 
 use crate::cluster::bootstrap::Bootstrap;
@@ -44,6 +45,24 @@ pub(super) fn check_standalone(env: &Env, dir: &Path) -> Result<(), ServeError> 
         return Err(misconfigured("data_dir", detail));
     }
     warn_if_above_database(env, dir)
+}
+
+/// If the database in `dir` is one shard of a sharded store, for example after a restore, returns why it must not be
+/// served or changed on its own.
+///
+/// # Errors
+/// The shard's state cannot be read.
+pub fn shard_data_warning(db: &Db, dir: &Path) -> firn_engine::Result<Option<String>> {
+    Ok(ShardState::load(db)?.map(|state| {
+        format!(
+            "{} holds shard {} of the sharded store {:016x}, which has only a part of the store's keys: start it as a \
+             cluster (firn serve --peer-addr ADDR --init-cluster), connect the shards with `firn shards add`, and \
+             use --server",
+            dir.display(),
+            state.identity.shard,
+            state.identity.store
+        )
+    }))
 }
 
 /// Warns if a new database would be created directly above an existing one, which suggests an incomplete path.

@@ -31,7 +31,9 @@ use crate::resp;
 use crate::serve::accept::{ConnectionThreads, HttpListener};
 use crate::serve::dir_guard::GuardedFs;
 use crate::serve::error::{ServeError, misconfigured};
-use crate::serve::node::{certificates, check_standalone, engine_options, start_node};
+use crate::serve::node::{
+    certificates, check_standalone, engine_options, shard_data_warning, start_node,
+};
 use crate::serve::{BACKGROUND_THREADS, Server};
 use crate::tasks::{self, record_run};
 use crate::telemetry::task_health::TaskHealth;
@@ -130,6 +132,9 @@ impl Server {
             let open = move || Db::open_with(env_of_db, dir, options);
             let opening = tokio::task::spawn_blocking(open);
             let db = opening.await.map_err(io::Error::other)??;
+            if let Some(detail) = shard_data_warning(&db, &config.data_dir)? {
+                return Err(misconfigured("data_dir", detail));
+            }
             (Core::new(db, parts), None)
         };
         dir_guard.arm();

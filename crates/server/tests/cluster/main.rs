@@ -14,6 +14,8 @@ mod address;
 mod alerts;
 mod atomicity;
 mod backups;
+#[path = "../../../peer/tests/it/certificates.rs"]
+mod certificates;
 mod executor;
 mod expiry;
 mod large_keys;

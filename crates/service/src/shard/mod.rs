@@ -12,6 +12,7 @@
 //! | [`restored`] | the catalog, as backups and restores see it |
 //! | `message`, `call`, `dispatch` | calls between shards: their format, the sender and the receiver |
 //! | `route` | finds the owners of keys, and retries while they move |
+//! | `redirect` | tells clients which node to ask for a key |
 //! | `part` | one shard's part of a batch, in the form that other shards understand |
 //! | `step` | proposes steps in any shard |
 //! | `resolve` | waits for intents, and resolves abandoned ones |
@@ -45,6 +46,7 @@ pub(crate) mod move_state;
 mod mover;
 mod part;
 pub(crate) mod pins;
+mod redirect;
 mod resolve;
 pub mod restored;
 mod route;
@@ -58,5 +60,6 @@ pub mod transport;
 mod write;
 
 pub use firn_replica::shard::{Identity, ShardId, StoreId};
+pub use redirect::KeyLocation;
 pub use runtime::ShardMetrics;
 pub use transport::{ShardOptions, ShardPeer, ShardTransport};

@@ -6,8 +6,6 @@
 
 mod network;
 
-mod pending;
-
 // The tests, one file for each area.
 mod ops;
 
@@ -38,8 +36,6 @@ use crate::protocols::Protocols;
 use crate::resp_client::{Resp, ok};
 pub(crate) use crate::shards::network::Fate;
 use crate::shards::network::{Faults, Faulty};
-#[allow(unused_imports, reason = "the service's own methods take precedence")]
-use crate::shards::pending::Pending as _;
 use crate::support::{self, Reply, until};
 
 /// A node: its shard, and its index within the shard.

@@ -1,0 +1,131 @@
+//! The administration of a sharded store over HTTP. Every node serves these routes.
+
+use firn_api::code::Code;
+use firn_api::shards::Invitation;
+use firn_api::text::base64url_decode;
+use firn_service::DEFAULT_NAMESPACE;
+use firn_service::error::{Error, Result};
+use http::request::Parts;
+use http::{Method, StatusCode};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+use crate::http::body::Upload;
+use crate::http::query::Params;
+use crate::http::route::ShardRoute;
+use crate::http::{Reply, RequestHandler, empty, json};
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct EnableBody {
+    #[serde(default)]
+    preview: bool,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct AddBody {
+    address: String,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ShardBody {
+    shard: u16,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct JobBody {
+    job: u64,
+}
+
+/// Handles a request under `/v1/shards`.
+pub(crate) async fn answer(
+    frontend: &RequestHandler,
+    route: ShardRoute,
+    parts: &Parts,
+    body: &mut Upload,
+) -> Result<Reply> {
+    let starts_move = route == ShardRoute::Moves && parts.method == Method::POST;
+    let known: &[&str] = match route {
+        ShardRoute::Owner => &["ns", "key", "key_enc"],
+        _ if starts_move => &["ns", "start", "end", "prefix", "key_enc", "to"],
+        _ => &[],
+    };
+    let params = Params::parse(parts.uri.query(), known)?;
+    let Some(cluster) = frontend.cluster.as_deref() else {
+        let detail = "this is a standalone server, and only a cluster can be a shard: restart it with --peer-addr and \
+            --init-cluster, which keeps its data";
+        return Err(Error::new(Code::Unsupported, detail));
+    };
+    let (service, ok) = (&frontend.service, StatusCode::OK);
+    let namespace = params.text("ns")?.unwrap_or(DEFAULT_NAMESPACE);
+    Ok(match route {
+        ShardRoute::Status => json(ok, &service.shard_status().await?),
+        ShardRoute::Owner => {
+            let shard = service.key_owner(namespace, &key(&params)?).await?;
+            json(ok, &serde_json::json!({ "shard": shard }))
+        }
+        ShardRoute::Enable => {
+            if !read::<EnableBody>(frontend, body).await?.preview {
+                let detail = "shards are a preview in this release and cannot be disabled again: read \
+                    docs/sharding.md, then send \"preview\":true";
+                return Err(Error::invalid(detail));
+            }
+            json(ok, &service.enable_shards().await?)
+        }
+        ShardRoute::Add => {
+            let AddBody { address } = read(frontend, body).await?;
+            json(ok, &cluster.add_shard(service, &address).await?)
+        }
+        ShardRoute::Remove => {
+            let ShardBody { shard } = read(frontend, body).await?;
+            json(ok, &service.remove_shard(shard).await?)
+        }
+        ShardRoute::Drain => {
+            let ShardBody { shard } = read(frontend, body).await?;
+            let jobs = service.drain_shard(shard).await?;
+            json(ok, &serde_json::json!({ "jobs": jobs }))
+        }
+        ShardRoute::Moves if starts_move => {
+            let to = params.parsed("to", |text| {
+                let wrong = |_| format!("{text:?} is not the number of a shard");
+                text.parse().map_err(wrong)
+            })?;
+            let to = to.ok_or_else(|| Error::invalid("to: the target shard is required"))?;
+            let job = service.start_move(namespace, params.range()?, to).await?;
+            json(StatusCode::CREATED, &job)
+        }
+        ShardRoute::Moves => {
+            let jobs = service.move_jobs().await?;
+            json(ok, &serde_json::json!({ "jobs": jobs }))
+        }
+        ShardRoute::Cancel => {
+            let JobBody { job } = read(frontend, body).await?;
+            json(ok, &service.cancel_move(job).await?)
+        }
+        ShardRoute::Check => json(ok, &service.check_shards().await?),
+        ShardRoute::Candidate => json(ok, &cluster.shard_candidate(service).await?),
+        ShardRoute::Join => {
+            let invitation: Invitation = read(frontend, body).await?;
+            cluster.join_store(service, invitation).await?;
+            empty(StatusCode::NO_CONTENT)
+        }
+    })
+}
+
+async fn read<T: DeserializeOwned + Send + 'static>(
+    frontend: &RequestHandler,
+    body: &mut Upload,
+) -> Result<T> {
+    Ok(frontend.json_body(body, |_, request| Ok(request)).await?.0)
+}
+
+fn key(params: &Params<'_>) -> Result<Vec<u8>> {
+    let key = match params.keys_are_base64()? {
+        true => params.parsed("key", base64url_decode)?,
+        false => params.bytes("key").map(<[u8]>::to_vec),
+    };
+    key.ok_or_else(|| Error::invalid("key: a key is required"))
+}

@@ -1,0 +1,479 @@
+//! `firn shards`: spreads a store over several clusters, and moves key ranges between them.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::io::{self, Write};
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use firn_api::code::Code;
+use firn_api::shards::{MoveJob, ShardStatus};
+use firn_api::text::percent_decode;
+use firn_client::blocking::Client;
+use firn_io::Env;
+use serde_json::json;
+
+use crate::cmd::cluster::MemberArgs;
+use crate::exit::{Exit, Failure, Result};
+use crate::flags::{KeyArgs, RangeArgs};
+use crate::output::{self, ReportFormat, Table, note, warn};
+use crate::store::{self, DEFAULT_NAMESPACE};
+use crate::text::{count, escape, size};
+
+/// Spread a store over several clusters (preview)
+///
+/// A shard is a cluster that owns ranges of keys. Every node serves every key, and every one of these commands.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  firn shards enable --preview\n  firn shards add 10.0.0.4:8080\n  firn shards move --start m --to 1 --wait\n  firn shards status"
+)]
+pub(crate) struct ShardsArgs {
+    #[command(subcommand)]
+    action: ShardsAction,
+}
+
+#[derive(Debug, Subcommand)]
+enum ShardsAction {
+    /// Make this cluster shard 0, the owner of all keys
+    ///
+    /// This changes some guarantees and cannot be undone. The command lists the changes and asks first.
+    Enable {
+        /// Accept that shards are a preview, in which some features do not work
+        #[arg(long)]
+        preview: bool,
+        /// Skip the confirmation prompt
+        #[arg(long, short)]
+        yes: bool,
+        #[command(flatten)]
+        member: MemberArgs,
+    },
+    /// Add an empty cluster as a shard, and print its number
+    ///
+    /// Its nodes need certificates from the same CA as the store's, and the same join token. The command is safe to
+    /// repeat. For a cluster that is a shard already, for example after a restore, it records the current addresses.
+    Add {
+        /// HTTP address of any node of that cluster, as the store's nodes reach it
+        #[arg(value_name = "ADDR")]
+        address: String,
+        #[command(flatten)]
+        member: MemberArgs,
+    },
+    /// Start a job that moves a key range to a shard, and print its number
+    ///
+    /// Without --prefix, --start or --end, the job moves the whole namespace. The store serves requests meanwhile.
+    Move {
+        /// Namespace
+        #[arg(long, value_name = "NAME", default_value = DEFAULT_NAMESPACE)]
+        ns: String,
+        #[command(flatten)]
+        range: RangeArgs,
+        /// Number of the target shard
+        #[arg(long, value_name = "SHARD")]
+        to: u16,
+        /// Wait until the job ends; interrupting the command does not stop the job
+        #[arg(long)]
+        wait: bool,
+        #[command(flatten)]
+        keys: KeyArgs,
+        #[command(flatten)]
+        member: MemberArgs,
+    },
+    /// Stop a move job after its current piece; the keys that it has moved stay moved
+    Cancel {
+        /// Number of the job
+        #[arg(value_name = "JOB")]
+        job: u64,
+        #[command(flatten)]
+        member: MemberArgs,
+    },
+    /// Start jobs that move all ranges of a shard to other shards, and print their numbers
+    Drain {
+        /// Number of the shard
+        #[arg(value_name = "SHARD")]
+        shard: u16,
+        /// Wait until the jobs end; interrupting the command does not stop them
+        #[arg(long)]
+        wait: bool,
+        #[command(flatten)]
+        member: MemberArgs,
+    },
+    /// Remove a drained shard permanently; its data directories must not be used again
+    Remove {
+        /// Number of the shard
+        #[arg(value_name = "SHARD")]
+        shard: u16,
+        /// Skip the confirmation prompt
+        #[arg(long, short)]
+        yes: bool,
+        #[command(flatten)]
+        member: MemberArgs,
+    },
+    /// Print the shards, their ranges and the move jobs; exits with 3 if a shard is unreachable
+    Status {
+        /// Print only the number of the shard that owns this key
+        #[arg(long, value_name = "KEY")]
+        key: Option<OsString>,
+        /// Namespace of --key [default: default]
+        #[arg(long, value_name = "NAME", requires = "key")]
+        ns: Option<String>,
+        /// Output format
+        #[arg(long, value_enum, value_name = "FORMAT", default_value = "table")]
+        format: ReportFormat,
+        #[command(flatten)]
+        keys: KeyArgs,
+        #[command(flatten)]
+        member: MemberArgs,
+    },
+    /// Verify the ownership of all keys and the copies of the catalog; exits with 1 on problems
+    Check {
+        /// Output format
+        #[arg(long, value_enum, value_name = "FORMAT", default_value = "table")]
+        format: ReportFormat,
+        #[command(flatten)]
+        member: MemberArgs,
+    },
+}
+
+/// What `enable` changes for the store's clients.
+const CHANGES: &str = "\
+With shards, these guarantees change:
+  - Versions order the writes of one key, no longer all writes.
+  - A move raises the versions of its keys. A condition on the old version fails, and the client must read again.
+  - Consecutive plain SETs of a pipeline take effect in any order if they go to different shards.
+  - Each shard has its own time. A move shifts a key's lifetime by at most 100 ms.
+  - A namespace is no longer dropped at one instant. It is gone everywhere when the drop is answered.
+  - A stale scan sees one past instant for each shard, and DBSIZE adds counts of different instants.
+  - If a shard fails after a batch is committed, the versions of its writes are reported as null.
+In this release, these stop working at once, with the error `unsupported`:
+  - watches, and client-side caching (CLIENT TRACKING);
+  - checkpoints and `firn backup --server`. Use `firn export` or the setting backup.to.
+These fail and write nothing once keys have moved:
+  - transactions, scripts and multi-key Redis commands whose keys are in several shards (`cross_shard`), except MGET,
+    MSET, DEL, SCAN and FLUSHDB;
+  - blocking commands on the keys of another shard than that of the client's node (`unsupported`).";
+
+/// The timeout of a request, which may wait for several shards in turn.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(180);
+/// The timeout of a check, which grows with the data.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(3600);
+/// The interval at which `--wait` asks for the jobs.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The interval at which `--wait` reports progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// `--wait` gives up when the jobs could not be listed for this long.
+const OUTAGE_LIMIT: Duration = Duration::from_secs(60);
+
+pub(crate) fn run(args: ShardsArgs) -> Result<()> {
+    match args.action {
+        ShardsAction::Enable {
+            preview,
+            yes,
+            member,
+        } => enable(&member, preview, yes),
+        ShardsAction::Add { address, member } => {
+            // The server decides on TLS.
+            let bare = address.split_once("://").map_or(&*address, |url| url.1);
+            let bare = store::server(Some(&bare.trim_end_matches('/').to_owned()));
+            let shard = connect(&member)?.add_shard(&bare).map_err(explain)?.shard;
+            print_line(shard)?;
+            note(format_args!(
+                "the cluster at {bare} is shard {shard}; `firn shards move --to {shard}` gives it keys"
+            ));
+            Ok(())
+        }
+        ShardsAction::Move {
+            ns,
+            range,
+            to,
+            wait,
+            keys,
+            member,
+        } => {
+            let (range, client) = (super::range_of(&range, keys)?, connect(&member)?);
+            let job = client
+                .namespace(&ns)
+                .start_move(&range.start, range.end.as_deref(), to);
+            started(&client, &[job.map_err(explain)?], wait)
+        }
+        ShardsAction::Cancel { job, member } => {
+            let job = connect(&member)?.cancel_move(job).map_err(explain)?;
+            note(format_args!("{}", progress(&job)));
+            Ok(())
+        }
+        ShardsAction::Drain {
+            shard,
+            wait,
+            member,
+        } => {
+            let client = connect(&member)?;
+            let jobs = client.drain_shard(shard).map_err(explain)?;
+            if jobs.is_empty() {
+                note(format_args!("shard {shard} owns no ranges"));
+            }
+            started(&client, &jobs, wait)
+        }
+        ShardsAction::Remove { shard, yes, member } => {
+            super::confirm(yes, &format!("this removes shard {shard} permanently"))?;
+            connect(&member)?.remove_shard(shard).map_err(explain)?;
+            note(format_args!("removed shard {shard}; stop its nodes"));
+            Ok(())
+        }
+        ShardsAction::Status {
+            key: Some(key),
+            ns,
+            format,
+            keys,
+            member,
+        } => {
+            let client = connect(&member)?.namespace(ns.as_deref().unwrap_or(DEFAULT_NAMESPACE));
+            let shard = client.key_owner(super::key_bytes(&key, keys)?);
+            match (shard.map_err(explain)?, format) {
+                (shard, ReportFormat::Json) => output::print_json(&json!({ "shard": shard })),
+                (shard, ReportFormat::Table) => print_line(shard),
+            }
+        }
+        ShardsAction::Status { format, member, .. } => status(&member, format),
+        ShardsAction::Check { format, member } => check(&member, format),
+    }
+}
+
+fn connect(member: &MemberArgs) -> Result<Client> {
+    let client = member.tls.connect(&store::server(member.server.as_ref()))?;
+    Ok(client.deadline(REQUEST_TIMEOUT))
+}
+
+fn explain(error: firn_client::Error) -> Failure {
+    if error.code() != Some(Code::RouteNotFound) {
+        return error.into();
+    }
+    Failure::usage("the server runs an older build without shards")
+        .advise("restart all nodes with the new build first")
+}
+
+fn print_line(value: impl std::fmt::Display) -> Result<()> {
+    let mut out = output::stdout();
+    writeln!(out, "{value}")?;
+    Ok(out.flush()?)
+}
+
+fn enable(member: &MemberArgs, preview: bool, yes: bool) -> Result<()> {
+    warn(format_args!("{CHANGES}"));
+    if !preview {
+        return Err(Failure::usage("shards are a preview in this release")
+            .advise("read docs/sharding.md, then pass --preview; nothing was done"));
+    }
+    let warning =
+        "this makes the store sharded, and the only way back is to restore an earlier backup";
+    super::confirm(yes, warning)?;
+    let status = connect(member)?.enable_shards(true).map_err(explain)?;
+    note(format_args!(
+        "store {} is sharded; `firn shards add ADDR` adds a cluster to it",
+        status.store
+    ));
+    Ok(())
+}
+
+/// A bound of a range, from its percent-encoded form.
+fn bound(key: &str) -> String {
+    let bytes = percent_decode(key).unwrap_or_else(|_| key.into());
+    format!("\"{}\"", escape(&bytes))
+}
+
+/// The start and the end of a range.
+fn bounds(start: &str, end: Option<&str>) -> [String; 2] {
+    let start = Some(start).filter(|start| !start.is_empty());
+    [
+        start.map_or("(first)".into(), bound),
+        end.map_or("(last)".into(), bound),
+    ]
+}
+
+fn progress(job: &MoveJob) -> String {
+    let detail = job.detail.as_ref().map(|detail| format!(": {detail}"));
+    format!(
+        "job {} is {} ({} keys, {} moved){}",
+        job.id,
+        job.state,
+        count(job.moved_keys),
+        size(job.moved_bytes),
+        detail.unwrap_or_default()
+    )
+}
+
+/// Reports new jobs, and follows them if `wait` is set.
+fn started(client: &Client, jobs: &[MoveJob], wait: bool) -> Result<()> {
+    for job in jobs {
+        print_line(job.id)?;
+        let [start, end] = bounds(&job.start, job.end.as_deref());
+        note(format_args!(
+            "job {} moves the keys of {} from {start} up to {end} to shard {}",
+            job.id, job.namespace, job.to
+        ));
+    }
+    match wait {
+        true => follow(client, jobs),
+        false => Ok(()),
+    }
+}
+
+/// Reports the changes of jobs until all have ended. Fails unless all are done.
+fn follow(client: &Client, jobs: &[MoveJob]) -> Result<()> {
+    let clock = Env::os(1).clock;
+    // The last reported form of each unfinished job.
+    let mut open: BTreeMap<u64, MoveJob> = jobs.iter().map(|job| (job.id, job.clone())).collect();
+    let (mut listed_at, mut reported_at) = (clock.monotonic(), clock.monotonic());
+    let mut incomplete = Vec::new();
+    while !open.is_empty() {
+        clock.sleep(POLL_INTERVAL);
+        let listed = match client.move_jobs() {
+            Ok(listed) => listed,
+            Err(error) => {
+                let is_passing = error.exit_code() == Exit::Unreachable as u8;
+                if is_passing && clock.monotonic() - listed_at < OUTAGE_LIMIT {
+                    continue;
+                }
+                let advice = "the jobs continue; `firn shards status` shows them";
+                return Err(Failure::from(error).advise(advice));
+            }
+        };
+        listed_at = clock.monotonic();
+        let is_due = listed_at - reported_at >= PROGRESS_INTERVAL;
+        if is_due {
+            reported_at = listed_at;
+        }
+        open.retain(|id, reported| {
+            let Some(job) = listed.iter().find(|job| job.id == *id) else {
+                incomplete.push(format!("job {id} has ended and is no longer listed"));
+                return false;
+            };
+            if job.is_finished() && job.state != "done" {
+                incomplete.push(progress(job));
+                return false;
+            }
+            let has_changed = (&job.state, &job.detail) != (&reported.state, &reported.detail);
+            if has_changed || (is_due && job != reported) {
+                // The reason for a pause is shown even with --quiet, because the job may wait for the operator.
+                let report = if job.state == "paused" { warn } else { note };
+                report(format_args!("{}", progress(job)));
+                reported.clone_from(job);
+            }
+            !job.is_finished()
+        });
+    }
+    if incomplete.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::new(Exit::Refused, incomplete.join("; "))
+        .advise("no key is lost; `firn shards status` shows the ranges, and repeating the command moves the rest"))
+}
+
+fn status(member: &MemberArgs, format: ReportFormat) -> Result<()> {
+    let status = connect(member)?.shards().map_err(explain)?;
+    if format == ReportFormat::Json {
+        output::print_json(&json!(status))?;
+    } else {
+        let mut out = output::stdout();
+        print_status(&mut out, &status)?;
+        out.flush()?;
+    }
+    match status.shards.iter().any(|shard| shard.error.is_some()) {
+        true => Err(Failure::silent(Exit::Unreachable)),
+        false => Ok(()),
+    }
+}
+
+fn print_status(out: &mut dyn Write, status: &ShardStatus) -> io::Result<()> {
+    writeln!(out, "store {}\n", status.store)?;
+    let head = [
+        "shard", "state", "nodes", "leader", "ranges", "keys", "size", "intents", "catalog",
+    ];
+    let (mut shards, mut ranges) = (Table::new(&head), Vec::new());
+    for shard in &status.shards {
+        let mut members = shard.members.iter();
+        let leader = members.find(|member| Some(member.node) == shard.leader);
+        let reported = [
+            leader.map_or("-".into(), |leader| leader.http.clone()),
+            shard.ranges.len().to_string(),
+            count(shard.approximate_keys),
+            size(shard.bytes),
+            shard.intents.to_string(),
+            shard.catalog_version.to_string(),
+        ];
+        let reported = reported.map(|cell| shard.error.as_ref().map_or(cell, |_| "-".into()));
+        let known = [
+            shard.shard.to_string(),
+            shard.state.clone(),
+            shard.members.len().to_string(),
+        ];
+        shards.row(known.into_iter().chain(reported));
+        ranges.extend(shard.ranges.iter().map(|range| (range, shard.shard)));
+    }
+    shards.print(out)?;
+    for shard in &status.shards {
+        if let Some(error) = &shard.error {
+            writeln!(out, "shard {} is unreachable: {error}", shard.shard)?;
+        }
+    }
+    ranges.sort_by_cached_key(|&(range, _)| (&range.namespace, percent_decode(&range.start).ok()));
+    let mut table = Table::new(&["namespace", "start", "end", "shard", "size"]);
+    for (range, shard) in ranges {
+        let [start, end] = bounds(&range.start, range.end.as_deref());
+        let (namespace, bytes) = (range.namespace.clone(), size(range.approximate_bytes));
+        table.row([namespace, start, end, shard.to_string(), bytes]);
+    }
+    writeln!(out)?;
+    table.print(out)?;
+    if status.jobs.is_empty() {
+        return Ok(());
+    }
+    let head = [
+        "job",
+        "namespace",
+        "start",
+        "end",
+        "to",
+        "keys",
+        "moved",
+        "state",
+    ];
+    let mut table = Table::new(&head);
+    for job in &status.jobs {
+        let [start, end] = bounds(&job.start, job.end.as_deref());
+        let state = match &job.detail {
+            Some(detail) => format!("{} ({detail})", job.state),
+            None => job.state.clone(),
+        };
+        table.row([
+            job.id.to_string(),
+            job.namespace.clone(),
+            start,
+            end,
+            job.to.to_string(),
+            count(job.moved_keys),
+            size(job.moved_bytes),
+            state,
+        ]);
+    }
+    writeln!(out)?;
+    table.print(out)
+}
+
+fn check(member: &MemberArgs, format: ReportFormat) -> Result<()> {
+    let client = connect(member)?.deadline(CHECK_TIMEOUT);
+    let report = client.check_shards().map_err(explain)?;
+    if format == ReportFormat::Json {
+        output::print_json(&json!(report))?;
+    } else {
+        report.problems.iter().try_for_each(print_line)?;
+        print_line(format_args!(
+            "shards: {}, ranges: {}, problems: {}",
+            report.shards,
+            report.ranges,
+            report.problems.len()
+        ))?;
+    }
+    match report.problems.is_empty() {
+        true => Ok(()),
+        false => Err(Failure::silent(Exit::NotFound)),
+    }
+}

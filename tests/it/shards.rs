@@ -1,0 +1,119 @@
+//! `firn shards` with real processes: a store gains a shard and loses it again.
+
+use serde_json::Value;
+
+use crate::nodes::{Node, until};
+use crate::process::{ProcessOutput, Server, TestDir};
+
+#[track_caller]
+fn text(output: ProcessOutput) -> String {
+    String::from_utf8(output.ok()).unwrap()
+}
+
+#[track_caller]
+fn assert_fails(output: ProcessOutput, code: i32, part: &str) {
+    let output = output.fails(code);
+    assert!(output.stderr.contains(part), "{output:?}");
+}
+
+#[test]
+fn a_store_grows_and_shrinks_by_commands() {
+    let test_dir = TestDir::new();
+    let mut nodes = ["first", "second"].map(|name| Node::new(&test_dir, name));
+    for node in &mut nodes {
+        node.flags(&["--init-cluster", "--cluster-request-timeout", "3s"]);
+        node.start();
+    }
+    nodes.iter().for_each(Node::wait_until_ready);
+    let servers = [0, 1].map(|at| nodes[at].http.clone());
+    let shards = |at: usize, line: &str| {
+        let line = format!("shards {line} --server {}", servers[at]);
+        test_dir.run(&line.split(' ').collect::<Vec<_>>())
+    };
+    for key in ["apple", "zebra"] {
+        nodes[0].put(key, key.as_bytes());
+    }
+
+    assert_fails(shards(0, "enable --yes"), 2, "pass --preview");
+    assert_fails(shards(0, "enable --preview"), 2, "pass --yes");
+    assert_fails(shards(0, "status"), 2, "not sharded");
+    assert_fails(shards(0, "enable --preview --yes"), 0, "guarantees change");
+    assert_eq!(
+        text(shards(0, &format!("add http://{}", servers[1]))),
+        "1\n"
+    );
+    assert_fails(
+        shards(1, "move --start m --to 1 --wait"),
+        0,
+        "is done (1 keys",
+    );
+    assert_eq!(text(shards(0, "status --key zebra")), "1\n");
+    assert_eq!(text(shards(1, "status --key 61 --key-encoding hex")), "0\n");
+    assert_eq!(nodes[0].get("zebra"), b"zebra");
+    assert_eq!(nodes[1].get("apple"), b"apple");
+    let table = text(shards(1, "status"));
+    let words = table.split_whitespace().collect::<Vec<_>>().join(" ");
+    for row in [r#"default (first) "m" 0"#, r#"default "m" (last) 1"#] {
+        assert!(words.contains(row), "{table}");
+    }
+    assert!(text(shards(0, "check")).contains("problems: 0"));
+
+    // A job for a shard that is down waits until it is cancelled.
+    nodes[1].kill();
+    let job = text(shards(0, "move --prefix a --to 1"));
+    shards(0, &format!("cancel {}", job.trim())).ok();
+    let status = shards(0, "status").fails(3);
+    assert!(
+        status.text().contains("shard 1 is unreachable"),
+        "{status:?}"
+    );
+    assert!(shards(0, "check").fails(1).text().contains("shard 1"));
+    nodes[1].start();
+    nodes[1].wait_until_ready();
+
+    assert_ne!(shards(0, "remove 1 --yes").code, 0);
+    until("the cancelled job has ended", || {
+        let status = shards(0, "status --format json");
+        let status: Value = serde_json::from_slice(&status.stdout).ok()?;
+        (status["jobs"][1]["state"] == "cancelled").then_some(())
+    });
+    shards(0, "drain 1 --wait").ok();
+    assert_fails(shards(0, "remove 1"), 2, "pass --yes");
+    shards(0, "remove 1 --yes").ok();
+    nodes[1].kill();
+    let status: Value = serde_json::from_slice(&shards(0, "status --format json").ok()).unwrap();
+    assert_eq!(status["shards"].as_array().unwrap().len(), 1, "{status}");
+    assert_eq!(nodes[0].get("zebra"), b"zebra");
+    shards(0, "check").ok();
+}
+
+#[test]
+fn the_data_of_a_shard_is_not_served_or_changed_on_its_own() {
+    let test_dir = TestDir::new();
+    let mut node = Node::new(&test_dir, "node");
+    node.flags(&["--init-cluster"]);
+    node.start();
+    node.put("k", b"v");
+    let enable = ["shards", "enable", "--preview", "--yes", "--server"];
+    test_dir.run(&[&enable[..], &[&node.http]].concat()).ok();
+    assert_eq!(node.stop(), 0);
+    // A restore leaves the files of a shard without those of a node.
+    let copy = test_dir.path("copy");
+    let entries = std::fs::read_dir(&node.dir).unwrap();
+    let mut paths = entries.map(|entry| entry.unwrap().path());
+    let state = paths.find(|path| path.join("CURRENT").exists()).unwrap();
+    std::fs::rename(state, &copy).unwrap();
+
+    let refused = Server::try_start(&copy, &[]).err().unwrap();
+    assert_fails(refused, 2, "--init-cluster");
+    for line in ["put k new", "del k", "ns create other"] {
+        let line = format!("{line} --data-dir copy");
+        let output = test_dir.run(&line.split(' ').collect::<Vec<_>>());
+        assert_fails(output, 2, "holds shard 0 of the sharded store");
+    }
+    let read = test_dir.run(&["get", "k", "--data-dir", "copy"]);
+    assert!(
+        read.text().starts_with('v') && read.stderr.contains("only a part"),
+        "{read:?}"
+    );
+}
