@@ -27,6 +27,9 @@ pub struct Blocked {
     pub writes: bool,
     /// The command, which may differ from what the client sent.
     command: CommandList,
+    /// Whether the command is a read that this node's shard could not serve. It is routed without waiting, because
+    /// only a local read can fix the position from which it waits.
+    is_routed_read: bool,
     started_at: Instant,
     /// The command's timeout. `Duration::MAX` until the executor has reported it.
     timeout: Duration,
@@ -47,6 +50,11 @@ pub enum UnblockReason {
 pub(crate) fn run(s: &mut Session, row: u16, args: Args<'_>) -> CommandResult {
     if let Some(outcome) = s.take_outcome() {
         let mut response = outcome?;
+        if response.blocked.is_some() && s.blocked.take_if(|b| b.is_routed_read).is_some() {
+            // The keys are in this shard by now, so start over.
+            s.client.record_blocked(false);
+            return Err(Wait::ReadBarrier.into());
+        }
         if let (Some(found), Some(blocked)) = (response.blocked, &mut s.blocked)
             && (response.reply.is_empty() || !blocked.request.limit.is_zero())
         {
@@ -65,6 +73,7 @@ pub(crate) fn run(s: &mut Session, row: u16, args: Args<'_>) -> CommandResult {
         },
     };
     blocked.request.limit = match blocked.unblock_reason {
+        _ if blocked.is_routed_read => Duration::ZERO,
         None if blocked.timeout == Duration::MAX => Duration::MAX,
         None => blocked.timeout.saturating_sub(blocked.started_at.elapsed()),
         Some(_) => Duration::ZERO,
@@ -85,20 +94,23 @@ pub(crate) fn run(s: &mut Session, row: u16, args: Args<'_>) -> CommandResult {
 /// Returns the state of a new command, or `None` if it is a read that already has its reply.
 fn begin(s: &mut Session, row: u16, args: Args<'_>) -> Result<Option<Blocked>, CommandError> {
     let (command, before) = (&s.table.rows[usize::from(row)], s.out.bytes.len());
-    let mut retry_with = None;
+    let (mut retry_with, mut is_routed_read) = (None, false);
     if command.exec_mode == ExecMode::Read {
-        s.read(command, args)?;
-        let Some(wait) = s.take_wait(before) else {
-            return Ok(None);
-        };
+        let read = s.read(command, args);
+        match (read, s.take_wait(before)) {
+            (Err(CommandError::Fenced(_)), _) => is_routed_read = true,
+            (Err(error), _) => return Err(error),
+            (Ok(()), Some(wait)) => retry_with = wait.retry_with,
+            (Ok(()), None) => return Ok(None),
+        }
         s.out.bytes.truncate(before);
-        retry_with = wait.retry_with;
     }
     Ok(Some(Blocked {
         blocked_guard: None,
         unblock_reason: None,
         writes: command.flags.writes,
         command: CommandList::of(row, retry_with.as_ref().map_or(args, |args| args.args())),
+        is_routed_read,
         started_at: Instant::now(),
         timeout: Duration::MAX,
         request: Blocking {

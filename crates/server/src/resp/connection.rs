@@ -307,6 +307,9 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
                 Next::Wait(Wait::FrontEnd) => {
                     connection.session.settle().await;
                     connection.session.wait_for_answers().await;
+                    if connection.session.remote_watch.is_some() {
+                        Box::pin(connection.session.ask_for_versions()).await;
+                    }
                     if connection.session.writes.delay_command {
                         connection.session.acked();
                         Box::pin(caching::after_writes(&mut connection.session, socket)).await?;

@@ -121,7 +121,9 @@ impl scan::Sink for ExistingKeys {
 
 /// Whether the notification is enabled, or a `BCAST` client needs invalidations for expired keys.
 fn is_wanted(shared: &Shared) -> bool {
-    shared.notifications.enabled() & notify::EXPIRED != 0 || shared.trackers.has_prefixes()
+    let is_enabled = shared.notifications.enabled() & notify::EXPIRED != 0;
+    // In a shard's changefeed, a key that moves looks like one that is deleted or written.
+    (is_enabled || shared.trackers.has_prefixes()) && !shared.core.is_sharded()
 }
 
 async fn begin(shared: &Shared) -> Result<Feed<Expiries>> {

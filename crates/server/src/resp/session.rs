@@ -16,6 +16,7 @@ mod caller;
 mod hooks;
 pub(crate) mod nodes;
 mod requests;
+pub(crate) mod sharded;
 
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
@@ -123,6 +124,11 @@ pub struct Session {
     pub stale: bool,
     /// Log index of this connection's last write, which must be applied before the connection reads.
     written: Option<u64>,
+    /// Whether the connection has written without learning a log index, as in a sharded store. Its next read then needs
+    /// a linearizable barrier, even if it may be stale.
+    has_unindexed_write: bool,
+    /// The state of a `WATCH` that asks other shards.
+    pub(crate) remote_watch: Option<sharded::RemoteWatch>,
     /// Commands for the executor that have no reply yet.
     pipeline: CommandList,
     /// The request to the executor for the current command, which is `EXEC` or may block.
@@ -213,6 +219,8 @@ impl Session {
             barrier_error: None,
             stale: false,
             written: None,
+            has_unindexed_write: false,
+            remote_watch: None,
             pipeline: CommandList::default(),
             waiting: None,
             counts: Vec::new(),
@@ -411,7 +419,7 @@ impl Session {
     ) {
         self.waiting_since = None;
         self.admitted = false;
-        self.question = None;
+        (self.question, self.remote_watch) = (None, None);
         if self.blocked.take().is_some() {
             self.client.record_blocked(false);
         }
@@ -604,10 +612,9 @@ impl Session {
         self.has_begun = true;
         if self.service().needs_read_barrier() {
             self.look_up_namespace();
-            if matches!(command.exec_mode, ExecMode::Read | ExecMode::BlockingPool)
-                && self.blocked.is_none()
-            {
-                self.require_barrier()?;
+            let reads = matches!(command.exec_mode, ExecMode::Read | ExecMode::BlockingPool);
+            if reads && self.blocked.is_none() && !self.prepare_read(row, args)? {
+                return Ok(());
             }
         }
         if self.tracking.is_some() {
@@ -617,7 +624,13 @@ impl Session {
             _ if command.flags.blocks => blocked::run(self, row, args),
             ExecMode::Direct | ExecMode::Container => self.run_row(command, args),
             ExecMode::Blind if !needs_transaction => self.run_row(command, args),
-            ExecMode::Read => self.read(command, args),
+            ExecMode::Read => match self.read(command, args) {
+                Err(CommandError::Fenced(_)) => {
+                    self.pipeline.push(row, args);
+                    Ok(())
+                }
+                done => done,
+            },
             ExecMode::BlockingPool => {
                 self.need_acked()?;
                 self.need_blocking_pool()?;
@@ -695,6 +708,7 @@ impl Session {
             let mut events = self.take_events();
             let reads = events.extract_if(.., |event| event.class == notify::READ);
             self.script_reads.extend(reads);
+            self.publish_to_other_shards(&events);
             // Each node answers in order, so the last answers cover the earlier ones.
             self.relayed = self.shared.publish_events(&events).or(self.relayed.take());
         }
@@ -715,6 +729,9 @@ impl Session {
         self.start_clock();
         let commit = outcome.and_then(|WriteOutcome { index, commit }| {
             self.written = self.written.max(Some(index).filter(|_| !is_local));
+            if !is_local && index == 0 {
+                self.record_unindexed_write();
+            }
             commit
         });
         match commit {
@@ -758,7 +775,7 @@ impl Session {
 
     /// The arguments for the read barrier: whether stale reads are allowed, and the log index that must be applied.
     pub fn read_point(&self) -> (bool, Option<u64>) {
-        (self.stale, self.written)
+        (self.stale && !self.has_unindexed_write, self.written)
     }
 
     /// Log index of this connection's last write.
@@ -769,6 +786,7 @@ impl Session {
     /// Records the outcome of a read barrier.
     pub fn barrier_done(&mut self, outcome: Result<(), Error>) {
         self.has_read_barrier = outcome.is_ok();
+        self.has_unindexed_write &= outcome.is_err();
         self.barrier_error = outcome.err();
     }
 

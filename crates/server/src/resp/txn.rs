@@ -46,9 +46,10 @@ pub(crate) fn watch(s: &mut Session, args: Args<'_>) -> CommandResult {
     }
     // This connection's earlier writes must precede the watch, and other clients' unpublished writes must follow it.
     s.need_acked()?;
-    s.require_barrier()?;
+    let mut versions = s.versions_in_shards(args.from(1))?.map(Vec::into_iter);
     let id = s.ns.id();
     for key in args.from(1).iter() {
+        let known = versions.as_mut().and_then(Iterator::next);
         if s.watched.len() >= MAX_WATCHED {
             return Err(command_error_with(format!(
                 "ERR cannot watch more than {MAX_WATCHED} keys"
@@ -57,11 +58,14 @@ pub(crate) fn watch(s: &mut Session, args: Args<'_>) -> CommandResult {
         if s.watched.iter().any(|w| w.key == key && w.ns.id() == id) {
             continue;
         }
-        let entry = s.service().read_metadata(&s.ns, key)?;
+        let version = match known {
+            Some(version) => version,
+            None => s.service().read_metadata(&s.ns, key)?.map(|e| e.version),
+        };
         let watched = Watched {
             ns: s.ns.clone(),
             key: key.to_vec(),
-            version: entry.map(|e| e.version),
+            version,
             touched: false,
         };
         s.watched.push(watched);

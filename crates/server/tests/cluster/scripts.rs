@@ -19,8 +19,9 @@
 //!   that text in later commands and replies.
 //! * `[wait 100 ms]` lets at least that time pass, so that a key expires.
 //! * `[within 400 ms]` marks commands that must run before a key expires. If they take longer, the script restarts.
-//! * `[not redis] Why.` skips a target (`alone`, `cluster`, `redis` or `multi`) up to the next empty line, or to the
-//!   end of the script if the empty line follows directly. `[since 8.4]` skips a `redis-server` older than 8.4.
+//! * `[not redis] Why.` skips a target (`alone`, `cluster`, `shards`, `redis` or `multi`) up to the next empty line,
+//!   or to the end of the script if the empty line follows directly. What skips `cluster` also skips `shards`.
+//! * `[since 8.4]` skips a `redis-server` older than 8.4 in the same way.
 //!
 //! Every script starts with empty databases. A script without transactions runs a second time with each command in its
 //! own transaction: the `multi` target. In a cluster, the receiving node then executes the commands instead of the
@@ -124,7 +125,10 @@ impl Script {
                         time_limit = Some(Duration::from_millis(ms.parse().unwrap()))
                     }
                     ["since", from] => except.push(Except::Before(version(from))),
-                    ["not", target @ ("alone" | "cluster" | "redis" | "multi")] => {
+                    [
+                        "not",
+                        target @ ("alone" | "cluster" | "shards" | "redis" | "multi"),
+                    ] => {
                         assert!(
                             !reason.trim().is_empty(),
                             "{location}: a reason is required"
@@ -244,6 +248,7 @@ impl Script {
 impl Target<'_> {
     fn is_skipped_by(&self, except: &Except, multi: bool) -> bool {
         match except {
+            Except::Target(name) if name == "cluster" && self.name == "shards" => true,
             Except::Target(name) => name == self.name || multi && name == "multi",
             Except::Before(from) => self.version.is_some_and(|version| version < *from),
         }
@@ -425,6 +430,17 @@ async fn check_followers(multi: bool) {
         version: None,
     };
     target.check(multi).await;
+}
+
+/// Runs the scripts through two nodes of a sharded store.
+pub(crate) async fn check_shards(nodes: Vec<SocketAddr>) {
+    let target = Target {
+        name: "shards",
+        nodes,
+        cluster: None,
+        version: None,
+    };
+    target.check(false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

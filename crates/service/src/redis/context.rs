@@ -10,6 +10,7 @@
 //!
 //! **A command that fails** leaves no writes, events or reply bytes: [`Context::run`] rolls back to a savepoint.
 
+pub(crate) mod fence;
 mod pending;
 mod savepoint;
 mod transaction;
@@ -218,6 +219,7 @@ pub struct Context {
     pub(crate) wait: Option<WaitSpec>,
     /// The work and memory of the running command.
     pub(crate) meter: Meter,
+    fence: fence::Fence,
     plain: PlainWrites,
     prefetched: Prefetch,
     ticket: Option<Ticket>,
@@ -266,6 +268,7 @@ impl Context {
             needs_fresh_state: AtomicBool::new(false),
             wait: None,
             meter: Meter::default(),
+            fence: fence::Fence::default(),
             plain: PlainWrites::default(),
             prefetched: Prefetch::default(),
             ticket: None,
@@ -387,9 +390,12 @@ impl Context {
             self.fetch(key)?
         } else if let Some(snapshot) = &self.snapshot {
             self.ns.need(Right::Read, key)?;
+            self.fence.check_key(&self.ns, key, Right::Read)?;
             snapshot.get(key)?.map(KeyEntry::from)
         } else {
             let entry = self.service.read(&self.ns, key, self.last_unacked)?;
+            self.fence.check_key(&self.ns, key, Right::Read)?;
+            self.confirm_fence()?;
             entry.map(KeyEntry::from)
         };
         self.lookups.record(key, found.is_some());
@@ -409,11 +415,14 @@ impl Context {
             return Ok(part);
         }
         self.ns.need(Right::Read, key)?;
+        self.fence.check_key(&self.ns, key, Right::Read)?;
         let part = match &self.snapshot {
             Some(snapshot) => snapshot.get_part(key, select)?,
-            None => self
-                .service
-                .read_part((&self.ns, key), self.last_unacked, select)?,
+            None => {
+                let part = (self.service).read_part((&self.ns, key), self.last_unacked, select)?;
+                self.confirm_fence()?;
+                part
+            }
         };
         self.lookups.record(key, part.is_some());
         Ok(part.map(KeyPart::from))
@@ -486,6 +495,7 @@ impl Context {
     #[inline]
     fn write(&mut self, key: &[u8], write: PendingWrite) -> CommandResult {
         self.ns.need(Right::Write, key)?;
+        self.fence.check_key(&self.ns, key, Right::Write)?;
         let writes = self
             .write_set
             .as_mut()
@@ -534,6 +544,7 @@ impl Context {
         end: Option<Vec<u8>>,
     ) -> CommandResult {
         ns.scope.need_range(Right::Write, &start, end.as_deref())?;
+        (self.fence).check_range_delete(ns, (&start, end.as_deref()))?;
         self.write_set
             .as_mut()
             .ok_or(CommandError::NeedsTransaction)?
@@ -547,8 +558,11 @@ impl Context {
         // The list of namespaces is not part of the read set.
         *self.needs_fresh_state.get_mut() = true;
         match self.service.subkeys_of(ns)? {
-            Some(subkeys) => self.delete_range(&subkeys, Vec::new(), None),
-            None => Ok(()),
+            // A shard also has the subkeys of arriving collections, so it leaves all to garbage collection.
+            Some(subkeys) if !self.service.is_sharded() => {
+                self.delete_range(&subkeys, Vec::new(), None)
+            }
+            _ => Ok(()),
         }
     }
 
@@ -643,6 +657,9 @@ impl Context {
             }
         }
         command.require_script_permission(self.service.caller())?;
+        if self.write_set.is_some() {
+            self.check_declared_keys(command, args)?;
+        }
         let savepoint = self.savepoint();
         self.depth += 1;
         self.meter.begin_command();
@@ -661,7 +678,7 @@ impl Context {
         match done {
             Ok(()) => self.release(savepoint),
             // The command will run again.
-            Err(CommandError::Wait(_)) => {
+            Err(CommandError::Wait(_) | CommandError::Fenced(_)) => {
                 (self.lookups.hits, self.lookups.misses) = counted;
                 self.rollback(savepoint);
             }
@@ -674,7 +691,7 @@ impl Context {
     /// Runs a command of a transaction. A command error becomes its reply; a server error aborts the transaction.
     pub(crate) fn run_queued(&mut self, command: &DataCommand, args: Args<'_>) -> CommandResult {
         match self.run(command.run, command, args) {
-            Err(CommandError::Wait(reason)) => Err(reason.into()),
+            Err(stop @ (CommandError::Wait(_) | CommandError::Fenced(_))) => Err(stop),
             Err(CommandError::Failed(error)) if error.code.http_status() >= 500 => {
                 Err(error.into())
             }

@@ -3,6 +3,10 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
+use firn_api::code::Code;
+use firn_replica::shard::{Span, rows};
+use firn_replica::{wire_enum, wire_struct};
+
 use crate::error::Error;
 use crate::redis::reply::ReplyBuffer;
 
@@ -20,6 +24,69 @@ pub enum CommandError {
     NeedsTransaction,
     /// The command must be rerun after a wait.
     Wait(Wait),
+    /// This shard cannot run the command now. It has changed nothing, and must be routed again.
+    Fenced(Box<Fenced>),
+}
+
+/// The access that stopped a command of a sharded store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Fenced {
+    pub(crate) namespace: String,
+    pub(crate) span: Span,
+    pub(crate) by: FencedBy,
+}
+wire_struct!(Fenced {
+    namespace,
+    span,
+    by
+});
+
+/// What stopped the command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FencedBy {
+    /// The shard owns neither these keys nor any that the command used before.
+    Owner,
+    /// An intent or a move holds the keys.
+    Lock,
+    /// The command needs keys of this shard and of another.
+    Boundary,
+}
+wire_enum!(FencedBy { 1 => Owner {}, 2 => Lock {}, 3 => Boundary {} });
+
+impl Fenced {
+    /// A command would change the catalog in another shard than the catalog's.
+    pub(crate) fn catalog(has_own_key: bool) -> CommandError {
+        CommandError::Fenced(Box::new(Self {
+            namespace: rows::CATALOG_NAMESPACE.to_owned(),
+            span: Span::ALL,
+            by: match has_own_key {
+                true => FencedBy::Boundary,
+                false => FencedBy::Owner,
+            },
+        }))
+    }
+
+    /// The shard's state changed during a read. There is no lock to wait for.
+    pub(crate) fn outdated(namespace: &str) -> CommandError {
+        CommandError::Fenced(Box::new(Self {
+            namespace: namespace.to_owned(),
+            span: Span::new(&[], Some(&[])),
+            by: FencedBy::Lock,
+        }))
+    }
+
+    /// The error for the client, if the command is not tried again.
+    pub(crate) fn error(&self) -> Error {
+        match self.by {
+            FencedBy::Owner => Error::wrong_shard(),
+            FencedBy::Lock => Error::key_locked(),
+            FencedBy::Boundary => Error::new(
+                Code::CrossShard,
+                "the command needs keys of more than one shard, and wrote nothing. Use one command for each key, or \
+                 give the keys a common prefix and put it in one shard with `firn shards move --prefix`",
+            ),
+        }
+    }
 }
 
 /// The event that a command must wait for before it can run.
@@ -53,8 +120,17 @@ impl CommandError {
         match self {
             Self::Error(text) => out.error(text),
             Self::Failed(error) => write_failure(error, out),
+            Self::Fenced(fenced) => write_failure(&fenced.error(), out),
             // Callers handle these two by rerunning the command.
             Self::NeedsTransaction | Self::Wait(_) => out.error("ERR internal"),
+        }
+    }
+
+    /// Whether a shard refused the command, so that it has changed nothing.
+    pub(crate) fn is_fenced(&self) -> bool {
+        match self {
+            Self::Failed(error) => error.is_fenced(),
+            other => matches!(other, Self::Fenced(_)),
         }
     }
 

@@ -67,6 +67,22 @@ impl Service {
         request: &Arc<CommandRequest>,
         unblock: &Unblock,
     ) -> Result<CommandResponse, CommandError> {
+        if !self.is_sharded() {
+            match self.execute_in_cluster(request, unblock).await {
+                // This node has not applied the entry that made the store sharded.
+                Err(error) if error.is_fenced() => Box::pin(self.read_barrier(false, None)).await?,
+                answer => return answer,
+            }
+        }
+        Box::pin(self.execute_over_shards(request, unblock)).await
+    }
+
+    /// Runs commands on this server or its cluster.
+    pub(crate) async fn execute_in_cluster(
+        &self,
+        request: &Arc<CommandRequest>,
+        unblock: &Unblock,
+    ) -> Result<CommandResponse, CommandError> {
         let prefers_leader = self.needs_read_barrier() && self.prefers_leader(request);
         let origin = Origin {
             prefers_leader,
@@ -118,6 +134,12 @@ impl Service {
         };
         let answer = loop {
             let answer = self.try_once(node, &mut tries).await;
+            // If the fence refused the batch that records a retry, the earlier try can still take effect.
+            if tries.delivery.is_retry
+                && matches!(&answer, Err(CommandError::Failed(error)) if error.is_fenced())
+            {
+                (tries.unresolved_since).get_or_insert(self.clock().monotonic());
+            }
             let is_unresolved = matches!(answer, Ok(None) | Err(CommandError::Failed(_)));
             // A blocked client keeps waiting through an outage, but only while a cached reply would still exist.
             let limit = request
@@ -200,8 +222,8 @@ impl Service {
             Some(tries.delivery).filter(|delivery| delivery.is_retry || request.blocking.is_some());
         let origin = Origin {
             delivery,
-            max_wait: None,
             prefers_leader: true,
+            ..Origin::default()
         };
         let sent = sent.as_ref().unwrap_or(request);
         let answer = self.execute_here(sent, origin, tries.unblock).await;
@@ -236,7 +258,11 @@ impl Service {
         }))
     }
 
-    fn record_completed_scripts(&self, request: &CommandRequest, answer: &AttemptResult) {
+    pub(crate) fn record_completed_scripts(
+        &self,
+        request: &CommandRequest,
+        answer: &AttemptResult,
+    ) {
         let ran = match answer {
             Ok(Some(response)) if request.form == Form::Pipeline => response.ends.len(),
             Err(CommandError::Error(_)) if request.form == Form::Pipeline => 1,
@@ -303,7 +329,7 @@ impl Service {
 
     /// Refuses to retry a script that was running when its leader failed, unless it completed before. The script may
     /// have caused the failure, and retries would then stop one node after the other.
-    fn need_safe_retry(&self, request: &CommandRequest) -> Result<(), Error> {
+    pub(crate) fn need_safe_retry(&self, request: &CommandRequest) -> Result<(), Error> {
         let mut scripts = request.commands.scripts();
         if scripts.all(|script| self.scripts().has_completed(script)) {
             return Ok(());

@@ -34,6 +34,8 @@ use crate::txn::write_set::PendingWrite;
 
 /// A pipeline ends once its replies have this many bytes.
 const MAX_PIPELINE_REPLY_BYTES: usize = 1 << 20;
+/// The largest reply that goes to another shard, in one message.
+const MAX_REMOTE_REPLY_BYTES: usize = 96 << 20;
 /// Room for the reply of most writes.
 const TYPICAL_REPLY_BYTES: usize = 16;
 /// The approximate cost of an in-memory update of a collection, in point reads.
@@ -74,6 +76,10 @@ pub(super) struct CommandJob {
     pub(super) is_claimed: Option<Arc<AtomicBool>>,
     /// Whether the job gives up after a conflict if it can be forwarded to a leader instead.
     pub(super) prefers_leader: bool,
+    /// Whether another shard sent the request, so that it cannot wait for data and its reply is limited.
+    pub(super) is_from_other_shard: bool,
+    /// Whether the job only reads or writes the deduplication record.
+    pub(super) only_resolves: bool,
     /// Set if a script needs more time than a job with latches may take.
     pub(super) is_too_slow: bool,
     /// Limits the number of such scripts.
@@ -105,6 +111,8 @@ impl CommandJob {
             start_by: None,
             is_claimed: None,
             prefers_leader: false,
+            is_from_other_shard: false,
+            only_resolves: false,
             is_too_slow: false,
             permit: None,
             needs_pool: request.commands.is_slow(),
@@ -167,7 +175,7 @@ impl CommandJob {
                     ));
                 }
             }
-            if delivery.is_retry && request.may_wait() {
+            if delivery.is_retry && (request.may_wait() || self.only_resolves) {
                 // This retry only writes the deduplication record, which stops the earlier try from taking data. It
                 // takes no data itself, because the client may be gone by now.
                 return Ok(Some(self.still_blocked()));
@@ -213,8 +221,16 @@ impl CommandJob {
     /// Runs the next command, or the whole transaction.
     fn run_commands(&mut self) -> CommandResult {
         let (context, request, ends) = (&mut self.context, &*self.request, &mut self.run.ends);
+        let (is_from_other_shard, reply_at) = (self.is_from_other_shard, context.out.bytes.len());
+        let check = |context: &mut Context| match is_from_other_shard {
+            true => check_remote_reply(context, request, reply_at),
+            false => Ok(()),
+        };
         if request.form == Form::Transaction {
-            return context.run_step(|context| request.commands.run_all(context, ends));
+            return context.run_step(|context| {
+                request.commands.run_all(context, ends)?;
+                check(context)
+            });
         }
         let (Some(command), args) = request.commands.get(self.run.steps) else {
             return Ok(());
@@ -225,7 +241,7 @@ impl CommandJob {
                 .is_some_and(|blocking| blocking.since_ms.is_some());
         context.run_step(|context| match context.run(command.run, command, args) {
             Err(error) if has_blocked => context.after_wakeup(error),
-            done => done,
+            done => done.and_then(|()| check(context)),
         })
     }
 
@@ -244,6 +260,10 @@ impl CommandJob {
         run.durations.push(took);
         run.steps += 1;
         match result {
+            Err(error @ CommandError::Fenced(_)) => {
+                run.answer = Some(Err(error));
+                return Step::Done;
+            }
             Err(error) if self.request.form == Form::Pipeline => context.write_error(error),
             Err(error) => run.answer = Some(Err(error)),
             Ok(()) => {}
@@ -377,7 +397,9 @@ impl CommandJob {
         match &result {
             Err(CommandError::Wait(Wait::BlockingPool)) => return Step::NeedsPool,
             // The caller sends the remaining commands again.
-            Err(CommandError::Wait(_)) if !is_first => return Step::Done,
+            Err(CommandError::Wait(_) | CommandError::Fenced(_)) if !is_first => return Step::Done,
+            // The front end sends the command again, with its position in the queue and the rest of its timeout.
+            Err(CommandError::Fenced(_)) if self.is_parked => return Step::Return,
             Err(CommandError::Wait(Wait::Ack)) => return Step::Later,
             Err(CommandError::Wait(_)) if !self.is_too_slow => {
                 self.is_too_slow = true;
@@ -403,6 +425,28 @@ impl CommandJob {
             (step, None) => step,
         }
     }
+}
+
+/// Fails a step for another shard's client if it would have to wait for data, or if its reply is too large to send.
+fn check_remote_reply(
+    context: &mut Context,
+    request: &CommandRequest,
+    reply_at: usize,
+) -> CommandResult {
+    if request.blocking.is_some() && context.take_wait(reply_at).is_some() {
+        let detail = "there is no data, and a client cannot wait for the keys of another shard yet; connect to a node \
+                      of the shard that `firn shards status --key` names, or poll without blocking";
+        return Err(Error::new(Code::Unsupported, detail).into());
+    }
+    let bytes = context.out.bytes.len() - reply_at;
+    if bytes > MAX_REMOTE_REPLY_BYTES {
+        let detail = format!(
+            "a reply from another shard has at most {MAX_REMOTE_REPLY_BYTES} bytes, and this one has {bytes}; nothing \
+             was written. Read it in parts, or connect to a node of the shard that `firn shards status --key` names"
+        );
+        return Err(Error::new(Code::LimitExceeded, detail).into());
+    }
+    Ok(())
 }
 
 /// How many point reads a command costs, if its duration says something about disk latency.

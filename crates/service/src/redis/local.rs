@@ -24,13 +24,17 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Where a request comes from, and the limits that follow from that.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Origin {
+pub(crate) struct Origin {
     /// Set if the request was forwarded, by another node or earlier by this one.
-    pub(super) delivery: Option<Delivery>,
+    pub(crate) delivery: Option<Delivery>,
     /// How long the request may wait for latches or for data, so that its sender does not time out.
-    pub(super) max_wait: Option<Duration>,
+    pub(crate) max_wait: Option<Duration>,
     /// Whether to forward the request instead, once another node is the leader.
-    pub(super) prefers_leader: bool,
+    pub(crate) prefers_leader: bool,
+    /// Whether a node of another shard sent the request.
+    pub(crate) is_from_other_shard: bool,
+    /// Whether the request is a retry that must not run, and only learns or prevents the effect of the earlier try.
+    pub(crate) only_resolves: bool,
 }
 
 type Returned = (Box<CommandJob>, Option<Receipt>);
@@ -48,7 +52,7 @@ async fn withdraw_after(wait: Option<Duration>, is_claimed: &AtomicBool) {
 
 impl Service {
     /// Runs a request here, even if another node is the leader.
-    pub(super) async fn execute_here(
+    pub(crate) async fn execute_here(
         &self,
         request: &Arc<CommandRequest>,
         origin: Origin,
@@ -56,6 +60,8 @@ impl Service {
     ) -> AttemptResult {
         let mut job = Box::new(CommandJob::new(self, request));
         job.prefers_leader = origin.prefers_leader;
+        job.is_from_other_shard = origin.is_from_other_shard;
+        job.only_resolves = origin.only_resolves;
         job.start_by = origin.max_wait.map(|wait| self.clock().monotonic() + wait);
         let mut options = JobOptions {
             durability: request.durability.unwrap_or(job.context.durability),

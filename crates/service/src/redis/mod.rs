@@ -46,7 +46,7 @@ pub mod glob;
 pub mod import;
 mod job;
 pub mod keyspace;
-mod local;
+pub(crate) mod local;
 pub(crate) mod meter;
 pub mod multi;
 pub mod number;
@@ -67,7 +67,7 @@ pub mod table;
 pub(crate) mod types;
 pub mod value;
 pub mod wait;
-mod wire;
+pub(crate) mod wire;
 
 pub use commands::strings::int;
 pub use context::{Context, Watched};

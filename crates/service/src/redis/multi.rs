@@ -146,9 +146,15 @@ impl CommandList {
     }
 
     /// Whether a command may write.
-    pub(crate) fn writes(&self) -> bool {
+    pub fn writes(&self) -> bool {
         self.commands()
             .any(|(command, _)| command.is_some_and(|command| command.flags.writes))
+    }
+
+    /// Whether one of the first `count` commands changes the stored scripts or functions.
+    pub(crate) fn changes_catalog_among(&self, count: usize) -> bool {
+        let mut commands = self.commands().take(count);
+        commands.any(|(command, _)| command.is_some_and(DataCommand::changes_catalog))
     }
 
     /// The source, SHA-1 or function name of each script that the commands run.
@@ -158,12 +164,10 @@ impl CommandList {
 
     /// Like `scripts`, for the first `count` commands.
     pub(crate) fn scripts_among(&self, count: usize) -> impl Iterator<Item = &[u8]> {
-        let runs_script =
-            |command: &DataCommand| command.group == "scripting" && command.keys.0 > 0;
         let commands = self
             .commands()
             .take(count)
-            .filter(move |(command, _)| command.is_some_and(runs_script));
+            .filter(|(command, _)| command.is_some_and(DataCommand::runs_script));
         commands.map(|(_, args)| args.get(1))
     }
 

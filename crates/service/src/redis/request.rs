@@ -75,6 +75,16 @@ impl CommandRequest {
         }
     }
 
+    /// A request with the same client state and other commands.
+    pub(crate) fn with_commands(&self, commands: CommandList) -> Self {
+        Self {
+            commands,
+            watched: self.watched.clone(),
+            namespace: self.namespace.clone(),
+            ..*self
+        }
+    }
+
     /// Whether the request may wait for data.
     pub(crate) fn may_wait(&self) -> bool {
         self.blocking

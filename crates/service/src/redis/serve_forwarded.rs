@@ -158,6 +158,7 @@ impl Core {
                 timeout / 2
             }),
             prefers_leader: true,
+            ..Origin::default()
         };
         self.serve(caller)
             .execute_here(&Arc::new(request), origin, unblock)

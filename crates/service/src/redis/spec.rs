@@ -338,6 +338,18 @@ impl<R> Command<R> {
             && self.name != "script|load"
     }
 
+    /// Whether the command runs a script or a function.
+    pub(crate) fn runs_script(&self) -> bool {
+        self.group == "scripting" && self.keys.0 > 0
+    }
+
+    /// Whether the command changes the stored scripts or functions, which a sharded store keeps in its catalog.
+    pub(crate) fn changes_catalog(&self) -> bool {
+        self.exec_mode == ExecMode::RangeWrite
+            && self.group == "scripting"
+            && !self.name.ends_with("|kill")
+    }
+
     /// Requires `write` everywhere for commands that affect other clients' scripts.
     pub(crate) fn require_script_permission(&self, caller: &Caller) -> crate::error::Result<()> {
         match self.changes_scripts() {

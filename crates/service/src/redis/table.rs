@@ -549,9 +549,9 @@ commands! {
     "firn.hpurge" -3 "write fast" Modify (1 1 1) "hash" "0.1.0" "key field [field ...]"
         "Deletes the given hash fields if they have expired. The server does this automatically within two seconds." hash_expiry::purge;
     "firn.range" -3 "readonly" BlockingPool (0 0 0) "firn" "0.1.0" "start end [REV] [LIMIT count] [KEYSONLY]"
-        "Returns the keys and values in a range, in order, and the position at which to resume. A bound is `[key` (inclusive), `(key` (exclusive), `-` (before all keys) or `+` (after all keys)." firn::range;
+        "Returns the keys and values in a range, in order, and the position at which to resume. A bound is `[key` (inclusive), `(key` (exclusive), `-` (before all keys) or `+` (after all keys)." firn::page;
     "firn.prefix" -2 "readonly" BlockingPool (0 0 0) "firn" "0.1.0" "prefix [AFTER key] [REV] [LIMIT count] [KEYSONLY]"
-        "Returns the keys with a prefix and their values, in order, and the position at which to resume." firn::prefix;
+        "Returns the keys with a prefix and their values, in order, and the position at which to resume." firn::page;
     "firn.delrange" 3 "write" RangeWrite (0 0 0) "firn" "0.1.0" "start end"
         "Atomically deletes all keys in a range. Bounds are as in FIRN.RANGE." firn::delrange;
     "firn.delprefix" 2 "write" RangeWrite (0 0 0) "firn" "0.1.0" "prefix"

@@ -80,6 +80,7 @@ impl Reply {
 fn error_of(failure: CommandError) -> Error {
     let text = match failure {
         CommandError::Failed(error) => return *error,
+        CommandError::Fenced(fenced) => return fenced.error(),
         CommandError::Error(text) => text,
         CommandError::Wait(_) | CommandError::NeedsTransaction => {
             return Error::new(Code::Internal, "unexpected wait in a command");
@@ -155,6 +156,7 @@ impl Service {
         };
         let answer = self.call(Arc::new(request)).await.map_err(error_of)?;
         let messages: Vec<_> = answer.events.iter().filter_map(Event::message).collect();
+        self.publish_to_other_shards(messages.iter().copied());
         self.publish(&messages).await;
         let (mut at, mut replies) = (0, Vec::with_capacity(commands.len()));
         while replies.len() < commands.len() {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use firn_api::code::Code;
 use firn_engine::SeqNo;
 use firn_io::codec::{Reader, put_bytes, put_u8, put_u32, put_varint_u64};
+use firn_replica::wire::Wire;
 
 use crate::access::Caller;
 use crate::dedup::RequestId;
@@ -74,7 +75,7 @@ pub fn encode_published(message: Message<'_>) -> Vec<u8> {
     out
 }
 
-pub(super) fn decode_published(message: &[u8]) -> Option<Message<'_>> {
+pub(crate) fn decode_published(message: &[u8]) -> Option<Message<'_>> {
     let mut r = Reader::new(message.strip_prefix(&[PUBLISHED])?);
     Some(Message {
         channel: r.bytes()?,
@@ -102,7 +103,7 @@ fn duration(r: &mut Reader<'_>) -> Option<Duration> {
     })
 }
 
-pub(super) fn encode_request(
+pub(crate) fn encode_request(
     caller: &Caller,
     request: &CommandRequest,
     delivery: Delivery,
@@ -166,7 +167,7 @@ pub(super) fn encode_request(
 
 /// Returns `None` for malformed input. The request is `None` if the namespace of a watched key was dropped or
 /// recreated, which counts as a change of the key.
-pub(super) fn decode_request(
+pub(crate) fn decode_request(
     core: &Core,
     bytes: &[u8],
 ) -> Option<(Caller, Option<CommandRequest>, Delivery)> {
@@ -241,7 +242,7 @@ pub(super) fn decode_request(
 }
 
 /// Encodes an answer, without the events of `omitted_class`.
-pub(super) fn encode_answer(
+pub(crate) fn encode_answer(
     answer: &AttemptResult,
     is_version_1: bool,
     omitted_class: u32,
@@ -281,6 +282,10 @@ pub(super) fn encode_answer(
             put_bytes(&mut out, text.as_bytes());
         }
         Err(CommandError::Failed(error)) => encode_error(&mut out, error),
+        Err(CommandError::Fenced(fenced)) => {
+            put_u8(&mut out, 6);
+            fenced.put(&mut out);
+        }
         Err(CommandError::NeedsTransaction | CommandError::Wait(_)) => {
             let detail = "the commands did not complete";
             encode_error(&mut out, &Error::new(Code::Internal, detail));
@@ -310,7 +315,7 @@ fn encode_error(out: &mut Vec<u8>, error: &Error) {
 }
 
 /// Returns the version of an answer, and the answer.
-pub(super) fn decode_answer(bytes: &[u8]) -> Option<(u8, AttemptResult)> {
+pub(crate) fn decode_answer(bytes: &[u8]) -> Option<(u8, AttemptResult)> {
     let mut r = Reader::new(bytes);
     let version = r.u8().filter(|version| (1..=VERSION).contains(version))?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -358,6 +363,7 @@ pub(super) fn decode_answer(bytes: &[u8]) -> Option<(u8, AttemptResult)> {
             }))
         }
         5 => Ok(None),
+        6 => Err(CommandError::Fenced(Box::new(Wire::get(&mut r)?))),
         _ => return None,
     };
     r.is_empty().then_some((version, answer))

@@ -119,7 +119,7 @@ impl Core {
         Ok(chosen)
     }
 
-    fn members_of(&self, shard: ShardId) -> Result<Vec<ShardPeer>> {
+    pub(super) fn members_of(&self, shard: ShardId) -> Result<Vec<ShardPeer>> {
         let members = match self.shard_state()?.identity.shard == shard {
             true => ShardMember::all_of(self.shard_node()?.status().membership),
             false => (self.shard_info(shard)?).map_or_else(Vec::new, |info| info.members),

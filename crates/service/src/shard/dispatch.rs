@@ -11,6 +11,10 @@ use crate::shard::catalog::copy::{CopyCall, FetchCall};
 use crate::shard::catalog::members::{MemberCall, RetireCall};
 use crate::shard::catalog::publish::VersionCall;
 use crate::shard::check::CheckCall;
+use crate::shard::command::counts::{CountCall, KeyspaceCall};
+use crate::shard::command::publish::PublishCall;
+use crate::shard::command::remote::CommandCall;
+use crate::shard::command::scripts::ScriptsCall;
 use crate::shard::get::GetCall;
 use crate::shard::message::{Call, Header, encode_response, split_request};
 use crate::shard::mover::{
@@ -44,6 +48,11 @@ impl Core {
             KeysCall::KIND => self.answer_call::<KeysCall>(call).await,
 
             // Commands.
+            CommandCall::KIND => self.answer_call::<CommandCall>(call).await,
+            ScriptsCall::KIND => self.answer_call::<ScriptsCall>(call).await,
+            CountCall::KIND => self.answer_call::<CountCall>(call).await,
+            KeyspaceCall::KIND => self.answer_call::<KeyspaceCall>(call).await,
+            PublishCall::KIND => self.answer_call::<PublishCall>(call).await,
 
             // The catalog and administration.
             FetchCall::KIND => self.answer_call::<FetchCall>(call).await,

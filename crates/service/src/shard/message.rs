@@ -35,6 +35,11 @@ pub(crate) mod kind {
     pub(crate) const KEYS: u8 = 16;
 
     // Commands: 20 to 29.
+    pub(crate) const COMMAND: u8 = 20;
+    pub(crate) const SCRIPTS: u8 = 21;
+    pub(crate) const COUNT: u8 = 22;
+    pub(crate) const KEYSPACE: u8 = 23;
+    pub(crate) const PUBLISH: u8 = 24;
 
     // The catalog and administration: 30 to 39.
     pub(crate) const CATALOG_KINDS: std::ops::Range<u8> = 30..40;

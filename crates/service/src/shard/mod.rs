@@ -22,6 +22,7 @@
 //! | `admin`, `status`, `check` | the requests of `firn shards`, except moves |
 //! | `pins`, `scan` | scans and multi-gets |
 //! | `move_state`, `mover` | moves of key ranges: what a node remembers about them, and the jobs and pieces |
+//! | `command` | Redis commands |
 //! | `tasks` | the background tasks |
 //!
 //! # Invariants
@@ -37,6 +38,7 @@ mod admin;
 mod call;
 mod catalog;
 mod check;
+mod command;
 mod commit;
 mod dispatch;
 mod get;

@@ -32,6 +32,15 @@ pub(crate) struct Link {
     pub(crate) catalog_version: u64,
 }
 
+/// The published messages that wait for a shard.
+#[derive(Debug, Default)]
+pub(crate) struct Outbox {
+    pub(crate) messages: Vec<Vec<u8>>,
+    pub(crate) bytes: usize,
+    /// Whether a task is sending them.
+    pub(crate) is_sending: bool,
+}
+
 /// A counter or a gauge.
 #[derive(Debug, Default)]
 pub(crate) struct Count(AtomicU64);
@@ -86,6 +95,9 @@ pub(crate) struct Shards {
     /// The transactions that a task of this node is resolving.
     pub(crate) resolving: Mutex<BTreeSet<TxnId>>,
     pub(crate) moves: Moves,
+    pub(crate) outboxes: Mutex<BTreeMap<ShardId, Outbox>>,
+    /// The other shards, as of a version of the catalog.
+    pub(crate) audience: Mutex<(u64, Vec<ShardId>)>,
     pub(crate) stats: Stats,
 }
 

@@ -10,6 +10,7 @@ use firn_engine::batch::Requirement;
 use firn_engine::{Commit, Db, Durability, SeqNo, WriteOptions};
 use firn_replica::Write;
 use firn_replica::command::MAX_REQUIREMENTS;
+use firn_replica::shard::Blocker;
 use tokio::sync::oneshot;
 
 use super::batch::Batch;
@@ -107,7 +108,7 @@ impl Store {
         let receipt = match self {
             Self::Local { db, last_sync, .. } => append(db, last_sync, batch, mode)?,
             Self::Node(node) if mode.is_optimistic && batch.is_empty() => Receipt {
-                commit: validate(&node.db(), batch.conditions())?,
+                commit: validate(&**node, batch.conditions())?,
                 index: None,
                 ack: None,
             },
@@ -200,15 +201,26 @@ pub(crate) fn check_condition_count(batch: &Batch) -> Result<()> {
     })
 }
 
-/// Checks that all conditions hold in one snapshot.
-fn validate(db: &Db, conditions: &[Requirement]) -> Result<Commit> {
-    let (snapshot, namespaces) = (db.snapshot(), db.namespaces());
+/// Checks that all conditions hold in one snapshot. A shard must also own their keys then, without an intent.
+fn validate(node: &dyn Node, conditions: &[Requirement]) -> Result<Commit> {
+    let db = node.db();
+    let snapshot = db.snapshot();
+    let (db, snapshot, state) = match node.fence().is_sharded().then(|| node.shard_view()) {
+        Some(Some(view)) => (view.db, view.snapshot, Some(view.state)),
+        _ => (db, snapshot, None),
+    };
+    let namespaces = db.namespaces();
     for required in conditions {
         let namespace = namespaces
             .iter()
             .find(|namespace| namespace.id() == required.namespace);
         let dropped = || Error::new(Code::NamespaceNotFound, "the namespace was dropped");
         let entry = snapshot.get_entry(namespace.ok_or_else(dropped)?, &required.key);
+        match (state.as_ref()).map(|state| state.check_read(required.namespace, &required.key)) {
+            Some(Err(Blocker::WrongShard)) => return Err(Error::wrong_shard()),
+            Some(Err(_)) => return Err(Error::key_locked()),
+            _ => {}
+        }
         let version = entry.map_err(read_error)?.map(|entry| entry.version);
         if !required.condition.holds(version) {
             return Err(Error::new(Code::ConditionFailed, "a condition failed"));

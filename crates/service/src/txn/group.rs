@@ -19,6 +19,9 @@ use crate::txn::job::Member;
 
 /// How long a finished attempt waits for the reservations of others before it is repeated.
 const RESERVATION_POLL: Duration = Duration::from_millis(500);
+/// How often an attempt is repeated after a shard's fence has refused it. Commands then see the shard's newer state,
+/// and the offending step fails alone.
+const MAX_REFUSALS: u32 = 2;
 
 /// Jobs that run together, until each has a result or is blocked.
 pub(super) struct Group {
@@ -27,13 +30,15 @@ pub(super) struct Group {
     /// A slow job has no latches.
     latched: Option<Latched>,
     is_slow: bool,
+    /// How often a shard's fence has refused the current jobs.
+    refusals: u32,
     /// The result of the first attempt, if [`Group::run_inline`] has made it.
     first: Option<Result<(), Abort>>,
 }
 
 /// Whether an error is caused by what a batch contains, and so may not apply to each of its steps.
 pub(crate) fn is_caused_by_content(error: &Error) -> bool {
-    error.code == Code::DiskFull || error.code.http_status() < 500
+    error.code == Code::DiskFull || error.is_fenced() || error.code.http_status() < 500
 }
 
 impl Group {
@@ -49,6 +54,7 @@ impl Group {
             attempt,
             is_slow: latched.is_none(),
             latched,
+            refusals: 0,
             first: None,
         }
     }
@@ -93,6 +99,7 @@ impl Group {
     /// Gives the jobs of the last attempt their outcome. Returns the group if other jobs are left.
     fn complete(mut self, outcome: &Result<Receipt>) -> Option<Self> {
         self.settle(outcome);
+        self.refusals = 0;
         let is_over = self.attempt.pending.is_empty();
         if is_over {
             // The next group starts before any client can send its next command.
@@ -188,6 +195,9 @@ impl Group {
                         tokio::task::yield_now().await;
                     }
                 }
+                Err(error) if error.is_fenced() && self.refusals < MAX_REFUSALS => {
+                    self.refusals += 1;
+                }
                 Err(error)
                     if is_caused_by_content(&error)
                         && self.attempt.steps > 1
@@ -241,6 +251,7 @@ impl Group {
             txn.writes = kept;
         }
         (txn.may_block, txn.is_latched, txn.conflicts) = (may_block, !self.is_slow, conflicts);
+        txn.was_refused = self.refusals > 0;
         txn.version = self.executor.store.version();
     }
 

@@ -23,6 +23,9 @@ pub(crate) struct Txn {
     pub(crate) is_latched: bool,
     /// How many earlier attempts had a conflict.
     pub(crate) conflicts: u32,
+    /// Whether a shard's fence refused an earlier attempt. Steps must then keep off the keys of a frozen piece, even
+    /// for reading.
+    pub(crate) was_refused: bool,
     /// Set by a step whose result depends on more than the read set, such as a scan or a missing namespace. Such a
     /// result counts only if the attempt began after a read barrier.
     pub(crate) needs_fresh_state: bool,

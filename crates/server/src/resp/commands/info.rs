@@ -219,7 +219,11 @@ fn info_latencystats(shared: &Shared, page: &mut String) {
 }
 
 fn info_keyspace(s: &Session, page: &mut String) {
-    for (index, summary) in s.service().keyspace() {
+    let (databases, silent_shards) = s.service().keyspace_of_store();
+    if silent_shards > 0 {
+        let _ = write!(page, "shards_not_counted:{silent_shards}\r\n");
+    }
+    for (index, summary) in databases {
         let _ = write!(page, "db{index}:keys={}", summary.keys);
         if let Some((expires, avg_ttl)) = summary.expiring {
             let _ = write!(page, ",expires={expires},avg_ttl={avg_ttl}");

@@ -91,7 +91,7 @@ impl Session {
             notify_flags: self.notify_flags,
             durability: Some(self.durability),
             at_least: self.written,
-            is_stale: self.stale,
+            is_stale: self.read_point().0,
             is_fresh: self.has_read_barrier,
             ..CommandRequest::of(commands)
         }
@@ -155,6 +155,12 @@ impl Session {
                 .saturating_sub(self.clock);
             let commands = response.ends.len().max(1);
             response.durations = vec![took / commands as u32; commands];
+        }
+        if matches!(&outcome, Ok(response) if response.index.is_none())
+            && self.service().is_sharded()
+            && request.commands.writes()
+        {
+            self.record_unindexed_write();
         }
         if let Some(call) = &mut self.waiting {
             *call = PendingCall::Done(Box::new(outcome));

@@ -7,7 +7,8 @@ use firn_service::redis::recent_writes::RecentWrites;
 
 use crate::resp::parse::{Args, integer};
 use crate::resp::session::{
-    CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, Session, command_error, command_error_with,
+    CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, Session, command_error,
+    command_error_with, sharded,
 };
 use crate::resp::tracking::options::{TrackingMode, TrackingOptions};
 use crate::resp::tracking::table::Tracker;
@@ -155,6 +156,9 @@ pub(crate) fn tracking(s: &mut Session, args: Args<'_>) -> CommandResult {
             return Ok(());
         }
         _ => return Err(SYNTAX),
+    }
+    if s.service().is_sharded() {
+        return Err(sharded::no_tracking().into());
     }
     let opts = merge_options(s, options)?;
     if matches!(opts.keys, TrackingMode::Broadcast(_)) {

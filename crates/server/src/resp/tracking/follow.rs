@@ -81,7 +81,7 @@ async fn follow(shared: &Shared, from: u64, task: &Task) -> Result<()> {
     };
     let mut feed = service.watch(query, Changes::default()).await?;
     let progress = &shared.trackers.progress;
-    while shared.trackers.from().is_some() {
+    while shared.trackers.from().is_some() && !shared.core.is_sharded() {
         let (returned_feed, is_caught_up) = service
             .blocking(move || {
                 let is_caught_up = feed.fill(CHUNK_BYTES)?;
@@ -122,7 +122,13 @@ pub(crate) async fn run(shared: Arc<Shared>, mut phase: Receiver<Phase>, task: T
                 shared.trackers.tracking_enabled.notified().await;
                 continue;
             };
-            if let Err(error) = follow(&shared, from, &task).await {
+            if shared.core.is_sharded() {
+                // No invalidation would reach these clients. A client empties its cache when its connection closes.
+                wait_until_sent(shared.trackers.invalidate_all(None)).await;
+                shared.trackers.progress.advance(u64::MAX);
+                shared.trackers.close_all();
+                tokio::time::sleep(POLL_INTERVAL).await;
+            } else if let Err(error) = follow(&shared, from, &task).await {
                 task.fail(format_args!(
                     "{}; invalidating all client caches",
                     error.detail

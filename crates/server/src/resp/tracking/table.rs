@@ -346,6 +346,13 @@ impl Trackers {
         let send = |tracker: &Tracker| tracker.send_invalidations(InvalidationKind::All);
         state.trackers.values().map(send).collect()
     }
+
+    /// Closes the connections of all tracking clients.
+    pub(super) fn close_all(&self) {
+        for tracker in self.state.lock().trackers.values() {
+            tracker.client.send(ClientMessage::Close);
+        }
+    }
 }
 
 fn send_invalidations(state: &State, invalidated: Invalidations) -> Vec<Arc<Client>> {

@@ -8,6 +8,7 @@ mod network;
 
 // The tests, one file for each area.
 mod ops;
+mod redis;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

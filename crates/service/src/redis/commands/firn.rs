@@ -3,12 +3,14 @@
 use std::ops::Bound;
 
 use firn_api::limits::DEFAULT_PAGE_ENTRIES;
+use firn_replica::shard::Span;
 
 use crate::range::{self, Bounds, bounds_of};
 use crate::redis::args::{Args, integer};
 use crate::redis::commands::keys::scan_range;
 use crate::redis::commands::strings::Unit;
 use crate::redis::context::Context;
+use crate::redis::context::fence::span_of;
 use crate::redis::error::{
     CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, command_error, command_error_with,
 };
@@ -38,13 +40,21 @@ fn bounds(start: &[u8], end: &[u8]) -> Result<Bounds, CommandError> {
 
 /// The options of a range scan.
 #[derive(Clone, Copy, Debug)]
-struct Page {
-    reverse: bool,
-    keys_only: bool,
-    limit: u64,
+pub(crate) struct Page {
+    pub(crate) reverse: bool,
+    pub(crate) keys_only: bool,
+    pub(crate) limit: u64,
 }
 
-fn page(s: &mut Context, bounds: Bounds, page: Page) -> CommandResult {
+/// Parses the arguments of `FIRN.RANGE` or `FIRN.PREFIX`.
+pub(crate) fn parse_page(s: &Context, args: Args<'_>) -> Result<(Bounds, Page), CommandError> {
+    let (bounds, page) = match args.get(0).eq_ignore_ascii_case(b"firn.prefix") {
+        true => parse_prefix(args)?,
+        false => {
+            let page = options(args, 3, None)?;
+            (bounds(args.get(1), args.get(2))?, page)
+        }
+    };
     let limits = s.service().limits();
     if page.limit > limits.page_entries {
         return Err(command_error_with(format!(
@@ -52,7 +62,13 @@ fn page(s: &mut Context, bounds: Bounds, page: Page) -> CommandResult {
             limits.page_entries, page.limit
         )));
     }
-    let max_bytes = usize::try_from(limits.page_bytes).unwrap_or(usize::MAX);
+    Ok((bounds, page))
+}
+
+/// `FIRN.RANGE` and `FIRN.PREFIX`.
+pub(crate) fn page(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let (bounds, page) = parse_page(s, args)?;
+    let max_bytes = usize::try_from(s.service().limits().page_bytes).unwrap_or(usize::MAX);
     let ns = s.ns.clone();
     // The indexes in `found` of segmented strings. Their segments must come from the same snapshot as the scan.
     let mut segmented = Vec::new();
@@ -81,6 +97,12 @@ fn page(s: &mut Context, bounds: Bounds, page: Page) -> CommandResult {
         let string = s.view_string(&found[index].0)?;
         found[index].1 = string.map_or_else(Vec::new, |string| string.value.into_vec());
     }
+    write_entries(s, &found, page, more);
+    Ok(())
+}
+
+/// Writes the reply with a page's keys and values. `more` says whether another page follows.
+pub(crate) fn write_entries(s: &mut Context, found: &[(Vec<u8>, Vec<u8>)], page: Page, more: bool) {
     s.out.array(2);
     match found.last() {
         Some((key, _)) if more => s.out.bulk(&[b"(", key.as_slice()].concat()),
@@ -88,13 +110,12 @@ fn page(s: &mut Context, bounds: Bounds, page: Page) -> CommandResult {
     }
     s.out
         .array(found.len() * if page.keys_only { 1 } else { 2 });
-    for (key, value) in &found {
+    for (key, value) in found {
         s.out.bulk(key);
         if !page.keys_only {
             s.out.bulk(value);
         }
     }
-    Ok(())
 }
 
 /// Parses the options from `at` on. `AFTER` is accepted only if `after` is given.
@@ -135,12 +156,7 @@ fn options<'a>(
     Ok(page)
 }
 
-pub(crate) fn range(s: &mut Context, args: Args<'_>) -> CommandResult {
-    let options = options(args, 3, None)?;
-    page(s, bounds(args.get(1), args.get(2))?, options)
-}
-
-pub(crate) fn prefix(s: &mut Context, args: Args<'_>) -> CommandResult {
+fn parse_prefix(args: Args<'_>) -> Result<(Bounds, Page), CommandError> {
     let mut after = None;
     let options = options(args, 2, Some(&mut after))?;
     let (mut start, mut end) = bounds_of(args.get(1));
@@ -158,7 +174,7 @@ pub(crate) fn prefix(s: &mut Context, args: Args<'_>) -> CommandResult {
             end = Bound::Excluded(after.to_vec());
         }
     }
-    page(s, (start, end), options)
+    Ok(((start, end), options))
 }
 
 /// Deletes a range, after converting its bounds to the engine's half-open form.
@@ -170,21 +186,7 @@ fn delete_bounds(s: &mut Context, bounds: Bounds) -> CommandResult {
         s.out.ok();
         return Ok(());
     }
-    // The successor of a key is that key plus a zero byte.
-    let successor = |mut key: Vec<u8>| {
-        key.push(0);
-        key
-    };
-    let start = match bounds.0 {
-        Bound::Unbounded => Vec::new(),
-        Bound::Included(start) => start,
-        Bound::Excluded(start) => successor(start),
-    };
-    let end = match bounds.1 {
-        Bound::Unbounded => None,
-        Bound::Included(end) => Some(successor(end)),
-        Bound::Excluded(end) => Some(end),
-    };
+    let Span { start, end } = span_of(&bounds);
     for key in [Some(&start), end.as_ref()].into_iter().flatten() {
         s.check_size(key, 0)?;
     }

@@ -418,18 +418,19 @@ pub(crate) fn scan_range(
     let write_set = s.write_set.as_ref();
     let now = s.time_ms();
     let pending_writes = write_set.map(|writes| writes.within(ns.id(), &bounds, now));
-    let (start, end) = bounds;
-    let options = ScanOptions {
-        start,
-        end,
-        reverse,
-        keys_only,
-    };
     let is_emptied = write_set.is_some_and(|write_set| write_set.is_emptied(ns.id()));
-    let mut iter = match &s.snapshot {
-        Some(snapshot) => s.service().iter_snapshot(ns, options, snapshot)?,
-        None => s.service().iter_range(ns, options, pending_writes)?,
-    };
+    let mut iter = s.open_fenced(ns, bounds, |(start, end)| {
+        let options = ScanOptions {
+            start,
+            end,
+            reverse,
+            keys_only,
+        };
+        Ok(match &s.snapshot {
+            Some(snapshot) => s.service().iter_snapshot(ns, options, snapshot)?,
+            None => s.service().iter_range(ns, options, pending_writes)?,
+        })
+    })?;
     if is_emptied {
         // The permission check above still applies: the pending writes may be another user's.
         iter = iter.without_stored();
@@ -472,7 +473,9 @@ pub(crate) fn keys(s: &mut Context, args: Args<'_>) -> CommandResult {
         .need_range(Right::Read, &prefix, end.as_deref())?;
     // Reuse one scan for both passes of a streaming reply. A scan checks expiry against a fixed time, so both passes
     // see the same keys.
-    let mut scan = snapshot.scan_keys(ScanOptions::prefix(&prefix).keys_only())?;
+    let mut scan = s.open_fenced(&s.ns, bounds_of(&prefix), |_| {
+        Ok(snapshot.scan_keys(ScanOptions::prefix(&prefix).keys_only())?)
+    })?;
     s.write_items(ReplyBuffer::array, |_, items| {
         let mut matcher = glob::Matcher::new(pattern);
         scan.seek(&prefix)?;
@@ -483,18 +486,24 @@ pub(crate) fn keys(s: &mut Context, args: Args<'_>) -> CommandResult {
     })
 }
 
-pub(crate) fn scan(s: &mut Context, args: Args<'_>) -> CommandResult {
-    let options = PageOptions::read(args, 1, "type")?;
-    let (cursor, pattern) = (options.cursor, options.pattern.unwrap_or(b"*"));
-    let (prefix, all) = glob::literal_prefix(pattern);
-    let mut matcher = glob::Matcher::new(pattern);
-    let mut bounds = bounds_of(&prefix);
+/// The keys with a prefix that a `SCAN` with this cursor has not examined yet.
+pub(crate) fn scan_bounds(s: &Context, prefix: &[u8], cursor: u64) -> Result<Bounds, CommandError> {
+    let mut bounds = bounds_of(prefix);
     if cursor != 0 {
         let after = s.service().cursors().get(cursor).ok_or(INVALID_CURSOR)?;
-        if bounds.0 == Bound::Unbounded || after.as_ref() >= prefix.as_slice() {
+        if bounds.0 == Bound::Unbounded || after.as_ref() >= prefix {
             bounds.0 = Bound::Excluded(after.to_vec());
         }
     }
+    Ok(bounds)
+}
+
+pub(crate) fn scan(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let options = PageOptions::read(args, 1, "type")?;
+    let pattern = options.pattern.unwrap_or(b"*");
+    let (prefix, all) = glob::literal_prefix(pattern);
+    let mut matcher = glob::Matcher::new(pattern);
+    let bounds = scan_bounds(s, &prefix, options.cursor)?;
     let max_bytes = usize::try_from(s.service().limits().page_bytes).unwrap_or(usize::MAX);
     let ns = s.ns.clone();
     let (mut found, mut bytes, mut seen, mut last) = (Vec::new(), 0, 0, None);
@@ -535,18 +544,23 @@ pub(crate) fn scan(s: &mut Context, args: Args<'_>) -> CommandResult {
 }
 
 pub(crate) fn randomkey(s: &mut Context, _: Args<'_>) -> CommandResult {
+    let key = random_key(s, &(Bound::Unbounded, Bound::Unbounded))?;
+    s.out.bulk_or_null(key.as_deref());
+    Ok(())
+}
+
+/// A random key of the selected database within `bounds`, if there is one.
+pub(crate) fn random_key(s: &Context, bounds: &Bounds) -> Result<Option<Vec<u8>>, CommandError> {
     let ns = s.ns.clone();
-    let all = || (Bound::Unbounded, Bound::Unbounded);
     let mut ends = [None, None];
     for (end, reverse) in ends.iter_mut().zip([false, true]) {
-        scan_range(s, &ns, all(), reverse, true, |entry| {
+        scan_range(s, &ns, bounds.clone(), reverse, true, |entry| {
             *end = Some(entry.key.to_vec());
             Ok(false)
         })?;
     }
     let [Some(first), Some(last)] = ends else {
-        s.out.null();
-        return Ok(());
+        return Ok(None);
     };
     // Seek to a random point between the first and the last key, then pick among the next few keys. This roughly evens
     // out the odds of clustered and isolated keys.
@@ -565,9 +579,10 @@ pub(crate) fn randomkey(s: &mut Context, _: Args<'_>) -> CommandResult {
     from.extend((0..8).rev().map(|i| (point >> (8 * i)) as u8));
     // Collect candidates from that point on, wrapping around to the first key if there are too few.
     let mut candidates: Vec<Vec<u8>> = Vec::new();
-    for start in [Bound::Included(from.clone()), Bound::Unbounded] {
-        let is_second = start == Bound::Unbounded;
-        scan_range(s, &ns, (start, Bound::Unbounded), false, true, |entry| {
+    let from = from.max(first.clone());
+    for (start, is_second) in [(from.clone(), false), (first, true)] {
+        let rest = (Bound::Included(start), bounds.1.clone());
+        scan_range(s, &ns, rest, false, true, |entry| {
             if candidates.len() == SAMPLE_WINDOW || is_second && entry.key >= from.as_slice() {
                 return Ok(false);
             }
@@ -576,22 +591,22 @@ pub(crate) fn randomkey(s: &mut Context, _: Args<'_>) -> CommandResult {
         })?;
     }
     let at = s.service().random() as usize % candidates.len().max(1);
-    s.out.bulk_or_null(candidates.get(at).map(Vec::as_slice));
-    Ok(())
+    Ok(candidates.into_iter().nth(at))
 }
 
 // ---- the whole database -------------------------------------------------------------------------
 
 pub(crate) fn dbsize(s: &mut Context, _: Args<'_>) -> CommandResult {
     let ns = s.ns.clone();
-    let estimate = s.service().approximate_count(&ns)?;
+    let all = || (Bound::Unbounded, Bound::Unbounded);
+    let estimate = s.open_fenced(&ns, all(), |_| Ok(s.service().approximate_count(&ns)?))?;
     let count = if estimate > MAX_EXACT_COUNT {
         estimate
     } else if s.write_set.is_none() {
-        s.service().exact_count(&ns)?
+        s.open_fenced(&ns, all(), |_| Ok(s.service().exact_count(&ns)?))?
     } else {
-        let (all, mut count) = ((Bound::Unbounded, Bound::Unbounded), 0);
-        scan_range(s, &ns, all, false, true, |_| {
+        let mut count = 0;
+        scan_range(s, &ns, all(), false, true, |_| {
             count += 1;
             Ok(true)
         })?;

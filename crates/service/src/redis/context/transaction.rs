@@ -16,6 +16,8 @@ impl Context {
         std::mem::swap(&mut self.batch, &mut txn.batch);
         self.write_set = Some(std::mem::take(&mut txn.writes));
         (self.may_block, self.is_latched) = (txn.may_block, txn.is_latched);
+        self.load_fence();
+        self.fence.is_strict = txn.was_refused;
     }
 
     #[inline]
@@ -152,6 +154,7 @@ impl Context {
         if ns.is_limited() && ns.need(Right::Write, key).is_err() {
             ns.need(Right::Read, key)?;
         }
+        self.fence.check_key(ns, key, Right::Read)?;
         let writes = self.write_set.as_ref();
         Ok(writes.and_then(|writes| writes.get(ns.id(), key, || self.time_ms())))
     }

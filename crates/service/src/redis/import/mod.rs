@@ -18,10 +18,12 @@ pub mod held;
 mod page;
 mod state;
 
+use firn_api::code::Code;
 use firn_engine::Durability;
 use firn_rdb::payload::PackedHash;
 
 use crate::access::Right;
+use crate::error::Error;
 use crate::expiry::Expiry;
 use crate::redis::args::{Args, integer};
 use crate::redis::context::Context;
@@ -51,6 +53,11 @@ pub(crate) fn import(s: &mut Context, args: Args<'_>) -> CommandResult {
     let form = (&verb[..], args.len());
     if let (b"apply", 6) | (b"state", 2) | (b"claim", 3) | (b"foreign" | b"release", 4) = form {
         s.ns.scope.need_range(Right::Write, b"", None)?;
+        if s.service().is_sharded() {
+            let detail = "a sharded store cannot follow a source, because each shard has its own versions; import \
+                          without following, or follow before `firn shards enable`";
+            return Err(Error::new(Code::Unsupported, detail).into());
+        }
     }
     let apply = |s: &mut Context| keeping_selection(s, |s| apply_records(s, args.get(2)));
     let reply = match form {
@@ -89,7 +96,7 @@ pub(crate) fn import(s: &mut Context, args: Args<'_>) -> CommandResult {
 fn sync(s: &Context) -> CommandResult {
     // A cluster has no buffered writes.
     if s.service().effective_durability(Durability::Buffered) == Durability::Buffered {
-        (s.service().engine().sync()).map_err(crate::error::Error::from)?;
+        (s.service().engine().sync()).map_err(Error::from)?;
     }
     Ok(())
 }

@@ -176,7 +176,7 @@ fn run(s: &mut Context, args: Args<'_>, allowed: Allowed) -> CommandResult {
     let done = s.run(command.run, command, args);
     match &done {
         Ok(()) => s.record_call(row, CallOutcome::Ok),
-        Err(CommandError::Wait(_)) => {}
+        Err(CommandError::Wait(_) | CommandError::Fenced(_)) => {}
         Err(_) => s.record_call(row, CallOutcome::Failed),
     }
     done

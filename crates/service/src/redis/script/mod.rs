@@ -57,6 +57,8 @@ use crate::redis::script::vm::{Compiled, Vm};
 use crate::scripts::{Generation, Kind, ScriptId};
 use crate::store::ScopedNamespace;
 
+pub(crate) const NOT_BUSY: CommandError =
+    command_error("NOTBUSY No scripts in execution right now.");
 const NO_SCRIPT: CommandError = command_error("NOSCRIPT No matching script. Please use EVAL.");
 
 /// Splits the arguments after `numkeys` into keys and other arguments.
@@ -280,7 +282,7 @@ pub(crate) fn flush(s: &mut Context, args: Args<'_>) -> CommandResult {
 
 fn kill_running(s: &mut Context, kind: Kind) -> CommandResult {
     if !s.service().scripts().kill(kind) {
-        return Err(command_error("NOTBUSY No scripts in execution right now."));
+        return Err(NOT_BUSY);
     }
     s.out.ok();
     Ok(())

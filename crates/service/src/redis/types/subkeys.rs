@@ -15,6 +15,7 @@ impl Context {
         if self.write_set.is_none() && self.snapshot.is_none() {
             self.need_acked()?;
             self.snapshot = Some(self.service().snapshot_of(&self.ns)?);
+            self.confirm_fence()?;
         }
         Ok(())
     }

@@ -185,10 +185,29 @@ impl Core {
         keys: Vec<Bytes>,
         consistency: Consistency,
     ) -> Result<Vec<Option<KeyValue>>> {
-        self.catch_up_with_namespace(namespace, consistency).await?;
+        self.read_keys(namespace, keys, (consistency, true)).await
+    }
+
+    /// Like [`Core::read_keys_over_shards`], but may leave out the bytes of strings, and may report a string as typed.
+    pub(crate) async fn read_metadata_over_shards(
+        &self,
+        namespace: &str,
+        keys: Vec<Bytes>,
+        consistency: Consistency,
+    ) -> Result<Vec<Option<KeyValue>>> {
+        self.read_keys(namespace, keys, (consistency, false)).await
+    }
+
+    async fn read_keys(
+        &self,
+        namespace: &str,
+        keys: Vec<Bytes>,
+        options: (Consistency, bool),
+    ) -> Result<Vec<Option<KeyValue>>> {
+        self.catch_up_with_namespace(namespace, options.0).await?;
         let mut retry = Retry::new(self);
         loop {
-            match Box::pin(self.try_keys(namespace, &keys, consistency, retry.deadline)).await {
+            match Box::pin(self.try_keys(namespace, &keys, options, retry.deadline)).await {
                 Ok(entries) => return Ok(entries),
                 Err(error) => retry.restart(self, error).await?,
             }
@@ -199,12 +218,12 @@ impl Core {
         &self,
         name: &str,
         keys: &[Bytes],
-        level: Consistency,
+        (level, has_values): (Consistency, bool),
         deadline: Duration,
     ) -> Result<Vec<Option<KeyValue>>> {
         let (namespace, state) = (self.inner.store.namespace(name)?, self.shard_state()?);
         let groups = Groups::new(name, keys, |key| self.owner_of(&state, &namespace, key))?;
-        if let Some(first) = groups.read_current(self, level, true).await? {
+        if let Some(first) = groups.read_current(self, level, has_values).await? {
             if first.len() <= 1 || level == Consistency::Stale {
                 return groups.merge(self, first);
             }
@@ -224,7 +243,7 @@ impl Core {
         for (&shard, indexes) in &groups.indexes {
             let (handle, committed) = (pinned.pin(shard)?, pinned.committed.clone());
             let pin = handle.id;
-            let call = groups.call(indexes, Source::Pinned { pin, committed }, true);
+            let call = groups.call(indexes, Source::Pinned { pin, committed }, has_values);
             calls.push(async move {
                 let found = self.call_pin(handle, &call).await?;
                 found.ok_or_else(Error::key_locked)

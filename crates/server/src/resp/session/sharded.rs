@@ -1,0 +1,98 @@
+//! What a connection does differently in a sharded store.
+//!
+//! A read of keys that this node's shard owns runs on the connection, as without shards. Every other read joins the
+//! pipeline, which the service routes like the commands that write.
+
+use firn_api::code::Code;
+use firn_engine::SeqNo;
+use firn_service::error::Error;
+use firn_service::redis::event::Event;
+use firn_service::redis::spec::ExecMode;
+
+use super::{CommandError, Session, Wait};
+use crate::resp::command::CommandHandler;
+use crate::resp::parse::Args;
+
+/// The version of each key, or `None` if it does not exist.
+type Versions = Vec<Option<SeqNo>>;
+
+/// A `WATCH` that asks the owners of its keys for their versions.
+#[derive(Debug)]
+pub(crate) enum RemoteWatch {
+    Asking(Vec<Vec<u8>>),
+    Answered(Result<Versions, Error>),
+}
+
+/// The error of `CLIENT TRACKING ON`.
+pub(crate) fn no_tracking() -> Error {
+    let detail = "a sharded store does not support CLIENT TRACKING yet; turn off client-side caching in the client";
+    Error::new(Code::Unsupported, detail)
+}
+
+impl Session {
+    /// Prepares a read on a cluster node. Returns `false` if the command has joined the pipeline instead.
+    #[inline]
+    pub(super) fn prepare_read(&mut self, row: u16, args: Args<'_>) -> Result<bool, CommandError> {
+        let command = &self.table.rows[usize::from(row)];
+        if command.name == "watch" {
+            return Ok(true);
+        }
+        // A lagging node learns during the barrier that the store is sharded, and is then called again.
+        self.load_fence();
+        if self.service().is_sharded() && matches!(command.run, CommandHandler::Data(_)) {
+            // Another shard's keys need no barrier here. `Context::run` checks the keys again.
+            let is_routed = match command.exec_mode {
+                ExecMode::BlockingPool => command.group != "scripting",
+                _ => !self.has_read_barrier && self.check_declared_keys(command, args).is_err(),
+            };
+            if is_routed && !command.flags.blocks {
+                self.pipeline.push(row, args);
+                return Ok(false);
+            }
+        }
+        self.require_barrier().map(|()| true)
+    }
+
+    /// Records a write whose log index is unknown or belongs to another shard.
+    pub(super) fn record_unindexed_write(&mut self) {
+        (self.has_unindexed_write, self.has_read_barrier) = (true, false);
+    }
+
+    /// The versions that `WATCH` must note. `None`: the store is not sharded, and this node may read them.
+    pub(crate) fn versions_in_shards(
+        &mut self,
+        keys: Args<'_>,
+    ) -> Result<Option<Versions>, CommandError> {
+        if !self.service().is_sharded() {
+            return self.require_barrier().map(|()| None);
+        }
+        if let Some(RemoteWatch::Answered(versions)) = self.remote_watch.take() {
+            return Ok(Some(versions?));
+        }
+        let keys = keys.iter().map(<[u8]>::to_vec).collect();
+        self.remote_watch = Some(RemoteWatch::Asking(keys));
+        Err(Wait::FrontEnd.into())
+    }
+
+    /// Gets the versions that [`Session::versions_in_shards`] waits for.
+    pub(crate) async fn ask_for_versions(&mut self) {
+        self.remote_watch = match self.remote_watch.take() {
+            Some(RemoteWatch::Asking(keys)) => {
+                let (service, ns) = (self.service().clone(), self.ns.clone());
+                let versions = service.versions_over_shards(&ns, keys).await;
+                // The transaction must not see an older state than these versions.
+                self.has_read_barrier = false;
+                Some(RemoteWatch::Answered(versions))
+            }
+            other => other,
+        };
+    }
+
+    /// Sends the messages and notifications among `events` to the subscribers of the other shards.
+    pub(super) fn publish_to_other_shards(&self, events: &[Event]) {
+        let core = &self.shared.core;
+        for event in events.iter().filter(|_| core.is_sharded()) {
+            (self.shared).messages_of(event, |message| core.publish_to_other_shards([message]));
+        }
+    }
+}

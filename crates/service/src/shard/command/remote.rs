@@ -1,0 +1,280 @@
+//! Runs a request on the leader of another shard, exactly once.
+//!
+//! A request that may write has an ID, and its reply is stored in the batch of its writes ([`crate::dedup`]). After an
+//! unknown outcome the sender repeats it as a *retry*, at the same shard, even if its keys have moved since. A retry
+//! returns the stored reply, or else stores its own, which may be a refusal. Either way the first try can no longer
+//! take effect. Only then may the sender turn to another shard, with a new ID.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use firn_api::code::Code;
+use firn_engine::SeqNo;
+use firn_replica::planted::{self, Bug};
+use firn_replica::shard::{Blocker, ShardId};
+use firn_replica::transport::BoxFuture;
+use firn_replica::wire_struct;
+use tokio::time::sleep;
+
+use crate::access::Caller;
+use crate::error::{Error, Result};
+use crate::forwarding::Unblock;
+use crate::redis::Watched;
+use crate::redis::error::{CommandError, Fenced, FencedBy};
+use crate::redis::local::Origin;
+use crate::redis::request::{AttemptResult, Blocking, CommandRequest, CommandResponse, Delivery};
+use crate::redis::wire;
+use crate::service::{Core, Service};
+use crate::shard::message::{Call, kind};
+
+/// The first and the longest pause before a retry.
+const MIN_PAUSE: Duration = Duration::from_millis(2);
+const MAX_PAUSE: Duration = Duration::from_millis(100);
+
+/// A watched key, with its namespace by name.
+#[derive(Clone, Debug)]
+struct WatchedKey {
+    namespace: String,
+    key: Vec<u8>,
+    version: Option<SeqNo>,
+}
+wire_struct!(WatchedKey {
+    namespace,
+    key,
+    version
+});
+
+/// Runs commands. The request and the reply have the format that followers use to forward them.
+#[derive(Clone, Debug)]
+pub(crate) struct CommandCall {
+    request: Bytes,
+    watched: Vec<WatchedKey>,
+    only_resolves: bool,
+}
+wire_struct!(CommandCall {
+    request,
+    watched,
+    only_resolves
+});
+
+impl Call for CommandCall {
+    const KIND: u8 = kind::COMMAND;
+    type Reply = Vec<u8>;
+
+    fn is_repeatable(&self) -> bool {
+        false
+    }
+
+    fn needs_leader(&self) -> bool {
+        true
+    }
+
+    fn serve(self, core: &Core) -> BoxFuture<'_, Result<Vec<u8>>> {
+        Box::pin(async move {
+            match self.run(core).await {
+                // These tell the sender to choose another node.
+                Err(CommandError::Failed(error)) if is_node_failure(&error) => Err(*error),
+                answer => Ok(wire::encode_answer(&answer, false, 0)),
+            }
+        })
+    }
+}
+
+fn is_node_failure(error: &Error) -> bool {
+    matches!(
+        error.code,
+        Code::NoLeader | Code::OutcomeUnknown | Code::ShuttingDown
+    )
+}
+
+impl CommandCall {
+    async fn run(self, core: &Core) -> AttemptResult {
+        let Some((mut caller, Some(mut request), delivery)) =
+            wire::decode_request(core, &self.request)
+        else {
+            let detail = "the shard that owns the key runs a build that does not know this command; upgrade all shards";
+            return Err(Error::new(Code::Unsupported, detail).into());
+        };
+        if planted::is(Bug::UnrestrictedCaller) {
+            caller = Caller::UNRESTRICTED;
+        }
+        let service = core.serve(caller);
+        for watched in self.watched {
+            let ns = match service.scoped_namespace(&watched.namespace) {
+                Err(error) if error.code == Code::NamespaceNotFound && !delivery.is_retry => {
+                    return Ok(Some(CommandResponse::aborted()));
+                }
+                found => found?,
+            };
+            request.watched.push(Watched {
+                ns,
+                key: watched.key,
+                version: watched.version,
+                touched: false,
+            });
+        }
+        let max_wait = core.shard_timeout() / 2;
+        let origin = Origin {
+            delivery: Some(delivery),
+            max_wait: Some(max_wait),
+            prefers_leader: true,
+            is_from_other_shard: true,
+            only_resolves: self.only_resolves,
+        };
+        let (request, unblock) = (Arc::new(request), Unblock::default());
+        let answer = service.execute_here(&request, origin, &unblock).await;
+        if let Err(CommandError::Fenced(fenced)) = &answer {
+            // The sender cannot see the lock, so wait for it here. The sender reports a timeout.
+            let deadline = core.clock().monotonic() + max_wait;
+            let _ = core.wait_for_keys(fenced, deadline).await;
+        }
+        answer
+    }
+}
+
+/// What became of a request to a shard.
+pub(super) enum Sent {
+    Answered(Result<CommandResponse, CommandError>),
+    /// No node served it, for this reason. It has had no effect.
+    Unserved(Error),
+}
+
+impl Core {
+    /// Waits for the lock that stopped a command, as far as this node sees it. Returns whether there was one.
+    pub(super) async fn wait_for_keys(&self, fenced: &Fenced, deadline: Duration) -> Result<bool> {
+        let (Ok(namespace), FencedBy::Lock) =
+            (self.inner.store.namespace(&fenced.namespace), fenced.by)
+        else {
+            return Ok(false);
+        };
+        let (state, id) = (self.shard_state()?, namespace.id());
+        let intent = state.intents_in(id, &fenced.span).next().cloned();
+        let frozen = (state.frozen())
+            .filter(|piece| piece.namespace == id && piece.span.overlaps(&fenced.span));
+        let lock = (intent.map(Blocker::Intent)).or(frozen.map(|piece| Blocker::Frozen(piece.id)));
+        match lock {
+            Some(lock) => self.wait_for_unlock(&lock, deadline).await.map(|()| true),
+            None => Ok(false),
+        }
+    }
+}
+
+impl Service {
+    /// Runs a request in another shard. It does not wait for data there.
+    pub(super) async fn execute_in_shard(&self, shard: ShardId, request: &CommandRequest) -> Sent {
+        let mut request = CommandRequest {
+            at_least: None,
+            is_stale: false,
+            blocking: request.blocking.map(|blocking| Blocking {
+                limit: Duration::ZERO,
+                ..blocking
+            }),
+            ..request.clone()
+        };
+        let mut watched = Vec::with_capacity(request.watched.len());
+        for Watched {
+            ns, key, version, ..
+        } in std::mem::take(&mut request.watched)
+        {
+            if self.replaced(&ns).is_some() {
+                return Sent::Answered(Ok(CommandResponse::aborted()));
+            }
+            watched.push(WatchedKey {
+                namespace: ns.name().to_owned(),
+                key,
+                version,
+            });
+        }
+        let slot = self.inner.forwarding.slots.take();
+        let delivery = Delivery {
+            id: (request.commands.writes()).then(|| slot.request_id(|| self.random())),
+            ..Delivery::default()
+        };
+        let mut sent = self.deliver(shard, &request, watched, delivery).await;
+        slot.free();
+        if let Sent::Answered(Ok(response)) = &mut sent {
+            response.index = None;
+            if !response.is_aborted && response.db != request.db {
+                // The request may have created the database. It is applied, so an error must not reach the client.
+                let _ = self.read_barrier(false, None).await;
+            }
+        }
+        sent
+    }
+
+    /// Sends a request until its outcome is known.
+    async fn deliver(
+        &self,
+        shard: ShardId,
+        request: &CommandRequest,
+        watched: Vec<WatchedKey>,
+        mut delivery: Delivery,
+    ) -> Sent {
+        let mut call = CommandCall {
+            request: Bytes::new(),
+            watched,
+            only_resolves: false,
+        };
+        let (mut deadline, mut pause) = (None, MIN_PAUSE);
+        loop {
+            call.request = wire::encode_request(self.caller(), request, delivery).into();
+            let answer = match self.try_shard(shard, &call).await {
+                Ok((_, bytes)) => decode(&bytes, request, call.only_resolves),
+                Err(error) => Err(error.into()),
+            };
+            if !call.only_resolves {
+                self.record_completed_scripts(request, &answer);
+            }
+            let error = match answer {
+                Ok(Some(response)) if response.blocked.is_some() && response.reply.is_empty() => {
+                    let refused = self.need_safe_retry(request).err();
+                    return match refused {
+                        Some(error) => Sent::Answered(Err(error.into())),
+                        None => Sent::Unserved(Error::new(Code::NoLeader, "its leader failed")),
+                    };
+                }
+                Ok(Some(response)) => return Sent::Answered(Ok(response)),
+                // The keys were busy, or the receiver is no longer the leader.
+                Ok(None) if !delivery.is_retry => continue,
+                Ok(None) => Error::new(Code::NoLeader, "its leader is busy"),
+                // Such an error is not a stored reply, so it says nothing about the earlier try.
+                Err(CommandError::Failed(error))
+                    if is_node_failure(&error)
+                        || delivery.is_retry && error.code.http_status() >= 500 =>
+                {
+                    *error
+                }
+                Err(error) => return Sent::Answered(Err(error)),
+            };
+            let is_unknown = error.code == Code::OutcomeUnknown;
+            let may_crash = is_unknown
+                && (request.commands.scripts()).any(|script| !self.scripts().has_completed(script));
+            if may_crash && delivery.id.is_none() {
+                let refused = self.need_safe_retry(request).err().unwrap_or(error);
+                return Sent::Answered(Err(refused.into()));
+            }
+            let may_have_run = delivery.is_retry || is_unknown && delivery.id.is_some();
+            if !may_have_run || planted::is(Bug::RetryAtNewOwner) {
+                return Sent::Unserved(error);
+            }
+            (delivery.is_retry, call.only_resolves) = (true, call.only_resolves || may_crash);
+            let now = self.clock().monotonic();
+            if now >= *deadline.get_or_insert(now + self.shard_timeout()) || self.is_draining() {
+                let detail = format!("shard {shard} may have run the command: {}", error.detail);
+                return Sent::Answered(Err(Error::new(Code::OutcomeUnknown, detail).into()));
+            }
+            sleep(pause).await;
+            pause = (pause * 2).min(MAX_PAUSE);
+        }
+    }
+}
+
+fn decode(bytes: &[u8], request: &CommandRequest, only_resolves: bool) -> AttemptResult {
+    let unreadable = || Error::new(Code::OutcomeUnknown, "cannot decode the shard's reply");
+    match wire::decode_answer(bytes).ok_or_else(unreadable)?.1 {
+        Ok(Some(response)) if only_resolves && response.blocked.is_some() => Ok(Some(response)),
+        Ok(Some(response)) if !response.is_for(request) => Err(unreadable().into()),
+        answer => answer,
+    }
+}

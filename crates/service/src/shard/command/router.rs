@@ -1,0 +1,233 @@
+//! Chooses where a request runs, and tries again while its keys are locked or moving.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use firn_api::code::Code;
+use firn_replica::shard::types::CATALOG_SHARD;
+use firn_replica::shard::{ShardId, ShardState, rows};
+use tokio::time::sleep;
+
+use crate::error::{Error, Result};
+use crate::forwarding::Unblock;
+use crate::redis::args::Args;
+use crate::redis::error::{CommandError, FencedBy};
+use crate::redis::reply::ReplyBuffer;
+use crate::redis::{CommandRequest, CommandResponse, DataCommand, Form, database_name};
+use crate::service::Service;
+use crate::shard::call::unavailable;
+use crate::shard::command::remote::Sent;
+use crate::shard::command::spread::Spread;
+use crate::shard::route::Retry;
+
+/// The first and the longest pause before a command is sent again.
+const MIN_PAUSE: Duration = Duration::from_millis(1);
+const MAX_PAUSE: Duration = Duration::from_millis(50);
+
+/// The name of a namespace, and a key in it.
+type Position = (String, Vec<u8>);
+
+/// Where the next try of a request goes.
+enum Route {
+    /// This node runs the first command over all shards.
+    Spread(Spread),
+    /// One shard runs this many commands.
+    Shard(ShardId, usize),
+}
+
+/// What the earlier tries of a request have found.
+#[derive(Default)]
+struct Findings {
+    /// The first key that the request uses, if that is not its first declared key.
+    first_key: Option<Position>,
+    /// The first command has keys in several shards.
+    is_split: bool,
+}
+
+fn first_key<'a>((command, args): (Option<&DataCommand>, Args<'a>)) -> Option<&'a [u8]> {
+    command?.key_positions(args).next().map(|at| args.get(at))
+}
+
+impl Service {
+    /// [`Service::execute`] in a sharded store.
+    pub(crate) async fn execute_over_shards(
+        &self,
+        request: &Arc<CommandRequest>,
+        unblock: &Unblock,
+    ) -> Result<CommandResponse, CommandError> {
+        let (mut found, mut retry, mut pause) = (Findings::default(), None, MIN_PAUSE);
+        loop {
+            let (shard, count, sent) = match self.route(request, &found) {
+                Ok(Route::Spread(spread)) => {
+                    let ran = Box::pin(self.run_spread(spread, request)).await;
+                    return ran.or_else(|error| fail_run(request, 1, error));
+                }
+                Ok(Route::Shard(shard, count)) => {
+                    let sent = self.run_in(shard, request, count, unblock).await;
+                    (Some(shard), count, sent)
+                }
+                Err(error) => (None, 1, Sent::Answered(Err(error.into()))),
+            };
+            let error = match sent {
+                Sent::Answered(Ok(response)) => return Ok(response),
+                Sent::Answered(Err(error)) if !error.is_fenced() => {
+                    return fail_run(request, count, error);
+                }
+                Sent::Answered(Err(CommandError::Fenced(fenced))) => match fenced.by {
+                    FencedBy::Boundary if Spread::of_keys(request).is_some() => {
+                        found.is_split = true;
+                        continue;
+                    }
+                    FencedBy::Boundary => return Err(fenced.error().into()),
+                    FencedBy::Owner => {
+                        let key = (fenced.namespace, fenced.span.start);
+                        let owner = self.owner_at(&*self.shard_state()?, (&key.0, &key.1));
+                        let is_first_miss = found.first_key.replace(key).is_none();
+                        if is_first_miss && owner.is_ok_and(|owner| Some(owner) != shard) {
+                            continue;
+                        }
+                        Error::wrong_shard()
+                    }
+                    FencedBy::Lock => {
+                        let deadline = retry.get_or_insert_with(|| Retry::new(self)).deadline;
+                        let is_here = shard == Some(self.shard_state()?.identity.shard);
+                        let waited = match is_here {
+                            true => self.wait_for_keys(&fenced, deadline).await,
+                            false => Ok(false),
+                        };
+                        match waited {
+                            Ok(true) if self.clock().monotonic() < deadline => continue,
+                            Ok(_) => fenced.error(),
+                            Err(error) => error,
+                        }
+                    }
+                },
+                Sent::Answered(Err(CommandError::Failed(error))) => *error,
+                Sent::Answered(Err(error)) => return Err(error),
+                Sent::Unserved(error) => {
+                    // The shard may have given its keys away before it failed.
+                    self.refresh_routes();
+                    unavailable(shard.unwrap_or_default(), &error.detail)
+                }
+            };
+            let retry = retry.get_or_insert_with(|| Retry::new(self));
+            let waited = match error.code {
+                Code::WrongShard => retry.reroute(self, error).await,
+                _ if self.clock().monotonic() >= retry.deadline || self.is_draining() => Err(error),
+                _ => {
+                    sleep(pause).await;
+                    pause = (pause * 2).min(MAX_PAUSE);
+                    Ok(())
+                }
+            };
+            if let Err(error) = waited {
+                return fail_run(request, count, error.into());
+            }
+        }
+    }
+
+    /// The presumed owner of a key. This shard answers for a namespace that this node does not know.
+    fn owner_at(&self, state: &ShardState, (name, key): (&str, &[u8])) -> Result<ShardId> {
+        match self.inner.store.namespace(name) {
+            _ if name == rows::CATALOG_NAMESPACE => Ok(CATALOG_SHARD),
+            Ok(namespace) => self.owner_of(state, &namespace, key),
+            Err(_) => Ok(state.identity.shard),
+        }
+    }
+
+    fn route(&self, request: &CommandRequest, found: &Findings) -> Result<Route> {
+        let (state, commands) = (self.shard_state()?, &request.commands);
+        if let Some(spread) = Spread::always(request) {
+            return Ok(Route::Spread(spread));
+        }
+        let name = (request.namespace.clone()).unwrap_or_else(|| database_name(request.db));
+        let namespace = self.inner.store.namespace(&name);
+        let owner = |key: &[u8]| match &namespace {
+            Ok(namespace) => self.owner_of(&state, namespace, key),
+            Err(_) => Ok(state.identity.shard),
+        };
+        if let (Some(spread), (Some(command), args)) = (Spread::of_keys(request), commands.get(0)) {
+            let mut owners = (command.key_positions(args)).map(|at| owner(args.get(at)).ok());
+            let first = owners.next();
+            if found.is_split || owners.any(|other| Some(other) != first) {
+                return Ok(Route::Spread(spread));
+            }
+        }
+        // The commands that are one atomic step with the first.
+        let step = match request.form {
+            Form::Pipeline => 1,
+            Form::Single | Form::Transaction => commands.len(),
+        };
+        if commands.scripts_among(step).next().is_some() {
+            self.scripts().need_enabled()?;
+        }
+        let shard = if let Some((name, key)) = &found.first_key {
+            self.owner_at(&state, (name, key))?
+        } else if let Some(watched) = request.watched.first() {
+            self.owner_at(&state, (watched.ns.name(), &watched.key))?
+        } else if commands.changes_catalog_among(step) {
+            CATALOG_SHARD
+        } else {
+            let key = commands.commands().take(step).find_map(first_key);
+            key.map_or(Ok(state.identity.shard), owner)?
+        };
+        let may_run_scripts = self.scripts().need_enabled().is_ok();
+        let followers = commands
+            .commands()
+            .skip(step)
+            .take_while(|&(command, args)| {
+                first_key((command, args)).is_none_or(|key| owner(key).ok() == Some(shard))
+                    && (may_run_scripts || !command.is_some_and(DataCommand::runs_script))
+            });
+        Ok(Route::Shard(shard, step + followers.count()))
+    }
+
+    /// Runs the first `count` commands in one shard.
+    async fn run_in(
+        &self,
+        shard: ShardId,
+        request: &Arc<CommandRequest>,
+        count: usize,
+        unblock: &Unblock,
+    ) -> Sent {
+        let is_own = (self.shard_identity()).is_some_and(|identity| identity.shard == shard);
+        let run = self.run_of(request, count, !is_own || !self.inner.store.is_leader());
+        let sent = match is_own {
+            true => Sent::Answered(self.execute_in_cluster(&run, unblock).await),
+            false => Box::pin(self.execute_in_shard(shard, &run)).await,
+        };
+        match sent {
+            Sent::Answered(Ok(response)) if !response.is_aborted => {
+                self.keep_sources(request, &response);
+                if run.commands.changes_catalog_among(count)
+                    && let Err(error) = Box::pin(self.spread_script_changes(&run)).await
+                {
+                    return Sent::Answered(Err(error.into()));
+                }
+                Sent::Answered(Ok(response))
+            }
+            other => other,
+        }
+    }
+}
+
+/// Fails the first `count` commands. The later commands of a pipeline belong to other shards, and still run.
+fn fail_run(
+    request: &CommandRequest,
+    count: usize,
+    error: CommandError,
+) -> Result<CommandResponse, CommandError> {
+    let is_unknown =
+        matches!(&error, CommandError::Failed(error) if error.code == Code::OutcomeUnknown);
+    if request.form != Form::Pipeline || is_unknown || error.is_for_first_command() {
+        return Err(error);
+    }
+    let mut reply = ReplyBuffer::new();
+    error.write_to(&mut reply);
+    Ok(CommandResponse {
+        reply: reply.bytes.repeat(count),
+        ends: (1..=count).map(|nth| nth * reply.bytes.len()).collect(),
+        db: request.db,
+        ..CommandResponse::default()
+    })
+}
