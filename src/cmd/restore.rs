@@ -346,6 +346,7 @@ fn restore_to_dir(
             plan.warnings.iter().for_each(warn);
             let mut finisher = ShardFinisher {
                 with_users,
+                is_temporary: args.target.is_none(),
                 had_users,
             };
             let shards = restore_shards(repository, env, plan, into, transfer, &mut finisher);

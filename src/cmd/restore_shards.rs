@@ -7,7 +7,7 @@ use firn_backup::Error as BackupError;
 use firn_backup::restore::RestoreTime;
 use firn_backup::shard_restore::{Finisher, RestoredShards};
 use firn_engine::Db;
-use firn_replica::shard::ShardId;
+use firn_replica::shard::{ShardId, rows};
 
 use crate::embedded;
 use crate::exit::Result;
@@ -15,6 +15,8 @@ use crate::exit::Result;
 /// Prepares restored shards for a server.
 pub(crate) struct ShardFinisher {
     pub(crate) with_users: bool,
+    /// The shards are only exported, so they become ordinary databases.
+    pub(crate) is_temporary: bool,
     /// Whether a shard's backup had users.
     pub(crate) had_users: bool,
 }
@@ -40,6 +42,9 @@ impl Finisher for ShardFinisher {
         detached.map_err(|error| BackupError::Usage(error.detail))?;
         let had_users = embedded::post_restore(db, time, self.with_users);
         self.had_users |= had_users.map_err(BackupError::Usage)?;
+        if self.is_temporary {
+            db.drop_namespace(rows::NAMESPACE)?;
+        }
         Ok(())
     }
 }

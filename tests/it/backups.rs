@@ -11,7 +11,7 @@ use crate::http::Connection;
 use crate::nodes::until;
 use crate::process::{Server, TestDir};
 
-/// The value of a metric without labels. `None` if the server does not answer or does not have it.
+/// The value of a metric that has one series. `None` if the server does not answer or does not have it.
 pub(crate) fn metric(address: &str, name: &str) -> Option<f64> {
     let page = Connection::open(address)
         .ok()?
@@ -19,8 +19,9 @@ pub(crate) fn metric(address: &str, name: &str) -> Option<f64> {
         .ok()?
         .body;
     let page = String::from_utf8(page).unwrap();
-    page.lines()
-        .find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
+    let mut series = page.lines().filter_map(|line| line.strip_prefix(name));
+    let found = series.find(|rest| rest.starts_with([' ', '{']))?;
+    found.rsplit(' ').next()?.parse().ok()
 }
 
 /// Waits until the server has uploaded all writes from before this call, and a base backup.

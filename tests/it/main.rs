@@ -13,6 +13,7 @@
 mod access;
 mod address;
 mod backup_cluster;
+mod backup_shards;
 mod backups;
 mod bank;
 mod bootstrap;
