@@ -179,6 +179,15 @@ impl Server {
         tasks.register(tasks::CHECKPOINT_CLEANUP).record(&removed);
         load_users(&core, &config.data_dir, &tasks).await?;
         if let Some(cluster) = &cluster {
+            if let Some(backups) = backups.as_ref().map(Arc::downgrade) {
+                // Moved keys would push unsent changes out of the changefeed.
+                let allowed = config.backup.lag.max(Duration::from_secs(5));
+                core.set_move_gate(move || {
+                    let status = backups.upgrade()?.status();
+                    let reason = "its backup is behind by more than backup.lag; check backup.to";
+                    (status.sends && status.lag > allowed).then(|| reason.to_owned())
+                });
+            }
             cluster.start_shards(&core, &config);
         }
         let frontend = Arc::new(HttpFrontend {

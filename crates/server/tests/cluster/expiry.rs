@@ -12,7 +12,7 @@ use crate::resp_client::{Reply, ok};
 #[derive(Debug, Default)]
 pub(crate) struct Skewed {
     system: SystemClock,
-    ahead_ms: AtomicI64,
+    pub(crate) ahead_ms: AtomicI64,
 }
 
 impl Clock for Skewed {
