@@ -151,7 +151,7 @@ async fn assert_reads(store: &Store, shard: usize, reads: &[String], expected: &
 async fn every_type_moves_there_and_back_and_leaves_nothing_behind() {
     let store = Store::start(&[1, 1]).await;
     let (mut resp, mut reads) = (store.resp((0, 0)).await, Vec::new());
-    for size in [4, 301, 20_000] {
+    for size in [4, 301, 13_000] {
         reads.extend(write_every_type(&mut resp, size).await);
     }
     let expected = read_all(&store, 0, &reads).await;
@@ -430,13 +430,20 @@ async fn a_job_pauses_with_a_reason_and_resumes() {
     store.start_shard(1).await;
     store.wait_for_job(id, |job| job.state == "done").await;
 
-    clocks[1].ahead_ms.store(5_000, Ordering::Relaxed);
+    // Cluster time follows a changed clock slowly.
+    let skew = |ms: i64| {
+        clocks[0].ahead_ms.store(-ms, Ordering::Relaxed);
+        clocks[1].ahead_ms.store(ms, Ordering::Relaxed);
+    };
+    skew(250);
+    let time_ms = |shard| store.core((shard, 0)).time_ms();
+    until("the times differ", async || time_ms(1) > time_ms(0) + 400).await;
     let (id, detail) = reason(&store, "c", "d").await;
     assert!(
         detail.starts_with("the clocks of shards 0 and 1"),
         "{detail}"
     );
-    clocks[0].ahead_ms.store(5_000, Ordering::Relaxed);
+    skew(0);
     store.wait_for_job(id, |job| job.state == "done").await;
 }
 

@@ -41,7 +41,8 @@ impl NamespaceRef {
     /// # Errors
     /// It was dropped, or the shard's copy of the catalog does not have it yet.
     pub(super) fn find(&self, core: &Core) -> Result<(ShardView, Namespace)> {
-        // The list of namespaces is not part of a view. It matches the state only if that does not change meanwhile.
+        // The list of namespaces is not part of a view. It can be ahead of the state while an entry is applied, so
+        // a caller that decides something looks again after its next step.
         let (view, found) = loop {
             let view = core.shard_view()?;
             let found = find_namespace(&view.db, &self.name)?;

@@ -5,6 +5,7 @@ use firn_api::code::Code;
 use firn_engine::batch::{BatchReader, Operation};
 use firn_engine::key::NamespaceId;
 use firn_engine::{SeqNo, WriteBatch};
+use firn_io::fs::Space;
 use firn_replica::shard::operations::append;
 use firn_replica::shard::{Causes, Piece, Step};
 use firn_replica::transport::BoxFuture;
@@ -19,8 +20,11 @@ use crate::shard::mover::job::NamespaceRef;
 use crate::shard::mover::read::{KEYS, SUBKEYS};
 use crate::store::batch::Batch;
 
-/// A shard takes no pieces while its leader's disk is fuller than this.
+/// A shard takes no pieces while its leader's disk is fuller than this, unless it has ample space.
 const MAX_DISK_PERCENT: u64 = 85;
+/// Ample space is this much, and at least the size of the shard's data. Quotas and reserved blocks count as used, so a
+/// large disk can look full although a compaction of everything would fit.
+const AMPLE_BYTES: u64 = 4 << 30;
 
 /// Asks a shard whether it can take pieces. It first ends a piece that an earlier try has left behind.
 #[derive(Clone, Debug)]
@@ -33,10 +37,16 @@ wire_struct!(ProbeCall { namespace });
 pub(crate) struct ProbeReply {
     /// The shard's cluster time.
     pub(super) time_ms: u64,
+    /// How long after the call's arrival that time was read.
+    pub(super) after_ms: u64,
     /// Why it takes no pieces for now.
     pub(super) obstacle: Option<String>,
 }
-wire_struct!(ProbeReply { time_ms, obstacle });
+wire_struct!(ProbeReply {
+    time_ms,
+    after_ms,
+    obstacle
+});
 
 impl Call for ProbeCall {
     const KIND: u8 = kind::MOVE_PROBE;
@@ -52,6 +62,7 @@ impl Call for ProbeCall {
 
     fn serve(self, core: &Core) -> BoxFuture<'_, Result<ProbeReply>> {
         Box::pin(async move {
+            let began = core.clock().monotonic();
             // No piece should be frozen for a leader that has lost its quorum.
             core.inner.store.read_barrier(false, None).await?;
             self.namespace.find(core)?;
@@ -65,8 +76,11 @@ impl Call for ProbeCall {
             }
             let blocking = core.clone();
             let obstacle = core.blocking(move || Ok(blocking.move_obstacle())).await?;
-            let time_ms = core.time_ms();
-            Ok(ProbeReply { time_ms, obstacle })
+            Ok(ProbeReply {
+                after_ms: (core.clock().monotonic() - began).as_millis() as u64,
+                time_ms: core.time_ms(),
+                obstacle,
+            })
         })
     }
 }
@@ -121,7 +135,10 @@ impl Call for CopyCall {
                 },
                 None => Step::Copy { id: piece.id },
             };
-            core.propose_step(&step, &self.causes, &mut batch).await
+            let outcome = core.propose_step(&step, &self.causes, &mut batch).await?;
+            // The lookup may have met the entry that replaces the namespace. That entry is applied by now.
+            self.namespace.find(core)?;
+            Ok(outcome)
         })
     }
 }
@@ -154,6 +171,12 @@ fn translate(
     Ok(Some(Batch(batch)))
 }
 
+fn is_full(space: Space, data_bytes: u64) -> bool {
+    let used = space.total.saturating_sub(space.available);
+    u128::from(used) * 100 > u128::from(space.total) * u128::from(MAX_DISK_PERCENT)
+        && space.available < AMPLE_BYTES.max(data_bytes)
+}
+
 impl Core {
     /// Registers a check that pauses moves to this node's shard while it returns a reason. It is called on the
     /// shard's leader about once a second during a move, and may block. Only the first call has an effect.
@@ -164,11 +187,7 @@ impl Core {
     /// Why this shard should take no pieces for now. Blocks.
     fn move_obstacle(&self) -> Option<String> {
         let space = self.inner.parts.fs.space(self.engine().dir()).ok();
-        let is_full = space.is_some_and(|space| {
-            let used = space.total.saturating_sub(space.available);
-            u128::from(used) * 100 > u128::from(space.total) * u128::from(MAX_DISK_PERCENT)
-        });
-        match is_full {
+        match space.is_some_and(|space| is_full(space, self.engine_stats().disk_bytes)) {
             true => Some(format!(
                 "its disk is more than {MAX_DISK_PERCENT} % full; free some space"
             )),
@@ -189,5 +208,21 @@ impl Core {
                 None => subkeys = Some(self.ensure_system_namespace(&name).await?),
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_is_full_above_the_percentage_unless_it_has_ample_space() {
+        let is_full_at = |available: u64, total: u64, data: u64| {
+            let (available, total) = (available << 30, total << 30);
+            is_full(Space { available, total }, data << 30)
+        };
+        assert!(!is_full_at(15, 100, 85) && is_full_at(14, 100, 86));
+        assert!(!is_full_at(14, 100, 1) && is_full_at(3, 100, 1));
+        assert!(!is_full_at(0, 0, 1), "the file system does not tell");
     }
 }

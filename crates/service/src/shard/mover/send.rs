@@ -263,7 +263,7 @@ impl Sender {
         let before_ms = core.time_ms();
         let answer = core.try_shard(target, &ProbeCall { namespace }).await;
         let (_, reply) = answer.map_err(|error| error.about(&format!("shard {target}")))?;
-        let behind_ms = before_ms.saturating_sub(reply.time_ms);
+        let behind_ms = (before_ms + reply.after_ms).saturating_sub(reply.time_ms);
         let difference_ms = behind_ms.max(reply.time_ms.saturating_sub(core.time_ms()));
         if difference_ms > MAX_CLOCK_DIFFERENCE_MS {
             let own = core.shard_state()?.identity.shard;
