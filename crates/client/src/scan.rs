@@ -5,7 +5,7 @@
 //! connection.
 
 use bytes::Bytes;
-use firn_api::http::{EntryBody, KV_CURSOR, NDJSON, PageBody, StreamEnd, bytes_member};
+use firn_api::http::{EntryBody, KV_CURSOR, NDJSON, PageBody, StreamEnd, WatchLine, bytes_member};
 use http::Method;
 
 use crate::client::{Client, Query};
@@ -195,6 +195,14 @@ impl Scan {
             self.streamed += 1;
             self.kind = body.kind.take();
             return read(body).map(Some);
+        }
+        // An error after the first entry takes the place of the trailer line, in the same form as in a watch.
+        if let Ok(WatchLine {
+            error: Some(problem),
+            ..
+        }) = serde_json::from_slice(&line)
+        {
+            return Err(Error::api(problem));
         }
         let end: StreamEnd = serde_json::from_slice(&line).map_err(broken)?;
         if !end.end || end.count != self.streamed {

@@ -199,7 +199,8 @@ pub const PARAMETERS: &[Parameter] = &[
         "header",
         "string",
         "`application/x-ndjson` streams the range: one object per line, then \
-         `{\"end\":true,\"count\":n,\"next_cursor\":null}`. A stream without this last line is incomplete.",
+         `{\"end\":true,\"count\":n,\"next_cursor\":null}`. A stream without this last line is incomplete. \
+         After an error the last line has `error` instead, and a `next_cursor` if the stream can be continued.",
     ),
 ];
 

@@ -255,7 +255,7 @@ pub struct RangeRequest {
 pub struct RangeResponse {
     #[prost(message, repeated, tag = "1")]
     pub entries: ::prost::alloc::vec::Vec<Entry>,
-    /// Cursor for the next page. Set only in the last message, if limit or max_bytes ended the scan.
+    /// Cursor for the next page. Set only in the last message, if limit, max_bytes or a lost shard ended the scan.
     #[prost(string, tag = "2")]
     pub next_cursor: ::prost::alloc::string::String,
 }

@@ -142,6 +142,7 @@ impl Core {
                 return Ok(ShardedEntries::Local(pin.snapshot_of(name)?));
             }
         }
+        self.require_membership()?;
         // Keys without a known owner matter only if the scan gets that far.
         let first = self.first_owner(&state, &namespace, span, scan.reverse)?;
         let limits = self.limits();
