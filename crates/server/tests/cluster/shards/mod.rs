@@ -10,6 +10,7 @@ mod network;
 mod mover;
 mod ops;
 mod redis;
+mod scans;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
