@@ -91,18 +91,23 @@ fn a_store_grows_and_shrinks_by_commands() {
 fn the_data_of_a_shard_is_not_served_or_changed_on_its_own() {
     let test_dir = TestDir::new();
     let mut node = Node::new(&test_dir, "node");
-    node.flags(&["--init-cluster"]);
+    let backups = test_dir.path("backups");
+    node.flags(&["--init-cluster", "--backup-to", backups.to_str().unwrap()]);
     node.start();
     node.put("k", b"v");
     let enable = ["shards", "enable", "--preview", "--yes", "--server"];
     test_dir.run(&[&enable[..], &[&node.http]].concat()).ok();
+    until("there is a backup", || {
+        let metrics = String::from_utf8(node.request("GET", "/metrics", b"").body).unwrap();
+        let mut lines = metrics.lines();
+        lines.find(|line| line.starts_with("firn_backup_age_seconds") && !line.contains(" -1"))?;
+        Some(())
+    });
+    // The node uploads the rest of its log before it stops.
     assert_eq!(node.stop(), 0);
-    // A restore leaves the files of a shard without those of a node.
+    test_dir.run(&["restore", "backups", "restored"]).ok();
     let copy = test_dir.path("copy");
-    let entries = std::fs::read_dir(&node.dir).unwrap();
-    let mut paths = entries.map(|entry| entry.unwrap().path());
-    let state = paths.find(|path| path.join("CURRENT").exists()).unwrap();
-    std::fs::rename(state, &copy).unwrap();
+    std::fs::rename(test_dir.path("restored/shard-0"), &copy).unwrap();
 
     let refused = Server::try_start(&copy, &[]).err().unwrap();
     assert_fails(refused, 2, "--init-cluster");
