@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use firn_api::code::Code;
 use firn_engine::Db;
 use firn_io::Env;
 use firn_io::stable_clock::StableClock;
@@ -317,7 +318,7 @@ async fn dialect_handler(
         let task = frontend.metrics.tasks.register("dialect_namespace");
         task.spawn(|task| async move {
             while let Err(error) = service.create_namespace(&name).await {
-                if !error.code.is_transient() {
+                if !error.code.is_transient() && error.code != Code::OutcomeUnknown {
                     let detail = error.detail;
                     return task.fail(format!(
                         "cannot create the dialect's namespace {name:?}: {detail}"
