@@ -140,7 +140,11 @@ async fn only_an_empty_cluster_of_no_other_store_is_added() {
     };
     assert_error(refusal((0, 0)).await, Code::InvalidArgument, "shard 0");
     store.service((2, 0)).enable_shards().await.unwrap();
-    assert_error(refusal((2, 0)).await, Code::InvalidArgument, "another store");
+    assert_error(
+        refusal((2, 0)).await,
+        Code::InvalidArgument,
+        "another store",
+    );
 
     // The cluster takes a write after it was invited.
     let invited = service.invite_shard(candidate(&store, (1, 0)).await).await;
@@ -158,7 +162,10 @@ async fn only_an_empty_cluster_of_no_other_store_is_added() {
     let removed = service.remove_shard(1).await.unwrap();
     assert_eq!(states(&removed), [(0, "active")]);
     let path = "/v1/keys/mine";
-    assert_eq!(store.send((1, 0), "DELETE", path, &[], b"").await.status, 204);
+    assert_eq!(
+        store.send((1, 0), "DELETE", path, &[], b"").await.status,
+        204
+    );
     let added = add_through(&store, (0, 0), (1, 0)).await;
     assert_eq!(states(&added), [(0, "active"), (2, "active")]);
 
@@ -285,9 +292,15 @@ async fn a_dropped_name_stays_unused_while_a_shard_is_down() {
     let (again, check) = tokio::join!(service.create_namespace("old"), service.check_shards());
     assert_error(again.unwrap_err(), Code::NoLeader, "was dropped");
     let found = check.unwrap().problems;
-    assert!(found.len() == 1 && found[0].contains("shard 1"), "{found:?}");
+    assert!(
+        found.len() == 1 && found[0].contains("shard 1"),
+        "{found:?}"
+    );
     let listed = service.namespaces().await.unwrap();
-    assert_eq!(Vec::from_iter(listed.iter().map(|ns| &ns.name)), ["default", "new"]);
+    assert_eq!(
+        Vec::from_iter(listed.iter().map(|ns| &ns.name)),
+        ["default", "new"]
+    );
 
     // The shard catches up without being told to.
     store.start_shard(1).await;
@@ -298,7 +311,11 @@ async fn a_dropped_name_stays_unused_while_a_shard_is_down() {
     .await;
     create(&store, (1, 0), "old").await;
     let reader = store.service((1, 0));
-    let read = async || reader.get("old", "x".into(), Consistency::Linearizable).await;
+    let read = async || {
+        reader
+            .get("old", "x".into(), Consistency::Linearizable)
+            .await
+    };
     assert!(retry("get", read).await.is_none());
     assert_eq!(problems(&store, (1, 0)).await, [""; 0]);
 }
@@ -378,7 +395,10 @@ async fn a_revocation_that_a_shard_has_missed_still_ends_its_logins() {
         assert_error(error, Code::OutcomeUnknown, "shard 1");
     }
     store.heal();
-    until("the login ends", async || access.current_caller(&ada).is_none()).await;
+    until("the login ends", async || {
+        access.current_caller(&ada).is_none()
+    })
+    .await;
     assert!(access.log_in_by_name("ada").is_some() && access.current_caller(&boss).is_some());
 }
 
@@ -415,7 +435,8 @@ async fn a_restarted_shard_serves_and_authenticates_while_shard_0_is_down() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_gets_the_catalog_with_a_snapshot() {
-    let mut store = Store::configured(&[1, 3], |_, config| config.cluster_log_bytes = 1 << 20).await;
+    let mut store =
+        Store::configured(&[1, 3], |_, config| config.cluster_log_bytes = 1 << 20).await;
     store.move_range("default", "m", "", 1).await;
     store.require_login().await;
     store.create_user("ada", &["read"]).await;
@@ -425,7 +446,10 @@ async fn a_follower_gets_the_catalog_with_a_snapshot() {
     create(&store, (0, 0), "new").await;
     store.create_user("bob", &["read"]).await;
     let service = store.service((0, 0));
-    retry("delete", async || service.change_user("ada", |_| Ok(None)).await).await;
+    retry("delete", async || {
+        service.change_user("ada", |_| Ok(None)).await
+    })
+    .await;
     let value = "v".repeat(100_000);
     until("the log is purged", async || {
         store.put((0, 0), "x", &value).await;
@@ -461,31 +485,48 @@ async fn a_large_catalog_is_copied_once() {
     store.enable().await;
     let first = store.core((0, 0));
     let node = store.node((0, 0)).node();
-    node.propose(Write::create_namespace(SCRIPTS)).await.unwrap();
+    node.propose(Write::create_namespace(SCRIPTS))
+        .await
+        .unwrap();
     let [users, scripts] = [USERS, SCRIPTS].map(|name| namespace_id(&store, (0, 0), name));
-    let (mut batch, (_, user)) = (WriteBatch::new(), rows(&store, (0, 0), USERS).pop().unwrap());
+    let (mut batch, (_, user)) = (
+        WriteBatch::new(),
+        rows(&store, (0, 0), USERS).pop().unwrap(),
+    );
     for index in 0..10_000 {
         let name = format!("user/u{index}");
         batch.put(users, name.as_bytes(), &user).unwrap();
         let (id, source) = (format!("{index:040x}"), format!("return {index:1000}"));
-        batch.put(scripts, id.as_bytes(), source.as_bytes()).unwrap();
+        batch
+            .put(scripts, id.as_bytes(), source.as_bytes())
+            .unwrap();
     }
     step(&store, 0, Step::WriteCatalog, &mut batch).await;
     store.add(1).await;
     for name in [USERS, SCRIPTS] {
         assert!(rows(&store, (1, 0), name) == rows(&store, (0, 0), name));
     }
-    assert!(store.core((1, 0)).access().log_in_by_name("u9999").is_some());
+    assert!(
+        store
+            .core((1, 0))
+            .access()
+            .log_in_by_name("u9999")
+            .is_some()
+    );
 
     let fetches = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&fetches);
     store.filter_calls(move |_, _, request| {
-        seen.lock().extend((request[1] == FETCH).then(|| request.to_vec()));
+        seen.lock()
+            .extend((request[1] == FETCH).then(|| request.to_vec()));
         Fate::Deliver
     });
     let version = || store.core((1, 0)).engine().last_seqno().0;
     let (before, service) = (version(), store.service((1, 0)));
-    retry("delete", async || service.change_user("u7", |_| Ok(None)).await).await;
+    retry("delete", async || {
+        service.change_user("u7", |_| Ok(None)).await
+    })
+    .await;
     assert!(store.core((1, 0)).access().log_in_by_name("u7").is_none());
     assert!(version() - before < 50, "{} writes", version() - before);
     let fetch = fetches.lock().remove(0);
@@ -519,7 +560,11 @@ async fn readdress(store: &mut Store, shards: &[usize]) {
 async fn assert_connected(store: &Store) {
     for (at, key) in [((0, 0), "x"), ((1, 0), "a")] {
         let service = store.service(at);
-        let read = async || service.get("default", key.into(), Consistency::Linearizable).await;
+        let read = async || {
+            service
+                .get("default", key.into(), Consistency::Linearizable)
+                .await
+        };
         assert!(retry("get", read).await.is_some());
     }
     assert_eq!(problems(store, (1, 0)).await, [""; 0]);
@@ -635,7 +680,9 @@ async fn check_is_quiet_while_keys_move() {
     let mut checks = 0;
     let checking = async {
         loop {
-            store.put((1, 0), &format!("k{:02}x", checks % 40), "v").await;
+            store
+                .put((1, 0), &format!("k{:02}x", checks % 40), "v")
+                .await;
             assert_eq!(problems(&store, (checks % 2, 0)).await, [""; 0]);
             checks += 1;
         }
@@ -658,7 +705,10 @@ async fn check_finds_stray_keys_overlaps_gaps_and_changed_copies() {
     store.put((1, 0), "stray", "v").await;
     let create = new.propose(Write::create_namespace(CATALOG_NAMESPACE));
     create.await.unwrap();
-    let (catalog, mut batch) = (namespace_id(&store, (1, 0), CATALOG_NAMESPACE), WriteBatch::new());
+    let (catalog, mut batch) = (
+        namespace_id(&store, (1, 0), CATALOG_NAMESPACE),
+        WriteBatch::new(),
+    );
     for (key, value) in rows(&store, (0, 0), CATALOG_NAMESPACE) {
         batch.put(catalog, &key, &value).unwrap();
     }
@@ -723,7 +773,8 @@ async fn watches_end_and_checkpoints_are_refused_once_the_store_is_sharded() {
     let store = Store::clusters(&[2], |_, _| {}).await;
     let at = store.follower(0).await;
     let mut watch = TcpStream::connect(store.protocols(at).http).await.unwrap();
-    let request = "GET /v1/watch?heartbeat=5m HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n";
+    let request =
+        "GET /v1/watch?heartbeat=5m HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n";
     watch.write_all(request.as_bytes()).await.unwrap();
     let mut head = [0; 12];
     watch.read_exact(&mut head).await.unwrap();

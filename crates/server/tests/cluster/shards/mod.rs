@@ -7,6 +7,7 @@
 mod network;
 
 // The tests, one file for each area.
+mod catalog;
 mod mover;
 mod ops;
 mod redis;
