@@ -638,7 +638,7 @@ async fn only_a_drained_shard_is_removed_and_then_serves_nothing() {
     assert_eq!(store.get((2, 0), "x").await.unwrap(), "2");
     store.filter_calls(|_, _, _| Fate::Refuse);
     let error = store.service((0, 0)).remove_shard(2).await.unwrap_err();
-    assert_eq!(error.code, Code::NoLeader);
+    assert_error(error, Code::DeadlineExceeded, "shard 2 is unavailable");
     store.stop_shard(0).await;
     store.heal();
     store.start_shard(0).await;

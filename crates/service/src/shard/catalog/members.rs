@@ -156,6 +156,15 @@ pub(crate) fn no_such_shard(shard: ShardId) -> Error {
     Error::new(Code::NotFound, detail)
 }
 
+/// The error of a removal whose shard does not answer. With `no_leader`, the sender would blame shard 0.
+fn not_asked(error: Error) -> Error {
+    let detail = format!(
+        "{}. The shard stays marked, and is removed when it answers and owns no keys",
+        error.detail
+    );
+    Error::new(Code::DeadlineExceeded, detail)
+}
+
 /// Adds the write of a shard's row.
 pub(crate) fn put_shard(part: &mut Part, info: &ShardInfo) {
     let (key, value) = (ShardInfo::key(info.shard), rows::encode(info));
@@ -281,7 +290,7 @@ impl Core {
                     job.id
                 ),
             },
-            None => self.call_shard(shard, &RetireCall {}).await?,
+            None => (self.call_shard(shard, &RetireCall {}).await).map_err(not_asked)?,
         };
         match answer {
             Retirement::Done => self.mark_removed(shard).await,
