@@ -237,7 +237,7 @@ async fn namespaces_change_through_every_node_and_their_sizes_add_up() {
         assert_eq!(resp.line(&format!("SELECT {}", index + 1)).await, ok());
         assert_eq!(resp.line("SET k v").await, ok());
         for other in store.all_nodes() {
-            let listed = store.service(other).namespaces().await.unwrap();
+            let listed = retry("list", async || store.service(other).namespaces().await).await;
             assert_eq!(listed.len(), index + 3, "{listed:?}");
         }
         service.drop_namespace(&name).await.unwrap();

@@ -156,6 +156,10 @@ pub(crate) fn no_such_shard(shard: ShardId) -> Error {
     Error::new(Code::NotFound, detail)
 }
 
+fn not_removable(shard: ShardId, reason: &str) -> Error {
+    Error::invalid(format!("shard {shard} cannot be removed: {reason}"))
+}
+
 /// The error of a removal whose shard does not answer. With `no_leader`, the sender would blame shard 0.
 fn not_asked(error: Error) -> Error {
     let detail = format!(
@@ -266,6 +270,10 @@ impl Core {
                 "shard 0 holds the catalog and cannot be removed; `firn shards drain 0` moves its keys away",
             ));
         }
+        // The mark would make that job fail.
+        if let Some(reason) = self.job_towards(shard).await? {
+            return Err(not_removable(shard, &reason));
+        }
         let mark = |info: &mut ShardInfo| {
             info.phase = match info.phase {
                 Phase::Joining | Phase::Removed => Phase::Removed,
@@ -278,18 +286,20 @@ impl Core {
         }
     }
 
+    /// Describes an unfinished job that moves keys to the shard.
+    async fn job_towards(&self, shard: ShardId) -> Result<Option<String>> {
+        let jobs = self.listed_jobs().await?;
+        let job = (jobs.iter()).find(|job| job.to == shard && !job.is_finished());
+        Ok(job.map(|job| job.id).map(|id| {
+            format!("job {id} is moving keys to it; `firn shards cancel {id}` stops the job")
+        }))
+    }
+
     /// Tries once to retire a shard that is `Removing`.
     async fn continue_removal(&self, info: ShardInfo) -> Result<ShardInfo> {
         let shard = info.shard;
-        let jobs = self.listed_jobs().await?;
-        let job = (jobs.iter()).find(|job| job.to == shard && !job.is_finished());
-        let answer = match job {
-            Some(job) => Retirement::Refused {
-                reason: format!(
-                    "job {0} is moving keys to it; `firn shards cancel {0}` stops the job",
-                    job.id
-                ),
-            },
+        let answer = match self.job_towards(shard).await? {
+            Some(reason) => Retirement::Refused { reason },
             None => (self.call_shard(shard, &RetireCall {}).await).map_err(not_asked)?,
         };
         match answer {
@@ -298,8 +308,7 @@ impl Core {
             Retirement::Refused { reason } => {
                 self.change_phase(shard, Phase::Removing, Phase::Active)
                     .await?;
-                let detail = format!("shard {shard} cannot be removed: {reason}");
-                Err(Error::invalid(detail))
+                Err(not_removable(shard, &reason))
             }
         }
     }
