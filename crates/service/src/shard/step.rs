@@ -52,10 +52,12 @@ impl Call for StepCall {
             }
             let deadline = core.clock().monotonic() + core.shard_timeout() / 2;
             loop {
-                if self.waits_for_locks && core.shard_state()?.outgoing.is_some() {
+                let blocker = core.blocker_of(&mut batch)?;
+                let meets_move = matches!(blocker, Some(Blocker::Frozen(_) | Blocker::WrongShard));
+                if self.waits_for_locks && meets_move {
                     core.inner.shards.stats.starved_writes.add(1);
                 }
-                match core.blocker_of(&mut batch)? {
+                match blocker {
                     // A follower's state may lack a range that its shard has just accepted.
                     None | Some(Blocker::WrongShard) => {}
                     Some(lock) if self.waits_for_locks => {
