@@ -139,7 +139,6 @@ const CHANGES: &str = "\
 With shards, these guarantees change:
   - Versions order the writes of one key, no longer all writes.
   - A move raises the versions of its keys. A condition on the old version fails, and the client must read again.
-  - Consecutive plain SETs of a pipeline take effect in any order if they go to different shards.
   - Each shard has its own time. A move shifts a key's lifetime by at most 100 ms.
   - A namespace is no longer dropped at one instant. It is gone everywhere when the drop is answered.
   - A stale scan sees one past instant for each shard, and DBSIZE adds counts of different instants.
@@ -148,8 +147,8 @@ In this release, these stop working at once, with the error `unsupported`:
   - watches, and client-side caching (CLIENT TRACKING);
   - checkpoints and `firn backup --server`. Use `firn export` or the setting backup.to.
 These fail and write nothing once keys have moved:
-  - transactions, scripts and multi-key Redis commands whose keys are in several shards (`cross_shard`), except MGET,
-    MSET, DEL, SCAN and FLUSHDB;
+  - transactions, scripts and multi-key Redis commands whose keys are in several shards (`cross_shard`), except some
+    such as MGET, MSET, DEL, SCAN and FLUSHDB;
   - blocking commands on the keys of another shard than that of the client's node (`unsupported`).";
 
 /// The timeout of a request, which may wait for several shards in turn.

@@ -318,12 +318,13 @@ impl Cluster {
         Ok(())
     }
 
-    /// Connects `core` to the other shards. Its tasks and incoming calls run on the current runtime, and are idle
-    /// until the cluster is part of a sharded store.
-    pub(crate) fn start_shards(&self, core: &Core, config: &Config) {
+    /// Connects `core` to the other shards. Its tasks run on the current runtime, and are idle until the cluster is
+    /// part of a sharded store.
+    pub(crate) fn start_shards(&self, core: &Core, config: &Config, connection_runtime: Handle) {
         let incoming = IncomingCalls {
             core: core.clone(),
             runtime: Handle::current(),
+            connection_runtime,
         };
         let options = ShardOptions {
             move_rate: config.move_rate,

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use firn_peer::{Peers, ShardHandler};
 use firn_replica::shard::types::Identity;
 use firn_replica::transport::{BoxFuture, Peer, TransportError};
-use firn_service::Core;
+use firn_service::{Core, INLINE_WRITE_BYTES};
 use firn_service::shard::transport::{ShardPeer, ShardTransport};
 use tokio::runtime::Handle;
 
@@ -36,6 +36,8 @@ pub(crate) struct IncomingCalls {
     pub(crate) core: Core,
     /// The service's runtime.
     pub(crate) runtime: Handle,
+    /// The runtime of client connections. It may be the node's own thread, which saves two thread wakeups per call.
+    pub(crate) connection_runtime: Handle,
 }
 
 impl ShardHandler for IncomingCalls {
@@ -44,10 +46,15 @@ impl ShardHandler for IncomingCalls {
     }
 
     fn handle(&self, request: Bytes) -> BoxFuture<'static, Option<Bytes>> {
+        // Decoding a large call would delay the node's heartbeats.
+        let runtime = match request.len() <= INLINE_WRITE_BYTES {
+            true => &self.connection_runtime,
+            false => &self.runtime,
+        };
         let core = self.core.clone();
         // A task of its own, so that a lost connection does not cancel the call between two of its steps.
         let call = async move { core.handle_shard_call(request).await };
-        let call = self.runtime.spawn(call);
+        let call = runtime.spawn(call);
         Box::pin(async move { call.await.ok().flatten() })
     }
 }

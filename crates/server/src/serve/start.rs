@@ -29,7 +29,7 @@ use crate::net::listen::max_connections;
 use crate::net::socket::Socket;
 use crate::process::DataDisk;
 use crate::resp;
-use crate::serve::accept::{ConnectionThreads, HttpListener};
+use crate::serve::accept::{ConnectionThreads, HttpListener, connection_runtime};
 use crate::serve::dir_guard::GuardedFs;
 use crate::serve::error::{ServeError, misconfigured};
 use crate::serve::node::{
@@ -189,7 +189,8 @@ impl Server {
                     (status.sends && status.lag > allowed).then(|| reason.to_owned())
                 });
             }
-            cluster.start_shards(&core, &config);
+            let runtime = connection_runtime(Some(cluster), ConnectionThreads::default());
+            cluster.start_shards(&core, &config, runtime);
         }
         let frontend = Arc::new(HttpFrontend {
             core: core.clone(),
