@@ -35,7 +35,7 @@ use crate::txn::write_set::PendingWrite;
 /// A pipeline ends once its replies have this many bytes.
 const MAX_PIPELINE_REPLY_BYTES: usize = 1 << 20;
 /// The largest reply that goes to another shard, in one message.
-const MAX_REMOTE_REPLY_BYTES: usize = 96 << 20;
+const MAX_REMOTE_REPLY_BYTES: usize = 64 << 20;
 /// Room for the reply of most writes.
 const TYPICAL_REPLY_BYTES: usize = 16;
 /// The approximate cost of an in-memory update of a collection, in point reads.
