@@ -43,7 +43,7 @@ use crate::resp::clients::Client;
 use crate::resp::command::{Allowed, Command, CommandHandler, Table};
 use crate::resp::monitor::redact;
 use crate::resp::parse::{Args, peek_get_keys};
-use crate::resp::queue::{Executed, Queue};
+use crate::resp::queue::{Executed, Queue, RemoteWatch};
 use crate::resp::relay::{Answers, Question};
 use crate::resp::shared::Shared;
 use crate::resp::stats::ThreadCounters;
@@ -128,7 +128,7 @@ pub struct Session {
     /// a linearizable barrier, even if it may be stale.
     has_unindexed_write: bool,
     /// The state of a `WATCH` that asks other shards.
-    pub(crate) remote_watch: Option<sharded::RemoteWatch>,
+    pub(crate) remote_watch: Option<RemoteWatch>,
     /// Commands for the executor that have no reply yet.
     pipeline: CommandList,
     /// The request to the executor for the current command, which is `EXEC` or may block.

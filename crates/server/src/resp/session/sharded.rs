@@ -4,7 +4,6 @@
 //! pipeline, which the service routes like the commands that write.
 
 use firn_api::code::Code;
-use firn_engine::SeqNo;
 use firn_service::error::Error;
 use firn_service::redis::event::Event;
 use firn_service::redis::spec::ExecMode;
@@ -12,16 +11,7 @@ use firn_service::redis::spec::ExecMode;
 use super::{CommandError, Session, Wait};
 use crate::resp::command::CommandHandler;
 use crate::resp::parse::Args;
-
-/// The version of each key, or `None` if it does not exist.
-type Versions = Vec<Option<SeqNo>>;
-
-/// A `WATCH` that asks the owners of its keys for their versions.
-#[derive(Debug)]
-pub(crate) enum RemoteWatch {
-    Asking(Vec<Vec<u8>>),
-    Answered(Result<Versions, Error>),
-}
+use crate::resp::queue::{RemoteWatch, Versions};
 
 /// The error of `CLIENT TRACKING ON`.
 pub(crate) fn no_tracking() -> Error {

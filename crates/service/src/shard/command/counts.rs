@@ -14,10 +14,10 @@ use futures_util::future::join_all;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
-use crate::KeySummary;
 use crate::access::{Caller, Right};
 use crate::error::{Error, Result};
 use crate::key_counts::MAX_EXACT_COUNT;
+use crate::key_counts::summary::KeySummary;
 use crate::redis::commands::keys::random_key;
 use crate::redis::error::CommandError;
 use crate::redis::table::COMMANDS;
