@@ -144,6 +144,7 @@ pub(crate) fn run_all(args: &[&str]) -> Result {
     let mut model = long_command("test --package firn-model -- --ignored --nocapture");
     run("shard model", &mut model)?;
     sim(&["--from", "1000", "--seeds", "1000", "--nodes", "mix"])?;
+    sim(&["--from", "1000", "--seeds", "1000", "--shards"])?;
     sim(&["--planted"])?;
     loom(&[])?;
     fuzz::fuzz(&[args, &["--seconds", "300"]].concat())
@@ -164,7 +165,11 @@ pub(crate) fn sim(args: &[&str]) -> Result {
         test.args(["--test", "sim", "--", "--nocapture", "planted"]);
         return run("planted bugs", &mut test);
     }
-    let mut simulator = cargo_command("run --quiet --profile sim --package firn-sim --");
+    let mut simulator = cargo_command("run --quiet --profile sim --package firn-sim");
+    if args.contains(&"--bug") {
+        simulator.args(["--features", "planted-bugs"]);
+    }
+    simulator.arg("--");
     run("sim", simulator.args(args))
 }
 

@@ -111,7 +111,12 @@ impl Load {
         }
         let seed = cluster.rng.next_u64();
         Self {
-            lock_clients: LockClients::start(cluster.endpoints(), seed, settings.lock_clients),
+            lock_clients: LockClients::start(
+                cluster.endpoints(),
+                seed,
+                settings.lock_clients,
+                false,
+            ),
             counter_clients: CounterClients::start(
                 &cluster.endpoints(),
                 seed ^ 0xca11,
@@ -121,6 +126,7 @@ impl Load {
                 &cluster.endpoints(),
                 seed ^ 0xc011,
                 settings.collection_clients,
+                0,
             ),
             hot_keys: settings
                 .has_hot_keys

@@ -22,6 +22,7 @@ use firn_io::fs::mem::{CrashMode, MemFs};
 use firn_io::rng::{Rng, SeededEntropy};
 use firn_replica::data_dir::DataDir;
 use firn_replica::log_store::LogStoreOptions;
+use firn_replica::machine::ApplyListener;
 use firn_replica::sim_control::SimProcess;
 use firn_replica::transfer::TransferOptions;
 use firn_replica::{
@@ -94,6 +95,8 @@ pub struct Settings {
     pub queue_bytes: usize,
     /// Number of entries between two comparisons of the nodes' contents.
     pub compare_every: u64,
+    /// Size in bytes of each node's changefeed.
+    pub changefeed_bytes: u64,
 }
 
 impl Default for Settings {
@@ -114,8 +117,19 @@ impl Default for Settings {
             request_timeout: Duration::from_millis(1500),
             queue_bytes: 64 << 20,
             compare_every: 50,
+            changefeed_bytes: 0,
         }
     }
+}
+
+/// Follows the nodes of a cluster that is one of several.
+pub trait NodeObserver: Send + Sync {
+    /// A node has started.
+    fn started(&self, endpoint: &Endpoint);
+    /// A node has applied an entry. It holds the lock of its status.
+    fn applied(&self, node: &Node);
+    /// A node was killed.
+    fn stopped(&self, endpoint: &Endpoint);
 }
 
 /// A simulated cluster: machines, network and invariant checker.
@@ -130,12 +144,18 @@ pub struct Cluster {
     pub rng: Rng,
     /// Configuration of the nodes.
     pub settings: Settings,
+    /// Tells the cluster from the others of a simulation. Set it before the first node starts.
+    pub number: usize,
+    /// Follows the nodes that start from now on.
+    pub observer: Option<Arc<dyn NodeObserver>>,
     endpoints: Arc<Mutex<Endpoints>>,
 }
 
 /// A node that clients can call.
 #[derive(Clone, Debug)]
 pub struct Endpoint {
+    /// The [number](Cluster::number) of the node's cluster.
+    pub cluster: usize,
     /// The handle that spawns, pauses and terminates the node's tasks.
     pub process: Arc<SimProcess>,
     /// The node.
@@ -159,6 +179,15 @@ pub fn member(id: NodeId) -> Member {
         address: format!("sim:{id}"),
         ..Member::default()
     }
+}
+
+/// The membership record of a node of the cluster with this [number](Cluster::number).
+pub fn member_of(cluster: usize, id: NodeId) -> Member {
+    let mut member = member(id);
+    if cluster > 0 {
+        member.address = format!("sim{cluster}:{id}");
+    }
+    member
 }
 
 /// A write of one key.
@@ -198,6 +227,8 @@ impl Cluster {
             machines: BTreeMap::new(),
             rng,
             settings,
+            number: 0,
+            observer: None,
             endpoints: Arc::default(),
         };
         for id in 1..=nodes {
@@ -226,8 +257,8 @@ impl Cluster {
         for &id in &ids {
             self.start(id).await.expect("the disk is empty");
         }
-        let members = ids.iter().map(|&id| (id, member(id))).collect();
-        let initialized = self.node(1).initialize(members).await;
+        let members = ids.iter().map(|&id| (id, member_of(self.number, id)));
+        let initialized = self.node(1).initialize(members.collect()).await;
         initialized.expect("all nodes are empty");
     }
 
@@ -282,6 +313,7 @@ impl Cluster {
                 // Enough for the in-flight writes when all disks fill up at once.
                 ballast_bytes: 3 * (settings.memtable_bytes as u64 + settings.segment_bytes),
                 background_sync: None,
+                changefeed_bytes: settings.changefeed_bytes,
                 ..Options::default()
             },
             log: LogStoreOptions {
@@ -300,12 +332,21 @@ impl Cluster {
                 timeout: Duration::from_millis(300),
                 ..TransferOptions::default()
             },
-            listener: Some(
-                self.invariant_checker
-                    .listener(id, incarnation, Arc::clone(cell)),
-            ),
+            listener: Some(self.listener(id, incarnation, Arc::clone(cell))),
             ..NodeOptions::new(id, ROOT)
         }
+    }
+
+    fn listener(&self, id: NodeId, incarnation: u64, cell: NodeCell) -> ApplyListener {
+        let check = (self.invariant_checker).listener(id, incarnation, Arc::clone(&cell));
+        let Some(observer) = self.observer.clone() else {
+            return check;
+        };
+        Arc::new(move |entry, outcomes| {
+            check(entry, outcomes);
+            let node = cell.lock().clone();
+            node.inspect(|node| observer.applied(node));
+        })
     }
 
     /// Rejects a directory whose format version is too new for the machine's build, as that build would.
@@ -391,10 +432,14 @@ impl Cluster {
         let core = Core::on_node(Arc::new(node.clone()), parts);
         core.serve_forwarded();
         let endpoint = Endpoint {
+            cluster: self.number,
             process: Arc::clone(&process),
             node: node.clone(),
             core,
         };
+        if let Some(observer) = &self.observer {
+            observer.started(&endpoint);
+        }
         self.endpoints.lock().insert(id, endpoint);
         let running = Running {
             node,
@@ -426,7 +471,10 @@ impl Cluster {
         running.process.kill();
         *running.cell.lock() = None;
         self.net.leave(id);
-        self.endpoints.lock().remove(&id);
+        let endpoint = self.endpoints.lock().remove(&id);
+        if let (Some(observer), Some(endpoint)) = (&self.observer, endpoint) {
+            observer.stopped(&endpoint);
+        }
     }
 
     /// Removes a machine and its disk permanently.

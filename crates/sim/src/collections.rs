@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use firn_api::code::Code;
 use firn_io::rng::Rng;
 use firn_replica::{Replicator, Write};
 use firn_service::redis::value::Reply;
@@ -26,7 +27,7 @@ use crate::lincheck::{Call, Model, Value, Verdict, check};
 const EPOCH: Duration = Duration::from_millis(1_500);
 const MAX_STEPS: u64 = 300_000;
 /// The hidden namespaces for subkeys and cached replies. A real server creates them itself on its blocking pool.
-const HIDDEN_NAMESPACES: [&str; 2] = ["\u{1}rows/0", "\u{1}answers"];
+pub(crate) const HIDDEN_NAMESPACES: [&str; 2] = ["\u{1}rows/0", "\u{1}answers"];
 
 /// Two lists between which elements are moved.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -167,8 +168,9 @@ pub struct CollectionClients {
 }
 
 impl CollectionClients {
-    /// Starts `clients` clients that send requests to random running nodes.
-    pub fn start(endpoints: &Arc<Mutex<Endpoints>>, seed: u64, clients: u64) -> Self {
+    /// Starts `clients` clients that send requests to random running nodes. They pad each element to `width` bytes,
+    /// so that a few wide ones make a collection external.
+    pub fn start(endpoints: &Arc<Mutex<Endpoints>>, seed: u64, clients: u64, width: usize) -> Self {
         let mut all = Self::default();
         for number in 0..clients {
             let one = Client {
@@ -177,6 +179,7 @@ impl CollectionClients {
                 shared: Arc::clone(&all.shared),
                 next: number + 1,
                 step: clients,
+                width,
                 started: Instant::now(),
             };
             all.tasks.push(tokio::spawn(one.run(number == 0)));
@@ -202,6 +205,7 @@ struct Client {
     /// The last value used by this client. Each client's values are disjoint from the others'.
     next: Value,
     step: u64,
+    width: usize,
     started: Instant,
 }
 
@@ -216,11 +220,12 @@ async fn upgrade_cluster(endpoint: &Endpoint) -> bool {
     node.upgrade().await.is_ok()
 }
 
-/// Runs a command. Returns `None` if its outcome is unknown.
-async fn run(core: Core, words: Vec<String>) -> Option<Reply> {
+/// Runs a command.
+async fn run(core: Core, words: Vec<String>) -> Result<Option<Reply>, Code> {
     let words = words.into_iter().map(String::into_bytes).collect();
     let service = core.serve(Caller::UNRESTRICTED);
-    service.command("default", &[words]).await.ok()?.pop()
+    let replies = service.command("default", &[words]).await;
+    Ok(replies.map_err(|error| error.code)?.pop())
 }
 
 fn value(reply: &Reply) -> Option<Value> {
@@ -291,21 +296,26 @@ impl Client {
         }
     }
 
-    /// Runs a command and returns its start time, end time and reply.
+    /// Runs a command and returns its start time, end time and reply. Returns `None` if it was refused.
     async fn call(
         &self,
         endpoint: &Endpoint,
         words: &[String],
-    ) -> (u64, Option<u64>, Option<Reply>) {
+    ) -> Option<(u64, Option<u64>, Option<Reply>)> {
         let begin = self.shared.tick();
         let done = endpoint
             .process
             .spawn(run(endpoint.core.clone(), words.to_vec()));
         let done = timeout(Duration::from_secs(4), done).await;
         match done {
-            Ok(Ok(Some(reply))) => (begin, Some(self.shared.tick()), Some(reply)),
-            _ => (begin, None, None),
+            Ok(Ok(Ok(Some(reply)))) => Some((begin, Some(self.shared.tick()), Some(reply))),
+            Ok(Ok(Err(code))) if code == Code::CrossShard || code.is_transient() => None,
+            _ => Some((begin, None, None)),
         }
+    }
+
+    fn element(&self, number: Value) -> String {
+        format!("{number:0width$}", width = self.width)
     }
 
     fn unexpected_reply(&self, words: &[String], reply: &Reply) {
@@ -322,14 +332,16 @@ impl Client {
         self.next += self.step;
         let fresh = self.next;
         let words = match what {
-            0..=3 => vec!["rpush".into(), key(list), fresh.to_string()],
+            0..=3 => vec!["rpush".into(), key(list), self.element(fresh)],
             4 | 5 => vec!["lpop".into(), key(list)],
             6 => ["lmove", &key(list), &key(1 - list), "left", "right"]
                 .map(String::from)
                 .into(),
             _ => ["lrange", &key(list), "0", "-1"].map(String::from).into(),
         };
-        let (begin, end, reply) = self.call(endpoint, &words).await;
+        let Some((begin, end, reply)) = self.call(endpoint, &words).await else {
+            return;
+        };
         let parsed = match (what, &reply) {
             (0..=3, None) => Some(Lists::Push(list, fresh, None)),
             (4 | 5, None) => Some(Lists::Pop(list, None)),
@@ -363,13 +375,20 @@ impl Client {
         let (member, by) = (self.rng.below(4) as u8, self.rng.between(1, 9) as i64);
         let what = self.rng.below(8);
         let words = match what {
-            0..=4 => vec!["zincrby".into(), key, by.to_string(), member.to_string()],
+            0..=4 => vec![
+                "zincrby".into(),
+                key,
+                by.to_string(),
+                self.element(member.into()),
+            ],
             5 | 6 => vec!["zpopmin".into(), key],
             _ => ["zrange", &key, "0", "-1", "withscores"]
                 .map(String::from)
                 .into(),
         };
-        let (begin, end, reply) = self.call(endpoint, &words).await;
+        let Some((begin, end, reply)) = self.call(endpoint, &words).await else {
+            return;
+        };
         let parsed = match (what, &reply) {
             (0..=4, None) => Some(Scores::Add(member, by, None)),
             (5 | 6, None) => Some(Scores::Pop(None)),

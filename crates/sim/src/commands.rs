@@ -53,7 +53,7 @@ impl Outcome {
             CommandError::Failed(error) => {
                 Self::Refused(format!("{:?}: {}", error.code, error.detail))
             }
-            CommandError::NeedsTransaction | CommandError::Wait(_) => {
+            CommandError::NeedsTransaction | CommandError::Wait(_) | CommandError::Fenced(_) => {
                 panic!("a client got {error:?}")
             }
         }
@@ -91,18 +91,19 @@ pub(crate) fn any_node(nodes: &Mutex<Endpoints>, rng: &mut Rng) -> Option<Endpoi
 /// Any voter may end up running a command. One that has not applied the upgrade would wait for it on the blocking pool,
 /// which is impossible in the simulator's only thread.
 #[derive(Debug, Default)]
-pub(crate) struct UpgradedNodes(BTreeSet<NodeId>);
+pub(crate) struct UpgradedNodes(BTreeSet<(usize, NodeId)>);
 
 impl UpgradedNodes {
     /// Whether commands for collections may be sent to `receiver`.
     pub(crate) fn allow(&mut self, nodes: &Mutex<Endpoints>, receiver: &Endpoint) -> bool {
         let is_upgraded = |node: &Endpoint| node.node.format_version() >= formats::TYPED;
-        for (&id, node) in nodes.lock().iter() {
+        for node in nodes.lock().values() {
             if is_upgraded(node) {
-                self.0.insert(id);
+                self.0.insert((node.cluster, node.node.id()));
             }
         }
-        is_upgraded(receiver) && receiver.node.status().voters().is_subset(&self.0)
+        let mut voters = receiver.node.status().voters().into_iter();
+        is_upgraded(receiver) && voters.all(|id| self.0.contains(&(receiver.cluster, id)))
     }
 }
 

@@ -11,6 +11,7 @@
 //!          ├── locks ── keys with a TTL, and their checker
 //!          ├── counters, collections ── service commands: counters, lists, sorted sets
 //!          └── hot_keys, queues ── the transaction executor: groups, pipelines, scripts, blocking pops
+//!  shards ── several clusters as one sharded store, with the same faults and most of the same workloads
 //! ```
 //!
 //! A run depends only on its seed: [`swarm::Report::trace`] is the same in every rerun on any machine. `cargo xtask sim
@@ -21,7 +22,9 @@
 //!
 //! Module order, bottom first (a module uses only modules before it in this list): `lincheck`, `clock`,
 //! `exec`, `invariants`, `net`, `cluster`, `builds`, `commands`, `counters`, `collections`, `hot_keys`, `queues`,
-//! `locks`, `history`, `client`, `corruption`, `recovery_checks`, `swarm`, `runtime`, `main`.
+//! `locks`, `history`, `client`, `corruption`, `recovery_checks`, `swarm`, `shards::committed`, `shards::network`,
+//! `shards::store`, `shards::requests`, `shards::maps`, `shards::accounts`, `shards::renames`, `shards::cuts`,
+//! `shards::workload`, `shards::operator`, `shards::swarm`, `runtime`, `main`.
 
 #![deny(missing_docs)]
 #![allow(
@@ -48,4 +51,5 @@ pub mod net;
 pub mod queues;
 pub mod recovery_checks;
 pub mod runtime;
+pub mod shards;
 pub mod swarm;

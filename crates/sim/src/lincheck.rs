@@ -104,6 +104,8 @@ pub const MAP_KEYS: usize = 8;
 pub enum Map {
     /// A read of one key.
     Read(u8, Value),
+    /// A read of several keys.
+    ReadMany(Vec<(u8, Value)>),
     /// A scan from the first key (inclusive) to the second (exclusive), and its result.
     Scan(u8, u8, Vec<(u8, Value)>),
     /// An atomic group of writes. A value of 0 is a delete.
@@ -127,6 +129,10 @@ impl Model for Map {
         };
         match op {
             Self::Read(key, found) => return (state[usize::from(*key)] == *found).then_some(state),
+            Self::ReadMany(found) => {
+                let is_current = |&(key, value): &(u8, Value)| state[usize::from(key)] == value;
+                return found.iter().all(is_current).then_some(state);
+            }
             Self::Scan(start, end, found) => {
                 let present = (*start..*end).map(|key| (key, state[usize::from(key)]));
                 let present = present.filter(|(_, value)| *value != 0);

@@ -11,11 +11,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use firn_engine::WriteBatch;
+use firn_api::code::Code;
 use firn_engine::batch::Condition;
 use firn_engine::key::NamespaceId;
+use firn_engine::{Durability, WriteBatch};
 use firn_io::rng::Rng;
 use firn_replica::{Error, Node, Outcome, ReadLevel, Replicator, Write};
+use firn_service::request::kv;
+use firn_service::{Caller, Consistency, Service};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -123,12 +126,19 @@ pub struct LockClients {
 }
 
 impl LockClients {
-    /// Starts `clients` clients that send requests to random running nodes.
-    pub fn start(endpoints: Arc<Mutex<Endpoints>>, seed: u64, clients: u64) -> Self {
+    /// Starts `clients` clients that send requests to random running nodes: to their service layer if
+    /// `uses_service`, and otherwise to their replica.
+    pub fn start(
+        endpoints: Arc<Mutex<Endpoints>>,
+        seed: u64,
+        clients: u64,
+        uses_service: bool,
+    ) -> Self {
         let (shared_history, is_over) = (Arc::default(), Arc::new(AtomicBool::new(false)));
         let client = |number| {
             let locker = LockClient {
                 rng: Rng::new(seed ^ number),
+                uses_service,
                 endpoints: Arc::clone(&endpoints),
                 shared_history: Arc::clone(&shared_history),
             };
@@ -173,6 +183,7 @@ impl LockClients {
 
 struct LockClient {
     rng: Rng,
+    uses_service: bool,
     endpoints: Arc<Mutex<Endpoints>>,
     shared_history: Arc<Mutex<LockHistory>>,
 }
@@ -203,6 +214,45 @@ async fn read_lock(node: Node, name: u8) -> Result<Option<u64>, Error> {
     Ok(entry.map(|entry| entry.version.0))
 }
 
+/// The outcome of a request, if known: the lock's version, and whether this request acquired it.
+type Reported = Option<(Option<u64>, bool)>;
+
+/// Reads a lock or acquires it for `ttl`, on the node itself.
+async fn ask_node(node: Node, name: u8, ttl: Option<Duration>) -> Reported {
+    let Some(ttl) = ttl else {
+        return Some((read_lock(node, name).await.ok()?, false));
+    };
+    match node.propose(acquire(&node, name, ttl)).await.ok()?.outcome {
+        Outcome::Written { first, .. } => Some((Some(first.0), true)),
+        Outcome::ConditionFailed { actual, .. } => Some((actual.map(|v| v.0), false)),
+        _ => None,
+    }
+}
+
+/// Like [`ask_node`], through the service layer, which finds the lock's shard.
+async fn ask_service(service: Service, name: u8, ttl: Option<Duration>) -> Reported {
+    let key = key(name).into();
+    let Some(ttl) = ttl else {
+        let entry = service.get("default", key, Consistency::Linearizable);
+        let entry = entry.await.ok()?;
+        let expires = entry.iter().all(|entry| entry.expires_at_ms.is_some());
+        assert!(expires, "lock {name} has lost its TTL");
+        return Some((entry.map(|entry| entry.version.0), false));
+    };
+    let write = kv::Write {
+        key,
+        value: Some("held".into()),
+        expiry: service.expiry_of(ttl).ok(),
+        condition: Some(kv::Condition::Absent),
+        durability: Durability::Sync,
+    };
+    match service.write("default", write).await {
+        Ok(written) => Some((Some(written.version), true)),
+        Err(error) if error.code == Code::ConditionFailed => Some((error.version, false)),
+        Err(_) => None,
+    }
+}
+
 impl LockClient {
     async fn run(mut self, is_over: Arc<AtomicBool>) {
         while !is_over.load(Ordering::Relaxed) {
@@ -212,27 +262,26 @@ impl LockClient {
                 let at = self.rng.index(endpoints.len().max(1));
                 endpoints.values().nth(at).cloned()
             };
-            let Some(Endpoint { process, node, .. }) = chosen else {
+            let Some(Endpoint {
+                process,
+                node,
+                core,
+                ..
+            }) = chosen
+            else {
                 continue;
             };
             let name = self.rng.below(3) as u8;
             let ttl = Duration::from_millis(self.rng.between(2000, 5000));
             let is_read = self.rng.one_in(3);
             let begin = Instant::now();
-            // The outcome, if known: the lock's version, and whether this request acquired it.
-            let reported = process.spawn(async move {
-                if is_read {
-                    return Ok(Some((read_lock(node, name).await?, false)));
-                }
-                let written = node.propose(acquire(&node, name, ttl)).await?;
-                Ok::<_, Error>(match written.outcome {
-                    Outcome::Written { first, .. } => Some((Some(first.0), true)),
-                    Outcome::ConditionFailed { actual, .. } => Some((actual.map(|v| v.0), false)),
-                    _ => None,
-                })
-            });
+            let wanted = (!is_read).then_some(ttl);
+            let reported = match self.uses_service {
+                true => process.spawn(ask_service(core.serve(Caller::UNRESTRICTED), name, wanted)),
+                false => process.spawn(ask_node(node, name, wanted)),
+            };
             let reported = timeout(Duration::from_secs(3), reported).await;
-            let Ok(Ok(Ok(Some((version, is_taken))))) = reported else {
+            let Ok(Ok(Some((version, is_taken)))) = reported else {
                 continue;
             };
             let end = Instant::now();

@@ -16,8 +16,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use firn_replica::planted::Bug;
 use firn_sim::history::Counts;
-use firn_sim::runtime::run_plan;
+use firn_sim::runtime::{run_plan, run_shard_plan};
+use firn_sim::shards::swarm::ShardPlan;
 use firn_sim::swarm::{Fault, Plan, Report};
 
 const HELP: &str = "\
@@ -27,12 +29,14 @@ cargo xtask sim [FLAGS]     Simulate one cluster per seed, inject faults and che
   --from S         First seed (default 0)
   --seed S         Single seed to run, with its event log
   --nodes N        Cluster size, 1 to 9, or mix: 3 for even seeds, 5 for odd (default mix)
+  --shards         Simulate a store of two or three shards, each of 1 or 3 nodes unless --nodes is given
   --minutes M      Time limit, regardless of --seeds
   --jobs J         Number of threads (default 1)
   --only A,B       Faults to inject, excluding all others
   --without A,B    Faults to exclude
-  --regressions F  File of seeds to run, one per line: seed, nodes, description
+  --regressions F  File of seeds to run, one per line: seed, nodes or \"shards\", description
   --keep-going     Continue after a seed fails
+  --bug NAME       Planted bug to enable; needs the feature planted-bugs
 ";
 
 /// A seed that runs this long is reported as hanging. A normal seed takes less than a second.
@@ -50,13 +54,44 @@ struct Args {
     without: BTreeSet<Fault>,
     regressions: Option<String>,
     keeps_going: bool,
+    is_sharded: bool,
+    bug: Option<Bug>,
+}
+
+/// What a seed simulates.
+#[derive(Clone, Copy, Debug)]
+enum Layout {
+    /// One cluster of this many nodes.
+    Cluster(u64),
+    /// A sharded store.
+    Shards,
+}
+
+fn bug(name: &str) -> Result<Bug, String> {
+    if !cfg!(feature = "planted-bugs") {
+        return Err("--bug needs a build with the feature planted-bugs".into());
+    }
+    let all = || Bug::ALL.into_iter().chain(Bug::SHARDED);
+    let found = all().find(|bug| format!("{bug:?}").eq_ignore_ascii_case(name));
+    found.ok_or_else(|| {
+        format!(
+            "unknown bug {name}; valid bugs: {:?}",
+            Vec::from_iter(all())
+        )
+    })
+}
+
+fn names(faults: &BTreeSet<Fault>) -> String {
+    let names: Vec<String> = faults.iter().map(|fault| fault.name()).collect();
+    names.join(",")
 }
 
 fn faults(text: &str) -> Result<BTreeSet<Fault>, String> {
+    let all = || Fault::ALL.into_iter().chain(Fault::SHARDED);
     let find = |name: &str| {
-        let known = Fault::ALL.into_iter().find(|fault| fault.name() == name);
+        let known = all().find(|fault| fault.name() == name);
         known.ok_or_else(|| {
-            let all: Vec<String> = Fault::ALL.iter().map(|fault| fault.name()).collect();
+            let all: Vec<String> = all().map(Fault::name).collect();
             format!("unknown fault {name}; valid faults: {}", all.join(", "))
         })
     };
@@ -76,6 +111,8 @@ impl Args {
             without: BTreeSet::new(),
             regressions: None,
             keeps_going: false,
+            is_sharded: false,
+            bug: None,
         };
         let mut args = std::env::args().skip(1);
         while let Some(flag) = args.next() {
@@ -104,6 +141,8 @@ impl Args {
                 "--without" => parsed.without = faults(&value()?)?,
                 "--regressions" => parsed.regressions = Some(value()?),
                 "--keep-going" => parsed.keeps_going = true,
+                "--shards" => parsed.is_sharded = true,
+                "--bug" => parsed.bug = Some(bug(&value()?)?),
                 "--help" | "-h" => return Err(HELP.into()),
                 _ => return Err(format!("unknown flag {flag}\n\n{HELP}")),
             }
@@ -111,52 +150,83 @@ impl Args {
         Ok(parsed)
     }
 
-    fn nodes_of(&self, seed: u64) -> u64 {
-        self.nodes.unwrap_or([3, 5][(seed % 2) as usize])
+    fn layout_of(&self, seed: u64) -> Layout {
+        match self.is_sharded {
+            true => Layout::Shards,
+            false => Layout::Cluster(self.nodes.unwrap_or([3, 5][(seed % 2) as usize])),
+        }
     }
 
-    fn plan(&self, seed: u64, nodes: u64) -> Plan {
-        let mut plan = Plan::new(seed, nodes);
+    /// Applies `--only` and `--without`, and returns the names of the remaining faults.
+    fn select_faults(&self, faults: &mut BTreeSet<Fault>) -> String {
         if let Some(only) = &self.only {
-            plan.faults = only.clone();
+            faults.clone_from(only);
         }
-        plan.faults.retain(|fault| !self.without.contains(fault));
-        if plan.faults.is_empty() {
-            plan.faults.insert(Fault::Kill);
+        faults.retain(|fault| !self.without.contains(fault));
+        if faults.is_empty() {
+            faults.insert(Fault::Kill);
         }
-        plan
+        names(faults)
     }
 
-    /// Returns the `(seed, nodes)` pairs to run.
-    fn work(&self) -> Result<Vec<(u64, u64)>, String> {
+    /// Runs a seed. Returns a description of its plan, and its report.
+    fn run_seed(&self, seed: u64, layout: Layout) -> (String, Report) {
+        #[cfg(feature = "planted-bugs")]
+        firn_replica::planted::plant(self.bug);
+        match layout {
+            Layout::Cluster(nodes) => {
+                let mut plan = Plan::new(seed, nodes);
+                let faults = self.select_faults(&mut plan.faults);
+                (format!("{nodes} nodes, faults {faults}"), run_plan(plan))
+            }
+            Layout::Shards => {
+                let mut plan = ShardPlan::new(seed);
+                if let Some(nodes) = self.nodes {
+                    plan.store.nodes.fill(nodes);
+                }
+                let faults = self.select_faults(&mut plan.store.faults);
+                let description =
+                    format!("shards of {:?} nodes, faults {faults}", plan.store.nodes);
+                (description, run_shard_plan(plan))
+            }
+        }
+    }
+
+    /// Returns the seeds to run.
+    fn work(&self) -> Result<Vec<(u64, Layout)>, String> {
         if let Some(path) = &self.regressions {
             let text = std::fs::read_to_string(path).map_err(|e| format!("{path}: {e}"))?;
             let lines = text.lines().map(str::trim);
             let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
+            let parse = |line: &str| {
+                let mut words = line.split_whitespace();
+                match (words.next()?.parse().ok()?, words.next()?) {
+                    (seed, "shards") => Some((seed, Layout::Shards)),
+                    (seed, nodes) => Some((seed, Layout::Cluster(nodes.parse().ok()?))),
+                }
+            };
             return lines
-                .map(|line| {
-                    let mut words = line.split_whitespace().map(|word| word.parse().ok());
-                    match (words.next().flatten(), words.next().flatten()) {
-                        (Some(seed), Some(nodes)) => Ok((seed, nodes)),
-                        _ => Err(format!("{path}: invalid line {line:?}")),
-                    }
-                })
+                .map(|line| parse(line).ok_or_else(|| format!("{path}: invalid line {line:?}")))
                 .collect();
         }
         let seeds = match self.one {
             Some(seed) => seed..seed + 1,
             None => self.from..self.from.saturating_add(self.seeds),
         };
-        Ok(seeds.map(|seed| (seed, self.nodes_of(seed))).collect())
+        Ok(seeds.map(|seed| (seed, self.layout_of(seed))).collect())
     }
 
     /// Returns the command line that reproduces a run.
-    fn repro_command(&self, seed: u64, nodes: u64) -> String {
-        let names = |faults: &BTreeSet<Fault>| {
-            let names: Vec<String> = faults.iter().map(|fault| fault.name()).collect();
-            names.join(",")
+    fn repro_command(&self, seed: u64, layout: Layout) -> String {
+        let mut command = format!("cargo xtask sim --seed {seed}");
+        command += &match (layout, self.nodes) {
+            (Layout::Cluster(nodes), _) => format!(" --nodes {nodes}"),
+            (Layout::Shards, Some(nodes)) => format!(" --shards --nodes {nodes}"),
+            (Layout::Shards, None) => " --shards".into(),
         };
-        let mut command = format!("cargo xtask sim --seed {seed} --nodes {nodes}");
+        if let Some(bug) = self.bug {
+            command += &format!(" --bug {bug:?}");
+        }
         if let Some(only) = &self.only {
             command += &format!(" --only {}", names(only));
         }
@@ -177,6 +247,7 @@ struct Summary {
     counts: Counts,
     simulated: Duration,
     happened: BTreeMap<Fault, u64>,
+    events: BTreeMap<&'static str, u64>,
 }
 
 impl Summary {
@@ -190,6 +261,9 @@ impl Summary {
         self.simulated += report.simulated;
         for (fault, count) in &report.happened {
             *self.happened.entry(*fault).or_default() += count;
+        }
+        for (event, count) in &report.events {
+            *self.events.entry(event).or_default() += count;
         }
     }
 
@@ -221,6 +295,13 @@ impl Summary {
             .map(|(fault, count)| format!("{} {count}", fault.name()))
             .collect();
         println!("faults: {}", faults.join(", "));
+        if !self.events.is_empty() {
+            let events = self
+                .events
+                .iter()
+                .map(|(event, count)| format!("{event} {count}"));
+            println!("shards: {}", Vec::from_iter(events).join(", "));
+        }
     }
 }
 
@@ -234,7 +315,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(args: &Arc<Args>, work: Vec<(u64, u64)>) -> ExitCode {
+fn run(args: &Arc<Args>, work: Vec<(u64, Layout)>) -> ExitCode {
     let begin = Instant::now();
     let end = args.minutes.map(|m| begin + Duration::from_secs(60 * m));
     let is_alone = work.len() == 1;
@@ -253,14 +334,12 @@ fn run(args: &Arc<Args>, work: Vec<(u64, u64)>) -> ExitCode {
                 while !is_over.load(Ordering::Relaxed) && end.is_none_or(|end| Instant::now() < end)
                 {
                     let at = next.fetch_add(1, Ordering::Relaxed) as usize;
-                    let Some(&(seed, nodes)) = work.get(at) else {
+                    let Some(&(seed, layout)) = work.get(at) else {
                         return;
                     };
-                    let plan = args.plan(seed, nodes);
-                    let faults: Vec<String> = plan.faults.iter().map(|f| f.name()).collect();
-                    let started = (args.repro_command(seed, nodes), Instant::now());
+                    let started = (args.repro_command(seed, layout), Instant::now());
                     running.lock().unwrap().insert(job, started);
-                    let report = run_plan(plan);
+                    let (description, report) = args.run_seed(seed, layout);
                     running.lock().unwrap().remove(&job);
                     let mut summary = summary.lock().unwrap();
                     summary.add(&report);
@@ -268,11 +347,11 @@ fn run(args: &Arc<Args>, work: Vec<(u64, u64)>) -> ExitCode {
                         println!("{report:#?}");
                     }
                     if !report.violations.is_empty() {
-                        println!("seed {seed}, {nodes} nodes, faults {}:", faults.join(","));
+                        println!("seed {seed}, {description}:");
                         for violation in &report.violations {
                             println!("  {violation}");
                         }
-                        println!("again: {}", args.repro_command(seed, nodes));
+                        println!("again: {}", args.repro_command(seed, layout));
                         is_over.fetch_or(!args.keeps_going, Ordering::Relaxed);
                     }
                 }

@@ -5,6 +5,7 @@ use std::cell::RefCell;
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::Once;
 
+use crate::shards::swarm::{self as sharded, ShardPlan};
 use crate::swarm::{Plan, Report, run};
 
 thread_local! {
@@ -51,7 +52,16 @@ pub fn simulate<T>(work: impl Future<Output = T>) -> (Option<T>, Vec<String>) {
 
 /// Runs a plan; a panic is a violation.
 pub fn run_plan(plan: Plan) -> Report {
-    let (report, panics) = simulate(run(plan));
+    report_of(run(plan))
+}
+
+/// Like [`run_plan`], for a sharded store.
+pub fn run_shard_plan(plan: ShardPlan) -> Report {
+    report_of(sharded::run(plan))
+}
+
+fn report_of(run: impl Future<Output = Report>) -> Report {
+    let (report, panics) = simulate(run);
     let mut report = report.unwrap_or_default();
     let panics = panics.into_iter().map(|panic| format!("panic: {panic}"));
     report.violations.extend(panics);

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::builds::Builds;
 use crate::client::{Load, LoadSettings};
-use crate::cluster::{Cluster, Settings, is_corruption, member, put};
+use crate::cluster::{Cluster, Settings, is_corruption, member_of, put};
 use crate::corruption::{self, Target};
 use crate::history::Counts;
 use crate::net::{HEALTHY, NetworkFaults};
@@ -92,10 +92,32 @@ pub enum Fault {
     ShortLog,
     /// Nodes switch between builds, and an operator tries to raise the format version.
     Builds,
+    /// Links between shards are cut.
+    ShardPartition,
+    /// Calls between shards are lost.
+    ShardLoss,
+    /// Calls between shards are delayed, and overtake each other.
+    ShardDelay,
+    /// A few calls between shards arrive seconds late.
+    LateCall,
+    /// Right after a step of a move or a transaction, one of its nodes is killed, paused or cut off.
+    AfterStep,
+    /// At the end of the fault phase, a coordinator is paused until its transaction's deadline has passed.
+    LongPause,
 }
 
 impl Fault {
-    /// All faults.
+    /// The faults that need several shards.
+    pub const SHARDED: [Self; 6] = [
+        Self::ShardPartition,
+        Self::ShardLoss,
+        Self::ShardDelay,
+        Self::LateCall,
+        Self::AfterStep,
+        Self::LongPause,
+    ];
+
+    /// The faults of one cluster.
     pub const ALL: [Self; 30] = [
         Self::Kill,
         Self::PowerCut,
@@ -243,6 +265,8 @@ pub struct Report {
     pub terms: u64,
     /// Simulated duration of the run.
     pub simulated: Duration,
+    /// In a sharded store, how often each step was applied and each kind of check was made.
+    pub events: BTreeMap<&'static str, u64>,
 }
 
 /// A pending membership change.
@@ -256,9 +280,10 @@ struct PendingChange {
 
 type Step = JoinHandle<Result<bool, firn_replica::Error>>;
 
-struct Run {
+/// A cluster and the faults that it currently has.
+pub(crate) struct Run {
     plan: Plan,
-    cluster: Cluster,
+    pub(crate) cluster: Cluster,
     rng: Rng,
     /// Machines that may have lost data.
     lost: BTreeSet<NodeId>,
@@ -276,7 +301,9 @@ struct Run {
     /// The machine whose wall clock has jumped. Only one may be wrong, or the cluster could not tell the right time.
     skewed_node: NodeId,
     builds: Builds,
-    happened: BTreeMap<Fault, u64>,
+    /// The nodes that stay down after healing.
+    unavailable: BTreeSet<NodeId>,
+    pub(crate) happened: BTreeMap<Fault, u64>,
 }
 
 const MODES: [CrashMode; 3] = [CrashMode::DropUnsynced, CrashMode::KeepAll, CrashMode::Torn];
@@ -296,23 +323,7 @@ pub async fn run(plan: Plan) -> Report {
         Builds::begin(&cluster, &mut rng);
     }
     cluster.bootstrap().await;
-    let next_id = plan.nodes + 1;
-    let mut run = Run {
-        rng,
-        cluster,
-        lost: BTreeSet::new(),
-        wiped: BTreeSet::new(),
-        pending_changes: VecDeque::new(),
-        step: None,
-        next_id,
-        paused: BTreeMap::new(),
-        crash_at_op: BTreeMap::new(),
-        full: BTreeMap::new(),
-        skewed_node: 1,
-        builds: Builds::default(),
-        happened: BTreeMap::new(),
-        plan,
-    };
+    let mut run = Run::new(plan, cluster, rng);
     let mut load = Load::start(&mut run.cluster, run.plan.load);
     let result = run.phases(&mut load).await;
     if let Err(error) = result {
@@ -348,6 +359,27 @@ pub async fn run(plan: Plan) -> Report {
 }
 
 impl Run {
+    /// Takes charge of a cluster that has the plan's number of nodes.
+    pub(crate) fn new(plan: Plan, cluster: Cluster, rng: Rng) -> Self {
+        Self {
+            rng,
+            cluster,
+            lost: BTreeSet::new(),
+            wiped: BTreeSet::new(),
+            pending_changes: VecDeque::new(),
+            step: None,
+            next_id: plan.nodes + 1,
+            paused: BTreeMap::new(),
+            crash_at_op: BTreeMap::new(),
+            full: BTreeMap::new(),
+            skewed_node: 1,
+            builds: Builds::default(),
+            unavailable: BTreeSet::new(),
+            happened: BTreeMap::new(),
+            plan,
+        }
+    }
+
     async fn phases(&mut self, load: &mut Load) -> Result<(), String> {
         self.cluster.wait_for_leader().await?;
         self.fault_phase().await?;
@@ -365,10 +397,16 @@ impl Run {
             }
             let pause = self.rng.between(1, self.plan.pause_ms);
             sleep(Duration::from_millis(pause)).await;
-            self.recover().await?;
-            self.advance().await?;
-            self.cluster.check_invariants();
+            self.maintain().await?;
         }
+        Ok(())
+    }
+
+    /// What happens between two faults: some faults end, and a membership change goes on.
+    pub(crate) async fn maintain(&mut self) -> Result<(), String> {
+        self.recover().await?;
+        self.advance().await?;
+        self.cluster.check_invariants();
         Ok(())
     }
 
@@ -427,7 +465,7 @@ impl Run {
     }
 
     /// Injects a fault if possible, and returns whether it did.
-    async fn inject(&mut self, fault: Fault) -> Result<bool, String> {
+    pub(crate) async fn inject(&mut self, fault: Fault) -> Result<bool, String> {
         let any = self.any();
         match fault {
             Fault::Kill => self.crash(any, None)?,
@@ -540,13 +578,19 @@ impl Run {
             Fault::Pause => {
                 let chosen = self.cluster.leader().filter(|_| self.rng.one_in(2));
                 let id = chosen.unwrap_or(any);
-                let Some(process) = self.cluster.process(id) else {
+                if self.cluster.try_node(id).is_none() {
                     return Ok(false);
-                };
-                process.pause();
+                }
                 let length = Duration::from_millis(self.rng.between(10, 1500));
-                self.paused.insert(id, Instant::now() + length);
+                self.pause(id, length);
             }
+            // These concern several clusters.
+            Fault::ShardPartition
+            | Fault::ShardLoss
+            | Fault::ShardDelay
+            | Fault::LateCall
+            | Fault::AfterStep
+            | Fault::LongPause => return Ok(false),
             Fault::Members => return Ok(self.change_members()),
             Fault::Builds if self.rng.one_in(3) => {
                 return Ok(self.builds.raise(&self.cluster).await);
@@ -580,6 +624,14 @@ impl Run {
         Ok(true)
     }
 
+    /// Pauses a node for at least this long.
+    pub(crate) fn pause(&mut self, id: NodeId, length: Duration) {
+        if let Some(process) = self.cluster.process(id) {
+            process.pause();
+            self.paused.insert(id, Instant::now() + length);
+        }
+    }
+
     /// Leaves a disk almost no free space for a while.
     fn fill(&mut self, id: NodeId) {
         let free_bytes = self.rng.below(64 << 10);
@@ -602,7 +654,7 @@ impl Run {
     }
 
     /// Kills a node, and occasionally verifies its files.
-    fn crash(&mut self, id: NodeId, power: Option<CrashMode>) -> Result<(), String> {
+    pub(crate) fn crash(&mut self, id: NodeId, power: Option<CrashMode>) -> Result<(), String> {
         if self.cluster.try_node(id).is_none() {
             return Ok(());
         }
@@ -806,9 +858,9 @@ impl Run {
         }
         if let Some(leader) = self.cluster.leader() {
             let node = self.cluster.node(leader);
-            let is_first = self.rng.one_in(2);
+            let (is_first, number) = (self.rng.one_in(2), self.cluster.number);
             self.step = Some(tokio::spawn(async move {
-                let step = next_step(node, pending_change, is_first);
+                let step = next_step(node, number, pending_change, is_first);
                 let late = Err(firn_replica::Error::NoQuorum);
                 timeout(Duration::from_secs(5), step).await.unwrap_or(late)
             }));
@@ -818,6 +870,17 @@ impl Run {
 
     /// Heals all faults and checks that the cluster recovers.
     async fn recovery_phase(&mut self, load: &mut Load) -> Result<(), String> {
+        self.heal().await?;
+        // Let the clients run briefly on the healed cluster.
+        sleep(Duration::from_millis(300)).await;
+        self.restart_failed().await?;
+        load.stop().await;
+        self.cluster.converge().await?;
+        self.run_recovery_checks().await
+    }
+
+    /// Ends all faults and completes the membership changes. A minority may stay down.
+    pub(crate) async fn heal(&mut self) -> Result<(), String> {
         self.paused.clear();
         self.full.clear();
         let crash_at_op: Vec<NodeId> = self.crash_at_op.keys().copied().collect();
@@ -844,11 +907,12 @@ impl Run {
                 self.cluster.kill(id, None);
             }
         }
+        self.unavailable = unavailable;
         let begin = Instant::now();
         loop {
             self.cluster.heal();
             for id in self.ids() {
-                if unavailable.contains(&id) {
+                if self.unavailable.contains(&id) {
                     continue;
                 }
                 if self.has_failed(id) {
@@ -871,18 +935,18 @@ impl Run {
             }
             sleep(Duration::from_millis(20)).await;
         }
-        // Let the clients run briefly on the healed cluster.
-        sleep(Duration::from_millis(300)).await;
-        // A disk error from before the healing may have stopped a node only now. The final reads need a quorum.
+        Ok(())
+    }
+
+    /// Restarts the nodes that a disk error from before the healing has stopped only now.
+    pub(crate) async fn restart_failed(&mut self) -> Result<(), String> {
         for id in self.ids() {
-            if !unavailable.contains(&id) && self.has_failed(id) {
+            if !self.unavailable.contains(&id) && self.has_failed(id) {
                 self.cluster.kill(id, None);
                 self.start(id).await?;
             }
         }
-        load.stop().await;
-        self.cluster.converge().await?;
-        self.run_recovery_checks().await
+        Ok(())
     }
 
     /// Runs the recovery checks that need a cluster without other faults.
@@ -911,6 +975,7 @@ impl Run {
 /// Performs the next step of a membership change. Returns `true` once the change is complete and committed.
 async fn next_step(
     node: Node,
+    cluster: usize,
     pending_change: PendingChange,
     removes_first: bool,
 ) -> Result<bool, firn_replica::Error> {
@@ -937,7 +1002,7 @@ async fn next_step(
             node.change_members(MemberChange::Promote([new].into()))
                 .await?;
         } else {
-            let change = MemberChange::AddLearner(new, member(new));
+            let change = MemberChange::AddLearner(new, member_of(cluster, new));
             node.change_members(change).await?;
         }
         return Ok(false);

@@ -9,6 +9,7 @@ mod moved;
 mod peer_repair;
 mod scenarios;
 mod seeds;
+mod shards;
 mod space;
 mod states;
 mod writes;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use firn_sim::history::Counts;
 use firn_sim::runtime::run_plan;
+use firn_sim::shards::swarm::ShardPlan;
 use firn_sim::swarm::{Fault, Plan, Report};
 
 fn run_checked(plan: Plan) -> Report {
@@ -40,10 +41,12 @@ fn regression_seeds_pass() {
     let list = include_str!("../regressions.txt");
     let lines = list.lines().filter(|line| !line.starts_with('#'));
     for line in lines.filter(|line| !line.trim().is_empty()) {
-        let mut words = line.split_whitespace();
-        let mut number = || words.next().and_then(|word| word.parse::<u64>().ok());
-        let (seed, nodes) = (number().expect("a seed"), number().expect("nodes"));
-        run_checked(Plan::new(seed, nodes));
+        let words: Vec<&str> = line.split_whitespace().collect();
+        let seed = words[0].parse().expect("a seed");
+        match words[1] {
+            "shards" => crate::shards::run_checked(ShardPlan::new(seed)),
+            nodes => run_checked(Plan::new(seed, nodes.parse().expect("nodes"))),
+        };
     }
 }
 

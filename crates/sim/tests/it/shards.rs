@@ -1,0 +1,351 @@
+//! Sharded stores: seeded runs, and scenarios that stop a move or a transaction at each step.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use firn_api::code::Code;
+use firn_engine::Durability;
+use firn_replica::{MemberChange, NodeId, Replicator};
+use firn_service::error::Result;
+use firn_service::range::Range;
+use firn_service::request::batch::{Action, Op};
+use firn_service::{Consistency, Service};
+use firn_sim::cluster::{Endpoint, member};
+use firn_sim::runtime::run_shard_plan;
+use firn_sim::shards::operator::start_move;
+use firn_sim::shards::store::{Store, StorePlan, ask};
+use firn_sim::shards::swarm::ShardPlan;
+use firn_sim::swarm::Report;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+
+use crate::scenarios::simulate;
+
+pub(crate) fn run_checked(plan: ShardPlan) -> Report {
+    let seed = plan.store.seed;
+    let report = run_shard_plan(plan);
+    assert!(
+        report.violations.is_empty(),
+        "seed {seed}: {:#?}\nagain: cargo xtask sim --shards --seed {seed}",
+        report.violations,
+    );
+    report
+}
+
+/// Runs plans, and checks that they reach each of these steps and checks at least this often.
+fn run_plans(plans: impl Iterator<Item = ShardPlan>, least: &[(&str, u64)]) {
+    let (mut events, mut undecided) = (BTreeMap::<_, u64>::new(), 0);
+    for report in plans.map(run_checked) {
+        undecided += report.undecided;
+        for (event, count) in report.events {
+            *events.entry(event).or_default() += count;
+        }
+    }
+    let is_reached = |(event, least): &(&str, u64)| events.get(event) >= Some(least);
+    assert!(least.iter().all(is_reached), "{events:?}");
+    assert!(undecided <= 1, "{undecided} histories too hard to decide");
+}
+
+const UNDER_FAULTS: [(&str, u64); 9] = [
+    ("commit", 300),
+    ("abort", 5),
+    ("accept", 300),
+    ("copy", 30),
+    ("thaw", 5),
+    ("discard", 2),
+    ("retire", 1),
+    ("intents in cuts", 30),
+    ("pieces in cuts", 30),
+];
+
+#[test]
+fn sharded_seeds_1000_to_1060_pass() {
+    run_plans((1000..1060).map(ShardPlan::new), &UNDER_FAULTS);
+}
+
+#[test]
+fn sharded_seeds_1060_to_1120_pass() {
+    run_plans((1060..1120).map(ShardPlan::new), &UNDER_FAULTS);
+}
+
+#[test]
+fn a_sharded_seed_is_deterministic() {
+    let run = |seed| run_shard_plan(ShardPlan::new(seed));
+    for seed in 0..6 {
+        assert_eq!(run(seed), run(seed), "seed {seed}");
+    }
+    assert_ne!(run(0).trace, run(1).trace);
+}
+
+/// A run without faults counts a failed request as a violation.
+#[test]
+fn s30_without_faults_no_request_fails_during_moves() {
+    let plans = (0..12).map(|seed| {
+        let mut plan = ShardPlan::new(seed);
+        (plan.store.faults, plan.store.leaves_minority) = ([].into(), false);
+        plan
+    });
+    run_plans(plans, &[("accept", 200), ("commit", 200)]);
+}
+
+/// The shards of a scenario. The first holds the catalog, and is the home of transactions.
+const FIRST: usize = 0;
+const SOURCE: usize = 1;
+const TARGET: usize = 2;
+/// One key of each shard.
+const KEYS: [&str; 3] = ["a", "b", "c"];
+/// A value that a piece of one batch cannot hold twice.
+const LARGE: usize = 600;
+
+fn prefix(prefix: &str) -> (&'static str, Range) {
+    ("default", Range::new(None, None, Some(prefix.into())))
+}
+
+async fn write(node: Option<Endpoint>, keys: &[&str], value: &str) -> Result<()> {
+    let put = |key: &&str| Op {
+        namespace: None,
+        key: key.to_string().into(),
+        action: Action::Put {
+            value: value.to_owned().into(),
+            expiry: None,
+        },
+        condition: None,
+    };
+    let ops = keys.iter().map(put).collect();
+    let write =
+        |service: Service| async move { service.batch("default", ops, Durability::Sync).await };
+    ask(node, write).await.map(drop)
+}
+
+async fn read(store: &mut Store, via: usize, key: &'static str) -> Result<String> {
+    let get = |service: Service| async move {
+        service
+            .get("default", key.into(), Consistency::Linearizable)
+            .await
+    };
+    let entry = ask(store.access.node_of(via, &mut store.rng), get).await?;
+    Ok(String::from_utf8(entry.expect("the key exists").value.to_vec()).unwrap())
+}
+
+/// Sends a Redis command, and returns the debug form of its reply.
+async fn command(store: &mut Store, words: &[&str]) -> String {
+    let words = words.iter().map(|word| word.as_bytes().to_vec()).collect();
+    let run = |service: Service| async move { service.command("default", &[words]).await };
+    let replies = ask(store.access.any_node(&mut store.rng), run).await;
+    format!("{:?}", replies.unwrap())
+}
+
+/// Three shards of three nodes, which own the keys with the prefixes [`KEYS`]. Those keys hold `old`.
+async fn three_shards(seed: u64) -> Store {
+    let mut store = Store::start(&StorePlan::new(seed, &[3, 3, 3]))
+        .await
+        .unwrap();
+    write(store.access.any_node(&mut store.rng), &KEYS, "old")
+        .await
+        .unwrap();
+    store.grow_to(3).await.unwrap();
+    for to in [SOURCE, TARGET] {
+        let started = start_move(&store.access, &mut store.rng, prefix(KEYS[to]), to as u16);
+        started.await.unwrap();
+    }
+    store.come_to_rest().await.unwrap();
+    store
+}
+
+/// Checks that the store comes to rest without a violation.
+async fn finish(store: &mut Store) {
+    store.come_to_rest().await.unwrap();
+    assert_eq!(store.violations(), Vec::<String>::new());
+}
+
+/// Starts to move a large list and a string from [`SOURCE`] to [`TARGET`], and returns right after `step`. Returns the
+/// elements of the list.
+async fn move_until(store: &mut Store, step: &'static str) -> String {
+    let element = "x".repeat(LARGE);
+    for _ in 0..10 {
+        command(store, &["rpush", "b.list", &element]).await;
+    }
+    let elements = command(store, &["lrange", "b.list", "0", "-1"]).await;
+    let (access, mut rng) = (Arc::clone(&store.access), store.rng.clone());
+    let reached = access.committed.next_step(step);
+    tokio::spawn(async move { start_move(&access, &mut rng, prefix("b"), TARGET as u16).await });
+    timeout(Duration::from_secs(5), reached)
+        .await
+        .expect(step)
+        .unwrap();
+    elements
+}
+
+async fn assert_moved(store: &mut Store, elements: &str, what: &str) {
+    finish(store).await;
+    for key in ["b", "b.list"] {
+        let owner =
+            |service: Service| async move { service.key_owner("default", key.as_bytes()).await };
+        let owner = ask(store.access.any_node(&mut store.rng), owner).await;
+        assert_eq!(owner, Ok(TARGET as u16), "{what}");
+    }
+    assert_eq!(read(store, FIRST, "b").await.unwrap(), "old", "{what}");
+    assert!(
+        command(store, &["lrange", "b.list", "0", "-1"]).await == elements,
+        "{what}"
+    );
+}
+
+fn leader(store: &mut Store, cluster: usize) -> NodeId {
+    store.cluster(cluster).leader().expect("a leader")
+}
+
+/// Kills the leader of a cluster and another node.
+fn take_majority(store: &mut Store, cluster: usize) {
+    let leader = leader(store, cluster);
+    for id in [leader, leader % 3 + 1] {
+        store.cluster(cluster).kill(id, None);
+    }
+}
+
+#[test]
+fn s31_a_move_continues_after_a_leader_dies_at_any_step() {
+    let steps = ["freeze", "open", "copy", "release", "accept", "close"];
+    for (seed, step) in steps.into_iter().enumerate() {
+        for victim in [FIRST, SOURCE, TARGET] {
+            simulate(async {
+                let mut store = three_shards(seed as u64).await;
+                let elements = move_until(&mut store, step).await;
+                let id = leader(&mut store, victim);
+                store.cluster(victim).kill(id, None);
+                assert_moved(
+                    &mut store,
+                    &elements,
+                    &format!("shard {victim} after {step}"),
+                )
+                .await;
+            });
+        }
+    }
+}
+
+#[test]
+fn s32_a_move_waits_for_a_shard_without_a_majority_while_the_others_serve() {
+    for (seed, step) in ["open", "release"].into_iter().enumerate() {
+        for victim in [FIRST, SOURCE, TARGET] {
+            simulate(async {
+                let what = format!("shard {victim} after {step}");
+                let mut store = three_shards(seed as u64).await;
+                // It stays in the source.
+                let started = start_move(&store.access, &mut store.rng, prefix("d"), SOURCE as u16);
+                started.await.unwrap();
+                finish(&mut store).await;
+                let elements = move_until(&mut store, step).await;
+                take_majority(&mut store, victim);
+                sleep(Duration::from_secs(3)).await;
+                for (shard, key) in ["a", "d", "c"].into_iter().enumerate() {
+                    let via = store.access.node_of((victim + 1) % 3, &mut store.rng);
+                    match write(via, &[key], "new").await {
+                        Ok(()) => assert_ne!(shard, victim, "{what}"),
+                        Err(error) => {
+                            assert_eq!(
+                                (shard, error.code),
+                                (victim, Code::NoLeader),
+                                "{what}: {error}"
+                            );
+                            assert!(error.detail.contains(&format!("shard {victim}")), "{error}");
+                        }
+                    }
+                }
+                store.heal().await.unwrap();
+                assert_moved(&mut store, &elements, &what).await;
+            });
+        }
+    }
+}
+
+/// Only the leader of the first shard serves the catalog, which is where the others learn of that leader.
+#[test]
+fn a_shard_finds_a_leader_that_its_catalog_lacks() {
+    simulate(async {
+        let mut store = three_shards(3).await;
+        for (from, to) in (1..=4).flat_map(|from| (1..=4).map(move |to| (from, to))) {
+            store.access.net.cut((SOURCE, from), (FIRST, to));
+        }
+        let id = leader(&mut store, FIRST);
+        let (cluster, new) = (store.cluster(FIRST), 4);
+        cluster.add_machine(new);
+        cluster.start(new).await.unwrap();
+        let (node, add) = (cluster.node(id), MemberChange::AddLearner(new, member(new)));
+        node.change_members(add).await.unwrap();
+        sleep(Duration::from_secs(1)).await;
+        let promote = MemberChange::Promote([new].into());
+        node.change_members(promote).await.unwrap();
+        node.transfer_leadership(new).await.unwrap();
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(leader(&mut store, FIRST), new);
+        store.access.net.heal();
+        finish(&mut store).await;
+        let list = |service: Service| async move { service.move_jobs().await };
+        let via = store.access.node_of(SOURCE, &mut store.rng);
+        assert_eq!(ask(via, list).await.unwrap().len(), 2);
+    });
+}
+
+/// Makes the leader of [`FIRST`] coordinate a write of all [`KEYS`], and returns right after `step`.
+async fn write_until(store: &mut Store, step: &'static str) -> JoinHandle<Result<()>> {
+    let id = leader(store, FIRST);
+    let coordinator = store.cluster(FIRST).endpoints().lock().get(&id).cloned();
+    let reached = store.access.committed.next_step(step);
+    let written = tokio::spawn(write(coordinator, &KEYS, "new"));
+    timeout(Duration::from_secs(5), reached)
+        .await
+        .expect(step)
+        .unwrap();
+    written
+}
+
+#[test]
+fn s33_a_transaction_is_decided_after_its_coordinator_dies_at_any_step() {
+    for (step, expected) in [("prepare", "old"), ("commit", "new"), ("finish", "new")] {
+        simulate(async {
+            let mut store = three_shards(1).await;
+            let written = write_until(&mut store, step).await;
+            let id = leader(&mut store, FIRST);
+            store.cluster(FIRST).kill(id, None);
+            assert_eq!(
+                written.await.unwrap().unwrap_err().code,
+                Code::OutcomeUnknown
+            );
+            finish(&mut store).await;
+            for key in KEYS {
+                assert_eq!(
+                    read(&mut store, SOURCE, key).await.unwrap(),
+                    expected,
+                    "{key} after {step}"
+                );
+            }
+        });
+    }
+}
+
+#[test]
+fn s34_a_home_without_a_majority_blocks_only_the_keys_of_its_intents() {
+    simulate(async {
+        let mut store = three_shards(2).await;
+        write_until(&mut store, "prepare").await;
+        take_majority(&mut store, FIRST);
+        // Longer than the transaction's deadline.
+        sleep(Duration::from_secs(12)).await;
+        for (via, key) in [(SOURCE, "b"), (TARGET, "c")] {
+            let error = read(&mut store, via, key).await.unwrap_err();
+            assert!(
+                error.code.is_transient() && error.detail.contains("shard 0"),
+                "{error}"
+            );
+        }
+        let via = store.access.node_of(SOURCE, &mut store.rng);
+        write(via, &["b.other", "c.other"], "new").await.unwrap();
+        store.heal().await.unwrap();
+        finish(&mut store).await;
+        for key in KEYS {
+            assert_eq!(read(&mut store, TARGET, key).await.unwrap(), "old");
+        }
+    });
+}
