@@ -180,13 +180,16 @@ impl Core {
 
     /// Records a shard's version, and chooses the node for the next call: the leader, or else another node.
     fn update_link(&self, peer: &ShardPeer, header: Option<Header>, has_failed: bool) {
-        let leader = header.and_then(|header| header.leader);
-        let other_leader = leader.filter(|leader| *leader != peer.node).and_then(|id| {
-            let members = self.members_of(peer.shard).ok()?;
-            members.into_iter().find(|member| member.node == id)
+        let leader = header.as_ref().and_then(|header| header.leader);
+        let version = header.as_ref().map(|header| header.version);
+        let address = header.and_then(|header| header.leader_address);
+        let other_leader = leader.zip(address).map(|(node, address)| ShardPeer {
+            shard: peer.shard,
+            node,
+            address,
         });
         self.inner.shards.link(peer.shard, |link| {
-            link.seen = header.map_or(link.seen, |header| header.version.max(link.seen));
+            link.seen = link.seen.max(version.unwrap_or_default());
             if link.target.as_ref().is_some_and(|target| target != peer) {
                 return;
             }

@@ -90,7 +90,14 @@ impl Core {
         // Under the view's lock, so that the version covers any state that the call has seen.
         let version = node.shard_view()?.snapshot.seqno();
         let leader = node.leader_id();
-        Some(encode_response(Header { leader, version }, result))
+        let other_leader = leader.filter(|id| *id != node.id());
+        let member = other_leader.and_then(|id| node.status().membership.nodes.remove(&id));
+        let header = Header {
+            leader,
+            leader_address: member.map(|member| member.address),
+            version,
+        };
+        Some(encode_response(header, result))
     }
 }
 

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! request   version u8 (1) | kind u8 | the call
-//! response  version u8 (1) | leader: optional node ID | the shard's last version | result: the reply, or an error
+//! response  version u8 (1) | leader: optional node ID | its address, if it is another node | the shard's last version
+//!           | result: the reply, or an error
 //! ```
 //!
 //! Fields have the [encoding](firn_replica::wire) of their types. Calls name a namespace by its name, because its ID
@@ -82,9 +83,11 @@ pub(crate) trait Call: Wire + Clone + Send + Sync + 'static {
 }
 
 /// What every response says about its shard.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Header {
     pub(crate) leader: Option<NodeId>,
+    /// Set if another node leads. The sender's catalog may lack that node, and only a leader can update the catalog.
+    pub(crate) leader_address: Option<String>,
     /// At least the version of everything that the call has read or stepped.
     pub(crate) version: SeqNo,
 }
@@ -103,13 +106,18 @@ pub(crate) fn split_request(request: &[u8]) -> Option<(u8, &[u8])> {
 
 pub(crate) fn encode_response<R: Wire>(header: Header, result: &Result<R>) -> Vec<u8> {
     let mut out = vec![VERSION];
-    (header.leader, header.version).put(&mut out);
+    ((header.leader, header.leader_address), header.version).put(&mut out);
     result.put(&mut out);
     out
 }
 
 pub(crate) fn decode_response<R: Wire>(response: &[u8]) -> Option<(Header, Result<R>)> {
     let mut r = Reader::new(response.strip_prefix(&[VERSION])?);
-    let (leader, version) = Wire::get(&mut r)?;
-    Some((Header { leader, version }, Wire::from_bytes(r.rest())?))
+    let ((leader, leader_address), version) = Wire::get(&mut r)?;
+    let header = Header {
+        leader,
+        leader_address,
+        version,
+    };
+    Some((header, Wire::from_bytes(r.rest())?))
 }
