@@ -42,12 +42,25 @@ impl Core {
     /// The caller should retry for at most [`Core::write_delay`]. If a condition fails because of a write that is not
     /// durable yet, this call waits for that write.
     ///
+    /// The batch goes to this server's own store, and is left unchanged. A shard refuses it if it has a key that the
+    /// shard does not own, or that is locked.
+    ///
     /// # Errors
     /// As [`Service::write`].
     pub fn submit(&self, batch: &mut Batch, durability: Durability) -> Result<Ticket> {
+        self.inner.store.submit(batch, durability)
+    }
+
+    /// Like [`Core::submit`], for the keys of any shard. Once there is a ticket, the batch may be empty, so it must not
+    /// be submitted again.
+    pub(crate) fn submit_to_owners(
+        &self,
+        batch: &mut Batch,
+        durability: Durability,
+    ) -> Result<Ticket> {
         match self.is_sharded() {
             true => Ok(self.submit_to_shards(std::mem::take(batch))),
-            false => self.inner.store.submit(batch, durability),
+            false => self.submit(batch, durability),
         }
     }
 

@@ -4,7 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use firn_api::code::Code;
+use firn_engine::Durability;
 use firn_service::redis::database_name;
+use firn_service::store::batch::Batch;
 use serde_json::json;
 
 use crate::resp_client::{Reply, Resp, bulk, encode, ok};
@@ -128,6 +131,23 @@ async fn commands_on_keys_and_ranges_work_over_shards() {
         assert_eq!(texts(&resp.line("MGET d w").await), ["5", "6"]);
         assert_eq!(resp.line(["FLUSHDB", "FLUSHALL"][at.0]).await, ok());
         assert_eq!(resp.line("DBSIZE").await, Reply::Int(0));
+    }
+}
+
+/// A large collection is written in chunks. A chunk is submitted again after backpressure, and then awaited by its log
+/// index. Garbage collection relies on the fence.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_internal_batch_stays_in_its_shard_and_can_be_submitted_again() {
+    let store = Store::split_at_m([1, 1]).await;
+    let service = store.service((0, 0));
+    for (key, refusal) in [("a", None), ("z", Some(Code::WrongShard))] {
+        let (mut batch, ns) = (Batch::default(), service.default_namespace());
+        batch.put(&ns, key.as_bytes(), b"1", None).unwrap();
+        let ticket = service.submit(&mut batch, Durability::Sync).unwrap();
+        let outcome = ticket.acked().await.unwrap();
+        assert_eq!(batch.len(), 1);
+        assert_ne!(outcome.index, 0);
+        assert_eq!(outcome.commit.err().map(|error| error.code), refusal);
     }
 }
 

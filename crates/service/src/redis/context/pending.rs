@@ -72,7 +72,7 @@ impl Context {
     pub fn submit_plain(&mut self) -> Result<(), Error> {
         let ticket = self
             .service
-            .submit(&mut self.plain.batch, self.durability)?;
+            .submit_to_owners(&mut self.plain.batch, self.durability)?;
         if let (Some(recent_writes), Some(commit)) = (&self.recent_writes, ticket.commit()) {
             recent_writes.record(commit);
         }
