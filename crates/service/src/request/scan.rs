@@ -496,7 +496,12 @@ impl Service {
         let namespace = self.inner.store.namespace(&query.namespace)?;
         let scoped = ScopedNamespace { namespace, scope };
         for bound in [&query.range.start, &query.range.end].into_iter().flatten() {
-            limits::key(self.limits(), bound)?;
+            // Over shards, Redis commands exclude a start key or include an end key by naming its successor.
+            let key = match bound.split_last() {
+                Some((&0, key)) if self.is_sharded() => key,
+                _ => bound.as_slice(),
+            };
+            limits::key(self.limits(), key)?;
         }
         if query.limit == Some(0) {
             return Err(Error::invalid("limit must be at least 1"));

@@ -134,6 +134,20 @@ async fn commands_on_keys_and_ranges_work_over_shards() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn pages_continue_after_a_key_of_the_greatest_length() {
+    let store = Store::split_at_m([1, 1]).await;
+    let (mut resp, long) = (store.resp((0, 0)).await, "a".repeat(64 << 10));
+    assert_eq!(resp.line(&format!("MSET {long} 1 z 2")).await, ok());
+    let cursor = resp.line("SCAN 0 COUNT 1").await.items()[0].text();
+    let page = resp.line(&format!("SCAN {cursor}")).await;
+    assert_eq!(texts(&page.items()[1]), ["z"]);
+    let page = resp.line(&format!("FIRN.RANGE ({long} + KEYSONLY")).await;
+    assert_eq!(texts(&page.items()[1]), ["z"]);
+    let page = resp.line(&format!("FIRN.RANGE - [{long} KEYSONLY")).await;
+    assert_eq!(texts(&page.items()[1]), [long.as_str()]);
+}
+
 /// A large collection is written in chunks. A chunk is submitted again after backpressure, and then awaited by its log
 /// index. Garbage collection relies on the fence.
 #[tokio::test(flavor = "multi_thread")]
