@@ -158,7 +158,9 @@ impl Core {
                 None => (None, Err(unknown(&"its response cannot be decoded"))),
             },
             Err(TransportError::Unreachable(cause)) => {
-                let cause = format!("node {} at {}: {cause}", peer.node, peer.address);
+                let node = format!("node {} at {}: ", peer.node, peer.address);
+                // Some causes already begin with the node.
+                let cause = format!("{node}{}", cause.trim_start_matches(node.as_str()));
                 (None, Err(not_served(cause)))
             }
             Err(error) => (None, Err(unknown(&error))),

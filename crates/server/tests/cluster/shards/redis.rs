@@ -491,6 +491,7 @@ async fn scripts_and_functions_run_in_every_shard() {
     );
     let replies = second.pipeline(&["FCALL up 1 z", "INCR a", "INCR z"]).await;
     assert_error(&replies[1], "shard 0");
+    assert!(replies[1].error().matches("node 1 at").count() <= 1);
     assert_eq!([replies[0].int(), replies[2].int()], [14, 15]);
     assert!(
         second
