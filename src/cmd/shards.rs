@@ -146,6 +146,7 @@ With shards, these guarantees change:
 In this release, these stop working at once, with the error `unsupported`:
   - watches, and client-side caching (CLIENT TRACKING);
   - checkpoints and `firn backup --server`. Use `firn export` or the setting backup.to.
+The keyspace notification `expired` is no longer sent, and its subscribers get no error.
 These fail and write nothing once keys have moved:
   - transactions, scripts and multi-key Redis commands whose keys are in several shards (`cross_shard`), except some
     such as MGET, MSET, DEL, SCAN and FLUSHDB;
