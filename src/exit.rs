@@ -199,7 +199,8 @@ impl From<firn_service::error::Error> for Failure {
 
 fn reason_of(code: Code) -> Reason {
     match code {
-        Code::InvalidArgument | Code::WrongType => Reason::Rejected,
+        // An import then writes the entries of the batch one by one, and each is in one shard.
+        Code::InvalidArgument | Code::WrongType | Code::CrossShard => Reason::Rejected,
         Code::PermissionDenied => Reason::Denied,
         Code::RateLimited | Code::Overloaded | Code::TooManyConnections => Reason::Transient,
         Code::Internal => Reason::Other,

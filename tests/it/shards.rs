@@ -58,6 +58,16 @@ fn a_store_grows_and_shrinks_by_commands() {
     }
     assert!(text(shards(0, "check")).contains("problems: 0"));
 
+    // An import has collections of both shards in one batch.
+    let dump = "BAEBZgF2CQB9ABKa5QBtTQ==";
+    let line = |key| format!(r#"{{"key":"{key}","type":"hash","value_b64":"{dump}"}}"#);
+    let lines = format!("{}\n{}\n", line("hash"), line("table"));
+    std::fs::write(test_dir.path("hashes.ndjson"), lines).unwrap();
+    let import = ["import", "hashes.ndjson", "--server", servers[0].as_str()];
+    test_dir.run(&import).ok();
+    let exported = text(test_dir.run(&["export", "--server", servers[1].as_str()]));
+    assert_eq!(exported.matches(dump).count(), 2, "{exported}");
+
     // A job for a shard that is down waits until it is cancelled.
     nodes[1].kill();
     let job = text(shards(0, "move --prefix a --to 1"));
