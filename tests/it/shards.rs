@@ -122,3 +122,36 @@ fn the_data_of_a_shard_is_not_served_or_changed_on_its_own() {
         "{read:?}"
     );
 }
+
+#[test]
+fn an_export_with_collections_is_imported_into_several_shards() {
+    let test_dir = TestDir::new();
+    let mut nodes = ["first", "second"].map(|name| Node::new(&test_dir, name));
+    for node in &mut nodes {
+        node.flags(&["--init-cluster"]);
+        node.start();
+    }
+    nodes.iter().for_each(Node::wait_until_ready);
+    let firn = |line: &str| {
+        let line = format!("{line} --server {}", nodes[0].http);
+        text(test_dir.run(&line.split(' ').collect::<Vec<_>>()))
+    };
+    for key in ["a", "b", "c", "x", "y"] {
+        let push = format!(r#"["RPUSH", "{key}", "one", "two"]"#);
+        let reply = nodes[0].request("POST", "/v1/command", push.as_bytes());
+        assert_eq!(reply.status, 200);
+    }
+    nodes[0].put("z", b"plain");
+    firn("shards enable --preview --yes");
+    firn(&format!("shards add {}", nodes[1].http));
+    let exported = firn("export");
+    for format in ["ndjson", "rdb"] {
+        firn(&format!("export --format {format} -o all.{format}"));
+        firn(&format!("ns create {format}"));
+        firn(&format!(
+            "shards move --ns {format} --start m --to 1 --wait"
+        ));
+        firn(&format!("import all.{format} --ns {format}"));
+        assert_eq!(firn(&format!("export --ns {format}")), exported);
+    }
+}

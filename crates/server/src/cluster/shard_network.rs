@@ -7,8 +7,8 @@ use bytes::Bytes;
 use firn_peer::{Peers, ShardHandler};
 use firn_replica::shard::types::Identity;
 use firn_replica::transport::{BoxFuture, Peer, TransportError};
-use firn_service::{Core, INLINE_WRITE_BYTES};
 use firn_service::shard::transport::{ShardPeer, ShardTransport};
+use firn_service::{Core, INLINE_WRITE_BYTES};
 use tokio::runtime::Handle;
 
 /// Sends calls over the peer protocol.
