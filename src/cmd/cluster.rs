@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use crate::exit::{Exit, Failure, Result};
 use crate::flags::parse::path;
 use crate::flags::{SettingArgs, TlsArgs};
-use crate::output::{self, ReportFormat, note};
+use crate::output::{self, ReportFormat, note, warn};
 use crate::store;
 
 /// Show and change cluster membership
@@ -448,6 +448,12 @@ fn recover(dir: &Path, yes: bool) -> Result<()> {
         } else {
             others.join(", ")
         }
+    ));
+    // The step that made the cluster a shard may be only in the log, so the stopped node cannot tell.
+    warn(format_args!(
+        "if this cluster is a shard, it may have lost steps of moves and of batches over shards. Start it, reattach it \
+         with `firn shards add` unless it is shard 0, and run `firn shards check` before clients return; see \
+         docs/sharding.md"
     ));
     Ok(())
 }

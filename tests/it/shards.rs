@@ -155,3 +155,37 @@ fn an_export_with_collections_is_imported_into_several_shards() {
         assert_eq!(firn(&format!("export --ns {format}")), exported);
     }
 }
+
+#[test]
+fn only_add_gives_a_shard_to_a_cluster_with_another_id() {
+    let test_dir = TestDir::new();
+    let [first, mut lost] = ["first", "second"].map(|name| {
+        let mut node = Node::new(&test_dir, name);
+        node.flags(&["--init-cluster"]);
+        node.start();
+        node.wait_until_ready();
+        node
+    });
+    let shards = |line: &str| {
+        let line = format!("shards {line} --server {}", first.http);
+        text(test_dir.run(&line.split(' ').collect::<Vec<_>>()))
+    };
+    shards("enable --preview --yes");
+    shards(&format!("add {}", lost.http));
+    shards("move --start m --to 1 --wait");
+    first.put("zebra", b"kept");
+    lost.kill();
+
+    let recover = ["cluster", "recover", "--data-dir", "second", "--yes"];
+    assert_fails(test_dir.run(&recover), 0, "`firn shards check`");
+    let mut recovered = Node::new(&test_dir, "second");
+    recovered.start();
+    until("the node does not report that it must be added", || {
+        let status = recovered.try_request("GET", "/v1/status", b"")?;
+        let status = String::from_utf8(status.body).unwrap();
+        status.contains("run `firn shards add`").then_some(())
+    });
+    assert_eq!(shards(&format!("add {}", recovered.http)), "1\n");
+    assert_eq!(first.get("zebra"), b"kept");
+    assert!(shards("check").contains("problems: 0"));
+}

@@ -331,6 +331,7 @@ impl Cluster {
             largest_move: config.largest_move,
             ..ShardOptions::default()
         };
+        core.set_cluster_id(self.identity.cluster.to_string());
         if let Some(transport) = self.network.attach_shards(Arc::new(incoming)) {
             core.start_shards(transport, options);
         }

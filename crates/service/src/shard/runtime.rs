@@ -78,6 +78,8 @@ pub(crate) struct Stats {
 pub(crate) struct Shards {
     /// Set by `Core::start_shards`.
     pub(crate) started: OnceLock<(Arc<dyn ShardTransport>, ShardOptions)>,
+    /// Set by `Core::set_cluster_id`.
+    pub(crate) cluster_id: OnceLock<String>,
     pub(crate) links: Mutex<BTreeMap<ShardId, Link>>,
     pub(crate) routes: RwLock<Routes>,
     pub(crate) routes_changed: Notify,

@@ -318,19 +318,36 @@ impl Core {
         Ok(ShardMember::all_of(self.shard_node()?.status().membership))
     }
 
+    /// Sets the ID of this node's cluster, as `add` stores it in the catalog. Only the first call has an effect.
+    pub fn set_cluster_id(&self, id: String) {
+        let _ = self.inner.shards.cluster_id.set(id);
+    }
+
     /// Stores this shard's addresses in the catalog, if they have changed.
+    ///
+    /// After `firn cluster recover` two clusters may claim to be the shard. Only the one that was added last may store
+    /// its addresses. Otherwise they would take turns, and each would get some of the writes.
     pub(crate) async fn report_members(&self) -> Result<()> {
         let (shard, members) = (self.shard_state()?.identity.shard, self.own_members()?);
         let listed = self.shard_info(shard)?;
-        if listed.is_some_and(|info| info.members != members && info.phase != Phase::Removed) {
-            let call = MemberCall::Report {
-                shard,
-                cluster: None,
-                members,
-            };
-            self.call_shard(CATALOG_SHARD, &call).await?;
+        let is_outdated =
+            |info: &ShardInfo| info.members != members && info.phase != Phase::Removed;
+        let Some(ShardInfo { cluster, .. }) = listed.filter(is_outdated) else {
+            return Ok(());
+        };
+        let own = self.inner.shards.cluster_id.get();
+        if let Some(own) = own.filter(|own| !cluster.is_empty() && **own != cluster) {
+            return Err(Error::invalid(format!(
+                "the store has the cluster {cluster} as shard {shard}, but this is the cluster {own}. If this one was \
+                 recovered, run `firn shards add` with its address on a node of shard 0; otherwise stop its nodes"
+            )));
         }
-        Ok(())
+        let call = MemberCall::Report {
+            shard,
+            cluster: None,
+            members,
+        };
+        self.call_shard(CATALOG_SHARD, &call).await.map(drop)
     }
 
     /// The background task: a leader reports its addresses, and continues `add` and `remove`.
