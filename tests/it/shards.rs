@@ -67,6 +67,7 @@ fn a_store_grows_and_shrinks_by_commands() {
         status.text().contains("shard 1 is unreachable"),
         "{status:?}"
     );
+    assert!(status.text().matches("node 1 at").count() < 2, "{status:?}");
     assert!(shards(0, "check").fails(1).text().contains("shard 1"));
     nodes[1].start();
     nodes[1].wait_until_ready();

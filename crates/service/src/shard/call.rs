@@ -158,8 +158,10 @@ impl Core {
                 None => (None, Err(unknown(&"its response cannot be decoded"))),
             },
             Err(TransportError::Unreachable(cause)) => {
-                let cause = format!("node {} at {}: {cause}", peer.node, peer.address);
-                (None, Err(not_served(cause)))
+                // The transport names the node in some of its errors.
+                let node = format!("node {} at {}: ", peer.node, peer.address);
+                let cause = cause.strip_prefix(&node).unwrap_or(&cause);
+                (None, Err(not_served(format!("{node}{cause}"))))
             }
             Err(error) => (None, Err(unknown(&error))),
         };
