@@ -480,5 +480,18 @@ await run(async () => {
     await page.getByText('come from the users file').waitFor();
     assert.equal(await page.locator('main button').count(), 0);
   });
+  await step(page, 'a sharded store', async () => {
+    const shards = [];
+    for (const name of ['shard-0', 'shard-1']) shards.push(await serve(name, '--peer-addr', `127.0.0.1:${await port()}`, '--init-cluster'));
+    await Promise.all(shards.map(isReady));
+    const post = async (path, body) => assert.ok((await fetch(`${shards[0].url}/v1/${path}`, { method: 'POST', body: JSON.stringify(body) })).ok, path);
+    await post('command', [['SADD', 'a', 'x'], ['SET', 'b', 'x'], ['RPUSH', 'z', 'x']]);
+    await post('shards/enable', { preview: true });
+    await post('shards/add', { address: `127.0.0.1:${shards[1].http}` });
+    await post('shards/moves?start=m&to=1');
+    await eventually(async () => (await fetch(`${shards[0].url}/v1/shards/owner?key=z`)).json(), { shard: 1 });
+    await visit('#/data/default/', shards[1]);
+    await eventually(() => page.locator('button.row .type').allTextContents(), ['set', 'string', 'list']);
+  });
   assert.deepEqual(errors, []);
 });
