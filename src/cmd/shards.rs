@@ -145,7 +145,8 @@ With shards, these guarantees change:
   - If a shard fails after a batch is committed, the versions of its writes are reported as null.
 In this release, these stop working at once, with the error `unsupported`:
   - watches, and client-side caching (CLIENT TRACKING);
-  - checkpoints and `firn backup --server`. Use `firn export` or the setting backup.to.
+  - checkpoints and `firn backup --server`. Use `firn export` or the setting backup.to;
+  - `firn import --follow` and `--cut-over`. Finish the cut-over first, or the followed keys never expire.
 These fail and write nothing once keys have moved:
   - transactions, scripts and multi-key Redis commands whose keys are in several shards (`cross_shard`), except some
     such as MGET, MSET, DEL, SCAN and FLUSHDB;
@@ -289,8 +290,9 @@ fn bounds(start: &str, end: Option<&str>) -> [String; 2] {
 
 fn progress(job: &MoveJob) -> String {
     let detail = job.detail.as_ref().map(|detail| format!(": {detail}"));
+    let verb = if job.state == "failed" { "has" } else { "is" };
     format!(
-        "job {} is {} ({} keys, {} moved){}",
+        "job {} {verb} {} ({} keys, {} moved){}",
         job.id,
         job.state,
         count(job.moved_keys),
@@ -363,7 +365,7 @@ fn follow(client: &Client, jobs: &[MoveJob]) -> Result<()> {
         return Ok(());
     }
     Err(Failure::new(Exit::Refused, incomplete.join("; "))
-        .advise("no key is lost; `firn shards status` shows the ranges, and repeating the command moves the rest"))
+        .advise("the keys that have moved stay moved, and the others stay where they were; see `firn shards status`"))
 }
 
 fn status(member: &MemberArgs, format: ReportFormat) -> Result<()> {

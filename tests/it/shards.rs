@@ -36,6 +36,7 @@ fn a_store_grows_and_shrinks_by_commands() {
 
     assert_fails(shards(0, "enable --yes"), 2, "pass --preview");
     assert_fails(shards(0, "enable --preview"), 2, "pass --yes");
+    assert_fails(shards(0, "enable --preview"), 2, "firn import --follow");
     assert_fails(shards(0, "status"), 2, "not sharded");
     assert_fails(shards(0, "enable --preview --yes"), 0, "guarantees change");
     assert_eq!(
