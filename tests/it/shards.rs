@@ -36,6 +36,7 @@ fn a_store_grows_and_shrinks_by_commands() {
 
     assert_fails(shards(0, "enable --yes"), 2, "pass --preview");
     assert_fails(shards(0, "enable --preview"), 2, "pass --yes");
+    assert_fails(shards(0, "enable --preview"), 2, "firn import --follow");
     assert_fails(shards(0, "status"), 2, "not sharded");
     assert_fails(shards(0, "enable --preview --yes"), 0, "guarantees change");
     assert_eq!(
@@ -77,6 +78,7 @@ fn a_store_grows_and_shrinks_by_commands() {
         status.text().contains("shard 1 is unreachable"),
         "{status:?}"
     );
+    assert!(status.text().matches("node 1 at").count() < 2, "{status:?}");
     assert!(shards(0, "check").fails(1).text().contains("shard 1"));
     nodes[1].start();
     nodes[1].wait_until_ready();
@@ -131,4 +133,71 @@ fn the_data_of_a_shard_is_not_served_or_changed_on_its_own() {
         read.text().starts_with('v') && read.stderr.contains("only a part"),
         "{read:?}"
     );
+}
+
+#[test]
+fn an_export_with_collections_is_imported_into_several_shards() {
+    let test_dir = TestDir::new();
+    let mut nodes = ["first", "second"].map(|name| Node::new(&test_dir, name));
+    for node in &mut nodes {
+        node.flags(&["--init-cluster"]);
+        node.start();
+    }
+    nodes.iter().for_each(Node::wait_until_ready);
+    let firn = |line: &str| {
+        let line = format!("{line} --server {}", nodes[0].http);
+        text(test_dir.run(&line.split(' ').collect::<Vec<_>>()))
+    };
+    for key in ["a", "b", "c", "x", "y"] {
+        let push = format!(r#"["RPUSH", "{key}", "one", "two"]"#);
+        let reply = nodes[0].request("POST", "/v1/command", push.as_bytes());
+        assert_eq!(reply.status, 200);
+    }
+    nodes[0].put("z", b"plain");
+    firn("shards enable --preview --yes");
+    firn(&format!("shards add {}", nodes[1].http));
+    let exported = firn("export");
+    for format in ["ndjson", "rdb"] {
+        firn(&format!("export --format {format} -o all.{format}"));
+        firn(&format!("ns create {format}"));
+        firn(&format!(
+            "shards move --ns {format} --start m --to 1 --wait"
+        ));
+        firn(&format!("import all.{format} --ns {format}"));
+        assert_eq!(firn(&format!("export --ns {format}")), exported);
+    }
+}
+
+#[test]
+fn only_add_gives_a_shard_to_a_cluster_with_another_id() {
+    let test_dir = TestDir::new();
+    let [first, mut lost] = ["first", "second"].map(|name| {
+        let mut node = Node::new(&test_dir, name);
+        node.flags(&["--init-cluster"]);
+        node.start();
+        node.wait_until_ready();
+        node
+    });
+    let shards = |line: &str| {
+        let line = format!("shards {line} --server {}", first.http);
+        text(test_dir.run(&line.split(' ').collect::<Vec<_>>()))
+    };
+    shards("enable --preview --yes");
+    shards(&format!("add {}", lost.http));
+    shards("move --start m --to 1 --wait");
+    first.put("zebra", b"kept");
+    lost.kill();
+
+    let recover = ["cluster", "recover", "--data-dir", "second", "--yes"];
+    assert_fails(test_dir.run(&recover), 0, "`firn shards check`");
+    let mut recovered = Node::new(&test_dir, "second");
+    recovered.start();
+    until("the node does not report that it must be added", || {
+        let status = recovered.try_request("GET", "/v1/status", b"")?;
+        let status = String::from_utf8(status.body).unwrap();
+        status.contains("run `firn shards add`").then_some(())
+    });
+    assert_eq!(shards(&format!("add {}", recovered.http)), "1\n");
+    assert_eq!(first.get("zebra"), b"kept");
+    assert!(shards("check").contains("problems: 0"));
 }

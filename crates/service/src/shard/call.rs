@@ -158,10 +158,10 @@ impl Core {
                 None => (None, Err(unknown(&"its response cannot be decoded"))),
             },
             Err(TransportError::Unreachable(cause)) => {
+                // The transport names the node in some of its errors.
                 let node = format!("node {} at {}: ", peer.node, peer.address);
-                // Some causes already begin with the node.
-                let cause = format!("{node}{}", cause.trim_start_matches(node.as_str()));
-                (None, Err(not_served(cause)))
+                let cause = cause.strip_prefix(&node).unwrap_or(&cause);
+                (None, Err(not_served(format!("{node}{cause}"))))
             }
             Err(error) => (None, Err(unknown(&error))),
         };
