@@ -156,7 +156,18 @@ fn an_export_with_collections_is_imported_into_several_shards() {
     nodes[0].put("z", b"plain");
     firn("shards enable --preview --yes");
     firn(&format!("shards add {}", nodes[1].http));
-    let exported = firn("export");
+    // An import gives the keys new versions.
+    let export = |namespace: &str| -> Vec<serde_json::Value> {
+        let text = firn(&format!("export --ns {namespace}"));
+        let entries = text.lines().map(|line| serde_json::from_str(line).unwrap());
+        let without_version = |mut entry: serde_json::Value| {
+            entry["version"].take();
+            entry
+        };
+        entries.map(without_version).collect()
+    };
+    let exported = export("default");
+    assert_eq!(exported.len(), 6);
     for format in ["ndjson", "rdb"] {
         firn(&format!("export --format {format} -o all.{format}"));
         firn(&format!("ns create {format}"));
@@ -164,7 +175,7 @@ fn an_export_with_collections_is_imported_into_several_shards() {
             "shards move --ns {format} --start m --to 1 --wait"
         ));
         firn(&format!("import all.{format} --ns {format}"));
-        assert_eq!(firn(&format!("export --ns {format}")), exported);
+        assert_eq!(export(format), exported);
     }
 }
 
