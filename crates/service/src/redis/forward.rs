@@ -38,7 +38,7 @@ struct Tries<'a> {
     request: &'a Arc<CommandRequest>,
     unblock: &'a Unblock,
     delivery: Delivery,
-    /// Set while it is unknown whether a blocking command has taken data: since when, on the monotonic clock.
+    /// Set while it is unknown whether a try has taken effect: since when, on the monotonic clock.
     unresolved_since: Option<Duration>,
 }
 
@@ -134,10 +134,9 @@ impl Service {
         };
         let answer = loop {
             let answer = self.try_once(node, &mut tries).await;
-            // If the fence refused the batch that records a retry, the earlier try can still take effect.
-            if tries.delivery.is_retry
-                && matches!(&answer, Err(CommandError::Failed(error)) if error.is_fenced())
+            if matches!(&answer, Err(CommandError::Failed(error)) if self.must_resolve(error, &tries))
             {
+                tries.delivery.is_retry = true;
                 (tries.unresolved_since).get_or_insert(self.clock().monotonic());
             }
             let is_unresolved = matches!(answer, Ok(None) | Err(CommandError::Failed(_)));
@@ -153,7 +152,8 @@ impl Service {
                 Some(since)
                     if self.clock().monotonic() > since + max_wait.max(node.request_timeout()) =>
                 {
-                    let detail = "the leader failed while this command waited for data, and no other took over";
+                    let detail =
+                        "the leader failed while it had this command, and no other took over";
                     break Err(Error::new(Code::OutcomeUnknown, detail).into());
                 }
                 Some(_) => tokio::time::sleep(RESOLVE_INTERVAL).await,
@@ -171,6 +171,18 @@ impl Service {
             let _ = self.read_barrier(false, response.index).await;
         }
         answer
+    }
+
+    /// Whether a shard must be asked again before the request may end or go elsewhere, because a try may have taken
+    /// effect or still can. A refusal by the fence has not recorded the retry.
+    fn must_resolve(&self, error: &Error, tries: &Tries<'_>) -> bool {
+        let mut scripts = tries.request.commands.scripts();
+        match error.code {
+            Code::OutcomeUnknown if self.is_sharded() && tries.delivery.id.is_some() => {
+                scripts.all(|script| self.scripts().has_completed(script))
+            }
+            _ => error.is_fenced() && tries.delivery.is_retry,
+        }
     }
 
     /// Sends the request to the leader, or runs it here if the leader does not accept it.
@@ -217,9 +229,10 @@ impl Service {
         }
         // Deduplicate in two cases. On a retry, an old leader may still be running an earlier try, whose cached reply
         // must fit this one. For a blocking command, the outcome of the write that takes its data can be lost like that
-        // of a forwarded request.
-        let delivery =
-            Some(tries.delivery).filter(|delivery| delivery.is_retry || request.blocking.is_some());
+        // of a forwarded request. A shard always deduplicates, because it retries every unknown outcome.
+        let delivery = Some(tries.delivery).filter(|delivery| {
+            delivery.is_retry || request.blocking.is_some() || self.is_sharded()
+        });
         let origin = Origin {
             delivery,
             prefers_leader: true,
