@@ -7,13 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::TcpStream;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use firn_io::rng::Rng;
 use serde_json::{Value, json};
 
 use crate::http::Connection;
 use crate::nodes::until;
+use crate::process::TIMEOUT;
 
 pub(crate) const ACCOUNTS: usize = 200;
 const OPENING_BALANCE: i64 = 1_000;
@@ -150,12 +151,22 @@ impl Bank {
     #[track_caller]
     pub(crate) fn must_progress(&self, when: &str) {
         let progress = || (self.transfers(), self.audits.load(Ordering::Relaxed));
-        let before = progress();
-        until(&format!("no progress {when}"), || {
+        let (before, started_at) = (progress(), Instant::now());
+        loop {
             self.assert_no_violations();
             let now = progress();
-            (now.0 > before.0 + 20 && now.1 > before.1 + 2).then_some(())
-        });
+            if now.0 > before.0 + 20 && now.1 > before.1 + 2 {
+                return;
+            }
+            let failures = self.failures.lock().unwrap();
+            let latest = failures[failures.len().saturating_sub(10)..].to_vec();
+            drop(failures);
+            assert!(
+                started_at.elapsed() < TIMEOUT,
+                "no progress {when}: transfers and scans went from {before:?} to {now:?}; {latest:#?}"
+            );
+            std::thread::sleep(PAUSE);
+        }
     }
 
     /// Returns the body of a successful reply, and records any other.
