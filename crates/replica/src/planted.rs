@@ -93,7 +93,7 @@ pub enum Bug {
     ThawAfterRelease,
     /// The target discards a piece after a timeout, without asking the source.
     DiscardOnTimeout,
-    /// A copy of a piece is written although the piece is no longer arriving.
+    /// A late `Open` or `Copy` is written although its piece is no longer arriving.
     LateCopy,
     /// The target of a move does not raise its version counter above the source's.
     VersionNotRaised,

@@ -540,7 +540,8 @@ impl ShardApplier<'_, '_> {
                 let is_acceptable = !next.is_retired
                     && !piece.span.is_empty()
                     && next.kind_of(piece.namespace) == NamespaceKind::User
-                    && next.ranges(piece.namespace).within(&piece.span).count() == 0
+                    && (next.ranges(piece.namespace).within(&piece.span).count() == 0
+                        || planted::is(Bug::LateCopy))
                     && operations.clone().all(|op| belongs_to(piece, next, &op));
                 if !is_acceptable {
                     return Ok(Outcome::Refused);

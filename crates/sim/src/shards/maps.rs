@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use firn_api::code::Code;
+use firn_io::rng::Rng;
 use firn_service::range::Range;
 use firn_service::request::batch::{Action, Op};
 use firn_service::request::kv::Condition;
@@ -121,7 +122,7 @@ impl Group {
                 false => (rng.below(size - 2), size - rng.below(2)),
             };
             let (start, end) = (start as u8, end as u8);
-            match rng.below(20) {
+            match rng.below(22) {
                 0..=3 => drop(self.get(&mut client, parts[0]).await),
                 4 | 5 => self.multi_get(&mut client, &parts).await,
                 6..=8 => {
@@ -133,6 +134,7 @@ impl Group {
                 9..=11 => self.write(&mut client, &parts[..1], None).await,
                 12..=14 => self.write(&mut client, &parts, None).await,
                 15 => self.clear(&mut client, start, end).await,
+                20 | 21 => self.race(&mut client, [parts[0], parts[1]]).await,
                 choice => {
                     let Some(found) = self.get(&mut client, parts[0]).await else {
                         continue;
@@ -147,6 +149,25 @@ impl Group {
                 }
             }
         }
+    }
+
+    /// Writes two keys at the same time, each on the condition that the other is unchanged. At most one write may
+    /// succeed.
+    async fn race(self: &Arc<Self>, client: &mut Client, [a, b]: [u8; 2]) {
+        let (Some(found_a), Some(found_b)) = (self.get(client, a).await, self.get(client, b).await)
+        else {
+            return;
+        };
+        let mut rival = Client {
+            shared: Arc::clone(&client.shared),
+            rng: Rng::new(client.rng.next_u64()),
+        };
+        let group = Arc::clone(self);
+        let other =
+            tokio::spawn(async move { group.write(&mut rival, &[a], Some((b, found_b))).await });
+        self.write(client, &[b], Some((a, found_a))).await;
+        // The panic hook records panics.
+        let _ = other.await;
     }
 
     fn record_read(

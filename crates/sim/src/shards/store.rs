@@ -344,9 +344,9 @@ impl Store {
 
     async fn check_at_rest(&mut self) -> Result<(), String> {
         self.check_nothing_held()?;
+        self.access.committed.check_all_owned()?;
         self.check_jobs().await?;
         self.check_nothing_held()?;
-        self.access.committed.check_all_owned()?;
         let check = |service: Service| async move { service.check_shards().await };
         match ask(self.access.any_node(&mut self.rng), check).await {
             Ok(check) if check.problems.is_empty() => Ok(()),

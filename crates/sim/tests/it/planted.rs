@@ -1,9 +1,11 @@
 //! Planted bugs, each of which must be found within a given number of seeds. Run with `cargo xtask sim --planted`.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use firn_replica::planted::{Bug, plant};
-use firn_sim::runtime::run_plan;
+use firn_sim::runtime::{run_plan, run_shard_plan};
+use firn_sim::shards::swarm::ShardPlan;
 use firn_sim::swarm::{Fault, Plan};
 
 /// Returns the number of seeds needed to expose the bug and the first violation, or `None` if `max` seeds do not.
@@ -70,6 +72,99 @@ fn assert_found(rows: &[(Bug, &[Fault], u64)]) {
             Some((seeds, violation)) => println!("{bug:?}: after {seeds} seeds: {violation}"),
             None => missed.push(bug),
         }
+    }
+    assert!(missed.is_empty(), "not found: {missed:?}");
+}
+
+/// How a search changes the plans of its seeds.
+#[derive(Clone, Copy)]
+enum Search {
+    Unchanged,
+    /// Only these faults.
+    Only(&'static [Fault]),
+    /// Only these faults, in shards of three nodes.
+    Replicated(&'static [Fault]),
+    /// Partitions in shards of three nodes, with so many clients that not all of them wait for a deposed leader.
+    Crowded,
+}
+
+impl Search {
+    fn plan(self, seed: u64) -> ShardPlan {
+        let mut plan = ShardPlan::new(seed);
+        let (store, workload) = (&mut plan.store, &mut plan.workload);
+        match self {
+            Self::Unchanged => {}
+            Self::Only(faults) | Self::Replicated(faults) => {
+                store.faults = faults.iter().copied().collect();
+            }
+            Self::Crowded => {
+                store.faults = [Fault::Partition].into();
+                (workload.map_clients, workload.think_ms) = (24, 400);
+                (plan.initial_shards, plan.length) = (2, Duration::from_secs(5));
+            }
+        }
+        if matches!(self, Self::Replicated(_) | Self::Crowded) {
+            store.nodes.fill(3);
+        }
+        plan
+    }
+}
+
+/// A search tries its known seed first. A change of the product may shift the bug to another of these.
+const MAX_SHARDED_SEEDS: u64 = 200;
+
+#[test]
+fn s42_planted_shard_bugs_are_found() {
+    use Fault::*;
+    use Search::*;
+    let rows = [
+        (Bug::FenceAfterConditions, Unchanged, 0),
+        (Bug::FenceNotRebuilt, Replicated(&[Kill, Snapshot]), 25),
+        (Bug::WriteIgnoresIntent, Unchanged, 0),
+        (Bug::ConditionNotLocked, Unchanged, 10),
+        (Bug::AbortWithoutRecord, Only(&[LateCall]), 12),
+        (Bug::CommitAfterDeadline, Replicated(&[LongPause]), 3),
+        (Bug::ForgetEarly, Only(&[LateCall]), 6),
+        (Bug::PrepareTwice, Unchanged, 0),
+        (Bug::ReaderIgnoresIntent, Only(&[LateCall]), 14),
+        (Bug::OwnerCheckedEarly, Replicated(&[Partition, Delay]), 10),
+        (Bug::ScanWithoutHold, Only(&[ShardDelay]), 2),
+        (Bug::ScanWithoutConfirm, Crowded, 0),
+        (Bug::ScanAsksNow, Unchanged, 28),
+        (Bug::ScanReturnsIncoming, Unchanged, 0),
+        (Bug::WriteToFrozenPiece, Unchanged, 0),
+        (Bug::CopyBeforeResolve, Only(&[ShardDelay]), 21),
+        (Bug::AcceptBeforeRelease, Unchanged, 0),
+        (Bug::ThawAfterRelease, Unchanged, 13),
+        (Bug::DiscardOnTimeout, Unchanged, 2),
+        (Bug::LateCopy, Only(&[LateCall]), 1),
+        (Bug::VersionNotRaised, Unchanged, 0),
+        (Bug::RowsByKeyRange, Unchanged, 3),
+        (Bug::RowsBeforeHead, Only(&[LateCall]), 13),
+        (Bug::RowsUnderOldId, Unchanged, 0),
+        (Bug::RetryAtNewOwner, Unchanged, 1),
+        (Bug::OvertakingWrite, Unchanged, 0),
+        (Bug::RestoreIgnoresCauses, Unchanged, 0),
+    ];
+    assert_eq!(rows.map(|row| row.0), Bug::SHARDED);
+    let mut missed = Vec::new();
+    for (bug, search, known) in rows {
+        let violation = |seed| {
+            run_shard_plan(search.plan(seed))
+                .violations
+                .into_iter()
+                .next()
+        };
+        plant(Some(bug));
+        let mut seeds = std::iter::once(known).chain(0..MAX_SHARDED_SEEDS);
+        let found = seeds.find_map(|seed| Some((seed, violation(seed)?)));
+        plant(None);
+        let Some((seed, text)) = found else {
+            missed.push(bug);
+            continue;
+        };
+        assert_eq!(violation(seed), None, "seed {seed} fails without {bug:?}");
+        println!("{bug:?}: seed {seed}: {:.150}", text.replace('\n', " "));
     }
     assert!(missed.is_empty(), "not found: {missed:?}");
 }

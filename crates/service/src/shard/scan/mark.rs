@@ -60,7 +60,10 @@ impl Call for MarkCall {
                 // The barrier brings the time up to date. The lease is enough, because `Confirm` asks a quorum.
                 node.read_barrier(ReadLevel::Lease).await?;
             }
-            if !self.is_stale && !planted::is(Bug::ScanWithoutHold) {
+            // The wait for the writes in flight needs a quorum too, and would hide the second bug.
+            let skips_hold =
+                planted::is(Bug::ScanWithoutHold) || planted::is(Bug::ScanWithoutConfirm);
+            if !self.is_stale && !skips_hold {
                 hold = Some(node.hold_writes().await?);
                 core.inner.shards.stats.marks.add(1);
             }
