@@ -129,7 +129,7 @@ fn s42_planted_shard_bugs_are_found() {
         (Bug::ReaderIgnoresIntent, Only(&[LateCall]), 14),
         (Bug::OwnerCheckedEarly, Replicated(&[Partition, Delay]), 10),
         (Bug::ScanWithoutHold, Only(&[ShardDelay]), 2),
-        (Bug::ScanWithoutConfirm, Crowded, 0),
+        (Bug::ScanWithoutConfirm, Crowded, 9),
         (Bug::ScanAsksNow, Unchanged, 28),
         (Bug::ScanReturnsIncoming, Unchanged, 0),
         (Bug::WriteToFrozenPiece, Unchanged, 0),

@@ -243,6 +243,10 @@ fn s32_a_move_waits_for_a_shard_without_a_majority_while_the_others_serve() {
                     let via = store.access.node_of((victim + 1) % 3, &mut store.rng);
                     match write(via, &[key], "new").await {
                         Ok(()) => assert_ne!(shard, victim, "{what}"),
+                        // The remaining node may forward the write to its dead leader.
+                        Err(error) if error.code == Code::OutcomeUnknown => {
+                            assert_eq!(shard, victim, "{what}: {error}");
+                        }
                         Err(error) => {
                             assert_eq!(
                                 (shard, error.code),
