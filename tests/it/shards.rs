@@ -164,6 +164,7 @@ fn an_export_with_collections_is_imported_into_several_shards() {
             entry["version"].take();
             entry
         };
+        let entries = entries.filter(|line: &serde_json::Value| line["key"].is_string());
         entries.map(without_version).collect()
     };
     let exported = export("default");

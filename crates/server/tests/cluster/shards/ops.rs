@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use firn_replica::Replicator as _;
 use firn_server::config::Config;
 use firn_server::config::listen::{Listener, ListenerApi};
 use firn_server::grpc::proto::batch_request::{Op, Put, op};
@@ -484,6 +485,16 @@ async fn add_continues_after_any_step_and_finds_a_shard_that_has_moved() {
         store.config(at).peer_addr = Some(crate::address::free_address());
     }
     store.start_nodes(&store.all_nodes()).await;
+    for at in store.all_nodes() {
+        let address = store.config(at).peer_addr.clone();
+        until("the membership has the new address", async || {
+            let members = store.node(at).node().status().membership.nodes;
+            members
+                .into_values()
+                .all(|member| Some(member.address) == address)
+        })
+        .await;
+    }
     for at in [SECOND, (2, 0)] {
         let added = add(&store, FIRST, &http(&store, at)).await;
         assert_eq!(added.json()["shard"], at.0, "{}", added.text());
