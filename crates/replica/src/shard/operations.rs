@@ -7,7 +7,7 @@ use firn_engine::{Error, Result, WriteBatch};
 
 use crate::shard::span::Span;
 
-/// Appends `operation`. With `ttl_ms`, the leader that proposes the batch computes the expiry time anew.
+/// Appends `operation`. With `ttl_ms`, the leader that proposes the batch recomputes the expiry time.
 pub fn append(batch: &mut WriteBatch, operation: Operation<'_>, ttl_ms: Option<u64>) -> Result<()> {
     let Operation {
         kind,
