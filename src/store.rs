@@ -269,7 +269,9 @@ impl Store {
     /// Opens the store that the flags select.
     pub(crate) fn open(args: &StoreArgs, access: Access) -> Result<Self> {
         let Some(dir) = &args.data_dir else {
-            let client = args.tls.connect(&server(args.server.as_ref()))?;
+            let builder = args.tls.builder(&server(args.server.as_ref()))?;
+            let builder = builder.direct_routing(!args.no_direct_routing);
+            let client = firn_client::blocking::Client::build(builder)?;
             let store = Self::Remote(Box::new(client.namespace(&args.ns)));
             if access == Access::Create {
                 store.ensure_namespace(&args.ns)?;

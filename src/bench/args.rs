@@ -140,6 +140,9 @@ pub(crate) struct BenchArgs {
     /// Memory budget of the embedded store
     #[arg(long, value_name = "SIZE", value_parser = parse_size, conflicts_with = "server", help_heading = "Store")]
     pub(crate) memory: Option<usize>,
+    /// Send all requests to --server, also those whose keys another shard owns
+    #[arg(long, conflicts_with = "data_dir", help_heading = "Store")]
+    pub(crate) no_direct_routing: bool,
     #[command(flatten)]
     pub(crate) tls: TlsArgs,
 }

@@ -49,7 +49,8 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
             Target(Store::Embedded { db, ns })
         }
         (server, _) => {
-            let client = args.tls.connect(&store::server(server.as_ref()))?;
+            let builder = args.tls.builder(&store::server(server.as_ref()))?;
+            let client = Client::build(builder.direct_routing(!args.no_direct_routing))?;
             let ns = match &args.ns {
                 Some(ns) => ns.clone(),
                 // With `--no-load`, read the existing data.

@@ -245,6 +245,7 @@ fn copy_entries(
             data_dir: Some(dir.to_owned()),
             ns: from.to_owned(),
             memory: None,
+            no_direct_routing: true,
             tls: TlsArgs::default(),
         },
     })?;
@@ -268,6 +269,7 @@ fn copy_entries(
             data_dir: args.data_dir.clone(),
             ns: to.to_owned(),
             memory: None,
+            no_direct_routing: true,
             tls: args.tls.clone(),
         },
     })

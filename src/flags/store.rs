@@ -50,6 +50,9 @@ pub(crate) struct StoreArgs {
     /// Memory budget for the store opened with --data-dir, such as 512MiB
     #[arg(long, value_name = "SIZE", value_parser = parse_size, requires = "data_dir", help_heading = "Store")]
     pub(crate) memory: Option<usize>,
+    /// Send all requests to --server, also those whose keys another shard owns
+    #[arg(long, conflicts_with = "data_dir", help_heading = "Store")]
+    pub(crate) no_direct_routing: bool,
     #[command(flatten)]
     pub(crate) tls: TlsArgs,
 }

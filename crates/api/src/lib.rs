@@ -8,6 +8,7 @@
 //! | [`history`] | a server's metrics and events of the last hour |
 //! | [`status`] | the health of cluster members and of background tasks |
 //! | [`shards`] | the administration of a sharded store |
+//! | [`shard_map`] | the owners of keys, for clients that send requests straight to them |
 //! | [`lenient_json`] | a lenient JSON pull parser for the dialects |
 //! | [`text`] | text encodings of bytes: percent-encoding, base64, JSON strings |
 //! | [`cursor`] | the pagination token of range scans |
@@ -25,6 +26,7 @@ pub mod history;
 pub mod http;
 pub mod lenient_json;
 pub mod limits;
+pub mod shard_map;
 pub mod shards;
 pub mod size;
 pub mod status;

@@ -1,9 +1,10 @@
 //! Atomic write batches.
 
-use firn_api::http::{BatchBody, BatchOp, Ttl};
+use firn_api::http::{BatchBody, BatchOp, Ttl, bytes_member};
 use firn_api::text;
 
 use crate::client::{Condition, PutOptions};
+use crate::routes::RouteKey;
 
 /// A group of writes applied atomically. Conditions are evaluated against the state before the batch.
 #[derive(Clone, Debug, Default)]
@@ -118,6 +119,19 @@ impl Batch {
         self.ops
             .iter()
             .any(|op| op.if_absent || op.if_exists || op.if_version.is_some())
+    }
+
+    /// The first key of the first operation, for a client of `namespace`.
+    pub(crate) fn route(&self, namespace: &str) -> Option<RouteKey> {
+        let op = self.ops.first()?;
+        let forms = [
+            (&op.key, &op.key_b64),
+            (&op.start, &op.start_b64),
+            (&op.prefix, &op.prefix_b64),
+        ];
+        let key = (forms.into_iter())
+            .find_map(|(text, b64)| bytes_member("key", text.as_deref(), b64.as_deref()).ok()?)?;
+        Some(RouteKey::new(op.ns.as_deref().unwrap_or(namespace), &key))
     }
 
     pub(crate) fn into_body(self) -> BatchBody {

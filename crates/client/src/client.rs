@@ -20,6 +20,7 @@ use serde::de::DeserializeOwned;
 
 use crate::batch::Batch;
 use crate::error::{Error, ErrorKind, Result};
+use crate::routes::{RouteKey, key_of_command};
 use crate::scan::{Scan, ScanOptions};
 use crate::tls::Pem;
 use crate::transport::{ApiRequest, ApiResponse, Credentials, Transport};
@@ -105,6 +106,7 @@ pub struct Builder {
     retry_writes: bool,
     pem: Pem,
     credentials: Option<Credentials>,
+    routes_directly: bool,
 }
 
 impl Builder {
@@ -161,6 +163,20 @@ impl Builder {
         self
     }
 
+    /// Sets whether requests to a sharded store go straight to the leader of the shard that owns their key, which saves
+    /// the store from forwarding them. Default: `true`.
+    ///
+    /// The client then connects to the addresses that the nodes advertise, with the scheme, the TLS settings and the
+    /// credentials of the given address. It uses the given address for the nodes that it cannot reach. Turn this off
+    /// if all requests must pass through a proxy or a tunnel. It has no effect on a store without shards.
+    #[must_use]
+    pub fn direct_routing(self, routes_directly: bool) -> Self {
+        Self {
+            routes_directly,
+            ..self
+        }
+    }
+
     /// Builds the client without connecting.
     ///
     /// # Errors
@@ -173,6 +189,7 @@ impl Builder {
             self.retries,
             self.retry_writes,
             self.credentials,
+            self.routes_directly,
         )?;
         Ok(Client {
             transport,
@@ -207,6 +224,7 @@ impl Client {
             retry_writes: false,
             pem: Pem::default(),
             credentials: None,
+            routes_directly: true,
         }
     }
 
@@ -237,7 +255,8 @@ impl Client {
         let Some((target, query)) = self.key_target(key) else {
             return Ok(self.multi_get(&[key]).await?.pop().flatten());
         };
-        let call = ApiRequest::new(Method::GET, query.append_to(target));
+        let mut call = ApiRequest::new(Method::GET, query.append_to(target));
+        call.route = self.route(key);
         match self.transport.call(call).await {
             Ok(answer) => entry(answer).map(Some),
             Err(error) if error.code() == Some(Code::NotFound) => Ok(None),
@@ -250,12 +269,13 @@ impl Client {
     /// # Errors
     /// Fails like [`Client::get`].
     pub async fn multi_get<K: AsRef<[u8]>>(&self, keys: &[K]) -> Result<Vec<Option<Entry>>> {
+        let route = keys.first().and_then(|key| self.route(key.as_ref()));
         let keys = keys
             .iter()
             .map(|key| KeyRef::from_bytes(key.as_ref()))
             .collect();
         let mut call = ApiRequest::new(Method::POST, self.target("mget"));
-        call.idempotent = true;
+        (call.idempotent, call.route) = (true, route);
         call.body = encode(&MgetBody { keys })?;
         let reply: MgetReply = self.json(call).await?;
         let read = |body: firn_api::http::EntryBody| -> Result<Entry> {
@@ -283,10 +303,13 @@ impl Client {
     /// # Errors
     /// The command is unknown or the key has the wrong type. Otherwise fails like [`Client::put`].
     pub async fn command<W: AsRef<[u8]>>(&self, words: &[W]) -> Result<serde_json::Value> {
+        let key = || Some(RouteKey::new(&self.namespace, key_of_command(words)?));
+        let route = self.transport.route(key);
         let words = words
             .iter()
             .map(|word| CommandArg::from_bytes(word.as_ref()));
         let mut call = ApiRequest::new(Method::POST, self.target("command"));
+        call.route = route;
         call.body = encode(&CommandBody::One(words.collect()))?;
         let mut reply: serde_json::Value = self.json(call).await?;
         Ok(reply["reply"].take())
@@ -328,7 +351,7 @@ impl Client {
         let mut call = ApiRequest::new(Method::PUT, query.append_to(target));
         call.unconditional_write = options.condition.is_none();
         call.headers.extend(options.condition.map(condition_header));
-        call.body = value;
+        (call.body, call.route) = (value, self.route(key));
         written(&self.transport.call(call).await?.headers)
     }
 
@@ -359,6 +382,7 @@ impl Client {
             options.durability.map(|d| d.name().to_owned()),
         );
         let mut call = ApiRequest::new(Method::DELETE, query.append_to(target));
+        call.route = self.route(key);
         call.unconditional_write = options.condition.is_none();
         call.headers.extend(options.condition.map(condition_header));
         written(&self.transport.call(call).await?.headers)
@@ -407,6 +431,7 @@ impl Client {
         query.add("durability", durability.map(|d| d.name().to_owned()));
         let mut call = ApiRequest::new(Method::POST, query.append_to(self.target("batch")));
         call.unconditional_write = !batch.has_conditions();
+        call.route = self.transport.route(|| batch.route(&self.namespace));
         call.body = encode(&batch.into_body())?;
         self.json(call).await
     }
@@ -440,6 +465,11 @@ impl Client {
 
     pub(crate) fn namespace_name(&self) -> &str {
         &self.namespace
+    }
+
+    /// The route of a request for a key of this client's namespace.
+    pub(crate) fn route(&self, key: &[u8]) -> Option<RouteKey> {
+        (self.transport).route(|| Some(RouteKey::new(&self.namespace, key)))
     }
 
     pub(crate) fn transport(&self) -> &Transport {

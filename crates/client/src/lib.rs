@@ -20,6 +20,9 @@
 //! not: their outcome is unknown, which the error reports as [`ErrorKind::Unknown`]. Make writes conditional to retry
 //! them safely, or use [`Builder::repeat_writes`] to accept that an unconditional write may be applied twice.
 //!
+//! **Shards.** The client of a sharded store caches which shard owns which keys, and sends each request straight to the
+//! leader of that shard. It uses the given address whenever that fails. See [`Builder::direct_routing`].
+//!
 //! | Module | Contents |
 //! |---|---|
 //! | [`client`] | the asynchronous client and its requests |
@@ -32,6 +35,7 @@
 //! | [`stream`] | `Stream` adapters for scans and watches |
 //! | [`blocking`] | the blocking client |
 //! | `lines` | splits a streaming response into lines |
+//! | `routes` | the cache of a sharded store's map |
 //! | `transport` | connection pool, timeouts and retries |
 #![deny(missing_docs)]
 
@@ -40,6 +44,7 @@ pub mod blocking;
 pub mod client;
 pub mod error;
 mod lines;
+mod routes;
 pub mod scan;
 mod shards;
 pub mod stream;

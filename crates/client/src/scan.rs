@@ -11,6 +11,7 @@ use http::Method;
 use crate::client::{Client, Query};
 use crate::error::{Error, ErrorKind, Result};
 use crate::lines::Lines;
+use crate::routes::RouteKey;
 use crate::transport::ApiRequest;
 
 /// Options of a scan. The default scans all keys in ascending order.
@@ -96,6 +97,8 @@ pub struct Scan {
     left: Option<u64>,
     done: bool,
     kind: Option<String>,
+    /// The last key of the previous page. Its owner probably has the next page.
+    last_key: Option<Vec<u8>>,
 }
 
 impl Scan {
@@ -112,6 +115,7 @@ impl Scan {
             left,
             done: left == Some(0),
             kind: None,
+            last_key: None,
         }
     }
 
@@ -170,6 +174,7 @@ impl Scan {
             let mut call =
                 ApiRequest::new(Method::GET, query.append_to(self.client.target("range")));
             call.headers.push(("accept", NDJSON.into()));
+            call.route = self.route();
             let body = self.client.transport().open_with_retries(&call).await?;
             self.stream = Some(Lines::new(body));
         }
@@ -217,6 +222,13 @@ impl Scan {
         Ok(None)
     }
 
+    /// The route of the next request.
+    fn route(&self) -> Option<RouteKey> {
+        let first = (self.options.start.as_deref()).max(self.options.prefix.as_deref());
+        let key = self.last_key.as_deref().or(first);
+        self.client.route(key.unwrap_or_default())
+    }
+
     /// Encodes the range options as query parameters.
     fn query(&self) -> Query {
         let options = &self.options;
@@ -244,7 +256,12 @@ impl Scan {
             // Send the cursor in a header: it contains a key, which may be too long for a URL.
             call.headers.push((KV_CURSOR, cursor.clone()));
         }
+        call.route = self.route();
         let page: PageBody = self.client.json(call).await?;
+        if let Some(EntryBody { key, key_b64, .. }) = page.entries.last() {
+            let key = bytes_member("key", key.as_deref(), key_b64.as_deref());
+            self.last_key = key.ok().flatten();
+        }
         if let Some(left) = &mut self.left {
             *left = left.saturating_sub(page.entries.len() as u64);
         }

@@ -1,7 +1,10 @@
 //! Sends HTTP requests with a timeout, and retries them where that is safe.
 
+mod direct;
+
 use std::error::Error as _;
 use std::hash::{BuildHasher as _, Hasher as _, RandomState};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,15 +12,19 @@ use firn_api::code::Code;
 use firn_api::http::Problem;
 use firn_api::text::base64_encode;
 use firn_connect::{Connector, Timeouts};
-use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue, RETRY_AFTER, SERVER};
-use http::{Method, Request, StatusCode, Uri};
+use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue, RETRY_AFTER, SERVER};
+use http::{Method, Response, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper_util::client::legacy::Client as Pool;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 
 use crate::error::{Error, ErrorKind, Result};
+use crate::routes::{RouteKey, Routes};
 use crate::tls::{Pem, tls_failure};
+use crate::transport::direct::Direct;
+
+type HttpPool = Pool<Connector, Full<Bytes>>;
 
 /// The value of the `Authorization` header. Omitted from `Debug` output.
 #[derive(Clone)]
@@ -51,7 +58,9 @@ impl Credentials {
 /// The connection pool for one server, with timeout and retry settings.
 #[derive(Clone, Debug)]
 pub(crate) struct Transport {
-    pool: Pool<Connector, Full<Bytes>>,
+    pool: HttpPool,
+    /// `None` if all requests go to `base`.
+    direct: Option<Arc<Direct>>,
     /// `http://host:port` or `https://host:port`
     base: String,
     deadline: Duration,
@@ -72,6 +81,8 @@ pub(crate) struct ApiRequest {
     pub(crate) idempotent: bool,
     /// The request is an unconditional write: applying it twice is harmless unless another client writes in between.
     pub(crate) unconditional_write: bool,
+    /// In a sharded store, the owner of this key serves the request best.
+    pub(crate) route: Option<RouteKey>,
 }
 
 impl ApiRequest {
@@ -84,6 +95,7 @@ impl ApiRequest {
             body: Bytes::new(),
             idempotent: is_idempotent,
             unconditional_write: false,
+            route: None,
         }
     }
 }
@@ -100,6 +112,8 @@ pub(crate) struct ApiResponse {
 const NO_LEADER_RETRY_LIMIT: Duration = Duration::from_secs(5);
 /// Initial backoff if the server suggests no delay. Doubles after each retry.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+/// The timeout for connecting to a node of a sharded store, and for the TLS handshake with it.
+const DIRECT_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Transport {
     pub(crate) fn new(
@@ -109,6 +123,7 @@ impl Transport {
         retries: u32,
         repeat_writes: bool,
         credentials: Option<Credentials>,
+        routes_directly: bool,
     ) -> Result<Self> {
         let uri = address(base)?;
         let (scheme, authority) = match (uri.scheme_str(), uri.authority()) {
@@ -135,14 +150,31 @@ impl Transport {
             handshake: None,
             idle: None,
         };
-        let pool = Pool::builder(TokioExecutor::new())
+        let mut pools = Pool::builder(TokioExecutor::new());
+        pools
             .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(Duration::from_secs(60))
-            // Only `call_with_retries` knows which requests are safe to retry.
-            .retry_canceled_requests(false)
-            .build(Connector::new(tls, timeouts));
+            .pool_idle_timeout(Duration::from_secs(60));
+        let direct = routes_directly.then(|| {
+            // Leave time for the given address.
+            let limit = DIRECT_CONNECT_TIMEOUT.min(deadline / 4);
+            let timeouts = Timeouts {
+                connect: limit,
+                handshake: Some(limit),
+                idle: None,
+            };
+            // This pool connects again if an idle connection closes before any of the request is written. So a node
+            // that has stopped counts as unreachable.
+            Arc::new(Direct {
+                pool: pools.build(Connector::new(tls.clone(), timeouts)),
+                scheme: if tls.is_some() { "https" } else { "http" },
+                routes: Routes::default(),
+            })
+        });
+        // Only `call_with_retries` knows which requests are safe to retry.
+        pools.retry_canceled_requests(false);
         Ok(Self {
-            pool,
+            pool: pools.build(Connector::new(tls, timeouts)),
+            direct,
             base: format!("{scheme}://{authority}"),
             deadline,
             retries,
@@ -273,69 +305,65 @@ impl Transport {
         &self,
         call: &ApiRequest,
     ) -> std::result::Result<Incoming, AttemptError> {
-        let opening = async {
-            let reply = self.send(call).await?;
-            if reply.status().is_success() {
-                return Ok(reply.into_body());
-            }
-            let (parts, body) = reply.into_parts();
-            Err(failure(&parts, &read(body).await?))
-        };
-        match tokio::time::timeout(self.deadline, opening).await {
-            Ok(outcome) => outcome,
+        match tokio::time::timeout(self.deadline, self.send(call)).await {
+            Ok(outcome) => outcome.map(Response::into_body),
             Err(_) => Err(self.timeout_error().into()),
         }
     }
 
-    async fn send(
-        &self,
-        call: &ApiRequest,
-    ) -> std::result::Result<http::Response<Incoming>, AttemptError> {
-        let mut request = Request::builder()
-            .method(call.method.clone())
-            .uri(format!("{}{}", self.base, call.target));
-        if let Some(authorization) = &self.authorization {
-            request = request.header(AUTHORIZATION, authorization);
-        }
-        for (name, value) in &call.headers {
-            request = request.header(*name, value);
-        }
-        let request = request
-            .body(Full::new(call.body.clone()))
-            .map_err(|e| AttemptError::from(Error::new(ErrorKind::Usage, e)))?;
-        self.pool.request(request).await.map_err(|e| {
-            if let Some(detail) = tls_failure(&e, e.is_connect()) {
-                return AttemptError::from(Error::new(ErrorKind::Tls, detail));
-            }
-            let detail = match e.source().filter(|_| e.is_connect()) {
-                Some(cause) => format!("{}: {}", self.base, chain(cause)),
-                None => format!("{}: {}", self.base, chain(&e)),
-            };
-            let hyper_error = e.source().and_then(|e| e.downcast_ref::<hyper::Error>());
-            AttemptError::from(if e.is_connect() {
-                Error::new(ErrorKind::Unreachable, detail)
-            } else if hyper_error.is_some_and(hyper::Error::is_parse) {
-                let detail = format!("the port may belong to another protocol: {detail}");
-                Error::new(ErrorKind::Protocol, detail)
-            } else {
-                Error::new(ErrorKind::Unknown, detail)
-            })
-        })
-    }
-
     async fn call_once(&self, call: &ApiRequest) -> std::result::Result<ApiResponse, AttemptError> {
         let (parts, body) = self.send(call).await?.into_parts();
-        let body = read(body).await?;
-        let status = parts.status;
-        if status.is_success() || status == StatusCode::NOT_MODIFIED {
-            return Ok(ApiResponse {
-                status,
-                headers: parts.headers,
-                body,
-            });
-        }
-        Err(failure(&parts, &body))
+        Ok(ApiResponse {
+            status: parts.status,
+            headers: parts.headers,
+            body: read(body).await?,
+        })
     }
+}
+
+/// Sends `call` to `base`, with the headers that `request` has already.
+async fn send(
+    pool: &HttpPool,
+    base: &str,
+    request: http::request::Builder,
+    call: &ApiRequest,
+) -> std::result::Result<Response<Incoming>, AttemptError> {
+    let mut request = request
+        .method(call.method.clone())
+        .uri(format!("{base}{}", call.target));
+    for (name, value) in &call.headers {
+        request = request.header(*name, value);
+    }
+    let request = request
+        .body(Full::new(call.body.clone()))
+        .map_err(|e| AttemptError::from(Error::new(ErrorKind::Usage, e)))?;
+    pool.request(request).await.map_err(|e| {
+        if let Some(detail) = tls_failure(&e, e.is_connect()) {
+            return AttemptError::from(Error::new(ErrorKind::Tls, detail));
+        }
+        let detail = match e.source().filter(|_| e.is_connect()) {
+            Some(cause) => format!("{base}: {}", chain(cause)),
+            None => format!("{base}: {}", chain(&e)),
+        };
+        let hyper_error = e.source().and_then(|e| e.downcast_ref::<hyper::Error>());
+        AttemptError::from(if e.is_connect() {
+            Error::new(ErrorKind::Unreachable, detail)
+        } else if hyper_error.is_some_and(hyper::Error::is_parse) {
+            let detail = format!("the port may belong to another protocol: {detail}");
+            Error::new(ErrorKind::Protocol, detail)
+        } else {
+            Error::new(ErrorKind::Unknown, detail)
+        })
+    })
+}
+
+/// Turns a response with an error status into an error.
+async fn check(reply: Response<Incoming>) -> std::result::Result<Response<Incoming>, AttemptError> {
+    if reply.status().is_success() || reply.status() == StatusCode::NOT_MODIFIED {
+        return Ok(reply);
+    }
+    let (parts, body) = reply.into_parts();
+    Err(failure(&parts, &read(body).await?))
 }
 
 /// Parses a server address. Rejects credentials, paths and queries instead of silently ignoring them.

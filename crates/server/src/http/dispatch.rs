@@ -24,8 +24,8 @@ use crate::http::request::Request;
 use crate::http::route::Target;
 use crate::http::{
     HttpFrontend, Reply, RequestHandler, admin, batch, cluster, coding, command, console,
-    discard_body, empty, json, key_of, kv, openapi, permissions, problem, range, rate, shards,
-    text_page, users, watch,
+    discard_body, empty, json, key_of, kv, openapi, permissions, problem, range, rate, routing,
+    shards, text_page, users, watch,
 };
 use crate::net::timeouts::Activity;
 
@@ -43,9 +43,12 @@ impl RequestHandler {
         let (slow, client) = (self.slow_request, activity.client());
         let running = Request::begin(core, metrics, activity, "http", slow, parts.uri.clone());
         let (admitted, bucket) = rate::admit(&self.service, parts.uri.path(), &client);
+        let (store, mut is_misrouted) = (self.core.store_name(), false);
+        let admitted = routing::check_store(&parts.headers, store.as_deref()).and(admitted);
         let answer = match admitted {
             Ok(()) => {
-                self.authorize_and_dispatch(&parts, &mut body, &running, &client)
+                let is_misrouted = store.is_some().then_some(&mut is_misrouted);
+                self.authorize_and_dispatch(&parts, &mut body, &running, &client, is_misrouted)
                     .await
             }
             Err(refused) => Err(refused),
@@ -89,6 +92,9 @@ impl RequestHandler {
         if let Some(bucket) = bucket {
             rate::describe(bucket, self.service.limits(), reply.headers_mut());
         }
+        if let Some(store) = store {
+            routing::describe(store, is_misrouted, reply.headers_mut());
+        }
         running.add_client_wait(body.client_wait());
         running.reply_started();
         if !discard_body(&parts, body, code).await {
@@ -100,13 +106,15 @@ impl RequestHandler {
         reply
     }
 
-    /// Authenticates the request, checks its permission and dispatches it.
+    /// Authenticates the request, checks its permission and dispatches it. In a sharded store, also sets
+    /// `is_misrouted`.
     async fn authorize_and_dispatch(
         &self,
         parts: &Parts,
         body: &mut Upload,
         running: &Request,
         client: &Client,
+        is_misrouted: Option<&mut bool>,
     ) -> Result<Reply> {
         let target = Target::parse(parts.uri.path());
         if parts.method == Method::OPTIONS {
@@ -132,6 +140,9 @@ impl RequestHandler {
         let handler = identified.as_deref().unwrap_or(self);
         if let Some(need) = need {
             need.check(handler.service.caller())?;
+        }
+        if let Some(is_misrouted) = is_misrouted {
+            *is_misrouted = routing::is_misrouted(&handler.service, &parts.headers);
         }
         handler.dispatch(parts, body, running).await
     }

@@ -26,6 +26,7 @@ mod range;
 pub(crate) mod rate;
 pub(crate) mod request;
 pub(crate) mod route;
+mod routing;
 mod shards;
 mod users;
 mod watch;

@@ -601,6 +601,17 @@ pub const OPERATIONS: &[Operation] = &[
     },
     Operation {
         method: "get",
+        path: "/v1/shards/map",
+        summary: "List the presumed owners of the keys that the user may use, and the addresses of their leaders.",
+        parameters: &[],
+        body: None,
+        replies: &[
+            (200, "What this node knows. It may be outdated.", "ShardMap"),
+            (409, NOT_SHARDED, "Problem"),
+        ],
+    },
+    Operation {
+        method: "get",
         path: "/v1/shards/owner",
         summary: "Find the shard that owns a key.",
         parameters: &["ns", "key", "key_enc"],

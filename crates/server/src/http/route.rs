@@ -76,6 +76,7 @@ pub(crate) enum Target<'a> {
 pub(crate) enum ShardRoute {
     Status,
     Owner,
+    Map,
     Enable,
     Add,
     Remove,
@@ -120,6 +121,7 @@ impl<'a> Target<'a> {
                     "cluster/upgrade" => Self::Upgrade,
                     "shards" => Self::Shards(ShardRoute::Status),
                     "shards/owner" => Self::Shards(ShardRoute::Owner),
+                    "shards/map" => Self::Shards(ShardRoute::Map),
                     "shards/enable" => Self::Shards(ShardRoute::Enable),
                     "shards/add" => Self::Shards(ShardRoute::Add),
                     "shards/remove" => Self::Shards(ShardRoute::Remove),
@@ -185,6 +187,7 @@ impl<'a> Target<'a> {
             Self::Watch { .. } | Self::TempCheckpoint { file: Some(_), .. } => &[Method::GET],
             Self::TempCheckpoint { file: None, .. } => &[Method::DELETE],
             Self::Shards(ShardRoute::Status | ShardRoute::Owner) => &[Method::GET, Method::HEAD],
+            Self::Shards(ShardRoute::Map) => &[Method::GET, Method::HEAD],
             Self::Shards(ShardRoute::Moves) => &[Method::GET, Method::HEAD, Method::POST],
             Self::Shards(_) => &[Method::POST],
             Self::Batch { .. }
@@ -239,6 +242,7 @@ impl<'a> Target<'a> {
             Self::Namespace { .. } => Requirement::Authenticated,
             Self::Compact => Requirement::Namespace,
             Self::Shards(ShardRoute::Candidate | ShardRoute::Join) => Requirement::Join,
+            Self::Shards(ShardRoute::Map) => Requirement::Authenticated,
             Self::Shards(_) => Requirement::Admin,
             Self::Flush
             | Self::Checkpoint

@@ -63,6 +63,10 @@ pub(crate) async fn answer(
     let namespace = params.text("ns")?.unwrap_or(DEFAULT_NAMESPACE);
     Ok(match route {
         ShardRoute::Status => json(ok, &service.shard_status().await?),
+        ShardRoute::Map => {
+            let caller = service.clone();
+            json(ok, &service.blocking(move || caller.shard_map()).await?)
+        }
         ShardRoute::Owner => {
             let shard = service.key_owner(namespace, &key(&params)?).await?;
             json(ok, &serde_json::json!({ "shard": shard }))

@@ -230,6 +230,15 @@ impl Scope {
         rights.is_none_or(|rights| all(&rights.read) && all(&rights.write))
     }
 
+    /// The prefixes of the keys on which the caller has `right`.
+    pub(crate) fn prefixes(&self, right: Right) -> Vec<Vec<u8>> {
+        match self.0.as_ref().map(|rights| rights.keys(right)) {
+            None | Some(Some(Keys::All)) => vec![Vec::new()],
+            Some(Some(Keys::WithPrefixes(prefixes))) => prefixes.clone(),
+            Some(None) => Vec::new(),
+        }
+    }
+
     /// Checks that the caller has `right` on `key`.
     ///
     /// # Errors

@@ -20,6 +20,7 @@
 //! | `write`, `get` | writes and point reads |
 //! | `catalog` | changes the catalog, and copies it to all shards |
 //! | `admin`, `status`, `check` | the requests of `firn shards`, except moves |
+//! | `client_map` | the map that clients cache |
 //! | `pins`, `scan` | scans and multi-gets |
 //! | `move_state`, `mover` | moves of key ranges: what a node remembers about them, and the jobs and pieces |
 //! | `command` | Redis commands |
@@ -38,6 +39,7 @@ mod admin;
 mod call;
 mod catalog;
 mod check;
+mod client_map;
 mod command;
 mod commit;
 mod dispatch;

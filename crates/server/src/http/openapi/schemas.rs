@@ -90,6 +90,11 @@ pub(super) fn schemas() -> Value {
             "error": maybe("string"), "leader": maybe("integer"), "ranges": list("ShardRange"),
             "approximate_keys": number(), "bytes": number(), "intents": number(), "catalog_version": number(),
         })),
+        "ShardMap": object(&["store", "leaders", "namespaces"], json!({
+            "store": text(), "leaders": { "type": "object", "additionalProperties": text() },
+            "namespaces": { "type": "object", "additionalProperties": list("OwnedRange") },
+        })),
+        "OwnedRange": object(&["start", "end", "shard"], json!({ "start": bound("string"), "end": bound(["string", "null"]), "shard": number() })),
         "ShardNode": object(&["node", "address"], json!({ "node": number(), "address": text(), "http": text() })),
         "ShardRange": object(&["namespace", "start", "end"], json!({ "namespace": text(), "start": bound("string"), "end": bound(["string", "null"]), "approximate_bytes": number() })),
         "MoveJob": object(&["id", "namespace", "start", "end", "to", "state"], json!({

@@ -8,6 +8,7 @@ mod network;
 
 // The tests, one file for each area.
 mod catalog;
+mod client;
 mod mover;
 mod ops;
 mod redis;
