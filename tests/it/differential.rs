@@ -5,11 +5,15 @@
 mod random;
 
 use std::path::PathBuf;
+use std::process::Stdio;
+use std::sync::Arc;
 
 use crate::address::free_address;
 use crate::cluster::Cluster;
 use crate::http::Connection;
+use crate::nodes::until;
 use crate::process::{Server, TestDir, command_of};
+use crate::range_mover::RangeMover;
 
 fn binary() -> Option<PathBuf> {
     std::env::var_os("RESP_BINARY").map(PathBuf::from)
@@ -40,7 +44,7 @@ async fn a_single_server_matches_redis() {
             "--durability",
             "buffered",
         ]);
-        let piped = std::process::Stdio::piped;
+        let piped = Stdio::piped;
         let child = command.stdout(piped()).stderr(piped()).spawn().unwrap();
         Server::of(child).unwrap()
     };
@@ -77,4 +81,56 @@ async fn a_follower_matches_redis() {
     };
     // Each write waits for the logs to be synced, so a run is shorter than on a single server.
     random::compare(follower, 4, interrupt).await;
+}
+
+/// Its name keeps it out of `cargo xtask redis` without `--shards`.
+#[tokio::test]
+#[ignore = "needs redis-server: cargo xtask redis --shards"]
+async fn two_shards_give_the_same_replies_while_ranges_move() {
+    let dir = TestDir::new();
+    let [http, resp, peer] = [(); 3].map(|()| [free_address(), free_address()]);
+    let start = |shard: usize| {
+        let (mut command, data) = (command_of(binary().as_deref()), format!("shard-{shard}"));
+        command.arg("serve").arg("--data-dir").arg(dir.path(&data));
+        command.args(["--http", &http[shard], "--resp", &resp[shard]]);
+        command.args(["--peer-addr", &peer[shard], "--init-cluster"]);
+        let piped = command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        Server::of(piped.spawn().unwrap()).unwrap()
+    };
+    let mut servers = [0, 1].map(|shard| Some(start(shard)));
+    // The same key begins in different shards in the two databases, because the second has one more cell.
+    let names = ["k0", "k1", "k2", "k3", "k4", "k5", "p", "q"];
+    let mut keys = vec![("db3", "a")];
+    keys.extend(
+        names
+            .iter()
+            .flat_map(|&key| [("default", key), ("db3", key)]),
+    );
+    let mover = RangeMover::start([&http[0], &http[1]], &keys).unwrap();
+    // The mover also ends if the comparison panics.
+    let running = Arc::new(());
+    let is_running = Arc::downgrade(&running);
+    let mover = std::thread::spawn(move || mover.run(|| is_running.strong_count() == 0));
+    let interrupt = |round: u64| {
+        if round.is_multiple_of(2) {
+            let shard = (round / 2 % 2) as usize;
+            servers[shard].take().unwrap().kill();
+            servers[shard] = Some(start(shard));
+            for http in &http {
+                until("the shards reach each other", || {
+                    let reply = Connection::open(http)
+                        .ok()?
+                        .request("GET", "/v1/range", b"");
+                    (reply.ok()?.status == 200).then_some(())
+                });
+            }
+        } else {
+            http.iter().for_each(|http| compact(http));
+        }
+    };
+    random::compare(resp[1].parse().unwrap(), 4, interrupt).await;
+    drop(running);
+    let totals = mover.join().unwrap().unwrap();
+    println!("{totals}");
+    assert!(totals.moves_with_keys > 0 && totals.cross_shard_writes > 0);
 }

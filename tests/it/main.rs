@@ -44,6 +44,7 @@ mod old_backups;
 mod old_data;
 mod output;
 mod process;
+mod range_mover;
 mod readme;
 #[path = "../../crates/server/tests/it/redis.rs"]
 mod redis;

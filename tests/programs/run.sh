@@ -13,6 +13,9 @@
 #
 # JOBS is how many jobs a queue gets (default: 1000). PROGRAMS and SERVERS choose among the names below,
 # as PROGRAMS="celery rq" SERVERS="redis firn cluster nodes failover".
+#
+# `cargo xtask programs --shards` sets RANGE_MOVER. Then the programs run on one cluster (`nodes`) and on two shards
+# between which their keys move (`shards`), and no node is killed.
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
 root=$(cd "$here/../.." && pwd)
@@ -22,6 +25,8 @@ scratch=${PROGRAMS_DIR:-$target/programs}
 programs=${PROGRAMS:-celery bullmq rq redis_py_locks flask_limiter django_redis rate_limiter_flexible \
     dramatiq huey arq redlock socket_io sidekiq redis_py_cache phpredis}
 servers=${SERVERS:-redis firn cluster nodes failover}
+mover=${RANGE_MOVER:-}
+[ -z "$mover" ] || servers=${SERVERS:-nodes shards}
 [ -x "$binary" ] || cargo build --release --manifest-path "$root/Cargo.toml"
 binary=$(cd "$(dirname "$binary")" && pwd)/$(basename "$binary")
 mkdir -p "$scratch"
@@ -91,6 +96,30 @@ start_nodes() {
     PORTS="$(field 1 resp) $port $(field 3 resp)"
     export PORTS
 }
+# Two shards of one node each. The program talks to shard 1, or to both.
+start_shards() {
+    node 1 --peer-addr 127.0.0.1:0 --init-cluster
+    node 2 --peer-addr 127.0.0.1:0 --init-cluster
+    : >"$data/keys"
+    : >"$data/moves"
+    "$mover" move-ranges "127.0.0.1:$(field 1 http)" "127.0.0.1:$(field 2 http)" "$data/keys" >"$data/moves" 2>&1 &
+    watcher=$!
+    within 600 grep -q '^ready' "$data/moves" || { cat "$data/moves"; exit 1; }
+    port=$(field 2 resp)
+    PORTS="$(field 1 resp) $port $port" # the programs expect three
+    export PORTS
+}
+stop_moves() {
+    rm "$data/keys"
+    if wait "$watcher"; then
+        echo "         $(tail -n 1 "$data/moves")"
+        moved=$((moved + $(tail -n 1 "$data/moves" | cut -d ' ' -f 3)))
+    else
+        echo "FAILED   the moves: $(tail -n 1 "$data/moves")"
+        failed=1
+    fi
+    watcher= has_moves=yes
+}
 # The program talks to node 2. It makes the file MIDWAY when it wants the leader killed, and goes on when
 # the file is gone.
 start_cluster() {
@@ -138,6 +167,7 @@ kill_leader() {
 }
 
 failed=0
+moved=0 has_moves=
 with= # the server behind the name of the program
 skipped() { echo "skipped  $1: $2"; }
 judge() { # name command...
@@ -168,8 +198,10 @@ against() { # server, name, command...
         cluster) with=", three nodes, leader killed" ;;
         nodes) with=", three nodes, clients on all" ;;
         failover) with=", three nodes, each killed in turn" ;;
+        shards) with=", two shards, ranges moving" ;;
     esac
     judge "$@"
+    [ "$server" != shards ] || stop_moves
     stop $watcher $started
     started= watcher=
     rm -rf "$data"
@@ -178,6 +210,7 @@ against() { # server, name, command...
 on() { # servers, name, command...
     suitable=$1
     shift
+    case "$mover: $suitable " in ?*:*" firn "*) suitable="$suitable nodes shards" ;; esac
     for server in $servers; do
         case " $suitable " in *" $server "*) ;; *) continue ;; esac
         if [ "$server" = redis ] && ! { has redis-server && has redis-cli; }; then
@@ -283,5 +316,9 @@ if chosen phpredis && has php && php -r 'exit(class_exists("RedisCluster") ? 0 :
         echo "400 commands done, $failed failed\n";'
 elif chosen phpredis; then
     skipped "phpredis" "no php-cli or php-redis"
+fi
+if [ -n "$has_moves" ] && [ $moved = 0 ]; then
+    echo "FAILED   no keys were moved"
+    failed=1
 fi
 exit $failed

@@ -10,6 +10,10 @@
 #
 # --short runs a few units in about two minutes, without redis-server.
 #
+# `cargo xtask redis-suites --shards` sets RANGE_MOVER. Then one cluster takes the place of Redis, two shards between
+# which ranges move take that of firn, and known-shards.txt that of known.txt, whose tests are skipped. The tests of
+# several databases run too.
+#
 # Needs tclsh, and redis-server of the version of the suites. These are in Debian's source package, which
 # `apt-get source` brings into the scratch directory, REDIS_DIR (default: target/redis); or name a directory
 # that has them with REDIS_SOURCE. Output of the tests is kept there under results/. REDIS_LIMIT is how many
@@ -45,22 +49,31 @@ if [ $# = 0 ]; then
 fi
 limit=${REDIS_LIMIT:-120}
 port=${REDIS_PORT:-23000}
+mover=${RANGE_MOVER:-}
+if [ -n "$mover" ]; then
+    subject=shards reference=cluster known=known-shards.txt results=results-shards databases=
+    short= # it has chosen the units, and there is always a comparison
+else
+    subject=firn reference=redis known=known.txt results=results databases=--singledb
+fi
 has() { command -v "$1" >/dev/null 2>&1; }
-for tool in tclsh $([ -n "$short" ] || echo redis-server); do
+for tool in tclsh $([ -n "$short$mover" ] || echo redis-server); do
     has "$tool" || { echo "$tool is not installed"; exit 2; }
 done
 [ -x "$binary" ] || cargo build --release --manifest-path "$root/Cargo.toml"
 binary=$(cd "$(dirname "$binary")" && pwd)/$(basename "$binary")
 scratch=${REDIS_DIR:-$target/redis}
-mkdir -p "$scratch/results"
+mkdir -p "$scratch/$results"
 scratch=$(cd "$scratch" && pwd)
 data=$(mktemp -d "$scratch/data.XXXXXX")
 server=
 tests=
+first_shard=
+moving=
 stop() { # pid
     [ -z "$1" ] || { kill "$1" 2>/dev/null || true; wait "$1" 2>/dev/null || true; }
 }
-trap 'stop "$tests"; stop "$server"; rm -rf "$data"' EXIT
+trap 'stop "$tests"; stop "$moving"; stop "$server"; stop "$first_shard"; rm -rf "$data"' EXIT
 trap 'exit 130' INT TERM
 
 # The suites, by a configuration of apt that is ours: that of the machine, which may lack sources.
@@ -90,7 +103,7 @@ cp -R "$source/runtest" "$source/tests" "$suites"
 clean='catch {reconnect; r client kill type normal}; catch {r script kill}; catch {r function kill}'
 sed "s/incr ::num_failed/&; $clean/" "$source/tests/support/test.tcl" >"$suites/tests/support/test.tcl"
 
-start() { # redis or firn, empty
+start() { # redis, firn, cluster or shards, empty
     rm -rf "$data/server"
     mkdir "$data/server"
     tries=0
@@ -103,6 +116,9 @@ start() { # redis or firn, empty
             : >"$data/log"
             if [ "$1" = redis ]; then
                 redis-server --bind 127.0.0.1 --port "$port" --dir "$data/server" --save '' >"$data/log" 2>&1 &
+            elif [ "$1" != firn ]; then
+                "$binary" serve --data-dir "$data/server/data" --http "127.0.0.1:$((port + 1))" \
+                    --resp "127.0.0.1:$port" --peer-addr 127.0.0.1:0 --init-cluster --log-level error >"$data/log" 2>&1 &
             else
                 # As durable as Redis is by itself.
                 "$binary" serve --data-dir "$data/server/data" --http "127.0.0.1:$((port + 1))" \
@@ -112,6 +128,42 @@ start() { # redis or firn, empty
         fi
         sleep 0.1
     done
+}
+await() { # pid file: until the process has written that it is ready
+    until grep -q '^ready' "$2"; do
+        kill -0 "$1" 2>/dev/null || { cat "$2"; exit 2; }
+        sleep 0.1
+    done
+}
+# Makes the server shard 1 of a new store, so that it also has to ask for the catalog. The suites use database 9, and
+# the keys of their commands with several keys have the tag {t}.
+start_moves() { # unit
+    : >"$data/first.log"
+    : >"$data/moves.log"
+    "$binary" serve --data-dir "$data/server/first" --http 127.0.0.1:0 --resp off --peer-addr 127.0.0.1:0 \
+        --init-cluster --log-level error >"$data/first.log" 2>&1 &
+    first_shard=$!
+    await "$first_shard" "$data/first.log"
+    {
+        { grep -Eo '[A-Za-z0-9_:.-]+\{t\}' "$suites/tests/$1.tcl" || true; printf '%s\n' bar foo mykey x y; } |
+            sed 's/^/db9 /'
+        printf '%s\n' 'db10 ' 'db1 ' 'default m'
+    } >"$data/keys"
+    "$mover" move-ranges "$(sed -n 's/^ready.* http=\([^ ]*\).*/\1/p' "$data/first.log")" "127.0.0.1:$((port + 1))" \
+        "$data/keys" >"$data/moves.log" 2>&1 &
+    moving=$!
+    await "$moving" "$data/moves.log"
+}
+stop_moves() { # unit
+    rm "$data/keys"
+    if wait "$moving"; then
+        tail -n 1 "$data/moves.log" >>"$data/moves"
+    else
+        echo "FAILED   the moves during $1: $(tail -n 1 "$data/moves.log")"
+        failed=1
+    fi
+    stop "$first_shard"
+    moving= first_shard=
 }
 
 # What became of the tests, from the output of the suites: ok, err or hung, the name, and what was wrong.
@@ -136,14 +188,20 @@ run() { # server unit file flag...: the unit with a server of its own, without t
     start "$1"
     what=$2
     out=$3
+    [ "$1" != shards ] || start_moves "$what"
     shift 3
-    (cd "$suites" && exec timeout $((limit * 10)) ./runtest --host 127.0.0.1 --port "$port" --singledb --clients 1 --durable \
-        --baseport $((port + 100)) --portcount 100 --timeout "$limit" --skipfile "$data/skip" \
+    {
+        cat "$data/skip"
+        [ -z "$mover" ] || sed -n "s|^$what: ||p" "$here/known.txt"
+    } >"$data/skipped"
+    (cd "$suites" && exec timeout $((limit * 10)) ./runtest --host 127.0.0.1 --port "$port" $databases --clients 1 --durable \
+        --baseport $((port + 100)) --portcount 100 --timeout "$limit" --skipfile "$data/skipped" \
         --tags "-needs:debug -needs:repl -external:skip -slow" --single "$what" "$@") >"$out.log" 2>&1 &
     tests=$!
     wait "$tests" || true
     tests=
     kill -0 "$server" 2>/dev/null || echo "[err]: the server died" >>"$out.log"
+    [ -z "$moving" ] || stop_moves "$what"
     stop "$server"
     server=
     outcomes <"$out.log" >"$out"
@@ -163,7 +221,7 @@ merge() { # file: the best of what is in it and in $file.more
 
 # Compares the outcomes in the files of firn (and redis) with known.txt. A name may be that of several tests.
 compare() { # unit firn [redis]
-    awk -F '\t' -v unit="$1" -v known="$here/known.txt" -v redis="${3:-}" '
+    awk -F '\t' -v unit="$1" -v known="$here/$known" -v redis="${3:-}" '
         BEGIN {
             while ((getline line <known) > 0) {
                 if (line ~ /^ +Sometimes/) sometimes[name] = 1
@@ -186,7 +244,7 @@ compare() { # unit firn [redis]
                         text = text "FAILED   " name "\n"
                         text = text "         " (name in why ? why[name] : name in bad ? bad[name] : "did not run") "\n"
                     }
-                } else if (name in accepted && !(name in sometimes)) text = text "PASSES, but is in known.txt: " name "\n"
+                } else if (name in accepted && !(name in sometimes)) text = text "PASSES, but is in " known ": " name "\n"
             }
             printf "%d %d\n%s", all, all - lost, text
         }' "$2"
@@ -201,7 +259,7 @@ resume() { # unit firn redis
             "$3" "$2" | sort >"$data/next"
         if [ ! -s "$data/next" ] || cmp -s "$data/next" "$data/skip"; then return; fi
         cp "$data/next" "$data/skip"
-        run firn "$1" "$2.more"
+        run $subject "$1" "$2.more"
         merge "$2"
     done
 }
@@ -233,16 +291,22 @@ again() { # unit file
 failed=0
 all=0
 passed=0
-[ -n "$short" ] || printf '%-28s %6s %6s\n' "passed by" Redis firn
+: >"$data/moves"
+if [ -n "$mover" ]; then
+    printf '%-27s %7s %6s\n' "passed by" cluster shards
+elif [ -z "$short" ]; then
+    printf '%-28s %6s %6s\n' "passed by" Redis firn
+fi
 for unit; do
     [ -f "$suites/tests/$unit.tcl" ] || { echo "Redis has no $unit"; exit 2; }
-    file=$scratch/results/$(echo "$unit" | tr / -)
+    file=$scratch/$results/$(echo "$unit" | tr / -)
     : >"$data/skip"
-    [ -n "$short" ] || run redis "$unit" "$file.redis"
-    run firn "$unit" "$file.firn"
+    [ -n "$short" ] || run $reference "$unit" "$file.redis"
+    run $subject "$unit" "$file.firn"
     [ -n "$short" ] || resume "$unit" "$file.firn" "$file.redis"
     judge "$unit" "$file"
-    again "$unit" "$file"
+    # With moves, a second run could pass because the keys happen to be in one shard.
+    [ -n "$mover" ] || again "$unit" "$file"
     read -r theirs ours <"$data/result"
     printf '%-28s %6d %6d\n' "$unit" "$theirs" "$ours"
     all=$((all + theirs))
@@ -252,7 +316,12 @@ for unit; do
         failed=1
     fi
 done
-if [ -n "$short" ]; then
+if [ -n "$mover" ]; then
+    echo "two shards pass $passed of the $all tests that one cluster passes"
+    awk '{ moves += $1; full += $3; writes += $6 }
+        END { printf "%d moves, %d with keys, %d writes over both shards\n", moves, full, writes; exit !full }' \
+        "$data/moves" || { echo "FAILED   no keys were moved"; failed=1; }
+elif [ -n "$short" ]; then
     echo "firn passes $passed of $all tests"
 elif [ "$all" -gt 0 ]; then
     echo "firn passes $passed of the $all tests that Redis passes: $((passed * 1000 / all / 10)).$((passed * 1000 / all % 10)) %"

@@ -3,10 +3,13 @@
 use std::env;
 use std::process::Command;
 
-use crate::{Result, cargo_command, fuzz, run, take_flag, target};
+use crate::{Result, cargo_command, fuzz, redis, run, take_flag, target};
 
 /// Time limit of a long run in seconds, unless `TEST_TIMEOUT_SECS` sets another. See `.cargo/config.toml`.
 const TIMEOUT_SECS: &str = "86400";
+
+/// The only flag whose value is not a number.
+const BINARY: &str = "--binary";
 
 /// Tests whose length or seed is set by environment variables.
 pub(crate) struct LongTest {
@@ -87,6 +90,18 @@ pub(crate) const REDIS: LongTest = LongTest {
         ("--commands", "RESP_COMMANDS", Some("200000")),
         ("--seed", "RESP_SEED", None),
         ("--scale", "MIGRATION_SCALE", Some("10")),
+        (BINARY, "RESP_BINARY", None),
+    ],
+};
+
+pub(crate) const SHARDED_REDIS: LongTest = LongTest {
+    name: "redis --shards",
+    binaries: "--test command",
+    filter: "--ignored differential::two_shards",
+    settings: &[
+        ("--commands", "RESP_COMMANDS", Some("200000")),
+        ("--seed", "RESP_SEED", None),
+        (BINARY, "RESP_BINARY", None),
     ],
 };
 
@@ -117,6 +132,11 @@ impl LongTest {
                     self.name
                 ));
             };
+            if flag == BINARY {
+                let path = pair.get(1).ok_or(format!("{flag} needs a file"))?;
+                command.env(variable, redis::binary(path)?);
+                continue;
+            }
             let number = pair.get(1).filter(|text| text.parse::<u64>().is_ok());
             command.env(variable, number.ok_or(format!("{flag} needs a number"))?);
         }
@@ -138,7 +158,16 @@ pub(crate) fn run_all(args: &[&str]) -> Result {
     if !matches!(args, [] | ["--release"]) {
         return Err("long takes only --release".into());
     }
-    for test in [CRASH, MODEL, FAULTS, KILL, CLUSTER, REDIS, SLOW_UNIT_TESTS] {
+    for test in [
+        CRASH,
+        MODEL,
+        FAULTS,
+        KILL,
+        CLUSTER,
+        REDIS,
+        SHARDED_REDIS,
+        SLOW_UNIT_TESTS,
+    ] {
         test.run(args)?;
     }
     let mut model = long_command("test --package firn-model -- --ignored --nocapture");

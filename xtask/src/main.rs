@@ -13,9 +13,15 @@ mod ci;
 mod clients;
 mod compat;
 mod fuzz;
+#[allow(dead_code, reason = "shared with the tests of the command")]
+#[path = "../../tests/it/http.rs"]
+mod http;
 mod javascript;
 mod long;
 mod package;
+#[path = "../../tests/it/range_mover.rs"]
+mod range_mover;
+mod redis;
 mod tools;
 
 use std::env;
@@ -56,9 +62,11 @@ Long test runs:
   shards [--seconds S] [--seed S]
                   Transfer between accounts in two shards while ranges move and nodes are killed and
                   cut off, then restore the run to 20 points in time (needs root)
-  redis [--commands N] [--seed S] [--scale N]
+  redis [--commands N] [--seed S] [--scale N] [--binary FILE]
                   Compare replies with those of Redis, and migrate from and to it (needs
                   redis-server; REDIS_SERVER names another binary for the migration tests)
+  redis --shards [--commands N] [--seed S] [--binary FILE]
+                  Compare the replies of two shards with those of Redis, while ranges move
   sim [FLAGS]     Run the cluster simulator; `sim --help` lists its flags
   sim --planted   Check that the simulator finds deliberately planted bugs
   loom [--preemptions N]
@@ -78,6 +86,12 @@ Third-party clients (need python3 and a package registry):
   clients [BINARY]
                   Test Redis, HTTP and gRPC clients (also uses node, redis-tools and nginx; reports
                   what it skips)
+  redis-suites [--shards] [--short] [BINARY] [UNIT...]
+                  Run Redis's own test suites (needs tclsh and redis-server). --shards compares two
+                  shards, between which ranges move, with one cluster
+  programs [--shards] [BINARY]
+                  Run job queues, locks and caches that were written for Redis. --shards runs them
+                  on one cluster, and on two shards between which ranges move
   grpc-client     Test the gRPC API with grpcio
   http-fuzz [--examples N]
                   Test the HTTP API against its OpenAPI document with schemathesis
@@ -112,7 +126,10 @@ fn main() -> ExitCode {
         Some("kill") => long::KILL.run(&words),
         Some("cluster") => long::cluster(&words),
         Some("shards") => long::SHARDS.run(&words),
-        Some("redis") => long::REDIS.run(&words),
+        Some("redis") => redis::differential(&words),
+        Some("redis-suites") => redis::suites(&words),
+        Some("programs") => redis::programs(&words),
+        Some("move-ranges") => redis::move_ranges(&words),
         Some("sim") => long::sim(&words),
         Some("loom") => long::loom(&words),
         Some("fuzz") => fuzz::fuzz(&words),

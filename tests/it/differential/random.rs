@@ -214,6 +214,21 @@ const STRING_COMMANDS: &[&str] = &[
     "DBSIZE",
     "EVAL Q 1 K W",
 ];
+/// Templates for several keys and databases. They run together with [`COMMANDS`].
+const DATABASE_COMMANDS: &[&str] = &[
+    "SELECT D",
+    "MOVE K D",
+    "COPY K K DB D",
+    "COPY K K DB D REPLACE",
+    "RENAMENX K K",
+    "MSET K V K V",
+    "MSETNX K V K V",
+    "MGET K K K",
+    "UNLINK K K",
+    "TOUCH K K",
+    "SORT K ALPHA STORE K",
+    "DBSIZE",
+];
 /// The script that replaces `Q`.
 const STRING_SCRIPT: &str = "local n = redis.call('append', KEYS[1], ARGV[1]) \
                              return {n, redis.call('setbit', KEYS[1], 4 * n, 1), redis.call('bitcount', KEYS[1])}";
@@ -256,6 +271,7 @@ impl Choice {
                 n if n % 50 == 8 => format!("f{n}\0\u{ff} \r\n"),
                 n => format!("f{n}"),
             },
+            "D" => self.of("0 3"),
             "R" => self.of("KEEPREF DELREF ACKED"),
             "M" => SCRIPT_ON_THREE_KEYS.to_owned(),
             "A" => {
@@ -409,6 +425,7 @@ async fn compare_with(
             next_interruption += interval;
             interrupt();
             ours = Resp::connect(server).await;
+            assert_eq!(theirs.line("SELECT 0").await, ok());
         }
         let len = if choice.below(10) == 0 { 4 } else { 1 };
         let commands: Vec<_> = (0..len).map(|_| choice.command()).collect();
@@ -447,11 +464,13 @@ pub(crate) async fn compare(address: SocketAddr, divisor: u64, mut interrupt: im
     }
     let mut rounds = 0..;
     let mut interrupt = || interrupt(rounds.next().unwrap());
+    let databases = [collections.clone(), DATABASE_COMMANDS.repeat(4)].concat();
     let sequences = [
         (commands, 9, collections.clone()),
         // Collections large enough to be stored in subkeys.
         (commands / 2, 400, collections),
         (commands / 4, 9, STRING_COMMANDS.to_vec()),
+        (commands / 4, 400, databases),
     ];
     for (seed, (commands, names, templates)) in (seed..).zip(sequences) {
         let sequence = Sequence {

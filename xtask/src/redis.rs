@@ -1,0 +1,74 @@
+//! Comparisons with Redis: on one server, or with `--shards` on two shards while ranges move.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::{env, fs};
+
+use crate::range_mover::RangeMover;
+use crate::{Result, file_error, long, run, take_flag};
+
+/// `cargo xtask redis`.
+pub(crate) fn differential(args: &[&str]) -> Result {
+    match take_flag(args, "--shards") {
+        (true, args) => long::SHARDED_REDIS.run(&args),
+        (false, args) => long::REDIS.run(&args),
+    }
+}
+
+/// `cargo xtask redis-suites`.
+pub(crate) fn suites(args: &[&str]) -> Result {
+    let (is_sharded, args) = take_flag(args, "--shards");
+    let (is_short, args) = take_flag(&args, "--short");
+    let mut script = script("tests/redis/run.sh", is_sharded)?;
+    script.args(is_short.then_some("--short"));
+    for arg in args {
+        match arg.starts_with("unit/") {
+            true => script.arg(arg),
+            false => script.arg(binary(arg)?),
+        };
+    }
+    run("redis-suites", &mut script)
+}
+
+/// `cargo xtask programs`.
+pub(crate) fn programs(args: &[&str]) -> Result {
+    let (is_sharded, args) = take_flag(args, "--shards");
+    let mut script = script("tests/programs/run.sh", is_sharded)?;
+    match args[..] {
+        [] => &mut script,
+        [path] => script.arg(binary(path)?),
+        _ => return Err("programs takes --shards and one binary".into()),
+    };
+    run("programs", &mut script)
+}
+
+/// The absolute path of a `firn` that the user names.
+pub(crate) fn binary(path: &str) -> Result<PathBuf> {
+    fs::canonicalize(path).map_err(file_error(Path::new(path)))
+}
+
+/// A script tests two shards if `RANGE_MOVER` names a program with the command `move-ranges`.
+fn script(path: &str, is_sharded: bool) -> Result<Command> {
+    let mut script = Command::new("sh");
+    script.arg(path).env_remove("RANGE_MOVER");
+    if is_sharded {
+        let xtask = env::current_exe().map_err(|error| format!("xtask: {error}"))?;
+        script.env("RANGE_MOVER", xtask);
+    }
+    Ok(script)
+}
+
+/// `xtask move-ranges HTTP HTTP FILE`, for the scripts. Each line of the file has a namespace, a space and a key.
+/// Prints `ready`, moves ranges until the file is deleted, and prints the totals.
+pub(crate) fn move_ranges(args: &[&str]) -> Result {
+    let [first, second, file] = *args else {
+        return Err("move-ranges takes the HTTP addresses of two clusters, and a file".into());
+    };
+    let file = Path::new(file);
+    let text = fs::read_to_string(file).map_err(file_error(file))?;
+    let keys: Vec<_> = (text.lines().filter_map(|line| line.split_once(' '))).collect();
+    let mover = RangeMover::start([first, second], &keys)?;
+    println!("ready");
+    println!("{}", mover.run(|| !file.exists())?);
+    Ok(())
+}
