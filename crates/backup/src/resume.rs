@@ -24,7 +24,9 @@ pub(crate) enum Relation {
         /// Whether the store is known to contain the chain's writes.
         is_proven: bool,
     },
-    /// The chain has writes that the store does not have: the store is an older or a changed copy.
+    /// The chain ends at this version, which the store has not reached. The store is an older copy, or a node that lags.
+    Behind(SeqNo),
+    /// The chain has other writes than the store: the store is a changed copy.
     Diverged,
     /// The chain's last segment is missing or damaged.
     Unreadable,
@@ -51,7 +53,7 @@ pub(crate) fn compare(
         return Ok((summary, Relation::Unreadable));
     };
     if db.snapshot().seqno() < segment.last {
-        return Ok((summary, Relation::Diverged));
+        return Ok((summary, Relation::Behind(segment.last)));
     }
     if let ChangeLog::Wal(_) = log {
         // Writes of a killed process were recovered, but may not be durable yet.

@@ -49,6 +49,9 @@ const MAX_OFFSET_ERROR_MS: u64 = 500;
 pub trait Store: RecordStore + Send + Sync {
     /// The backup role that this server's cluster role implies.
     fn role(&self) -> BackupRole;
+    /// Waits until this server has applied every committed write, and returns whether it is still the uploader. A
+    /// leader that was paused or cut off does not know that it was replaced.
+    fn confirm_role(&self) -> bool;
     /// The time that decides expiry, in Unix milliseconds. `None` while a cluster node does not know it.
     fn expiry_time_ms(&self) -> Option<u64>;
     /// The shards that the catalog lists as removed. Called only if the store is shard 0.
@@ -520,6 +523,8 @@ impl Shipper {
         let is_copy = !settings.home.is(&home);
         // `shared_version` is the chain's last version if the store is proven to contain it.
         let (mut has_diverged, mut shared_version, mut notice) = (false, SeqNo::ZERO, None);
+        // The end of the store's chain, if the store had not reached it.
+        let mut unreached = None;
         if let Some((destination, chain)) = records::marker(&db)? {
             let (summary, relation) =
                 resume::compare(&repository, &chain, (&self.changes, &db, &self.env))?;
@@ -568,16 +573,24 @@ impl Shipper {
                         return Ok(None);
                     }
                 }
+                Relation::Behind(last) if is_own => unreached = Some(last),
                 Relation::Diverged => has_diverged = is_own,
                 _ => {}
             }
         }
         let mut own = catalog::survey(&repository)?;
         own.retain(|chain| chain.store() == identity.id);
-        let version = db.snapshot().seqno();
-        has_diverged |= own
-            .iter()
-            .any(|chain| chain.has_log && chain.last_version > version);
+        // Other nodes may have uploaded writes that this one has yet to apply. So catch up after reading the
+        // destination, and only then take a missing write for a sign that the store is an older copy.
+        if !self.store.confirm_role() {
+            return Ok(None);
+        }
+        let version = self.store.db().snapshot().seqno();
+        if unreached.is_some_and(|last| last <= version) {
+            return Ok(None);
+        }
+        has_diverged |= unreached.is_some()
+            || (own.iter()).any(|chain| chain.has_log && chain.last_version > version);
         if !is_copy && !has_diverged {
             return self.start_chain(identity, notice).map(Some);
         }

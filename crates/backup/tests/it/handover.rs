@@ -157,6 +157,35 @@ fn a_leader_catches_up_with_the_segments_of_another_node_at_once() {
     assert_eq!(chains_after(&leader, LEADER), 1);
 }
 
+/// A node that has yet to apply the write of `b`, which another node has uploaded.
+fn node_behind_the_destination() -> Harness {
+    let node = backed_up();
+    chains_after(&node, follower(1));
+    let other = node.beside(node.disk.crash(1, CrashMode::KeepAll), 2, settings());
+    other.db().put(b"b", b"same").unwrap();
+    other.shipper.send_log(true).unwrap();
+    node
+}
+
+#[test]
+fn a_replaced_leader_does_not_take_its_store_for_an_older_copy() {
+    let node = node_behind_the_destination();
+    node.store.is_replaced.store(true, Ordering::Relaxed);
+    assert_eq!(chains_after(&node, LEADER), 1);
+    assert_eq!(node.shipper.take_notices(), []);
+}
+
+#[test]
+fn a_leader_that_applies_later_than_a_follower_continues_the_chain() {
+    let node = node_behind_the_destination();
+    node.store.unapplied.lock().push("b");
+    assert_eq!(chains_after(&node, LEADER), 1);
+    put(&node, "c");
+    assert_eq!(chains_after(&node, LEADER), 1);
+    assert_eq!(node.shipper.take_notices(), []);
+    assert!(restore_matches_database(&node));
+}
+
 #[test]
 fn a_late_helper_does_not_extend_an_abandoned_chain() {
     let harness = backed_up();

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use firn_backup::choice::{Plan, Request, choose};
@@ -134,6 +134,10 @@ pub(crate) struct BackupSource {
     pub(crate) db: Mutex<Db>,
     pub(crate) clock: Arc<ManualClock>,
     pub(crate) role: Mutex<BackupRole>,
+    /// Keys whose writes are committed, and that the node applies when it confirms its role.
+    pub(crate) unapplied: Mutex<Vec<&'static str>>,
+    /// Whether another node leads, which `role` does not show yet.
+    pub(crate) is_replaced: AtomicBool,
 }
 
 impl RecordStore for BackupSource {
@@ -149,6 +153,13 @@ impl RecordStore for BackupSource {
 impl Store for BackupSource {
     fn role(&self) -> BackupRole {
         *self.role.lock()
+    }
+
+    fn confirm_role(&self) -> bool {
+        for key in std::mem::take(&mut *self.unapplied.lock()) {
+            self.db().put(key.as_bytes(), b"same").unwrap();
+        }
+        !self.is_replaced.load(Ordering::Relaxed)
     }
 
     fn expiry_time_ms(&self) -> Option<u64> {
@@ -291,6 +302,8 @@ impl Harness {
         let node_env = env(&disk, &clock, seed);
         let db = Db::open_with(node_env.clone(), "/db", options()).unwrap();
         let store = Arc::new(BackupSource {
+            unapplied: Mutex::default(),
+            is_replaced: AtomicBool::new(false),
             db: Mutex::new(db),
             clock: Arc::clone(&clock),
             role: Mutex::new(STANDALONE),

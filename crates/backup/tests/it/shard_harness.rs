@@ -131,6 +131,10 @@ impl Store for Node {
         *self.role.lock()
     }
 
+    fn confirm_role(&self) -> bool {
+        true
+    }
+
     fn expiry_time_ms(&self) -> Option<u64> {
         Some(self.clock.unix_ms())
     }

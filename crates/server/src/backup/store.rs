@@ -11,6 +11,7 @@ use firn_replica::shard::ShardId;
 use firn_replica::{Replicator as _, Role};
 use firn_service::Core;
 use firn_service::shard::restored::ListedShards;
+use tokio::runtime::Handle;
 
 use crate::cluster::Cluster;
 
@@ -61,6 +62,14 @@ impl Store for ServerStore {
                 has_leader: status.leader.is_some() && cluster.unready_reason().is_none(),
             },
         }
+    }
+
+    fn confirm_role(&self) -> bool {
+        let has_caught_up = self.cluster.as_ref().is_none_or(|cluster| {
+            let confirmed = cluster.node().confirm_applied();
+            Handle::current().block_on(confirmed).is_ok()
+        });
+        has_caught_up && matches!(self.role(), BackupRole::Uploader { .. })
     }
 
     fn expiry_time_ms(&self) -> Option<u64> {
