@@ -199,7 +199,7 @@ impl From<firn_service::error::Error> for Failure {
 
 fn reason_of(code: Code) -> Reason {
     match code {
-        Code::InvalidArgument | Code::WrongType | Code::CrossShard => Reason::Rejected,
+        Code::InvalidArgument | Code::WrongType => Reason::Rejected,
         Code::PermissionDenied => Reason::Denied,
         Code::RateLimited | Code::Overloaded | Code::TooManyConnections => Reason::Transient,
         Code::Internal => Reason::Other,

@@ -218,29 +218,12 @@ impl State {
         let complete = entries.clone().filter(|entry| entry.kind.is_last()).count();
         match entries.clone().all(|entry| entry.kind == Kind::String) {
             true => self.write_plain(store, entries.cloned().map(op_of).collect())?,
-            false => self.apply_by_shard(store, &mut entries.collect::<Vec<_>>())?,
+            false => self.apply(store, entries)?,
         }
         self.point
             .stored
             .fetch_add(complete as u64, Ordering::AcqRel);
         Ok(())
-    }
-
-    /// Like [`State::apply`], but halves the entries in key order until one shard owns each half. Parts of values are
-    /// not split off, because the caller may write all entries again after a failure.
-    fn apply_by_shard(&self, store: &Store, entries: &mut [&Entry]) -> Written {
-        let Err(refusal) = self.apply(store, entries.iter().copied()) else {
-            return Ok(());
-        };
-        let is_whole = |entry: &&Entry| entry.kind.is_first() && entry.kind.is_last();
-        if !refusal.says("(cross_shard)") || entries.len() < 2 || !entries.iter().all(is_whole) {
-            return Err(refusal);
-        }
-        // The sort is stable, so the writes of one key keep their order.
-        entries.sort_by_key(|&entry| &entry.key);
-        let (low, high) = entries.split_at_mut(entries.len() / 2);
-        self.apply_by_shard(store, low)?;
-        self.apply_by_shard(store, high)
     }
 
     /// Writes entries of any kind with `FIRN.IMPORT`.

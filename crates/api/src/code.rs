@@ -155,10 +155,6 @@ codes! {
     Unsupported "unsupported" 409 "ERR" Unimplemented 2
         "Not supported in this server configuration",
         "The detail says what is required.";
-    CrossShard "cross_shard" 409 "ERR" FailedPrecondition 2
-        "The command needs keys of more than one shard",
-        "Give the keys a common prefix and keep that prefix in one shard, or use one command for each key. \
-         Nothing was written.";
     Internal "internal" 500 "ERR" Internal 3
         "Internal server error",
         "Report a bug and include the server log from that time.";

@@ -105,6 +105,8 @@ pub enum Bug {
     RowsUnderOldId,
     /// A command with an unknown outcome is repeated at its key's new owner.
     RetryAtNewOwner,
+    /// A transaction over shards that only reads is not validated.
+    UnvalidatedShardReads,
     /// A write is acknowledged while it is still being retried, so its client's next write can overtake it.
     OvertakingWrite,
     /// A restore cuts each shard by time alone.
@@ -142,7 +144,7 @@ impl Bug {
     ];
 
     /// The bugs of sharded stores.
-    pub const SHARDED: [Self; 27] = [
+    pub const SHARDED: [Self; 28] = [
         Self::FenceAfterConditions,
         Self::FenceNotRebuilt,
         Self::WriteIgnoresIntent,
@@ -168,6 +170,7 @@ impl Bug {
         Self::RowsBeforeHead,
         Self::RowsUnderOldId,
         Self::RetryAtNewOwner,
+        Self::UnvalidatedShardReads,
         Self::OvertakingWrite,
         Self::RestoreIgnoresCauses,
     ];

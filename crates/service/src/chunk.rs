@@ -47,6 +47,13 @@ impl Chunk {
         self.bytes += entry.bytes();
     }
 
+    /// Adds the entries of another chunk.
+    pub(crate) fn append(&mut self, other: &Self) {
+        self.rows.extend_from_slice(&other.rows);
+        self.count += other.count;
+        self.bytes += other.bytes;
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.rows.is_empty()
     }

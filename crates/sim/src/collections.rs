@@ -309,7 +309,7 @@ impl Client {
         let done = timeout(Duration::from_secs(4), done).await;
         match done {
             Ok(Ok(Ok(Some(reply)))) => Some((begin, Some(self.shared.tick()), Some(reply))),
-            Ok(Ok(Err(code))) if code == Code::CrossShard || code.is_transient() => None,
+            Ok(Ok(Err(code))) if code.is_transient() => None,
             _ => Some((begin, None, None)),
         }
     }

@@ -455,7 +455,12 @@ impl ShardApplier<'_, '_> {
         record.participants.clone_from(participants);
         draft.add_record(record);
         draft.forget(finished, |record| record.is_committed);
-        draft.append(write.batch.clone().operations().flatten());
+        let operations = write.batch.clone().operations().flatten();
+        if (operations.clone()).any(|op| draft.next.kind_of(op.namespace) == NamespaceKind::Catalog)
+        {
+            draft.raise_catalog_version();
+        }
+        draft.append(operations);
         self.write(draft, &write.conditions)
     }
 

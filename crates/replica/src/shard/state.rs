@@ -225,11 +225,11 @@ impl ShardState {
     /// Checks that the stored value of a key is its current one: the shard owns it, and no intent locks it.
     #[inline]
     pub fn check_read(&self, namespace: NamespaceId, key: &[u8]) -> Result<(), Blocker> {
-        if self.kind_of(namespace) != NamespaceKind::User {
-            return Ok(());
-        }
-        if !self.owns(namespace, key) {
-            return Err(Blocker::WrongShard);
+        match self.kind_of(namespace) {
+            NamespaceKind::User if !self.owns(namespace, key) => return Err(Blocker::WrongShard),
+            // An intent may depend on the marker of an unfinished collection, which garbage collection would delete.
+            NamespaceKind::User | NamespaceKind::Local => {}
+            NamespaceKind::Catalog | NamespaceKind::State => return Ok(()),
         }
         let mut intents = self.intents.values();
         match intents.find(|intent| intent.locks(namespace, key)) {

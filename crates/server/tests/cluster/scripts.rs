@@ -278,11 +278,16 @@ impl Target<'_> {
         commands: Vec<Vec<Vec<u8>>>,
         multi: bool,
     ) -> Vec<String> {
-        let mut sent = Vec::new();
+        // In a sharded store, each transaction also reads a key of another shard than that of the scripts' keys.
+        let (mut sent, spans_shards) = (Vec::new(), self.name == "shards");
         for command in commands.iter().filter(|words| !words.is_empty()) {
             let words: Vec<_> = command.iter().map(Vec::as_slice).collect();
             match multi {
-                true => sent.extend([encode(&[b"MULTI"]), encode(&words), encode(&[b"EXEC"])]),
+                true => {
+                    sent.extend([encode(&[b"MULTI"]), encode(&words)]);
+                    sent.extend(spans_shards.then(|| encode(&[b"EXISTS", b"~"])));
+                    sent.push(encode(&[b"EXEC"]));
+                }
                 false => sent.push(encode(&words)),
             }
         }
@@ -293,6 +298,9 @@ impl Target<'_> {
             if multi {
                 assert_eq!(reply, ok());
                 reply = connection.reply().await;
+                if spans_shards {
+                    connection.reply().await;
+                }
                 let done = connection.reply().await;
                 if let (Reply::Simple(_), Reply::Array(mut replies)) = (&reply, done) {
                     reply = replies.remove(0);
@@ -441,6 +449,7 @@ pub(crate) async fn check_shards(nodes: Vec<SocketAddr>) {
         version: None,
     };
     target.check(false).await;
+    target.check(true).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

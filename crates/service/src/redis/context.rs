@@ -13,6 +13,7 @@
 pub(crate) mod fence;
 mod pending;
 mod savepoint;
+pub(crate) mod shard_reads;
 mod transaction;
 
 use std::borrow::Cow;
@@ -219,6 +220,8 @@ pub struct Context {
     pub(crate) wait: Option<WaitSpec>,
     /// The work and memory of the running command.
     pub(crate) meter: Meter,
+    /// The source of stored data in a transaction over shards.
+    pub(crate) shard_reads: Option<Arc<dyn shard_reads::ShardReads>>,
     fence: fence::Fence,
     plain: PlainWrites,
     prefetched: Prefetch,
@@ -268,6 +271,7 @@ impl Context {
             needs_fresh_state: AtomicBool::new(false),
             wait: None,
             meter: Meter::default(),
+            shard_reads: None,
             fence: fence::Fence::default(),
             plain: PlainWrites::default(),
             prefetched: Prefetch::default(),

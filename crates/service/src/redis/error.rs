@@ -3,7 +3,6 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use firn_api::code::Code;
 use firn_replica::shard::{Span, rows};
 use firn_replica::{wire_enum, wire_struct};
 
@@ -78,13 +77,8 @@ impl Fenced {
     /// The error for the client, if the command is not tried again.
     pub(crate) fn error(&self) -> Error {
         match self.by {
-            FencedBy::Owner => Error::wrong_shard(),
+            FencedBy::Owner | FencedBy::Boundary => Error::wrong_shard(),
             FencedBy::Lock => Error::key_locked(),
-            FencedBy::Boundary => Error::new(
-                Code::CrossShard,
-                "the command needs keys of more than one shard, and wrote nothing. Use one command for each key, or \
-                 give the keys a common prefix and put it in one shard with `firn shards move --prefix`",
-            ),
         }
     }
 }

@@ -9,7 +9,6 @@
 
 use std::collections::BTreeMap;
 
-use firn_api::code::Code;
 use firn_engine::types::NamespaceId;
 use firn_engine::{Durability, ScanOptions};
 
@@ -73,7 +72,7 @@ impl Core {
             for (commands, entries) in chunks.zip(entries.chunks(HASHES_PER_TXN)) {
                 match service.command(&expired.namespace, commands).await {
                     // A key has moved since the scan. The next pass leaves it out.
-                    Err(error) if error.code == Code::CrossShard || error.is_fenced() => continue,
+                    Err(error) if error.is_fenced() => continue,
                     Err(error) if error.code.http_status() >= 500 => return Err(error),
                     // Ignore client errors: a key may hold another type by now.
                     _ => {}

@@ -28,6 +28,7 @@
 //! | [`script`] | Lua scripts |
 //! | [`multi`], [`request`] | lists of commands; requests to run them, and their results |
 //! | `job`, `local` | a request as a job of the executor; running it on this server |
+//! | `detached` | an attempt of a job on the data of all shards |
 //! | `wire`, `forward`, `serve_forwarded` | messages between nodes; the follower's side and the leader's |
 //! | [`value`] | commands for front ends other than RESP |
 
@@ -36,6 +37,7 @@ pub mod blocking;
 pub(crate) mod commands;
 pub mod context;
 pub mod databases;
+pub(crate) mod detached;
 pub(crate) mod encoding;
 pub mod error;
 pub mod event;

@@ -25,6 +25,7 @@ use crate::redis::types::zset::{MemberRange, SortedSet};
 use crate::redis::types::{Collection, Type, type_name};
 use crate::service::Service;
 use crate::store::ScopedNamespace;
+use crate::txn::write_set::WriteSet;
 
 /// CPU time for a byte of a `RESTORE` payload, which may expand to 88 bytes.
 const DECODE_NANOS_PER_BYTE: usize = 40;
@@ -162,6 +163,12 @@ impl SnapshotDumper {
         context.snapshot = Some(snapshot);
         context.may_block = true;
         Self(Box::new(context))
+    }
+
+    /// Makes the reader see these writes on top of its snapshot.
+    pub(crate) fn with_writes(mut self, writes: WriteSet) -> Self {
+        self.0.write_set = Some(writes);
+        self
     }
 
     /// Reads the typed value at `key`: a collection's type name and `DUMP` payload, or `None` and a string's bytes.

@@ -73,11 +73,13 @@ pub(crate) enum Detail {
     /// The keys, and the types of collections.
     Types,
     Values,
+    /// The values as they are stored: of a collection, only the metadata.
+    Stored,
 }
 
 /// Completes the entries of collections and segmented strings, of which a scan finds only the metadata.
 pub(crate) struct TypedValues {
-    /// `None` for [`Detail::Keys`].
+    /// `None` if the entries need no completion.
     snapshot: Option<CollectionSnapshot>,
     /// Set for [`Detail::Values`].
     dumper: Option<SnapshotDumper>,
@@ -93,7 +95,7 @@ impl TypedValues {
         let has_values = detail == Detail::Values;
         Self {
             dumper: has_values.then(|| SnapshotDumper::new(service, scoped, snapshot.clone())),
-            snapshot: (detail != Detail::Keys).then_some(snapshot),
+            snapshot: (has_values || detail == Detail::Types).then_some(snapshot),
         }
     }
 

@@ -44,6 +44,17 @@ const BYTES_PER_MS: u64 = 4 << 10;
 /// The versions that each shard has written, where they are known.
 pub(super) type Commits = BTreeMap<ShardId, Commit>;
 
+/// One try to commit.
+#[derive(Debug, Default)]
+pub(super) struct CommitTry {
+    /// The number of earlier tries.
+    pub(super) number: u32,
+    /// The [ticket](crate::shard::tickets) for which the keys are reserved.
+    pub(super) ticket: Option<u64>,
+    /// Conditions and writes in the home that need no lock, and that an intent could not hold: those of the catalog.
+    pub(super) at_commit: Part,
+}
+
 /// The error of a try that wrote nothing and is worth repeating.
 fn aborted(cause: &str) -> Error {
     Error {
@@ -87,8 +98,9 @@ impl Core {
     pub(super) async fn commit_shares(
         &self,
         shares: &BTreeMap<ShardId, Share>,
-        try_number: u32,
+        this_try: CommitTry,
     ) -> Result<Commits> {
+        let (try_number, ticket) = (this_try.number, this_try.ticket);
         let stats = &self.inner.shards.stats;
         let bytes: usize = shares.values().map(|share| share.part.bytes()).sum();
         let extra_ms = bytes as u64 / BYTES_PER_MS;
@@ -106,9 +118,9 @@ impl Core {
         let mut prepared = Vec::new();
         let decided = async {
             let parts = participants.iter().map(|shard| (*shard, &shares[shard]));
-            self.prepare_all(txn, parts, is_ordered, &mut prepared)
+            self.prepare_all((txn, ticket), parts, is_ordered, &mut prepared)
                 .await?;
-            self.decide(txn, own, &participants).await
+            (self.decide((txn, ticket), own, this_try.at_commit, &participants)).await
         };
         let own_commit = match decided.await {
             Ok(commit) => commit.filter(|_| own.is_some()),
@@ -118,7 +130,7 @@ impl Core {
             }
             Err(error) => {
                 stats.aborts.add(1);
-                self.finish_all(txn.id, &prepared, false).await;
+                self.finish_all((txn.id, ticket), &prepared, false).await;
                 return Err(error);
             }
         };
@@ -126,7 +138,7 @@ impl Core {
         if planted::is(Bug::ForgetEarly) {
             self.inner.shards.finished.lock().push(txn.id);
         }
-        let finished = self.finish_all(txn.id, &participants, true).await;
+        let finished = self.finish_all((txn.id, ticket), &participants, true).await;
         if finished.iter().all(Result::is_ok) {
             self.inner.shards.finished.lock().push(txn.id);
         }
@@ -141,7 +153,7 @@ impl Core {
     /// Prepares the parts, and adds the shards that have an intent to `prepared`.
     async fn prepare_all<'a>(
         &self,
-        txn: TxnInfo,
+        txn: (TxnInfo, Option<u64>),
         parts: impl Iterator<Item = (ShardId, &'a Share)>,
         is_ordered: bool,
         prepared: &mut Vec<ShardId>,
@@ -168,7 +180,7 @@ impl Core {
 
     async fn prepare(
         &self,
-        txn: TxnInfo,
+        (txn, ticket): (TxnInfo, Option<u64>),
         shard: ShardId,
         share: &Share,
         waits_for_locks: bool,
@@ -178,6 +190,7 @@ impl Core {
             causes: self.causes(),
             part: share.part.clone(),
             waits_for_locks,
+            ticket,
         };
         if planted::is(Bug::PrepareTwice) {
             let (core, call) = (self.clone(), call.clone());
@@ -192,7 +205,9 @@ impl Core {
             Err(error) if error.code == Code::OutcomeUnknown => {
                 // Do not wait for a shard that has just failed. If its intent outlives this, a resolver aborts it.
                 let core = self.clone();
-                tokio::spawn(async move { core.finish_all(txn.id, &[shard], false).await });
+                tokio::spawn(
+                    async move { core.finish_all((txn.id, ticket), &[shard], false).await },
+                );
                 Err(aborted(&error.detail))
             }
             Err(error) => Err(error),
@@ -202,8 +217,9 @@ impl Core {
     /// Commits at the home. Returns the versions of the home's part, if they are known.
     async fn decide(
         &self,
-        txn: TxnInfo,
+        (txn, ticket): (TxnInfo, Option<u64>),
         own: Option<&Share>,
+        at_commit: Part,
         participants: &[ShardId],
     ) -> Result<Option<Commit>> {
         let (id, deadline_ms) = (txn.id, txn.deadline_ms);
@@ -214,8 +230,9 @@ impl Core {
             participants: participants.to_vec(),
             finished: finished.clone(),
         };
-        let part = own.map_or_else(Part::default, |share| share.part.clone());
-        let outcome = self.step_with(txn.home, step, part).await;
+        let mut part = own.map_or_else(Part::default, |share| share.part.clone());
+        part.append(at_commit);
+        let outcome = self.step_for(ticket, txn.home, step, part).await;
         let error = match outcome.and_then(|outcome| result_of(outcome, own)) {
             Ok(commit) => return Ok(Some(commit)),
             Err(error) => error,
@@ -234,13 +251,14 @@ impl Core {
 
     async fn finish_all(
         &self,
-        id: TxnId,
+        (id, ticket): (TxnId, Option<u64>),
         shards: &[ShardId],
         is_committed: bool,
     ) -> Vec<Result<Outcome>> {
         let mut calls = Vec::with_capacity(shards.len());
         for &shard in shards {
-            calls.push(self.step(shard, Step::Finish { id, is_committed }));
+            let step = Step::Finish { id, is_committed };
+            calls.push(self.step_for(ticket, shard, step, Part::default()));
         }
         join_all(calls).await
     }

@@ -26,6 +26,9 @@ use crate::shard::scan::mark::{ConfirmCall, LeaderCall, MarkCall, RenewCall};
 use crate::shard::scan::read::{ReadAloneCall, ReadCall};
 use crate::shard::status::{OwnsCall, StatusCall};
 use crate::shard::step::StepCall;
+use crate::shard::transaction::owner::{
+    ChunkCall, EntriesCall, LeaveCall, SubkeysCall, ValidateCall,
+};
 use crate::shard::write::WriteCall;
 
 impl Core {
@@ -53,6 +56,13 @@ impl Core {
             CountCall::KIND => self.answer_call::<CountCall>(call).await,
             KeyspaceCall::KIND => self.answer_call::<KeyspaceCall>(call).await,
             PublishCall::KIND => self.answer_call::<PublishCall>(call).await,
+
+            // Transactions.
+            EntriesCall::KIND => self.answer_call::<EntriesCall>(call).await,
+            SubkeysCall::KIND => self.answer_call::<SubkeysCall>(call).await,
+            ValidateCall::KIND => self.answer_call::<ValidateCall>(call).await,
+            LeaveCall::KIND => self.answer_call::<LeaveCall>(call).await,
+            ChunkCall::KIND => self.answer_call::<ChunkCall>(call).await,
 
             // The catalog and administration.
             FetchCall::KIND => self.answer_call::<FetchCall>(call).await,

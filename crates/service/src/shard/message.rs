@@ -42,6 +42,13 @@ pub(crate) mod kind {
     pub(crate) const KEYSPACE: u8 = 23;
     pub(crate) const PUBLISH: u8 = 24;
 
+    // Transactions: 100 to 119.
+    pub(crate) const ENTRIES: u8 = 100;
+    pub(crate) const SUBKEYS: u8 = 101;
+    pub(crate) const VALIDATE: u8 = 102;
+    pub(crate) const LEAVE: u8 = 103;
+    pub(crate) const CHUNK: u8 = 104;
+
     // The catalog and administration: 30 to 39.
     pub(crate) const CATALOG_KINDS: std::ops::Range<u8> = 30..40;
     pub(crate) const FETCH_CATALOG: u8 = 30;

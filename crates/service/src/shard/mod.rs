@@ -23,6 +23,7 @@
 //! | `client_map` | the map that clients cache |
 //! | `pins`, `scan` | scans and multi-gets |
 //! | `move_state`, `mover` | moves of key ranges: what a node remembers about them, and the jobs and pieces |
+//! | `tickets`, `transaction` | transactions and scripts over shards: their queue for keys, and their coordinator |
 //! | `command` | Redis commands |
 //! | `tasks` | the background tasks |
 //!
@@ -60,6 +61,8 @@ mod scan;
 mod status;
 mod step;
 mod tasks;
+pub(crate) mod tickets;
+mod transaction;
 pub mod transport;
 mod write;
 

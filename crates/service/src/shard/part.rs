@@ -1,5 +1,6 @@
 //! One shard's part of a batch, with namespaces by name, and the splitting of a batch into parts.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -12,10 +13,19 @@ use firn_replica::shard::types::CATALOG_SHARD;
 use firn_replica::shard::{NamespaceKind, ShardId};
 use firn_replica::wire_struct;
 
+use crate::data::system::subkey_namespace_name;
 use crate::error::{Error, Result};
 use crate::service::Core;
 use crate::store::batch::{Batch, OPERATION_BYTES};
 use crate::store::write::check_condition_count;
+
+/// A [`Part`] names the subkeys of a namespace by this prefix and the namespace's name, which is the same in all shards.
+const SUBKEYS_OF: &str = "\u{1}subkeys/";
+
+/// The name of a namespace's subkeys in a [`Part`].
+pub(crate) fn subkeys_name(namespace: &str) -> String {
+    format!("{SUBKEYS_OF}{namespace}")
+}
 
 /// An operation of a [`Part`].
 #[derive(Clone, Debug)]
@@ -100,6 +110,20 @@ impl Part {
         });
     }
 
+    /// Adds the conditions and operations of another part.
+    pub(crate) fn append(&mut self, other: Self) {
+        let first = self.namespaces.len() as u32;
+        self.namespaces.extend(other.namespaces);
+        for mut condition in other.conditions {
+            condition.namespace += first;
+            self.conditions.push(condition);
+        }
+        for mut operation in other.operations {
+            operation.namespace += first;
+            self.operations.push(operation);
+        }
+    }
+
     /// The approximate size in bytes.
     pub(crate) fn bytes(&self) -> usize {
         let size = |op: &PartOperation| op.key.len() + op.value.len() + OPERATION_BYTES;
@@ -141,24 +165,37 @@ impl Core {
     /// # Errors
     /// `wrong_shard` if a key has no known owner; a namespace was dropped.
     pub(crate) fn split(&self, batch: &mut Batch) -> Result<BTreeMap<ShardId, Share>> {
+        let state = self.shard_state()?;
+        self.split_by(batch, |namespace, key, _| {
+            let shard = match state.kind_of(namespace.id()) {
+                NamespaceKind::User => self.owner_of(&state, namespace, key)?,
+                NamespaceKind::Catalog => CATALOG_SHARD,
+                NamespaceKind::Local | NamespaceKind::State => state.identity.shard,
+            };
+            Ok(Some((shard, namespace.name().into())))
+        })
+    }
+
+    /// Like [`Core::split`]. `target` gets a namespace, a key and its value, and returns their shard and the name of the
+    /// namespace there. It returns `None` to leave out an operation, or a condition on a key that no shard has.
+    pub(crate) fn split_by(
+        &self,
+        batch: &mut Batch,
+        target: impl for<'n> Fn(&'n Namespace, &[u8], &[u8]) -> Result<Option<(ShardId, Cow<'n, str>)>>,
+    ) -> Result<BTreeMap<ShardId, Share>> {
         let (state, all) = (self.shard_state()?, self.engine().namespaces());
         let namespace_of = |id: NamespaceId| {
             let found = all.iter().find(|namespace| namespace.id() == id);
             found.ok_or_else(|| Error::new(Code::NamespaceNotFound, "the namespace was dropped"))
         };
-        let owner_of = |namespace: &Namespace, key: &[u8]| match state.kind_of(namespace.id()) {
-            NamespaceKind::User => self.owner_of(&state, namespace, key),
-            NamespaceKind::Catalog => Ok(CATALOG_SHARD),
-            NamespaceKind::Local | NamespaceKind::State => Ok(state.identity.shard),
-        };
         let mut shares = BTreeMap::<ShardId, Share>::new();
         for (index, required) in (0..).zip(batch.conditions()) {
             let (namespace, key) = (namespace_of(required.namespace)?, &required.key);
-            let share = shares.entry(owner_of(namespace, key)?).or_default();
-            share
-                .part
-                .require(namespace.name(), key, required.condition);
-            share.conditions.push(index);
+            if let Some((shard, name)) = target(namespace, key, &[])? {
+                let share = shares.entry(shard).or_default();
+                share.part.require(&name, key, required.condition);
+                share.conditions.push(index);
+            }
         }
         let mut ttls = batch
             .0
@@ -171,23 +208,25 @@ impl Core {
             let namespace = namespace_of(operation.namespace)?;
             let position = operation.value.as_ptr().addr().wrapping_sub(begin);
             let ttl = ttls.next_if(|ttl| operation.kind.is_expiring() && ttl.position == position);
-            let mut add = |shard, entry: (&[u8], &[u8])| {
+            let mut add = |shard, name: &str, entry: (&[u8], &[u8])| {
                 let share: &mut Share = shares.entry(shard).or_default();
                 let ttl_ms = ttl.map(|ttl| ttl.ms);
-                (share.part).push(namespace.name(), operation.kind, entry, ttl_ms);
+                (share.part).push(name, operation.kind, entry, ttl_ms);
                 share.operations.push(index);
             };
             match deleted_span(&operation) {
                 Some(span) if state.kind_of(namespace.id()) == NamespaceKind::User => {
                     for (part, shard) in self.owners_of(&state, namespace, &span)?.spans() {
                         let end = part.end.as_deref().unwrap_or(operation.value);
-                        add(*shard, (&part.start, end));
+                        add(*shard, namespace.name(), (&part.start, end));
                     }
                 }
-                _ => add(
-                    owner_of(namespace, operation.key)?,
-                    (operation.key, operation.value),
-                ),
+                _ => {
+                    let (key, value) = (operation.key, operation.value);
+                    if let Some((shard, name)) = target(namespace, key, value)? {
+                        add(shard, &name, (key, value));
+                    }
+                }
             }
         }
         Ok(shares)
@@ -200,7 +239,16 @@ impl Core {
     pub(crate) async fn batch_of(&self, part: &Part) -> Result<Batch> {
         let mut ids = Vec::with_capacity(part.namespaces.len());
         for name in &part.namespaces {
-            ids.push(self.inner.store.namespace_to_write(name).await?.id());
+            let users = name.strip_prefix(SUBKEYS_OF);
+            let mut namespace =
+                (self.inner.store.namespace_to_write(users.unwrap_or(name))).await?;
+            if users.is_some() {
+                let subkeys = subkey_namespace_name(namespace.id().0);
+                namespace = Box::pin(self.ensure_system_namespace(&subkeys))
+                    .await?
+                    .namespace;
+            }
+            ids.push(namespace.id());
         }
         let malformed = || Error::invalid("another shard sent a malformed batch");
         let id_of = |index: u32| ids.get(index as usize).copied().ok_or_else(malformed);

@@ -13,6 +13,7 @@ use tokio::sync::Notify;
 use crate::shard::move_state::Moves;
 use crate::shard::pins::Pins;
 use crate::shard::routes::Routes;
+use crate::shard::tickets::Tickets;
 use crate::shard::transport::{ShardOptions, ShardPeer, ShardTransport};
 
 /// What this node knows about a shard from its replies.
@@ -92,6 +93,7 @@ pub(crate) struct Shards {
     /// Locked while this node prepares and sends a change of users.
     pub(crate) user_changes: tokio::sync::Mutex<()>,
     pub(crate) pins: Pins,
+    pub(crate) tickets: Tickets,
     /// Committed transactions of this coordinator that have no intents left, and whose records are still there.
     pub(crate) finished: Mutex<Vec<TxnId>>,
     /// The transactions that a task of this node is resolving.

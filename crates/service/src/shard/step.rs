@@ -1,17 +1,23 @@
 //! Proposes steps, in this node's shard or in another.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_replica::shard::{Blocker, Causes, ShardId, Step};
 use firn_replica::transport::BoxFuture;
 use firn_replica::{Outcome, Write, wire_struct};
+use tokio::time::timeout;
 
 use crate::error::{Error, Result};
 use crate::service::Core;
 use crate::shard::message::{Call, kind};
 use crate::shard::part::Part;
 use crate::store::batch::Batch;
+use crate::txn::reservation::FIRST_TICKET;
+
+/// How long a step waits for an older ticket. The holder of that ticket may be waiting for this transaction's intents.
+const TICKET_WAIT: Duration = Duration::from_millis(50);
 
 /// Proposes a step. A step that names a namespace by its ID can be sent only to the sender's own shard.
 #[derive(Clone, Debug)]
@@ -21,12 +27,15 @@ pub(crate) struct StepCall {
     pub(crate) part: Part,
     /// Whether a `Prepare` waits for the locks on its keys.
     pub(crate) waits_for_locks: bool,
+    /// The ticket of the step's transaction. The step passes the reservations of this ticket and of younger ones.
+    pub(crate) ticket: Option<u64>,
 }
 wire_struct!(StepCall {
     step,
     causes,
     part,
-    waits_for_locks
+    waits_for_locks,
+    ticket
 });
 
 impl Call for StepCall {
@@ -37,9 +46,9 @@ impl Call for StepCall {
         self.step.is_repeatable()
     }
 
-    /// The leader's mover must learn of the writes that wait for it.
+    /// The leader's mover must learn of the writes that wait for it, and only the leader knows tickets.
     fn needs_leader(&self) -> bool {
-        self.waits_for_locks
+        self.waits_for_locks || self.ticket.is_some()
     }
 
     fn serve(self, core: &Core) -> BoxFuture<'_, Result<Outcome>> {
@@ -66,7 +75,9 @@ impl Call for StepCall {
                     }
                     Some(_) => return Ok(Outcome::Locked),
                 }
-                core.executor().reservations.admit(&mut batch, None).await;
+                if !core.pass_reservations(&mut batch, self.ticket).await {
+                    return Ok(Outcome::Locked);
+                }
                 let proposed = core.propose_step(&self.step, &self.causes, &mut batch);
                 match proposed.await? {
                     Outcome::Locked if self.waits_for_locks => {}
@@ -109,13 +120,34 @@ impl Core {
         step: Step,
         part: Part,
     ) -> Result<Outcome> {
+        self.step_for(None, shard, step, part).await
+    }
+
+    /// Like [`Core::step_with`], for a transaction that may have a ticket.
+    pub(crate) async fn step_for(
+        &self,
+        ticket: Option<u64>,
+        shard: ShardId,
+        step: Step,
+        part: Part,
+    ) -> Result<Outcome> {
         let call = StepCall {
             step,
             causes: self.causes(),
             part,
             waits_for_locks: false,
+            ticket,
         };
         self.call_shard(shard, &call).await
+    }
+
+    /// Waits until no older reservation has a key that the batch writes. Returns `false` if it gives way to a ticket.
+    async fn pass_reservations(&self, batch: &mut Batch, ticket: Option<u64>) -> bool {
+        let all = &self.executor().reservations;
+        (all.wait_while(|| all.blocks_number(batch.reader(), FIRST_TICKET))).await;
+        let own = ticket.unwrap_or(u64::MAX);
+        let passed = all.wait_while(|| all.blocks_number(batch.reader(), own));
+        timeout(TICKET_WAIT, passed).await.is_ok()
     }
 
     /// Proposes a step once in this node's cluster, and waits until this node has applied it.

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use crate::data::write::Versions;
 use crate::error::{Error, Result, unacknowledged};
 use crate::service::{Core, INLINE_WRITE_BYTES};
-use crate::shard::commit::{Commits, FIRST_ORDERED_TRY};
+use crate::shard::commit::{CommitTry, Commits, FIRST_ORDERED_TRY};
 use crate::shard::message::{Call, kind};
 use crate::shard::part::{Part, Share};
 use crate::shard::route::Retry;
@@ -143,7 +143,11 @@ impl Core {
         }
         let core = self.clone();
         let committed = tokio::spawn(async move {
-            let commits = core.commit_shares(&shares, try_number).await?;
+            let this_try = CommitTry {
+                number: try_number,
+                ..CommitTry::default()
+            };
+            let commits = core.commit_shares(&shares, this_try).await?;
             Ok(versions_of(operations, &shares, &commits))
         });
         committed.await.map_err(|_| unacknowledged(None))?

@@ -36,6 +36,6 @@ pub(crate) mod executor;
 mod group;
 pub(crate) mod job;
 mod latch;
-mod reservation;
+pub(crate) mod reservation;
 mod waiters;
 pub mod write_set;

@@ -17,6 +17,9 @@ use crate::store::batch::Batch;
 
 type Keys = BTreeMap<NamespaceId, BTreeSet<Vec<u8>>>;
 
+/// The numbers from here on are the tickets of transactions over shards. They yield to this server's own groups.
+pub(crate) const FIRST_TICKET: u64 = 1 << 63;
+
 #[derive(Debug, Default)]
 struct State {
     /// Reserved keys by the number of their reservation.
@@ -51,6 +54,28 @@ impl Reservations {
         Reservation { all: self, number }
     }
 
+    /// Adds keys to the reservation of a ticket, which lasts until [`Reservations::release`].
+    pub(crate) fn extend_ticket(
+        &self,
+        ticket: u64,
+        namespace: NamespaceId,
+        keys: impl Iterator<Item = Vec<u8>>,
+    ) {
+        let mut state = self.state.lock();
+        let reserved = state.keys.entry(ticket).or_default();
+        reserved.entry(namespace).or_default().extend(keys);
+        self.count.store(state.keys.len(), Ordering::Relaxed);
+    }
+
+    /// Ends the reservation with this number.
+    pub(crate) fn release(&self, number: u64) {
+        let mut state = self.state.lock();
+        state.keys.remove(&number);
+        self.count.store(state.keys.len(), Ordering::Relaxed);
+        drop(state);
+        self.released.notify_waiters();
+    }
+
     /// Whether any key is reserved.
     #[inline]
     pub(crate) fn any(&self) -> bool {
@@ -63,8 +88,13 @@ impl Reservations {
         batch: Option<BatchReader<'_>>,
         own: Option<&Reservation<'_>>,
     ) -> bool {
+        self.blocks_number(batch, own.map_or(u64::MAX, |own| own.number))
+    }
+
+    /// Whether a batch writes a key of a reservation with a lower number.
+    pub(crate) fn blocks_number(&self, batch: Option<BatchReader<'_>>, number: u64) -> bool {
         let state = self.state.lock();
-        let older = state.keys.range(..own.map_or(u64::MAX, |own| own.number));
+        let older = state.keys.range(..number);
         let mut operations = batch
             .into_iter()
             .flat_map(BatchReader::operations)
@@ -117,10 +147,6 @@ impl Reservation<'_> {
 
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        let mut state = self.all.state.lock();
-        state.keys.remove(&self.number);
-        self.all.count.store(state.keys.len(), Ordering::Relaxed);
-        drop(state);
-        self.all.released.notify_waiters();
+        self.all.release(self.number);
     }
 }

@@ -143,6 +143,7 @@ fn s42_planted_shard_bugs_are_found() {
         (Bug::RowsBeforeHead, Only(&[LateCall]), 13),
         (Bug::RowsUnderOldId, Unchanged, 0),
         (Bug::RetryAtNewOwner, Unchanged, 1),
+        (Bug::UnvalidatedShardReads, Unchanged, 0),
         (Bug::OvertakingWrite, Unchanged, 0),
         (Bug::RestoreIgnoresCauses, Unchanged, 0),
     ];

@@ -120,32 +120,13 @@ export function searching(ns, prefixes, glob, type) {
 }
 
 /**
- * Reads the type, TTL and length of keys. The type of a missing key is `none`. Keys of several shards are halved until
- * one shard has each half.
+ * Reads the type, TTL and length of keys, in two transactions. The type of a missing key is `none`.
  * @param {string} ns
  * @param {Uint8Array[]} keys
  * @param {import('./permissions.js').Permissions} may
  * @returns {Promise<Facts[]>}
  */
 export async function describe(ns, keys, may) {
-  try {
-    return await describeTogether(ns, keys, may);
-  } catch (error) {
-    if (!(error instanceof Refused) || error.code !== 'cross_shard' || keys.length < 2) throw error;
-  }
-  const middle = Math.ceil(keys.length / 2);
-  const halves = [keys.slice(0, middle), keys.slice(middle)].map((half) => describe(ns, half, may));
-  return (await Promise.all(halves)).flat();
-}
-
-/**
- * Like `describe`, in two transactions.
- * @param {string} ns
- * @param {Uint8Array[]} keys
- * @param {import('./permissions.js').Permissions} may
- * @returns {Promise<Facts[]>}
- */
-async function describeTogether(ns, keys, may) {
   const replies = await commands(ns, keys.flatMap((key) => [['TYPE', key], ['PTTL', key]]));
   /** @type {string[]} */
   const types = keys.map((_, at) => replies[2 * at]);

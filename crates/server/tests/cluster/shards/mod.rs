@@ -13,6 +13,7 @@ mod mover;
 mod ops;
 mod redis;
 mod scans;
+mod transactions;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

@@ -18,22 +18,17 @@ use crate::support::until;
 /// The kind of the call between shards that runs commands.
 const COMMAND_CALL: u8 = 20;
 
-fn texts(reply: &Reply) -> Vec<String> {
+pub(super) fn texts(reply: &Reply) -> Vec<String> {
     reply.items().iter().map(Reply::text).collect()
 }
 
 #[track_caller]
-fn assert_error(reply: &Reply, fragment: &str) {
+pub(super) fn assert_error(reply: &Reply, fragment: &str) {
     assert!(reply.error().contains(fragment), "{reply:?}");
 }
 
-#[track_caller]
-fn assert_cross_shard(reply: &Reply) {
-    assert_error(reply, "ERR the command needs keys of more than one shard");
-}
-
 /// Runs commands as a transaction, and returns the reply of `EXEC`.
-async fn multi(resp: &mut Resp, lines: &[&str]) -> Reply {
+pub(super) async fn multi(resp: &mut Resp, lines: &[&str]) -> Reply {
     let lines = [&["MULTI"], lines, &["EXEC"]].concat();
     resp.pipeline(&lines).await.pop().unwrap()
 }
@@ -43,14 +38,14 @@ async fn send(resp: &mut Resp, line: &str) {
     resp.send(&encode(&words)).await;
 }
 
-/// The scripts have every data command, with the replies of a store without shards.
+/// The scripts have every data command, with the replies of a store without shards. Shard 0 has none of their keys.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_command_replies_through_another_shard_as_without_shards() {
     let store = Store::start(&[1, 1, 1]).await;
     let mut resp = store.resp((0, 0)).await;
     for db in 0..16 {
         assert_eq!(resp.line(&format!("SELECT {db}")).await, ok());
-        store.move_range(&database_name(db), "", "", 1).await;
+        store.move_range(&database_name(db), "", "~", 1).await;
     }
     check_shards(vec![
         store.protocols((2, 0)).resp,
@@ -173,77 +168,6 @@ async fn concurrent_deletes_over_shards_count_each_key_once() {
         assert_eq!(first.line("MSET a 1 b 1 z 1").await, ok());
         let (one, other) = tokio::join!(first.line("DEL a z"), second.line("DEL b z a"));
         assert_eq!(one.int() + other.int(), 3);
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn other_commands_over_shards_fail_and_write_nothing() {
-    let store = Store::split_at_m([1, 1]).await;
-    for at in store.all_nodes() {
-        let mut resp = store.resp(at).await;
-        let setup = [
-            "FLUSHALL",
-            "SADD a 1",
-            "SADD z 1",
-            "RPUSH list 1",
-            "SET weight1 5",
-        ];
-        resp.pipeline(&setup).await;
-        for line in [
-            "RENAME a y",
-            "COPY z b",
-            "SUNION a z",
-            "SUNIONSTORE b a z",
-            "LMOVE list queue LEFT LEFT",
-            "BLPOP list queue 0",
-            "MSETNX b 1 y 1",
-            "SORT list BY weight*",
-            "SORT_RO list GET weight*",
-            "XREAD STREAMS b y 0 0",
-            // Shard 0 owns all of database 1.
-            "MOVE z 1",
-        ] {
-            assert_cross_shard(&resp.line(line).await);
-        }
-        for lines in [
-            ["SET b 1", "SET y 1"],
-            ["INCR y", "GET b"],
-            ["INCR b", "DBSIZE"],
-            ["INCR y", "KEYS *"],
-            ["INCR b", "SCAN 0"],
-            ["INCR y", "RANDOMKEY"],
-            ["INCR b", "FLUSHDB"],
-            ["INCR y", "SCRIPT FLUSH"],
-        ] {
-            assert_cross_shard(&multi(&mut resp, &lines).await);
-        }
-        let script = "redis.call('SET', 'y', 1) return redis.pcall('SCARD', 'a')";
-        assert_cross_shard(&resp.run(&["EVAL", script, "1", "y"]).await);
-        assert_cross_shard(&resp.run(&["EVAL", script, "0"]).await);
-        assert_eq!(resp.line("WATCH a").await, ok());
-        assert_cross_shard(&multi(&mut resp, &["SET y 1"]).await);
-        let reply = store
-            .post(at, "/v1/command", json!(["RENAME", "a", "y"]))
-            .await;
-        reply.problem(409, "cross_shard");
-        // The commands around a refused one run.
-        let replies = resp
-            .pipeline(&["SADD a 1", "SMOVE a z 1", "SADD z 1"])
-            .await;
-        assert_cross_shard(&replies[1]);
-        assert_eq!([replies[0].int(), replies[2].int()], [0, 0]);
-        assert_eq!(
-            texts(&resp.line("KEYS *").await),
-            ["a", "list", "weight1", "z"]
-        );
-        // Undeclared keys and ranges are found in whichever shard has them all.
-        for (prefix, key) in [("l", "list"), ("w", "weight1")] {
-            let script = "return redis.call('KEYS', ARGV[1] .. '*')";
-            assert_eq!(
-                texts(&resp.run(&["EVAL", script, "0", prefix]).await),
-                [key]
-            );
-        }
     }
 }
 

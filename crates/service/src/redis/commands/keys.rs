@@ -12,6 +12,8 @@ use crate::range::{Bounds, EntryRef, Range, bounds_of};
 use crate::redis::args::{Args, integer};
 use crate::redis::commands::hash;
 use crate::redis::commands::strings::{Unit, int};
+use crate::redis::context::fence::span_of;
+use crate::redis::context::shard_reads::KeyScan;
 use crate::redis::context::{Context, KeyEntry};
 use crate::redis::databases::{DATABASES, database_name};
 use crate::redis::error::{
@@ -255,6 +257,12 @@ fn move_value(
         return Ok(false);
     }
     match found.is_typed {
+        true if is_apart(s, (from, &found), to)? => {
+            if let Some(whole) = s.view_assembled(from)? {
+                copy_into(s, &s.ns.clone(), (from, to), &whole, true)?;
+            }
+            s.delete_found(from, &found)?;
+        }
         true => {
             let renamed = Collection::of(from, &found)?.renamed(s, to)?;
             renamed.store(s, false)?;
@@ -267,6 +275,19 @@ fn move_value(
     s.event(notify::GENERIC, "rename_from", from);
     s.event(notify::GENERIC, "rename_to", to);
     Ok(true)
+}
+
+/// Whether the subkeys of a collection are in another shard than the key `to`, so that a rename must copy them.
+fn is_apart(
+    s: &Context,
+    (key, found): (&[u8], &KeyEntry),
+    to: &[u8],
+) -> Result<bool, CommandError> {
+    let Some(reads) = &s.shard_reads else {
+        return Ok(false);
+    };
+    let id = Collection::of(key, found)?.id();
+    id.map_or(Ok(false), |id| reads.is_apart(id, &s.ns, to))
 }
 
 pub(crate) fn rename(s: &mut Context, args: Args<'_>) -> CommandResult {
@@ -415,6 +436,15 @@ pub(crate) fn scan_range(
 ) -> CommandResult {
     s.needs_fresh_state
         .store(true, std::sync::atomic::Ordering::Relaxed);
+    if let Some(reads) = s.shard_reads_of(ns) {
+        let scan = KeyScan {
+            ns: ns.clone(),
+            span: span_of(&bounds),
+            reverse,
+            keys_only,
+        };
+        return s.scan_shard_keys(reads, scan, visit);
+    }
     let write_set = s.write_set.as_ref();
     let now = s.time_ms();
     let pending_writes = write_set.map(|writes| writes.within(ns.id(), &bounds, now));
@@ -599,7 +629,13 @@ pub(crate) fn random_key(s: &Context, bounds: &Bounds) -> Result<Option<Vec<u8>>
 pub(crate) fn dbsize(s: &mut Context, _: Args<'_>) -> CommandResult {
     let ns = s.ns.clone();
     let all = || (Bound::Unbounded, Bound::Unbounded);
-    let estimate = s.open_fenced(&ns, all(), |_| Ok(s.service().approximate_count(&ns)?))?;
+    let estimate = match s.shard_reads_of(&ns) {
+        Some(reads) => {
+            ns.scope.need_range(Right::Read, &[], None)?;
+            reads.count(&ns)?
+        }
+        None => s.open_fenced(&ns, all(), |_| Ok(s.service().approximate_count(&ns)?))?,
+    };
     let count = if estimate > MAX_EXACT_COUNT {
         estimate
     } else if s.write_set.is_none() {

@@ -140,7 +140,8 @@ impl Context {
     /// barrier.
     #[inline]
     pub fn load_fence(&mut self) {
-        self.fence.state = self.current_shard_state();
+        // A transaction over shards may use any key.
+        self.fence.state = (self.current_shard_state()).filter(|_| self.shard_reads.is_none());
         *self.fence.has_own_key.get_mut() = false;
     }
 

@@ -112,8 +112,11 @@ impl Context {
             return Ok(known);
         }
         limits::key(self.service.limits(), key)?;
-        let entry = self.service.get_newest(ns.unwrap_or(&self.ns), key)?;
-        let found = entry.map(KeyEntry::from);
+        let scoped = ns.unwrap_or(&self.ns);
+        let found = match self.shard_reads_of(scoped) {
+            Some(reads) => (reads.entry(scoped, key, &|len| 0..len)?).map(|part| part.entry),
+            None => self.service.get_newest(scoped, key)?.map(KeyEntry::from),
+        };
         self.add_to_read_set(ns, key, &found)?;
         Ok(found)
     }
@@ -127,8 +130,14 @@ impl Context {
         if let Some(known) = self.cached(&self.ns, key)? {
             return Ok(known.map(KeyPart::from));
         }
-        let part = (self.service).read_part((&self.ns, key), SeqNo::MAX, select)?;
-        match (part.map(KeyPart::from), &mut self.write_set) {
+        let part = match self.shard_reads_of(&self.ns) {
+            Some(reads) => reads.entry(&self.ns, key, select)?,
+            None => (self
+                .service
+                .read_part((&self.ns, key), SeqNo::MAX, select)?)
+            .map(KeyPart::from),
+        };
+        match (part, &mut self.write_set) {
             (Some(part), Some(writes)) if part.entry.value.len() < part.len => {
                 if writes.record_partial_read(&self.ns, key, &part.entry) {
                     let condition = Condition::VersionEquals(SeqNo(part.entry.version));

@@ -56,6 +56,8 @@ pub(super) struct ChunkWriter {
 
 #[derive(Debug)]
 struct Chunks {
+    /// The collection's id, namespace and key.
+    collection: (u64, ScopedNamespace, Vec<u8>),
     subkeys: ScopedNamespace,
     marker: Vec<u8>,
     batch: Batch,
@@ -94,6 +96,7 @@ impl ChunkWriter {
             let mut batch = Batch::default();
             batch.put(&subkeys, marker, &unfinished, None)?;
             self.chunks = Some(Chunks {
+                collection: (id, s.ns.clone(), key.to_vec()),
                 subkeys,
                 marker: marker.to_vec(),
                 batch,
@@ -103,7 +106,7 @@ impl ChunkWriter {
         if let Some(chunks) = &mut self.chunks {
             chunks.batch.put(&chunks.subkeys, subkey, value, None)?;
             if chunks.batch.encoded_len() >= CHUNK_BYTES {
-                chunks.write(s.service())?;
+                chunks.write(s)?;
             }
         }
         Ok(true)
@@ -115,7 +118,7 @@ impl ChunkWriter {
             return Ok(());
         };
         if !chunks.batch.is_empty() {
-            chunks.write(s.service())?;
+            chunks.write(s)?;
         }
         // Later commands of the transaction read the chunks from this node's state.
         if !s.service().has_applied(chunks.index) {
@@ -127,8 +130,19 @@ impl ChunkWriter {
 }
 
 impl Chunks {
-    /// Writes the pending chunk and waits for it. Waits under backpressure, for up to `limits.write_delay`.
-    fn write(&mut self, core: &Core) -> Result<(), Error> {
+    /// Writes the pending chunk and waits for it.
+    fn write(&mut self, s: &Context) -> CommandResult {
+        let (id, ns, key) = &self.collection;
+        match &s.shard_reads {
+            Some(reads) => reads.write_chunk(*id, (ns, key), &mut self.batch)?,
+            None => self.write_here(s.service())?,
+        }
+        self.batch.clear();
+        Ok((self.batch).require(&self.subkeys, &self.marker, Condition::Exists)?)
+    }
+
+    /// Waits under backpressure, for up to `limits.write_delay`.
+    fn write_here(&mut self, core: &Core) -> Result<(), Error> {
         let deadline = core.clock().monotonic() + core.write_delay();
         self.index = loop {
             let written = core.submit(&mut self.batch, Durability::Buffered);
@@ -151,8 +165,6 @@ impl Chunks {
             core.record_stall(pause);
             core.clock().sleep(pause);
         };
-        self.batch.clear();
-        self.batch
-            .require(&self.subkeys, &self.marker, Condition::Exists)
+        Ok(())
     }
 }

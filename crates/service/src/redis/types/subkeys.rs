@@ -5,7 +5,10 @@ use firn_engine::options::MAX_KEY_BYTES;
 
 use crate::range::{Bounds, EntryRef, RangeIter};
 use crate::redis::context::Context;
+use crate::redis::context::fence::span_of;
+use crate::redis::context::shard_reads::read_subkey;
 use crate::redis::error::{CommandError, CommandResult, command_error_with};
+use crate::redis::types::read_prefix;
 use crate::store::ScopedNamespace;
 use crate::txn::write_set::{Bytes, PendingWrite};
 
@@ -32,20 +35,24 @@ impl Context {
     }
 
     pub(super) fn row(&mut self, key: &[u8]) -> Result<Option<Bytes>, CommandError> {
-        if let Some(snapshot) = &self.snapshot {
-            return Ok(snapshot
-                .subkey(key)?
-                .map(|entry| Bytes::Stored(entry.value)));
-        }
-        let Some(scoped) = self.subkey_namespace()? else {
-            return Ok(None);
+        let subkeys = match self.write_set.is_some() || self.snapshot.is_none() {
+            true => self.subkey_namespace()?,
+            false => None,
         };
-        if let Some(write_set) = &self.write_set
-            && let Some(pending_entry) = write_set.get(scoped.id(), key, || 0)
+        if let Some((write_set, subkeys)) = self.write_set.as_ref().zip(subkeys.as_ref())
+            && let Some(pending_entry) = write_set.get(subkeys.id(), key, || 0)
         {
             return Ok(pending_entry.map(|found| found.value));
         }
-        let entry = self.service().get_newest(&scoped, key)?;
+        let entry = match (&self.snapshot, &self.shard_reads, subkeys) {
+            (Some(snapshot), ..) => snapshot.subkey(key)?,
+            (None, Some(reads), _) => {
+                let id = read_prefix(key).map(|(_, id, _)| id);
+                return id.map_or(Ok(None), |id| read_subkey(&**reads, id, key));
+            }
+            (None, None, Some(subkeys)) => self.service().get_newest(&subkeys, key)?,
+            (None, None, None) => None,
+        };
         Ok(entry.map(|entry| Bytes::Stored(entry.value)))
     }
 
@@ -111,28 +118,31 @@ impl Context {
             keys_only,
         };
         let scoped = self.subkey_namespace()?;
+        if let Some((reads, subkeys)) = self.shard_reads.as_deref().zip(scoped.as_ref()) {
+            let start = span_of(&bounds).start;
+            let Some((_, id, len)) = read_prefix(&start) else {
+                return Ok(());
+            };
+            let (collection, scan) = ((id, &start[..len]), (&bounds, reverse));
+            return self.scan_shard_subkeys((reads, subkeys), collection, scan, visit);
+        }
+        let writes = self.write_set.as_ref().zip(scoped.as_ref());
+        let pending = writes.and_then(|(writes, scoped)| writes.within(scoped.id(), &bounds, 0));
+        let iter = RangeIter::from_pending_writes(pending, reverse, keys_only);
         let iter = match (&self.snapshot, &scoped) {
-            (Some(snapshot), _) => {
-                let scan = snapshot.scan(options(bounds))?;
-                scan.map(|scan| RangeIter::from_pending_writes(None, reverse, keys_only).with(scan))
+            (Some(snapshot), _) => snapshot.scan(options(bounds))?.map(|scan| iter.with(scan)),
+            _ if writes.is_some_and(|(writes, scoped)| writes.is_emptied(scoped.id())) => {
+                Some(iter)
             }
             (None, Some(scoped)) => {
-                let write_set = self.write_set.as_ref();
-                let pending = write_set.and_then(|writes| writes.within(scoped.id(), &bounds, 0));
-                let iter = RangeIter::from_pending_writes(pending, reverse, keys_only);
-                Some(
-                    match write_set.is_some_and(|writes| writes.is_emptied(scoped.id())) {
-                        true => iter,
-                        false => iter.with(self.service().scan_subkeys(scoped, options(bounds))?),
-                    },
-                )
+                Some(iter.with(self.service().scan_subkeys(scoped, options(bounds))?))
             }
             (None, None) => None,
         };
         let Some(mut iter) = iter else {
             return Ok(());
         };
-        let id = scoped.map_or(0, |scoped| scoped.id());
+        let id = scoped.as_ref().map_or(0, |scoped| scoped.id());
         while let Some(row) = iter.next()? {
             let is_stored = row.version != 0;
             if is_stored

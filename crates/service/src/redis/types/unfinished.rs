@@ -2,12 +2,12 @@
 //!
 //! Garbage collection skips these collections, so that their commands can finish. Safety does not depend on this.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 
-/// Collection ids. They are random, so all servers of a process can share the set.
-static IDS: Mutex<BTreeSet<u64>> = Mutex::new(BTreeSet::new());
+/// Collection ids, with their numbers of registrations. They are random, so all servers of a process can share the set.
+static IDS: Mutex<BTreeMap<u64, usize>> = Mutex::new(BTreeMap::new());
 
 /// Marks a collection as unfinished until it is dropped.
 #[derive(Debug)]
@@ -15,18 +15,21 @@ pub(crate) struct Registration(u64);
 
 impl Registration {
     pub(crate) fn new(id: u64) -> Self {
-        IDS.lock().insert(id);
+        *IDS.lock().entry(id).or_default() += 1;
         Self(id)
     }
 }
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        IDS.lock().remove(&self.0);
+        let mut ids = IDS.lock();
+        if let Some(count) = ids.remove(&self.0).filter(|count| *count > 1) {
+            ids.insert(self.0, count - 1);
+        }
     }
 }
 
 /// Whether the collection with this id is registered.
 pub(crate) fn contains(id: u64) -> bool {
-    IDS.lock().contains(&id)
+    IDS.lock().contains_key(&id)
 }

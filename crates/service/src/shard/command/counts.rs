@@ -235,7 +235,7 @@ impl Service {
     }
 
     /// The number of keys in a namespace.
-    pub(super) async fn count_over_shards(&self, ns: &ScopedNamespace) -> Result<u64> {
+    pub(in crate::shard) async fn count_over_shards(&self, ns: &ScopedNamespace) -> Result<u64> {
         let counts = self.count_everywhere(ns, false).await?;
         Ok(counts.iter().map(|counted| counted.keys).sum())
     }

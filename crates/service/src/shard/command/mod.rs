@@ -7,7 +7,7 @@
 //! |---|---|
 //! | the shard owns no key that the command has used | sends the command to the owner of that key |
 //! | an intent or a move holds the key | waits for the lock, and sends the command again |
-//! | the shard owns an earlier key, but not this one | answers `cross_shard`, unless the command is in `spread` |
+//! | the shard owns an earlier key, but not this one | runs it as a transaction over shards, or with `spread` |
 //!
 //! So undeclared keys need no special case, and stale routes can delay a command but never fail it.
 //!
@@ -17,7 +17,7 @@
 //! | `scripts` | scripts and functions: their sources, the catalog, `SCRIPT KILL` |
 //! | `counts` | counts and samples the keys of all shards |
 //! | `ranges` | `KEYS`, `SCAN` and the range reads |
-//! | `spread` | the commands that work on keys of several shards |
+//! | `spread` | the commands that work on keys of several shards without a transaction |
 //! | `publish` | sends published messages to the other shards |
 //! | `router` | chooses the shard, and retries |
 //!

@@ -51,11 +51,14 @@ pub(crate) struct CommandCall {
     request: Bytes,
     watched: Vec<WatchedKey>,
     only_resolves: bool,
+    /// Whether the receiver coordinates a transaction over shards. No reply is stored then, so there is no retry.
+    coordinates: bool,
 }
 wire_struct!(CommandCall {
     request,
     watched,
-    only_resolves
+    only_resolves,
+    coordinates
 });
 
 impl Call for CommandCall {
@@ -114,6 +117,11 @@ impl CommandCall {
                 touched: false,
             });
         }
+        if self.coordinates {
+            return Box::pin(service.run_over_shards(&Arc::new(request)))
+                .await
+                .map(Some);
+        }
         let max_wait = core.shard_timeout() / 2;
         let origin = Origin {
             delivery: Some(delivery),
@@ -161,8 +169,13 @@ impl Core {
 }
 
 impl Service {
-    /// Runs a request in another shard. It does not wait for data there.
-    pub(super) async fn execute_in_shard(&self, shard: ShardId, request: &CommandRequest) -> Sent {
+    /// Runs a request in another shard, or has that shard coordinate it. It does not wait for data there.
+    pub(super) async fn execute_in_shard(
+        &self,
+        shard: ShardId,
+        request: &CommandRequest,
+        coordinates: bool,
+    ) -> Sent {
         let mut request = CommandRequest {
             at_least: None,
             is_stale: false,
@@ -191,7 +204,13 @@ impl Service {
             id: (request.commands.writes()).then(|| slot.request_id(|| self.random())),
             ..Delivery::default()
         };
-        let mut sent = self.deliver(shard, &request, watched, delivery).await;
+        let call = CommandCall {
+            request: Bytes::new(),
+            watched,
+            only_resolves: false,
+            coordinates,
+        };
+        let mut sent = self.deliver(shard, &request, call, delivery).await;
         slot.free();
         if let Sent::Answered(Ok(response)) = &mut sent {
             response.index = None;
@@ -208,14 +227,9 @@ impl Service {
         &self,
         shard: ShardId,
         request: &CommandRequest,
-        watched: Vec<WatchedKey>,
+        mut call: CommandCall,
         mut delivery: Delivery,
     ) -> Sent {
-        let mut call = CommandCall {
-            request: Bytes::new(),
-            watched,
-            only_resolves: false,
-        };
         let (mut deadline, mut pause) = (None, MIN_PAUSE);
         loop {
             call.request = wire::encode_request(self.caller(), request, delivery).into();
@@ -248,6 +262,9 @@ impl Service {
                 Err(error) => return Sent::Answered(Err(error)),
             };
             let is_unknown = error.code == Code::OutcomeUnknown;
+            if is_unknown && call.coordinates {
+                return Sent::Answered(Err(error.into()));
+            }
             let may_crash = is_unknown
                 && (request.commands.scripts()).any(|script| !self.scripts().has_completed(script));
             if may_crash && delivery.id.is_none() {

@@ -33,6 +33,8 @@ enum Route {
     Spread(Spread),
     /// One shard runs this many commands.
     Shard(ShardId, usize),
+    /// This shard coordinates this many commands as a transaction over shards.
+    Coordinator(ShardId, usize),
 }
 
 /// What the earlier tries of a request have found.
@@ -63,8 +65,18 @@ impl Service {
                     return ran.or_else(|error| fail_run(request, 1, error));
                 }
                 Ok(Route::Shard(shard, count)) => {
-                    let sent = self.run_in(shard, request, count, unblock).await;
+                    let sent = self.run_in((shard, false), request, count, unblock).await;
                     (Some(shard), count, sent)
+                }
+                Ok(Route::Coordinator(shard, count)) => {
+                    let run = self.run_in((shard, true), request, count, unblock);
+                    match Box::pin(run).await {
+                        // The coordinator has already tried until the timeout.
+                        Sent::Answered(Err(error @ CommandError::Failed(_))) => {
+                            return fail_run(request, count, error);
+                        }
+                        sent => (Some(shard), count, sent),
+                    }
                 }
                 Err(error) => (None, 1, Sent::Answered(Err(error.into()))),
             };
@@ -74,11 +86,10 @@ impl Service {
                     return fail_run(request, count, error);
                 }
                 Sent::Answered(Err(CommandError::Fenced(fenced))) => match fenced.by {
-                    FencedBy::Boundary if Spread::of_keys(request).is_some() => {
+                    FencedBy::Boundary => {
                         found.is_split = true;
                         continue;
                     }
-                    FencedBy::Boundary => return Err(fenced.error().into()),
                     FencedBy::Owner => {
                         let key = (fenced.namespace, fenced.span.start);
                         let owner = self.owner_at(&*self.shard_state()?, (&key.0, &key.1));
@@ -161,11 +172,28 @@ impl Service {
         if commands.scripts_among(step).next().is_some() {
             self.scripts().need_enabled()?;
         }
+        let changes_catalog = commands.changes_catalog_among(step);
+        let declared = commands.commands().take(step).flat_map(|(command, args)| {
+            let positions = command.map(|command| command.key_positions(args));
+            positions.into_iter().flatten().map(move |at| args.get(at))
+        });
+        let watched = (request.watched.iter())
+            .map(|watched| self.owner_at(&state, (watched.ns.name(), &watched.key)));
+        let mut owners = watched.chain(declared.map(owner)).flatten();
+        let first_owner = owners.next();
+        if found.is_split || owners.any(|other| Some(other) != first_owner) {
+            let is_catalog = |(name, _): &Position| name == rows::CATALOG_NAMESPACE;
+            let shard = match changes_catalog || found.first_key.as_ref().is_some_and(is_catalog) {
+                true => CATALOG_SHARD,
+                false => state.identity.shard,
+            };
+            return Ok(Route::Coordinator(shard, step));
+        }
         let shard = if let Some((name, key)) = &found.first_key {
             self.owner_at(&state, (name, key))?
         } else if let Some(watched) = request.watched.first() {
             self.owner_at(&state, (watched.ns.name(), &watched.key))?
-        } else if commands.changes_catalog_among(step) {
+        } else if changes_catalog {
             CATALOG_SHARD
         } else {
             let key = commands.commands().take(step).find_map(first_key);
@@ -182,10 +210,10 @@ impl Service {
         Ok(Route::Shard(shard, step + followers.count()))
     }
 
-    /// Runs the first `count` commands in one shard.
+    /// Runs the first `count` commands in one shard, or has it coordinate them.
     async fn run_in(
         &self,
-        shard: ShardId,
+        (shard, coordinates): (ShardId, bool),
         request: &Arc<CommandRequest>,
         count: usize,
         unblock: &Unblock,
@@ -193,8 +221,9 @@ impl Service {
         let is_own = (self.shard_identity()).is_some_and(|identity| identity.shard == shard);
         let run = self.run_of(request, count, !is_own || !self.inner.store.is_leader());
         let sent = match is_own {
+            true if coordinates => Sent::Answered(Box::pin(self.run_over_shards(&run)).await),
             true => Sent::Answered(self.execute_in_cluster(&run, unblock).await),
-            false => Box::pin(self.execute_in_shard(shard, &run)).await,
+            false => Box::pin(self.execute_in_shard(shard, &run, coordinates)).await,
         };
         match sent {
             Sent::Answered(Ok(response)) if !response.is_aborted => {

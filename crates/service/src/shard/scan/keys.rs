@@ -19,13 +19,14 @@ use futures_util::future::try_join_all;
 use crate::chunk::KeyValue;
 use crate::error::{Error, Result};
 use crate::redis::string_value::get_assembled;
+use crate::redis::types::segments::is_segmented;
 use crate::redis::types::type_name;
 use crate::request::kv::check_reply_bytes;
 use crate::service::{Consistency, Core};
 use crate::shard::message::{Call, kind};
 use crate::shard::pins::Pin;
 use crate::shard::route::Retry;
-use crate::shard::scan::overlay::Overlay;
+use crate::shard::scan::overlay::{Overlay, WrittenValues};
 
 /// The state from which keys are read.
 #[derive(Clone, Debug)]
@@ -260,10 +261,11 @@ impl Core {
 
     fn read_keys_now(&self, pin: &Pin, call: &KeysCall) -> Result<Option<Found>> {
         let (view, namespace) = (&pin.view, pin.namespace(&call.namespace)?);
-        let overlay = match &call.source {
+        let (overlay, committed) = match &call.source {
             Source::Pinned { committed, .. } => {
                 let now_ms = self.shard_node()?.applied_time_ms();
-                Overlay::new(&view.state, committed, namespace.id(), now_ms)?
+                let overlay = Overlay::new(&view.state, committed, namespace.id(), now_ms);
+                (overlay, &committed[..])
             }
             Source::Current { consistency } => {
                 for key in &call.keys {
@@ -273,18 +275,30 @@ impl Core {
                         _ => {}
                     }
                 }
-                Overlay::default()
+                (Overlay::default(), &[][..])
             }
         };
+        let mut written = WrittenValues::new(self, pin, &call.namespace, committed);
         let (mut entries, mut bytes) = (Vec::with_capacity(call.keys.len()), 0);
         for key in &call.keys {
-            let entry = if let Some(written) = overlay.get(key) {
-                written.map(|entry| KeyValue {
-                    value: entry.value.unwrap_or_default().to_vec(),
-                    kind: None,
-                    version: entry.version,
-                    expires_at_ms: entry.expires_at_ms,
-                })
+            let entry = if let Some(entry) = overlay.get(key) {
+                let found = entry.map(|entry| {
+                    let stored = entry.value.unwrap_or_default();
+                    let (kind, value) = match entry.is_typed {
+                        false => (None, stored.to_vec()),
+                        true if call.has_values && is_segmented(stored, true) => {
+                            written.dump(key)?
+                        }
+                        true => (Some(type_name(stored, true)), Vec::new()),
+                    };
+                    Ok::<_, Error>(KeyValue {
+                        value,
+                        kind: kind.map(str::to_owned),
+                        version: entry.version,
+                        expires_at_ms: entry.expires_at_ms,
+                    })
+                });
+                found.transpose()?
             } else {
                 let stored = match call.has_values {
                     true => get_assembled((&view.db, &view.snapshot), namespace, key)?,

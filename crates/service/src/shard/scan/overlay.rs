@@ -3,14 +3,18 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use firn_api::code::Code;
 use firn_engine::batch::Operation;
 use firn_engine::key::{Kind, NamespaceId};
 use firn_replica::shard::operations::deleted_span;
 use firn_replica::shard::{ShardState, Span, SpanMap, TxnId};
 
-use crate::error::{Error, Result};
+use crate::access::Caller;
+use crate::error::Result;
 use crate::range::{EntryRef, PendingWrites};
+use crate::redis::objects::SnapshotDumper;
+use crate::service::Core;
+use crate::shard::pins::Pin;
+use crate::txn::write_set::{PendingWrite, WriteSet};
 
 /// The effect of some intents on one namespace.
 #[derive(Debug, Default)]
@@ -28,7 +32,7 @@ impl<'a> Overlay<'a> {
         committed: &[TxnId],
         namespace: NamespaceId,
         now_ms: u64,
-    ) -> Result<Self> {
+    ) -> Self {
         let mut overlay = Self::default();
         // Intents lock their keys, so the order among them does not matter.
         for intent in committed.iter().filter_map(|id| state.intents.get(id)) {
@@ -41,12 +45,12 @@ impl<'a> Overlay<'a> {
                     overlay.deleted.insert(span, ());
                     continue;
                 }
-                let entry = entry_of(operation, intent.version.0)?;
+                let entry = entry_of(operation, intent.version.0);
                 let entry = entry.filter(|entry| entry.expires_at_ms.is_none_or(|at| at > now_ms));
                 overlay.keys.insert(operation.key, entry);
             }
         }
-        Ok(overlay)
+        overlay
     }
 
     /// The entry of a key, or `None` if the stored one counts.
@@ -78,27 +82,79 @@ impl<'a> Overlay<'a> {
 }
 
 /// The entry that an operation on one key writes, or `None` for a delete.
-fn entry_of(operation: Operation<'_>, version: u64) -> Result<Option<EntryRef<'_>>> {
+fn entry_of(operation: Operation<'_>, version: u64) -> Option<EntryRef<'_>> {
     let Operation {
         kind, key, value, ..
     } = operation;
-    if kind == Kind::Delete {
-        return Ok(None);
-    }
-    if kind.is_typed() {
-        let detail = "a write over several shards holds a collection of this read; try again";
-        return Err(Error::new(Code::KeyLocked, detail));
-    }
     let (expires_at_ms, value) = match value.split_first_chunk() {
         Some((at_ms, value)) if kind.is_expiring() => (Some(u64::from_le_bytes(*at_ms)), value),
         _ => (None, value),
     };
-    Ok(Some(EntryRef {
+    (kind != Kind::Delete).then_some(EntryRef {
         key,
         value: Some(value),
-        is_typed: false,
+        is_typed: kind.is_typed(),
         kind: None,
         version,
         expires_at_ms,
-    }))
+    })
+}
+
+/// Reads the collections and segmented strings whose metadata is in an overlay. Their subkeys are partly in the
+/// snapshot, and partly in the intents.
+pub(super) struct WrittenValues<'a> {
+    core: &'a Core,
+    pin: &'a Pin,
+    namespace: &'a str,
+    committed: &'a [TxnId],
+    /// Created on first use.
+    dumper: Option<SnapshotDumper>,
+}
+
+impl<'a> WrittenValues<'a> {
+    pub(super) fn new(core: &'a Core, pin: &'a Pin, name: &'a str, committed: &'a [TxnId]) -> Self {
+        Self {
+            core,
+            pin,
+            namespace: name,
+            committed,
+            dumper: None,
+        }
+    }
+
+    /// As [`SnapshotDumper::dump`].
+    pub(super) fn dump(&mut self, key: &[u8]) -> Result<crate::redis::Dumped> {
+        let dumper = match self.dumper.take() {
+            Some(dumper) => dumper,
+            None => self.open()?,
+        };
+        self.dumper.insert(dumper).dump(key)
+    }
+
+    fn open(&self) -> Result<SnapshotDumper> {
+        let service = self.core.serve(Caller::UNRESTRICTED);
+        let keys = service.scope_namespace(self.pin.namespace(self.namespace)?.clone());
+        let (subkeys, mut writes) = (service.subkeys_of(&keys)?, WriteSet::default());
+        let intents = &self.pin.view.state.intents;
+        let intents = self.committed.iter().filter_map(|id| intents.get(id));
+        for operation in intents.flat_map(|intent| intent.operations()) {
+            let mut namespaces = subkeys.iter().chain([&keys]);
+            let Some(ns) = namespaces.find(|ns| ns.namespace.id() == operation.namespace) else {
+                continue;
+            };
+            if let Some(span) = deleted_span(&operation) {
+                writes.remove_range(ns, span.start, span.end);
+                continue;
+            }
+            // The overlay has already judged expiry.
+            let write = PendingWrite {
+                value: entry_of(operation, 0).and_then(|entry| Some(entry.value?.to_vec())),
+                is_typed: operation.kind.is_typed(),
+                expiry: None,
+            };
+            writes.insert(ns, operation.key, write);
+        }
+        let snapshot = self.pin.snapshot_of(self.namespace)?;
+        Ok(SnapshotDumper::new(&service, &keys, snapshot).with_writes(writes))
+    }
 }

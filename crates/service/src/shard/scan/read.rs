@@ -11,17 +11,19 @@ use crate::access::Caller;
 use crate::chunk::{Chunk, Demand};
 use crate::data::read::CollectionSnapshot;
 use crate::error::{Error, Result};
-use crate::range::RangeIter;
+use crate::range::{EntryRef, RangeIter};
+use crate::redis::types::segments::is_segmented;
+use crate::redis::types::type_name;
 use crate::request::scan::{Detail, TypedValues};
 use crate::service::{Consistency, Core};
 use crate::shard::message::{Call, kind};
 use crate::shard::pins::Pin;
-use crate::shard::scan::overlay::Overlay;
+use crate::shard::scan::overlay::{Overlay, WrittenValues};
 
 /// A reply ends with the entry that brings it to this size.
 const REPLY_BYTES: usize = 1 << 20;
 
-wire_enum!(Detail { 0 => Keys {}, 1 => Types {}, 2 => Values {} });
+wire_enum!(Detail { 0 => Keys {}, 1 => Types {}, 2 => Values {}, 3 => Stored {} });
 
 /// What to read.
 #[derive(Clone, Debug)]
@@ -186,10 +188,12 @@ impl Core {
         committed: &[TxnId],
         selection: &Selection,
     ) -> Result<Vec<Portion>> {
-        let (reverse, keys_only) = (selection.reverse, selection.detail != Detail::Values);
+        let (reverse, detail) = (selection.reverse, selection.detail);
+        let keys_only = matches!(detail, Detail::Keys | Detail::Types);
         let namespace = pin.namespace(&selection.namespace)?;
         let now_ms = self.shard_node()?.applied_time_ms();
-        let overlay = Overlay::new(&pin.view.state, committed, namespace.id(), now_ms)?;
+        let overlay = Overlay::new(&pin.view.state, committed, namespace.id(), now_ms);
+        let mut written = WrittenValues::new(self, pin, &selection.namespace, committed);
         // The reader's node has checked the permissions.
         let service = self.serve(Caller::UNRESTRICTED);
         let scoped = service.scope_namespace(namespace.clone());
@@ -213,8 +217,31 @@ impl Core {
                 if overlay.hides(entry.key) {
                     continue;
                 }
-                let Some(entry) = typed.resolve(entry, &mut dumped)? else {
-                    continue;
+                let metadata = entry.is_typed.then(|| overlay.get(entry.key)??.value);
+                let entry = match (metadata.flatten(), detail) {
+                    (Some(metadata), Detail::Types) => {
+                        let is_typed = !is_segmented(metadata, true);
+                        let kind = is_typed.then(|| type_name(metadata, true));
+                        EntryRef {
+                            is_typed,
+                            kind,
+                            ..entry
+                        }
+                    }
+                    (Some(_), Detail::Values) => {
+                        let kind;
+                        (kind, dumped) = written.dump(entry.key)?;
+                        EntryRef {
+                            value: Some(&dumped),
+                            is_typed: kind.is_some(),
+                            kind,
+                            ..entry
+                        }
+                    }
+                    _ => match typed.resolve(entry, &mut dumped)? {
+                        Some(entry) => entry,
+                        None => continue,
+                    },
                 };
                 chunk.push(entry);
                 if demand.after(&chunk).is_met() || chunk.encoded_bytes() >= room {

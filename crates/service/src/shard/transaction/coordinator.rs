@@ -1,0 +1,242 @@
+//! The tries of a transaction: its attempts, their validation or commit, and what follows a failure.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use firn_api::code::Code;
+use firn_replica::planted::{self, Bug};
+use firn_replica::shard::{NamespaceKind, ShardId};
+use futures_util::future::{try_join, try_join_all};
+use tokio::time::sleep;
+
+use crate::error::{Error, Result, unacknowledged};
+use crate::redis::detached::Attempted;
+use crate::redis::error::{CommandError, Fenced};
+use crate::redis::spec::ExecMode;
+use crate::redis::{CommandRequest, CommandResponse, database_name};
+use crate::service::Service;
+use crate::shard::commit::CommitTry;
+use crate::shard::part::reader;
+use crate::shard::route::Retry;
+use crate::shard::transaction::cache::Need;
+use crate::shard::transaction::fetch::{Reads, Stop, Ticket, conflict};
+use crate::shard::transaction::owner::{QUEUE_WAIT, ValidateCall};
+use crate::store::ScopedNamespace;
+
+/// After this many restarts, an attempt gets a thread that waits for its fetches.
+const QUICK_RESTARTS: u32 = 4;
+const MAX_RESTARTS: u32 = 1_000;
+/// Reservations end conflicts within a few tries, unless they are lost again and again.
+const MAX_CONFLICTS: u32 = 100;
+/// A reservation lasts for a few renewals, and for twice the time that the last attempts took.
+const MIN_LEASE: Duration = QUEUE_WAIT.saturating_mul(3);
+/// The longest random pause after a try has met a lock, in microseconds.
+const MAX_LOCK_PAUSE_MICROS: u64 = 5_000;
+
+type Keys = Vec<(ScopedNamespace, Vec<Bytes>)>;
+type Answer = Result<CommandResponse, CommandError>;
+
+/// What the earlier tries of a transaction have found.
+#[derive(Default)]
+struct History {
+    /// The number of tries.
+    tries: u32,
+    /// The keys that the next try is expected to read.
+    keys: Keys,
+    /// Whether it needs a thread of its own.
+    is_slow: bool,
+    /// How long the attempts of the last try took.
+    duration: Duration,
+}
+
+impl Service {
+    /// Runs a request of one step, whichever shards own its keys.
+    ///
+    /// # Errors
+    /// As [`Service::execute`]. [`CommandError::Fenced`] if it changes the catalog, and this node is in another shard.
+    pub(in crate::shard) async fn run_over_shards(&self, request: &Arc<CommandRequest>) -> Answer {
+        if (request.watched.iter()).any(|watched| self.replaced(&watched.ns).is_some()) {
+            return Ok(CommandResponse::aborted());
+        }
+        let mut history = History {
+            keys: self.declared_keys(request),
+            ..History::default()
+        };
+        let (mut ticket, mut retry, mut conflicts) = (None, None, 0);
+        loop {
+            let lease = MIN_LEASE + 2 * history.duration;
+            let reads = Arc::new(Reads::new(self, ticket.clone().map(|t| (t, lease))));
+            let error = match self.try_transaction(request, &reads, &mut history).await {
+                Ok(answer) => return answer,
+                Err(error) => error,
+            };
+            let used = reads.cache.lock().used_keys();
+            if !used.is_empty() {
+                history.keys = used;
+            }
+            history.tries += 1;
+            // Time in the queue, or behind a writer that has succeeded, does not count against the request's timeout.
+            if error.code == Code::ConditionFailed || reads.has_queued.load(Ordering::Relaxed) {
+                retry = None;
+            }
+            let retry = retry.get_or_insert_with(|| Retry::new(self));
+            match error.code {
+                Code::ConditionFailed if conflicts < MAX_CONFLICTS => conflicts += 1,
+                Code::ConditionFailed => {
+                    let detail = format!(
+                        "other clients changed the keys of this transaction {MAX_CONFLICTS} times before it could \
+                         commit; nothing was written. Try again"
+                    );
+                    return Err(Error::overloaded(detail, 100).into());
+                }
+                Code::KeyLocked if self.clock().monotonic() < retry.deadline => {
+                    sleep(Duration::from_micros(self.random() % MAX_LOCK_PAUSE_MICROS)).await;
+                }
+                _ => {
+                    retry.reroute(self, error).await?;
+                    continue;
+                }
+            }
+            ticket.get_or_insert_with(|| Arc::new(Ticket::new(self)));
+        }
+    }
+
+    /// The watched keys, and those that the commands declare and may read.
+    fn declared_keys(&self, request: &CommandRequest) -> Keys {
+        let mut all = BTreeMap::new();
+        let mut add = |ns: &ScopedNamespace, key: &[u8]| {
+            if self.check_size(key, 0).is_ok() {
+                let (_, keys) = (all.entry(ns.id())).or_insert_with(|| (ns.clone(), Vec::new()));
+                keys.push(Bytes::copy_from_slice(key));
+            }
+        };
+        for watched in &request.watched {
+            add(&watched.ns, &watched.key);
+        }
+        let name = (request.namespace.clone()).unwrap_or_else(|| database_name(request.db));
+        if let Ok(ns) = self.scoped_namespace(&name) {
+            for (command, args) in request.commands.commands() {
+                if let Some(command) = command.filter(|c| c.exec_mode != ExecMode::Blind) {
+                    (command.key_positions(args)).for_each(|at| add(&ns, args.get(at)));
+                }
+            }
+        }
+        for (_, keys) in all.values_mut() {
+            keys.sort_unstable();
+            keys.dedup();
+        }
+        all.into_values().collect()
+    }
+
+    /// Returns the answer for the client, or the reason for which the try has written nothing.
+    async fn try_transaction(
+        &self,
+        request: &Arc<CommandRequest>,
+        reads: &Arc<Reads>,
+        history: &mut History,
+    ) -> Result<Answer> {
+        let mut fetches = Vec::with_capacity(history.keys.len());
+        for (ns, keys) in &history.keys {
+            fetches.push(reads.fetch_entries(ns, keys.clone(), false));
+        }
+        // The namespaces, scripts and functions come from this node's copy of the catalog.
+        try_join(self.read_barrier(false, None), try_join_all(fetches)).await?;
+        let begin = self.clock().monotonic();
+        let attempted = self.attempt_until_complete(request, reads, history).await;
+        history.duration = self.clock().monotonic().saturating_sub(begin);
+        let (mut batch, result) = match attempted? {
+            Ok(Attempted::Ran(batch, result)) => (batch, result),
+            Ok(Attempted::Stopped(result)) => return Ok(result.into_response().await),
+            Ok(Attempted::TooSlow) => return Err(self.pool().lost_job()),
+            Err(error) => return Ok(Err(error)),
+        };
+        if batch.is_empty() && self.validate(reads).await? {
+            return Ok(result.into_response().await);
+        }
+        let state = self.shard_state()?;
+        let changes_catalog = (reader(&mut batch)?.operations().flatten())
+            .any(|operation| state.kind_of(operation.namespace) == NamespaceKind::Catalog);
+        if changes_catalog && !state.is_catalog_shard() {
+            return Ok(Err(Fenced::catalog(false)));
+        }
+        let (shares, at_commit) = reads.split(&mut batch)?;
+        let (core, ticket) = (self.clone(), reads.ticket.clone());
+        let commit = CommitTry {
+            number: history.tries,
+            ticket: ticket.as_ref().map(|(ticket, _)| ticket.number),
+            at_commit,
+        };
+        let committed = tokio::spawn(async move {
+            let _keeps_reservations = ticket;
+            core.commit_shares(&shares, commit).await
+        });
+        committed.await.map_err(|_| unacknowledged(None))??;
+        Ok(result.into_response().await)
+    }
+
+    /// Repeats the attempt until it lacks nothing.
+    async fn attempt_until_complete(
+        &self,
+        request: &Arc<CommandRequest>,
+        reads: &Arc<Reads>,
+        history: &mut History,
+    ) -> Result<Result<Attempted, CommandError>> {
+        // A simulated pool has only the thread of its node.
+        let can_wait = !self.inner.parts.exec.is_stepped();
+        for restarts in 1..=MAX_RESTARTS {
+            (reads.may_wait).store(history.is_slow && can_wait, Ordering::Relaxed);
+            let attempt = self.attempt_with(request, Arc::<Reads>::clone(reads), history.is_slow);
+            let attempted = attempt.await;
+            let stop = reads.stop.lock().take();
+            match (stop, attempted) {
+                (Some(Stop::Failed(error)), _) => return Err(error),
+                (Some(Stop::Lacks(need)), Ok(_)) => {
+                    history.is_slow |= restarts >= QUICK_RESTARTS || matches!(need, Need::Thread);
+                    reads.fetch(need).await?;
+                }
+                (None, Ok(Attempted::TooSlow)) => history.is_slow = true,
+                (_, attempted) => return Ok(attempted),
+            }
+        }
+        let detail = format!(
+            "a transaction or script over shards was restarted {MAX_RESTARTS} times to fetch the keys that it scans; \
+             nothing was written. Scan outside of it, and pass the keys in batches"
+        );
+        Err(Error::new(Code::LimitExceeded, detail))
+    }
+
+    /// Validates a try that writes nothing, by reading its keys again. All of them were read before any is read again,
+    /// so if none has changed, they were current together. Returns `false` if only locks can tell.
+    async fn validate(&self, reads: &Reads) -> Result<bool> {
+        let mut calls = BTreeMap::<(ShardId, u32), ValidateCall>::new();
+        for (ns, known) in reads.cache.lock().keys.values() {
+            for (key, fetched) in known.iter().filter(|(_, fetched)| fetched.is_used) {
+                let call = calls.entry((fetched.shard, ns.id()));
+                let call = call.or_insert_with(|| ValidateCall {
+                    namespace: ns.name().to_owned(),
+                    keys: Vec::new(),
+                    versions: Vec::new(),
+                    since: fetched.at,
+                });
+                call.keys.push(key.clone());
+                (call.versions).push(fetched.stored.as_ref().map(|stored| stored.version));
+                call.since = call.since.min(fetched.at);
+            }
+        }
+        if planted::is(Bug::UnvalidatedShardReads) {
+            return Ok(true);
+        }
+        let mut replies = Vec::with_capacity(calls.len());
+        for ((shard, _), call) in &calls {
+            replies.push(self.call_shard(*shard, call));
+        }
+        let replies = try_join_all(replies).await?;
+        match replies.contains(&Some(false)) {
+            true => Err(conflict()),
+            false => Ok(!replies.contains(&None)),
+        }
+    }
+}

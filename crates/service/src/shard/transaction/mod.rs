@@ -1,0 +1,40 @@
+//! Transactions, scripts and commands whose keys are in several shards.
+//!
+//! The node that has received the request coordinates it. A *try* runs the same job as the executor would, and the job
+//! builds the same batch: its writes, with a condition for each key that it has read. Only the source of the data and
+//! the commit differ.
+//!
+//! 1. **Fetch** the declared keys from their owners.
+//! 2. **Attempt.** A read of anything else stops the attempt, which starts again once that is fetched. After a few
+//!    restarts the attempt gets a thread of its own, and waits for its fetches instead.
+//! 3. **Commit** the batch with [two-phase commit](crate::shard::commit). A batch without writes is validated by
+//!    reading the versions of its keys again.
+//!
+//! After a conflict the transaction takes a [ticket](crate::shard::tickets), and reserves each key before it fetches it.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `owner` | the calls that the owners of keys serve |
+//! | `cache` | what a try has fetched, and what it lacks |
+//! | `fetch` | fills the cache |
+//! | `split` | assigns the writes of subkeys to shards |
+//! | `coordinator` | tries, validation and retries |
+//!
+//! # Invariants
+//!
+//! 1. **No result leaves a try before its reads are validated,** as in the executor. Scans of keys are the same
+//!    exception as there: each sees one instant after the request began, and is no condition.
+//! 2. **Subkeys are read only from a snapshot in which their metadata has the fetched version.** So the condition on
+//!    the metadata covers them.
+//! 3. **Subkeys are written to the shard of their metadata.** `RENAME` to another shard therefore copies them.
+//! 4. **A try is committed at most once,** and the next begins only when it is known to be aborted. No reply needs to
+//!    be stored.
+//!
+//! A coordinator stores nothing of its own. If it crashes, resolvers end its intents, its tickets lapse, and garbage
+//! collection deletes the chunks that it has written ahead.
+
+mod cache;
+mod coordinator;
+mod fetch;
+pub(super) mod owner;
+mod split;
