@@ -1,4 +1,4 @@
-//! `firn watch`: prints changes as they are committed, and the version to resume from.
+//! `firn watch`: prints changes as they are committed, and the version or token to resume from.
 
 use std::io::Write;
 use std::time::Duration;
@@ -29,7 +29,8 @@ pub(crate) enum WatchFormat {
 ///
 /// Only durable changes are printed. After a connection failure the command reconnects without missing or repeating a
 /// change. On exit it prints the version to resume from on stderr. Earlier changes are available for as long as the
-/// server retains them (changefeed.bytes, changefeed.age).
+/// server retains them (changefeed.bytes, changefeed.age). A sharded store orders the changes of each key, and resumes
+/// from a token instead of a version.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  firn watch --prefix user/\n  firn watch --all-namespaces --format ndjson --from 1"
@@ -40,6 +41,9 @@ pub(crate) struct WatchArgs {
     /// First version to print [default: the next commit]
     #[arg(long, value_name = "VERSION")]
     pub(crate) from: Option<u64>,
+    /// Token of a sharded store to resume from
+    #[arg(long, value_name = "TOKEN", conflicts_with = "from")]
+    pub(crate) token: Option<String>,
     /// Number of changes after which to exit
     #[arg(long, value_name = "COUNT")]
     pub(crate) limit: Option<u64>,
@@ -88,6 +92,9 @@ pub(crate) fn run(args: &WatchArgs) -> Result<()> {
         .build()?;
     let client = client.namespace(&args.ns);
     let mut watch = client.watch(options);
+    if let Some(token) = &args.token {
+        watch = watch.resume(token);
+    }
     // After an output error, print no resume version: it is unknown how much the reader received.
     let stopped = runtime.block_on(print(&mut watch, args))?;
     // Print no resume version for these errors, because the server would reject it again.
@@ -96,7 +103,9 @@ pub(crate) fn run(args: &WatchArgs) -> Result<()> {
         Some(error) if error.code() == Some(Code::VersionTooOld) => return Err(too_old(error)),
         other => other,
     };
-    if let Some(next) = watch.next_version() {
+    if let Some(token) = watch.token() {
+        output::note(format_args!("resume with --token {token}"));
+    } else if let Some(next) = watch.next_version() {
         output::note(format_args!("resume with --from {next}"));
     }
     stopped.map_or(Ok(()), |error| Err(error.into()))
@@ -134,7 +143,7 @@ async fn print(watch: &mut Watch, args: &WatchArgs) -> Result<Option<firn_client
         };
         let line = match args.format {
             WatchFormat::Text => text(&event, args.keys_only),
-            WatchFormat::Ndjson => json(event, args.keys_only)?,
+            WatchFormat::Ndjson => json(event, watch, args.keys_only)?,
         };
         let mut out = output::stdout();
         writeln!(out, "{line}")?;
@@ -164,7 +173,7 @@ fn text(event: &WatchEvent, keys_only: bool) -> String {
     }
 }
 
-fn json(event: WatchEvent, keys_only: bool) -> Result<String> {
+fn json(event: WatchEvent, watch: &Watch, keys_only: bool) -> Result<String> {
     let text_or_base64 = |bytes: &[u8]| match std::str::from_utf8(bytes) {
         Ok(text) => (Some(text.to_owned()), None),
         Err(_) => (None, Some(base64_encode(bytes))),
@@ -201,5 +210,13 @@ fn json(event: WatchEvent, keys_only: bool) -> Result<String> {
         _ => "drop_namespace",
     };
     line.op = Some(op.into());
-    serde_json::to_string(&line).map_err(|e| Failure::new(Exit::Refused, e.to_string()))
+    let text = serde_json::to_string(&line);
+    let mut text = text.map_err(|e| Failure::new(Exit::Refused, e.to_string()))?;
+    if let (Some(shard), Some(token)) = (watch.shard(), watch.token()) {
+        let txn = (watch.transaction()).map(|id| format!(",\"txn\":{}", serde_json::json!(id)));
+        let (txn, token) = (txn.unwrap_or_default(), serde_json::json!(token));
+        text.pop();
+        text = format!("{text},\"shard\":{shard}{txn},\"token\":{token}}}");
+    }
+    Ok(text)
 }

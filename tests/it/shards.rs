@@ -100,6 +100,48 @@ fn a_store_grows_and_shrinks_by_commands() {
 }
 
 #[test]
+fn a_watch_resumes_by_token_through_another_shard_and_across_a_kill() {
+    let test_dir = TestDir::new();
+    let mut nodes = ["first", "second"].map(|name| Node::new(&test_dir, name));
+    for node in &mut nodes {
+        node.flags(&["--init-cluster"]);
+        node.start();
+    }
+    nodes.iter().for_each(Node::wait_until_ready);
+    let servers = [0, 1].map(|at| nodes[at].http.clone());
+    let firn = |at: usize, line: &str| {
+        let line = format!("{line} --server {}", servers[at]);
+        test_dir.run(&line.split(' ').collect::<Vec<_>>())
+    };
+    firn(0, "shards enable --preview --yes").ok();
+    nodes[0].put("zebra", b"1");
+    let first = firn(0, "watch --from 1 --limit 1");
+    let (_, token) = first.stderr.trim().split_once("resume with ").unwrap();
+    firn(0, &format!("shards add {}", servers[1])).ok();
+    firn(0, "shards move --start m --to 1 --wait").ok();
+    assert_fails(firn(0, "watch --from 1"), 2, "resume with the token");
+    assert_fails(firn(0, "watch --token AAAA"), 2, "damaged");
+    nodes[0].put("zebra", b"2");
+    let line = text(firn(1, &format!("watch {token} --limit 1 --format ndjson")));
+    let line: Value = serde_json::from_str(&line).unwrap();
+    assert!(line["value"] == "2" && line["shard"] == 1, "{line}");
+
+    let resume = format!(
+        "watch --token {} --limit 1",
+        line["token"].as_str().unwrap()
+    );
+    let printed = std::thread::scope(|scope| {
+        let watch = scope.spawn(|| text(firn(0, &resume)));
+        nodes[1].kill();
+        nodes[1].start();
+        nodes[1].wait_until_ready();
+        nodes[1].put("zebra", b"3");
+        watch.join().unwrap()
+    });
+    assert!(printed.ends_with("\tput\tdefault\tzebra\t3\n"), "{printed}");
+}
+
+#[test]
 fn the_data_of_a_shard_is_not_served_or_changed_on_its_own() {
     let test_dir = TestDir::new();
     let mut node = Node::new(&test_dir, "node");

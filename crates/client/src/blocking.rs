@@ -219,6 +219,30 @@ impl Watch {
         self.inner.next_version()
     }
 
+    /// Continues at a token, like [`watch::Watch::resume`].
+    #[must_use]
+    pub fn resume(self, token: impl Into<String>) -> Self {
+        Self {
+            inner: self.inner.resume(token),
+            ..self
+        }
+    }
+
+    /// Returns the token from which to resume, like [`watch::Watch::token`].
+    pub fn token(&self) -> Option<&str> {
+        self.inner.token()
+    }
+
+    /// Returns the shard of the last change, like [`watch::Watch::shard`].
+    pub fn shard(&self) -> Option<u16> {
+        self.inner.shard()
+    }
+
+    /// Returns the transaction of the last change, like [`watch::Watch::transaction`].
+    pub fn transaction(&self) -> Option<&str> {
+        self.inner.transaction()
+    }
+
     /// Blocking version of [`watch::Watch::begin`].
     ///
     /// # Errors

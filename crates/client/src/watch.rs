@@ -4,6 +4,8 @@
 //! connection breaks, the server stops or heartbeats cease, it reconnects and resumes at the next version, so every
 //! change is delivered exactly once and in order. It fails if the server rejects the request (for example with 410
 //! `version_too_old` after a long disconnection) or stays unreachable for [`WatchOptions::patience`].
+//!
+//! In a sharded store the position is a [token](Watch::token) instead of a version, and the order holds for each key.
 
 use std::time::Duration;
 
@@ -11,6 +13,7 @@ use bytes::Bytes;
 use firn_api::code::Code;
 use firn_api::http::{NDJSON, WatchLine, bytes_member};
 use http::Method;
+use serde::Deserialize;
 
 use crate::client::{Client, Query};
 use crate::error::{Error, ErrorKind, Result};
@@ -120,6 +123,16 @@ pub struct WatchEvent {
     pub change: Change,
 }
 
+/// The members that a line has in a sharded store.
+#[derive(Debug, Default, Deserialize)]
+struct ShardMembers {
+    token: Option<String>,
+    shard: Option<u16>,
+    txn: Option<String>,
+    #[serde(default)]
+    unreachable_shards: Vec<u16>,
+}
+
 /// A changefeed subscription.
 #[derive(Debug)]
 pub struct Watch {
@@ -127,6 +140,8 @@ pub struct Watch {
     options: WatchOptions,
     /// The next version to deliver. `None` until the server's first line, unless the options set `from`.
     next: Option<u64>,
+    /// Those of the last line, or the token to start from.
+    sharded: ShardMembers,
     lines: Option<Lines>,
     backoff: Duration,
     /// Total backoff since the last successful line. Approximates how long the server has been unreachable.
@@ -146,6 +161,7 @@ impl Watch {
             next: options.from,
             client,
             options,
+            sharded: ShardMembers::default(),
             lines: None,
             backoff: INITIAL_BACKOFF,
             unreachable_for: Duration::ZERO,
@@ -153,9 +169,40 @@ impl Watch {
     }
 
     /// Returns the version from which a new watch would resume: all earlier changes were delivered or filtered out.
-    /// `None` until the server has reported its current version.
+    /// `None` until the server has reported its current version. A store with several shards refuses it: use
+    /// [`Watch::token`] if there is one.
     pub fn next_version(&self) -> Option<u64> {
         self.next
+    }
+
+    /// Continues a watch of a sharded store at its [token](Watch::token), through any node. Replaces
+    /// [`WatchOptions::from`].
+    #[must_use]
+    pub fn resume(mut self, token: impl Into<String>) -> Self {
+        self.sharded.token = Some(token.into());
+        (self.next, self.lines) = (None, None);
+        self
+    }
+
+    /// Returns the token from which a new watch would [resume](Watch::resume). `None` unless the store is sharded.
+    pub fn token(&self) -> Option<&str> {
+        self.sharded.token.as_deref()
+    }
+
+    /// Returns the shard of the change that [`Watch::next`] has just returned. Its versions are those of that shard.
+    pub fn shard(&self) -> Option<u16> {
+        self.sharded.shard
+    }
+
+    /// Returns the ID of the transaction over several shards to which that change belongs, if it does.
+    pub fn transaction(&self) -> Option<&str> {
+        self.sharded.txn.as_deref()
+    }
+
+    /// Returns the shards that the server could not reach at its last heartbeat, if no change has arrived since. Their
+    /// changes are delivered when they return.
+    pub fn unreachable_shards(&self) -> &[u16] {
+        &self.sharded.unreachable_shards
     }
 
     /// Returns the first version that the watch will deliver, asking the server if `from` was not set. Every change
@@ -234,16 +281,27 @@ impl Watch {
     ) -> std::result::Result<Option<WatchEvent>, WatchFailure> {
         let protocol_error =
             |detail: String| WatchFailure::Fatal(Error::new(ErrorKind::Protocol, detail));
-        let line: WatchLine = serde_json::from_slice(line)
-            .map_err(|e| protocol_error(format!("invalid line in the watch stream: {e}")))?;
+        let invalid = |e| protocol_error(format!("invalid line in the watch stream: {e}"));
+        // A progress line has a token before any change has one, so other stores parse changes only once.
+        let may_have_token = self.sharded.token.is_some() || !line.starts_with(b"{\"op\"");
+        let sharded: ShardMembers = match may_have_token {
+            true => serde_json::from_slice(line).map_err(invalid)?,
+            false => ShardMembers::default(),
+        };
+        let line: WatchLine = serde_json::from_slice(line).map_err(invalid)?;
         if let Some(problem) = line.error {
             let error = Error::api(problem);
             return Err(match error.code() {
-                Some(Code::ShuttingDown | Code::Overloaded) => WatchFailure::Retry(error.into()),
+                Some(Code::ShuttingDown | Code::Overloaded | Code::NoLeader) => {
+                    WatchFailure::Retry(error.into())
+                }
                 _ => WatchFailure::Fatal(error),
             });
         }
         (self.backoff, self.unreachable_for) = (INITIAL_BACKOFF, Duration::ZERO);
+        if sharded.token.is_some() {
+            self.sharded = sharded;
+        }
         if let Some(progress) = line.progress {
             self.next = self.next.max(Some(progress.saturating_add(1)));
         }
@@ -265,6 +323,11 @@ impl Watch {
                 .map(|bytes| bytes.map(Bytes::from))
                 .map_err(protocol_error),
         };
+        // The versions of other shards say nothing about those of shard 0.
+        let next = match self.sharded.shard {
+            None | Some(0) => Some(version.saturating_add(1)),
+            Some(_) => self.next,
+        };
         let missing = |name: &str| protocol_error(format!("a watch event lacks {name}"));
         let key = member("key", line.key, line.key_b64)?;
         let change = match op {
@@ -284,11 +347,11 @@ impl Watch {
             "drop_namespace" => Change::DropNamespace,
             // Unknown operation from a newer server: skip it and advance the position.
             _ => {
-                self.next = Some(version.saturating_add(1));
+                self.next = next;
                 return Ok(None);
             }
         };
-        self.next = Some(version.saturating_add(1));
+        self.next = next;
         Ok(Some(WatchEvent {
             version,
             commit: line.commit.unwrap_or(version),
@@ -301,7 +364,10 @@ impl Watch {
     async fn connect(&mut self) -> std::result::Result<(), WatchFailure> {
         let options = &self.options;
         let mut query = Query::default();
-        query.add("from", self.next.map(|next| next.to_string()));
+        match self.token() {
+            Some(token) => query.add("token", Some(token.to_owned())),
+            None => query.add("from", self.next.map(|next| next.to_string())),
+        }
         query.add_bytes("start", options.start.as_deref());
         query.add_bytes("end", options.end.as_deref());
         query.add_bytes("prefix", options.prefix.as_deref());

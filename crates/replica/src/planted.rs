@@ -111,6 +111,10 @@ pub enum Bug {
     OvertakingWrite,
     /// A restore cuts each shard by time alone.
     RestoreIgnoresCauses,
+    /// A watch reports the keys that a move takes from a shard as deleted.
+    WatchReportsRelease,
+    /// A watch delivers the changes of a move's target without waiting for those of its source.
+    WatchSkipsAccept,
 }
 
 impl Bug {
@@ -144,7 +148,7 @@ impl Bug {
     ];
 
     /// The bugs of sharded stores.
-    pub const SHARDED: [Self; 28] = [
+    pub const SHARDED: [Self; 30] = [
         Self::FenceAfterConditions,
         Self::FenceNotRebuilt,
         Self::WriteIgnoresIntent,
@@ -173,6 +177,8 @@ impl Bug {
         Self::UnvalidatedShardReads,
         Self::OvertakingWrite,
         Self::RestoreIgnoresCauses,
+        Self::WatchReportsRelease,
+        Self::WatchSkipsAccept,
     ];
 }
 

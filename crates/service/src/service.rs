@@ -232,7 +232,10 @@ impl Core {
 
     /// The engine's stats.
     pub fn engine_stats(&self) -> Stats {
-        self.engine().stats()
+        let mut stats = self.engine().stats();
+        // The engine does not see watches over shards.
+        stats.watch.watches += self.inner.shards.watching.open.load(Ordering::Relaxed);
+        stats
     }
 
     /// A version that the changefeed has or is about to have. It covers all acknowledged `sync` writes.

@@ -566,6 +566,7 @@ impl ShardApplier<'_, '_> {
             }
             (Step::Copy { .. }, _) if planted::is(Bug::LateCopy) => draft.append(operations),
             (Step::Accept { id }, Some(piece)) if piece.id == *id => {
+                draft.put(rows::ACCEPTED, &piece);
                 let (span, epoch) = (piece.span, piece.epoch);
                 draft.change_ranges(piece.namespace, |ranges| ranges.insert(span, epoch));
                 draft.set_incoming(None);

@@ -10,6 +10,7 @@
 //! | `out`, `in` | the [`PieceState`](crate::shard::types::PieceState) that is leaving or arriving |
 //! | `intent/TXN` | [`Intent`](crate::shard::intent::Intent); `TXN` is 32 hexadecimal digits |
 //! | `record/TXN` | [`Record`](crate::shard::types::Record) |
+//! | `accepted` | the last [`Piece`](crate::shard::types::Piece) that has arrived. Only watches use it. |
 //! | `step` | [`StepRow`] of the latest step. Only the changefeed's readers use it. |
 //!
 //! Without a row `ranges/ID`, the catalog shard owns the whole namespace, and other shards own nothing of it.
@@ -42,6 +43,8 @@ pub const CATALOG: &str = "catalog";
 pub const OUTGOING: &str = "out";
 /// The key of the piece that is arriving.
 pub const INCOMING: &str = "in";
+/// The key of the last piece that has arrived.
+pub const ACCEPTED: &str = "accepted";
 /// The key of the [`StepRow`].
 pub const STEP: &str = "step";
 

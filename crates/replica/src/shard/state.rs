@@ -128,7 +128,7 @@ impl ShardState {
     fn load_row(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
         let key = str::from_utf8(key).ok()?;
         match key.split_once('/').unwrap_or((key, "")) {
-            (rows::SELF | rows::STEP, _) => {}
+            (rows::SELF | rows::STEP | rows::ACCEPTED, _) => {}
             (rows::CATALOG, _) => self.catalog = Arc::new(rows::decode(value)?),
             (rows::OUTGOING, _) => self.outgoing = Some(rows::decode(value)?),
             (rows::INCOMING, _) => self.incoming = Some(rows::decode(value)?),

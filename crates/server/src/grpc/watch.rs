@@ -1,6 +1,6 @@
 //! Streams the changefeed as gRPC messages.
 //!
-//! As with HTTP, a separate task ([`watch::stream_changes`]) renders chunks and sends them to the reply. It ends when
+//! As with HTTP, a separate task ([`stream_watch`]) renders chunks and sends them to the reply. It ends when
 //! the client disconnects, the server stops or the feed fails. Each chunk is an encoded `WatchResponse`. At shutdown,
 //! the last message reports the progress and the status is `shutting_down`. If the feed fails, the status gives the
 //! cause.
@@ -14,7 +14,10 @@ use bytes::Bytes;
 use firn_api::code::Code;
 use firn_engine::Change;
 use firn_service::error::{Error, Result};
-use firn_service::request::watch::{self, ChangeRef, Heartbeat, Sink, StreamEncoder, WatchQuery};
+use firn_service::request::watch::{
+    ChangeRef, Heartbeat, Progress, Sink, StreamEncoder, WatchQuery,
+};
+use firn_service::shard::watch::stream_watch;
 use prost::Message as _;
 use prost::encoding::{WireType, encode_key, encode_varint};
 use tokio::sync::mpsc;
@@ -33,6 +36,8 @@ use crate::http::request::Request;
 // Field numbers of `WatchResponse`. A test checks them against the generated code.
 const EVENTS: u32 = 1;
 const PROGRESS: u32 = 2;
+const TOKEN: u32 = 3;
+const UNREACHABLE_SHARDS: u32 = 4;
 
 /// Serves `KV.Watch`.
 pub(crate) async fn call(frontend: Arc<RequestHandler>, call: BufferedCall<'_>) -> Reply {
@@ -95,6 +100,7 @@ async fn open(
         out: Vec::new(),
         keys_only: request.keys_only,
         last_version: 0,
+        last_token: String::new(),
         ended: None,
     };
     let query = WatchQuery {
@@ -102,14 +108,14 @@ async fn open(
         range,
         from: request.from_version,
     };
-    let feed = frontend.service.watch(query, renderer).await?;
+    let token = Some(request.token.as_str()).filter(|token| !token.is_empty());
+    if token.is_some() && query.from.is_some() {
+        let detail = "token: cannot be combined with from_version";
+        return Err(Error::invalid(detail));
+    }
+    let feed = frontend.service.open_watch(query, token, renderer).await?;
     let (chunks, received) = mpsc::channel(1);
-    tokio::spawn(watch::stream_changes(
-        frontend.core.clone(),
-        feed,
-        heartbeat,
-        chunks,
-    ));
+    tokio::spawn(stream_watch(frontend.core.clone(), feed, heartbeat, chunks));
     Ok(received)
 }
 
@@ -118,14 +124,19 @@ async fn open(
 struct Renderer {
     out: Vec<u8>,
     keys_only: bool,
-    /// The version of the last change.
+    /// The version and the token of the last change.
     last_version: u64,
+    last_token: String,
     ended: Option<Error>,
 }
 
 impl Sink for Renderer {
     fn wants_values(&self) -> bool {
         !self.keys_only
+    }
+
+    fn wants_tokens(&self) -> bool {
+        true
     }
 
     fn change(&mut self, change: ChangeRef<'_>) -> Result<()> {
@@ -148,7 +159,11 @@ impl Sink for Renderer {
             }),
             Change::DropNamespace => watch_event::Change::DropNamespace(DropNamespace {}),
         };
+        let origin = change.origin;
         let event = WatchEvent {
+            shard: origin.map(|origin| origin.shard.into()),
+            token: origin.map_or("", |origin| origin.token).to_owned(),
+            txn: origin.and_then(|it| it.txn).unwrap_or_default().to_owned(),
             version: change.version,
             commit: change.commit,
             more: change.more,
@@ -160,7 +175,7 @@ impl Sink for Renderer {
         encode_key(EVENTS, WireType::LengthDelimited, &mut self.out);
         encode_varint(len as u64, &mut self.out);
         event.encode_raw(&mut self.out);
-        self.last_version = change.version;
+        (self.last_version, self.last_token) = (change.version, event.token);
         Ok(())
     }
 
@@ -172,14 +187,20 @@ impl Sink for Renderer {
 impl StreamEncoder for Renderer {
     type Chunk = Result<Bytes>;
 
-    fn progress(&mut self, version: u64) {
+    fn progress(&mut self, progress: Progress<'_>) {
         encode_key(PROGRESS, WireType::Varint, &mut self.out);
-        encode_varint(version, &mut self.out);
+        encode_varint(progress.version, &mut self.out);
+        if let Some(token) = progress.token.filter(|token| !token.is_empty()) {
+            prost::encoding::string::encode(TOKEN, &token.to_owned(), &mut self.out);
+        }
+        for &shard in progress.unreachable {
+            prost::encoding::uint32::encode(UNREACHABLE_SHARDS, &shard.into(), &mut self.out);
+        }
         self.last_version = 0;
     }
 
-    fn end(&mut self, version: u64) {
-        self.progress(version);
+    fn end(&mut self, progress: Progress<'_>) {
+        self.progress(progress);
         self.ended = Some(Error::shutting_down());
     }
 
@@ -192,7 +213,11 @@ impl StreamEncoder for Renderer {
             return self.ended.take().map(Err);
         }
         if self.last_version > 0 {
-            self.progress(self.last_version);
+            let token = std::mem::take(&mut self.last_token);
+            self.progress(Progress {
+                token: Some(&token),
+                ..self.last_version.into()
+            });
         }
         Some(Ok(std::mem::take(&mut self.out).into()))
     }
@@ -230,6 +255,7 @@ mod tests {
             out: Vec::new(),
             keys_only: false,
             last_version: 0,
+            last_token: String::new(),
             ended: None,
         };
         let mut emit = |version, change| {
@@ -240,6 +266,7 @@ mod tests {
                 namespace: "x",
                 change,
                 kind: None,
+                origin: None,
             };
             renderer.change(change).unwrap();
         };
@@ -258,6 +285,7 @@ mod tests {
             more: version < 300,
             namespace: "x".into(),
             change: Some(change),
+            ..WatchEvent::default()
         };
         let put = watch_event::Change::Put(Put {
             key: Bytes::from_static(b"\xff"),
@@ -269,9 +297,17 @@ mod tests {
         assert_eq!(message.events, [event(298, put), event(300, drop)]);
         assert!(renderer.take().is_none());
 
-        renderer.end(7);
+        renderer.end(Progress {
+            version: 7,
+            token: Some("t"),
+            unreachable: &[1, 2],
+        });
         let message = WatchResponse::decode(renderer.take().unwrap().unwrap()).unwrap();
         assert_eq!((message.progress, message.events.len()), (7, 0));
+        assert_eq!(
+            (&*message.token, message.unreachable_shards),
+            ("t", vec![1, 2])
+        );
         let error = renderer.take().unwrap().unwrap_err();
         assert_eq!(error.code, Code::ShuttingDown);
         assert!(renderer.take().is_none());

@@ -157,6 +157,12 @@ pub const PARAMETERS: &[Parameter] = &[
         "First version to report. Default: only changes committed from now on.",
     ),
     parameter(
+        "token",
+        "query",
+        "string",
+        "In a sharded store: the `token` of the last line that the client received. The watch resumes after it.",
+    ),
+    parameter(
         "offset",
         "query",
         "integer",
@@ -173,7 +179,7 @@ pub const PARAMETERS: &[Parameter] = &[
         "Last-Event-ID",
         "header",
         "string",
-        "Last version that the client received. The watch resumes after it and ignores `from`.",
+        "Last version or token that the client received. The watch resumes after it and ignores `from` and `token`.",
     ),
     parameter("verbose", "query", "boolean", "List every check."),
     parameter(
@@ -361,6 +367,7 @@ pub const OPERATIONS: &[Operation] = &[
             "start",
             "end",
             "from",
+            "token",
             "keys_only",
             "heartbeat",
             "enc",
@@ -377,7 +384,7 @@ pub const OPERATIONS: &[Operation] = &[
             ),
             (
                 400,
-                "Invalid parameter, or a version that does not exist yet.",
+                "Invalid parameter or token, a version that does not exist yet, or `from` with several shards.",
                 "Problem",
             ),
             (404, "No such namespace.", "Problem"),

@@ -1,6 +1,6 @@
 //! The changefeed over HTTP, as JSON lines or server-sent events.
 //!
-//! A separate task ([`watch::stream_changes`]) sends chunks to the reply body. It ends when the client disconnects, the
+//! A separate task ([`stream_watch`]) sends chunks to the reply body. It ends when the client disconnects, the
 //! server stops or the feed fails. Besides changes, it sends:
 //!
 //! | | NDJSON | SSE |
@@ -10,7 +10,8 @@
 //! | the feed failed | `{"error":{..problem..}}` | `event: failed`, the same data |
 //!
 //! A stream that ends in any other way was interrupted. In every case, a client resumes after the last version that it
-//! received, using `from` or `Last-Event-ID`.
+//! received, using `from` or `Last-Event-ID`. In a sharded store, every line has a `token` for that, which is also
+//! the ID of its event.
 
 use std::borrow::Cow;
 
@@ -21,7 +22,10 @@ use firn_api::text::{self, Enc};
 use firn_engine::Change;
 use firn_service::DEFAULT_NAMESPACE;
 use firn_service::error::{Error, Result};
-use firn_service::request::watch::{self, ChangeRef, Heartbeat, Sink, StreamEncoder, WatchQuery};
+use firn_service::request::watch::{
+    ChangeRef, Heartbeat, Progress, Sink, StreamEncoder, WatchQuery,
+};
+use firn_service::shard::watch::stream_watch;
 use http::HeaderValue;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use http::request::Parts;
@@ -47,6 +51,7 @@ pub(crate) async fn get(
         "end",
         "prefix",
         "from",
+        "token",
         "keys_only",
         "heartbeat",
         "enc",
@@ -70,32 +75,21 @@ pub(crate) async fn get(
     let heartbeat = Heartbeat::every(params.parsed("heartbeat", firn_api::duration::parse)?)?;
     let sse = kv::accepts(parts, SSE);
     let renderer = Renderer {
-        out: Vec::new(),
+        out: if sse { SSE_BEGIN.to_vec() } else { Vec::new() },
         sse,
         enc: params.enc()?,
         keys_only: params.flag("keys_only")?,
         path: parts.uri.path().into(),
     };
+    let (from, token) = start_of(parts, &params)?;
     let query = WatchQuery {
         namespace,
         range,
-        // A browser reconnects with the original URL and sends its position in `Last-Event-ID`.
-        from: match last_event_id(parts)? {
-            Some(last) => Some(last.saturating_add(1)),
-            None => params.number("from")?,
-        },
+        from,
     };
-    let mut feed = frontend.service.watch(query, renderer).await?;
-    if sse {
-        feed.sink.out.extend_from_slice(SSE_BEGIN);
-    }
+    let feed = frontend.service.open_watch(query, token, renderer).await?;
     let (chunks, received) = mpsc::channel(1);
-    tokio::spawn(watch::stream_changes(
-        frontend.core.clone(),
-        feed,
-        heartbeat,
-        chunks,
-    ));
+    tokio::spawn(stream_watch(frontend.core.clone(), feed, heartbeat, chunks));
     let mut reply = Reply::new(ReplyBody::task(received));
     let kind = HeaderValue::from_static(if sse { SSE } else { NDJSON });
     let headers = reply.headers_mut();
@@ -106,16 +100,26 @@ pub(crate) async fn get(
     Ok(reply)
 }
 
-fn last_event_id(parts: &Parts) -> Result<Option<u64>> {
-    let Some(value) = parts.headers.get("last-event-id") else {
-        return Ok(None);
-    };
-    let id = value.to_str().ok().and_then(|text| text.parse().ok());
-    id.map(Some).ok_or_else(|| {
-        Error::invalid(
-            "Last-Event-ID must be a changefeed version, which is a non-negative integer",
-        )
-    })
+/// The first version, or the token to resume from.
+fn start_of<'a>(
+    parts: &'a Parts,
+    params: &'a Params<'_>,
+) -> Result<(Option<u64>, Option<&'a str>)> {
+    // A browser reconnects with the original URL and sends its position in `Last-Event-ID`.
+    if let Some(value) = parts.headers.get("last-event-id") {
+        let id = value.to_str().unwrap_or_default();
+        return match id.parse::<u64>() {
+            Ok(last) => Ok((Some(last.saturating_add(1)), None)),
+            Err(_) if id.starts_with('A') => Ok((None, Some(id))),
+            Err(_) => Err(Error::invalid(
+                "Last-Event-ID must be a changefeed version, which is a non-negative integer, or a watch token",
+            )),
+        };
+    }
+    match (params.number("from")?, params.text("token")?) {
+        (Some(_), Some(_)) => Err(Error::invalid("from and token exclude each other")),
+        start => Ok(start),
+    }
 }
 
 /// Renders changes.
@@ -137,9 +141,36 @@ impl Renderer {
         text::push_number(&mut self.out, number);
     }
 
+    /// Writes the ID of a server-sent event.
+    fn id(&mut self, version: u64, token: Option<&str>) {
+        self.push("id: ");
+        match token {
+            Some(token) => self.push(token),
+            None => text::push_number(&mut self.out, version),
+        }
+    }
+
+    fn text(&mut self, name: &str, value: Option<&str>) {
+        if let Some(value) = value {
+            self.push(name);
+            text::push_json_string(&mut self.out, value);
+        }
+    }
+
+    /// Writes the members of a progress report, and ends its object.
+    fn members_of(&mut self, progress: Progress<'_>) {
+        self.number("\"progress\":", progress.version);
+        self.text(",\"token\":", progress.token);
+        if !progress.unreachable.is_empty() {
+            self.push(",\"unreachable_shards\":");
+            self.push(&serde_json::json!(progress.unreachable).to_string());
+        }
+        self.push(if self.sse { "}\n\n" } else { "}\n" });
+    }
+
     fn render(&mut self, change: &ChangeRef<'_>) -> std::result::Result<(), text::NotUtf8> {
         if self.sse {
-            self.number("id: ", change.version);
+            self.id(change.version, change.origin.map(|origin| origin.token));
             self.push("\ndata: ");
         }
         let op = match change.change {
@@ -184,6 +215,11 @@ impl Renderer {
             }
             Change::DropNamespace => {}
         }
+        if let Some(origin) = change.origin {
+            self.number(",\"shard\":", origin.shard.into());
+            self.text(",\"txn\":", origin.txn);
+            self.text(",\"token\":", Some(origin.token));
+        }
         self.push(if self.sse { "}\n\n" } else { "}\n" });
         Ok(())
     }
@@ -192,6 +228,10 @@ impl Renderer {
 impl Sink for Renderer {
     fn wants_values(&self) -> bool {
         !self.keys_only
+    }
+
+    fn wants_tokens(&self) -> bool {
+        true
     }
 
     fn change(&mut self, change: ChangeRef<'_>) -> Result<()> {
@@ -215,23 +255,25 @@ impl Sink for Renderer {
 impl StreamEncoder for Renderer {
     type Chunk = Bytes;
 
-    fn progress(&mut self, version: u64) {
+    fn progress(&mut self, progress: Progress<'_>) {
         if self.sse {
-            self.number(": progress\nid: ", version);
+            self.push(": progress\n");
+            self.id(progress.version, progress.token);
             self.push("\n\n");
         } else {
-            self.number("{\"progress\":", version);
-            self.push("}\n");
+            self.push("{");
+            self.members_of(progress);
         }
     }
 
-    fn end(&mut self, progress: u64) {
+    fn end(&mut self, progress: Progress<'_>) {
         if self.sse {
-            self.number("event: end\nid: ", progress);
+            self.push("event: end\n");
+            self.id(progress.version, progress.token);
             self.push("\ndata: ");
         }
-        self.number("{\"end\":true,\"progress\":", progress);
-        self.push(if self.sse { "}\n\n" } else { "}\n" });
+        self.push("{\"end\":true,");
+        self.members_of(progress);
     }
 
     fn failed(&mut self, error: Error) {

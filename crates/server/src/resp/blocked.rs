@@ -3,9 +3,13 @@
 //! The executor runs the command, and keeps it while there is no data. A wait can end early, for example when users
 //! change or the leader ends it. The command is then checked and sent again, and keeps its position in the queue. After
 //! a timeout it runs a last time without waiting, because only a validated read may reply null.
+//!
+//! In a sharded store the command waits on this node instead, and the service sends each try to the owners of its keys.
 
 use std::time::Duration;
 
+use firn_service::error::Error;
+use firn_service::redis::args::ArgBuffer;
 use firn_service::redis::blocking::BlockedClient;
 use firn_service::redis::error::{CommandError, CommandResult};
 use firn_service::redis::request::Blocking;
@@ -27,9 +31,6 @@ pub struct Blocked {
     pub writes: bool,
     /// The command, which may differ from what the client sent.
     command: CommandList,
-    /// Whether the command is a read that this node's shard could not serve. It is routed without waiting, because
-    /// only a local read can fix the position from which it waits.
-    is_routed_read: bool,
     started_at: Instant,
     /// The command's timeout. `Duration::MAX` until the executor has reported it.
     timeout: Duration,
@@ -46,15 +47,30 @@ pub enum UnblockReason {
     WithError,
 }
 
+/// An `XREAD` that this node's shard cannot serve, before and after its positions are fixed.
+#[derive(Debug)]
+pub(crate) enum RoutedRead {
+    Asking(ArgBuffer),
+    Answered(Result<ArgBuffer, Error>),
+}
+
+/// Fixes the positions of a routed read. The client counts as blocked only afterwards, so it misses no later entry.
+pub(crate) async fn fix_positions(s: &mut Session) {
+    s.routed_read = match s.routed_read.take() {
+        Some(RoutedRead::Asking(command)) => {
+            let core = s.shared.core.clone();
+            Some(RoutedRead::Answered(
+                core.fix_stream_positions(s.db, command).await,
+            ))
+        }
+        other => other,
+    };
+}
+
 /// Runs a command that may block.
 pub(crate) fn run(s: &mut Session, row: u16, args: Args<'_>) -> CommandResult {
     if let Some(outcome) = s.take_outcome() {
         let mut response = outcome?;
-        if response.blocked.is_some() && s.blocked.take_if(|b| b.is_routed_read).is_some() {
-            // The keys are in this shard by now, so start over.
-            s.client.record_blocked(false);
-            return Err(Wait::ReadBarrier.into());
-        }
         if let (Some(found), Some(blocked)) = (response.blocked, &mut s.blocked)
             && (response.reply.is_empty() || !blocked.request.limit.is_zero())
         {
@@ -73,7 +89,6 @@ pub(crate) fn run(s: &mut Session, row: u16, args: Args<'_>) -> CommandResult {
         },
     };
     blocked.request.limit = match blocked.unblock_reason {
-        _ if blocked.is_routed_read => Duration::ZERO,
         None if blocked.timeout == Duration::MAX => Duration::MAX,
         None => blocked.timeout.saturating_sub(blocked.started_at.elapsed()),
         Some(_) => Duration::ZERO,
@@ -94,11 +109,16 @@ pub(crate) fn run(s: &mut Session, row: u16, args: Args<'_>) -> CommandResult {
 /// Returns the state of a new command, or `None` if it is a read that already has its reply.
 fn begin(s: &mut Session, row: u16, args: Args<'_>) -> Result<Option<Blocked>, CommandError> {
     let (command, before) = (&s.table.rows[usize::from(row)], s.out.bytes.len());
-    let (mut retry_with, mut is_routed_read) = (None, false);
-    if command.exec_mode == ExecMode::Read {
+    let mut retry_with = None;
+    if let Some(RoutedRead::Answered(fixed)) = s.routed_read.take() {
+        retry_with = Some(fixed?);
+    } else if command.exec_mode == ExecMode::Read {
         let read = s.read(command, args);
         match (read, s.take_wait(before)) {
-            (Err(CommandError::Fenced(_)), _) => is_routed_read = true,
+            (Err(CommandError::Fenced(_)), _) => {
+                s.routed_read = Some(RoutedRead::Asking(args.iter().collect()));
+                return Err(Wait::FrontEnd.into());
+            }
             (Err(error), _) => return Err(error),
             (Ok(()), Some(wait)) => retry_with = wait.retry_with,
             (Ok(()), None) => return Ok(None),
@@ -110,7 +130,6 @@ fn begin(s: &mut Session, row: u16, args: Args<'_>) -> Result<Option<Blocked>, C
         unblock_reason: None,
         writes: command.flags.writes,
         command: CommandList::of(row, retry_with.as_ref().map_or(args, |args| args.args())),
-        is_routed_read,
         started_at: Instant::now(),
         timeout: Duration::MAX,
         request: Blocking {

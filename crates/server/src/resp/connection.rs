@@ -29,6 +29,7 @@ use tokio::time::Sleep;
 use crate::net::input_buffer::{BUFFER_INPUT_AFTER, InputBuffer, Peer};
 use crate::net::listen::ConnectionSlot;
 use crate::net::stream::Stream;
+use crate::resp::blocked;
 use crate::resp::client::stop_listening;
 use crate::resp::clients::{Client, ClientMessage};
 use crate::resp::parse::{ParseStatus, Parser, ProtocolError};
@@ -309,6 +310,12 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
                     connection.session.wait_for_answers().await;
                     if connection.session.remote_watch.is_some() {
                         Box::pin(connection.session.ask_for_versions()).await;
+                    }
+                    if connection.session.routed_read.is_some() {
+                        Box::pin(blocked::fix_positions(&mut connection.session)).await;
+                    }
+                    if connection.session.reads.wanted.is_some() {
+                        Box::pin(caching::before_read(&mut connection.session, socket)).await?;
                     }
                     if connection.session.writes.delay_command {
                         connection.session.acked();

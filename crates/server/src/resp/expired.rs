@@ -2,15 +2,16 @@
 //!
 //! Expiry causes no write: reads skip an expired value, and compaction removes it. While the notification is enabled,
 //! each server collects expiry times from the changefeed, for writes of all clients and protocols, and publishes the
-//! event to its own subscribers when a key is due. Keys that expire while it is disabled cause no event.
+//! event to its own subscribers when a key is due. Keys that expire while it is disabled cause no event. In
+//! a sharded store each node follows all shards, so a key that moves keeps its one event.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use firn_api::code::Code;
 use firn_engine::Change;
-use firn_service::Caller;
 use firn_service::error::Result;
 use firn_service::range::EntryRef;
 use firn_service::redis::databases::database_of;
@@ -18,6 +19,7 @@ use firn_service::redis::event::{Event, notify};
 use firn_service::redis::{DATABASES, database_name};
 use firn_service::request::scan::{self, RangeQuery};
 use firn_service::request::watch::{self, ChangeRef, Feed, WatchQuery};
+use firn_service::{Caller, Service};
 use tokio::sync::watch::Receiver;
 
 use crate::drain::{Phase, reached};
@@ -122,8 +124,7 @@ impl scan::Sink for ExistingKeys {
 /// Whether the notification is enabled, or a `BCAST` client needs invalidations for expired keys.
 fn is_wanted(shared: &Shared) -> bool {
     let is_enabled = shared.notifications.enabled() & notify::EXPIRED != 0;
-    // In a shard's changefeed, a key that moves looks like one that is deleted or written.
-    (is_enabled || shared.trackers.has_prefixes()) && !shared.core.is_sharded()
+    is_enabled || shared.trackers.has_prefixes()
 }
 
 async fn begin(shared: &Shared) -> Result<Feed<Expiries>> {
@@ -135,6 +136,11 @@ async fn begin(shared: &Shared) -> Result<Feed<Expiries>> {
         ..WatchQuery::default()
     };
     let mut feed = service.watch(query, Expiries::default()).await?;
+    add_existing_keys(&service, &mut feed.sink).await?;
+    Ok(feed)
+}
+
+async fn add_existing_keys(service: &Service, all: &mut Expiries) -> Result<()> {
     for db in 0..DATABASES {
         let query = RangeQuery {
             namespace: database_name(db),
@@ -142,18 +148,18 @@ async fn begin(shared: &Shared) -> Result<Feed<Expiries>> {
             ..RangeQuery::default()
         };
         let expiries = Expiries::default();
-        // Ignore errors: most numbered databases have never been created.
-        let Ok(mut scan) = service.stream(query, ExistingKeys { db, expiries }).await else {
-            continue;
+        let scan = match service.stream(query, ExistingKeys { db, expiries }).await {
+            // Most numbered databases have never been created.
+            Err(error) if error.code == Code::NamespaceNotFound => continue,
+            scan => Box::new(scan?),
         };
-        scan = service
-            .blocking(move || scan.fill(usize::MAX).map(|()| scan))
-            .await?;
+        let (scan, filled) = scan.fill_async(usize::MAX).await?;
+        filled?;
         for (at, key) in scan.sink.expiries.due {
-            feed.sink.record_expiry(key, Some(at));
+            all.record_expiry(key, Some(at));
         }
     }
-    Ok(feed)
+    Ok(())
 }
 
 /// Tells this server's clients that a key has expired. Every other node finds that out by itself.
@@ -214,21 +220,76 @@ async fn follow(shared: &Shared, mut feed: Feed<Expiries>, task: &Task) -> Resul
     Ok(())
 }
 
+/// Like [`follow`], over all shards. Also ends when the store is no longer sharded.
+async fn follow_shards(shared: &Shared, task: &Task) -> Result<()> {
+    let (core, notifications) = (&shared.core, &shared.notifications);
+    let service = core.serve(Caller::UNRESTRICTED);
+    let feed = service.watch_shards(WatchQuery::default(), None, Expiries::default());
+    let mut feed = feed.await?;
+    notifications.expired_from.store(0, Ordering::Relaxed);
+    add_existing_keys(&service, &mut feed.sink).await?;
+    // The time up to which keys are reported once all shards have said whether their expiry was postponed.
+    let mut checked_at = None;
+    // The keys of an unreachable shard stay due, and are not checked again before this time.
+    let mut next_check_ms = 0;
+    while is_wanted(shared) && core.is_sharded() {
+        notifications.expired_from.store(0, Ordering::Relaxed);
+        let first_due = |expiries: &Expiries| expiries.due.first().map_or(u64::MAX, |(at, _)| *at);
+        if checked_at.is_none() && first_due(&feed.sink).max(next_check_ms) <= core.time_ms() {
+            checked_at = Some(core.time_ms());
+            feed.begin_catching_up(false);
+        }
+        feed.sink.bytes = 0;
+        if !feed.fill(CHUNK_BYTES)? {
+            tokio::task::yield_now().await;
+            continue;
+        }
+        if let Some(now_ms) = checked_at.take_if(|_| feed.has_caught_up()) {
+            for key in feed.sink.take(now_ms) {
+                if feed.has_caught_up_with(&database_name(key.0), &key.1) {
+                    report(shared, key);
+                } else {
+                    feed.sink.record_expiry(key, Some(now_ms));
+                    next_check_ms = now_ms + POLL_INTERVAL.as_millis() as u64;
+                }
+            }
+        }
+        task.skip();
+        let next = first_due(&feed.sink).max(next_check_ms);
+        let delay = match checked_at {
+            None => Duration::from_millis(next.saturating_sub(core.time_ms()).max(1)),
+            Some(_) => POLL_INTERVAL,
+        };
+        tokio::select! {
+            changed = feed.changed() => changed?,
+            () = notifications.changed.notified() => {}
+            () = tokio::time::sleep(delay.min(POLL_INTERVAL)) => {}
+        }
+    }
+    Ok(())
+}
+
 /// The background task that publishes `expired` notifications until shutdown.
 pub(crate) async fn run(shared: Arc<Shared>, mut phase: Receiver<Phase>, task: Task) {
     let work = async {
         loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            let _ =
+                tokio::time::timeout(POLL_INTERVAL, shared.notifications.changed.notified()).await;
             if !is_wanted(&shared) {
                 task.skip();
                 continue;
             }
-            let followed = match begin(&shared).await {
-                Ok(feed) => follow(&shared, feed, &task).await,
-                Err(error) => Err(error),
+            let followed = match shared.core.is_sharded() {
+                true => follow_shards(&shared, &task).await,
+                false => async { follow(&shared, begin(&shared).await?, &task).await }.await,
             };
-            if let Err(error) = followed {
-                task.fail(&error.detail);
+            match followed {
+                // The store has become sharded.
+                Err(error) if error.code == Code::WrongShard => {
+                    shared.notifications.changed.notify_one();
+                }
+                Err(error) => task.fail(&error.detail),
+                Ok(()) => {}
             }
         }
     };

@@ -69,7 +69,7 @@ impl Invalidation {
             return Some(out.bytes);
         };
         if let Some(recent_writes) = &self.recent_writes {
-            keys.retain(|(_, version)| !recent_writes.has(*version));
+            keys.retain(|(key, version)| !recent_writes.has(key, *version));
         }
         let mut listed = HashSet::new();
         let keys: Vec<_> = keys.iter().filter(|(key, _)| listed.insert(key)).collect();

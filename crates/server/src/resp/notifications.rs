@@ -1,14 +1,21 @@
 //! The parameter `notify-keyspace-events`.
 //!
-//! A cluster has one value. It carries the time at which it was set, every call between nodes and every answer has the
+//! A cluster or a sharded store has one value.
+//! It carries the time at which it was set, every call between nodes and every answer has the
 //! sender's value, and a node adopts a value that is newer than its own. So a node that restarts or joins gets the
 //! value from the others, and the value is lost only when all nodes stop.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::time::Duration;
 
 use firn_service::Core;
 use firn_service::redis::event::notify;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+/// How often, and at what interval, a connection checks whether expiries are collected.
+const COLLECTION_CHECKS: u32 = 500;
+const CHECK_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The flags of `notify-keyspace-events`, by their letters.
 const NOTIFY: &[(u8, u32)] = &[
@@ -54,6 +61,8 @@ pub struct Notifications {
     enabled: AtomicU32,
     /// The first version whose expiry is needed, or 0 if the task that collects expiries has it.
     pub(crate) expired_from: AtomicU64,
+    /// Wakes that task.
+    pub(crate) changed: Notify,
 }
 
 impl Notifications {
@@ -64,6 +73,7 @@ impl Notifications {
             setting: Mutex::default(),
             enabled: AtomicU32::new(0),
             expired_from: AtomicU64::new(0),
+            changed: Notify::new(),
         }
     }
 
@@ -99,6 +109,20 @@ impl Notifications {
             self.collect_expiries();
         }
         self.enabled.store(enabled, Ordering::Relaxed);
+        self.changed.notify_one();
+    }
+
+    /// In a sharded store, waits briefly until the expiries that were asked for are collected. One version cannot tell
+    /// the task where to start in the other shards.
+    pub(crate) async fn wait_for_collection(&self) {
+        for _ in 0..COLLECTION_CHECKS {
+            if !self.core.is_sharded() || self.expired_from.load(Ordering::Relaxed) == 0 {
+                return;
+            }
+            self.changed.notify_one();
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+        self.expired_from.store(0, Ordering::Relaxed);
     }
 
     /// Notes that the expiry of keys written from now on is needed. The task that collects it starts a little later.

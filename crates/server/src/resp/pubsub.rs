@@ -146,10 +146,7 @@ pub(crate) fn publish(s: &mut Session, args: Args<'_>) -> CommandResult {
         return Err(command_error(RESERVED_MESSAGE));
     }
     let receivers = match s.shared.relay {
-        Some(_) if s.is_in_exec => {
-            s.shared.core.publish_to_other_shards([message]);
-            s.remote_receivers + s.shared.broker.publish(message)
-        }
+        Some(_) if s.is_in_exec => s.remote_receivers + s.shared.broker.publish(message),
         Some(_) => {
             s.start_publishing(args);
             return Ok(());
@@ -168,7 +165,6 @@ pub(crate) fn publish(s: &mut Session, args: Args<'_>) -> CommandResult {
 pub(crate) async fn publish_all(shared: &Shared, request: &CommandRequest) -> CommandResponse {
     let (mut messages, mut receivers) = (Messages::default(), Vec::new());
     for message in request.commands.rows().map(|(_, args)| message_of(args)) {
-        shared.core.publish_to_other_shards([message]);
         messages.push(message);
         receivers.push(shared.broker.publish(message));
     }

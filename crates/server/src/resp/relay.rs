@@ -1,5 +1,5 @@
 //! Calls between the RESP front ends of a cluster's nodes: published messages, keyspace notifications, and questions
-//! about subscribers.
+//! about subscribers. In a sharded store they reach the nodes of all shards.
 //!
 //! Each other node has a *link*: a queue of items, and a task that sends them in batches, one call at a time. Items
 //! therefore arrive in order. Nothing is stored and nothing is sent twice, so an item arrives at most once.
@@ -16,10 +16,12 @@
 //! |---|---|
 //! | [`wire`] | the format of calls and answers |
 //! | `link` | the queue and the task for one node |
+//! | `other_shard` | the transport to a node of another shard |
 //!
 //! `resp::relayed` is the receiving side.
 
 mod link;
+mod other_shard;
 pub mod wire;
 
 use std::collections::BTreeMap;
@@ -29,6 +31,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use firn_replica::transport::Transport;
 use firn_replica::{NodeId, Replicator};
+use firn_service::Core;
+use firn_service::shard::ShardPeer;
 use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::metrics::counter::Counter;
 use tokio::runtime::Handle;
@@ -39,6 +43,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::cluster::Cluster;
 use crate::resp::notifications::Notifications;
 use link::Link;
+use other_shard::OtherShard;
 use wire::Item;
 
 /// The pending answers of the other nodes to one item.
@@ -89,13 +94,16 @@ pub struct Relay {
     notifications: Arc<Notifications>,
     dropped: Counter,
     links: Mutex<BTreeMap<NodeId, Running>>,
+    core: Core,
+    /// The links to the nodes of other shards.
+    distant: Mutex<Vec<(ShardPeer, Running)>>,
     runtime: Handle,
 }
 
 impl Relay {
     /// The links will run on the current runtime.
     pub(crate) fn new(
-        cluster: Arc<Cluster>,
+        (core, cluster): (Core, Arc<Cluster>),
         notifications: Arc<Notifications>,
         dropped: Counter,
     ) -> Self {
@@ -105,8 +113,40 @@ impl Relay {
             notifications,
             dropped,
             links: Mutex::default(),
+            core,
+            distant: Mutex::default(),
             runtime: Handle::current(),
         }
+    }
+
+    fn start(&self, node: (NodeId, String), transport: Arc<dyn Transport>) -> Running {
+        let link = Arc::new(Link::new(node, transport, self.dropped.clone()));
+        let run = Arc::clone(&link).run(Arc::clone(&self.notifications));
+        Running {
+            link,
+            task: self.runtime.spawn(run).abort_handle(),
+            has_resp: false,
+        }
+    }
+
+    /// The links to other shards, after they have been adjusted to the catalog.
+    fn distant(&self) -> MutexGuard<'_, Vec<(ShardPeer, Running)>> {
+        let (mut links, nodes) = (self.distant.lock(), self.core.nodes_of_other_shards());
+        if !links.iter().map(|(node, _)| node).eq(nodes.iter()) {
+            let mut old = std::mem::take(&mut *links);
+            for node in nodes.iter() {
+                let known = old.iter().position(|(other, _)| other == node);
+                links.push(known.map(|at| old.swap_remove(at)).unwrap_or_else(|| {
+                    let (core, name) = (self.core.clone(), (node.node, node.address.clone()));
+                    let transport = Arc::new(OtherShard {
+                        core,
+                        node: node.clone(),
+                    });
+                    (node.clone(), self.start(name, transport))
+                }));
+            }
+        }
+        links
     }
 
     /// The links, after they have been adjusted to the current membership.
@@ -116,16 +156,8 @@ impl Relay {
         let members = status.membership.nodes;
         links.retain(|id, _| members.contains_key(id));
         for (id, member) in members.into_iter().filter(|(id, _)| *id != status.node) {
-            let running = links.entry(id).or_insert_with(|| {
-                let (transport, dropped) = (Arc::clone(&self.transport), self.dropped.clone());
-                let link = Arc::new(Link::new((id, member.address.clone()), transport, dropped));
-                let run = Arc::clone(&link).run(Arc::clone(&self.notifications));
-                Running {
-                    link,
-                    task: self.runtime.spawn(run).abort_handle(),
-                    has_resp: false,
-                }
-            });
+            let start = || self.start((id, member.address.clone()), Arc::clone(&self.transport));
+            let running = links.entry(id).or_insert_with(start);
             running.has_resp = !member.resp.is_empty();
             running.link.set_address(member.address);
         }
@@ -134,14 +166,18 @@ impl Relay {
 
     /// Queues an item for every other node that serves RESP.
     pub(crate) fn send(&self, item: Item) -> Answers {
-        let links = self.links();
-        let receivers = links.values().filter(|running| running.has_resp);
+        let (links, distant) = (self.links(), self.distant());
+        let distant = distant.iter().filter(|_| !item.is_for_own_cluster);
+        let own = links.values().filter(|running| running.has_resp);
+        let receivers = own.chain(distant.map(|(_, running)| running));
         let answers = receivers.filter_map(|running| running.link.push(item.clone()));
         Answers(answers.collect())
     }
 
     /// The other members that answer.
     pub(crate) fn live_nodes(&self) -> Vec<NodeId> {
+        // An idle node needs those links too, because their heartbeats carry `notify-keyspace-events`.
+        drop(self.distant());
         let links = self.links();
         let live = links.iter().filter(|(_, running)| running.link.is_up());
         live.map(|(id, _)| *id).collect()

@@ -26,7 +26,7 @@ const PING_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The view after a ping, so that a node whose process has just died is not named.
 fn current_view(s: &mut Session) -> Result<View, CommandError> {
-    s.answers_to(Item::ping, Some(PING_TIMEOUT))?;
+    s.answers_to(|| Item::ping().for_own_cluster(), Some(PING_TIMEOUT))?;
     Ok(View::of(&s.shared, Some(&s.client)))
 }
 

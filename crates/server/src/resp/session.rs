@@ -16,7 +16,7 @@ mod caller;
 mod hooks;
 pub(crate) mod nodes;
 mod requests;
-pub(crate) mod sharded;
+mod sharded;
 
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
@@ -37,7 +37,7 @@ use firn_service::redis::{CommandList, CommandRequest, CommandResponse, Context}
 use firn_service::store::ticket::{Ticket, WriteOutcome};
 use firn_service::{Caller, INLINE_WRITE_BYTES};
 
-use crate::resp::blocked::{self, Blocked};
+use crate::resp::blocked::{self, Blocked, RoutedRead};
 use crate::resp::broker::Subscriptions;
 use crate::resp::clients::Client;
 use crate::resp::command::{Allowed, Command, CommandHandler, Table};
@@ -48,6 +48,7 @@ use crate::resp::relay::{Answers, Question};
 use crate::resp::shared::Shared;
 use crate::resp::stats::ThreadCounters;
 use crate::resp::tracking::options::TrackingOptions;
+use crate::resp::tracking::reads::Reads;
 use crate::resp::tracking::writes::Writes;
 
 pub use firn_service::redis::error::{
@@ -152,6 +153,10 @@ pub struct Session {
     login_result: Option<Result<Caller, Error>>,
     /// Set while the current command is blocked.
     pub blocked: Option<Blocked>,
+    /// Set while an `XREAD` of another shard's streams asks for their last IDs.
+    pub(crate) routed_read: Option<RoutedRead>,
+    /// In a sharded store: the reads that must be registered before they run.
+    pub(crate) reads: Reads,
     /// The options of `CLIENT TRACKING`, if it is on.
     pub tracking: Option<TrackingOptions>,
     /// The writes whose invalidations must be sent before their replies.
@@ -233,6 +238,8 @@ impl Session {
             login: None,
             login_result: None,
             blocked: None,
+            routed_read: None,
+            reads: Reads::default(),
             tracking: None,
             writes: Writes::default(),
             script_reads: Vec::new(),
@@ -420,6 +427,7 @@ impl Session {
         self.waiting_since = None;
         self.admitted = false;
         (self.question, self.remote_watch) = (None, None);
+        self.routed_read = None;
         if self.blocked.take().is_some() {
             self.client.record_blocked(false);
         }
@@ -485,6 +493,7 @@ impl Session {
                 self.record_writes(command, args);
             }
             if self.tracking.is_some() {
+                self.reads.registered.clear();
                 self.reset_caching_override(command);
             }
         }
@@ -612,6 +621,9 @@ impl Session {
         self.has_begun = true;
         if self.service().needs_read_barrier() {
             self.look_up_namespace();
+            if self.tracking.is_some() && self.service().is_sharded() {
+                self.record_reads(command, args)?;
+            }
             let reads = matches!(command.exec_mode, ExecMode::Read | ExecMode::BlockingPool);
             if reads && self.blocked.is_none() && !self.prepare_read(row, args)? {
                 return Ok(());
@@ -708,7 +720,6 @@ impl Session {
             let mut events = self.take_events();
             let reads = events.extract_if(.., |event| event.class == notify::READ);
             self.script_reads.extend(reads);
-            self.publish_to_other_shards(&events);
             // Each node answers in order, so the last answers cover the earlier ones.
             self.relayed = self.shared.publish_events(&events).or(self.relayed.take());
         }
@@ -734,13 +745,15 @@ impl Session {
             }
             commit
         });
+        let keys = std::mem::take(&mut self.writes.plain_keys);
+        let keys = self.service().is_sharded().then_some(keys);
         match commit {
             // Record the write for `NOLOOP`. A local write was already recorded when it was submitted.
             Ok(commit) => drop(
                 self.recent_writes
                     .as_ref()
                     .filter(|_| !is_local)
-                    .inspect(|recent_writes| recent_writes.record(commit)),
+                    .inspect(|recent_writes| recent_writes.record_keys(commit, keys)),
             ),
             Err(error) if !is_local && self.is_outcome_unknown(&error) => {
                 self.forget_unacked();
@@ -769,7 +782,7 @@ impl Session {
 
     /// Records that new input arrived. An earlier read barrier does not cover it.
     pub fn received(&mut self) {
-        self.has_read_barrier = false;
+        (self.has_read_barrier, self.reads.has_caught_up) = (false, false);
         self.reset_work();
     }
 

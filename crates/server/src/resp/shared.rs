@@ -130,7 +130,7 @@ impl Shared {
         let notifications = Arc::new(Notifications::new(core.clone()));
         let relay = cluster.clone().map(|cluster| {
             let dropped = metrics.dropped_messages.clone();
-            Relay::new(cluster, Arc::clone(&notifications), dropped)
+            Relay::new((core.clone(), cluster), Arc::clone(&notifications), dropped)
         });
         Self {
             relay,

@@ -11,7 +11,7 @@ use crate::resp::shared::Shared;
 /// A node that serves RESP at an address that the client can reach.
 #[derive(Clone, Debug)]
 pub(crate) struct Instance {
-    /// The node ID as 40 hexadecimal digits, as in Redis.
+    /// The shard and the node ID as 40 hexadecimal digits, as in Redis.
     pub(crate) id: String,
     /// An IPv6 address has no brackets.
     pub(crate) host: String,
@@ -83,6 +83,9 @@ impl View {
         };
         let (status, live) = (cluster.describe(), relay.live_nodes());
         let is_up = |m: &MemberReply| m.node == status.node || live.contains(&m.node);
+        // Clients must not take the nodes of two shards for the same.
+        let shard = shared.core.shard_identity().map_or(0, |it| it.shard);
+        let id_of = |node| format!("{shard:024x}{node:016x}");
         let last = status.last_index.unwrap_or(0);
         for member in &status.members {
             let (host, port) = split(&member.resp);
@@ -90,7 +93,7 @@ impl View {
                 continue;
             };
             let instance = Instance {
-                id: format!("{:040x}", member.node),
+                id: id_of(member.node),
                 host: host.to_owned(),
                 port,
                 is_up: is_up(member),
@@ -103,7 +106,7 @@ impl View {
                 false => view.others.push(instance),
             }
         }
-        view.own.id = format!("{:040x}", status.node);
+        view.own.id = id_of(status.node);
         view.own.is_leader = status.leader == Some(status.node);
         view.own.offset = status.applied_index.unwrap_or(0);
         let voters = status.members.iter().filter(|m| m.role != "learner");

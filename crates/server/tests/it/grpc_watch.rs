@@ -82,6 +82,7 @@ fn event(version: u64, commit: u64, namespace: &str, change: Change) -> WatchEve
         more: version < commit,
         namespace: namespace.into(),
         change: Some(change),
+        ..WatchEvent::default()
     }
 }
 

@@ -86,9 +86,10 @@ impl Core {
         BlockedClient(self.clone())
     }
 
-    /// The number of commands that wait for data in this server's executor, for clients of any node.
+    /// The number of commands that wait for data on this server, for clients of any node.
     pub fn waiting_commands(&self) -> usize {
-        self.executor().blocked_jobs()
+        let over_shards = &self.inner.shards.watching.blocked;
+        self.executor().blocked_jobs() + over_shards.load(Ordering::Relaxed)
     }
 
     /// The number of this server's clients that are blocked.

@@ -74,7 +74,7 @@ impl Service {
                 answer => return answer,
             }
         }
-        Box::pin(self.execute_over_shards(request, unblock)).await
+        Box::pin(self.execute_and_wake(request, unblock)).await
     }
 
     /// Runs commands on this server or its cluster.

@@ -76,7 +76,7 @@ pub(super) struct CommandJob {
     pub(super) is_claimed: Option<Arc<AtomicBool>>,
     /// Whether the job gives up after a conflict if it can be forwarded to a leader instead.
     pub(super) prefers_leader: bool,
-    /// Whether another shard sent the request, so that it cannot wait for data and its reply is limited.
+    /// Whether another shard sent the request, so that its reply is limited.
     pub(super) is_from_other_shard: bool,
     /// Whether the job only reads or writes the deduplication record.
     pub(super) only_resolves: bool,
@@ -223,7 +223,7 @@ impl CommandJob {
         let (context, request, ends) = (&mut self.context, &*self.request, &mut self.run.ends);
         let (is_from_other_shard, reply_at) = (self.is_from_other_shard, context.out.bytes.len());
         let check = |context: &mut Context| match is_from_other_shard {
-            true => check_remote_reply(context, request, reply_at),
+            true => check_remote_reply(context, reply_at),
             false => Ok(()),
         };
         if request.form == Form::Transaction {
@@ -427,17 +427,8 @@ impl CommandJob {
     }
 }
 
-/// Fails a step for another shard's client if it would have to wait for data, or if its reply is too large to send.
-fn check_remote_reply(
-    context: &mut Context,
-    request: &CommandRequest,
-    reply_at: usize,
-) -> CommandResult {
-    if request.blocking.is_some() && context.take_wait(reply_at).is_some() {
-        let detail = "there is no data, and a client cannot wait for the keys of another shard yet; connect to a node \
-                      of the shard that `firn shards status --key` names, or poll without blocking";
-        return Err(Error::new(Code::Unsupported, detail).into());
-    }
+/// Fails a step for another shard's client if its reply is too large to send.
+fn check_remote_reply(context: &Context, reply_at: usize) -> CommandResult {
     let bytes = context.out.bytes.len() - reply_at;
     if bytes > MAX_REMOTE_REPLY_BYTES {
         let detail = format!(

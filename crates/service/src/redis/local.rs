@@ -168,6 +168,8 @@ impl Service {
             () = unblock.wait() => {}
             () = timed_out => {}
             () = leader_moved, if may_move => {}
+            // In a sharded store, the command waits on its client's node.
+            () = self.became_sharded() => {}
         }
         running.cancel();
         running.finished().await

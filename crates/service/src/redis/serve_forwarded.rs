@@ -174,6 +174,7 @@ impl Core {
                 for &message in messages {
                     node.broadcast(&wire::encode_published(message).into());
                 }
+                self.publish_to_other_shards(messages).await;
             }
             (None, None) => {}
         }

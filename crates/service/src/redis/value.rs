@@ -156,7 +156,6 @@ impl Service {
         };
         let answer = self.call(Arc::new(request)).await.map_err(error_of)?;
         let messages: Vec<_> = answer.events.iter().filter_map(Event::message).collect();
-        self.publish_to_other_shards(messages.iter().copied());
         self.publish(&messages).await;
         let (mut at, mut replies) = (0, Vec::with_capacity(commands.len()));
         while replies.len() < commands.len() {

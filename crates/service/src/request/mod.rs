@@ -6,7 +6,7 @@ pub mod copy;
 pub mod kv;
 mod login;
 pub mod ns;
-mod permit;
+pub(crate) mod permit;
 pub mod scan;
 pub mod users;
 pub mod watch;

@@ -6,20 +6,21 @@
 //! ones), so a slow client costs no more than a fast one. A client that falls behind the retained log gets
 //! `version_too_old`.
 //!
-//! [`stream_changes`] is the loop that every front end uses. It calls [`Feed::fill`] and sends the result. Once caught
+//! `stream_changes` is the loop that every front end uses. It calls [`Feed::fill`] and sends the result. Once caught
 //! up, it waits for [`Feed::changed`], [`Core::draining`] or the next heartbeat. The front end's [`StreamEncoder`]
 //! encodes the progress, end and error events. It also subscribes the feed to the watch index, so that
 //! the feed costs nothing while other keys change. At most `limits.watches` feeds are open.
 //!
-//! A sharded store has no watches: one node's changefeed lacks the keys of other shards. Open watches end with an error
-//! when the store becomes sharded.
+//! A feed reads one server's changefeed, so it ends when the store becomes sharded. Front ends open and stream watches
+//! through `shard::watch`, which then continues over all shards.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_engine::watch::{EventCursor, Step, WatchPosition};
-use firn_engine::{Change, SeqNo, Watch, WatchBatch, WatchOptions};
+use firn_engine::{Change, Db, SeqNo, Watch, WatchBatch, WatchEvent, WatchOptions};
+use firn_replica::shard::{ShardId, rows};
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::time::Instant;
@@ -61,7 +62,41 @@ pub struct ChangeRef<'a> {
     /// The change. For a collection the value is empty, and `kind` gives its type.
     pub change: Change<'a>,
     /// The type name, if the change writes a collection, or a segmented string whose value is no longer available.
-    pub kind: Option<&'static str>,
+    pub kind: Option<&'a str>,
+    /// Set in a sharded store, where the versions are those of one shard.
+    pub origin: Option<ShardOrigin<'a>>,
+}
+
+/// Where a change of a sharded store comes from.
+#[derive(Clone, Copy, Debug)]
+pub struct ShardOrigin<'a> {
+    /// The shard that has written it.
+    pub shard: ShardId,
+    /// The ID of the transaction over several shards of which its batch is a part.
+    pub txn: Option<&'a str>,
+    /// The token that resumes after the change. Empty unless the sink [wants it](Sink::wants_tokens).
+    pub token: &'a str,
+}
+
+/// How far a watch has delivered the changes.
+#[derive(Clone, Copy, Debug)]
+pub struct Progress<'a> {
+    /// All changes up to this version were delivered. In a sharded store it concerns shard 0.
+    pub version: u64,
+    /// In a sharded store: the token that resumes from here.
+    pub token: Option<&'a str>,
+    /// The shards that do not answer, and whose changes are delayed.
+    pub unreachable: &'a [ShardId],
+}
+
+impl From<u64> for Progress<'_> {
+    fn from(version: u64) -> Self {
+        Self {
+            version,
+            token: None,
+            unreachable: &[],
+        }
+    }
 }
 
 /// Receives the changes of a watch.
@@ -75,16 +110,20 @@ pub trait Sink: Send + 'static {
     fn waiting_bytes(&self) -> usize;
     /// Whether the sink uses the values of changes. If not, they may be empty.
     fn wants_values(&self) -> bool;
+    /// Whether the sink uses the token of each change.
+    fn wants_tokens(&self) -> bool {
+        false
+    }
 }
 
 /// A sink whose changes become chunks of a stream.
 pub trait StreamEncoder: Sink {
     /// The unit that is sent to the client.
     type Chunk: Send + 'static;
-    /// Reports that all changes up to `version` were delivered.
-    fn progress(&mut self, version: u64);
-    /// Reports that the server is shutting down, and that all changes up to `version` were delivered.
-    fn end(&mut self, version: u64);
+    /// Reports how far the changes were delivered.
+    fn progress(&mut self, progress: Progress<'_>);
+    /// Reports that, and that the server is shutting down.
+    fn end(&mut self, progress: Progress<'_>);
     /// Reports an error that ends the watch.
     fn failed(&mut self, error: Error);
     /// Removes and returns the next chunk to send.
@@ -96,7 +135,7 @@ pub const CHUNK_BYTES: usize = 64 << 10;
 
 /// Interval between progress events while nothing changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Heartbeat(Duration);
+pub struct Heartbeat(pub(crate) Duration);
 
 impl Heartbeat {
     const MIN: Duration = Duration::from_millis(100);
@@ -131,12 +170,12 @@ pub struct Feed<S> {
     /// without gaps or duplicates.
     progress: u64,
     permit: Permit,
-    _permit: OwnedSemaphorePermit,
+    slot: OwnedSemaphorePermit,
 }
 
 impl Permit {
     /// Clips a range delete to the watched range if the caller's permissions are restricted.
-    fn clipped<'a>(&'a self, change: Change<'a>) -> Change<'a> {
+    pub(crate) fn clipped<'a>(&'a self, change: Change<'a>) -> Change<'a> {
         match (change, &self.namespace) {
             (Change::DeleteRange { start, end }, Some(name))
                 if self.caller.scope(name) != Scope::EVERYTHING =>
@@ -161,6 +200,28 @@ impl<S> std::fmt::Debug for Feed<S> {
     }
 }
 
+/// Whether a batch is a step of a shard, and not an ordinary write.
+pub(crate) fn is_step(batch: &WatchBatch) -> bool {
+    let first = batch.record().names.first();
+    first.is_some_and(|(_, name)| **name == *rows::NAMESPACE)
+}
+
+/// The value that a watch reports for the put of a typed entry, or else the name of its type. Blocks.
+pub(crate) fn typed_value(
+    db: &Db,
+    event: &WatchEvent<'_>,
+    (key, stored): (&[u8], &[u8]),
+    has_values: bool,
+) -> Result<(Vec<u8>, Option<&'static str>)> {
+    let string = match is_segmented(stored, true) {
+        true if has_values => value_at(db, (event.namespace, key), stored, event.version)?,
+        true => Some(Vec::new()),
+        false => None,
+    };
+    let kind = string.is_none().then(|| type_name(stored, true));
+    Ok((string.unwrap_or_default(), kind))
+}
+
 /// Maximum number of filtered-out batches that one `Feed::fill` skips.
 const MAX_SKIPPED_BATCHES: usize = 10_000;
 
@@ -175,29 +236,27 @@ impl<S: Sink> Feed<S> {
         // Reading a segmented string takes long even if it yields no value, so it ends the chunk.
         let mut has_read_string = false;
         loop {
-            self.core.check_can_watch()?;
+            self.core.check_unsharded()?;
             if let Some((batch, cursor)) = self.batch.take() {
                 let mut events = batch.events_at(cursor);
                 while let Some(event) = events.next() {
                     if is_system(event.namespace) {
                         continue;
                     }
+                    if is_step(&batch) {
+                        let detail = "the store had shards at that version; read the current state, and start a new \
+                                      watch";
+                        return Err(Error::new(Code::VersionTooOld, detail));
+                    }
                     let (mut change, mut kind) = (event.change, None);
                     let string;
                     if let Change::Put { key, value, .. } = &mut change
                         && events.is_typed()
                     {
-                        string = match is_segmented(value, true) {
-                            true if self.sink.wants_values() => {
-                                has_read_string = true;
-                                let db = self.core.engine().clone();
-                                value_at(&db, (event.namespace, key), value, event.version)?
-                            }
-                            true => Some(Vec::new()),
-                            false => None,
-                        };
-                        kind = string.is_none().then(|| type_name(value, true));
-                        *value = string.as_deref().unwrap_or_default();
+                        let (db, has_values) = (self.core.engine(), self.sink.wants_values());
+                        has_read_string |= has_values && is_segmented(value, true);
+                        (string, kind) = typed_value(&db, &event, (key, value), has_values)?;
+                        *value = &string;
                     }
                     let more = events.clone().any(|next| !is_system(next.namespace));
                     self.sink.change(ChangeRef {
@@ -207,6 +266,7 @@ impl<S: Sink> Feed<S> {
                         namespace: event.namespace,
                         change: self.permit.clipped(change),
                         kind,
+                        origin: None,
                     })?;
                     self.progress = event.version.0;
                     if more && (has_read_string || self.sink.waiting_bytes() >= chunk_bytes) {
@@ -240,6 +300,11 @@ impl<S: Sink> Feed<S> {
     /// All changes up to this version were delivered or filtered out.
     pub fn progress(&self) -> u64 {
         self.progress
+    }
+
+    /// The next version to deliver, and what a watch needs that continues there.
+    pub(crate) fn into_parts(self) -> (u64, (Permit, OwnedSemaphorePermit), S) {
+        (self.progress + 1, (self.permit, self.slot), self.sink)
     }
 
     /// Reads the next batch that may match.
@@ -306,17 +371,16 @@ impl<S: Sink> Feed<S> {
     }
 }
 
-/// Streams changes to a client until it disconnects, the watch fails or the server shuts down.
-pub async fn stream_changes<S: StreamEncoder>(
-    core: Core,
+/// Streams changes to a client until it disconnects, the watch fails or the server shuts down. Returns the feed
+/// if the store has become sharded.
+pub(crate) async fn stream_changes<S: StreamEncoder>(
+    core: &Core,
     mut feed: Feed<S>,
     Heartbeat(heartbeat): Heartbeat,
-    chunks: mpsc::Sender<S::Chunk>,
-) {
-    feed.sink.progress(feed.progress);
-    if send(&mut feed, &chunks).await.is_none() {
-        return;
-    }
+    chunks: &mpsc::Sender<S::Chunk>,
+) -> Option<Feed<S>> {
+    feed.sink.progress(feed.progress.into());
+    send(&mut feed, chunks).await?;
     let mut last_sent = Instant::now();
     loop {
         let runtime = Handle::current();
@@ -328,20 +392,19 @@ pub async fn stream_changes<S: StreamEncoder>(
             (feed, outcome)
         });
         // No result means that the server is shutting down. The stream closes without an end event.
-        let Some((back, outcome)) = filling.await else {
-            return;
-        };
+        let (back, outcome) = filling.await?;
         drop(permit);
         feed = back;
         let (caught_up, has_ended) = match outcome {
             Ok(caught_up) if core.is_draining() && !caught_up => {
-                feed.sink.end(feed.progress);
+                feed.sink.end(feed.progress.into());
                 (false, true)
             }
             Ok(caught_up) => (caught_up, false),
+            Err(error) if error.code == Code::WrongShard => return Some(feed),
             // During shutdown, report the shutdown instead of the read error.
             Err(error) if error.code == Code::ShuttingDown || core.is_draining() => {
-                feed.sink.end(feed.progress);
+                feed.sink.end(feed.progress.into());
                 (false, true)
             }
             Err(error) => {
@@ -353,21 +416,18 @@ pub async fn stream_changes<S: StreamEncoder>(
         if let Err(refused) = feed.permit.renew(core.access()) {
             while feed.sink.take().is_some() {}
             feed.sink.failed(refused);
-            send(&mut feed, &chunks).await;
-            return;
+            send(&mut feed, chunks).await;
+            return None;
         }
         // Skipping filtered-out batches can take long, so keep sending heartbeats.
         if !caught_up && !has_ended && last_sent.elapsed() >= heartbeat {
-            feed.sink.progress(feed.progress);
+            feed.sink.progress(feed.progress.into());
         }
-        let Some(sent) = send(&mut feed, &chunks).await else {
-            return;
-        };
-        if sent > 0 {
+        if send(&mut feed, chunks).await? > 0 {
             last_sent = Instant::now();
         }
         if has_ended || chunks.is_closed() {
-            return;
+            return None;
         }
         if !caught_up {
             continue;
@@ -377,16 +437,16 @@ pub async fn stream_changes<S: StreamEncoder>(
         tokio::select! {
             () = feed.changed() => {}
             () = core.access().changed_since(generation) => {}
-            () = chunks.closed() => return,
+            () = chunks.closed() => return None,
             () = core.draining() => {
                 let progress = feed.latest_progress();
-                feed.sink.end(progress);
-                send(&mut feed, &chunks).await;
-                return;
+                feed.sink.end(progress.into());
+                send(&mut feed, chunks).await;
+                return None;
             }
             () = tokio::time::sleep_until(last_sent + heartbeat) => {
                 let progress = feed.latest_progress();
-                feed.sink.progress(progress);
+                feed.sink.progress(progress.into());
             }
         }
         feed.watch.set_idle(false);
@@ -414,17 +474,15 @@ async fn send<S: StreamEncoder>(
 }
 
 impl Core {
-    fn check_can_watch(&self) -> Result<()> {
-        let detail = "watches do not work in a sharded store yet; poll with scans, or keep the watched keys in a store \
-                      without shards";
+    fn check_unsharded(&self) -> Result<()> {
         match self.is_sharded() {
-            true => Err(Error::new(Code::Unsupported, detail)),
+            true => Err(Error::wrong_shard()),
             false => Ok(()),
         }
     }
 
     /// Resolves once the store is sharded.
-    async fn became_sharded(&self) {
+    pub(crate) async fn became_sharded(&self) {
         let Some(node) = self.inner.store.node() else {
             return std::future::pending().await;
         };
@@ -443,8 +501,18 @@ impl Service {
     ///
     /// # Errors
     /// There is no leader; the version is too old (the error has the oldest available one) or does not exist
-    /// yet; namespace not found; an empty range; too many watches; the store is sharded.
+    /// yet; namespace not found; an empty range; too many watches. In a sharded store, the feed fails with
+    /// `wrong_shard`.
     pub async fn watch<S: Sink>(&self, query: WatchQuery, sink: S) -> Result<Feed<S>> {
+        let admitted = self.admit_watch(&query).await?;
+        self.open_feed(query, admitted, sink).await
+    }
+
+    /// Checks the parameters, permissions and limits of a watch, and passes a read barrier.
+    pub(crate) async fn admit_watch(
+        &self,
+        query: &WatchQuery,
+    ) -> Result<(Permit, OwnedSemaphorePermit)> {
         for bound in [&query.range.start, &query.range.end].into_iter().flatten() {
             limits::key(self.limits(), bound)?;
         }
@@ -470,7 +538,15 @@ impl Service {
             .store
             .scan_barrier(Consistency::Linearizable)
             .await?;
-        self.check_can_watch()?;
+        Ok((permit, slot))
+    }
+
+    pub(crate) async fn open_feed<S: Sink>(
+        &self,
+        query: WatchQuery,
+        (permit, slot): (Permit, OwnedSemaphorePermit),
+        sink: S,
+    ) -> Result<Feed<S>> {
         let service = self.clone();
         self.blocking(move || {
             let watch = service.engine().watch(WatchOptions {
@@ -488,7 +564,7 @@ impl Service {
                 watch,
                 batch: None,
                 permit,
-                _permit: slot,
+                slot,
             })
         })
         .await

@@ -29,6 +29,8 @@ use crate::shard::step::StepCall;
 use crate::shard::transaction::owner::{
     ChunkCall, EntriesCall, LeaveCall, SubkeysCall, ValidateCall,
 };
+use crate::shard::watch::changes::ChangesCall;
+use crate::shard::watch::start::HeadCall;
 use crate::shard::write::WriteCall;
 
 impl Core {
@@ -63,6 +65,10 @@ impl Core {
             ValidateCall::KIND => self.answer_call::<ValidateCall>(call).await,
             LeaveCall::KIND => self.answer_call::<LeaveCall>(call).await,
             ChunkCall::KIND => self.answer_call::<ChunkCall>(call).await,
+
+            // Watches.
+            ChangesCall::KIND => self.answer_call::<ChangesCall>(call).await,
+            HeadCall::KIND => self.answer_call::<HeadCall>(call).await,
 
             // The catalog and administration.
             FetchCall::KIND => self.answer_call::<FetchCall>(call).await,

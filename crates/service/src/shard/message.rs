@@ -68,6 +68,10 @@ pub(crate) mod kind {
     pub(crate) const MOVE_PROBE: u8 = 43;
     pub(crate) const MOVE_COPY: u8 = 44;
     pub(crate) const MOVE_OUTGOING: u8 = 45;
+
+    // Watches: 120 to 139.
+    pub(crate) const CHANGES: u8 = 120;
+    pub(crate) const CHANGES_HEAD: u8 = 121;
 }
 
 /// A request that a node of a shard serves.

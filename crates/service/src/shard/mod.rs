@@ -25,6 +25,7 @@
 //! | `move_state`, `mover` | moves of key ranges: what a node remembers about them, and the jobs and pieces |
 //! | `tickets`, `transaction` | transactions and scripts over shards: their queue for keys, and their coordinator |
 //! | `command` | Redis commands |
+//! | `wait_state`, [`watch`], `waiting` | watches and blocking commands |
 //! | `tasks` | the background tasks |
 //!
 //! # Invariants
@@ -64,6 +65,9 @@ mod tasks;
 pub(crate) mod tickets;
 mod transaction;
 pub mod transport;
+pub(crate) mod wait_state;
+mod waiting;
+pub mod watch;
 mod write;
 
 pub use firn_replica::shard::{Identity, ShardId, StoreId};

@@ -131,6 +131,12 @@ impl Core {
         owner.ok_or_else(Error::wrong_shard)
     }
 
+    /// Like [`Core::owner_of`], in this node's current state.
+    pub(crate) fn owner_by_name(&self, namespace: &str, key: &[u8]) -> Result<ShardId> {
+        let namespace = self.inner.store.namespace(namespace)?;
+        self.owner_of(&*self.shard_state()?, &namespace, key)
+    }
+
     /// The presumed owners of all keys of a span, in key order.
     ///
     /// # Errors

@@ -15,6 +15,7 @@ use crate::shard::pins::Pins;
 use crate::shard::routes::Routes;
 use crate::shard::tickets::Tickets;
 use crate::shard::transport::{ShardOptions, ShardPeer, ShardTransport};
+use crate::shard::wait_state::Watching;
 
 /// What this node knows about a shard from its replies.
 #[derive(Clone, Debug, Default)]
@@ -31,15 +32,6 @@ pub(crate) struct Link {
     pub(crate) is_refreshing: bool,
     /// The version of its catalog, as of the last such request.
     pub(crate) catalog_version: u64,
-}
-
-/// The published messages that wait for a shard.
-#[derive(Debug, Default)]
-pub(crate) struct Outbox {
-    pub(crate) messages: Vec<Vec<u8>>,
-    pub(crate) bytes: usize,
-    /// Whether a task is sending them.
-    pub(crate) is_sending: bool,
 }
 
 /// A counter or a gauge.
@@ -99,9 +91,9 @@ pub(crate) struct Shards {
     /// The transactions that a task of this node is resolving.
     pub(crate) resolving: Mutex<BTreeSet<TxnId>>,
     pub(crate) moves: Moves,
-    pub(crate) outboxes: Mutex<BTreeMap<ShardId, Outbox>>,
-    /// The other shards, as of a version of the catalog.
-    pub(crate) audience: Mutex<(u64, Vec<ShardId>)>,
+    pub(crate) watching: Watching,
+    /// The nodes of the other shards, as of a version of the catalog.
+    pub(crate) audience: Mutex<(u64, Arc<[ShardPeer]>)>,
     pub(crate) stats: Stats,
 }
 

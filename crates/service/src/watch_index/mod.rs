@@ -18,7 +18,8 @@ use std::sync::{Arc, Weak};
 
 use firn_api::code::Code;
 use firn_engine::watch::{Step, WatchPosition};
-use firn_engine::{Change, SeqNo, Watch, WatchBatch};
+use firn_engine::{Change, SeqNo, Watch, WatchBatch, WatchEvent};
+use firn_replica::shard::{Piece, Span, rows};
 use firn_replica::task_report::TaskEvent;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
@@ -192,7 +193,11 @@ impl State {
     /// Queues the batch at `self.position` for the subscribers that it matches. `found` is scratch space.
     fn dispatch(&mut self, batch: &WatchBatch, found: &mut Vec<u64>) {
         let at = self.position;
-        for event in batch.events().filter(|event| !is_system(event.namespace)) {
+        for event in batch.events() {
+            if is_system(event.namespace) {
+                self.dispatch_row(&event, found);
+                continue;
+            }
             let in_namespace = self.by_namespace.get(event.namespace);
             for ranges in in_namespace.into_iter().chain([&self.everywhere]) {
                 match event.change {
@@ -209,6 +214,27 @@ impl State {
                 if let Some(subscriber) = self.subscribers.get_mut(&id) {
                     subscriber.push(at);
                 }
+            }
+        }
+    }
+
+    /// Queues the steps of a shard that order watches: the arrival of watched keys, and changes of the catalog.
+    fn dispatch_row(&mut self, event: &WatchEvent<'_>, found: &mut Vec<u64>) {
+        let (rows::NAMESPACE, Change::Put { key, value, .. }) = (event.namespace, event.change)
+        else {
+            return;
+        };
+        let span = match str::from_utf8(key) {
+            Ok(rows::CATALOG | rows::SELF) => Span::ALL,
+            Ok(rows::ACCEPTED) => rows::decode(value).map_or(Span::ALL, |piece: Piece| piece.span),
+            _ => return,
+        };
+        for ranges in self.by_namespace.values().chain([&self.everywhere]) {
+            ranges.overlapping(&span.start, span.end.as_deref(), found);
+        }
+        for id in found.drain(..) {
+            if let Some(subscriber) = self.subscribers.get_mut(&id) {
+                subscriber.push(self.position);
             }
         }
     }
@@ -283,8 +309,9 @@ impl Dispatcher {
                     let _ = sender.send(());
                 }));
                 tokio::select! {
-                    _ = ready => {}
+                    biased;
                     _ = &mut dropped => return None,
+                    _ = ready => {}
                 }
             }
         }

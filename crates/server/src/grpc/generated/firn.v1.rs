@@ -296,6 +296,10 @@ pub struct WatchRequest {
     /// Interval between heartbeats (messages without events), from 100 to 300000. Default: 15000.
     #[prost(uint64, optional, tag = "6")]
     pub heartbeat_ms: ::core::option::Option<u64>,
+    /// In a sharded store: the token of the last event or message that was received. Set this instead of
+    /// from_version.
+    #[prost(string, tag = "7")]
+    pub token: ::prost::alloc::string::String,
 }
 /// The changes since the previous message. The first message has no events, and its progress gives the
 /// start position.
@@ -306,6 +310,12 @@ pub struct WatchResponse {
     /// All matching changes up to this version have been delivered.
     #[prost(uint64, tag = "2")]
     pub progress: u64,
+    /// In a sharded store: the token that resumes after this message. Use it instead of progress.
+    #[prost(string, tag = "3")]
+    pub token: ::prost::alloc::string::String,
+    /// The shards that do not answer. Their changes follow when they return.
+    #[prost(uint32, repeated, tag = "4")]
+    pub unreachable_shards: ::prost::alloc::vec::Vec<u32>,
 }
 /// One committed change.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -321,6 +331,15 @@ pub struct WatchEvent {
     pub more: bool,
     #[prost(string, tag = "4")]
     pub namespace: ::prost::alloc::string::String,
+    /// In a sharded store: the shard that made the change. The versions are its own.
+    #[prost(uint32, optional, tag = "9")]
+    pub shard: ::core::option::Option<u32>,
+    /// In a sharded store: the token that resumes after this event.
+    #[prost(string, tag = "10")]
+    pub token: ::prost::alloc::string::String,
+    /// Set if the batch is this shard's part of a transaction over several shards: its ID.
+    #[prost(string, tag = "11")]
+    pub txn: ::prost::alloc::string::String,
     #[prost(oneof = "watch_event::Change", tags = "5, 6, 7, 8")]
     pub change: ::core::option::Option<watch_event::Change>,
 }

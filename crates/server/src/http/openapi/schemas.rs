@@ -33,6 +33,7 @@ pub(super) fn schemas() -> Value {
             "version": number(), "commit": number(), "more": flag(), "ns": text(),
             "key": text(), "key_b64": base64(), "type": kind(), "value": text(), "value_b64": base64(), "expires_at_ms": number(),
             "start": text(), "start_b64": base64(), "to": text(), "to_b64": base64(),
+            "shard": number(), "txn": text(), "token": text(), "unreachable_shards": { "type": "array", "items": number() },
             "progress": number(), "end": flag(), "error": { "$ref": "#/components/schemas/Problem" },
         })),
         "Page": object(&["entries", "count", "next_cursor"], json!({ "entries": list("Entry"), "count": number(), "next_cursor": maybe("string") })),

@@ -2,7 +2,6 @@
 
 use std::sync::atomic::Ordering;
 
-use firn_service::redis::event::notify;
 use firn_service::redis::{DATABASES, glob};
 
 use crate::resp::commands::CommandResult;
@@ -129,11 +128,6 @@ pub(crate) fn config_set(s: &mut Session, args: Args<'_>) -> CommandResult {
                     let invalid = "Invalid event class character. Use 'Ag$lshzxeKEtmdn'.";
                     let flags =
                         notifications::parse(value).ok_or_else(|| failed(&name, invalid))?;
-                    if flags & notify::EXPIRED != 0 && s.service().is_sharded() {
-                        let reason = "a sharded store does not send the event 'expired' yet. Leave out 'x', and write \
-                                      'g$lshzt' instead of 'A'";
-                        return Err(failed(&name, reason));
-                    }
                     if !check_only {
                         s.shared.notifications.set(flags);
                         concerns_all_nodes = s.shared.relay.is_some();

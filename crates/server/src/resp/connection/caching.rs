@@ -23,12 +23,33 @@ async fn catch_up(session: &mut Session, socket: &mut Socket, target: u64) -> io
     if progress.has_reached(target) {
         return Ok(());
     }
-    let mut reached = pin!(timeout(MAX_WAIT, progress.reach(target)));
+    wait_for(socket, progress.reach(target)).await.map(drop)
+}
+
+/// In a sharded store: waits until the invalidations for all acknowledged writes have been handed to the connections.
+async fn catch_up_with_shards(session: &mut Session, socket: &mut Socket) -> io::Result<()> {
+    let (shared, trackers) = (&*session.shared, &session.shared.trackers);
+    let round = trackers.progress.ask_for_round();
+    if trackers.any() && !trackers.progress.has_gap() {
+        let reached = async {
+            trackers.progress.reach_round(round).await;
+            shared.notifications.wait_for_collection().await;
+        };
+        if !wait_for(socket, reached).await? {
+            trackers.progress.set_gap(true);
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether `progress` has resolved in time.
+async fn wait_for(socket: &mut Socket, progress: impl Future<Output = ()>) -> io::Result<bool> {
+    let mut reached = pin!(timeout(MAX_WAIT, progress));
     poll_fn(|cx| {
         // The changefeed's task may be waiting for this connection.
         socket.poll_mailbox(cx)?;
         socket.receipts.clear();
-        reached.as_mut().poll(cx).map(|_| Ok(()))
+        reached.as_mut().poll(cx).map(|reached| Ok(reached.is_ok()))
     })
     .await
 }
@@ -48,9 +69,24 @@ fn append_messages(session: &mut Session, socket: &mut Socket) -> io::Result<()>
 
 /// Puts the invalidations for all changes so far before the next reply of a tracking client.
 pub(super) async fn before_commands(session: &mut Session, socket: &mut Socket) -> io::Result<()> {
-    let target = session.shared.core.durable_version();
-    catch_up(session, socket, target).await?;
+    if !session.shared.core.is_sharded() {
+        let target = session.shared.core.durable_version();
+        catch_up(session, socket, target).await?;
+    } else if session.reads.has_caught_up {
+        // The current command may have registered its keys.
+        return Ok(());
+    }
     append_messages(session, socket)
+}
+
+/// In a sharded store: puts the invalidations for all changes so far before a read, and registers its keys.
+pub(super) async fn before_read(session: &mut Session, socket: &mut Socket) -> io::Result<()> {
+    if !std::mem::replace(&mut session.reads.has_caught_up, true) {
+        catch_up_with_shards(session, socket).await?;
+        append_messages(session, socket)?;
+    }
+    session.register_wanted().await;
+    Ok(())
 }
 
 /// Puts the invalidations for the writes that preceded a blocking command's wakeup before its reply.
@@ -60,6 +96,7 @@ pub(super) async fn after_blocking(
     request: &CommandRequest,
     response: &CommandResponse,
 ) -> io::Result<()> {
+    session.reads.registered.clear();
     let own_keys = request.commands.rows().flat_map(|(row, args)| {
         let positions = session.table.rows[usize::from(row)].key_positions(args);
         positions.map(move |at| (request.db, args.get(at).to_vec()))
@@ -74,6 +111,10 @@ pub(super) async fn after_blocking(
     }
     wait_until_applied(&session.shared.core, response.index).await;
     session.settle().await;
+    if session.shared.core.is_sharded() {
+        catch_up_with_shards(session, socket).await?;
+        return append_messages(session, socket);
+    }
     before_commands(session, socket).await
 }
 
@@ -88,7 +129,9 @@ pub(super) async fn after_writes(session: &mut Session, socket: &mut Socket) -> 
     let (writes, shared) = (std::mem::take(&mut session.writes), session.shared.clone());
     let (core, trackers) = (&shared.core, &shared.trackers);
     session.record_script_reads().await;
-    if writes.any && trackers.any() {
+    if writes.any && core.is_sharded() {
+        catch_up_with_shards(session, socket).await?;
+    } else if writes.any && trackers.any() {
         wait_until_applied(core, session.written()).await;
         let (newest, mut target) = (core.engine().last_seqno().0, core.durable_version());
         if writes.has_unknown_buffered_keys || trackers.concern(&writes.buffered_keys) {

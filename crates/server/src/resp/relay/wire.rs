@@ -65,6 +65,8 @@ pub struct Item {
     pub(crate) body: Bytes,
     /// The number of published messages in it.
     pub(crate) messages: u64,
+    /// Whether the nodes of other shards do not get it.
+    pub(crate) is_for_own_cluster: bool,
 }
 
 impl Item {
@@ -72,6 +74,15 @@ impl Item {
         Self {
             body: body.into(),
             messages: 0,
+            is_for_own_cluster: false,
+        }
+    }
+
+    /// Keeps the item from the nodes of other shards.
+    pub(crate) fn for_own_cluster(self) -> Self {
+        Self {
+            is_for_own_cluster: true,
+            ..self
         }
     }
 
@@ -92,7 +103,7 @@ impl Item {
 
     /// Asks the leader to hand over to another node. Its answer is the count 1.
     pub(crate) fn fail_over() -> Self {
-        Self::question(vec![FAIL_OVER])
+        Self::question(vec![FAIL_OVER]).for_own_cluster()
     }
 }
 
@@ -124,6 +135,7 @@ impl From<Messages> for Item {
         Self {
             body: messages.body.into(),
             messages: messages.count,
+            is_for_own_cluster: false,
         }
     }
 }

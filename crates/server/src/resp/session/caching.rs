@@ -38,6 +38,32 @@ fn track(
     })
 }
 
+/// Like [`track`] in a sharded store. If the keys cannot be followed, invalidates them and returns no versions.
+async fn track_over_shards(
+    (trackers, service): (&Trackers, &Service),
+    (db, ns): (usize, &ScopedNamespace),
+    keys: &[Vec<u8>],
+    id: u64,
+) -> Vec<u64> {
+    if keys.is_empty() {
+        return Vec::new();
+    }
+    for key in keys {
+        trackers.track_read(db, key, id);
+    }
+    let found = match trackers.progress.has_gap() {
+        true => None,
+        false => service.versions_and_expiries(ns, keys).await.ok(),
+    };
+    for (at, key) in keys.iter().enumerate() {
+        let found = found.as_ref().and_then(|found| found.get(at));
+        if !found.is_some_and(|found| trackers.finish_read((db, key), id, *found, true)) {
+            trackers.invalidate_for(id, Some((db, key.clone())));
+        }
+    }
+    found.into_iter().flatten().map(|found| found.0).collect()
+}
+
 impl Session {
     /// Whether the keys that the current command reads are tracked.
     #[inline]
@@ -53,6 +79,9 @@ impl Session {
             "scripting" => self.service().is_node(),
             _ => command.is("readonly"),
         };
+        if may_read && self.service().is_sharded() {
+            return self.require_registration(command, args);
+        }
         if !self.tracks_reads() || !may_read {
             return Ok(());
         }
@@ -67,6 +96,33 @@ impl Session {
         Ok(())
     }
 
+    /// In a sharded store: waits for the earlier invalidations, and until the command's keys are registered.
+    fn require_registration(&mut self, command: &Command, args: Args<'_>) -> CommandResult {
+        let (trackers, id) = (&self.shared.trackers, self.client.id);
+        let keys = command.key_positions(args).map(|at| args.get(at));
+        let wanted = keys.filter(|key| {
+            self.tracks_reads()
+                && !self.reads.registered.contains(*key)
+                && !trackers.is_tracked((self.db, key), id)
+        });
+        let wanted: Vec<_> = wanted.map(<[u8]>::to_vec).collect();
+        if wanted.is_empty() && self.reads.has_caught_up {
+            return Ok(());
+        }
+        self.reads.wanted = Some(wanted);
+        Err(Wait::FrontEnd.into())
+    }
+
+    /// Registers the keys that the current command waits for.
+    pub(crate) async fn register_wanted(&mut self) {
+        let mut keys = self.reads.wanted.take().unwrap_or_default();
+        self.reads.registered.extend(keys.iter().cloned());
+        // The command itself reports a denied permission.
+        keys.retain(|key| self.ns.need(Right::Read, key).is_ok());
+        let (server, ns) = ((&self.shared.trackers, self.service()), self.ns.clone());
+        track_over_shards(server, (self.db, &ns), &keys, self.client.id).await;
+    }
+
     /// Registers the keys that scripts have read, which they need not declare. A key that has changed since is
     /// invalidated.
     pub(crate) async fn record_script_reads(&mut self) {
@@ -77,6 +133,26 @@ impl Session {
             (event.read()).is_none_or(|(key, _)| !trackers.is_tracked((event.db, key), id))
         });
         if reads.is_empty() || self.tracking.is_none() {
+            return;
+        }
+        if service.is_sharded() {
+            for group in reads.chunk_by(|a, b| a.db == b.db) {
+                let (db, trackers) = (group[0].db, &shared.trackers);
+                let read = group
+                    .iter()
+                    .map(|it| it.read().map(|(key, seen)| (key.to_vec(), seen)));
+                let read: Option<(Vec<_>, Vec<_>)> = read.collect();
+                let ns = service.scoped_namespace(&database_name(db));
+                let (Some((keys, seen)), Ok(ns)) = (read, ns) else {
+                    return trackers.invalidate_for(id, None);
+                };
+                let now = track_over_shards((trackers, &service), (db, &ns), &keys, id).await;
+                for ((key, seen), now) in keys.into_iter().zip(seen).zip(now) {
+                    if now != seen {
+                        trackers.invalidate_for(id, Some((db, key)));
+                    }
+                }
+            }
             return;
         }
         let register = move || {
@@ -121,6 +197,10 @@ impl Session {
             .uses(args)
             .filter(|(right, _)| *right == Right::Write);
         let keys: Vec<_> = written.map(|(_, key)| (self.db, key.to_vec())).collect();
+        if self.recent_writes.is_some() && self.plain_bytes().is_some() {
+            let names = keys.iter().map(|(_, key)| key.clone());
+            self.writes.plain_keys.extend(names);
+        }
         // The invalidation may be in the mailbox already.
         self.writes.concern_own_cache |= self.tracking.is_some()
             && (is_unknown || self.shared.trackers.concern(&keys) || self.client.has_messages());
@@ -158,6 +238,7 @@ impl Session {
             self.client.record_tracking(None);
             self.recent_writes = None;
             self.script_reads.clear();
+            self.reads.registered.clear();
         }
     }
 }

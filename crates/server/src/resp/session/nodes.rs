@@ -61,7 +61,12 @@ impl Session {
     pub(crate) async fn wait_for_answers(&mut self) {
         self.question = match self.question.take() {
             Some(Question::Sent(answers, limit)) => {
-                Some(Question::Answered(answers.collect(limit).await))
+                let answers = answers.collect(limit).await;
+                // The question may have come from `CONFIG SET notify-keyspace-events`.
+                if limit.is_none() {
+                    self.shared.notifications.wait_for_collection().await;
+                }
+                Some(Question::Answered(answers))
             }
             other => other,
         };

@@ -226,7 +226,9 @@ impl Session {
         if let Some(ticket) = response.ack.take() {
             self.wait_for_ticket(ticket);
         }
-        if let (Some(recent_writes), Some(commit)) = (&self.recent_writes, response.commit) {
+        if let (Some(recent_writes), Some(commit)) = (&self.recent_writes, response.commit)
+            && !self.service().is_sharded()
+        {
             recent_writes.record(commit);
         }
         self.written = self.written.max(response.index);

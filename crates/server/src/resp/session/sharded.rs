@@ -3,21 +3,12 @@
 //! A read of keys that this node's shard owns runs on the connection, as without shards. Every other read joins the
 //! pipeline, which the service routes like the commands that write.
 
-use firn_api::code::Code;
-use firn_service::error::Error;
-use firn_service::redis::event::Event;
 use firn_service::redis::spec::ExecMode;
 
 use super::{CommandError, Session, Wait};
 use crate::resp::command::CommandHandler;
 use crate::resp::parse::Args;
 use crate::resp::queue::{RemoteWatch, Versions};
-
-/// The error of `CLIENT TRACKING ON`.
-pub(crate) fn no_tracking() -> Error {
-    let detail = "a sharded store does not support CLIENT TRACKING yet; turn off client-side caching in the client";
-    Error::new(Code::Unsupported, detail)
-}
 
 impl Session {
     /// Prepares a read on a cluster node. Returns `false` if the command has joined the pipeline instead.
@@ -76,13 +67,5 @@ impl Session {
             }
             other => other,
         };
-    }
-
-    /// Sends the messages and notifications among `events` to the subscribers of the other shards.
-    pub(super) fn publish_to_other_shards(&self, events: &[Event]) {
-        let core = &self.shared.core;
-        for event in events.iter().filter(|_| core.is_sharded()) {
-            (self.shared).messages_of(event, |message| core.publish_to_other_shards([message]));
-        }
     }
 }

@@ -7,8 +7,7 @@ use firn_service::redis::recent_writes::RecentWrites;
 
 use crate::resp::parse::{Args, integer};
 use crate::resp::session::{
-    CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, Session, command_error,
-    command_error_with, sharded,
+    CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, Session, command_error, command_error_with,
 };
 use crate::resp::tracking::options::{TrackingMode, TrackingOptions};
 use crate::resp::tracking::table::Tracker;
@@ -157,9 +156,6 @@ pub(crate) fn tracking(s: &mut Session, args: Args<'_>) -> CommandResult {
         }
         _ => return Err(SYNTAX),
     }
-    if s.service().is_sharded() {
-        return Err(sharded::no_tracking().into());
-    }
     let opts = merge_options(s, options)?;
     if matches!(opts.keys, TrackingMode::Broadcast(_)) {
         // `BCAST` reveals the names of all keys.
@@ -185,6 +181,8 @@ pub(crate) fn tracking(s: &mut Session, args: Args<'_>) -> CommandResult {
     s.shared.trackers.join(tracker, version.0);
     s.client.record_tracking(Some(opts.redirect.unwrap_or(0)));
     s.tracking = Some(opts);
+    // Over shards, the reply must wait until the changes are followed.
+    s.writes.any |= s.service().is_sharded();
     s.out.ok();
     Ok(())
 }

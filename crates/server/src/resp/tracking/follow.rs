@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{Ordering, fence};
 use std::time::Duration;
 
+use firn_api::code::Code;
 use firn_engine::Change;
 use firn_service::Caller;
-use firn_service::error::Result;
+use firn_service::error::{Error, Result};
 use firn_service::redis::databases::database_of;
 use firn_service::request::watch::{ChangeRef, Sink, WatchQuery};
 use tokio::sync::mpsc;
@@ -29,6 +30,8 @@ struct Changes {
     keys: Vec<(Key, u64)>,
     /// A range or a namespace was deleted, so all keys are invalidated.
     is_all: bool,
+    /// A change belongs to a transaction over several shards.
+    has_txn_part: bool,
     bytes: usize,
 }
 
@@ -48,6 +51,7 @@ impl Sink for Changes {
             }
             Change::DeleteRange { .. } | Change::DropNamespace => self.is_all = true,
         }
+        self.has_txn_part |= change.origin.is_some_and(|origin| origin.txn.is_some());
         self.bytes += 64;
         Ok(())
     }
@@ -72,6 +76,59 @@ async fn wait_until_sent(clients: Vec<Arc<Client>>) {
     let _ = tokio::time::timeout(SEND_TIMEOUT, all_dropped.recv()).await;
 }
 
+/// Sends the invalidations for changes, and for keys that have expired.
+async fn invalidate(shared: &Shared, changes: Changes) {
+    let mut clients = match changes.is_all {
+        true => shared.trackers.invalidate_all(None),
+        false => Vec::new(),
+    };
+    let now_ms = shared.core.time_ms();
+    clients.extend(shared.trackers.changed(&changes.keys, now_ms));
+    wait_until_sent(clients).await;
+}
+
+/// Like [`follow`], over all shards. Also ends when the store is no longer sharded.
+async fn follow_shards(shared: &Shared, task: &Task) -> Result<()> {
+    let service = shared.core.serve(Caller::UNRESTRICTED);
+    let feed = service.watch_shards(WatchQuery::default(), None, Changes::default());
+    let (mut feed, progress) = (feed.await?, &shared.trackers.progress);
+    let (mut round, mut is_gathering, mut unreachable) = (None, false, 0);
+    while shared.trackers.from().is_some() {
+        if !shared.core.is_sharded() {
+            return Err(Error::new(Code::WrongShard, "sharding was disabled"));
+        }
+        let is_waiting = feed.fill(CHUNK_BYTES)?;
+        // A transaction causes one message, as without shards, so fetch its other parts first.
+        let must_gather = feed.sink.has_txn_part && !is_gathering;
+        if must_gather || round.is_none() && progress.wanted_round().is_some() {
+            is_gathering |= must_gather;
+            round = progress.wanted_round();
+            feed.begin_catching_up(is_gathering);
+            continue;
+        }
+        // The clients of other nodes may still write to a shard that this node cannot reach.
+        let before = std::mem::replace(&mut unreachable, feed.unreachable().len());
+        feed.sink.is_all |= progress.set_gap(false) || unreachable > before;
+        let has_caught_up = is_waiting && feed.has_caught_up();
+        if !is_gathering || has_caught_up || !is_waiting {
+            is_gathering = false;
+            invalidate(shared, std::mem::take(&mut feed.sink)).await;
+        }
+        if let Some(round) = round.take_if(|_| has_caught_up) {
+            progress.end_round(round);
+        }
+        if is_waiting && (round.is_some() || progress.wanted_round().is_none()) {
+            task.skip();
+            tokio::select! {
+                changed = feed.changed() => changed?,
+                () = progress.is_asked.notified() => {}
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Follows the changefeed and sends invalidations until no client is tracking.
 async fn follow(shared: &Shared, from: u64, task: &Task) -> Result<()> {
     let service = shared.core.serve(Caller::UNRESTRICTED);
@@ -81,7 +138,7 @@ async fn follow(shared: &Shared, from: u64, task: &Task) -> Result<()> {
     };
     let mut feed = service.watch(query, Changes::default()).await?;
     let progress = &shared.trackers.progress;
-    while shared.trackers.from().is_some() && !shared.core.is_sharded() {
+    while shared.trackers.from().is_some() {
         let (returned_feed, is_caught_up) = service
             .blocking(move || {
                 let is_caught_up = feed.fill(CHUNK_BYTES)?;
@@ -91,16 +148,7 @@ async fn follow(shared: &Shared, from: u64, task: &Task) -> Result<()> {
         feed = returned_feed;
         let changes = std::mem::take(&mut feed.sink);
         progress.begin_sending(feed.progress());
-        let mut clients = match changes.is_all {
-            true => shared.trackers.invalidate_all(None),
-            false => Vec::new(),
-        };
-        clients.extend(
-            shared
-                .trackers
-                .changed(&changes.keys, shared.core.time_ms()),
-        );
-        wait_until_sent(clients).await;
+        invalidate(shared, changes).await;
         progress.advance(feed.progress());
         if is_caught_up {
             task.skip();
@@ -122,22 +170,27 @@ pub(crate) async fn run(shared: Arc<Shared>, mut phase: Receiver<Phase>, task: T
                 shared.trackers.tracking_enabled.notified().await;
                 continue;
             };
-            if shared.core.is_sharded() {
-                // No invalidation would reach these clients. A client empties its cache when its connection closes.
-                wait_until_sent(shared.trackers.invalidate_all(None)).await;
-                shared.trackers.progress.advance(u64::MAX);
-                shared.trackers.close_all();
-                tokio::time::sleep(POLL_INTERVAL).await;
-            } else if let Err(error) = follow(&shared, from, &task).await {
+            let followed = match shared.core.is_sharded() {
+                true => follow_shards(&shared, &task).await,
+                false => follow(&shared, from, &task).await,
+            };
+            let Err(error) = followed else {
+                continue;
+            };
+            let progress = &shared.trackers.progress;
+            progress.set_gap(true);
+            progress.end_rounds();
+            // Otherwise sharding was switched on or off.
+            if error.code != Code::WrongShard {
                 task.fail(format_args!(
                     "{}; invalidating all client caches",
                     error.detail
                 ));
                 tokio::time::sleep(POLL_INTERVAL).await;
-                let newest = shared.core.engine().last_seqno().0;
-                wait_until_sent(shared.trackers.invalidate_all(Some(newest + 1))).await;
-                shared.trackers.progress.advance(newest);
             }
+            let newest = shared.core.engine().last_seqno().0;
+            wait_until_sent(shared.trackers.invalidate_all(Some(newest + 1))).await;
+            progress.advance(newest);
         }
     };
     tokio::select! {
@@ -146,4 +199,5 @@ pub(crate) async fn run(shared: Arc<Shared>, mut phase: Receiver<Phase>, task: T
     }
     // The connections are about to close, which empties their clients' caches.
     shared.trackers.progress.advance(u64::MAX);
+    shared.trackers.progress.end_round(u64::MAX);
 }

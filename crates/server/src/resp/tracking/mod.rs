@@ -13,6 +13,10 @@
 //! * An invalidation never precedes the reply to the read that registered its key. So it is placed only where every
 //!   command that has run has its reply.
 //!
+//! In a sharded store the changes come from a watch of all shards. A connection cannot tell from a version how far that
+//! must get, so it asks for a *round* in which every shard reports its changes so far: after its writes, and before its
+//! first read of new input. Concurrent connections share a round.
+//!
 //! When in doubt, too much is invalidated. A range delete or a failure of the changefeed invalidates every client's
 //! whole cache. Expiry causes no change, so it is detected from the registered expiry time, or by `resp::expired`.
 //!
@@ -22,6 +26,7 @@
 //! | [`table`] | the readers of each key |
 //! | [`progress`] | how far the changefeed has been turned into invalidations |
 //! | `writes` | the writes of a connection that wait for their invalidations |
+//! | `reads` | the reads of a connection that wait for their registration |
 //! | `follow` | the changefeed task |
 //! | `commands` | `CLIENT TRACKING` and related commands |
 
@@ -29,5 +34,6 @@ pub(crate) mod commands;
 pub(crate) mod follow;
 pub mod options;
 pub mod progress;
+pub(crate) mod reads;
 pub mod table;
 pub(crate) mod writes;

@@ -1,8 +1,8 @@
 //! How far the changefeed has been turned into invalidations, and the connections that wait for that.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 /// The progress of the task that follows the changefeed.
 #[derive(Debug, Default)]
@@ -11,6 +11,12 @@ pub struct Progress {
     sent: watch::Sender<u64>,
     /// The version up to which invalidations are sent or on their way.
     sending: AtomicU64,
+    /// In a sharded store: the number of the last round that a connection has asked for, and that has ended.
+    asked: AtomicU64,
+    ended: watch::Sender<u64>,
+    pub(super) is_asked: Notify,
+    /// Set while changes may go unnoticed. All caches are invalidated when that ends.
+    has_gap: AtomicBool,
 }
 
 impl Progress {
@@ -42,8 +48,45 @@ impl Progress {
         self.sent.send_modify(|sent| *sent = version.max(*sent));
     }
 
+    /// Asks for a round in which all shards report their changes so far, and returns its number.
+    pub(crate) fn ask_for_round(&self) -> u64 {
+        let round = self.asked.fetch_add(1, Ordering::SeqCst) + 1;
+        self.is_asked.notify_one();
+        round
+    }
+
+    /// Resolves when the invalidations of a round are sent.
+    pub(crate) async fn reach_round(&self, round: u64) {
+        // Cannot fail: `self` owns the sender.
+        let _ = self.ended.subscribe().wait_for(|at| *at >= round).await;
+    }
+
+    /// The last round that was asked for, unless it has ended.
+    pub(super) fn wanted_round(&self) -> Option<u64> {
+        Some(self.asked.load(Ordering::SeqCst)).filter(|asked| *asked > *self.ended.borrow())
+    }
+
+    pub(super) fn end_round(&self, round: u64) {
+        self.ended.send_modify(|ended| *ended = round.max(*ended));
+    }
+
+    /// Releases all connections that wait for a round.
+    pub(super) fn end_rounds(&self) {
+        self.end_round(self.asked.load(Ordering::SeqCst));
+    }
+
+    pub(crate) fn has_gap(&self) -> bool {
+        self.has_gap.load(Ordering::SeqCst)
+    }
+
+    /// Records whether changes may go unnoticed, and returns the previous state.
+    pub(crate) fn set_gap(&self, has_gap: bool) -> bool {
+        self.has_gap.swap(has_gap, Ordering::SeqCst)
+    }
+
     /// Starts over when the first client begins to track. It has cached nothing up to `version`.
     pub(super) fn restart(&self, version: u64) {
         self.sent.send_replace(version);
+        self.set_gap(false);
     }
 }

@@ -207,6 +207,7 @@ impl Trackers {
         self.update_flags(state);
         if state.trackers.is_empty() {
             self.progress.advance(u64::MAX);
+            self.progress.end_rounds();
             state.keys = HashMap::new();
             state.expiries = BTreeSet::new();
         }
@@ -345,13 +346,6 @@ impl Trackers {
         }
         let send = |tracker: &Tracker| tracker.send_invalidations(InvalidationKind::All);
         state.trackers.values().map(send).collect()
-    }
-
-    /// Closes the connections of all tracking clients.
-    pub(super) fn close_all(&self) {
-        for tracker in self.state.lock().trackers.values() {
-            tracker.client.send(ClientMessage::Close);
-        }
     }
 }
 

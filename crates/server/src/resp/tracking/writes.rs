@@ -11,6 +11,8 @@ pub(crate) struct Writes {
     pub(crate) buffered_keys: Vec<Key>,
     /// Set if there are `buffered` writes whose keys are not in that list.
     pub(crate) has_unknown_buffered_keys: bool,
+    /// With `NOLOOP`: the keys of the plain writes that are not acknowledged yet.
+    pub(crate) plain_keys: Vec<Vec<u8>>,
     /// Whether this client is tracking, and may get an invalidation for them.
     pub(crate) concern_own_cache: bool,
     /// Set while the current command waits for those invalidations.

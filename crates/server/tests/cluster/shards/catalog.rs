@@ -16,8 +16,6 @@ use firn_service::{Caller, Consistency};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use serde_json::json;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 use crate::address::free_address;
 use crate::resp_client::{bulk, ok};
@@ -769,22 +767,11 @@ async fn check_finds_stray_keys_overlaps_gaps_and_changed_copies() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn watches_end_and_checkpoints_are_refused_once_the_store_is_sharded() {
+async fn checkpoints_are_refused_once_the_store_is_sharded() {
     let store = Store::clusters(&[2], |_, _| {}).await;
     let at = store.follower(0).await;
-    let mut watch = TcpStream::connect(store.protocols(at).http).await.unwrap();
-    let request =
-        "GET /v1/watch?heartbeat=5m HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n";
-    watch.write_all(request.as_bytes()).await.unwrap();
-    let mut head = [0; 12];
-    watch.read_exact(&mut head).await.unwrap();
-    assert_eq!(&head, b"HTTP/1.1 200");
     store.enable().await;
-    let rest = support::read_rest(&mut watch).await;
-    assert!(rest.contains("unsupported"), "{rest}");
-
     for (method, target, advice) in [
-        ("GET", "/v1/watch", "scans"),
         ("POST", "/v1/admin/checkpoint", "backup.to"),
         ("POST", "/v1/admin/copies", "firn export"),
     ] {

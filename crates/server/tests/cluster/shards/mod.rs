@@ -14,6 +14,8 @@ mod ops;
 mod redis;
 mod scans;
 mod transactions;
+mod waiting;
+mod watch;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

@@ -319,62 +319,6 @@ async fn watch_notes_the_version_at_the_owner() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_wait_only_for_keys_of_their_own_shard() {
-    let store = Store::split_at_m([3, 1]).await;
-    let (leader, follower) = (store.leader(0).await, store.follower(0).await);
-    let mut resp = store.resp(follower).await;
-    resp.pipeline(&[
-        "RPUSH queue x",
-        "XADD stream 1-1 f v",
-        "XGROUP CREATE stream g $",
-    ])
-    .await;
-    assert_eq!(texts(&resp.line("BLPOP queue 0").await), ["queue", "x"]);
-    assert_eq!(
-        resp.line("XREAD BLOCK 0 STREAMS stream 0")
-            .await
-            .items()
-            .len(),
-        1
-    );
-    assert_eq!(resp.line("XREAD STREAMS stream $").await, Reply::NullArray);
-    let refusal = "cannot wait for the keys of another shard";
-    for line in [
-        "BLPOP queue 0",
-        "XREAD BLOCK 0 STREAMS stream $",
-        "XREADGROUP GROUP g new BLOCK 0 STREAMS stream >",
-    ] {
-        assert_error(&resp.line(line).await, refusal);
-    }
-    assert_eq!(resp.line("XINFO CONSUMERS stream g").await.items(), []);
-    let mut waiters = Vec::new();
-    for at in [leader, follower] {
-        for line in [
-            "BLPOP jobs 0",
-            "XREAD BLOCK 0 STREAMS journal $",
-            "BLPOP a 0",
-        ] {
-            let mut waiter = store.resp(at).await;
-            send(&mut waiter, line).await;
-            waiters.push((line, waiter));
-        }
-    }
-    let waiting = || [leader, follower].map(|at| store.core(at).waiting_commands());
-    until("all clients wait", async || waiting() == [5, 1]).await;
-    store.move_range("default", "j", "k", 1).await;
-    assert_eq!(
-        store.resp((1, 0)).await.line("RPUSH a 1 1").await,
-        Reply::Int(2)
-    );
-    for (line, waiter) in &mut waiters {
-        match *line {
-            "BLPOP a 0" => assert_eq!(texts(&waiter.reply().await), ["a", "1"]),
-            _ => assert_error(&waiter.reply().await, refusal),
-        }
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn scripts_and_functions_run_in_every_shard() {
     let mut store = Store::split_at_m([1, 1]).await;
     let (mut first, mut second) = (store.resp((0, 0)).await, store.resp((1, 0)).await);
@@ -495,18 +439,8 @@ async fn messages_reach_the_subscribers_of_all_shards_in_order() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tracking_and_expiry_events_end_with_sharding() {
-    let store = Store::clusters(&[1], |_, _| {}).await;
-    let mut tracking = store.resp((0, 0)).await;
-    assert_eq!(tracking.line("CLIENT TRACKING ON").await, ok());
-    store.enable().await;
-    assert_eq!(tracking.next().await, None);
-    let mut resp = store.resp((0, 0)).await;
-    for line in [
-        "CLIENT TRACKING ON",
-        "CONFIG SET notify-keyspace-events KEA",
-        "FIRN.IMPORT CLAIM me",
-    ] {
-        assert_error(&resp.line(line).await, "a sharded store");
-    }
+async fn following_a_redis_server_is_refused() {
+    let store = Store::start(&[1]).await;
+    let refused = store.resp((0, 0)).await.line("FIRN.IMPORT CLAIM me").await;
+    assert_error(&refused, "a sharded store");
 }

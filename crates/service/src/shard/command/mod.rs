@@ -18,7 +18,7 @@
 //! | `counts` | counts and samples the keys of all shards |
 //! | `ranges` | `KEYS`, `SCAN` and the range reads |
 //! | `spread` | the commands that work on keys of several shards without a transaction |
-//! | `publish` | sends published messages to the other shards |
+//! | `publish` | carries the calls of pub/sub to other shards |
 //! | `router` | chooses the shard, and retries |
 //!
 //! # Invariants

@@ -1,96 +1,87 @@
-//! Sends published messages to the subscribers of the other shards, in order and at most once.
-//!
-//! Each shard has a queue, of which one call is in flight at a time. The node that gets the call relays the messages
-//! within its shard. The publisher does not wait, so a shard that is down delays nobody, and misses the messages.
+//! Calls between the RESP front ends of different shards, for pub/sub. The front end keeps the queues.
 
-use firn_replica::shard::ShardId;
+use std::sync::Arc;
+
+use bytes::Bytes;
 use firn_replica::transport::BoxFuture;
 use firn_replica::wire_struct;
+use futures_util::future::join_all;
 
 use crate::error::Result;
 use crate::message::Message;
 use crate::redis::wire::{decode_published, encode_published};
 use crate::service::Core;
+use crate::shard::catalog::publish::serving;
 use crate::shard::message::{Call, kind};
+use crate::shard::transport::ShardPeer;
 
-/// Messages are dropped while this many bytes wait for a shard.
-const MAX_QUEUED_BYTES: usize = 32 << 20;
-
-/// Publishes messages in the receiver's shard.
+/// Passes a call of a front end, or one published message, to the receiver's front end.
 #[derive(Clone, Debug)]
 pub(crate) struct PublishCall {
-    messages: Vec<Vec<u8>>,
+    body: Bytes,
 }
-wire_struct!(PublishCall { messages });
+wire_struct!(PublishCall { body });
 
 impl Call for PublishCall {
     const KIND: u8 = kind::PUBLISH;
-    type Reply = ();
+    /// `None` if the node does not serve RESP.
+    type Reply = Option<Vec<u8>>;
 
     fn is_repeatable(&self) -> bool {
         false
     }
 
-    fn serve(self, core: &Core) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async move {
-            let messages = self.messages.iter().map(Vec::as_slice);
-            let messages: Vec<_> = messages.filter_map(decode_published).collect();
-            core.publish(&messages).await;
-            Ok(())
-        })
+    fn serve(self, core: &Core) -> BoxFuture<'_, Result<Self::Reply>> {
+        let answer = core.inner.subscribers.get().and_then(|subscribers| {
+            match decode_published(&self.body) {
+                Some(message) => subscribers.deliver(message),
+                None => return subscribers.answer(&self.body),
+            }
+            None
+        });
+        Box::pin(std::future::ready(Ok(answer)))
     }
 }
 
 impl Core {
-    /// Queues messages for the subscribers of the other shards, if the store has any.
-    #[inline]
-    pub fn publish_to_other_shards<'m>(&self, messages: impl IntoIterator<Item = Message<'m>>) {
-        if self.is_sharded() {
-            for message in messages {
-                self.queue_message(&encode_published(message));
-            }
-        }
-    }
-
-    fn queue_message(&self, message: &[u8]) {
-        let shards = &self.inner.shards;
-        let version = self.shard_state().map_or(0, |state| state.catalog.number);
-        let mut audience = shards.audience.lock();
-        if audience.0 != version
-            && let Ok(others) = self.other_shards()
+    /// The nodes of the other shards, as far as this node's catalog lists them.
+    pub fn nodes_of_other_shards(&self) -> Arc<[ShardPeer]> {
+        let state = self.shard_state().ok();
+        let Some(state) = state.filter(|state| self.is_sharded() && !state.is_retired) else {
+            return Arc::default();
+        };
+        let mut audience = self.inner.shards.audience.lock();
+        if audience.0 != state.catalog.number
+            && let Ok(shards) = self.shard_list()
         {
-            *audience = (version, others);
+            let others = serving(&shards).filter(|shard| *shard != state.identity.shard);
+            let nodes = others.flat_map(|shard| self.members_of(shard).unwrap_or_default());
+            *audience = (state.catalog.number, nodes.collect());
         }
-        let mut outboxes = shards.outboxes.lock();
-        for &shard in &audience.1 {
-            let outbox = outboxes.entry(shard).or_default();
-            if outbox.bytes >= MAX_QUEUED_BYTES {
-                continue;
-            }
-            outbox.bytes += message.len() + size_of::<Vec<u8>>();
-            outbox.messages.push(message.to_vec());
-            if !std::mem::replace(&mut outbox.is_sending, true) {
-                let core = self.clone();
-                tokio::spawn(async move { core.send_messages(shard).await });
-            }
-        }
+        Arc::clone(&audience.1)
     }
 
-    async fn send_messages(&self, shard: ShardId) {
-        loop {
-            let messages = {
-                let mut outboxes = self.inner.shards.outboxes.lock();
-                let outbox = outboxes.entry(shard).or_default();
-                let messages = std::mem::take(outbox).messages;
-                outbox.is_sending = !messages.is_empty();
-                messages
-            };
-            if messages.is_empty() {
-                return;
-            }
-            if let Err(error) = self.call_shard(shard, &PublishCall { messages }).await {
-                tracing::debug!(%error, shard, "a shard has missed published messages");
-            }
+    /// Sends a call once to the front end of one of those nodes. The answer is `None` if it has no front end.
+    ///
+    /// # Errors
+    /// The node does not answer.
+    pub async fn call_front_end(&self, peer: &ShardPeer, body: Bytes) -> Result<Option<Vec<u8>>> {
+        self.call_node(peer, &PublishCall { body }).await
+    }
+
+    /// Sends messages to the other shards for a node that has no front end. A node that is down misses them.
+    pub(crate) async fn publish_to_other_shards(&self, messages: &[Message<'_>]) {
+        let (nodes, mut calls) = (self.nodes_of_other_shards(), Vec::new());
+        for peer in nodes.iter() {
+            calls.push(async move {
+                for &message in messages {
+                    let body = encode_published(message).into();
+                    if self.call_front_end(peer, body).await.is_err() {
+                        return;
+                    }
+                }
+            });
         }
+        let _ = tokio::time::timeout(self.shard_timeout() / 4, join_all(calls)).await;
     }
 }

@@ -1,0 +1,312 @@
+//! Watches over shards. Unless a test moves them, shard 1 owns the keys from `m` on.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use firn_api::code::Code;
+use firn_client::{Change, Client, WatchOptions};
+use firn_server::grpc::proto::{WatchRequest, WatchResponse};
+use prost::Message as _;
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use crate::rpc::Rpc;
+use crate::shards::{At, Fate, Store, basic, retry};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+/// The kind of the call between shards that reads a changefeed.
+const CHANGES_CALL: u8 = 120;
+
+/// An open watch over HTTP/1.0, whose body has no chunks.
+struct Lines(BufReader<TcpStream>);
+
+impl Lines {
+    async fn open(store: &Store, at: At, query: &str, headers: &str) -> Self {
+        let mut stream = TcpStream::connect(store.protocols(at).http).await.unwrap();
+        let request = format!("GET /v1/watch?{query} HTTP/1.0\r\nhost: localhost\r\n{headers}\r\n");
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut lines = Self(BufReader::new(stream));
+        let status = lines.text().await;
+        while !lines.text().await.is_empty() {}
+        assert!(status.contains(" 200"), "{status} {}", lines.text().await);
+        lines
+    }
+
+    async fn text(&mut self) -> String {
+        let mut line = String::new();
+        let read = timeout(PATIENCE, self.0.read_line(&mut line)).await;
+        read.expect("no line has arrived").unwrap();
+        line.trim_end().to_owned()
+    }
+
+    async fn line(&mut self) -> Value {
+        serde_json::from_str(&self.text().await).unwrap()
+    }
+
+    /// The next line that is no progress report.
+    async fn change(&mut self) -> Value {
+        loop {
+            let line = self.line().await;
+            if line.get("progress").is_none() {
+                return line;
+            }
+        }
+    }
+
+    /// The next changes, each as its operation, key and value.
+    async fn changes(&mut self, count: usize) -> Vec<String> {
+        let mut all = Vec::new();
+        for _ in 0..count {
+            all.push(describe(&self.change().await));
+        }
+        all
+    }
+}
+
+fn describe(line: &Value) -> String {
+    assert!(line["op"].is_string(), "{line}");
+    let members = ["op", "key", "start", "to", "value"].map(|name| line[name].as_str());
+    members.into_iter().flatten().collect::<Vec<_>>().join(" ")
+}
+
+fn token_of(line: &Value) -> String {
+    format!("token={}", line["token"].as_str().unwrap())
+}
+
+async fn refusal(store: &Store, at: At, query: &str, (status, code): (u16, &str)) -> String {
+    let target = format!("/v1/watch?{query}");
+    let reply = store.send(at, "GET", &target, &[], b"").await;
+    reply.problem(status, code)["detail"].to_string()
+}
+
+fn client(store: &Store, at: At) -> Client {
+    Client::connect(&store.protocols(at).http.to_string()).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_follows_a_store_from_enable_to_the_removal_of_a_shard() {
+    let mut store = Store::clusters(&[1, 1], |_, _| {}).await;
+    let first = store.put((0, 0), "z", "1").await;
+    let mut open = Lines::open(&store, (0, 0), &format!("from={first}"), "").await;
+    assert_eq!(open.change().await.get("token"), None);
+    let mut old_cluster = Lines::open(&store, (1, 0), "", "").await;
+    store.enable().await;
+    store.put((0, 0), "z", "2").await;
+    let second = open.change().await;
+    assert_eq!(
+        (&second["shard"], &*describe(&second)),
+        (&json!(0), "put z 2")
+    );
+    let from = format!("from={first}");
+    let mut by_version = Lines::open(&store, (0, 0), &from, "").await;
+    assert_eq!(by_version.changes(2).await, ["put z 1", "put z 2"]);
+
+    store.add(1).await;
+    let ended = old_cluster.change().await["error"]["detail"].to_string();
+    assert!(ended.contains("has become a shard"), "{ended}");
+    for (value, to) in [("3", 1), ("4", 0)] {
+        store.move_range("default", "m", "", to).await;
+        store.put((0, 0), "z", value).await;
+    }
+    let refused = refusal(&store, (0, 0), &from, (400, "invalid_argument")).await;
+    assert!(refused.contains("resume with the token"), "{refused}");
+    assert_eq!(open.changes(2).await, ["put z 3", "put z 4"]);
+    // The token is from before shard 1 existed.
+    let mut resumed = Lines::open(&store, (1, 0), &token_of(&second), "").await;
+    assert_eq!(resumed.changes(2).await, ["put z 3", "put z 4"]);
+
+    let service = store.service((0, 0));
+    retry("remove", async || service.remove_shard(1).await).await;
+    while resumed.line().await["end"] != true {}
+    store.stop_shard(1).await;
+    store.put((0, 0), "z", "5").await;
+    let last = open.change().await;
+    assert_eq!(describe(&last), "put z 5");
+    store.put((0, 0), "z", "6").await;
+    let mut resumed = Lines::open(&store, (0, 0), &token_of(&last), "").await;
+    assert_eq!(resumed.changes(1).await, ["put z 6"]);
+    let mut too_late = Lines::open(&store, (0, 0), &token_of(&second), "").await;
+    assert_eq!(too_late.change().await["error"]["code"], "version_too_old");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn changes_keep_their_order_and_batches_over_all_protocols() {
+    let mut store = Store::split_at_m([1, 1]).await;
+    let mut live = Lines::open(&store, (1, 0), "all_ns&heartbeat=100ms", "").await;
+    let start = live.line().await;
+
+    // Shard 1 is read first, but its changes wait for the older ones of shard 0.
+    store.filter_calls(|_, _, call| match call[1] {
+        CHANGES_CALL => Fate::Refuse,
+        _ => Fate::Deliver,
+    });
+    let mut expected = Vec::new();
+    for (round, to) in [1, 0, 1].into_iter().enumerate() {
+        store.put((0, 0), "k", &format!("{round}a")).await;
+        store.move_range("default", "k", "l", to).await;
+        store.put((0, 0), "k", &format!("{round}b")).await;
+        expected.extend([format!("put k {round}a"), format!("put k {round}b")]);
+    }
+    let mut late = Lines::open(&store, (1, 0), &token_of(&start), "").await;
+    assert_eq!(late.line().await["unreachable_shards"], json!([0]));
+    store.heal();
+    assert_eq!(live.changes(6).await, expected);
+    assert_eq!(late.changes(6).await, expected);
+
+    // Each shard's part of a transaction is one batch, even if it takes several pages.
+    let large = "v".repeat(200 << 10);
+    let put = |key| json!({ "op": "put", "key": key, "value": large });
+    let batch = json!({ "ops": (["a", "x", "b", "y", "c", "z"].map(put)) });
+    assert_eq!(store.post((0, 0), "/v1/batch", batch).await.status, 200);
+    let mut parts = Vec::new();
+    for _ in 0..6 {
+        parts.push(live.change().await);
+    }
+    assert_eq!(parts[0]["txn"].as_str().unwrap().len(), 32);
+    for part in parts.chunks(3) {
+        let keys: String = part.iter().map(|it| it["key"].as_str().unwrap()).collect();
+        assert_eq!(
+            keys,
+            ["abc", "xyz"][part[0]["shard"].as_u64().unwrap() as usize]
+        );
+        for (at, line) in part.iter().enumerate() {
+            assert_eq!(
+                (&line["txn"], &line["commit"]),
+                (&parts[0]["txn"], &part[0]["commit"])
+            );
+            assert_eq!(
+                (line["more"] == true, line["value"] == large),
+                (at < 2, true)
+            );
+        }
+    }
+
+    // Any protocol resumes in the middle of a batch, through any node.
+    let (token, next) = (parts[0]["token"].as_str().unwrap(), &parts[1]);
+    let headers = format!("accept: text/event-stream\r\nlast-event-id: {token}\r\n");
+    let mut events = Lines::open(&store, (0, 0), "keys_only&from=1", &headers).await;
+    let mut fields = Vec::new();
+    while !(fields.last()).is_some_and(|line: &String| line.starts_with("data: ")) {
+        fields.push(events.text().await);
+    }
+    let data: Value = serde_json::from_str(&fields.pop().unwrap()[6..]).unwrap();
+    assert_eq!((&data["key"], data.get("value")), (&next["key"], None));
+    assert_eq!(fields.pop().unwrap()[4..], *data["token"].as_str().unwrap());
+    let request = WatchRequest {
+        token: token.into(),
+        ..WatchRequest::default()
+    };
+    let rpc = Rpc::at(&format!("http://{}", store.protocols((0, 0)).http)).await;
+    let request = tonic::Request::new(request.encode_to_vec().into());
+    let mut stream = rpc.stream("/firn.v1.KV/Watch", request).await.unwrap();
+    let mut message = WatchResponse::default();
+    while message.events.is_empty() {
+        message = WatchResponse::decode(stream.message().await.unwrap().unwrap()).unwrap();
+    }
+    let event = &message.events[0];
+    let found = json!([event.version, event.shard, event.txn]);
+    assert_eq!(found, json!([next["version"], next["shard"], next["txn"]]));
+    assert_eq!(message.token, message.events.last().unwrap().token);
+
+    // A namespace is dropped once, between its old and its new changes.
+    let (service, logs) = (
+        store.service((0, 0)),
+        client(&store, (0, 0)).namespace("logs"),
+    );
+    service.create_namespace("logs").await.unwrap();
+    store.move_range("logs", "", "", 1).await;
+    logs.put("k", "old").await.unwrap();
+    service.drop_namespace("logs").await.unwrap();
+    service.create_namespace("logs").await.unwrap();
+    logs.put("k", "new").await.unwrap();
+    let expected = ["put k old", "drop_namespace", "put k new"];
+    assert_eq!(live.changes(3).await, expected);
+    let mut query = token_of(&parts[5]);
+    for expected in expected {
+        let mut resumed = Lines::open(&store, (0, 0), &format!("ns=logs&{query}"), "").await;
+        let line = resumed.change().await;
+        assert_eq!(describe(&line), expected);
+        query = token_of(&line);
+    }
+
+    let invalid = (400, "invalid_argument");
+    let damaged = refusal(&store, (0, 0), &query[..query.len() - 2], invalid).await;
+    assert!(damaged.contains("damaged"), "{damaged}");
+    let other = Store::start(&[1]).await;
+    let foreign = refusal(&other, (0, 0), &query, invalid).await;
+    assert!(foreign.contains("another store"), "{foreign}");
+    refusal(&store, (0, 0), &format!("from=1&{query}"), invalid).await;
+    refusal(&store, (1, 0), "ns=none", (404, "namespace_not_found")).await;
+
+    // A restricted user sees its prefix in all shards, as long as it may.
+    store.require_login().await;
+    store.create_user("web", &["read:default/k"]).await;
+    store.move_range("default", "k", "k5", 0).await;
+    let login = basic("web");
+    let target = format!("/v1/watch?{query}");
+    let denied = [("authorization", &*login)];
+    assert_eq!(
+        store
+            .send((1, 0), "GET", &target, &denied, b"")
+            .await
+            .status,
+        403
+    );
+    let headers = format!("authorization: {login}\r\n");
+    let mut limited = Lines::open(&store, (1, 0), "prefix=k", &headers).await;
+    store.put((0, 0), "secret", "1").await;
+    let range = json!({ "ops": [{ "op": "delete_range", "start": "a", "end": "zz" }] });
+    assert_eq!(store.post((0, 0), "/v1/batch", range).await.status, 200);
+    let mut deleted = limited.changes(2).await;
+    deleted.sort();
+    assert_eq!(deleted, ["delete_range k k5", "delete_range k5 l"]);
+    store
+        .send((0, 0), "DELETE", "/v1/users/web", &[], b"")
+        .await;
+    assert!(limited.change().await["error"].is_object());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_client_gets_each_change_once_while_nodes_stop_and_ranges_move() {
+    let small = |_, config: &mut firn_server::config::Config| config.changefeed_bytes = 1 << 20;
+    let mut store = Store::configured(&[1, 3], small).await;
+    let writer = client(&store, (0, 0));
+    let mut watch = writer.watch(WatchOptions::default());
+    watch.begin().await.unwrap();
+    let (start, mut seen) = (watch.token().unwrap().to_owned(), BTreeMap::new());
+    for round in 0..4_usize {
+        store.move_range("default", "m", "", 1 - round % 2).await;
+        let stopped = store.leader(1).await;
+        if round == 2 {
+            store.stop_node(stopped).await;
+            store.leader(1).await;
+        }
+        for key in ["a", "z"] {
+            writer.put(key, round.to_string()).await.unwrap();
+        }
+        for _ in 0..2 {
+            let event = timeout(PATIENCE, watch.next()).await.unwrap().unwrap();
+            let Change::Put { key, value, .. } = event.change else {
+                panic!("{event:?}");
+            };
+            assert_eq!(watch.shard(), Some(u16::from(key == "z" && round % 2 == 0)));
+            seen.entry(key).or_insert_with(Vec::new).extend(value);
+        }
+        // The next watch uses a node that the next round may stop.
+        let node = client(&store, store.follower(1).await);
+        watch = (node.watch(WatchOptions::default())).resume(watch.token().unwrap());
+    }
+    assert_eq!(Vec::from_iter(seen.into_values()), [b"0123"; 2]);
+
+    // A reader that falls behind a shard's history is told so.
+    store.move_range("default", "m", "", 1).await;
+    for _ in 0..6 {
+        writer.put("z", vec![b'v'; 256 << 10]).await.unwrap();
+    }
+    let mut behind = writer.watch(WatchOptions::default()).resume(start);
+    let error = behind.next().await.unwrap_err();
+    assert_eq!(error.code(), Some(Code::VersionTooOld));
+    assert!(error.to_string().contains("shard 1"), "{error}");
+}

@@ -1,0 +1,73 @@
+//! What a node remembers about its clients that wait for changes in a sharded store. The modules `shard::watch` and
+//! `shard::waiting` explain its use.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+
+use parking_lot::Mutex;
+use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
+
+/// Maximum calls of one node that wait for changes. Each takes one of the 4,096 requests that a node may have in flight
+/// to another. Further watches poll.
+const MAX_WAITING_CALLS: usize = 1_024;
+
+/// When a client began to wait in Unix milliseconds, and a number that orders equal times.
+pub(crate) type Turn = (u64, u64);
+/// A key, and the name of its namespace.
+pub(crate) type KeyName = (Vec<u8>, String);
+/// A writer waits until all copies of its receipt are dropped.
+pub(crate) type Receipt = mpsc::Sender<()>;
+
+/// Tells a blocked command to try again.
+#[derive(Debug)]
+pub(crate) struct Wakeup {
+    /// The writers that wait for this try, and for those that its writes cause.
+    pub(crate) receipts: Vec<Receipt>,
+    /// Gets a message if the command has found no data.
+    pub(crate) found_nothing: oneshot::Sender<()>,
+}
+
+/// A blocked command.
+#[derive(Clone, Debug)]
+pub(crate) struct Waiter {
+    pub(crate) wakeups: mpsc::UnboundedSender<Wakeup>,
+    /// Equal for commands of which all find data or none does. `None` if the command must try for itself.
+    pub(crate) class: Option<u64>,
+    pub(crate) consumes: bool,
+}
+
+/// The commands that wait for one key.
+#[derive(Debug, Default)]
+pub(crate) struct Queue {
+    pub(crate) waiters: BTreeMap<Turn, Waiter>,
+    /// Set if they must try again whether or not the key has changed.
+    pub(crate) receipts: Option<Vec<Receipt>>,
+    /// Wakes the task that serves the queue, if there is one.
+    pub(crate) task: Option<Arc<Notify>>,
+}
+
+/// The watches and blocked commands of this process.
+#[derive(Debug)]
+pub(crate) struct Watching {
+    /// Permits for calls that wait for changes.
+    pub(crate) waits: Semaphore,
+    /// The number of open watches.
+    pub(crate) open: AtomicU64,
+    pub(crate) queues: Mutex<BTreeMap<KeyName, Queue>>,
+    /// The number of blocked commands, which writers read without the lock.
+    pub(crate) blocked: AtomicUsize,
+    pub(crate) turns: AtomicU64,
+}
+
+impl Default for Watching {
+    fn default() -> Self {
+        Self {
+            waits: Semaphore::new(MAX_WAITING_CALLS),
+            open: AtomicU64::new(0),
+            queues: Mutex::default(),
+            blocked: AtomicUsize::new(0),
+            turns: AtomicU64::new(0),
+        }
+    }
+}

@@ -1,0 +1,206 @@
+//! The tries of a blocking command, and the writes that wake it.
+
+use std::collections::BTreeSet;
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use firn_api::code::Code;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until, timeout};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::forwarding::Unblock;
+use crate::redis::args::Args;
+use crate::redis::error::CommandError;
+use crate::redis::request::{Blocked, Blocking};
+use crate::redis::{
+    CommandList, CommandRequest, CommandResponse, DataCommand, Form, database_name,
+};
+use crate::service::Service;
+use crate::shard::waiting::queue::{Entry, MAX_TRY};
+
+/// The pause before a blocked command tries again after a failure that may pass.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+type Answer = Result<CommandResponse, CommandError>;
+
+/// The keys in which a command waits for data.
+fn awaited_keys<'a>(command: &DataCommand, args: Args<'a>) -> BTreeSet<&'a [u8]> {
+    let count = match command.name {
+        "blmove" | "brpoplpush" => 1,
+        _ => usize::MAX,
+    };
+    let positions = command.key_positions(args).take(count);
+    positions.map(|at| args.get(at)).collect()
+}
+
+/// The class of a pop: its type and its keys. What the reader of a stream finds also depends on its position or group.
+fn class_of(command: &DataCommand, keys: &BTreeSet<&[u8]>) -> Option<u64> {
+    let parts = std::iter::once(command.group.as_bytes()).chain(keys.iter().copied());
+    (command.group != "stream").then(|| parts.fold(0, |hash, part| xxh3_64_with_seed(part, hash)))
+}
+
+async fn until(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => sleep_until(deadline).await,
+        None => pending().await,
+    }
+}
+
+impl Service {
+    /// [`Service::execute`] in a sharded store.
+    pub(crate) async fn execute_and_wake(
+        &self,
+        request: &Arc<CommandRequest>,
+        unblock: &Unblock,
+    ) -> Answer {
+        let answer = match (request.blocking, request.commands.get(0)) {
+            (Some(blocking), (Some(command), args)) if request.may_wait() => {
+                let tries = self.try_until_served(request, (command, args), blocking, unblock);
+                return Box::pin(tries).await;
+            }
+            _ => match self.up_to_awaited_write(request) {
+                Some(first) => self.execute_over_shards(&first, unblock).await,
+                None => self.execute_over_shards(request, unblock).await,
+            },
+        };
+        if let Ok(response) = &answer
+            && self.has_waiters()
+        {
+            let count = match request.form {
+                Form::Pipeline => response.ends.len(),
+                Form::Single | Form::Transaction => request.commands.len(),
+            };
+            let commands = request.commands.commands().take(count);
+            let written: Vec<&[u8]> = commands.flat_map(written_keys).collect();
+            self.serve_waiters(written).await;
+        }
+        answer
+    }
+
+    /// Waits until the commands that wait for these keys have tried again.
+    async fn serve_waiters(&self, keys: Vec<&[u8]>) {
+        let (receipt, mut all_dropped) = mpsc::channel(1);
+        self.wake_keys(keys.into_iter(), &[receipt]);
+        let _ = timeout(MAX_TRY, all_dropped.recv()).await;
+    }
+
+    /// The start of a pipeline, if a later command must not overtake the commands that it wakes.
+    fn up_to_awaited_write(&self, request: &CommandRequest) -> Option<Arc<CommandRequest>> {
+        if request.form != Form::Pipeline || !self.has_waiters() {
+            return None;
+        }
+        let mut commands = request.commands.commands();
+        let last = commands.position(|it| written_keys(it).any(|key| self.is_awaited(key)))?;
+        let mut first = CommandList::default();
+        for (row, args) in request.commands.rows().take(last + 1) {
+            first.push(row, args);
+        }
+        Some(Arc::new(request.with_commands(first)))
+    }
+
+    /// Runs a blocking command until it has data, or its wait ends.
+    async fn try_until_served(
+        &self,
+        request: &CommandRequest,
+        (command, args): (&'static DataCommand, Args<'_>),
+        blocking: Blocking,
+        unblock: &Unblock,
+    ) -> Answer {
+        let (began, users) = (Instant::now(), self.access().generation());
+        let mut blocked = Blocked {
+            since_ms: blocking.since_ms.unwrap_or_else(|| self.time_ms()),
+            timeout: Duration::MAX,
+        };
+        let namespace = (request.namespace.clone()).unwrap_or_else(|| database_name(request.db));
+        let keys = awaited_keys(command, args);
+        let names = keys.iter().map(|key| (key.to_vec(), namespace.clone()));
+        let mut entry = Entry::new(
+            self,
+            blocked.since_ms,
+            names.collect(),
+            command.flags.writes,
+        );
+        let (mut has_blocked, mut events) = (blocking.since_ms.is_some(), Vec::new());
+        let mut retry_at = (!entry.is_behind_others).then_some(began);
+        loop {
+            let deadline = began.checked_add(blocking.limit.min(blocked.timeout));
+            let wakeup = tokio::select! {
+                biased;
+                // Even a client that has left gets a first try.
+                () = unblock.wait() => if has_blocked { break } else { None },
+                () = until(deadline), if has_blocked => break,
+                Some(wakeup) = entry.wakeups.recv() => Some(wakeup),
+                () = std::future::ready(()), if retry_at == Some(began) => None,
+                () = until(retry_at) => None,
+            };
+            // The front end must check the command again if users have changed, or the store has become full.
+            let is_refusable =
+                users != self.access().generation() || self.is_full() && command.is("denyoom");
+            if has_blocked && is_refusable {
+                break;
+            }
+            let attempt = Arc::new(CommandRequest {
+                blocking: Some(Blocking {
+                    since_ms: has_blocked.then_some(blocked.since_ms),
+                    limit: Duration::ZERO,
+                }),
+                is_fresh: false,
+                is_stale: false,
+                ..request.clone()
+            });
+            let mut response = match self.execute_over_shards(&attempt, unblock).await {
+                Ok(response) => response,
+                // A blocked client keeps waiting through an outage.
+                Err(CommandError::Failed(error))
+                    if has_blocked
+                        && error.code.is_transient()
+                        && error.code != Code::OutcomeUnknown =>
+                {
+                    retry_at = Some(Instant::now() + RETRY_INTERVAL);
+                    continue;
+                }
+                Err(error) => return Err(error),
+            };
+            let Some(found) = response.blocked else {
+                drop(entry);
+                // An element that it has moved may serve others.
+                let others: Vec<&[u8]> = written_keys((Some(command), args))
+                    .skip(keys.len())
+                    .collect();
+                match wakeup {
+                    Some(wakeup) => self.wake_keys(others.into_iter(), &wakeup.receipts),
+                    None => self.serve_waiters(others).await,
+                }
+                return Ok(response);
+            };
+            (has_blocked, retry_at, blocked.timeout) = (true, None, found.timeout);
+            entry.block(class_of(command, &keys));
+            if let Some(wakeup) = wakeup {
+                // The queue may have stopped waiting.
+                let _ = wakeup.found_nothing.send(());
+            }
+            // For example, the try has created a consumer. The front end publishes that, and sends the command again.
+            events.append(&mut response.events);
+            if !events.is_empty() {
+                break;
+            }
+        }
+        Ok(CommandResponse {
+            blocked: Some(blocked),
+            events,
+            db: request.db,
+            ..CommandResponse::default()
+        })
+    }
+}
+
+/// The declared keys of a command that may write.
+fn written_keys<'a>(
+    (command, args): (Option<&'static DataCommand>, Args<'a>),
+) -> impl Iterator<Item = &'a [u8]> {
+    let writer = command.filter(|command| command.flags.writes || command.runs_script());
+    let positions = (writer.into_iter()).flat_map(move |command| command.key_positions(args));
+    positions.map(move |at| args.get(at))
+}

@@ -1,0 +1,24 @@
+//! Blocking commands in a sharded store. A command waits on its client's node, never in an executor, so it does not
+//! matter which shards own its keys or whether they move. Each try is an ordinary command that does not wait.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `queue` | one queue for each awaited key, and the task that follows the key at its owner |
+//! | `command` | the tries of a command; lets writers wait for the commands that they wake |
+//! | `streams` | fixes the positions from which `XREAD` waits |
+//!
+//! # Invariants
+//!
+//! 1. **No change is missed.** A command joins its queues before its first try. A queue's task wakes the commands after
+//!    each change of the key, and whenever it begins to follow a shard's changefeed anew.
+//! 2. **The commands of one node are served longest waiter first.** A queue wakes one command that consumes data at a
+//!    time, and a new command behind others makes its first try in its turn.
+//! 3. **A writer on the same node sees the effects of the commands that it wakes,** as in Redis: its reply waits for
+//!    their tries, and for those that they cause in turn. Woken commands themselves wait for nobody.
+//! 4. **A wakeup is only a hint.** A try that finds nothing has no effect that the client sees.
+//!
+//! Nothing here is stored.
+
+mod command;
+mod queue;
+mod streams;

@@ -1,0 +1,258 @@
+//! The queues of blocked commands, and the tasks that wake them.
+
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use firn_replica::shard::{ShardId, Span};
+use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::service::Core;
+use crate::shard::wait_state::{KeyName, Queue, Receipt, Turn, Waiter, Wakeup};
+use crate::shard::watch::changes::{ChangesCall, Event, Filter, Mode};
+
+/// How long a queue waits for one command's try, and a writer for all. A client that reads slowly delays its tries.
+pub(super) const MAX_TRY: Duration = Duration::from_secs(1);
+/// The first and the longest pause while a key has no reachable owner.
+const MIN_PAUSE: Duration = Duration::from_millis(2);
+const MAX_PAUSE: Duration = Duration::from_millis(200);
+
+/// The shard whose changefeed a queue follows, and the next version in it.
+type Cursor = (ShardId, u64);
+
+/// A command's entry in the queues of its keys. Dropping it removes the command.
+pub(super) struct Entry<'a> {
+    core: &'a Core,
+    turn: Turn,
+    keys: Vec<KeyName>,
+    pub(super) wakeups: mpsc::UnboundedReceiver<Wakeup>,
+    /// Whether the command must wait for a wakeup before its first try.
+    pub(super) is_behind_others: bool,
+}
+
+impl<'a> Entry<'a> {
+    pub(super) fn new(core: &'a Core, since_ms: u64, keys: Vec<KeyName>, consumes: bool) -> Self {
+        let watching = &core.inner.shards.watching;
+        let turn = (since_ms, watching.turns.fetch_add(1, Ordering::Relaxed));
+        let (sender, wakeups) = mpsc::unbounded_channel();
+        let (mut queues, mut is_behind_others) = (watching.queues.lock(), false);
+        watching.blocked.fetch_add(1, Ordering::SeqCst);
+        for key in &keys {
+            let queue = queues.entry(key.clone()).or_default();
+            let waiter = Waiter {
+                wakeups: sender.clone(),
+                class: None,
+                consumes,
+            };
+            queue.waiters.insert(turn, waiter);
+            if consumes && queue.waiters.range(..turn).any(|(_, it)| it.consumes) {
+                is_behind_others = true;
+                core.wake(key, queue, &[]);
+            }
+        }
+        Self {
+            core,
+            turn,
+            keys,
+            wakeups,
+            is_behind_others,
+        }
+    }
+
+    /// Records that the command has found no data, and makes sure that its keys are followed.
+    pub(super) fn block(&self, class: Option<u64>) {
+        let mut queues = self.core.inner.shards.watching.queues.lock();
+        for key in &self.keys {
+            if let Some(queue) = queues.get_mut(key) {
+                (queue.waiters.entry(self.turn)).and_modify(|waiter| waiter.class = class);
+                self.core.task_of(key, queue);
+            }
+        }
+    }
+}
+
+impl Drop for Entry<'_> {
+    fn drop(&mut self) {
+        let watching = &self.core.inner.shards.watching;
+        let mut queues = watching.queues.lock();
+        watching.blocked.fetch_sub(1, Ordering::SeqCst);
+        for key in &self.keys {
+            if let Some(queue) = queues.get_mut(key) {
+                queue.waiters.remove(&self.turn);
+                if queue.waiters.is_empty() && queue.task.is_none() {
+                    queues.remove(key);
+                }
+            }
+        }
+    }
+}
+
+/// The queues of a key in all namespaces, because a transaction or `MOVE` may write to any.
+fn names_of(key: &[u8]) -> std::ops::Range<KeyName> {
+    (key.to_vec(), String::new())..([key, &[0]].concat(), String::new())
+}
+
+impl Core {
+    /// Whether a client of this node waits for any key.
+    pub(super) fn has_waiters(&self) -> bool {
+        self.inner.shards.watching.blocked.load(Ordering::SeqCst) > 0
+    }
+
+    /// Whether one waits for this key.
+    pub(super) fn is_awaited(&self, key: &[u8]) -> bool {
+        let queues = self.inner.shards.watching.queues.lock();
+        (queues.range(names_of(key))).any(|(_, queue)| !queue.waiters.is_empty())
+    }
+
+    /// Makes the commands that wait for these keys try again. The receipts are kept until they have.
+    pub(super) fn wake_keys<'k>(&self, keys: impl Iterator<Item = &'k [u8]>, receipts: &[Receipt]) {
+        let mut queues = self.inner.shards.watching.queues.lock();
+        for key in keys {
+            for (name, queue) in queues.range_mut(names_of(key)) {
+                if !queue.waiters.is_empty() {
+                    self.wake(name, queue, receipts);
+                }
+            }
+        }
+    }
+
+    fn wake(&self, key: &KeyName, queue: &mut Queue, receipts: &[Receipt]) {
+        let kept = queue.receipts.get_or_insert_default();
+        for receipt in receipts.iter().filter(|receipt| !receipt.is_closed()) {
+            if !kept.iter().any(|other| other.same_channel(receipt)) {
+                kept.push(receipt.clone());
+            }
+        }
+        self.task_of(key, queue).notify_one();
+    }
+
+    /// Starts the task of a queue, unless it is running.
+    fn task_of<'q>(&self, key: &KeyName, queue: &'q mut Queue) -> &'q Notify {
+        queue.task.get_or_insert_with(|| {
+            let woken = Arc::new(Notify::new());
+            let (core, key, own) = (self.clone(), key.clone(), Arc::clone(&woken));
+            tokio::spawn(async move {
+                tokio::select! {
+                    biased;
+                    () = core.draining() => {}
+                    () = core.serve_queue(&key, &own) => {}
+                }
+            });
+            woken
+        })
+    }
+
+    /// Wakes the commands of a queue until it is empty.
+    async fn serve_queue(&self, key: &KeyName, woken: &Notify) {
+        let mut cursor = None;
+        loop {
+            // The call goes on while writers wake the queue, so that the owner is left with no abandoned ones.
+            let (core, name) = (self.clone(), key.clone());
+            let mut call = tokio::spawn(async move { core.await_change(&name, cursor).await });
+            let answer = loop {
+                tokio::select! {
+                    biased;
+                    answer = &mut call => break answer,
+                    () = woken.notified() => self.walk(key).await,
+                }
+            };
+            let is_changed;
+            (cursor, is_changed) = answer.unwrap_or((None, true));
+            if is_changed {
+                self.walk(key).await;
+            }
+            let mut queues = self.inner.shards.watching.queues.lock();
+            if queues.get(key).is_none_or(|queue| queue.waiters.is_empty()) {
+                queues.remove(key);
+                return;
+            }
+        }
+    }
+
+    /// Lets the commands of a queue try, in order. Skips those that would fail like an earlier one.
+    async fn walk(&self, key: &KeyName) {
+        let (waiters, receipts) = {
+            let mut queues = self.inner.shards.watching.queues.lock();
+            let Some(queue) = queues.get_mut(key) else {
+                return;
+            };
+            let waiters: Vec<Waiter> = queue.waiters.values().cloned().collect();
+            (waiters, queue.receipts.take().unwrap_or_default())
+        };
+        let (mut failed, mut readers) = (BTreeSet::new(), Vec::new());
+        for waiter in waiters {
+            if waiter.class.is_some_and(|class| failed.contains(&class)) {
+                continue;
+            }
+            let (found_nothing, result) = oneshot::channel();
+            // A command that has left drops the wakeup.
+            let _ = waiter.wakeups.send(Wakeup {
+                receipts: receipts.clone(),
+                found_nothing,
+            });
+            if !waiter.consumes {
+                readers.push(result);
+            } else if let Ok(Ok(())) = timeout_at(Instant::now() + MAX_TRY, result).await {
+                failed.extend(waiter.class);
+            }
+        }
+        let deadline = Instant::now() + MAX_TRY;
+        for result in readers {
+            let _ = timeout_at(deadline, result).await;
+        }
+    }
+
+    /// Waits for a while. Returns the position afterwards, and whether the key may have changed since `cursor`.
+    async fn await_change(&self, name: &KeyName, cursor: Option<Cursor>) -> (Option<Cursor>, bool) {
+        let (key, namespace) = name;
+        let owner = || self.owner_by_name(namespace, key).ok();
+        let filter = Filter {
+            namespace: Some(namespace.clone()),
+            span: Span::of_key(key),
+            has_values: false,
+        };
+        if let Some((shard, next)) = cursor {
+            let (from, mode) = (Some(next), Mode::Wait);
+            let call = ChangesCall { filter, from, mode };
+            let mut fetched = pin!(self.fetch_changes(shard, call));
+            loop {
+                let rerouted = self.inner.shards.routes_changed.notified();
+                if owner() != Some(shard) {
+                    return (None, false);
+                }
+                let page = tokio::select! {
+                    biased;
+                    page = &mut fetched => page,
+                    () = rerouted => continue,
+                };
+                let Ok(page) = page else {
+                    return (None, false);
+                };
+                let has = |is_it: fn(&Event) -> bool| page.items.iter().any(|it| is_it(&it.event));
+                if has(|event| matches!(event, Event::Release)) {
+                    self.refresh_routes();
+                }
+                let is_changed = has(|event| !matches!(event, Event::Catalog { .. }));
+                return (Some((shard, page.next)), is_changed);
+            }
+        }
+        let mut pause = MIN_PAUSE;
+        while pause < MAX_PAUSE {
+            let (filter, from, mode) = (filter.clone(), None, Mode::Applied);
+            if let Some(shard) = owner()
+                && let Ok(page) =
+                    (self.fetch_changes(shard, ChangesCall { filter, from, mode })).await
+            {
+                return (Some((shard, page.next)), true);
+            }
+            self.refresh_routes();
+            sleep(pause).await;
+            pause *= 2;
+        }
+        // The namespace may have been dropped, which the commands must learn.
+        (None, self.inner.store.namespace(namespace).is_err())
+    }
+}

@@ -1,0 +1,393 @@
+//! A watch over shards in progress.
+//!
+//! Each shard has at most one call that waits for changes, and one that asks for everything up to now. A shard is asked
+//! again only when its items are delivered, so a slow client costs about one page for each shard.
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::atomic::Ordering;
+use std::task::Poll;
+use std::time::Duration;
+
+use firn_api::code::Code;
+use firn_engine::Change;
+use firn_replica::shard::types::CATALOG_SHARD;
+use firn_replica::shard::{ShardId, Span};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::error::{Error, Result};
+use crate::request::permit::Permit;
+use crate::request::watch::{ChangeRef, ShardOrigin, Sink};
+use crate::service::Core;
+use crate::shard::member::Phase;
+use crate::shard::watch::changes::{ChangesCall, Filter, Mode, Operation, Page};
+use crate::shard::watch::merge::{Delivery, Merge, Role};
+use crate::shard::watch::token::Token;
+
+/// The pause after a failed call.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// A shard is unreachable once it has failed, or owed an answer, for this long.
+const PATIENCE: Duration = Duration::from_millis(1_500);
+/// A removed shard is gone after this many failed calls in a row.
+const REMOVED_TRIES: u32 = 8;
+
+/// A call in a task of its own, so that it finishes while the client is slow.
+#[derive(Debug)]
+struct Fetch(JoinHandle<Result<Page>>);
+
+impl Drop for Fetch {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// The calls to one shard.
+#[derive(Debug, Default)]
+struct Source {
+    waiting: Option<Fetch>,
+    /// A call for everything up to now, with the round of catching up in which it was sent.
+    current: Option<(u64, Fetch)>,
+    /// The last round whose changes are all fetched.
+    round: u64,
+    has_answered: bool,
+    failures: u32,
+    silent_since: Option<Instant>,
+}
+
+impl Source {
+    fn is_unreachable(&self) -> bool {
+        (self.silent_since).is_some_and(|since| since.elapsed() >= PATIENCE)
+    }
+}
+
+/// A watch over all shards. It holds no thread, and none of its methods blocks.
+pub struct ShardFeed<S> {
+    /// The receiver of the changes.
+    pub sink: S,
+    core: Core,
+    filter: Filter,
+    merge: Merge,
+    sources: BTreeMap<ShardId, Source>,
+    /// The version of this node's catalog from which the shards' roles were read.
+    catalog: Option<u64>,
+    /// The number of the last round of catching up, and whether it waits for prepared transactions.
+    round: (u64, bool),
+    pub(super) permit: Permit,
+    _slot: Slot,
+}
+
+/// Counts an open watch.
+struct Slot {
+    core: Core,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        let open = &self.core.inner.shards.watching.open;
+        open.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl<S> std::fmt::Debug for ShardFeed<S> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ShardFeed").finish_non_exhaustive()
+    }
+}
+
+impl<S: Sink> ShardFeed<S> {
+    pub(super) fn new(
+        core: &Core,
+        token: Token,
+        (permit, slot): (Permit, OwnedSemaphorePermit),
+        sink: S,
+    ) -> Self {
+        let (start, end) = (permit.range.start.as_deref(), permit.range.end.as_deref());
+        let open = &core.inner.shards.watching.open;
+        open.fetch_add(1, Ordering::Relaxed);
+        Self {
+            filter: Filter {
+                namespace: permit.namespace.clone(),
+                span: Span::new(start.unwrap_or_default(), end),
+                has_values: sink.wants_values(),
+            },
+            sink,
+            core: core.clone(),
+            merge: Merge::new(token),
+            sources: BTreeMap::new(),
+            catalog: None,
+            round: (0, false),
+            permit,
+            _slot: Slot {
+                core: core.clone(),
+                _permit: slot,
+            },
+        }
+    }
+
+    /// Waits for an answer of each reachable shard, so that a position that they no longer have fails at once.
+    pub(super) async fn check_position(&mut self) -> Result<()> {
+        self.begin_catching_up(false);
+        loop {
+            self.read_roles()?;
+            self.ask_shards();
+            let is_settled = |source: &Source| source.has_answered || source.is_unreachable();
+            if self.serving().all(|(_, source)| is_settled(source)) {
+                return Ok(());
+            }
+            (timeout(RETRY_INTERVAL, self.changed()).await).unwrap_or(Ok(()))?;
+        }
+    }
+
+    /// The token from which a new watch continues without gaps or duplicates.
+    pub fn token(&self) -> String {
+        self.merge.token().encode()
+    }
+
+    /// The version up to which the changes of shard 0 were delivered.
+    pub(super) fn progress(&self) -> u64 {
+        self.merge.progress()
+    }
+
+    fn serving(&self) -> impl Iterator<Item = (ShardId, &Source)> {
+        let streams = self.merge.streams.iter();
+        let serving = streams.filter(|(_, stream)| stream.role == Role::Serving);
+        serving.filter_map(|(shard, _)| Some((*shard, self.sources.get(shard)?)))
+    }
+
+    /// The shards that do not answer. The watch delivers their changes when they return.
+    pub fn unreachable(&self) -> Vec<ShardId> {
+        let unreachable = self.serving().filter(|(_, source)| source.is_unreachable());
+        unreachable.map(|(shard, _)| shard).collect()
+    }
+
+    /// Asks all shards for the writes that they have acknowledged by now. With `awaits_intents`, they also wait briefly
+    /// for their parts of transactions, so that all parts arrive together.
+    pub fn begin_catching_up(&mut self, awaits_intents: bool) {
+        self.round = (self.round.0 + 1, awaits_intents);
+    }
+
+    /// After a [`ShardFeed::fill`] that has returned `true`: whether all those writes are delivered, except the ones
+    /// that an unreachable shard has or holds up.
+    pub fn has_caught_up(&self) -> bool {
+        let may_be_held = self.serving().any(|(_, source)| source.is_unreachable());
+        self.serving().all(|(shard, source)| {
+            source.is_unreachable()
+                || match self.merge.streams[&shard].is_empty() {
+                    true => source.round == self.round.0,
+                    false => may_be_held,
+                }
+        })
+    }
+
+    /// Whether the writes of a key that were acknowledged before [`ShardFeed::begin_catching_up`] are delivered.
+    pub fn has_caught_up_with(&self, namespace: &str, key: &[u8]) -> bool {
+        let is_current = |(shard, source): (ShardId, &Source)| {
+            source.round == self.round.0 && self.merge.streams[&shard].is_empty()
+        };
+        self.serving().all(is_current)
+            || (self.core.owner_by_name(namespace, key))
+                .is_ok_and(|owner| self.serving().any(|it| it.0 == owner && is_current(it)))
+    }
+
+    /// Delivers changes until the sink holds `chunk_bytes`. Returns `true` if no more have arrived.
+    ///
+    /// # Errors
+    /// An error of the sink; this node has left the store; needed changes are gone.
+    pub fn fill(&mut self, chunk_bytes: usize) -> Result<bool> {
+        self.read_roles()?;
+        while self.sink.waiting_bytes() < chunk_bytes {
+            let Some(delivery) = self.merge.pop()? else {
+                self.ask_shards();
+                return Ok(true);
+            };
+            self.deliver(&delivery)?;
+        }
+        Ok(false)
+    }
+
+    fn deliver(&mut self, delivery: &Delivery) -> Result<()> {
+        let token = self.sink.wants_tokens().then(|| self.token());
+        let origin = |shard, txn| {
+            let token = token.as_deref().unwrap_or_default();
+            Some(ShardOrigin { shard, txn, token })
+        };
+        let (shard, version, found) = match delivery {
+            Delivery::Change(shard, version, change) => (*shard, *version, change),
+            Delivery::Drop(drop) => {
+                return self.sink.change(ChangeRef {
+                    version: drop.version,
+                    commit: drop.version,
+                    more: false,
+                    namespace: &drop.namespace,
+                    change: Change::DropNamespace,
+                    kind: None,
+                    origin: origin(CATALOG_SHARD, None),
+                });
+            }
+        };
+        let key = &found.key[..];
+        let (change, kind) = match &found.operation {
+            Operation::Put {
+                value,
+                expires_at_ms,
+                kind,
+            } => {
+                let put = Change::Put {
+                    key,
+                    value,
+                    expires_at_ms: *expires_at_ms,
+                };
+                (put, kind.as_deref())
+            }
+            Operation::Delete => (Change::Delete { key }, None),
+            Operation::DeleteUpTo { end } => (Change::DeleteRange { start: key, end }, None),
+        };
+        self.sink.change(ChangeRef {
+            version,
+            commit: found.commit,
+            more: found.more,
+            namespace: &found.namespace,
+            change: self.permit.clipped(change),
+            kind,
+            origin: origin(shard, found.txn.as_deref()),
+        })
+    }
+
+    /// Follows this node's copy of the list of shards.
+    fn read_roles(&mut self) -> Result<()> {
+        let state = self.core.shard_state()?;
+        if state.identity.store != self.merge.store {
+            return Err(other_store());
+        }
+        self.core.require_membership()?;
+        if self.catalog == Some(state.catalog.number) {
+            return Ok(());
+        }
+        for info in self.core.shard_list()? {
+            self.merge.learn_of(info.shard);
+            let stream = self.merge.streams.get_mut(&info.shard);
+            if let Some(stream) = stream.filter(|stream| stream.role != Role::Gone) {
+                stream.role = match info.phase {
+                    Phase::Joining => stream.role,
+                    Phase::Active | Phase::Removing => Role::Serving,
+                    Phase::Removed => Role::Removed,
+                };
+            }
+        }
+        self.catalog = Some(state.catalog.number);
+        Ok(())
+    }
+
+    /// Starts the calls that are needed and not in flight.
+    fn ask_shards(&mut self) {
+        let (merge, (round, awaits_intents)) = (&self.merge, self.round);
+        (self.sources).retain(|shard, _| merge.streams.contains_key(shard));
+        for (&shard, stream) in &merge.streams {
+            let awaited = merge.awaited(shard).filter(|at| *at >= stream.fetched);
+            let is_idle = stream.role == Role::Joining && awaited.is_none();
+            if is_idle || stream.role == Role::Gone || !stream.is_empty() {
+                continue;
+            }
+            let source = self.sources.entry(shard).or_default();
+            let pause = (source.failures > 0).then_some(RETRY_INTERVAL);
+            let fetch = |mode| {
+                let (core, filter) = (self.core.clone(), self.filter.clone());
+                let from = Some(stream.fetched);
+                let call = ChangesCall { filter, from, mode };
+                Fetch(tokio::spawn(async move {
+                    if let Some(pause) = pause {
+                        sleep(pause).await;
+                    }
+                    core.fetch_changes(shard, call).await
+                }))
+            };
+            if awaited.is_none() && source.round == round {
+                source.waiting.get_or_insert_with(|| fetch(Mode::Wait));
+            } else if source.current.is_none() {
+                let mode = Mode::Current {
+                    at_least: awaited.unwrap_or(0),
+                    awaits_intents,
+                };
+                source.current = Some((round, fetch(mode)));
+                source.silent_since.get_or_insert_with(Instant::now);
+            }
+        }
+    }
+
+    /// Resolves when there may be more than the last [`ShardFeed::fill`] found. Safe to cancel.
+    ///
+    /// # Errors
+    /// A shard no longer has the watch's position, or never had it.
+    pub async fn changed(&mut self) -> Result<()> {
+        let (shard, round, answer) = poll_fn(|cx| {
+            for (&shard, source) in &mut self.sources {
+                if let Some((round, fetch)) = &mut source.current
+                    && let Poll::Ready(answer) = Pin::new(&mut fetch.0).poll(cx)
+                {
+                    let round = *round;
+                    source.current = None;
+                    return Poll::Ready((shard, Some(round), answer));
+                }
+                if let Some(fetch) = &mut source.waiting
+                    && let Poll::Ready(answer) = Pin::new(&mut fetch.0).poll(cx)
+                {
+                    source.waiting = None;
+                    return Poll::Ready((shard, None, answer));
+                }
+            }
+            Poll::Pending
+        })
+        .await;
+        let answer = answer.unwrap_or_else(|_| Err(self.core.pool().lost_job()));
+        let is_alone = self.merge.streams.len() == 1;
+        let (Some(source), Some(stream)) = (
+            self.sources.get_mut(&shard),
+            self.merge.streams.get_mut(&shard),
+        ) else {
+            return Ok(());
+        };
+        match answer {
+            Ok(page) => {
+                (source.has_answered, source.failures) = (true, 0);
+                source.round = round.filter(|_| page.is_caught_up).unwrap_or(source.round);
+                if round.is_some() || source.current.is_none() && source.round == self.round.0 {
+                    source.silent_since = None;
+                }
+                stream.add(page);
+            }
+            Err(error) if stream.role == Role::Removed || is_passing(&error) => {
+                source.failures += 1;
+                source.silent_since.get_or_insert_with(Instant::now);
+                if stream.role == Role::Removed && source.failures >= REMOVED_TRIES {
+                    stream.role = Role::Gone;
+                }
+            }
+            Err(error) if error.code == Code::VersionTooOld && !is_alone => {
+                let detail = format!(
+                    "shard {shard} no longer retains the changes after the watch's token (changefeed.bytes); read the \
+                     current state, and start a new watch"
+                );
+                return Err(Error::new(Code::VersionTooOld, detail));
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+}
+
+/// Whether another try of a call may succeed.
+pub(super) fn is_passing(error: &Error) -> bool {
+    error.code.is_transient() || matches!(error.code, Code::OutcomeUnknown | Code::ShuttingDown)
+}
+
+/// The error for a token that this store has not made.
+pub(super) fn other_store() -> Error {
+    Error::invalid(
+        "the watch token belongs to another store, or to this one before a restore or a change of sharding; read the \
+         current state, and watch without a token",
+    )
+}
