@@ -139,19 +139,18 @@ const CHANGES: &str = "\
 With shards, these guarantees change:
   - Versions order the writes of one key, no longer all writes.
   - A move raises the versions of its keys. A condition on the old version fails, and the client must read again.
+  - A watch orders the changes of each key, and resumes from a token. With several shards, `from` is refused.
+  - Blocked Redis clients are served in order among the clients of one node.
   - Each shard has its own time. A move shifts a key's lifetime by at most 100 ms.
   - A namespace is no longer dropped at one instant. It is gone everywhere when the drop is answered.
   - A stale scan sees one past instant for each shard, and DBSIZE adds counts of different instants.
   - If a shard fails after a batch is committed, the versions of its writes are reported as null.
 In this release, these stop working at once, with the error `unsupported`:
-  - watches, and client-side caching (CLIENT TRACKING);
   - checkpoints and `firn backup --server`. Use `firn export` or the setting backup.to;
   - `firn import --follow` and `--cut-over`. Finish the cut-over first, or the followed keys never expire.
-The keyspace notification `expired` is no longer sent, and its subscribers get no error.
 These fail and write nothing once keys have moved:
   - transactions, scripts and multi-key Redis commands whose keys are in several shards (`cross_shard`), except some
-    such as MGET, MSET, DEL, SCAN and FLUSHDB;
-  - blocking commands on the keys of another shard than that of the client's node (`unsupported`).";
+    such as MGET, MSET, DEL, SCAN and FLUSHDB.";
 
 /// The timeout of a request, which may wait for several shards in turn.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(180);
