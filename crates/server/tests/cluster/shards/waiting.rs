@@ -83,6 +83,17 @@ async fn clients_wait_for_keys_of_any_shard_in_order_and_across_moves() {
         [bulk("x"), bulk("x")]
     );
 
+    // Keys in several shards.
+    let mut either = block(&store, (1, 0), "BLPOP a x 0").await;
+    let mut mover = block(&store, (0, 0), "BLMOVE y a LEFT LEFT 0").await;
+    let mut both = block(&store, (0, 0), "XREAD BLOCK 0 STREAMS journal stream $ $").await;
+    far.pipeline(&["RPUSH y moved", "XADD journal 1-1 f v"])
+        .await;
+    assert_eq!(mover.reply().await, bulk("moved"));
+    assert_eq!(flat(&either.reply().await), "a moved");
+    assert_eq!(flat(&both.reply().await), "journal 1-1 f v");
+    assert_eq!(far.line("BZPOPMAX b w 0.01").await, Reply::NullArray);
+
     // A client that has left takes nothing, and one whose stream is deleted learns that.
     drop(block(&store, (0, 0), "BLPOP queue 0").await);
     let has_left = async || store.core((0, 0)).waiting_commands() == 0;
