@@ -3,7 +3,7 @@
 //! The shards are not read at one instant. A position before a `Release` in one shard and after its `Accept` in another
 //! would deliver old changes of a key and leave out newer ones. So all shards are read until no shard has accepted a
 //! piece since the previous round: then every `Accept` before the position, and with it its `Release`, precedes the
-//! last round. Likewise each shard first copies the catalog of shard 0's position, so that it has passed the same drops.
+//! last round. Likewise each shard first copies the catalog of shard 0's position, to pass the same drops.
 
 use std::collections::BTreeMap;
 

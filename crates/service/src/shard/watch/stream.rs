@@ -1,5 +1,5 @@
-//! Opens a watch on any store, and streams it to a client. A watch that is open when the store becomes sharded continues
-//! over shards.
+//! Opens a watch on any store, and streams it to a client. A watch that is open when the store becomes sharded
+//! continues over shards.
 
 use firn_replica::shard::types::CATALOG_SHARD;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
