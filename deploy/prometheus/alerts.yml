@@ -197,6 +197,14 @@ groups:
           summary: "A move between shards makes no progress"
           description: "`firn shards status` shows why the job is paused. It continues by itself once the cause is gone. `firn shards cancel` stops it."
 
+      - alert: FirnBalancerBlocked
+        expr: max by (job) (firn_balancer_blocked) == 1
+        for: 1h
+        labels: {severity: ticket}
+        annotations:
+          summary: "The balancer has been unable to spread the keys for an hour"
+          description: "`firn shards status` shows what it waits for. It continues by itself once the cause is gone."
+
       - alert: FirnCatalogBehind
         expr: min by (job, shard) (firn_catalog_lag_versions) > 0
         for: 5m

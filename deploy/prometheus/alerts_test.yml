@@ -208,6 +208,22 @@ tests:
               summary: "A write over several shards has locked keys of shard 0 for more than a minute"
               description: "The shard that decides the write is down or unreachable. `firn shards status` shows which. The keys are released when it is back."
 
+  # The balancer is blocked for 70 minutes.
+  - interval: 1m
+    input_series:
+      - {series: 'firn_balancer_blocked{job="firn", instance="a", shard="0"}', values: '1x75 0x20'}
+      - {series: 'firn_balancer_blocked{job="firn", instance="c", shard="1"}', values: '0x95'}
+    alert_rule_test:
+      - {eval_time: 50m, alertname: FirnBalancerBlocked}
+      - eval_time: 70m
+        alertname: FirnBalancerBlocked
+        exp_alerts:
+          - exp_labels: {severity: ticket, job: firn}
+            exp_annotations:
+              summary: "The balancer has been unable to spread the keys for an hour"
+              description: "`firn shards status` shows what it waits for. It continues by itself once the cause is gone."
+      - {eval_time: 90m, alertname: FirnBalancerBlocked}
+
   # A move runs for 20 minutes, pauses for 20, and is cancelled. Shard 1 copies the catalog once, and later fails to.
   - interval: 1m
     input_series:

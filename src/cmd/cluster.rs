@@ -449,11 +449,12 @@ fn recover(dir: &Path, yes: bool) -> Result<()> {
             others.join(", ")
         }
     ));
-    // The step that made the cluster a shard may be only in the log, so the stopped node cannot tell.
-    warn(format_args!(
-        "if this cluster is a shard, it may have lost steps of moves and of batches over shards. Start it, reattach it \
-         with `firn shards add` unless it is shard 0, and run `firn shards check` before clients return; see \
-         docs/sharding.md"
-    ));
+    if found.is_shard {
+        warn(format_args!(
+            "this cluster is a shard, and may have lost steps of moves and of writes over shards. It serves nothing \
+             until you start it, reattach it with `firn shards add` unless it is shard 0, and run `firn shards check \
+             --repair`; see docs/sharding.md"
+        ));
+    }
     Ok(())
 }

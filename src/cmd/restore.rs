@@ -13,7 +13,7 @@ use firn_backup::catalog::utc;
 use firn_backup::choice::Request;
 use firn_backup::restore::{RestorePoint, RestoreTime, Transfer, restore};
 use firn_backup::shard_choice::{Choice, choose_restore};
-use firn_backup::shard_restore::{RestoredShards, restore_shards};
+use firn_backup::shard_restore::{RestoredShards, forget_disabled_shards, restore_shards};
 use firn_backup::shard_tag::ShardTag;
 use firn_backup::{Error as BackupError, Repository};
 use firn_engine::{Db, Options};
@@ -282,6 +282,13 @@ enum Restored {
 }
 
 impl Restored {
+    fn of_shards(mut restored: RestoredShards) -> Self {
+        let whole = restored.is_whole.then(|| restored.shards.pop_first());
+        (whole.flatten()).map_or(Self::Sharded(restored), |(_, database)| {
+            Self::Whole(database)
+        })
+    }
+
     /// The data directories and their states. Shard 0, which has all namespaces, is the first.
     fn databases(&self) -> Vec<&(PathBuf, RestorePoint)> {
         match self {
@@ -331,6 +338,7 @@ fn restore_to_dir(
         Choice::Whole(plan) => {
             plan.warnings.iter().for_each(warn);
             let mut finish = |db: &Db, restore_time: &RestoreTime| {
+                forget_disabled_shards(db)?;
                 if let Some(ShardTag { shard, .. }) = ShardTag::of(db)? {
                     return Err(BackupError::Usage(format!(
                         "this backup holds only shard {shard} of a sharded store, and no cut of all shards. Restore a \
@@ -353,7 +361,7 @@ fn restore_to_dir(
             };
             let shards = restore_shards(repository, env, plan, into, transfer, &mut finisher);
             had_users = finisher.had_users;
-            shards.map(Restored::Sharded)
+            shards.map(Restored::of_shards)
         }
     };
     progress_bar.finish();

@@ -42,7 +42,7 @@ impl Finisher for ShardFinisher {
         detached.map_err(|error| BackupError::Usage(error.detail))?;
         let had_users = embedded::post_restore(db, time, self.with_users);
         self.had_users |= had_users.map_err(BackupError::Usage)?;
-        if self.is_temporary {
+        if self.is_temporary && !restored.is_empty() {
             db.drop_namespace(rows::NAMESPACE)?;
         }
         Ok(())

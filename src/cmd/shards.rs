@@ -5,9 +5,9 @@ use std::ffi::OsString;
 use std::io::{self, Write};
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use firn_api::code::Code;
-use firn_api::shards::{MoveJob, ShardStatus};
+use firn_api::shards::{Balancer, MoveJob, ShardCheck, ShardStatus};
 use firn_api::text::percent_decode;
 use firn_client::blocking::Client;
 use firn_io::Env;
@@ -20,12 +20,12 @@ use crate::output::{self, ReportFormat, Table, note, warn};
 use crate::store::{self, DEFAULT_NAMESPACE};
 use crate::text::{count, escape, size};
 
-/// Spread a store over several clusters (preview)
+/// Spread a store over several clusters
 ///
 /// A shard is a cluster that owns ranges of keys. Every node serves every key, and every one of these commands.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  firn shards enable --preview\n  firn shards add 10.0.0.4:8080\n  firn shards move --start m --to 1 --wait\n  firn shards status"
+    after_help = "Examples:\n  firn shards enable\n  firn shards add 10.0.0.4:8080\n  firn shards status\n  firn shards move --start m --to 1 --wait"
 )]
 pub(crate) struct ShardsArgs {
     #[command(subcommand)]
@@ -36,14 +36,26 @@ pub(crate) struct ShardsArgs {
 enum ShardsAction {
     /// Make this cluster shard 0, the owner of all keys
     ///
-    /// This changes some guarantees and cannot be undone. The command lists the changes and asks first.
+    /// This changes some guarantees. The command lists the changes and asks first.
     Enable {
-        /// Accept that shards are a preview, in which some features do not work
-        #[arg(long)]
-        preview: bool,
         /// Skip the confirmation prompt
         #[arg(long, short)]
         yes: bool,
+        #[command(flatten)]
+        member: MemberArgs,
+    },
+    /// Make the store an ordinary cluster again, after all shards but shard 0 were removed
+    Disable {
+        #[command(flatten)]
+        member: MemberArgs,
+    },
+    /// Switch the balancer on or off; it is on by default
+    ///
+    /// The balancer moves ranges until the shards have similar sizes and loads. Switch it off to place ranges yourself.
+    Balance {
+        /// Whether the balancer may start jobs
+        #[arg(value_enum, value_name = "STATE")]
+        switch: Switch,
         #[command(flatten)]
         member: MemberArgs,
     },
@@ -87,6 +99,8 @@ enum ShardsAction {
         member: MemberArgs,
     },
     /// Start jobs that move all ranges of a shard to other shards, and print their numbers
+    ///
+    /// The balancer gives the shard no keys until you move some to it.
     Drain {
         /// Number of the shard
         #[arg(value_name = "SHARD")]
@@ -102,6 +116,9 @@ enum ShardsAction {
         /// Number of the shard
         #[arg(value_name = "SHARD")]
         shard: u16,
+        /// Give up a shard that is lost for good, together with its keys; lists what is lost, and asks first
+        #[arg(long)]
+        force: bool,
         /// Skip the confirmation prompt
         #[arg(long, short)]
         yes: bool,
@@ -126,12 +143,21 @@ enum ShardsAction {
     },
     /// Verify the ownership of all keys and the copies of the catalog; exits with 1 on problems
     Check {
+        /// Give every key one owner, resume recovered shards, and list each change
+        #[arg(long)]
+        repair: bool,
         /// Output format
         #[arg(long, value_enum, value_name = "FORMAT", default_value = "table")]
         format: ReportFormat,
         #[command(flatten)]
         member: MemberArgs,
     },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Switch {
+    On,
+    Off,
 }
 
 /// What `enable` changes for the store's clients.
@@ -165,11 +191,17 @@ const OUTAGE_LIMIT: Duration = Duration::from_secs(60);
 
 pub(crate) fn run(args: ShardsArgs) -> Result<()> {
     match args.action {
-        ShardsAction::Enable {
-            preview,
-            yes,
-            member,
-        } => enable(&member, preview, yes),
+        ShardsAction::Enable { yes, member } => enable(&member, yes),
+        ShardsAction::Disable { member } => {
+            connect(&member)?.disable_shards().map_err(explain)?;
+            note(format_args!("the store is an ordinary cluster again"));
+            Ok(())
+        }
+        ShardsAction::Balance { switch, member } => {
+            let balancer = connect(&member)?.set_balancing(switch == Switch::On);
+            note(format_args!("{}", describe(&balancer.map_err(explain)?)));
+            Ok(())
+        }
         ShardsAction::Add { address, member } => {
             // The server decides on TLS.
             let bare = address.split_once("://").map_or(&*address, |url| url.1);
@@ -177,7 +209,8 @@ pub(crate) fn run(args: ShardsArgs) -> Result<()> {
             let shard = connect(&member)?.add_shard(&bare).map_err(explain)?.shard;
             print_line(shard)?;
             note(format_args!(
-                "the cluster at {bare} is shard {shard}; `firn shards move --to {shard}` gives it keys"
+                "the cluster at {bare} is shard {shard}; the balancer gives it keys unless it is off, which `firn \
+                 shards status` shows"
             ));
             Ok(())
         }
@@ -212,7 +245,15 @@ pub(crate) fn run(args: ShardsArgs) -> Result<()> {
             }
             started(&client, &jobs, wait)
         }
-        ShardsAction::Remove { shard, yes, member } => {
+        ShardsAction::Remove {
+            shard,
+            force: true,
+            yes,
+            member,
+        } => force_remove(&member, shard, yes),
+        ShardsAction::Remove {
+            shard, yes, member, ..
+        } => {
             super::confirm(yes, &format!("this removes shard {shard} permanently"))?;
             connect(&member)?.remove_shard(shard).map_err(explain)?;
             note(format_args!("removed shard {shard}; stop its nodes"));
@@ -233,7 +274,19 @@ pub(crate) fn run(args: ShardsArgs) -> Result<()> {
             }
         }
         ShardsAction::Status { format, member, .. } => status(&member, format),
-        ShardsAction::Check { format, member } => check(&member, format),
+        ShardsAction::Check {
+            repair,
+            format,
+            member,
+        } => {
+            let client = connect(&member)?.deadline(CHECK_TIMEOUT);
+            let report = if repair {
+                client.repair_shards()
+            } else {
+                client.check_shards()
+            };
+            print_check(&report.map_err(explain)?, format)
+        }
     }
 }
 
@@ -256,16 +309,10 @@ fn print_line(value: impl std::fmt::Display) -> Result<()> {
     Ok(out.flush()?)
 }
 
-fn enable(member: &MemberArgs, preview: bool, yes: bool) -> Result<()> {
+fn enable(member: &MemberArgs, yes: bool) -> Result<()> {
     warn(format_args!("{CHANGES}"));
-    if !preview {
-        return Err(Failure::usage("shards are a preview in this release")
-            .advise("read docs/sharding.md, then pass --preview; nothing was done"));
-    }
-    let warning =
-        "this makes the store sharded, and the only way back is to restore an earlier backup";
-    super::confirm(yes, warning)?;
-    let status = connect(member)?.enable_shards(true).map_err(explain)?;
+    super::confirm(yes, "this makes the store sharded")?;
+    let status = connect(member)?.enable_shards().map_err(explain)?;
     note(format_args!(
         "store {} is sharded; `firn shards add ADDR` adds a cluster to it",
         status.store
@@ -386,24 +433,30 @@ fn status(member: &MemberArgs, format: ReportFormat) -> Result<()> {
 fn print_status(out: &mut dyn Write, status: &ShardStatus) -> io::Result<()> {
     writeln!(out, "store {}\n", status.store)?;
     let head = [
-        "shard", "state", "nodes", "leader", "ranges", "keys", "size", "intents", "catalog",
+        "shard", "state", "nodes", "leader", "ranges", "keys", "size", "writes/s", "intents",
+        "catalog",
     ];
     let (mut shards, mut ranges) = (Table::new(&head), Vec::new());
     for shard in &status.shards {
         let mut members = shard.members.iter();
         let leader = members.find(|member| Some(member.node) == shard.leader);
+        let rough = if shard.counted { "" } else { "~" };
         let reported = [
             leader.map_or("-".into(), |leader| leader.http.clone()),
             shard.ranges.len().to_string(),
-            count(shard.approximate_keys),
-            size(shard.bytes),
+            format!("{rough}{}", count(shard.approximate_keys)),
+            format!("{rough}{}", size(shard.bytes)),
+            count(shard.writes_per_second),
             shard.intents.to_string(),
             shard.catalog_version.to_string(),
         ];
         let reported = reported.map(|cell| shard.error.as_ref().map_or(cell, |_| "-".into()));
         let known = [
             shard.shard.to_string(),
-            shard.state.clone(),
+            match shard.drained && shard.state == "active" {
+                true => "drained".to_owned(),
+                false => shard.state.clone(),
+            },
             shard.members.len().to_string(),
         ];
         shards.row(known.into_iter().chain(reported));
@@ -415,6 +468,7 @@ fn print_status(out: &mut dyn Write, status: &ShardStatus) -> io::Result<()> {
             writeln!(out, "shard {} is unreachable: {error}", shard.shard)?;
         }
     }
+    writeln!(out, "\n{}", describe(&status.balancer))?;
     ranges.sort_by_cached_key(|&(range, _)| (&range.namespace, percent_decode(&range.start).ok()));
     let mut table = Table::new(&["namespace", "start", "end", "shard", "size"]);
     for (range, shard) in ranges {
@@ -433,6 +487,7 @@ fn print_status(out: &mut dyn Write, status: &ShardStatus) -> io::Result<()> {
         "start",
         "end",
         "to",
+        "reason",
         "keys",
         "moved",
         "state",
@@ -450,6 +505,7 @@ fn print_status(out: &mut dyn Write, status: &ShardStatus) -> io::Result<()> {
             start,
             end,
             job.to.to_string(),
+            job.reason.clone(),
             count(job.moved_keys),
             size(job.moved_bytes),
             state,
@@ -459,12 +515,36 @@ fn print_status(out: &mut dyn Write, status: &ShardStatus) -> io::Result<()> {
     table.print(out)
 }
 
-fn check(member: &MemberArgs, format: ReportFormat) -> Result<()> {
+fn describe(balancer: &Balancer) -> String {
+    format!("the balancer is {}: {}", balancer.state, balancer.detail)
+}
+
+fn force_remove(member: &MemberArgs, shard: u16, yes: bool) -> Result<()> {
     let client = connect(member)?.deadline(CHECK_TIMEOUT);
-    let report = client.check_shards().map_err(explain)?;
+    if !yes {
+        let planned = client.force_remove_shard(shard, true).map_err(explain)?;
+        warn(format_args!("Without shard {shard}:"));
+        for line in planned.repairs.iter().chain(&planned.problems) {
+            warn(format_args!("  - {line}"));
+        }
+        let warning = format!(
+            "this gives up shard {shard} and all its keys. Its nodes must stay down. If one of them survives, `firn \
+             cluster recover` saves the keys, and so does a restore of the store"
+        );
+        super::confirm(false, &warning)?;
+    }
+    let report = client.force_remove_shard(shard, false).map_err(explain)?;
+    note(format_args!("removed shard {shard}"));
+    print_check(&report, ReportFormat::Table)
+}
+
+fn print_check(report: &ShardCheck, format: ReportFormat) -> Result<()> {
     if format == ReportFormat::Json {
         output::print_json(&json!(report))?;
     } else {
+        for repair in &report.repairs {
+            print_line(format_args!("repair: {repair}"))?;
+        }
         report.problems.iter().try_for_each(print_line)?;
         print_line(format_args!(
             "shards: {}, ranges: {}, problems: {}",

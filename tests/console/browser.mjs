@@ -486,7 +486,7 @@ await run(async () => {
     await Promise.all(shards.map(isReady));
     const post = async (path, body) => assert.ok((await fetch(`${shards[0].url}/v1/${path}`, { method: 'POST', body: JSON.stringify(body) })).ok, path);
     await post('command', [['SADD', 'a', 'x'], ['SET', 'b', 'x'], ['RPUSH', 'z', 'x']]);
-    await post('shards/enable', { preview: true });
+    await post('shards/enable');
     await post('shards/add', { address: `127.0.0.1:${shards[1].http}` });
     await post('shards/moves?start=m&to=1');
     await eventually(async () => (await fetch(`${shards[0].url}/v1/shards/owner?key=z`)).json(), { shard: 1 });

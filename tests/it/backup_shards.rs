@@ -125,7 +125,7 @@ fn restores_of_a_sharded_store_keep_transfers_whole() {
     command(&nodes[0], "SET r/string text EX 90000");
     upload(&nodes);
     let unsharded = now();
-    shards(test_dir, &nodes[0], "enable --preview --yes");
+    shards(test_dir, &nodes[0], "enable --yes");
     shards(test_dir, &nodes[0], &format!("add {}", nodes[1].http));
 
     let mut times = Vec::new();
@@ -187,4 +187,50 @@ fn restores_of_a_sharded_store_keep_transfers_whole() {
         "{refused:?}"
     );
     assert!(!test_dir.path("partial").exists());
+}
+
+#[test]
+fn every_time_around_disable_is_restored_in_its_own_form() {
+    let test_dir = &TestDir::new();
+    let nodes = start(test_dir, ["first", "second"], "backups");
+    let (add, mut times) = (format!("add {}", nodes[1].http), Vec::new());
+    distribute(&nodes[0], 0);
+    upload(&nodes);
+    let phases: [&[&str]; 3] = [
+        &["enable --yes", &add, "move --start m --to 1 --wait"],
+        &["drain 1 --wait", "remove 1 --yes", "disable"],
+        &["enable --yes"],
+    ];
+    for (round, lines) in (1..).zip(phases) {
+        for line in lines {
+            shards(test_dir, &nodes[0], line);
+        }
+        distribute(&nodes[0], round);
+        upload(&nodes);
+        times.push(now());
+        if round == 2 {
+            run(test_dir, &format!("backup copy --server {}", nodes[0].http)).ok();
+        }
+    }
+    distribute(&nodes[0], 4);
+    upload(&nodes[..1]);
+    let get = |key: &str, dir: &str| run(test_dir, &format!("get {key} --data-dir {dir}"));
+    for (at, (dir, amount)) in [("0/shard-1", "99"), ("1", "98"), ("2/shard-0", "97")]
+        .into_iter()
+        .enumerate()
+    {
+        run(
+            test_dir,
+            &format!("restore backups {at} --at {}", times[at]),
+        )
+        .ok();
+        let read = get("y/account", dir);
+        assert_eq!(read.text().trim(), amount, "{read:?}");
+        assert_eq!(read.stderr.contains("only a part"), at != 1, "{read:?}");
+    }
+    run(test_dir, "restore copy 3").ok();
+    for dir in ["1", "3"] {
+        run(test_dir, &format!("put k v --data-dir {dir}")).ok();
+    }
+    run(test_dir, "backup verify backups").ok();
 }

@@ -85,8 +85,7 @@ fn exported() -> BTreeSet<String> {
         let reply = connection.request(method, target, b"v").unwrap();
         assert!(reply.status < 300, "{reply:?}");
     }
-    let enable = br#"{"preview":true}"#;
-    let reply = connection.request("POST", "/v1/shards/enable", enable);
+    let reply = connection.request("POST", "/v1/shards/enable", b"");
     assert_eq!(reply.as_ref().unwrap().status, 200, "{reply:?}");
     let page = connection.request("GET", "/metrics", b"").unwrap();
     samples(std::str::from_utf8(&page.body).unwrap())

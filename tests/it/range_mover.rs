@@ -94,7 +94,7 @@ impl RangeMover {
         for node in nodes {
             request(node, "GET", "/readyz", "")?;
         }
-        request(nodes[0], "POST", "/v1/shards/enable", r#"{"preview":true}"#)?;
+        request(nodes[0], "POST", "/v1/shards/enable", "")?;
         let add = format!(r#"{{"address":"{}"}}"#, nodes[1]);
         request(nodes[0], "POST", "/v1/shards/add", &add)?;
         for &(namespace, key) in keys {

@@ -159,7 +159,7 @@ impl Store {
 }
 
 fn shards_enable(server: &str) {
-    shards(server, &["enable", "--preview", "--yes"]).ok();
+    shards(server, &["enable", "--yes"]).ok();
 }
 
 /// Moves random ranges of accounts and receipts while the bank serves. Counts the moves that end.

@@ -34,11 +34,10 @@ fn a_store_grows_and_shrinks_by_commands() {
         nodes[0].put(key, key.as_bytes());
     }
 
-    assert_fails(shards(0, "enable --yes"), 2, "pass --preview");
-    assert_fails(shards(0, "enable --preview"), 2, "pass --yes");
-    assert_fails(shards(0, "enable --preview"), 2, "firn import --follow");
+    assert_fails(shards(0, "enable"), 2, "pass --yes");
+    assert_fails(shards(0, "enable"), 2, "firn import --follow");
     assert_fails(shards(0, "status"), 2, "not sharded");
-    assert_fails(shards(0, "enable --preview --yes"), 0, "guarantees change");
+    assert_fails(shards(0, "enable --yes"), 0, "guarantees change");
     assert_eq!(
         text(shards(0, &format!("add http://{}", servers[1]))),
         "1\n"
@@ -97,6 +96,19 @@ fn a_store_grows_and_shrinks_by_commands() {
     assert_eq!(status["shards"].as_array().unwrap().len(), 1, "{status}");
     assert_eq!(nodes[0].get("zebra"), b"zebra");
     shards(0, "check").ok();
+    for line in [
+        "remove 7 --yes",
+        "move --to 7",
+        "drain 7",
+        "remove 7 --force --yes",
+    ] {
+        assert_fails(shards(0, line), 1, "no shard 7");
+    }
+    assert_fails(shards(0, "balance off"), 0, "the balancer is off");
+    assert!(text(shards(0, "status")).contains("the balancer is off"));
+    assert_fails(shards(0, "disable"), 0, "ordinary cluster");
+    assert_fails(shards(0, "status"), 2, "not sharded");
+    assert_eq!(nodes[0].get("zebra"), b"zebra");
 }
 
 #[test]
@@ -149,7 +161,7 @@ fn the_data_of_a_shard_is_not_served_or_changed_on_its_own() {
     node.flags(&["--init-cluster", "--backup-to", backups.to_str().unwrap()]);
     node.start();
     node.put("k", b"v");
-    let enable = ["shards", "enable", "--preview", "--yes", "--server"];
+    let enable = ["shards", "enable", "--yes", "--server"];
     test_dir.run(&[&enable[..], &[&node.http]].concat()).ok();
     until("there is a backup", || {
         let metrics = String::from_utf8(node.request("GET", "/metrics", b"").body).unwrap();
@@ -196,7 +208,7 @@ fn an_export_with_collections_is_imported_into_several_shards() {
         assert_eq!(reply.status, 200);
     }
     nodes[0].put("z", b"plain");
-    firn("shards enable --preview --yes");
+    firn("shards enable --yes");
     firn(&format!("shards add {}", nodes[1].http));
     // An import gives the keys new versions.
     let export = |namespace: &str| -> Vec<serde_json::Value> {
@@ -227,7 +239,7 @@ fn only_add_gives_a_shard_to_a_cluster_with_another_id() {
     let test_dir = TestDir::new();
     let [first, mut lost] = ["first", "second"].map(|name| {
         let mut node = Node::new(&test_dir, name);
-        node.flags(&["--init-cluster"]);
+        node.flags(&["--init-cluster", "--cluster-request-timeout", "3s"]);
         node.start();
         node.wait_until_ready();
         node
@@ -236,14 +248,14 @@ fn only_add_gives_a_shard_to_a_cluster_with_another_id() {
         let line = format!("shards {line} --server {}", first.http);
         text(test_dir.run(&line.split(' ').collect::<Vec<_>>()))
     };
-    shards("enable --preview --yes");
+    shards("enable --yes");
     shards(&format!("add {}", lost.http));
     shards("move --start m --to 1 --wait");
     first.put("zebra", b"kept");
     lost.kill();
 
     let recover = ["cluster", "recover", "--data-dir", "second", "--yes"];
-    assert_fails(test_dir.run(&recover), 0, "`firn shards check`");
+    assert_fails(test_dir.run(&recover), 0, "`firn shards check --repair`");
     let mut recovered = Node::new(&test_dir, "second");
     recovered.start();
     until("the node does not report that it must be added", || {
@@ -252,6 +264,24 @@ fn only_add_gives_a_shard_to_a_cluster_with_another_id() {
         status.contains("run `firn shards add`").then_some(())
     });
     assert_eq!(shards(&format!("add {}", recovered.http)), "1\n");
+    let direct = recovered.request("GET", "/v1/keys/zebra", b"");
+    assert_eq!(direct.status, 503, "{direct:?}");
+    assert!(shards("status").contains("suspended"));
+    let repaired = shards("check --repair");
+    assert!(
+        repaired.contains("repair: shard 1 serves again"),
+        "{repaired}"
+    );
     assert_eq!(first.get("zebra"), b"kept");
-    assert!(shards("check").contains("problems: 0"));
+
+    recovered.kill();
+    let remove = ["shards", "remove", "1", "--force", "--server", &first.http];
+    let lost = r#"from "m" to the end in the namespace "default": their data is lost"#;
+    assert_fails(test_dir.run(&remove), 2, lost);
+    let removed = shards("remove 1 --force --yes");
+    assert!(
+        removed.contains(lost) && removed.contains("problems: 0"),
+        "{removed}"
+    );
+    first.put("zebra", b"new");
 }

@@ -19,12 +19,14 @@ mod soak;
 
 use std::path::Path;
 use std::process::ExitCode;
+use std::time::Duration;
 
 const HELP: &str = "\
 Usage: cargo xtask workloads growth FIRN [NAME...]
        cargo xtask workloads soak FIRN [MINUTES]
        cargo xtask workloads leaderboard FIRN REDIS OLD
        cargo xtask workloads shards FIRN OLD [PART...]
+       cargo xtask workloads balance FIRN [MIB [SECONDS]]
 
 FIRN is the binary to measure, usually target/release/firn.
 
@@ -35,9 +37,12 @@ FIRN is the binary to measure, usually target/release/firn.
   leaderboard
           Compare CPU time on a sorted set of a million members with the redis-server REDIS, and
           with OLD, a firn without the rank index
-  shards  Measure two shards of three nodes, and compare an unsharded cluster with one of OLD, a
-          firn without shards. PART is unsharded, requests, moves or scale. scale gives each node
-          a CPU quota, which needs root
+  shards  Measure shards of three nodes, and compare an unsharded cluster with one of OLD, a firn
+          without shards. PART is unsharded, requests, moves or scale. scale compares one, two
+          and three shards whose nodes have equal CPU quotas, which needs root
+  balance Grow a store with MIB (default 1024) of data from one shard to three, under load. Fails
+          if a request fails, if the sizes end more than 20 % apart, or if a range moves within
+          SECONDS (default 600) after the balancer has come to rest
 ";
 
 type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
@@ -57,6 +62,15 @@ fn main() -> ExitCode {
         }
         ["shards", firn, old, ref parts @ ..] => {
             shards::run(firn.as_ref(), old.as_ref(), parts).map(|()| true)
+        }
+        ["balance", firn, ref numbers @ ..] if numbers.len() <= 2 => {
+            let number = |at: usize, default| numbers.get(at).map_or(Ok(default), |n| n.parse());
+            match (number(0, 1_024), number(1, 600)) {
+                (Ok(mebibytes @ 1..), Ok(seconds)) => {
+                    shards::balance::run(firn.as_ref(), mebibytes, Duration::from_secs(seconds))
+                }
+                _ => Err("MIB and SECONDS must be numbers, and MIB at least 1".into()),
+            }
         }
         _ => {
             eprint!("{HELP}");

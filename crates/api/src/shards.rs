@@ -15,6 +15,22 @@ pub struct ShardStatus {
     pub shards: Vec<ShardSummary>,
     /// The unfinished jobs and the most recent finished ones, oldest first.
     pub jobs: Vec<MoveJob>,
+    /// What the balancer does.
+    pub balancer: Balancer,
+}
+
+/// The state of the balancer, which moves ranges so that the shards get similar sizes and loads.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Balancer {
+    /// Whether it is switched on.
+    pub enabled: bool,
+    /// `off`, `counting` (it does not know the sizes yet), `moving`, `waiting` (something keeps it from working),
+    /// `resting` (it has nothing to move), or `unknown` if shard 0 does not answer.
+    pub state: String,
+    /// The reason for the state.
+    pub detail: String,
 }
 
 /// One shard. If it is not reachable, only the catalog's fields are set.
@@ -24,8 +40,10 @@ pub struct ShardStatus {
 pub struct ShardSummary {
     /// The shard's number.
     pub shard: u16,
-    /// `joining`, `active` or `removing`.
+    /// `joining`, `active`, `removing`, or `suspended` from a recovery until the repair.
     pub state: String,
+    /// Whether it was drained, so that the balancer gives it no keys.
+    pub drained: bool,
     /// The nodes of the shard.
     pub members: Vec<ShardNode>,
     /// Why the shard could not be asked, if it is not reachable.
@@ -34,10 +52,16 @@ pub struct ShardSummary {
     pub leader: Option<u64>,
     /// The ranges that it owns, ordered by namespace and key.
     pub ranges: Vec<ShardRange>,
-    /// An estimate of its number of keys.
+    /// The number of keys in its ranges, as last counted.
     pub approximate_keys: u64,
-    /// The size of its data on one node, in bytes.
+    /// The size of those keys with their values and elements, in bytes and uncompressed.
     pub bytes: u64,
+    /// Whether its leader has counted all ranges. Until then, keys and sizes are rough estimates.
+    pub counted: bool,
+    /// The size of its leader's tables and memtables, in bytes.
+    pub disk_bytes: u64,
+    /// The keys that clients write per second, averaged over about a minute.
+    pub writes_per_second: u64,
     /// The number of its prepared parts of writes over several shards.
     pub intents: u64,
     /// The version of its copy of the catalog.
@@ -68,7 +92,9 @@ pub struct ShardRange {
     pub start: String,
     /// The end (exclusive). `None` is unbounded.
     pub end: Option<String>,
-    /// An estimate of its size on disk, in bytes.
+    /// Its number of keys, as last counted.
+    pub approximate_keys: u64,
+    /// The size of those keys with their values and elements, in bytes and uncompressed.
     pub approximate_bytes: u64,
 }
 
@@ -87,6 +113,10 @@ pub struct MoveJob {
     pub end: Option<String>,
     /// The target shard.
     pub to: u16,
+    /// Set if the job moves only the keys of this shard.
+    pub from: Option<u16>,
+    /// `operator`, or for a job of the balancer `size` or `load`.
+    pub reason: String,
     /// `queued`, `running`, `paused`, `done`, `failed` or `cancelled`.
     pub state: String,
     /// Why the job is paused or has failed.
@@ -104,7 +134,7 @@ impl MoveJob {
     }
 }
 
-/// The result of checking a sharded store.
+/// The result of checking or repairing a sharded store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -115,6 +145,8 @@ pub struct ShardCheck {
     pub ranges: u64,
     /// What is wrong. Empty if the store is consistent.
     pub problems: Vec<String>,
+    /// What a repair has changed, and what was lost. `problems` then has what is still wrong.
+    pub repairs: Vec<String>,
 }
 
 /// What a cluster says about itself when a store wants to add it as a shard.

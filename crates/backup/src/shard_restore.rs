@@ -15,6 +15,8 @@
 //!    [ordinary restore](crate::restore).
 //! 4. `shards` is moved to the target.
 //!
+//! If sharding was disabled at the cut, shard 0 becomes an ordinary database, and is itself moved to the target.
+//!
 //! After a crash the target holds no shard 0. The next attempt keeps the shards that have completed step 1 or 3 if it
 //! has the same cut, and only the downloads otherwise.
 
@@ -27,7 +29,7 @@ use firn_io::Env;
 use firn_io::fs::owner::read_prefix;
 use firn_io::fs::parent_of;
 use firn_replica::shard::types::CATALOG_SHARD;
-use firn_replica::shard::{ShardId, StoreId};
+use firn_replica::shard::{ShardId, ShardState, StoreId, rows};
 
 use crate::catalog::{log_after, utc};
 use crate::download::{Downloads, Transfer};
@@ -57,7 +59,7 @@ pub trait Finisher {
     fn listed_shards(&self, db: &Db) -> Result<BTreeSet<ShardId>>;
 
     /// Modifies a restored shard. It must clear the addresses in the catalog, and remove the shards that are not in
-    /// `restored` from it.
+    /// `restored` from it. If that is empty, the database is no longer a shard.
     ///
     /// # Errors
     /// The database failed.
@@ -73,6 +75,21 @@ pub struct RestoredShards {
     pub shards: BTreeMap<ShardId, (PathBuf, RestorePoint)>,
     /// The shards of the catalog that owned nothing and had no backup, and that the new store therefore lacks.
     pub left_out: BTreeSet<ShardId>,
+    /// Whether sharding was disabled at the cut. The only directory is then the target, an ordinary database.
+    pub is_whole: bool,
+}
+
+/// If `db` is of a store whose sharding was disabled, removes what is left of that, and returns `true`.
+///
+/// # Errors
+/// The database failed.
+pub fn forget_disabled_shards(db: &Db) -> Result<bool> {
+    let is_disabled = ShardState::load(db)?.is_some_and(|state| state.is_disabled);
+    if is_disabled {
+        db.drop_namespace(rows::CATALOG_NAMESPACE)?;
+        db.drop_namespace(rows::NAMESPACE)?;
+    }
+    Ok(is_disabled)
 }
 
 /// A restore in progress.
@@ -163,6 +180,20 @@ impl Restorer<'_> {
         })?;
         self.rename(&store, &replayed)?;
         Ok((replayed, skipped))
+    }
+
+    /// Turns the replayed shard 0 of a store that was no longer sharded into an ordinary database. Returns its path.
+    fn finish_whole(&self, point: &RestorePoint, finisher: &mut dyn Finisher) -> Result<PathBuf> {
+        let dir = self.work_path(CATALOG_SHARD, "store");
+        self.rename(&self.work_path(CATALOG_SHARD, "replayed"), &dir)?;
+        with_database(self.env, &dir, self.options, |db, clock| {
+            db.skip_versions_to(point.version)?;
+            forget_disabled_shards(db)?;
+            let (offset_ms, none) = (records::clock_offset_ms(db)?, BTreeSet::new());
+            let finish = &mut |db: &Db, time: &RestoreTime| finisher.finish(db, time, &none);
+            finish_database(self.env, (db, clock), point, offset_ms, finish)
+        })?;
+        Ok(dir)
     }
 }
 
@@ -289,6 +320,16 @@ pub fn restore_shards(
             skipped,
             warnings: Vec::new(),
         };
+        if loaded.state.is_disabled {
+            let dir = restorer.finish_whole(&point, finisher)?;
+            target.install(&dir)?;
+            return Ok(RestoredShards {
+                store,
+                shards: [(shard, (path.to_owned(), point))].into(),
+                left_out: BTreeSet::new(),
+                is_whole: true,
+            });
+        }
         at_cut.0.insert(shard, loaded);
         shards.insert(shard, (path.join(shard_dir(shard)), point));
     }
@@ -316,5 +357,6 @@ pub fn restore_shards(
         store,
         shards,
         left_out,
+        is_whole: false,
     })
 }

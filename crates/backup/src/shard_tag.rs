@@ -9,7 +9,8 @@
 //! chains/C/removed/N   := time u64, Unix milliseconds, by which shard N had left the store; only in shard 0's chains
 //! ```
 //!
-//! Both are written once. Every node derives the same `shard` from the replicated state.
+//! Both are written once. Every node derives the same `shard` from the replicated state. A store whose sharding was
+//! disabled keeps its tag, because it keeps its ID if sharding is enabled again.
 
 use std::collections::BTreeMap;
 

@@ -9,7 +9,7 @@ use firn_api::checkpoint::CopyReply;
 use firn_api::http::{
     BatchReply, ClusterReply, NamespaceBody, StatsReply, UserBody, UserReply, VerifyReply,
 };
-use firn_api::shards::{MoveJob, ShardCheck, ShardStatus, ShardSummary};
+use firn_api::shards::{Balancer, MoveJob, ShardCheck, ShardStatus, ShardSummary};
 use firn_api::status::StatusReply;
 use tokio::runtime::Runtime;
 
@@ -172,7 +172,15 @@ impl Client {
         /// Returns the shard that owns a key.
         key_owner(key: impl AsRef<[u8]>) -> u16;
         /// Makes the server's cluster shard 0 of a sharded store.
-        enable_shards(preview: bool) -> ShardStatus;
+        enable_shards() -> ShardStatus;
+        /// Makes a store that has only shard 0 an ordinary cluster again.
+        disable_shards() -> ();
+        /// Switches the balancer on or off.
+        set_balancing(enabled: bool) -> Balancer;
+        /// Removes a shard that is lost for good, and repairs the store.
+        force_remove_shard(shard: u16, dry_run: bool) -> ShardCheck;
+        /// Gives every key one owner after a recovery.
+        repair_shards() -> ShardCheck;
         /// Adds an empty cluster as a shard.
         add_shard(address: &str) -> ShardSummary;
         /// Removes a shard that owns no keys.

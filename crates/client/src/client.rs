@@ -201,7 +201,7 @@ impl Builder {
 /// A client of one namespace of one server. Cheap to clone; clones share connections.
 #[derive(Clone, Debug)]
 pub struct Client {
-    transport: Transport,
+    pub(crate) transport: Transport,
     namespace: String,
 }
 

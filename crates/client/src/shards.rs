@@ -1,6 +1,6 @@
 //! The administration of a sharded store. Any node of the store serves these requests, for a user with `admin`.
 
-use firn_api::shards::{MoveJob, ShardCheck, ShardStatus, ShardSummary};
+use firn_api::shards::{Balancer, MoveJob, ShardCheck, ShardStatus, ShardSummary};
 use http::Method;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -48,13 +48,54 @@ impl Client {
         Ok(self.json::<Owner>(call).await?.shard)
     }
 
-    /// Makes the server's cluster shard 0 of a sharded store. This changes some guarantees and cannot be undone. Shards
-    /// are a preview in this release, and `preview` confirms that.
+    /// Makes the server's cluster shard 0 of a sharded store. This changes some guarantees.
     ///
     /// # Errors
-    /// `preview` is `false`, or the server is not a cluster node. Otherwise fails like [`Client::get`].
-    pub async fn enable_shards(&self, preview: bool) -> Result<ShardStatus> {
-        let call = repeatable("enable", &json!({ "preview": preview }));
+    /// The server is not a cluster node. Otherwise fails like [`Client::get`].
+    pub async fn enable_shards(&self) -> Result<ShardStatus> {
+        self.json(repeatable("enable", &json!({}))).await
+    }
+
+    /// Makes a store that has only shard 0 an ordinary cluster again.
+    ///
+    /// # Errors
+    /// The store has other shards, or needs a repair. Otherwise fails like [`Client::shards`].
+    pub async fn disable_shards(&self) -> Result<()> {
+        let call = repeatable("disable", &json!({}));
+        self.transport.call(call).await.map(drop)
+    }
+
+    /// Switches the balancer on or off, and returns its state.
+    ///
+    /// # Errors
+    /// Fails like [`Client::shards`].
+    pub async fn set_balancing(&self, enabled: bool) -> Result<Balancer> {
+        let call = repeatable("balance", &json!({ "enabled": enabled }));
+        self.json(call).await
+    }
+
+    /// Removes a shard that is lost for good, and repairs the store. Its keys are lost. The reply lists the changes.
+    /// With `dry_run`, none is made.
+    ///
+    /// # Errors
+    /// The shard answers, or is shard 0. Otherwise fails like [`Client::shards`].
+    pub async fn force_remove_shard(&self, shard: u16, dry_run: bool) -> Result<ShardCheck> {
+        let mut call = repeatable(
+            "force-remove",
+            &json!({ "shard": shard, "dry_run": dry_run }),
+        );
+        // A repetition would not list the changes of the first try.
+        call.idempotent = dry_run;
+        self.json(call).await
+    }
+
+    /// Gives every key one owner after a recovery, and resumes the suspended shards. The reply lists the changes, and
+    /// the problems that are left.
+    ///
+    /// # Errors
+    /// Fails like [`Client::shards`].
+    pub async fn repair_shards(&self) -> Result<ShardCheck> {
+        let call = ApiRequest::new(Method::POST, "/v1/shards/repair".into());
         self.json(call).await
     }
 

@@ -21,7 +21,8 @@
 //! [`recover`] appends a membership entry that makes this node the only member, in a term above any it has seen. On
 //! restart the node elects itself and commits its whole log, including entries that never reached a quorum, because
 //! that log is the only remaining record of acknowledged writes. Entries that only other nodes had are lost, and this
-//! node cannot detect that. The other nodes must never rejoin with their old data.
+//! node cannot detect that. The other nodes must never rejoin with their old data. A shard also gets the step
+//! that [suspends](Step::Suspend) it, before that entry.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -29,14 +30,16 @@ use std::time::Duration;
 
 use firn_engine::filenames::{CURRENT, WAL_DIR};
 use firn_engine::version::edit::Applied;
-use firn_engine::{Db, Options};
+use firn_engine::{Db, Options, WriteBatch};
 use firn_io::Env;
 use firn_io::wal::segment::is_log_file;
 
+use crate::command::{Command, CommandBuilder, Write};
 use crate::data_dir::{DataDir, RETIRED_WAL_DIR};
 use crate::error::{Error, Result};
 use crate::log_store::{LogStore, LogStoreOptions};
 use crate::machine::{LogLink, RaftMetadata, StateMachine};
+use crate::shard::{Causes, Step};
 use crate::types::{Entry, LogId, Member, Membership, NodeId, Payload, Vote};
 
 /// The entry that bootstraps a cluster.
@@ -152,10 +155,13 @@ pub struct Recovered {
     pub committed: Option<LogId>,
     /// The cluster membership as of the end of the log.
     pub before: Membership,
+    /// Whether the cluster is a shard, which is now suspended.
+    pub is_shard: bool,
 }
 
-/// The last membership in the log, or `found` (that of the state machine) if the log has none.
-fn last_membership(log: &LogStore, mut found: Membership) -> Result<Membership> {
+/// The membership after the whole log, and whether the cluster is then a shard.
+fn state_after(log: &LogStore, machine: &StateMachine) -> Result<(Membership, bool)> {
+    let (mut found, mut is_shard) = (machine.membership().1, machine.fence().is_sharded());
     let (purged, last) = log.bounds();
     let mut next = purged.map_or(0, |id| id.index + 1);
     while let Some(last) = last.filter(|last| next <= last.index) {
@@ -163,12 +169,24 @@ fn last_membership(log: &LogStore, mut found: Membership) -> Result<Membership> 
         let Some(end) = entries.last() else { break };
         next = end.id.index + 1;
         for entry in entries {
-            if let Payload::Membership(membership) = entry.payload {
-                found = membership;
+            match entry.payload {
+                Payload::Membership(membership) => found = membership,
+                Payload::Command(bytes) if Some(entry.id) > machine.applied() => {
+                    is_shard = is_shard || begins_sharding(&bytes);
+                }
+                Payload::Command(_) | Payload::Blank => {}
             }
         }
     }
-    Ok(found)
+    Ok((found, is_shard))
+}
+
+fn begins_sharding(command: &[u8]) -> bool {
+    let writes = Command::decode(command).and_then(|command| command.parse());
+    writes.unwrap_or_default().iter().any(|write| {
+        (write.change().err())
+            .is_some_and(|write| matches!(write.step, Step::Enable { .. } | Step::Join { .. }))
+    })
 }
 
 /// Makes a stopped node the only member of its cluster. Writes that only other nodes had are lost, and those nodes must
@@ -191,12 +209,13 @@ pub fn recover(
     let machine = StateMachine::open(env.clone(), data_dir, options.clone(), Arc::default(), None)?;
     let log = machine.open_log(log_env.clone(), node, &LogStoreOptions::default())?;
     let (last, vote) = (log.bounds().1, log.vote());
-    let before = last_membership(&log, machine.membership().1)?;
+    let (before, is_shard) = state_after(&log, &machine)?;
     let member = before.nodes.get(&node).cloned().unwrap_or_default();
     let found = Recovered {
         last,
         committed: log.committed(),
         before,
+        is_shard,
     };
     let term = vote.map_or(0, |vote| vote.term);
     let term = term.max(last.map_or(0, |last| last.term)) + 1;
@@ -205,16 +224,21 @@ pub fn recover(
         node,
         committed: false,
     };
-    let entry = Entry {
-        id: LogId {
-            term,
-            index: last.map_or(0, |last| last.index + 1),
-        },
-        payload: Payload::Membership(single_node(node, member)),
-    };
+    let suspend = is_shard.then(|| {
+        let (mut command, mut batch) = (CommandBuilder::new(machine.time_ms()), WriteBatch::new());
+        command.add(&Write::step(&Step::Suspend, &Causes::new(), &mut batch));
+        Payload::Command(command.finish())
+    });
+    let membership = Payload::Membership(single_node(node, member));
+    let payloads = suspend.into_iter().chain([membership]);
+    let indexes = last.map_or(0, |last| last.index + 1)..;
+    let entries = indexes.zip(payloads).map(|(index, payload)| Entry {
+        id: LogId { term, index },
+        payload,
+    });
     // The sync below reports any failure of these writes.
     log.save_vote(vote, Box::new(|_| {}))?;
-    log.append(vec![entry], Box::new(|_| {}))?;
+    log.append(entries.collect(), Box::new(|_| {}))?;
     log.sync()?;
     machine.close(Duration::MAX)?;
     log.close()?;

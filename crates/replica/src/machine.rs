@@ -990,7 +990,7 @@ pub(crate) fn apply_writes(
     position: Applied,
     command: &Command<'_>,
 ) -> Result<Vec<Outcome>> {
-    let (writes, before) = (command.parse()?, fence.state());
+    let (writes, before) = (command.parse()?, fence.last_state());
     let (outcomes, _publishing) = applier.apply_with(position, command.time_ms, None, |entry| {
         let state = before.clone();
         let mut shard = ShardApplier { entry, state };

@@ -304,7 +304,7 @@ impl Node {
         self.inner.machine.fence()
     }
 
-    /// The local data and the state of the shard, as of one entry. `None` if the cluster is not a shard.
+    /// The local data and the state of the shard, as of one entry. `None` if the cluster never was a shard.
     pub fn shard_view(&self) -> Option<ShardView> {
         self.inner.machine.shard_view()
     }

@@ -138,6 +138,8 @@ pub struct Config {
     pub move_rate: u64,
     /// `shards.largest_move`, in bytes.
     pub largest_move: u64,
+    /// `shards.balance_difference`, in bytes.
+    pub balance_difference: u64,
     /// `memory`, in bytes.
     pub memory_bytes: u64,
     /// `durability`
@@ -225,6 +227,7 @@ impl Default for Config {
             cluster_log_bytes: 256 << 20,
             move_rate: 16 << 20,
             largest_move: 64 << 20,
+            balance_difference: 256 << 20,
             memory_bytes: 512 << 20,
             durability: Durability::Sync,
             changefeed_bytes: 64 << 20,

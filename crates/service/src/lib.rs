@@ -29,8 +29,8 @@
 //! Module order, bottom first (a module names only modules above it in this list): `error`, `message`, `limits`,
 //! `budget`, `pool`, `maxmemory`, `temp_checkpoints`, `cursors`, `key_counts`, `encodings`, `scripts`, `dedup`,
 //! `forwarding`, `access`, `expiry`, `range`, `chunk`, `store`, `watch_index`, `txn`, `shard::transport`,
-//! `shard::routes`, `shard::pins`, `shard::move_state`, `shard::tickets`, `shard::wait_state`, `shard::runtime`,
-//! `service`, `data`, `redis`, `request`, `shard`.
+//! `shard::routes`, `shard::pins`, `shard::census`, `shard::move_state`, `shard::tickets`, `shard::wait_state`,
+//! `shard::runtime`, `service`, `data`, `redis`, `request`, `shard`.
 #![deny(missing_docs)]
 
 pub mod access;

@@ -74,15 +74,25 @@ pub(super) fn during<const N: usize>(
     groups: [Clients<'_>; N],
     work: impl FnOnce() -> Result,
 ) -> Result<[Sample; N]> {
+    let samples = during_all(&groups, work)?;
+    samples.try_into().map_err(|_| "a sample is missing".into())
+}
+
+/// Like [`during`], for any number of groups.
+pub(super) fn during_all(
+    groups: &[Clients<'_>],
+    work: impl FnOnce() -> Result,
+) -> Result<Vec<Sample>> {
     let (is_stopped, started_at) = (&AtomicBool::new(false), Instant::now());
     thread::scope(|scope| {
         let mut seeds = 1..;
-        let threads = groups.each_ref().map(|group| {
+        let threads = groups.iter().map(|group| {
             let seeds = seeds.by_ref().take(group.count as usize);
             let run = move |seed| group.run_one(seed, is_stopped).map_err(|e| e.to_string());
             let spawned = seeds.map(|seed| scope.spawn(move || run(seed)));
             spawned.collect::<Vec<_>>()
         });
+        let threads: Vec<_> = threads.collect();
         let worked = work();
         is_stopped.store(true, Ordering::Relaxed);
         let (elapsed, mut samples) = (started_at.elapsed(), Vec::new());
@@ -94,8 +104,7 @@ pub(super) fn during<const N: usize>(
             latencies.sort();
             samples.push(Sample { latencies, elapsed });
         }
-        worked?;
-        samples.try_into().map_err(|_| "a sample is missing".into())
+        worked.map(|()| samples)
     })
 }
 

@@ -1,5 +1,6 @@
 //! What shards cost and what they gain. Cases that are compared run in turns, and each figure is a median.
 
+pub(crate) mod balance;
 mod http;
 mod load;
 mod store;
@@ -9,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use crate::Result;
 use http::{Connection, Request};
-use load::{Clients, Sample, during, for_seconds};
+use load::{Clients, Sample, during, during_all, for_seconds};
 use store::{Cluster, QUOTA_CORES, Quota};
 
 const ROUNDS: usize = 5;
@@ -264,64 +265,74 @@ fn moves(firn: &Path) -> Result {
 fn scale(firn: &Path) -> Result {
     // A throttled node may be silent for a while.
     let flags = ["--cluster-election-timeout", "5s"];
-    let (plain, [zero, one]) = (
-        Cluster::start(firn, &flags)?,
-        Cluster::start_shards(firn, &flags)?,
-    );
-    let nodes = [&plain, &zero, &one]
+    let plain = [Cluster::start(firn, &flags)?];
+    let one: [_; 1] = Cluster::start_shards(firn, &flags)?;
+    let two: [_; 2] = Cluster::start_shards(firn, &flags)?;
+    let three: [_; 3] = Cluster::start_shards(firn, &flags)?;
+    let stores: [&[Cluster]; 4] = [&plain, &one, &two, &three];
+    let nodes = stores
         .into_iter()
+        .flatten()
         .flat_map(|cluster| &cluster.nodes);
     let _quotas = nodes.map(Quota::apply).collect::<Result<Vec<_>>>()?;
-    // The puts per second of all groups, and how much of its quota the least busy leader used.
-    let measure = |clusters: &[&Cluster], run: &dyn Fn() -> Result<f64>| {
-        let leaders = clusters
-            .iter()
-            .map(|c| c.leader())
-            .collect::<Result<Vec<_>>>()?;
-        let cpu = || {
-            leaders
-                .iter()
-                .map(|l| l.cpu_micros())
-                .collect::<Result<Vec<_>>>()
-        };
-        let (before, started_at) = (cpu()?, Instant::now());
-        let rate = run()?;
-        let least = cpu()?
-            .iter()
-            .zip(before)
-            .map(|(a, b)| a - b)
-            .min()
-            .unwrap_or(0);
-        let quota_micros = started_at.elapsed().as_secs_f64() * 1e6 * QUOTA_CORES;
-        Ok([rate, least as f64 / quota_micros * 100.0])
-    };
-    let total = |samples: &[Sample]| samples.iter().map(Sample::per_second).sum();
-    let (to_zero, to_one) = (|n| put("a", n), |n| put("b", n));
-    let to_any = |n: u64| put(["a", "b"][(n >> 20) as usize % 2], n);
-    let single = || {
-        let clients = Clients::new(&plain.leader()?.http, CLIENTS, &to_zero);
-        Ok(total(&for_seconds(4 * SECONDS, [clients])?))
-    };
-    let at_owners = || {
-        let first = Clients::new(&zero.leader()?.http, CLIENTS, &to_zero);
-        let second = Clients::new(&one.leader()?.http, CLIENTS, &to_one);
-        Ok(total(&for_seconds(4 * SECONDS, [first, second])?))
-    };
-    let at_any_node = || {
-        let groups: [_; 6] = std::array::from_fn(|at| {
-            let node = &[&zero, &one][at / 3].nodes[at % 3];
-            Clients::new(&node.http, (2 * CLIENTS + at as u64) / 6, &to_any)
-        });
-        Ok(total(&for_seconds(4 * SECONDS, groups)?))
-    };
-    let cases: [Case<'_>; 3] = [
-        ("one cluster", &|| measure(&[&plain], &single)),
+    let cases: [Case<'_>; 6] = [
+        ("one cluster without shards", &|| throughput(&plain, true)),
+        ("one shard", &|| throughput(&one, true)),
         ("two shards, clients at the owners", &|| {
-            measure(&[&zero, &one], &at_owners)
+            throughput(&two, true)
+        }),
+        ("three shards, clients at the owners", &|| {
+            throughput(&three, true)
         }),
         ("two shards, clients at any node", &|| {
-            measure(&[&zero, &one], &at_any_node)
+            throughput(&two, false)
+        }),
+        ("three shards, clients at any node", &|| {
+            throughput(&three, false)
         }),
     ];
     compare(["puts a second", "% of a leader's quota"], &cases)
+}
+
+/// The puts per second of [`CLIENTS`] clients for each shard, and how much of its quota the least busy leader used.
+fn throughput(shards: &[Cluster], asks_owners: bool) -> Result<[f64; 2]> {
+    let prefixes = &["a", "b", "c"][..shards.len()];
+    let leaders = shards
+        .iter()
+        .map(Cluster::leader)
+        .collect::<Result<Vec<_>>>()?;
+    let to_own: Vec<_> = prefixes
+        .iter()
+        .map(|prefix| move |n| put(prefix, n))
+        .collect();
+    let to_any = |n: u64| put(prefixes[(n >> 20) as usize % prefixes.len()], n);
+    let groups: Vec<Clients<'_>> = if asks_owners {
+        let owners = leaders.iter().zip(&to_own);
+        owners
+            .map(|(leader, request)| Clients::new(&leader.http, CLIENTS, request))
+            .collect()
+    } else {
+        let nodes = shards.iter().flat_map(|shard| (0..).zip(&shard.nodes));
+        nodes
+            .map(|(at, node)| Clients::new(&node.http, (CLIENTS + at) / 3, &to_any))
+            .collect()
+    };
+    let cpu = || {
+        leaders
+            .iter()
+            .map(|leader| leader.cpu_micros())
+            .collect::<Result<Vec<_>>>()
+    };
+    let (before, started_at) = (cpu()?, Instant::now());
+    let samples = during_all(&groups, || {
+        std::thread::sleep(Duration::from_secs(4 * SECONDS));
+        Ok(())
+    })?;
+    let used = cpu()?
+        .into_iter()
+        .zip(before)
+        .map(|(now, before)| now - before);
+    let quota_micros = started_at.elapsed().as_secs_f64() * 1e6 * QUOTA_CORES;
+    let share = used.min().unwrap_or(0) as f64 / quota_micros;
+    Ok([samples.iter().map(Sample::per_second).sum(), share * 100.0])
 }

@@ -37,15 +37,20 @@ impl Cluster {
         Err("the cluster did not form".into())
     }
 
-    /// Starts two shards. Shard 0 owns all keys before `b`, and shard 1 the rest.
-    pub(super) fn start_shards(firn: &Path, flags: &[&str]) -> Result<[Self; 2]> {
-        let (first, second) = (Self::start(firn, flags)?, Self::start(firn, flags)?);
-        first.shards(&["enable", "--preview", "--yes"])?;
-        first.shards(&["add", &second.nodes[0].http])?;
-        first.shards(&[
-            "move", "--ns", "default", "--start", "b", "--to", "1", "--wait",
-        ])?;
-        Ok([first, second])
+    /// Starts shards without balancing. Shard 0 owns all keys before `b`, shard 1 those from `b` on, and so on.
+    pub(super) fn start_shards<const N: usize>(firn: &Path, flags: &[&str]) -> Result<[Self; N]> {
+        let mut shards = vec![Self::start(firn, flags)?];
+        shards[0].shards(&["enable", "--yes"])?;
+        shards[0].shards(&["balance", "off"])?;
+        for (number, start) in (1..N).zip('b'..) {
+            shards.push(Self::start(firn, flags)?);
+            let (start, to) = (start.to_string(), number.to_string());
+            shards[0].shards(&["add", &shards[number].nodes[0].http])?;
+            shards[0].shards(&["move", "--start", &start, "--to", &to, "--wait"])?;
+        }
+        shards
+            .try_into()
+            .map_err(|_| "a store needs a shard".into())
     }
 
     /// Runs `firn shards`.

@@ -3,6 +3,8 @@
 //! Everything here is deterministic. A step builds its batch and its next state, and the state is replaced only if the
 //! engine writes the batch.
 
+mod recovery;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -87,7 +89,7 @@ impl Draft {
     }
 
     fn change_ranges(&mut self, namespace: NamespaceId, change: impl FnOnce(&mut SpanMap<u64>)) {
-        let mut ranges = self.next.ranges(namespace).clone();
+        let mut ranges = self.next.stored_ranges(namespace).clone();
         change(&mut ranges);
         ranges.join_adjacent(|a, b| Some(a.max(b)));
         self.put(&rows::ranges(namespace), &ranges);
@@ -150,9 +152,9 @@ impl ShardApplier<'_, '_> {
     /// Applies an ordinary write.
     #[inline]
     pub(crate) fn change(&mut self, change: &Change<'_>) -> Result<Outcome> {
-        match self.state.clone() {
-            None => Ok(self.entry.apply(change)?.into()),
-            Some(state) => self.fenced_change(&state, change),
+        match &self.state {
+            Some(state) if !state.is_disabled => self.fenced_change(&Arc::clone(state), change),
+            _ => Ok(self.entry.apply(change)?.into()),
         }
     }
 
@@ -291,6 +293,30 @@ impl ShardApplier<'_, '_> {
             };
         };
         match &write.step {
+            _ if draft.next.is_disabled => self.step_while_disabled(draft, write),
+            // A suspended shard may have lost the steps that these build on.
+            Step::Finish {
+                is_committed: false,
+                ..
+            }
+            | Step::Release { .. }
+            | Step::Open { .. }
+            | Step::Copy { .. }
+            | Step::Accept { .. }
+            | Step::Discard { .. }
+                if draft.next.suspended.is_some() =>
+            {
+                Ok(Outcome::Locked)
+            }
+            Step::Disable { catalog_version } => self.disable(draft, *catalog_version),
+            Step::Suspend
+            | Step::Resume { .. }
+            | Step::Evict
+            | Step::Own { .. }
+            | Step::Disown { .. }
+            | Step::Purge { .. }
+            | Step::Abandon { .. }
+            | Step::Rebase { .. } => self.repair(draft, &write.step),
             Step::Retire if draft.next.is_unused() => {
                 draft.next.is_retired = true;
                 draft.put_self();
@@ -428,6 +454,8 @@ impl ShardApplier<'_, '_> {
         match draft.next.records.get(&id) {
             Some(record) if record.is_committed => return Ok(Outcome::Committed),
             Some(_) => return Ok(Outcome::Aborted),
+            // The record may have been lost.
+            None if draft.next.suspended.is_some() => return Ok(Outcome::Locked),
             None if is_late || draft.next.is_retired => return Ok(Outcome::Expired),
             None => {}
         }
@@ -572,7 +600,8 @@ impl ShardApplier<'_, '_> {
                 draft.set_incoming(None);
             }
             (Step::Discard { id }, Some(piece)) if piece.id == *id => {
-                draft.delete_keys(&piece);
+                // A repair may have given the shard a part of the piece.
+                draft.delete_unowned(piece.namespace, SpanMap::of(piece.span, ()));
                 draft.set_incoming(None);
             }
             _ => return Ok(Outcome::Refused),

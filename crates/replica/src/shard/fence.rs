@@ -58,12 +58,18 @@ impl Fence {
         self.is_sharded().then(|| self.state.read().clone())?
     }
 
+    /// Like [`Fence::state`], also after sharding was disabled. Requests that began before can finish with it.
+    #[inline]
+    pub fn last_state(&self) -> Option<Arc<ShardState>> {
+        self.state.read().clone()
+    }
+
     /// Resolves at the first change of the state after this call.
     pub fn changed(&self) -> Notified<'_> {
         self.changed.notified()
     }
 
-    /// The current state with a snapshot of the current database, which `db` returns.
+    /// The last state with a snapshot of the current database, which `db` returns.
     pub(crate) fn view(&self, db: impl FnOnce() -> Db) -> Option<ShardView> {
         let guard = self.state.read();
         let (state, db) = (Arc::clone(guard.as_ref()?), db());
@@ -78,7 +84,8 @@ impl Fence {
     /// Replaces the state. Publish the matching data before the result is dropped.
     pub(crate) fn publish(&self, state: Option<Arc<ShardState>>) -> Publishing<'_> {
         let mut guard = self.state.write();
-        self.is_sharded.store(state.is_some(), Ordering::SeqCst);
+        let is_sharded = state.as_ref().is_some_and(|state| !state.is_disabled);
+        self.is_sharded.store(is_sharded, Ordering::SeqCst);
         *guard = state;
         Publishing {
             guard: Some(guard),

@@ -24,8 +24,9 @@
 //!    any batch, has a step entirely or not at all. A step that is refused writes nothing.
 //! 3. **State and data are published together.** A [`fence::ShardView`] has both as of the same entry.
 //! 4. **A key is changed only by its owner,** and only while no intent and no frozen piece holds it. The exceptions are
-//!    the steps that finish the intent or copy the piece.
+//!    the steps that finish the intent or copy the piece, and those of a repair.
 //! 5. **Intents and records never move.** A piece is released only when no intent holds a key of it.
+//! 6. **A suspended shard owns nothing,** but keeps what a repair needs: its ranges, intents and arriving piece.
 
 pub(crate) mod apply;
 pub mod cut;

@@ -5,6 +5,8 @@
 //! | Key | Value |
 //! |---|---|
 //! | `self` | [`SelfRow`] |
+//! | `disabled` | nothing; the row exists while sharding is disabled |
+//! | `suspended` | the catalog's version when the shard was suspended; the row exists until it resumes |
 //! | `catalog` | [`CatalogVersion`](crate::shard::types::CatalogVersion) |
 //! | `ranges/ID` | the owned spans of the namespace with this decimal ID, each with its epoch |
 //! | `out`, `in` | the [`PieceState`](crate::shard::types::PieceState) that is leaving or arriving |
@@ -37,6 +39,10 @@ const VERSION: u8 = 1;
 
 /// The key of the [`SelfRow`].
 pub const SELF: &str = "self";
+/// The key of the row that ends sharding.
+pub const DISABLED: &str = "disabled";
+/// The key of the row that suspends the shard.
+pub const SUSPENDED: &str = "suspended";
 /// The key of the catalog's version.
 pub const CATALOG: &str = "catalog";
 /// The key of the piece that is leaving.

@@ -62,6 +62,10 @@ pub struct ShardState {
     pub identity: Identity,
     /// Whether the shard has left the store.
     pub is_retired: bool,
+    /// Whether sharding has ended. The catalog shard then owns all keys, and writes pass no fence.
+    pub is_disabled: bool,
+    /// Set while the shard serves nothing, because it may have lost log entries: its catalog's version at that point.
+    pub suspended: Option<u64>,
     /// The version of its catalog.
     pub catalog: Arc<CatalogVersion>,
     /// The piece that is leaving.
@@ -89,6 +93,8 @@ impl ShardState {
         Self {
             identity,
             is_retired: false,
+            is_disabled: false,
+            suspended: None,
             catalog: Arc::default(),
             outgoing: None,
             incoming: None,
@@ -129,6 +135,8 @@ impl ShardState {
         let key = str::from_utf8(key).ok()?;
         match key.split_once('/').unwrap_or((key, "")) {
             (rows::SELF | rows::STEP | rows::ACCEPTED, _) => {}
+            (rows::DISABLED, _) => self.is_disabled = true,
+            (rows::SUSPENDED, _) => self.suspended = Some(rows::decode(value)?),
             (rows::CATALOG, _) => self.catalog = Arc::new(rows::decode(value)?),
             (rows::OUTGOING, _) => self.outgoing = Some(rows::decode(value)?),
             (rows::INCOMING, _) => self.incoming = Some(rows::decode(value)?),
@@ -181,8 +189,31 @@ impl ShardState {
     }
 
     /// The owned spans of a user's namespace, with their epochs. Adjacent spans are joined.
+    /// A suspended shard owns none.
     #[inline]
     pub fn ranges(&self, namespace: NamespaceId) -> &SpanMap<u64> {
+        match self.suspended {
+            None => self.stored_ranges(namespace),
+            Some(_) => &NOTHING,
+        }
+    }
+
+    /// The spans of a user's namespace in which the shard must have no keys: neither its own nor arriving ones.
+    pub fn unowned(&self, namespace: NamespaceId) -> SpanMap<()> {
+        let mut unowned = SpanMap::of(Span::ALL, ());
+        for (span, _) in self.stored_ranges(namespace).spans() {
+            unowned.remove(span);
+        }
+        let incoming = self.incoming.as_ref().map(|state| &state.piece);
+        if let Some(piece) = incoming.filter(|piece| piece.namespace == namespace) {
+            unowned.remove(&piece.span);
+        }
+        unowned
+    }
+
+    /// Like [`ShardState::ranges`], also while the shard is suspended.
+    #[inline]
+    pub fn stored_ranges(&self, namespace: NamespaceId) -> &SpanMap<u64> {
         match self.ranges.get(&namespace) {
             Some(ranges) => ranges,
             None if self.is_catalog_shard() => &EVERYTHING,
@@ -199,6 +230,7 @@ impl ShardState {
     /// Whether the shard owns nothing and takes part in no transaction or move. Never true of the catalog shard.
     pub fn is_unused(&self) -> bool {
         !self.is_catalog_shard()
+            && self.suspended.is_none()
             && self.ranges.values().all(SpanMap::is_empty)
             && self.intents.is_empty()
             && self.records.is_empty()
@@ -286,7 +318,11 @@ impl ShardState {
             let namespace = operation.namespace;
             match (self.kind_of(namespace), deleted_span(&operation)) {
                 (NamespaceKind::Local, _) => Ok(()),
-                (NamespaceKind::Catalog, _) if self.is_catalog_shard() => Ok(()),
+                (NamespaceKind::Catalog, _)
+                    if self.is_catalog_shard() && self.suspended.is_none() =>
+                {
+                    Ok(())
+                }
                 (NamespaceKind::Catalog | NamespaceKind::State, _) => Err(Blocker::WrongShard),
                 (NamespaceKind::User, None) => check_key(namespace, operation.key),
                 (NamespaceKind::User, Some(span)) => {

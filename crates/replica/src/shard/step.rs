@@ -4,9 +4,13 @@
 //! [`Written`](crate::Outcome::Written), with the versions of that batch, unless its description says otherwise. If
 //! its precondition does not hold, the outcome is [`Refused`](crate::Outcome::Refused).
 
+use std::collections::BTreeMap;
+
 use firn_engine::SeqNo;
+use firn_engine::key::NamespaceId;
 
 use crate::shard::intent::TxnInfo;
+use crate::shard::span::Span;
 use crate::shard::types::{CatalogVersion, Identity, Piece, ShardId, StoreId, TxnId};
 use crate::wire_enum;
 
@@ -15,7 +19,7 @@ use crate::wire_enum;
 pub enum Step {
     /// Makes an unsharded cluster the catalog shard, which owns all keys, and writes the batch.
     Enable {
-        /// The ID of the new store.
+        /// The ID of the new store. A store that was sharded before keeps its ID.
         store: StoreId,
     },
     /// Makes an unsharded cluster a shard that owns nothing, and writes the batch.
@@ -27,6 +31,56 @@ pub enum Step {
     },
     /// Takes the shard out of service, if it [is unused](crate::shard::state::ShardState::is_unused).
     Retire,
+    /// Ends sharding, if this is the catalog shard, it owns all keys, and no intent or piece holds any.
+    Disable {
+        /// The version at which the caller found no other shard in the catalog.
+        catalog_version: u64,
+    },
+    /// Makes the shard serve nothing. Until it resumes, the outcome is `Locked` for the steps that would decide a
+    /// transaction, abort an intent, release a piece or receive one.
+    Suspend,
+    /// Ends the suspension.
+    Resume {
+        /// The highest version that the shard may have had before it lost entries. Later writes get higher ones.
+        least_version: SeqNo,
+        /// The highest version of a copy of the catalog. The catalog shard continues above it.
+        least_catalog: u64,
+    },
+    /// Retires and suspends a shard that its store has given up. It keeps its data.
+    Evict,
+    /// Takes ownership of keys that have no owner.
+    Own {
+        /// The namespace.
+        namespace: NamespaceId,
+        /// The keys.
+        span: Span,
+        /// Their epoch.
+        epoch: u64,
+        /// Later writes get higher versions.
+        least_version: SeqNo,
+    },
+    /// Gives up and deletes keys that another shard owns too. The outcome is `Locked` while one of them is held.
+    Disown {
+        /// The namespace.
+        namespace: NamespaceId,
+        /// The keys.
+        span: Span,
+    },
+    /// Deletes the keys that are neither owned nor arriving.
+    Purge {
+        /// The namespace.
+        namespace: NamespaceId,
+    },
+    /// Deletes an intent whose decision is lost, also while the shard is suspended.
+    Abandon {
+        /// The transaction.
+        id: TxnId,
+    },
+    /// Records that the catalog shard has created namespaces again, so that the next copy does not drop them.
+    Rebase {
+        /// The IDs of the users' namespaces in the catalog shard.
+        origins: BTreeMap<String, NamespaceId>,
+    },
     /// Writes the batch to the catalog if the conditions hold. Raises the catalog's version in the catalog shard. In
     /// another shard it changes only the copy.
     WriteCatalog,
@@ -133,6 +187,15 @@ wire_enum!(Step {
     3 => Retire {},
     4 => WriteCatalog {},
     5 => CopyCatalog { base, version },
+    140 => Disable { catalog_version },
+    141 => Suspend {},
+    142 => Resume { least_version, least_catalog },
+    143 => Evict {},
+    144 => Own { namespace, span, epoch, least_version },
+    145 => Disown { namespace, span },
+    146 => Purge { namespace },
+    147 => Abandon { id },
+    148 => Rebase { origins },
     10 => Prepare { txn },
     11 => Commit { id, deadline_ms, participants, finished },
     12 => Abort { id, deadline_ms },
@@ -149,6 +212,11 @@ wire_enum!(Step {
 });
 
 impl Step {
+    /// Whether the step with this tag only changes where keys are stored, so that its writes are not those of clients.
+    pub fn relocates_keys(tag: u16) -> bool {
+        matches!(tag, 20..=27 | 144..=146)
+    }
+
     /// Whether the step may be proposed again after an unknown outcome.
     pub fn is_repeatable(&self) -> bool {
         !matches!(

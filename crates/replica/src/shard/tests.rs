@@ -63,7 +63,7 @@ impl Shard {
         let (position, command) = (Applied { term: 1, index }, Command::decode(&bytes).unwrap());
         let outcomes = apply_writes((&self.applier, &self.fence), position, &command).unwrap();
         let loaded = ShardState::load(&self.db).unwrap();
-        assert_eq!(loaded.as_ref(), self.fence.state().as_deref());
+        assert_eq!(loaded.as_ref(), self.fence.last_state().as_deref());
         outcomes
     }
 
@@ -349,4 +349,83 @@ fn the_stored_encodings_are_stable() {
     assert_eq!(rows::encode(&row), [1, 20, 1, 2, 0xac, 2]);
     let ranges = SpanMap::of(Span::new(b"a", Some(b"b")), 3_u64);
     assert_eq!(rows::encode(&ranges), [1, 1, 1, b'a', 1, 1, b'b', 3]);
+}
+
+#[test]
+fn a_suspended_shard_serves_nothing_and_keeps_what_a_repair_needs() {
+    let mut shard = Shard::new(1);
+    let open = |id, start| Step::Open {
+        piece: piece(id, start, Some(&format!("{start}~"))),
+        least_version: SeqNo::ZERO,
+    };
+    shard.write(with_puts(Some(open(1, "a")), &["a1", "a2"]));
+    shard.step(Step::Accept { id: 1 });
+    shard.write(with_puts(prepare(1), &["a2"]));
+    shard.write(with_puts(Some(open(2, "k")), &["k1", "k5"]));
+    assert!(is_written(&shard.step(Step::Suspend)));
+
+    assert_eq!(shard.write(with_puts(None, &["a1"])), Outcome::WrongShard);
+    let disown = || Step::Disown {
+        namespace: DEFAULT,
+        span: Span::new(b"a2", Some(b"b")),
+    };
+    let (accept, discard) = (Step::Accept { id: 2 }, Step::Discard { id: 2 });
+    for step in [
+        abort(2),
+        finish(1, false),
+        accept,
+        discard.clone(),
+        disown(),
+    ] {
+        assert_eq!(shard.step(step.clone()), Outcome::Locked, "{step:?}");
+    }
+    let own = Step::Own {
+        namespace: DEFAULT,
+        span: Span::new(b"k", Some(b"k3")),
+        epoch: 9,
+        least_version: SeqNo::ZERO,
+    };
+    let resume = Step::Resume {
+        least_version: SeqNo(1_000),
+        least_catalog: 0,
+    };
+    let (abandon, purge) = (
+        Step::Abandon { id: id(1) },
+        Step::Purge { namespace: DEFAULT },
+    );
+    for step in [abandon, disown(), own, purge, resume, discard] {
+        assert!(is_written(&shard.step(step.clone())), "{step:?}");
+    }
+    let kept = ["a1", "a2", "k1", "k5"].map(|key| shard.has(key));
+    assert_eq!(kept, [true, false, true, false]);
+    assert!(is_written(&shard.write(with_puts(None, &["a1", "k2"]))));
+    assert!(shard.db.last_seqno() > SeqNo(1_000));
+}
+
+#[test]
+fn only_a_whole_store_is_disabled_and_it_keeps_its_id() {
+    let mut shard = Shard::new(0);
+    let disable = |catalog_version| Step::Disable { catalog_version };
+    shard.write(with_puts(prepare(1), &["a"]));
+    assert_eq!(shard.step(disable(1)), Outcome::Refused);
+    shard.step(finish(1, true));
+    assert_eq!(shard.step(disable(2)), Outcome::Refused);
+    assert!(is_written(&shard.step(disable(1))));
+    assert!(!shard.fence.is_sharded() && shard.fence.state().is_none());
+    assert!(is_written(&shard.write(with_puts(None, &["b"]))));
+    assert_eq!(
+        shard.write(with_puts(prepare(2), &["a"])),
+        Outcome::WrongShard
+    );
+    assert_eq!(shard.step(Step::Suspend), Outcome::Refused);
+
+    assert!(is_written(&shard.step(Step::Enable { store: 8 })));
+    let state = shard.fence.state().unwrap();
+    assert_eq!((state.identity.store, state.catalog.number), (7, 2));
+    let disown = Step::Disown {
+        namespace: DEFAULT,
+        span: Span::new(b"b", None),
+    };
+    assert!(is_written(&shard.step(disown)));
+    assert_eq!(shard.step(disable(2)), Outcome::Refused);
 }

@@ -53,7 +53,7 @@ use firn_replica::{
 };
 use firn_service::Core;
 use firn_service::error::{Error, Result};
-use firn_service::shard::transport::{ShardOptions, ShardTransport};
+use firn_service::shard::transport::{BalanceOptions, ShardOptions, ShardTransport};
 use parking_lot::Mutex;
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
@@ -329,6 +329,10 @@ impl Cluster {
         let options = ShardOptions {
             move_rate: config.move_rate,
             largest_move: config.largest_move,
+            balance: BalanceOptions {
+                min_difference: config.balance_difference,
+                ..BalanceOptions::default()
+            },
             ..ShardOptions::default()
         };
         core.set_cluster_id(self.identity.cluster.to_string());

@@ -42,7 +42,7 @@ pub(crate) struct IncomingCalls {
 
 impl ShardHandler for IncomingCalls {
     fn identity(&self) -> Option<Identity> {
-        self.core.shard_identity()
+        self.core.shard_peer_identity()
     }
 
     fn handle(&self, request: Bytes) -> BoxFuture<'static, Option<Bytes>> {

@@ -202,6 +202,10 @@ settings! {
         "Size of the largest collection that a move takes from this shard. Writes to a collection wait while it is \
          copied, so a move stops before a larger one."
         largest_move bytes;
+    "shards.balance_difference" "FIRN_SHARDS_BALANCE_DIFFERENCE" "--shards-balance-difference" "SIZE" "256MiB"
+        "The balancer moves ranges when the sizes of two shards differ by more than this and by more than 20 %. Give \
+         all nodes the same value."
+        balance_difference bytes;
     "dialects.rate_requests" "FIRN_DIALECTS_RATE_REQUESTS" "--dialects-rate-requests" "COUNT" "10"
         "Requests allowed per connection and window in the kv-json dialect. 0 means no limit."
         dialects.rate_requests count;

@@ -594,7 +594,7 @@ pub const OPERATIONS: &[Operation] = &[
     Operation {
         method: "get",
         path: "/v1/shards",
-        summary: "Get the shards with their nodes and ranges, and the move jobs.",
+        summary: "Get the shards with their nodes and ranges, the move jobs and the state of the balancer.",
         parameters: &[],
         body: None,
         replies: &[
@@ -631,12 +631,11 @@ pub const OPERATIONS: &[Operation] = &[
     Operation {
         method: "post",
         path: "/v1/shards/enable",
-        summary: "Make this cluster shard 0 of a sharded store. This changes some guarantees and cannot be undone.",
+        summary: "Make this cluster shard 0 of a sharded store. This changes some guarantees.",
         parameters: &[],
-        body: Some("EnableShards"),
+        body: None,
         replies: &[
             (200, "The store is sharded.", "Shards"),
-            (400, "`preview` is not true.", "Problem"),
             (
                 409,
                 "The server is standalone, or a member runs an older build.",
@@ -717,6 +716,64 @@ pub const OPERATIONS: &[Operation] = &[
         body: None,
         replies: &[
             (200, "The report.", "ShardCheck"),
+            (409, NOT_SHARDED, "Problem"),
+        ],
+    },
+    Operation {
+        method: "post",
+        path: "/v1/shards/repair",
+        summary: "Give every key one owner after a recovery, resume the suspended shards, and check the store.",
+        parameters: &[],
+        body: None,
+        replies: &[
+            (
+                200,
+                "The changes, and the problems that are left.",
+                "ShardCheck",
+            ),
+            (409, NOT_SHARDED, "Problem"),
+        ],
+    },
+    Operation {
+        method: "post",
+        path: "/v1/shards/force-remove",
+        summary: "Remove a shard that is lost for good, and repair the store. Its keys are lost.",
+        parameters: &[],
+        body: Some("ForceRemove"),
+        replies: &[
+            (
+                200,
+                "The changes. With `dry_run`, nothing was changed.",
+                "ShardCheck",
+            ),
+            (400, "The shard answers, or is shard 0.", "Problem"),
+            (409, NOT_SHARDED, "Problem"),
+        ],
+    },
+    Operation {
+        method: "post",
+        path: "/v1/shards/balance",
+        summary: "Switch the balancer on or off.",
+        parameters: &[],
+        body: Some("Balancing"),
+        replies: &[
+            (200, "The state of the balancer.", "Balancer"),
+            (409, NOT_SHARDED, "Problem"),
+        ],
+    },
+    Operation {
+        method: "post",
+        path: "/v1/shards/disable",
+        summary: "Make a store that has only shard 0 an ordinary cluster again.",
+        parameters: &[],
+        body: None,
+        replies: &[
+            (204, "The store is not sharded.", ""),
+            (
+                400,
+                "The store has other shards, or needs a repair.",
+                "Problem",
+            ),
             (409, NOT_SHARDED, "Problem"),
         ],
     },

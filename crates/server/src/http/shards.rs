@@ -17,9 +17,16 @@ use crate::http::{Reply, RequestHandler, empty, json};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct EnableBody {
+struct BalanceBody {
+    enabled: bool,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ForceRemoveBody {
+    shard: u16,
     #[serde(default)]
-    preview: bool,
+    dry_run: bool,
 }
 
 #[derive(Deserialize)]
@@ -71,14 +78,20 @@ pub(crate) async fn answer(
             let shard = service.key_owner(namespace, &key(&params)?).await?;
             json(ok, &serde_json::json!({ "shard": shard }))
         }
-        ShardRoute::Enable => {
-            if !read::<EnableBody>(frontend, body).await?.preview {
-                let detail = "shards are a preview in this release and cannot be disabled again: read \
-                    docs/sharding.md, then send \"preview\":true";
-                return Err(Error::invalid(detail));
-            }
-            json(ok, &service.enable_shards().await?)
+        ShardRoute::Enable => json(ok, &service.enable_shards().await?),
+        ShardRoute::Disable => {
+            service.disable_shards().await?;
+            empty(StatusCode::NO_CONTENT)
         }
+        ShardRoute::Balance => {
+            let BalanceBody { enabled } = read(frontend, body).await?;
+            json(ok, &service.set_balancing(enabled).await?)
+        }
+        ShardRoute::ForceRemove => {
+            let ForceRemoveBody { shard, dry_run } = read(frontend, body).await?;
+            json(ok, &service.force_remove_shard(shard, dry_run).await?)
+        }
+        ShardRoute::Repair => json(ok, &service.repair_shards().await?),
         ShardRoute::Add => {
             let AddBody { address } = read(frontend, body).await?;
             json(ok, &cluster.add_shard(service, &address).await?)

@@ -23,6 +23,16 @@ impl Collector for ShardCollector {
                 metrics.ranges,
             ),
             (
+                "shard_bytes",
+                "Uncompressed size of the keys that this shard owns; 0 on followers",
+                metrics.bytes,
+            ),
+            (
+                "balancer_blocked",
+                "1 on the leader of shard 0 while something keeps the balancer from working",
+                u64::from(metrics.is_balancer_blocked),
+            ),
+            (
                 "move_jobs_unfinished",
                 "Move jobs of the store that are queued, running or paused",
                 metrics.unfinished_jobs,

@@ -53,7 +53,8 @@ pub(super) fn check_standalone(env: &Env, dir: &Path) -> Result<(), ServeError> 
 /// # Errors
 /// The shard's state cannot be read.
 pub fn shard_data_warning(db: &Db, dir: &Path) -> firn_engine::Result<Option<String>> {
-    Ok(ShardState::load(db)?.map(|state| {
+    let state = ShardState::load(db)?.filter(|state| !state.is_disabled);
+    Ok(state.map(|state| {
         format!(
             "{} holds shard {} of the sharded store {:016x}, which has only a part of the store's keys: start it as a \
              cluster (firn serve --peer-addr ADDR --init-cluster), connect the shards with `firn shards add`, and \

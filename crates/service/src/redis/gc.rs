@@ -45,7 +45,7 @@ const FIRST_SUBKEY: [u8; 2] = [0, 1];
 pub(super) enum Custody {
     /// The store is not sharded, or this shard owns the key and may write it.
     Owned,
-    /// An intent or a frozen piece holds the key.
+    /// An intent or a frozen piece holds the key, or the shard is suspended.
     Locked,
     /// The key is in the incoming piece.
     Arriving,
@@ -61,6 +61,9 @@ impl Custody {
         let holds = |piece: &firn_replica::shard::Piece| {
             piece.namespace == namespace && piece.span.contains(key)
         };
+        if state.suspended.is_some() {
+            return Self::Locked;
+        }
         if !state.owns(namespace, key) {
             return match state.incoming.as_ref().is_some_and(|i| holds(&i.piece)) {
                 true => Self::Arriving,

@@ -1,4 +1,4 @@
-//! The requests that make a cluster a sharded store, and that add and remove shards.
+//! The requests that make a cluster a sharded store and back, and that add and remove shards.
 //!
 //! `add` has four steps, which alternate between the new cluster and the store: [`Core::shard_candidate`],
 //! [`Service::invite_shard`], [`Core::join_store`] and [`Service::activate_shard`]. Each may be repeated. For a cluster
@@ -22,10 +22,11 @@ use crate::error::{Error, Result};
 use crate::message::UPGRADE_FOR_SHARDS;
 use crate::request::users::CHANGED;
 use crate::service::{Core, Service};
+use crate::shard::catalog::balance::BALANCE;
 use crate::shard::catalog::members::{MemberCall, no_such_shard, put_shard};
 use crate::shard::catalog::publish::{VersionCall, serving};
 use crate::shard::catalog::rows::{FUNCTIONS, add_edit};
-use crate::shard::member::{Phase, ShardInfo, ShardMember};
+use crate::shard::member::{Phase, ShardInfo, ShardMember, not_sharded};
 use crate::shard::part::Part;
 use crate::shard::status::{node_body, phase_named, store_name, summary_of};
 use crate::shard::transport::ShardPeer;
@@ -152,6 +153,11 @@ impl Core {
         match identity {
             Some(identity) if self.is_retired() => return Err(was_removed(identity.shard)),
             Some(_) => {}
+            None if self.shard_state().is_ok() => {
+                return Err(Error::invalid(
+                    "the cluster was shard 0 of a store, and can only become that again; add a new cluster",
+                ));
+            }
             None => drop(self.version_without_data().await?),
         }
         candidate.members = self.own_members()?.iter().map(node_body).collect();
@@ -285,6 +291,7 @@ fn parse_invitation(invitation: &Invitation) -> Result<(Identity, Vec<ShardInfo>
             phase: phase_named(&summary.state).ok_or_else(|| malformed("has an unknown state"))?,
             cluster: String::new(),
             members: members_of(&summary.members),
+            is_lost: false,
         });
     }
     let shard = invitation.shard;
@@ -305,11 +312,11 @@ impl Service {
         if !self.is_sharded() {
             self.read_barrier(false, None).await?;
         }
-        let identity = self.shard_state()?.identity;
+        let identity = self.shard_identity().ok_or_else(not_sharded)?;
         // A lagging node may not know yet that its shard is active.
-        if self.require_membership().is_err() {
+        if self.require_joined().is_err() {
             self.read_barrier(false, None).await?;
-            self.require_membership()?;
+            self.require_joined()?;
         }
         Ok(identity)
     }
@@ -332,8 +339,11 @@ impl Service {
                 phase: Phase::Active,
                 cluster: String::new(),
                 members: self.own_members()?,
+                is_lost: false,
             };
             put_shard(&mut part, &first);
+            // From a time when the store was sharded before.
+            add_edit(&mut part, CATALOG_NAMESPACE, BALANCE.as_bytes(), None);
             let (store, mut batch) = (self.random(), self.batch_of(&part).await?);
             // The step is refused only if the cluster has become a shard in the meantime.
             self.propose_step(&Step::Enable { store }, &Causes::new(), &mut batch)
@@ -341,6 +351,44 @@ impl Service {
             tracing::warn!(target: "audit", by = self.caller().name(), "enabled shards");
         }
         self.shard_status().await
+    }
+
+    /// Makes a store that has only shard 0 an ordinary cluster again. Does nothing if it already is one again.
+    ///
+    /// # Errors
+    /// Permission denied; the store never was sharded, has other shards or needs a repair; there is no leader.
+    pub async fn disable_shards(&self) -> Result<()> {
+        self.caller().require_global(Right::Admin)?;
+        let deadline = self.clock().monotonic() + self.shard_timeout();
+        loop {
+            self.read_barrier(false, None).await?;
+            let state = self.shard_state()?;
+            if state.is_disabled {
+                return Ok(());
+            }
+            self.require_membership()?;
+            let mut others = self.other_shards()?;
+            others.push(state.identity.shard);
+            if let Some(shard) = others.into_iter().find(|shard| *shard != CATALOG_SHARD) {
+                return Err(Error::invalid(format!(
+                    "the store still has shard {shard}, and sharding ends only when shard 0 is the last; run `firn \
+                     shards drain {shard} --wait` and `firn shards remove {shard}` first"
+                )));
+            }
+            let catalog_version = state.catalog.number;
+            let outcome = self.step(CATALOG_SHARD, Step::Disable { catalog_version });
+            if let Outcome::Written { .. } = outcome.await? {
+                tracing::warn!(target: "audit", by = self.caller().name(), "disabled shards");
+                return Ok(());
+            }
+            if self.clock().monotonic() >= deadline {
+                return Err(Error::invalid(
+                    "shard 0 does not own all keys, or a move or a write over several shards holds some; run `firn \
+                     shards check --repair`, and repeat the command",
+                ));
+            }
+            sleep(RETRY_PAUSE).await;
+        }
     }
 
     /// The second step of `add`: reserves a number for a cluster, or stores the addresses of a known shard.

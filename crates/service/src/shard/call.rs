@@ -146,7 +146,10 @@ impl Core {
             return Err(not_served("this node is still starting".into()));
         };
         // Wait longer than the receiver, whose own timeout yields a more exact error.
-        let (request, timeout) = (encode_request(call).into(), self.shard_timeout() * 3 / 2);
+        let (request, timeout) = (
+            encode_request(identity.shard, call).into(),
+            self.shard_timeout() * 3 / 2,
+        );
         let unknown = |cause: &dyn std::fmt::Display| {
             let (shard, node) = (peer.shard, peer.node);
             let detail = format!("the request to node {node} of shard {shard} failed: {cause}");

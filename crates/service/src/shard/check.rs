@@ -9,131 +9,46 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use firn_api::shards::ShardCheck;
-use firn_api::text::percent_encode;
-use firn_engine::{Namespace, ScanOptions};
 use firn_replica::shard::types::CATALOG_SHARD;
-use firn_replica::shard::{NamespaceKind, ShardId, ShardView, Span, SpanMap};
-use firn_replica::transport::BoxFuture;
-use firn_replica::wire::Wire;
-use firn_replica::wire_struct;
+use firn_replica::shard::{ShardId, Span, SpanMap};
 use futures_util::future::join_all;
 use tokio::time::sleep;
-use xxhash_rust::xxh3::xxh3_64;
 
 use crate::error::Result;
-use crate::service::{Core, Service};
+use crate::service::Service;
 use crate::shard::catalog::publish::serving;
-use crate::shard::catalog::rows::{hashes, user_namespaces};
-use crate::shard::message::{Call, kind};
-use crate::shard::route::owned_spans;
-use crate::shard::routes::OwnedSpans;
-use crate::store::read_error;
+use crate::shard::inventory::{CheckCall, Inventory, Round, keys_of, quoted};
 
 const ROUNDS: usize = 10;
 const ROUND_PAUSE: Duration = Duration::from_millis(100);
 const MAX_PROBLEMS: usize = 100;
 
-/// Asks a shard what it owns and stores.
-#[derive(Clone, Debug)]
-pub(crate) struct CheckCall {}
-wire_struct!(CheckCall {});
-
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Inventory {
-    namespaces: Vec<String>,
-    owned: OwnedSpans,
-    /// The ID, namespace and keys of a piece that the shard has released.
-    released: Option<(u64, (String, Span))>,
-    /// The ID of the piece that is arriving.
-    incoming: Option<u64>,
-    /// The namespace and the first key of each range that has keys, but is neither owned nor arriving.
-    strays: Vec<(String, Vec<u8>)>,
-    catalog_version: u64,
-    catalog_hash: u64,
-}
-wire_struct!(Inventory {
-    namespaces,
-    owned,
-    released,
-    incoming,
-    strays,
-    catalog_version,
-    catalog_hash
-});
-
-impl Call for CheckCall {
-    const KIND: u8 = kind::CHECK;
-    type Reply = Inventory;
-
-    fn is_repeatable(&self) -> bool {
-        true
-    }
-
-    fn serve(self, core: &Core) -> BoxFuture<'_, Result<Inventory>> {
-        Box::pin(async move {
-            core.read_barrier(false, None).await?;
-            let view = core.shard_view()?;
-            core.blocking(move || inventory(&view)).await
-        })
-    }
-}
-
-fn inventory(view: &ShardView) -> Result<Inventory> {
-    let (state, all) = (&view.state, view.db.namespaces());
-    let namespaces: Vec<String> = user_namespaces(&view.db).into_keys().collect();
-    let released = (state.outgoing.as_ref()).filter(|out| out.is_released);
-    let released = released.and_then(|out| {
-        let namespace = all.iter().find(|ns| ns.id() == out.piece.namespace)?;
-        let keys = (namespace.name().to_owned(), out.piece.span.clone());
-        Some((out.piece.id, keys))
+/// What is wrong with one shard on its own. `lost` has the shards that were removed by force.
+fn problems_of(shard: ShardId, inventory: &Inventory, lost: &[ShardId]) -> Vec<String> {
+    let strays = inventory.strays.iter().map(|(name, key)| {
+        let key = quoted(key);
+        format!(
+            "shard {shard} stores keys that it does not own in the namespace {name:?}, from {key}"
+        )
     });
-    let mut strays = Vec::new();
-    for namespace in &all {
-        if NamespaceKind::of(namespace.name()) == NamespaceKind::User {
-            match stray_keys(view, namespace, &mut strays) {
-                Err(firn_engine::Error::NamespaceNotFound(_)) => {}
-                found => found.map_err(read_error)?,
-            }
-        }
-    }
-    Ok(Inventory {
-        owned: owned_spans(state, &all),
-        released,
-        incoming: state.incoming.as_ref().map(|state| state.piece.id),
-        strays,
-        catalog_version: state.catalog.number,
-        catalog_hash: xxh3_64(&(hashes(view)?, namespaces.clone()).to_bytes()),
-        namespaces,
-    })
+    let suspended = (inventory.suspended)
+        .map(|_| format!("shard {shard} was recovered, and serves nothing until the repair"));
+    let intents = (inventory.intents.iter()).filter(|intent| lost.contains(&intent.home));
+    let intents = intents.map(|intent| {
+        let (writes, home) = (&intent.writes, intent.home);
+        format!("shard {shard} keeps {writes} locked for a write of the lost shard {home}")
+    });
+    let piece = (inventory.incoming.iter()).filter(|piece| lost.contains(&piece.peer));
+    let piece = piece.map(|piece| {
+        let (keys, source) = (keys_of(&piece.namespace, &piece.span), piece.peer);
+        format!("shard {shard} still waits for {keys} from the lost shard {source}")
+    });
+    strays
+        .chain(suspended)
+        .chain(intents)
+        .chain(piece)
+        .collect()
 }
-
-fn stray_keys(
-    view: &ShardView,
-    namespace: &Namespace,
-    strays: &mut Vec<(String, Vec<u8>)>,
-) -> firn_engine::Result<()> {
-    let mut foreign = SpanMap::of(Span::ALL, ());
-    for (span, _) in view.state.ranges(namespace.id()).spans() {
-        foreign.remove(span);
-    }
-    let incoming = view.state.incoming.as_ref().map(|state| &state.piece);
-    if let Some(piece) = incoming.filter(|piece| piece.namespace == namespace.id()) {
-        foreign.remove(&piece.span);
-    }
-    for (span, ()) in foreign.spans() {
-        let options = ScanOptions {
-            keys_only: true,
-            ..span.scan_options()
-        };
-        let mut scan = view.snapshot.scan(namespace, options)?;
-        if strays.len() < MAX_PROBLEMS && scan.next()? {
-            strays.push((namespace.name().to_owned(), scan.key().to_vec()));
-        }
-    }
-    Ok(())
-}
-
-type Round = BTreeMap<ShardId, Inventory>;
 
 /// What is wrong with the owners of a range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -157,7 +72,7 @@ impl Findings {
         let Some(first) = round.get(&CATALOG_SHARD) else {
             return findings;
         };
-        for name in &first.namespaces {
+        for name in first.namespaces.keys() {
             let mut faults = faults_in(round, name);
             faults.retain(|fault| is_complete || fault != Fault::NoOwner);
             findings.faults.insert(name.clone(), faults);
@@ -190,13 +105,10 @@ impl Findings {
     fn describe(&self, problems: &mut Vec<String>) {
         for (name, faults) in &self.faults {
             for (span, fault) in faults.spans() {
-                let end = span.end.as_deref().map_or("the end".to_owned(), quoted);
-                let keys = format!("the keys from {} to {end}", quoted(&span.start));
+                let keys = keys_of(name, span);
                 problems.push(match fault {
-                    Fault::NoOwner => format!("no shard owns {keys} in the namespace {name:?}"),
-                    Fault::TwoOwners(a, b) => {
-                        format!("shards {a} and {b} both own {keys} in the namespace {name:?}")
-                    }
+                    Fault::NoOwner => format!("no shard owns {keys}"),
+                    Fault::TwoOwners(a, b) => format!("shards {a} and {b} both own {keys}"),
                 });
             }
         }
@@ -205,21 +117,23 @@ impl Findings {
     }
 }
 
-fn quoted(key: &[u8]) -> String {
-    format!("\"{}\"", percent_encode(key, true))
-}
-
 fn faults_in(round: &Round, namespace: &str) -> SpanMap<Fault> {
     let (mut owners, mut faults) = (SpanMap::default(), SpanMap::of(Span::ALL, Fault::NoOwner));
     // A released piece belongs to the shard at which it is arriving.
-    for (id, (name, span)) in round.values().filter_map(|source| source.released.as_ref()) {
-        if name == namespace && round.values().any(|target| target.incoming == Some(*id)) {
-            faults.remove(span);
+    for piece in round.values().filter_map(|source| source.released.as_ref()) {
+        let mut arriving = round.values().filter_map(|target| target.incoming.as_ref());
+        if piece.namespace == namespace && arriving.any(|other| other.id == piece.id) {
+            faults.remove(&piece.span);
         }
     }
     let mut overlaps = Vec::new();
     for (&shard, inventory) in round {
-        for span in inventory.owned.get(namespace).into_iter().flatten() {
+        for (span, _) in inventory
+            .owned
+            .get(namespace)
+            .into_iter()
+            .flat_map(SpanMap::spans)
+        {
             let taken = owners.within(span);
             overlaps.extend(taken.map(|(part, other)| (part, Fault::TwoOwners(other, shard))));
             owners.insert(span.clone(), shard);
@@ -262,12 +176,11 @@ impl Service {
                 }
             }
             (check.shards, check.ranges) = (round.len() as u64, 0);
+            let lost = all.iter().filter(|info| info.is_lost);
+            let lost: Vec<ShardId> = lost.map(|info| info.shard).collect();
             for (shard, inventory) in &round {
-                check.ranges += inventory.owned.values().flatten().count() as u64;
-                problems.extend(inventory.strays.iter().map(|(name, key)| {
-                    let key = quoted(key);
-                    format!("shard {shard} stores keys that it does not own in the namespace {name:?}, from {key}")
-                }));
+                check.ranges += inventory.owned.values().flat_map(SpanMap::spans).count() as u64;
+                problems.extend(problems_of(*shard, inventory, &lost));
             }
             let mut findings = Findings::of(&round, down.is_empty(), oldest);
             if let Some(earlier) = &earlier {
@@ -292,13 +205,16 @@ impl Service {
 
 #[cfg(test)]
 mod tests {
+    use firn_engine::key::NamespaceId;
+
     use super::*;
+    use crate::shard::inventory::PieceNote;
 
     fn owning(start: &str, end: Option<&str>) -> Inventory {
         let span = Span::new(start.as_bytes(), end.map(str::as_bytes));
         Inventory {
-            namespaces: vec!["ns".to_owned()],
-            owned: [("ns".to_owned(), vec![span])].into(),
+            namespaces: [("ns".to_owned(), NamespaceId(0))].into(),
+            owned: [("ns".to_owned(), SpanMap::of(span, 0))].into(),
             ..Inventory::default()
         }
     }
@@ -333,9 +249,15 @@ mod tests {
     #[test]
     fn a_released_piece_needs_its_target() {
         let mut shards = [owning("", Some("m")), owning("p", None)];
-        shards[0].released = Some((7, ("ns".to_owned(), Span::new(b"m", Some(b"p")))));
+        shards[0].released = Some(PieceNote {
+            id: 7,
+            namespace: "ns".to_owned(),
+            span: Span::new(b"m", Some(b"p")),
+            peer: 1,
+            epoch: 1,
+        });
         assert_eq!(problems(std::slice::from_ref(&shards)).len(), 1);
-        shards[1].incoming = Some(7);
+        shards[1].incoming = shards[0].released.clone();
         assert!(problems(&[shards]).is_empty());
     }
 

@@ -6,20 +6,22 @@ use firn_replica::wire::Wire;
 
 use crate::error::{Error, Result};
 use crate::service::Core;
+use crate::shard::balancer::{BalancerCall, SurveyCall};
 use crate::shard::catalog::change::ChangeCall;
 use crate::shard::catalog::copy::{CopyCall, FetchCall};
 use crate::shard::catalog::members::{MemberCall, RetireCall};
 use crate::shard::catalog::publish::VersionCall;
-use crate::shard::check::CheckCall;
 use crate::shard::command::counts::{CountCall, KeyspaceCall};
 use crate::shard::command::publish::PublishCall;
 use crate::shard::command::remote::CommandCall;
 use crate::shard::command::scripts::ScriptsCall;
 use crate::shard::get::GetCall;
-use crate::shard::message::{Call, Header, encode_response, split_request};
+use crate::shard::inventory::CheckCall;
+use crate::shard::message::{Call, Header, encode_response, kind, split_request};
 use crate::shard::mover::{
     CopyCall as PieceCopyCall, JobsCall, OutgoingCall, OwnedCall, ProbeCall, SendCall,
 };
+use crate::shard::repair::RepairCall;
 use crate::shard::route::RangesCall;
 use crate::shard::scan::keys::KeysCall;
 use crate::shard::scan::mark::{ConfirmCall, LeaderCall, MarkCall, RenewCall};
@@ -36,7 +38,12 @@ use crate::shard::write::WriteCall;
 impl Core {
     /// Serves a call from another node of the store. `None` means that its outcome is unknown.
     pub async fn handle_shard_call(&self, request: Bytes) -> Option<Bytes> {
-        let (kind, call) = split_request(&request).unwrap_or_default();
+        let (kind, sender, call) = split_request(&request).unwrap_or_default();
+        if self.has_left(sender) && !kind::AFTER_REMOVAL.contains(&kind) {
+            let detail = format!("shard {sender} was removed from the store; stop its nodes");
+            let refusal = self.respond::<()>(&Err(Error::new(Code::NoLeader, detail)));
+            return refusal.map(Bytes::from);
+        }
         let response = match kind {
             RangesCall::KIND => self.answer_call::<RangesCall>(call).await,
             GetCall::KIND => self.answer_call::<GetCall>(call).await,
@@ -80,6 +87,9 @@ impl Core {
             StatusCall::KIND => self.answer_call::<StatusCall>(call).await,
             OwnsCall::KIND => self.answer_call::<OwnsCall>(call).await,
             CheckCall::KIND => self.answer_call::<CheckCall>(call).await,
+            RepairCall::KIND => self.answer_call::<RepairCall>(call).await,
+            SurveyCall::KIND => self.answer_call::<SurveyCall>(call).await,
+            BalancerCall::KIND => self.answer_call::<BalancerCall>(call).await,
 
             // Moves.
             JobsCall::KIND => self.answer_call::<JobsCall>(call).await,

@@ -22,7 +22,7 @@ pub(crate) enum Phase {
     Active,
     /// It receives no more ranges.
     Removing,
-    /// It has retired, without ranges, intents or records.
+    /// It has retired, without ranges, intents or records. Or it is lost.
     Removed,
 }
 wire_enum!(Phase { 1 => Joining {}, 2 => Active {}, 3 => Removing {}, 4 => Removed {} });
@@ -60,12 +60,15 @@ pub(crate) struct ShardInfo {
     /// The ID of the cluster for which the number was reserved.
     pub(crate) cluster: String,
     pub(crate) members: Vec<ShardMember>,
+    /// Whether it was removed by force. Only a repair ends the transactions and moves that it had to decide.
+    pub(crate) is_lost: bool,
 }
 wire_struct!(ShardInfo {
     shard,
     phase,
     cluster,
-    members
+    members,
+    is_lost
 });
 
 impl ShardInfo {
@@ -87,10 +90,14 @@ impl Core {
         self.inner.store.node().ok_or_else(not_sharded)
     }
 
-    /// The state of this node's shard, as far as the node has applied the log.
+    /// The state of this node's shard, as far as the node has applied the log. It outlasts `disable`, so that requests
+    /// in flight can finish: only [`Core::is_sharded`] tells whether the store is sharded.
     #[inline]
     pub(crate) fn shard_state(&self) -> Result<Arc<ShardState>> {
-        self.shard_node()?.fence().state().ok_or_else(not_sharded)
+        self.shard_node()?
+            .fence()
+            .last_state()
+            .ok_or_else(not_sharded)
     }
 
     /// That state, with the data of the same log entry.
@@ -102,6 +109,35 @@ impl Core {
     pub fn shard_identity(&self) -> Option<Identity> {
         let state = self.inner.store.node()?.fence().state()?;
         Some(state.identity)
+    }
+
+    /// The identity under which this node accepts calls. It outlasts `disable`, like the calls in flight.
+    pub fn shard_peer_identity(&self) -> Option<Identity> {
+        Some(self.shard_state().ok()?.identity)
+    }
+
+    /// Whether another shard has left the store, judging by this node's copy of the catalog.
+    pub(crate) fn has_left(&self, shard: ShardId) -> bool {
+        let other = self
+            .shard_state()
+            .ok()
+            .filter(|state| state.identity.shard != shard);
+        let Some(version) = other.map(|state| state.catalog.number) else {
+            return false;
+        };
+        let mut removed = self.inner.shards.removed.lock();
+        if removed.0 != version
+            && let Ok(all) = self.shard_list()
+        {
+            let left = all.iter().filter(|info| info.phase == Phase::Removed);
+            *removed = (version, left.map(|info| info.shard).collect());
+        }
+        removed.1.contains(&shard)
+    }
+
+    /// Whether a shard was removed by force.
+    pub(crate) fn is_lost(&self, shard: ShardId) -> Result<bool> {
+        Ok(self.shard_info(shard)?.is_some_and(|info| info.is_lost))
     }
 
     /// All shards in this node's copy of the catalog, including removed ones, ordered by number.

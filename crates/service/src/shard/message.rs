@@ -1,7 +1,7 @@
 //! The format of calls between shards.
 //!
 //! ```text
-//! request   version u8 (1) | kind u8 | the call
+//! request   version u8 (1) | kind u8 | the call | the sender's shard u16
 //! response  version u8 (1) | leader: optional node ID | its address, if it is another node | the shard's last version
 //!           | result: the reply, or an error
 //! ```
@@ -11,6 +11,7 @@
 
 use firn_engine::SeqNo;
 use firn_replica::NodeId;
+use firn_replica::shard::ShardId;
 use firn_replica::transport::BoxFuture;
 use firn_replica::wire::{Reader, Wire};
 
@@ -60,6 +61,13 @@ pub(crate) mod kind {
     pub(crate) const STATUS: u8 = 36;
     pub(crate) const OWNS: u8 = 37;
     pub(crate) const CHECK: u8 = 38;
+    pub(crate) const REPAIR: u8 = 39;
+    /// What a removed shard may still ask. From the replies it learns that it was removed.
+    pub(crate) const AFTER_REMOVAL: [u8; 3] = [RANGES, FETCH_CATALOG, CATALOG_VERSION];
+
+    // The balancer: 140 to 149.
+    pub(crate) const SURVEY: u8 = 140;
+    pub(crate) const BALANCER: u8 = 141;
 
     // Moves: 40 to 49.
     pub(crate) const MOVE_JOBS: u8 = 40;
@@ -103,16 +111,18 @@ pub(crate) struct Header {
     pub(crate) version: SeqNo,
 }
 
-pub(crate) fn encode_request<C: Call>(call: &C) -> Vec<u8> {
+pub(crate) fn encode_request<C: Call>(sender: ShardId, call: &C) -> Vec<u8> {
     let mut out = vec![VERSION, C::KIND];
     call.put(&mut out);
+    out.extend(sender.to_le_bytes());
     out
 }
 
-/// The kind and the encoded call.
-pub(crate) fn split_request(request: &[u8]) -> Option<(u8, &[u8])> {
+/// The kind, the sender's shard and the encoded call.
+pub(crate) fn split_request(request: &[u8]) -> Option<(u8, ShardId, &[u8])> {
     let (kind, call) = request.strip_prefix(&[VERSION])?.split_first()?;
-    Some((*kind, call))
+    let (call, sender) = call.split_last_chunk()?;
+    Some((*kind, ShardId::from_le_bytes(*sender), call))
 }
 
 pub(crate) fn encode_response<R: Wire>(header: Header, result: &Result<R>) -> Vec<u8> {

@@ -6,6 +6,7 @@
 //! | Module | Contents |
 //! |---|---|
 //! | [`transport`] | the interface to the network, and the settings |
+//! | `census` | this node's count of the keys that its shard owns |
 //! | `routes` | this node's cache of which shard owns what |
 //! | [`runtime`] | this node's in-memory state and counters |
 //! | `member` | the catalog's list of shards |
@@ -19,10 +20,11 @@
 //! | `commit` | two-phase commit |
 //! | `write`, `get` | writes and point reads |
 //! | `catalog` | changes the catalog, and copies it to all shards |
-//! | `admin`, `status`, `check` | the requests of `firn shards`, except moves |
+//! | `admin`, `status`, `inventory`, `check`, `repair` | the requests of `firn shards`, except moves |
 //! | `client_map` | the map that clients cache |
 //! | `pins`, `scan` | scans and multi-gets |
 //! | `move_state`, `mover` | moves of key ranges: what a node remembers about them, and the jobs and pieces |
+//! | `balancer` | starts moves that even out the sizes and loads of the shards |
 //! | `tickets`, `transaction` | transactions and scripts over shards: their queue for keys, and their coordinator |
 //! | `command` | Redis commands |
 //! | `wait_state`, [`watch`], `waiting` | watches and blocking commands |
@@ -38,14 +40,17 @@
 //! 5. **Any node may do any background work.** Leaders do it only to avoid duplicate effort.
 
 mod admin;
+mod balancer;
 mod call;
 mod catalog;
+mod census;
 mod check;
 mod client_map;
 mod command;
 mod commit;
 mod dispatch;
 mod get;
+mod inventory;
 mod member;
 mod message;
 pub(crate) mod move_state;
@@ -53,6 +58,7 @@ mod mover;
 mod part;
 pub(crate) mod pins;
 mod redirect;
+mod repair;
 mod resolve;
 pub mod restored;
 mod route;
@@ -73,4 +79,4 @@ mod write;
 pub use firn_replica::shard::{Identity, ShardId, StoreId};
 pub use redirect::KeyLocation;
 pub use runtime::ShardMetrics;
-pub use transport::{ShardOptions, ShardPeer, ShardTransport};
+pub use transport::{BalanceOptions, ShardOptions, ShardPeer, ShardTransport};

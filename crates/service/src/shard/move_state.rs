@@ -1,4 +1,4 @@
-//! What a node remembers about moves. A restart loses it, and only the counts of moved keys depend on that.
+//! What a node remembers about moves and the balancer. A restart loses it, which affects only counts and timing.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,6 +9,28 @@ use firn_replica::shard::ShardId;
 use firn_replica::{wire_enum, wire_struct};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+
+use crate::shard::census::Census;
+
+/// Why a job was started. **Stored.**
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reason {
+    Operator,
+    Size,
+    Load,
+}
+wire_enum!(Reason { 1 => Operator {}, 2 => Size {}, 3 => Load {} });
+
+impl Reason {
+    /// The name that clients see.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Operator => "operator",
+            Self::Size => "size",
+            Self::Load => "load",
+        }
+    }
+}
 
 /// An amount of moved data. **Stored.**
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -93,6 +115,66 @@ impl fmt::Debug for MoveGate {
     }
 }
 
+/// What the balancer does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Activity {
+    Off,
+    Counting,
+    Moving,
+    /// It waits for a move that it has not started.
+    Yielding,
+    /// It waits for something that may need an operator.
+    Blocked,
+    Resting,
+}
+wire_enum!(Activity {
+    1 => Off {},
+    2 => Counting {},
+    3 => Moving {},
+    4 => Yielding {},
+    5 => Blocked {},
+    6 => Resting {},
+});
+
+/// An activity with its reason.
+#[derive(Clone, Debug)]
+pub(crate) struct Verdict {
+    pub(crate) activity: Activity,
+    pub(crate) detail: String,
+}
+wire_struct!(Verdict { activity, detail });
+
+/// What the balancer remembers between its rounds. Times are monotonic.
+#[derive(Debug, Default)]
+pub(crate) struct Balancing {
+    /// The size of this node's shard in its last survey.
+    pub(crate) own_bytes: u64,
+    /// The result of the last round, with the version of the catalog at its start.
+    pub(crate) verdict: Option<(u64, Verdict)>,
+    /// Whether the last plan was a move by size.
+    pub(crate) is_settling: bool,
+    /// Since when each shard has been much busier than another.
+    pub(crate) busy_since: BTreeMap<ShardId, Duration>,
+    /// The balancer's job, until it has seen the job's end.
+    pub(crate) last_job: Option<u64>,
+    /// Since when that job has been paused.
+    pub(crate) paused_since: Option<Duration>,
+    /// How many of its jobs have failed in a row.
+    pub(crate) failures: u32,
+    /// Until when it starts no job, and why.
+    pub(crate) pause: Option<(Duration, String)>,
+}
+
+impl Balancing {
+    /// Forgets what only the leader of the catalog shard knows.
+    pub(crate) fn forget(&mut self) {
+        *self = Self {
+            own_bytes: self.own_bytes,
+            ..Self::default()
+        };
+    }
+}
+
 /// The state of moves in this process.
 #[derive(Debug, Default)]
 pub(crate) struct Moves {
@@ -103,4 +185,7 @@ pub(crate) struct Moves {
     /// Wakes the scheduler.
     pub(crate) jobs_changed: Notify,
     pub(crate) gate: OnceLock<MoveGate>,
+    /// Locked during a survey, so only by threads that may block.
+    pub(crate) census: Mutex<Census>,
+    pub(crate) balancing: Mutex<Balancing>,
 }

@@ -77,6 +77,10 @@ impl Core {
 
     async fn resolve(&self, intent: &Intent) -> Result<()> {
         let (id, deadline_ms) = (intent.txn.id, intent.txn.deadline_ms);
+        if self.is_lost(intent.txn.home)? {
+            let detail = "its home is lost; `firn shards check --repair` aborts it";
+            return Err(Error::new(Code::KeyLocked, detail));
+        }
         // A shard retires only without records, and commits nothing afterwards.
         let decision = match self.is_removed(intent.txn.home)? {
             true => Outcome::Expired,

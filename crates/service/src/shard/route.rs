@@ -54,7 +54,9 @@ impl Call for RangesCall {
             Ok(RangesReply {
                 owned: owned_spans(&view.state, &view.db.namespaces()),
                 catalog_version: view.state.catalog.number,
-                has_leader: core.shard_node()?.leader_id().is_some(),
+                // A suspended shard is as good as down.
+                has_leader: core.shard_node()?.leader_id().is_some()
+                    && view.state.suspended.is_none(),
             })
         })
     }
@@ -98,7 +100,7 @@ impl Retry {
             return Err(error);
         }
         if core.clock().monotonic() >= self.deadline || core.is_draining() {
-            let cause = "it does not answer or has no leader, and no other shard owns the key";
+            let cause = "it does not answer, has no leader or is suspended, and no other shard owns the key";
             let shard = core.unreachable_shards().first().copied();
             return Err(shard.map_or(error, |shard| unavailable(shard, cause)));
         }

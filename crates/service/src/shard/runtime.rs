@@ -91,6 +91,8 @@ pub(crate) struct Shards {
     /// The transactions that a task of this node is resolving.
     pub(crate) resolving: Mutex<BTreeSet<TxnId>>,
     pub(crate) moves: Moves,
+    /// The shards that have left the store, as of a version of the catalog.
+    pub(crate) removed: Mutex<(u64, Vec<ShardId>)>,
     pub(crate) watching: Watching,
     /// The nodes of the other shards, as of a version of the catalog.
     pub(crate) audience: Mutex<(u64, Arc<[ShardPeer]>)>,
@@ -131,6 +133,10 @@ pub struct ShardMetrics {
     pub move_frozen_seconds: f64,
     /// The number of jobs in the catalog that are not finished.
     pub unfinished_jobs: u64,
+    /// The size of the keys that the shard owns. 0 unless this node is its leader.
+    pub bytes: u64,
+    /// Whether this node runs the balancer, and that waits for something that may need an operator.
+    pub is_balancer_blocked: bool,
     /// How many versions this shard's copy of the catalog is behind.
     pub catalog_lag_versions: u64,
 }

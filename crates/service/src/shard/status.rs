@@ -6,7 +6,7 @@ use firn_api::code::Code;
 use firn_api::http::NamespaceBody;
 use firn_api::shards::{ShardNode, ShardRange, ShardStatus, ShardSummary};
 use firn_api::text::percent_encode;
-use firn_replica::shard::{ShardId, ShardView, Span, StoreId};
+use firn_replica::shard::{ShardId, StoreId};
 use firn_replica::transport::BoxFuture;
 use firn_replica::{NodeId, wire_struct};
 use futures_util::future::join_all;
@@ -15,12 +15,13 @@ use tokio::time::timeout;
 use crate::error::{Error, Result};
 use crate::limits;
 use crate::service::{Core, Service};
+use crate::shard::balancer::{Recount, Segment};
 use crate::shard::call::unavailable;
 use crate::shard::catalog::publish::serving;
 use crate::shard::member::{Phase, ShardInfo, ShardMember};
 use crate::shard::message::{Call, kind};
-use crate::shard::route::{Retry, owned_spans};
-use crate::store::{find_namespace, is_system, read_error};
+use crate::shard::route::Retry;
+use crate::store::{find_namespace, is_system};
 
 const PHASES: [(Phase, &str); 4] = [
     (Phase::Joining, "joining"),
@@ -73,19 +74,23 @@ wire_struct!(Size {
 #[derive(Debug)]
 pub(crate) struct Report {
     leader: Option<NodeId>,
-    /// The owned spans with their sizes on disk, by namespace.
-    ranges: BTreeMap<String, Vec<(Span, u64)>>,
+    /// The owned ranges, each as one segment.
+    ranges: Vec<Segment>,
+    is_counted: bool,
+    is_suspended: bool,
     /// The sizes of the users' namespaces.
     sizes: BTreeMap<String, Size>,
-    bytes: u64,
+    disk_bytes: u64,
     intents: u64,
     catalog_version: u64,
 }
 wire_struct!(Report {
     leader,
     ranges,
+    is_counted,
+    is_suspended,
     sizes,
-    bytes,
+    disk_bytes,
     intents,
     catalog_version
 });
@@ -93,7 +98,7 @@ wire_struct!(Report {
 /// Asks a shard about its data.
 #[derive(Clone, Debug)]
 pub(crate) struct StatusCall {
-    /// Whether the reply lists the ranges. Without them, a node that knows no leader answers too.
+    /// Whether the reply lists the ranges, which the leader counts. Without them, any node answers.
     with_ranges: bool,
 }
 wire_struct!(StatusCall { with_ranges });
@@ -106,29 +111,53 @@ impl Call for StatusCall {
         true
     }
 
+    fn needs_leader(&self) -> bool {
+        self.with_ranges
+    }
+
     fn serve(self, core: &Core) -> BoxFuture<'_, Result<Report>> {
         Box::pin(async move {
             if self.with_ranges || core.shard_node()?.leader_id().is_some() {
                 core.read_barrier(false, None).await?;
             }
-            let (view, leader) = (core.shard_view()?, core.shard_node()?.leader_id());
-            core.blocking(move || report(&view, leader, self.with_ranges))
+            let blocking = core.clone();
+            core.blocking(move || report(&blocking, self.with_ranges))
                 .await
         })
     }
 }
 
-fn report(view: &ShardView, leader: Option<NodeId>, with_ranges: bool) -> Result<Report> {
+/// Blocks.
+fn report(core: &Core, with_ranges: bool) -> Result<Report> {
+    let (segments, is_counted, view) = match with_ranges {
+        true => {
+            let (survey, view) = core.survey(Recount::All)?;
+            (survey.segments, survey.is_counted, view)
+        }
+        false => (Vec::new(), false, core.shard_view()?),
+    };
     let mut report = Report {
-        leader,
-        ranges: BTreeMap::new(),
+        leader: core.shard_node()?.leader_id(),
+        ranges: segments,
+        is_counted,
+        is_suspended: view.state.suspended.is_some(),
         sizes: BTreeMap::new(),
-        bytes: 0,
+        disk_bytes: 0,
         intents: view.state.intents.len() as u64,
         catalog_version: view.state.catalog.number,
     };
+    report.ranges.dedup_by(|next, range| {
+        let is_adjacent = range.precedes(next);
+        if is_adjacent {
+            range.span.end = next.span.end.take();
+            range.keys += next.keys;
+            range.bytes += next.bytes;
+            range.writes += next.writes;
+        }
+        is_adjacent
+    });
     for namespace in view.db.stats().namespaces {
-        report.bytes += namespace.disk_bytes + namespace.memtable_bytes;
+        report.disk_bytes += namespace.disk_bytes + namespace.memtable_bytes;
         if !is_system(&namespace.name) {
             let size = Size {
                 keys: namespace.approximate_keys,
@@ -136,23 +165,6 @@ fn report(view: &ShardView, leader: Option<NodeId>, with_ranges: bool) -> Result
                 memtable_bytes: namespace.memtable_bytes,
             };
             report.sizes.insert(namespace.name, size);
-        }
-    }
-    if !with_ranges {
-        return Ok(report);
-    }
-    for (name, spans) in owned_spans(&view.state, &view.db.namespaces()) {
-        let Some(namespace) = find_namespace(&view.db, &name)? else {
-            continue;
-        };
-        let ranges = report.ranges.entry(name).or_default();
-        for span in spans {
-            let (start, end) = (Some(&*span.start), span.end.as_deref());
-            let bytes = match view.db.approximate_size(&namespace, start, end) {
-                Err(firn_engine::Error::NamespaceNotFound(_)) => 0,
-                bytes => bytes.map_err(read_error)?,
-            };
-            ranges.push((span, bytes));
         }
     }
     Ok(report)
@@ -191,10 +203,15 @@ impl Core {
     pub(crate) async fn status_of(&self, shards: &[ShardInfo]) -> Result<ShardStatus> {
         let listed = shards.iter().filter(|info| info.phase != Phase::Removed);
         let summaries = join_all(listed.map(|info| self.summarize(info)));
-        let (summaries, jobs) = tokio::join!(biased; summaries, self.listed_jobs());
+        let (summaries, jobs, balancer) =
+            tokio::join!(biased; summaries, self.listed_jobs(), self.balancer_status());
         let mut status = ShardStatus::default();
         status.store = store_name(self.shard_state()?.identity.store);
-        status.shards = summaries;
+        (status.shards, status.balancer) = (summaries, balancer);
+        let drained = self.balance_row()?.0.drained;
+        for summary in &mut status.shards {
+            summary.drained = drained.contains(&summary.shard);
+        }
         // The summary of the shard that cannot be asked says why.
         status.jobs = jobs.unwrap_or_default();
         Ok(status)
@@ -222,17 +239,22 @@ impl Core {
                 return summary;
             }
         };
-        for (name, spans) in report.ranges {
-            for (span, bytes) in spans {
-                let mut range = ShardRange::default();
-                (range.namespace, range.approximate_bytes) = (name.clone(), bytes);
-                range.start = percent_encode(&span.start, true);
-                range.end = span.end.map(|end| percent_encode(&end, true));
-                summary.ranges.push(range);
-            }
+        summary.writes_per_second = report.ranges.iter().map(|it| it.writes).sum::<u64>() / 60;
+        for segment in report.ranges {
+            let mut range = ShardRange::default();
+            range.namespace = segment.namespace;
+            range.start = percent_encode(&segment.span.start, true);
+            range.end = segment.span.end.map(|end| percent_encode(&end, true));
+            (range.approximate_keys, range.approximate_bytes) = (segment.keys, segment.bytes);
+            summary.approximate_keys += segment.keys;
+            summary.bytes += segment.bytes;
+            summary.ranges.push(range);
         }
-        summary.approximate_keys = report.sizes.values().map(|size| size.keys).sum();
-        (summary.leader, summary.bytes) = (report.leader, report.bytes);
+        if report.is_suspended {
+            "suspended".clone_into(&mut summary.state);
+        }
+        (summary.leader, summary.counted) = (report.leader, report.is_counted);
+        summary.disk_bytes = report.disk_bytes;
         (summary.intents, summary.catalog_version) = (report.intents, report.catalog_version);
         summary
     }

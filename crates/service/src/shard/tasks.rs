@@ -11,6 +11,7 @@ use tokio::time::sleep;
 
 use crate::error::Result;
 use crate::service::Core;
+use crate::shard::move_state::Activity;
 use crate::shard::route::owned_spans;
 use crate::shard::runtime::ShardMetrics;
 use crate::shard::transport::{ShardOptions, ShardTransport};
@@ -21,6 +22,9 @@ struct Task {
     pause: Duration,
     run: for<'a> fn(&'a Core) -> BoxFuture<'a, Result<()>>,
 }
+
+/// The task that also runs after sharding was disabled, while scans from before have snapshots.
+const PINS: &str = "shard_pins";
 
 const TASKS: &[Task] = &[
     Task {
@@ -38,7 +42,7 @@ const TASKS: &[Task] = &[
     },
     // Scans.
     Task {
-        name: "shard_pins",
+        name: PINS,
         pause: Duration::from_secs(1),
         run: |core| {
             core.expire_pins();
@@ -77,6 +81,11 @@ const TASKS: &[Task] = &[
         pause: Duration::from_millis(200),
         run: |core| Box::pin(core.recover_incoming()),
     },
+    Task {
+        name: "shard_balancer",
+        pause: Duration::ZERO,
+        run: |core| Box::pin(core.balance()),
+    },
 ];
 
 const TASK_NAMES: [&str; TASKS.len()] = {
@@ -114,7 +123,8 @@ impl Core {
         let fence = self.shard_node()?.fence();
         loop {
             let changed = fence.changed();
-            if !fence.is_sharded() {
+            let has_pins = || task.name == PINS && !self.inner.shards.pins.slots.lock().is_empty();
+            if !fence.is_sharded() && !has_pins() {
                 changed.await;
                 continue;
             }
@@ -124,6 +134,9 @@ impl Core {
                 Err(error) if matches!(error.code, Code::NoLeader | Code::OutcomeUnknown) => {
                     tracing::debug!(task = task.name, %error, "a shard's task waits for a leader");
                 }
+                Err(_) if !fence.is_sharded() => {
+                    self.tasks().report(task.name, TaskEvent::Succeeded)
+                }
                 result => self.tasks().record(task.name, &result),
             }
             sleep(task.pause).await;
@@ -132,7 +145,8 @@ impl Core {
 
     /// The metrics of sharding. `None` if the store is not sharded.
     pub fn shard_metrics(&self) -> Option<ShardMetrics> {
-        let (view, shards) = (self.shard_view().ok()?, &self.inner.shards);
+        let view = self.shard_view().ok().filter(|_| self.is_sharded())?;
+        let shards = &self.inner.shards;
         let (state, stats) = (&view.state, &shards.stats);
         let owned = owned_spans(state, &view.db.namespaces());
         let is_reachable = |shard| (shard, shards.link(shard, |link| link.is_reachable));
@@ -140,6 +154,12 @@ impl Core {
         let oldest_ms = state.intents.values().map(|intent| intent.since_ms).min();
         let age_ms = oldest_ms.map_or(0, |since_ms| self.time_ms().saturating_sub(since_ms));
         let newest_catalog = shards.link(CATALOG_SHARD, |link| link.catalog_version);
+        let (bytes, is_balancer_blocked) = {
+            let balancing = shards.moves.balancing.lock();
+            let mut verdicts = balancing.verdict.iter();
+            let is_blocked = verdicts.any(|(_, verdict)| verdict.activity == Activity::Blocked);
+            (balancing.own_bytes, is_blocked)
+        };
         Some(ShardMetrics {
             shard: state.identity.shard,
             ranges: owned.values().map(|spans| spans.len() as u64).sum(),
@@ -161,6 +181,12 @@ impl Core {
             moved_pieces: stats.moved_pieces.get(),
             move_frozen_seconds: stats.move_frozen_micros.get() as f64 / 1e6,
             unfinished_jobs: self.unfinished_jobs(),
+            bytes: if self.inner.store.is_leader() {
+                bytes
+            } else {
+                0
+            },
+            is_balancer_blocked,
             catalog_lag_versions: newest_catalog.saturating_sub(state.catalog.number),
         })
     }

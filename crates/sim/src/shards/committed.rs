@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 use crate::invariants::InvariantChecker;
 
 /// The names of the steps, by their tags in the log.
-const STEPS: [(u16, &str); 18] = [
+const STEPS: &[(u16, &str)] = &[
     (1, "enable"),
     (2, "join"),
     (3, "retire"),
@@ -37,6 +37,7 @@ const STEPS: [(u16, &str); 18] = [
     (25, "accept"),
     (26, "close"),
     (27, "discard"),
+    (140, "disable"),
 ];
 
 /// A change of a string or of a shard's row.
@@ -194,7 +195,7 @@ impl Committed {
             // The receiver may have stopped waiting.
             let _ = sender.send(cluster);
         }
-        let Some(state) = node.fence().state() else {
+        let Some(state) = node.fence().last_state() else {
             return;
         };
         let namespaces = db.namespaces().into_iter();

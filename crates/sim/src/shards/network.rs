@@ -155,7 +155,7 @@ impl ShardNet {
     /// The node that would accept a connection.
     fn connect(&self, from: Address, store: Identity, to: &ShardPeer) -> Option<Endpoint> {
         let target = self.state.lock().nodes.get(&to.address)?.clone();
-        let identity = target.core.shard_identity()?;
+        let identity = target.core.shard_peer_identity()?;
         let is_meant = (identity.store, identity.shard) == (store.store, to.shard)
             && target.node.id() == to.node;
         // A sender may or may not have noticed that a link is down.

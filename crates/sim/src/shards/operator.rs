@@ -1,4 +1,4 @@
-//! Simulates an operator who enables sharding, adds and removes shards, and starts and cancels moves at random.
+//! Simulates an operator who enables and disables sharding, adds and removes shards, and starts and cancels moves.
 //!
 //! The operator repeats a command that fails, as the manual says, and waits for no job.
 
@@ -30,6 +30,8 @@ pub struct OperatorPlan {
     pub pause_ms: u64,
     /// When the operator begins to drain and remove the last cluster.
     pub removes_after: Option<Duration>,
+    /// Whether the operator often disables sharding while the store has one shard.
+    pub disables: bool,
 }
 
 /// Starts a job.
@@ -59,10 +61,17 @@ struct State {
 impl State {
     async fn command(&mut self) -> Result<()> {
         let (access, rng) = (&self.access, &mut self.rng);
-        if access.shard_of(0).is_none() {
+        if !access.is_sharded() {
             return access.enable(rng).await;
         }
         let (serving, last) = (access.serving(), access.cluster_count() - 1);
+        if self.plan.disables && serving.len() == 1 && !rng.one_in(3) {
+            let disable = |service: Service| async move { service.disable_shards().await };
+            // It is refused while a shard is joining or leaving.
+            if ask(access.any_node(rng), disable).await.is_ok() {
+                return Ok(());
+            }
+        }
         let missing = (1..=last).find(|cluster| !serving.contains(cluster));
         let is_due = |after| self.started.elapsed() > after;
         match missing.filter(|_| self.leaving.is_none()) {

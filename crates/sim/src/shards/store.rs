@@ -12,7 +12,7 @@ use firn_replica::shard::ShardId;
 use firn_replica::{Node, NodeId, Replicator, Write};
 use firn_service::Service;
 use firn_service::error::{Error, Result as ServiceResult};
-use firn_service::shard::ShardOptions;
+use firn_service::shard::{BalanceOptions, ShardOptions};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
@@ -26,6 +26,14 @@ use crate::swarm::{Fault, Plan, Run};
 
 /// The time within which a healed store must have no intents, records and pieces left.
 pub const REST_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// A balancer that reacts to the few keys and writes of a run.
+pub const EAGER_BALANCER: BalanceOptions = BalanceOptions {
+    min_difference: 512,
+    min_writes: 10,
+    interval: Duration::from_millis(200),
+    load_window: Duration::from_secs(1),
+};
 
 /// The parameters of a store.
 #[derive(Clone, Debug)]
@@ -127,6 +135,11 @@ impl Access {
         self.committed.logs()[cluster].shard()
     }
 
+    /// Whether sharding is enabled.
+    pub fn is_sharded(&self) -> bool {
+        (self.committed.logs()[0].state.as_ref()).is_some_and(|state| !state.is_disabled)
+    }
+
     /// Does what `firn shards enable` does, once.
     pub async fn enable(&self, rng: &mut Rng) -> ServiceResult<()> {
         let enable = |service: Service| async move { service.enable_shards().await };
@@ -211,6 +224,7 @@ pub struct Store {
     pub(crate) runs: Vec<Run>,
     /// The seeded random number generator.
     pub rng: Rng,
+    balance: BalanceOptions,
 }
 
 impl std::fmt::Debug for Store {
@@ -268,7 +282,12 @@ impl Store {
         for run in &runs {
             prepare(&run.cluster).await?;
         }
-        Ok(Self { access, runs, rng })
+        Ok(Self {
+            access,
+            runs,
+            rng,
+            balance: plan.options.balance,
+        })
     }
 
     /// Enables sharding, and adds clusters until the store has this many shards. Repeats what fails.
@@ -278,7 +297,7 @@ impl Store {
             let mut added = self.access.serving();
             added.extend(&*self.access.withdrawn.lock());
             let result = match (0..shards).find(|cluster| !added.contains(cluster)) {
-                _ if self.access.shard_of(0).is_none() => self.access.enable(&mut self.rng).await,
+                _ if !self.access.is_sharded() => self.access.enable(&mut self.rng).await,
                 Some(cluster) => self.access.add(cluster, &mut self.rng).await,
                 None => return Ok(()),
             };
@@ -326,8 +345,9 @@ impl Store {
         Ok(())
     }
 
-    /// Waits until no job, intent, record or piece is left, which must happen within [`REST_TIMEOUT`] in a healed
-    /// store without clients. Then checks the store, and that the nodes of each shard have the same contents.
+    /// Waits until the balancer rests and no job, intent, record or piece is left, which must happen within
+    /// [`REST_TIMEOUT`] in a healed store without clients. Then checks the store, and that the nodes of each shard have
+    /// the same contents.
     pub async fn come_to_rest(&mut self) -> Result<(), String> {
         let begin = Instant::now();
         while let Err(left) = self.check_at_rest().await {
@@ -346,12 +366,35 @@ impl Store {
         self.check_nothing_held()?;
         self.access.committed.check_all_owned()?;
         self.check_jobs().await?;
+        self.check_balancer().await?;
         self.check_nothing_held()?;
         let check = |service: Service| async move { service.check_shards().await };
         match ask(self.access.any_node(&mut self.rng), check).await {
             Ok(check) if check.problems.is_empty() => Ok(()),
             found => Err(format!("the check of the store returns {found:?}")),
         }
+    }
+
+    /// Fails unless the balancer rests or is off. An eager one must then start no job for longer than it observes load.
+    async fn check_balancer(&mut self) -> Result<(), String> {
+        let mut last_jobs = Vec::new();
+        for look in 0..if self.balance == BalanceOptions::default() {
+            0
+        } else {
+            2
+        } {
+            sleep(look * (self.balance.load_window + 2 * self.balance.interval)).await;
+            let status = |service: Service| async move { service.shard_status().await };
+            let status = ask(self.access.any_node(&mut self.rng), status).await;
+            let status = status.map_err(|error| format!("the status is unknown: {error}"))?;
+            last_jobs.push(status.jobs.last().map(|job| job.id));
+            if !matches!(&*status.balancer.state, "resting" | "off")
+                || last_jobs[0] != last_jobs[look as usize]
+            {
+                return Err(format!("the balancer does not rest: {status:?}"));
+            }
+        }
+        Ok(())
     }
 
     fn check_nothing_held(&self) -> Result<(), String> {
@@ -369,7 +412,7 @@ impl Store {
         Ok(())
     }
 
-    /// Fails if a job is unfinished. Cancels a job that waits for the shards' clocks to agree, which may take long.
+    /// Fails if a job is unfinished. Stops a job that waits for the shards' clocks to agree, which may take long.
     async fn check_jobs(&mut self) -> Result<(), String> {
         let list = |service: Service| async move { service.move_jobs().await };
         let jobs = ask(self.access.any_node(&mut self.rng), list).await;
@@ -382,8 +425,13 @@ impl Store {
         jobs.retain(|job| !job.is_finished());
         for job in &jobs {
             if job.state == "paused" && says(job, "clocks") {
-                let id = job.id;
-                let cancel = |service: Service| async move { service.cancel_move(id).await };
+                let (id, is_ordered) = (job.id, job.reason == "operator");
+                let cancel = |service: Service| async move {
+                    match is_ordered {
+                        true => service.cancel_move(id).await.map(drop),
+                        false => service.set_balancing(false).await.map(drop),
+                    }
+                };
                 // The next check tries again.
                 let _ = ask(self.access.any_node(&mut self.rng), cancel).await;
             }

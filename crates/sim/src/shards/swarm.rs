@@ -11,8 +11,9 @@ use firn_io::fs::mem::CrashMode;
 use firn_io::rng::Rng;
 use firn_replica::wire::Wire;
 use firn_replica::{NodeId, Timing};
+use firn_service::Service;
 use firn_service::range::Range;
-use firn_service::shard::ShardOptions;
+use firn_service::shard::{BalanceOptions, ShardOptions};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::Settings;
@@ -20,7 +21,7 @@ use crate::recovery_checks::shorten_a_log;
 use crate::shards::cuts;
 use crate::shards::network::{Address, CallFaults};
 use crate::shards::operator::{Operator, OperatorPlan, start_move};
-use crate::shards::store::{Store, StorePlan};
+use crate::shards::store::{EAGER_BALANCER, Store, StorePlan, ask};
 use crate::shards::workload::{Extra, Workload, WorkloadPlan};
 use crate::swarm::{Fault, Plan, Report};
 
@@ -87,6 +88,13 @@ impl ShardPlan {
         ];
         let mut chances = [0.6, 0.25, 0.2, 0.2, 0.15].into_iter();
         extras.retain(|_| chances.next().is_some_and(|chance| rng.chance(chance)));
+        let balance = match seed % 4 {
+            0 => BalanceOptions::default(),
+            size => BalanceOptions {
+                min_difference: 16 << (2 * size),
+                ..EAGER_BALANCER
+            },
+        };
         Self {
             workload: WorkloadPlan {
                 namespace: ["default", "other"][rng.index(2)],
@@ -119,6 +127,7 @@ impl ShardPlan {
                 },
                 options: ShardOptions {
                     max_piece_bytes: [1, 2, 64][rng.index(3)] << 10,
+                    balance,
                     ..ShardOptions::default()
                 },
                 sweep_interval: Duration::from_millis([30, 300, 5_000][rng.index(3)]),
@@ -126,6 +135,7 @@ impl ShardPlan {
                 leaves_minority: single.leaves_minority,
             },
             operator: OperatorPlan {
+                disables: seed % 3 != 0,
                 pause_ms: [60, 150, 400][rng.index(3)],
                 removes_after: rng
                     .one_in(if count == 3 { 3 } else { 10 })
@@ -204,6 +214,15 @@ async fn phases(plan: &ShardPlan, store: &mut Store, report: &mut Report) -> Res
         &mut store.rng,
     )?;
     report.events.extend(cuts);
+    let list = |service: Service| async move { service.move_jobs().await };
+    for job in (ask(access.any_node(&mut store.rng), list).await).unwrap_or_default() {
+        let event = match &*job.reason {
+            "size" => "jobs by size",
+            "load" => "jobs by load",
+            _ => continue,
+        };
+        *report.events.entry(event).or_default() += 1;
+    }
     if plan.store.faults.contains(&Fault::ShortLog) {
         let chosen = store.rng.index(store.runs.len());
         let cluster = &mut store.runs[chosen].cluster;

@@ -14,7 +14,7 @@ use firn_service::{Consistency, Service};
 use firn_sim::cluster::{Endpoint, member};
 use firn_sim::runtime::run_shard_plan;
 use firn_sim::shards::operator::start_move;
-use firn_sim::shards::store::{Store, StorePlan, ask};
+use firn_sim::shards::store::{EAGER_BALANCER, Store, StorePlan, ask};
 use firn_sim::shards::swarm::ShardPlan;
 use firn_sim::swarm::Report;
 use tokio::task::JoinHandle;
@@ -47,7 +47,9 @@ fn run_plans(plans: impl Iterator<Item = ShardPlan>, least: &[(&str, u64)]) {
     assert!(undecided <= 1, "{undecided} histories too hard to decide");
 }
 
-const UNDER_FAULTS: [(&str, u64); 9] = [
+const UNDER_FAULTS: [(&str, u64); 11] = [
+    ("jobs by size", 10),
+    ("disable", 2),
     ("commit", 300),
     ("abort", 5),
     ("accept", 300),
@@ -289,6 +291,43 @@ fn a_shard_finds_a_leader_that_its_catalog_lacks() {
         let list = |service: Service| async move { service.move_jobs().await };
         let via = store.access.node_of(SOURCE, &mut store.rng);
         assert_eq!(ask(via, list).await.unwrap().len(), 2);
+    });
+}
+
+/// The keys are too small to matter for the sizes, so only the writes make them move.
+#[test]
+fn the_balancer_spreads_hot_keys_and_then_rests() {
+    simulate(async {
+        let mut plan = StorePlan::new(4, &[1, 3]);
+        plan.options.balance = EAGER_BALANCER;
+        plan.options.balance.min_difference = 1 << 20;
+        let mut store = Store::start(&plan).await.unwrap();
+        store.grow_to(2).await.unwrap();
+        let keys: Vec<String> = (0..16).map(|number| format!("hot{number:02}")).collect();
+        let mut statuses = Vec::new();
+        for _ in 0..2 {
+            let end = tokio::time::Instant::now() + Duration::from_secs(8);
+            while tokio::time::Instant::now() < end {
+                let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
+                let node = store.access.any_node(&mut store.rng);
+                write(node, &keys, "value").await.unwrap();
+                sleep(Duration::from_millis(50)).await;
+            }
+            let status = |service: Service| async move { service.shard_status().await };
+            statuses.push(
+                ask(store.access.any_node(&mut store.rng), status)
+                    .await
+                    .unwrap(),
+            );
+        }
+        let last = &statuses[1];
+        assert!(last.jobs.iter().all(|job| job.reason == "load"), "{last:?}");
+        assert_eq!(statuses[0].jobs, last.jobs);
+        for shard in &last.shards {
+            assert!((6..=10).contains(&shard.approximate_keys), "{last:?}");
+            assert!(shard.writes_per_second > 50, "{last:?}");
+        }
+        finish(&mut store).await;
     });
 }
 

@@ -85,11 +85,12 @@ pub(super) fn schemas() -> Value {
         "Join": object(&["peer"], json!({ "peer": text(), "http": text(), "resp": text(), "node": number() })),
         "Joined": object(&["cluster", "node"], json!({ "cluster": text(), "node": number() })),
         "Node": object(&[], json!({ "node": number(), "force": flag() })),
-        "Shards": object(&["store", "shards", "jobs"], json!({ "store": text(), "shards": list("Shard"), "jobs": list("MoveJob") })),
+        "Shards": object(&["store", "shards", "jobs"], json!({ "store": text(), "shards": list("Shard"), "jobs": list("MoveJob"), "balancer": balancer() })),
         "Shard": object(&["shard", "state", "members"], json!({
-            "shard": number(), "state": { "type": "string", "enum": ["joining", "active", "removing"] }, "members": list("ShardNode"),
+            "shard": number(), "state": { "type": "string", "enum": ["joining", "active", "removing", "suspended"] }, "members": list("ShardNode"),
             "error": maybe("string"), "leader": maybe("integer"), "ranges": list("ShardRange"),
             "approximate_keys": number(), "bytes": number(), "intents": number(), "catalog_version": number(),
+            "drained": flag(), "counted": flag(), "disk_bytes": number(), "writes_per_second": number(),
         })),
         "ShardMap": object(&["store", "leaders", "namespaces"], json!({
             "store": text(), "leaders": { "type": "object", "additionalProperties": text() },
@@ -97,15 +98,18 @@ pub(super) fn schemas() -> Value {
         })),
         "OwnedRange": object(&["start", "end", "shard"], json!({ "start": bound("string"), "end": bound(["string", "null"]), "shard": number() })),
         "ShardNode": object(&["node", "address"], json!({ "node": number(), "address": text(), "http": text() })),
-        "ShardRange": object(&["namespace", "start", "end"], json!({ "namespace": text(), "start": bound("string"), "end": bound(["string", "null"]), "approximate_bytes": number() })),
+        "ShardRange": object(&["namespace", "start", "end"], json!({ "namespace": text(), "start": bound("string"), "end": bound(["string", "null"]), "approximate_keys": number(), "approximate_bytes": number() })),
         "MoveJob": object(&["id", "namespace", "start", "end", "to", "state"], json!({
             "id": number(), "namespace": text(), "start": bound("string"), "end": bound(["string", "null"]), "to": number(),
             "state": { "type": "string", "enum": ["queued", "running", "paused", "done", "failed", "cancelled"] },
             "detail": maybe("string"), "moved_keys": number(), "moved_bytes": number(),
+            "from": maybe("integer"), "reason": { "type": "string", "enum": ["operator", "size", "load"] },
         })),
         "MoveJobs": object(&["jobs"], json!({ "jobs": list("MoveJob") })),
-        "ShardCheck": object(&["shards", "ranges", "problems"], json!({ "shards": number(), "ranges": number(), "problems": texts() })),
-        "EnableShards": object(&["preview"], json!({ "preview": flag() })),
+        "ShardCheck": object(&["shards", "ranges", "problems"], json!({ "shards": number(), "ranges": number(), "problems": texts(), "repairs": texts() })),
+        "Balancing": object(&["enabled"], json!({ "enabled": flag() })),
+        "Balancer": balancer(),
+        "ForceRemove": object(&["shard"], json!({ "shard": number(), "dry_run": flag() })),
         "AddShard": object(&["address"], json!({ "address": text() })),
         "ShardNumber": object(&["shard"], json!({ "shard": number() })),
         "JobNumber": object(&["job"], json!({ "job": number() })),
@@ -149,4 +153,12 @@ pub(super) fn schemas() -> Value {
             "levels": { "type": "array", "items": object(&["level"], json!({ "level": number(), "files": number(), "bytes": number() })) },
         })),
     })
+}
+
+fn balancer() -> Value {
+    let states = ["off", "counting", "moving", "waiting", "resting", "unknown"];
+    let state = json!({ "type": "string", "enum": states });
+    let properties =
+        json!({ "enabled": { "type": "boolean" }, "state": state, "detail": { "type": "string" } });
+    json!({ "type": "object", "required": ["enabled", "state", "detail"], "properties": properties })
 }

@@ -589,7 +589,7 @@ async fn shards_find_each_other_at_new_addresses() {
         let catalog = namespace_id(&store, (shard, 0), CATALOG_NAMESPACE);
         let mut batch = WriteBatch::new();
         for row in [0, 1] {
-            let (key, active) = (format!("shard/{row:05}"), [1, row, 2, 0, 0]);
+            let (key, active) = (format!("shard/{row:05}"), [1, row, 2, 0, 0, 0]);
             batch.put(catalog, key.as_bytes(), &active).unwrap();
         }
         step(&store, shard, Step::WriteCatalog, &mut batch).await;
@@ -764,6 +764,9 @@ async fn check_finds_stray_keys_overlaps_gaps_and_changed_copies() {
             "the catalog of shard 1 differs from that of shard 0",
         ]
     );
+    let repaired = service.repair_shards().await.unwrap();
+    assert_eq!((repaired.repairs.len(), repaired.problems), (3, Vec::new()));
+    assert!(repaired.repairs[2].contains("outside of its ranges"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

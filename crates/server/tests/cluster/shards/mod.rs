@@ -7,11 +7,13 @@
 mod network;
 
 // The tests, one file for each area.
+mod balance;
 mod catalog;
 mod client;
 mod mover;
 mod ops;
 mod redis;
+mod repair;
 mod scans;
 mod transactions;
 mod waiting;

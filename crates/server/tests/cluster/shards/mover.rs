@@ -460,7 +460,7 @@ async fn bad_requests_start_no_job_and_finished_jobs_are_bounded() {
     store.add(1).await;
     let long = "k".repeat(70_000);
     for (ns, range, to, expected) in [
-        ("default", range("", ""), 2, Code::InvalidArgument),
+        ("default", range("", ""), 2, Code::NotFound),
         ("default", range("b", "b"), 1, Code::InvalidArgument),
         ("default", range("", &long), 1, Code::KeyTooLarge),
         ("missing", range("", ""), 1, Code::NamespaceNotFound),
@@ -469,7 +469,7 @@ async fn bad_requests_start_no_job_and_finished_jobs_are_bounded() {
         assert_eq!(code(ns, range, to).await, expected, "{ns:?} to {to}");
     }
     let unknown = service.drain_shard(2).await.unwrap_err();
-    assert_eq!(unknown.code, Code::InvalidArgument);
+    assert_eq!(unknown.code, Code::NotFound);
     assert_eq!(
         service.cancel_move(1).await.unwrap_err().code,
         Code::NotFound

@@ -344,9 +344,9 @@ async fn the_age_of_an_intent_grows_while_its_home_is_unreachable() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_shard_that_cannot_copy_the_catalog_reports_its_lag() {
     let store = Store::configured(&[1, 1], impatient).await;
-    // Only the requests for ranges, which have no arguments, get through. Their replies have the catalog's version.
+    // Only the requests for ranges get through. Their replies have the catalog's version.
     store.filter_calls(|_, _, request| match request {
-        [_version, 1] => Fate::Deliver,
+        [_version, 1, ..] => Fate::Deliver,
         _ => Fate::Refuse,
     });
     store.send(FIRST, "PUT", "/v1/ns/new", &[], b"").await;
@@ -405,14 +405,12 @@ async fn add_explains_what_is_wrong_with_the_address() {
         _ => {}
     })
     .await;
-    let enable = |at, body| store.post(at, "/v1/shards/enable", body);
-    let preview = || json!({ "preview": true });
+    let enable = |at| store.post(at, "/v1/shards/enable", json!({}));
     let unsharded = add(&store, FIRST, &http(&store, SECOND)).await;
     assert_refused(&unsharded, 409, "firn shards enable");
-    assert_refused(&enable(FIRST, json!({})).await, 400, "preview");
-    assert_refused(&enable(STANDALONE, preview()).await, 409, "--init-cluster");
+    assert_refused(&enable(STANDALONE).await, 409, "--init-cluster");
     for at in [FIRST, OTHER_STORE] {
-        let enabled = enable(at, preview()).await;
+        let enabled = enable(at).await;
         assert_eq!(enabled.status, 200, "{}", enabled.text());
     }
     store.put(WITH_DATA, "k", "v").await;

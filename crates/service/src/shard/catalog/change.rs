@@ -75,6 +75,7 @@ impl Call for ChangeCall {
         Box::pin(async move {
             let _guard = core.inner.shards.catalog_changes.lock().await;
             core.read_barrier(false, None).await?;
+            core.require_membership()?;
             let (store, mut reply) = (&core.inner.store, ChangeReply::default());
             match self {
                 Self::Create { name, .. } if core.has_namespace(&name)? => {}

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_api::code::Code;
-use firn_replica::shard::rows::COPIED_NAMESPACES;
+use firn_replica::shard::rows::{self, CATALOG_NAMESPACE, COPIED_NAMESPACES};
 use firn_replica::shard::types::{CATALOG_SHARD, CatalogVersion};
-use firn_replica::shard::{ShardView, Step};
+use firn_replica::shard::{ShardId, ShardView, Step};
 use firn_replica::transport::BoxFuture;
 use firn_replica::{Outcome, wire_struct};
 
@@ -20,6 +20,7 @@ use crate::service::Core;
 use crate::shard::catalog::rows::{
     Hashes, SCRIPTS, add_edit, bucket_of, hashes, user_namespaces, visit_rows,
 };
+use crate::shard::member::{Phase, ShardInfo};
 use crate::shard::message::{Call, kind};
 use crate::shard::part::Part;
 use crate::store::{find_namespace, read_error};
@@ -39,9 +40,9 @@ pub(crate) struct FetchCall {
 }
 wire_struct!(FetchCall { known });
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Difference {
-    /// `None` if the reply has only a part of the scripts, and no other rows.
+    /// `None` if the reply has only a part of the scripts, and no other rows. A suspended shard 0 sends not even those.
     version: Option<CatalogVersion>,
     namespaces: BTreeMap<String, Buckets>,
 }
@@ -65,8 +66,14 @@ impl Call for FetchCall {
     fn serve(self, core: &Core) -> BoxFuture<'_, Result<Difference>> {
         Box::pin(async move {
             core.read_barrier(false, None).await?;
-            // Otherwise the copy could replace the addresses that work with older ones.
-            core.report_members().await?;
+            let state = core.shard_state()?;
+            if state.is_catalog_shard() {
+                // Otherwise the copy could replace the addresses that work with older ones.
+                core.report_members().await?;
+                if state.suspended.is_some() {
+                    return Ok(Difference::default());
+                }
+            }
             let view = core.shard_view()?;
             core.blocking(move || difference(&view, &self.known)).await
         })
@@ -150,6 +157,22 @@ fn edits(view: &ShardView, namespaces: BTreeMap<String, Buckets>) -> Result<Part
     Ok(part)
 }
 
+/// Puts what shard 0 has learned since its recovery into the rows of a copy.
+fn keep_members(copy: &mut Difference, listed: &[ShardInfo]) {
+    for info in listed {
+        let key = Bytes::from(ShardInfo::key(info.shard));
+        let buckets = copy.namespaces.get_mut(CATALOG_NAMESPACE);
+        if let Some(bucket) = buckets.and_then(|buckets| buckets.get_mut(&bucket_of(&key))) {
+            let mut merged = info.clone();
+            let copied: Option<ShardInfo> = bucket.get(&key).and_then(|row| rows::decode(row));
+            if let Some(copied) = copied.filter(|_| info.phase != Phase::Removed) {
+                (merged.phase, merged.is_lost) = (copied.phase, copied.is_lost);
+            }
+            bucket.insert(key, rows::encode(&merged).into());
+        }
+    }
+}
+
 /// Tells a shard to copy the catalog, and waits for that.
 #[derive(Clone, Debug)]
 pub(crate) struct CopyCall {
@@ -213,7 +236,7 @@ impl Core {
             );
             return Err(Error::new(Code::Corruption, detail));
         }
-        if namespaces.is_empty() && version.as_ref() == Some(&*old) {
+        if namespaces.is_empty() && version.as_ref().is_none_or(|version| *version == *old) {
             return Ok(true);
         }
         let names: BTreeSet<String> = namespaces.keys().cloned().collect();
@@ -235,6 +258,41 @@ impl Core {
                 Err(Error::new(Code::Internal, detail))
             }
         }
+    }
+
+    /// On a suspended shard 0: takes the rows and namespaces of another shard's copy. It keeps the addresses and
+    /// removals that it knows, and drops no namespace. Returns how many namespaces it has created.
+    pub(crate) async fn adopt_catalog(&self, from: ShardId) -> Result<u64> {
+        let (_guard, listed) = (
+            self.inner.shards.catalog_changes.lock().await,
+            self.shard_list()?,
+        );
+        let version = loop {
+            let view = self.shard_view()?;
+            if !view.state.is_catalog_shard() || view.state.suspended.is_none() {
+                return Err(Error::invalid(
+                    "shard 0 is not suspended, so its catalog is the newest",
+                ));
+            }
+            let (known, view) = self.blocking(move || Ok((hashes(&view)?, view))).await?;
+            let mut difference = self.call_shard(from, &FetchCall { known }).await?;
+            keep_members(&mut difference, &listed);
+            for name in difference.namespaces.keys() {
+                self.ensure_system_namespace(name).await?;
+            }
+            let part = self
+                .blocking(move || edits(&view, difference.namespaces))
+                .await?;
+            self.write_own_catalog(part).await?;
+            if let Some(version) = difference.version {
+                break version;
+            }
+        };
+        let mut created = 0;
+        for name in version.namespaces.keys() {
+            created += u64::from(self.inner.store.create_namespace(self.pool(), name).await?);
+        }
+        Ok(created)
     }
 
     /// The background task: lets the leader copy what no one has told it about.

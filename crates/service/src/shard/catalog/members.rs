@@ -9,7 +9,8 @@
 //! | Retire | The shard retires if it is unused. If it has ranges, the row is `Active` again. | The same. |
 //! | Remove | The row is `Removed`. | Nothing is left. |
 //!
-//! A shard that is still `Joining` has served nothing, so it is removed without being asked.
+//! A shard that is still `Joining` has served nothing, so it is removed without being asked. Neither is a shard that
+//! the operator gives up as lost. If that one returns, it learns this from the catalog and stops serving.
 
 use firn_api::code::Code;
 use firn_replica::shard::rows::{self, CATALOG_NAMESPACE};
@@ -23,6 +24,7 @@ use crate::service::Core;
 use crate::shard::catalog::rows::{add_edit, unchanged};
 use crate::shard::member::{Phase, ShardInfo, ShardMember};
 use crate::shard::message::{Call, kind};
+use crate::shard::move_state::Reason;
 use crate::shard::part::Part;
 use crate::shard::route::owned_spans;
 
@@ -54,6 +56,10 @@ pub(crate) enum MemberCall {
     Retired {
         shard: ShardId,
     },
+    /// Removes a shard without asking it.
+    GiveUp {
+        shard: ShardId,
+    },
 }
 wire_enum!(MemberCall {
     1 => Reserve { cluster, members },
@@ -61,6 +67,7 @@ wire_enum!(MemberCall {
     3 => Activate { shard },
     4 => Remove { shard },
     5 => Retired { shard },
+    6 => GiveUp { shard },
 });
 
 impl Call for MemberCall {
@@ -99,6 +106,13 @@ impl Call for MemberCall {
                 Self::Activate { shard } => core.activate(shard).await,
                 Self::Remove { shard } => core.begin_removal(shard).await,
                 Self::Retired { shard } => core.mark_removed(shard).await,
+                Self::GiveUp { shard } => {
+                    let give_up = |info: &mut ShardInfo| {
+                        info.is_lost |= info.phase != Phase::Removed;
+                        info.phase = Phase::Removed;
+                    };
+                    core.update_shard(shard, give_up).await
+                }
             }
         })
     }
@@ -203,6 +217,7 @@ fn reservation(all: &[ShardInfo], cluster: &str, members: &[ShardMember]) -> Res
         phase: Phase::Joining,
         cluster: cluster.to_owned(),
         members: members.to_vec(),
+        is_lost: false,
     })
 }
 
@@ -286,10 +301,13 @@ impl Core {
         }
     }
 
-    /// Describes an unfinished job that moves keys to the shard.
+    /// Describes an operator's unfinished job that moves keys to the shard.
     async fn job_towards(&self, shard: ShardId) -> Result<Option<String>> {
         let jobs = self.listed_jobs().await?;
-        let job = (jobs.iter()).find(|job| job.to == shard && !job.is_finished());
+        let mut ordered = jobs
+            .iter()
+            .filter(|job| job.reason == Reason::Operator.name());
+        let job = ordered.find(|job| job.to == shard && !job.is_finished());
         Ok(job.map(|job| job.id).map(|id| {
             format!("job {id} is moving keys to it; `firn shards cancel {id}` stops the job")
         }))
@@ -360,13 +378,24 @@ impl Core {
         let phase = self.shard_info(shard)?.map(|info| info.phase);
         match (state.is_retired, phase == Some(Phase::Removed)) {
             (true, true) => return Ok(()),
+            (false, true) if self.is_lost(shard)? => {
+                return self.step(shard, Step::Evict).await.map(drop);
+            }
             (false, true) => return self.step(shard, Step::Retire).await.map(drop),
             (true, false) => {
-                let call = MemberCall::Retired { shard };
-                self.call_shard(CATALOG_SHARD, &call).await?;
+                let (_, all) = self.current_catalog().await?;
+                if (all.iter()).any(|info| info.shard == shard && info.phase != Phase::Removed) {
+                    let call = MemberCall::Retired { shard };
+                    self.call_shard(CATALOG_SHARD, &call).await?;
+                }
                 return self.mark_removed(shard).await.map(drop);
             }
             (false, false) => self.report_members().await?,
+        }
+        if state.suspended.is_some() {
+            return Err(Error::invalid(format!(
+                "shard {shard} was recovered, and serves nothing until `firn shards check --repair` has run"
+            )));
         }
         if !state.is_catalog_shard() {
             return Ok(());

@@ -8,6 +8,7 @@
 //! | `copy` | brings a shard's copy up to date |
 //! | `publish` | waits until all shards have a change; decides whether a node may serve clients |
 //! | `change` | changes namespaces and users through any node |
+//! | `balance` | the balancer's switch, and the drained shards |
 //! | `members` | changes the list of shards |
 //!
 //! # Invariants
@@ -21,15 +22,18 @@
 //! 4. **A dropped name is not used again while a shard may have the old namespace.** The row `dropped/NAME` is written
 //!    before the drop, and deleted only after all shards have the drop.
 //! 5. **A node serves clients only while its shard is a member,** and after it has loaded the store's users.
+//! 6. **No shard copies from a suspended shard 0,** whose catalog may be older than the copies.
 //!
 //! # Rows of `\u{1}catalog`
 //!
 //! | Key | Value |
 //! |---|---|
 //! | `shard/NNNNN` | a shard's phase, cluster ID and addresses |
+//! | `balance` | whether the balancer is off, and the drained shards |
 //! | `dropped/NAME` | empty |
 //! | `job/...` | a move job |
 
+pub(crate) mod balance;
 pub(crate) mod change;
 pub(crate) mod copy;
 pub(crate) mod members;

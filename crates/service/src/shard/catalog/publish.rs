@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use firn_api::code::Code;
-use firn_replica::shard::ShardId;
 use firn_replica::shard::types::CATALOG_SHARD;
+use firn_replica::shard::{ShardId, ShardState};
 use firn_replica::transport::BoxFuture;
 use firn_replica::wire_struct;
 use futures_util::future::join_all;
@@ -158,11 +158,14 @@ impl Core {
         state.is_some_and(|state| state.is_retired)
     }
 
-    /// Refuses a client's request if this node's shard has not finished joining, or has left. Until the node has loaded
-    /// the store's users, it may have admitted the client by the rules of a cluster without users.
+    /// Refuses a client's request if this node's shard has not finished joining, is suspended or has left. Until the
+    /// node has loaded the store's users, it may have admitted the client by the rules of a cluster without users.
     #[inline]
     pub(crate) fn require_membership(&self) -> Result<()> {
-        match self.inner.shards.has_joined.load(Ordering::Acquire) && !self.is_retired() {
+        let serves = |state: Arc<ShardState>| !state.is_retired && state.suspended.is_none();
+        match self.inner.shards.has_joined.load(Ordering::Acquire)
+            && self.shard_state().is_ok_and(serves)
+        {
             true => Ok(()),
             false => self.check_membership(),
         }
@@ -170,6 +173,15 @@ impl Core {
 
     #[cold]
     fn check_membership(&self) -> Result<()> {
+        self.require_joined()?;
+        let state = self.shard_state()?;
+        let cause =
+            "it was recovered, and serves nothing until `firn shards check --repair` has run";
+        (state.suspended).map_or(Ok(()), |_| Err(unavailable(state.identity.shard, cause)))
+    }
+
+    /// Like [`Core::require_membership`], but accepts a suspended shard.
+    pub(crate) fn require_joined(&self) -> Result<()> {
         let state = self.shard_state()?;
         let own = state.identity.shard;
         let phase = self.shard_info(own)?.map(|info| info.phase);
@@ -180,7 +192,8 @@ impl Core {
             return Err(Error::new(Code::Unsupported, detail));
         }
         let is_member = matches!(phase, Some(Phase::Active | Phase::Removing));
-        if state.is_catalog_shard() || (is_member && self.has_current_users()?) {
+        let has_joined = self.inner.shards.has_joined.load(Ordering::Acquire);
+        if has_joined || state.is_catalog_shard() || (is_member && self.has_current_users()?) {
             self.inner.shards.has_joined.store(true, Ordering::Release);
             return Ok(());
         }

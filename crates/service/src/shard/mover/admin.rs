@@ -17,15 +17,19 @@ use crate::error::{Error, Result};
 use crate::limits;
 use crate::range::Range;
 use crate::service::{Core, Service};
-use crate::shard::member::{Phase, ShardInfo};
+use crate::shard::catalog::balance::BALANCE;
+use crate::shard::catalog::members::no_such_shard;
+use crate::shard::member::{Phase, ShardInfo, not_sharded};
 use crate::shard::message::{Call, kind};
+use crate::shard::move_state::Reason;
 use crate::shard::mover::job::{Job, JobState, NamespaceRef, Order};
-use crate::shard::mover::schedule::OwnedCall;
+use crate::shard::mover::schedule::{GAVE_WAY, OwnedCall};
 use crate::store::batch::Batch;
 use crate::store::find_namespace;
 
-/// The finished jobs that stay in the catalog when a job is added.
+/// The finished jobs of operators and of the balancer that stay in the catalog when a job is added.
 const KEPT_JOBS: usize = 50;
+const KEPT_BALANCER_JOBS: usize = 10;
 /// No move is started while this many jobs are unfinished. A drain adds as many as it needs.
 const MAX_UNFINISHED_JOBS: usize = 1_000;
 /// How often a cancellation looks whether the job has stopped.
@@ -77,7 +81,7 @@ impl Call for JobsCall {
                     to,
                 } => core.add_move(&namespace, &span, to).await,
                 Self::Drain { shard } => core.add_drain(shard).await,
-                Self::Cancel { id } => core.cancel_job(id).await,
+                Self::Cancel { id } => core.cancel_job(id, None).await,
             }
         })
     }
@@ -142,6 +146,7 @@ impl Service {
         self.caller().require_global(Right::Admin)?;
         if !self.is_sharded() {
             self.inner.store.read_barrier(false, None).await?;
+            self.shard_identity().ok_or_else(not_sharded)?;
         }
         let jobs = self.call_shard(CATALOG_SHARD, &call).await?;
         Ok(jobs.into_iter().map(Job::describe).collect())
@@ -151,12 +156,6 @@ impl Service {
 fn only(mut jobs: Vec<MoveJob>) -> Result<MoveJob> {
     let missing = || Error::new(Code::Internal, "the catalog shard returned no job");
     jobs.pop().ok_or_else(missing)
-}
-
-fn unknown_shard(shard: ShardId) -> Error {
-    Error::invalid(format!(
-        "the store has no shard {shard}; `firn shards status` lists its shards"
-    ))
 }
 
 impl Core {
@@ -193,7 +192,7 @@ impl Core {
             .inner
             .store
             .get(&catalog, key.as_bytes(), SeqNo::ZERO)?;
-        let entry = entry.ok_or_else(|| unknown_shard(shard))?;
+        let entry = entry.ok_or_else(|| no_such_shard(shard))?;
         let problem = match rows::decode(&entry.value).map(|info: ShardInfo| info.phase) {
             Some(Phase::Active) => {
                 let unchanged = Condition::VersionEquals(entry.version);
@@ -202,14 +201,70 @@ impl Core {
             }
             Some(Phase::Joining) => "has not finished joining; run `firn shards add` again",
             Some(Phase::Removing) => "is being removed; choose another shard",
-            Some(Phase::Removed) | None => return Err(unknown_shard(shard)),
+            Some(Phase::Removed) | None => return Err(no_such_shard(shard)),
         };
         Err(Error::invalid(format!("shard {shard} {problem}")))
     }
 
-    /// Adds jobs after the `stored` ones. Returns `None` if the catalog has changed meanwhile.
-    async fn add_jobs(&self, stored: &[Job], orders: Vec<Order>) -> Result<Option<Vec<Job>>> {
-        let (catalog, mut batch) = (self.job_namespace()?, Batch::default());
+    /// Adds an operator's jobs after the `stored` ones. Their targets no longer count as drained. Returns `None` if the
+    /// catalog has changed meanwhile.
+    async fn add_orders(&self, stored: &[Job], orders: Vec<Order>) -> Result<Option<Vec<Job>>> {
+        let added = self
+            .add_jobs(stored, orders, Reason::Operator, Batch::default())
+            .await?;
+        let is_target = |shard: &ShardId| added.iter().flatten().any(|job| job.order.to == *shard);
+        let unmarked = self.update_balance_row(|row| row.drained.retain(|shard| !is_target(shard)));
+        // The jobs exist, so this must not look like a request without effect.
+        (unmarked.await).map_err(|error| Error::new(Code::OutcomeUnknown, error.detail))?;
+        Ok(added)
+    }
+
+    /// Adds a job of the balancer, if `last_job` is still the last one and the balancer's row meets `unchanged`.
+    /// Returns its number.
+    pub(crate) async fn add_balancer_job(
+        &self,
+        (namespace, span): (&str, &Span),
+        [from, to]: [ShardId; 2],
+        reason: Reason,
+        (last_job, unchanged): (Option<u64>, Condition),
+    ) -> Result<Option<u64>> {
+        let (stored, mut batch) = (self.stored_jobs()?, Batch::default());
+        let is_current = stored.last().map(|job| job.id) == last_job
+            && (self.shard_info(to)?).is_some_and(|info| info.phase == Phase::Active);
+        let Some(namespace) = find_namespace(&self.engine(), namespace)?.filter(|_| is_current)
+        else {
+            return Ok(None);
+        };
+        (batch.0).require(&self.job_namespace()?, BALANCE.as_bytes(), unchanged)?;
+        let order = Order {
+            namespace: NamespaceRef::of(&namespace),
+            span: span.clone(),
+            to,
+            from: Some(from),
+        };
+        let added = self.add_jobs(&stored, vec![order], reason, batch).await?;
+        Ok(added.and_then(|jobs| Some(jobs.first()?.id)))
+    }
+
+    /// Cancels the balancer's job, and waits for its current piece.
+    pub(crate) async fn stop_balancer_jobs(&self, cause: &str) -> Result<()> {
+        for job in self.stored_jobs()? {
+            if job.reason != Reason::Operator {
+                self.cancel_job(job.id, Some(cause)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds jobs after the `stored` ones, together with `batch`. Returns `None` if the catalog has changed meanwhile.
+    async fn add_jobs(
+        &self,
+        stored: &[Job],
+        orders: Vec<Order>,
+        reason: Reason,
+        mut batch: Batch,
+    ) -> Result<Option<Vec<Job>>> {
+        let catalog = self.job_namespace()?;
         let first = stored.last().map_or(1, |job| job.id + 1);
         (batch.0).require(&catalog, &Job::key(first), Condition::Absent)?;
         if first > 1 {
@@ -223,7 +278,9 @@ impl Core {
             self.require_active(&mut batch, target)?;
         }
         let finished = stored.iter().rev().filter(|job| job.is_finished());
-        for job in finished.skip(KEPT_JOBS) {
+        let (ordered, planned): (Vec<_>, Vec<_>) =
+            finished.partition(|job| job.reason == Reason::Operator);
+        for job in (ordered.iter().skip(KEPT_JOBS)).chain(planned.iter().skip(KEPT_BALANCER_JOBS)) {
             batch.0.delete(&catalog, &Job::key(job.id))?;
         }
         let mut jobs = Vec::new();
@@ -231,6 +288,7 @@ impl Core {
             let job = Job {
                 id,
                 order,
+                reason,
                 state: JobState::Queued,
                 detail: None,
                 moved: Default::default(),
@@ -258,18 +316,19 @@ impl Core {
                 to,
                 from: None,
             };
-            if let Some(added) = self.add_jobs(&stored, vec![order]).await? {
+            if let Some(added) = self.add_orders(&stored, vec![order]).await? {
                 return Ok(added);
             }
         }
     }
 
-    /// Adds a job for each range of a shard that has none. The other active shards take turns as their targets.
+    /// Adds a job for each range of a shard that has none, and keeps the balancer from giving it keys. The other active
+    /// shards take turns as the targets, drained ones only if there is no other.
     async fn add_drain(&self, shard: ShardId) -> Result<Vec<Job>> {
         loop {
             let mut targets = self.shard_list()?;
             if !(targets.iter()).any(|info| info.shard == shard && info.phase != Phase::Removed) {
-                return Err(unknown_shard(shard));
+                return Err(no_such_shard(shard));
             }
             targets.retain(|info| info.shard != shard && info.phase == Phase::Active);
             if targets.is_empty() {
@@ -277,13 +336,24 @@ impl Core {
                     "no other shard can take the keys of shard {shard}; `firn shards add` adds one"
                 )));
             }
+            let drained = self.balance_row()?.0.drained;
+            if targets.iter().any(|info| !drained.contains(&info.shard)) {
+                targets.retain(|info| !drained.contains(&info.shard));
+            }
             let stored = self.stored_jobs()?;
-            let unfinished = stored.iter().filter(|job| !job.is_finished());
+            let unfinished = stored.iter().filter(|job| job.is_ordered());
             if let Some(Job { id, .. }) = unfinished.clone().find(|job| job.order.to == shard) {
                 return Err(Error::invalid(format!(
                     "job {id} moves keys to shard {shard}; wait for it, or run `firn shards cancel {id}`"
                 )));
             }
+            self.update_balance_row(|row| {
+                row.drained
+                    .retain(|other| *other != shard && !self.has_left(*other));
+                row.drained.push(shard);
+            })
+            .await?;
+            self.stop_balancer_jobs(GAVE_WAY).await?;
             let draining = unfinished.filter(|job| job.order.from == Some(shard));
             let mut jobs: Vec<Job> = draining.cloned().collect();
             let mut orders = Vec::new();
@@ -310,15 +380,15 @@ impl Core {
             if orders.is_empty() {
                 return Ok(jobs);
             }
-            if let Some(added) = self.add_jobs(&stored, orders).await? {
+            if let Some(added) = self.add_orders(&stored, orders).await? {
                 jobs.extend(added);
                 return Ok(jobs);
             }
         }
     }
 
-    async fn cancel_job(&self, id: u64) -> Result<Vec<Job>> {
-        let cancel = |job: &mut Job| job.set_state(JobState::Cancelled, None);
+    async fn cancel_job(&self, id: u64, cause: Option<&str>) -> Result<Vec<Job>> {
+        let cancel = |job: &mut Job| job.set_state(JobState::Cancelled, cause.map(str::to_owned));
         let Some(cancelled) = self.update_job(id, cancel).await? else {
             let detail = format!("there is no move job {id}; `firn shards status` lists the jobs");
             return Err(Error::new(Code::NotFound, detail));

@@ -13,7 +13,7 @@ use firn_replica::{Outcome, wire_enum, wire_struct};
 
 use crate::error::{Error, Result};
 use crate::service::Core;
-use crate::shard::move_state::Progress;
+use crate::shard::move_state::{Progress, Reason};
 use crate::shard::resolve::unexpected;
 use crate::store::batch::Batch;
 use crate::store::{find_namespace, read_error};
@@ -110,6 +110,7 @@ wire_enum!(JobState {
 pub(crate) struct Job {
     pub(super) id: u64,
     pub(super) order: Order,
+    pub(super) reason: Reason,
     pub(super) state: JobState,
     /// The reason for the state.
     pub(super) detail: Option<String>,
@@ -118,6 +119,7 @@ pub(crate) struct Job {
 wire_struct!(Job {
     id,
     order,
+    reason,
     state,
     detail,
     moved
@@ -136,6 +138,11 @@ impl Job {
     pub(super) fn is_finished(&self) -> bool {
         use JobState::{Cancelled, Done, Failed};
         matches!(self.state, Done | Failed | Cancelled)
+    }
+
+    /// Whether this is an operator's job that is not finished.
+    pub(super) fn is_ordered(&self) -> bool {
+        self.reason == Reason::Operator && !self.is_finished()
     }
 
     /// Changes the state, unless the job is finished.
@@ -161,7 +168,8 @@ impl Job {
         shown.namespace = self.order.namespace.name;
         shown.start = percent_encode(&span.start, true);
         shown.end = span.end.map(|end| percent_encode(&end, true));
-        shown.to = self.order.to;
+        (shown.from, shown.to) = (self.order.from, self.order.to);
+        self.reason.name().clone_into(&mut shown.reason);
         shown.state = String::from(match self.state {
             JobState::Queued => "queued",
             JobState::Running => "running",
@@ -194,6 +202,11 @@ impl Core {
             jobs.push(Job::decode(scan.value())?);
         }
         Ok(jobs)
+    }
+
+    /// Those jobs as clients see them.
+    pub(crate) fn described_jobs(&self) -> Result<Vec<MoveJob>> {
+        Ok(self.stored_jobs()?.into_iter().map(Job::describe).collect())
     }
 
     /// One job in this node's copy of the catalog, with the version of its row.

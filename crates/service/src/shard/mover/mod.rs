@@ -37,6 +37,7 @@
 //! 5. **Calls name a namespace together with its ID in the catalog shard,** so no piece enters a later namespace of
 //!    the same name.
 //! 6. **Jobs whose ranges overlap run in the order of their numbers.**
+//! 7. **An operator's job cancels that of the balancer.**
 
 mod admin;
 mod job;
@@ -48,6 +49,7 @@ mod schedule;
 mod send;
 
 pub(super) use admin::JobsCall;
+pub(super) use read::Source;
 pub(super) use receive::{CopyCall, ProbeCall};
 pub(super) use recover::OutgoingCall;
 pub(super) use schedule::OwnedCall;

@@ -48,7 +48,7 @@ fn written(step: &str, outcome: Outcome) -> Result<()> {
 
 impl Core {
     /// The settings of moves.
-    pub(super) fn move_options(&self) -> ShardOptions {
+    pub(crate) fn move_options(&self) -> ShardOptions {
         let started = self.inner.shards.started.get();
         started.map(|(_, options)| *options).unwrap_or_default()
     }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use firn_api::code::Code;
 use firn_api::text::percent_encode;
 use firn_engine::key::NamespaceId;
-use firn_engine::{Namespace, Scan, ScanOptions, SeqNo, Snapshot, WriteBatch};
+use firn_engine::{Db, Namespace, Scan, ScanOptions, SeqNo, Snapshot, WriteBatch};
 use firn_replica::planted::{self, Bug};
 use firn_replica::shard::{ShardView, Span};
 
@@ -27,8 +27,18 @@ pub(super) const KEYS: NamespaceId = NamespaceId(1);
 /// Stands for the namespace of its subkeys.
 pub(super) const SUBKEYS: NamespaceId = NamespaceId(2);
 
+/// The size of a key with its value and its subkeys.
+pub(crate) struct KeySize {
+    pub(crate) bytes: u64,
+    /// How much of that was read. The rest is an estimate.
+    pub(crate) read_bytes: u64,
+    /// Whether a move would fail at the key.
+    pub(crate) is_stuck: bool,
+}
+
 /// A namespace and its subkeys in a snapshot.
-pub(super) struct Source {
+pub(crate) struct Source {
+    db: Db,
     snapshot: Snapshot,
     keys: Namespace,
     subkeys: Option<Namespace>,
@@ -40,13 +50,28 @@ impl Source {
     pub(super) fn new(view: ShardView, keys: Namespace, largest_move: u64) -> Result<Self> {
         Ok(Self {
             subkeys: find_namespace(&view.db, &subkey_namespace_name(keys.id().0))?,
+            db: view.db,
             snapshot: view.snapshot,
             keys,
             largest_move,
         })
     }
 
-    fn scan_keys(&self, span: &Span) -> Result<Scan> {
+    /// Like [`Source::new`], for a view that stays in use.
+    pub(crate) fn within(view: &ShardView, keys: Namespace, largest_move: u64) -> Result<Self> {
+        let (db, snapshot, state) = (view.db.clone(), view.snapshot.clone(), view.state.clone());
+        Self::new(
+            ShardView {
+                db,
+                snapshot,
+                state,
+            },
+            keys,
+            largest_move,
+        )
+    }
+
+    pub(crate) fn scan_keys(&self, span: &Span) -> Result<Scan> {
         let scan = self.snapshot.scan(&self.keys, span.scan_options());
         scan.map_err(read_error)
     }
@@ -74,6 +99,29 @@ impl Source {
             bytes += size_at(&subkeys);
         }
         Ok(bytes)
+    }
+
+    /// The size of the key at `keys`. Beyond `largest_move`, a collection is estimated by its size on disk.
+    pub(crate) fn measure(&self, keys: &Scan) -> Result<KeySize> {
+        let (counted, is_stuck) = match self.subkey_bytes(keys, self.largest_move) {
+            Ok(bytes) => (bytes, bytes > self.largest_move),
+            Err(error) if error.code == Code::Corruption => (0, true),
+            Err(error) => return Err(error),
+        };
+        let on_disk = || {
+            let collection = collection_at(keys).ok()??;
+            let (subkeys, start) = (self.subkeys.as_ref()?, collection.subkey_prefix()?);
+            let end = [start, &[0xff]].concat();
+            self.db
+                .approximate_size(subkeys, Some(start), Some(&end))
+                .ok()
+        };
+        let estimated = is_stuck.then(on_disk).flatten().unwrap_or(0);
+        Ok(KeySize {
+            bytes: size_at(keys) + counted.max(estimated),
+            read_bytes: size_at(keys) + counted,
+            is_stuck,
+        })
     }
 
     /// The beginning of `span` that has up to `bytes` of data, but at least one key. It is all of an empty span.

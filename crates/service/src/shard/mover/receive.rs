@@ -185,7 +185,7 @@ impl Core {
     }
 
     /// Why this shard should take no pieces for now. Blocks.
-    fn move_obstacle(&self) -> Option<String> {
+    pub(crate) fn move_obstacle(&self) -> Option<String> {
         let space = self.inner.parts.fs.space(self.engine().dir()).ok();
         match space.is_some_and(|space| is_full(space, self.engine_stats().disk_bytes)) {
             true => Some(format!(

@@ -79,6 +79,10 @@ impl Core {
     /// Accepts or discards an incoming piece, unless its source still has it frozen.
     pub(super) async fn end_incoming(&self, incoming: &PieceState) -> Result<()> {
         let (id, source) = (incoming.piece.id, incoming.piece.peer);
+        // The piece may be the last copy of its keys. A repair decides.
+        if self.is_lost(source)? {
+            return Ok(());
+        }
         // A shard retires only without an outgoing piece.
         let is_removed =
             (self.shard_info(source)?).is_some_and(|info| info.phase == Phase::Removed);

@@ -16,12 +16,14 @@ use crate::error::Result;
 use crate::service::Core;
 use crate::shard::member::Phase;
 use crate::shard::message::{Call, kind};
-use crate::shard::move_state::{Progress, Scheduled, SourceStatus};
+use crate::shard::move_state::{Progress, Reason, Scheduled, SourceStatus};
 use crate::shard::mover::job::{Job, JobState, NamespaceRef, Order};
 use crate::shard::mover::send::SendCall;
 use crate::shard::route::owned_spans;
 use crate::shard::routes::OwnedSpans;
 
+/// Why a job of the balancer was cancelled.
+pub(super) const GAVE_WAY: &str = "an operator's command goes first";
 /// How often the scheduler looks at the jobs while nothing wakes it.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How often a job's progress is saved.
@@ -93,9 +95,10 @@ impl Core {
     }
 
     async fn start_turns(&self) -> Result<()> {
-        let mut jobs = Vec::new();
-        for mut job in self.stored_jobs()? {
-            if !job.is_finished() && self.finish_if_obsolete(&mut job).await? {
+        let (stored, mut jobs) = (self.stored_jobs()?, Vec::new());
+        let has_orders = stored.iter().any(Job::is_ordered);
+        for mut job in stored {
+            if !job.is_finished() && self.finish_if_obsolete(&mut job, has_orders).await? {
                 jobs.push(job);
             }
         }
@@ -135,8 +138,18 @@ impl Core {
         Ok(())
     }
 
-    /// Finishes a job whose namespace or target is gone. Returns whether the job goes on.
-    async fn finish_if_obsolete(&self, job: &mut Job) -> Result<bool> {
+    /// Finishes a job whose namespace or shards are gone, or a balancer's job that must give way. Returns whether the
+    /// job goes on.
+    async fn finish_if_obsolete(&self, job: &mut Job, has_orders: bool) -> Result<bool> {
+        if job.reason != Reason::Operator && (has_orders || self.balance_row()?.0.is_off) {
+            job.set_state(JobState::Cancelled, Some(GAVE_WAY.to_owned()));
+        }
+        if let Some(from) = job.order.from.filter(|from| self.has_left(*from)) {
+            job.set_state(
+                JobState::Cancelled,
+                Some(format!("shard {from} was removed")),
+            );
+        }
         job.cancel_if_dropped(&self.engine())?;
         let to = job.order.to;
         if (self.shard_info(to)?).is_none_or(|info| info.phase != Phase::Active) {

@@ -1,0 +1,264 @@
+//! Repairs after a shard has really lost entries: its only node goes back to an earlier copy of its directory.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use firn_engine::{Options, SeqNo, WriteBatch};
+use firn_io::Env;
+use firn_replica::shard::intent::TxnInfo;
+use firn_replica::shard::{Causes, Piece, ShardId, Span, Step, TxnId};
+use firn_replica::{Outcome, Replicator, Write};
+use firn_server::config::Config;
+use tokio::time::sleep;
+
+use crate::resp_client::bulk;
+use crate::shards::{At, Fate, Store, retry};
+use crate::support::until;
+
+/// The kind of the call with which a shard copies the catalog.
+const FETCH_CATALOG: u8 = 30;
+
+fn impatient(_: At, config: &mut Config) {
+    config.request_timeout = Duration::from_secs(3);
+}
+
+fn copy_dir(from: &Path, to: &Path) {
+    fs::create_dir(to).unwrap();
+    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
+        let to = to.join(entry.file_name());
+        match entry.file_type().unwrap().is_dir() {
+            true => copy_dir(&entry.path(), &to),
+            false => drop(fs::copy(entry.path(), to).unwrap()),
+        }
+    }
+}
+
+/// Keeps what a follower would have that stops now.
+async fn keep_survivor(store: &mut Store, shard: usize) {
+    store.stop_shard(shard).await;
+    copy_dir(
+        &store.config((shard, 0)).data_dir.clone(),
+        &store.path("survivor"),
+    );
+    store.start_shard(shard).await;
+}
+
+/// Replaces a stopped shard by its recovered survivor.
+async fn recover(store: &mut Store, shard: usize) {
+    let dir = store.config((shard, 0)).data_dir.clone();
+    fs::remove_dir_all(&dir).unwrap();
+    fs::rename(store.path("survivor"), &dir).unwrap();
+    let recovered = firn_server::cluster::recover(&Env::os(1), &dir, &Options::default());
+    assert!(recovered.unwrap().1.is_shard);
+    store.start_shard(shard).await;
+}
+
+/// Applies a step that puts these keys.
+async fn step(store: &Store, shard: usize, step: Step, keys: &[&str]) {
+    let (node, mut batch) = (store.node((shard, 0)).node(), WriteBatch::new());
+    for key in keys {
+        (batch.put(&node.db().default_namespace(), key.as_bytes(), b"by a step")).unwrap();
+    }
+    let written = node.propose(Write::step(&step, &Causes::new(), &mut batch));
+    let outcome = written.await.unwrap().outcome;
+    assert!(matches!(outcome, Outcome::Written { .. }), "{outcome:?}");
+}
+
+fn prepare(home: ShardId) -> Step {
+    let txn = TxnInfo {
+        id: TxnId {
+            high: 1,
+            low: home.into(),
+        },
+        home,
+        deadline_ms: 0,
+        patience_ms: 0,
+    };
+    Step::Prepare { txn }
+}
+
+#[track_caller]
+fn assert_lists(lines: &[String], parts: &[&str]) {
+    let is_listed = |(line, part): (&String, &&str)| line.contains(part);
+    assert!(
+        lines.len() == parts.len() && lines.iter().zip(parts).all(is_listed),
+        "{lines:#?}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recovered_shard_serves_nothing_until_its_lost_moves_are_repaired() {
+    let mut store = Store::configured(&[1, 1], impatient).await;
+    store.move_range("default", "m", "", 1).await;
+    for key in ["c", "n", "x"] {
+        store.put((0, 0), key, "old").await;
+    }
+    let field = "f".repeat(20_000);
+    let mut resp = store.resp((0, 0)).await;
+    assert_eq!(resp.run(&["HSET", "yh", "f", &field]).await.int(), 1);
+    store.filter_calls(|_, _, _| Fate::Refuse);
+    step(&store, 1, prepare(0), &["y"]).await;
+    keep_survivor(&mut store, 1).await;
+    store.heal();
+    store.move_range("default", "n", "o", 0).await;
+    store.move_range("default", "c", "d", 1).await;
+    store.put((0, 0), "n", "new").await;
+    let lost_version = store.put((0, 0), "x", "lost").await;
+    store.stop_shard(1).await;
+    step(&store, 0, prepare(1), &["a"]).await;
+    recover(&mut store, 1).await;
+
+    for (method, key) in [("GET", "n"), ("GET", "x?consistency=stale"), ("PUT", "x")] {
+        let reply = store
+            .send((1, 0), method, &format!("/v1/keys/{key}"), &[], b"")
+            .await;
+        assert!(
+            reply.status == 503 && reply.text().contains("--repair"),
+            "{}",
+            reply.text()
+        );
+    }
+    let refused = store.resp((1, 0)).await.line("GET x").await;
+    assert!(refused.error().contains("--repair"), "{refused:?}");
+    store.core((1, 0)).collect_garbage_async().await.unwrap();
+    // Neither shard decides an intent by itself.
+    let service = store.service((1, 0));
+    let problems = retry("check", async || service.check_shards().await)
+        .await
+        .problems;
+    assert_lists(
+        &problems,
+        &["shard 1 was recovered", "no shard owns", "both own"],
+    );
+    sleep(Duration::from_secs(1)).await;
+
+    let repaired = service.repair_shards().await.unwrap();
+    let changes = [
+        r#"It would have written "a" in "default""#,
+        r#"It would have written "y" in "default""#,
+        r#"shard 1 leaves the keys from "n" to "o" in the namespace "default" to shard 0"#,
+        r#"shard 1 takes over the keys from "c" to "d" in the namespace "default": their data is lost"#,
+        "shard 1 serves again",
+    ];
+    assert_lists(&repaired.repairs, &changes);
+    assert_eq!(repaired.problems, [""; 0]);
+    for (key, value) in [
+        ("a", None),
+        ("c", None),
+        ("n", Some("new")),
+        ("x", Some("old")),
+    ] {
+        for at in store.all_nodes() {
+            assert_eq!(store.get(at, key).await.as_deref(), value, "{key}");
+        }
+    }
+    assert_eq!(resp.line("HGET yh f").await, bulk(&field));
+    assert!(store.put((0, 0), "x", "again").await > lost_version);
+    assert_eq!(service.repair_shards().await.unwrap().repairs, [""; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recovered_shard_0_takes_the_newest_catalog_and_no_namespace_is_dropped() {
+    let mut store = Store::clusters(&[1, 1, 1], impatient).await;
+    store.enable().await;
+    store.add(1).await;
+    keep_survivor(&mut store, 0).await;
+    store.add(2).await;
+    let service = store.service((1, 0));
+    for name in ["zoo", "late"] {
+        retry("create", async || service.create_namespace(name).await).await;
+    }
+    store.move_range("late", "m", "", 2).await;
+    let target = "/v1/ns/late/keys/x";
+    assert_eq!(
+        store.send((1, 0), "PUT", target, &[], b"kept").await.status,
+        204
+    );
+    store.stop_shard(0).await;
+    recover(&mut store, 0).await;
+
+    let refused = service.create_namespace("early").await.unwrap_err();
+    assert!(refused.detail.contains("--repair"), "{refused}");
+    let repaired = service.repair_shards().await.unwrap();
+    let changes = [
+        "the newer catalog of shard",
+        "to shard 2",
+        "shard 0 serves again",
+    ];
+    assert_lists(&repaired.repairs, &changes);
+    assert_eq!((repaired.shards, repaired.problems), (3, Vec::new()));
+    retry("create", async || service.create_namespace("next").await).await;
+    for at in store.all_nodes() {
+        assert_eq!(store.send(at, "GET", target, &[], b"").await.text(), "kept");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lost_shard_is_given_up_and_cannot_interfere_when_it_returns() {
+    let mut store = Store::configured(&[1, 1], impatient).await;
+    store.move_range("default", "m", "", 1).await;
+    store.put((0, 0), "x", "lost").await;
+    let service = store.service((0, 0));
+    for (shard, text) in [(0, "holds the catalog"), (1, "answers")] {
+        let refused = service.force_remove_shard(shard, false).await.unwrap_err();
+        assert!(refused.detail.contains(text), "{refused}");
+    }
+    store.stop_shard(1).await;
+    let piece = Piece {
+        id: 7,
+        namespace: store.core((0, 0)).engine().default_namespace().id(),
+        span: Span::new(b"m", Some(b"p")),
+        peer: 1,
+        epoch: 2,
+    };
+    let least_version = SeqNo::ZERO;
+    step(
+        &store,
+        0,
+        Step::Open {
+            piece,
+            least_version,
+        },
+        &["n"],
+    )
+    .await;
+    step(&store, 0, prepare(1), &["a"]).await;
+
+    let removed = service.force_remove_shard(1, false).await.unwrap();
+    let changes = [
+        r#"It would have written "a""#,
+        r#""m" to "p" in the namespace "default": it has 1 key of them"#,
+        r#""p" to the end in the namespace "default": their data is lost"#,
+        "from the lost shard 1",
+    ];
+    assert_lists(&removed.repairs, &changes);
+    assert_eq!(removed.problems, [""; 0]);
+    assert_eq!(store.get((0, 0), "n").await.unwrap(), "by a step");
+    store.put((0, 0), "x", "new").await;
+    service.disable_shards().await.unwrap();
+
+    // Until it learns of its removal, its writes to the store are refused.
+    store.filter_calls(|_, _, request| match request[1] {
+        FETCH_CATALOG => Fate::Refuse,
+        _ => Fate::Deliver,
+    });
+    store.start_shard(1).await;
+    let reply = store.send((1, 0), "PUT", "/v1/keys/a", &[], b"v").await;
+    assert!(
+        reply.text().contains("shard 1 was removed"),
+        "{}",
+        reply.text()
+    );
+    store.heal();
+    until("it stops serving its old keys", async || {
+        store
+            .send((1, 0), "GET", "/v1/keys/x", &[], b"")
+            .await
+            .status
+            == 409
+    })
+    .await;
+    assert_eq!(store.get((0, 0), "a").await, None);
+    assert_eq!(store.get((0, 0), "x").await.unwrap(), "new");
+}

@@ -1,0 +1,124 @@
+//! The actions of a repair that name a namespace, or that only shard 0 can take.
+
+use firn_api::code::Code;
+use firn_engine::{Namespace, SeqNo};
+use firn_replica::shard::{ShardId, Span, SpanMap, Step};
+use firn_replica::transport::BoxFuture;
+use firn_replica::{Outcome, wire_enum};
+
+use crate::error::{Error, Result};
+use crate::service::Core;
+use crate::shard::message::{Call, kind};
+use crate::store::{commit_of, read_error};
+
+/// No more keys than this are counted.
+pub(super) const MAX_COUNTED_KEYS: u64 = 100_000;
+
+/// The reply is the number of stored keys that the action concerns, or of the namespaces that it has created.
+#[derive(Clone, Debug)]
+pub(crate) enum RepairCall {
+    Own {
+        namespace: String,
+        span: Span,
+        epoch: u64,
+        least_version: SeqNo,
+    },
+    Disown {
+        namespace: String,
+        span: Span,
+    },
+    Purge {
+        namespace: String,
+    },
+    /// Replaces the catalog of a suspended shard 0 by the copy of this shard.
+    AdoptCatalog {
+        from: ShardId,
+    },
+}
+wire_enum!(RepairCall {
+    1 => Own { namespace, span, epoch, least_version },
+    2 => Disown { namespace, span },
+    3 => Purge { namespace },
+    4 => AdoptCatalog { from },
+});
+
+impl Call for RepairCall {
+    const KIND: u8 = kind::REPAIR;
+    type Reply = u64;
+
+    /// A late repetition could act on keys that have moved since.
+    fn is_repeatable(&self) -> bool {
+        false
+    }
+
+    fn needs_leader(&self) -> bool {
+        true
+    }
+
+    fn serve(self, core: &Core) -> BoxFuture<'_, Result<u64>> {
+        Box::pin(async move {
+            core.read_barrier(false, None).await?;
+            let (state, store) = (core.shard_state()?, &core.inner.store);
+            let (keys, spans, step) = match self {
+                Self::AdoptCatalog { from } => return core.adopt_catalog(from).await,
+                Self::Own {
+                    namespace,
+                    span,
+                    epoch,
+                    least_version,
+                } => {
+                    let (keys, spans) =
+                        (store.namespace(&namespace)?, SpanMap::of(span.clone(), ()));
+                    let namespace = keys.id();
+                    (
+                        keys,
+                        spans,
+                        Step::Own {
+                            namespace,
+                            span,
+                            epoch,
+                            least_version,
+                        },
+                    )
+                }
+                Self::Disown { namespace, span } => {
+                    let (keys, spans) =
+                        (store.namespace(&namespace)?, SpanMap::of(span.clone(), ()));
+                    let namespace = keys.id();
+                    (keys, spans, Step::Disown { namespace, span })
+                }
+                Self::Purge { namespace } => {
+                    let keys = store.namespace(&namespace)?;
+                    let namespace = keys.id();
+                    (keys, state.unowned(namespace), Step::Purge { namespace })
+                }
+            };
+            let blocking = core.clone();
+            let count = core
+                .blocking(move || blocking.count_keys(&keys, &spans))
+                .await?;
+            match core.step(state.identity.shard, step).await? {
+                Outcome::Locked => {
+                    let detail = "a move or a write over several shards holds the keys";
+                    Err(Error::new(Code::KeyLocked, detail))
+                }
+                outcome => commit_of(outcome).map(|_| count),
+            }
+        })
+    }
+}
+
+impl Core {
+    /// Blocks.
+    fn count_keys(&self, namespace: &Namespace, spans: &SpanMap<()>) -> Result<u64> {
+        let (db, mut count) = (self.engine(), 0);
+        for (span, ()) in spans.spans() {
+            let scan = db.scan(namespace, span.scan_options().keys_only());
+            let mut scan = scan.map_err(read_error)?;
+            while count < MAX_COUNTED_KEYS && scan.next().map_err(read_error)? {
+                count += 1;
+            }
+        }
+        Ok(count)
+    }
+}

@@ -1,0 +1,29 @@
+//! Repairs a store after a shard has lost log entries in `firn cluster recover`, or has been lost altogether.
+//!
+//! Until the repair, nothing is decided that depends on the lost entries. A recovered shard is
+//! [suspended](firn_replica::shard::Step::Suspend). The other shards keep the intents and the arriving piece that
+//! only a suspended or lost shard could decide. So the repair sees and reports every loss that leaves a trace.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `plan` | the pure function from the shards' inventories to the actions of a repair |
+//! | `call` | carries out an action in its shard |
+//! | `run` | the requests `check --repair` and `remove --force` |
+//!
+//! | Step | After a crash, a second repair |
+//! |---|---|
+//! | If shard 0 is suspended and a copy of the catalog is newer, shard 0 adopts that copy. | adopts it again. |
+//! | Intents without a decision are aborted. | ends the rest. |
+//! | Of two owners, the one with the lower epoch gives up the keys. | finds the remaining overlaps. |
+//! | Keys without an owner get one. | chooses the same owners for the rest. |
+//! | Keys outside of their shard's ranges are deleted, and so is a piece from a lost shard. | deletes the rest. |
+//! | The suspended shards resume. | resumes the rest. |
+//!
+//! The store keeps serving, and healthy shards may keep moving ranges. The plan uses two successive rounds of equal
+//! inventories, which are one instant of the store. No move changes the faults that it has.
+
+mod call;
+mod plan;
+mod run;
+
+pub(super) use call::RepairCall;
