@@ -16,7 +16,7 @@ use crate::shard::part::Part;
 use crate::store::batch::Batch;
 use crate::txn::reservation::FIRST_TICKET;
 
-/// How long a step waits for an older ticket. The holder of that ticket may be waiting for this transaction's intents.
+/// How long a batch that waits for locks also waits for tickets, whose holders may be waiting for its intents.
 const TICKET_WAIT: Duration = Duration::from_millis(50);
 
 /// Proposes a step. A step that names a namespace by its ID can be sent only to the sender's own shard.
@@ -75,7 +75,7 @@ impl Call for StepCall {
                     }
                     Some(_) => return Ok(Outcome::Locked),
                 }
-                if !core.pass_reservations(&mut batch, self.ticket).await {
+                if !self.pass_reservations(core, &mut batch).await {
                     return Ok(Outcome::Locked);
                 }
                 let proposed = core.propose_step(&self.step, &self.causes, &mut batch);
@@ -88,6 +88,19 @@ impl Call for StepCall {
                 }
             }
         })
+    }
+}
+
+impl StepCall {
+    /// Waits until no older reservation has a key that the batch writes. Returns `false` if it gives way to a ticket.
+    async fn pass_reservations(&self, core: &Core, batch: &mut Batch) -> bool {
+        let (all, own) = (&core.executor().reservations, self.ticket.unwrap_or(u64::MAX));
+        (all.wait_while(|| all.blocks_number(batch.reader(), FIRST_TICKET))).await;
+        let mut is_blocked = || all.any() && all.blocks_number(batch.reader(), own);
+        match self.waits_for_locks && self.ticket.is_none() {
+            true => (timeout(TICKET_WAIT, all.wait_while(is_blocked)).await).is_ok(),
+            false => !is_blocked(),
+        }
     }
 }
 
@@ -139,15 +152,6 @@ impl Core {
             ticket,
         };
         self.call_shard(shard, &call).await
-    }
-
-    /// Waits until no older reservation has a key that the batch writes. Returns `false` if it gives way to a ticket.
-    async fn pass_reservations(&self, batch: &mut Batch, ticket: Option<u64>) -> bool {
-        let all = &self.executor().reservations;
-        (all.wait_while(|| all.blocks_number(batch.reader(), FIRST_TICKET))).await;
-        let own = ticket.unwrap_or(u64::MAX);
-        let passed = all.wait_while(|| all.blocks_number(batch.reader(), own));
-        timeout(TICKET_WAIT, passed).await.is_ok()
     }
 
     /// Proposes a step once in this node's cluster, and waits until this node has applied it.

@@ -61,6 +61,13 @@ impl Tickets {
         (waiters.get(&ticket)).is_none_or(|own| older.all(|keys| keys.is_disjoint(&own.keys)))
     }
 
+    /// Whether a ticket wants one of these keys.
+    pub(crate) fn wants_any(&self, (namespace, keys): (NamespaceId, &[Bytes])) -> bool {
+        let wants = |waiter: &Waiter, key: &Bytes| waiter.keys.contains(&(namespace, key.clone()));
+        let waiters = self.waiters.lock();
+        (waiters.values()).any(|waiter| keys.iter().any(|key| wants(waiter, key)))
+    }
+
     /// Reserves keys for a ticket, unless it has left.
     pub(crate) fn reserve(&self, ticket: u64, keys: (NamespaceId, &[Bytes]), all: &Reservations) {
         let waiters = self.waiters.lock();

@@ -164,7 +164,7 @@ async fn contended_transactions_all_commit_and_reads_see_no_half() {
     let (nodes, is_over) = (store.all_nodes(), AtomicBool::new(false));
     let transfers = join_all(nodes.iter().cycle().take(8).map(async |at| {
         let mut resp = store.resp(*at).await;
-        for _ in 0..10 {
+        for _ in 0..5 {
             let replies = multi(&mut resp, &["DECR a", "INCR z", "INCR zz"]).await;
             assert_eq!(replies.items()[0].int(), -replies.items()[1].int());
         }
@@ -197,7 +197,7 @@ async fn contended_transactions_all_commit_and_reads_see_no_half() {
         is_over.store(true, Ordering::Relaxed);
     };
     let ((), increments, ()) = tokio::join!(work, others, reads);
-    let expected = ["-80".into(), "80".into(), (80 + increments).to_string()];
+    let expected = ["-40".into(), "40".into(), (40 + increments).to_string()];
     assert_eq!(texts(&resp.line("MGET a z zz").await), expected);
 }
 

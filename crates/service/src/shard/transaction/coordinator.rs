@@ -42,8 +42,8 @@ type Answer = Result<CommandResponse, CommandError>;
 /// What the earlier tries of a transaction have found.
 #[derive(Default)]
 struct History {
-    /// The number of tries.
-    tries: u32,
+    /// The number of tries that met a lock or a move.
+    refusals: u32,
     /// The keys that the next try is expected to read.
     keys: Keys,
     /// Whether it needs a thread of its own.
@@ -74,10 +74,14 @@ impl Service {
                 Err(error) => error,
             };
             let used = reads.cache.lock().used_keys();
-            if !used.is_empty() {
-                history.keys = used;
+            for (ns, mut keys) in used {
+                let earlier = history.keys.extract_if(.., |(other, _)| other.id() == ns.id());
+                keys.extend(earlier.flat_map(|(_, keys)| keys));
+                keys.sort_unstable();
+                keys.dedup();
+                history.keys.push((ns, keys));
             }
-            history.tries += 1;
+            history.refusals += u32::from(error.is_fenced());
             // Time in the queue, or behind a writer that has succeeded, does not count against the request's timeout.
             if error.code == Code::ConditionFailed || reads.has_queued.load(Ordering::Relaxed) {
                 retry = None;
@@ -165,7 +169,7 @@ impl Service {
         let (shares, at_commit) = reads.split(&mut batch)?;
         let (core, ticket) = (self.clone(), reads.ticket.clone());
         let commit = CommitTry {
-            number: history.tries,
+            number: history.refusals,
             ticket: ticket.as_ref().map(|(ticket, _)| ticket.number),
             at_commit,
         };

@@ -201,6 +201,7 @@ impl Reads {
             let (at, entries) = loop {
                 match self.service.call_shard(shard, &call).await? {
                     Some(reply) => break reply,
+                    None if ticket.is_none() => return Err(conflict()),
                     None if self.service.is_draining() => return Err(Error::shutting_down()),
                     None => self.has_queued.store(true, Ordering::Relaxed),
                 }

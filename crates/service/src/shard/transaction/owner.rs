@@ -71,7 +71,7 @@ wire_struct!(EntriesCall {
 
 impl Call for EntriesCall {
     const KIND: u8 = kind::ENTRIES;
-    /// The shard's version and the entries. `None` if the ticket still waits.
+    /// The shard's version and the entries. `None` if the sender must wait for other tickets, and needs one for that.
     type Reply = Option<(SeqNo, Vec<Option<Stored>>)>;
 
     fn is_repeatable(&self) -> bool {
@@ -89,6 +89,10 @@ impl Call for EntriesCall {
                 if !(core.reserve_keys(ticket, lease, &self.namespace, &self.keys)).await? {
                     return Ok(None);
                 }
+            } else if let Ok(namespace) = core.inner.store.namespace(&self.namespace)
+                && (core.inner.shards.tickets).wants_any((namespace.id(), &self.keys))
+            {
+                return Ok(None);
             }
             let (view, namespace) = core.settled_view(&self.namespace, &self.keys).await?;
             let read = core.blocking(move || self.read(&view, &namespace).map(Some));
