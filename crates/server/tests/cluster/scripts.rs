@@ -441,15 +441,14 @@ async fn check_followers(multi: bool) {
 }
 
 /// Runs the scripts through two nodes of a sharded store.
-pub(crate) async fn check_shards(nodes: Vec<SocketAddr>) {
+pub(crate) async fn check_shards(nodes: Vec<SocketAddr>, multi: bool) {
     let target = Target {
         name: "shards",
         nodes,
         cluster: None,
         version: None,
     };
-    target.check(false).await;
-    target.check(true).await;
+    target.check(multi).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

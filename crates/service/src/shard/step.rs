@@ -94,7 +94,10 @@ impl Call for StepCall {
 impl StepCall {
     /// Waits until no older reservation has a key that the batch writes. Returns `false` if it gives way to a ticket.
     async fn pass_reservations(&self, core: &Core, batch: &mut Batch) -> bool {
-        let (all, own) = (&core.executor().reservations, self.ticket.unwrap_or(u64::MAX));
+        let (all, own) = (
+            &core.executor().reservations,
+            self.ticket.unwrap_or(u64::MAX),
+        );
         (all.wait_while(|| all.blocks_number(batch.reader(), FIRST_TICKET))).await;
         let mut is_blocked = || all.any() && all.blocks_number(batch.reader(), own);
         match self.waits_for_locks && self.ticket.is_none() {

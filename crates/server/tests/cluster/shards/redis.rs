@@ -39,19 +39,26 @@ async fn send(resp: &mut Resp, line: &str) {
 }
 
 /// The scripts have every data command, with the replies of a store without shards. Shard 0 has none of their keys.
-#[tokio::test(flavor = "multi_thread")]
-async fn every_command_replies_through_another_shard_as_without_shards() {
+async fn check_every_command(multi: bool) {
     let store = Store::start(&[1, 1, 1]).await;
     let mut resp = store.resp((0, 0)).await;
     for db in 0..16 {
         assert_eq!(resp.line(&format!("SELECT {db}")).await, ok());
         store.move_range(&database_name(db), "", "~", 1).await;
     }
-    check_shards(vec![
-        store.protocols((2, 0)).resp,
-        store.protocols((0, 0)).resp,
-    ])
-    .await;
+    let nodes = [(2, 0), (0, 0)].map(|at| store.protocols(at).resp);
+    check_shards(nodes.into(), multi).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_command_replies_through_another_shard_as_without_shards() {
+    check_every_command(false).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask redis"]
+async fn every_redis_command_replies_in_a_transaction_over_shards_as_without_shards() {
+    check_every_command(true).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -66,6 +66,13 @@ async fn commands_transactions_and_scripts_use_keys_of_several_shards() {
         let keys = ["a", "b", "d", "list", "weight1", "weight2", "y"];
         assert_eq!(texts(&replies.items()[5]), keys);
 
+        // A cursor stays valid, whichever shard has the keys of the next transaction.
+        let cursor = resp.line("SCAN 0 COUNT 6").await.items()[0].text();
+        for first in ["GET b", "GET y"] {
+            let replies = multi(&mut resp, &[first, &format!("SCAN {cursor} MATCH y*")]).await;
+            assert_eq!(texts(&replies.items()[1].items()[1]), ["y"]);
+        }
+
         // A script that fails writes nothing, and one that succeeds may use undeclared keys.
         let script =
             "redis.call('INCR', 'b') redis.call('INCR', 'y') return redis.call(ARGV[1], 'a')";

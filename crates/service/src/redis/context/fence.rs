@@ -165,6 +165,18 @@ impl Context {
         uses.try_for_each(|(right, key)| self.fence.check_key(&self.ns, key, right))
     }
 
+    /// Stops a transaction in a shard's executor, so that the client's node runs it.
+    pub(crate) fn need_clients_node(&self) -> CommandResult {
+        match self.fence.state.is_some() && self.write_set.is_some() {
+            true => Err(CommandError::Fenced(Box::new(Fenced {
+                namespace: self.ns.name().to_owned(),
+                span: Span::ALL,
+                by: FencedBy::Boundary,
+            }))),
+            false => Ok(()),
+        }
+    }
+
     /// Confirms a read or a snapshot that was made outside a transaction.
     #[inline]
     pub(crate) fn confirm_fence(&self) -> CommandResult {

@@ -75,7 +75,9 @@ impl Service {
             };
             let used = reads.cache.lock().used_keys();
             for (ns, mut keys) in used {
-                let earlier = history.keys.extract_if(.., |(other, _)| other.id() == ns.id());
+                let earlier = history
+                    .keys
+                    .extract_if(.., |(other, _)| other.id() == ns.id());
                 keys.extend(earlier.flat_map(|(_, keys)| keys));
                 keys.sort_unstable();
                 keys.dedup();
