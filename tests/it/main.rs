@@ -23,6 +23,7 @@ mod certificates;
 mod child;
 mod cli;
 mod cluster;
+mod demo;
 mod deploy;
 mod differential;
 mod disaster;

@@ -4,156 +4,23 @@
 //! keys one at a time and switches servers after an error. A write is acknowledged if the server confirmed it, and
 //! unknown if it may or may not have been applied.
 
-use std::io::{BufRead, BufReader, Write};
-use std::net::TcpListener;
+use std::io::Write;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use clap::Args;
-use firn_client::blocking::Client;
 use firn_io::clock::{Clock, SystemClock};
 use serde_json::json;
 
+use crate::cmd::demo::DemoArgs;
+use crate::cmd::demo::servers::{Endpoint, Server, client, endpoints, start, wait_until_ready};
 use crate::exit::{Exit, Failure, Result};
-use crate::flags::parse::parse_duration;
-use crate::host::{self, TempDir};
 use crate::output::{self, ReportFormat, note};
 
-/// Demonstrate failover: kill the leader of a three-node cluster under load
-///
-/// Starts three servers on this machine and writes to them from several clients. The leader is killed with SIGKILL and
-/// restarted later. Finally, every acknowledged write is read back; the command exits with code 5 if one is lost. All
-/// files are removed afterwards.
-#[derive(Debug, Args)]
-pub(crate) struct DemoArgs {
-    /// Number of writing clients
-    #[arg(long, value_name = "COUNT", default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=256))]
-    pub(crate) clients: u64,
-    /// Duration of the write load
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "10s")]
-    pub(crate) time: Duration,
-    /// Election timeout, passed to `firn serve`
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "500ms")]
-    pub(crate) cluster_election_timeout: Duration,
-    /// Output format
-    #[arg(long, value_enum, value_name = "FORMAT", default_value = "table")]
-    pub(crate) format: ReportFormat,
-}
-
 const NODES: usize = 3;
-/// Timeout for the cluster to become ready.
-const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time span of one timeline row.
 const STEP_MS: u64 = 500;
-
-/// A server process, shared with the signal handler.
-type Process = Arc<Mutex<Child>>;
-
-/// All started processes, which the signal handler kills.
-static PROCESSES: Mutex<Vec<Process>> = Mutex::new(Vec::new());
-
-fn kill_process(process: &Process) {
-    let mut child = process.lock().unwrap_or_else(PoisonError::into_inner);
-    // The process may have exited already.
-    let _ = child.kill();
-    let _ = child.wait();
-}
-
-/// A running server that is killed on drop.
-struct Server {
-    process: Process,
-    http: String,
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        kill_process(&self.process);
-    }
-}
-
-/// A server's listen addresses. The ports were free when chosen, but are not reserved.
-struct Endpoint {
-    http: String,
-    peer: String,
-}
-
-fn free_address() -> Result<String> {
-    Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string())
-}
-
-fn start(dir: &Path, at: usize, endpoints: &[Endpoint], args: &DemoArgs) -> Result<Server> {
-    let mut command = Command::new(std::env::current_exe()?);
-    command
-        .arg("serve")
-        .arg("--data-dir")
-        .arg(dir.join(format!("node{}", at + 1)))
-        .args(["--http", &endpoints[at].http, "--resp", "off"])
-        .args(["--peer-addr", &endpoints[at].peer])
-        .args(["--memory", "64MiB", "--log-level", "error"])
-        .arg("--cluster-election-timeout")
-        .arg(firn_api::duration::print(args.cluster_election_timeout))
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null());
-    match at {
-        0 => command.arg("--init-cluster"),
-        _ => command.args(["--join", &endpoints[0].http]),
-    };
-    let (process, stdout) = {
-        // Hold the lock while spawning, so that the signal handler cannot miss a process.
-        let mut processes = PROCESSES.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut child = command.spawn()?;
-        let stdout = child.stdout.take();
-        let process = Arc::new(Mutex::new(child));
-        processes.push(Arc::clone(&process));
-        (process, stdout)
-    };
-    let mut line = String::new();
-    if let Some(stdout) = stdout {
-        BufReader::new(stdout).read_line(&mut line)?;
-    }
-    let server = Server {
-        process,
-        http: endpoints[at].http.clone(),
-    };
-    if !line.starts_with("ready ") {
-        let detail = format!("node {} did not start", at + 1);
-        return Err(Failure::new(Exit::Unreachable, detail));
-    }
-    Ok(server)
-}
-
-fn client(address: &str, deadline: Duration) -> Result<Client> {
-    let builder = firn_client::Client::builder(address);
-    Ok(Client::build(builder.deadline(deadline).retries(0))?)
-}
-
-/// Waits until all nodes are ready and are voters.
-fn wait_until_ready(servers: &[&Server], clock: &SystemClock) -> Result<()> {
-    let begin = clock.monotonic();
-    for server in servers {
-        let client = client(&server.http, Duration::from_secs(5))?;
-        loop {
-            let status = client.cluster().ok();
-            let is_ready = status.is_some_and(|status| {
-                let votes = status.members.iter().filter(|m| m.role != "learner");
-                status.trouble.is_none() && votes.count() == NODES
-            });
-            if is_ready {
-                break;
-            }
-            if clock.monotonic() - begin > READY_TIMEOUT {
-                let detail = "the cluster did not become ready";
-                return Err(Failure::new(Exit::Unreachable, detail));
-            }
-            clock.sleep(Duration::from_millis(50));
-        }
-    }
-    Ok(())
-}
 
 /// A client's keys, each with its acknowledgement time in milliseconds since the start, or `None` if the outcome is
 /// unknown.
@@ -210,16 +77,8 @@ struct Report {
     timeline: Vec<u64>,
 }
 
-pub(crate) fn run(args: &DemoArgs) -> Result<()> {
-    let dir = TempDir::new("firn-demo")?;
-    let cleanup_dir = dir.path().to_owned();
-    host::on_signal(move || {
-        let processes = PROCESSES.lock().unwrap_or_else(PoisonError::into_inner);
-        processes.iter().for_each(kill_process);
-        host::remove_all(&cleanup_dir);
-    })?;
-    let report = run_demo(args, dir.path())?;
-    drop(dir);
+pub(super) fn run(args: &DemoArgs, dir: &Path) -> Result<()> {
+    let report = run_demo(args, dir)?;
     print(args, &report)?;
     if report.lost > 0 {
         let detail = format!("{} acknowledged writes are lost", report.lost);
@@ -230,16 +89,11 @@ pub(crate) fn run(args: &DemoArgs) -> Result<()> {
 
 fn run_demo(args: &DemoArgs, dir: &Path) -> Result<Report> {
     let clock = SystemClock::new();
-    let endpoints = (0..NODES)
-        .map(|_| {
-            let (http, peer) = (free_address()?, free_address()?);
-            Ok(Endpoint { http, peer })
-        })
-        .collect::<Result<Vec<_>>>()?;
+    let endpoints = endpoints(NODES)?;
     note(format_args!("starting three nodes in {}", dir.display()));
     let mut servers: Vec<Option<Server>> = Vec::new();
     for at in 0..NODES {
-        servers.push(Some(start(dir, at, &endpoints, args)?));
+        servers.push(Some(start(dir, at, &endpoints, &args.server_flags())?));
     }
     let all: Vec<&Server> = servers.iter().flatten().collect();
     wait_until_ready(&all, &clock)?;
@@ -338,7 +192,7 @@ fn kill_and_restart_leader(
     note(format_args!("killed the leader, node {leader}"));
     clock.sleep(args.time / 3);
     let (_, next) = leader_of(&endpoints[(at + 1) % NODES].http)?;
-    servers[at] = Some(start(dir, at, endpoints, args)?);
+    servers[at] = Some(start(dir, at, endpoints, &args.server_flags())?);
     note(format_args!("restarted node {leader}"));
     clock.sleep(args.time / 3);
     Ok((killed_at, leader, next.unwrap_or(0)))
