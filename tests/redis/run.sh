@@ -309,6 +309,7 @@ for unit; do
     [ -n "$mover" ] || again "$unit" "$file"
     read -r theirs ours <"$data/result"
     printf '%-28s %6d %6d\n' "$unit" "$theirs" "$ours"
+    [ -z "$mover" ] || awk -F '\t' '$1 != "ok" { print "         not compared, " $1 " on one cluster: " $2 }' "$file.redis"
     all=$((all + theirs))
     passed=$((passed + ours))
     if [ "$(wc -l <"$data/result")" -gt 1 ]; then
