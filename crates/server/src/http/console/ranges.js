@@ -106,7 +106,7 @@ export class NamespaceView {
     const rows = (this.details.open ? this.ranges : []).map(({ start, end, shard, bytes, to }) => [
       bound(start, 'first key'),
       bound(end, 'no end'),
-      make('span', {}, owner(shard), shard === null && ' not known', to !== undefined && ` moving to ${to}`),
+      make('span', {}, owner(shard), shard === null && ' not known', to !== undefined && `\u00a0\u2192\u00a0${to}`),
       shard === null ? '\u2013' : size(bytes),
     ]);
     this.list.replaceChildren(table(['From', 'To (exclusive)', 'Shard', '#Size'], rows, ''));
