@@ -257,8 +257,7 @@ impl Surveyor<'_> {
             {
                 chunk.span.end = Some(keys.key().to_vec());
                 chunks.push(std::mem::replace(&mut chunk, begin(keys.key())));
-                // A costly key is counted at once, so that it is not measured twice.
-                if stops(self) && size.read_bytes <= max_bytes {
+                if stops(self) {
                     chunk.counted_at = None;
                     break;
                 }
