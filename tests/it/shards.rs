@@ -125,7 +125,7 @@ fn a_watch_resumes_by_token_through_another_shard_and_across_a_kill() {
         let line = format!("{line} --server {}", servers[at]);
         test_dir.run(&line.split(' ').collect::<Vec<_>>())
     };
-    firn(0, "shards enable --preview --yes").ok();
+    firn(0, "shards enable --yes").ok();
     nodes[0].put("zebra", b"1");
     let first = firn(0, "watch --from 1 --limit 1");
     let (_, token) = first.stderr.trim().split_once("resume with ").unwrap();
