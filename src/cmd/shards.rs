@@ -171,12 +171,9 @@ With shards, these guarantees change:
   - A namespace is no longer dropped at one instant. It is gone everywhere when the drop is answered.
   - A stale scan sees one past instant for each shard, and DBSIZE adds counts of different instants.
   - If a shard fails after a batch is committed, the versions of its writes are reported as null.
-In this release, these stop working at once, with the error `unsupported`:
+These stop working at once, with the error `unsupported`:
   - checkpoints and `firn backup --server`. Use `firn export` or the setting backup.to;
-  - `firn import --follow` and `--cut-over`. Finish the cut-over first, or the followed keys never expire.
-These fail and write nothing once keys have moved:
-  - transactions, scripts and multi-key Redis commands whose keys are in several shards (`cross_shard`), except some
-    such as MGET, MSET, DEL, SCAN and FLUSHDB.";
+  - `firn import --follow` and `--cut-over`. Finish the cut-over first, or the followed keys never expire.";
 
 /// The timeout of a request, which may wait for several shards in turn.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(180);
