@@ -24,7 +24,7 @@ pub(crate) enum Relation {
         /// Whether the store is known to contain the chain's writes.
         is_proven: bool,
     },
-    /// The chain ends at this version, which the store has not reached. The store is an older copy, or a node that lags.
+    /// The chain ends at this version, which the store has not reached. It is an older copy, or a node that lags.
     Behind(SeqNo),
     /// The chain has other writes than the store: the store is a changed copy.
     Diverged,

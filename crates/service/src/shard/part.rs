@@ -19,7 +19,7 @@ use crate::service::Core;
 use crate::store::batch::{Batch, OPERATION_BYTES};
 use crate::store::write::check_condition_count;
 
-/// A [`Part`] names the subkeys of a namespace by this prefix and the namespace's name, which is the same in all shards.
+/// A [`Part`] names the subkeys of a namespace by this prefix and the namespace's name, which all shards share.
 const SUBKEYS_OF: &str = "\u{1}subkeys/";
 
 /// The name of a namespace's subkeys in a [`Part`].
@@ -176,8 +176,8 @@ impl Core {
         })
     }
 
-    /// Like [`Core::split`]. `target` gets a namespace, a key and its value, and returns their shard and the name of the
-    /// namespace there. It returns `None` to leave out an operation, or a condition on a key that no shard has.
+    /// Like [`Core::split`]. `target` gets a namespace, a key and its value, and returns their shard and the name of
+    /// the namespace there. It returns `None` to leave out an operation, or a condition on a key that no shard has.
     pub(crate) fn split_by(
         &self,
         batch: &mut Batch,

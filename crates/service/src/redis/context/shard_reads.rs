@@ -144,8 +144,8 @@ impl Context {
         self.shard_reads.as_deref().filter(|_| !ns.is_system())
     }
 
-    /// Visits the entries of a page within `span`, as changed by the transaction's writes to the namespace `id`. Returns
-    /// `false` once `visit` has.
+    /// Visits the entries of a page within `span`, as changed by the transaction's writes to the namespace `id`.
+    /// Returns `false` once `visit` has.
     fn visit_page(
         &self,
         (id, page): (u32, Option<&Page>),

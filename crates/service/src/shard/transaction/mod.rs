@@ -10,7 +10,7 @@
 //! 3. **Commit** the batch with [two-phase commit](crate::shard::commit). A batch without writes is validated by
 //!    reading the versions of its keys again.
 //!
-//! After a conflict the transaction takes a [ticket](crate::shard::tickets), and reserves each key before it fetches it.
+//! After a conflict the transaction takes a [ticket](crate::shard::tickets), and reserves keys before it fetches them.
 //!
 //! | Module | Contents |
 //! |---|---|
