@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
@@ -35,13 +35,17 @@ pub(crate) struct Waiter {
     /// Equal for commands of which all find data or none does. `None` if the command must try for itself.
     pub(crate) class: Option<u64>,
     pub(crate) consumes: bool,
+    /// Set while the command tries.
+    pub(crate) is_trying: Arc<AtomicBool>,
 }
 
 /// The commands that wait for one key.
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
     pub(crate) waiters: BTreeMap<Turn, Waiter>,
-    /// Set if they must try again whether or not the key has changed.
+    /// The commands behind others that have not made their first try, each with the writers that wait for that.
+    pub(crate) arriving: BTreeMap<Turn, Vec<Receipt>>,
+    /// Set if the commands must try again whether or not the key has changed.
     pub(crate) receipts: Option<Vec<Receipt>>,
     /// Wakes the task that serves the queue, if there is one.
     pub(crate) task: Option<Arc<Notify>>,

@@ -94,6 +94,19 @@ async fn clients_wait_for_keys_of_any_shard_in_order_and_across_moves() {
     assert_eq!(flat(&both.reply().await), "journal 1-1 f v");
     assert_eq!(far.line("BZPOPMAX b w 0.01").await, Reply::NullArray);
 
+    // Clients that have only just arrived keep their order when one transaction fills all their keys.
+    for _ in 0..5 {
+        let mut pops = Vec::new();
+        for _ in 0..4 {
+            pops.push(block(&store, (0, 0), "BLPOP b w 0").await);
+        }
+        near.pipeline(&["MULTI", "RPUSH b 0 1", "RPUSH w 2 3", "EXEC"])
+            .await;
+        for (pop, expected) in pops.iter_mut().zip(["b 0", "b 1", "w 2", "w 3"]) {
+            assert_eq!(flat(&pop.reply().await), expected);
+        }
+    }
+
     // A client that has left takes nothing, and one whose stream is deleted learns that.
     drop(block(&store, (0, 0), "BLPOP queue 0").await);
     let has_left = async || store.core((0, 0)).waiting_commands() == 0;

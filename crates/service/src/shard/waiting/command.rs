@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::future::pending;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use firn_api::code::Code;
@@ -18,10 +19,12 @@ use crate::redis::{
     CommandList, CommandRequest, CommandResponse, DataCommand, Form, database_name,
 };
 use crate::service::Service;
-use crate::shard::waiting::queue::{Entry, MAX_TRY};
+use crate::shard::waiting::queue::Entry;
 
 /// The pause before a blocked command tries again after a failure that may pass.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// The longest wait of a writer for the tries of blocked commands, before its write and after it.
+const MAX_WAIT: Duration = Duration::from_secs(2);
 
 type Answer = Result<CommandResponse, CommandError>;
 
@@ -60,10 +63,14 @@ impl Service {
                 let tries = self.try_until_served(request, (command, args), blocking, unblock);
                 return Box::pin(tries).await;
             }
-            _ => match self.up_to_awaited_write(request) {
-                Some(first) => self.execute_over_shards(&first, unblock).await,
-                None => self.execute_over_shards(request, unblock).await,
-            },
+            _ => {
+                let first = self.up_to_awaited_write(request);
+                let request = first.as_ref().unwrap_or(request);
+                if self.has_waiters() {
+                    self.let_waiters_arrive(request).await;
+                }
+                self.execute_over_shards(request, unblock).await
+            }
         };
         if let Ok(response) = &answer
             && self.has_waiters()
@@ -79,11 +86,21 @@ impl Service {
         answer
     }
 
+    /// Waits for the first tries of new commands behind others. One that follows the write would take its data out of
+    /// turn.
+    async fn let_waiters_arrive(&self, request: &CommandRequest) {
+        let keys: Vec<&[u8]> = request.commands.commands().flat_map(written_keys).collect();
+        let (receipt, mut all_dropped) = mpsc::channel(1);
+        self.await_arrivals(&keys, &receipt);
+        drop(receipt);
+        let _ = timeout(MAX_WAIT, all_dropped.recv()).await;
+    }
+
     /// Waits until the commands that wait for these keys have tried again.
     async fn serve_waiters(&self, keys: Vec<&[u8]>) {
         let (receipt, mut all_dropped) = mpsc::channel(1);
         self.wake_keys(keys.into_iter(), &[receipt]);
-        let _ = timeout(MAX_TRY, all_dropped.recv()).await;
+        let _ = timeout(MAX_WAIT, all_dropped.recv()).await;
     }
 
     /// The start of a pipeline, if a later command must not overtake the commands that it wakes.
@@ -150,7 +167,10 @@ impl Service {
                 is_stale: false,
                 ..request.clone()
             });
-            let mut response = match self.execute_over_shards(&attempt, unblock).await {
+            entry.is_trying.store(true, Ordering::Relaxed);
+            let answer = self.execute_over_shards(&attempt, unblock).await;
+            entry.is_trying.store(false, Ordering::Relaxed);
+            let mut response = match answer {
                 Ok(response) => response,
                 // A blocked client keeps waiting through an outage.
                 Err(CommandError::Failed(error))

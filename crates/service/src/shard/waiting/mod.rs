@@ -12,7 +12,8 @@
 //! 1. **No change is missed.** A command joins its queues before its first try. A queue's task wakes the commands after
 //!    each change of the key, and whenever it begins to follow a shard's changefeed anew.
 //! 2. **The commands of one node are served longest waiter first.** A queue wakes one command that consumes data at a
-//!    time, and a new command behind others makes its first try in its turn.
+//!    time, and a new command behind others makes its first try in its turn. Writers on the same node wait for
+//!    that. A write through another node can fall between two tries, and then serves the later command.
 //! 3. **A writer on the same node sees the effects of the commands that it wakes,** as in Redis: its reply waits for
 //!    their tries, and for those that they cause in turn. Woken commands themselves wait for nobody.
 //! 4. **A wakeup is only a hint.** A try that finds nothing has no effect that the client sees.

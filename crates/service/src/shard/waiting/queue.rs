@@ -3,19 +3,19 @@
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use firn_replica::shard::{ShardId, Span};
 use tokio::sync::{Notify, mpsc, oneshot};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::service::Core;
 use crate::shard::wait_state::{KeyName, Queue, Receipt, Turn, Waiter, Wakeup};
 use crate::shard::watch::changes::{ChangesCall, Event, Filter, Mode};
 
-/// How long a queue waits for one command's try, and a writer for all. A client that reads slowly delays its tries.
-pub(super) const MAX_TRY: Duration = Duration::from_secs(1);
+/// How long a queue waits for a command to begin its try. A client that reads slowly delays that.
+const MAX_DELAY: Duration = Duration::from_secs(1);
 /// The first and the longest pause while a key has no reachable owner.
 const MIN_PAUSE: Duration = Duration::from_millis(2);
 const MAX_PAUSE: Duration = Duration::from_millis(200);
@@ -31,6 +31,7 @@ pub(super) struct Entry<'a> {
     pub(super) wakeups: mpsc::UnboundedReceiver<Wakeup>,
     /// Whether the command must wait for a wakeup before its first try.
     pub(super) is_behind_others: bool,
+    pub(super) is_trying: Arc<AtomicBool>,
 }
 
 impl<'a> Entry<'a> {
@@ -38,6 +39,7 @@ impl<'a> Entry<'a> {
         let watching = &core.inner.shards.watching;
         let turn = (since_ms, watching.turns.fetch_add(1, Ordering::Relaxed));
         let (sender, wakeups) = mpsc::unbounded_channel();
+        let is_trying = Arc::new(AtomicBool::new(false));
         let (mut queues, mut is_behind_others) = (watching.queues.lock(), false);
         watching.blocked.fetch_add(1, Ordering::SeqCst);
         for key in &keys {
@@ -46,10 +48,12 @@ impl<'a> Entry<'a> {
                 wakeups: sender.clone(),
                 class: None,
                 consumes,
+                is_trying: Arc::clone(&is_trying),
             };
             queue.waiters.insert(turn, waiter);
             if consumes && queue.waiters.range(..turn).any(|(_, it)| it.consumes) {
                 is_behind_others = true;
+                queue.arriving.insert(turn, Vec::new());
                 core.wake(key, queue, &[]);
             }
         }
@@ -59,6 +63,7 @@ impl<'a> Entry<'a> {
             keys,
             wakeups,
             is_behind_others,
+            is_trying,
         }
     }
 
@@ -68,6 +73,7 @@ impl<'a> Entry<'a> {
         for key in &self.keys {
             if let Some(queue) = queues.get_mut(key) {
                 (queue.waiters.entry(self.turn)).and_modify(|waiter| waiter.class = class);
+                queue.arriving.remove(&self.turn);
                 self.core.task_of(key, queue);
             }
         }
@@ -82,6 +88,7 @@ impl Drop for Entry<'_> {
         for key in &self.keys {
             if let Some(queue) = queues.get_mut(key) {
                 queue.waiters.remove(&self.turn);
+                queue.arriving.remove(&self.turn);
                 if queue.waiters.is_empty() && queue.task.is_none() {
                     queues.remove(key);
                 }
@@ -105,6 +112,16 @@ impl Core {
     pub(super) fn is_awaited(&self, key: &[u8]) -> bool {
         let queues = self.inner.shards.watching.queues.lock();
         (queues.range(names_of(key))).any(|(_, queue)| !queue.waiters.is_empty())
+    }
+
+    /// Keeps a receipt until the commands that have just joined the queues of these keys have made their first try.
+    pub(super) fn await_arrivals(&self, keys: &[&[u8]], receipt: &Receipt) {
+        let mut queues = self.inner.shards.watching.queues.lock();
+        for key in keys {
+            for (_, queue) in queues.range_mut(names_of(key)) {
+                (queue.arriving.values_mut()).for_each(|kept| kept.push(receipt.clone()));
+            }
+        }
     }
 
     /// Makes the commands that wait for these keys try again. The receipts are kept until they have.
@@ -187,7 +204,7 @@ impl Core {
             if waiter.class.is_some_and(|class| failed.contains(&class)) {
                 continue;
             }
-            let (found_nothing, result) = oneshot::channel();
+            let (found_nothing, mut result) = oneshot::channel();
             // A command that has left drops the wakeup.
             let _ = waiter.wakeups.send(Wakeup {
                 receipts: receipts.clone(),
@@ -195,11 +212,19 @@ impl Core {
             });
             if !waiter.consumes {
                 readers.push(result);
-            } else if let Ok(Ok(())) = timeout_at(Instant::now() + MAX_TRY, result).await {
-                failed.extend(waiter.class);
+                continue;
             }
+            let deadline = Instant::now() + self.shard_timeout();
+            let mut tried = timeout(MAX_DELAY, &mut result).await;
+            while tried.is_err()
+                && waiter.is_trying.load(Ordering::Relaxed)
+                && Instant::now() < deadline
+            {
+                tried = timeout(MAX_DELAY, &mut result).await;
+            }
+            failed.extend(waiter.class.filter(|_| matches!(tried, Ok(Ok(())))));
         }
-        let deadline = Instant::now() + MAX_TRY;
+        let deadline = Instant::now() + MAX_DELAY;
         for result in readers {
             let _ = timeout_at(deadline, result).await;
         }
