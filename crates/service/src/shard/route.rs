@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_engine::Namespace;
+use firn_replica::shard::types::CATALOG_SHARD;
 use firn_replica::shard::{NamespaceKind, ShardId, ShardState, Span, SpanMap};
 use firn_replica::transport::BoxFuture;
-use firn_replica::wire_struct;
+use firn_replica::{NodeId, wire_struct};
 use tokio::time::timeout;
 
 use crate::error::{Error, Result};
@@ -18,6 +19,7 @@ use crate::shard::call::unavailable;
 use crate::shard::member::Phase;
 use crate::shard::message::{Call, kind};
 use crate::shard::routes::OwnedSpans;
+use crate::shard::transport::ShardPeer;
 
 /// The first and the longest wait for new routes.
 const MIN_PAUSE: Duration = Duration::from_millis(1);
@@ -25,8 +27,12 @@ const MAX_PAUSE: Duration = Duration::from_millis(32);
 
 /// Asks a shard which ranges it owns, without a read barrier.
 #[derive(Clone, Debug)]
-pub(crate) struct RangesCall {}
-wire_struct!(RangesCall {});
+pub(crate) struct RangesCall {
+    /// Set by a node of shard 0 if the receiver's copy of the catalog may be old: the current version, and the node's
+    /// ID and address. That copy may list only nodes that shard 0 has replaced since.
+    catalog_at: Option<(u64, (NodeId, String))>,
+}
+wire_struct!(RangesCall { catalog_at });
 
 #[derive(Debug)]
 pub(crate) struct RangesReply {
@@ -51,6 +57,18 @@ impl Call for RangesCall {
     fn serve(self, core: &Core) -> BoxFuture<'_, Result<RangesReply>> {
         Box::pin(async move {
             let view = core.shard_view()?;
+            let is_newer = |(version, _): &(u64, _)| *version > view.state.catalog.number;
+            if let Some((_, (node, address))) = self.catalog_at.filter(is_newer) {
+                core.inner.shards.link(CATALOG_SHARD, |link| {
+                    if !link.is_reachable {
+                        link.target = Some(ShardPeer {
+                            shard: CATALOG_SHARD,
+                            node,
+                            address,
+                        });
+                    }
+                });
+            }
             Ok(RangesReply {
                 owned: owned_spans(&view.state, &view.db.namespaces()),
                 catalog_version: view.state.catalog.number,
@@ -200,13 +218,25 @@ impl Core {
         }
     }
 
+    /// See [`RangesCall::catalog_at`].
+    fn catalog_at(&self, receiver: ShardId) -> Option<(u64, (NodeId, String))> {
+        let (state, node) = (self.shard_state().ok()?, self.shard_node().ok()?);
+        let copied = (self.inner.shards).link(receiver, |link| link.catalog_version);
+        if !state.is_catalog_shard() || copied >= state.catalog.number {
+            return None;
+        }
+        let member = node.status().membership.nodes.remove(&node.id())?;
+        Some((state.catalog.number, (node.id(), member.address)))
+    }
+
     async fn refresh_route(&self, shard: ShardId) {
-        let shards = &self.inner.shards;
-        let mut answer = self.try_shard(shard, &RangesCall {}).await;
+        let (shards, catalog_at) = (&self.inner.shards, self.catalog_at(shard));
+        let call = RangesCall { catalog_at };
+        let mut answer = self.try_shard(shard, &call).await;
         // One node that is down does not make its shard unreachable.
         for _ in 0..2 {
             if !answer.as_ref().is_ok_and(|(_, reply)| reply.has_leader) {
-                answer = self.try_shard(shard, &RangesCall {}).await.or(answer);
+                answer = self.try_shard(shard, &call).await.or(answer);
             }
         }
         let reply = answer.ok().map(|(_, reply)| reply);

@@ -1,6 +1,7 @@
 //! Sharded stores: seeded runs, and scenarios that stop a move or a transaction at each step.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use firn_service::range::Range;
 use firn_service::request::batch::{Action, Op};
 use firn_service::{Consistency, Service};
 use firn_sim::cluster::{Endpoint, member};
+use firn_sim::corruption::{Target, files};
 use firn_sim::runtime::run_shard_plan;
 use firn_sim::shards::operator::start_move;
 use firn_sim::shards::store::{EAGER_BALANCER, Store, StorePlan, ask};
@@ -327,6 +329,78 @@ fn the_balancer_spreads_hot_keys_and_then_rests() {
             assert!((6..=10).contains(&shard.approximate_keys), "{last:?}");
             assert!(shard.writes_per_second > 50, "{last:?}");
         }
+        finish(&mut store).await;
+    });
+}
+
+/// The first shard still reaches the other, which must learn from that where the catalog is now.
+#[test]
+fn a_shard_finds_a_first_shard_that_has_replaced_all_its_nodes() {
+    simulate(async {
+        let mut store = Store::start(&StorePlan::new(5, &[1, 1])).await.unwrap();
+        store.grow_to(2).await.unwrap();
+        for id in [1, 2] {
+            store.access.net.cut((SOURCE, 1), (FIRST, id));
+        }
+        let (cluster, new) = (store.cluster(FIRST), 2);
+        cluster.add_machine(new);
+        cluster.start(new).await.unwrap();
+        let (old, add) = (cluster.node(1), MemberChange::AddLearner(new, member(new)));
+        old.change_members(add).await.unwrap();
+        sleep(Duration::from_secs(1)).await;
+        let promote = MemberChange::Promote([new].into());
+        old.change_members(promote).await.unwrap();
+        old.transfer_leadership(new).await.unwrap();
+        sleep(Duration::from_secs(1)).await;
+        let remove = MemberChange::Remove([1].into());
+        cluster.node(new).change_members(remove).await.unwrap();
+        cluster.destroy(1);
+        store.access.net.heal();
+        finish(&mut store).await;
+        let via = store.access.node_of(SOURCE, &mut store.rng);
+        write(via, &["a"], "new").await.unwrap();
+    });
+}
+
+#[test]
+fn a_job_pauses_while_the_leader_of_its_source_has_a_damaged_file() {
+    simulate(async {
+        let mut store = Store::start(&StorePlan::new(6, &[3, 1])).await.unwrap();
+        store.grow_to(2).await.unwrap();
+        for number in 0..200 {
+            let (node, key) = (
+                store.access.any_node(&mut store.rng),
+                format!("b{number:03}"),
+            );
+            write(node, &[&key], &"v".repeat(300)).await.unwrap();
+        }
+        let healthy = leader(&mut store, FIRST);
+        let (cluster, damaged) = (store.cluster(FIRST), healthy % 3 + 1);
+        cluster.settle().await.unwrap();
+        cluster.kill(damaged, None);
+        let disk = cluster.machines[&damaged].disk.clone();
+        let bytes = |file: &PathBuf| disk.read_file(file).unwrap().len() as u64;
+        let table = files(&disk, Target::Tables).into_iter().max_by_key(bytes);
+        let table = table.unwrap();
+        disk.flip_bit(&table, bytes(&table) / 2, 1).unwrap();
+        cluster.start(damaged).await.unwrap();
+        sleep(Duration::from_millis(500)).await;
+        let transfer = cluster.node(healthy).transfer_leadership(damaged).await;
+        transfer.unwrap();
+        let started = start_move(&store.access, &mut store.rng, prefix("b"), 1);
+        started.await.unwrap();
+        let job = loop {
+            sleep(Duration::from_millis(20)).await;
+            let list = |service: Service| async move { service.move_jobs().await };
+            let jobs = ask(store.access.any_node(&mut store.rng), list).await;
+            let job = jobs.unwrap().remove(0);
+            if job.state == "paused" || job.is_finished() {
+                break job;
+            }
+        };
+        assert_eq!(job.state, "paused", "{job:?}");
+        assert!(job.detail.unwrap().contains("corruption"));
+        // The node repairs its table from the others.
         finish(&mut store).await;
     });
 }

@@ -169,9 +169,8 @@ fn show(key: &[u8]) -> String {
 
 fn damaged(key: &[u8]) -> Error {
     let key = show(key);
-    let detail = format!(
-        "the collection {key} cannot be read; verify the store, or delete the key, and move the range again"
-    );
+    let detail =
+        format!("the collection {key} cannot be read; verify the store, or delete the key");
     Error::new(Code::Corruption, detail)
 }
 

@@ -146,7 +146,13 @@ impl Core {
 fn status_of(error: Error) -> SourceStatus {
     let reason = error.detail;
     match error.code {
-        Code::LimitExceeded | Code::Corruption => SourceStatus::Failed { reason },
+        Code::LimitExceeded => SourceStatus::Failed { reason },
+        // Usually only one node has the damage, and it is repaired, replaced or relieved as the leader.
+        Code::Corruption => SourceStatus::Paused {
+            reason: format!(
+                "{reason}; the job continues when the shard's leader can read the keys"
+            ),
+        },
         Code::DiskFull => SourceStatus::Paused { reason },
         _ => SourceStatus::Interrupted { reason },
     }
