@@ -67,6 +67,8 @@ struct Lock {
 #[derive(Debug, Default)]
 pub struct LockHistory {
     locks: BTreeMap<u8, Lock>,
+    /// When a long pause of a node ends, and its length.
+    pause: Option<(Instant, Duration)>,
 }
 
 impl LockHistory {
@@ -103,7 +105,9 @@ impl LockHistory {
                     continue;
                 };
                 let passed = begin.saturating_duration_since(taken.end);
-                if passed > taken.ttl.mul_f64(1.0 + bounds.fraction) + bounds.late {
+                let pause = self.pause.filter(|(end, _)| taken.begin < *end);
+                let late = bounds.late + pause.map_or(Duration::ZERO, |(_, length)| length);
+                if passed > taken.ttl.mul_f64(1.0 + bounds.fraction) + late {
                     violations.push(format!(
                         "lock {name} with TTL {:?} still existed after {passed:?}",
                         taken.ttl
@@ -151,6 +155,12 @@ impl LockClients {
             is_over,
             tasks,
         }
+    }
+
+    /// Notes that a follower is paused from now on. It then takes its cluster time from a message that is this old. If
+    /// the leader fails before its next message, the locks that exist expire later by that much.
+    pub fn allow_for_pause(&self, length: Duration) {
+        self.shared_history.lock().pause = Some((Instant::now() + length, length));
     }
 
     /// Stops the clients and returns the violations found. Deletes the locks, so that none expires while the nodes'
@@ -314,7 +324,7 @@ mod tests {
         };
         let count_violations = |lock: Lock| {
             let locks = [(1, lock)].into();
-            LockHistory { locks }.check(BOUNDS).len()
+            LockHistory { locks, pause: None }.check(BOUNDS).len()
         };
         let first = || [(1, taken(100))].into();
         for (second, expected) in [(102, 1), (105, 1), (111, 0)] {

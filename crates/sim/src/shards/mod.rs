@@ -6,7 +6,7 @@
 //! | [`network`] | the calls between shards, and their faults |
 //! | [`store`] | the clusters: start, add as a shard, heal, and check that nothing is left over |
 //! | [`cuts`] | checks the cuts that a restore would choose |
-//! | `maps`, `accounts`, `renames` | workloads over shards, with their checkers |
+//! | `maps`, `accounts`, `renames`, [`transactions`] | workloads over shards, with their checkers |
 //! | [`workload`] | starts and stops those, and the workloads of a single cluster |
 //! | [`operator`] | enables sharding, adds and removes shards, starts and cancels moves |
 //! | [`swarm`] | one run per seed |
@@ -23,4 +23,5 @@ mod renames;
 mod requests;
 pub mod store;
 pub mod swarm;
+pub mod transactions;
 pub mod workload;

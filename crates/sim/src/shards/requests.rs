@@ -120,7 +120,8 @@ impl Client {
         !self.shared.is_over.load(Ordering::Relaxed)
     }
 
-    async fn send<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'static>(
+    /// Sends a request, and counts its outcome. An error that no fault explains is a violation.
+    pub(super) async fn send<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'static>(
         &mut self,
         is_write: bool,
         request: impl FnOnce(Service) -> F,

@@ -22,6 +22,7 @@ use crate::shards::cuts;
 use crate::shards::network::{Address, CallFaults};
 use crate::shards::operator::{Operator, OperatorPlan, start_move};
 use crate::shards::store::{EAGER_BALANCER, Store, StorePlan, ask};
+use crate::shards::transactions::Goods;
 use crate::shards::workload::{Extra, Workload, WorkloadPlan};
 use crate::swarm::{Fault, Plan, Report};
 
@@ -101,6 +102,7 @@ impl ShardPlan {
                 maps: vec![rng.between(4, 6) as u8],
                 map_clients: rng.between(2, 4),
                 account_clients: rng.between(1, 2),
+                goods: Goods::ALL[rng.index(4)],
                 think_ms: if is_hurried {
                     8
                 } else {
@@ -234,10 +236,10 @@ async fn phases(plan: &ShardPlan, store: &mut Store, report: &mut Report) -> Res
     Ok(())
 }
 
-/// Starts jobs that give each shard a part of the maps and the accounts.
+/// Starts jobs that give each shard a part of the maps, the accounts and the keys of the transactions.
 async fn spread(store: &mut Store, workload: &WorkloadPlan) -> Result<(), String> {
     let (access, shards) = (&store.access, store.access.serving().len());
-    for bounds in workload.bounds(0).iter().take(workload.maps.len() + 1) {
+    for bounds in workload.bounds(0).iter().take(workload.maps.len() + 2) {
         let bound = |shard: usize| bounds.keys.get(shard * bounds.keys.len() / shards).cloned();
         let end = [bounds.keys.last().expect("keys"), &b"~"[..]].concat();
         for cluster in 1..shards {
@@ -380,6 +382,9 @@ async fn long_pause(store: &mut Store, workload: &Workload) -> Result<bool, Stri
         return Ok(false);
     };
     process.pause();
+    if coordinator.is_some_and(|(home, _)| store.cluster(home).machines.len() > 1) {
+        workload.allow_for_pause(LONG_PAUSE);
+    }
     workload.wind_down();
     sleep(LONG_PAUSE).await;
     Ok(true)

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use firn_io::rng::Rng;
 use firn_service::Service;
@@ -19,6 +20,7 @@ use crate::shards::maps::Group;
 use crate::shards::renames::{Kind, Renamed};
 use crate::shards::requests::{Client, Shared};
 use crate::shards::store::{Access, ask};
+use crate::shards::transactions::{self, Goods};
 
 /// A workload of Redis commands or locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +56,8 @@ pub struct WorkloadPlan {
     pub map_clients: u64,
     /// The number of clients that transfer money.
     pub account_clients: u64,
+    /// What the transactions move.
+    pub goods: Goods,
     /// The longest pause between two requests of a client, in milliseconds.
     pub think_ms: u64,
     /// Whether some reads rely on a leader's lease.
@@ -79,6 +83,7 @@ impl WorkloadPlan {
         let groups = groups.map(|(number, size)| Group::new(number, *size).bounds());
         let mut all: Vec<Bounds> = groups.map(|keys| of(self.namespace, keys)).collect();
         all.push(of(self.namespace, accounts::keys()));
+        all.push(of("default", transactions::bounds()));
         for extra in &self.extras {
             let (epoch, second) = (elapsed_ms / 1_500, elapsed_ms / 1_000);
             let keys = match extra {
@@ -107,7 +112,7 @@ pub struct WorkloadReport {
     pub counts: Counts,
     /// Number of histories whose linearizability check was undecided.
     pub undecided: u64,
-    /// The errors of the requests for maps and accounts that failed, except for failed conditions.
+    /// The errors of the requests for maps, accounts and goods that failed, except for failed conditions.
     pub failures: Vec<String>,
 }
 
@@ -119,6 +124,7 @@ pub struct Workload {
     client: Client,
     tasks: Vec<JoinHandle<()>>,
     groups: Vec<Arc<Group>>,
+    goods: Goods,
     renamed: Option<Arc<Renamed>>,
     counters: Option<CounterClients>,
     collections: Option<CollectionClients>,
@@ -154,11 +160,13 @@ impl Workload {
         let created = ask(access.any_node(&mut client.rng), create).await;
         created.map_err(|error| format!("{namespace} cannot be created: {error}"))?;
         accounts::open(&mut client).await?;
+        plan.goods.create(&mut client).await?;
         let mut all = Self {
             started: Instant::now(),
             client,
             tasks: Vec::new(),
             groups: Vec::new(),
+            goods: plan.goods,
             renamed: None,
             counters: None,
             collections: None,
@@ -179,6 +187,10 @@ impl Workload {
         }
         for _ in 0..plan.account_clients {
             all.tasks.push(tokio::spawn(accounts::run(new_client())));
+        }
+        for number in 0..3 {
+            all.tasks
+                .push(tokio::spawn(plan.goods.run(new_client(), number)));
         }
         for renamed in all.renamed.iter().flat_map(|renamed| [renamed; 2]) {
             all.tasks
@@ -248,9 +260,16 @@ impl Workload {
         }
     }
 
-    /// Makes the clients of maps, accounts and renamed values stop after their current requests.
+    /// Makes the clients of maps, accounts, goods and renamed values stop after their current requests.
     pub fn wind_down(&self) {
         self.client.shared.is_over.store(true, Ordering::Relaxed);
+    }
+
+    /// See [`LockClients::allow_for_pause`].
+    pub fn allow_for_pause(&self, length: Duration) {
+        if let Some(locks) = &self.locks {
+            locks.allow_for_pause(length);
+        }
     }
 
     /// Reads all keys of a store that has come to rest, and checks the remaining histories.
@@ -263,6 +282,7 @@ impl Workload {
             undecided += u64::from(!renamed.check(client).await?);
         }
         accounts::check(client).await?;
+        self.goods.check(client).await?;
         Ok(WorkloadReport {
             counts: *client.shared.counts.lock(),
             undecided,
