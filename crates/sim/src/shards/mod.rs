@@ -7,6 +7,7 @@
 //! | [`store`] | the clusters: start, add as a shard, heal, and check that nothing is left over |
 //! | [`cuts`] | checks the cuts that a restore would choose |
 //! | `maps`, `accounts`, `renames`, [`transactions`] | workloads over shards, with their checkers |
+//! | `watches` | a watch that resumes by token, with its checker |
 //! | [`workload`] | starts and stops those, and the workloads of a single cluster |
 //! | [`operator`] | enables sharding, adds and removes shards, starts and cancels moves |
 //! | [`swarm`] | one run per seed |
@@ -24,4 +25,5 @@ mod requests;
 pub mod store;
 pub mod swarm;
 pub mod transactions;
+mod watches;
 pub mod workload;

@@ -23,6 +23,7 @@ use crate::shards::network::{Address, CallFaults};
 use crate::shards::operator::{Operator, OperatorPlan, start_move};
 use crate::shards::store::{EAGER_BALANCER, Store, StorePlan, ask};
 use crate::shards::transactions::Goods;
+use crate::shards::watches::Watcher;
 use crate::shards::workload::{Extra, Workload, WorkloadPlan};
 use crate::swarm::{Fault, Plan, Report};
 
@@ -178,6 +179,7 @@ pub async fn run(plan: ShardPlan) -> Report {
 async fn phases(plan: &ShardPlan, store: &mut Store, report: &mut Report) -> Result<(), String> {
     let (access, seed) = (store.access.clone(), plan.store.seed);
     let mut workload = Workload::start(&access, &plan.workload, seed).await?;
+    let watcher = Watcher::start(&access, plan.workload.namespace, seed);
     if plan.initial_shards > 0 {
         store.grow_to(plan.initial_shards).await?;
         spread(store, &plan.workload).await?;
@@ -225,6 +227,7 @@ async fn phases(plan: &ShardPlan, store: &mut Store, report: &mut Report) -> Res
         };
         *report.events.entry(event).or_default() += 1;
     }
+    report.events.extend(watcher.check().await?);
     if plan.store.faults.contains(&Fault::ShortLog) {
         let chosen = store.rng.index(store.runs.len());
         let cluster = &mut store.runs[chosen].cluster;

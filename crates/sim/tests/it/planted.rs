@@ -146,6 +146,8 @@ fn s42_planted_shard_bugs_are_found() {
         (Bug::UnvalidatedShardReads, Unchanged, 0),
         (Bug::OvertakingWrite, Unchanged, 0),
         (Bug::RestoreIgnoresCauses, Unchanged, 0),
+        (Bug::WatchReportsRelease, Unchanged, 0),
+        (Bug::WatchSkipsAccept, Unchanged, 0),
     ];
     assert_eq!(rows.map(|row| row.0), Bug::SHARDED);
     let mut missed = Vec::new();
