@@ -78,6 +78,8 @@ struct History {
     delivered: Vec<Delivered>,
     token: String,
     has_failed: bool,
+    /// The error of the last try to resume this watch, or to start the next.
+    last_error: Option<String>,
 }
 
 /// The clients' writes to a namespace among the batches of a cluster from the `first` on.
@@ -95,9 +97,9 @@ fn writes_of(log: &ClusterLog, first: usize, namespace: &str) -> Vec<Write> {
 }
 
 impl History {
-    /// Checks what was delivered. Returns whether that is everything.
-    fn check(&self, logs: &[ClusterLog], namespace: &str) -> Result<bool, String> {
-        let mut is_complete = true;
+    /// Checks what was delivered. Describes a change that is still missing.
+    fn check(&self, logs: &[ClusterLog], namespace: &str) -> Result<Option<String>, String> {
+        let mut missing = None;
         for (log, &began_by) in logs.iter().zip(&self.began_by) {
             let own = self
                 .delivered
@@ -118,7 +120,15 @@ impl History {
                     expected.get(at)
                 ));
             }
-            is_complete &= got.len() == expected.len();
+            if let Some((version, span, _)) = expected.get(got.len()) {
+                let (shard, key, error) =
+                    (log.shard(), span.start.escape_ascii(), &self.last_error);
+                missing = Some(format!(
+                    "version {version} of {key} in shard {shard:?}, after {} of {} changes; last error: {error:?}",
+                    got.len(),
+                    expected.len()
+                ));
+            }
         }
         let mut newest = BTreeMap::<(&[u8], Option<&[u8]>), &Delivered>::new();
         for change in &self.delivered {
@@ -129,7 +139,7 @@ impl History {
             }
             newest.insert((&span.start, span.end.as_deref()), change);
         }
-        Ok(is_complete)
+        Ok(missing)
     }
 }
 
@@ -184,12 +194,16 @@ async fn run(
         let node = access.any_node(&mut rng);
         let answer = ask(node, |service| read(service, (namespace, token), length)).await;
         let mut all = all.lock();
+        if let Some(history) = all.last_mut() {
+            history.last_error = answer.as_ref().err().map(ToString::to_string);
+        }
         match (answer, all.last_mut().filter(|_| !is_new)) {
             (Ok((delivered, token)), None) => all.push(History {
                 began_by: (access.committed.logs().iter().map(|log| log.batches.len())).collect(),
                 delivered,
                 token,
                 has_failed: false,
+                last_error: None,
             }),
             (Ok((mut delivered, mut token)), Some(history)) => {
                 if delivered.len() > 1 && rng.one_in(3) {
@@ -206,7 +220,7 @@ async fn run(
             (Err(error), _)
                 if error.code.is_transient()
                     || matches!(error.code, Code::OutcomeUnknown | Code::Unsupported)
-                    || error.code.http_status() >= 500 => {}
+                    || error.code.http_status() >= 500 && error.code != Code::Internal => {}
             (Err(error), _) => access.checker.violation(format!("a watch failed: {error}")),
         }
     }
@@ -229,19 +243,20 @@ impl Watcher {
     pub(crate) async fn check(self) -> Result<[(&'static str, u64); 2], String> {
         let deadline = Instant::now() + REST_TIMEOUT;
         loop {
-            {
-                let (all, mut is_complete) = (self.histories.lock(), false);
-                for history in all.iter() {
-                    is_complete = history.check(&self.access.committed.logs(), self.namespace)?;
-                }
-                if is_complete {
-                    let changes = all.iter().map(|it| it.delivered.len() as u64).sum();
-                    let too_old = all.iter().filter(|it| it.has_failed).count() as u64;
-                    return Ok([("watched changes", changes), ("watches too old", too_old)]);
-                }
+            let mut missing = Some("anything".to_owned());
+            for history in self.histories.lock().iter() {
+                missing = history.check(&self.access.committed.logs(), self.namespace)?;
             }
+            let Some(missing) = missing else {
+                let all = self.histories.lock();
+                let changes = all.iter().map(|it| it.delivered.len() as u64).sum();
+                let too_old = all.iter().filter(|it| it.has_failed).count() as u64;
+                return Ok([("watched changes", changes), ("watches too old", too_old)]);
+            };
             if Instant::now() >= deadline {
-                return Err("a watch of a healed store has not delivered all changes".into());
+                return Err(format!(
+                    "a watch of a healed store has not delivered {missing}"
+                ));
             }
             sleep(Duration::from_millis(200)).await;
         }
