@@ -13,7 +13,7 @@ use firn_replica::shard::{NamespaceKind, ShardView, Span, Step};
 use firn_replica::transport::BoxFuture;
 use firn_replica::wire_struct;
 
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::service::Core;
 use crate::shard::balancer::plan::Segment;
 use crate::shard::census::{Census, Chunk, Position, Ranges};
@@ -176,11 +176,11 @@ impl Surveyor<'_> {
         self.read_bytes >= MAX_READ_BYTES || self.core.clock().monotonic() >= self.now + MAX_TIME
     }
 
-    fn namespace(&self, ranges: &Ranges) -> &Namespace {
+    fn namespace(&self, ranges: &Ranges) -> Option<&Namespace> {
         let found = self
             .namespaces
             .binary_search_by_key(&ranges.id, Namespace::id);
-        &self.namespaces[found.expect("the census has only these namespaces")]
+        self.namespaces.get(found.ok()?)
     }
 
     fn follow_ownership(&self, census: &mut Census) {
@@ -237,7 +237,8 @@ impl Surveyor<'_> {
         stops: impl Fn(&Self) -> bool,
     ) -> Result<Vec<Chunk>> {
         let largest_move = self.core.move_options().largest_move;
-        let source = Source::within(self.view, self.namespace(ranges).clone(), largest_move)?;
+        let namespace = self.namespace(ranges).ok_or_else(Error::wrong_shard)?;
+        let source = Source::within(self.view, namespace.clone(), largest_move)?;
         let counted_at = Some(self.now);
         let begin = |start: &[u8]| Chunk {
             counted_at,
@@ -339,7 +340,9 @@ impl Surveyor<'_> {
 
     /// The engine's estimates of the keys and bytes in a span.
     fn estimate(&self, ranges: &Ranges, span: &Span) -> (u64, u64) {
-        let (db, namespace) = (&self.view.db, self.namespace(ranges));
+        let (db, Some(namespace)) = (&self.view.db, self.namespace(ranges)) else {
+            return (0, 0);
+        };
         let size = |span: &Span| {
             let size = db.approximate_size(namespace, Some(&span.start), span.end.as_deref());
             size.unwrap_or(0)

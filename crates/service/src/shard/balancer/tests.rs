@@ -31,8 +31,8 @@ impl Model {
         for at in 0..count {
             let (bytes, writes, owner) = describe(at);
             let span = Span {
-                start: Vec::from_iter((at > 0).then(|| at.to_be_bytes()).into_iter().flatten()),
-                end: (at + 1 < count).then(|| (at + 1).to_be_bytes().to_vec()),
+                start: Vec::from_iter((at > 0).then(|| at.swap_bytes().to_le_bytes()).into_iter().flatten()),
+                end: (at + 1 < count).then(|| (at + 1).swap_bytes().to_le_bytes().to_vec()),
             };
             let segment = Segment {
                 namespace: namespace.clone(),
