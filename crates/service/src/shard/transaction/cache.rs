@@ -25,6 +25,8 @@ const MAX_SCAN_SUBKEYS: u64 = 16_384;
 const MAX_PAGE_BYTES: u64 = 1 << 20;
 /// The pages of collections are dropped when they exceed this size. They can be fetched again.
 const MAX_SUBKEY_BYTES: usize = 64 << 20;
+/// A read of a longer string copies only the selected bytes.
+const MAX_WHOLE_BYTES: usize = 4 << 10;
 
 /// Data that an attempt lacks.
 #[derive(Debug)]
@@ -49,6 +51,18 @@ pub(super) struct Fetched {
     pub(super) stored: Option<Stored>,
     /// Whether an attempt has read it.
     pub(super) is_used: bool,
+}
+
+/// At least the selected bytes of a value, and their offset. `None` if they have not been fetched.
+fn part_of(stored: &Stored, select: SelectPart<'_>) -> Option<(Vec<u8>, usize)> {
+    let len = stored.len as usize;
+    let wanted = select(len);
+    let end = wanted.end.min(len);
+    match &stored.value {
+        Some(value) if stored.is_typed || len <= MAX_WHOLE_BYTES => Some((value.to_vec(), 0)),
+        _ if wanted.start >= end => Some((Vec::new(), end)),
+        value => Some((value.as_ref()?[wanted.start..end].to_vec(), wanted.start)),
+    }
 }
 
 /// A collection with subkeys in a shard.
@@ -172,12 +186,8 @@ impl Cache {
             return Ok(None);
         };
         let len = stored.len as usize;
-        let wanted = select(len);
-        let end = wanted.end.min(len);
-        let (value, offset) = match &stored.value {
-            Some(value) => (value.to_vec(), 0),
-            None if wanted.start >= end => (Vec::new(), end),
-            None => return Err(need(self.without_value_after(ns, key), true)),
+        let Some((value, offset)) = part_of(stored, select) else {
+            return Err(need(self.without_value_after(ns, key), true));
         };
         let entry = KeyEntry {
             value: context::Bytes::Written(value),
@@ -270,5 +280,34 @@ impl Cache {
             (ns.clone(), Vec::from_iter(used.map(|(key, _)| key.clone())))
         });
         used.filter(|(_, keys)| !keys.is_empty()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_read_of_a_large_string_copies_only_the_selected_bytes() {
+        let value: Vec<u8> = (0..=u8::MAX).cycle().take(10_240).collect();
+        let mut stored = Stored {
+            value: Some(Bytes::from(value.clone())),
+            len: 10_240,
+            is_typed: false,
+            version: SeqNo(1),
+            expires_at_ms: None,
+        };
+        assert_eq!(part_of(&stored, &|_| 257..259), Some((vec![1, 2], 257)));
+        let tail = part_of(&stored, &|len| len - 1..len + 5);
+        assert_eq!(tail, Some((vec![255], 10_239)));
+        let beyond = part_of(&stored, &|len| len + 1..len + 2);
+        assert_eq!(beyond, Some((Vec::new(), 10_240)));
+        assert_eq!(part_of(&stored, &|len| 0..len), Some((value.clone(), 0)));
+
+        stored.is_typed = true;
+        assert_eq!(part_of(&stored, &|_| 0..0), Some((value, 0)));
+        (stored.is_typed, stored.value) = (false, None);
+        assert_eq!(part_of(&stored, &|_| 0..0), Some((Vec::new(), 0)));
+        assert_eq!(part_of(&stored, &|_| 0..1), None);
     }
 }
