@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use firn_api::code::Code;
 use futures_util::future::join_all;
@@ -14,6 +15,8 @@ use crate::support::until;
 
 /// The kind of the call between shards that proposes a step.
 const STEP_CALL: u8 = 4;
+/// The kind of the call that fetches keys.
+const ENTRIES_CALL: u8 = 100;
 
 /// Adds elements to a collection, 1,000 to a command. `element` formats the arguments of one.
 async fn fill(resp: &mut Resp, head: &str, count: usize, element: impl Fn(usize) -> String) {
@@ -290,4 +293,21 @@ async fn a_transaction_writes_nothing_without_permission_or_without_a_shard() {
     assert_error(&reply, Code::NoLeader.resp_prefix());
     assert_error(&reply, "shard 1");
     assert_eq!(resp.line("GET a").await, bulk("2"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn waits_for_undeclared_keys_do_not_use_up_the_time_limit_of_a_script() {
+    let store = Store::split_at_m([1, 1]).await;
+    let mut resp = store.resp((0, 0)).await;
+    // Together the fetches take longer than a script may run.
+    store.filter_calls(|_, _, call| {
+        if call[1] == ENTRIES_CALL {
+            std::thread::sleep(Duration::from_millis(100));
+        }
+        Fate::Deliver
+    });
+    let script =
+        "redis.call('INCR', 'a') for n = 1, 110 do redis.call('INCR', 'z' .. n) end return 1";
+    assert_eq!(resp.run(&["EVAL", script, "0"]).await, Reply::Int(1));
+    assert_eq!(texts(&resp.line("MGET a z1 z110").await), ["1", "1", "1"]);
 }

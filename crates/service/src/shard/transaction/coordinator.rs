@@ -29,6 +29,10 @@ use crate::store::ScopedNamespace;
 /// After this many restarts, an attempt gets a thread that waits for its fetches.
 const QUICK_RESTARTS: u32 = 4;
 const MAX_RESTARTS: u32 = 1_000;
+/// An attempt that has waited this long for keys starts again with those that it has, so that the waits do not use up
+/// a script's time limit. That ends after [`MAX_FETCH_TIME`], because a script may read new keys forever.
+const ATTEMPT_WAIT: Duration = Duration::from_secs(2);
+const MAX_FETCH_TIME: Duration = Duration::from_secs(60);
 /// Reservations end conflicts within a few tries, unless they are lost again and again.
 const MAX_CONFLICTS: u32 = 100;
 /// A reservation lasts for a few renewals, and for twice the time that the last attempts took.
@@ -48,8 +52,11 @@ struct History {
     keys: Keys,
     /// Whether it needs a thread of its own.
     is_slow: bool,
-    /// How long the attempts of the last try took.
+    /// How long the attempts of the last try took, without those that spent [`ATTEMPT_WAIT`] on keys. The next try
+    /// fetches those keys at once.
     duration: Duration,
+    /// The monotonic time from which `duration` is measured.
+    since: Duration,
 }
 
 impl Service {
@@ -150,9 +157,9 @@ impl Service {
         }
         // The namespaces, scripts and functions come from this node's copy of the catalog.
         try_join(self.read_barrier(false, None), try_join_all(fetches)).await?;
-        let begin = self.clock().monotonic();
+        history.since = self.clock().monotonic();
         let attempted = self.attempt_until_complete(request, reads, history).await;
-        history.duration = self.clock().monotonic().saturating_sub(begin);
+        history.duration = self.clock().monotonic().saturating_sub(history.since);
         let (mut batch, result) = match attempted? {
             Ok(Attempted::Ran(batch, result)) => (batch, result),
             Ok(Attempted::Stopped(result)) => return Ok(result.into_response().await),
@@ -192,7 +199,16 @@ impl Service {
     ) -> Result<Result<Attempted, CommandError>> {
         // A simulated pool has only the thread of its node.
         let can_wait = !self.inner.parts.exec.is_stepped();
+        let fetch_until = self.clock().monotonic() + MAX_FETCH_TIME;
         for restarts in 1..=MAX_RESTARTS {
+            let now = self.clock().monotonic();
+            if reads.has_waited_enough() {
+                history.since = now;
+            }
+            *reads.wait_left.lock() = match now < fetch_until {
+                true => ATTEMPT_WAIT,
+                false => Duration::MAX,
+            };
             (reads.may_wait).store(history.is_slow && can_wait, Ordering::Relaxed);
             let attempt = self.attempt_with(request, Arc::<Reads>::clone(reads), history.is_slow);
             let attempted = attempt.await;

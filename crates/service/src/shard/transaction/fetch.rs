@@ -95,6 +95,8 @@ pub(super) struct Reads {
     pub(super) ticket: Option<(Arc<Ticket>, Duration)>,
     /// Whether the attempt's thread may wait for a fetch.
     pub(super) may_wait: AtomicBool,
+    /// How much longer it may wait for the entries of keys. Afterwards a missing key stops the attempt.
+    pub(super) wait_left: Mutex<Duration>,
     /// Whether the ticket has had to wait for older ones for long.
     pub(super) has_queued: AtomicBool,
     /// Set when the attempt is stopped. Its own result then means nothing.
@@ -108,6 +110,7 @@ impl Reads {
             cache: Mutex::default(),
             ticket,
             may_wait: AtomicBool::new(false),
+            wait_left: Mutex::new(Duration::MAX),
             has_queued: AtomicBool::new(false),
             stop: Mutex::default(),
         }
@@ -118,14 +121,29 @@ impl Reads {
         Fenced::outdated("")
     }
 
+    pub(super) fn has_waited_enough(&self) -> bool {
+        self.wait_left.lock().is_zero()
+    }
+
     /// Looks something up in the cache. If it is missing, fetches it or stops the attempt.
     fn look_up<T>(&self, find: impl Fn(&mut Cache) -> Result<T, Need>) -> Result<T, CommandError> {
         loop {
             let found = find(&mut self.cache.lock());
             match found {
                 Ok(found) => return Ok(found),
+                Err(need @ Need::Entries(..)) if self.has_waited_enough() => {
+                    return Err(self.stop(Stop::Lacks(need)));
+                }
                 Err(need) if self.may_wait.load(Ordering::Relaxed) => {
+                    // Pages of collections do not count, because the next attempt may have to fetch them again.
+                    let counts = matches!(need, Need::Entries(..));
+                    let begin = self.service.clock().monotonic();
                     let fetched = Handle::current().block_on(self.fetch(need));
+                    if counts {
+                        let waited = self.service.clock().monotonic().saturating_sub(begin);
+                        let mut left = self.wait_left.lock();
+                        *left = left.saturating_sub(waited);
+                    }
                     fetched.map_err(|error| self.stop(Stop::Failed(error)))?;
                 }
                 Err(need) => return Err(self.stop(Stop::Lacks(need))),
