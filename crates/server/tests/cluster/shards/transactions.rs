@@ -15,6 +15,8 @@ use crate::support::until;
 
 /// The kind of the call between shards that proposes a step.
 const STEP_CALL: u8 = 4;
+/// The kinds of the calls that read a range.
+const SCAN_CALLS: [u8; 2] = [14, 15];
 /// The kind of the call that fetches keys.
 const ENTRIES_CALL: u8 = 100;
 
@@ -310,4 +312,29 @@ async fn waits_for_undeclared_keys_do_not_use_up_the_time_limit_of_a_script() {
         "redis.call('INCR', 'a') for n = 1, 110 do redis.call('INCR', 'z' .. n) end return 1";
     assert_eq!(resp.run(&["EVAL", script, "0"]).await, Reply::Int(1));
     assert_eq!(texts(&resp.line("MGET a z1 z110").await), ["1", "1", "1"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_scan_loop_in_a_script_fetches_each_large_page_once() {
+    let store = Store::split_at_m([1, 1]).await;
+    let mut resp = store.resp((0, 0)).await;
+    let pairs: Vec<_> = (0..3_000).map(|n| format!("z{n} 1")).collect();
+    assert_eq!(resp.line(&format!("MSET {}", pairs.join(" "))).await, ok());
+    let calls = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&calls);
+    store.filter_calls(move |_, _, call| {
+        counted.fetch_add(
+            usize::from(SCAN_CALLS.contains(&call[1])),
+            Ordering::Relaxed,
+        );
+        Fate::Deliver
+    });
+    let script = "local keys, cursor = 0, '0' repeat local page = redis.call('SCAN', cursor, 'COUNT', ARGV[1]) \
+                  keys, cursor = keys + #page[2], page[1] until cursor == '0' return keys";
+    // The first fetch of a scan covers a small page, but not a large one.
+    assert_eq!(resp.run(&["EVAL", script, "0", "150"]).await.int(), 3_000);
+    let small = calls.swap(0, Ordering::Relaxed);
+    assert_eq!(resp.run(&["EVAL", script, "0", "300"]).await.int(), 3_000);
+    let large = calls.load(Ordering::Relaxed);
+    assert!(4 * large < 3 * small, "{large} and {small} calls");
 }

@@ -266,6 +266,17 @@ impl Cache {
         self.scans.get(&name_of(scan)).cloned()
     }
 
+    /// Whether this scan is the next page of one for which the first fetch was too small.
+    pub(super) fn continues_long_scan(&self, scan: &KeyScan) -> bool {
+        let own = name_of(scan);
+        let before = self.scans.range::<ScanName, _>(..&own).next_back();
+        before.is_some_and(|(name, (page, fetches))| {
+            (name.0, &name.2, name.3, name.4) == (own.0, &own.2, own.3, own.4)
+                && page.span.contains(&scan.span.start)
+                && *fetches > 1
+        })
+    }
+
     pub(super) fn add_scan(&mut self, scan: &KeyScan, page: Page, fetches: u32) {
         self.scan_bytes += page.bytes();
         if let Some((old, _)) = self.scans.insert(name_of(scan), (Arc::new(page), fetches)) {

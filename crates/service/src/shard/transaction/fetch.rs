@@ -253,8 +253,12 @@ impl Reads {
     async fn fetch_keys(&self, scan: &KeyScan) -> Result<()> {
         let (fetches, used_bytes) = {
             let cache = self.cache.lock();
-            let known = cache.scan(scan);
-            (known.map_or(0, |(_, fetches)| fetches), cache.scan_bytes)
+            // A fetch that is too small restarts the attempt, which must not happen for each page of a `SCAN` loop.
+            let fetches = match cache.scan(scan) {
+                Some((_, fetches)) => fetches,
+                None => u32::from(cache.continues_long_scan(scan)),
+            };
+            (fetches, cache.scan_bytes)
         };
         if used_bytes >= MAX_SCAN_BYTES {
             let detail = format!(
