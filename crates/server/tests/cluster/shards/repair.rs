@@ -195,6 +195,34 @@ async fn a_recovered_shard_0_takes_the_newest_catalog_and_no_namespace_is_droppe
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_intact_shard_keeps_its_keys_of_a_namespace_that_was_created_again() {
+    let mut store = Store::configured(&[1, 1], impatient).await;
+    let service = store.service((1, 0));
+    retry("create", async || service.create_namespace("twice").await).await;
+    // The survivor's range gets a higher epoch than any of the second namespace.
+    for shard in [1, 0] {
+        store.move_range("twice", "", "", shard).await;
+    }
+    keep_survivor(&mut store, 0).await;
+    retry("drop", async || service.drop_namespace("twice").await).await;
+    retry("create", async || service.create_namespace("twice").await).await;
+    store.move_range("twice", "", "", 1).await;
+    let target = "/v1/ns/twice/keys/k";
+    let put = store.send((1, 0), "PUT", target, &[], b"kept").await;
+    assert_eq!(put.status, 204, "{}", put.text());
+    store.stop_shard(0).await;
+    recover(&mut store, 0).await;
+
+    let repaired = retry("repair", async || service.repair_shards().await).await;
+    let changes = ["the newer catalog", "to shard 1", "shard 0 serves again"];
+    assert_lists(&repaired.repairs, &changes);
+    assert_eq!(repaired.problems, [""; 0]);
+    for at in store.all_nodes() {
+        assert_eq!(store.send(at, "GET", target, &[], b"").await.text(), "kept");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_lost_shard_is_given_up_and_cannot_interfere_when_it_returns() {
     let mut store = Store::configured(&[1, 1], impatient).await;
     store.move_range("default", "m", "", 1).await;

@@ -37,7 +37,10 @@ fn is_unreliable(round: &Round, shard: ShardId) -> bool {
 
 /// Who says that it owns which keys, the strongest claim first.
 ///
-/// Each move of a key raises its epoch, and joining ranges never lowers one. So a claim that lacks a move is weaker.
+/// An intact shard remembers every key that it has given away, so its claims come before those of a suspended one.
+/// Epochs cannot decide that: they start again in a namespace that was dropped and created again.
+///
+/// Otherwise a claim that lacks a move is weaker. Each move raises the epoch, and joining ranges never lowers one.
 fn claims<'a>(round: &'a Round, namespace: &str) -> Vec<(&'a Span, u64, ShardId)> {
     let mut claims = Vec::new();
     for (&shard, inventory) in round {
@@ -57,7 +60,7 @@ fn claims<'a>(round: &'a Round, namespace: &str) -> Vec<(&'a Span, u64, ShardId)
         let arriving = inventory.incoming.iter().filter(is_accepted_soon);
         claims.extend(arriving.map(|piece| (&piece.span, piece.epoch, shard)));
     }
-    claims.sort_by_key(|&(_, epoch, shard)| (Reverse(epoch), is_unreliable(round, shard), shard));
+    claims.sort_by_key(|&(_, epoch, shard)| (is_unreliable(round, shard), Reverse(epoch), shard));
     claims
 }
 
@@ -102,7 +105,7 @@ fn plan_owners(round: &Round, namespace: &str, actions: &mut Vec<(ShardId, Actio
         gaps.remove(span);
     }
     // These come after the overlaps, because they raise the epochs of adjacent ranges.
-    let epoch = claims.first().map_or(0, |claim| claim.1) + 1;
+    let epoch = claims.iter().map(|claim| claim.1).max().unwrap_or(0) + 1;
     let mut own = |shard, span| {
         let namespace = namespace.to_owned();
         actions.push((
