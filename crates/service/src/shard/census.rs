@@ -174,6 +174,17 @@ pub(crate) struct Census {
 }
 
 impl Census {
+    /// Starts again if the shard has changed, and the census has not followed it for over `max_gap`.
+    ///
+    /// That happens to a leader that was a follower in between, while shard 0 is down, and while sharding is disabled.
+    /// Counting changed chunks again is slow, so the old sizes would pass as current for a long time.
+    pub(crate) fn forget_if_outdated(&mut self, version: SeqNo, now: Duration, max_gap: Duration) {
+        let is_outdated = |last: Position| last.version != version && now > last.at + max_gap;
+        if self.position.is_some_and(is_outdated) {
+            *self = Self::default();
+        }
+    }
+
     pub(crate) fn chunks(&self) -> impl Iterator<Item = &Chunk> {
         self.namespaces.values().flat_map(|ranges| &ranges.chunks)
     }
@@ -194,6 +205,25 @@ mod tests {
     use firn_io::rng::Rng;
 
     use super::*;
+
+    #[test]
+    fn a_count_is_forgotten_if_the_shard_has_changed_during_a_long_gap() {
+        let (at, max_gap) = (Duration::from_secs(5), Duration::from_secs(60));
+        let is_kept = |(version, seconds): (u64, u64)| {
+            let mut census = Census {
+                namespaces: [("ns".to_owned(), Ranges::new(NamespaceId(0)))].into(),
+                position: Some(Position {
+                    version: SeqNo(7),
+                    at,
+                    since: at,
+                }),
+                credit: 0,
+            };
+            census.forget_if_outdated(SeqNo(version), at + Duration::from_secs(seconds), max_gap);
+            !census.namespaces.is_empty()
+        };
+        assert_eq!([(7, 61), (8, 60), (8, 61)].map(is_kept), [true, true, false]);
+    }
 
     /// Each key has one byte, so a counted chunk must have as many as it has keys.
     #[test]

@@ -31,6 +31,8 @@ const RECOUNT_RATE: f64 = (4 << 20) as f64;
 const MAX_CREDIT: i64 = 32 << 20;
 /// A chunk with few changes is counted again after this many intervals at the earliest.
 const RECOUNT_INTERVALS: u32 = 5;
+/// After this many intervals without a survey, a shard that has changed is counted from the start.
+const MAX_GAP_INTERVALS: u32 = 60;
 const MAX_CHUNK_BYTES: u64 = 8 << 20;
 /// A chunk with many writes is divided into this many.
 const FINE_CHUNKS: usize = 8;
@@ -353,6 +355,8 @@ impl Surveyor<'_> {
     }
 
     fn run(&mut self, census: &mut Census, recount: Recount) -> Result<Vec<Segment>> {
+        let max_gap = self.core.move_options().balance.interval * MAX_GAP_INTERVALS;
+        census.forget_if_outdated(self.view.snapshot.seqno(), self.now, max_gap);
         self.follow_ownership(census);
         self.follow_writes(census);
         let (options, (bytes, rate)) = (self.core.move_options().balance, census.totals());
