@@ -39,11 +39,13 @@ pub(crate) struct RangesReply {
     owned: OwnedSpans,
     catalog_version: u64,
     has_leader: bool,
+    is_suspended: bool,
 }
 wire_struct!(RangesReply {
     owned,
     catalog_version,
-    has_leader
+    has_leader,
+    is_suspended
 });
 
 impl Call for RangesCall {
@@ -75,6 +77,7 @@ impl Call for RangesCall {
                 // A suspended shard is as good as down.
                 has_leader: core.shard_node()?.leader_id().is_some()
                     && view.state.suspended.is_none(),
+                is_suspended: view.state.suspended.is_some(),
             })
         })
     }
@@ -243,9 +246,11 @@ impl Core {
         let (is_reachable, version) = (reply.as_ref()).map_or((false, 0), |reply| {
             (reply.has_leader, reply.catalog_version)
         });
+        let is_suspended = reply.as_ref().is_some_and(|reply| reply.is_suspended);
         let is_changed = reply.is_some_and(|reply| shards.routes.write().learn(shard, reply.owned));
         shards.link(shard, |link| {
             (link.is_refreshing, link.is_reachable) = (false, is_reachable);
+            link.is_suspended = is_suspended;
             link.catalog_version = link.catalog_version.max(version);
         });
         if is_changed {

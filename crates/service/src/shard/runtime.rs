@@ -28,6 +28,8 @@ pub(crate) struct Link {
     pub(crate) seen: SeqNo,
     /// Whether the last request for its ranges was answered by a node that knew a leader.
     pub(crate) is_reachable: bool,
+    /// Whether that node's shard was suspended.
+    pub(crate) is_suspended: bool,
     /// Whether such a request is in flight.
     pub(crate) is_refreshing: bool,
     /// The version of its catalog, as of the last such request.

@@ -195,6 +195,30 @@ async fn a_recovered_shard_0_takes_the_newest_catalog_and_no_namespace_is_droppe
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_recovered_shard_0_finds_the_only_other_shard_again() {
+    let mut store = Store::clusters(&[1, 1], impatient).await;
+    store.enable().await;
+    keep_survivor(&mut store, 0).await;
+    store.add(1).await;
+    store.move_range("default", "m", "", 1).await;
+    store.put((1, 0), "z", "kept").await;
+    store.stop_shard(0).await;
+    recover(&mut store, 0).await;
+
+    let service = store.service((0, 0));
+    until("shard 0 lists shard 1", async || {
+        let status = service.shard_status().await;
+        status.is_ok_and(|status| status.shards.len() == 2)
+    })
+    .await;
+    let repaired = service.repair_shards().await.unwrap();
+    let changes = ["the newer catalog", "to shard 1", "shard 0 serves again"];
+    assert_lists(&repaired.repairs, &changes);
+    assert_eq!((repaired.shards, repaired.problems), (2, Vec::new()));
+    assert_eq!(store.get((0, 0), "z").await.unwrap(), "kept");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_intact_shard_keeps_its_keys_of_a_namespace_that_was_created_again() {
     let mut store = Store::configured(&[1, 1], impatient).await;
     let service = store.service((1, 0));

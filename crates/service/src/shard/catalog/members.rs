@@ -11,6 +11,9 @@
 //!
 //! A shard that is still `Joining` has served nothing, so it is removed without being asked. Neither is a shard that
 //! the operator gives up as lost. If that one returns, it learns this from the catalog and stops serving.
+//!
+//! A recovered shard 0 may have lost the row of a shard. While it is suspended, it lists such a shard again. Otherwise a
+//! repair would not see that shard, and its keys would keep two owners.
 
 use firn_api::code::Code;
 use firn_replica::shard::rows::{self, CATALOG_NAMESPACE};
@@ -60,6 +63,10 @@ pub(crate) enum MemberCall {
     GiveUp {
         shard: ShardId,
     },
+    /// A shard sends its own row to a suspended shard 0.
+    Relist {
+        info: ShardInfo,
+    },
 }
 wire_enum!(MemberCall {
     1 => Reserve { cluster, members },
@@ -68,6 +75,7 @@ wire_enum!(MemberCall {
     4 => Remove { shard },
     5 => Retired { shard },
     6 => GiveUp { shard },
+    7 => Relist { info },
 });
 
 impl Call for MemberCall {
@@ -93,6 +101,16 @@ impl Call for MemberCall {
                     cluster,
                     members,
                 } => {
+                    if let Some(cluster) = &cluster {
+                        let info = ShardInfo {
+                            shard,
+                            phase: Phase::Active,
+                            cluster: cluster.clone(),
+                            members: members.clone(),
+                            is_lost: false,
+                        };
+                        core.relist(&info).await?;
+                    }
                     let update = |info: &mut ShardInfo| {
                         if info.phase != Phase::Removed {
                             info.members.clone_from(&members);
@@ -112,6 +130,10 @@ impl Call for MemberCall {
                         info.phase = Phase::Removed;
                     };
                     core.update_shard(shard, give_up).await
+                }
+                Self::Relist { info } => {
+                    core.relist(&info).await?;
+                    Ok(info)
                 }
             }
         })
@@ -269,6 +291,31 @@ impl Core {
         }
     }
 
+    /// Adds a shard's row, if this shard is suspended and lacks it.
+    async fn relist(&self, info: &ShardInfo) -> Result<()> {
+        if self.shard_state()?.suspended.is_none() || self.shard_info(info.shard)?.is_some() {
+            return Ok(());
+        }
+        let (mut part, key) = (Part::default(), ShardInfo::key(info.shard));
+        part.require(CATALOG_NAMESPACE, key.as_bytes(), unchanged(None));
+        put_shard(&mut part, info);
+        self.write_own_catalog(part).await.map(drop)
+    }
+
+    /// Sends this shard's row to shard 0, if that is suspended.
+    async fn ask_for_relisting(&self, shard: ShardId) -> Result<()> {
+        let shards = &self.inner.shards;
+        if shard != CATALOG_SHARD
+            && shards.link(CATALOG_SHARD, |link| link.is_suspended)
+            && let Some(mut info) = self.shard_info(shard)?
+        {
+            info.members = self.own_members()?;
+            let call = MemberCall::Relist { info };
+            self.call_shard(CATALOG_SHARD, &call).await?;
+        }
+        Ok(())
+    }
+
     async fn activate(&self, shard: ShardId) -> Result<ShardInfo> {
         self.change_phase(shard, Phase::Joining, Phase::Active)
             .await
@@ -390,7 +437,10 @@ impl Core {
                 }
                 return self.mark_removed(shard).await.map(drop);
             }
-            (false, false) => self.report_members().await?,
+            (false, false) => {
+                self.ask_for_relisting(shard).await?;
+                self.report_members().await?;
+            }
         }
         if state.suspended.is_some() {
             return Err(Error::invalid(format!(
