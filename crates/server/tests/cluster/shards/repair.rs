@@ -211,6 +211,8 @@ async fn a_recovered_shard_0_finds_the_only_other_shard_again() {
         status.is_ok_and(|status| status.shards.len() == 2)
     })
     .await;
+    let balancer = service.shard_status().await.unwrap().balancer;
+    assert!(balancer.detail.contains("--repair"), "{balancer:?}");
     let repaired = service.repair_shards().await.unwrap();
     let changes = ["the newer catalog", "to shard 1", "shard 0 serves again"];
     assert_lists(&repaired.repairs, &changes);

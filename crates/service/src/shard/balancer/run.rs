@@ -353,12 +353,14 @@ impl Core {
     /// The balancer's state for a status. Only the switch is known if the catalog shard does not answer soon.
     pub(crate) async fn balancer_status(&self) -> Balancer {
         let asked = self.call_shard(CATALOG_SHARD, &BalancerCall { is_enabled: None });
-        if let Ok(Ok(verdict)) = timeout(self.shard_timeout() / 4, asked).await {
-            return body_of(verdict);
-        }
+        let detail = match timeout(self.shard_timeout() / 4, asked).await {
+            Ok(Ok(verdict)) => return body_of(verdict),
+            Ok(Err(error)) => error.detail,
+            Err(_) => "shard 0 does not answer".to_owned(),
+        };
         let mut body = Balancer::default();
         body.enabled = self.balance_row().is_ok_and(|(row, _)| !row.is_off);
-        (body.state, body.detail) = ("unknown".into(), "shard 0 does not answer".into());
+        (body.state, body.detail) = ("unknown".into(), detail);
         body
     }
 }
