@@ -222,7 +222,10 @@ mod tests {
             census.forget_if_outdated(SeqNo(version), at + Duration::from_secs(seconds), max_gap);
             !census.namespaces.is_empty()
         };
-        assert_eq!([(7, 61), (8, 60), (8, 61)].map(is_kept), [true, true, false]);
+        assert_eq!(
+            [(7, 61), (8, 60), (8, 61)].map(is_kept),
+            [true, true, false]
+        );
     }
 
     /// Each key has one byte, so a counted chunk must have as many as it has keys.

@@ -12,8 +12,8 @@
 //! A shard that is still `Joining` has served nothing, so it is removed without being asked. Neither is a shard that
 //! the operator gives up as lost. If that one returns, it learns this from the catalog and stops serving.
 //!
-//! A recovered shard 0 may have lost the row of a shard. While it is suspended, it lists such a shard again. Otherwise a
-//! repair would not see that shard, and its keys would keep two owners.
+//! A recovered shard 0 may have lost the row of a shard. While it is suspended, it lists such a shard again. Otherwise
+//! a repair would not see that shard, and its keys would keep two owners.
 
 use firn_api::code::Code;
 use firn_replica::shard::rows::{self, CATALOG_NAMESPACE};

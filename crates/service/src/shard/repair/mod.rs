@@ -14,7 +14,7 @@
 //! |---|---|
 //! | If shard 0 is suspended and a copy of the catalog is newer, shard 0 adopts that copy. | adopts it again. |
 //! | Intents without a decision are aborted. | ends the rest. |
-//! | Of two owners, the suspended one gives up the keys, or else the one with the lower epoch. | finds the remaining overlaps. |
+//! | Of two owners, the suspended or else the earlier one gives up the keys. | finds the remaining overlaps. |
 //! | Keys without an owner get one. | chooses the same owners for the rest. |
 //! | Keys outside of their shard's ranges are deleted, and so is a piece from a lost shard. | deletes the rest. |
 //! | The suspended shards resume. | resumes the rest. |
