@@ -12,6 +12,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
+use crate::resp_client::Reply;
 use crate::rpc::Rpc;
 use crate::shards::{At, Fate, Store, basic, retry};
 
@@ -86,7 +87,7 @@ fn client(store: &Store, at: At) -> Client {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_follows_a_store_from_enable_to_the_removal_of_a_shard() {
+async fn a_watch_follows_a_store_from_enable_to_disable() {
     let mut store = Store::clusters(&[1, 1], |_, _| {}).await;
     let first = store.put((0, 0), "z", "1").await;
     let mut open = Lines::open(&store, (0, 0), &format!("from={first}"), "").await;
@@ -129,6 +130,26 @@ async fn a_watch_follows_a_store_from_enable_to_the_removal_of_a_shard() {
     assert_eq!(resumed.changes(1).await, ["put z 6"]);
     let mut too_late = Lines::open(&store, (0, 0), &token_of(&second), "").await;
     assert_eq!(too_late.change().await["error"]["code"], "version_too_old");
+
+    // Those who wait when sharding ends miss nothing either.
+    let (mut popper, mut cache) = (store.resp((0, 0)).await, store.resp((0, 0)).await);
+    popper.send(b"BLPOP list 0\r\n").await;
+    cache
+        .pipeline(&["HELLO 3", "CLIENT TRACKING ON", "GET z"])
+        .await;
+    retry("disable", async || service.disable_shards().await).await;
+    assert_eq!(cache.reply().await.items()[1], Reply::Null);
+    store.put((0, 0), "z", "7").await;
+    assert_eq!(open.changes(2).await, ["put z 6", "put z 7"]);
+    cache.line("RPUSH list x").await;
+    assert_eq!(popper.reply().await.items()[1].text(), "x");
+    let mut by_version = Lines::open(&store, (0, 0), &from, "").await;
+    assert_eq!(by_version.changes(2).await, ["put z 1", "put z 2"]);
+    // The keys of a move must not look deleted.
+    assert_eq!(
+        by_version.change().await["error"]["code"],
+        "version_too_old"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
