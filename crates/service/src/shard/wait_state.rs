@@ -1,7 +1,7 @@
 //! What a node remembers about its clients that wait for changes in a sharded store. The modules `shard::watch` and
 //! `shard::waiting` explain its use.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 
@@ -24,8 +24,10 @@ pub(crate) type Receipt = mpsc::Sender<()>;
 pub(crate) struct Wakeup {
     /// The writers that wait for this try, and for those that its writes cause.
     pub(crate) receipts: Vec<Receipt>,
-    /// Gets a message if the command has found no data.
-    pub(crate) found_nothing: oneshot::Sender<()>,
+    /// The classes of the older commands that have just found no data. A command of such a class need not try.
+    pub(crate) failed: BTreeSet<u64>,
+    /// Gets the command's class if it has found no data.
+    pub(crate) found_nothing: oneshot::Sender<Option<u64>>,
 }
 
 /// A blocked command.

@@ -132,6 +132,7 @@ impl Service {
         };
         let namespace = (request.namespace.clone()).unwrap_or_else(|| database_name(request.db));
         let keys = awaited_keys(command, args);
+        let class = class_of(command, &keys);
         let names = keys.iter().map(|key| (key.to_vec(), namespace.clone()));
         let mut entry = Entry::new(
             self,
@@ -152,6 +153,12 @@ impl Service {
                 () = std::future::ready(()), if retry_at == Some(began) => None,
                 () = until(retry_at) => None,
             };
+            // The first try may have ended since the queue looked. Another one could take data out of turn.
+            let is_needless = (wakeup.as_ref().zip(class))
+                .is_some_and(|(wakeup, class)| wakeup.failed.contains(&class));
+            if has_blocked && is_needless {
+                continue;
+            }
             // The front end must check the command again if users have changed, or the store has become full.
             let is_refusable =
                 users != self.access().generation() || self.is_full() && command.is("denyoom");
@@ -196,10 +203,10 @@ impl Service {
                 return Ok(response);
             };
             (has_blocked, retry_at, blocked.timeout) = (true, None, found.timeout);
-            entry.block(class_of(command, &keys));
+            entry.block(class);
             if let Some(wakeup) = wakeup {
                 // The queue may have stopped waiting.
-                let _ = wakeup.found_nothing.send(());
+                let _ = wakeup.found_nothing.send(class);
             }
             // For example, the try has created a consumer. The front end publishes that, and sends the command again.
             events.append(&mut response.events);

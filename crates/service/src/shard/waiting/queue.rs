@@ -199,7 +199,7 @@ impl Core {
             let waiters: Vec<Waiter> = queue.waiters.values().cloned().collect();
             (waiters, queue.receipts.take().unwrap_or_default())
         };
-        let (mut failed, mut readers) = (BTreeSet::new(), Vec::new());
+        let (mut failed, mut readers) = (BTreeSet::<u64>::new(), Vec::new());
         for waiter in waiters {
             if waiter.class.is_some_and(|class| failed.contains(&class)) {
                 continue;
@@ -208,6 +208,7 @@ impl Core {
             // A command that has left drops the wakeup.
             let _ = waiter.wakeups.send(Wakeup {
                 receipts: receipts.clone(),
+                failed: failed.clone(),
                 found_nothing,
             });
             if !waiter.consumes {
@@ -222,7 +223,9 @@ impl Core {
             {
                 tried = timeout(MAX_DELAY, &mut result).await;
             }
-            failed.extend(waiter.class.filter(|_| matches!(tried, Ok(Ok(())))));
+            if let Ok(Ok(Some(class))) = tried {
+                failed.insert(class);
+            }
         }
         let deadline = Instant::now() + MAX_DELAY;
         for result in readers {
