@@ -13,7 +13,7 @@ use crate::cluster::Cluster;
 use crate::http::Connection;
 use crate::nodes::until;
 use crate::process::{Server, TestDir, command_of};
-use crate::range_mover::RangeMover;
+use crate::range_mover::{RangeMover, cross_shard_writes};
 
 fn binary() -> Option<PathBuf> {
     std::env::var_os("RESP_BINARY").map(PathBuf::from)
@@ -111,9 +111,11 @@ async fn two_shards_give_the_same_replies_while_ranges_move() {
     let running = Arc::new(());
     let is_running = Arc::downgrade(&running);
     let mover = std::thread::spawn(move || mover.run(|| is_running.strong_count() == 0));
+    let mut earlier_writes = 0;
     let interrupt = |round: u64| {
         if round.is_multiple_of(2) {
             let shard = (round / 2 % 2) as usize;
+            earlier_writes += cross_shard_writes(&http[shard]).unwrap();
             servers[shard].take().unwrap().kill();
             servers[shard] = Some(start(shard));
             for http in &http {
@@ -130,7 +132,8 @@ async fn two_shards_give_the_same_replies_while_ranges_move() {
     };
     random::compare(resp[1].parse().unwrap(), 4, interrupt).await;
     drop(running);
-    let totals = mover.join().unwrap().unwrap();
+    let mut totals = mover.join().unwrap().unwrap();
+    totals.cross_shard_writes += earlier_writes;
     println!("{totals}");
     assert!(totals.moves_with_keys > 0 && totals.cross_shard_writes > 0);
 }

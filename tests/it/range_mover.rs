@@ -56,6 +56,17 @@ fn request(node: &str, method: &str, target: &str, body: &str) -> Result<Option<
     }
 }
 
+/// The number of writes over both shards that a node has committed since it started.
+pub(crate) fn cross_shard_writes(node: &str) -> Result<u64> {
+    let page = request(node, "GET", "/metrics", "")?.unwrap_or_default();
+    let is_wanted = |line: &&str| {
+        line.starts_with("firn_cross_shard_writes_total") && line.contains("committed")
+    };
+    let samples = page.lines().filter(is_wanted);
+    let counts = samples.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok());
+    Ok(counts.sum())
+}
+
 /// What happened while a test ran.
 #[derive(Debug, Default)]
 pub(crate) struct Totals {
@@ -210,13 +221,7 @@ impl RangeMover {
             }
         }
         for node in &self.nodes {
-            let page = request(node, "GET", "/metrics", "")?.unwrap_or_default();
-            let is_wanted = |line: &&str| {
-                line.starts_with("firn_cross_shard_writes_total") && line.contains("committed")
-            };
-            let samples = page.lines().filter(is_wanted);
-            let counts = samples.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok());
-            totals.cross_shard_writes += counts.sum::<u64>();
+            totals.cross_shard_writes += cross_shard_writes(node)?;
         }
         let checked = self.json("POST", "/v1/shards/check")?;
         match checked["problems"].as_array() {

@@ -102,6 +102,11 @@ mkdir "$suites"
 cp -R "$source/runtest" "$source/tests" "$suites"
 clean='catch {reconnect; r client kill type normal}; catch {r script kill}; catch {r function kill}'
 sed "s/incr ::num_failed/&; $clean/" "$source/tests/support/test.tcl" >"$suites/tests/support/test.tcl"
+# CONFIG SET concerns one node, and the owner of a key applies the encoding thresholds and maxmemory. So both shards
+# get them.
+both='if {[info exists ::env(FIRST_SHARD)] \&\& [string match -nocase {config set *max*} $args]}'
+both="$both"' { set other [redis 127.0.0.1 $::env(FIRST_SHARD)]; catch {$other {*}$args}; $other close }'
+sed "s/^proc r {args} {/& $both/" "$source/tests/test_helper.tcl" >"$suites/tests/test_helper.tcl"
 
 start() { # redis, firn, cluster or shards, empty
     rm -rf "$data/server"
@@ -140,10 +145,12 @@ await() { # pid file: until the process has written that it is ready
 start_moves() { # unit
     : >"$data/first.log"
     : >"$data/moves.log"
-    "$binary" serve --data-dir "$data/server/first" --http 127.0.0.1:0 --resp off --peer-addr 127.0.0.1:0 \
+    "$binary" serve --data-dir "$data/server/first" --http 127.0.0.1:0 --resp 127.0.0.1:0 --peer-addr 127.0.0.1:0 \
         --init-cluster --log-level error >"$data/first.log" 2>&1 &
     first_shard=$!
     await "$first_shard" "$data/first.log"
+    FIRST_SHARD=$(sed -n 's/^ready.* resp=[^ ]*:\([0-9]*\).*/\1/p' "$data/first.log")
+    export FIRST_SHARD
     {
         { grep -Eo '[A-Za-z0-9_:.-]+\{t\}' "$suites/tests/$1.tcl" || true; printf '%s\n' bar foo mykey x y; } |
             sed 's/^/db9 /'
@@ -164,6 +171,7 @@ stop_moves() { # unit
     fi
     stop "$first_shard"
     moving= first_shard=
+    unset FIRST_SHARD
 }
 
 # What became of the tests, from the output of the suites: ok, err or hung, the name, and what was wrong.
@@ -309,7 +317,10 @@ for unit; do
     [ -n "$mover" ] || again "$unit" "$file"
     read -r theirs ours <"$data/result"
     printf '%-28s %6d %6d\n' "$unit" "$theirs" "$ours"
-    [ -z "$mover" ] || awk -F '\t' '$1 != "ok" { print "         not compared, " $1 " on one cluster: " $2 }' "$file.redis"
+    [ -z "$mover" ] || awk -F '\t' '
+        $1 == "err" { print "         not compared, fails on one cluster: " $2 }
+        $1 == "hung" { print "FAILED   hangs on one cluster, and hides the later tests (raise REDIS_LIMIT): " $2; hung = 1 }
+        END { exit hung }' "$file.redis" || failed=1
     all=$((all + theirs))
     passed=$((passed + ours))
     if [ "$(wc -l <"$data/result")" -gt 1 ]; then
