@@ -100,7 +100,9 @@ impl History {
     /// Checks what was delivered. Describes a change that is still missing.
     fn check(&self, logs: &[ClusterLog], namespace: &str) -> Result<Option<String>, String> {
         let mut missing = None;
-        for (log, &began_by) in logs.iter().zip(&self.began_by) {
+        // A cluster that has not joined is no part of the store.
+        let shards = logs.iter().zip(&self.began_by);
+        for (log, &began_by) in shards.filter(|(log, _)| log.shard().is_some()) {
             let own = self
                 .delivered
                 .iter()
