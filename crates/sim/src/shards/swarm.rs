@@ -138,7 +138,7 @@ impl ShardPlan {
                 leaves_minority: single.leaves_minority,
             },
             operator: OperatorPlan {
-                disables: seed % 3 != 0,
+                disables: !seed.is_multiple_of(3),
                 pause_ms: [60, 150, 400][rng.index(3)],
                 removes_after: rng
                     .one_in(if count == 3 { 3 } else { 10 })

@@ -241,7 +241,7 @@ async fn scans_read_the_collections_of_a_committed_intent() {
     .await;
     let scan = async || {
         let reply = store.send((0, 0), "GET", "/v1/range", &[], b"").await;
-        let page: Value = serde_json::from_str(&reply.text()).unwrap();
+        let page: Value = serde_json::from_str(reply.text()).unwrap();
         let entries = page["entries"].as_array().expect("a page").iter();
         Vec::from_iter(entries.map(|entry| [entry["key"].clone(), entry["value"].clone()]))
     };
