@@ -96,8 +96,8 @@ pub(crate) const REDIS: LongTest = LongTest {
 
 pub(crate) const SHARDED_REDIS: LongTest = LongTest {
     name: "redis --shards",
-    binaries: "--test command",
-    filter: "--ignored differential::two_shards",
+    binaries: "--test command --test cluster",
+    filter: "--ignored differential::two_shards in_a_transaction_over_shards",
     settings: &[
         ("--commands", "RESP_COMMANDS", Some("200000")),
         ("--seed", "RESP_SEED", None),

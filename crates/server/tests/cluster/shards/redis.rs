@@ -56,8 +56,8 @@ async fn every_command_replies_through_another_shard_as_without_shards() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: cargo xtask redis"]
-async fn every_redis_command_replies_in_a_transaction_over_shards_as_without_shards() {
+#[ignore = "slow: cargo xtask redis --shards"]
+async fn every_command_replies_in_a_transaction_over_shards_as_without_shards() {
     check_every_command(true).await;
 }
 
