@@ -24,7 +24,8 @@
 //! `exec`, `invariants`, `net`, `cluster`, `builds`, `commands`, `counters`, `collections`, `hot_keys`, `queues`,
 //! `locks`, `history`, `client`, `corruption`, `recovery_checks`, `swarm`, `shards::committed`, `shards::network`,
 //! `shards::store`, `shards::requests`, `shards::maps`, `shards::accounts`, `shards::renames`, `shards::cuts`,
-//! `shards::transactions`, `shards::watches`, `shards::workload`, `shards::operator`, `shards::swarm`, `runtime`, `main`.
+//! `shards::transactions`, `shards::watches`, `shards::workload`, `shards::operator`, `shards::swarm`, `runtime`,
+//! `main`.
 
 #![deny(missing_docs)]
 #![allow(
