@@ -31,7 +31,12 @@ impl Model {
         for at in 0..count {
             let (bytes, writes, owner) = describe(at);
             let span = Span {
-                start: Vec::from_iter((at > 0).then(|| at.swap_bytes().to_le_bytes()).into_iter().flatten()),
+                start: Vec::from_iter(
+                    (at > 0)
+                        .then(|| at.swap_bytes().to_le_bytes())
+                        .into_iter()
+                        .flatten(),
+                ),
                 end: (at + 1 < count).then(|| (at + 1).swap_bytes().to_le_bytes().to_vec()),
             };
             let segment = Segment {
