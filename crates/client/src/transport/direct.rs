@@ -21,7 +21,7 @@ use crate::transport::{ApiRequest, AttemptError, HttpPool, Transport, address, c
 
 /// A node that has not begun to respond after this time gets no further requests until it has passed a probe. Also the
 /// timeout of a probe, and of a request for the map.
-const PATIENCE: Duration = Duration::from_secs(2);
+const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many other nodes are asked for the map if the given address does not answer.
 const SPARE_SOURCES: usize = 3;
 
@@ -75,7 +75,7 @@ impl Direct {
             // A connection is kept only if its response was read to the end.
             read(check(reply).await.ok()?.into_body()).await.ok()
         };
-        match timeout(PATIENCE, is_ready).await {
+        match timeout(NODE_TIMEOUT, is_ready).await {
             Ok(Some(_)) => self.routes.trust(node, Instant::now()),
             _ => self.routes.distrust(node),
         }
@@ -136,7 +136,7 @@ impl Transport {
             }
             check(reply).await
         });
-        let outcome = match timeout(PATIENCE.min(self.deadline / 2), &mut attempt).await {
+        let outcome = match timeout(NODE_TIMEOUT.min(self.deadline / 2), &mut attempt).await {
             Ok(outcome) => outcome,
             Err(_) => {
                 avoid_node();
@@ -207,7 +207,7 @@ impl Transport {
                 };
                 read(reply.into_body()).await
             };
-            if let Ok(Ok(body)) = timeout(PATIENCE, fetch).await {
+            if let Ok(Ok(body)) = timeout(NODE_TIMEOUT, fetch).await {
                 return serde_json::from_slice(&body).ok();
             }
         }

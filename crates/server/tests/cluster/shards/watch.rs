@@ -16,7 +16,7 @@ use crate::resp_client::Reply;
 use crate::rpc::Rpc;
 use crate::shards::{At, Fate, Store, basic, retry};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// The kind of the call between shards that reads a changefeed.
 const CHANGES_CALL: u8 = 120;
 
@@ -37,7 +37,7 @@ impl Lines {
 
     async fn text(&mut self) -> String {
         let mut line = String::new();
-        let read = timeout(PATIENCE, self.0.read_line(&mut line)).await;
+        let read = timeout(TIMEOUT, self.0.read_line(&mut line)).await;
         read.expect("no line has arrived").unwrap();
         line.trim_end().to_owned()
     }
@@ -308,7 +308,7 @@ async fn the_client_gets_each_change_once_while_nodes_stop_and_ranges_move() {
             writer.put(key, round.to_string()).await.unwrap();
         }
         for _ in 0..2 {
-            let event = timeout(PATIENCE, watch.next()).await.unwrap().unwrap();
+            let event = timeout(TIMEOUT, watch.next()).await.unwrap().unwrap();
             let Change::Put { key, value, .. } = event.change else {
                 panic!("{event:?}");
             };

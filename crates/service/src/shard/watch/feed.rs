@@ -30,7 +30,7 @@ use crate::shard::watch::token::Token;
 /// The pause after a failed call.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// A shard is unreachable once it has failed, or owed an answer, for this long.
-const PATIENCE: Duration = Duration::from_millis(1_500);
+const SILENCE_LIMIT: Duration = Duration::from_millis(1_500);
 /// A removed shard is gone after this many failed calls in a row.
 const REMOVED_TRIES: u32 = 8;
 
@@ -59,7 +59,7 @@ struct Source {
 
 impl Source {
     fn is_unreachable(&self) -> bool {
-        (self.silent_since).is_some_and(|since| since.elapsed() >= PATIENCE)
+        (self.silent_since).is_some_and(|since| since.elapsed() >= SILENCE_LIMIT)
     }
 }
 
