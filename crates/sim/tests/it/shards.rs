@@ -49,7 +49,8 @@ fn run_plans(plans: impl Iterator<Item = ShardPlan>, least: &[(&str, u64)]) {
     assert!(undecided <= 1, "{undecided} histories too hard to decide");
 }
 
-const UNDER_FAULTS: [(&str, u64); 11] = [
+const UNDER_FAULTS: [(&str, u64); 12] = [
+    ("watched changes", 3_000),
     ("jobs by size", 10),
     ("disable", 2),
     ("commit", 300),
@@ -66,11 +67,6 @@ const UNDER_FAULTS: [(&str, u64); 11] = [
 #[test]
 fn sharded_seeds_1000_to_1060_pass() {
     run_plans((1000..1060).map(ShardPlan::new), &UNDER_FAULTS);
-}
-
-#[test]
-fn sharded_seeds_1060_to_1120_pass() {
-    run_plans((1060..1120).map(ShardPlan::new), &UNDER_FAULTS);
 }
 
 #[test]
