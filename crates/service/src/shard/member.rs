@@ -84,6 +84,12 @@ pub(crate) fn not_sharded() -> Error {
     Error::new(Code::Unsupported, detail)
 }
 
+/// The error for a refused write of the catalog. Only the time after `disable` refuses a valid one.
+pub(crate) fn disabled_meanwhile() -> Error {
+    let detail = "sharding was disabled during the request; nothing was changed. Try again";
+    Error::new(Code::WrongShard, detail)
+}
+
 impl Core {
     /// This server's cluster node.
     pub(crate) fn shard_node(&self) -> Result<&Arc<dyn Node>> {

@@ -17,6 +17,7 @@ use crate::error::{Error, Result};
 use crate::request::users::{CHANGED, UserEdits};
 use crate::service::Core;
 use crate::shard::catalog::rows::{add_edit, unchanged};
+use crate::shard::member::disabled_meanwhile;
 use crate::shard::message::{Call, kind};
 use crate::shard::part::Part;
 use crate::store::{commit_of, find_namespace, read_error};
@@ -120,6 +121,7 @@ impl Core {
         let own = self.shard_state()?.identity.shard;
         match self.step_with(own, Step::WriteCatalog, part).await? {
             Outcome::ConditionFailed { .. } => Ok(false),
+            Outcome::Refused => Err(disabled_meanwhile()),
             outcome => commit_of(outcome).map(|_| true),
         }
     }

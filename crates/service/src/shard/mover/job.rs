@@ -13,6 +13,7 @@ use firn_replica::{Outcome, wire_enum, wire_struct};
 
 use crate::error::{Error, Result};
 use crate::service::Core;
+use crate::shard::member::disabled_meanwhile;
 use crate::shard::move_state::{Progress, Reason};
 use crate::shard::resolve::unexpected;
 use crate::store::batch::Batch;
@@ -229,6 +230,7 @@ impl Core {
         match self.propose_step(&step, &causes, &mut batch).await? {
             Outcome::Written { .. } => Ok(true),
             Outcome::ConditionFailed { .. } => Ok(false),
+            Outcome::Refused => Err(disabled_meanwhile()),
             other => Err(unexpected(&other)),
         }
     }
