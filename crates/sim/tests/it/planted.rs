@@ -1,12 +1,13 @@
 //! Planted bugs, each of which must be found within a given number of seeds. Run with `cargo xtask sim --planted`.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use firn_replica::planted::{Bug, plant};
 use firn_sim::runtime::{run_plan, run_shard_plan};
 use firn_sim::shards::swarm::ShardPlan;
 use firn_sim::swarm::{Fault, Plan};
+
+use crate::shards::scan_after_a_change_of_leader;
 
 /// Returns the number of seeds needed to expose the bug and the first violation, or `None` if `max` seeds do not.
 fn seeds_until(bug: Bug, faults: &[Fault], max: u64) -> Option<(u64, String)> {
@@ -84,29 +85,25 @@ enum Search {
     Only(&'static [Fault]),
     /// Only these faults, in shards of three nodes.
     Replicated(&'static [Fault]),
-    /// Partitions in shards of three nodes, with so many clients that not all of them wait for a deposed leader.
-    Crowded,
+    /// A scenario, for a bug whose window is too short for random clients.
+    Scenario(fn(u64) -> Option<String>),
 }
 
 impl Search {
-    fn plan(self, seed: u64) -> ShardPlan {
+    /// Runs a seed, and returns its first violation.
+    fn violation(self, seed: u64) -> Option<String> {
         let mut plan = ShardPlan::new(seed);
-        let (store, workload) = (&mut plan.store, &mut plan.workload);
         match self {
             Self::Unchanged => {}
             Self::Only(faults) | Self::Replicated(faults) => {
-                store.faults = faults.iter().copied().collect();
+                plan.store.faults = faults.iter().copied().collect();
             }
-            Self::Crowded => {
-                store.faults = [Fault::Partition].into();
-                (workload.map_clients, workload.think_ms) = (24, 400);
-                (plan.initial_shards, plan.length) = (2, Duration::from_secs(5));
-            }
+            Self::Scenario(run) => return run(seed),
         }
-        if matches!(self, Self::Replicated(_) | Self::Crowded) {
-            store.nodes.fill(3);
+        if matches!(self, Self::Replicated(_)) {
+            plan.store.nodes.fill(3);
         }
-        plan
+        run_shard_plan(plan).violations.into_iter().next()
     }
 }
 
@@ -129,7 +126,11 @@ fn s42_planted_shard_bugs_are_found() {
         (Bug::ReaderIgnoresIntent, Only(&[LateCall]), 11),
         (Bug::OwnerCheckedEarly, Replicated(&[Partition, Delay]), 2),
         (Bug::ScanWithoutHold, Only(&[ShardDelay]), 4),
-        (Bug::ScanWithoutConfirm, Crowded, 9),
+        (
+            Bug::ScanWithoutConfirm,
+            Scenario(scan_after_a_change_of_leader),
+            0,
+        ),
         (Bug::ScanAsksNow, Unchanged, 15),
         (Bug::ScanReturnsIncoming, Unchanged, 3),
         (Bug::WriteToFrozenPiece, Unchanged, 1),
@@ -152,12 +153,7 @@ fn s42_planted_shard_bugs_are_found() {
     assert_eq!(rows.map(|row| row.0), Bug::SHARDED);
     let mut missed = Vec::new();
     for (bug, search, known) in rows {
-        let violation = |seed| {
-            run_shard_plan(search.plan(seed))
-                .violations
-                .into_iter()
-                .next()
-        };
+        let violation = |seed| search.violation(seed);
         plant(Some(bug));
         let mut seeds = std::iter::once(known).chain(0..MAX_SHARDED_SEEDS);
         let found = seeds.find_map(|seed| Some((seed, violation(seed)?)));

@@ -264,6 +264,39 @@ fn s32_a_move_waits_for_a_shard_without_a_majority_while_the_others_serve() {
     }
 }
 
+/// Cuts a leader off from its followers, writes through its successor, and scans at once through a node of another
+/// shard, which still asks the old leader. Returns a violation if the scan misses the write.
+pub(crate) fn scan_after_a_change_of_leader(seed: u64) -> Option<String> {
+    simulate(async {
+        let mut store = three_shards(seed).await;
+        let via = store.access.node_of(TARGET, &mut store.rng);
+        let keys = async || {
+            let words = [vec![b"keys".to_vec(), b"*".to_vec()]];
+            let run = |service: Service| async move { service.command("default", &words).await };
+            ask(via.clone(), run).await.map(|keys| format!("{keys:?}"))
+        };
+        let (before, old) = (keys().await.unwrap(), leader(&mut store, SOURCE));
+        let cluster = store.cluster(SOURCE);
+        cluster.partition(&[old].into());
+        let new = loop {
+            sleep(Duration::from_millis(1)).await;
+            if let Some(new) = cluster.leader().filter(|id| *id != old) {
+                break cluster.endpoints().lock().get(&new).cloned();
+            }
+        };
+        write(new, &["b.new"], "new").await.ok()?;
+        let after = keys().await.ok()?;
+        (after == before).then(|| "a scan misses an acknowledged write".to_owned())
+    })
+}
+
+#[test]
+fn a_scan_does_not_trust_a_deposed_leader() {
+    for seed in 0..4 {
+        assert_eq!(scan_after_a_change_of_leader(seed), None, "seed {seed}");
+    }
+}
+
 /// Only the leader of the first shard serves the catalog, which is where the others learn of that leader.
 #[test]
 fn a_shard_finds_a_leader_that_its_catalog_lacks() {
