@@ -10,7 +10,7 @@
 //! # Invariants
 //!
 //! 1. **No change is missed.** A command joins its queues before its first try. A queue's task wakes the commands after
-//!    each change of the key, and whenever it begins to follow a shard's changefeed anew.
+//!    each change of the key, and whenever it reopens a shard's changefeed.
 //! 2. **The commands of one node are served longest waiter first.** A queue wakes one command that consumes data at a
 //!    time, and a new command behind others makes its first try in its turn. Writers on the same node wait for
 //!    that. A write through another node can fall between two tries, and then serves the later command.
