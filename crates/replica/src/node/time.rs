@@ -259,6 +259,11 @@ pub(super) async fn sync_time(inner: Arc<Inner>) {
             continue;
         }
         inner.propose_time_entry(MAX_IDLE_LAG);
+        // After a restart the first entry establishes the time. A shard needs it even without writes, to end abandoned
+        // transactions and to compare clocks before a move.
+        if inner.time.now_ms().is_none() && inner.machine.fence().is_sharded() {
+            inner.propose_time_entry(Duration::ZERO);
+        }
         if inner.time.now_ms().is_some()
             && let Some(samples) = inner.sample_clocks(true).await
             && inner.is_leader()

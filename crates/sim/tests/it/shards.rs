@@ -391,6 +391,28 @@ fn a_shard_finds_a_first_shard_that_has_replaced_all_its_nodes() {
     });
 }
 
+/// A cluster that has restarted learns its time with its first write, which an idle shard would never get.
+#[test]
+fn keys_move_to_a_shard_that_has_been_idle_since_its_restart() {
+    simulate(async {
+        let mut store = Store::start(&StorePlan::new(7, &[1, 1])).await.unwrap();
+        write(store.access.any_node(&mut store.rng), &["b"], "old")
+            .await
+            .unwrap();
+        store.grow_to(2).await.unwrap();
+        finish(&mut store).await;
+        store.cluster(1).kill(1, None);
+        store.cluster(1).start(1).await.unwrap();
+        sleep(Duration::from_secs(10)).await;
+        let started = start_move(&store.access, &mut store.rng, prefix("b"), 1);
+        started.await.unwrap();
+        finish(&mut store).await;
+        let owner = |service: Service| async move { service.key_owner("default", b"b").await };
+        let owner = ask(store.access.any_node(&mut store.rng), owner).await;
+        assert_eq!(owner, Ok(1));
+    });
+}
+
 #[test]
 fn a_job_pauses_while_the_leader_of_its_source_has_a_damaged_file() {
     simulate(async {
