@@ -31,7 +31,7 @@ use crate::shard::watch::token::Token;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// A shard is unreachable once it has failed, or owed an answer, for this long.
 const SILENCE_LIMIT: Duration = Duration::from_millis(1_500);
-/// A removed shard is gone after this many failed calls in a row.
+/// A removed shard is gone after this many failed calls in a row, or once it says that it lacks the changes.
 const REMOVED_TRIES: u32 = 8;
 
 /// A call in a task of its own, so that it finishes while the client is slow.
@@ -362,7 +362,9 @@ impl<S: Sink> ShardFeed<S> {
             Err(error) if stream.role == Role::Removed || is_passing(&error) => {
                 source.failures += 1;
                 source.silent_since.get_or_insert_with(Instant::now);
-                if stream.role == Role::Removed && source.failures >= REMOVED_TRIES {
+                let is_final =
+                    error.code == Code::VersionTooOld || source.failures >= REMOVED_TRIES;
+                if stream.role == Role::Removed && is_final {
                     stream.role = Role::Gone;
                 }
             }
