@@ -49,6 +49,9 @@ pub(crate) struct Queue {
     pub(crate) arriving: BTreeMap<Turn, Vec<Receipt>>,
     /// Set if the commands must try again whether or not the key has changed.
     pub(crate) receipts: Option<Vec<Receipt>>,
+    /// The writes of the key that this node has in flight, each with the writers that wait for what it causes. A try
+    /// may find their data before they wake the queue.
+    pub(crate) writes: BTreeMap<u64, Vec<Receipt>>,
     /// Wakes the task that serves the queue, if there is one.
     pub(crate) task: Option<Arc<Notify>>,
 }

@@ -127,6 +127,34 @@ async fn clients_wait_for_keys_of_any_shard_in_order_and_across_moves() {
     assert!(reader.reply().await.error().starts_with("UNBLOCKED"));
 }
 
+/// The owner's changefeed may wake the first move before the writer has its own answer.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_writer_sees_the_end_of_the_linked_moves_that_it_causes() {
+    let store = Store::split_at_m([1, 1]).await;
+    let mut writer = store.resp((0, 0)).await;
+    for round in 0..200 {
+        let mut first = block(
+            &store,
+            (0, 0),
+            &format!("BLMOVE x{round} y{round} LEFT LEFT 0"),
+        )
+        .await;
+        let mut second = block(
+            &store,
+            (0, 0),
+            &format!("BLMOVE y{round} a{round} LEFT LEFT 0"),
+        )
+        .await;
+        // Waits for the first tries, which find nothing.
+        writer.line(&format!("DEL x{round} y{round}")).await;
+        // The answer of a transaction over shards comes after its last `Finish`.
+        let push = format!("RPUSH x{round} element");
+        writer.pipeline(&["MULTI", "SET b 1", &push, "EXEC"]).await;
+        assert_eq!(writer.line(&format!("LLEN a{round}")).await, Reply::Int(1));
+        assert_eq!(first.reply().await, second.reply().await);
+    }
+}
+
 async fn tracking(store: &Store, at: At, options: &str) -> Resp {
     let mut resp = store.resp(at).await;
     resp.line("HELLO 3").await;

@@ -19,7 +19,7 @@ use crate::redis::{
     CommandList, CommandRequest, CommandResponse, DataCommand, Form, database_name,
 };
 use crate::service::Service;
-use crate::shard::waiting::queue::Entry;
+use crate::shard::waiting::queue::{Entry, Write};
 
 /// The pause before a blocked command tries again after a failure that may pass.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -58,40 +58,49 @@ impl Service {
         request: &Arc<CommandRequest>,
         unblock: &Unblock,
     ) -> Answer {
-        let answer = match (request.blocking, request.commands.get(0)) {
-            (Some(blocking), (Some(command), args)) if request.may_wait() => {
-                let tries = self.try_until_served(request, (command, args), blocking, unblock);
-                return Box::pin(tries).await;
-            }
-            _ => {
-                let first = self.up_to_awaited_write(request);
-                let request = first.as_ref().unwrap_or(request);
-                if self.has_waiters() {
-                    self.let_waiters_arrive(request).await;
-                }
-                self.execute_over_shards(request, unblock).await
-            }
-        };
-        if let Ok(response) = &answer
-            && self.has_waiters()
+        if let (Some(blocking), (Some(command), args)) = (request.blocking, request.commands.get(0))
+            && request.may_wait()
         {
+            let tries = self.try_until_served(request, (command, args), blocking, unblock);
+            return Box::pin(tries).await;
+        }
+        let first = self.up_to_awaited_write(request);
+        let (request, mut begun) = (first.as_ref().unwrap_or(request), None);
+        if self.has_waiters() {
+            let keys: Vec<&[u8]> = request.commands.commands().flat_map(written_keys).collect();
+            self.let_waiters_arrive(&keys).await;
+            let (receipt, all_dropped) = mpsc::channel(1);
+            let receipts = [receipt];
+            begun = Some((Write::begin(self, &keys, &receipts), receipts, all_dropped));
+        }
+        let response = self.execute_over_shards(request, unblock).await?;
+        if self.has_waiters() {
             let count = match request.form {
                 Form::Pipeline => response.ends.len(),
                 Form::Single | Form::Transaction => request.commands.len(),
             };
             let commands = request.commands.commands().take(count);
-            let written: Vec<&[u8]> = commands.flat_map(written_keys).collect();
-            self.serve_waiters(written).await;
+            let written = commands.flat_map(written_keys);
+            match begun {
+                Some((write, receipts, mut all_dropped)) => {
+                    self.wake_keys(written, &receipts);
+                    drop((write, receipts));
+                    let _ = timeout(MAX_WAIT, all_dropped.recv()).await;
+                }
+                None => {
+                    let written = written.collect();
+                    self.serve_waiters(written).await;
+                }
+            }
         }
-        answer
+        Ok(response)
     }
 
     /// Waits for the first tries of new commands behind others. One that follows the write would take its data out of
     /// turn.
-    async fn let_waiters_arrive(&self, request: &CommandRequest) {
-        let keys: Vec<&[u8]> = request.commands.commands().flat_map(written_keys).collect();
+    async fn let_waiters_arrive(&self, keys: &[&[u8]]) {
         let (receipt, mut all_dropped) = mpsc::channel(1);
-        self.await_arrivals(&keys, &receipt);
+        self.await_arrivals(keys, &receipt);
         drop(receipt);
         let _ = timeout(MAX_WAIT, all_dropped.recv()).await;
     }
@@ -133,6 +142,10 @@ impl Service {
         let namespace = (request.namespace.clone()).unwrap_or_else(|| database_name(request.db));
         let keys = awaited_keys(command, args);
         let class = class_of(command, &keys);
+        // An element that the command moves may serve others.
+        let destinations: Vec<&[u8]> = written_keys((Some(command), args))
+            .skip(keys.len())
+            .collect();
         let names = keys.iter().map(|key| (key.to_vec(), namespace.clone()));
         let mut entry = Entry::new(
             self,
@@ -174,6 +187,8 @@ impl Service {
                 is_stale: false,
                 ..request.clone()
             });
+            let write = (wakeup.as_ref().filter(|_| !destinations.is_empty()))
+                .map(|wakeup| Write::begin(self, &destinations, &entry.writers(wakeup)));
             entry.is_trying.store(true, Ordering::Relaxed);
             let answer = self.execute_over_shards(&attempt, unblock).await;
             entry.is_trying.store(false, Ordering::Relaxed);
@@ -191,15 +206,13 @@ impl Service {
                 Err(error) => return Err(error),
             };
             let Some(found) = response.blocked else {
+                let writers = wakeup.as_ref().map(|wakeup| entry.writers(wakeup));
                 drop(entry);
-                // An element that it has moved may serve others.
-                let others: Vec<&[u8]> = written_keys((Some(command), args))
-                    .skip(keys.len())
-                    .collect();
-                match wakeup {
-                    Some(wakeup) => self.wake_keys(others.into_iter(), &wakeup.receipts),
-                    None => self.serve_waiters(others).await,
+                match writers {
+                    Some(writers) => self.wake_keys(destinations.into_iter(), &writers),
+                    None => self.serve_waiters(destinations).await,
                 }
+                drop(write);
                 return Ok(response);
             };
             (has_blocked, retry_at, blocked.timeout) = (true, None, found.timeout);

@@ -78,6 +78,51 @@ impl<'a> Entry<'a> {
             }
         }
     }
+
+    /// The receipts of all writers whose data the try after this wakeup may find.
+    pub(super) fn writers(&self, wakeup: &Wakeup) -> Vec<Receipt> {
+        let queues = self.core.inner.shards.watching.queues.lock();
+        let own = self.keys.iter().filter_map(|key| queues.get(key));
+        let later = own.flat_map(|queue| queue.writes.values().chain(&queue.receipts));
+        later.flatten().chain(&wakeup.receipts).cloned().collect()
+    }
+}
+
+/// A write in flight, of keys for which commands wait. Keep it until those are woken.
+pub(super) struct Write<'a> {
+    core: &'a Core,
+    number: u64,
+    keys: Vec<KeyName>,
+}
+
+impl<'a> Write<'a> {
+    pub(super) fn begin(core: &'a Core, keys: &[&[u8]], receipts: &[Receipt]) -> Self {
+        let watching = &core.inner.shards.watching;
+        let number = watching.turns.fetch_add(1, Ordering::Relaxed);
+        let (mut queues, mut awaited) = (watching.queues.lock(), Vec::new());
+        for key in keys {
+            for (name, queue) in queues.range_mut(names_of(key)) {
+                queue.writes.insert(number, receipts.to_vec());
+                awaited.push(name.clone());
+            }
+        }
+        Self {
+            core,
+            number,
+            keys: awaited,
+        }
+    }
+}
+
+impl Drop for Write<'_> {
+    fn drop(&mut self) {
+        let mut queues = self.core.inner.shards.watching.queues.lock();
+        for key in &self.keys {
+            if let Some(queue) = queues.get_mut(key) {
+                queue.writes.remove(&self.number);
+            }
+        }
+    }
 }
 
 impl Drop for Entry<'_> {
