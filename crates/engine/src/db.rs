@@ -589,6 +589,16 @@ impl Db {
         Watch::open(self.core(), options)
     }
 
+    /// Opens an unfiltered, [internal](Watch::internal) watch that may get a record without events in place of a batch
+    /// that only copies keys from another database. Copies therefore do not shorten its history. Version 0 stands for
+    /// the oldest that is retained.
+    ///
+    /// Errors: as for [`Db::watch`], but only its first step reports that a version is too old.
+    #[doc(hidden)]
+    pub fn watch_without_copies(&self, from: Option<SeqNo>) -> Result<Watch> {
+        Watch::open_without_copies(self.core(), from)
+    }
+
     /// Whether the database uses an external log, as the state machine of a cluster node.
     #[doc(hidden)]
     pub fn knows_another_log(&self) -> bool {

@@ -234,7 +234,11 @@ impl Core {
     pub fn engine_stats(&self) -> Stats {
         let mut stats = self.engine().stats();
         // The engine does not see watches over shards.
-        stats.watch.watches += self.inner.shards.watching.open.load(Ordering::Relaxed);
+        let watching = &self.inner.shards.watching;
+        stats.watch.watches += watching.open.load(Ordering::Relaxed);
+        stats.counters.watch_events += watching.events.load(Ordering::Relaxed);
+        stats.counters.watch_batches += watching.batches.load(Ordering::Relaxed);
+        stats.counters.watch_too_old += watching.too_old.load(Ordering::Relaxed);
         stats
     }
 

@@ -11,7 +11,9 @@
 //! A database with an external log ([`crate::state_machine`]) has no segments. It keeps the newest batches in memory as
 //! they are applied ([`RecordBuffer`]), up to the configured changefeed size; a watch further behind is too old. An
 //! applied batch is durable on a quorum and has the same versions on every replica, so a watch can resume on another
-//! node. After a restart only batches applied since then are available.
+//! node. After a restart only batches applied since then are available. Batches that only copy keys from another
+//! database are no changes to most watches, and must not push out those that are. So the buffer keeps as many bytes of
+//! older records as it has copies, and only a watch that skips copies reads those.
 //!
 //! **Delivery.** Watches see the durable prefix of the WAL ([`Feed::durable`]). That position advances only after every
 //! batch before it is published. A watch never sees a batch that power loss could undo: a buffered write appears after
@@ -48,6 +50,10 @@ use firn_io::wal::{Lsn, Tail};
 use parking_lot::{Condvar, Mutex};
 
 use crate::base::key::{NamespaceId, SeqNo};
+
+/// The kind of changefeed record for versions that no write uses: the first and the last, each a little-endian `u64`.
+/// **Stored in backups.**
+pub const RECORD_SPAN: u8 = 3;
 
 /// The record of a dropped namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,6 +116,20 @@ pub struct Committed {
 }
 
 impl Committed {
+    /// A record of versions without changes.
+    pub(crate) fn span(first: SeqNo, last: SeqNo) -> Self {
+        let payload = [first.0.to_le_bytes(), last.0.to_le_bytes()].concat();
+        Self {
+            first,
+            last,
+            end: Lsn::ZERO,
+            kind: RECORD_SPAN,
+            payload: payload.into(),
+            names: Vec::new(),
+            time_ms: 0,
+        }
+    }
+
     /// Approximate memory use in bytes.
     pub fn bytes(&self) -> usize {
         self.payload.len() + size_of::<Self>() + 64 + self.names.len() * 32
@@ -131,6 +151,12 @@ pub struct RecordBuffer {
     pub bytes: usize,
     /// The sequence number that follows the last record.
     pub next: SeqNo,
+    /// The first sequence numbers of the copies among `records`, and their memory use.
+    copies: VecDeque<SeqNo>,
+    copied_bytes: usize,
+    /// The records right before `records`, with a span in place of each copy, and their memory use.
+    older: VecDeque<Arc<Committed>>,
+    older_bytes: usize,
 }
 
 impl RecordBuffer {
@@ -140,6 +166,10 @@ impl RecordBuffer {
             records: VecDeque::new(),
             bytes: 0,
             next,
+            copies: VecDeque::new(),
+            copied_bytes: 0,
+            older: VecDeque::new(),
+            older_bytes: 0,
         }
     }
 
@@ -150,10 +180,24 @@ impl RecordBuffer {
             .map_or(self.next, |record| record.first)
     }
 
+    /// Like [`RecordBuffer::first`], for a watch that skips copies.
+    pub(crate) fn first_without_copies(&self) -> SeqNo {
+        self.older.front().map_or(self.first(), |it| it.first)
+    }
+
     /// The record that holds `seqno`.
     pub fn get(&self, seqno: SeqNo) -> Option<Arc<Committed>> {
-        let index = self.records.partition_point(|record| record.last < seqno);
-        self.records.get(index).cloned()
+        let records = match self.older.back().is_some_and(|it| seqno <= it.last) {
+            true => &self.older,
+            false => &self.records,
+        };
+        let index = records.partition_point(|record| record.last < seqno);
+        records.get(index).cloned()
+    }
+
+    /// Memory use in bytes, with the older records.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.bytes + self.older_bytes
     }
 
     /// Appends a record, then evicts the oldest records while the total exceeds `limit` bytes. Always keeps the last
@@ -164,10 +208,29 @@ impl RecordBuffer {
         self.records.push_back(record);
         while self.bytes > limit
             && self.records.len() > least
-            && let Some(oldest) = self.records.pop_front()
+            && let Some(mut oldest) = self.records.pop_front()
         {
             self.bytes -= oldest.bytes();
+            if self.copies.front() == Some(&oldest.first) {
+                self.copies.pop_front();
+                self.copied_bytes -= oldest.bytes();
+                oldest = Arc::new(Committed::span(oldest.first, oldest.last));
+            }
+            self.older_bytes += oldest.bytes();
+            self.older.push_back(oldest);
         }
+        while self.memory_bytes() - self.copied_bytes > limit
+            && let Some(oldest) = self.older.pop_front()
+        {
+            self.older_bytes -= oldest.bytes();
+        }
+    }
+
+    /// Like [`RecordBuffer::push`], for a batch that only copies keys from another database.
+    pub(crate) fn push_copy(&mut self, record: Arc<Committed>, limit: usize, least: usize) {
+        self.copies.push_back(record.first);
+        self.copied_bytes += record.bytes();
+        self.push(record, limit, least.max(1));
     }
 }
 
@@ -486,6 +549,44 @@ mod tests {
         assert_eq!(DropRecord::decode(&bytes), Ok(record));
         for cut in 0..bytes.len() {
             assert!(DropRecord::decode(&bytes[..cut]).is_err());
+        }
+    }
+
+    #[test]
+    fn copies_do_not_evict_the_changes_of_a_watch_that_skips_them() {
+        const LIMIT: usize = 20_000;
+        let mut rng = firn_io::rng::Rng::new(1);
+        let new = || RecordBuffer::new(SeqNo(1));
+        // `plain` takes copies for changes, and `spans` has a span for each.
+        let (mut buffer, mut plain, mut spans) = (new(), new(), new());
+        for number in 1..3_000 {
+            let (seqno, is_copy) = (SeqNo(number), number / 300 % 2 == 1 && !rng.one_in(4));
+            let span = Arc::new(Committed::span(seqno, seqno));
+            let record = Arc::new(Committed {
+                kind: 1,
+                payload: vec![0; 16 + rng.index(2_000)].into(),
+                ..Committed::span(seqno, seqno)
+            });
+            plain.push(Arc::clone(&record), LIMIT, 1);
+            spans.push(if is_copy { span } else { Arc::clone(&record) }, LIMIT, 1);
+            match is_copy {
+                true => buffer.push_copy(record, LIMIT, 1),
+                false => buffer.push(record, LIMIT, 1),
+            }
+            assert_eq!(buffer.first(), plain.first());
+            assert_eq!(plain.memory_bytes(), plain.bytes);
+            assert!(buffer.memory_bytes() <= 2 * LIMIT);
+            assert!(buffer.first_without_copies() <= spans.first());
+            for seqno in (spans.first().0..=number).map(SeqNo) {
+                let whole = if seqno < plain.first() {
+                    &spans
+                } else {
+                    &plain
+                };
+                let expected = whole.get(seqno).unwrap();
+                let found = buffer.get(seqno).unwrap();
+                assert_eq!((found.first, found.kind), (seqno, expected.kind));
+            }
         }
     }
 

@@ -53,9 +53,7 @@ use crate::tree::{BlobSlot, TableFile, TableSlot, Tree};
 pub const RECORD_BATCH: u8 = 1;
 /// The kind of log record that says that a namespace was dropped (see `changefeed`). **Stored on disk.**
 pub const RECORD_DROP: u8 = 2;
-/// The kind of changefeed record for versions that no write uses: the first and the last, each a little-endian `u64`.
-/// **Stored in backups.**
-pub const RECORD_SPAN: u8 = 3;
+pub use changefeed::RECORD_SPAN;
 
 /// Tables are preloaded only while fewer than this are open, since each takes a file descriptor.
 pub const MAX_PRELOADED_TABLES: usize = 256;

@@ -377,6 +377,8 @@ pub struct Watch {
     position: Arc<AtomicU64>,
     /// Whether statistics leave out this watch and its events.
     is_internal: bool,
+    /// Whether a span may stand in for a batch that only copies keys.
+    skips_copies: bool,
 }
 
 /// The position of a watch in the log, for [`Watch::seek`].
@@ -439,7 +441,33 @@ impl Watch {
             seen_epoch: 0,
             position,
             is_internal: false,
+            skips_copies: false,
         })
+    }
+
+    /// See [`Db::watch_without_copies`](crate::Db::watch_without_copies).
+    pub(crate) fn open_without_copies(core: &Arc<Core>, from: Option<SeqNo>) -> Result<Self> {
+        let Some(external) = &core.external else {
+            let options = WatchOptions {
+                from,
+                ..WatchOptions::default()
+            };
+            return Ok(Self::open(core, options)?.internal());
+        };
+        let mut watch = Self::open(core, WatchOptions::default())?.internal();
+        watch.skips_copies = true;
+        let next = match from {
+            Some(SeqNo::ZERO) => external.history.lock().first_without_copies(),
+            from => from.unwrap_or(watch.next),
+        };
+        if next > watch.next {
+            core.locate(from)?;
+        }
+        watch.seek(WatchPosition {
+            next,
+            ..watch.tell()
+        });
+        Ok(watch)
     }
 
     /// The next version to examine. All earlier versions were returned or filtered out, so a new watch from this
@@ -505,6 +533,7 @@ impl Watch {
             seen_epoch: 0,
             position,
             is_internal: false,
+            skips_copies: false,
         };
         watch.internal()
     }
@@ -605,7 +634,10 @@ impl Watch {
         core.check_open()?;
         if let Some(external) = &core.external {
             let history = external.history.lock();
-            let oldest = history.first();
+            let oldest = match self.skips_copies {
+                true => history.first_without_copies(),
+                false => history.first(),
+            };
             return match self.next < oldest {
                 true => Err(Error::WatchTooOld {
                     wanted: self.next.0,
@@ -1008,7 +1040,7 @@ pub(crate) fn stats(core: &Core) -> WatchStats {
         lag: lowest.map_or(0, |next| (newest + 1).saturating_sub(next.0)),
         kept_bytes,
         memory_bytes: match &core.external {
-            Some(external) => external.history.lock().bytes as u64,
+            Some(external) => external.history.lock().memory_bytes() as u64,
             None => core.feed.ring_bytes(),
         },
     }

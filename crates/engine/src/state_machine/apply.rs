@@ -13,9 +13,7 @@ use crate::base::options::MAX_NAMESPACE_BYTES;
 use crate::compaction::reclaim;
 use crate::compaction::scheduler;
 use crate::core::changefeed::Committed;
-use crate::core::{
-    CommitState, Core, MAX_IMMUTABLES, RECORD_BATCH, RECORD_DROP, RECORD_SPAN, Trees, closing,
-};
+use crate::core::{CommitState, Core, MAX_IMMUTABLES, RECORD_BATCH, RECORD_DROP, Trees, closing};
 use crate::integrity::checkpoint::checkpoint;
 use crate::state_machine::state::{AppliedState, External};
 use crate::tree::Tree;
@@ -79,6 +77,8 @@ pub struct EntryWriter<'a> {
     external: &'a External,
     commit: &'a mut CommitState,
     feed_batches: Vec<Committed>,
+    /// The first versions of the copies among `feed_batches`.
+    copies: Vec<SeqNo>,
     time_ms: u64,
 }
 
@@ -111,23 +111,20 @@ impl EntryWriter<'_> {
         check(core, &core.trees.load(), requirements)
     }
 
+    /// Declares that the batch that was just written only copies keys from another database. See
+    /// [`Db::watch_without_copies`](crate::Db::watch_without_copies).
+    pub fn mark_as_copy(&mut self) {
+        self.copies
+            .extend(self.feed_batches.last().map(|batch| batch.first));
+    }
+
     /// Leaves the versions up to `last` unused, so that the next write gets a higher one. The changefeed has a record
     /// for them. Requires format version [`SHARDED`](crate::base::formats::SHARDED).
     pub fn skip_versions_to(&mut self, last: SeqNo) {
         if last > self.commit.last_seqno {
             let first = SeqNo(self.commit.last_seqno.0 + 1);
             self.commit.last_seqno = last;
-            self.feed_batches.push(Committed {
-                first,
-                last,
-                end: Lsn::ZERO,
-                kind: RECORD_SPAN,
-                payload: [first.0.to_le_bytes(), last.0.to_le_bytes()]
-                    .concat()
-                    .into(),
-                names: Vec::new(),
-                time_ms: 0,
-            });
+            self.feed_batches.push(Committed::span(first, last));
         }
     }
 
@@ -306,11 +303,12 @@ impl Applier {
             external,
             commit: &mut commit,
             feed_batches: Vec::new(),
+            copies: Vec::new(),
             time_ms,
         };
         // On error, earlier changes of this entry may already be in the memtables.
         let outcomes = write(&mut entry).inspect_err(|_| external.fail())?;
-        let feed_batches = entry.feed_batches;
+        let (feed_batches, copies) = (entry.feed_batches, entry.copies);
         external.set_applied(position, time_ms, owner);
         if core.snapshots.published() < commit.last_seqno {
             core.snapshots.number().set(commit.last_seqno);
@@ -323,7 +321,10 @@ impl Applier {
             let mut history = external.history.lock();
             for mut committed in feed_batches {
                 committed.time_ms = time_ms;
-                history.push(Arc::new(committed), limit, min_records);
+                match copies.contains(&committed.first) {
+                    true => history.push_copy(Arc::new(committed), limit, min_records),
+                    false => history.push(Arc::new(committed), limit, min_records),
+                }
             }
         }
         let is_nearly_full = self.is_filled_to(external, 9);

@@ -606,7 +606,13 @@ impl ShardApplier<'_, '_> {
             }
             _ => return Ok(Outcome::Refused),
         }
-        self.write(draft, &[])
+        let outcome = self.write(draft, &[])?;
+        if let (Step::Open { .. } | Step::Copy { .. }, Outcome::Written { .. }) =
+            (&write.step, &outcome)
+        {
+            self.entry.mark_as_copy();
+        }
+        Ok(outcome)
     }
 
     fn piece_state(&self, piece: &Piece) -> PieceState {

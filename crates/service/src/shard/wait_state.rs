@@ -63,6 +63,10 @@ pub(crate) struct Watching {
     pub(crate) waits: Semaphore,
     /// The number of open watches.
     pub(crate) open: AtomicU64,
+    /// The changes and the batches that they have delivered, and how many have failed with `version_too_old`.
+    pub(crate) events: AtomicU64,
+    pub(crate) batches: AtomicU64,
+    pub(crate) too_old: AtomicU64,
     pub(crate) queues: Mutex<BTreeMap<KeyName, Queue>>,
     /// The number of blocked commands, which writers read without the lock.
     pub(crate) blocked: AtomicUsize,
@@ -73,6 +77,9 @@ impl Default for Watching {
     fn default() -> Self {
         Self {
             waits: Semaphore::new(MAX_WAITING_CALLS),
+            events: AtomicU64::new(0),
+            batches: AtomicU64::new(0),
+            too_old: AtomicU64::new(0),
             open: AtomicU64::new(0),
             queues: Mutex::default(),
             blocked: AtomicUsize::new(0),

@@ -153,6 +153,34 @@ async fn a_watch_follows_a_store_from_enable_to_disable() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_token_outlasts_a_move_that_is_larger_than_the_changefeed() {
+    // Each node retains 512 KiB.
+    let store = Store::configured(&[1, 1], |_, config| config.memory_bytes = 8 << 20).await;
+    store.move_range("default", "m", "", 1).await;
+    let large = "v".repeat(50 << 10);
+    for number in 0..40 {
+        store.put((0, 0), &format!("b{number}"), &large).await;
+    }
+    let start = Lines::open(&store, (1, 0), "", "").await.line().await;
+    store.put((0, 0), "x", "before").await;
+    store.move_range("default", "b", "c", 1).await;
+    store.put((0, 0), "x", "after").await;
+    let mut resumed = Lines::open(&store, (0, 0), &token_of(&start), "").await;
+    assert_eq!(resumed.changes(2).await, ["put x before", "put x after"]);
+    drop(resumed);
+    let counters = store.core((0, 0)).engine_stats().counters;
+    assert_eq!((counters.watch_events, counters.watch_batches), (2, 2));
+
+    // The writes of clients still push out older ones, and the copies with them.
+    for number in 0..40 {
+        store.put((0, 0), &format!("b{number}"), &large).await;
+    }
+    assert!(store.core((1, 0)).engine_stats().watch.memory_bytes <= 512 << 10);
+    refusal(&store, (0, 0), &token_of(&start), (410, "version_too_old")).await;
+    assert_eq!(store.core((0, 0)).engine_stats().counters.watch_too_old, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn changes_keep_their_order_and_batches_over_all_protocols() {
     let mut store = Store::split_at_m([1, 1]).await;
     let mut live = Lines::open(&store, (1, 0), "all_ns&heartbeat=100ms", "").await;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_engine::batch::BatchReader;
-use firn_engine::{Change, Db, SeqNo, Watch, WatchBatch, WatchEvent, WatchOptions};
+use firn_engine::{Change, Db, SeqNo, Watch, WatchBatch, WatchEvent};
 use firn_replica::planted::{self, Bug};
 use firn_replica::shard::rows::{self, StepRow};
 use firn_replica::shard::types::CatalogVersion;
@@ -335,15 +335,7 @@ struct Reader {
 
 impl Reader {
     fn open(db: Db, from: Option<u64>, filter: Filter) -> Result<Self> {
-        let first = match from {
-            Some(0) => Some(db.oldest_watchable()?),
-            from => from.map(SeqNo),
-        };
-        let options = WatchOptions {
-            from: first,
-            ..WatchOptions::default()
-        };
-        let mut watch = db.watch(options)?.internal();
+        let mut watch = db.watch_without_copies(from.map(SeqNo))?;
         // What a cluster wrote and deleted before it joined is no change of the store.
         let mut has_joined = from != Some(0);
         while !has_joined {

@@ -200,7 +200,7 @@ impl<S: Sink> ShardFeed<S> {
     pub fn fill(&mut self, chunk_bytes: usize) -> Result<bool> {
         self.read_roles()?;
         while self.sink.waiting_bytes() < chunk_bytes {
-            let Some(delivery) = self.merge.pop()? else {
+            let Some(delivery) = self.merge.pop().map_err(|error| self.counted(error))? else {
                 self.ask_shards();
                 return Ok(true);
             };
@@ -209,7 +209,23 @@ impl<S: Sink> ShardFeed<S> {
         Ok(false)
     }
 
+    /// Counts an error that ends the watch.
+    fn counted(&self, error: Error) -> Error {
+        let too_old = &self.core.inner.shards.watching.too_old;
+        too_old.fetch_add(
+            (error.code == Code::VersionTooOld).into(),
+            Ordering::Relaxed,
+        );
+        error
+    }
+
     fn deliver(&mut self, delivery: &Delivery) -> Result<()> {
+        let watching = &self.core.inner.shards.watching;
+        let ends_batch = !matches!(delivery, Delivery::Change(_, _, change) if change.more);
+        watching.events.fetch_add(1, Ordering::Relaxed);
+        watching
+            .batches
+            .fetch_add(ends_batch.into(), Ordering::Relaxed);
         let token = self.sink.wants_tokens().then(|| self.token());
         let origin = |shard, txn| {
             let token = token.as_deref().unwrap_or_default();
@@ -373,9 +389,9 @@ impl<S: Sink> ShardFeed<S> {
                     "shard {shard} no longer retains the changes after the watch's token (changefeed.bytes); read the \
                      current state, and start a new watch"
                 );
-                return Err(Error::new(Code::VersionTooOld, detail));
+                return Err(self.counted(Error::new(Code::VersionTooOld, detail)));
             }
-            Err(error) => return Err(error),
+            Err(error) => return Err(self.counted(error)),
         }
         Ok(())
     }
