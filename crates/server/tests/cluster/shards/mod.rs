@@ -2,8 +2,6 @@
 //!
 //! A node is named by `(shard, index)`. The clusters of a [`Store`] are added in order, so that cluster `n` becomes
 //! shard `n`.
-#![allow(dead_code, reason = "the tests of each area use a part of the helpers")]
-
 mod network;
 
 // The tests, one file for each area.
@@ -328,15 +326,6 @@ impl Store {
         self.stop_nodes(&self.nodes_of(shard)).await;
     }
 
-    /// Cuts a node off from all other nodes, in both directions. Clients still reach it.
-    pub(crate) fn unplug(&self, at: At) {
-        self.faults.unplugged.lock().insert(self.peer_address(at));
-    }
-
-    pub(crate) fn plug(&self, at: At) {
-        self.faults.unplugged.lock().remove(&self.peer_address(at));
-    }
-
     /// From now on, `filter` decides on each call between shards. It gets the sending shard, the receiving shard and
     /// the request.
     pub(crate) fn filter_calls(
@@ -348,7 +337,6 @@ impl Store {
 
     /// Ends all faults of the network.
     pub(crate) fn heal(&self) {
-        self.faults.unplugged.lock().clear();
         *self.faults.filter.lock() = None;
     }
 
@@ -389,16 +377,9 @@ impl Store {
         .await;
     }
 
-    /// Waits until a shard has a leader that is not unplugged, and returns it.
+    /// Waits until a shard has a leader, and returns it.
     pub(crate) async fn leader(&self, shard: usize) -> At {
-        let is_leader = |&at: &At| {
-            let is_unplugged = self
-                .faults
-                .unplugged
-                .lock()
-                .contains(&self.peer_address(at));
-            at.0 == shard && !is_unplugged && self.node(at).is_leader()
-        };
+        let is_leader = |&at: &At| at.0 == shard && self.node(at).is_leader();
         let mut leader = None;
         until(&format!("shard {shard} has a leader"), async || {
             leader = self.running_nodes().into_iter().find(is_leader);

@@ -1,6 +1,5 @@
 //! The real peer network on loopback, with faults that a test controls.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
@@ -9,13 +8,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use firn_io::Env;
 use firn_peer::ShardHandler;
+use firn_replica::Node;
 use firn_replica::shard::types::{Identity, ShardId};
-use firn_replica::transport::{BoxFuture, Class, Peer, Transport, TransportError};
-use firn_replica::{Node, NodeId};
+use firn_replica::transport::{BoxFuture, Transport, TransportError};
 use firn_server::cluster::network::TcpNetworkBuilder;
 use firn_server::cluster::{Network, NetworkBuilder, identity};
 use firn_server::config::Config;
 use firn_service::shard::transport::{ShardPeer, ShardTransport};
+use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::runtime::{Handle, Runtime};
 
@@ -39,8 +39,6 @@ pub(crate) type CallFilter = Arc<dyn Fn(ShardId, ShardId, &[u8]) -> Fate + Send 
 /// The faults of a store's network.
 #[derive(Default)]
 pub(crate) struct Faults {
-    /// Peer addresses of the nodes that neither send nor receive.
-    pub(super) unplugged: Mutex<BTreeSet<String>>,
     pub(super) filter: Mutex<Option<CallFilter>>,
 }
 
@@ -54,7 +52,6 @@ impl fmt::Debug for Faults {
 #[derive(Debug)]
 pub(super) struct Faulty<T> {
     inner: T,
-    address: String,
     faults: Arc<Faults>,
 }
 
@@ -67,7 +64,6 @@ impl Faulty<TcpNetworkBuilder> {
         };
         Self {
             inner: TcpNetworkBuilder::new(&patient),
-            address: config.peer_addr.clone().unwrap_or_default(),
             faults: Arc::clone(faults),
         }
     }
@@ -77,32 +73,7 @@ impl<T> Faulty<T> {
     fn wrap<U>(&self, inner: U) -> Arc<Faulty<U>> {
         Arc::new(Faulty {
             inner,
-            address: self.address.clone(),
             faults: Arc::clone(&self.faults),
-        })
-    }
-
-    fn send(&self, to: &str, fate: Fate, send: impl FnOnce() -> Call) -> Call {
-        let (faults, ends) = (
-            Arc::clone(&self.faults),
-            [self.address.clone(), to.to_owned()],
-        );
-        let is_cut = move || ends.iter().any(|end| faults.unplugged.lock().contains(end));
-        if fate == Fate::Refuse || is_cut() {
-            let error = TransportError::Unreachable(format!("{to} is cut off"));
-            return Box::pin(std::future::ready(Err(error)));
-        }
-        let lost = Err(TransportError::Lost(format!("{to} was cut off")));
-        if fate == Fate::LoseRequest {
-            return Box::pin(std::future::ready(lost));
-        }
-        let call = send();
-        Box::pin(async move {
-            let reply = call.await;
-            match fate == Fate::LoseReply || is_cut() {
-                true => lost,
-                false => reply,
-            }
         })
     }
 }
@@ -124,7 +95,7 @@ impl NetworkBuilder for Faulty<TcpNetworkBuilder> {
 
 impl Network for Faulty<Arc<dyn Network>> {
     fn transport(&self) -> Arc<dyn Transport> {
-        self.wrap(self.inner.transport())
+        self.inner.transport()
     }
 
     fn take_runtime(&self) -> Option<Runtime> {
@@ -148,40 +119,21 @@ impl Network for Faulty<Arc<dyn Network>> {
     }
 }
 
-impl Transport for Faulty<Arc<dyn Transport>> {
-    fn call(&self, to: &Peer, class: Class, request: Bytes, timeout: Duration) -> Call {
-        let send = || self.inner.call(to, class, request, timeout);
-        self.send(&to.address, Fate::Deliver, send)
-    }
-
-    fn negotiated_version(&self, node: NodeId) -> Option<u16> {
-        self.inner.negotiated_version(node)
-    }
-
-    fn add_address(&self, node: NodeId, address: &str) {
-        self.inner.add_address(node, address);
-    }
-
-    fn probe(&self, at: &Peer) -> BoxFuture<'static, Result<(), TransportError>> {
-        self.inner.probe(at)
-    }
-
-    fn raise_min_version(&self, version: u16) {
-        self.inner.raise_min_version(version);
-    }
-
-    fn set_min_version(&self, version: u16) {
-        self.inner.set_min_version(version);
-    }
-}
-
 impl ShardTransport for Faulty<Arc<dyn ShardTransport>> {
     fn call(&self, from: Identity, to: &ShardPeer, request: Bytes, timeout: Duration) -> Call {
         let filter = self.faults.filter.lock().clone();
         let fate = filter.map_or(Fate::Deliver, |filter| {
             filter(from.shard, to.shard, &request)
         });
-        let send = || self.inner.call(from, to, request, timeout);
-        self.send(&to.address, fate, send)
+        let lost = Err(TransportError::Lost(format!("{} was cut off", to.address)));
+        match fate {
+            Fate::Deliver => self.inner.call(from, to, request, timeout),
+            Fate::Refuse => {
+                let error = TransportError::Unreachable(format!("{} is cut off", to.address));
+                Box::pin(std::future::ready(Err(error)))
+            }
+            Fate::LoseRequest => Box::pin(std::future::ready(lost)),
+            Fate::LoseReply => Box::pin(self.inner.call(from, to, request, timeout).map(|_| lost)),
+        }
     }
 }
