@@ -15,7 +15,8 @@
 # as PROGRAMS="celery rq" SERVERS="redis firn cluster nodes failover".
 #
 # `cargo xtask programs --shards` sets RANGE_MOVER. Then the programs run on one cluster (`nodes`) and on two shards
-# between which their keys move (`shards`), and no node is killed.
+# between which their keys move (`shards`), and no node is killed. Those of `failover` also run with its three nodes as
+# one of two such shards (`shard_failover`).
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
 root=$(cd "$here/../.." && pwd)
@@ -26,7 +27,7 @@ programs=${PROGRAMS:-celery bullmq rq redis_py_locks flask_limiter django_redis 
     dramatiq huey arq redlock socket_io sidekiq redis_py_cache phpredis}
 servers=${SERVERS:-redis firn cluster nodes failover}
 mover=${RANGE_MOVER:-}
-[ -z "$mover" ] || servers=${SERVERS:-nodes shards}
+[ -z "$mover" ] || servers=${SERVERS:-nodes shards shard_failover}
 [ -x "$binary" ] || cargo build --release --manifest-path "$root/Cargo.toml"
 binary=$(cd "$(dirname "$binary")" && pwd)/$(basename "$binary")
 mkdir -p "$scratch"
@@ -34,11 +35,12 @@ scratch=$(cd "$scratch" && pwd)
 data=$(mktemp -d "$scratch/data.XXXXXX")
 started= # servers, by pid
 watcher=
+moving=
 stop() { # pid...
     for pid in "$@"; do kill "$pid" 2>/dev/null || true; done
     for pid in "$@"; do wait "$pid" 2>/dev/null || true; done
 }
-trap 'stop $watcher $started; rm -rf "$data"' EXIT
+trap 'stop $moving $watcher $started; rm -rf "$data"' EXIT
 trap 'exit 1' INT TERM
 has() { command -v "$1" >/dev/null 2>&1; }
 
@@ -100,25 +102,28 @@ start_nodes() {
 start_shards() {
     node 1 --peer-addr 127.0.0.1:0 --init-cluster
     node 2 --peer-addr 127.0.0.1:0 --init-cluster
-    : >"$data/keys"
-    : >"$data/moves"
-    "$mover" move-ranges "127.0.0.1:$(field 1 http)" "127.0.0.1:$(field 2 http)" "$data/keys" >"$data/moves" 2>&1 &
-    watcher=$!
-    within 600 grep -q '^ready' "$data/moves" || { cat "$data/moves"; exit 1; }
+    start_moves 1 2
     port=$(field 2 resp)
     PORTS="$(field 1 resp) $port $port" # the programs expect three
     export PORTS
 }
+start_moves() { # a node of shard 0, one of shard 1
+    : >"$data/keys"
+    : >"$data/moves"
+    "$mover" move-ranges "127.0.0.1:$(field "$1" http)" "127.0.0.1:$(field "$2" http)" "$data/keys" >"$data/moves" 2>&1 &
+    moving=$!
+    within 600 grep -q '^ready' "$data/moves" || { cat "$data/moves"; exit 1; }
+}
 stop_moves() {
     rm "$data/keys"
-    if wait "$watcher"; then
+    if wait "$moving"; then
         echo "         $(tail -n 1 "$data/moves")"
         moved=$((moved + $(tail -n 1 "$data/moves" | cut -d ' ' -f 3)))
     else
         echo "FAILED   the moves: $(tail -n 1 "$data/moves")"
         failed=1
     fi
-    watcher= has_moves=yes
+    moving= has_moves=yes
 }
 # The program talks to node 2. It makes the file MIDWAY when it wants the leader killed, and goes on when
 # the file is gone.
@@ -135,6 +140,11 @@ start_failover() {
     export MIDWAY="$data/midway" FAILOVER=yes
     kill_each &
     watcher=$!
+}
+start_shard_failover() {
+    start_failover
+    node 4 --peer-addr 127.0.0.1:0 --init-cluster
+    start_moves 4 1
 }
 is_ready() { status "$1" >/dev/null 2>&1; }
 kill_each() {
@@ -199,9 +209,10 @@ against() { # server, name, command...
         nodes) with=", three nodes, clients on all" ;;
         failover) with=", three nodes, each killed in turn" ;;
         shards) with=", two shards, ranges moving" ;;
+        shard_failover) with=", two shards, ranges moving, each node of one killed in turn" ;;
     esac
     judge "$@"
-    [ "$server" != shards ] || stop_moves
+    [ -z "$moving" ] || stop_moves
     stop $watcher $started
     started= watcher=
     rm -rf "$data"
@@ -211,6 +222,7 @@ on() { # servers, name, command...
     suitable=$1
     shift
     case "$mover: $suitable " in ?*:*" firn "*) suitable="$suitable nodes shards" ;; esac
+    [ "$suitable" != failover ] || suitable="failover shard_failover"
     for server in $servers; do
         case " $suitable " in *" $server "*) ;; *) continue ;; esac
         if [ "$server" = redis ] && ! { has redis-server && has redis-cli; }; then
