@@ -373,7 +373,7 @@ impl World {
             id,
             home: home as ShardId,
             deadline_ms: 0,
-            patience_ms: 0,
+            resolve_after_ms: 0,
         };
         let namespace = self.node(other).db.namespace(part.0).unwrap();
         let mut batch = WriteBatch::new();

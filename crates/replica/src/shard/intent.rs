@@ -21,13 +21,13 @@ pub struct TxnInfo {
     /// The last time at which it can commit, in the home's cluster time.
     pub deadline_ms: u64,
     /// How long others wait for its intents before they try to abort it.
-    pub patience_ms: u64,
+    pub resolve_after_ms: u64,
 }
 wire_struct!(TxnInfo {
     id,
     home,
     deadline_ms,
-    patience_ms
+    resolve_after_ms
 });
 
 /// A prepared part of a transaction.

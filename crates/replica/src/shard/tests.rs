@@ -108,7 +108,7 @@ fn prepare(number: u64) -> Option<Step> {
         id: id(number),
         home: 1,
         deadline_ms: DEADLINE_MS,
-        patience_ms: 100,
+        resolve_after_ms: 100,
     };
     Some(Step::Prepare { txn })
 }

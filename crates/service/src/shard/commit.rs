@@ -37,7 +37,7 @@ use crate::store::commit_of;
 pub(super) const FIRST_ORDERED_TRY: u32 = 2;
 /// The time within which a small transaction must commit, and how long others wait for it in its first try.
 const DEADLINE_MS: u64 = 10_000;
-const PATIENCE_MS: u64 = 200;
+const RESOLVE_AFTER_MS: u64 = 200;
 /// Both grow by a millisecond for this many bytes.
 const BYTES_PER_MS: u64 = 4 << 10;
 
@@ -109,7 +109,7 @@ impl Core {
             id: TxnId { high, low },
             home: self.shard_state()?.identity.shard,
             deadline_ms: self.time_ms() + DEADLINE_MS + extra_ms,
-            patience_ms: (PATIENCE_MS << try_number.min(3)) + extra_ms,
+            resolve_after_ms: (RESOLVE_AFTER_MS << try_number.min(3)) + extra_ms,
         };
         let is_ordered = try_number >= FIRST_ORDERED_TRY;
         let own = shares.get(&txn.home).filter(|_| !is_ordered);

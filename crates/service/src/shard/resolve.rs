@@ -1,8 +1,8 @@
 //! Waits for locks, and ends the transactions that their coordinators have abandoned.
 //!
-//! Whoever meets an intent waits until it is gone or older than its patience. A resolver then sends `Abort` to the
-//! home, which answers with the decision, and finishes the intent accordingly. A missing record is never taken for an
-//! abort: only `Abort` keeps a slow coordinator from committing later.
+//! A request that meets an intent waits until the intent is gone or overdue. A resolver then sends `Abort` to the home,
+//! which answers with the decision, and finishes the intent accordingly. A missing record is never taken for an abort:
+//! only `Abort` keeps a slow coordinator from committing later.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,11 +20,11 @@ use crate::shard::member::Phase;
 
 /// How often a waiter looks at its lock while the shard's state does not change.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The background task resolves an intent this long after its patience has ended, if no request has met it.
+/// The background task resolves an intent once it is overdue by this much, if no request has met it.
 const UNNOTICED_MS: u64 = 1_000;
 
 impl Core {
-    /// Waits until a lock is gone from this node's state. Resolves an intent whose patience has ended.
+    /// Waits until a lock is gone from this node's state. Resolves an overdue intent.
     ///
     /// # Errors
     /// `wrong_shard` for that blocker; `key_locked` at the monotonic time `deadline`.
@@ -60,9 +60,9 @@ impl Core {
         }
     }
 
-    /// Resolves an intent in the background if its patience ended `grace_ms` ago, unless a task already does.
+    /// Resolves an intent in the background if it is overdue by `grace_ms`, unless a task already does.
     pub(crate) fn resolve_if_due(&self, intent: &Arc<Intent>, grace_ms: u64) {
-        let due_ms = (intent.since_ms).saturating_add(intent.txn.patience_ms + grace_ms);
+        let due_ms = (intent.since_ms).saturating_add(intent.txn.resolve_after_ms + grace_ms);
         if self.time_ms() >= due_ms && self.inner.shards.resolving.lock().insert(intent.txn.id) {
             let (core, intent) = (self.clone(), Arc::clone(intent));
             tokio::spawn(async move {

@@ -21,7 +21,7 @@ use crate::shards::workload::WorkloadPlan;
 /// The most unfinished jobs before the operator starts another.
 const MAX_JOBS: usize = 3;
 /// How long the operator waits for a removal before going on with other commands.
-const REMOVAL_PATIENCE: Duration = Duration::from_millis(500);
+const REMOVAL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What the operator does.
 #[derive(Clone, Copy, Debug)]
@@ -140,7 +140,7 @@ impl State {
         let shard = self.access.shard_of(cluster).expect("it was added");
         let remove = |service: Service| async move { service.remove_shard(shard).await };
         let removal = ask(self.access.any_node(&mut self.rng), remove);
-        match timeout(REMOVAL_PATIENCE, removal).await {
+        match timeout(REMOVAL_TIMEOUT, removal).await {
             // The shard is empty, and retires once clients stop making it the home of transactions.
             Ok(Ok(_)) | Err(_) => self.access.withdraw(cluster),
             Ok(Err(_)) => self.drain(shard).await?,

@@ -73,7 +73,7 @@ fn prepare(home: ShardId) -> Step {
         },
         home,
         deadline_ms: 0,
-        patience_ms: 0,
+        resolve_after_ms: 0,
     };
     Step::Prepare { txn }
 }

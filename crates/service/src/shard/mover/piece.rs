@@ -54,13 +54,13 @@ impl Core {
     }
 
     /// The longest wait for one thing while a piece is frozen. Writes to the piece must not time out.
-    fn frozen_patience(&self) -> Duration {
+    fn frozen_timeout(&self) -> Duration {
         self.shard_timeout() / 4
     }
 
     /// Waits for the intents that lock a key of `span` now.
     pub(super) async fn wait_for_intents(&self, namespace: NamespaceId, span: &Span) -> Result<()> {
-        let deadline = self.clock().monotonic() + self.frozen_patience();
+        let deadline = self.clock().monotonic() + self.frozen_timeout();
         let state = self.shard_state()?;
         let intents: Vec<_> = state.intents_in(namespace, span).cloned().collect();
         for intent in intents {
@@ -155,7 +155,7 @@ impl Core {
     async fn send_batch(&self, target: ShardId, call: &CopyCall) -> Result<()> {
         let bytes = call.batch.as_ref().map_or(0, Bytes::len);
         let limit =
-            self.frozen_patience() + Duration::from_millis((bytes / MIN_BYTES_PER_MS) as u64);
+            self.frozen_timeout() + Duration::from_millis((bytes / MIN_BYTES_PER_MS) as u64);
         let send = async {
             loop {
                 match self.try_shard(target, call).await {

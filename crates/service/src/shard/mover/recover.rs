@@ -13,7 +13,7 @@ use crate::shard::member::Phase;
 use crate::shard::message::{Call, kind};
 
 /// A target asks the source about a piece that has been arriving for this long.
-const INCOMING_PATIENCE_MS: u64 = 500;
+const INCOMING_CHECK_AFTER_MS: u64 = 500;
 
 /// Reads a shard's outgoing piece linearizably.
 #[derive(Clone, Debug)]
@@ -69,7 +69,8 @@ impl Core {
     /// Ends an incoming piece that its source has given up or released. Runs periodically on every node.
     pub(crate) async fn recover_incoming(&self) -> Result<()> {
         let incoming = self.shard_state()?.incoming.clone();
-        let is_old = |piece: &PieceState| self.time_ms() >= piece.since_ms + INCOMING_PATIENCE_MS;
+        let is_old =
+            |piece: &PieceState| self.time_ms() >= piece.since_ms + INCOMING_CHECK_AFTER_MS;
         match incoming.filter(is_old) {
             Some(incoming) if self.inner.store.is_leader() => self.end_incoming(&incoming).await,
             _ => Ok(()),
