@@ -254,6 +254,7 @@ impl Server {
                 tracing::error!("a thread that serves connections is stuck; stopping without it");
             }
         }
+        core.let_shard_watches_finish().await;
         if let Some(backups) = &backups {
             Arc::clone(backups).finish(FINAL_UPLOAD_TIMEOUT).await;
         }

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
@@ -39,6 +40,8 @@ pub(crate) struct Waiter {
     pub(crate) consumes: bool,
     /// Set while the command tries.
     pub(crate) is_trying: Arc<AtomicBool>,
+    /// Set while its tries fail, because a shard is down. It then retries by itself, and the others do not wait for it.
+    pub(crate) is_failing: bool,
 }
 
 /// The commands that wait for one key.
@@ -61,6 +64,8 @@ pub(crate) struct Queue {
 pub(crate) struct Watching {
     /// Permits for calls that wait for changes.
     pub(crate) waits: Semaphore,
+    /// The monotonic time at which this node last began to serve such a call.
+    pub(crate) served_at: Mutex<Option<Duration>>,
     /// The number of open watches.
     pub(crate) open: AtomicU64,
     /// The changes and the batches that they have delivered, and how many have failed with `version_too_old`.
@@ -77,6 +82,7 @@ impl Default for Watching {
     fn default() -> Self {
         Self {
             waits: Semaphore::new(MAX_WAITING_CALLS),
+            served_at: Mutex::default(),
             events: AtomicU64::new(0),
             batches: AtomicU64::new(0),
             too_old: AtomicU64::new(0),

@@ -2,6 +2,9 @@
 //! a test moves them, shard 1 owns the keys from `m` on.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
+
+use firn_server::config::Config;
 
 use crate::resp_client::{Reply, Resp, bulk, encode, ok};
 use crate::shards::{At, Fate, Store};
@@ -125,6 +128,32 @@ async fn clients_wait_for_keys_of_any_shard_in_order_and_across_moves() {
     near.line("XGROUP SETID stream g $").await;
     far.line("DEL stream").await;
     assert!(reader.reply().await.error().starts_with("UNBLOCKED"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_that_needs_a_shard_that_is_down_does_not_hold_up_the_others() {
+    let impatient = |_, config: &mut Config| config.request_timeout = Duration::from_secs(3);
+    let mut store = Store::configured(&[1, 1], impatient).await;
+    store.move_range("default", "m", "", 1).await;
+    let mut both = block(&store, (0, 0), "BLPOP a z 0").await;
+    // This one waits for the first try of the other.
+    let mut writer = store.resp((0, 0)).await;
+    assert_eq!(writer.line("BLPOP a 0.01").await, Reply::NullArray);
+    store.stop_shard(1).await;
+    // The other is woken first, and fails.
+    writer.line("RPUSH a x").await;
+    assert_eq!(flat(&writer.line("BLPOP a 0").await), "a x");
+    for _ in 0..3 {
+        let mut healthy = block(&store, (0, 0), "BLPOP a 0").await;
+        assert_eq!(
+            writer.pipeline(&["RPUSH a x", "LLEN a"]).await[1],
+            Reply::Int(0)
+        );
+        assert_eq!(flat(&healthy.reply().await), "a x");
+    }
+    store.start_shard(1).await;
+    store.resp((1, 0)).await.line("RPUSH z y").await;
+    assert_eq!(flat(&both.reply().await), "z y");
 }
 
 /// The owner's changefeed may wake the first move before the writer has its own answer.

@@ -152,6 +152,32 @@ async fn a_watch_follows_a_store_from_enable_to_disable() {
     );
 }
 
+/// A restarted node has no earlier changes, so the watch must have passed those that it does not want.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_outlasts_the_restart_of_a_shard_right_after_a_write_of_another_key() {
+    let mut store = Store::split_at_m([1, 1]).await;
+    let mut open = Lines::open(&store, (0, 0), "prefix=x", "").await;
+    store.put((0, 0), "x", "1").await;
+    assert_eq!(open.changes(1).await, ["put x 1"]);
+    store.put((0, 0), "z", "other").await;
+    store.stop_shard(1).await;
+    store.start_shard(1).await;
+    store.put((0, 0), "x", "2").await;
+    assert_eq!(open.changes(1).await, ["put x 2"]);
+
+    store.put((0, 0), "b", "other").await;
+    store.stop_shard(0).await;
+    let mut end = open.line().await;
+    while end["end"] != true {
+        end = open.line().await;
+    }
+    store.start_shard(0).await;
+    let mut resumed =
+        Lines::open(&store, (1, 0), &format!("prefix=x&{}", token_of(&end)), "").await;
+    store.put((1, 0), "x", "3").await;
+    assert_eq!(resumed.changes(1).await, ["put x 3"]);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_token_outlasts_a_move_that_is_larger_than_the_changefeed() {
     // Each node retains 512 KiB.

@@ -155,6 +155,7 @@ impl Service {
         );
         let (mut has_blocked, mut events) = (blocking.since_ms.is_some(), Vec::new());
         let mut retry_at = (!entry.is_behind_others).then_some(began);
+        let mut is_failing = false;
         loop {
             let deadline = began.checked_add(blocking.limit.min(blocked.timeout));
             let wakeup = tokio::select! {
@@ -200,7 +201,8 @@ impl Service {
                         && error.code.is_transient()
                         && error.code != Code::OutcomeUnknown =>
                 {
-                    retry_at = Some(Instant::now() + RETRY_INTERVAL);
+                    (is_failing, retry_at) = (true, Some(Instant::now() + RETRY_INTERVAL));
+                    entry.set_failing(true);
                     continue;
                 }
                 Err(error) => return Err(error),
@@ -217,6 +219,11 @@ impl Service {
             };
             (has_blocked, retry_at, blocked.timeout) = (true, None, found.timeout);
             entry.block(class);
+            if std::mem::take(&mut is_failing) {
+                // It has missed the wakeups during that try.
+                entry.set_failing(false);
+                retry_at = Some(Instant::now());
+            }
             if let Some(wakeup) = wakeup {
                 // The queue may have stopped waiting.
                 let _ = wakeup.found_nothing.send(class);

@@ -13,7 +13,8 @@
 //!    each change of the key, and whenever it reopens a shard's changefeed.
 //! 2. **The commands of one node are served longest waiter first.** A queue wakes one command that consumes data at a
 //!    time, and a new command behind others makes its first try in its turn. Writers on the same node wait for
-//!    that. A write through another node can fall between two tries, and then serves the later command.
+//!    that. A write through another node can fall between two tries, and then serves the later command. A command
+//!    that needs a shard that is down loses its turn.
 //! 3. **A writer on the same node sees the effects of the commands that it wakes,** as in Redis: its reply waits for
 //!    their tries, and for those that they cause in turn. Woken commands themselves wait for nobody.
 //! 4. **A wakeup is only a hint.** A try that finds nothing has no effect that the client sees.

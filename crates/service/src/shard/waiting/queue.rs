@@ -49,9 +49,15 @@ impl<'a> Entry<'a> {
                 class: None,
                 consumes,
                 is_trying: Arc::clone(&is_trying),
+                is_failing: false,
             };
             queue.waiters.insert(turn, waiter);
-            if consumes && queue.waiters.range(..turn).any(|(_, it)| it.consumes) {
+            if consumes
+                && queue
+                    .waiters
+                    .range(..turn)
+                    .any(|(_, it)| it.consumes && !it.is_failing)
+            {
                 is_behind_others = true;
                 queue.arriving.insert(turn, Vec::new());
                 core.wake(key, queue, &[]);
@@ -77,6 +83,20 @@ impl<'a> Entry<'a> {
                 self.core.task_of(key, queue);
             }
         }
+    }
+
+    /// Stops or resumes the wakeups of the command.
+    pub(super) fn set_failing(&mut self, is_failing: bool) {
+        let mut queues = self.core.inner.shards.watching.queues.lock();
+        for key in &self.keys {
+            if let Some(waiter) = queues
+                .get_mut(key)
+                .and_then(|it| it.waiters.get_mut(&self.turn))
+            {
+                waiter.is_failing = is_failing;
+            }
+        }
+        while is_failing && self.wakeups.try_recv().is_ok() {}
     }
 
     /// The receipts of all writers whose data the try after this wakeup may find.
@@ -241,7 +261,8 @@ impl Core {
             let Some(queue) = queues.get_mut(key) else {
                 return;
             };
-            let waiters: Vec<Waiter> = queue.waiters.values().cloned().collect();
+            let waiters = queue.waiters.values().filter(|it| !it.is_failing);
+            let waiters: Vec<Waiter> = waiters.cloned().collect();
             (waiters, queue.receipts.take().unwrap_or_default())
         };
         let (mut failed, mut readers) = (BTreeSet::<u64>::new(), Vec::new());

@@ -29,6 +29,8 @@ const ITEM_BYTES: usize = 128;
 /// The longest wait for a change, and for the intents of a shard.
 const MAX_WAIT: Duration = Duration::from_secs(2);
 const MAX_INTENT_WAIT: Duration = Duration::from_millis(250);
+/// How long a stopping node lets watches bring their tokens up to date.
+pub(super) const LAST_READ: Duration = Duration::from_millis(500);
 /// The pause before a call that may not wait, because too many others do.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -204,6 +206,9 @@ impl Call for ChangesCall {
 
 impl ChangesCall {
     async fn read(self, core: &Core) -> Result<Page> {
+        if matches!(self.mode, Mode::Wait) {
+            *core.inner.shards.watching.served_at.lock() = Some(core.clock().monotonic());
+        }
         self.catch_up(core).await?;
         let (from, filter, db) = (self.from, self.filter.clone(), core.engine().clone());
         let open = move || Reader::open(db, from, filter);
@@ -226,7 +231,7 @@ impl ChangesCall {
             tokio::select! {
                 biased;
                 () = subscription.changed() => {}
-                () = core.draining() => return Err(Error::shutting_down()),
+                () = core.draining() => {}
                 () = sleep(MAX_WAIT.min(core.shard_timeout() / 2)) => {}
             }
             let unread = subscription.first_unread();
@@ -234,7 +239,12 @@ impl ChangesCall {
                 reader.watch.seek(unread);
             }
         }
-        Ok(core.read_page(move || Ok(reader)).await?.1)
+        let (_, page) = core.read_page(move || Ok(reader)).await?;
+        // A node that stops still reports how far it has read, because it has no earlier changes after its restart.
+        match core.is_draining() && page.items.is_empty() && Some(page.next) == self.from {
+            true => Err(Error::shutting_down()),
+            false => Ok(page),
+        }
     }
 
     /// Waits until this node has the versions that the call needs.
@@ -268,6 +278,14 @@ impl ChangesCall {
 }
 
 impl Core {
+    /// Gives the watches that read this node's changefeed the time to reach its end. Call it before the node stops.
+    pub async fn let_shard_watches_finish(&self) {
+        let served_at = *self.inner.shards.watching.served_at.lock();
+        if served_at.is_some_and(|at| self.clock().monotonic() < at + 2 * MAX_WAIT) {
+            sleep(LAST_READ).await;
+        }
+    }
+
     async fn read_page(
         &self,
         open: impl FnOnce() -> Result<Reader> + Send + 'static,

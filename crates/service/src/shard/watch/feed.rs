@@ -158,6 +158,13 @@ impl<S: Sink> ShardFeed<S> {
         serving.filter_map(|(shard, _)| Some((*shard, self.sources.get(shard)?)))
     }
 
+    /// Whether the last call to this node's own shard has failed, as it does once a stopping node has nothing new.
+    pub(super) fn has_own_shard_failed(&self) -> bool {
+        let own = self.core.shard_identity().map(|identity| identity.shard);
+        let source = own.and_then(|own| self.sources.get(&own));
+        source.is_none_or(|source| source.failures > 0)
+    }
+
     /// The shards that do not answer. The watch delivers their changes when they return.
     pub fn unreachable(&self) -> Vec<ShardId> {
         let unreachable = self.serving().filter(|(_, source)| source.is_unreachable());
@@ -286,7 +293,7 @@ impl<S: Sink> ShardFeed<S> {
         for info in self.core.shard_list()? {
             self.merge.learn_of(info.shard);
             let stream = self.merge.streams.get_mut(&info.shard);
-            if let Some(stream) = stream.filter(|stream| stream.role != Role::Gone) {
+            if let Some(stream) = stream.filter(|stream| !stream.is_gone()) {
                 stream.role = match info.phase {
                     Phase::Joining => stream.role,
                     Phase::Active | Phase::Removing => Role::Serving,
@@ -305,7 +312,7 @@ impl<S: Sink> ShardFeed<S> {
         for (&shard, stream) in &merge.streams {
             let awaited = merge.awaited(shard).filter(|at| *at >= stream.fetched);
             let is_idle = stream.role == Role::Joining && awaited.is_none();
-            if is_idle || stream.role == Role::Gone || !stream.is_empty() {
+            if is_idle || stream.is_gone() || !stream.is_empty() {
                 continue;
             }
             let source = self.sources.entry(shard).or_default();
@@ -381,13 +388,13 @@ impl<S: Sink> ShardFeed<S> {
                 let is_final =
                     error.code == Code::VersionTooOld || source.failures >= REMOVED_TRIES;
                 if stream.role == Role::Removed && is_final {
-                    stream.role = Role::Gone;
+                    stream.role = Role::Gone(self.catalog.unwrap_or(u64::MAX));
                 }
             }
             Err(error) if error.code == Code::VersionTooOld && !is_alone => {
                 let detail = format!(
-                    "shard {shard} no longer retains the changes after the watch's token (changefeed.bytes); read the \
-                     current state, and start a new watch"
+                    "shard {shard} no longer retains the changes after the watch's token: they exceed \
+                     changefeed.bytes, or its nodes have restarted; read the current state, and start a new watch"
                 );
                 return Err(self.counted(Error::new(Code::VersionTooOld, detail)));
             }

@@ -20,8 +20,8 @@ pub(super) enum Role {
     Serving,
     /// It has left the store, and is read to its end if it still answers.
     Removed,
-    /// It has left the store, and cannot be read.
-    Gone,
+    /// It has left the store by this version of the catalog, and cannot be read.
+    Gone(u64),
 }
 
 /// One shard's items that are fetched and not delivered.
@@ -38,6 +38,10 @@ pub(super) struct Stream {
 impl Stream {
     pub(super) fn is_empty(&self) -> bool {
         self.items.is_empty()
+    }
+
+    pub(super) fn is_gone(&self) -> bool {
+        matches!(self.role, Role::Gone(_))
     }
 
     /// The first version that is not delivered.
@@ -145,7 +149,7 @@ impl Merge {
         // The changes of a batch stay together, unless the rest waits for a drop.
         if let Some((shard, commit)) = self.batch {
             match self.streams.get(&shard).filter(|it| it.next() <= commit) {
-                Some(it) if it.is_empty() && it.role != Role::Gone => return Ok(None),
+                Some(it) if it.is_empty() && !it.is_gone() => return Ok(None),
                 Some(_) => {
                     if let Some(change) = self.take_change(shard) {
                         return Ok(Some(change));
@@ -155,9 +159,12 @@ impl Merge {
             }
         }
         loop {
-            if self.drops.front().is_some_and(|it| self.is_dropped(it)) {
+            if let Some(drop) = self.drops.front()
+                && self.is_dropped(drop)?
+            {
                 return Ok(self.drops.pop_front().map(Delivery::Drop));
             }
+            self.forget_gone_shards();
             // The shards take turns.
             let mut shards: Vec<ShardId> = self.streams.keys().copied().collect();
             let first = shards.partition_point(|shard| *shard <= self.last);
@@ -173,10 +180,37 @@ impl Merge {
     }
 
     /// Whether all shards have passed a drop.
-    fn is_dropped(&self, drop: &PendingDrop) -> bool {
-        let mut streams = self.streams.values();
-        streams
-            .all(|it| matches!(it.role, Role::Joining | Role::Gone) || it.catalog >= drop.catalog)
+    ///
+    /// # Errors
+    /// A shard that is gone may have had changes of the namespace.
+    fn is_dropped(&self, drop: &PendingDrop) -> Result<bool> {
+        let mut is_dropped = true;
+        let behind = self
+            .streams
+            .iter()
+            .filter(|(_, it)| it.catalog < drop.catalog);
+        for (&shard, stream) in behind {
+            match stream.role {
+                Role::Joining => {}
+                Role::Gone(by) if by < drop.catalog => {}
+                Role::Gone(_) if stream.is_empty() => return Err(gone(shard)),
+                _ => is_dropped = false,
+            }
+        }
+        Ok(is_dropped)
+    }
+
+    /// Removes the shards that are gone once the others have passed their removal. The keys of their unread changes
+    /// would have moved or been dropped before that, and the watch would have failed.
+    fn forget_gone_shards(&mut self) {
+        let read =
+            (self.streams.values()).filter(|it| matches!(it.role, Role::Serving | Role::Removed));
+        let passed = read.map(|it| it.catalog).min().unwrap_or(0);
+        if self.drops.is_empty() {
+            (self.streams).retain(
+                |_, it| !matches!(it.role, Role::Gone(by) if by <= passed && it.is_empty()),
+            );
+        }
     }
 
     /// Takes a shard's first item if it is a change that need not wait.
@@ -215,7 +249,7 @@ impl Merge {
             Some(&Event::Accept { source, after }) if !planted::is(Bug::WatchSkipsAccept) => {
                 self.learn_of(source);
                 match self.streams.get(&source).filter(|it| it.next() <= after) {
-                    Some(it) if it.role == Role::Gone && it.is_empty() => return Err(gone(source)),
+                    Some(it) if it.is_gone() && it.is_empty() => return Err(gone(source)),
                     Some(_) => return Ok(false),
                     None => {}
                 }
@@ -334,7 +368,7 @@ mod tests {
     #[test]
     fn only_needed_changes_of_a_removed_shard_fail_the_watch() {
         let mut merge = two_shards();
-        merge.streams.get_mut(&1).unwrap().role = Role::Gone;
+        merge.streams.get_mut(&1).unwrap().role = Role::Gone(5);
         assert_eq!(fetch(&mut merge, 0, [write("a", false)]), "a");
         let (version, event) = (
             2,
@@ -346,5 +380,33 @@ mod tests {
         let first = merge.streams.get_mut(&0).unwrap();
         first.items.push_back(Item { version, event });
         assert_eq!(merge.pop().unwrap_err().code, Code::VersionTooOld);
+    }
+
+    #[test]
+    fn a_drop_fails_the_watch_only_if_it_may_precede_the_removal_of_an_unread_shard() {
+        let namespace = || "ns".to_owned();
+        let drop_at = |number| {
+            [
+                Event::Catalog { number },
+                Event::Drop {
+                    namespace: namespace(),
+                },
+            ]
+        };
+        let with_gone_shard = || {
+            let mut merge = two_shards();
+            merge.streams.get_mut(&1).unwrap().role = Role::Gone(5);
+            merge
+        };
+        let mut merge = with_gone_shard();
+        let items = (1..)
+            .zip(drop_at(4))
+            .map(|(version, event)| Item { version, event });
+        merge.streams.get_mut(&0).unwrap().items.extend(items);
+        assert_eq!(merge.pop().unwrap_err().code, Code::VersionTooOld);
+
+        let mut merge = with_gone_shard();
+        assert_eq!(fetch(&mut merge, 0, drop_at(6)), "drop");
+        assert!(!merge.token().shards.contains_key(&1));
     }
 }

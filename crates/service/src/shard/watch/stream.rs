@@ -3,7 +3,7 @@
 
 use firn_replica::shard::types::CATALOG_SHARD;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::error::{Error, Result};
 use crate::request::permit::Permit;
@@ -12,6 +12,7 @@ use crate::request::watch::{
 };
 use crate::service::{Consistency, Core, Service};
 use crate::shard::catalog::publish::serving;
+use crate::shard::watch::changes::LAST_READ;
 use crate::shard::watch::feed::{ShardFeed, other_store};
 use crate::shard::watch::token::Token;
 
@@ -158,7 +159,11 @@ async fn stream_shards<S: StreamEncoder>(
         }
         tokio::select! {
             biased;
-            () = core.draining() => break None,
+            () = core.draining() => {
+                // The token remains valid if this fails.
+                let _ = timeout(LAST_READ, read_own_shard(&mut feed)).await;
+                break None;
+            }
             () = chunks.closed() => return None,
             () = std::future::ready(()), if !is_waiting => {}
             changed = feed.changed(), if is_waiting => if let Err(error) = changed {
@@ -174,6 +179,14 @@ async fn stream_shards<S: StreamEncoder>(
         None => report(&mut feed, S::end),
     }
     send(&mut feed.sink, chunks).await
+}
+
+/// Reads on until this node's shard has nothing new. After the restart, an earlier position in it may be too old.
+async fn read_own_shard<S: Sink>(feed: &mut ShardFeed<S>) -> Result<()> {
+    while feed.fill(CHUNK_BYTES)? && !feed.has_own_shard_failed() {
+        feed.changed().await?;
+    }
+    Ok(())
 }
 
 fn report<S: StreamEncoder>(feed: &mut ShardFeed<S>, encode: fn(&mut S, Progress<'_>)) {
