@@ -451,7 +451,8 @@ fn print_status(out: &mut dyn Write, status: &ShardStatus) -> io::Result<()> {
         let known = [
             shard.shard.to_string(),
             match shard.drained && shard.state == "active" {
-                true => "drained".to_owned(),
+                true if shard.error.is_none() && shard.ranges.is_empty() => "drained".to_owned(),
+                true => "draining".to_owned(),
                 false => shard.state.clone(),
             },
             shard.members.len().to_string(),

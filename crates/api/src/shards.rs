@@ -42,7 +42,7 @@ pub struct ShardSummary {
     pub shard: u16,
     /// `joining`, `active`, `removing`, or `suspended` from a recovery until the repair.
     pub state: String,
-    /// Whether it was drained, so that the balancer gives it no keys.
+    /// Whether a drain of it was started, so that the balancer gives it no keys. It may still own ranges.
     pub drained: bool,
     /// The nodes of the shard.
     pub members: Vec<ShardNode>,

@@ -48,7 +48,8 @@ function shardTable(shards) {
   const largest = Math.max(1, ...shards.map(({ bytes }) => bytes));
   const rows = shards.map((shard) => {
     const leader = shard.members.find(({ node }) => node === shard.leader);
-    const state = shard.error ? 'down' : shard.state === 'active' && shard.drained ? 'drained' : shard.state;
+    const drain = shard.ranges.length ? 'draining' : 'drained';
+    const state = shard.error ? 'down' : shard.state === 'active' && shard.drained ? drain : shard.state;
     const meter = make('meter', { max: largest, 'aria-hidden': 'true' });
     meter.value = shard.bytes;
     const figures = [

@@ -626,6 +626,9 @@ async fn only_a_drained_shard_is_removed_and_then_serves_nothing() {
         reply.problem(409, "unsupported");
         assert!(reply.text().contains("was removed"), "{}", reply.text());
     }
+    let ready = store.send((1, 0), "GET", "/readyz", &[], b"").await;
+    assert_eq!(ready.status, 503);
+    assert!(ready.text().contains("was removed"), "{}", ready.text());
     let error = store.core((1, 0)).shard_candidate().await.unwrap_err();
     assert_error(error, Code::InvalidArgument, "was removed");
     drop((service, resp));

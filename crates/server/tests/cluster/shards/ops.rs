@@ -286,6 +286,12 @@ async fn a_shard_that_is_down_fails_only_its_own_keys() {
         reply.problem(503, "no_leader");
         assert_refused(&reply, 503, "shard 1");
     }
+    let refused = store.service(FIRST).drain_shard(1).await.unwrap_err();
+    assert!(
+        refused.detail.starts_with("shard 1 is unavailable"),
+        "{refused}"
+    );
+    assert!(!store.service(FIRST).shard_status().await.unwrap().shards[1].drained);
     assert_eq!(store.get(FIRST, "a").await, None);
     store.put(FIRST, "a", "new").await;
     let ready = store.send(FIRST, "GET", "/readyz", &[], b"").await;

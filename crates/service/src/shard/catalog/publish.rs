@@ -158,6 +158,14 @@ impl Core {
         state.is_some_and(|state| state.is_retired)
     }
 
+    /// Why this node serves no clients, if its shard was removed from the store.
+    pub fn shard_removal(&self) -> Option<String> {
+        let error = self
+            .is_sharded()
+            .then(|| self.require_membership().err())??;
+        (error.code == Code::Unsupported).then_some(error.detail)
+    }
+
     /// Refuses a client's request if this node's shard has not finished joining, is suspended or has left. Until the
     /// node has loaded the store's users, it may have admitted the client by the rules of a cluster without users.
     #[inline]

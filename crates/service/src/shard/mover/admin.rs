@@ -24,6 +24,7 @@ use crate::shard::message::{Call, kind};
 use crate::shard::move_state::Reason;
 use crate::shard::mover::job::{Job, JobState, NamespaceRef, Order};
 use crate::shard::mover::schedule::{GAVE_WAY, OwnedCall};
+use crate::shard::routes::OwnedSpans;
 use crate::store::batch::Batch;
 use crate::store::find_namespace;
 
@@ -347,6 +348,8 @@ impl Core {
                     "job {id} moves keys to shard {shard}; wait for it, or run `firn shards cancel {id}`"
                 )));
             }
+            // A shard that does not answer must not be marked.
+            self.ranges_to_drain(shard).await?;
             self.update_balance_row(|row| {
                 row.drained
                     .retain(|other| *other != shard && !self.has_left(*other));
@@ -357,10 +360,7 @@ impl Core {
             let draining = unfinished.filter(|job| job.order.from == Some(shard));
             let mut jobs: Vec<Job> = draining.cloned().collect();
             let mut orders = Vec::new();
-            for (name, spans) in self
-                .call_shard(shard, &OwnedCall { namespace: None })
-                .await?
-            {
+            for (name, spans) in self.ranges_to_drain(shard).await? {
                 let Some(namespace) = find_namespace(&self.engine(), &name)? else {
                     continue;
                 };
@@ -385,6 +385,21 @@ impl Core {
                 return Ok(jobs);
             }
         }
+    }
+
+    async fn ranges_to_drain(&self, shard: ShardId) -> Result<OwnedSpans> {
+        let owned = self.call_shard(shard, &OwnedCall { namespace: None }).await;
+        // With `no_leader`, the sender would blame shard 0.
+        owned.map_err(|error| match error.code {
+            Code::NoLeader => {
+                let detail = format!(
+                    "{}. No keys were moved; drain it again when it answers",
+                    error.detail
+                );
+                Error::new(Code::DeadlineExceeded, detail)
+            }
+            _ => error,
+        })
     }
 
     async fn cancel_job(&self, id: u64, cause: Option<&str>) -> Result<Vec<Job>> {
