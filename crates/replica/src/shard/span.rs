@@ -35,6 +35,13 @@ impl Span {
         Self::new(key, Some(&[key, &[0]].concat()))
     }
 
+    /// Whether the span starts at or before `key`.
+    #[inline]
+    fn starts_by(&self, key: &[u8]) -> bool {
+        // An empty vector points at no memory, which makes a vectorized `memcmp` take hundreds of nanoseconds.
+        self.start.is_empty() || *self.start <= *key
+    }
+
     /// Whether the span ends after `key`.
     #[inline]
     pub fn ends_after(&self, key: &[u8]) -> bool {
@@ -49,7 +56,7 @@ impl Span {
     /// Whether the span holds `key`.
     #[inline]
     pub fn contains(&self, key: &[u8]) -> bool {
-        *self.start <= *key && self.ends_after(key)
+        self.starts_by(key) && self.ends_after(key)
     }
 
     /// Whether both spans hold a common key.
@@ -113,7 +120,7 @@ impl<T: Copy> SpanMap<T> {
     #[inline]
     pub fn get(&self, key: &[u8]) -> Option<T> {
         let (span, value) = self.0.get(self.index_of(key))?;
-        (*span.start <= *key).then_some(*value)
+        span.starts_by(key).then_some(*value)
     }
 
     /// The parts of the spans that lie within `span`, in key order.

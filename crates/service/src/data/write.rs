@@ -111,10 +111,10 @@ impl Service {
             true => build()?,
             false => self.blocking(build).await?,
         });
-        if !self.is_sharded() {
+        if !self.is_sharded() || batch.as_mut().is_some_and(|batch| self.passes_fence(batch)) {
             let may_block = bytes > INLINE_WRITE_BYTES || has_conditions;
             match self.write_here(&mut batch, durability, may_block).await {
-                // The store has become sharded since the test above.
+                // The store has become sharded, or a key was moved or locked, since the test above.
                 Err(error) if error.is_fenced() => {}
                 written => return written.map(Versions::Consecutive),
             }

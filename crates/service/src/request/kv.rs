@@ -85,6 +85,11 @@ impl Service {
             if !self.is_sharded() {
                 return entry;
             }
+        } else if self.owns_key(namespace, &key) {
+            match self.get_owned(namespace, &key, consistency).await {
+                Err(error) if error.code == Code::WrongShard => {}
+                entry => return entry,
+            }
         }
         Box::pin(self.get_from_owner(namespace, key, consistency)).await
     }

@@ -136,7 +136,17 @@ impl Core {
         Ok(found.map(Entry::from))
     }
 
-    async fn get_owned(
+    /// Whether this shard owns a key, judging by this node's state.
+    pub(crate) fn owns_key(&self, name: &str, key: &[u8]) -> bool {
+        let (namespace, state) = (self.inner.store.namespace(name), self.shard_state());
+        matches!((namespace, state), (Ok(namespace), Ok(state)) if state.owns(namespace.id(), key))
+    }
+
+    /// Reads a string of this shard. The caller has checked permissions.
+    ///
+    /// # Errors
+    /// `wrong_shard` if another shard owns it.
+    pub(crate) async fn get_owned(
         &self,
         name: &str,
         key: &Bytes,

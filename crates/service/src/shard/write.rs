@@ -73,6 +73,11 @@ impl Core {
         Ticket::Node(receiver)
     }
 
+    /// Whether this shard owns the keys of a batch and none is locked, so that it can be written as without shards.
+    pub(crate) fn passes_fence(&self, batch: &mut Batch) -> bool {
+        matches!(self.blocker_of(batch), Ok(None))
+    }
+
     /// Writes a batch atomically, whichever shards own its keys.
     ///
     /// # Errors
