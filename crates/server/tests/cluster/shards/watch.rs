@@ -1,6 +1,8 @@
 //! Watches over shards. Unless a test moves them, shard 1 owns the keys from `m` on.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use firn_api::code::Code;
@@ -176,6 +178,33 @@ async fn a_watch_outlasts_the_restart_of_a_shard_right_after_a_write_of_another_
         Lines::open(&store, (1, 0), &format!("prefix=x&{}", token_of(&end)), "").await;
     store.put((1, 0), "x", "3").await;
     assert_eq!(resumed.changes(1).await, ["put x 3"]);
+}
+
+/// A client that resumes only briefly would never outlast the retries.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_removed_shard_that_lacks_the_changes_is_not_asked_again() {
+    let mut store = Store::split_at_m([1, 1]).await;
+    let start = Lines::open(&store, (1, 0), "", "").await.line().await;
+    store.put((0, 0), "z", "lost").await;
+    store.move_range("default", "m", "", 0).await;
+    store.stop_shard(1).await;
+    store.start_shard(1).await;
+    let service = store.service((0, 0));
+    retry("remove", async || service.remove_shard(1).await).await;
+    let calls = Arc::new(AtomicU32::new(0));
+    let counted = Arc::clone(&calls);
+    store.filter_calls(move |_, to, call| {
+        counted.fetch_add(
+            (to == 1 && call[1] == CHANGES_CALL).into(),
+            Ordering::Relaxed,
+        );
+        Fate::Deliver
+    });
+    let mut resumed = Lines::open(&store, (0, 0), &token_of(&start), "").await;
+    assert_eq!(resumed.change().await["error"]["code"], "version_too_old");
+    // One try asks the presumed leader, and then each node.
+    let calls = calls.load(Ordering::Relaxed);
+    assert!((1..8).contains(&calls), "{calls} calls");
 }
 
 #[tokio::test(flavor = "multi_thread")]
