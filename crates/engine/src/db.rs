@@ -484,6 +484,13 @@ impl Db {
         core.multi_get_at(&namespace.0, &state, keys, snapshot)
     }
 
+    /// Reads what later reads of `keys` need from the disk, with all reads under way at once. The data is then in the
+    /// block cache or the page cache.
+    pub fn prefetch(&self, namespace: &Namespace, keys: &[&[u8]]) -> Result<()> {
+        self.core().check_tree(&namespace.0)?;
+        self.core().prefetch(&namespace.0, keys)
+    }
+
     /// Loads into the CPU caches what reads and writes of these keys need from the active memtable. Searching for many
     /// keys at once overlaps the cache misses.
     #[doc(hidden)]

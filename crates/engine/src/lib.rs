@@ -57,6 +57,7 @@
 // Module order, lowest layer first (a module uses only modules earlier in this list): `base::sync`, `base::prefetch`,
 // `base::error`, `base::formats`, `base::key`, `base::options`, `base::filenames`, `base::directory`, `base::event`,
 // `base::batch`, `table::range_del`, `table::iterator`, `table::cache`, `table::memtable`, `table::file_writer`,
+// `table::file_reader`,
 // `table::sstable`, `table::blob`, `table::merge`, `tree::version`, `tree::read_debt`, `tree::deleted_ranges`,
 // `compaction::pick`, `compaction::pacing`, `compaction::drop`, `tree`, `tree::trees`, `tree::schedule_state`,
 // `core::publish`, `core::snapshot`, `core::group`, `core::changefeed`, `state_machine::state`, `core`, `read::value`,

@@ -6,7 +6,7 @@
 //! `Instant::now`, `thread::spawn` and similar calls everywhere else.
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `error`,
-//! `codec`, `checksum`, `clock`, `stable_clock`, `rng`, `pages`, `priority`, `exec`, `fs`, `env`, `wal`.
+//! `codec`, `checksum`, `clock`, `stable_clock`, `rng`, `pages`, `priority`, `nowait`, `exec`, `fs`, `env`, `wal`.
 #![deny(missing_docs)]
 
 pub mod checksum;
@@ -16,6 +16,7 @@ pub mod env;
 pub mod error;
 pub mod exec;
 pub mod fs;
+pub mod nowait;
 pub mod pages;
 mod priority;
 pub mod rng;

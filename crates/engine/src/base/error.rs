@@ -92,6 +92,9 @@ pub enum Error {
     Locked(PathBuf),
     /// The database was closed, or was opened for reading only.
     Closed(&'static str),
+    /// The call would have waited for the disk, and the thread holds a [`NoWait`](firn_io::nowait::NoWait) guard.
+    /// Nothing was written. Repeat the call on a thread that may wait; a scan must be opened again.
+    WouldWait,
 }
 
 /// Prefix of the [`Error::Poisoned`] detail for a write that was in flight when the WAL failed.
@@ -186,6 +189,7 @@ impl Error {
             },
             Self::Locked(p) => Self::Locked(p.clone()),
             Self::Closed(s) => Self::Closed(s),
+            Self::WouldWait => Self::WouldWait,
         }
     }
 }
@@ -242,6 +246,9 @@ impl fmt::Display for Error {
             ),
             Self::Locked(path) => write!(f, "{} is held open by another process", path.display()),
             Self::Closed(detail) => write!(f, "{detail}"),
+            Self::WouldWait => {
+                f.write_str("the data is not in memory, and this thread must not wait")
+            }
         }
     }
 }

@@ -41,6 +41,7 @@ pub use crate::core::removals::{Removal, Removals};
 use crate::core::snapshot::SnapshotList;
 use crate::state_machine::state::External;
 use crate::table::cache::BlockCache;
+use crate::table::file_reader;
 use crate::table::memtable::ChunkPool;
 use crate::table::sstable::{Table, TableOptions};
 use crate::tree::schedule_state::{CompactionBacklog, ScheduleState};
@@ -382,7 +383,9 @@ impl Core {
     fn open_table(&self, file: &Arc<TableFile>) -> Result<Arc<Table>> {
         let path = filenames::sstable_path(&self.dir, file.meta.id);
         let handle = self.open_to_read(&path)?;
-        let table = Arc::new(Table::open(handle, file.meta.id, Arc::clone(&self.cache))?);
+        let cache = Arc::clone(&self.cache);
+        let table = file_reader::uninterrupted(|| Table::open(handle, file.meta.id, cache))?;
+        let table = Arc::new(table);
         let meta = &file.meta;
         let tombstones = table.range_tombstones();
         let actual =

@@ -14,6 +14,7 @@ use crate::base::error::{Error, Result};
 use crate::base::filenames;
 use crate::core::Core;
 use crate::table::blob::{BlobFile, BlobPointer};
+use crate::table::file_reader;
 use crate::tree::version;
 use crate::tree::{BlobSlot, Levels};
 
@@ -118,7 +119,8 @@ impl Core {
             return read(blob);
         }
         let handle = self.open_to_read(&filenames::blob_path(&self.dir, pointer.file))?;
-        let (blob, fresh) = slot.install(Arc::new(BlobFile::open(handle, pointer.file)?));
+        let blob = file_reader::uninterrupted(|| BlobFile::open(handle, pointer.file))?;
+        let (blob, fresh) = slot.install(Arc::new(blob));
         if fresh {
             self.tables.blobs.add(file, self.tables.file_limits.blobs);
         }
@@ -127,6 +129,7 @@ impl Core {
 
     /// Opens an SSTable or blob file. If descriptors run out, closes the cached files and retries once.
     pub(crate) fn open_to_read(&self, path: &Path) -> Result<Arc<dyn File>> {
+        file_reader::check_may_wait()?;
         let open = || self.env.fs.open(path, OpenMode::Read);
         match open() {
             Err(error) if error.is_out_of_files() => {

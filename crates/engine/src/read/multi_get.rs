@@ -6,12 +6,13 @@
 
 use std::sync::Arc;
 
-use crate::base::error::Result;
+use crate::base::error::{Error, Result};
 use crate::base::key::SeqNo;
 use crate::base::options::LEVELS;
 use crate::core::{Core, Now};
 use crate::read::value::Entry;
 use crate::read::{GET_DEBT_BYTES, StoredVersion};
+use crate::table::file_reader;
 use crate::table::sstable::{KeyLookup, key_hash};
 use crate::tree::{TableFile, Tree, TreeState};
 
@@ -19,6 +20,8 @@ use crate::tree::{TableFile, Tree, TreeState};
 const MAX_UNBATCHED_KEYS: usize = 3;
 /// Maximum keys per batch, so that the lookup state stays in the CPU caches.
 const BATCH_SIZE: usize = 256;
+/// Rounds of overlapped reads. They cover a filter page, an index partition, a block and a blob.
+const OVERLAPPED_ROUNDS: u32 = 5;
 
 /// A key whose lookup is still pending.
 struct PendingKey<'k> {
@@ -32,7 +35,40 @@ struct PendingKey<'k> {
     probed: u64,
 }
 
+/// Runs `lookup` for each index below `count` until it has succeeded, so that the disk reads of all lookups overlap.
+///
+/// In the first round each lookup starts its first read. In each later round it waits for that read, and starts its
+/// next one. So a round takes about as long as one read.
+fn overlap(count: usize, mut lookup: impl FnMut(usize) -> Result<()>) -> Result<()> {
+    for first in (0..count).step_by(BATCH_SIZE) {
+        let mut pending: Vec<usize> = (first..count.min(first + BATCH_SIZE)).collect();
+        for round in 0..OVERLAPPED_ROUNDS {
+            let waits = round.min(1);
+            let mut unfinished = Vec::new();
+            for i in pending {
+                match file_reader::overlapped(waits, || lookup(i)) {
+                    Err(Error::WouldWait) => unfinished.push(i),
+                    result => result?,
+                }
+            }
+            pending = unfinished;
+        }
+        pending.into_iter().try_for_each(&mut lookup)?;
+    }
+    Ok(())
+}
+
 impl Core {
+    /// Brings what point reads of `keys` need into the caches, with overlapping disk reads.
+    pub(crate) fn prefetch(self: &Arc<Self>, tree: &Tree, keys: &[&[u8]]) -> Result<()> {
+        file_reader::check_may_wait()?;
+        let state = tree.state();
+        let snapshot = self.snapshots.published();
+        overlap(keys.len(), |i| {
+            self.get_at(tree, &state, keys[i], snapshot).map(drop)
+        })
+    }
+
     /// Reads `keys` from the given state of `tree` at sequence number `snapshot`. Results are in the order of `keys`.
     pub fn multi_get_at(
         self: &Arc<Self>,
@@ -41,6 +77,20 @@ impl Core {
         keys: &[&[u8]],
         snapshot: SeqNo,
     ) -> Result<Vec<Option<Entry>>> {
+        if keys.len() > 1 && file_reader::waits_freely() {
+            let read = || self.multi_get_at(tree, state, keys, snapshot);
+            match file_reader::overlapped(0, read) {
+                Err(Error::WouldWait) => {}
+                in_memory => return in_memory,
+            }
+            let mut answers = Vec::new();
+            answers.resize_with(keys.len(), || None);
+            overlap(keys.len(), |i| {
+                answers[i] = self.get_at(tree, state, keys[i], snapshot)?;
+                Ok(())
+            })?;
+            return Ok(answers);
+        }
         if keys.len() <= MAX_UNBATCHED_KEYS {
             let one = |key: &&[u8]| self.get_at(tree, state, key, snapshot);
             return keys.iter().map(one).collect();

@@ -2,6 +2,7 @@
 
 pub mod blob;
 pub mod cache;
+pub(crate) mod file_reader;
 pub(crate) mod file_writer;
 pub mod iterator;
 pub mod memtable;

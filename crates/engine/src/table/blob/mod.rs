@@ -52,6 +52,7 @@ use crate::base::error::{Error, Result};
 use crate::base::filenames::{BLOB_MAGIC, FORMAT_VERSION};
 use crate::base::key::FileId;
 use crate::base::options::{Compression, MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use crate::table::file_reader::read_exact;
 use crate::table::file_writer::FileWriter;
 use crate::table::sstable::envelope::{BlockError, Compressor, decompress};
 
@@ -642,15 +643,6 @@ fn check_header(file: &dyn File) -> Result<()> {
         0,
         "invalid blob file header",
     ))
-}
-
-fn read_exact(file: &dyn File, buf: &mut [u8], offset: u64) -> Result<()> {
-    let read = file.read_at(buf, offset)?;
-    if read < buf.len() {
-        let detail = format!("the file ends {} bytes early", buf.len() - read);
-        return Err(Error::corruption(file.path(), offset, detail));
-    }
-    Ok(())
 }
 
 /// Iterator returned by [`BlobFile::records`].

@@ -19,6 +19,7 @@ use crate::base::error::{Error, Result};
 use crate::base::key::{FileId, SeqNo, Trailer};
 use crate::base::options::MAX_KEY_BYTES;
 use crate::table::cache::{Block, BlockCache, BlockSlice};
+use crate::table::file_reader::{self, read_exact};
 use crate::table::range_del::{RangeTombstone, RangeTombstones};
 use crate::table::sstable::block::{
     BlockBuf, BlockSearch, MAX_BLOCK_BYTES, View, block_bytes, in_image,
@@ -189,16 +190,6 @@ pub(crate) fn block_error(file: &dyn File, offset: u64, cause: BlockError) -> Er
             file.path().display()
         )),
     }
-}
-
-/// Reads exactly `buf.len()` bytes. A short read is reported as corruption.
-pub(crate) fn read_exact(file: &dyn File, buf: &mut [u8], offset: u64) -> Result<()> {
-    let read = file.read_at(buf, offset)?;
-    if read < buf.len() {
-        let detail = format!("the file ends {} bytes early", buf.len() - read);
-        return Err(Error::corruption(file.path(), offset, detail));
-    }
-    Ok(())
 }
 
 /// Reads and checks the footer of a file of this length.
@@ -599,19 +590,23 @@ impl Table {
 
     /// Reads a range of the data blocks.
     pub(crate) fn read_data(&self, buf: &mut [u8], offset: u64) -> Result<()> {
-        self.cache.count_read(offset, buf.len());
-        if self.mapped.get().is_some() && self.read_at_once(buf, offset)? {
-            return Ok(());
+        let is_read = self.mapped.get().is_some() && self.read_at_once(buf, offset)?;
+        if !is_read {
+            read_exact(&*self.file, buf, offset)?;
         }
-        read_exact(&*self.file, buf, offset)
+        self.cache.count_read(offset, buf.len());
+        Ok(())
     }
 
     /// Reads a range without blocking on the disk. Returns `false` if it may not be in the page cache.
     #[inline]
     fn read_at_once(&self, buf: &mut [u8], offset: u64) -> Result<bool> {
         match self.mapped.get() {
-            Some(mapped) => mapped.try_read(&*self.file, buf, offset),
-            None => Ok(self.file.read_at_once(buf, offset)?),
+            // A mapped read may wait for the disk.
+            Some(mapped) if file_reader::waits_freely() => {
+                mapped.try_read(&*self.file, buf, offset)
+            }
+            _ => Ok(self.file.read_at_once(buf, offset)?),
         }
     }
 

@@ -21,6 +21,7 @@ use firn_io::fs::{Advice, File};
 use crate::base::error::{Error, Result};
 use crate::base::key::{FileId, Kind, SeqNo, Trailer};
 use crate::base::options::MAX_KEY_BYTES;
+use crate::table::file_reader::read_exact;
 use crate::table::range_del::RangeTombstones;
 use crate::table::sstable::block::{BlockBuf, Entry, MAX_BLOCK_BYTES};
 use crate::table::sstable::envelope::{self, ENVELOPE_BYTES};
@@ -28,9 +29,7 @@ use crate::table::sstable::filter::{Filter, key_hash};
 use crate::table::sstable::footer::{Footer, Handle};
 use crate::table::sstable::index::Index;
 use crate::table::sstable::properties::{KINDS, Properties};
-use crate::table::sstable::reader::{
-    block_error, decode_range_tombstones, read_exact, read_footer, read_meta,
-};
+use crate::table::sstable::reader::{block_error, decode_range_tombstones, read_footer, read_meta};
 
 /// Bytes of data blocks read at once.
 const CHUNK_BYTES: usize = 256 << 10;
