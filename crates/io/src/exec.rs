@@ -12,14 +12,15 @@ use std::collections::{BinaryHeap, VecDeque};
 use std::fmt::{self, Debug};
 use std::iter;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
 use crate::clock::Clock;
+use crate::nowait;
 use crate::priority;
 use crate::rng::Rng;
 
@@ -87,6 +88,16 @@ pub enum Priority {
     Low,
 }
 
+/// WAL work that writers wait for, and that should not queue behind flushes or behind the other lane.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Lane {
+    /// Syncs of the WAL.
+    WalSync,
+    /// Preparation of WAL segments.
+    WalPrepare,
+}
+
 /// A unit of background work.
 pub type Job = Box<dyn FnOnce() + Send>;
 
@@ -95,6 +106,11 @@ pub trait Executor: Send + Sync + Debug {
     /// Queues `job` to run once, on another thread or inside [`Executor::run_one`]. With at least two threads,
     /// low-priority jobs never occupy all of them.
     fn submit(&self, priority: Priority, job: Job);
+    /// Queues `job` on the thread of `lane`. An executor without such threads runs it with high priority.
+    fn submit_to(&self, lane: Lane, job: Job) {
+        let _ = lane;
+        self.submit(Priority::High, job);
+    }
     /// Queues `job` to run after at least `delay` on the executor's clock. Dropping the executor drops pending timers.
     /// A job that owns a handle to its executor keeps the executor alive, so long timers should hold weak handles.
     fn submit_after(&self, delay: Duration, priority: Priority, job: Job);
@@ -345,9 +361,18 @@ pub struct ThreadPool {
     threads: Vec<JoinHandle<()>>,
     /// The pool size passed to [`ThreadPool::new`].
     jobs: usize,
+    /// The thread of each [`Lane`], started on first use. `None` if the pool has no lanes.
+    lanes: Option<Box<Lanes>>,
 }
 
-/// Threads reserved for high-priority jobs: one for a flush and one for concurrent WAL work.
+/// A pool of one thread for each [`Lane`]. A cell holds `None` if the thread could not be started.
+#[derive(Default)]
+struct Lanes {
+    wal_sync: OnceLock<Option<ThreadPool>>,
+    wal_prepare: OnceLock<Option<ThreadPool>>,
+}
+
+/// Threads reserved for high-priority jobs: one for a flush, and one for a second flush or a timer.
 const HIGH_THREADS: usize = 2;
 /// Threads for medium-priority jobs, which are rare.
 const MEDIUM_THREADS: usize = 1;
@@ -356,8 +381,50 @@ impl ThreadPool {
     /// Creates a pool with `threads - 1` low-priority threads and three threads for higher priorities. If `threads` is
     /// 0 or 1, a single thread runs all jobs.
     ///
+    /// The threads are named for the jobs of a database: `firn-flush-N` and `firn-compact-N`, and `firn-wal-sync` and
+    /// `firn-wal-prep` for the [lanes](Lane). A single thread is called `firn-background`.
+    ///
     /// If some threads cannot be spawned, the pool runs with fewer. If none can, this panics like `std::thread::spawn`.
     pub fn new(threads: usize) -> Self {
+        if threads <= 1 {
+            return Self::named("firn-background", 1);
+        }
+        let name_of = |number| {
+            if number < HIGH_THREADS {
+                format!("firn-flush-{number}")
+            } else {
+                format!("firn-compact-{}", number - HIGH_THREADS)
+            }
+        };
+        let mut pool = Self::started(Self::spawn(threads, name_of));
+        pool.lanes = Some(Box::default());
+        pool
+    }
+
+    /// Like [`ThreadPool::new`], for other jobs than those of a database, and without lanes. A single thread is called
+    /// `name`, and several are called `name-N`. Linux shows the first 15 bytes.
+    pub fn named(name: &str, threads: usize) -> Self {
+        let name_of = |number| {
+            if threads <= 1 {
+                name.to_string()
+            } else {
+                format!("{name}-{number}")
+            }
+        };
+        Self::started(Self::spawn(threads, name_of))
+    }
+
+    /// Returns the pool, or panics if it has no thread.
+    fn started((pool, spawn_error): (Self, Option<std::io::Error>)) -> Self {
+        assert!(
+            !pool.threads.is_empty(),
+            "cannot start any background thread: {spawn_error:?}"
+        );
+        pool
+    }
+
+    /// Starts as many of the threads as possible. Also returns why one of them could not be started.
+    fn spawn(threads: usize, name_of: impl Fn(usize) -> String) -> (Self, Option<std::io::Error>) {
         let shared = Arc::new(PoolShared::default());
         let mut handles = Vec::new();
         let mut spawn_error = None;
@@ -375,7 +442,7 @@ impl ThreadPool {
             .flat_map(|&(role, count)| iter::repeat_n(role, count));
         for (i, role) in roles.enumerate() {
             let worker = Arc::clone(&shared);
-            let builder = thread::Builder::new().name(format!("firn-bg-{i}"));
+            let builder = thread::Builder::new().name(name_of(i));
             let run = move || {
                 if role == WorkerClass::Low {
                     priority::lower();
@@ -390,20 +457,36 @@ impl ThreadPool {
                 Err(error) => spawn_error = Some(error),
             }
         }
-        assert!(
-            !handles.is_empty(),
-            "cannot start any background thread: {spawn_error:?}"
-        );
-        Self {
+        let pool = Self {
             shared,
             threads: handles,
             jobs: threads.max(1),
-        }
+            lanes: None,
+        };
+        (pool, spawn_error)
+    }
+
+    /// The pool of a lane, if it has one.
+    fn lane(&self, lane: Lane) -> Option<&Self> {
+        let lanes = self.lanes.as_ref()?;
+        let (cell, name) = match lane {
+            Lane::WalSync => (&lanes.wal_sync, "firn-wal-sync"),
+            Lane::WalPrepare => (&lanes.wal_prepare, "firn-wal-prep"),
+        };
+        let start = || {
+            let (pool, spawn_error) = Self::spawn(1, |_| name.to_string());
+            spawn_error.is_none().then_some(pool)
+        };
+        cell.get_or_init(start).as_ref()
     }
 
     /// The number of jobs that panicked.
     pub fn panics(&self) -> u64 {
-        self.shared.state.lock().panics
+        let cells = self.lanes.iter();
+        let cells = cells.flat_map(|lanes| [&lanes.wal_sync, &lanes.wal_prepare]);
+        let lanes = cells.filter_map(|cell| cell.get()?.as_ref());
+        let in_lanes: u64 = lanes.map(Self::panics).sum();
+        in_lanes + self.shared.state.lock().panics
     }
 }
 
@@ -416,6 +499,10 @@ impl Executor for ThreadPool {
             Priority::Medium => self.shared.wake_for_medium(&state),
             Priority::Low => self.shared.wake_for_low(&state),
         }
+    }
+
+    fn submit_to(&self, lane: Lane, job: Job) {
+        self.lane(lane).unwrap_or(self).submit(Priority::High, job);
     }
 
     fn submit_after(&self, delay: Duration, priority: Priority, job: Job) {
@@ -595,7 +682,7 @@ impl Executor for Stepper {
         // The lock is released while the job runs, so the job can submit jobs and call `run_one`.
         match self.pick() {
             Some(job) => {
-                job();
+                nowait::allow_waiting(job);
                 true
             }
             None => false,
@@ -636,6 +723,28 @@ mod tests {
             let _ = wait.recv();
         });
         (job, open)
+    }
+
+    #[test]
+    fn threads_are_named_after_their_jobs() {
+        let name_in = |submit: &dyn Fn(Job)| {
+            let (sender, receiver) = std::sync::mpsc::channel();
+            let report = move || sender.send(thread::current().name().unwrap().to_string());
+            submit(Box::new(move || report().unwrap()));
+            receiver.recv().unwrap()
+        };
+        let pool = ThreadPool::new(3);
+        let compaction = name_in(&|job| pool.submit(Priority::Low, job));
+        assert!(compaction.starts_with("firn-compact-"), "{compaction}");
+        let sync = name_in(&|job| pool.submit_to(Lane::WalSync, job));
+        assert_eq!(sync, "firn-wal-sync");
+        let prepare = name_in(&|job| pool.submit_to(Lane::WalPrepare, job));
+        assert_eq!(prepare, "firn-wal-prep");
+        let pool = ThreadPool::named("firn-raft", 1);
+        assert_eq!(
+            name_in(&|job| pool.submit_to(Lane::WalSync, job)),
+            "firn-raft"
+        );
     }
 
     #[test]

@@ -12,6 +12,7 @@ use crate::commit::{WriteOptions, seqnos_after};
 use crate::compaction::scheduler;
 use crate::core::group::Write;
 use crate::core::{CommitState, Core, RECORD_BATCH};
+use crate::table::file_reader;
 
 /// Maximum bytes in one WAL append. An append must fit into one segment, so it is also limited to `1 / SEGMENT_DIVISOR`
 /// of the segment size.
@@ -40,6 +41,7 @@ impl Core {
         batch: &mut WriteBatch,
         options: &WriteOptions,
     ) -> Result<Commit> {
+        file_reader::check_may_wait()?;
         let write = Write {
             reads: self.prepare(batch, options, true)?,
             batch: std::mem::take(batch),
@@ -145,7 +147,7 @@ impl Core {
                 parts,
             })
             .collect();
-        let end = match log.append_many(&entries, use_reserve) {
+        let end = match self.append_waiting(log, &entries, use_reserve) {
             Ok(end) => end,
             Err(_) if log.poison().is_none() => return false,
             Err(error) => {
@@ -179,7 +181,7 @@ impl Core {
         done: &mut GroupResult,
     ) {
         let Write { batch, reads, .. } = write;
-        let result = self.append_locked(commit, batch, reads, Durability::Sync);
+        let result = self.append_locked(commit, batch, reads, Durability::Sync, true);
         done.results
             .push(result.map(|(appended, needs_scheduling)| {
                 done.needs_scheduling |= needs_scheduling;

@@ -14,6 +14,11 @@
 //! Durable writes use group commit: one leader performs steps 2 and 3 for all writers that arrived while the previous
 //! group was in progress (`durable`, `group`).
 //!
+//! A write whose delay limit is zero, or whose thread holds a [`NoWait`](firn_io::nowait::NoWait) guard, does not wait
+//! in steps 1 and 2: not for the pacer, a flush, a WAL segment, or a holder of the commit lock that waits for the disk.
+//! It fails with [`Error::Overloaded`], and nothing is written. Under the guard, a condition that needs a read or a sync
+//! fails with [`Error::WouldWait`].
+//!
 //! Inserting under the lock, one batch at a time, is deliberate: an insert is faster than a handoff between threads,
 //! and it keeps the WAL and the memtables in the same order.
 //!
@@ -41,6 +46,7 @@ use crate::core::changefeed::DropRecord;
 use crate::core::group::ConditionRead;
 use crate::core::publish::AckFn;
 use crate::core::{CommitState, Core, RECORD_BATCH, RECORD_DROP, Trees};
+use crate::table::file_reader;
 use crate::tree::{Immutable, Tree};
 
 /// For a durable batch of at least this size, writeback starts before the memtable insert, so that the two overlap. For
@@ -63,6 +69,7 @@ pub struct WriteOptions {
     /// When the write is acknowledged. Default: once it is durable.
     pub durability: Durability,
     /// Longest backpressure delay before the write is rejected as overloaded; `None` uses the database's option.
+    /// With zero, a write that does not wait for its own fsync does not wait for a new WAL segment either.
     pub max_delay: Option<Duration>,
 }
 
@@ -216,16 +223,18 @@ impl Core {
         };
         // If nothing was written since `holds_at`, the conditions still hold: `reads` stays empty and none is checked.
         let mut reads = self.prepare(batch, options, holds_at.is_none())?;
-        let mut commit = self.commit.lock();
+        let may_wait = self.max_delay(options) != Some(Duration::ZERO);
+        let mut commit = self.lock_to_write(may_wait)?;
         if holds_at.is_some_and(|at| at != commit.last_seqno) {
             drop(commit);
             reads = self.read_conditions(batch.requirements())?;
-            commit = self.commit.lock();
+            commit = self.lock_to_write(may_wait)?;
         }
-        let result = self.append_locked(&mut commit, batch, &reads, options.durability);
+        let result = self.append_locked(&mut commit, batch, &reads, options.durability, may_wait);
         drop(commit);
         let (appended, needs_scheduling) = result.map_err(|error| match error {
             Error::ConditionFailed { .. } if caller != Caller::Plain => error,
+            Error::Overloaded { .. } | Error::WouldWait => error,
             error => self.on_rejected(batch, error),
         })?;
         if needs_scheduling {
@@ -262,6 +271,7 @@ impl Core {
         batch: &mut WriteBatch,
         reads: &[ConditionRead],
         durability: Durability,
+        may_wait: bool,
     ) -> Result<(Appended, bool)> {
         self.check_usable()?;
         self.check_conditions(batch.requirements(), reads)?;
@@ -274,7 +284,7 @@ impl Core {
             };
             return Ok((appended, false));
         }
-        self.append_and_insert(commit, batch, durability)
+        self.append_and_insert(commit, batch, durability, may_wait)
     }
 
     /// Refuses writes when the database was closed or its log has failed.
@@ -321,6 +331,7 @@ impl Core {
         commit: &mut CommitState,
         batch: &mut WriteBatch,
         durability: Durability,
+        may_wait: bool,
     ) -> Result<(Appended, bool)> {
         let log = self.log()?;
         let trees = self.trees.load();
@@ -332,13 +343,20 @@ impl Core {
             kind: RECORD_BATCH,
             parts: &[batch.seal(seqnos.first)],
         };
-        let lsn = match log.append_many(&[record], use_reserve) {
-            Ok(lsn) => lsn,
+        let appended = if may_wait {
+            self.append_waiting(log, &[record], use_reserve).map(Some)
+        } else {
+            log.try_append_many(&[record], use_reserve)
+        };
+        let lsn = match appended {
+            Ok(Some(lsn)) => lsn,
+            Ok(None) => return Err(self.disk_is_busy()),
             Err(error) => return Err(self.map_wal_error(log, &error)),
         };
         // From here on the batch is in the log: nothing below may fail.
         let sync = durability == Durability::Sync;
-        if sync && batch.encoded_len() >= EARLY_SYNC_BYTES {
+        // Starting writeback blocks while the disk's queue is full.
+        if sync && may_wait && batch.encoded_len() >= EARLY_SYNC_BYTES {
             log.start_sync(start);
         }
         let (acked, needs_scheduling) =
@@ -446,7 +464,7 @@ impl Core {
             kind: RECORD_DROP,
             parts: &[&record.encode()],
         };
-        let lsn = match log.append_many(&[entry], true) {
+        let lsn = match self.append_waiting(log, &[entry], true) {
             Ok(lsn) => lsn,
             Err(error) => return Err(self.map_wal_error(log, &error)),
         };
@@ -540,12 +558,15 @@ impl Core {
         let trees = self.trees.load();
         for (index, (requirement, read)) in requirements.iter().zip(reads).enumerate() {
             let state = find(&trees, requirement.namespace)?.pin_state();
-            let is_unchanged = Arc::ptr_eq(&state.levels, &read.state.levels)
-                && !self.memtables_know(&state, &requirement.key);
-            let version = if is_unchanged {
+            let look_up = || self.version_at(&state, &requirement.key, SeqNo::MAX);
+            let version = if self.memtables_know(&state, &requirement.key) {
+                look_up()?
+            } else if Arc::ptr_eq(&state.levels, &read.state.levels) {
                 read.version
+            } else if firn_io::nowait::is_active() {
+                look_up()?
             } else {
-                self.version_at(&state, &requirement.key, SeqNo::MAX)?
+                self.waiting_for_disk(look_up)?
             };
             if !requirement.condition.holds(version) {
                 let actual = version.map(|seqno| seqno.0);
@@ -560,6 +581,9 @@ impl Core {
     fn sync_before_error(&self, error: Error) -> Error {
         let waiting = self.commit.lock().unpublished.needs();
         let Some(lsn) = waiting else { return error };
+        if let Err(would_wait) = file_reader::check_may_wait() {
+            return would_wait;
+        }
         match self.log().and_then(|log| self.sync_log(log, lsn)) {
             Ok(()) => error,
             Err(failed) => failed,

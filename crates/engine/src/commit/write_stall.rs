@@ -1,32 +1,125 @@
-//! Write stalls: delays or rejects writers while background work is behind.
+//! Write stalls: delays or rejects writers while background work is behind, and keeps writers that must not wait
+//! away from the disk.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+
+use firn_io::nowait;
+use firn_io::wal::{Entry, Log, Lsn};
+use parking_lot::MutexGuard;
 
 use crate::base::batch::WriteBatch;
 use crate::base::error::{Error, Result};
 use crate::base::event::Event;
 use crate::commit::WriteOptions;
 use crate::compaction::scheduler;
-use crate::core::{Core, MAX_IMMUTABLES};
+use crate::core::{CommitState, Core, MAX_IMMUTABLES, WorkState};
+
+/// When a writer should try again after it found the WAL or the commit lock waiting for the disk, in milliseconds.
+const DISK_RETRY_MS: u64 = 1;
+/// When a writer should try again after it found the memtables full, in milliseconds.
+const FLUSH_RETRY_MS: u64 = 5;
+/// How often a writer that must not wait for the disk checks whether the holder of the commit lock does.
+const LOCK_POLL_INTERVAL: Duration = Duration::from_micros(500);
 
 impl Core {
+    /// The longest time for which a write may be delayed; `None` for no limit.
+    #[inline]
+    pub(super) fn max_delay(&self, options: &WriteOptions) -> Option<Duration> {
+        if nowait::is_active() {
+            return Some(Duration::ZERO);
+        }
+        options.max_delay.or(self.settings.given.max_write_delay)
+    }
+
+    /// Takes the commit lock. Unless `may_wait` is set, fails if its holder waits for the disk.
+    #[inline]
+    pub(super) fn lock_to_write(&self, may_wait: bool) -> Result<MutexGuard<'_, CommitState>> {
+        if may_wait {
+            return Ok(self.commit.lock());
+        }
+        if let Some(commit) = self.commit.try_lock() {
+            return Ok(commit);
+        }
+        while !self.commit_waits_for_disk.load(Ordering::Relaxed) {
+            if let Some(commit) = self.commit.try_lock_for(LOCK_POLL_INTERVAL) {
+                return Ok(commit);
+            }
+        }
+        Err(self.disk_is_busy())
+    }
+
+    /// Runs `work`, which may wait for the disk. The caller holds the commit lock.
+    pub(super) fn waiting_for_disk<T>(&self, work: impl FnOnce() -> T) -> T {
+        self.commit_waits_for_disk.store(true, Ordering::Relaxed);
+        let result = work();
+        self.commit_waits_for_disk.store(false, Ordering::Relaxed);
+        result
+    }
+
+    /// Appends to the WAL, and waits for a segment if necessary. The caller holds the commit lock.
+    #[inline]
+    pub(super) fn append_waiting(
+        &self,
+        log: &Log,
+        entries: &[Entry<'_>],
+        use_reserve: bool,
+    ) -> firn_io::Result<Lsn> {
+        if let Some(end) = log.append_if_ready(entries, use_reserve)? {
+            return Ok(end);
+        }
+        self.waiting_for_disk(|| log.append_many(entries, use_reserve))
+    }
+
+    /// The refusal of a write that would have to wait for the disk.
+    #[cold]
+    pub(super) fn disk_is_busy(&self) -> Error {
+        self.observer.counters.write_stalls.add(1);
+        Error::Overloaded {
+            retry_after_ms: DISK_RETRY_MS,
+        }
+    }
+
     /// Applies backpressure: delays the writer if necessary, or rejects the write.
     pub(super) fn throttle(
         self: &Arc<Self>,
         batch: &WriteBatch,
         options: &WriteOptions,
     ) -> Result<()> {
-        let bytes = batch.encoded_len();
-        let delay = self.pacer.delay_for(bytes as u64);
-        if delay.is_zero() && !self.must_wait() {
+        if self.pacer.rate() == 0 && !self.must_wait() {
             return Ok(());
         }
         if batch.only_deletes() && self.disk_full.load(Ordering::Relaxed) {
             return Ok(());
         }
-        self.throttle_slow(bytes as u64, delay, options)
+        let bytes = batch.encoded_len() as u64;
+        match self.max_delay(options) {
+            Some(Duration::ZERO) => self.admit_or_refuse(bytes),
+            max_delay => self.delay(bytes, max_delay),
+        }
+    }
+
+    /// Backpressure for a writer that must not wait. Only an admitted write is charged.
+    #[cold]
+    fn admit_or_refuse(self: &Arc<Self>, bytes: u64) -> Result<()> {
+        let stalls = &self.observer.counters.write_stalls;
+        if self.must_wait() && self.start_flushes(&*self.lock_to_write(false)?)? {
+            stalls.add(1);
+            scheduler::schedule(self);
+            let overloaded = Error::Overloaded {
+                retry_after_ms: FLUSH_RETRY_MS,
+            };
+            return Err(self.flush_obstacle(&self.work.lock()).unwrap_or(overloaded));
+        }
+        let delay = self.pacer.try_admit(bytes);
+        if delay.is_zero() {
+            return Ok(());
+        }
+        stalls.add(1);
+        Err(Error::Overloaded {
+            retry_after_ms: delay.as_millis() as u64 + 1,
+        })
     }
 
     /// Whether memtables use so much memory that writers must stall.
@@ -38,14 +131,13 @@ impl Core {
         self.memtables_bytes.load(Ordering::Relaxed) >= limit
     }
 
+    /// Backpressure for a writer that may wait. Writers get their turns in the order in which they arrive.
     #[cold]
-    fn throttle_slow(
-        self: &Arc<Self>,
-        bytes: u64,
-        delay: Duration,
-        options: &WriteOptions,
-    ) -> Result<()> {
-        let max_delay = options.max_delay.or(self.settings.given.max_write_delay);
+    fn delay(self: &Arc<Self>, bytes: u64, max_delay: Option<Duration>) -> Result<()> {
+        let delay = self.pacer.delay_for(bytes);
+        if delay.is_zero() && !self.must_wait() {
+            return Ok(());
+        }
         let counters = &self.observer.counters;
         counters.write_stalls.add(1);
         let started = self.env.clock.monotonic();
@@ -79,6 +171,29 @@ impl Core {
         Ok(())
     }
 
+    /// Rotates memtables if they exceed their budget. Returns whether any waits for its flush.
+    fn start_flushes(&self, commit: &CommitState) -> Result<bool> {
+        let is_flushing = self.rotate_for_budget(commit)? || self.has_immutables();
+        if !is_flushing {
+            // No flush can free anything, so the memory total is stale.
+            self.recount_memtables();
+        }
+        Ok(is_flushing)
+    }
+
+    /// The reason why a writer could wait for a flush indefinitely, if there is one.
+    fn flush_obstacle(&self, work: &WorkState) -> Option<Error> {
+        if self.closed.load(Ordering::Acquire) {
+            return Some(Error::Closed("the database is closed"));
+        }
+        if self.disk_full.load(Ordering::Relaxed) {
+            let detail = "memtables cannot be flushed until space is freed";
+            return Some(Error::DiskFull(detail.into()));
+        }
+        let error = work.flush.last_error.as_ref()?;
+        (!error.is_out_of_files()).then(|| error.duplicate())
+    }
+
     /// Stalls until flushes have freed enough memory. Keeps rotating memtables, because one batch may have filled many
     /// small ones.
     fn wait_for_memory(
@@ -87,13 +202,7 @@ impl Core {
         max_delay: Option<Duration>,
     ) -> Result<()> {
         loop {
-            let rotated = {
-                let commit = self.lock_commit();
-                self.rotate_for_budget(&commit)?
-            };
-            if !rotated && !self.has_immutables() {
-                // No flush can free anything, so the memory total is stale.
-                self.recount_memtables();
+            if !self.start_flushes(&self.lock_commit())? {
                 return Ok(());
             }
             scheduler::schedule(self);
@@ -101,17 +210,8 @@ impl Core {
                 if !self.must_wait() {
                     return Some(Ok(true));
                 }
-                if self.closed.load(Ordering::Acquire) {
-                    return Some(Err(Error::Closed("the database is closed")));
-                }
-                if self.disk_full.load(Ordering::Relaxed) {
-                    let detail = "memtables cannot be flushed until space is freed";
-                    return Some(Err(Error::DiskFull(detail.into())));
-                }
-                let is_persistent = |error: &&Error| !error.is_out_of_files();
-                if let Some(error) = state.flush.last_error.as_ref().filter(is_persistent) {
-                    // The flush error is not transient, so the writer could wait indefinitely.
-                    return Some(Err(error.duplicate()));
+                if let Some(error) = self.flush_obstacle(state) {
+                    return Some(Err(error));
                 }
                 if state.flushes == 0 && !self.has_immutables() {
                     return Some(Ok(false));

@@ -12,11 +12,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use firn_io::Env;
-use firn_io::fs::OpenMode;
+use firn_io::fs::{File, OpenMode};
 
 use crate::base::error::{Error, Result};
 use crate::base::filenames;
 use crate::base::key::{FileId, Kind, NamespaceId, Trailer};
+use crate::compaction::pacing::Pacer;
 use crate::core::{Core, remove_quietly};
 use crate::table::blob::{BlobPointer, BlobWriter};
 use crate::table::range_del::RangeTombstones;
@@ -71,6 +72,7 @@ impl<'a> OutputContext<'a> {
 struct OpenTable {
     id: FileId,
     writer: TableWriter,
+    progress: Progress,
     /// Start of the table's key range; `None` for the first table.
     start: Option<Vec<u8>>,
 }
@@ -79,6 +81,7 @@ struct OpenTable {
 struct OpenBlob {
     id: FileId,
     writer: BlobWriter,
+    progress: Progress,
 }
 
 /// The files that a job wrote.
@@ -112,6 +115,50 @@ pub struct Outputs<'a> {
     scratch: Vec<u8>,
     /// Whether the blob file's number is derived from its contents.
     blob_is_shared: bool,
+    /// Decides how much is written between two syncs. Without it, a file is synced only when it is complete.
+    pacer: Option<&'a Pacer>,
+}
+
+/// A file being written, and how much of it has been synced.
+struct Progress {
+    file: Arc<dyn File>,
+    synced_bytes: u64,
+}
+
+impl Progress {
+    fn of(file: &Arc<dyn File>) -> Self {
+        Self {
+            file: Arc::clone(file),
+            synced_bytes: 0,
+        }
+    }
+
+    /// Syncs the file, which has grown to `bytes`, if a slice is complete.
+    #[inline]
+    fn sync_slice(&mut self, env: &Env, pacer: Option<&Pacer>, bytes: u64) -> Result<()> {
+        let unsynced = bytes.saturating_sub(self.synced_bytes);
+        if pacer.is_some_and(|pacer| unsynced >= pacer.sync_slice_bytes()) {
+            self.timed(env, pacer, bytes, || Ok(self.file.sync_data()?))?;
+            self.synced_bytes = bytes;
+        }
+        Ok(())
+    }
+
+    /// Runs `sync`, which makes the first `bytes` durable, and tells the pacer how long that took.
+    fn timed<T>(
+        &self,
+        env: &Env,
+        pacer: Option<&Pacer>,
+        bytes: u64,
+        sync: impl FnOnce() -> Result<T>,
+    ) -> Result<T> {
+        let Some(pacer) = pacer else { return sync() };
+        let started = env.clock.monotonic();
+        let result = sync()?;
+        let time = env.clock.monotonic().saturating_sub(started);
+        pacer.note_sync(bytes.saturating_sub(self.synced_bytes), time);
+        Ok(result)
+    }
 }
 
 impl std::fmt::Debug for Outputs<'_> {
@@ -141,7 +188,13 @@ impl<'a> Outputs<'a> {
             written: Written::default(),
             scratch: Vec::new(),
             blob_is_shared: false,
+            pacer: None,
         }
+    }
+
+    /// Syncs the files in slices while `pacer` finds the disk slow.
+    pub(crate) fn sync_in_slices(&mut self, pacer: &'a Pacer) {
+        self.pacer = Some(pacer);
     }
 
     /// Derives the blob file's number from its contents ([`FileId::from_contents`]), so that all replicas that write
@@ -210,7 +263,11 @@ impl<'a> Outputs<'a> {
             return Err(crate::core::closing());
         };
         self.written.blob_value_bytes += value.len() as u64;
-        blob.writer.add(key, value)
+        let bytes = self.written.blob_value_bytes;
+        let pointer = blob.writer.add(key, value)?;
+        blob.progress
+            .sync_slice(self.context.env, self.pacer, bytes)?;
+        Ok(pointer)
     }
 
     fn begin_blob(&mut self, id: FileId) -> Result<()> {
@@ -218,8 +275,13 @@ impl<'a> Outputs<'a> {
         let file = self.context.env.fs.open(&path, OpenMode::CreateNew)?;
         // Record the path only after creating the file, so that cleanup never deletes an existing one.
         self.paths.push(path);
+        let progress = Progress::of(&file);
         let writer = BlobWriter::new(file, id, self.options.table.compression)?;
-        self.blob = Some(OpenBlob { id, writer });
+        self.blob = Some(OpenBlob {
+            id,
+            writer,
+            progress,
+        });
         Ok(())
     }
 
@@ -236,6 +298,10 @@ impl<'a> Outputs<'a> {
         }
         if let Some(table) = &mut self.table {
             table.writer.add(key, trailer, value)?;
+            let bytes = table.writer.estimated_bytes();
+            table
+                .progress
+                .sync_slice(self.context.env, self.pacer, bytes)?;
         }
         if self.last_key != key {
             self.last_key.clear();
@@ -264,11 +330,13 @@ impl<'a> Outputs<'a> {
         let path = filenames::sstable_path(self.context.dir, id);
         let file = self.context.env.fs.open(&path, OpenMode::CreateNew)?;
         self.paths.push(path);
+        let progress = Progress::of(&file);
         let mut writer = TableWriter::new(file, self.options.table)?;
         writer.set_namespace(self.options.namespace, &self.options.namespace_name);
         self.table = Some(OpenTable {
             id,
             writer,
+            progress,
             start: self.next_start.take(),
         });
         Ok(())
@@ -285,7 +353,11 @@ impl<'a> Outputs<'a> {
                 table.writer.add_range_tombstone(tombstone.to_owned())?;
             }
         }
-        let summary = table.writer.finish()?;
+        let bytes = table.writer.estimated_bytes();
+        let finish = || table.writer.finish();
+        let summary = table
+            .progress
+            .timed(self.context.env, self.pacer, bytes, finish)?;
         self.written.bytes += summary.file_bytes;
         self.written.tables.push(file_meta(table.id, summary));
         self.next_start = next.map(<[u8]>::to_vec);
@@ -302,7 +374,11 @@ impl<'a> Outputs<'a> {
         }
         self.end_table(None)?;
         if let Some(blob) = self.blob.take() {
-            let summary = blob.writer.finish()?;
+            let bytes = self.written.blob_value_bytes;
+            let finish = || blob.writer.finish();
+            let summary = blob
+                .progress
+                .timed(self.context.env, self.pacer, bytes, finish)?;
             self.written.bytes += summary.file_bytes;
             self.written.blobs.push(BlobMeta {
                 id: blob.id,

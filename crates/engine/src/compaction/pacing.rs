@@ -11,11 +11,17 @@
 //!    controller then adjusts its logarithm: a change in pressure scales the rate, and the rate keeps falling while
 //!    pressure is above the set point and rising while it is below. It settles at the rate that background work
 //!    sustains.
+//!
+//!    Compactions remove L0 files in large lumps, so the pressure is a sawtooth. To keep the rate from following it, the
+//!    pacer also measures the *sustained* rate over several teeth (`Drain`). The limit stays close to that rate, and is
+//!    lifted only when compaction has caught up.
 //! 4. Immutable memtables have a separate rule, because there are only a few of them. With two memtables' worth of
 //!    bytes waiting (three at the rotation size), the limit is slightly above the measured flush rate, so that the
 //!    active memtable fills at about the time the next flush ends.
-//! 5. [`Pacer::delay_for`] turns the rate into delays: each writer reserves the time for its bytes after all earlier
-//!    reservations.
+//! 5. A write is admitted once the earlier writes are paid for, whatever its own size, and is charged afterwards. A
+//!    writer that may wait reserves its turn with [`Pacer::delay_for`]. One that may not asks `Pacer::try_admit`.
+//! 6. On a slow disk, compactions sync their output in slices (`Pacer::sync_slice_bytes`), so that the syncs of the WAL
+//!    and of flushes do not queue behind whole files.
 //!
 //! The rate never falls below 1/64 of a memtable per second, so the pacer slows writers but never stops them. The
 //! commit path stops them when memtable memory runs out. Without pressure the cost to a writer is one relaxed load.
@@ -59,6 +65,21 @@ const MAX_STEP: f64 = 1.0;
 const MIN_DELAY: Duration = Duration::from_micros(500);
 /// Longest delay of a single write.
 const MAX_DELAY: Duration = Duration::from_secs(1);
+/// Writers that retry may use time that went unused this long ago, because they return late or had to wait for the WAL.
+const MAX_CREDIT: Duration = Duration::from_millis(250);
+/// Bounds of the limit, as multiples of the sustained rate. The lower one is below 1, so that the backlog shrinks.
+const SUSTAINED_FLOOR: f64 = 0.8;
+const SUSTAINED_CEILING: f64 = 1.3;
+/// Above this pressure the lower bound fades, because the sustained rate was evidently measured too high.
+const FLOOR_PRESSURE: f64 = 2.0;
+/// The sustained rate is measured over this many new L0 files, as a multiple of the compaction trigger.
+const DRAIN_WINDOW: f64 = 4.0 * L0_KNEE;
+/// A compaction's sync that takes longer than this shows that the disk has a queue.
+const SLOW_SYNC: Duration = Duration::from_millis(40);
+/// Bounds of a sync slice: an eighth of a memtable but at least 256 KiB, and a size that no file reaches.
+const SLICES_PER_MEMTABLE: f64 = 8.0;
+const MIN_SLICE_BYTES: u64 = 256 << 10;
+const MAX_SLICE_BYTES: u64 = 1 << 40;
 
 /// The backlog of background work across all trees.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -96,8 +117,40 @@ impl Throughput {
     }
 }
 
+/// What has entered and left L0 since compaction last caught up. Old events fade.
+#[derive(Clone, Copy, Debug, Default)]
+struct Drain {
+    seconds: f64,
+    /// Bytes of batches, the unit in which writers are charged.
+    written_bytes: f64,
+    added_files: f64,
+    removed_files: f64,
+}
+
+impl Drain {
+    /// Scales all sums down, so that they cover at most `files` added files.
+    fn limit_to(&mut self, files: f64) {
+        if self.added_files > files {
+            let keep = files / self.added_files;
+            self.seconds *= keep;
+            self.written_bytes *= keep;
+            self.added_files *= keep;
+            self.removed_files *= keep;
+        }
+    }
+
+    /// The write rate at which L0 would neither grow nor shrink, in bytes per second; `None` if it is not known yet.
+    fn sustained_rate(&self) -> Option<f64> {
+        let rate = self.written_bytes / self.added_files * self.removed_files / self.seconds;
+        rate.is_normal().then_some(rate)
+    }
+}
+
 #[derive(Debug, Default)]
 struct State {
+    drain: Drain,
+    /// Bytes of all batches up to the last update.
+    written_bytes: u64,
     load: Load,
     updated: Duration,
     pressure: f64,
@@ -121,6 +174,7 @@ pub struct Pacer {
     l0_trigger: f64,
     /// Bytes a second; 0 for no limit.
     rate: AtomicU64,
+    sync_slice_bytes: AtomicU64,
     state: Mutex<State>,
 }
 
@@ -139,6 +193,7 @@ impl Pacer {
             memtable_bytes: memtable_bytes.max(1) as f64,
             l0_trigger: L0_TRIGGER as f64,
             rate: AtomicU64::new(0),
+            sync_slice_bytes: AtomicU64::new(MAX_SLICE_BYTES),
             state: Mutex::new(state),
         }
     }
@@ -150,13 +205,56 @@ impl Pacer {
         self
     }
 
-    /// Reserves time for a write of `bytes` and returns how long the writer should wait.
+    /// Reserves time for a write of `bytes` and returns how long the writer should wait for the earlier writes.
     #[inline]
     pub fn delay_for(&self, bytes: u64) -> Duration {
         match self.rate.load(Ordering::Relaxed) {
             0 => Duration::ZERO,
             rate => self.reserve(bytes, rate),
         }
+    }
+
+    /// Admits a write of `bytes` and charges for it if the earlier writes are paid for. Otherwise reserves nothing, and
+    /// returns the time until they are.
+    #[inline]
+    pub(crate) fn try_admit(&self, bytes: u64) -> Duration {
+        match self.rate.load(Ordering::Relaxed) {
+            0 => Duration::ZERO,
+            rate => self.charge_if_due(bytes, rate),
+        }
+    }
+
+    #[cold]
+    fn charge_if_due(&self, bytes: u64, rate: u64) -> Duration {
+        let mut state = self.state.lock();
+        let now = self.clock.monotonic();
+        let delay = state.reserved_until.saturating_sub(now);
+        if delay >= MIN_DELAY {
+            return delay;
+        }
+        let start = state.reserved_until.max(now.saturating_sub(MAX_CREDIT));
+        state.reserved_until = start + time_of(bytes, rate);
+        Duration::ZERO
+    }
+
+    /// How many bytes a compaction may write between two syncs.
+    pub(crate) fn sync_slice_bytes(&self) -> u64 {
+        self.sync_slice_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Records that a compaction's sync of `bytes` took `time`. Slices shrink while syncs are slow, and grow otherwise.
+    pub(crate) fn note_sync(&self, bytes: u64, time: Duration) {
+        let smallest = ((self.memtable_bytes / SLICES_PER_MEMTABLE) as u64).max(MIN_SLICE_BYTES);
+        let slice = self.sync_slice_bytes();
+        let next = if time > SLOW_SYNC {
+            slice.min(bytes) / 2
+        } else if time < SLOW_SYNC / 4 && bytes >= slice {
+            slice + slice / 4
+        } else {
+            slice
+        };
+        let next = next.max(smallest).min(MAX_SLICE_BYTES);
+        self.sync_slice_bytes.store(next, Ordering::Relaxed);
     }
 
     /// Cancels the reservation of a write that was rejected instead of delayed.
@@ -185,9 +283,9 @@ impl Pacer {
         let mut state = self.state.lock();
         let now = self.clock.monotonic();
         // No writer waits longer than `MAX_DELAY`, so reserving beyond it would only penalize later writers.
-        let until = state.reserved_until.max(now) + time_of(bytes, rate);
-        state.reserved_until = until.min(now + MAX_DELAY);
-        let delay = state.reserved_until - now;
+        let start = state.reserved_until.clamp(now, now + MAX_DELAY);
+        state.reserved_until = (start + time_of(bytes, rate)).min(now + MAX_DELAY);
+        let delay = start - now;
         if delay < MIN_DELAY {
             Duration::ZERO
         } else {
@@ -197,8 +295,14 @@ impl Pacer {
 
     /// Recomputes the rate limit from the current backlog.
     pub fn update(&self, load: Load) {
+        self.update_after(0, load);
+    }
+
+    /// Like [`Pacer::update`], with the bytes of all batches so far, from which the sustained rate is measured.
+    pub(crate) fn update_after(&self, written_bytes: u64, load: Load) {
         let mut state = self.state.lock();
         let now = self.clock.monotonic();
+        self.measure_drain(&mut state, written_bytes, &load, now);
         self.measure(&mut state, &load, now);
         let pressure = self.pressure(&load);
         let by_pressure = self.adjust_rate(&mut state, pressure, now);
@@ -215,6 +319,24 @@ impl Pacer {
             limit.map_or(0, |rate| rate.max(1.0) as u64),
             Ordering::Relaxed,
         );
+    }
+
+    /// Counts the L0 files added and removed since the last update, while compaction has work.
+    fn measure_drain(&self, state: &mut State, written_bytes: u64, load: &Load, now: Duration) {
+        let written = written_bytes.saturating_sub(state.written_bytes);
+        state.written_bytes += written;
+        let has_work = |load: &Load| load.debt_bytes > 0 || load.l0_files as f64 >= self.l0_trigger;
+        if !has_work(&state.load) || !has_work(load) {
+            state.drain = Drain::default();
+            return;
+        }
+        let files_before = state.load.l0_files;
+        let drain = &mut state.drain;
+        drain.seconds += now.saturating_sub(state.updated).as_secs_f64();
+        drain.written_bytes += written as f64;
+        drain.added_files += load.l0_files.saturating_sub(files_before) as f64;
+        drain.removed_files += files_before.saturating_sub(load.l0_files) as f64;
+        drain.limit_to(DRAIN_WINDOW * self.l0_trigger);
     }
 
     /// Counts memtables filled and flushed since the last update.
@@ -261,19 +383,25 @@ impl Pacer {
             .saturating_sub(state.updated)
             .as_secs_f64()
             .min(MAX_STEP);
+        let sustained = state.drain.sustained_rate();
         if pressure == 0.0 {
-            state.rate = None;
-            return None;
+            // An existing limit stays until compaction has caught up, or a burst would bring the pressure back.
+            let known = state.rate.zip(sustained);
+            state.rate = known.map(|(rate, sustained)| rate.max(sustained * SUSTAINED_CEILING));
+            return state.rate;
         }
         let (lowest, highest) = (self.memtable_bytes / 64.0, self.memtable_bytes * 64.0);
-        let mut rate = state.rate;
-        if state.pressure == 0.0 && pressure > 0.0 {
-            // Start at the incoming rate, so that throttling begins smoothly.
-            rate = Some(state.incoming.unwrap_or(highest));
-        }
+        // Start at the incoming rate, so that throttling begins smoothly.
+        let before = state.rate.or(state.incoming).unwrap_or(highest);
         let change = PROPORTIONAL * (pressure - state.pressure)
             + INTEGRAL * (pressure - SET_POINT) * seconds;
-        state.rate = rate.map(|rate| (rate * (-change).exp()).clamp(lowest, highest));
+        let mut rate = before * (-change).exp();
+        if let Some(sustained) = sustained {
+            let fade = (-PROPORTIONAL * (pressure - FLOOR_PRESSURE).max(0.0)).exp();
+            let ceiling = before.max(sustained * SUSTAINED_CEILING);
+            rate = rate.clamp(sustained * SUSTAINED_FLOOR * fade, ceiling);
+        }
+        state.rate = Some(rate.clamp(lowest, highest));
         state.rate
     }
 
@@ -522,8 +650,109 @@ mod tests {
         clock.advance(MAX_DELAY);
         assert_eq!(pacer.delay_for(1), Duration::ZERO);
         // A cancelled reservation is available to other writers.
-        assert!(pacer.delay_for(rate / 2) >= Duration::from_millis(490));
+        assert_eq!(pacer.delay_for(rate / 2), Duration::ZERO);
+        assert!(pacer.delay_for(1) >= Duration::from_millis(490));
         pacer.give_back(rate / 2);
         assert_eq!(pacer.delay_for(1), Duration::ZERO);
+    }
+
+    #[test]
+    fn a_write_of_any_size_is_admitted_after_the_stated_delay() {
+        let (clock, pacer) = pacer();
+        fill(&clock, &pacer);
+        pacer.update(l0(36));
+        let rate = pacer.rate();
+        assert_eq!(pacer.try_admit(rate), Duration::ZERO);
+        clock.advance(pacer.try_admit(1));
+        assert_eq!(pacer.try_admit(rate / 10), Duration::ZERO);
+        for (paid_for, bytes) in [(100, rate / 2), (500, u64::MAX), (1000, 1)] {
+            let delay = pacer.try_admit(bytes);
+            assert!(delay.as_millis().abs_diff(paid_for) <= 1, "{delay:?}");
+            // A refusal costs nothing.
+            assert_eq!(pacer.try_admit(bytes), delay);
+            clock.advance(delay);
+            assert_eq!(pacer.try_admit(bytes), Duration::ZERO);
+        }
+    }
+
+    /// Model: compaction takes up to 35 files from L0 at once, and needs as long for them as writers at the sustainable
+    /// rate need to write them. Returns the bytes written in each second of ten minutes, and the peak of L0.
+    fn write_against_lumps(sustainable: f64, offered: f64) -> (Vec<f64>, usize) {
+        const FILE_BYTES: f64 = MEMTABLE as f64 * 0.7;
+        const TICKS_PER_SECOND: usize = 100;
+        let (clock, pacer) = pacer();
+        let pacer = pacer.with_l0_trigger(7);
+        let mut seconds = vec![0.0; 600];
+        let mut written = 0.0;
+        let mut flushed = 0.0;
+        let mut files = 0;
+        let mut peak = 0;
+        let mut inputs = 0;
+        let mut compacted = 0.0;
+        for tick in 0..seconds.len() * TICKS_PER_SECOND {
+            clock.advance(Duration::from_secs(1) / TICKS_PER_SECOND as u32);
+            let rate = match pacer.rate() {
+                0 => offered,
+                limit => offered.min(limit as f64),
+            };
+            written += rate / TICKS_PER_SECOND as f64;
+            seconds[tick / TICKS_PER_SECOND] += rate / TICKS_PER_SECOND as f64;
+            if written - flushed >= FILE_BYTES {
+                flushed += FILE_BYTES;
+                let waiting = Load {
+                    waiting_memtable_bytes: FILE_BYTES as u64,
+                    ..l0(files)
+                };
+                pacer.update_after(written as u64, waiting);
+                files += 1;
+                pacer.update_after(written as u64, l0(files));
+            }
+            compacted += sustainable / TICKS_PER_SECOND as f64;
+            if compacted >= inputs as f64 * FILE_BYTES {
+                files -= inputs;
+                if inputs > 0 {
+                    pacer.update_after(written as u64, l0(files));
+                }
+                inputs = if files >= 7 { files.min(35) } else { 0 };
+                compacted = 0.0;
+            }
+            peak = peak.max(files);
+        }
+        (seconds, peak)
+    }
+
+    #[test]
+    fn no_second_is_below_half_the_mean_while_l0_drains_in_lumps() {
+        for files_per_second in [0.5, 1.0, 4.0] {
+            for overload in [1.2, 2.0, 4.0] {
+                let sustainable = files_per_second * MEMTABLE as f64 * 0.7;
+                let (seconds, peak) = write_against_lumps(sustainable, sustainable * overload);
+                let mean = seconds.iter().sum::<f64>() / seconds.len() as f64;
+                let slowest = seconds.iter().copied().fold(f64::MAX, f64::min);
+                let case =
+                    format!("{files_per_second} files a second, {overload} times as many offered");
+                assert!(slowest >= mean / 2.0, "{case}: {slowest} of {mean}");
+                assert!(
+                    mean >= sustainable * 0.95,
+                    "{case}: {mean} of {sustainable}"
+                );
+                assert!(peak <= 90, "{case}: {peak} files");
+            }
+        }
+    }
+
+    #[test]
+    fn compactions_sync_in_slices_only_while_the_disk_is_slow() {
+        let (_, pacer) = pacer();
+        pacer.note_sync(MEMTABLE, SLOW_SYNC / 2);
+        assert!(pacer.sync_slice_bytes() > 100 * MEMTABLE);
+        for _ in 0..10 {
+            pacer.note_sync(MEMTABLE, SLOW_SYNC * 10);
+        }
+        assert_eq!(pacer.sync_slice_bytes(), MEMTABLE / 8);
+        for _ in 0..10 {
+            pacer.note_sync(pacer.sync_slice_bytes(), Duration::ZERO);
+        }
+        assert!(pacer.sync_slice_bytes() > MEMTABLE);
     }
 }

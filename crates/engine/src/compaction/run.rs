@@ -288,6 +288,7 @@ fn merge(core: &Arc<Core>, job: &Job) -> Result<Merged> {
         below.is_empty_over(start, end)
     });
     let mut outputs = Outputs::new(OutputContext::of(core), options, surviving);
+    outputs.sync_in_slices(&core.pacer);
     let mut grandparents = Grandparents::new(plan, core.settings.sstable_bytes);
     let collected = blobs_to_collect(core, &job.levels);
     let mut merged = Merged::default();

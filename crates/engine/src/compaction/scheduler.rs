@@ -434,7 +434,8 @@ pub fn place_ballast(core: &Core) -> Result<()> {
 pub fn update_pacing(core: &Core) {
     let load = run::load(core);
     core.urgency.set(core.pacer.is_behind(&load));
-    core.pacer.update(load);
+    let written_bytes = core.observer.counters.write_bytes.get();
+    core.pacer.update_after(written_bytes, load);
 }
 
 /// Waits until no flush is due or running, and fails if a flush fails. Earlier errors are cleared first, so the result

@@ -251,6 +251,8 @@ pub struct Core {
     pub(crate) writers: Group<Write>,
     /// Orders writes.
     pub commit: Mutex<CommitState>,
+    /// Set while the holder of the commit lock waits for the disk.
+    pub(crate) commit_waits_for_disk: AtomicBool,
     /// The memory pool of memtables.
     pub chunks: Arc<ChunkPool>,
     /// Memory of all memtables, in bytes.

@@ -239,6 +239,7 @@ fn open_locked(
     let core = Arc::new(Core {
         urgency: Urgency::default(),
         scans_want_cut: false.into(),
+        commit_waits_for_disk: false.into(),
         pacer: Pacer::new(Arc::clone(&env.clock), settings.memtable_bytes as u64)
             .with_l0_trigger(settings.given.l0_compaction_trigger),
         external,

@@ -1,6 +1,7 @@
 //! Integration tests of the engine's public API, with injected disk faults.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests")]
 
+mod backpressure;
 mod crash;
 mod faults;
 mod fixture;

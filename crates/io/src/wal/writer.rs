@@ -18,7 +18,7 @@
 //! A background job prepares the next segment. That job may be late, or its executor may be stepped by the appending
 //! thread itself. An append therefore never waits for a queued job: it prepares the segment itself, and waits only if
 //! another thread is already doing so. Waiting threads never run other jobs, because the caller may hold locks that
-//! those jobs need.
+//! those jobs need. [`Log::try_append_many`] does neither: it asks for the segment that it needs, and returns.
 
 mod next;
 mod rewrite;
@@ -34,7 +34,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::env::Env;
 use crate::error::{Error, Result};
-use crate::exec::Priority;
+use crate::exec::{Lane, Priority};
 use crate::fs::OpenMode;
 use crate::wal::reader::{self, Record, ReplayState, ScanReport};
 use crate::wal::record::{
@@ -45,7 +45,7 @@ use crate::wal::segment::{
     END_RESERVE_BYTES, FIRST_SEGMENT_BYTES, FileName, MIN_SYSCALL_BYTES, Pool,
     SEGMENT_HEADER_BYTES, Segment, SegmentFile, SpareLimits, SpareStats, Workload,
 };
-use crate::wal::writer::next::{AfterNext, EarlySwitch, Next};
+use crate::wal::writer::next::{AfterNext, EarlySwitch, Next, Request, Room};
 use crate::wal::writer::rewrite::Rewrites;
 
 /// Appends up to this size are assembled in a buffer and written at once.
@@ -142,6 +142,10 @@ struct Inner {
     after_next: AfterNext,
     /// The previous segment filled up quickly, so two segments are prepared ahead.
     fills_fast: bool,
+    /// Until this monotonic time two segments are prepared ahead, because an append found none ready.
+    late_until: Duration,
+    /// The segment that a refused [`Log::try_append_many`] has asked for.
+    request: Request,
     /// The slowest segment preparation so far, in seconds per byte. 0 before the first one.
     max_prepare_secs_per_byte: f64,
     /// Monotonic time at which the current segment became current.
@@ -387,6 +391,8 @@ impl Log {
                 next: Next::None,
                 after_next: AfterNext::None,
                 fills_fast: false,
+                late_until: Duration::ZERO,
+                request: Request::None,
                 max_prepare_secs_per_byte: 0.0,
                 segment_began_at: began_at,
                 unsynced: VecDeque::new(),
@@ -442,6 +448,39 @@ impl Log {
     /// # Errors
     /// Fails like [`Log::append`].
     pub fn append_many(&self, entries: &[Entry<'_>], use_reserve: bool) -> Result<Lsn> {
+        loop {
+            // An append that may wait always finds room.
+            if let Some(end) = self.append_in(Room::Wait, entries, use_reserve)? {
+                return Ok(end);
+            }
+        }
+    }
+
+    /// Like [`Log::append_many`], but does not wait for a segment. If none is ready for these records, appends nothing
+    /// and returns `None`. A background job then prepares one, so that a later call succeeds or gets that job's error.
+    ///
+    /// # Errors
+    /// Fails like [`Log::append`].
+    #[inline]
+    pub fn try_append_many(&self, entries: &[Entry<'_>], use_reserve: bool) -> Result<Option<Lsn>> {
+        self.append_in(Room::Request, entries, use_reserve)
+    }
+
+    /// Like [`Log::try_append_many`], but asks for no segment. For a caller that goes on to wait for one.
+    ///
+    /// # Errors
+    /// Fails like [`Log::append`].
+    #[inline]
+    pub fn append_if_ready(&self, entries: &[Entry<'_>], use_reserve: bool) -> Result<Option<Lsn>> {
+        self.append_in(Room::Ready, entries, use_reserve)
+    }
+
+    fn append_in(
+        &self,
+        room: Room,
+        entries: &[Entry<'_>],
+        use_reserve: bool,
+    ) -> Result<Option<Lsn>> {
         let shared = &*self.shared;
         let mut total = 0;
         for entry in entries {
@@ -462,7 +501,9 @@ impl Log {
             }
         }
         let mut switched = false;
-        let mut inner = shared.make_room(shared.inner.lock(), total, use_reserve, &mut switched)?;
+        let Some(mut inner) = shared.make_room(room, total, use_reserve, &mut switched)? else {
+            return Ok(None);
+        };
         if let Err(error) = shared.write_frames(&mut inner, entries) {
             let len_of = |entry: &Entry<'_>| entry.parts.iter().map(|part| part.len() as u64).sum();
             return Err(shared.fail_write(inner, entries.iter().map(len_of), error));
@@ -481,7 +522,7 @@ impl Log {
         } else if switched && shared.options.sync_filled {
             self.request_sync_of_filled(end.segment());
         }
-        Ok(end)
+        Ok(Some(end))
     }
 
     /// Whether records with these payload sizes can be appended as one group without blocking to create a segment.
@@ -566,7 +607,7 @@ impl Log {
         let Some(shared) = self.shared.me() else {
             return;
         };
-        shared.submit(Priority::High, move |shared| {
+        shared.submit_to(Lane::WalSync, move |shared| {
             if !shared.inner.lock().closed {
                 // A failure poisons the log and is reported to the listener.
                 let _ = shared.sync_to(Lsn::new(current, SEGMENT_HEADER_BYTES as u32));
@@ -604,6 +645,8 @@ impl Log {
         let mut pool = shared.pool.lock();
         let mut removed = 0;
         loop {
+            // Each segment takes a sync of the directory. Writers may be waiting for a preparation, so let it go first.
+            MutexGuard::bump(&mut pool);
             let (segment, is_synced) = {
                 let inner = shared.inner.lock();
                 let unsynced = inner.unsynced.front();
@@ -788,6 +831,12 @@ impl Shared {
         self.env
             .exec
             .submit(priority, Box::new(move || run(&weak, job)));
+    }
+
+    fn submit_to(self: &Arc<Self>, lane: Lane, job: impl FnOnce(&Arc<Self>) + Send + 'static) {
+        let weak = Arc::downgrade(self);
+        let job = Box::new(move || run(&weak, job));
+        self.env.exec.submit_to(lane, job);
     }
 
     /// Returns a strong reference, or `None` while the last handle is being dropped.
@@ -1078,7 +1127,7 @@ impl Shared {
         };
         // The same job also serves requests that arrive during its sync. A new job would wake another thread just as
         // this one goes to sleep.
-        shared.submit(Priority::High, |shared| {
+        shared.submit_to(Lane::WalSync, |shared| {
             loop {
                 shared.background.store(SUBMITTED, Ordering::Release);
                 if !shared.inner.lock().closed {

@@ -215,7 +215,7 @@ impl Node {
             // Do not wait for blocking tasks such as DNS lookups.
             runtime.shutdown_background();
         };
-        let thread = ThreadPool::new(1);
+        let thread = ThreadPool::named("firn-raft", 1);
         thread.submit(Priority::High, Box::new(run));
         let started = receiver.recv();
         let node = started.unwrap_or(Err(Error::Failed("the node's thread exited".into())))?;

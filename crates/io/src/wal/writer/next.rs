@@ -5,7 +5,7 @@
 //! segment and switches to it early (*renewal*).
 //!
 //! Making a segment durable takes two syncs, which during a memtable flush can take longer than filling a segment. So
-//! when segments fill quickly, two are prepared ahead ([`AfterNext`]).
+//! when segments fill quickly or one was late, two are prepared ahead ([`AfterNext`]).
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use std::time::Duration;
 use parking_lot::MutexGuard;
 
 use crate::error::{Error, Result};
-use crate::exec::Priority;
+use crate::exec::Lane;
 use crate::wal::record::KIND_END;
 use crate::wal::segment::{
     END_RESERVE_BYTES, FIRST_SEGMENT_BYTES, GROWTH, SEGMENT_HEADER_BYTES, Segment, SegmentHeader,
@@ -37,6 +37,35 @@ const PREPARE_DIVISOR: u64 = 16;
 const PREPARE_SAFETY_FACTOR: f64 = 4.0;
 /// A full-size segment that fills in less than this time may not leave enough time to prepare the next one.
 const FAST_FILL_TIME: Duration = Duration::from_millis(250);
+/// For this long after an append found no segment ready, two segments are prepared ahead.
+const LATE_MEMORY: Duration = Duration::from_secs(30);
+
+/// What [`Shared::make_room`] does if the records do not fit into the current segment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Room {
+    /// Switches to the next segment, after preparing it or waiting for it if necessary.
+    Wait,
+    /// Switches only to a segment that is ready.
+    Ready,
+    /// Like `Ready`, and leaves a [`Request`] if no segment is.
+    Request,
+    /// Serves a [`Request`]: prepares the next segment, and leaves the switch to the append.
+    Prepare,
+}
+
+/// A segment that was asked for by an append that must not wait.
+#[derive(Debug)]
+pub(super) enum Request {
+    None,
+    /// A job is queued or running.
+    Pending,
+    /// The job failed. The next such append that needs a segment gets the error, unless it may use the reserve and the
+    /// job might not.
+    Failed {
+        error: Error,
+        use_reserve: bool,
+    },
+}
 
 /// State of the segment after the next one. It is prepared once the next one is ready, and replaces it at a switch.
 #[derive(Debug)]
@@ -127,14 +156,16 @@ impl Inner {
 }
 
 impl Shared {
-    /// Switches segments as needed until `total` bytes of frames fit into the current one.
-    pub(super) fn make_room<'a>(
-        &'a self,
-        mut inner: MutexGuard<'a, Inner>,
+    /// Switches segments as needed until `total` bytes of frames fit into the current one. Returns `None` if `room`
+    /// does not allow the steps that this takes.
+    pub(super) fn make_room(
+        &self,
+        room: Room,
         total: u64,
         use_reserve: bool,
         switched: &mut bool,
-    ) -> Result<MutexGuard<'a, Inner>> {
+    ) -> Result<Option<MutexGuard<'_, Inner>>> {
+        let mut inner = self.inner.lock();
         let required = SEGMENT_HEADER_BYTES + total + END_RESERVE_BYTES;
         loop {
             self.check_usable(&inner)?;
@@ -147,12 +178,21 @@ impl Shared {
             };
             let renew = inner.early_switch == EarlySwitch::Wanted && is_better(&inner.next);
             if total <= inner.remaining_bytes() && is_usable(&inner.current) && !renew {
-                return Ok(inner);
+                return Ok(Some(inner));
             }
             let is_ready = match &inner.next {
                 Next::Ready(next) => next.header.capacity >= required && is_usable(next),
                 _ => false,
             };
+            if room == Room::Ready && !is_ready {
+                return Ok(None);
+            }
+            if room == Room::Request && !is_ready {
+                return self.request(inner, total, use_reserve).map(|()| None);
+            }
+            if room == Room::Prepare && is_ready {
+                return Ok(None);
+            }
             // The segment after the next one is chained to the next one, so wait until it is prepared before discarding
             // both.
             let is_busy = matches!(inner.after_next, AfterNext::Preparing) && !is_ready;
@@ -197,6 +237,41 @@ impl Shared {
                 }
             }
         }
+    }
+
+    /// Has a segment for `total` bytes of frames prepared in the background, or reports why that has failed.
+    #[cold]
+    fn request(
+        &self,
+        mut inner: MutexGuard<'_, Inner>,
+        total: u64,
+        use_reserve: bool,
+    ) -> Result<()> {
+        inner.late_until = self.env.clock.monotonic() + LATE_MEMORY;
+        match std::mem::replace(&mut inner.request, Request::Pending) {
+            Request::Pending => return Ok(()),
+            Request::Failed {
+                error,
+                use_reserve: used_reserve,
+            } if used_reserve || !use_reserve => {
+                inner.request = Request::None;
+                return Err(error);
+            }
+            Request::None | Request::Failed { .. } => {}
+        }
+        drop(inner);
+        let Some(shared) = self.me() else {
+            return Ok(());
+        };
+        shared.submit_to(Lane::WalPrepare, move |shared| {
+            let prepared = shared.make_room(Room::Prepare, total, use_reserve, &mut false);
+            let request = match prepared.map(drop) {
+                Ok(()) => Request::None,
+                Err(error) => Request::Failed { error, use_reserve },
+            };
+            shared.inner.lock().request = request;
+        });
+        Ok(())
     }
 
     /// Retires the `unusable` segments and creates the segment after `previous`. The caller has set the `Preparing`
@@ -256,7 +331,7 @@ impl Shared {
         let Some(shared) = self.me() else {
             return;
         };
-        shared.submit(Priority::High, |shared| {
+        shared.submit_to(Lane::WalPrepare, |shared| {
             let mut inner = shared.inner.lock();
             if inner.closed || inner.poison.is_some() {
                 return;
@@ -297,7 +372,7 @@ impl Shared {
         let Some(shared) = self.me() else {
             return;
         };
-        shared.submit(Priority::High, |shared| {
+        shared.submit_to(Lane::WalPrepare, |shared| {
             let mut inner = shared.inner.lock();
             if inner.early_switch != EarlySwitch::Wanted || inner.closed || inner.poison.is_some() {
                 return;
@@ -380,7 +455,11 @@ impl Shared {
         let is_filled = old.header.capacity >= self.options.segment_bytes
             && inner.position * 2 > old.header.capacity
             && inner.early_switch != EarlySwitch::Wanted;
-        inner.fills_fast = is_filled && now.saturating_sub(inner.segment_began_at) < FAST_FILL_TIME;
+        let is_fast = now.saturating_sub(inner.segment_began_at) < FAST_FILL_TIME;
+        inner.fills_fast = is_filled && (is_fast || now < inner.late_until);
+        if matches!(inner.request, Request::Failed { .. }) {
+            inner.request = Request::None;
+        }
         inner.segment_began_at = now;
         inner.older.push_back(old.to_segment_file(inner.position));
         inner.position = SEGMENT_HEADER_BYTES;

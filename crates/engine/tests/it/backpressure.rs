@@ -1,0 +1,79 @@
+//! Writers that must not wait: they are refused at once, and admitted later whatever their size.
+
+use std::time::Duration;
+
+use firn_engine::{Db, Error, Options, Result, WriteBatch, WriteOptions};
+use firn_io::clock::Clock;
+use firn_io::nowait::NoWait;
+
+use crate::fixture::{Fixture, tiny};
+
+const AT_ONCE: WriteOptions = WriteOptions {
+    durability: firn_engine::Durability::Buffered,
+    max_delay: Some(Duration::ZERO),
+};
+
+fn submit(db: &Db, key: u64, bytes: usize, options: &WriteOptions) -> Result<()> {
+    let mut batch = WriteBatch::new();
+    batch.put(&db.default_namespace(), &key.to_be_bytes(), &vec![7; bytes])?;
+    db.submit(batch, options).map(drop)
+}
+
+/// Writes without running background jobs until a write is refused. Returns the key of that write.
+fn write_until_refused(fixture: &Fixture, db: &Db, options: &WriteOptions) -> u64 {
+    let started = fixture.clock.monotonic();
+    let refused = (0..10_000).find_map(|key| Some((key, submit(db, key, 300, options).err()?)));
+    let (key, error) = refused.expect("a refusal");
+    assert!(matches!(error, Error::Overloaded { .. }), "{error}");
+    assert_eq!(fixture.clock.monotonic(), started, "a writer slept");
+    assert_eq!(db.stats().counters.flushes, 0, "a writer ran a flush");
+    assert_eq!(db.get(&key.to_be_bytes()).unwrap(), None);
+    key
+}
+
+#[test]
+fn a_writer_that_must_not_wait_prepares_no_wal_segment() {
+    let fixture = Fixture::new(1);
+    let options = Options {
+        memtable_bytes: Some(8 << 20),
+        ..tiny()
+    };
+    let db = fixture.open(options).unwrap();
+    let used = fixture.disk.used_bytes();
+    let key = write_until_refused(&fixture, &db, &AT_ONCE);
+    assert_eq!(fixture.disk.used_bytes(), used);
+    fixture.step(u64::MAX);
+    submit(&db, key, 300, &AT_ONCE).unwrap();
+    // A record that is larger than any segment gets one of its own, also if small writes come in between.
+    submit(&db, 0, 100_000, &AT_ONCE).unwrap_err();
+    fixture.step(u64::MAX);
+    submit(&db, 1, 300, &AT_ONCE).unwrap();
+    fixture.step(u64::MAX);
+    submit(&db, 0, 100_000, &AT_ONCE).unwrap();
+}
+
+#[test]
+fn a_writer_that_must_not_wait_learns_of_a_full_disk() {
+    let fixture = Fixture::new(1);
+    let db = fixture.open(tiny()).unwrap();
+    fixture.step(u64::MAX);
+    fixture.disk.set_capacity(fixture.disk.used_bytes());
+    write_until_refused(&fixture, &db, &AT_ONCE);
+    fixture.step(u64::MAX);
+    let error = submit(&db, 0, 300, &AT_ONCE).unwrap_err();
+    assert!(matches!(error, Error::DiskFull(_)), "{error}");
+}
+
+#[test]
+fn a_guarded_writer_waits_for_no_flush() {
+    let fixture = Fixture::new(1);
+    let options = Options {
+        log_segment_bytes: Some(1 << 20),
+        ..tiny()
+    };
+    let db = fixture.open(options).unwrap();
+    let _guard = NoWait::enter();
+    let key = write_until_refused(&fixture, &db, &WriteOptions::buffered());
+    fixture.step(u64::MAX);
+    submit(&db, key, 300, &WriteOptions::buffered()).unwrap();
+}
