@@ -45,7 +45,7 @@ pub use crate::rdb::rdb;
 pub use crate::replica::{replica_command, replica_entry, replica_message};
 pub use crate::resp::resp;
 pub use crate::script::script;
-pub use crate::table::{blob, blob_records, block, table, table_parts};
+pub use crate::table::{blob, blob_records, block, table, table_pages, table_parts};
 
 /// A decoder under test.
 pub type Target = fn(&[u8]);
@@ -57,6 +57,7 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("batch", batch),
     ("table", table),
     ("table_parts", table_parts),
+    ("table_pages", table_pages),
     ("block", block),
     ("blob", blob),
     ("blob_records", blob_records),

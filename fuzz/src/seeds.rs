@@ -10,7 +10,7 @@ use firn_backup::time_index::TimeIndex;
 use firn_engine::blob::{BlobFile, BlobWriter};
 use firn_engine::key::{FileId, Kind, NamespaceId, SeqNo, Trailer};
 use firn_engine::range_del::RangeTombstone;
-use firn_engine::sstable::{TableOptions, TableWriter};
+use firn_engine::sstable::{TableFormat, TableOptions, TableWriter};
 use firn_engine::types::Step;
 use firn_engine::version::edit::{Applied, Op, VersionEdit};
 use firn_engine::version::manifest::ManifestWriter;
@@ -115,6 +115,7 @@ pub fn all() -> Vec<(&'static str, Vec<Seed>)> {
                 .collect(),
         ),
         ("table", tables.into()),
+        ("table_pages", paged_tables()),
         (
             "blob_records",
             blobs
@@ -543,6 +544,20 @@ fn log_steps(batch: &[u8]) -> Vec<Seed> {
 }
 
 fn table_file(compression: Compression, count: u64, filter_bits_per_key: u32) -> Vec<u8> {
+    table_file_as(
+        TableFormat::Version1,
+        compression,
+        count,
+        filter_bits_per_key,
+    )
+}
+
+fn table_file_as(
+    format: TableFormat,
+    compression: Compression,
+    count: u64,
+    filter_bits_per_key: u32,
+) -> Vec<u8> {
     let disk = MemFs::new();
     disk.create_dir_all("/db".as_ref()).expect("a directory");
     let file = disk
@@ -554,7 +569,8 @@ fn table_file(compression: Compression, count: u64, filter_bits_per_key: u32) ->
         filter_bits_per_key,
         compression,
     };
-    let mut writer = TableWriter::new(file, options).expect("a supported compression");
+    let mut writer =
+        TableWriter::with_format(file, options, format).expect("a supported compression");
     writer.set_namespace(NamespaceId(0), "default");
     for i in 0..count {
         let key = format!("user/{:03}", i / 2);
@@ -638,6 +654,28 @@ fn parts(file: &[u8]) -> Vec<u8> {
         put_bytes(&mut out, meta[at]);
     }
     out
+}
+
+/// Tables of version 2, as inputs of `table_pages`.
+fn paged_tables() -> Vec<Seed> {
+    let seed = |compression, filter_bits_per_key, dictionary: &[u8]| {
+        let file = table_file_as(TableFormat::Version2, compression, 40, filter_bits_per_key);
+        let footer = &file[file.len() - 80..];
+        let index_end = number(footer, 0) + number(footer, 8);
+        let page_map = &file[index_end..number(footer, 48) - 5];
+        let properties = blocks(&file)[3];
+        let mut out = parts(&file);
+        out.truncate(out.len() - 2 - properties.len());
+        for section in [page_map, properties, dictionary] {
+            put_bytes(&mut out, section);
+        }
+        out
+    };
+    vec![
+        ("plain", seed(Compression::None, 10, b"")),
+        ("no_filter", seed(Compression::Lz4, 0, b"")),
+        ("zstd", seed(Compression::Zstd, 10, b"a value that repeats")),
+    ]
 }
 
 fn first_block(file: &[u8]) -> Option<Vec<u8>> {

@@ -29,6 +29,20 @@ pub fn table(data: &[u8]) {
 /// section := length u16 | as many bytes
 /// ```
 pub fn table_parts(data: &[u8]) {
+    wrap_parts(data, 1);
+}
+
+/// Like [`table_parts`], for a table of version 2.
+///
+/// ```text
+/// input := count u8 (modulo 8) | stored data block * count | filter | range tombstones
+///          | index | page map | properties | dictionary
+/// ```
+pub fn table_pages(data: &[u8]) {
+    wrap_parts(data, 2);
+}
+
+fn wrap_parts(data: &[u8], version: u32) {
     let mut input = Input(data);
     let mut file = Vec::new();
     for _ in 0..input.u8() % 8 {
@@ -42,8 +56,16 @@ pub fn table_parts(data: &[u8]) {
         if at == 0 || at == 3 || !bytes.is_empty() {
             handles[at] = append_block(&mut file, bytes, 0);
         }
+        if at == 0 && version == 2 {
+            append_block(&mut file, input.bytes(), 0);
+        }
     }
-    footer(&mut file, handles);
+    let dictionary = input.bytes();
+    if version == 2 && !dictionary.is_empty() {
+        append_block(&mut file, dictionary, 0);
+        append_block(&mut file, dictionary, 0);
+    }
+    footer(&mut file, handles, version);
     read_table(&file);
 }
 
@@ -68,7 +90,7 @@ pub fn block(data: &[u8]) {
     let mut handles = [(0, 0); 4];
     handles[0] = append_block(&mut file, &index, 0);
     handles[3] = append_block(&mut file, &properties, 0);
-    footer(&mut file, handles);
+    footer(&mut file, handles, 1);
     read_table(&file);
 }
 
@@ -82,13 +104,13 @@ fn append_block(file: &mut Vec<u8>, payload: &[u8], compression: u8) -> (u64, u6
     (offset, file.len() as u64 - offset)
 }
 
-fn footer(file: &mut Vec<u8>, handles: [(u64, u64); 4]) {
+fn footer(file: &mut Vec<u8>, handles: [(u64, u64); 4], version: u32) {
     let mut out = Vec::new();
     for (offset, len) in handles {
         out.extend_from_slice(&offset.to_le_bytes());
         out.extend_from_slice(&len.to_le_bytes());
     }
-    out.extend_from_slice(&1_u32.to_le_bytes());
+    out.extend_from_slice(&version.to_le_bytes());
     let magic = b"FIRNSST\0";
     let sum = checksum(&[&out, magic]);
     out.extend_from_slice(&sum);
@@ -96,15 +118,19 @@ fn footer(file: &mut Vec<u8>, handles: [(u64, u64); 4]) {
     file.extend_from_slice(&out);
 }
 
-/// Opens a table and exercises every read path. If `verify` passes, scans in both directions must find the same number
-/// of entries as it does, in order, and lookups must find the sampled entries.
+/// Reads a table with a resident and with a paged index and filter.
 fn read_table(bytes: &[u8]) {
-    let (_disk, file) = disk_with("/db/000005.sst", bytes);
-    let cache = Arc::new(BlockCache::new(1 << 20));
-    let Ok(table) = Table::open(file, ID, cache) else {
-        return;
-    };
-    let table = Arc::new(table);
+    for open in [Table::open, Table::open_paged] {
+        let (_disk, file) = disk_with("/db/000005.sst", bytes);
+        if let Ok(table) = open(file, ID, Arc::new(BlockCache::new(1 << 20))) {
+            read_open_table(Arc::new(table));
+        }
+    }
+}
+
+/// Exercises every read path. If `verify` passes, scans in both directions must find the same number
+/// of entries as it does, in order, and lookups must find the sampled entries.
+fn read_open_table(table: Arc<Table>) {
     let _ = (
         table.pinned_bytes(),
         table.range_tombstones().covering(b"key", SeqNo::MAX),

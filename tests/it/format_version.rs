@@ -58,12 +58,12 @@ fn expect_startup_failure(build: &Path, dir: &Path, flags: &[&str]) -> ProcessOu
 /// Raises the format version through a follower, and waits until every node has it.
 fn raise(cluster: &Cluster) {
     let raised = upgrade(cluster, (cluster.leader() + 1) % 3);
-    assert!(raised.stderr.contains("format version 5"), "{raised:?}");
+    assert!(raised.stderr.contains("format version 6"), "{raised:?}");
     raised.ok();
     upgrade(cluster, 0).ok();
     for at in 0..3 {
         let started_at = Instant::now();
-        while cluster.cluster_status(at).unwrap()["level"] != 5 {
+        while cluster.cluster_status(at).unwrap()["level"] != 6 {
             assert!(
                 started_at.elapsed() < TIMEOUT,
                 "node {at} keeps the old format version"
@@ -96,7 +96,7 @@ fn a_cluster_is_raised_when_all_nodes_support_the_next_version() {
     raise(&cluster);
     cluster.stop(2);
     cluster.start(2, &[]);
-    assert_eq!(cluster.cluster_status(2).unwrap()["level"], 5);
+    assert_eq!(cluster.cluster_status(2).unwrap()["level"], 6);
     put_and_get(&cluster, "b");
 }
 
@@ -131,7 +131,7 @@ fn only_a_new_cluster_is_raised_automatically() {
     let mut new = Cluster::on_loopback();
     new.start_all();
     until("a new cluster stays at format version 1", || {
-        (new.cluster_status(0)?["level"] == 5).then_some(())
+        (new.cluster_status(0)?["level"] == 6).then_some(())
     });
     assert_eq!(existing.cluster_status(0).unwrap()["level"], 1);
 }

@@ -10,7 +10,9 @@ use firn_io::Env;
 
 use crate::base::batch::{Commit, WriteBatch};
 use crate::base::error::{Error, Result};
-use crate::base::event::{EventListener, LevelStats, LogStats, MemoryStats, NamespaceStats, Stats};
+use crate::base::event::{
+    CacheUse, EventListener, LevelStats, LogStats, MemoryStats, NamespaceStats, Stats,
+};
 use crate::base::formats;
 use crate::base::key::{FileId, NamespaceId, SeqNo};
 use crate::base::options::{LEVELS, MAX_NAMESPACE_BYTES, Options};
@@ -491,6 +493,18 @@ impl Db {
         self.core().prefetch(&namespace.0, keys)
     }
 
+    /// Like [`prefetch`](Self::prefetch), for reads of a part of each value. An empty part needs no blob file.
+    #[doc(hidden)]
+    pub fn prefetch_parts(
+        &self,
+        namespace: &Namespace,
+        keys: &[&[u8]],
+        select: SelectPart<'_>,
+    ) -> Result<()> {
+        self.core().check_tree(&namespace.0)?;
+        self.core().prefetch_parts(&namespace.0, keys, select)
+    }
+
     /// Loads into the CPU caches what reads and writes of these keys need from the active memtable. Searching for many
     /// keys at once overlaps the cache misses.
     #[doc(hidden)]
@@ -810,6 +824,11 @@ impl Db {
         stats(self.core())
     }
 
+    /// Returns the hit counts of data, indexes and filters, and the memory of indexes and filters.
+    pub fn cache_stats(&self) -> CacheUse {
+        self.core().cache_use()
+    }
+
     /// Flushes the memtables, syncs the WAL, stops background work and unlocks the directory. Later calls, including
     /// reads from a [`Snapshot`], return [`Error::Closed`]. Closing again does nothing. An open scan stays usable until
     /// the directory is reopened, which may remove its files.
@@ -967,6 +986,9 @@ fn stats(core: &Arc<Core>) -> Stats {
     let cache = core.cache.stats();
     stats.counters.cache_hits = cache.hits;
     stats.counters.cache_misses = cache.misses;
+    stats.counters.block_reads = cache.reads;
+    stats.counters.block_read_bytes = cache.read_bytes;
+    core.cache.lookups().report(&mut stats.counters);
     stats.memory = MemoryStats {
         budget: core.settings.given.memory_bytes as u64,
         memtables: stats.namespaces.iter().map(|n| n.memtable_bytes).sum(),

@@ -56,15 +56,15 @@
 
 // Module order, lowest layer first (a module uses only modules earlier in this list): `base::sync`, `base::prefetch`,
 // `base::error`, `base::formats`, `base::key`, `base::options`, `base::filenames`, `base::directory`, `base::event`,
-// `base::batch`, `table::range_del`, `table::iterator`, `table::cache`, `table::memtable`, `table::file_writer`,
-// `table::file_reader`,
-// `table::sstable`, `table::blob`, `table::merge`, `tree::version`, `tree::read_debt`, `tree::deleted_ranges`,
-// `compaction::pick`, `compaction::pacing`, `compaction::drop`, `tree`, `tree::trees`, `tree::schedule_state`,
-// `core::publish`, `core::snapshot`, `core::group`, `core::changefeed`, `state_machine::state`, `core`, `read::value`,
-// `read`, `read::multi_get`, `read::watch`, `compaction::reclaim`, `compaction::output`, `compaction::flush`,
-// `state_machine::flush`, `state_machine::wal_check`, `compaction::warm`, `compaction::run`, `compaction::scheduler`,
-// `commit`, `integrity::verify`, `integrity::peer_repair`, `integrity::checkpoint`, `state_machine::apply`,
-// `integrity::repair`, `integrity::inspect`, `integrity::recovery`, `db`.
+// `base::batch`, `table::range_del`, `table::iterator`, `table::lookup_counts`, `table::cache`, `table::memtable`,
+// `table::file_writer`, `table::file_reader`, `table::sstable`, `table::blob`, `table::merge`, `tree::version`,
+// `tree::read_debt`, `tree::deleted_ranges`, `compaction::pick`, `compaction::pacing`, `compaction::drop`, `tree`,
+// `tree::trees`, `tree::schedule_state`, `core::publish`, `core::snapshot`, `core::group`, `core::changefeed`,
+// `state_machine::state`, `core`, `read::value`, `read`, `read::multi_get`, `read::watch`, `compaction::reclaim`,
+// `compaction::output`, `compaction::flush`, `state_machine::flush`, `state_machine::wal_check`, `compaction::warm`,
+// `compaction::run`, `compaction::scheduler`, `commit`, `integrity::verify`, `integrity::peer_repair`,
+// `integrity::checkpoint`, `state_machine::apply`, `integrity::repair`, `integrity::inspect`, `integrity::recovery`,
+// `db`.
 
 #![deny(missing_docs)]
 
@@ -107,7 +107,8 @@ pub use firn_io::Env;
 /// Supporting types that appear in the main API's arguments and results.
 pub mod types {
     pub use crate::base::event::{
-        Counters, LevelStats, LogStats, MemoryStats, NamespaceStats, WatchStats,
+        CacheUse, Counters, HitCounts, LevelStats, LogStats, MemoryStats, NamespaceStats,
+        WatchStats,
     };
     pub use crate::base::key::NamespaceId;
     pub use crate::read::Pairs;

@@ -346,9 +346,9 @@ counters! {
     log_sync_micros,
     /// Longest WAL fsync, in microseconds.
     log_sync_max_micros,
-    /// Blocks read from disk.
+    /// Reads of SSTables: of one or several data blocks, or of a page of an index or a filter.
     block_reads,
-    /// Bytes of blocks read from disk.
+    /// Bytes of those reads.
     block_read_bytes,
     /// Blocks found in the cache.
     cache_hits,
@@ -434,7 +434,7 @@ impl Counter {
 pub struct ReadCounters([ReadStripe; READ_STRIPES]);
 
 /// Number of stripes that threads are distributed over.
-const READ_STRIPES: usize = 16;
+pub(crate) const READ_STRIPES: usize = 16;
 
 /// One cache line of counters: point reads, hits, scans and entries returned by scans.
 #[derive(Debug, Default)]
@@ -449,13 +449,18 @@ thread_local! {
     };
 }
 
+/// The stripe of the calling thread, below [`READ_STRIPES`].
+#[inline]
+pub(crate) fn thread_stripe() -> usize {
+    // Thread-local storage is unavailable while a thread exits.
+    STRIPE.try_with(|stripe| *stripe).unwrap_or(0)
+}
+
 impl ReadCounters {
     /// Adds to a counter in this thread's stripe and returns its previous value.
     #[inline]
     fn add(&self, which: usize, n: u64) -> u64 {
-        // Thread-local storage is unavailable while a thread exits.
-        let stripe = STRIPE.try_with(|stripe| *stripe).unwrap_or(0);
-        self.0[stripe].0[which].fetch_add(n, Ordering::Relaxed)
+        self.0[thread_stripe()].0[which].fetch_add(n, Ordering::Relaxed)
     }
 
     /// Counts a point read. Returns the previous count of this thread's stripe.
@@ -510,6 +515,32 @@ pub struct MemoryStats {
     pub block_cache: u64,
     /// Indexes and filters of open SSTables.
     pub tables: u64,
+}
+
+/// How many lookups found what they needed in memory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct HitCounts {
+    /// Lookups that needed no file.
+    pub hits: u64,
+    /// Lookups that read from a file, and so from the page cache or the disk.
+    pub misses: u64,
+}
+
+/// How well data, indexes and filters fit in memory. The counts are cumulative since the database was opened.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CacheUse {
+    /// Lookups of data blocks.
+    pub data: HitCounts,
+    /// Searches of indexes by point reads, and of paged indexes by scans.
+    pub index: HitCounts,
+    /// Checks of filters.
+    pub filter: HitCounts,
+    /// Bytes of the indexes and filters that are in memory as a whole.
+    pub resident_bytes: u64,
+    /// Bytes that the indexes and filters of all open SSTables would take as a whole.
+    pub index_and_filter_bytes: u64,
 }
 
 /// Statistics of the WAL.

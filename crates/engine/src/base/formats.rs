@@ -16,11 +16,12 @@
 //! | 3 | typed values (kinds 6 and 7), which store Redis collections |
 //! | 4 | rank indexes and counters in Redis collections |
 //! | 5 | shards |
+//! | 6 | SSTables of version 2, and Zstandard in the default build |
 
 /// The format version of a database that does not record one.
 pub const OLDEST: u16 = 1;
 /// The newest format version that this build supports.
-pub const NEWEST: u16 = 5;
+pub const NEWEST: u16 = 6;
 /// The format version that introduced typed values.
 pub const TYPED: u16 = 3;
 /// The format version that introduced rank indexes and counters in collections, which older builds would not update,
@@ -28,6 +29,8 @@ pub const TYPED: u16 = 3;
 pub const INDEXED: u16 = 4;
 /// The format version that introduced shards. An older build would accept writes to keys that its shard does not own.
 pub const SHARDED: u16 = 5;
+/// The format version that introduced SSTables with a page map and a dictionary.
+pub const PAGED: u16 = 6;
 
 /// Returns an error message if this build does not support format version `level`.
 pub fn unknown(level: u16) -> Option<String> {

@@ -22,7 +22,7 @@ use crate::base::error::Result;
 use crate::base::event::Event;
 use crate::base::key::{Kind, Trailer};
 use crate::compaction::drop::{Decision, DropFilter, surviving_range_tombstones};
-use crate::compaction::output::{OutputContext, OutputOptions, Outputs, Written};
+use crate::compaction::output::{OutputOptions, Outputs, Written};
 use crate::compaction::reclaim;
 use crate::core::Core;
 use crate::table::iterator::InternalIterator;
@@ -119,7 +119,7 @@ pub(crate) fn write(core: &Arc<Core>, tree: &Tree, immutable: &Immutable) -> Res
         namespace_name: Arc::clone(&tree.name),
     };
     let surviving = surviving_range_tombstones(&tombstones, &visible_at, |_, _| false);
-    let mut outputs = Outputs::new(OutputContext::of(core), options, surviving);
+    let mut outputs = Outputs::of(core, options, surviving)?;
     if core.external.is_some() {
         outputs.share_blob_file();
     }

@@ -17,11 +17,13 @@ use firn_io::fs::{File, OpenMode};
 use crate::base::error::{Error, Result};
 use crate::base::filenames;
 use crate::base::key::{FileId, Kind, NamespaceId, Trailer};
+use crate::base::options::Compression;
 use crate::compaction::pacing::Pacer;
 use crate::core::{Core, remove_quietly};
 use crate::table::blob::{BlobPointer, BlobWriter};
 use crate::table::range_del::RangeTombstones;
-use crate::table::sstable::{TableOptions, TableSummary, TableWriter};
+use crate::table::sstable::training::Training;
+use crate::table::sstable::{TableFormat, TableOptions, TableSummary, TableWriter};
 use crate::tree::version::{BlobMeta, BlobRef, FileMeta};
 
 /// How outputs are written.
@@ -101,6 +103,9 @@ pub struct Written {
 pub struct Outputs<'a> {
     context: OutputContext<'a>,
     options: OutputOptions,
+    format: TableFormat,
+    /// The state of the dictionary between two tables.
+    training: Option<Training>,
     /// All surviving range tombstones.
     tombstones: RangeTombstones,
     table: Option<OpenTable>,
@@ -179,6 +184,8 @@ impl<'a> Outputs<'a> {
         Self {
             context,
             options,
+            format: TableFormat::Version1,
+            training: None,
             tombstones,
             table: None,
             next_start: None,
@@ -190,6 +197,22 @@ impl<'a> Outputs<'a> {
             blob_is_shared: false,
             pacer: None,
         }
+    }
+
+    /// Like [`new`](Self::new), for a job of an open database. Writes the newest format that the database allows.
+    pub(crate) fn of(
+        core: &'a Core,
+        mut options: OutputOptions,
+        tombstones: RangeTombstones,
+    ) -> Result<Self> {
+        let format = core.table_format(options.table.compression)?;
+        if format == TableFormat::Version1 && options.table.compression == Compression::Zstd {
+            // Other nodes may run a build without Zstandard, and get these files in a snapshot.
+            options.table.compression = Compression::Lz4;
+        }
+        let mut outputs = Self::new(OutputContext::of(core), options, tombstones);
+        outputs.format = format;
+        Ok(outputs)
     }
 
     /// Syncs the files in slices while `pacer` finds the disk slow.
@@ -331,7 +354,10 @@ impl<'a> Outputs<'a> {
         let file = self.context.env.fs.open(&path, OpenMode::CreateNew)?;
         self.paths.push(path);
         let progress = Progress::of(&file);
-        let mut writer = TableWriter::new(file, self.options.table)?;
+        let mut writer = TableWriter::with_format(file, self.options.table, self.format)?;
+        if let Some(training) = self.training.take() {
+            writer.continue_training(training);
+        }
         writer.set_namespace(self.options.namespace, &self.options.namespace_name);
         self.table = Some(OpenTable {
             id,
@@ -353,6 +379,7 @@ impl<'a> Outputs<'a> {
                 table.writer.add_range_tombstone(tombstone.to_owned())?;
             }
         }
+        self.training = table.writer.take_training();
         let bytes = table.writer.estimated_bytes();
         let finish = || table.writer.finish();
         let summary = table

@@ -17,7 +17,7 @@ use crate::base::event::Event;
 use crate::base::key::{FileId, Kind, NamespaceId, SeqNo, Trailer};
 use crate::base::options::LEVELS;
 use crate::compaction::drop::{Decision, DropFilter, DropReason, surviving_range_tombstones};
-use crate::compaction::output::{OutputContext, OutputOptions, Outputs, bad_value};
+use crate::compaction::output::{OutputOptions, Outputs, bad_value};
 use crate::compaction::pick::{self, PickOptions, Plan, PlanKind, Reason};
 use crate::compaction::reclaim;
 use crate::compaction::warm::warm;
@@ -287,7 +287,7 @@ fn merge(core: &Arc<Core>, job: &Job) -> Result<Merged> {
     let surviving = surviving_range_tombstones(&tombstones, &visible_at, |start, end| {
         below.is_empty_over(start, end)
     });
-    let mut outputs = Outputs::new(OutputContext::of(core), options, surviving);
+    let mut outputs = Outputs::of(core, options, surviving)?;
     outputs.sync_in_slices(&core.pacer);
     let mut grandparents = Grandparents::new(plan, core.settings.sstable_bytes);
     let collected = blobs_to_collect(core, &job.levels);

@@ -9,6 +9,8 @@
 //!
 //! Warming starts after the outputs are visible, so no reader needs the evicted blocks. It costs one read from the OS
 //! page cache per cached block, and nothing if there are no reads. Errors are ignored; readers will report them.
+//!
+//! Tables with a paged index take no part, because they do not record which of their blocks are cached.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,6 +20,7 @@ use firn_io::exec::give_way;
 use crate::compaction::pick::Plan;
 use crate::core::Core;
 use crate::table::sstable::Table;
+use crate::table::sstable::paging::BlockHandle;
 use crate::tree::{TableFile, TableSlot, Tree};
 
 /// Blocks read between two yields of the CPU: a fraction of a millisecond of work.
@@ -43,10 +46,19 @@ pub fn warm(core: &Core, tree: &Tree, plan: &Plan<TableSlot>, outputs: &[&Arc<Ta
         let Some(Ok(table)) = outputs.get(at).map(|file| core.table(file)) else {
             continue;
         };
-        let block = table.index().find(&key);
-        if block == table.index().len() || last.replace((at, block)) == Some((at, block)) {
+        let Some(index) = table.resident_index() else {
+            continue;
+        };
+        let number = index.find(&key);
+        if number == index.len() || last.replace((at, number)) == Some((at, number)) {
             continue;
         }
+        let (offset, len) = index.block(number);
+        let block = BlockHandle {
+            number,
+            offset,
+            len,
+        };
         let should_stop = core.closed.load(Ordering::Relaxed) || tree.is_dropped();
         if should_stop || table.warm(block).is_err() {
             return;
@@ -62,7 +74,9 @@ fn evict_inputs(core: &Core, plan: &Plan<TableSlot>) -> Vec<Vec<u8>> {
     let mut locations = Vec::new();
     let mut blocks = Vec::new();
     for (level, table) in &tables {
-        let index = table.index();
+        let Some(index) = table.resident_index() else {
+            continue;
+        };
         for block in (0..index.len()).filter(|&block| index.hint(block).was_cached()) {
             locations.push((level, index, block));
             blocks.push((table.id(), index.block(block).0));

@@ -4,17 +4,21 @@
 //! change lock, the version set's lock, `work` (background jobs). Only the first two may be held across a WAL fsync.
 
 pub mod changefeed;
+mod descriptors;
 pub(crate) mod group;
 mod open_files;
 pub mod publish;
 mod removals;
+mod residency;
 pub mod snapshot;
+mod table_format;
+mod tables;
 
 // Former module path, kept for compatibility.
 #[doc(hidden)]
 pub use self::changefeed as feed;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
@@ -35,20 +39,18 @@ use crate::compaction::pacing::Pacer;
 use crate::compaction::pick::{self, PickOptions};
 use crate::core::changefeed::Feed;
 use crate::core::group::{Group, Write};
-use crate::core::open_files::{FileLimits, OpenBlobs};
 use crate::core::publish::{Acks, Queue};
 pub use crate::core::removals::{Removal, Removals};
 use crate::core::snapshot::SnapshotList;
+pub use crate::core::tables::TableCache;
 use crate::state_machine::state::External;
 use crate::table::cache::BlockCache;
-use crate::table::file_reader;
 use crate::table::memtable::ChunkPool;
-use crate::table::sstable::{Table, TableOptions};
+use crate::table::sstable::TableOptions;
 use crate::tree::schedule_state::{CompactionBacklog, ScheduleState};
 pub use crate::tree::trees::Trees;
-use crate::tree::version::FileMeta;
 use crate::tree::version::set::VersionSet;
-use crate::tree::{BlobSlot, TableFile, TableSlot, Tree};
+use crate::tree::{BlobSlot, TableSlot, Tree};
 
 /// The kind of log record that holds a batch. **Stored on disk.**
 pub const RECORD_BATCH: u8 = 1;
@@ -115,10 +117,9 @@ impl Settings {
                     .into(),
             );
         }
-        #[cfg(not(feature = "zstd"))]
-        if given.compression == Compression::Zstd
-            || given.bottom_compression == Some(Compression::Zstd)
-        {
+        let uses_zstd = given.compression == Compression::Zstd
+            || given.bottom_compression == Some(Compression::Zstd);
+        if uses_zstd && !cfg!(feature = "zstd") {
             return wrong("compression zstd needs a build with the feature \"zstd\"".into());
         }
         let memory = given.memory_bytes;
@@ -290,7 +291,7 @@ pub struct Core {
     pub trimmed_until_micros: AtomicU64,
     /// Obsolete files that wait to be deleted.
     pub removals: Arc<Removals>,
-    /// The table cache: open SSTables, evicted by the CLOCK algorithm (see [`Core::table`]).
+    /// The open SSTables (see [`Core::table`]).
     pub tables: TableCache,
     /// Held while the directory is open for writing.
     pub lock: Mutex<Option<Box<dyn firn_io::fs::FileLock>>>,
@@ -306,29 +307,6 @@ impl std::fmt::Debug for Core {
         f.debug_struct("Core")
             .field("dir", &self.dir)
             .finish_non_exhaustive()
-    }
-}
-
-/// Tracks open SSTables, to keep their indexes and filters within the memory budget.
-#[derive(Debug, Default)]
-pub struct TableCache {
-    /// Bytes of indexes and filters in memory.
-    pub bytes: AtomicUsize,
-    /// The open tables, in CLOCK order.
-    ring: Mutex<VecDeque<std::sync::Weak<TableFile>>>,
-    /// Whether newly opened tables are memory-mapped.
-    are_mapped: AtomicBool,
-    file_limits: FileLimits,
-    blobs: OpenBlobs,
-}
-
-impl TableCache {
-    /// Creates an empty table cache for a process with this limit on open files; `None` for no limit.
-    pub fn within(max_open_files: Option<u64>) -> Self {
-        Self {
-            file_limits: FileLimits::of(max_open_files),
-            ..Self::default()
-        }
     }
 }
 
@@ -371,78 +349,6 @@ impl Core {
         Ok(())
     }
 
-    /// Returns the table reader of a file, opening it if necessary. Opening evicts idle tables if indexes and filters
-    /// exceed half of the cache.
-    #[inline]
-    pub fn table(&self, file: &Arc<TableFile>) -> Result<Arc<Table>> {
-        if let Some(table) = file.table().and_then(TableSlot::get) {
-            return Ok(table);
-        }
-        self.open_table(file)
-    }
-
-    #[cold]
-    fn open_table(&self, file: &Arc<TableFile>) -> Result<Arc<Table>> {
-        let path = filenames::sstable_path(&self.dir, file.meta.id);
-        let handle = self.open_to_read(&path)?;
-        let cache = Arc::clone(&self.cache);
-        let table = file_reader::uninterrupted(|| Table::open(handle, file.meta.id, cache))?;
-        let table = Arc::new(table);
-        let meta = &file.meta;
-        let tombstones = table.range_tombstones();
-        let actual =
-            FileMeta::of_table(meta.id, table.file_bytes(), table.properties(), tombstones);
-        if !meta.is_same_table(&actual) {
-            let detail = "the SSTable does not match its manifest entry";
-            return Err(Error::corruption(path, 0, detail));
-        }
-        if file.expiry().is_none()
-            && let Some(expiry) = actual.expiry
-        {
-            file.set_expiry(expiry);
-        }
-        file.set_range_tombstones(tombstones);
-        let slot = file.table_or_open(|_| Ok::<_, Error>(TableSlot::default()))?;
-        let (table, fresh) = slot.install(table);
-        if fresh {
-            self.tables.ring.lock().push_back(Arc::downgrade(file));
-            // Check after adding the table to the ring, so that a concurrent `map_tables` cannot miss it.
-            if self.tables.are_mapped.load(Ordering::Relaxed) {
-                table.map();
-            }
-            self.shrink_tables();
-        }
-        Ok(table)
-    }
-
-    /// Preloads tables so that the first readers do not have to wait for them to open. Stops once many tables are open
-    /// or their indexes and filters take a quarter of the cache.
-    ///
-    /// Returns whether there is capacity for more. Fails if a table cannot be opened; its readers get the error too.
-    pub fn open_ahead<'f>(
-        &self,
-        files: impl IntoIterator<Item = &'f Arc<TableFile>>,
-    ) -> Result<bool> {
-        let max_tables = MAX_PRELOADED_TABLES.min(self.tables.file_limits.tables / 2);
-        for file in files {
-            if self.tables.bytes.load(Ordering::Relaxed) >= self.settings.cache_bytes / 4
-                || self.tables.ring.lock().len() >= max_tables
-                || self.closed.load(Ordering::Relaxed)
-            {
-                return Ok(false);
-            }
-            if file.table().is_some_and(|slot| slot.peek().is_some()) {
-                continue;
-            }
-            self.open_table(file)?;
-            if let Some(slot) = file.table() {
-                // Clear the reference bit: preloading is not a read.
-                slot.take_used();
-            }
-        }
-        Ok(true)
-    }
-
     /// Makes the allocator return freed memory to the OS. Freed job buffers of several megabytes, interleaved with
     /// small cache blocks, and evicted blocks would otherwise stay resident.
     pub fn trim_memory(&self) {
@@ -466,65 +372,6 @@ impl Core {
         let until = ended + ended.saturating_sub(started) * PAUSE_FACTOR;
         self.trimmed_until_micros
             .store(micros(until), Ordering::Relaxed);
-    }
-
-    /// Closes tables until their indexes and filters take at most half of the cache and their count is within the
-    /// descriptor limit. Recently read tables get a second chance (CLOCK). The block cache gets the remaining budget.
-    ///
-    /// Called after a table was opened and after a version released files.
-    pub fn shrink_tables(&self) {
-        let limit = self.settings.cache_bytes / 2;
-        let mut ring = self.tables.ring.lock();
-        let mut bytes = 0;
-        ring.retain(|weak| {
-            let table = weak
-                .upgrade()
-                .and_then(|file| file.table().and_then(TableSlot::peek));
-            bytes += table.as_ref().map_or(0, |table| table.pinned_bytes());
-            table.is_some()
-        });
-        let mut steps_left = 2 * ring.len();
-        let max_tables = self.tables.file_limits.tables;
-        while (bytes > limit || ring.len() > max_tables) && steps_left > 0 && ring.len() > 1 {
-            steps_left -= 1;
-            let Some(weak) = ring.pop_front() else { break };
-            let Some(file) = weak.upgrade() else { continue };
-            let Some(slot) = file.table() else { continue };
-            if slot.take_used() {
-                ring.push_back(weak);
-            } else if let Some(table) = slot.close() {
-                bytes -= table.pinned_bytes();
-            }
-        }
-        drop(ring);
-        self.tables.bytes.store(bytes, Ordering::Relaxed);
-        let min_capacity = self.settings.cache_bytes / 4;
-        let capacity = self
-            .settings
-            .cache_bytes
-            .saturating_sub(bytes)
-            .max(min_capacity);
-        self.cache.set_capacity(capacity as u64);
-    }
-
-    /// Memory-maps all open tables, and all tables opened later.
-    pub(crate) fn map_tables(&self) {
-        let ring = self.tables.ring.lock();
-        self.tables.are_mapped.store(true, Ordering::Relaxed);
-        let files = ring.iter().filter_map(std::sync::Weak::upgrade);
-        files
-            .filter_map(|file| file.table()?.peek())
-            .for_each(|table| table.map());
-    }
-
-    /// Closes all tables. A table in use stays open until its readers finish.
-    fn close_tables(&self) {
-        for file in self.tables.ring.lock().drain(..) {
-            if let Some(slot) = file.upgrade().as_ref().and_then(|file| file.table()) {
-                drop(slot.close());
-            }
-        }
-        self.tables.bytes.store(0, Ordering::Relaxed);
     }
 
     /// Takes the commit lock.

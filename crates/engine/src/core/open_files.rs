@@ -1,7 +1,8 @@
 //! Limits the number of open SSTables and blob files, since each takes a file descriptor.
 //!
 //! Each kind gets a fraction of the process's descriptor limit ([`FileLimits`]). Beyond it, idle files are closed and
-//! reopened on demand. A reader keeps its file open until it finishes, even if that exceeds the limit.
+//! reopened on demand; `descriptors` does that for SSTables. A read in progress keeps its file open, even if that
+//! exceeds the limit.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -143,6 +144,6 @@ impl Core {
     /// Closes all idle SSTables and blob files to free descriptors.
     pub(crate) fn close_files(&self) {
         self.tables.blobs.close();
-        self.close_tables();
+        self.tables.descriptors.close_all();
     }
 }

@@ -45,7 +45,7 @@ use crate::base::event::Event;
 use crate::base::filenames;
 use crate::base::key::{FileId, Kind, NamespaceId, SeqNo, Trailer};
 use crate::base::options::LEVELS;
-use crate::compaction::output::{OutputContext, OutputOptions, Outputs, Written};
+use crate::compaction::output::{OutputOptions, Outputs, Written};
 use crate::compaction::run::pointer_of;
 use crate::compaction::scheduler::CompactionPause;
 use crate::core::{Core, closing, remove_quietly};
@@ -482,7 +482,7 @@ fn rewrite(
     // Copy the readable entries into a temporary table.
     let mut salvage = Salvage::open(core, &file.meta);
     let tombstones = (*salvage.tombstones).clone();
-    let mut outputs = Outputs::new(OutputContext::of(core), options.clone(), tombstones.clone());
+    let mut outputs = Outputs::of(core, options.clone(), tombstones.clone())?;
     salvage.for_each_entry(|key, trailer, value| copy(core, &mut outputs, key, trailer, value))?;
     if !covers(views, &salvage.ranges()) {
         return Err(invalid("the views do not cover the table's damaged ranges"));
@@ -522,7 +522,7 @@ fn rewrite(
     options.min_blob_bytes = core.settings.given.min_blob_bytes;
     let missing = RangeTombstones::from_unfragmented(patch.tombstones);
     let tombstones = RangeTombstones::merge(&[&tombstones, &missing]);
-    let mut outputs = Outputs::new(OutputContext::of(core), options, tombstones);
+    let mut outputs = Outputs::of(core, options, tombstones)?;
     let mut patch = patch.entries.into_iter().peekable();
     for meta in &scratch.written.tables {
         let rewritten = readable.files(level).iter().find(|f| f.meta.id == meta.id);

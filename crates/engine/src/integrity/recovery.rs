@@ -281,6 +281,7 @@ fn open_locked(
         damaged: Mutex::default(),
         settings,
     });
+    core.tables.attach(&core);
     core.snapshots.number().set(last_seqno);
     if let Ok(log) = core.log() {
         core.feed.advance(log.synced());

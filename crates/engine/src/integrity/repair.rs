@@ -261,6 +261,8 @@ struct Repair<'a> {
     listing: Vec<DirEntry>,
     next_file: Arc<AtomicU64>,
     report: RepairReport,
+    /// The format version that the tables read so far need, if it is not the oldest.
+    tables_format_version: Option<u16>,
 }
 
 impl<'a> Repair<'a> {
@@ -288,6 +290,7 @@ impl<'a> Repair<'a> {
             listing,
             next_file,
             report: RepairReport::default(),
+            tables_format_version: None,
         })
     }
 
@@ -508,6 +511,9 @@ impl<'a> Repair<'a> {
                 return Err(error);
             }
             self.report.notes.push(Problem::of(error, &path));
+        }
+        if parts.footer.is_some_and(|footer| footer.page_map.is_some()) {
+            self.tables_format_version = Some(formats::PAGED);
         }
         let expected = parts
             .properties
@@ -747,6 +753,7 @@ impl<'a> Repair<'a> {
             plan.damaged
                 .insert(self.dir.join(filenames::manifest_name(id)));
         }
+        plan.format_level = plan.format_level.max(self.tables_format_version);
         Ok(plan)
     }
 

@@ -32,12 +32,13 @@ use crate::read::skip_deleted::{PAUSE_INTERVAL, SkipState};
 use crate::read::value::{Entry, Value};
 use crate::table::blob::BlobPointer;
 use crate::table::iterator::InternalIterator;
+use crate::table::lookup_counts::Count;
 use crate::table::memtable::MemtableIter;
 use crate::table::merge::concat::{ConcatIter, RunSource};
 use crate::table::merge::merging::MergingIter;
 use crate::table::merge::visible::{StepResult, View, VisibleIter};
 use crate::table::range_del::RangeTombstones;
-use crate::table::sstable::{IndexSearch, ReadOptions, Table, TableIter, key_hash};
+use crate::table::sstable::{IndexSearch, ReadOptions, Table, TableEntry, TableIter, key_hash};
 use crate::tree::version::{KeyRange, Level};
 use crate::tree::{Levels, TableFile, TableSlot, Tree, TreeState};
 
@@ -79,8 +80,19 @@ impl<'s> Candidate<'s> {
 
     #[inline]
     fn start_index_search(&self, key: &[u8]) -> Option<IndexSearch> {
-        self.table().map(|table| table.start_search(key))
+        self.table()?.start_search(key)
     }
+}
+
+/// A point read's progress through the tables of a tree.
+struct Lookup<'k> {
+    key: &'k [u8],
+    hash: u64,
+    snapshot: SeqNo,
+    /// Sequence number of the newest range tombstone over the key in the sources searched so far.
+    covered: SeqNo,
+    /// Resident filters that have ruled the key out.
+    negatives: u64,
 }
 
 /// Bound on the absolute value of [`FILTER_HIT_SCORE`].
@@ -134,7 +146,28 @@ impl Core {
         if state.levels.is_empty() {
             return Ok(None);
         }
-        let hash = key_hash(key);
+        let mut lookup = Lookup {
+            key,
+            hash: key_hash(key),
+            snapshot,
+            covered,
+            negatives: 0,
+        };
+        let found = self.newest_in_tables(state, &mut lookup, probed)?;
+        let lookups = self.cache.lookups();
+        lookups.add(Count::ResidentNegatives, lookup.negatives);
+        Ok(found.filter(|found| uncovered(found.trailer(), lookup.covered)))
+    }
+
+    /// The newest version of the key in the SSTables, whether a range tombstone covers it or not.
+    #[inline]
+    fn newest_in_tables(
+        &self,
+        state: &TreeState,
+        lookup: &mut Lookup<'_>,
+        probed: &mut u64,
+    ) -> Result<Option<StoredVersion<'static>>> {
+        let Lookup { key, hash, .. } = *lookup;
         // Skip the key range check for L0 files: a filter probe is no more expensive.
         let deeper = &state.levels.levels()[1..LEVELS];
         let deeper = deeper.iter().filter_map(|level| level.find(key));
@@ -161,34 +194,39 @@ impl Core {
             for (i, candidate) in candidates.iter().flatten().enumerate() {
                 *probed += 1;
                 let index_search = if i == last { index_search.take() } else { None };
-                let (passed, found) =
-                    self.probe(candidate, key, hash, index_search, snapshot, &mut covered)?;
-                if i == last && is_oldest {
+                let is_last = i == last && is_oldest;
+                let (passed, found) = self.probe(candidate, lookup, index_search, is_last)?;
+                if is_last {
                     let step = if passed { 1 } else { -1 };
                     FILTER_HIT_SCORE.set(
                         (FILTER_HIT_SCORE.get() + step)
                             .clamp(-MAX_FILTER_HIT_SCORE, MAX_FILTER_HIT_SCORE),
                     );
                 }
-                if let Some(found) = found {
-                    return Ok(uncovered(found.trailer(), covered).then_some(found));
+                if found.is_some() {
+                    return Ok(found);
                 }
             }
         }
     }
 
-    /// Looks up `key` in one table and raises `covered` to the table's newest range tombstone over the key. Returns
-    /// whether the filter passed the key, and the version found.
+    /// Looks up the key in one table, and raises `covered` to the table's newest range tombstone over the key.
+    /// `is_last` says that no older table can have the key. Returns whether a resident filter passed the key, and the
+    /// version found.
     #[inline]
     fn probe(
         &self,
         candidate: &Candidate<'_>,
-        key: &[u8],
-        hash: u64,
+        lookup: &mut Lookup<'_>,
         index_search: Option<IndexSearch>,
-        snapshot: SeqNo,
-        covered: &mut SeqNo,
+        is_last: bool,
     ) -> Result<(bool, Option<StoredVersion<'static>>)> {
+        let Lookup {
+            key,
+            hash,
+            snapshot,
+            ..
+        } = *lookup;
         let opened;
         let table: &Table = match candidate.table() {
             Some(table) => {
@@ -197,6 +235,12 @@ impl Core {
                 }
                 table
             }
+            // A file of L0 is a candidate whatever its key range.
+            None if *key < *candidate.file.meta.smallest
+                || candidate.file.meta.ends_before(key) =>
+            {
+                return Ok((false, None));
+            }
             None => {
                 opened = self.table(candidate.file)?;
                 &opened
@@ -204,15 +248,23 @@ impl Core {
         };
         let tombstones = table.range_tombstones();
         if !tombstones.is_empty() {
-            *covered = (*covered).max(tombstones.covering(key, snapshot).unwrap_or_default());
+            let covering = tombstones.covering(key, snapshot);
+            lookup.covered = lookup.covered.max(covering.unwrap_or_default());
+        }
+        let stored = |entry: TableEntry| StoredVersion::Table(entry.trailer, entry.value.into());
+        if !table.is_resident() {
+            let entry = table.get_paged(key, hash, snapshot, is_last)?;
+            return Ok((false, entry.map(stored)));
         }
         if !table.may_contain(hash) {
+            lookup.negatives += 1;
             return Ok((false, None));
         }
-        let index_search = index_search.unwrap_or_else(|| table.start_search(key));
         let entry = table.finish_get(index_search, key, snapshot)?;
-        let found = entry.map(|entry| StoredVersion::Table(entry.trailer, entry.value.into()));
-        Ok((true, found))
+        let lookups = self.cache.lookups();
+        lookups.add(Count::ResidentPasses, 1);
+        lookups.add(Count::FalsePositives, u64::from(entry.is_none()));
+        Ok((true, entry.map(stored)))
     }
 
     /// Finds the stored version of `key` for a point read, and accounts for the read.
@@ -224,11 +276,11 @@ impl Core {
         key: &[u8],
         snapshot: SeqNo,
     ) -> Result<Option<StoredVersion<'a>>> {
-        let count = self.observer.counters.reading.read();
         let mut probed = 0;
         let found = self
             .newest(state, key, snapshot, &mut probed)
             .inspect_err(|e| self.note_error(e))?;
+        let count = self.observer.counters.reading.read();
         if probed > 1 && count.is_multiple_of(SAMPLE_INTERVAL) {
             self.add_read_debt(tree, SAMPLE_INTERVAL * GET_DEBT_BYTES * (probed - 1));
         }

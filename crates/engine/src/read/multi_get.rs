@@ -3,13 +3,16 @@
 //! Sources are searched in the same order as in a point read (see `read`), but each source is searched for all pending
 //! keys before the next. A table runs each lookup step for the whole batch (see `table::sstable::multi`) and reads
 //! uncached blocks in file order.
+//!
+//! That attempt does not wait for the disk. If it would have to, the keys are looked up in rounds instead, with the
+//! reads of all keys under way at once.
 
 use std::sync::Arc;
 
 use crate::base::error::{Error, Result};
 use crate::base::key::SeqNo;
-use crate::base::options::LEVELS;
 use crate::core::{Core, Now};
+use crate::read::part::SelectPart;
 use crate::read::value::Entry;
 use crate::read::{GET_DEBT_BYTES, StoredVersion};
 use crate::table::file_reader;
@@ -66,6 +69,22 @@ impl Core {
         let snapshot = self.snapshots.published();
         overlap(keys.len(), |i| {
             self.get_at(tree, &state, keys[i], snapshot).map(drop)
+        })
+    }
+
+    /// Like [`prefetch`](Self::prefetch), for reads of a part of each value.
+    pub(crate) fn prefetch_parts(
+        self: &Arc<Self>,
+        tree: &Tree,
+        keys: &[&[u8]],
+        select: SelectPart<'_>,
+    ) -> Result<()> {
+        file_reader::check_may_wait()?;
+        let state = tree.state();
+        let snapshot = self.snapshots.published();
+        overlap(keys.len(), |i| {
+            self.get_part_at(tree, &state, (keys[i], snapshot), select)
+                .map(drop)
         })
     }
 
@@ -205,7 +224,7 @@ impl Core {
         let mut left = pending.len();
         let mut wanted = Vec::with_capacity(left);
         let mut search_file =
-            |file: &Arc<TableFile>, pending: &mut [PendingKey<'k>]| -> Result<bool> {
+            |file: &Arc<TableFile>, pending: &mut [PendingKey<'k>], is_last| -> Result<bool> {
                 let table = self.table(file)?;
                 let tombstones = table.range_tombstones();
                 for o in &mut *pending {
@@ -217,7 +236,7 @@ impl Core {
                 }
                 wanted.clear();
                 wanted.extend(pending.iter().map(|o| KeyLookup::new(o.key, o.hash)));
-                table.get_many(&mut wanted, snapshot)?;
+                table.get_many(&mut wanted, snapshot, is_last)?;
                 let mut any = false;
                 for (o, w) in pending.iter_mut().zip(&mut wanted) {
                     let Some(entry) = w.found.take() else {
@@ -234,11 +253,13 @@ impl Core {
         for file in state.levels.files(0) {
             let from = pending[..left].partition_point(|o| *o.key < *file.meta.smallest);
             let len = pending[from..left].partition_point(|o| file.meta.covers(o.key));
-            if len > 0 && search_file(file, &mut pending[from..from + len])? {
+            if len > 0 && search_file(file, &mut pending[from..from + len], false)? {
                 left = retain_pending(&mut pending[..left]);
             }
         }
-        for level in state.levels.levels().iter().skip(1).take(LEVELS - 1) {
+        let levels = state.levels.levels();
+        let deepest = levels.iter().rposition(|level| !level.is_empty());
+        for (number, level) in levels.iter().enumerate().skip(1) {
             if level.is_empty() {
                 continue;
             }
@@ -253,7 +274,7 @@ impl Core {
                 let from = at + pending[at..left].partition_point(before);
                 let to = from + pending[from..left].partition_point(inside);
                 if from < to {
-                    any |= search_file(file, &mut pending[from..to])?;
+                    any |= search_file(file, &mut pending[from..to], Some(number) == deepest)?;
                 }
                 at = to;
             }

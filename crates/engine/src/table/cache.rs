@@ -24,6 +24,9 @@
 //! Even a second miss does not evict a block that has been used since it was last considered for eviction. That block
 //! is requeued with half its use count, and the new block must miss again. Under uniform access, replacing blocks would
 //! add a tenth to the cost of a read and gain nothing.
+//!
+//! *Pages* of indexes and filters have priority, since each serves hundreds of data blocks. They are admitted on their
+//! first miss, and start out as used.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -34,6 +37,7 @@ use parking_lot::{RwLock, RwLockReadGuard};
 
 use crate::base::key::FileId;
 use crate::base::prefetch::{prefetch_lines, prefetch_span};
+use crate::table::lookup_counts::LookupCounts;
 
 /// Memory overhead per block, in bytes: that of the allocation, and the block's share of the shard's tables.
 const ENTRY_OVERHEAD_BYTES: usize = 32 + 64;
@@ -596,7 +600,7 @@ pub struct CacheStats {
     pub hits: u64,
     /// Lookups that did not find their block.
     pub misses: u64,
-    /// File reads of data blocks by tables that use this cache. One read may fetch several blocks.
+    /// File reads of blocks and pages by tables that use this cache. One read may fetch several blocks.
     pub reads: u64,
     /// Bytes fetched by those reads, before decompression.
     pub read_bytes: u64,
@@ -613,6 +617,7 @@ pub struct BlockCache {
     /// The number of shards is a power of two.
     shards: Box<[RwLock<Shard>]>,
     counts: [Counts; STRIPES],
+    lookups: LookupCounts,
 }
 
 /// Minimum shard capacity if there are several shards. A block is cached only if it fits in its shard.
@@ -634,6 +639,7 @@ impl BlockCache {
         let cache = Self {
             shards: (0..shards).map(|_| RwLock::new(Shard::new(0))).collect(),
             counts: Default::default(),
+            lookups: LookupCounts::default(),
         };
         cache.set_capacity(capacity_bytes);
         cache
@@ -661,7 +667,7 @@ impl BlockCache {
 
     /// Like [`get`](Self::get), but does not update the hit and miss counters.
     #[inline]
-    fn get_uncounted(&self, file: FileId, offset: u64, hint: &Hint) -> Option<Block> {
+    pub(crate) fn get_uncounted(&self, file: FileId, offset: u64, hint: &Hint) -> Option<Block> {
         let key = Key { file, offset };
         let (shard, tag) = self.shard(key.hash());
         shard.read().get(key, tag, hint)
@@ -669,7 +675,7 @@ impl BlockCache {
 
     /// Counts hits and misses. `offset` is that of one of the blocks, and selects the counter stripe.
     #[inline]
-    fn count(&self, offset: u64, hits: u64, misses: u64) {
+    pub(crate) fn count(&self, offset: u64, hits: u64, misses: u64) {
         // The stripes need not be used evenly: a hot block always hits the same one, but contention is still lower than
         // with a single shared counter.
         let counts = &self.counts[(offset >> 10) as usize % STRIPES];
@@ -682,7 +688,7 @@ impl BlockCache {
 
     /// Like [`get`](Self::get) for several blocks of one file, given by offset. Runs each lookup step for up to
     /// [`LOOKUP_BATCH_SIZE`] blocks before the next step, so that CPU cache misses overlap. Calls `found` with the
-    /// index and result of each block, in order.
+    /// index and result of each block, in order. Counts only the hits.
     pub(crate) fn get_many(
         &self,
         file: FileId,
@@ -734,19 +740,16 @@ impl BlockCache {
             let taken = lookups.map(|lookup| {
                 lookup.map(|Lookup { shard, slot, .. }| slot.and_then(|slot| shard.take(slot)))
             });
-            let (mut hits, mut misses) = (0, 0);
+            let mut hits = 0;
             for (i, (block, &(offset, hint))) in taken.into_iter().zip(blocks).enumerate() {
                 let block = match block {
                     Some(block) => block,
                     None => self.get_uncounted(file, offset, hint),
                 };
-                match block {
-                    Some(_) => hits += 1,
-                    None => misses += 1,
-                }
+                hits += u64::from(block.is_some());
                 found(LOOKUP_BATCH_SIZE * chunk + i, block);
             }
-            self.count(blocks[0].0, hits, misses);
+            self.count(blocks[0].0, hits, 0);
         }
     }
 
@@ -759,6 +762,26 @@ impl BlockCache {
         let slot = shard.insert(key, tag, block, &mut evicted);
         hint.set(slot);
         drop(shard);
+    }
+
+    /// Inserts a page of an index or a filter. It survives one more round of evictions than a data block.
+    pub(crate) fn insert_page(&self, file: FileId, offset: u64, hint: &Hint, page: Block) {
+        let key = Key { file, offset };
+        let (shard, tag) = self.shard(key.hash());
+        let mut evicted = Vec::new();
+        let mut shard = shard.write();
+        let slot = shard.insert(key, tag, page, &mut evicted);
+        if let Some(slot) = slot {
+            *shard.slots[slot].uses.get_mut() = 1;
+        }
+        hint.set(slot);
+        drop(shard);
+    }
+
+    /// The counters of the indexes and filters of the tables that use this cache.
+    #[inline]
+    pub(crate) fn lookups(&self) -> &LookupCounts {
+        &self.lookups
     }
 
     /// Removes blocks that are unlikely to be read again, given by file and offset. Returns the ascending indexes of
@@ -1017,7 +1040,7 @@ mod tests {
             let after = cache.stats();
             assert_eq!(
                 (after.hits - before.hits, after.misses - before.misses),
-                (100, 200)
+                (100, 0)
             );
         }
         cache.get_many(FileId(1), &[], |_, _| panic!("no block was requested"));

@@ -5,6 +5,7 @@ pub mod cache;
 pub(crate) mod file_reader;
 pub(crate) mod file_writer;
 pub mod iterator;
+pub(crate) mod lookup_counts;
 pub mod memtable;
 pub mod merge;
 pub mod range_del;

@@ -112,6 +112,14 @@ impl<T> Slot<T> {
         }
     }
 
+    /// Replaces the reader `old`. Returns false if the slot holds another reader or none.
+    pub(crate) fn replace(&self, old: &Arc<T>, new: Arc<T>) -> bool {
+        let before = self.open.compare_and_swap(Arc::as_ptr(old), Some(new));
+        before
+            .as_ref()
+            .is_some_and(|before| Arc::ptr_eq(before, old))
+    }
+
     /// Returns and clears the used flag.
     pub fn take_used(&self) -> bool {
         self.used.swap(false, Ordering::Relaxed)

@@ -29,7 +29,7 @@ use firn_io::fs::fault::{FaultFs, OpKind, Verdict};
 use firn_io::fs::mem::{CrashMode, MemFs};
 use firn_io::rng::Rng;
 
-use crate::fixture::{Fixture, tiny};
+use crate::fixture::{Fixture, paged, tiny};
 
 type State = BTreeMap<String, BTreeMap<Vec<u8>, Vec<u8>>>;
 
@@ -471,6 +471,8 @@ fn power_loss_at_every_operation_loses_nothing_that_was_acknowledged() {
                 changefeed_age: Duration::MAX,
                 ..tiny()
             }
+        } else if seed % 4 == 0 {
+            paged()
         } else {
             tiny()
         };

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use firn_engine::{Db, Options, Result};
+use firn_engine::{Compression, Db, Options, Result};
 use firn_io::Env;
 use firn_io::clock::ManualClock;
 use firn_io::exec::{Executor, Stepper};
@@ -86,5 +86,15 @@ pub(crate) fn tiny() -> Options {
         ballast_bytes: 0,
         changefeed_bytes: 0,
         ..Options::default()
+    }
+}
+
+/// Like [`tiny`], with a cache so small that tables are paged and closed. If the build has Zstandard, the first
+/// compaction into the bottom level raises the format version, and later tables have a page map.
+pub(crate) fn paged() -> Options {
+    Options {
+        cache_bytes: Some(8 << 10),
+        bottom_compression: cfg!(feature = "zstd").then_some(Compression::Zstd),
+        ..tiny()
     }
 }

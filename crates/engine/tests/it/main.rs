@@ -11,6 +11,7 @@ mod inspect;
 mod model;
 mod namespaces;
 mod order;
+mod paging;
 mod paths;
 mod reclaim;
 mod repair;

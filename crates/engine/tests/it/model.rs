@@ -15,7 +15,7 @@ use firn_engine::{
 use firn_io::clock::Clock;
 use firn_io::rng::Rng;
 
-use crate::fixture::{Fixture, tiny};
+use crate::fixture::{Fixture, paged, tiny};
 
 #[derive(Clone, Debug, PartialEq)]
 struct Cell {
@@ -56,6 +56,10 @@ fn option_sets() -> Vec<(&'static str, Options)> {
                 log_mapped: false,
                 ..tiny.clone()
             },
+        ),
+        (
+            "paged indexes and filters, the newest table format",
+            paged(),
         ),
         (
             "64-byte blocks",

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 
 use super::*;
 use crate::base::event::{Event, EventListener};
+use crate::base::formats;
 use crate::base::key::FileId;
 use crate::integrity::peer_repair::{Damage, RangeView, RepairOutcome};
 use crate::tree::version::KeyRange;
@@ -69,6 +70,10 @@ fn run_repair(seed: u64, counts: &mut RepairCounts) {
     }
     let other = Node::open_as(MemFs::new(), seed + 1, many_blocks());
     let mut node = Node::open_as(MemFs::new(), seed, many_blocks());
+    if seed % 2 == 1 {
+        // Its tables then have a page map, and those of the other replica do not.
+        node.applier.raise_format_level(formats::PAGED).unwrap();
+    }
     let damaged_at = rng.between(30, 120) as usize;
     let views_at = damaged_at + rng.below(30) as usize;
     for (index, entry) in entries.iter_mut().enumerate().take(views_at) {

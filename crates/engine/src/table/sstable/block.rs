@@ -50,6 +50,7 @@ use crate::base::key::{SeqNo, window};
 use crate::base::options::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use crate::base::prefetch::prefetch_span;
 use crate::table::sstable::envelope::{self, BlockError};
+use crate::table::sstable::zstandard::Dictionary;
 
 /// Minimum size of an entry: three lengths and a kind.
 const MIN_ENTRY_BYTES: usize = 4;
@@ -541,9 +542,19 @@ impl BlockBuf {
     /// Decompresses the payload of a stored block and decodes it. After an error the buffer holds no
     /// block.
     pub(crate) fn decompress(&mut self, payload: &[u8], compression: u8) -> Result<(), BlockError> {
+        self.decompress_with(payload, compression, None)
+    }
+
+    /// Like [`decompress`](Self::decompress), for a block of a table that may have a dictionary.
+    pub(crate) fn decompress_with(
+        &mut self,
+        payload: &[u8],
+        compression: u8,
+        dictionary: Option<&Dictionary>,
+    ) -> Result<(), BlockError> {
         self.len = 0;
         let len = envelope::uncompressed_len(payload, compression, MAX_BLOCK_BYTES)?;
-        envelope::decode_payload_into(payload, compression, self.reserve_block(len))?;
+        envelope::decode_payload_into(payload, compression, dictionary, self.reserve_block(len))?;
         self.build(len).map_err(BlockError::Corrupt)
     }
 

@@ -4,7 +4,8 @@
 //! payload | compression u8 | crc32c u32
 //!
 //! payload, if the compression byte is 0:   the block's bytes
-//!          if it is 1 (LZ4) or 2 (Zstd):   uncompressed length u32 | compressed bytes
+//!          otherwise:                      uncompressed length u32 | compressed bytes
+//! compression: 1 LZ4, 2 Zstandard, 3 Zstandard with the table's dictionary
 //! ```
 //!
 //! The checksum covers the block's file offset (u64), the payload and the compression byte, and is stored masked.
@@ -20,9 +21,12 @@ use lz4_flex::block::{CompressTable, compress_into_with_table, get_maximum_outpu
 use crate::base::error::{Error, Result};
 use crate::base::options::Compression;
 use crate::table::sstable::lz4;
+use crate::table::sstable::zstandard::{self, Dictionary};
 
 /// Bytes of the envelope after the payload.
 pub(crate) const ENVELOPE_BYTES: usize = 5;
+/// The compression byte of a block that needs its table's dictionary. **Stored on disk.**
+pub(crate) const WITH_DICTIONARY: u8 = 3;
 /// Maximum LZ4 expansion ratio: a length byte of 255 adds 255 bytes of output.
 const MAX_LZ4_RATIO: u64 = 255;
 
@@ -31,8 +35,10 @@ pub(crate) struct Compressor {
     compression: Compression,
     table: CompressTable,
     out: Vec<u8>,
-    #[cfg(feature = "zstd")]
-    zstd: Option<zstd::bulk::Compressor<'static>>,
+    zstd: zstandard::Encoder,
+    has_dictionary: bool,
+    /// Whether a block has been stored that needs the dictionary.
+    used_dictionary: bool,
 }
 
 impl fmt::Debug for Compressor {
@@ -49,15 +55,20 @@ impl Compressor {
             compression,
             table: CompressTable::default(),
             out: Vec::new(),
-            #[cfg(feature = "zstd")]
-            zstd: match compression {
-                Compression::Zstd => Some(
-                    zstd::bulk::Compressor::new(0)
-                        .map_err(|e| Error::InvalidArgument(format!("zstd: {e}")))?,
-                ),
-                _ => None,
-            },
+            zstd: zstandard::Encoder::default(),
+            has_dictionary: false,
+            used_dictionary: false,
         })
+    }
+
+    /// Makes [`store`](Self::store) use this Zstandard dictionary from now on.
+    pub(crate) fn set_dictionary(&mut self, dictionary: &[u8]) {
+        self.has_dictionary = self.zstd.set_dictionary(dictionary);
+    }
+
+    /// Whether a block has been stored that needs the dictionary.
+    pub(crate) fn used_dictionary(&self) -> bool {
+        self.used_dictionary
     }
 
     /// Compresses `bytes`. Returns `None` if compression is off or saves too little.
@@ -72,19 +83,7 @@ impl Compressor {
                 }
                 compress_into_with_table(bytes, &mut self.out, &mut self.table).ok()?
             }
-            #[cfg(feature = "zstd")]
-            Compression::Zstd => {
-                let max_output_len = zstd::zstd_safe::compress_bound(bytes.len());
-                if self.out.len() < max_output_len {
-                    self.out.resize(max_output_len, 0);
-                }
-                self.zstd
-                    .as_mut()?
-                    .compress_to_buffer(bytes, &mut self.out[..])
-                    .ok()?
-            }
-            #[cfg(not(feature = "zstd"))]
-            Compression::Zstd => return None,
+            Compression::Zstd => self.zstd.compress(bytes, &mut self.out)?,
         };
         (len + 4 < max_len).then_some((self.compression, &self.out[..len]))
     }
@@ -104,13 +103,17 @@ impl Compressor {
                 Compression::None
             }
         };
-        seal(out, start, compression, offset)
+        if compression == Compression::Zstd && self.has_dictionary {
+            self.used_dictionary = true;
+            return seal(out, start, WITH_DICTIONARY, offset);
+        }
+        seal(out, start, compression as u8, offset)
     }
 }
 
 /// Checks that this build supports the compression.
 pub(crate) fn check_supported(compression: Compression) -> Result<()> {
-    if compression == Compression::Zstd && !cfg!(feature = "zstd") {
+    if compression == Compression::Zstd && !zstandard::IS_SUPPORTED {
         let detail = "zstd compression, which this build does not support";
         return Err(Error::UnsupportedFormat(detail.into()));
     }
@@ -128,8 +131,8 @@ pub(crate) fn seal_raw(bytes: &[u8], offset: u64) -> [u8; ENVELOPE_BYTES] {
     [compression, a, b, c, d]
 }
 
-fn seal(out: &mut Vec<u8>, start: usize, compression: Compression, offset: u64) -> usize {
-    out.push(compression as u8);
+fn seal(out: &mut Vec<u8>, start: usize, compression: u8, offset: u64) -> usize {
+    out.push(compression);
     let crc = checksum(&out[start..], offset);
     out.extend_from_slice(&crc.to_le_bytes());
     out.len() - start
@@ -191,6 +194,7 @@ pub(crate) fn uncompressed_len(
 pub(crate) fn decode_payload_into(
     payload: &[u8],
     compression: u8,
+    dictionary: Option<&Dictionary>,
     out: &mut [u8],
 ) -> std::result::Result<(), BlockError> {
     if compression == Compression::None as u8 {
@@ -198,7 +202,7 @@ pub(crate) fn decode_payload_into(
         return Ok(());
     }
     let compressed = payload.get(4..).ok_or(BlockError::Corrupt(UNREADABLE))?;
-    decompress_into(compressed, compression, out)
+    decompress_into(compressed, compression, dictionary, out)
 }
 
 /// Decompresses a payload, replacing the contents of `out`. Fails if the result would exceed `max_bytes`.
@@ -210,7 +214,7 @@ pub(crate) fn decode_payload(
 ) -> std::result::Result<(), BlockError> {
     out.clear();
     out.resize(uncompressed_len(payload, compression, max_bytes)?, 0);
-    decode_payload_into(payload, compression, out)
+    decode_payload_into(payload, compression, None, out)
 }
 
 /// Decompresses a payload incrementally, if its compression type supports that.
@@ -242,7 +246,7 @@ impl<'a> PartialDecoder<'a> {
                 reached: lz4::Progress::default(),
             }
         } else {
-            decode_payload_into(payload, compression, out)?;
+            decode_payload_into(payload, compression, None, out)?;
             State::Whole(out)
         }))
     }
@@ -290,7 +294,7 @@ fn check_len(
         if len as u64 > (compressed as u64).saturating_mul(MAX_LZ4_RATIO) + 64 {
             return Err(BlockError::Corrupt(UNREADABLE));
         }
-    } else if compression != Compression::Zstd as u8 {
+    } else if compression != Compression::Zstd as u8 && compression != WITH_DICTIONARY {
         return Err(BlockError::Corrupt("unknown compression type"));
     }
     Ok(())
@@ -310,24 +314,23 @@ pub(crate) fn decompress(
     check_len(compressed.len(), compression, len)?;
     out.clear();
     out.resize(len, 0);
-    decompress_into(compressed, compression, out)
+    decompress_into(compressed, compression, None, out)
 }
 
 #[inline]
 fn decompress_into(
     compressed: &[u8],
     compression: u8,
+    dictionary: Option<&Dictionary>,
     out: &mut [u8],
 ) -> std::result::Result<(), BlockError> {
     let written = if compression == Compression::Lz4 as u8 {
         lz4::decompress(compressed, out)
     } else if compression == Compression::Zstd as u8 {
-        #[cfg(feature = "zstd")]
-        {
-            zstd::bulk::decompress_to_buffer(compressed, out).ok()
-        }
-        #[cfg(not(feature = "zstd"))]
-        return Err(BlockError::Unsupported("a block is compressed with zstd"));
+        zstandard::decompress(compressed, None, out)?
+    } else if compression == WITH_DICTIONARY {
+        let missing = BlockError::Corrupt("the block needs a dictionary that cannot be read");
+        zstandard::decompress(compressed, Some(dictionary.ok_or(missing)?), out)?
     } else {
         None
     };

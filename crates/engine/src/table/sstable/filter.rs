@@ -22,8 +22,8 @@ use firn_io::exec::give_way;
 use crate::base::prefetch::prefetch_lines;
 
 const VERSION: u8 = 1;
-const HEADER_BYTES: usize = 8;
-const LINE_BYTES: usize = 64;
+pub(crate) const HEADER_BYTES: usize = 8;
+pub(crate) const LINE_BYTES: usize = 64;
 const PROBES_PER_WORD: u32 = 7;
 const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 const MAX_PROBES: u32 = 14;
@@ -47,8 +47,70 @@ pub(crate) struct Filter {
 }
 
 #[inline]
-fn line_of(hash: u64, lines: usize) -> usize {
+pub(crate) fn line_of(hash: u64, lines: usize) -> usize {
     ((u128::from(hash) * lines as u128) >> 64) as usize
+}
+
+impl Line {
+    /// Decodes the line at the start of `bytes`.
+    #[inline]
+    fn decode(bytes: &[u8]) -> Self {
+        let mut line = [0; 8];
+        for (word, bytes) in line.iter_mut().zip(bytes.as_chunks::<8>().0) {
+            *word = u64::from_le_bytes(*bytes);
+        }
+        Self(line)
+    }
+}
+
+/// Whether all bits of the key with this hash are set in its line.
+#[inline]
+fn line_has(line: &[u64; 8], probes: u32, hash: u64) -> bool {
+    let mut word = hash;
+    let mut left = probes;
+    loop {
+        word = word.wrapping_mul(MULTIPLIER);
+        let mut m = word >> 1;
+        let mut missing = 0;
+        for _ in 0..left.min(PROBES_PER_WORD) {
+            missing |= !line[(m >> 6) as usize & 7] >> (m & 63) & 1;
+            m >>= 9;
+        }
+        if missing != 0 {
+            return false;
+        }
+        if left <= PROBES_PER_WORD {
+            return true;
+        }
+        left -= PROBES_PER_WORD;
+    }
+}
+
+/// Like [`Filter::may_contain`], given bytes of the stored filter that start with the key's line.
+pub(crate) fn stored_line_has(bytes: &[u8], probes: u32, hash: u64) -> bool {
+    line_has(&Line::decode(bytes).0, probes, hash)
+}
+
+/// Whether a filter may have this number of probes.
+pub(crate) fn is_valid(probes: u8) -> bool {
+    (1..=MAX_PROBES).contains(&u32::from(probes))
+}
+
+/// Checks the header of a stored filter. Returns the number of probes, and the lines.
+pub(crate) fn split_header(bytes: &[u8]) -> Result<(u8, &[u8]), &'static str> {
+    let mut reader = Reader::new(bytes);
+    let header = reader.array::<4>().ok_or("the filter is truncated")?;
+    let count = reader.u32().ok_or("the filter is truncated")?;
+    let [VERSION, probes, 0, 0] = header else {
+        return Err("invalid filter header");
+    };
+    if !is_valid(probes) || count == 0 {
+        return Err("invalid filter header");
+    }
+    if reader.remaining() as u64 != u64::from(count) * LINE_BYTES as u64 {
+        return Err("the filter length does not match its header");
+    }
+    Ok((probes, reader.rest()))
 }
 
 /// Buffers key hashes until the key count, and so the filter size, is known. Stored in chunks, because a growing vector
@@ -132,24 +194,7 @@ impl Filter {
         let Some(Line(line)) = self.lines.get(line_of(hash, self.lines.len())) else {
             return true;
         };
-        let mut word = hash;
-        let mut left = self.probes;
-        loop {
-            word = word.wrapping_mul(MULTIPLIER);
-            let mut m = word >> 1;
-            let mut missing = 0;
-            for _ in 0..left.min(PROBES_PER_WORD) {
-                missing |= !line[(m >> 6) as usize & 7] >> (m & 63) & 1;
-                m >>= 9;
-            }
-            if missing != 0 {
-                return false;
-            }
-            if left <= PROBES_PER_WORD {
-                return true;
-            }
-            left -= PROBES_PER_WORD;
-        }
+        line_has(line, self.probes, hash)
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
@@ -165,26 +210,11 @@ impl Filter {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, &'static str> {
-        let mut reader = Reader::new(bytes);
-        let header = reader.array::<4>().ok_or("the filter is truncated")?;
-        let count = reader.u32().ok_or("the filter is truncated")?;
-        let [version, probes, 0, 0] = header else {
-            return Err("invalid filter header");
-        };
-        if version != VERSION || probes == 0 || u32::from(probes) > MAX_PROBES || count == 0 {
-            return Err("invalid filter header");
-        }
-        if reader.remaining() as u64 != u64::from(count) * LINE_BYTES as u64 {
-            return Err("the filter length does not match its header");
-        }
-        let mut lines = Vec::with_capacity(count as usize);
-        for chunk in reader.rest().chunks_exact(LINE_BYTES) {
-            let mut line = [0; 8];
-            for (word, bytes) in line.iter_mut().zip(chunk.as_chunks::<8>().0) {
-                *word = u64::from_le_bytes(*bytes);
-            }
-            lines.push(Line(line));
-        }
+        let (probes, stored_lines) = split_header(bytes)?;
+        let lines = stored_lines
+            .chunks_exact(LINE_BYTES)
+            .map(Line::decode)
+            .collect();
         Ok(Self {
             lines,
             probes: u32::from(probes),

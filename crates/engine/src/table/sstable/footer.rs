@@ -12,16 +12,21 @@
 //!
 //! Data blocks fill the file from its start to the first metadata block. The metadata blocks follow without gaps up to
 //! the footer, so every byte of the file is covered by a checksum.
+//!
+//! In version 2, the page map fills the space between the index and the properties. Two copies of a dictionary may fill
+//! the space between the properties and the footer.
 
 use firn_io::checksum::{crc32c, crc32c_append, mask};
 use firn_io::codec::{Reader, put_u32, put_u64};
 
-use crate::base::filenames::{FORMAT_VERSION, SSTABLE_MAGIC};
+use crate::base::filenames::SSTABLE_MAGIC;
 use crate::table::sstable::envelope::ENVELOPE_BYTES;
 
 /// Length of the footer.
 pub(crate) const FOOTER_BYTES: usize = 80;
 const CHECKED_BYTES: usize = 68;
+const VERSION_WITHOUT_PAGE_MAP: u32 = 1;
+const VERSION_WITH_PAGE_MAP: u32 = 2;
 
 /// The offset and stored length of a block.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -30,13 +35,31 @@ pub(crate) struct Handle {
     pub(crate) len: u64,
 }
 
+impl Handle {
+    /// The bytes from `offset` to `end`. Its length is 0 if `end` is smaller.
+    fn between(offset: u64, end: u64) -> Self {
+        Self {
+            offset,
+            len: end.saturating_sub(offset),
+        }
+    }
+
+    fn end(self) -> u64 {
+        self.offset.saturating_add(self.len)
+    }
+}
+
 /// The decoded footer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Footer {
     pub(crate) filter: Option<Handle>,
     pub(crate) range_tombstones: Option<Handle>,
     pub(crate) index: Handle,
+    /// Present exactly in version 2.
+    pub(crate) page_map: Option<Handle>,
     pub(crate) properties: Handle,
+    /// Both copies. Only in version 2.
+    pub(crate) dictionary: Option<[Handle; 2]>,
 }
 
 /// Why a footer cannot be used.
@@ -59,7 +82,11 @@ impl Footer {
             put_u64(&mut out, handle.offset);
             put_u64(&mut out, handle.len);
         }
-        put_u32(&mut out, FORMAT_VERSION);
+        let version = match self.page_map {
+            Some(_) => VERSION_WITH_PAGE_MAP,
+            None => VERSION_WITHOUT_PAGE_MAP,
+        };
+        put_u32(&mut out, version);
         let crc = crc32c_append(crc32c(&out), &SSTABLE_MAGIC);
         put_u32(&mut out, mask(crc));
         out.extend_from_slice(&SSTABLE_MAGIC);
@@ -95,16 +122,25 @@ impl Footer {
             return Err(BadFooter::Damaged("footer checksum mismatch"));
         }
         // Check the version after the checksum, so that a flipped bit is reported as corruption.
-        if version == 0 || version > FORMAT_VERSION {
+        if version == 0 || version > VERSION_WITH_PAGE_MAP {
             return Err(BadFooter::Version(version));
         }
         let some = |h: Handle| (h != Handle::default()).then_some(h);
-        let footer = Self {
+        let mut footer = Self {
             index,
             filter: some(filter),
             range_tombstones: some(range_tombstones),
             properties,
+            ..Self::default()
         };
+        if version == VERSION_WITH_PAGE_MAP {
+            footer.page_map = Some(Handle::between(index.end(), properties.offset));
+            let rest = Handle::between(properties.end(), file_bytes - FOOTER_BYTES as u64);
+            if rest.len > 0 {
+                let first = Handle::between(rest.offset, rest.offset + rest.len / 2);
+                footer.dictionary = Some([first, Handle::between(first.end(), rest.end())]);
+            }
+        }
         // The metadata blocks must be contiguous, in the order in which they are written.
         let mut end = footer.data_bytes();
         for handle in footer.blocks() {
@@ -126,8 +162,15 @@ impl Footer {
     }
 
     fn blocks(&self) -> impl Iterator<Item = Handle> {
-        let optional = [self.filter, self.range_tombstones].into_iter().flatten();
-        optional.chain([self.index, self.properties])
+        let blocks = [
+            self.filter,
+            self.range_tombstones,
+            Some(self.index),
+            self.page_map,
+            Some(self.properties),
+        ];
+        let dictionary = self.dictionary.into_iter().flatten();
+        blocks.into_iter().flatten().chain(dictionary)
     }
 
     /// Bytes of data blocks.
@@ -157,6 +200,7 @@ mod tests {
                 offset: 150,
                 len: 50,
             },
+            ..Footer::default()
         }
     }
 
@@ -180,14 +224,14 @@ mod tests {
     #[test]
     fn a_newer_version_is_distinguished_from_corruption() {
         let mut bytes = sample().encode();
-        bytes[64] = 2;
+        bytes[64] = 3;
         assert!(matches!(
             Footer::decode(&bytes, 280),
             Err(BadFooter::Damaged(_))
         ));
         let crc = mask(crc32c_append(crc32c(&bytes[..68]), &SSTABLE_MAGIC));
         bytes[68..72].copy_from_slice(&crc.to_le_bytes());
-        assert_eq!(Footer::decode(&bytes, 280), Err(BadFooter::Version(2)));
+        assert_eq!(Footer::decode(&bytes, 280), Err(BadFooter::Version(3)));
     }
 
     #[test]

@@ -395,6 +395,17 @@ impl Index {
         })
     }
 
+    /// Estimates [`memory_bytes`](Self::memory_bytes) for an index of `blocks` entries that take `stored_bytes`.
+    pub(crate) fn estimate_memory_bytes(blocks: usize, stored_bytes: usize) -> usize {
+        /// A block's share of its group and of the pyramid.
+        const BLOCK_BYTES: usize = 18;
+        /// Stored bytes of an entry that the group has room for: the two lengths and eight bytes of the tail.
+        const SHORT_ENTRY_BYTES: usize = 11;
+        let long_bytes = stored_bytes.saturating_sub(SHORT_ENTRY_BYTES * blocks);
+        let long_ends_bytes = if long_bytes > 0 { 4 * blocks } else { 0 };
+        size_of::<Group>() + BLOCK_BYTES * blocks + long_bytes + long_ends_bytes
+    }
+
     /// Memory, in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
         let levels: usize = self.levels.iter().map(Vec::capacity).sum();

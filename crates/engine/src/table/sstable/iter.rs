@@ -15,12 +15,14 @@ use std::sync::Arc;
 
 use firn_io::exec::give_way;
 use firn_io::fs::Advice;
+use firn_io::nowait;
 
 use crate::base::error::Result;
 use crate::base::key::Trailer;
 use crate::table::cache::Block;
 use crate::table::iterator::InternalIterator;
 use crate::table::sstable::block::{BlockBuf, Entry, Layout, View, block_bytes};
+use crate::table::sstable::paging::{BlockHandle, IndexCursor};
 use crate::table::sstable::reader::Table;
 
 /// Initial and maximum size of the readahead window, in bytes.
@@ -75,6 +77,7 @@ enum Current {
 pub struct TableIter {
     table: Arc<Table>,
     options: ReadOptions,
+    cursor: IndexCursor,
     current: Current,
     buf: BlockBuf,
     /// The number of the current block; `usize::MAX` if there is none.
@@ -162,6 +165,7 @@ impl TableIter {
         Self {
             table,
             options,
+            cursor: IndexCursor::new(options.fill_cache),
             current: Current::Own,
             buf,
             block_no: usize::MAX,
@@ -205,8 +209,16 @@ impl TableIter {
         self.layout.entry_from(bytes, self.i + 1, self.entry.end)
     }
 
-    fn blocks(&self) -> usize {
-        self.table.index().len()
+    /// The number of data blocks of the table.
+    pub(crate) fn blocks(&self) -> usize {
+        self.table.block_count()
+    }
+
+    /// Moves to the first entry of block `no`, and returns the number of entries in that block.
+    pub(crate) fn seek_to_block(&mut self, no: usize) -> Result<usize> {
+        self.load(no, true)?;
+        self.set_position(0);
+        Ok(self.layout.count())
     }
 
     /// Makes block `no` the current one. After an error there is none.
@@ -230,16 +242,20 @@ impl TableIter {
             self.window = 0;
         }
         self.forward = forward;
-        let (offset, len) = self.table.index().block(no);
+        let handle = self.table.block_handle(&mut self.cursor, no)?;
+        let BlockHandle { offset, len, .. } = handle;
         if !self.is_in_window(offset, len) {
             if self.options.fill_cache
-                && let Some(block) = self.table.cached(no)
+                && let Some(block) = self.table.cached(handle)
             {
                 self.current = Current::Shared(block);
                 self.loaded(no);
                 return Ok(());
             }
-            self.read_ahead(no, offset, len)?;
+            self.read_ahead(handle)?;
+            if self.options.fill_cache {
+                self.table.cache().count(offset, 0, 1);
+            }
         } else if self.options.fill_cache && self.run < LONG_SCAN_BLOCKS {
             let table = &self.table;
             table.cache().prefetch_admission(table.id(), offset);
@@ -256,8 +272,7 @@ impl TableIter {
                 cache.has_room(id, offset, image.len())
             };
             if keep {
-                let hint = self.table.index().hint(no);
-                cache.insert(id, offset, hint, Block::new(image));
+                self.table.insert(handle, Block::new(image));
             }
         }
         self.loaded(no);
@@ -276,8 +291,10 @@ impl TableIter {
     }
 
     /// Reads a block's stored bytes, plus any readahead in the direction of iteration.
-    fn read_ahead(&mut self, no: usize, offset: u64, len: usize) -> Result<()> {
-        let index = self.table.index();
+    fn read_ahead(&mut self, handle: BlockHandle) -> Result<()> {
+        let BlockHandle { offset, len, .. } = handle;
+        let index = self.table.resident_index();
+        let data_end = self.table.properties().data_bytes;
         let end = offset + len as u64;
         let window = match self.run {
             0 => self.options.seek_bytes,
@@ -287,10 +304,13 @@ impl TableIter {
         self.window = (2 * self.window).min(MAX_WINDOW_BYTES);
         let (mut from, mut to) = (offset, end);
         if window > len {
+            // With a resident index the window ends between two blocks, so that no byte is read twice.
             if self.forward {
-                to = index.end_within(no, offset + window as u64);
+                to = data_end.min(offset + window as u64);
+                to = index.map_or(to, |index| index.end_within(handle.number, to));
             } else {
-                from = index.start_within(no, end.saturating_sub(window as u64));
+                from = end.saturating_sub(window as u64);
+                from = index.map_or(from, |index| index.start_within(handle.number, from));
             }
         }
         let wanted = (to - from) as usize;
@@ -303,13 +323,14 @@ impl TableIter {
         if result.is_ok() {
             self.ahead_len = wanted;
         }
-        if result.is_ok() && window >= MIN_ADVISE_BYTES {
+        // Starting a read can wait too, if the disk's queue is full.
+        if result.is_ok() && window >= MIN_ADVISE_BYTES && !nowait::is_active() {
             let next = if self.forward {
                 to..to + window as u64
             } else {
                 from.saturating_sub(window as u64)..from
             };
-            let next = next.start..next.end.min(index.data_end());
+            let next = next.start..next.end.min(data_end);
             if next.start < next.end {
                 let (file, len) = (self.table.file(), next.end - next.start);
                 file.advise(next.start, len, Advice::WillNeed);
@@ -396,7 +417,7 @@ impl InternalIterator for TableIter {
 
     fn seek(&mut self, key: &[u8]) -> Result<()> {
         self.valid = false;
-        let no = self.table.index().find(key);
+        let no = self.table.find_block(&mut self.cursor, key)?;
         if no < self.blocks() {
             self.load(no, true)?;
             let i = self.view().lower_bound(key, u64::MAX);
@@ -414,7 +435,8 @@ impl InternalIterator for TableIter {
         let Some(last) = self.blocks().checked_sub(1) else {
             return Ok(());
         };
-        self.load(self.table.index().find(key).min(last), false)?;
+        let no = self.table.find_block(&mut self.cursor, key)?;
+        self.load(no.min(last), false)?;
         match self.view().lower_bound(key, u64::MAX).checked_sub(1) {
             Some(i) => self.set_position(i),
             None => self.prev_block()?,

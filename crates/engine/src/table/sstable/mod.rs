@@ -11,7 +11,9 @@
 //!  │ filter             │  blocked Bloom filter of the user keys, optional (`filter`)
 //!  │ range tombstones   │  optional                                        (`writer`)
 //!  │ index              │  a separator for each data block                 (`index`)
+//!  │ page map           │  pages of the filter and the index, in version 2 (`page_map`)
 //!  │ properties         │  counts, bounds, blob references                 (`properties`)
+//!  │ dictionary, twice  │  for Zstandard, optional in version 2            (`zstandard`)
 //!  ├────────────────────┤
 //!  │ footer, 80 bytes   │  where all of these are                          (`footer`)
 //!  └────────────────────┘ end of file
@@ -41,10 +43,17 @@ pub(crate) mod iter;
 mod lz4;
 mod mapped;
 pub(crate) mod multi;
+pub(crate) mod opening;
+pub(crate) mod page_map;
+pub(crate) mod paging;
+mod partition;
 pub(crate) mod properties;
 pub(crate) mod reader;
 pub(crate) mod salvage;
+pub(crate) mod training;
 pub(crate) mod writer;
+#[cfg_attr(not(feature = "zstd"), path = "no_zstandard.rs")]
+pub(crate) mod zstandard;
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -53,9 +62,10 @@ pub use crate::table::sstable::expiry::ExpiryHistogram;
 pub use crate::table::sstable::filter::key_hash;
 pub use crate::table::sstable::iter::{ReadOptions, TableIter};
 pub(crate) use crate::table::sstable::multi::KeyLookup;
+pub(crate) use crate::table::sstable::opening::TableOpening;
 pub use crate::table::sstable::properties::Properties;
-pub(crate) use crate::table::sstable::reader::IndexSearch;
+pub(crate) use crate::table::sstable::reader::{IndexSearch, Residency};
 pub use crate::table::sstable::reader::{Table, TableCheck, TableEntry, TableValue};
-pub use crate::table::sstable::writer::{TableOptions, TableSummary, TableWriter};
+pub use crate::table::sstable::writer::{TableFormat, TableOptions, TableSummary, TableWriter};
 #[doc(hidden)]
 pub use expiry::ExpiryHistogram as Expiry;

@@ -3,14 +3,14 @@
 //! A lookup is a chain of dependent CPU cache misses: a filter line, an index line, a block cache slot, the block.
 //! Running each step for all keys before the next step lets these misses overlap.
 //!
-//! Uncached blocks are read in file order, starting with those in the page cache. The kernel is then advised to
-//! prefetch all the others before the first blocking read, so that the disk can serve them in parallel.
-
-use firn_io::fs::Advice;
+//! Uncached blocks are read in file order.
 
 use crate::base::error::Result;
 use crate::base::key::SeqNo;
 use crate::table::cache::Block;
+use crate::table::lookup_counts::Count;
+use crate::table::sstable::index::Index;
+use crate::table::sstable::paging::BlockHandle;
 use crate::table::sstable::reader::{Search, Table, TableEntry, newest_trailer};
 
 /// The state of one key's lookup.
@@ -50,10 +50,36 @@ impl<'k> KeyLookup<'k> {
 
 impl Table {
     /// Batched [`Table::get`]: finds each key's newest entry at `snapshot`. The keys must be sorted. Ignores range
-    /// tombstones.
-    pub(crate) fn get_many(&self, wanted: &mut [KeyLookup<'_>], snapshot: SeqNo) -> Result<()> {
+    /// tombstones. `is_last` says that no older table can have the keys.
+    pub(crate) fn get_many(
+        &self,
+        wanted: &mut [KeyLookup<'_>],
+        snapshot: SeqNo,
+        is_last: bool,
+    ) -> Result<()> {
+        let Some(index) = self.resident_index().filter(|_| self.is_resident()) else {
+            for w in wanted {
+                w.found = self.get_paged(w.key, w.hash, snapshot, is_last)?;
+            }
+            return Ok(());
+        };
+        self.get_many_resident(index, wanted, snapshot)?;
+        let passes = wanted.iter().filter(|w| w.block != NONE).count() as u64;
+        let found = wanted.iter().filter(|w| w.found.is_some()).count() as u64;
+        let lookups = self.cache().lookups();
+        lookups.add(Count::ResidentNegatives, wanted.len() as u64 - passes);
+        lookups.add(Count::ResidentPasses, passes);
+        lookups.add(Count::FalsePositives, passes - found);
+        Ok(())
+    }
+
+    fn get_many_resident(
+        &self,
+        index: &Index,
+        wanted: &mut [KeyLookup<'_>],
+        snapshot: SeqNo,
+    ) -> Result<()> {
         let newest = newest_trailer(snapshot);
-        let index = self.index();
         for w in wanted.iter() {
             self.prefetch_filter(w.hash);
         }
@@ -86,29 +112,24 @@ impl Table {
         for w in wanted.iter_mut() {
             if let Some(block) = w.cached.take() {
                 let found = block.search_among(w.candidates, w.key, newest);
-                self.finish_lookup(w, found, snapshot)?;
+                self.finish_lookup(index, w, found, snapshot)?;
             }
         }
-        if missing.is_empty() {
-            return Ok(());
-        }
-        let blocking = self.read_missing(wanted, &missing, snapshot, false)?;
-        if blocking.len() > 1 {
-            for &(block, _) in &blocking {
-                let (offset, len) = self.index().block(block);
-                self.file().advise(offset, len as u64, Advice::WillNeed);
-            }
-        }
-        self.read_missing(wanted, &blocking, snapshot, true)?;
-        Ok(())
+        self.read_missing(index, wanted, &missing, snapshot)
     }
 
     /// Stores the result of a block search in `w`, continuing into later blocks if needed.
-    fn finish_lookup(&self, w: &mut KeyLookup<'_>, found: Search, snapshot: SeqNo) -> Result<()> {
+    fn finish_lookup(
+        &self,
+        index: &Index,
+        w: &mut KeyLookup<'_>,
+        found: Search,
+        snapshot: SeqNo,
+    ) -> Result<()> {
         w.found = match found {
             Search::Entry(entry) => Some(entry),
             // There are more versions in the next block.
-            Search::PastEnd if self.index().separator_is(w.block, w.key) => {
+            Search::PastEnd if index.separator_is(w.block, w.key) => {
                 self.get_unfiltered(w.key, snapshot)?
             }
             Search::PastEnd | Search::Nothing => None,
@@ -116,33 +137,32 @@ impl Table {
         Ok(())
     }
 
-    /// Reads and searches uncached blocks, given as (block number, index in `wanted`). Unless `wait` is set, skips and
-    /// returns the pairs whose block is not in the page cache.
+    /// Reads and searches uncached blocks, given as (block number, index in `wanted`).
     fn read_missing(
         &self,
+        index: &Index,
         wanted: &mut [KeyLookup<'_>],
         missing: &[(usize, usize)],
         snapshot: SeqNo,
-        wait: bool,
-    ) -> Result<Vec<(usize, usize)>> {
+    ) -> Result<()> {
         let newest = newest_trailer(snapshot);
-        let mut blocking = Vec::new();
         // Adjacent keys may be in the same block.
         for same in missing.chunk_by(|(a, _), (b, _)| a == b) {
-            let block = same[0].0;
+            let number = same[0].0;
+            let (offset, len) = index.block(number);
+            let handle = BlockHandle {
+                number,
+                offset,
+                len,
+            };
             let mut found = Vec::with_capacity(same.len());
             let keys = same.iter().map(|&(_, i)| wanted[i].key);
-            let mut push = |search| found.push(search);
-            let cache = self.cache();
-            cache.prefetch_admission(self.id(), self.index().block(block).0);
-            if !self.search_uncached(block, keys, newest, wait, &mut push)? {
-                blocking.extend_from_slice(same);
-                continue;
-            }
+            self.cache().prefetch_admission(self.id(), offset);
+            self.search_uncached(handle, keys, newest, &mut |search| found.push(search))?;
             for (&(_, i), found) in same.iter().zip(found) {
-                self.finish_lookup(&mut wanted[i], found, snapshot)?;
+                self.finish_lookup(index, &mut wanted[i], found, snapshot)?;
             }
         }
-        Ok(blocking)
+        Ok(())
     }
 }

@@ -1,8 +1,8 @@
 //! Reads an SSTable: point lookups, and block reads for iterators.
 //!
-//! [`Table::open`] reads, verifies and keeps in memory the footer, index, filter, range tombstones and properties. Data
-//! blocks are read on demand, verified, decompressed, indexed (see `table::sstable::block`) and offered to the block
-//! cache.
+//! An open table keeps its properties, range tombstones and page map in memory, and perhaps its whole index and filter
+//! (see `paging`). Data blocks are read on demand, verified, decompressed, indexed (see `table::sstable::block`) and
+//! offered to the block cache.
 //!
 //! [`Table::get`] probes the filter (one cache line), finds the block in the index, gets it from the cache and searches
 //! it. Both searches run over dense integer arrays. The result is a slice of the cached block, not a copy. A block that
@@ -10,29 +10,30 @@
 
 use std::cell::RefCell;
 use std::fmt;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
-use firn_io::codec::Reader;
-use firn_io::fs::{Advice, File};
+use firn_io::fs::File;
+use firn_io::nowait::{self, NoWait};
 
 use crate::base::error::{Error, Result};
 use crate::base::key::{FileId, SeqNo, Trailer};
-use crate::base::options::MAX_KEY_BYTES;
-use crate::table::cache::{Block, BlockCache, BlockSlice};
-use crate::table::file_reader::{self, read_exact};
-use crate::table::range_del::{RangeTombstone, RangeTombstones};
+use crate::table::cache::{Block, BlockCache, BlockSlice, Hint};
+use crate::table::file_reader::read_exact;
+use crate::table::range_del::RangeTombstones;
 use crate::table::sstable::block::{
     BlockBuf, BlockSearch, MAX_BLOCK_BYTES, View, block_bytes, in_image,
 };
 use crate::table::sstable::envelope::{self, BlockError};
 use crate::table::sstable::filter::Filter;
-use crate::table::sstable::footer::{BadFooter, FOOTER_BYTES, Footer, Handle};
 use crate::table::sstable::index::Index;
 use crate::table::sstable::iter::{ReadOptions, TableIter};
 use crate::table::sstable::mapped::Mapped;
+use crate::table::sstable::opening::{Metadata, TableOpening, block_error, read_decoded};
+use crate::table::sstable::page_map::PageMap;
+use crate::table::sstable::paging::{BlockHandle, IndexCursor};
 use crate::table::sstable::properties::Properties;
 use crate::table::sstable::salvage::{SalvageIter, SalvagedTable};
-use crate::table::sstable::writer::bounds;
+use crate::table::sstable::zstandard::Dictionary;
 
 /// The result of searching a block for one key; see [`BlockSearch`].
 pub(crate) enum Search {
@@ -102,7 +103,9 @@ pub(crate) const fn newest_trailer(snapshot: SeqNo) -> u64 {
 }
 
 /// A read buffer larger than this is freed instead of reused.
-const MAX_SCRATCH_BYTES: usize = 1 << 20;
+const MAX_SCRATCH_BYTES: usize = 64 << 10;
+/// Estimated memory of an open table's small allocations, in bytes: its path, its file and the allocator's headers.
+const TABLE_OVERHEAD_BYTES: usize = 512;
 
 /// A partly completed index search; see [`Table::start_search`].
 #[derive(Clone, Copy, Debug)]
@@ -160,159 +163,110 @@ pub struct TableCheck {
     pub bytes: u64,
 }
 
+/// Which parts of a table are in memory as a whole. The others are paged through the block cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Residency {
+    pub(crate) index: bool,
+    /// Always true in a table without a filter.
+    pub(crate) filter: bool,
+}
+
+impl Residency {
+    pub(crate) const WHOLE: Self = Self {
+        index: true,
+        filter: true,
+    };
+    pub(crate) const PAGED: Self = Self {
+        index: false,
+        filter: false,
+    };
+}
+
 /// An open SSTable. Safe to share between threads.
 pub struct Table {
-    file: Arc<dyn File>,
-    mapped: OnceLock<Mapped>,
-    id: FileId,
-    cache: Arc<BlockCache>,
-    index: Index,
-    filter: Option<Filter>,
-    range_tombstones: Arc<RangeTombstones>,
-    properties: Properties,
-    smallest: Vec<u8>,
-    largest: Vec<u8>,
-    largest_exclusive: bool,
-    file_bytes: u64,
+    pub(super) file: Arc<dyn File>,
+    pub(super) id: FileId,
+    pub(super) cache: Arc<BlockCache>,
+    /// `None` if the index is paged.
+    pub(super) index: Option<Arc<Index>>,
+    /// `None` if the filter is paged, or the table has none.
+    pub(super) filter: Option<Arc<Filter>>,
+    pub(super) range_tombstones: Arc<RangeTombstones>,
+    pub(super) metadata: Arc<Metadata>,
 }
 
 impl fmt::Debug for Table {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Table({}, {} bytes)", self.id, self.file_bytes)
-    }
-}
-
-pub(crate) fn block_error(file: &dyn File, offset: u64, cause: BlockError) -> Error {
-    match cause {
-        BlockError::Corrupt(detail) => Error::corruption(file.path(), offset, detail),
-        BlockError::Unsupported(detail) => Error::UnsupportedFormat(format!(
-            "{} at offset {offset}: {detail}",
-            file.path().display()
-        )),
-    }
-}
-
-/// Reads and checks the footer of a file of this length.
-pub(crate) fn read_footer(file: &dyn File, file_bytes: u64) -> Result<Footer> {
-    let Some(offset) = file_bytes.checked_sub(FOOTER_BYTES as u64) else {
-        let detail = "the file is too short for an SSTable";
-        return Err(Error::corruption(file.path(), 0, detail));
-    };
-    let mut bytes = [0; FOOTER_BYTES];
-    read_exact(file, &mut bytes, offset)?;
-    Footer::decode(&bytes, file_bytes).map_err(|cause| match cause {
-        BadFooter::Damaged(detail) => Error::corruption(file.path(), offset, detail),
-        BadFooter::Version(version) => Error::UnsupportedFormat(format!(
-            "{} has format version {version}",
-            file.path().display()
-        )),
-    })
-}
-
-/// Reads and verifies a metadata block.
-pub(crate) fn read_meta(file: &dyn File, handle: Handle) -> Result<Vec<u8>> {
-    // The footer was checked against the length of the file.
-    let mut bytes = vec![0; handle.len as usize];
-    read_exact(file, &mut bytes, handle.offset)?;
-    let (payload, compression) = envelope::open(&bytes, handle.offset)
-        .map_err(|cause| block_error(file, handle.offset, cause))?;
-    if compression == 0 {
-        let len = payload.len();
-        bytes.truncate(len);
-        return Ok(bytes);
-    }
-    let mut out = Vec::new();
-    envelope::decode_payload(payload, compression, MAX_BLOCK_BYTES, &mut out)
-        .map_err(|cause| block_error(file, handle.offset, cause))?;
-    Ok(out)
-}
-
-pub(crate) fn decode_range_tombstones(
-    bytes: &[u8],
-) -> std::result::Result<Vec<RangeTombstone>, &'static str> {
-    const BAD: &str = "the range tombstones are malformed";
-    let mut reader = Reader::new(bytes);
-    let count = reader.varint_u64().ok_or(BAD)?;
-    // Each tombstone takes at least ten bytes.
-    if count > reader.remaining() as u64 / 10 {
-        return Err(BAD);
-    }
-    let mut tombstones = Vec::with_capacity(count as usize);
-    for _ in 0..count {
-        let start = reader.bytes().ok_or(BAD)?;
-        let end = reader.bytes().ok_or(BAD)?;
-        let seqno = SeqNo(reader.u64().ok_or(BAD)?);
-        if start >= end || end.len() > MAX_KEY_BYTES || seqno > SeqNo::MAX {
-            return Err(BAD);
-        }
-        tombstones.push(RangeTombstone {
-            start: start.to_vec(),
-            end: end.to_vec(),
-            seqno,
-        });
-    }
-    if reader.is_empty() {
-        Ok(tombstones)
-    } else {
-        Err(BAD)
+        write!(f, "Table({}, {} bytes)", self.id, self.file_bytes())
     }
 }
 
 impl Table {
     /// Opens a finished table. Reads and verifies everything except the data blocks.
     pub fn open(file: Arc<dyn File>, id: FileId, cache: Arc<BlockCache>) -> Result<Self> {
-        let file_bytes = file.len()?;
-        let footer = read_footer(&*file, file_bytes)?;
-        let damaged =
-            |handle: Handle, detail| Error::corruption(file.path(), handle.offset, detail);
+        TableOpening::begin(file)?.finish(id, cache, Residency::WHOLE)
+    }
 
-        let properties = Properties::decode(&read_meta(&*file, footer.properties)?)
-            .map_err(|detail| damaged(footer.properties, detail))?;
-        let index = Index::decode(&read_meta(&*file, footer.index)?, footer.data_bytes())
-            .map_err(|detail| damaged(footer.index, detail))?;
-        let filter = match footer.filter {
-            Some(handle) => Some(
-                Filter::decode(&read_meta(&*file, handle)?)
-                    .map_err(|detail| damaged(handle, detail))?,
-            ),
-            None => None,
-        };
-        let tombstones = match footer.range_tombstones {
-            Some(handle) => decode_range_tombstones(&read_meta(&*file, handle)?)
-                .map_err(|detail| damaged(handle, detail))?,
-            None => Vec::new(),
-        };
-        if properties.block_count != index.len() as u64
-            || properties.keys.is_some() != (index.len() > 0)
-            || properties.range_tombstone_count != tombstones.len() as u64
-            || properties.data_bytes != footer.data_bytes()
-        {
-            let detail = "the properties do not match the other blocks";
-            return Err(damaged(footer.properties, detail));
+    /// Opens a finished table whose index and filter are read through `cache`, a few KiB at a time.
+    pub fn open_paged(file: Arc<dyn File>, id: FileId, cache: Arc<BlockCache>) -> Result<Self> {
+        TableOpening::begin(file)?.finish(id, cache, Residency::PAGED)
+    }
+
+    pub(crate) fn residency(&self) -> Residency {
+        Residency {
+            index: self.index.is_some(),
+            filter: self.filter.is_some() || self.metadata.footer.filter.is_none(),
         }
-        let (smallest, largest, largest_exclusive) = bounds(&properties, &tombstones);
-        file.advise(0, footer.data_bytes(), Advice::Random);
-        Ok(Self {
-            id,
-            cache,
-            index,
-            filter,
-            range_tombstones: Arc::new(RangeTombstones::from_unfragmented(tombstones)),
-            properties,
-            smallest,
-            largest,
-            largest_exclusive,
-            file_bytes,
-            file,
-            mapped: OnceLock::new(),
-        })
+    }
+
+    /// Whether the table has a resident index and a resident filter, so that a lookup can take the direct path.
+    #[inline]
+    pub(crate) fn is_resident(&self) -> bool {
+        self.index.is_some() && self.filter.is_some()
+    }
+
+    /// Another reader of the same file, with those of the resident parts that `residency` names.
+    pub(crate) fn keeping(&self, residency: Residency) -> Self {
+        Self {
+            file: Arc::clone(&self.file),
+            id: self.id,
+            cache: Arc::clone(&self.cache),
+            index: self.index.clone().filter(|_| residency.index),
+            filter: self.filter.clone().filter(|_| residency.filter),
+            range_tombstones: Arc::clone(&self.range_tombstones),
+            metadata: Arc::clone(&self.metadata),
+        }
+    }
+
+    /// Another reader of the same file, with this residency. Reads the parts that are missing.
+    pub(crate) fn with_residency(&self, residency: Residency) -> Result<Self> {
+        let mut table = self.keeping(residency);
+        let footer = &self.metadata.footer;
+        if residency.index && table.index.is_none() {
+            let decode = |bytes: &[u8]| Index::decode(bytes, footer.data_bytes());
+            let index = read_decoded(&*self.file, footer.index, decode)?;
+            if index.len() != self.block_count() {
+                let detail = "the index does not match the page map";
+                let offset = footer.index.offset;
+                return Err(Error::corruption(self.file.path(), offset, detail));
+            }
+            table.index = Some(Arc::new(index));
+        }
+        if residency.filter
+            && table.filter.is_none()
+            && let Some(handle) = footer.filter
+        {
+            let filter = read_decoded(&*self.file, handle, Filter::decode)?;
+            table.filter = Some(Arc::new(filter));
+        }
+        Ok(table)
     }
 
     /// Enables memory-mapped block reads, if the file can be mapped. The mapping is used only where it is faster.
     pub(crate) fn map(&self) {
         if let Some(mapped) = Mapped::new(&*self.file) {
             // Keep an existing mapping.
-            let _ = self.mapped.set(mapped);
+            let _ = self.metadata.mapped.set(mapped);
         }
     }
 
@@ -328,22 +282,22 @@ impl Table {
 
     /// Length of the file.
     pub fn file_bytes(&self) -> u64 {
-        self.file_bytes
+        self.metadata.file_bytes
     }
 
     /// The table's properties.
     pub fn properties(&self) -> &Properties {
-        &self.properties
+        &self.metadata.properties
     }
 
     /// The smallest key of entries and range tombstones.
     pub fn smallest(&self) -> &[u8] {
-        &self.smallest
+        &self.metadata.smallest
     }
 
     /// The largest key of entries and ends of range tombstones, and whether it is exclusive.
     pub fn largest(&self) -> (&[u8], bool) {
-        (&self.largest, self.largest_exclusive)
+        (&self.metadata.largest, self.metadata.largest_exclusive)
     }
 
     /// The table's range tombstones.
@@ -353,14 +307,46 @@ impl Table {
 
     /// Memory held outside the block cache, in bytes.
     pub fn pinned_bytes(&self) -> usize {
-        self.index.memory_bytes()
-            + self.filter.as_ref().map_or(0, Filter::memory_bytes)
+        self.paged_bytes() + self.resident_bytes()
+    }
+
+    /// Memory of the resident index and filter, in bytes.
+    pub(crate) fn resident_bytes(&self) -> usize {
+        let index = self.index.as_deref().map_or(0, Index::memory_bytes);
+        let filter = self.filter.as_deref().map_or(0, Filter::memory_bytes);
+        index + filter
+    }
+
+    /// Memory that the table holds even if its index and filter are paged, in bytes. Includes its share of a dictionary.
+    pub(crate) fn paged_bytes(&self) -> usize {
+        let metadata = &self.metadata;
+        let share = |shared: &Arc<Dictionary>| shared.memory_bytes() / Arc::strong_count(shared);
+        // The properties have the bounds too.
+        let keys = 2 * (metadata.smallest.len() + metadata.largest.len());
+        metadata.page_map.memory_bytes()
+            + metadata.dictionary.as_ref().map_or(0, share)
             + self.range_tombstones.memory_bytes()
+            + keys
             + size_of::<Self>()
+            + size_of::<Metadata>()
+            + TABLE_OVERHEAD_BYTES
+    }
+
+    /// Memory of the whole index, in bytes. An estimate if it is paged.
+    pub(crate) fn index_bytes(&self) -> usize {
+        match &self.index {
+            Some(index) => index.memory_bytes(),
+            None => self.page_map().index_bytes(),
+        }
+    }
+
+    /// Memory of the whole filter, in bytes.
+    pub(crate) fn filter_bytes(&self) -> usize {
+        self.page_map().filter_bytes()
     }
 
     /// Whether the key with this hash (see [`key_hash`](crate::table::sstable::filter::key_hash)) may have an entry.
-    /// There are no false negatives.
+    /// There are no false negatives. Reads nothing, so a paged filter passes every key.
     #[inline]
     pub fn may_contain(&self, hash: u64) -> bool {
         self.filter
@@ -380,7 +366,9 @@ impl Table {
     /// [`key_hash`](crate::table::sstable::filter::key_hash). Does not look at range tombstones.
     #[inline]
     pub fn get(&self, key: &[u8], hash: u64, snapshot: SeqNo) -> Result<Option<TableEntry>> {
-        if self.may_contain(hash) {
+        if !self.is_resident() {
+            self.get_paged(key, hash, snapshot, false)
+        } else if self.may_contain(hash) {
             self.get_unfiltered(key, snapshot)
         } else {
             Ok(None)
@@ -388,41 +376,47 @@ impl Table {
     }
 
     /// First phase of a lookup: descends the upper levels of the index and prefetches what the second phase reads
-    /// first.
+    /// first. `None` if the index is paged.
     #[inline]
-    pub(crate) fn start_search(&self, key: &[u8]) -> IndexSearch {
-        IndexSearch(self.index.descend(key))
+    pub(crate) fn start_search(&self, key: &[u8]) -> Option<IndexSearch> {
+        Some(IndexSearch(self.resident_index()?.descend(key)))
     }
 
     /// Like [`get`](Self::get), for a key that has already passed [`may_contain`](Self::may_contain).
     pub fn get_unfiltered(&self, key: &[u8], snapshot: SeqNo) -> Result<Option<TableEntry>> {
-        self.finish_get(self.start_search(key), key, snapshot)
+        self.finish_get(None, key, snapshot)
     }
 
-    /// Completes [`get_unfiltered`](Self::get_unfiltered), given the result of [`Self::start_search`] for the same key.
+    /// Completes [`get_unfiltered`](Self::get_unfiltered), given the result of [`Self::start_search`] for the same key,
+    /// if there is one.
     pub(crate) fn finish_get(
         &self,
-        IndexSearch(index_result): IndexSearch,
+        started: Option<IndexSearch>,
         key: &[u8],
         snapshot: SeqNo,
     ) -> Result<Option<TableEntry>> {
         let newest = newest_trailer(snapshot);
-        let mut i = self.index.finish_find(index_result, key);
-        while i < self.index.len() {
-            let found = match self.cached(i) {
+        let cursor = &mut IndexCursor::new(true);
+        let mut number = match (self.resident_index(), started) {
+            (Some(index), Some(IndexSearch(descent))) => index.finish_find(descent, key),
+            _ => self.find_block(cursor, key)?,
+        };
+        while number < self.block_count() {
+            let handle = self.block_handle(cursor, number)?;
+            let found = match self.cached(handle) {
                 Some(block) => block.search(key, newest),
                 None => {
                     let mut found = Search::Nothing;
                     let keys = std::iter::once(key);
-                    self.search_uncached(i, keys, newest, true, &mut |search| found = search)?;
+                    self.search_uncached(handle, keys, newest, &mut |search| found = search)?;
                     found
                 }
             };
             match found {
                 Search::Entry(entry) => return Ok(Some(entry)),
                 // All versions in this block are too new; there may be more in the next.
-                Search::PastEnd if self.index.separator_is(i, key) => {
-                    i = self.skip_versions(i + 1, key, newest)?;
+                Search::PastEnd if self.separator_is(cursor, number, key)? => {
+                    number = self.skip_versions(cursor, number + 1, key, newest)?;
                 }
                 Search::PastEnd | Search::Nothing => break,
             }
@@ -434,11 +428,17 @@ impl Table {
     /// after all of them. Returns the last block that starts with a version newer than `newest`, or `low` if there is
     /// none.
     #[cold]
-    fn skip_versions(&self, mut low: usize, key: &[u8], newest: u64) -> Result<usize> {
+    fn skip_versions(
+        &self,
+        cursor: &mut IndexCursor,
+        mut low: usize,
+        key: &[u8],
+        newest: u64,
+    ) -> Result<usize> {
         // The last block that can start with a version of the key is the first whose separator is
         // after it.
-        let after = self.index.find(&[key, &[0]].concat());
-        let mut high = after.min(self.index.len().saturating_sub(1));
+        let after = self.find_block(cursor, &[key, &[0]].concat())?;
+        let mut high = after.min(self.block_count().saturating_sub(1));
         while low < high {
             let middle = (low + high).div_ceil(2);
             let starts_newer = |image: &[u8]| {
@@ -446,11 +446,10 @@ impl Table {
                 let first = block.entry(0);
                 block.suffix(&first) == key && first.trailer > newest
             };
-            let starts_newer = match self.cached(middle) {
+            let handle = self.block_handle(cursor, middle)?;
+            let starts_newer = match self.cached(handle) {
                 Some(block) => starts_newer(block.image()),
-                None => self
-                    .with_block(middle, true, starts_newer)?
-                    .unwrap_or(false),
+                None => self.with_block(handle, starts_newer)?,
             };
             if starts_newer {
                 low = middle;
@@ -466,71 +465,116 @@ impl Table {
         TableIter::new(Arc::clone(self), options)
     }
 
-    /// About how many bytes of the file are before `key`.
+    /// About how many bytes of the file are before `key`. May read a partition of a paged index.
     pub fn approximate_offset_of(&self, key: &[u8]) -> u64 {
-        let i = self.index.find(key);
-        if i < self.index.len() {
-            self.index.block(i).0
-        } else {
-            self.index.data_end()
+        let partitions = self.page_map().partitions();
+        let partition = partitions.find(key);
+        if partition == partitions.len() {
+            return partitions.data_end();
+        }
+        let cursor = &mut IndexCursor::new(true);
+        let last = self.block_count() - 1;
+        let number = self.find_block(cursor, key);
+        match number.and_then(|number| self.block_handle(cursor, number.min(last))) {
+            Ok(handle) => handle.offset,
+            // Readers of the key report the error.
+            Err(_) => partitions.block(partition).0,
         }
     }
 
-    pub(crate) fn index(&self) -> &Index {
-        &self.index
+    #[inline]
+    pub(crate) fn resident_index(&self) -> Option<&Index> {
+        self.index.as_deref()
+    }
+
+    #[inline]
+    pub(crate) fn resident_filter(&self) -> Option<&Filter> {
+        self.filter.as_deref()
+    }
+
+    pub(crate) fn page_map(&self) -> &PageMap {
+        &self.metadata.page_map
+    }
+
+    /// The number of data blocks.
+    #[inline]
+    pub(crate) fn block_count(&self) -> usize {
+        match self.resident_index() {
+            Some(index) => index.len(),
+            None => self.page_map().block_count(),
+        }
     }
 
     pub(crate) fn cache(&self) -> &BlockCache {
         &self.cache
     }
 
-    /// Block `i`, if the cache has it.
+    /// Calls `f` with the block's cache hint. Only a resident index remembers hints.
     #[inline]
-    pub(crate) fn cached(&self, i: usize) -> Option<Block> {
-        let (offset, _) = self.index.block(i);
-        self.cache.get(self.id, offset, self.index.hint(i))
+    fn with_hint<T>(&self, handle: BlockHandle, f: impl FnOnce(&Hint) -> T) -> T {
+        let unknown = Hint::default();
+        let index = self.resident_index();
+        f(index.map_or(&unknown, |index| index.hint(handle.number)))
     }
 
-    /// Loads block `i` into the block cache if it is absent, fits without an eviction, and can be read without blocking
+    /// The block, if the cache has it. A miss is counted when the block has been read, so that an attempt that must not
+    /// wait for the disk and its repetition count as one.
+    #[inline]
+    pub(crate) fn cached(&self, handle: BlockHandle) -> Option<Block> {
+        let get = |hint: &Hint| self.cache.get_uncounted(self.id, handle.offset, hint);
+        let block = self.with_hint(handle, get)?;
+        self.cache.count(handle.offset, 1, 0);
+        Some(block)
+    }
+
+    /// Puts a decoded block into the cache.
+    pub(crate) fn insert(&self, handle: BlockHandle, block: Block) {
+        self.with_hint(handle, |hint| {
+            self.cache.insert(self.id, handle.offset, hint, block);
+        });
+    }
+
+    /// Loads a block into the block cache if it is absent, fits without an eviction, and can be read without blocking
     /// on the disk.
-    pub(crate) fn warm(&self, i: usize) -> Result<()> {
-        let ((offset, stored), hint) = (self.index.block(i), self.index.hint(i));
-        if self.cache.contains(self.id, offset, hint)
-            || !self.cache.has_room(self.id, offset, stored)
-        {
+    pub(crate) fn warm(&self, handle: BlockHandle) -> Result<()> {
+        let offset = handle.offset;
+        let is_cached = self.with_hint(handle, |hint| self.cache.contains(self.id, offset, hint));
+        if is_cached || !self.cache.has_room(self.id, offset, handle.len) {
             return Ok(());
         }
-        self.with_block(i, false, |image| {
+        let _no_wait = NoWait::enter();
+        let warmed = self.with_block(handle, |image| {
             if self.cache.has_room(self.id, offset, image.len()) {
-                self.cache.insert(self.id, offset, hint, Block::new(image));
+                self.insert(handle, Block::new(image));
             }
-        })?;
-        Ok(())
+        });
+        match warmed {
+            Err(Error::WouldWait) => Ok(()),
+            warmed => warmed,
+        }
     }
 
-    /// Reads uncached block `i`, searches it for each key, and inserts it into the cache if it is admitted. Returns
-    /// `false` if the read would block and `wait` is not set.
+    /// Reads an uncached block, searches it for each key, and inserts it into the cache if it is admitted.
     #[inline(never)]
     pub(crate) fn search_uncached<'k>(
         &self,
-        i: usize,
+        handle: BlockHandle,
         mut keys: impl ExactSizeIterator<Item = &'k [u8]>,
         newest: u64,
-        wait: bool,
         found: &mut impl FnMut(Search),
-    ) -> Result<bool> {
-        let offset = self.index.block(i).0;
-        let done = self.with_payload(i, wait, |(payload, compression), buf| {
+    ) -> Result<()> {
+        let dictionary = self.metadata.dictionary.as_deref();
+        self.with_payload(handle, |(payload, compression), buf| {
+            self.cache.count(handle.offset, 0, 1);
             let len = envelope::uncompressed_len(payload, compression, MAX_BLOCK_BYTES)?;
             // The index of a typical block adds less than an eighth to its size.
-            if self.cache.admits(self.id, offset, len + len / 8) {
-                buf.decompress(payload, compression)?;
+            if self.cache.admits(self.id, handle.offset, len + len / 8) {
+                buf.decompress_with(payload, compression, dictionary)?;
                 let block = Block::new(buf.image());
-                self.cache
-                    .insert(self.id, offset, self.index.hint(i), block.clone());
+                self.insert(handle, block.clone());
                 keys.for_each(|key| found(block.clone().search(key, newest)));
-            } else if keys.len() > 1 {
-                buf.decompress(payload, compression)?;
+            } else if keys.len() > 1 || dictionary.is_some() {
+                buf.decompress_with(payload, compression, dictionary)?;
                 let (view, bytes) = (buf.view(), block_bytes(buf.image()));
                 keys.for_each(|key| found(copied(view.get(key, newest), bytes)));
             } else if let Some(key) = keys.next() {
@@ -538,76 +582,65 @@ impl Table {
                 found(copied(entry, bytes));
             }
             Ok(())
-        })?;
-        Ok(done.is_some())
+        })
     }
 
     /// Like [`with_payload`](Self::with_payload), but decodes the block and passes the result to `f`.
-    fn with_block<T>(&self, i: usize, wait: bool, f: impl FnOnce(&[u8]) -> T) -> Result<Option<T>> {
-        self.with_payload(i, wait, |(payload, compression), buf| {
-            buf.decompress(payload, compression)?;
+    fn with_block<T>(&self, handle: BlockHandle, f: impl FnOnce(&[u8]) -> T) -> Result<T> {
+        self.with_payload(handle, |(payload, compression), buf| {
+            buf.decompress_with(payload, compression, self.metadata.dictionary.as_deref())?;
             Ok(f(buf.image()))
         })
     }
 
-    /// Reads block `i` into a thread-local buffer and verifies it. Calls `f` with its payload and compression type, and
-    /// a buffer for decoding. Returns `None` if the read would block and `wait` is not set.
+    /// Reads a block into a thread-local buffer and verifies it. Calls `f` with its payload and compression type, and a
+    /// buffer for decoding.
     fn with_payload<T>(
         &self,
-        i: usize,
-        wait: bool,
+        handle: BlockHandle,
         f: impl FnOnce((&[u8], u8), &mut BlockBuf) -> std::result::Result<T, BlockError>,
-    ) -> Result<Option<T>> {
-        let (offset, len) = self.index.block(i);
-        SCRATCH.with_borrow_mut(|Scratch { stored, buf }| {
-            if stored.len() > MAX_SCRATCH_BYTES {
-                *stored = Vec::new();
-            }
+    ) -> Result<T> {
+        let BlockHandle { offset, len, .. } = handle;
+        SCRATCH.with_borrow_mut(|scratch| {
+            let Scratch { stored, buf } = scratch;
             if stored.len() < len {
                 stored.resize(len, 0);
             }
             let bytes = &mut stored[..len];
-            if wait {
-                self.read_data(bytes, offset)?;
-            } else if self.read_at_once(bytes, offset)? {
-                self.cache.count_read(offset, len);
-            } else {
-                return Ok(None);
+            let done = self.read_data(bytes, offset).and_then(|()| {
+                let done = envelope::open(bytes, offset).and_then(|payload| f(payload, buf));
+                done.map_err(|cause| block_error(&*self.file, offset, cause))
+            });
+            if stored.len().max(buf.memory_bytes()) > MAX_SCRATCH_BYTES {
+                *scratch = Scratch::default();
             }
-            let done = envelope::open(bytes, offset).and_then(|payload| f(payload, buf));
-            done.map(Some)
-                .map_err(|cause| block_error(&*self.file, offset, cause))
+            done
         })
     }
 
     /// Checks and decodes the stored bytes of the block at `offset`.
     pub(crate) fn decode_block(&self, bytes: &[u8], offset: u64, buf: &mut BlockBuf) -> Result<()> {
         buf.clear();
+        let dictionary = self.metadata.dictionary.as_deref();
         envelope::open(bytes, offset)
-            .and_then(|(payload, compression)| buf.decompress(payload, compression))
+            .and_then(|(payload, compression)| {
+                buf.decompress_with(payload, compression, dictionary)
+            })
             .map_err(|cause| block_error(&*self.file, offset, cause))
     }
 
     /// Reads a range of the data blocks.
     pub(crate) fn read_data(&self, buf: &mut [u8], offset: u64) -> Result<()> {
-        let is_read = self.mapped.get().is_some() && self.read_at_once(buf, offset)?;
+        let is_read = match self.metadata.mapped.get() {
+            // A mapped read may wait for the disk.
+            Some(mapped) if !nowait::is_active() => mapped.try_read(&*self.file, buf, offset)?,
+            _ => false,
+        };
         if !is_read {
             read_exact(&*self.file, buf, offset)?;
         }
         self.cache.count_read(offset, buf.len());
         Ok(())
-    }
-
-    /// Reads a range without blocking on the disk. Returns `false` if it may not be in the page cache.
-    #[inline]
-    fn read_at_once(&self, buf: &mut [u8], offset: u64) -> Result<bool> {
-        match self.mapped.get() {
-            // A mapped read may wait for the disk.
-            Some(mapped) if file_reader::waits_freely() => {
-                mapped.try_read(&*self.file, buf, offset)
-            }
-            _ => Ok(self.file.read_at_once(buf, offset)?),
-        }
     }
 
     /// Reads the whole table, bypassing the block cache, and runs all checks of `table::sstable::salvage`. Returns the

@@ -4,7 +4,7 @@
 //! the index or, without one, by scanning. Blocks are contiguous from the start of the file, and each ends with a
 //! checksum over its offset and bytes. So a block ends where the next four bytes match the checksum of the bytes so
 //! far. The scan costs one CRC step per byte and finds all blocks up to the first corrupt one. After the data it finds
-//! the filter, range tombstones, index and properties, which it identifies by their format.
+//! the other blocks, which it identifies by their format.
 //!
 //! [`SalvageIter`] iterates over the entries block by block, bypassing the block cache. It checks checksums, key order,
 //! separators, that the filter matches every key, and the counts in the properties. An unreadable block is reported
@@ -28,11 +28,17 @@ use crate::table::sstable::envelope::{self, ENVELOPE_BYTES};
 use crate::table::sstable::filter::{Filter, key_hash};
 use crate::table::sstable::footer::{Footer, Handle};
 use crate::table::sstable::index::Index;
+use crate::table::sstable::opening::{
+    WholeBlocks, block_error, decode_range_tombstones, read_decoded, read_dictionary, read_footer,
+    read_meta,
+};
 use crate::table::sstable::properties::{KINDS, Properties};
-use crate::table::sstable::reader::{block_error, decode_range_tombstones, read_footer, read_meta};
+use crate::table::sstable::zstandard::Dictionary;
 
 /// Bytes of data blocks read at once.
 const CHUNK_BYTES: usize = 256 << 10;
+/// The first bytes of a Zstandard dictionary.
+const DICTIONARY_MAGIC: [u8; 4] = [0x37, 0xa4, 0x30, 0xec];
 
 /// The readable parts of an SSTable.
 pub(crate) struct SalvagedTable {
@@ -45,6 +51,7 @@ pub(crate) struct SalvagedTable {
     /// `None` if the table may have range tombstones but they cannot be read.
     pub(crate) range_tombstones: Option<Arc<RangeTombstones>>,
     pub(crate) properties: Option<Properties>,
+    dictionary: Option<Arc<Dictionary>>,
     /// Offset and stored length of every data block that was found.
     pub(crate) blocks: Vec<(u64, usize)>,
     /// The errors found, in order of discovery.
@@ -76,6 +83,7 @@ impl SalvagedTable {
             filter: None,
             range_tombstones: None,
             properties: None,
+            dictionary: None,
             blocks: Vec::new(),
             errors: Vec::new(),
         };
@@ -105,6 +113,17 @@ impl SalvagedTable {
                 .map(|list| Arc::new(RangeTombstones::from_unfragmented(list))),
             None => Some(Arc::default()),
         };
+        for handle in footer.dictionary.into_iter().flatten() {
+            match read_dictionary(&*self.file, handle) {
+                Ok(dictionary) => self.keep_dictionary(dictionary),
+                Err(error) => self.errors.push(error),
+            }
+        }
+        if let Some(handle) = footer.page_map
+            && let Err(error) = self.check_page_map(&footer, handle)
+        {
+            self.errors.push(error);
+        }
         match &self.index {
             Some(index) => self.blocks = (0..index.len()).map(|i| index.block(i)).collect(),
             None => {
@@ -115,6 +134,25 @@ impl SalvagedTable {
             self.errors
                 .push(self.damaged(footer.properties.offset, detail));
         }
+    }
+
+    /// Keeps the first copy of the dictionary that can be read, as readers of the table do.
+    fn keep_dictionary(&mut self, dictionary: Arc<Dictionary>) {
+        self.dictionary.get_or_insert(dictionary);
+    }
+
+    /// Checks that the stored page map is that of the index and the filter, if those could be read.
+    fn check_page_map(&self, footer: &Footer, handle: Handle) -> Result<()> {
+        let file = &*self.file;
+        let stored = read_meta(file, handle)?;
+        if self.index.is_none() || self.filter.is_some() != footer.filter.is_some() {
+            return Ok(());
+        }
+        if stored != WholeBlocks::read(file, footer)?.page_map(file, footer)? {
+            let detail = "the page map does not match the index and the filter";
+            return Err(self.damaged(handle.offset, detail));
+        }
+        Ok(())
     }
 
     fn contradiction(&self, footer: &Footer) -> Option<&'static str> {
@@ -132,9 +170,7 @@ impl SalvagedTable {
         handle: Handle,
         decode: impl FnOnce(&[u8]) -> std::result::Result<T, &'static str>,
     ) -> Option<T> {
-        let read = read_meta(&*self.file, handle)
-            .and_then(|bytes| decode(&bytes).map_err(|detail| self.damaged(handle.offset, detail)));
-        match read {
+        match read_decoded(&*self.file, handle, decode) {
             Ok(part) => Some(part),
             Err(error) => {
                 self.errors.push(error);
@@ -177,7 +213,15 @@ impl SalvagedTable {
                 break;
             };
             // Try the properties last, because their decoder is the most permissive.
-            if let Ok(filter) = Filter::decode(&bytes) {
+            if bytes.starts_with(&DICTIONARY_MAGIC) {
+                match read_dictionary(&*self.file, handle) {
+                    Ok(dictionary) => self.keep_dictionary(dictionary),
+                    Err(error) => self.errors.push(error),
+                }
+                break;
+            } else if self.properties.is_some() {
+                break;
+            } else if let Ok(filter) = Filter::decode(&bytes) {
                 self.filter = Some(filter);
             } else if let Ok(index) = Index::decode(&bytes, data_bytes)
                 && index.len() == self.blocks.len()
@@ -192,7 +236,6 @@ impl SalvagedTable {
                     self.range_tombstones.get_or_insert_default();
                 }
                 self.properties = Some(properties);
-                break;
             }
         }
     }
@@ -230,9 +273,12 @@ pub(crate) fn show_key(key: &[u8]) -> String {
 }
 
 fn is_data_block(bytes: &[u8], offset: u64) -> bool {
-    envelope::open(bytes, offset)
-        .and_then(|(payload, compression)| BlockBuf::default().decompress(payload, compression))
-        .is_ok()
+    match envelope::open(bytes, offset) {
+        // Only data blocks are stored like this, and the dictionary is found after them.
+        Ok((_, envelope::WITH_DICTIONARY)) => true,
+        Ok((payload, compression)) => BlockBuf::default().decompress(payload, compression).is_ok(),
+        Err(_) => false,
+    }
 }
 
 /// Finds the length of the stored block that starts at `offset` and ends at or before `end`, using only its checksum.
@@ -448,8 +494,11 @@ impl SalvageIter {
         }
         let from = (offset - self.chunk_offset) as usize;
         let file = &*self.parts.file;
+        let dictionary = self.parts.dictionary.as_deref();
         envelope::open(&self.chunk[from..from + len], offset)
-            .and_then(|(payload, compression)| self.block.decompress(payload, compression))
+            .and_then(|(payload, compression)| {
+                self.block.decompress_with(payload, compression, dictionary)
+            })
             .map_err(|cause| block_error(file, offset, cause))
     }
 

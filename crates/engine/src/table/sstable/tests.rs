@@ -15,8 +15,11 @@ use crate::table::cache::BlockCache;
 use crate::table::iterator::InternalIterator;
 use crate::table::range_del::{RangeTombstone, RangeTombstones};
 use crate::table::sstable::{
-    KeyLookup, ReadOptions, Table, TableIter, TableOptions, TableSummary, TableWriter, key_hash,
+    KeyLookup, ReadOptions, Residency, Table, TableFormat, TableIter, TableOpening, TableOptions,
+    TableSummary, TableWriter, key_hash,
 };
+
+mod paged;
 
 /// An in-memory file backed by a vector.
 #[derive(Debug, Default)]
@@ -74,13 +77,28 @@ fn open(bytes: &[u8], cache_bytes: u64) -> Result<Arc<Table>> {
     Table::open(file_of(bytes.to_vec()), FileId(7), cache).map(Arc::new)
 }
 
+fn open_as(bytes: &[u8], cache_bytes: u64, residency: Residency) -> Result<Arc<Table>> {
+    let cache = Arc::new(BlockCache::new(cache_bytes));
+    let opening = TableOpening::begin(file_of(bytes.to_vec()))?;
+    opening.finish(FileId(7), cache, residency).map(Arc::new)
+}
+
 fn write(
     items: &[Item],
     tombstones: &[RangeTombstone],
     options: TableOptions,
 ) -> (Vec<u8>, TableSummary) {
+    write_as(items, tombstones, options, TableFormat::Version1)
+}
+
+fn write_as(
+    items: &[Item],
+    tombstones: &[RangeTombstone],
+    options: TableOptions,
+    format: TableFormat,
+) -> (Vec<u8>, TableSummary) {
     let file = file_of(Vec::new());
-    let mut writer = TableWriter::new(file.clone(), options).unwrap();
+    let mut writer = TableWriter::with_format(file.clone(), options, format).unwrap();
     for (key, trailer, value) in items {
         writer.add(key, *trailer, value).unwrap();
     }
@@ -135,7 +153,7 @@ fn check_many(table: &Table, keys: &[&[u8]], snapshots: &[u64]) {
         for &snapshot in snapshots {
             let wanted = keys.iter().map(|key| KeyLookup::new(key, key_hash(key)));
             let mut wanted: Vec<_> = wanted.collect();
-            table.get_many(&mut wanted, SeqNo(snapshot)).unwrap();
+            table.get_many(&mut wanted, SeqNo(snapshot), true).unwrap();
             for w in wanted {
                 let found = w.found.map(|entry| (entry.trailer, entry.value.to_vec()));
                 assert_eq!(found, get(table, w.key, snapshot).unwrap(), "{:?}", w.key);
@@ -274,9 +292,11 @@ proptest! {
         fill_cache: bool,
         readahead_bytes in prop_oneof![Just(0_usize), 1_usize..5000],
         seek_bytes in prop_oneof![Just(0_usize), 1_usize..3000],
+        format in prop_oneof![Just(TableFormat::Version1), Just(TableFormat::Version2)],
+        residency in any::<(bool, bool)>().prop_map(|(index, filter)| Residency { index, filter }),
     ) {
-        let (bytes, summary) = write(&items, &[], options);
-        let table = open(&bytes, cache_bytes).unwrap();
+        let (bytes, summary) = write_as(&items, &[], options, format);
+        let table = open_as(&bytes, cache_bytes, residency).unwrap();
         prop_assert_eq!(summary.file_bytes, bytes.len() as u64);
         prop_assert_eq!(summary.entry_count, items.len() as u64);
         prop_assert_eq!(table.properties().entry_count(), items.len() as u64);
@@ -689,7 +709,18 @@ fn small_items() -> Vec<Item> {
 
 /// Reads a corrupt table in every way and returns the first error. Panics if a read returns wrong data.
 fn use_damaged(bytes: &[u8], items: &[Item], tombstones: &RangeTombstones) -> Result<()> {
-    let table = open(bytes, 1 << 20)?;
+    let paged = use_table(open_as(bytes, 1 << 20, Residency::PAGED), items, tombstones);
+    let resident = use_table(open(bytes, 1 << 20), items, tombstones);
+    assert_eq!(paged.is_ok(), resident.is_ok());
+    paged
+}
+
+fn use_table(
+    table: Result<Arc<Table>>,
+    items: &[Item],
+    tombstones: &RangeTombstones,
+) -> Result<()> {
+    let table = table?;
     assert_eq!(**table.range_tombstones(), *tombstones);
     for (key, trailer, value) in items {
         if let Ok(found) = get(&table, key, trailer.seqno().0) {
@@ -723,13 +754,16 @@ fn every_flipped_bit_is_found() {
     let items = small_items();
     let tombstones = [tombstone(b"key1", b"key2", 50)];
     let expected = RangeTombstones::from_unfragmented(tombstones.to_vec());
-    for compression in compressions() {
+    let version_1 = compressions()
+        .into_iter()
+        .map(|c| (c, TableFormat::Version1));
+    for (compression, format) in version_1.chain([(Compression::Lz4, TableFormat::Version2)]) {
         let options = TableOptions {
             block_bytes: 300,
             compression,
             ..TableOptions::default()
         };
-        let (good, _) = write(&items, &tombstones, options);
+        let (good, _) = write_as(&items, &tombstones, options, format);
         use_damaged(&good, &items, &expected).unwrap();
         for at in 0..good.len() {
             for mask in [1 << (at % 8), 0xff] {

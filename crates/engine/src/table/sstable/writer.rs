@@ -2,9 +2,8 @@
 //!
 //! 1. Entries go into a data block. A full block is compressed, checksummed and appended to a buffer.
 //! 2. The buffer is flushed in large writes, and writeback is started immediately, so that the final sync is short.
-//! 3. [`TableWriter::finish`] appends the filter, range tombstones, index, properties and footer, and syncs the file.
-//!    The table becomes live only when a version edit adds it. A crash before that leaves an orphan, which recovery
-//!    removes.
+//! 3. [`TableWriter::finish`] appends the metadata blocks and the footer, and syncs the file. The table becomes live
+//!    only when a version edit adds it. A crash before that leaves an orphan, which recovery removes.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -24,7 +23,9 @@ use crate::table::sstable::expiry::ExpiryHistogram;
 use crate::table::sstable::filter::{Filter, Hashes, key_hash};
 use crate::table::sstable::footer::{Footer, Handle};
 use crate::table::sstable::index::{IndexBuilder, separator};
+use crate::table::sstable::page_map;
 use crate::table::sstable::properties::Properties;
+use crate::table::sstable::training::Training;
 
 /// Size of the write buffer, in bytes.
 const WRITE_BYTES: usize = 256 << 10;
@@ -70,6 +71,18 @@ impl TableOptions {
     }
 }
 
+/// The version of a table's file, and whether it may have a dictionary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum TableFormat {
+    /// Readable by every build.
+    Version1,
+    /// Has a page map. Needs [format version](crate::base::formats) 6.
+    Version2,
+    /// Like [`Self::Version2`]. With Zstandard, the writer also trains a dictionary.
+    Version2WithDictionary,
+}
+
 /// Statistics and key bounds of a finished table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TableSummary {
@@ -107,7 +120,11 @@ pub struct TableSummary {
 pub struct TableWriter {
     out: FileWriter,
     options: TableOptions,
+    format: TableFormat,
     compressor: Compressor,
+    /// `None` if the table is to have no dictionary.
+    training: Option<Training>,
+    dictionary: Option<Arc<[u8]>>,
     block: BlockBuilder,
     /// The stored length of the block that awaits its separator; 0 if none does.
     pending_len: u64,
@@ -140,9 +157,20 @@ impl fmt::Debug for TableWriter {
 }
 
 impl TableWriter {
-    /// Creates a writer for `file`, which must be empty and writable. Fails if this build does not support the
-    /// compression.
+    /// Creates a writer of version 1 for `file`, which must be empty and writable. Fails if this build does not support
+    /// the compression.
     pub fn new(file: Arc<dyn File>, options: TableOptions) -> Result<Self> {
+        Self::with_format(file, options, TableFormat::Version1)
+    }
+
+    /// Like [`new`](Self::new), for any format.
+    pub fn with_format(
+        file: Arc<dyn File>,
+        options: TableOptions,
+        format: TableFormat,
+    ) -> Result<Self> {
+        let trains = format == TableFormat::Version2WithDictionary
+            && options.compression == Compression::Zstd;
         let options = TableOptions {
             block_bytes: options.block_bytes.clamp(64, 4 << 20),
             restart_interval: options.restart_interval.clamp(1, 1 << 20),
@@ -154,7 +182,10 @@ impl TableWriter {
         Ok(Self {
             out,
             options,
+            format,
             compressor: Compressor::new(options.compression)?,
+            training: trains.then(Training::default),
+            dictionary: None,
             block: BlockBuilder::new(options.restart_interval as u32),
             pending_len: 0,
             index: IndexBuilder::default(),
@@ -172,6 +203,24 @@ impl TableWriter {
             min_seqno: u64::MAX,
             max_seqno: 0,
         })
+    }
+
+    /// Continues with the dictionary or the samples of the job's previous table. Call before the first entry.
+    pub(crate) fn continue_training(&mut self, mut training: Training) {
+        if let Some(dictionary) = training.begin_table() {
+            self.use_dictionary(dictionary);
+        }
+        self.training = Some(training);
+    }
+
+    /// Ends the training for this table, and returns it for the next. Call after the last entry.
+    pub(crate) fn take_training(&mut self) -> Option<Training> {
+        self.training.take()
+    }
+
+    fn use_dictionary(&mut self, dictionary: Arc<[u8]>) {
+        self.compressor.set_dictionary(&dictionary);
+        self.dictionary = Some(dictionary);
     }
 
     /// Appends an entry. Fails if it is out of order, or if its key or value exceeds the size limit.
@@ -305,6 +354,11 @@ impl TableWriter {
         let position = self.out.position();
         let bytes = self.block.finish(&self.last_key);
         self.pending_len = self.compressor.store(bytes, position, &mut self.out.buf) as u64;
+        if let Some(training) = &mut self.training
+            && let Some(dictionary) = training.add_block(bytes)
+        {
+            self.use_dictionary(dictionary);
+        }
         self.block.clear();
         self.out.write_chunks()
     }
@@ -330,9 +384,11 @@ impl TableWriter {
         }
         let data_bytes = self.out.position();
         let mut footer = Footer::default();
+        let mut filter = None;
         if self.options.filter_bits_per_key > 0 && self.entry_count > 0 {
-            let filter = Filter::build(&self.hashes, self.options.filter_bits_per_key).encode();
-            footer.filter = Some(self.append_block(&filter)?);
+            let bytes = Filter::build(&self.hashes, self.options.filter_bits_per_key).encode();
+            footer.filter = Some(self.append_block(&bytes)?);
+            filter = Some(bytes);
         }
         if !self.tombstones.is_empty() {
             let bytes = encode_range_tombstones(&self.tombstones);
@@ -348,6 +404,12 @@ impl TableWriter {
             });
         }
         footer.index = self.append_block(&index)?;
+        if self.format != TableFormat::Version1 {
+            let page_map = page_map::encode(&footer, &index, filter.as_deref())
+                .map_err(|detail| Error::corruption(self.out.file.path(), data_bytes, detail))?;
+            footer.page_map = Some(self.append_block(&page_map)?);
+        }
+        drop(filter);
 
         let mut properties = std::mem::take(&mut self.properties);
         let any = !self.is_empty();
@@ -372,6 +434,13 @@ impl TableWriter {
             properties.keys = Some((smallest, std::mem::take(&mut self.last_key)));
         }
         footer.properties = self.append_block(&properties.encode())?;
+        if self.compressor.used_dictionary()
+            && let Some(dictionary) = self.dictionary.take()
+        {
+            // Twice, because damage to a single copy would make the whole table unreadable.
+            let first = self.append_block(&dictionary)?;
+            footer.dictionary = Some([first, self.append_block(&dictionary)?]);
+        }
         self.out.buf.extend_from_slice(&footer.encode());
         let file_bytes = self.out.finish()?;
 

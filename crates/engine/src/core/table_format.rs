@@ -1,0 +1,49 @@
+//! Decides the format of new SSTables.
+//!
+//! Table version 2 and Zstandard need [format version](crate::base::formats) 6, which older builds refuse. So a
+//! standalone database is raised only when it gains by that: when it is to write Zstandard, or has grown so large that
+//! its indexes and filters may have to be paged. A cluster node never raises the version itself, and writes version 1
+//! with LZ4 until the cluster has been upgraded.
+
+use crate::base::error::Result;
+use crate::base::formats;
+use crate::base::options::Compression;
+use crate::core::Core;
+use crate::table::sstable::TableFormat;
+
+/// A standalone database is raised once its SSTables are this many times as large as its memory. With small keys, the
+/// indexes and filters outgrow their share at about seven times.
+const LARGE_DATA_FACTOR: u64 = 4;
+/// Training a dictionary briefly takes about 10 MiB, which a smaller budget has no reserve for.
+const MIN_MEMORY_BYTES_TO_TRAIN: usize = 64 << 20;
+
+impl Core {
+    /// The format for tables that are configured with `compression`. May raise the format version, durably, so the
+    /// caller must be a job that may write to the manifest.
+    pub(crate) fn table_format(&self, compression: Compression) -> Result<TableFormat> {
+        let is_raised = || self.versions.format_level() >= formats::PAGED;
+        if !is_raised()
+            && self.external.is_none()
+            && (compression == Compression::Zstd || self.is_large())
+        {
+            self.versions.raise_format_level(formats::PAGED)?;
+        }
+        if !is_raised() {
+            return Ok(TableFormat::Version1);
+        }
+        if self.settings.given.memory_bytes < MIN_MEMORY_BYTES_TO_TRAIN {
+            return Ok(TableFormat::Version2);
+        }
+        Ok(TableFormat::Version2WithDictionary)
+    }
+
+    fn is_large(&self) -> bool {
+        let mut bytes = 0;
+        for tree in self.trees.load().iter() {
+            let state = tree.state();
+            let levels = state.levels.levels().iter();
+            bytes += levels.map(|level| level.bytes()).sum::<u64>();
+        }
+        bytes / LARGE_DATA_FACTOR > self.settings.given.memory_bytes as u64
+    }
+}
