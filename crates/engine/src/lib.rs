@@ -61,10 +61,10 @@
 // `tree::read_debt`, `tree::deleted_ranges`, `compaction::pick`, `compaction::pacing`, `compaction::drop`, `tree`,
 // `tree::trees`, `tree::schedule_state`, `core::publish`, `core::snapshot`, `core::group`, `core::changefeed`,
 // `state_machine::state`, `core`, `read::value`, `read`, `read::multi_get`, `read::watch`, `compaction::reclaim`,
-// `compaction::output`, `compaction::flush`, `state_machine::flush`, `state_machine::wal_check`, `compaction::warm`,
-// `compaction::run`, `compaction::scheduler`, `commit`, `integrity::verify`, `integrity::peer_repair`,
-// `integrity::checkpoint`, `state_machine::apply`, `integrity::repair`, `integrity::inspect`, `integrity::recovery`,
-// `db`.
+// `compaction::bisect`, `compaction::survey`, `compaction::output`, `compaction::flush`, `state_machine::flush`,
+// `state_machine::wal_check`, `compaction::warm`, `compaction::merge`, `compaction::split`, `compaction::run`,
+// `compaction::scheduler`, `commit`, `integrity::verify`, `integrity::peer_repair`, `integrity::checkpoint`,
+// `state_machine::apply`, `integrity::repair`, `integrity::inspect`, `integrity::recovery`, `db`.
 
 #![deny(missing_docs)]
 

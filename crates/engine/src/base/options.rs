@@ -80,7 +80,9 @@ pub struct Options {
     /// Size of the block cache in bytes. Default (`None`): the memory left after memtables and a reserve for background
     /// work.
     pub cache_bytes: Option<usize>,
-    /// Number of concurrent background jobs. Default: 2, one of them for flushes. The WAL has its own thread.
+    /// Number of concurrent background jobs. Default: 2, one of them for flushes. The others run compactions, or
+    /// the parts of a large one, as far as an eighth of [`Self::memory_bytes`] holds their buffers. The WAL has its own
+    /// threads.
     pub background_threads: usize,
     /// Target uncompressed size of a data block, in bytes. A block with fewer than four entries may be four times as
     /// large. Default: 2 KiB. Smaller blocks speed up random reads of small values, and larger ones speed up long
@@ -96,7 +98,8 @@ pub struct Options {
     pub bottom_compression: Option<Compression>,
     /// Values of at least this many bytes go to blob files. Default: 4 KiB.
     pub min_blob_bytes: usize,
-    /// Fraction of a blob file that must be garbage before its live values are relocated. Default: 0.5.
+    /// Fraction of a blob file that must be garbage before its live values are relocated. While a namespace
+    /// gets few writes, the square of this fraction suffices. Default: 0.5.
     pub blob_garbage_ratio: f64,
     /// Target size of an SSTable. Default (`None`): [`Self::memtable_bytes`], at least 2 MiB.
     pub sstable_bytes: Option<u64>,

@@ -121,7 +121,7 @@ impl Core {
     /// Writes batches with one WAL append. Returns false if nothing was appended; the batches may still fit one by one.
     /// If the append poisons the WAL, every batch gets that error.
     fn append_group(
-        &self,
+        self: &Arc<Self>,
         commit: &mut CommitState,
         writes: &mut [Write],
         done: &mut GroupResult,

@@ -16,8 +16,8 @@
 //!
 //! A write whose delay limit is zero, or whose thread holds a [`NoWait`](firn_io::nowait::NoWait) guard, does not wait
 //! in steps 1 and 2: not for the pacer, a flush, a WAL segment, or a holder of the commit lock that waits for the disk.
-//! It fails with [`Error::Overloaded`], and nothing is written. Under the guard, a condition that needs a read or a sync
-//! fails with [`Error::WouldWait`].
+//! It fails with [`Error::Overloaded`], and nothing is written. Under the guard, a condition that needs a read or a
+//! sync fails with [`Error::WouldWait`].
 //!
 //! Inserting under the lock, one batch at a time, is deliberate: an insert is faster than a handoff between threads,
 //! and it keeps the WAL and the memtables in the same order.
@@ -42,6 +42,7 @@ use crate::base::error::{Error, Result};
 use crate::base::key::{Kind, NamespaceId, SeqNo};
 use crate::base::options::Durability;
 use crate::compaction::scheduler;
+use crate::compaction::survey;
 use crate::core::changefeed::DropRecord;
 use crate::core::group::ConditionRead;
 use crate::core::publish::AckFn;
@@ -384,7 +385,7 @@ impl Core {
     /// Inserts a batch, whose WAL record lies within `record`, into the memtables. Returns whether it was published and
     /// whether background work may be due.
     fn insert(
-        &self,
+        self: &Arc<Self>,
         commit: &mut CommitState,
         trees: &Trees,
         batch: &WriteBatch,
@@ -421,6 +422,7 @@ impl Core {
             }
             let after = memtable.memory_bytes();
             drop(state);
+            survey::after_write(self, tree);
             // The first delete in a memtable needs the scheduler too, to arm the reclaim timer.
             needs_scheduling |= deletes && self.note_deletes(tree);
             if after != before {

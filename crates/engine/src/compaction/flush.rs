@@ -24,6 +24,7 @@ use crate::base::key::{Kind, Trailer};
 use crate::compaction::drop::{Decision, DropFilter, surviving_range_tombstones};
 use crate::compaction::output::{OutputOptions, Outputs, Written};
 use crate::compaction::reclaim;
+use crate::compaction::survey;
 use crate::core::Core;
 use crate::table::iterator::InternalIterator;
 use crate::tree::version::edit::{Op, VersionEdit};
@@ -85,6 +86,7 @@ pub fn flush_oldest(core: &Arc<Core>, tree: &Arc<Tree>) -> Result<()> {
     core.uncount_memtables(freed_bytes);
     core.overview.end_need(wal_pin.0, wal_pin.1);
     core.reshaped(tree);
+    survey::after_flush(core, tree);
 
     core.observer.counters.flushes.add(1);
     core.observer.counters.flush_bytes.add(bytes);

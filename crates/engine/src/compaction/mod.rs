@@ -3,14 +3,18 @@
 //! Policy is separate from execution. [`pick`] chooses files, [`pacing`] throttles writers and [`mod@drop`] decides
 //! which entries are obsolete, all without I/O. [`scheduler`] schedules the jobs that [`flush`] and [`run`] execute.
 
+mod bisect;
 pub mod drop;
 pub mod flush;
+mod merge;
 pub mod output;
 pub mod pacing;
 pub mod pick;
 pub mod reclaim;
 pub mod run;
 pub mod scheduler;
+mod split;
+pub(crate) mod survey;
 pub mod warm;
 
 // Former module path, kept for compatibility.

@@ -12,9 +12,9 @@
 //!    pressure is above the set point and rising while it is below. It settles at the rate that background work
 //!    sustains.
 //!
-//!    Compactions remove L0 files in large lumps, so the pressure is a sawtooth. To keep the rate from following it, the
-//!    pacer also measures the *sustained* rate over several teeth (`Drain`). The limit stays close to that rate, and is
-//!    lifted only when compaction has caught up.
+//!    Compactions remove L0 files in large lumps, so the pressure is a sawtooth. To keep the rate from following it,
+//!    the pacer also measures the *sustained* rate over several teeth (`Drain`). The limit stays close to that rate,
+//!    and is lifted only when compaction has caught up.
 //! 4. Immutable memtables have a separate rule, because there are only a few of them. With two memtables' worth of
 //!    bytes waiting (three at the rotation size), the limit is slightly above the measured flush rate, so that the
 //!    active memtable fills at about the time the next flush ends.
@@ -125,6 +125,10 @@ struct Drain {
     written_bytes: f64,
     added_files: f64,
     removed_files: f64,
+    /// Files removed per second, as of the last removal.
+    removal_rate: f64,
+    /// The files that the last removal left in L0. The running compaction may be about to remove them all.
+    pending_files: f64,
 }
 
 impl Drain {
@@ -141,7 +145,9 @@ impl Drain {
 
     /// The write rate at which L0 would neither grow nor shrink, in bytes per second; `None` if it is not known yet.
     fn sustained_rate(&self) -> Option<f64> {
-        let rate = self.written_bytes / self.added_files * self.removed_files / self.seconds;
+        // The time since the last removal lowers the rate only once the next one is overdue.
+        let at_best = (self.removed_files + self.pending_files) / self.seconds;
+        let rate = self.written_bytes / self.added_files * self.removal_rate.min(at_best);
         rate.is_normal().then_some(rate)
     }
 }
@@ -335,7 +341,11 @@ impl Pacer {
         drain.seconds += now.saturating_sub(state.updated).as_secs_f64();
         drain.written_bytes += written as f64;
         drain.added_files += load.l0_files.saturating_sub(files_before) as f64;
-        drain.removed_files += files_before.saturating_sub(load.l0_files) as f64;
+        if load.l0_files < files_before {
+            drain.removed_files += (files_before - load.l0_files) as f64;
+            drain.removal_rate = drain.removed_files / drain.seconds;
+            drain.pending_files = load.l0_files as f64;
+        }
         drain.limit_to(DRAIN_WINDOW * self.l0_trigger);
     }
 

@@ -26,14 +26,15 @@
 //! 4. *Expiry.* An SSTable of which half has expired is rewritten in place. L0 is treated as a single unit.
 //! 5. *Blob garbage.* An SSTable that references a blob file with too much garbage is rewritten in place, which
 //!    relocates the live values.
+//! 6. *Hidden bytes.* Files whose entries overwrite or delete much older data are compacted downwards (see `hidden`).
 //!
 //! A file that overlaps nothing in the output level is moved without being rewritten.
 //!
 //! # Termination
 //!
-//! Without new flushes, the loop of picking and running ends. A plan for size, reads or tombstones moves entries to a
-//! deeper level or replaces several L0 files by one. An in-place rewrite happens in only three cases, and each removes
-//! its own trigger:
+//! Without new flushes, the loop of picking and running ends. A plan for size, reads, tombstones or hidden bytes moves
+//! entries to a deeper level or replaces several L0 files by one. An in-place rewrite happens in only three cases, and
+//! each removes its own trigger:
 //!
 //! * All entries are visible to the oldest snapshot and nothing lies below, so every tombstone in the file is dropped.
 //! * The file references a blob file that is being collected. The output does not.
@@ -82,6 +83,7 @@
 //!
 //! Marks and plans exist only in memory, so a crash does not affect them.
 
+mod hidden;
 mod obsolete;
 
 use std::sync::Arc;
@@ -120,6 +122,8 @@ const DROP_SCORE: f64 = 1000.0;
 const EXPIRED_SCORE: f64 = 0.3;
 /// Score of blob garbage collection.
 const BLOB_SCORE: f64 = 0.25;
+/// Score of compacting files that hide much older data.
+const HIDDEN_SCORE: f64 = 0.2;
 
 /// When to re-examine a tree that currently needs no compaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -148,7 +152,7 @@ pub enum Reason {
     L0,
     /// A level exceeds its target size.
     LevelSize,
-    /// A file is mostly tombstones.
+    /// A file is mostly tombstones, or it deletes or overwrites much older data.
     Tombstones,
     /// Reads search too many sorted runs.
     Reads,
@@ -286,6 +290,7 @@ pub fn pick<T, B>(
         .or_else(|| picker.plan_reads(reserved_level))
         .or_else(|| picker.plan_expired(reserved_level))
         .or_else(|| picker.plan_blob_garbage(reserved_level))
+        .or_else(|| picker.plan_hidden(reserved_level))
 }
 
 /// Plans one step of a manual compaction from `start` (inclusive) to `end` (exclusive).

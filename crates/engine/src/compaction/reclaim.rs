@@ -3,6 +3,7 @@
 //! * The picker computes when enough of a file will have expired (see `compaction::pick`). A timer fires at that time.
 //! * Deletes free space only after a flush, and an idle memtable never fills up. So a memtable is rotated some time
 //!   after its first delete, if the flush frees more than it writes.
+//! * What overwrites and scattered deletes have made obsolete is found by sampling (see `survey`).
 //! * SSTables written by older builds have no expiry statistics. They are scanned once, in the background.
 //!
 //! With an external log, the log's owner polls [`wants_cut`] instead of using timers. Memtables are then rotated
@@ -110,7 +111,7 @@ pub fn wants_cut(core: &Core) -> bool {
     for id in core.overview.take_deleting(due) {
         let Some(tree) = trees.get(id) else { continue };
         tree.forget_deletes();
-        if frees_enough(tree) {
+        if tree.survey.wants_cut.load(Ordering::Relaxed) || frees_enough(tree) {
             // The owner's attempt to cut may fail, so keep reporting this until the memtable is rotated.
             core.note_deletes(tree);
             frees = true;
@@ -181,7 +182,8 @@ fn covered_bytes(levels: &Levels, tombstones: &RangeTombstones, count_covered_fi
     bytes
 }
 
-fn covered_part(file: &TableFile, range: &KeyRange) -> u64 {
+/// Estimates the bytes of `file` and of its blob values that lie in `range`.
+pub(crate) fn covered_part(file: &TableFile, range: &KeyRange) -> u64 {
     let meta = &file.meta;
     let blobs = meta.blob_refs.iter().map(|blob| blob.bytes);
     let bytes = blobs.fold(meta.file_bytes, u64::saturating_add);

@@ -22,6 +22,7 @@ use crate::base::filenames;
 use crate::compaction::flush;
 use crate::compaction::reclaim;
 use crate::compaction::run::{self, Job};
+use crate::compaction::split;
 use crate::core::{Core, RetryState, WorkState};
 use crate::state_machine::flush::flush_oldest;
 use crate::state_machine::state::External;
@@ -53,7 +54,7 @@ pub fn schedule(core: &Arc<Core>) {
     }
     update_pacing(core);
     let is_behind = core.urgency.is_set();
-    while work.compactions < max_compactions(core.env.exec.threads(), is_behind, &work)
+    while work.compactions < max_compactions(core, is_behind, &work)
         && work.compaction_paused == 0
         && !work.compaction.must_rest()
     {
@@ -80,9 +81,9 @@ pub fn schedule(core: &Arc<Core>) {
 
 /// How many compactions may run at once. A low-priority thread cannot regain normal priority, and other programs can
 /// starve it. So while background work is behind and only low-priority compactions run, one more may start.
-fn max_compactions(threads: usize, is_behind: bool, work: &WorkState) -> usize {
-    let extra = is_behind && threads > 1 && work.prompt_compactions == 0;
-    threads.saturating_sub(1).max(1) + usize::from(extra)
+fn max_compactions(core: &Core, is_behind: bool, work: &WorkState) -> usize {
+    let extra = is_behind && core.env.exec.threads() > 1 && work.prompt_compactions == 0;
+    split::max_merges(core) + usize::from(extra)
 }
 
 /// Submits a flush of the tree's oldest immutable memtable. Returns `false` if a checkpoint holds it back.

@@ -40,6 +40,7 @@ use crate::base::options::{LEVELS, Options};
 use crate::compaction::pacing::Pacer;
 use crate::compaction::reclaim;
 use crate::compaction::scheduler;
+use crate::compaction::survey;
 use crate::core::changefeed::{DropRecord, Feed};
 use crate::core::group::Group;
 use crate::core::publish::{Acks, Queue};
@@ -316,6 +317,9 @@ fn open_locked(
         scheduler::schedule(&core);
         open_tables(&core);
         reclaim::learn_expiry(&core);
+        for tree in core.trees.load().iter() {
+            survey::after_flush(&core, tree);
+        }
     }
     let micros = core
         .env

@@ -12,6 +12,7 @@ use crate::base::key::{Kind, NamespaceId, SeqNo};
 use crate::base::options::MAX_NAMESPACE_BYTES;
 use crate::compaction::reclaim;
 use crate::compaction::scheduler;
+use crate::compaction::survey;
 use crate::core::changefeed::Committed;
 use crate::core::{CommitState, Core, MAX_IMMUTABLES, RECORD_BATCH, RECORD_DROP, Trees, closing};
 use crate::integrity::checkpoint::checkpoint;
@@ -405,6 +406,7 @@ impl Applier {
             let is_last = names.last().is_some_and(|(last, _)| *last == tree.id);
             if !is_last && names.iter().all(|(listed, _)| *listed != tree.id) {
                 names.push((tree.id, Arc::clone(&tree.name)));
+                survey::after_write(core, tree);
             }
             // There is no WAL, so pass a placeholder LSN. It only marks the memtable as non-empty.
             tree.note_record(Lsn::ZERO);

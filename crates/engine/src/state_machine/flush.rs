@@ -9,6 +9,7 @@ use crate::base::event::Event;
 use crate::base::filenames;
 use crate::compaction::flush;
 use crate::compaction::reclaim;
+use crate::compaction::survey;
 use crate::core::{Core, remove_quietly};
 use crate::state_machine::state::{Cut, External};
 use crate::tree::version::edit::{Op, VersionEdit};
@@ -105,6 +106,7 @@ fn finish(core: &Arc<Core>, external: &External, cut: &Arc<Cut>) {
         let freed_bytes = tree.finish_flush(flushed, || core.versions.current(tree.id));
         core.uncount_memtables(freed_bytes);
         core.reshaped(tree);
+        survey::after_flush(core, tree);
     }
     external.finish_cut(cut);
     external.log.flushed(cut.applied);

@@ -717,6 +717,38 @@ fn deletes_in_any_namespace_request_a_flush() {
 }
 
 #[test]
+fn small_values_over_large_ones_request_a_flush() {
+    let node = Node::open(MemFs::new(), 1);
+    let mut rng = Rng::new(1);
+    let mut put_all = |bytes| {
+        for key in 0..20_u8 {
+            let mut value = vec![0; bytes];
+            rng.fill_bytes(&mut value);
+            let mut batch = WriteBatch::new();
+            batch.put(NamespaceId(0), &[key], &value).unwrap();
+            let steps = vec![Step::Write(Vec::new(), batch)];
+            apply(&node, node.next() + 1, &mut Entry { time_ms: 9, steps });
+            node.exec.run_all();
+        }
+    };
+    let eventually_wants_cut = || {
+        for _ in 0..20 {
+            node.clock.advance(Duration::from_secs(1));
+            node.exec.run_all();
+        }
+        node.applier.wants_cut()
+    };
+    put_all(100_000);
+    cut(&node);
+    assert!(!eventually_wants_cut());
+    put_all(4);
+    assert!(eventually_wants_cut());
+    cut(&node);
+    assert!(!eventually_wants_cut());
+    assert!(node.db.stats().disk_bytes < 100_000);
+}
+
+#[test]
 fn an_existing_blob_file_with_the_same_id_is_not_overwritten() {
     let node = Node::open(MemFs::new(), 1);
     let first = crate::base::key::FileId::from_contents(SeqNo(1));

@@ -20,8 +20,8 @@ pub use self::deleted_ranges as voids;
 pub use self::schedule_state as overview;
 
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use firn_io::wal::Lsn;
@@ -156,6 +156,31 @@ pub struct TreeState {
     pub levels: Arc<Levels>,
 }
 
+/// What `compaction::survey` keeps for a tree.
+#[derive(Debug, Default)]
+pub(crate) struct SurveyState {
+    /// A timer for the next survey is set.
+    pub(crate) is_armed: AtomicBool,
+    /// The last survey found the tree quiet, and it has not been flushed since.
+    pub(crate) is_quiet: AtomicBool,
+    /// With an external log: a flush of the active memtable would free space.
+    pub(crate) wants_cut: AtomicBool,
+    /// Held by the thread that surveys the memtable. Taken before the commit lock.
+    pub(crate) memtable: Mutex<MemtableSurvey>,
+}
+
+/// How far a memtable has been surveyed.
+#[derive(Debug, Default)]
+pub(crate) struct MemtableSurvey {
+    pub(crate) memtable: Weak<Memtable>,
+    /// The entries up to this sequence number are surveyed.
+    pub(crate) last_seqno: SeqNo,
+    /// The number of keys among those entries.
+    pub(crate) keys: usize,
+    /// Estimated bytes of files that those entries make obsolete.
+    pub(crate) hidden_bytes: u64,
+}
+
 /// Value of `active_first_lsn` while the active memtable is empty and needs no WAL record.
 const NO_LSN: u64 = u64::MAX;
 
@@ -181,6 +206,8 @@ pub struct Tree {
     pub(crate) skipped_keys: AtomicU64,
     /// Key ranges known to contain no live key.
     pub voids: DeletedRanges,
+    /// The state of the search for obsolete data.
+    pub(crate) survey: SurveyState,
     chunks: Arc<ChunkPool>,
 }
 
@@ -209,6 +236,7 @@ impl Tree {
             read_debt: ReadDebt::default(),
             skipped_keys: AtomicU64::new(0),
             voids: DeletedRanges::default(),
+            survey: SurveyState::default(),
             chunks,
         }
     }
@@ -273,6 +301,7 @@ impl Tree {
             state.immutables.insert(0, Arc::new(retired));
             // Reset under the `change` lock, so that `needs_log_from` finds the LSN either here or in `immutables`.
             self.active_first_lsn.store(NO_LSN, Ordering::Relaxed);
+            self.survey.wants_cut.store(false, Ordering::Relaxed);
         });
         true
     }

@@ -1,9 +1,12 @@
 //! Writers that must not wait: they are refused at once, and admitted later whatever their size.
 
+use std::sync::{Arc, Barrier};
 use std::time::Duration;
 
 use firn_engine::{Db, Error, Options, Result, WriteBatch, WriteOptions};
 use firn_io::clock::Clock;
+use firn_io::fs::fault::{FaultFs, OpKind, Verdict};
+use firn_io::fs::mem::MemFs;
 use firn_io::nowait::NoWait;
 
 use crate::fixture::{Fixture, tiny};
@@ -76,4 +79,32 @@ fn a_guarded_writer_waits_for_no_flush() {
     let key = write_until_refused(&fixture, &db, &WriteOptions::buffered());
     fixture.step(u64::MAX);
     submit(&db, key, 300, &WriteOptions::buffered()).unwrap();
+}
+
+#[test]
+fn a_writer_that_must_not_wait_does_not_queue_behind_one_that_waits_for_the_disk() {
+    let disk = MemFs::new();
+    let faults = Arc::new(FaultFs::new(Arc::new(disk.clone()), 1));
+    let fixture = Fixture::with_fs(disk, faults.clone(), 1);
+    let db = fixture.open(tiny()).unwrap();
+    let turn = Arc::new(Barrier::new(2));
+    let disk_turn = Arc::clone(&turn);
+    faults.set_hook(Box::new(move |_, op| {
+        if op.kind == OpKind::Allocate {
+            disk_turn.wait();
+            disk_turn.wait();
+        }
+        Verdict::Proceed
+    }));
+    let refused = std::thread::scope(|scope| {
+        // This record needs a segment of its own, whose allocation hangs.
+        scope.spawn(|| submit(&db, 1, 10_000, &WriteOptions::buffered()).unwrap());
+        turn.wait();
+        let refused = submit(&db, 2, 10, &AT_ONCE);
+        turn.wait();
+        refused
+    });
+    faults.clear_hooks();
+    assert!(matches!(refused, Err(Error::Overloaded { .. })));
+    submit(&db, 2, 10, &AT_ONCE).unwrap();
 }

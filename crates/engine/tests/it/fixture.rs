@@ -3,11 +3,12 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use firn_engine::{Compression, Db, Options, Result};
 use firn_io::Env;
 use firn_io::clock::ManualClock;
-use firn_io::exec::{Executor, Stepper};
+use firn_io::exec::{Executor, Job, Priority, Stepper};
 use firn_io::fs::Fs;
 use firn_io::fs::mem::MemFs;
 use firn_io::rng::SeededEntropy;
@@ -56,7 +57,14 @@ impl Fixture {
     }
 
     pub(crate) fn open(&self, options: Options) -> Result<Db> {
-        Db::open_with(self.env.clone(), Path::new(DIR), options)
+        let mut env = self.env.clone();
+        if options.background_threads > Options::default().background_threads {
+            env.exec = Arc::new(Wide {
+                stepper: self.exec.clone(),
+                threads: options.background_threads,
+            });
+        }
+        Db::open_with(env, Path::new(DIR), options)
     }
 
     /// Runs up to `jobs` background jobs.
@@ -66,6 +74,45 @@ impl Fixture {
                 break;
             }
         }
+    }
+}
+
+/// A stepper that reports several threads, so that several compactions are queued at once and large ones are split.
+#[derive(Debug)]
+struct Wide {
+    stepper: Arc<Stepper>,
+    threads: usize,
+}
+
+impl Executor for Wide {
+    fn submit(&self, priority: Priority, job: Job) {
+        self.stepper.submit(priority, job);
+    }
+
+    fn submit_after(&self, delay: Duration, priority: Priority, job: Job) {
+        self.stepper.submit_after(delay, priority, job);
+    }
+
+    fn run_one(&self) -> bool {
+        self.stepper.run_one()
+    }
+
+    fn is_stepped(&self) -> bool {
+        true
+    }
+
+    fn threads(&self) -> usize {
+        self.threads
+    }
+}
+
+/// Like [`tiny`], with the threads and the memory for three compactions or parts at once.
+pub(crate) fn wide() -> Options {
+    Options {
+        memory_bytes: 64 << 20,
+        background_threads: 4,
+        sstable_bytes: Some(4 << 10),
+        ..tiny()
     }
 }
 

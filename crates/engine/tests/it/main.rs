@@ -16,6 +16,7 @@ mod paths;
 mod reclaim;
 mod repair;
 mod scarce;
+mod split;
 mod upkeep;
 mod verify;
 mod watch;

@@ -15,7 +15,7 @@ use firn_engine::{
 use firn_io::clock::Clock;
 use firn_io::rng::Rng;
 
-use crate::fixture::{Fixture, paged, tiny};
+use crate::fixture::{Fixture, paged, tiny, wide};
 
 #[derive(Clone, Debug, PartialEq)]
 struct Cell {
@@ -33,6 +33,7 @@ fn option_sets() -> Vec<(&'static str, Options)> {
     let tiny = tiny();
     vec![
         ("tiny", tiny.clone()),
+        ("split compactions", wide()),
         (
             "no filter, no compression, no blobs",
             Options {

@@ -5,9 +5,10 @@ use std::ops::Bound;
 use std::time::Duration;
 
 use firn_engine::{Db, Options, ScanOptions, WriteBatch, WriteOptions};
+use firn_io::rng::Rng;
 use proptest::prelude::*;
 
-use crate::fixture::{Fixture, START_MS, tiny};
+use crate::fixture::{DIR, Fixture, START_MS, tiny};
 
 fn key(number: u64) -> Vec<u8> {
     format!("key{number:08}").into_bytes()
@@ -168,6 +169,117 @@ fn deletes_reclaim_space_without_further_writes() {
         advance_time(&fixture, 30);
         assert_eq!(db.stats().counters.flushes, flushes);
     }
+}
+
+/// Options with memtables of 1 MiB, under which `keys` values of `bytes` are written, in random order, and compacted.
+fn filled(fixture: &Fixture, keys: u64, bytes: usize) -> (Db, Options) {
+    let options = Options {
+        memory_bytes: 8 << 20,
+        ballast_bytes: 0,
+        ..Options::default()
+    };
+    let db = fixture.open(options.clone()).unwrap();
+    put_random(fixture, &db, keys, bytes);
+    db.compact_range(&db.default_namespace(), None, None)
+        .unwrap();
+    advance_time(fixture, 10);
+    (db, options)
+}
+
+/// Puts values that do not compress, in scattered order.
+fn put_random(fixture: &Fixture, db: &Db, keys: u64, bytes: usize) {
+    let mut rng = Rng::new(keys);
+    let mut value = vec![0; bytes];
+    for step in 0..keys {
+        rng.fill_bytes(&mut value);
+        let number = step * 7919 % keys;
+        fill(db, number..number + 1, &value, None);
+        fixture.step(u64::MAX);
+    }
+}
+
+/// The bytes of SSTables and blob files on the disk.
+fn stored_bytes(fixture: &Fixture) -> u64 {
+    let files = fixture.env.fs.list(DIR.as_ref()).unwrap().into_iter();
+    let files = files.filter(|file| file.name.ends_with(".sst") || file.name.ends_with(".blob"));
+    files.map(|file| file.len).sum()
+}
+
+#[test]
+fn hidden_values_are_reclaimed_without_further_writes() {
+    type Change = fn(&Fixture, &Db, u64, usize);
+    let shrink: Change = |fixture, db, keys, _| put_random(fixture, db, keys, 4);
+    let replace: Change = |fixture, db, keys, bytes| put_random(fixture, db, keys, bytes);
+    let delete_scattered: Change = |_, db, keys, _| {
+        for number in (0..keys).filter(|number| number % 5 < 2) {
+            db.delete(&key(number)).unwrap();
+        }
+    };
+    let delete_range: Change = |_, db, keys, _| {
+        let mut batch = WriteBatch::new();
+        batch
+            .delete_range(&db.default_namespace(), &key(keys * 6 / 10), &key(keys))
+            .unwrap();
+        db.write(batch, &WriteOptions::sync()).unwrap();
+    };
+    let changes = [
+        ("shrink", shrink, 0.1),
+        ("replace", replace, 1.25),
+        ("delete scattered", delete_scattered, 0.7),
+        ("delete range", delete_range, 0.7),
+    ];
+    // Inline values, then blob values.
+    for (keys, bytes) in [(8000, 1000), (500, 16_000)] {
+        for (name, change, left) in changes {
+            for restarts in [false, true] {
+                let mut fixture = Fixture::new(3);
+                let (mut db, options) = filled(&fixture, keys, bytes);
+                let before = stored_bytes(&fixture);
+                change(&fixture, &db, keys, bytes);
+                if restarts {
+                    db.close().unwrap();
+                    fixture = Fixture::on(fixture.disk.fork(), 4);
+                    db = fixture.open(options).unwrap();
+                }
+                advance_time(&fixture, 30);
+                let share = stored_bytes(&fixture) as f64 / before as f64;
+                assert!(
+                    share < left,
+                    "{name}, {bytes} bytes, restart {restarts}: {share}"
+                );
+                assert_eq!(fixture.exec.pending(), 0, "an idle database has a timer");
+                assert!(db.verify().unwrap().is_clean());
+            }
+        }
+    }
+}
+
+#[test]
+fn hidden_values_wait_for_a_snapshot() {
+    let fixture = Fixture::new(3);
+    let (db, _) = filled(&fixture, 4000, 1000);
+    let before = stored_bytes(&fixture);
+    let snapshot = db.snapshot();
+    put_random(&fixture, &db, 4000, 4);
+    advance_time(&fixture, 30);
+    assert!(stored_bytes(&fixture) >= before);
+    drop(snapshot);
+    advance_time(&fixture, 30);
+    assert!(stored_bytes(&fixture) < before / 10);
+}
+
+#[test]
+fn a_few_changes_rewrite_nothing() {
+    let fixture = Fixture::new(3);
+    let (db, _) = filled(&fixture, 8000, 1000);
+    let before = db.stats().counters.compaction_read_bytes;
+    for number in (0..8000).step_by(100) {
+        db.delete(&key(number)).unwrap();
+        db.put(&key(number + 1), b"small").unwrap();
+    }
+    db.flush().unwrap();
+    advance_time(&fixture, 60);
+    assert_eq!(db.stats().counters.compaction_read_bytes, before);
 }
 
 /// If the database is closed right after a range delete, the space is reclaimed soon after the next open, however few

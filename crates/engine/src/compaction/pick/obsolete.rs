@@ -49,7 +49,9 @@ pub fn later<T, B>(version: &Version<T, B>, now_ms: u64, oldest_snapshot: SeqNo)
         later.find(|&at| at == expiry.last_ms() || is_half_expired(std::iter::once(file), at))
     };
     let is_pinned = |file: &&Arc<LevelFile<T>>| {
-        file.meta.tombstones() > 0 && file.meta.max_seqno > oldest_snapshot
+        let frees =
+            file.meta.tombstones() > 0 || file.hidden_bytes().is_some_and(|bytes| bytes > 0);
+        frees && file.meta.max_seqno > oldest_snapshot
     };
     NextCheck {
         at_ms: files().filter_map(next_of).min(),

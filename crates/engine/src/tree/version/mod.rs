@@ -327,6 +327,8 @@ pub struct LevelFile<T = ()> {
     range_tombstones: OnceLock<Arc<RangeTombstones>>,
     /// See [`LevelFile::covered_bytes`].
     covered_bytes: AtomicU64,
+    /// See [`LevelFile::hidden_bytes`].
+    hidden_bytes: OnceLock<u64>,
     obsolete: AtomicBool,
     purger: Option<Purger>,
 }
@@ -341,6 +343,7 @@ impl<T> LevelFile<T> {
             expiry: OnceLock::new(),
             range_tombstones: OnceLock::new(),
             covered_bytes: AtomicU64::new(0),
+            hidden_bytes: OnceLock::new(),
             obsolete: AtomicBool::new(false),
             purger,
         }
@@ -415,6 +418,16 @@ impl<T> LevelFile<T> {
     /// Sets [`LevelFile::covered_bytes`].
     pub fn set_covered_bytes(&self, bytes: u64) {
         self.covered_bytes.store(bytes, Release);
+    }
+
+    /// Estimated bytes of older files that this file's entries and range tombstones make obsolete, once it is surveyed.
+    pub(crate) fn hidden_bytes(&self) -> Option<u64> {
+        self.hidden_bytes.get().copied()
+    }
+
+    /// Sets [`LevelFile::hidden_bytes`], unless it is known.
+    pub(crate) fn set_hidden_bytes(&self, bytes: u64) {
+        self.hidden_bytes.get_or_init(|| bytes);
     }
 
     /// Whether the file is an input of a running compaction.

@@ -1,0 +1,299 @@
+//! Splits a large compaction by key range into *parts* that idle background threads merge at the same time, and decides
+//! how many merges the memory holds.
+//!
+//! The thread that runs the compaction, its *owner*, merges one part after the other. Before each, it submits a
+//! *helper* job for every free compaction slot. Helpers take parts from the same queue.
+//!
+//! # Invariants
+//!
+//! * Cuts lie between user keys, so one part sees all versions of a key. Range tombstones are clipped to the part. The
+//!   outputs of different parts are therefore disjoint, and together they form one sorted run.
+//! * Each part writes its own SSTables and its own blob file. The garbage of a blob file is derived from the references
+//!   of the live SSTables, so a cut needs no accounting.
+//! * Parts change no version. The owner installs all outputs with one manifest edit. A crash before that edit leaves
+//!   the inputs intact, and orphans that the next open deletes.
+//! * If a part fails, no further part starts, the running ones stop, and the owner deletes the files of all.
+//! * The owner waits only for parts that are running, never for a queued helper. So a compaction ends with any number
+//!   of threads, and with a stepped executor.
+//! * A helper counts as a compaction in `WorkState` from its submission on. So closing waits for it, and there are
+//!   never more merges than [`max_merges`], whose buffers fit the memory reserve.
+//! * An output in L0 is never split, because each file there is a run.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+
+use firn_io::exec::Priority;
+use parking_lot::{Condvar, Mutex};
+
+use crate::base::error::{Error, Result};
+use crate::base::filenames;
+use crate::compaction::bisect::last_key_where;
+use crate::compaction::merge::{Compaction, Merged, Part, merge};
+use crate::core::{Core, closing, remove_quietly};
+use crate::tree::version::KeyRange;
+
+/// `1 / RESERVE_DIVISOR` of the memory budget is reserved for the buffers of background jobs (see `Settings`).
+const RESERVE_DIVISOR: usize = 8;
+/// The write buffers of an SSTable and of a blob file.
+const WRITE_BUFFER_BYTES: usize = 1 << 20;
+/// The index and the filter's hashes of an SSTable under construction take about `1 / BUILD_DIVISOR` of its size.
+const BUILD_DIVISOR: u64 = 8;
+/// The least memory of a merge for readahead, over all inputs.
+const READ_BUFFER_BYTES: usize = 512 << 10;
+/// Bounds of the readahead for one input.
+const MIN_READAHEAD_BYTES: usize = 32 << 10;
+const MAX_READAHEAD_BYTES: usize = 256 << 10;
+/// A part has inputs of at least this many target SSTable sizes, because each part ends with a short file.
+const MIN_PART_TABLES: u64 = 2;
+/// Parts for each compaction slot, so that a thread that becomes idle later still finds one.
+const PARTS_PER_SLOT: usize = 2;
+
+/// How many merges may run at once: one for each thread but that of flushes, as far as the reserve holds their buffers.
+pub(super) fn max_merges(core: &Core) -> usize {
+    let by_memory = reserve_bytes(core) / (output_bytes(core) + READ_BUFFER_BYTES);
+    let by_threads = core.env.exec.threads().saturating_sub(1);
+    by_threads.min(by_memory).max(1)
+}
+
+fn reserve_bytes(core: &Core) -> usize {
+    core.settings.given.memory_bytes / RESERVE_DIVISOR
+}
+
+/// The memory of a merge for its outputs.
+fn output_bytes(core: &Core) -> usize {
+    WRITE_BUFFER_BYTES + (core.settings.sstable_bytes / BUILD_DIVISOR) as usize
+}
+
+/// The readahead for each input of a merge: a share of what the outputs leave of the merge's memory.
+fn readahead_bytes(core: &Core, job: &Compaction) -> usize {
+    let memory = (reserve_bytes(core) / max_merges(core)).saturating_sub(output_bytes(core));
+    let inputs = job.plan.inputs.iter();
+    let sources: usize = inputs
+        .map(|(level, files)| if *level == 0 { files.len() } else { 1 })
+        .sum();
+    (memory.max(READ_BUFFER_BYTES) / sources.max(1)).clamp(MIN_READAHEAD_BYTES, MAX_READAHEAD_BYTES)
+}
+
+/// Ascending keys that cut the inputs into parts of about equal size. Empty if the compaction is not split.
+fn cuts(core: &Core, job: &Compaction) -> Result<Vec<Vec<u8>>> {
+    let plan = &job.plan;
+    let slots = max_merges(core);
+    let bytes: u64 = plan.files().map(|file| file.meta.file_bytes).sum();
+    let parts = bytes / core.settings.sstable_bytes.saturating_mul(MIN_PART_TABLES);
+    let parts = parts.min((slots * PARTS_PER_SLOT) as u64);
+    if slots < 2 || parts < 2 || plan.output_level == 0 {
+        return Ok(Vec::new());
+    }
+    let hull = KeyRange::hull(plan.files().map(|file| &file.meta));
+    let Some(KeyRange {
+        start,
+        end: Some(end),
+        ..
+    }) = hull
+    else {
+        return Ok(Vec::new());
+    };
+    // L0 files are open during the whole merge anyway. The others count by their bounds, as half if they span the key.
+    let mut inputs = Vec::new();
+    for (level, file) in plan.files_with_levels() {
+        let table = if level == 0 {
+            Some(core.table(file)?)
+        } else {
+            None
+        };
+        inputs.push((&file.meta, table));
+    }
+    let bytes_before = |key: &[u8]| {
+        let in_files = inputs.iter().map(|(meta, table)| match table {
+            _ if *key <= *meta.smallest => 0,
+            _ if meta.ends_before(key) => meta.file_bytes,
+            Some(table) => table.approximate_offset_of(key),
+            None => meta.file_bytes / 2,
+        });
+        in_files.sum::<u64>()
+    };
+    let cut = |part| {
+        last_key_where(&start, &end, |key| {
+            bytes_before(key) <= bytes / parts * part
+        })
+    };
+    let mut cuts: Vec<_> = (1..parts).map(cut).filter(|cut| *cut > start).collect();
+    cuts.sort_unstable();
+    cuts.dedup();
+    Ok(cuts)
+}
+
+/// The parts of one compaction, shared by its owner and its helpers.
+struct Parts {
+    job: Arc<Compaction>,
+    cuts: Vec<Vec<u8>>,
+    has_failed: AtomicBool,
+    progress: Mutex<Progress>,
+    /// Notified when a part ends.
+    part_ended: Condvar,
+}
+
+#[derive(Default)]
+struct Progress {
+    /// The parts before this one have been taken.
+    next: usize,
+    running: usize,
+    merged: Vec<Merged>,
+    /// The first error. Later ones may only be its consequence.
+    error: Option<Error>,
+}
+
+/// Merges the inputs of a compaction, in parts if it is large. Leaves no file behind if it fails.
+pub(super) fn merge_all(core: &Arc<Core>, job: &Arc<Compaction>) -> Result<Merged> {
+    let parts = Arc::new(Parts {
+        job: Arc::clone(job),
+        cuts: cuts(core, job)?,
+        has_failed: AtomicBool::new(false),
+        progress: Mutex::default(),
+        part_ended: Condvar::new(),
+    });
+    while let Some(running) = parts.take() {
+        submit_helpers(core, &parts);
+        running.merge(core);
+    }
+    let mut progress = parts.progress.lock();
+    while progress.running > 0 {
+        parts.part_ended.wait(&mut progress);
+    }
+    let mut all = Merged::default();
+    for merged in std::mem::take(&mut progress.merged) {
+        all.written.tables.extend(merged.written.tables);
+        all.written.blobs.extend(merged.written.blobs);
+        all.written.bytes += merged.written.bytes;
+        all.written.blob_value_bytes += merged.written.blob_value_bytes;
+        all.dropped += merged.dropped;
+        all.expired += merged.expired;
+    }
+    let error = progress.error.take();
+    drop(progress);
+    let Some(error) = error else { return Ok(all) };
+    for table in &all.written.tables {
+        remove_quietly(&core.env, &filenames::sstable_path(&core.dir, table.id));
+    }
+    for blob in &all.written.blobs {
+        remove_quietly(&core.env, &filenames::blob_path(&core.dir, blob.id));
+    }
+    Err(error)
+}
+
+impl Parts {
+    /// The number of parts that are still to be taken.
+    fn waiting(&self, progress: &Progress) -> usize {
+        if self.has_failed.load(Ordering::Relaxed) {
+            return 0;
+        }
+        self.cuts.len() + 1 - progress.next
+    }
+
+    fn take(&self) -> Option<Running<'_>> {
+        let mut progress = self.progress.lock();
+        if self.waiting(&progress) == 0 {
+            return None;
+        }
+        let number = progress.next;
+        progress.next += 1;
+        progress.running += 1;
+        Some(Running {
+            parts: self,
+            number,
+            result: None,
+        })
+    }
+}
+
+/// A part that a thread has taken. Dropping it records the result, or a failure if the thread has panicked.
+struct Running<'a> {
+    parts: &'a Parts,
+    number: usize,
+    result: Option<Result<Merged>>,
+}
+
+impl Running<'_> {
+    fn merge(mut self, core: &Arc<Core>) {
+        let Parts {
+            job,
+            cuts,
+            has_failed,
+            ..
+        } = self.parts;
+        let part = Part {
+            start: self.number.checked_sub(1).map(|before| &cuts[before][..]),
+            end: cuts.get(self.number).map(Vec::as_slice),
+            readahead_bytes: readahead_bytes(core, job),
+            is_cancelled: has_failed,
+        };
+        self.result = Some(core.check_open().and_then(|()| merge(core, job, &part)));
+    }
+}
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        let mut progress = self.parts.progress.lock();
+        match self.result.take().unwrap_or_else(|| Err(closing())) {
+            Ok(merged) => progress.merged.push(merged),
+            Err(error) => {
+                progress.error.get_or_insert(error);
+                self.parts.has_failed.store(true, Ordering::Relaxed);
+            }
+        }
+        progress.running -= 1;
+        self.parts.part_ended.notify_all();
+    }
+}
+
+/// Submits a helper for each waiting part, as far as compaction slots are free.
+fn submit_helpers(core: &Arc<Core>, parts: &Arc<Parts>) {
+    let waiting = parts.waiting(&parts.progress.lock());
+    if waiting == 0 {
+        return;
+    }
+    let mut work = core.work.lock();
+    let helpers = waiting.min(max_merges(core).saturating_sub(work.compactions));
+    work.compactions += helpers;
+    core.note_jobs(&work);
+    drop(work);
+    let priority = if core.urgency.is_set() {
+        Priority::Medium
+    } else {
+        Priority::Low
+    };
+    for _ in 0..helpers {
+        let helper = Helper {
+            core: Arc::clone(core),
+            // A helper that starts after the compaction has ended must not keep its inputs on the disk.
+            parts: Arc::downgrade(parts),
+        };
+        core.env
+            .exec
+            .submit(priority, Box::new(move || helper.run()));
+    }
+}
+
+struct Helper {
+    core: Arc<Core>,
+    parts: Weak<Parts>,
+}
+
+impl Helper {
+    fn run(self) {
+        let core = &self.core;
+        if let Some(parts) = self.parts.upgrade() {
+            while let Some(running) = parts.take() {
+                core.urgency.run(|| running.merge(core));
+            }
+        }
+        let mut work = core.work.lock();
+        work.compactions -= 1;
+        core.note_jobs(&work);
+        drop(work);
+        core.work_done.notify_all();
+        if let Some(schedule) = core.schedule {
+            schedule(core);
+        }
+    }
+}
