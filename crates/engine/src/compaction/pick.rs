@@ -28,7 +28,8 @@
 //!    relocates the live values.
 //! 6. *Hidden bytes.* Files whose entries overwrite or delete much older data are compacted downwards (see `hidden`).
 //!
-//! A file that overlaps nothing in the output level is moved without being rewritten.
+//! A file that overlaps nothing in the output level is moved without being rewritten, unless it enters a last level
+//! that has its own compression.
 //!
 //! # Termination
 //!
@@ -263,7 +264,20 @@ pub fn pick<T, B>(
     options: &PickOptions,
     oldest_snapshot: SeqNo,
 ) -> Option<Plan<T>> {
-    let picker = Picker::new(version, options, oldest_snapshot);
+    pick_with(version, options, oldest_snapshot, false)
+}
+
+/// Like [`pick`]. If `rewrites_last` is set, no file enters the last level by a move.
+pub(crate) fn pick_with<T, B>(
+    version: &Version<T, B>,
+    options: &PickOptions,
+    oldest_snapshot: SeqNo,
+    rewrites_last: bool,
+) -> Option<Plan<T>> {
+    let picker = Picker {
+        rewrites_last,
+        ..Picker::new(version, options, oldest_snapshot)
+    };
     if let Some(plan) = picker.plan_drop() {
         return Some(plan);
     }
@@ -481,6 +495,8 @@ struct Picker<'a, T, B> {
     /// Blob files to collect, ascending. The merge uses the same threshold, so an SSTable that is rewritten because of
     /// such a file no longer references it.
     garbage: Vec<FileId>,
+    /// No file enters the last level by a move.
+    rewrites_last: bool,
 }
 
 impl<'a, T, B> Picker<'a, T, B> {
@@ -522,6 +538,7 @@ impl<'a, T, B> Picker<'a, T, B> {
             base,
             targets,
             garbage,
+            rewrites_last: false,
         }
     }
 
@@ -881,6 +898,9 @@ impl<'a, T, B> Picker<'a, T, B> {
 
     /// Whether a file can move to `output_level` without being rewritten.
     fn is_movable(&self, meta: &FileMeta, output_level: usize) -> bool {
+        if self.rewrites_last && output_level == LAST {
+            return false;
+        }
         let range = KeyRange::of_file(meta);
         if !self.version.levels()[output_level]
             .overlapping(&range)

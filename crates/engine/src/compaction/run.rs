@@ -90,6 +90,11 @@ fn pick_among(
     oldest_snapshot: SeqNo,
     flushing: bool,
 ) -> Option<Job> {
+    // A moved file would keep the compression of the upper levels.
+    let given = &core.settings.given;
+    let rewrites_last = given
+        .bottom_compression
+        .is_some_and(|bottom| bottom != given.compression);
     let mut best: Option<Compaction> = None;
     for id in ids {
         let Some(tree) = trees.get(id).filter(|tree| !tree.is_dropped()) else {
@@ -110,7 +115,7 @@ fn pick_among(
             ..*base_options
         };
         drop(state);
-        let Some(plan) = pick::pick(&levels, &options, oldest_snapshot) else {
+        let Some(plan) = pick::pick_with(&levels, &options, oldest_snapshot, rewrites_last) else {
             let next_check = pick::later(&levels, options.now_ms, oldest_snapshot);
             core.overview.rest_until(id, next_check);
             continue;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::time::Duration;
 
-use firn_engine::{Db, Options, ScanOptions, WriteBatch, WriteOptions};
+use firn_engine::{Compression, Db, Options, ScanOptions, WriteBatch, WriteOptions};
 use firn_io::rng::Rng;
 use proptest::prelude::*;
 
@@ -266,6 +266,26 @@ fn hidden_values_wait_for_a_snapshot() {
     drop(snapshot);
     advance_time(&fixture, 30);
     assert!(stored_bytes(&fixture) < before / 10);
+}
+
+#[test]
+fn a_sequential_load_gets_the_compression_of_the_last_level() {
+    let stored_with = |bottom_compression| {
+        let fixture = Fixture::new(3);
+        let options = Options {
+            compression: Compression::None,
+            bottom_compression,
+            ..tiny()
+        };
+        let db = fixture.open(options).unwrap();
+        fill(&db, 0..3000, &[7; 200], None);
+        db.wait_idle().unwrap();
+        (db.stats().disk_bytes, db.stats().counters.compactions)
+    };
+    let (plain, rewrites) = stored_with(Some(Compression::None));
+    assert_eq!(rewrites, 0);
+    let (compressed, _) = stored_with(Some(Compression::Lz4));
+    assert!(compressed < plain * 3 / 4, "{compressed} of {plain}");
 }
 
 #[test]
