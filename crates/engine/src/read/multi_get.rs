@@ -15,7 +15,7 @@ use crate::core::{Core, Now};
 use crate::read::part::SelectPart;
 use crate::read::value::Entry;
 use crate::read::{GET_DEBT_BYTES, StoredVersion};
-use crate::table::file_reader;
+use crate::table::file_reader::{self, Request};
 use crate::table::sstable::{KeyLookup, key_hash};
 use crate::tree::{TableFile, Tree, TreeState};
 
@@ -44,19 +44,19 @@ struct PendingKey<'k> {
 /// next one. So a round takes about as long as one read.
 fn overlap(count: usize, mut lookup: impl FnMut(usize) -> Result<()>) -> Result<()> {
     for first in (0..count).step_by(BATCH_SIZE) {
-        let mut pending: Vec<usize> = (first..count.min(first + BATCH_SIZE)).collect();
-        for round in 0..OVERLAPPED_ROUNDS {
-            let waits = round.min(1);
+        let indexes = first..count.min(first + BATCH_SIZE);
+        let mut pending: Vec<_> = indexes.map(|i| (i, Request::default())).collect();
+        for _ in 0..OVERLAPPED_ROUNDS {
             let mut unfinished = Vec::new();
-            for i in pending {
-                match file_reader::overlapped(waits, || lookup(i)) {
-                    Err(Error::WouldWait) => unfinished.push(i),
+            for (i, mut request) in pending {
+                match file_reader::overlapped(&mut request, || lookup(i)) {
+                    Err(Error::WouldWait) => unfinished.push((i, request)),
                     result => result?,
                 }
             }
             pending = unfinished;
         }
-        pending.into_iter().try_for_each(&mut lookup)?;
+        pending.into_iter().try_for_each(|(i, _)| lookup(i))?;
     }
     Ok(())
 }
@@ -98,7 +98,7 @@ impl Core {
     ) -> Result<Vec<Option<Entry>>> {
         if keys.len() > 1 && file_reader::waits_freely() {
             let read = || self.multi_get_at(tree, state, keys, snapshot);
-            match file_reader::overlapped(0, read) {
+            match file_reader::overlapped(&mut Request::default(), read) {
                 Err(Error::WouldWait) => {}
                 in_memory => return in_memory,
             }

@@ -3,7 +3,7 @@
 //! | The thread | A range that is not in the page cache |
 //! |---|---|
 //! | holds a [`NoWait`](firn_io::nowait::NoWait) guard | fails with [`Error::WouldWait`] |
-//! | is in [`overlapped`], with no wait left | is requested from the disk, and fails with [`Error::WouldWait`] |
+//! | is in [`overlapped`], and has not requested it | is requested from the disk, and fails with [`Error::WouldWait`] |
 //! | otherwise | is waited for |
 //!
 //! Where the file system cannot read without waiting, every range counts as not in the page cache.
@@ -16,27 +16,37 @@ use firn_io::nowait;
 use crate::base::error::{Error, Result};
 
 thread_local! {
-    /// Inside [`overlapped`]: how many more reads may wait for the disk.
-    static WAITS_LEFT: Cell<Option<u32>> = const { Cell::new(None) };
+    /// Inside [`overlapped`]: the offset of the range that the lookup has requested from the disk, if any.
+    static REQUESTED: Cell<Option<Request>> = const { Cell::new(None) };
 }
 
-/// Runs `lookup`, of which only the first `waits` reads may wait for the disk. The next read that would wait is started
-/// in the background and fails, so that the caller can start the reads of other lookups before it tries again.
-pub(crate) fn overlapped<T>(waits: u32, lookup: impl FnOnce() -> T) -> T {
-    struct Restore(Option<u32>);
-    impl Drop for Restore {
-        fn drop(&mut self) {
-            WAITS_LEFT.set(self.0);
-        }
+/// The read that a lookup has started in the background.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Request {
+    offset: Option<u64>,
+}
+
+struct Restore(Option<Request>);
+
+impl Drop for Restore {
+    fn drop(&mut self) {
+        REQUESTED.set(self.0);
     }
-    let _restore = Restore(WAITS_LEFT.replace(Some(waits)));
-    lookup()
+}
+
+/// Runs `lookup`, which may wait only for the read that its previous run has started. Any other read that would wait is
+/// started in the background and fails, so that the caller can start the reads of other lookups before it tries again.
+pub(crate) fn overlapped<T>(request: &mut Request, lookup: impl FnOnce() -> T) -> T {
+    let _restore = Restore(REQUESTED.replace(Some(*request)));
+    let result = lookup();
+    *request = REQUESTED.get().unwrap_or_default();
+    result
 }
 
 /// Whether every read of this thread may wait for the disk.
 #[inline]
 pub(crate) fn waits_freely() -> bool {
-    !nowait::is_active() && WAITS_LEFT.get().is_none()
+    !nowait::is_active() && REQUESTED.get().is_none()
 }
 
 /// Fails if the thread must not wait for the disk. For steps such as opening a file, which cannot be tried.
@@ -55,13 +65,13 @@ pub(crate) fn read_exact(file: &dyn File, buf: &mut [u8], offset: u64) -> Result
             return Ok(());
         }
         check_may_wait()?;
-        match WAITS_LEFT.get() {
-            Some(0) => {
-                file.advise(offset, buf.len() as u64, Advice::WillNeed);
-                return Err(Error::WouldWait);
-            }
-            Some(waits) => WAITS_LEFT.set(Some(waits - 1)),
-            None => {}
+        if let Some(request) = REQUESTED.get()
+            && request.offset != Some(offset)
+        {
+            file.advise(offset, buf.len() as u64, Advice::WillNeed);
+            let offset = Some(offset);
+            REQUESTED.set(Some(Request { offset }));
+            return Err(Error::WouldWait);
         }
     }
     let read = file.read_at(buf, offset)?;
@@ -74,5 +84,6 @@ pub(crate) fn read_exact(file: &dyn File, buf: &mut [u8], offset: u64) -> Result
 
 /// Runs `work` with no limit on waits from an enclosing [`overlapped`].
 pub(crate) fn uninterrupted<T>(work: impl FnOnce() -> T) -> T {
-    overlapped(u32::MAX, work)
+    let _restore = Restore(REQUESTED.take());
+    work()
 }
