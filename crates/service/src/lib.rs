@@ -11,6 +11,7 @@
 //! | [`limits`] | size checks of requests |
 //! | [`budget`] | the memory budget |
 //! | `pool` | the blocking pool |
+//! | `backpressure` | the queue of writers that the engine has told to wait |
 //! | [`maxmemory`] | the `maxmemory` limit |
 //! | [`dedup`], [`forwarding`] | deduplication of forwarded requests across failover; the state of forwarding |
 //! | [`access`] | authentication, permissions and rate limits |
@@ -27,13 +28,14 @@
 //! | [`shard`] | a store of several clusters: routing, writes and reads over shards, moves |
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `error`, `message`, `limits`,
-//! `budget`, `pool`, `maxmemory`, `temp_checkpoints`, `cursors`, `key_counts`, `encodings`, `scripts`, `dedup`,
-//! `forwarding`, `access`, `expiry`, `range`, `chunk`, `store`, `watch_index`, `txn`, `shard::transport`,
+//! `budget`, `pool`, `backpressure`, `maxmemory`, `temp_checkpoints`, `cursors`, `key_counts`, `encodings`, `scripts`,
+//! `dedup`, `forwarding`, `access`, `expiry`, `range`, `chunk`, `store`, `watch_index`, `txn`, `shard::transport`,
 //! `shard::routes`, `shard::pins`, `shard::census`, `shard::move_state`, `shard::tickets`, `shard::wait_state`,
 //! `shard::runtime`, `service`, `data`, `redis`, `request`, `shard`.
 #![deny(missing_docs)]
 
 pub mod access;
+pub(crate) mod backpressure;
 pub mod budget;
 pub mod chunk;
 pub(crate) mod cursors;

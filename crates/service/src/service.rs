@@ -3,11 +3,11 @@
 //! **Threads.** The engine is synchronous and the front ends are async. No runtime worker may wait for the disk:
 //!
 //! * *Writes* are encoded and appended to a buffer on the worker, and acknowledged by a callback from the log thread.
-//!   Under backpressure the task yields, and resubmits the write after the delay. Batches above
-//!   [`INLINE_WRITE_BYTES`] are encoded on the blocking pool. Conditional batches are submitted there too, because the
-//!   engine may have to read from disk to check a condition, and to sync the log if one fails.
-//! * *Point reads* run on the worker while recent ones were fast, and on the blocking pool otherwise (`ReadCost`). A
-//!   read from memory takes about 1 µs, far less than a thread switch. A read from disk takes about 100 µs.
+//!   Under backpressure the task waits in a queue (`backpressure`). Batches above [`INLINE_WRITE_BYTES`] are encoded on
+//!   the blocking pool. Batches with a client's conditions are submitted there too, because the engine syncs the log if
+//!   one fails.
+//! * *Point reads* and commands are tried on the worker, and run again on the blocking pool if a read would wait
+//!   ([`cold`](crate::store::cold)). A read from memory takes about 1 µs, far less than a thread switch.
 //! * *Everything else* (scans, multi-gets, administration) runs on the blocking pool. A scan runs one chunk at a time,
 //!   so that a slow reader holds no thread.
 //!
@@ -45,6 +45,7 @@ use crate::message::Subscribers;
 use crate::pool::Pool;
 use crate::scripts::Scripts;
 use crate::shard::runtime::Shards;
+use crate::store::cold::try_read;
 use crate::store::{DbRef, Node, ScopedNamespace, Store, is_system};
 use crate::temp_checkpoints::TempCheckpoints;
 use crate::txn::executor::{Executor as TxnExecutor, WAKEUP_TASK};
@@ -53,9 +54,6 @@ use crate::watch_index::{DISPATCH_TASK, WatchIndex};
 pub use crate::store::Consistency;
 pub use crate::store::write::INLINE_WRITE_BYTES;
 pub use firn_engine::DEFAULT_NAMESPACE;
-
-/// Point reads stay on the worker while they take no longer than this on average.
-const INLINE_READ: Duration = Duration::from_micros(30);
 
 /// The name of a durability level in all protocols.
 pub fn durability_name(durability: Durability) -> &'static str {
@@ -104,7 +102,6 @@ pub struct Service {
 pub(crate) struct Inner {
     pub(crate) store: Store,
     pub(crate) parts: Parts,
-    read_cost: ReadCost,
     budget: Budget,
     /// `None` if there is no rate limit.
     rate: Option<RateLimit>,
@@ -186,7 +183,6 @@ impl Core {
         let executor = TxnExecutor::new(store.clone(), pool.clone(), clock, parts.write_delay);
         let inner = Inner {
             store,
-            read_cost: ReadCost::default(),
             budget: Budget::new(&parts.limits),
             rate: RateLimit::new(&parts.limits, Arc::clone(&parts.clock)),
             is_leaving: AtomicBool::new(false),
@@ -458,20 +454,9 @@ impl Core {
         self.inner.rate.as_ref().map_or(0, RateLimit::len)
     }
 
-    /// How long a stalled write is retried before it is rejected.
-    pub fn write_delay(&self) -> Duration {
-        self.inner.parts.write_delay
-    }
-
-    /// Records a write stall.
-    pub fn record_stall(&self, pause: Duration) {
-        self.inner.executor.record_stall(pause);
-    }
-
-    /// The number of write stalls in the service, and their total duration in microseconds. The engine counts only the
-    /// stalls in which it sleeps itself.
+    /// The number of writes that backpressure has delayed in the service, and their total delay in microseconds.
     pub fn stalls(&self) -> (u64, u64) {
-        self.inner.executor.stalls()
+        self.inner.executor.backpressure.stalls()
     }
 
     /// The number of problems that verification requests have found. The engine does not count them as corruptions.
@@ -479,14 +464,19 @@ impl Core {
         self.inner.verify_problems.load(Ordering::Relaxed)
     }
 
-    /// Whether reads may be expected not to wait for a disk.
-    pub fn reads_are_cheap(&self) -> bool {
-        self.inner.read_cost.is_low()
-    }
-
-    /// Records the duration of a read, which determines where the next reads run.
-    pub fn record_read_time(&self, elapsed: Duration) {
-        self.inner.read_cost.record(elapsed);
+    /// Runs `read` inline if its data is in memory, and on the blocking pool otherwise. It may run twice.
+    ///
+    /// # Errors
+    /// An error of `read`, or the server is shutting down.
+    pub async fn read_inline_or_blocking<T: Send + 'static>(
+        &self,
+        read: impl Fn(&Self) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        if let Some(result) = try_read(|| read(self)) {
+            return result;
+        }
+        let core = self.clone();
+        self.blocking(move || read(&core)).await
     }
 
     /// Runs `work` inline if it handles at most [`INLINE_WRITE_BYTES`], and on the blocking pool otherwise.
@@ -592,50 +582,5 @@ impl Service {
     pub fn replaced(&self, scoped: &ScopedNamespace) -> Option<ScopedNamespace> {
         let (_, now) = self.inner.store.resolve_namespace(&scoped.namespace).ok()?;
         (now.id() != scoped.namespace.id()).then(|| self.scope_namespace(now))
-    }
-}
-
-/// Exponentially weighted average of the latency of point reads, in nanoseconds. Lost updates between threads are
-/// harmless.
-#[derive(Debug, Default)]
-struct ReadCost {
-    average_ns: AtomicU64,
-}
-
-impl ReadCost {
-    fn is_low(&self) -> bool {
-        u128::from(self.average_ns.load(Ordering::Relaxed)) <= INLINE_READ.as_nanos()
-    }
-
-    /// Records a sample. Samples are capped, so that one descheduled thread is not mistaken for a slow disk.
-    fn record(&self, elapsed: Duration) {
-        let ns = elapsed.min(INLINE_READ * 12).as_nanos() as u64;
-        let old = self.average_ns.load(Ordering::Relaxed);
-        self.average_ns
-            .store(old - old / 16 + ns / 16, Ordering::Relaxed);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn reads_use_the_blocking_pool_only_while_they_are_slow() {
-        let cost = ReadCost::default();
-        for _ in 0..100 {
-            cost.record(Duration::from_micros(1));
-        }
-        assert!(cost.is_low());
-        cost.record(Duration::from_secs(1));
-        assert!(cost.is_low(), "a single slow read is ignored");
-        for _ in 0..16 {
-            cost.record(Duration::from_micros(100));
-        }
-        assert!(!cost.is_low());
-        for _ in 0..100 {
-            cost.record(Duration::from_micros(1));
-        }
-        assert!(cost.is_low());
     }
 }

@@ -113,7 +113,7 @@ fn begin(s: &mut Session, row: u16, args: Args<'_>) -> Result<Option<Blocked>, C
     if let Some(RoutedRead::Answered(fixed)) = s.routed_read.take() {
         retry_with = Some(fixed?);
     } else if command.exec_mode == ExecMode::Read {
-        let read = s.read(command, args);
+        let read = s.run_row(command, args);
         match (read, s.take_wait(before)) {
             (Err(CommandError::Fenced(_)), _) => {
                 s.routed_read = Some(RoutedRead::Asking(args.iter().collect()));

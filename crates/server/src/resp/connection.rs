@@ -1,7 +1,7 @@
 //! The connection loop: read, execute, wait for acknowledgements, write.
 //!
 //! Each connection is one task with an input and an output buffer. It awaits only when [`Session::step`] asks for it,
-//! and moves with all its state to the blocking pool when a command may wait for the disk. Replies are sent when all
+//! and moves with all its state to the blocking pool when a command has to wait for the disk. Replies are sent when all
 //! received commands have run, or when [`OUT_BYTES`] are buffered. No further command runs while the client does not
 //! read, so the buffer exceeds that size by at most one command's replies. Input that arrives in the meantime is
 //! buffered, up to a limit.
@@ -21,6 +21,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use firn_service::error::Error;
+use firn_service::redis::read_ahead;
 use tokio::io::{AsyncReadExt as _, AsyncWrite as _};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::mpsc::{self, UnboundedReceiver};
@@ -68,7 +69,7 @@ const OVER_BUDGET_TIMEOUT: Duration = Duration::from_millis(250);
 enum Next {
     /// All received commands have run.
     Input,
-    /// The output buffer is full.
+    /// The replies so far must be sent, usually because the output buffer is full.
     Flush,
     /// The connection must close, for example after `QUIT` or a protocol error.
     Close,
@@ -93,13 +94,19 @@ struct Connection {
 impl Connection {
     fn run(&mut self) -> Next {
         self.session.client.record_input(self.buffer.len());
+        // The blocking pool hands the connection back after the commands that it can have read ahead.
+        let mut commands_left = if self.session.may_block {
+            read_ahead::MAX_COMMANDS
+        } else {
+            usize::MAX
+        };
         loop {
             self.parser.is_unauthenticated = self.session.is_unauthenticated();
             let out_bytes = match self.parser.is_unauthenticated {
                 true => UNAUTHENTICATED_OUT_BYTES,
                 false => OUT_BYTES,
             };
-            if self.session.out.bytes.len() > out_bytes {
+            if self.session.out.bytes.len() > out_bytes || commands_left == 0 {
                 return match self.session.flush_plain_writes() {
                     Ok(()) => Next::Flush,
                     Err(reason) => Next::Wait(reason),
@@ -138,7 +145,9 @@ impl Connection {
             }
             if name.eq_ignore_ascii_case(b"get") {
                 let rest = &self.buffer[self.parser.consumed()..];
-                self.session.prefetch_gets(args, rest);
+                if let Err(reason) = self.session.prefetch_gets(args, rest) {
+                    return Next::Wait(reason);
+                }
             } else {
                 self.session.clear_prefetch();
             }
@@ -146,6 +155,7 @@ impl Connection {
                 return Next::Wait(reason);
             }
             self.has_request = false;
+            commands_left -= 1;
             if self.session.closing {
                 return match self.session.flush_plain_writes() {
                     Ok(()) => Next::Close,
@@ -346,9 +356,11 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
                         connection.has_request = false;
                     }
                 }
-                Next::Wait(Wait::Backpressure(pause)) => tokio::time::sleep(pause).await,
-                Next::Wait(Wait::BlockingPool) => {
-                    (connection, next) = pool::run(connection, socket).await?;
+                Next::Wait(Wait::Backpressure) => {
+                    Box::pin(connection.session.submit_plain_in_turn()).await
+                }
+                Next::Wait(wait @ (Wait::BlockingPool | Wait::Disk)) => {
+                    (connection, next) = pool::run(connection, socket, wait).await?;
                     continue;
                 }
             }

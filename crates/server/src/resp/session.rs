@@ -53,13 +53,11 @@ use crate::resp::tracking::writes::Writes;
 
 pub use firn_service::redis::error::{
     CommandError, CommandResult, NOT_AN_INTEGER, OUT_OF_MEMORY, SYNTAX, Wait, command_error,
-    command_error_with,
+    command_error_with, read_or_stop,
 };
 
 /// A batch of plain writes is submitted when it exceeds this many bytes.
 const MAX_BATCH_BYTES: usize = 96 << 10;
-/// Commands with replies of at least this many bytes are not used to estimate the read cost.
-const SHORT_REPLY: usize = 4 << 10;
 
 /// The result of a request.
 type Outcome = Result<CommandResponse, CommandError>;
@@ -109,8 +107,6 @@ pub struct Session {
     pub subscriptions: Subscriptions,
     /// Whether to close the connection after sending the replies.
     pub closing: bool,
-    /// When backpressure first stalled the current command.
-    waiting_since: Option<Duration>,
     /// When the last command ended.
     clock: Duration,
     /// The key for the rate limit.
@@ -217,7 +213,6 @@ impl Session {
             is_pushed: false,
             subscriptions: Subscriptions::default(),
             closing: false,
-            waiting_since: None,
             rate_limit_key,
             admitted: false,
             has_read_barrier: false,
@@ -387,22 +382,6 @@ impl Session {
         }
     }
 
-    /// Returns the backoff for an overload error, unless the command has already waited for `write_delay`.
-    fn overload_backoff(&mut self, error: &Error) -> Option<Wait> {
-        let (Code::Overloaded, Some(ms)) = (error.code, error.retry_after_ms) else {
-            return None;
-        };
-        let now = self.service().clock().monotonic();
-        let since = *self.waiting_since.get_or_insert(now);
-        let pause = Duration::from_millis(ms.max(1));
-        if now + pause > since + self.service().write_delay() {
-            self.waiting_since = None;
-            return None;
-        }
-        self.service().record_stall(pause);
-        Some(Wait::Backpressure(pause))
-    }
-
     /// Completes a `WAIT` after its delay.
     pub fn finish_wait(&mut self, reply: i64) {
         if let Some(row) = self.table.find(b"wait") {
@@ -424,7 +403,6 @@ impl Session {
         failed: bool,
         ran_for: Option<Duration>,
     ) {
-        self.waiting_since = None;
         self.admitted = false;
         (self.question, self.remote_watch) = (None, None);
         self.routed_read = None;
@@ -461,11 +439,6 @@ impl Session {
             self.start_clock().saturating_sub(before)
         });
         if let Some(command) = self.table.rows.get(usize::from(row)) {
-            // The duration of a long reply or of a wait says nothing about disk latency.
-            let is_point_read = command.exec_mode == ExecMode::Read && !command.flags.blocks;
-            if is_point_read && ran_for.is_none() && self.out.bytes.len() < before + SHORT_REPLY {
-                self.service().record_read_time(elapsed);
-            }
             self.tally(calls_of(row, true, failed));
             // A command that was only queued is counted by `EXEC`.
             let has_run = self.has_begun || ran_for.is_some();
@@ -636,7 +609,7 @@ impl Session {
             _ if command.flags.blocks => blocked::run(self, row, args),
             ExecMode::Direct | ExecMode::Container => self.run_row(command, args),
             ExecMode::Blind if !needs_transaction => self.run_row(command, args),
-            ExecMode::Read => match self.read(command, args) {
+            ExecMode::Read => match self.run_row(command, args) {
                 Err(CommandError::Fenced(_)) => {
                     self.pipeline.push(row, args);
                     Ok(())
@@ -653,15 +626,6 @@ impl Session {
                 Ok(())
             }
         }
-    }
-
-    /// Runs a read-only command, on the blocking pool if it may wait for the disk.
-    #[inline]
-    pub(crate) fn read(&mut self, command: &Command, args: Args<'_>) -> CommandResult {
-        if !self.may_block && !self.service().reads_are_cheap() {
-            return Err(Wait::BlockingPool.into());
-        }
-        self.run_row(command, args)
     }
 
     /// Calls the handler of a command.
@@ -702,14 +666,7 @@ impl Session {
         if self.is_plain_reserved() {
             return Err(Wait::Reservation);
         }
-        if let Err(error) = self.submit_plain() {
-            if let Some(wait) = self.overload_backoff(&error) {
-                return Err(wait);
-            }
-            self.fail_plain(&error);
-        }
-        self.waiting_since = None;
-        Ok(())
+        self.submit_plain()
     }
 
     // ---- acknowledgements -----------------------------------------------------------------------
@@ -829,20 +786,23 @@ impl Session {
 
     /// Before a `GET` runs, prefetches its key together with those of the `GET`s that follow in `rest`, the remaining
     /// input. Does nothing if that would not help, or would change the results.
-    pub fn prefetch_gets(&mut self, args: Args<'_>, rest: &[u8]) {
+    ///
+    /// # Errors
+    /// A key is not in memory, and this thread must not wait for it.
+    pub fn prefetch_gets(&mut self, args: Args<'_>, rest: &[u8]) -> Result<(), Wait> {
         let is_plain = self.queue.is_none()
             && self.pipeline.is_empty()
             && !self.service().needs_read_barrier()
             // Tracking must register a key before it is read.
             && self.tracking.is_none()
             && self.can_prefetch();
-        if !is_plain || args.len() != 2 || !self.service().reads_are_cheap() {
-            return;
+        if !is_plain || args.len() != 2 {
+            return Ok(());
         }
         let mut keys = Vec::with_capacity(MAX_KEYS);
         keys.push(args.get(1));
         peek_get_keys(rest, MAX_KEYS, &mut keys);
-        self.prefetch(&keys);
+        self.prefetch(&keys)
     }
 
     // ---- transactions ---------------------------------------------------------------------------

@@ -14,7 +14,7 @@ use crate::resp::command::CommandHandler;
 use crate::resp::parse::Args;
 use crate::resp::queue::{Executed, Queue};
 use crate::resp::session::{
-    CommandError, CommandResult, Session, command_error, command_error_with,
+    CommandError, CommandResult, Session, command_error, command_error_with, read_or_stop,
 };
 
 /// Maximum number of watched keys per connection. The connection's commands search the list, and large keys take
@@ -60,7 +60,10 @@ pub(crate) fn watch(s: &mut Session, args: Args<'_>) -> CommandResult {
         }
         let version = match known {
             Some(version) => version,
-            None => s.service().read_metadata(&s.ns, key)?.map(|e| e.version),
+            None => {
+                let read = || Ok(s.service().read_metadata(&s.ns, key)?);
+                read_or_stop(s.may_block, read)?.map(|entry| entry.version)
+            }
         };
         let watched = Watched {
             ns: s.ns.clone(),

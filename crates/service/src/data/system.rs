@@ -2,6 +2,7 @@
 
 use firn_api::code::Code;
 use firn_engine::{Condition, Durability, Entry};
+use firn_io::nowait::allow_waiting;
 
 use crate::access::Scope;
 use crate::error::{Error, Result};
@@ -59,7 +60,8 @@ impl Core {
         if let Some(found) = self.system_namespace(name)? {
             return Ok(found);
         }
-        self.inner.store.create_namespace_blocking(name)?;
+        // A command on the blocking pool may get here while it only tries its reads.
+        allow_waiting(|| self.inner.store.create_namespace_blocking(name))?;
         self.system_namespace(name)?.ok_or_else(dropped)
     }
 
@@ -98,7 +100,7 @@ impl Core {
 
     /// Upgrades the store to format version `version` before data that requires it is written. Blocks.
     pub(crate) fn require_format_version(&self, version: u16) -> Result<()> {
-        self.inner.store.require_format_version(version)
+        allow_waiting(|| self.inner.store.require_format_version(version))
     }
 }
 

@@ -38,9 +38,8 @@ impl Core {
         limits::value(self.limits(), value_len as u64)
     }
 
-    /// Submits a batch without waiting. Under backpressure it fails as overloaded, and the error gives a retry delay.
-    /// The caller should retry for at most [`Core::write_delay`]. If a condition fails because of a write that is not
-    /// durable yet, this call waits for that write.
+    /// Submits a batch without waiting for its outcome. Blocks under backpressure, for up to `limits.write_delay`. If a
+    /// condition fails because of a write that is not durable yet, this call waits for that write.
     ///
     /// The batch goes to this server's own store, and is left unchanged. A shard refuses it if it has a key that the
     /// shard does not own, or that is locked.
@@ -48,11 +47,12 @@ impl Core {
     /// # Errors
     /// As [`Service::write`].
     pub fn submit(&self, batch: &mut Batch, durability: Durability) -> Result<Ticket> {
-        self.inner.store.submit(batch, durability)
+        let submit = || self.inner.store.submit(batch, durability);
+        self.executor().backpressure.write_blocking(submit)
     }
 
-    /// Like [`Core::submit`], for the keys of any shard. Once there is a ticket, the batch may be empty, so it must not
-    /// be submitted again.
+    /// Like [`Core::submit`], for the keys of any shard. Under backpressure it fails as overloaded instead of blocking.
+    /// Once there is a ticket, the batch may be empty, so it must not be submitted again.
     pub(crate) fn submit_to_owners(
         &self,
         batch: &mut Batch,
@@ -60,7 +60,7 @@ impl Core {
     ) -> Result<Ticket> {
         match self.is_sharded() {
             true => Ok(self.submit_to_shards(std::mem::take(batch))),
-            false => self.submit(batch, durability),
+            false => self.inner.store.submit(batch, durability),
         }
     }
 

@@ -9,6 +9,8 @@
 //!   write set. A command may run several times there, and only its last run counts.
 //!
 //! **A command that fails** leaves no writes, events or reply bytes: [`Context::run`] rolls back to a savepoint.
+//!
+//! **On an event loop no command waits for the disk.** It is rolled back in the same way, with [`Wait::Disk`].
 
 pub(crate) mod fence;
 mod pending;
@@ -18,6 +20,7 @@ mod transaction;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::iter;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -33,11 +36,14 @@ use crate::error::Error;
 use crate::expiry::Expiry;
 use crate::redis::args::Args;
 use crate::redis::databases::{DATABASES, database_name};
-use crate::redis::error::{CommandError, CommandResult, Wait, command_error_with, write_failure};
+use crate::redis::error::{
+    CommandError, CommandResult, Wait, command_error_with, read_or_stop, write_failure,
+};
 use crate::redis::event::{Event, notify};
 use crate::redis::keyspace::Lookups;
 use crate::redis::meter::{Meter, Work, cost};
 use crate::redis::prefetch::Prefetch;
+use crate::redis::read_ahead::has_many_point_reads;
 use crate::redis::recent_writes::RecentWrites;
 use crate::redis::reply::ReplyBuffer;
 use crate::redis::spec::{Command, DataCommand, DataHandler, Table};
@@ -626,8 +632,12 @@ impl Context {
     }
 
     /// Prefetches the keys of `GET`s that were received together. The current values are valid replies for all of them.
-    pub fn prefetch(&mut self, keys: &[&[u8]]) {
-        self.prefetched.load(&self.service, &self.ns, keys);
+    ///
+    /// # Errors
+    /// A key is not in memory, and this thread must not wait for it.
+    pub fn prefetch(&mut self, keys: &[&[u8]]) -> Result<(), Wait> {
+        self.prefetched
+            .load(&self.service, &self.ns, keys, self.may_block)
     }
 
     /// Discards prefetched entries. Call before any other command runs, because it may make them stale.
@@ -654,6 +664,36 @@ impl Context {
         command: &Command<R>,
         args: Args<'_>,
     ) -> CommandResult {
+        if self.may_block {
+            return self.run_on_pool(run, command, args);
+        }
+        self.run_once(run, command, args, false)
+    }
+
+    /// Runs a command on a thread that may block. If it has many reads and one needs the disk, starts them all first.
+    fn run_on_pool<R>(
+        &mut self,
+        run: DataHandler,
+        command: &Command<R>,
+        args: Args<'_>,
+    ) -> CommandResult {
+        if self.shard_reads.is_none() && has_many_point_reads(command, args) {
+            match self.run_once(run, command, args, false) {
+                Err(CommandError::Wait(Wait::Disk)) => self.read_ahead(iter::once((command, args))),
+                done => return done,
+            }
+        }
+        self.run_once(run, command, args, true)
+    }
+
+    #[inline]
+    fn run_once<R>(
+        &mut self,
+        run: DataHandler,
+        command: &Command<R>,
+        args: Args<'_>,
+        may_wait: bool,
+    ) -> CommandResult {
         if self.ns.is_limited() {
             self.shows_values = command.shows_values(args);
             for (right, key) in command.uses(args) {
@@ -670,7 +710,7 @@ impl Context {
         let reply_at = self.out.bytes.len();
         let counted = (self.lookups.hits, self.lookups.misses);
         self.lookups.begin(args, !command.flags.writes);
-        let mut done = run(self, args);
+        let mut done = read_or_stop(may_wait, || run(self, args));
         self.depth -= 1;
         // Charge only top-level replies here: a script consumes the replies of its commands, and a transaction charges
         // its replies itself.

@@ -1,13 +1,13 @@
 //! Command errors, and the reasons for which a command must be rerun.
 
 use std::borrow::Cow;
-use std::time::Duration;
 
 use firn_replica::shard::{Span, rows};
 use firn_replica::{wire_enum, wire_struct};
 
 use crate::error::Error;
 use crate::redis::reply::ReplyBuffer;
+use crate::store::cold::try_read;
 
 /// The result of a command. On success the command has written its reply.
 pub type CommandResult = Result<(), CommandError>;
@@ -86,10 +86,12 @@ impl Fenced {
 /// The event that a command must wait for before it can run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wait {
-    /// A delay that the engine requests as backpressure.
-    Backpressure(Duration),
+    /// The turn of the plain writes, in the queue of writers that the engine has told to wait.
+    Backpressure,
     /// A move to the blocking pool.
     BlockingPool,
+    /// A move to the blocking pool, because data is not in memory. What else will be read is prefetched there.
+    Disk,
     /// Acknowledgement of the connection's writes.
     Ack,
     /// This node becoming up to date enough to serve reads.
@@ -100,6 +102,18 @@ pub enum Wait {
     Outcome,
     /// An event that the front end defines.
     FrontEnd,
+}
+
+/// Runs `read`, which must be safe to repeat. Unless it `may_wait`, it fails with [`Wait::Disk`] if it needs the disk.
+#[inline]
+pub fn read_or_stop<T>(
+    may_wait: bool,
+    read: impl FnOnce() -> Result<T, CommandError>,
+) -> Result<T, CommandError> {
+    if may_wait {
+        return read();
+    }
+    try_read(read).unwrap_or_else(|| Err(Wait::Disk.into()))
 }
 
 /// Logs a service error, and writes it as an error reply.

@@ -374,7 +374,10 @@ impl Service {
                 let Some(replies) = self.system_namespace(dedup::REPLY_NAMESPACE).ok()? else {
                     return Some(None);
                 };
-                let entry = self.get_newest(&replies, &id.key()).ok()?;
+                let key = id.key();
+                let read =
+                    self.read_inline_or_blocking(move |core| core.get_newest(&replies, &key));
+                let entry = read.await.ok()?;
                 return match entry.as_ref().map(|entry| id.status(&entry.value)) {
                     // The request may have been applied, but its reply is not available.
                     Some(RequestStatus::Applied([]) | RequestStatus::Superseded) => None,

@@ -14,19 +14,20 @@ use crate::dedup::{self, RequestStatus};
 use crate::error::{Error, Result};
 use crate::expiry::Expiry;
 use crate::redis::context::Context;
-use crate::redis::error::{CommandError, CommandResult, Wait};
+use crate::redis::error::{CommandError, CommandResult, Wait, read_or_stop};
 use crate::redis::event::notify;
 use crate::redis::prefetch;
+use crate::redis::read_ahead;
 use crate::redis::request::{
     AttemptResult, Blocked, CommandRequest, CommandResponse, Delivery, Form,
 };
 use crate::redis::script::limits;
-use crate::redis::spec::{DataCommand, ExecMode};
 use crate::redis::table::COMMANDS;
 use crate::redis::wait::{WaitKind, WaitSpec};
 use crate::redis::wire;
 use crate::service::Service;
 use crate::store::ScopedNamespace;
+use crate::store::cold::{Depth, ReadPlan, Stage, try_read};
 use crate::store::ticket::Ticket;
 use crate::store::write::Receipt;
 use crate::txn::job::{Job, Step, Txn, WaitKeys};
@@ -38,10 +39,8 @@ const MAX_PIPELINE_REPLY_BYTES: usize = 1 << 20;
 const MAX_REMOTE_REPLY_BYTES: usize = 64 << 20;
 /// Room for the reply of most writes.
 const TYPICAL_REPLY_BYTES: usize = 16;
-/// The approximate cost of an in-memory update of a collection, in point reads.
-const READS_PER_COLLECTION_UPDATE: u32 = 4;
-/// Commands with replies of at least this many bytes are not used to estimate the read cost.
-const SHORT_REPLY: usize = 4 << 10;
+/// A large request tests one of this many keys, to learn whether its data is in memory.
+const PROBE_INTERVAL: usize = 16;
 
 /// The outcome of the job's last run, apart from the replies in its context.
 #[derive(Debug, Default)]
@@ -218,6 +217,30 @@ impl CommandJob {
         }
     }
 
+    /// The namespace in which the commands begin.
+    fn first_namespace(&self) -> Option<ScopedNamespace> {
+        match &self.request.namespace {
+            Some(name) => self.context.service().scoped_namespace(name).ok(),
+            None => self.context.database(self.request.db),
+        }
+    }
+
+    /// The step of a job that is too much work for an event loop. Its reads may need the disk as well.
+    #[cold]
+    fn move_to_pool(&self) -> Step {
+        let Some(ns) = self.first_namespace() else {
+            return Step::NeedsPool;
+        };
+        let service = self.context.service();
+        let is_cold = |key| try_read(|| service.read_metadata(&ns, key)).is_none();
+        let sample = self.request.commands.keys().step_by(PROBE_INTERVAL);
+        if sample.take(read_ahead::MAX_COMMANDS).any(is_cold) {
+            Step::NeedsDisk
+        } else {
+            Step::NeedsPool
+        }
+    }
+
     /// Runs the next command, or the whole transaction.
     fn run_commands(&mut self) -> CommandResult {
         let (context, request, ends) = (&mut self.context, &*self.request, &mut self.run.ends);
@@ -245,18 +268,11 @@ impl CommandJob {
         })
     }
 
-    /// Records the result of a step that has run, and whose reply begins at `reply_at`.
-    fn record(&mut self, result: CommandResult, reply_at: usize) -> Step {
+    /// Records the result of a step that has run.
+    fn record(&mut self, result: CommandResult) -> Step {
         let (context, run) = (&mut self.context, &mut self.run);
         let now = context.service().clock().monotonic();
         let took = now.saturating_sub(std::mem::replace(&mut run.clock, now));
-        if let (Some(command), _) = self.request.commands.get(run.steps)
-            && self.request.form != Form::Transaction
-            && context.out.bytes.len() < reply_at + SHORT_REPLY
-            && let Some(reads) = point_reads(command)
-        {
-            context.service().record_read_time(took / reads);
-        }
         run.durations.push(took);
         run.steps += 1;
         match result {
@@ -382,7 +398,11 @@ impl CommandJob {
 
     /// Runs one step. The context holds the attempt's batch and write set.
     fn step_in_context(&mut self, is_first: bool) -> Step {
-        if is_first && let Some(answer) = self.prepare().transpose() {
+        let may_block = self.context.may_block;
+        if is_first && let Some(answer) = read_or_stop(may_block, || self.prepare()).transpose() {
+            if matches!(answer, Err(CommandError::Wait(Wait::Disk))) {
+                return Step::NeedsDisk;
+            }
             *self.context.needs_fresh_state.get_mut() |= answer.is_err();
             self.run.answer = Some(answer.map(Some));
             return Step::Done;
@@ -395,7 +415,8 @@ impl CommandJob {
         let result = self.run_commands();
         self.run.writes.end = self.context.batch.len();
         match &result {
-            Err(CommandError::Wait(Wait::BlockingPool)) => return Step::NeedsPool,
+            Err(CommandError::Wait(Wait::BlockingPool)) => return self.move_to_pool(),
+            Err(CommandError::Wait(Wait::Disk)) => return Step::NeedsDisk,
             // The caller sends the remaining commands again.
             Err(CommandError::Wait(_) | CommandError::Fenced(_)) if !is_first => return Step::Done,
             // The front end sends the command again, with its position in the queue and the rest of its timeout.
@@ -419,7 +440,7 @@ impl CommandJob {
             .context
             .take_wait(reply_at)
             .filter(|_| self.request.blocking.is_some());
-        match (self.record(result, reply_at), wait) {
+        match (self.record(result), wait) {
             _ if self.run.is_final => Step::Return,
             (_, Some(wait)) => self.block(wait),
             (step, None) => step,
@@ -440,22 +461,11 @@ fn check_remote_reply(context: &Context, reply_at: usize) -> CommandResult {
     Ok(())
 }
 
-/// How many point reads a command costs, if its duration says something about disk latency.
-fn point_reads(command: &DataCommand) -> Option<u32> {
-    match (command.exec_mode, command.group) {
-        (_, "scripting") => None,
-        (ExecMode::Read, _) | (ExecMode::Modify, "string") => Some(1),
-        (ExecMode::Modify, _) => Some(READS_PER_COLLECTION_UPDATE),
-        _ => None,
-    }
-}
-
 impl Job for CommandJob {
     fn step(&mut self, txn: &mut Txn, is_first: bool) -> Step {
         if is_first {
             let service = self.context.service();
             let (clock, at) = (service.clock().monotonic(), txn.batch.len());
-            let needs_pool = self.needs_pool || !service.reads_are_cheap();
             let steps = if self.request.form == Form::Pipeline {
                 self.request.commands.len()
             } else {
@@ -475,8 +485,8 @@ impl Job for CommandJob {
             if is_withdrawn || self.must_return(txn, clock) {
                 return Step::Return;
             }
-            if needs_pool && !txn.may_block {
-                return Step::NeedsPool;
+            if self.needs_pool && !txn.may_block {
+                return self.move_to_pool();
             }
         }
         self.context.skips_read_set = txn.conflicts > 0 && planted::is(Bug::DroppedCondition);
@@ -517,6 +527,26 @@ impl Job for CommandJob {
         };
         txn.writes.insert(&replies, &id.key(), write);
         txn.writes.emit(&mut txn.batch)
+    }
+
+    fn plan_reads(&self, stage: Stage, plan: &mut ReadPlan) {
+        let request = &*self.request;
+        if stage == Stage::Keys {
+            for watched in &request.watched {
+                plan.add(&watched.ns.namespace, Depth::Value, watched.key.clone());
+            }
+        }
+        let Some(ns) = self.first_namespace() else {
+            return;
+        };
+        // An attempt may end before a pipeline does.
+        let count = match request.form {
+            Form::Pipeline => read_ahead::MAX_COMMANDS,
+            Form::Single | Form::Transaction => request.commands.len(),
+        };
+        let commands = request.commands.commands().take(count);
+        let commands = commands.filter_map(|(command, args)| Some((command?, args)));
+        read_ahead::plan(self.context.service(), &ns, commands, stage, plan);
     }
 
     fn wait_keys(&mut self) -> Option<WaitKeys> {

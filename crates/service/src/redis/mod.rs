@@ -10,6 +10,7 @@
 //! | `objects` | `DUMP` and `RESTORE`; conversion between stored values and those of `firn-rdb` |
 //! | [`import`] | `FIRN.IMPORT`: batches of `firn import`, and the state of its follower |
 //! | [`databases`], [`prefetch`] | numbered databases; prefetching for pipelined `GET`s |
+//! | [`read_ahead`] | the keys and subkeys that commands will read, for overlapping disk reads |
 //! | [`keyspace`] | the statistics about keys that `INFO` reports |
 //! | `meter` | the work and memory of a command |
 //! | [`context`] | the execution context of commands |
@@ -55,6 +56,7 @@ pub mod number;
 pub(crate) mod objects;
 pub(crate) mod post_restore;
 pub mod prefetch;
+pub mod read_ahead;
 pub mod recent_writes;
 pub mod reply;
 pub(crate) mod reply_limit;

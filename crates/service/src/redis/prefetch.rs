@@ -5,8 +5,10 @@
 
 use firn_engine::Entry;
 
+use crate::redis::error::Wait;
 use crate::service::Service;
 use crate::store::ScopedNamespace;
+use crate::store::cold::try_read;
 
 /// Minimum number of keys for which prefetching pays off.
 pub(super) const MIN_KEYS: usize = 4;
@@ -29,20 +31,34 @@ impl Prefetch {
         self.found.is_empty()
     }
 
-    /// Prefetches `keys`, unless there are too few or one is too long.
-    pub(crate) fn load(&mut self, service: &Service, ns: &ScopedNamespace, keys: &[&[u8]]) {
+    /// Prefetches `keys`, unless there are too few or one is too long. Fails if one is not in memory, unless the
+    /// thread `may_block`.
+    pub(crate) fn load(
+        &mut self,
+        service: &Service,
+        ns: &ScopedNamespace,
+        keys: &[&[u8]],
+        may_block: bool,
+    ) -> Result<(), Wait> {
         let max_key_bytes = service.limits().key_bytes;
         let is_valid = |key: &&[u8]| key.len() as u64 <= max_key_bytes;
         if keys.len() < MIN_KEYS || !keys.iter().all(is_valid) {
-            return;
+            return Ok(());
         }
+        let read = || service.read_many(ns, keys);
+        let found = if may_block {
+            read()
+        } else {
+            try_read(read).ok_or(Wait::Disk)?
+        };
         // On failure, each `GET` does its own read and reports its own error.
-        if let Ok(found) = service.read_many(ns, keys) {
+        if let Ok(found) = found {
             for (key, entry) in keys.iter().zip(found) {
                 self.keys.extend_from_slice(key);
                 self.found.push((self.keys.len(), entry));
             }
         }
+        Ok(())
     }
 
     /// Discards the prefetched entries, which are stale or no longer needed.

@@ -18,6 +18,7 @@ use crate::redis::string_value::get_assembled;
 use crate::redis::types::type_name;
 use crate::service::{Consistency, Core, Service};
 use crate::store::batch::{Batch, OPERATION_BYTES};
+use crate::store::cold::{Depth, read_overlapped, try_read};
 
 /// A precondition of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,7 +80,7 @@ impl Service {
         self.scope_of(namespace)?.need(Right::Read, &key)?;
         if !self.is_sharded() {
             let key = key.clone();
-            let work = move |core: &Core, db: &Db, ns: &Namespace| core.timed_get(db, ns, &key);
+            let work = move |_: &Core, db: &Db, ns: &Namespace| get_string(db, ns, &key);
             let read = self.read_consistently(namespace, consistency, true, work);
             let entry = read.await;
             if !self.is_sharded() {
@@ -116,8 +117,11 @@ impl Service {
         let entries = 'read: {
             if !self.is_sharded() {
                 let read = Arc::clone(&keys);
-                let work =
-                    move |core: &Core, db: &Db, ns: &Namespace| core.multi_get_now(db, ns, &read);
+                let work = move |core: &Core, db: &Db, ns: &Namespace| {
+                    read_overlapped(db, ns, &read, Depth::Value, || {
+                        core.multi_get_now(db, ns, &read)
+                    })
+                };
                 let read = self.read_consistently(namespace, consistency, false, work);
                 let entries = read.await;
                 if !self.is_sharded() {
@@ -138,8 +142,8 @@ impl Service {
             .collect())
     }
 
-    /// Runs `work` on a state that satisfies `consistency`. `inline` marks a point read, which seldom waits for the
-    /// disk.
+    /// Runs `work` on a state that satisfies `consistency`. `inline` marks a point read, which is first tried on this
+    /// thread.
     async fn read_consistently<T, F>(
         &self,
         namespace: &str,
@@ -154,10 +158,13 @@ impl Service {
         let (store, mut attempt) = (&self.inner.store, 0);
         loop {
             let point = store.begin_read(namespace, consistency, attempt).await?;
-            // Check the read cost after the barrier. Many requests resume together, and if the first ones find the disk
-            // slow, the others must move to the blocking pool.
-            let value = if inline && self.reads_are_cheap() {
-                work(self, &point.db, &point.namespace)
+            let tried = if inline {
+                try_read(|| work(self, &point.db, &point.namespace))
+            } else {
+                None
+            };
+            let value = if let Some(value) = tried {
+                value
             } else {
                 let (core, db) = (Core::clone(self), Db::clone(&point.db));
                 let (namespace, work) = (point.namespace.clone(), work.clone());
@@ -260,18 +267,16 @@ pub(crate) fn check_reply_bytes(limits: &Limits, bytes: u64) -> Result<()> {
     })
 }
 
-impl Core {
-    fn timed_get(&self, db: &Db, namespace: &Namespace, key: &[u8]) -> Result<Option<Entry>> {
-        let begin = self.clock().monotonic();
-        let mut entry = db.get_entry(namespace, key)?;
-        if entry.as_ref().is_some_and(|entry| entry.value.is_typed()) {
-            entry = get_assembled((db, &db.snapshot()), namespace, key)?;
-        }
-        self.record_read_time(self.clock().monotonic().saturating_sub(begin));
-        need_string(entry.as_ref())?;
-        Ok(entry)
+fn get_string(db: &Db, namespace: &Namespace, key: &[u8]) -> Result<Option<Entry>> {
+    let mut entry = db.get_entry(namespace, key)?;
+    if entry.as_ref().is_some_and(|entry| entry.value.is_typed()) {
+        entry = get_assembled((db, &db.snapshot()), namespace, key)?;
     }
+    need_string(entry.as_ref())?;
+    Ok(entry)
+}
 
+impl Core {
     /// Reads the keys one by one, in order to stop as soon as the reply exceeds its limit.
     fn multi_get_now(
         &self,

@@ -18,6 +18,7 @@ use crate::request::kv::need_string;
 use crate::service::{Consistency, Core};
 use crate::shard::message::{Call, kind};
 use crate::shard::route::Retry;
+use crate::store::cold::try_read;
 use crate::store::read_error;
 
 impl Wire for Consistency {
@@ -178,17 +179,15 @@ impl Core {
             if namespace.id() != id {
                 return Err(Error::wrong_shard());
             }
-            let read = move |core: &Self, view: &ShardView, key: &[u8]| {
-                let begin = core.clock().monotonic();
+            let read = move |view: &ShardView, key: &[u8]| {
                 let entry = get_assembled((&view.db, &view.snapshot), &namespace, key)?;
-                core.record_read_time(core.clock().monotonic().saturating_sub(begin));
                 need_string(entry.as_ref()).map(|()| entry)
             };
-            let entry = if self.reads_are_cheap() {
-                read(self, &view, key)
+            let entry = if let Some(entry) = try_read(|| read(&view, key)) {
+                entry
             } else {
-                let (core, key) = (self.clone(), key.clone());
-                self.blocking(move || read(&core, &view, &key)).await
+                let key = key.clone();
+                self.blocking(move || read(&view, &key)).await
             };
             let entry = entry.map_err(|error| self.explain_closed(error))?;
             if store.confirm_read(&point).await? {

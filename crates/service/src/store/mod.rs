@@ -14,6 +14,7 @@
 //! namespace handles are looked up again (`Store::resolve_namespace`).
 
 pub mod batch;
+pub mod cold;
 mod namespaces;
 pub(crate) mod read_point;
 pub mod ticket;

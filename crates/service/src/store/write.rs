@@ -8,12 +8,14 @@ use std::time::Duration;
 use firn_api::code::Code;
 use firn_engine::batch::Requirement;
 use firn_engine::{Commit, Db, Durability, SeqNo, WriteOptions};
+use firn_io::nowait::NoWait;
 use firn_replica::Write;
 use firn_replica::command::MAX_REQUIREMENTS;
 use firn_replica::shard::Blocker;
 use tokio::sync::oneshot;
 
 use super::batch::Batch;
+use super::cold::{Depth, ReadPlan};
 use super::ticket::{Ticket, WriteOutcome};
 use super::{Node, Store, commit_of, read_error};
 use crate::error::{Error, Result};
@@ -91,12 +93,12 @@ impl Store {
         }
     }
 
-    /// Writes a batch in one step, unless this store has to wait for the outcome of a write.
+    /// Writes a batch in one step, unless this store has to wait for the disk or for the outcome of a write.
     #[inline]
     pub(crate) fn write_now(&self, batch: &mut Batch, mode: WriteMode) -> Option<Result<Receipt>> {
         match self {
             Self::Local { db, last_sync, .. } if !mode.may_block => {
-                Some(append(db, last_sync, batch, mode))
+                try_write(|| append(db, last_sync, batch, mode))
             }
             _ => None,
         }
@@ -117,6 +119,38 @@ impl Store {
             }
         };
         Ok(PendingCommit::Done(receipt))
+    }
+
+    /// Like [`Store::begin_write`]. `None` if a condition needs the disk; nothing was written then.
+    pub(crate) fn try_begin_write(
+        &self,
+        batch: &mut Batch,
+        mode: WriteMode,
+    ) -> Option<Result<PendingCommit>> {
+        try_write(|| self.begin_write(batch, mode))
+    }
+
+    /// Like [`Store::begin_write`], with overlapping disk reads for the conditions. Blocks.
+    pub(crate) fn begin_write_blocking(
+        &self,
+        batch: &mut Batch,
+        mode: WriteMode,
+    ) -> Result<PendingCommit> {
+        if batch.conditions().len() > 1 {
+            if let Some(pending) = self.try_begin_write(batch, mode) {
+                return pending;
+            }
+            let namespaces = self.db().namespaces();
+            let mut plan = ReadPlan::default();
+            for required in batch.conditions() {
+                if let Some(namespace) = namespaces.iter().find(|ns| ns.id() == required.namespace)
+                {
+                    plan.add(namespace, Depth::Metadata, required.key.clone());
+                }
+            }
+            plan.load(self);
+        }
+        self.begin_write(batch, mode)
     }
 
     /// Waits for the outcome of a write. A proposal that is still queued is abandoned if this future is dropped.
@@ -153,6 +187,16 @@ impl Store {
             Self::Local { db, .. } => Ok(db.sync()?),
             Self::Node(node) => Ok(node.sync_log()?),
         }
+    }
+}
+
+/// Runs `write` without waiting for the disk. Returns `None` if it has failed for that reason.
+#[inline]
+fn try_write<T>(write: impl FnOnce() -> Result<T>) -> Option<Result<T>> {
+    let guard = NoWait::enter();
+    match write() {
+        Err(error) if guard.was_refused() && error.code == Code::Internal => None,
+        outcome => Some(outcome),
     }
 }
 

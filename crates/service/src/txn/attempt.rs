@@ -11,6 +11,7 @@ use firn_io::clock::Clock;
 use firn_replica::planted::{self, Bug};
 
 use crate::error::{Error, Result};
+use crate::store::Store;
 use crate::txn::job::{Member, Step, Txn};
 use crate::txn::waiters::{KeyName, Waiters};
 
@@ -27,6 +28,7 @@ const CLOCK_INTERVAL: usize = 4;
 /// Why an attempt was abandoned.
 pub(super) enum Abort {
     NeedsPool,
+    NeedsDisk,
     Failed(Error),
 }
 
@@ -78,6 +80,16 @@ impl Attempt {
                 false => self.pending.push_front(member),
             }
         }
+    }
+
+    /// Prefetches what the pending jobs will read, so that the latches are held for the time of a few disk reads.
+    /// Blocks.
+    pub(super) fn read_ahead(&self, store: &Store) {
+        store.read_ahead(|stage, plan| {
+            for member in &self.pending {
+                member.job.plan_reads(stage, plan);
+            }
+        });
     }
 
     /// Runs the pending jobs.
@@ -134,6 +146,7 @@ impl Attempt {
                 },
                 Step::Done => break member.job.finish(&mut self.txn).map_err(Abort::Failed),
                 Step::NeedsPool => break Err(Abort::NeedsPool),
+                Step::NeedsDisk => break Err(Abort::NeedsDisk),
                 Step::Later => return Ok(Some(member)),
                 Step::Return => self.returned.push(member),
                 Step::Blocked if member.is_woken => self.recheck.extend(waiters.park(member)),

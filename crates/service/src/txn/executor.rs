@@ -4,7 +4,7 @@ use std::any::Any;
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, RandomState};
 use std::marker::PhantomData;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Waker};
 use std::time::Duration;
@@ -19,6 +19,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use crate::backpressure::{Backpressure, is_overload};
 use crate::error::Result;
 use crate::pool::Pool;
 use crate::store::Store;
@@ -50,10 +51,7 @@ pub(crate) struct Executor {
     /// Seed of the key hashes, so that clients cannot choose keys that collide.
     seed: u64,
     is_following: AtomicBool,
-    /// How long a write may be stalled by backpressure.
-    write_delay: Duration,
-    /// The number of write stalls, and their total duration in microseconds.
-    stalls: [AtomicU64; 2],
+    pub(crate) backpressure: Backpressure,
 }
 
 /// The latches of a group. Dropping them starts the next group.
@@ -143,14 +141,13 @@ impl Executor {
         Self {
             store,
             pool,
+            backpressure: Backpressure::new(Arc::clone(&clock), write_delay),
             clock,
             waiters: Waiters::default(),
             reservations: Reservations::default(),
             latches: Mutex::default(),
             seed: RandomState::new().hash_one(0),
             is_following: AtomicBool::new(false),
-            write_delay,
-            stalls: Default::default(),
         }
     }
 
@@ -221,33 +218,37 @@ impl Executor {
         }
     }
 
-    /// Writes a batch, with retries under backpressure. The batch is `None` afterwards only if the blocking pool lost
-    /// the job that held it.
+    /// Writes a batch. Under backpressure it waits for its turn. The batch is `None` afterwards only if the blocking
+    /// pool lost the job that held it.
     pub(crate) async fn write(
         &self,
         batch: &mut Option<Batch>,
         mode: WriteMode,
     ) -> Result<Receipt> {
-        let mut deadline = None;
+        let mut writer = self.backpressure.writer();
+        if self.backpressure.is_on()
+            && self.store.node().is_none()
+            && batch.as_ref().is_some_and(|batch| !batch.is_empty())
+        {
+            Box::pin(writer.join()).await;
+        }
         loop {
-            let error = match self.begin_write(batch, mode).await {
-                Ok(pending) => match Store::finish_write(pending, mode).await {
-                    // The cluster has already waited out backpressure, so retry only a transaction. The client of a
-                    // plain write decides for itself whether to retry.
-                    Err(error) if mode.is_optimistic => error,
-                    outcome => return outcome,
-                },
-                Err(error) => error,
+            let pending = match self.begin_write(batch, mode).await {
+                Err(error) if is_overload(&error) => {
+                    Box::pin(writer.wait_in_queue(error)).await?;
+                    continue;
+                }
+                pending => pending?,
             };
-            let (Code::Overloaded, Some(ms)) = (error.code, error.retry_after_ms) else {
-                return Err(error);
-            };
-            let (now, pause) = (self.clock.monotonic(), Duration::from_millis(ms.max(1)));
-            if now + pause > *deadline.get_or_insert(now + self.write_delay) {
-                return Err(error);
+            writer.leave();
+            match Store::finish_write(pending, mode).await {
+                // The cluster has already waited out backpressure, so retry only a transaction. The client of a plain
+                // write decides for itself whether to retry.
+                Err(error) if mode.is_optimistic && is_overload(&error) => {
+                    Box::pin(writer.wait(error)).await?;
+                }
+                outcome => return outcome,
             }
-            self.record_stall(pause);
-            tokio::time::sleep(pause).await;
         }
     }
 
@@ -256,14 +257,17 @@ impl Executor {
         batch: &mut Option<Batch>,
         mode: WriteMode,
     ) -> Result<PendingCommit> {
-        let mut own = batch.take().ok_or_else(|| self.pool.lost_job())?;
-        if !mode.may_block {
-            return self.store.begin_write(batch.insert(own), mode);
+        if !mode.may_block
+            && let Some(batch) = batch
+            && let Some(pending) = self.store.try_begin_write(batch, mode)
+        {
+            return pending;
         }
+        let mut own = batch.take().ok_or_else(|| self.pool.lost_job())?;
         let store = self.store.clone();
         let (pending, own) = self
             .pool
-            .run(move || (store.begin_write(&mut own, mode), own))
+            .run(move || (store.begin_write_blocking(&mut own, mode), own))
             .await?;
         *batch = Some(own);
         pending
@@ -272,21 +276,6 @@ impl Executor {
     /// The number of jobs that wait for data.
     pub(crate) fn blocked_jobs(&self) -> usize {
         self.waiters.len()
-    }
-
-    /// Records a write stall.
-    pub(crate) fn record_stall(&self, pause: Duration) {
-        let micros = u64::try_from(pause.as_micros()).unwrap_or(u64::MAX);
-        self.stalls[0].fetch_add(1, Ordering::Relaxed);
-        self.stalls[1].fetch_add(micros, Ordering::Relaxed);
-    }
-
-    /// The number of write stalls, and their total duration in microseconds.
-    pub(crate) fn stalls(&self) -> (u64, u64) {
-        self.stalls
-            .each_ref()
-            .map(|counter| counter.load(Ordering::Relaxed))
-            .into()
     }
 
     /// Runs the jobs that wait for these keys, each key in a group that holds its latch.

@@ -70,7 +70,9 @@ impl Group {
             .attempt
             .run(&self.executor.waiters, &*self.executor.clock);
         let (executor, mode) = (&self.executor, self.write_mode());
-        let written = (ran.is_ok() && !self.needs_barrier() && !executor.reservations.any())
+        let must_wait =
+            self.needs_barrier() || executor.reservations.any() || executor.backpressure.is_on();
+        let written = (ran.is_ok() && !must_wait)
             .then(|| executor.store.write_now(&mut self.attempt.txn.batch, mode));
         match written.flatten() {
             // The batch was not written, so the retry loop can submit it again and handle the error.
@@ -213,13 +215,14 @@ impl Group {
     /// Runs one attempt, on the blocking pool if a job asks for it.
     async fn attempt(&mut self, conflicts: u32) -> Result<()> {
         let mut may_block = self.is_slow;
+        let mut is_cold = false;
         loop {
             let ran = match self.first.take() {
                 Some(ran) => ran,
                 None => {
                     self.begin_attempt(conflicts, may_block);
                     match may_block {
-                        true => self.attempt_on_pool().await?,
+                        true => self.attempt_on_pool(is_cold).await?,
                         false => self
                             .attempt
                             .run(&self.executor.waiters, &*self.executor.clock),
@@ -230,7 +233,11 @@ impl Group {
             match ran {
                 Ok(()) => return Ok(()),
                 Err(Abort::NeedsPool) if !may_block => may_block = true,
-                Err(Abort::NeedsPool) => {
+                Err(Abort::NeedsDisk) if !may_block => {
+                    may_block = true;
+                    is_cold = true;
+                }
+                Err(Abort::NeedsPool | Abort::NeedsDisk) => {
                     return Err(Error::new(
                         Code::Internal,
                         "a job refused the blocking pool",
@@ -265,7 +272,7 @@ impl Group {
         }
     }
 
-    async fn attempt_on_pool(&mut self) -> Result<Result<(), Abort>> {
+    async fn attempt_on_pool(&mut self, is_cold: bool) -> Result<Result<(), Abort>> {
         let (executor, mut attempt) = (
             Arc::clone(&self.executor),
             std::mem::take(&mut self.attempt),
@@ -274,6 +281,9 @@ impl Group {
         let slow = attempt.pending.front_mut().filter(|_| self.is_slow);
         let mut reply = slow.and_then(|member| member.reply.take());
         let run = self.executor.pool.run(move || {
+            if is_cold {
+                attempt.read_ahead(&executor.store);
+            }
             let ran = attempt.run(&executor.waiters, &*executor.clock);
             (attempt, ran)
         });

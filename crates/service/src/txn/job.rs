@@ -8,6 +8,7 @@ use tokio::sync::oneshot;
 
 use crate::error::Result;
 use crate::store::batch::Batch;
+use crate::store::cold::{ReadPlan, Stage};
 use crate::store::write::Receipt;
 use crate::txn::write_set::WriteSet;
 
@@ -68,6 +69,8 @@ pub(crate) enum Step {
     Blocked,
     /// The attempt must run on the blocking pool.
     NeedsPool,
+    /// Like `NeedsPool`, because data is not in memory. The reads of all jobs are started before the attempt runs.
+    NeedsDisk,
     /// The job's first step cannot follow the attempt's uncommitted writes, and waits for the next attempt.
     Later,
     /// The job's first step will not run. The job goes back to its caller without a result.
@@ -92,6 +95,9 @@ pub(crate) trait Job: Any + Send {
     fn finish(&mut self, _txn: &mut Txn) -> Result<()> {
         Ok(())
     }
+
+    /// Adds the keys that the job is expected to read. Called on the blocking pool, after [`Step::NeedsDisk`].
+    fn plan_reads(&self, _stage: Stage, _plan: &mut ReadPlan) {}
 
     /// The keys that the job waits for. Called after its first [`Step::Blocked`].
     fn wait_keys(&mut self) -> Option<WaitKeys> {

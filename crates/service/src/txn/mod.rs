@@ -27,6 +27,8 @@
 //!    leadership is lost.
 //! 4. **Writes of different steps are not merged.** Each has its own version and its own change in the changefeed.
 //! 5. **A group waits only for older reservations,** and takes its latches all at once, so there is no deadlock.
+//! 6. **An attempt on an event loop does not wait for the disk.** It is abandoned instead. The next one runs on the
+//!    blocking pool, after the reads of all its jobs were started together.
 //!
 //! The executor stores nothing. After a crash, a group's batch is in the log entirely or not at all.
 

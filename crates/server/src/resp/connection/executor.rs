@@ -52,7 +52,12 @@ pub(super) async fn run(session: &mut Session, socket: &mut Socket) -> io::Resul
     {
         Box::pin(caching::after_blocking(session, socket, &request, response)).await?;
     }
-    if session.complete(request, outcome) {
+    let is_pipeline = !session.is_waiting();
+    let has_more = session.complete(request, outcome);
+    if is_pipeline && !session.watched.is_empty() {
+        Box::pin(session.record_created_watched_keys()).await;
+    }
+    if has_more {
         // The pipeline took long, so give other connections a turn.
         tokio::task::yield_now().await;
     }

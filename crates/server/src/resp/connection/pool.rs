@@ -2,20 +2,60 @@
 
 use std::io;
 
+use firn_service::redis::CommandList;
+use firn_service::redis::read_ahead::MAX_COMMANDS;
 use firn_service::redis::reply::{FLUSH_BYTES, ReplyStream};
 use tokio::sync::mpsc;
 
 use super::{Connection, Next, OUT_BYTES, Socket};
-use crate::resp::session::ReplyMode;
+use crate::resp::parse::{Args, ParseStatus, Parser};
+use crate::resp::session::{ReplyMode, Wait};
 
 // The connection must flush after a streamed reply, which forces that by leaving more than `FLUSH_BYTES` in the buffer.
 const _: () = assert!(OUT_BYTES <= FLUSH_BYTES);
+
+/// Requests behind this many bytes of input are not read ahead.
+const MAX_READ_AHEAD_BYTES: usize = 256 << 10;
+
+/// Prefetches what the current command and those received after it will read. Blocks.
+fn read_ahead(connection: &Connection) {
+    let Connection {
+        session,
+        parser,
+        buffer,
+        ..
+    } = connection;
+    let mut commands = CommandList::default();
+    let mut add = |args: Args<'_>| {
+        if let Some(row) = session.table.find(args.get(0))
+            && session.table.rows[usize::from(row)].accepts_arity(args.len())
+        {
+            commands.push(row, args);
+        }
+    };
+    add(parser.args(buffer));
+    let rest = &buffer[parser.consumed()..];
+    let rest = &rest[..rest.len().min(MAX_READ_AHEAD_BYTES)];
+    let mut parser = Parser::new(session.shared.max_bulk, session.shared.max_request);
+    for _ in 1..MAX_COMMANDS {
+        if parser.next(rest) != Ok(ParseStatus::Request) {
+            break;
+        }
+        add(parser.args(rest));
+    }
+    let rows = commands.rows();
+    let commands: Vec<_> = rows
+        .map(|(row, args)| (&session.table.rows[usize::from(row)], args))
+        .collect();
+    session.read_ahead(commands.iter().copied());
+}
 
 /// Moves the connection to the blocking pool until it has to wait again. Only the first command may stream its reply. A
 /// later command that needs to stream requests another move to the pool.
 pub(super) async fn run(
     mut connection: Box<Connection>,
     socket: &mut Socket,
+    reason: Wait,
 ) -> io::Result<(Box<Connection>, Next)> {
     let (sink, mut parts) = mpsc::channel(1);
     // Stream only if the first command is sure to reply, which `CLIENT REPLY` is not. Otherwise the next command's
@@ -33,6 +73,9 @@ pub(super) async fn run(
         connection.session.may_block = true;
         // Do not count the thread switch as command time.
         connection.session.start_clock();
+        if reason == Wait::Disk {
+            read_ahead(&connection);
+        }
         let next = connection.run();
         connection.session.may_block = false;
         (connection, next)

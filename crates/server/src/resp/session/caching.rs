@@ -7,7 +7,7 @@ use firn_service::redis::database_name;
 use firn_service::redis::spec::ExecMode;
 use firn_service::store::ScopedNamespace;
 
-use super::{CommandResult, Session, Wait};
+use super::{CommandResult, Session, Wait, read_or_stop};
 use crate::resp::command::Command;
 use crate::resp::parse::Args;
 use crate::resp::tracking::options::TrackingOptions;
@@ -85,13 +85,11 @@ impl Session {
         if !self.tracks_reads() || !may_read {
             return Ok(());
         }
-        let mut keys = command.key_positions(args).peekable();
-        if keys.peek().is_some() && !self.may_block && !self.service().reads_are_cheap() {
-            return Err(Wait::BlockingPool.into());
-        }
         let (server, database) = ((&self.shared.trackers, self.service()), (self.db, &self.ns));
-        for at in keys {
-            track(server, database, args.get(at), self.client.id);
+        for at in command.key_positions(args) {
+            // A key whose read was stopped stays without a version, so it is read again.
+            let read = || Ok(track(server, database, args.get(at), self.client.id));
+            read_or_stop(self.may_block, read)?;
         }
         Ok(())
     }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_engine::SeqNo;
+use firn_service::Core;
 use firn_service::redis::event::notify;
 use firn_service::redis::spec::ExecMode;
 use firn_service::redis::{CommandList, CommandRequest, CommandResponse, Form};
@@ -175,7 +176,6 @@ impl Session {
             commands.remove_first(completed);
             self.pipeline = commands;
         }
-        self.record_created_watched_keys();
         !self.pipeline.is_empty()
     }
 
@@ -250,17 +250,17 @@ impl Session {
     }
 
     /// Marks watched keys that were absent and exist now as changed, so that a later delete does not hide the change.
-    fn record_created_watched_keys(&mut self) {
-        for at in 0..self.watched.len() {
-            let watched = &self.watched[at];
-            let exists = || {
-                self.service()
-                    .read(&watched.ns, &watched.key, SeqNo::MAX)
-                    .is_ok_and(|entry| entry.is_some())
-            };
-            if watched.version.is_none() && !watched.touched && exists() {
-                self.watched[at].touched = true;
+    pub(crate) async fn record_created_watched_keys(&mut self) {
+        let service = self.service().clone();
+        for watched in &mut self.watched {
+            if watched.version.is_some() || watched.touched {
+                continue;
             }
+            let reader = service.clone();
+            let key = watched.clone();
+            let read = move |_: &Core| reader.read(&key.ns, &key.key, SeqNo::MAX);
+            let found = service.read_inline_or_blocking(read).await;
+            watched.touched = found.is_ok_and(|entry| entry.is_some());
         }
     }
 }

@@ -6,11 +6,13 @@
 use firn_engine::SeqNo;
 
 use super::Context;
+use crate::backpressure::is_overload;
 use crate::error::Error;
 use crate::expiry::Expiry;
-use crate::redis::error::CommandResult;
+use crate::redis::error::{CommandResult, Wait};
 use crate::redis::event::{Event, notify};
 use crate::store::ticket::Ticket;
+use crate::store::write::{INLINE_WRITE_BYTES, WriteMode};
 
 impl Context {
     /// Writes a string without reading it, as a plain write if possible. Call [`Context::end_plain_write`] after the
@@ -65,25 +67,56 @@ impl Context {
             .await;
     }
 
-    /// Submits the plain writes.
+    /// Submits the plain writes. If they fail, the error replaces their replies.
     ///
     /// # Errors
-    /// The batch was not submitted. The writes stay pending.
-    pub fn submit_plain(&mut self) -> Result<(), Error> {
-        let ticket = self
-            .service
-            .submit_to_owners(&mut self.plain.batch, self.durability)?;
+    /// The writes stay pending, for [`Context::submit_plain_in_turn`].
+    pub fn submit_plain(&mut self) -> Result<(), Wait> {
+        let service = &self.service;
+        if service.executor().backpressure.is_on() && !service.is_node() {
+            return Err(Wait::Backpressure);
+        }
+        match service.submit_to_owners(&mut self.plain.batch, self.durability) {
+            Ok(ticket) => self.end_plain(ticket),
+            Err(error) if is_overload(&error) && !service.is_node() => {
+                return Err(Wait::Backpressure);
+            }
+            Err(error) => self.fail_plain(&error),
+        }
+        Ok(())
+    }
+
+    /// Submits the plain writes of a standalone server behind the writers that already wait. If they fail, the error
+    /// replaces their replies.
+    pub async fn submit_plain_in_turn(&mut self) {
+        let mode = WriteMode {
+            durability: self.durability,
+            is_optimistic: false,
+            may_block: self.plain.batch.encoded_len() > INLINE_WRITE_BYTES,
+            holds_at: None,
+        };
+        let mut batch = Some(std::mem::take(&mut self.plain.batch));
+        let written = self.service.executor().write(&mut batch, mode).await;
+        self.plain.batch = batch.unwrap_or_default();
+        match written.map(|receipt| receipt.ack) {
+            Ok(Some(ticket)) => self.end_plain(Ticket::Local(ticket)),
+            Ok(None) => self.clear_plain(),
+            Err(error) => self.fail_plain(&error),
+        }
+    }
+
+    /// Makes the replies of the plain writes wait for the ticket of their batch.
+    fn end_plain(&mut self, ticket: Ticket) {
         if let (Some(recent_writes), Some(commit)) = (&self.recent_writes, ticket.commit()) {
             recent_writes.record(commit);
         }
         let (from, replies) = self.plain.from;
         self.record_ticket(ticket, (from, replies), self.plain.events);
         self.clear_plain();
-        Ok(())
     }
 
     /// Discards the pending plain writes and replaces their replies with `error`.
-    pub fn fail_plain(&mut self, error: &Error) {
+    fn fail_plain(&mut self, error: &Error) {
         let (from, before) = self.plain.from;
         self.out.bytes.truncate(from);
         for _ in before..self.replies {

@@ -20,8 +20,6 @@
 //! Earlier releases collect garbage without the condition, and one of them may become the leader between two steps. So
 //! the unfinished marker names a metadata key that is too long to exist. Their pass fails there and deletes nothing.
 
-use std::time::Duration;
-
 use firn_api::code::Code;
 use firn_engine::options::MAX_KEY_BYTES;
 use firn_engine::{Condition, Durability};
@@ -143,28 +141,25 @@ impl Chunks {
 
     /// Waits under backpressure, for up to `limits.write_delay`.
     fn write_here(&mut self, core: &Core) -> Result<(), Error> {
-        let deadline = core.clock().monotonic() + core.write_delay();
-        self.index = loop {
-            let written = core.submit(&mut self.batch, Durability::Buffered);
-            let written = written.and_then(|ticket| ticket.wait());
-            let error = match written.and_then(|w| w.commit.map(|_| w.index)) {
-                Ok(index) => break index,
-                Err(error) => error,
-            };
-            let pause = Duration::from_millis(error.retry_after_ms.unwrap_or(0).max(1));
-            match error.code {
-                Code::Overloaded if core.clock().monotonic() + pause <= deadline => {}
-                // Whatever became of the chunk, the command has not changed any key.
-                Code::ConditionFailed | Code::OutcomeUnknown => {
-                    let detail = "a flush or a change of leader interrupted the command, which changed nothing: run \
-                                  it again";
-                    return Err(Error::overloaded(detail, 10));
-                }
-                _ => return Err(error),
-            }
-            core.record_stall(pause);
-            core.clock().sleep(pause);
+        // A cluster refuses a write after it has taken it, so the attempt includes the wait for the outcome.
+        let write = || {
+            let ticket = core
+                .inner
+                .store
+                .submit(&mut self.batch, Durability::Buffered)?;
+            let outcome = ticket.wait()?;
+            outcome.commit.map(|_| outcome.index)
         };
+        let written = core.executor().backpressure.write_blocking(write);
+        self.index = written.map_err(|error| match error.code {
+            // Whatever became of the chunk, the command has not changed any key.
+            Code::ConditionFailed | Code::OutcomeUnknown => {
+                let detail = "a flush or a change of leader interrupted the command, which changed nothing: run it \
+                              again";
+                Error::overloaded(detail, 10)
+            }
+            _ => error,
+        })?;
         Ok(())
     }
 }

@@ -192,7 +192,7 @@ impl External {
         &self.moved.get().unwrap_or(&self.location).prefix
     }
 
-    fn key(&self, row: &[u8]) -> Vec<u8> {
+    pub(crate) fn key(&self, row: &[u8]) -> Vec<u8> {
         [self.prefix(), row].concat()
     }
 }

@@ -27,6 +27,7 @@ use crate::shard::message::{Call, kind};
 use crate::shard::pins::Pin;
 use crate::shard::route::Retry;
 use crate::shard::scan::overlay::{Overlay, WrittenValues};
+use crate::store::cold::{Depth, read_overlapped};
 
 /// The state from which keys are read.
 #[derive(Clone, Debug)]
@@ -255,7 +256,16 @@ impl Core {
 
     async fn read_pinned_keys(&self, pin: Arc<Pin>, call: Arc<KeysCall>) -> Result<Option<Found>> {
         let core = self.clone();
-        let read = self.blocking(move || core.read_keys_now(&pin, &call));
+        let read = self.blocking(move || {
+            let namespace = pin.namespace(&call.namespace)?;
+            let depth = if call.has_values {
+                Depth::Value
+            } else {
+                Depth::Metadata
+            };
+            let read = || core.read_keys_now(&pin, &call);
+            read_overlapped(&pin.view.db, namespace, &call.keys, depth, read)
+        });
         read.await.map_err(|error| self.explain_closed(error))
     }
 

@@ -20,6 +20,7 @@ use crate::service::Core;
 use crate::shard::message::{Call, kind};
 use crate::shard::part::Part;
 use crate::shard::write::WriteCall;
+use crate::store::cold::{Depth, read_overlapped};
 use crate::store::find_namespace;
 
 /// A string that was not asked for by name is sent only up to this size, and while the reply is below the second.
@@ -95,7 +96,10 @@ impl Call for EntriesCall {
                 return Ok(None);
             }
             let (view, namespace) = core.settled_view(&self.namespace, &self.keys).await?;
-            let read = core.blocking(move || self.read(&view, &namespace).map(Some));
+            let read = core.blocking(move || {
+                let read = || self.read(&view, &namespace).map(Some);
+                read_overlapped(&view.db, &namespace, &self.keys, Depth::Metadata, read)
+            });
             read.await.map_err(|error| core.explain_closed(error))
         })
     }
