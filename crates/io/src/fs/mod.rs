@@ -11,7 +11,7 @@
 //!   successful retry proves nothing, so callers treat the failure as fatal.
 //!
 //! Implementations: `os` (the real file system), `mem` (in memory, simulates power loss), and the wrappers `fault`
-//! (injects faults) and `trace` (records calls for golden files).
+//! (injects faults), `slow` (a cold and slow disk) and `trace` (records calls for golden files).
 
 use std::fmt::Debug;
 use std::io::ErrorKind;
@@ -26,6 +26,7 @@ pub mod mem;
 pub mod os;
 pub mod owner;
 pub mod scratch;
+pub mod slow;
 pub mod trace;
 
 pub use crate::fs::copy::{copy, link_or_copy};

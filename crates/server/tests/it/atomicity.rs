@@ -2,7 +2,7 @@
 //!
 //! The module `checks` is shared with `cluster/atomicity.rs`, which runs the same checks through a follower.
 
-mod checks;
+pub(crate) mod checks;
 mod damaged_collections;
 mod expansion;
 mod extreme_arguments;

@@ -45,6 +45,7 @@ mod resp_tracking;
 mod rpc;
 mod sandbox;
 mod slow_clients;
+mod slow_disk;
 mod support;
 mod tls;
 mod types;

@@ -158,7 +158,7 @@ impl Protocols {
     }
 
     /// Returns only the status, because a streamed response may never end.
-    async fn status(self, method: &str, path: &str, user: Option<&User>) -> u16 {
+    pub(crate) async fn status(self, method: &str, path: &str, user: Option<&User>) -> u16 {
         let (target, query) = match path {
             _ if method == "DELETE" && path.ends_with("/range") => (path, "?all=true"),
             _ => (path, ""),
@@ -377,7 +377,7 @@ const SAMPLES: &[&str] = &[
 ];
 
 /// Builds an invocation of the command with its required arguments.
-fn words(command: &Command) -> Vec<String> {
+pub(crate) fn words(command: &Command) -> Vec<String> {
     let mut words: Vec<_> = command.name.split('|').map(str::to_owned).collect();
     let is_match = |sample: &&&str| sample.split(' ').next() == Some(command.name);
     if let Some(sample) = SAMPLES.iter().find(is_match) {
@@ -412,7 +412,7 @@ async fn call_status(rpc: &Rpc, path: &str, message: Bytes, user: Option<&User>)
 }
 
 /// Returns a valid request message for the method.
-fn message(path: &str) -> Bytes {
+pub(crate) fn message(path: &str) -> Bytes {
     let (key, name) = (Bytes::from_static(KEY.as_bytes()), OTHER.0.to_owned());
     let bytes = match path.trim_start_matches("/firn.v1.") {
         "KV/Get" => GetRequest {

@@ -1,0 +1,122 @@
+//! Writers wait in order while the disk does not keep up, and are refused only after `limits.write_delay`.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use firn_io::Env;
+use firn_io::fs::slow::DiskWait;
+
+use super::{SlowServer, noise};
+use crate::atomicity::checks::is_error;
+use crate::resp_client::{Reply, bulk, ok};
+use crate::support::{self, until};
+
+/// A writer that has waited for this many microseconds waits for the stopped disk, and not for a background thread.
+const STUCK_MICROS: u64 = 300_000;
+
+/// Starts a server, and stops its syncs.
+async fn start(write_delay: Duration) -> SlowServer {
+    let slow = SlowServer::start_with_env(Env::os(2), |config| {
+        config.memory_bytes = 8 << 20;
+        config.write_delay = write_delay;
+    });
+    let slow = slow.await;
+    slow.disk().stop(DiskWait::Sync);
+    slow
+}
+
+#[tokio::test]
+async fn throttled_writers_of_all_protocols_are_admitted_in_order() {
+    let slow = start(Duration::from_secs(600)).await;
+    let stalls = || slow.server.service.stalls();
+    let mut filler = slow.resp().await;
+    let is_full = Arc::new(AtomicBool::new(false));
+    let must_end = Arc::clone(&is_full);
+    let filling = tokio::spawn(async move {
+        let value = noise(0, 32_000);
+        while !must_end.load(Ordering::Relaxed) {
+            assert_eq!(filler.run(&["SET", "0", &value]).await, ok());
+        }
+    });
+    let mut last = stalls();
+    until("a writer is stuck", async || {
+        let now = stalls();
+        if now.0 != last.0 {
+            last = now;
+        }
+        now.1 > last.1 + STUCK_MICROS
+    })
+    .await;
+    is_full.store(true, Ordering::Relaxed);
+
+    let mut writers = vec![filling];
+    for n in 1..=12 {
+        let key = n.to_string();
+        // Small writes would still fit where large ones wait.
+        let value = noise(n, [200_000, 32_000, 10, 10][n % 4]);
+        let address = slow.server.address;
+        let mut client = slow.resp().await;
+        let before = stalls().0;
+        let writer = tokio::spawn(async move {
+            match n % 3 {
+                0 => assert_eq!(client.run(&["SET", &key, &value]).await, ok()),
+                1 => assert_eq!(client.run(&["SETNX", &key, &value]).await.int(), 1),
+                _ => {
+                    let target = format!("/v1/keys/{key}");
+                    let reply = support::request(address, "PUT", &target, &[], value.as_bytes());
+                    assert!(reply.await.status < 300);
+                }
+            }
+        });
+        until("the writer has queued", async || {
+            stalls().0 > before || writer.is_finished()
+        })
+        .await;
+        writers.push(writer);
+    }
+    let mut reader = slow.resp().await;
+    let replies = reader
+        .pipeline(&["ECHO alive", "MULTI", "GET absent", "EXEC"])
+        .await;
+    assert_eq!(replies[0], bulk("alive"));
+    assert_eq!(replies[3], Reply::Array(vec![Reply::Null]));
+
+    slow.disk().resume();
+    let count = writers.len();
+    for writer in writers {
+        writer.await.unwrap();
+    }
+    let mut versions = Vec::new();
+    for n in 0..count {
+        versions.push(reader.line(&format!("FIRN.GETV {n}")).await.items()[0].int());
+    }
+    assert!(versions.is_sorted(), "{versions:?}");
+    slow.assert_never_blocked("throttled writes");
+}
+
+#[tokio::test]
+async fn a_refusal_names_the_limit_and_ends_with_the_overload() {
+    let slow = start(Duration::from_millis(50)).await;
+    let mut client = slow.resp().await;
+    let value = noise(0, 32_000);
+    let mut written = 0;
+    let refusal = loop {
+        let reply = client.run(&["SET", &written.to_string(), &value]).await;
+        if is_error(&reply) {
+            break reply;
+        }
+        written += 1;
+    };
+    assert!(
+        refusal.error().contains("limits.write_delay, 50ms"),
+        "{refusal:?}"
+    );
+    assert_eq!(client.line(&format!("EXISTS {written}")).await.int(), 0);
+    slow.disk().resume();
+    until("a write passes", async || {
+        client.run(&["SET", "k", &value]).await == ok()
+    })
+    .await;
+    slow.assert_never_blocked("a refused write");
+}

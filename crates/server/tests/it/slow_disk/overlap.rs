@@ -1,0 +1,137 @@
+//! Cold reads are under way together.
+
+use firn_io::fs::slow::DiskWait;
+
+use super::{SlowServer, noise};
+use crate::atomicity::checks::is_error;
+use crate::resp_client::{Resp, encode};
+use crate::support::until;
+
+/// The keys of one request.
+const KEYS: usize = 100;
+/// Values of this size are not in blob files, and few share a block.
+const VALUE_BYTES: usize = 3_000;
+/// Only one of this many keys is read, so that no two share a block.
+const STRIDE: usize = 4;
+
+/// The names that a request reads, each formatted by `each`.
+fn names(each: impl Fn(String) -> String) -> Vec<String> {
+    (0..KEYS)
+        .map(|n| each(format!("k{:04}", n * STRIDE)))
+        .collect()
+}
+
+/// Writes strings, or the fields of `hash`, to new files.
+async fn load(slow: &SlowServer, client: &mut Resp, command: &[&str], value_bytes: usize) {
+    let value = noise(0, value_bytes);
+    let keys: Vec<_> = (0..KEYS * STRIDE).map(|n| format!("k{n:04}")).collect();
+    let mut words = command.to_vec();
+    words.extend(keys.iter().flat_map(|key| [key.as_str(), value.as_str()]));
+    assert!(!is_error(&client.run(&words).await));
+    slow.cool().await;
+}
+
+/// Checks that `request` takes as long as a few reads of the disk.
+async fn assert_overlaps(slow: &SlowServer, what: &str, request: impl Future<Output = ()>) {
+    let before = slow.disk().read_waits();
+    request.await;
+    let waits = slow.disk().read_waits() - before;
+    assert!(
+        (1..KEYS as u64 / 4).contains(&waits),
+        "{what}: {waits} waits for {KEYS} keys"
+    );
+    slow.assert_never_blocked(what);
+}
+
+#[tokio::test]
+async fn the_reads_of_one_request_overlap() {
+    let all = names(|name| name).join(" ");
+    let each = |command: &str| names(|name| format!("{command} {name}"));
+    let one = |command: &str| vec![format!("{command} {all}")];
+    let multi = |lines| [vec!["MULTI".to_owned()], lines, vec!["EXEC".to_owned()]].concat();
+    let source = "for _, key in ipairs(KEYS) do redis.call('get', key) end";
+    let script = format!("EVAL {} {KEYS}", source.replace(' ', "\t"));
+    let strings: &[&str] = &["MSET"];
+    let hash: &[&str] = &["HSET", "hash"];
+    for (fill, value_bytes, lines) in [
+        (strings, VALUE_BYTES, one("MGET")),
+        (strings, VALUE_BYTES, one("EXISTS")),
+        (strings, VALUE_BYTES, one("DEL")),
+        (strings, VALUE_BYTES, one("WATCH")),
+        (strings, VALUE_BYTES, one(&script)),
+        (strings, VALUE_BYTES, each("GET")),
+        (strings, VALUE_BYTES, each("STRLEN")),
+        (strings, VALUE_BYTES, each("GETDEL")),
+        (strings, VALUE_BYTES, multi(each("GET"))),
+        (hash, VALUE_BYTES, one("HMGET hash")),
+        (hash, VALUE_BYTES, one("HDEL hash")),
+        (hash, VALUE_BYTES, each("HGET hash")),
+        (strings, 3 * VALUE_BYTES, one("MGET")),
+    ] {
+        let slow = SlowServer::start(|_| {}).await;
+        let mut client = slow.resp().await;
+        load(&slow, &mut client, fill, value_bytes).await;
+        let lines: Vec<_> = lines.iter().map(String::as_str).collect();
+        let request = async {
+            let replies = client.pipeline(&lines).await;
+            assert!(!replies.iter().any(is_error), "{replies:?}");
+        };
+        let what = format!("{:.20}, {value_bytes} bytes", lines[0]);
+        assert_overlaps(&slow, &what, request).await;
+    }
+}
+
+#[tokio::test]
+async fn the_reads_of_one_http_request_overlap() {
+    let keys = names(|name| format!("{name:?}")).join(",");
+    let put = |name| format!(r#"{{"op":"put","key":{name:?},"value":"","if_exists":true}}"#);
+    for (target, body) in [
+        ("/v1/mget", format!(r#"{{"keys":[{keys}]}}"#)),
+        (
+            "/v1/batch",
+            format!(r#"{{"ops":[{}]}}"#, names(put).join(",")),
+        ),
+    ] {
+        let slow = SlowServer::start(|_| {}).await;
+        load(&slow, &mut slow.resp().await, &["MSET"], VALUE_BYTES).await;
+        let request = async {
+            let reply = slow.server.send("POST", target, &[], body.as_bytes()).await;
+            assert_eq!(reply.status, 200, "{}", reply.text());
+        };
+        assert_overlaps(&slow, target, request).await;
+    }
+}
+
+#[tokio::test]
+async fn the_reads_of_different_clients_overlap_and_delay_no_other() {
+    const CLIENTS: usize = 64;
+    let slow = SlowServer::start(|_| {}).await;
+    let mut hot = slow.resp().await;
+    load(&slow, &mut hot, &["MSET"], VALUE_BYTES).await;
+    // Opens the table, and reads its index.
+    hot.line("GET k0399").await;
+    slow.disk().stop(DiskWait::Read);
+    let mut clients = Vec::new();
+    for (n, key) in names(|name| name).iter().take(CLIENTS).enumerate() {
+        let script = b"return redis.call('get', KEYS[1])";
+        let commands: [&[&[u8]]; 3] = [
+            &[b"GET", key.as_bytes()],
+            &[b"GETDEL", key.as_bytes()],
+            &[b"EVAL", script, b"1", key.as_bytes()],
+        ];
+        let mut client = slow.resp().await;
+        client.send(&encode(commands[n % commands.len()])).await;
+        clients.push(client);
+    }
+    until("all reads are under way", async || {
+        slow.disk().stopped_threads() >= CLIENTS
+    })
+    .await;
+    let replies = hot.pipeline(&["INCR hot", "GET hot", "GET k0399"]).await;
+    assert_eq!(replies[1].text(), "1");
+    slow.disk().resume();
+    for mut client in clients {
+        assert_eq!(client.reply().await.text(), noise(0, VALUE_BYTES));
+    }
+    slow.assert_never_blocked("64 clients");
+}
