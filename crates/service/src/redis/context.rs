@@ -20,7 +20,6 @@ mod transaction;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::iter;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -43,7 +42,6 @@ use crate::redis::event::{Event, notify};
 use crate::redis::keyspace::Lookups;
 use crate::redis::meter::{Meter, Work, cost};
 use crate::redis::prefetch::Prefetch;
-use crate::redis::read_ahead::has_many_point_reads;
 use crate::redis::recent_writes::RecentWrites;
 use crate::redis::reply::ReplyBuffer;
 use crate::redis::spec::{Command, DataCommand, DataHandler, Table};
@@ -670,24 +668,9 @@ impl Context {
         self.run_once(run, command, args, false)
     }
 
-    /// Runs a command on a thread that may block. If it has many reads and one needs the disk, starts them all first.
-    fn run_on_pool<R>(
-        &mut self,
-        run: DataHandler,
-        command: &Command<R>,
-        args: Args<'_>,
-    ) -> CommandResult {
-        if self.shard_reads.is_none() && has_many_point_reads(command, args) {
-            match self.run_once(run, command, args, false) {
-                Err(CommandError::Wait(Wait::Disk)) => self.read_ahead(iter::once((command, args))),
-                done => return done,
-            }
-        }
-        self.run_once(run, command, args, true)
-    }
-
+    /// Runs a command. Unless it `may_wait`, it fails with [`Wait::Disk`] if it needs the disk.
     #[inline]
-    fn run_once<R>(
+    pub(super) fn run_once<R>(
         &mut self,
         run: DataHandler,
         command: &Command<R>,

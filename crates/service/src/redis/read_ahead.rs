@@ -3,12 +3,15 @@
 //! This runs on the blocking pool, after a command has found data that is not in memory. It is a guess: a wrong one
 //! costs a read, and never changes a result. What arguments do not name, such as a range, is read when it is needed.
 
+use std::iter;
+
 use firn_engine::SeqNo;
 
 use crate::access::Right;
 use crate::redis::args::Args;
 use crate::redis::context::{Context, KeyEntry};
-use crate::redis::spec::{Command, ExecMode};
+use crate::redis::error::{CommandError, CommandResult, Wait};
+use crate::redis::spec::{Command, DataHandler, ExecMode};
 use crate::redis::types::Collection;
 use crate::redis::types::hash::row_of;
 use crate::service::Core;
@@ -66,7 +69,7 @@ fn element_names<'a, R>(
 
 /// Whether a command reads several keys or elements, and can be run again without a trace: it neither streams its reply
 /// nor writes chunks.
-pub(super) fn has_many_point_reads<R>(command: &Command<R>, args: Args<'_>) -> bool {
+fn has_many_point_reads<R>(command: &Command<R>, args: Args<'_>) -> bool {
     match command.name {
         "mget" | "msetnx" | "exists" | "touch" | "del" | "unlink" => args.len() > 2,
         _ => element_names(command, args).nth(1).is_some(),
@@ -124,6 +127,22 @@ fn plan_subkeys<'a>(
 }
 
 impl Context {
+    /// Runs a command on a thread that may block. If it has many reads and one needs the disk, starts them all first.
+    pub(super) fn run_on_pool<R>(
+        &mut self,
+        run: DataHandler,
+        command: &Command<R>,
+        args: Args<'_>,
+    ) -> CommandResult {
+        if self.shard_reads.is_none() && has_many_point_reads(command, args) {
+            match self.run_once(run, command, args, false) {
+                Err(CommandError::Wait(Wait::Disk)) => self.read_ahead(iter::once((command, args))),
+                done => return done,
+            }
+        }
+        self.run_once(run, command, args, true)
+    }
+
     /// Prefetches what `commands` will read, if they run next in this context. Blocks.
     pub fn read_ahead<'a, R: 'a>(
         &self,
