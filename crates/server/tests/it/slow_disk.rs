@@ -27,18 +27,17 @@ use crate::support::Running;
 const BLOCKED_AFTER: Duration = Duration::from_secs(20);
 
 struct SlowServer {
-    disk: Disk,
+    disk: SlowFs,
     server: Running,
     /// The first wait that has blocked a runtime.
     blocking_wait: Arc<Mutex<Option<String>>>,
 }
 
-/// Resumes the disk when the test ends, so that a failed one does not hang.
-struct Disk(SlowFs);
-
-impl Drop for Disk {
+impl Drop for SlowServer {
     fn drop(&mut self) {
-        self.0.resume();
+        // A failed test must not hang. The database may be closed on a runtime's thread, which then serves nobody.
+        self.disk.resume();
+        *self.blocking_wait.lock() = Some("the test has ended".to_owned());
     }
 }
 
@@ -78,14 +77,14 @@ impl SlowServer {
             }
         });
         Self {
-            disk: Disk(disk),
+            disk,
             server,
             blocking_wait,
         }
     }
 
     fn disk(&self) -> &SlowFs {
-        &self.disk.0
+        &self.disk
     }
 
     async fn resp(&self) -> Resp {
