@@ -1121,6 +1121,12 @@ mod compat {
 
     #[test]
     #[ignore = "needs an older release: cargo xtask compat"]
+    fn rolling_upgrade_from_the_second_release() {
+        upgrade_and_roll_back(Release::Second);
+    }
+
+    #[test]
+    #[ignore = "needs an older release: cargo xtask compat"]
     fn rolling_upgrade_from_the_first_release() {
         upgrade_and_roll_back(Release::First);
     }

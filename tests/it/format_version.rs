@@ -230,6 +230,54 @@ mod compat {
         put_and_get(&cluster, "d");
     }
 
+    /// Restarts node 1 with Zstandard, and makes it compact a value that compresses.
+    fn compact_with_zstd(cluster: &mut Cluster, key: &str) {
+        cluster.stop(1);
+        cluster.start(1, &["--compression", "zstd"]);
+        put_and_get(cluster, "ready");
+        let mut connection = Connection::open(&cluster.http[1]).unwrap();
+        let path = format!("/v1/keys/{key}");
+        assert_eq!(
+            connection
+                .request("PUT", &path, &[b'z'; 2000])
+                .unwrap()
+                .status,
+            204
+        );
+        assert_eq!(connection.request("GET", &path, b"").unwrap().status, 200);
+        let compacted = connection
+            .request("POST", "/v1/admin/compact", b"")
+            .unwrap();
+        assert!(compacted.status < 300, "{compacted:?}");
+    }
+
+    #[test]
+    #[ignore = "needs an older release: cargo xtask compat"]
+    fn the_previous_release_reads_a_nodes_tables_until_the_cluster_is_upgraded() {
+        let old = Release::Previous.binary();
+        let mut cluster = Cluster::on_loopback();
+        cluster.builds = [Some(old.clone()), None, None];
+        cluster.start_all();
+        compact_with_zstd(&mut cluster, "before");
+        upgrade(&cluster, 1).fails(2);
+        cluster.change_build(1, Some(old.clone()));
+        put_and_get(&cluster, "rolled-back");
+        let mut connection = Connection::open(&cluster.http[1]).unwrap();
+        let read = connection.request("GET", "/v1/keys/before", b"").unwrap();
+        assert_eq!(read.body, [b'z'; 2000]);
+
+        for at in [0, 1] {
+            cluster.change_build(at, None);
+        }
+        put_and_get(&cluster, "upgraded");
+        raise(&cluster);
+        compact_with_zstd(&mut cluster, "after");
+        cluster.stop(1);
+        let peer = cluster.peer[1].clone();
+        let output = expect_startup_failure(&old, &cluster.dir(1), &["--peer-addr", &peer]);
+        assert!(output.stderr.contains("format version 6"), "{output:?}");
+    }
+
     #[test]
     #[ignore = "needs an older release: cargo xtask compat"]
     fn the_first_release_opens_a_database_until_its_format_version_is_raised() {

@@ -385,6 +385,11 @@ fn data_of_the_first_release_opens() {
 }
 
 #[test]
+fn data_of_the_second_release_opens() {
+    check(Release::Second, &fixture(Release::Second));
+}
+
+#[test]
 fn data_of_the_previous_release_opens() {
     check(Release::Previous, &fixture(Release::Previous));
 }
@@ -395,7 +400,7 @@ mod compat {
     #[test]
     #[ignore = "needs an older release: cargo xtask compat"]
     fn newly_written_data_of_each_release_opens() {
-        for release in [Release::First, Release::Previous] {
+        for release in [Release::First, Release::Second, Release::Previous] {
             let test_dir = TestDir::new();
             let archive = test_dir.path("data.tar.gz");
             generate(release, &archive);

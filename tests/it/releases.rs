@@ -7,6 +7,8 @@ pub(crate) enum Release {
     /// Format version 1: only strings, no users.
     First,
     /// Format version 3: Redis data types, scripts and users.
+    Second,
+    /// Format version 5: rank indexes and shards.
     Previous,
 }
 
@@ -14,7 +16,8 @@ impl Release {
     pub(crate) fn commit(self) -> &'static str {
         match self {
             Self::First => "f80d08f",
-            Self::Previous => "85ffdcf",
+            Self::Second => "85ffdcf",
+            Self::Previous => "ca96fc6",
         }
     }
 
@@ -22,6 +25,7 @@ impl Release {
     pub(crate) fn binary(self) -> PathBuf {
         let variable = match self {
             Self::First => "FIRN_FIRST_RELEASE",
+            Self::Second => "FIRN_SECOND_RELEASE",
             Self::Previous => "FIRN_PREVIOUS_RELEASE",
         };
         let commit = self.commit();

@@ -277,7 +277,7 @@ mod compat {
     fn a_cluster_of_the_previous_release_gains_a_shard_by_the_manual() {
         let _alone = run_alone();
         let (mut old, mut new) = (Cluster::on_loopback(), Cluster::on_loopback());
-        old.builds = std::array::from_fn(|_| Some(Release::Previous.binary()));
+        old.builds = std::array::from_fn(|_| Some(Release::Second.binary()));
         old.start_all();
         let (bank, dir) = (Bank::open(&old.http), TestDir::new());
         // A collection of the previous release, in the half that moves.

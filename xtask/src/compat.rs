@@ -6,26 +6,35 @@ use std::process::Command;
 
 use crate::{Result, cargo_command, file_error, root, run, stdout, target, tools};
 
-/// The commits of the releases. `tests/it/releases.rs` names the same two.
+/// The commits of the releases. `tests/it/releases.rs` names the same three.
 const FIRST_RELEASE: &str = "f80d08f";
-const PREVIOUS_RELEASE: &str = "85ffdcf";
+const SECOND_RELEASE: &str = "85ffdcf";
+const PREVIOUS_RELEASE: &str = "ca96fc6";
 
 /// The crates whose public API must stay compatible.
 const PUBLIC_CRATES: [&str; 4] = ["firn-engine", "firn-client", "firn-io", "firn-api"];
 
 pub(crate) fn check(args: &[&str]) -> Result {
-    let (mut previous, mut first, mut only) = (None, None, None);
+    let mut previous = None;
+    let mut second = None;
+    let mut first = None;
+    let mut only = None;
     for pair in args.chunks(2) {
         match *pair {
             ["--old", file] => previous = Some(file),
+            ["--second", file] => second = Some(file),
             ["--first", file] => first = Some(file),
             ["--only", part @ ("cluster" | "api")] => only = Some(part),
-            _ => return Err("compat takes --old FILE, --first FILE and --only cluster|api".into()),
+            _ => {
+                let usage = "compat takes --old, --second and --first FILE, and --only cluster|api";
+                return Err(usage.into());
+            }
         }
     }
     if only != Some("api") {
         let mut tests = cargo_command("test --test command -- --ignored --nocapture compat::");
         tests.env("FIRN_PREVIOUS_RELEASE", binary(PREVIOUS_RELEASE, previous)?);
+        tests.env("FIRN_SECOND_RELEASE", binary(SECOND_RELEASE, second)?);
         tests.env("FIRN_FIRST_RELEASE", binary(FIRST_RELEASE, first)?);
         run("mixed versions", tests.env("RUST_TEST_THREADS", "1"))?;
     }

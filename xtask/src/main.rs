@@ -35,9 +35,9 @@ Usage: cargo xtask COMMAND
 
 Checks:
   ci              Run the checks that follow `cargo test` in .ci/run
-  compat [--old FILE] [--first FILE] [--only cluster|api]
+  compat [--old FILE] [--second FILE] [--first FILE] [--only cluster|api]
                   Test upgrades from earlier releases, and compare the public Rust API with the
-                  previous release. Builds the previous (--old) and the first release (--first)
+                  previous release. Builds the previous (--old), the second and the first release
                   unless you pass their binaries
 
 Generated files:
