@@ -3,7 +3,8 @@
 //! Request bodies and HTTP replies have a known size and reserve it at once. A Redis command learns its needs as it
 //! runs, so it has an `Account` that grows:
 //!
-//! * The first [`UNCOUNTED_BYTES`] are not counted. The connection limit bounds them.
+//! * The first [`UNCOUNTED_BYTES`] are not counted, since only running commands have them. Replies can wait for a slow
+//!   reader on every connection at once, so they count from [`COUNTED_REPLY_BYTES`] on.
 //! * Accounts leave a quarter of the budget free, so that a large command does not make the server reject small writes.
 //! * One account at a time may overdraw the budget, by up to its size. So one of several large commands always
 //!   finishes, and a script that runs alone has room for its heap, its writes and its reply.
@@ -18,7 +19,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::error::{Error, Result};
 
 /// Replies of at least this many bytes count against the budget.
-const COUNTED_REPLY_BYTES: usize = 64 << 10;
+pub const COUNTED_REPLY_BYTES: usize = 64 << 10;
 /// The memory that a connection's commands may use without reserving it.
 pub const UNCOUNTED_BYTES: usize = 1 << 20;
 /// Accounts reserve memory in multiples of this.
@@ -120,6 +121,11 @@ impl Budget {
         })))
     }
 
+    /// Whether more than half of the budget is reserved.
+    pub(crate) fn is_half_used(&self) -> bool {
+        self.used_bytes() > self.0.limit / 2
+    }
+
     /// The bytes that are reserved now.
     pub fn used_bytes(&self) -> u64 {
         let free = self.0.free.available_permits() as u64;
@@ -149,7 +155,7 @@ struct Balance {
     budget: Budget,
     /// Bytes per [`Usage`].
     bytes: [usize; 4],
-    /// The sum of `bytes` beyond `UNCOUNTED_BYTES`, rounded up. The overdraft covers what `reserved` does not.
+    /// The part of `bytes` that counts, rounded up. The overdraft covers what `reserved` does not.
     counted: usize,
     reserved: Vec<OwnedSemaphorePermit>,
     reserved_bytes: usize,
@@ -197,7 +203,9 @@ impl Balance {
         let mut all = self.bytes;
         all[usage as usize] = bytes;
         let sum = all.into_iter().fold(0, usize::saturating_add);
-        let counted = sum.saturating_sub(UNCOUNTED_BYTES).div_ceil(STEP_BYTES) * STEP_BYTES;
+        let replies = all[Usage::Replies as usize].saturating_sub(COUNTED_REPLY_BYTES);
+        let counted = sum.saturating_sub(UNCOUNTED_BYTES).max(replies);
+        let counted = counted.div_ceil(STEP_BYTES) * STEP_BYTES;
         if counted > self.counted {
             self.grow(counted)?;
         } else if counted < self.counted {

@@ -2,9 +2,9 @@
 //!
 //! Each connection is one task with an input and an output buffer. It awaits only when [`Session::step`] asks for it,
 //! and moves with all its state to the blocking pool when a command has to wait for the disk. Replies are sent when all
-//! received commands have run, or when [`OUT_BYTES`] are buffered. No further command runs while the client does not
-//! read, so the buffer exceeds that size by at most one command's replies. Input that arrives in the meantime is
-//! buffered, up to a limit.
+//! received commands have run, or when [`OUT_BYTES`] are buffered, or earlier if `limits.inflight_bytes` is short. No
+//! further command runs while the client does not read, so the buffer exceeds that size by at most one command's
+//! replies. Input that arrives in the meantime is buffered, up to a limit.
 //!
 //! A command that waited runs again only after `Socket::ensure_connected`, so that a disconnected client consumes no
 //! element. Messages are sent only after [`Session::check_login`].
@@ -106,7 +106,9 @@ impl Connection {
                 true => UNAUTHENTICATED_OUT_BYTES,
                 false => OUT_BYTES,
             };
-            if self.session.out.bytes.len() > out_bytes || commands_left == 0 {
+            let is_full =
+                !self.session.may_buffer_replies() || self.session.out.bytes.len() > out_bytes;
+            if is_full || commands_left == 0 {
                 return match self.session.flush_plain_writes() {
                     Ok(()) => Next::Flush,
                     Err(reason) => Next::Wait(reason),

@@ -112,6 +112,58 @@ async fn a_stalled_connection_resumes_when_memory_is_released() {
     server.stop().await;
 }
 
+/// Clients that do not read hold a counted share of the budget, and the others still get large replies.
+#[tokio::test(flavor = "multi_thread")]
+async fn replies_to_slow_readers_count_against_the_budget() {
+    const BUDGET_BYTES: u64 = 8 << 20;
+    const PAGE_BYTES: usize = 20_000;
+    const GETS: usize = 600;
+    let server = Running::start_with(|config| {
+        config.limits.value_bytes = 1 << 20;
+        config.limits.body_bytes = 1 << 20;
+        config.limits.inflight_bytes = BUDGET_BYTES;
+    })
+    .await;
+    for (path, bytes) in [
+        ("/v1/keys/page", PAGE_BYTES),
+        ("/v1/keys/large", VALUE_BYTES),
+    ] {
+        assert_eq!(server.put(path, &vec![b'v'; bytes]).await.status, 204);
+    }
+    let mut readers = Vec::new();
+    for _ in 0..16 {
+        let mut reader = TcpStream::connect(server.resp.unwrap()).await.unwrap();
+        reader
+            .write_all(&b"GET page\r\n".repeat(GETS))
+            .await
+            .unwrap();
+        readers.push(reader);
+    }
+    let budget = server.service.budget();
+    until("the unread replies are counted", async || {
+        budget.used_bytes() > BUDGET_BYTES / 3
+    })
+    .await;
+    let mut other = TcpStream::connect(server.resp.unwrap()).await.unwrap();
+    other.write_all(b"GET large\r\n").await.unwrap();
+    let mut start = [0; 9];
+    other.read_exact(&mut start).await.unwrap();
+    assert_eq!(&start, b"$262144\r\n");
+    drop(other);
+
+    let expected = format!("${PAGE_BYTES}\r\n{}\r\n", "v".repeat(PAGE_BYTES));
+    let mut reply = vec![0; expected.len()];
+    for mut reader in readers {
+        for _ in 0..GETS {
+            reader.read_exact(&mut reply).await.unwrap();
+            assert!(reply == expected.as_bytes());
+            assert!(budget.used_bytes() <= BUDGET_BYTES * 5 / 8);
+        }
+    }
+    until("the budget is free", async || budget.used_bytes() == 0).await;
+    server.stop().await;
+}
+
 /// A timeout of zero disables the timeout.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_zero_timeout_disables_the_limit() {

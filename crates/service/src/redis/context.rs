@@ -29,7 +29,7 @@ use firn_engine::key::SeqNo;
 use firn_engine::{Durability, SelectPart, formats};
 
 use crate::access::Right;
-use crate::budget::{UNCOUNTED_BYTES, Usage};
+use crate::budget::{COUNTED_REPLY_BYTES, UNCOUNTED_BYTES, Usage};
 use crate::data::read::CollectionSnapshot;
 use crate::error::Error;
 use crate::expiry::Expiry;
@@ -697,7 +697,7 @@ impl Context {
         self.depth -= 1;
         // Charge only top-level replies here: a script consumes the replies of its commands, and a transaction charges
         // its replies itself.
-        let is_large = self.depth == 0 && self.out.bytes.len() > reply_at + UNCOUNTED_BYTES;
+        let is_large = self.depth == 0 && self.out.bytes.len() > reply_at + COUNTED_REPLY_BYTES;
         if is_large && done.is_ok() {
             done = self.charge_finished_reply();
         }

@@ -1,6 +1,6 @@
 //! The methods through which commands use the meter.
 
-use crate::budget::{Account, UNCOUNTED_BYTES, Usage};
+use crate::budget::{Account, COUNTED_REPLY_BYTES, Usage};
 use crate::redis::context::{Context, KeyEntry};
 use crate::redis::error::CommandResult;
 use crate::redis::meter::cost;
@@ -39,7 +39,15 @@ impl Context {
     /// failed.
     #[inline]
     pub fn hold_replies(&self) -> bool {
-        self.out.unsent_len() <= UNCOUNTED_BYTES || self.charge_finished_reply().is_ok()
+        self.out.unsent_len() <= COUNTED_REPLY_BYTES || self.charge_finished_reply().is_ok()
+    }
+
+    /// Charges the unsent replies, and returns whether those of further commands may be added. Pipelines leave half of
+    /// the budget to replies that cannot be sent in parts, so slow readers get no error and cause none.
+    #[inline]
+    pub fn may_buffer_replies(&self) -> bool {
+        self.out.unsent_len() <= COUNTED_REPLY_BYTES / 2
+            || (self.hold_replies() && !self.service().budget().is_half_used())
     }
 
     /// Releases the memory of replies that were sent.
@@ -52,7 +60,7 @@ impl Context {
     #[inline]
     pub(crate) fn charge_replies(&self) -> CommandResult {
         match self.out.unsent_len() {
-            ..=UNCOUNTED_BYTES => Ok(()),
+            ..=COUNTED_REPLY_BYTES => Ok(()),
             bytes => Ok(self.memory().raise(Usage::Replies, bytes)?),
         }
     }
