@@ -29,6 +29,11 @@ impl Firn {
         o.memory_bytes = c.cache + 4 * c.memtable;
         o.memtable_bytes = Some(c.memtable);
         o.cache_bytes = Some(c.cache);
+        if let Some(budget) = c.budget {
+            o.memory_bytes = budget;
+            o.memtable_bytes = None;
+            o.cache_bytes = None;
+        }
         o.background_threads = c.bg_threads;
         // The other engines separate large values only in their `-blob` variants.
         o.min_blob_bytes = if c.blob { 4 << 10 } else { usize::MAX };

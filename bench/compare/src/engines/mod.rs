@@ -24,6 +24,9 @@ pub struct Cfg {
     /// Size of one write buffer (memtable).
     pub memtable: usize,
     pub bg_threads: usize,
+    /// One budget in bytes for write buffers, cache, indexes and filters, in place of `cache` and `memtable`. Only for
+    /// FirnDB and RocksDB.
+    pub budget: Option<usize>,
     /// Whether this run's writes are synced. Only LMDB needs to know this at open time.
     pub sync: bool,
     /// Key/value separation on (the `-blob` variants).
