@@ -43,6 +43,8 @@ pub(crate) mod iter;
 mod lz4;
 mod mapped;
 pub(crate) mod multi;
+#[cfg(not(feature = "zstd"))]
+pub(crate) mod no_zstandard;
 pub(crate) mod opening;
 pub(crate) mod page_map;
 pub(crate) mod paging;
@@ -52,8 +54,11 @@ pub(crate) mod reader;
 pub(crate) mod salvage;
 pub(crate) mod training;
 pub(crate) mod writer;
-#[cfg_attr(not(feature = "zstd"), path = "no_zstandard.rs")]
+#[cfg(feature = "zstd")]
 pub(crate) mod zstandard;
+
+#[cfg(not(feature = "zstd"))]
+pub(crate) use no_zstandard as zstandard;
 
 #[cfg(test)]
 pub(crate) mod tests;

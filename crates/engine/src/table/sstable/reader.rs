@@ -317,7 +317,7 @@ impl Table {
         index + filter
     }
 
-    /// Memory that the table holds even if its index and filter are paged, in bytes. Includes its share of a dictionary.
+    /// Memory that the table holds even if its index and filter are paged, in bytes, with its share of a dictionary.
     pub(crate) fn paged_bytes(&self) -> usize {
         let metadata = &self.metadata;
         let share = |shared: &Arc<Dictionary>| shared.memory_bytes() / Arc::strong_count(shared);
