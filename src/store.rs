@@ -234,7 +234,7 @@ pub(crate) fn open_db(dir: &Path, memory_bytes: Option<usize>, access: Access) -
     let mut options = Options {
         create_if_missing: access == Access::Create,
         read_only: access == Access::Read,
-        ..Options::default()
+        ..firn_server::config::Machine::detect().engine_options()
     };
     if let Some(bytes) = memory_bytes {
         options.memory_bytes = bytes;

@@ -8,8 +8,8 @@ use firn_api::code::Code;
 use firn_api::http::ClusterReply;
 use firn_api::status::{ClusterHealth, MemberHealth};
 use firn_client::blocking::Client;
-use firn_engine::Options;
 use firn_io::Env;
+use firn_server::config::Machine;
 use serde_json::{Value, json};
 
 use crate::exit::{Exit, Failure, Result};
@@ -423,7 +423,8 @@ fn recover(dir: &Path, yes: bool) -> Result<()> {
         dir.display()
     );
     super::confirm(yes, &warning)?;
-    let recovered = firn_server::cluster::recover(&Env::os(2), dir, &Options::default());
+    let options = Machine::detect().engine_options();
+    let recovered = firn_server::cluster::recover(&Env::os(2), dir, &options);
     let (identity, found) = recovered.map_err(firn_server::serve::ServeError::from)?;
     let mut out = output::stdout();
     writeln!(out, "cluster {} node {}", identity.cluster, identity.node)?;

@@ -3,6 +3,7 @@
 use std::io::Write;
 
 use clap::{Args, Subcommand};
+use firn_server::config::{Config, Machine};
 
 use crate::exit::Result;
 use crate::flags::SettingArgs;
@@ -24,7 +25,7 @@ pub(crate) enum ConfigAction {
     },
     /// Print the default configuration, or with --effective the one that `firn serve` would use
     Print {
-        /// Effective configuration, including the file, the environment and the flags
+        /// Effective configuration, including the file, the environment, the flags and this machine's values for auto
         #[arg(long)]
         effective: bool,
         #[command(flatten)]
@@ -32,10 +33,18 @@ pub(crate) enum ConfigAction {
     },
 }
 
+/// The configuration that `firn serve` would use on this machine.
+fn effective(settings: &SettingArgs) -> Result<Config> {
+    let mut config = super::serve::load(settings)?;
+    config.fit(&Machine::detect());
+    config.validate()?;
+    Ok(config)
+}
+
 pub(crate) fn run(args: ConfigArgs) -> Result<()> {
     let config = match args.action {
         ConfigAction::Check { settings } => {
-            let config = super::serve::load(&settings)?;
+            let config = effective(&settings)?;
             let notes = firn_server::serve::check_addresses(&config)?;
             for note in config.notes.iter().chain(&notes) {
                 output::note(format_args!("{note}"));
@@ -46,10 +55,10 @@ pub(crate) fn run(args: ConfigArgs) -> Result<()> {
         ConfigAction::Print {
             effective: true,
             settings,
-        } => super::serve::load(&settings)?,
+        } => effective(&settings)?,
         ConfigAction::Print {
             effective: false, ..
-        } => firn_server::config::Config::default(),
+        } => Config::default(),
     };
     let mut out = output::stdout();
     out.write_all(config.to_toml().as_bytes())?;

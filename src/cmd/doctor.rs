@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use firn_io::Env;
 use firn_io::fs::OpenMode;
+use firn_server::config::Machine;
 use serde_json::{Value, json};
 
 use crate::exit::{Exit, Failure, Result};
@@ -24,9 +25,9 @@ pub(crate) struct DoctorArgs {
     /// Existing or planned data directory
     #[arg(long, value_name = "DIR", default_value = ".", value_parser = path())]
     pub(crate) data_dir: PathBuf,
-    /// Planned memory budget of the store
-    #[arg(long, value_name = "SIZE", value_parser = parse_size, default_value = "512MiB")]
-    pub(crate) memory: usize,
+    /// Planned memory budget of the store; by default what the server derives from the memory limit
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    pub(crate) memory: Option<usize>,
     /// Output format
     #[arg(long, value_enum, value_name = "FORMAT", default_value = "table")]
     pub(crate) format: ReportFormat,
@@ -57,11 +58,10 @@ impl Finding {
 pub(crate) fn run(args: &DoctorArgs) -> Result<()> {
     let env = Env::os(1);
     let dir = existing_parent(&env, &host::absolute(&args.data_dir))?;
-    let memory = args.memory as u64;
     let mut findings = vec![sync_latency(&env, &dir), space(&env, &dir)?];
     findings.extend(open_files());
     findings.push(clock(&env));
-    findings.push(memory_limit(memory));
+    findings.push(memory_limit(args.memory));
     findings.extend(kernel());
     let advised = findings.iter().any(|finding| finding.advice.is_some());
     print(&findings, args.format)?;
@@ -210,25 +210,20 @@ fn clock(env: &Env) -> Finding {
     Finding::new("clock", found).advise(!is_plausible || drift > DRIFT, advice)
 }
 
-fn memory_limit(budget: u64) -> Finding {
-    let total = host::read_kernel_file("/proc/meminfo").and_then(|text| {
-        let line = text.lines().find(|line| line.starts_with("MemTotal:"))?;
-        line.split_whitespace()
-            .nth(1)?
-            .parse::<u64>()
-            .ok()
-            .map(|kib| kib << 10)
-    });
-    let group = host::read_kernel_file("/sys/fs/cgroup/memory.max")
-        .or_else(|| host::read_kernel_file("/sys/fs/cgroup/memory/memory.limit_in_bytes"))
-        .and_then(|text| text.parse::<u64>().ok());
-    let limit = [total, group].into_iter().flatten().min();
-    let Some(limit) = limit else {
+fn memory_limit(planned_bytes: Option<usize>) -> Finding {
+    let machine = Machine::detect();
+    let Some(limit) = &machine.memory else {
         return Finding::new("memory", "unknown");
     };
-    let found = format!("{} usable, budget {}", size(limit), size(budget));
+    let budget = planned_bytes.map_or(machine.default_memory_bytes(), |bytes| bytes as u64);
+    let found = format!(
+        "{} usable ({}), budget {}",
+        size(limit.bytes),
+        limit.source.display(),
+        size(budget)
+    );
     Finding::new("memory", found).advise(
-        budget > limit / 4 * 3,
+        budget > machine.max_memory_bytes(),
         "the budget leaves too little memory for connections and the page cache: use at most 75 % of usable memory",
     )
 }

@@ -4,8 +4,8 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use clap::Args;
-use firn_engine::Options;
 use firn_engine::repair::repair_dir;
+use firn_server::config::Machine;
 use serde_json::json;
 
 use crate::exit::{Exit, Failure, Result};
@@ -66,7 +66,8 @@ pub(crate) fn run(args: &RepairArgs) -> Result<()> {
     );
     super::confirm(args.yes, &warning)?;
     let mut progress = Progress::new("repair", Some(0));
-    let report = repair_dir(&env, &dir, &Options::default(), &mut |now| {
+    let options = Machine::detect().engine_options();
+    let report = repair_dir(&env, &dir, &options, &mut |now| {
         progress.set(0, now.bytes_done, now.bytes_total);
     });
     progress.finish();

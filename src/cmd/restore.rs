@@ -16,9 +16,10 @@ use firn_backup::shard_choice::{Choice, choose_restore};
 use firn_backup::shard_restore::{RestoredShards, forget_disabled_shards, restore_shards};
 use firn_backup::shard_tag::ShardTag;
 use firn_backup::{Error as BackupError, Repository};
-use firn_engine::{Db, Options};
+use firn_engine::Db;
 use firn_import::source::ImportFormat;
 use firn_io::Env;
+use firn_server::config::Machine;
 
 use crate::cmd::backup::ByteProgress;
 use crate::cmd::export_args::{ExportArgs, ExportFormat};
@@ -332,7 +333,9 @@ fn restore_to_dir(
         max_requests: usize::MAX,
         on_progress: &|progress| progress_bar.update(progress),
     };
-    let (into, with_users) = ((target, &Options::default()), args.with_users);
+    let options = Machine::detect().engine_options();
+    let into = (target, &options);
+    let with_users = args.with_users;
     let mut had_users = false;
     let restored = match &choice {
         Choice::Whole(plan) => {

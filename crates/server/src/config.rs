@@ -4,13 +4,14 @@
 //! (`--limits-value-bytes`), default and help text. The command-line help and the documentation are generated from it.
 //! An unknown key is an error that suggests the closest known key, so a typo never silently selects the default.
 //!
-//! Sizes are written `512MiB`, durations `30s`.
+//! Sizes are written `512MiB`, durations `30s`. A setting whose default depends on the machine is [`AUTO`] until
+//! [`Config::fit`] gives it a value.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use firn_api::limits::Limits;
-use firn_engine::Durability;
+use firn_engine::{Compression, Durability};
 use firn_peer::{ListenerTlsFiles, TlsFiles};
 use firn_replica::{Member, Timing};
 
@@ -18,18 +19,21 @@ use crate::config::backup::Backup;
 use crate::config::listen::{DialectLimits, Listener, ListenerApi};
 use crate::config::typed::zero_as_unlimited;
 
+mod auto;
 pub mod backup;
 mod error;
 pub mod listen;
 mod load;
+mod machine;
 mod settings;
 mod typed;
 mod validate;
 
 pub use crate::config::error::ConfigError;
 pub use crate::config::load::load;
+pub use crate::config::machine::{Machine, MemoryLimit};
 pub use crate::config::settings::{SETTINGS, Setting};
-pub use typed::{ClusterId, expand_home, unquote_variable};
+pub use typed::{AUTO, ClusterId, expand_home, unquote_variable};
 
 /// Format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -142,6 +146,12 @@ pub struct Config {
     pub balance_difference: u64,
     /// `memory`, in bytes.
     pub memory_bytes: u64,
+    /// `compression`
+    pub compression: Compression,
+    /// `threads.background`
+    pub background_threads: u64,
+    /// `threads.resp`
+    pub resp_threads: u64,
     /// `durability`
     pub durability: Durability,
     /// `changefeed.bytes`
@@ -228,7 +238,10 @@ impl Default for Config {
             move_rate: 16 << 20,
             largest_move: 64 << 20,
             balance_difference: 256 << 20,
-            memory_bytes: 512 << 20,
+            memory_bytes: AUTO,
+            compression: Compression::Lz4,
+            background_threads: AUTO,
+            resp_threads: AUTO,
             durability: Durability::Sync,
             changefeed_bytes: 64 << 20,
             changefeed_age: Duration::from_secs(600),
@@ -238,9 +251,14 @@ impl Default for Config {
             log_format: LogFormat::Text,
             log_level: tracing::Level::INFO,
             slow_request: Duration::from_secs(1),
-            limits: Limits::default(),
+            limits: Limits {
+                value_bytes: AUTO,
+                body_bytes: AUTO,
+                inflight_bytes: AUTO,
+                ..Limits::default()
+            },
             write_delay: Duration::from_secs(5),
-            connections: 20_000,
+            connections: AUTO,
             streams: 128,
             header_bytes: 256 << 10,
             header_timeout: Duration::from_secs(10),

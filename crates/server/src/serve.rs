@@ -11,6 +11,7 @@ use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use firn_peer::Tls;
@@ -49,9 +50,6 @@ pub use crate::serve::error::ServeError;
 pub use crate::serve::node::{prepare_node, shard_data_warning};
 pub use crate::serve::signals::termination;
 pub use crate::serve::start::check_addresses;
-
-/// Background threads of the engine: one flushes, one compacts.
-const BACKGROUND_THREADS: usize = 2;
 
 /// Time for connections to close after they are aborted.
 const ABORT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -324,23 +322,22 @@ pub async fn run(
     } else {
         "off (loopback only)"
     };
-    for note in &config.notes {
-        tracing::warn!("{note}");
-    }
     let scheme = if server.tls.is_some() {
         "https"
     } else {
         "http"
     };
     tracing::info!(
-        version = env!("CARGO_PKG_VERSION"),
-        data_dir = %config.data_dir.display(),
-        durability = durability_name(config.durability),
-        memory = firn_api::size::print(config.memory_bytes),
-        auth,
-        "listening on {scheme}://{}",
-        server.http_addr()
-    );
+            version = env!("CARGO_PKG_VERSION"),
+            data_dir = %config.data_dir.display(),
+            durability = durability_name(config.durability),
+            memory = firn_api::size::print(config.memory_bytes),
+    background_threads = config.background_threads,
+    resp_threads = config.resp_threads,
+            auth,
+            "listening on {scheme}://{}",
+            server.http_addr()
+        );
     if let Some(cluster) = &server.cluster {
         let Identity { cluster, node } = cluster.identity();
         tracing::info!(node, %cluster, "running as a cluster node");
@@ -376,10 +373,20 @@ pub async fn run(
 /// As [`run`].
 pub fn main(config: Config) -> Result<(), ServeError> {
     logging::start(&config)?;
+    // A runtime starts its workers while it is built. All later threads belong to its blocking pool.
+    let is_built = Arc::new(AtomicBool::new(false));
+    let has_workers = Arc::clone(&is_built);
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .thread_name("firn-http")
+        .thread_name_fn(move || {
+            if has_workers.load(Ordering::Relaxed) {
+                "firn-blocking".into()
+            } else {
+                "firn-http".into()
+            }
+        })
         .enable_all()
         .build()?;
+    is_built.store(true, Ordering::Relaxed);
     let result = runtime.block_on(run(config, termination()));
     // Tasks that are still running have already had `drain_timeout`.
     runtime.shutdown_timeout(ABORT_TIMEOUT);

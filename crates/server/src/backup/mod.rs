@@ -184,7 +184,7 @@ impl Backups {
             env: env.clone(),
             config: config.clone(),
             stopped,
-            threads: ThreadPool::new(2),
+            threads: ThreadPool::named("firn-backup", 2),
             restore_test_failed: AtomicBool::new(false),
             panics: AtomicU64::new(0),
         })))

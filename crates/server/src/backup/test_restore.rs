@@ -10,13 +10,16 @@ use firn_backup::rate_limit::RateLimiter;
 use firn_backup::restore::{Transfer, restore};
 use firn_backup::shard_choice::{Choice, choose_restore};
 use firn_backup::{Error, Repository, Result, catalog};
-use firn_engine::{Options, verify_dir};
+use firn_engine::verify_dir;
 use firn_io::Env;
 use firn_io::fs::scratch::ScratchDir;
 use firn_replica::shard::ShardId;
 
-/// Memory budget of the temporary store.
-const MEMORY_BYTES: usize = 32 << 20;
+use crate::config::Machine;
+
+/// Bounds of the temporary store's memory budget, which is a quarter of the default of `memory`.
+const MIN_MEMORY_BYTES: usize = 8 << 20;
+const MAX_MEMORY_BYTES: usize = 32 << 20;
 
 /// Restores and verifies the newest backup in a scratch directory named `name`. Returns its time and version as text.
 ///
@@ -96,10 +99,8 @@ fn restore_in(
     limiter: &RateLimiter,
 ) -> Result<String> {
     let target = dir.join("store");
-    let options = Options {
-        memory_bytes: MEMORY_BYTES,
-        ..Options::default()
-    };
+    let mut options = Machine::detect().engine_options();
+    options.memory_bytes = (options.memory_bytes / 4).clamp(MIN_MEMORY_BYTES, MAX_MEMORY_BYTES);
     let transfer = Transfer {
         limiter,
         // More would take memory and bandwidth from the server.

@@ -138,7 +138,8 @@ impl Config {
             if value.is_empty() {
                 continue;
             }
-            let bare = matches!(setting.metavar, "BOOL" | "COUNT") || setting.key == "node_id";
+            let is_number = setting.metavar == "COUNT" && value != "auto";
+            let bare = is_number || setting.metavar == "BOOL" || setting.key == "node_id";
             page.push_str(&format!("{name} = "));
             if bare {
                 page.push_str(&value);
@@ -311,6 +312,10 @@ mod tests {
             ("memory = ", "line 1"),
             ("limits.key_bytes = \"1MiB\"", "1MiB is more than 64KiB"),
             ("limits.inflight_bytes = 1", "less than the largest body"),
+            ("threads.background = 1", "must be at least 2"),
+            ("threads.resp = 0", "must be at least 1"),
+            ("threads.resp = 5000", "is more than 1024"),
+            ("compression = \"gzip\"", "neither lz4 nor zstd"),
             ("drain_timeout = \"soon\"", "is not a duration"),
             (
                 "dialect = \"kv=1:2\"",

@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use firn_api::{duration, size};
-use firn_engine::Durability;
+use firn_engine::{Compression, Durability};
 
 use crate::config::listen::{Listener, ListenerApi};
 use crate::config::typed::ClusterId;
-use crate::config::{Config, LogFormat};
+use crate::config::{AUTO, Config, LogFormat};
 
 /// The definition of one setting.
 pub struct Setting {
@@ -166,9 +166,15 @@ settings! {
     "peer_name" "FIRN_PEER_NAME" "--peer-name" "NAME" ""
         "Name expected in peer certificates. Default: the host of the peer's address."
         peer_name optional_text;
-    "memory" "FIRN_MEMORY" "--memory" "SIZE" "512MiB"
-        "Total memory for memtables, caches, indexes and filters."
-        memory_bytes bytes;
+    "memory" "FIRN_MEMORY" "--memory" "SIZE" "auto"
+        "Total memory for memtables, caches, indexes and filters. auto is 3/8 of the process's memory limit less \
+         32MiB (96MiB on a cluster node), at most 512MiB. That limit is the lowest of physical memory and the limits \
+         of the process's cgroups."
+        memory_bytes bytes_or_auto;
+    "compression" "FIRN_COMPRESSION" "--compression" "NAME" "lz4"
+        "Compression of cold data, the bottom level of each namespace: lz4, or zstd, which takes less disk space and \
+         more CPU time. Existing files change when they are next compacted."
+        compression compression;
     "durability" "FIRN_DURABILITY" "--durability" "LEVEL" "sync"
         "Default durability of an acknowledged write: sync (survives power loss) or buffered (survives a \
          process crash)."
@@ -184,6 +190,13 @@ settings! {
         "Time after SIGTERM during which new connections are still accepted while /readyz fails. Set it to the \
          time that your load balancer needs to stop sending traffic."
         drain_delay time;
+    "threads.background" "FIRN_THREADS_BACKGROUND" "--threads-background" "COUNT" "auto"
+        "Number of threads for flushes and compactions, at least 2. auto is one more than half of the available CPUs, \
+         at most 16, and at most one for each 32MiB of memory."
+        background_threads count_or_auto;
+    "threads.resp" "FIRN_THREADS_RESP" "--threads-resp" "COUNT" "auto"
+        "Number of threads that serve RESP connections. auto is half of the available CPUs, rounded up."
+        resp_threads count_or_auto;
     "cluster.election_timeout" "FIRN_CLUSTER_ELECTION_TIMEOUT" "--cluster-election-timeout" "DURATION" "500ms"
         "Time without contact after which followers consider the leader failed. An election starts after a \
          further 50 % to 100 % of this time. Use the same value on all nodes, at least ten times the network \
@@ -270,12 +283,13 @@ settings! {
     "limits.key_bytes" "FIRN_LIMITS_KEY_BYTES" "--limits-key-bytes" "SIZE" "64KiB"
         "Maximum key size, up to 64KiB."
         limits.key_bytes bytes;
-    "limits.value_bytes" "FIRN_LIMITS_VALUE_BYTES" "--limits-value-bytes" "SIZE" "64MiB"
-        "Maximum value size, up to 256MiB."
-        limits.value_bytes bytes;
-    "limits.body_bytes" "FIRN_LIMITS_BODY_BYTES" "--limits-body-bytes" "SIZE" "64MiB"
-        "Maximum size of a batch or multi-get request body, and of a multi-get reply."
-        limits.body_bytes bytes;
+    "limits.value_bytes" "FIRN_LIMITS_VALUE_BYTES" "--limits-value-bytes" "SIZE" "auto"
+        "Maximum value size, up to 256MiB. auto is 1/32 of the process's memory limit, at most 64MiB."
+        limits.value_bytes bytes_or_auto;
+    "limits.body_bytes" "FIRN_LIMITS_BODY_BYTES" "--limits-body-bytes" "SIZE" "auto"
+        "Maximum size of a batch or multi-get request body, and of a multi-get reply. auto is 1/32 of the process's \
+         memory limit, or limits.value_bytes if that is more, and at most 64MiB."
+        limits.body_bytes bytes_or_auto;
     "limits.batch_ops" "FIRN_LIMITS_BATCH_OPS" "--limits-batch-ops" "COUNT" "100000"
         "Maximum number of operations in a batch."
         limits.batch_ops count;
@@ -288,20 +302,22 @@ settings! {
     "limits.page_bytes" "FIRN_LIMITS_PAGE_BYTES" "--limits-page-bytes" "SIZE" "16MiB"
         "Maximum size of the keys and values in a page of a range scan."
         limits.page_bytes bytes;
-    "limits.inflight_bytes" "FIRN_LIMITS_INFLIGHT_BYTES" "--limits-inflight-bytes" "SIZE" "256MiB"
+    "limits.inflight_bytes" "FIRN_LIMITS_INFLIGHT_BYTES" "--limits-inflight-bytes" "SIZE" "auto"
         "Memory limit for all in-flight request bodies, large replies and intermediate results of Redis commands. \
          Beyond it, requests are rejected as overloaded. One command at a time may exceed the limit, and use up to \
-         twice as much."
-        limits.inflight_bytes bytes;
+         twice as much. auto is about 1/8 of the process's memory limit, at most 256MiB, and at least the largest \
+         body."
+        limits.inflight_bytes bytes_or_auto;
     "limits.watches" "FIRN_LIMITS_WATCHES" "--limits-watches" "COUNT" "1000"
         "Maximum number of open watches. Further ones are rejected as overloaded."
         limits.watches count;
     "limits.write_delay" "FIRN_LIMITS_WRITE_DELAY" "--limits-write-delay" "DURATION" "5s"
         "Maximum time that a write stall may delay a write before it is rejected as overloaded."
         write_delay time;
-    "limits.connections" "FIRN_LIMITS_CONNECTIONS" "--limits-connections" "COUNT" "20000"
-        "Maximum number of open connections. Further ones get status 503 and are closed."
-        connections count;
+    "limits.connections" "FIRN_LIMITS_CONNECTIONS" "--limits-connections" "COUNT" "auto"
+        "Maximum number of open connections. Further ones get status 503 and are closed. auto is one for each 64KiB of \
+         the process's memory limit, at most 20000."
+        connections count_or_auto;
     "limits.streams" "FIRN_LIMITS_STREAMS" "--limits-streams" "COUNT" "128"
         "Maximum number of concurrent requests on one HTTP/2 connection. Further ones wait at the client."
         streams count;
@@ -341,7 +357,8 @@ macro_rules! kinds {
         $(mod $name {
             #[allow(unused_imports, reason = "each kind uses some of them")]
             use super::{
-                ClusterId, Duration, Durability, Listener, LogFormat, PathBuf, ListenerApi, duration, size,
+                AUTO, ClusterId, Compression, Duration, Durability, Listener, LogFormat, PathBuf, ListenerApi, duration,
+                size,
             };
             pub(super) fn read(text: &str) -> Result<$type, String> {
                 let read: fn(&str) -> Result<$type, String> = $read;
@@ -457,6 +474,19 @@ kinds! {
     count u64,
         |text| text.parse().map_err(|_| format!("{text:?} is not a non-negative integer")),
         u64::to_string;
+    bytes_or_auto u64,
+        |text| if text == "auto" { Ok(AUTO) } else { size::parse(text) },
+        |bytes| if *bytes == AUTO { "auto".into() } else { size::print(*bytes) };
+    count_or_auto u64,
+        |text| if text == "auto" { Ok(AUTO) } else { super::count::read(text) },
+        |count| if *count == AUTO { "auto".into() } else { count.to_string() };
+    compression Compression,
+        |text| match text {
+            "lz4" => Ok(Compression::Lz4),
+            "zstd" => Ok(Compression::Zstd),
+            _ => Err(format!("{text:?} is neither lz4 nor zstd")),
+        },
+        |compression| format!("{compression:?}").to_lowercase();
     time Duration, duration::parse, |time| duration::print(*time);
     durability_level Durability,
         |text| match text {

@@ -6,6 +6,9 @@ use std::time::Duration;
 
 use firn_io::Env;
 
+/// The value of a setting that is `auto`, until `Config::fit` replaces it.
+pub const AUTO: u64 = u64::MAX;
+
 /// Stands for "no timeout": longer than any process runs, but safe to add to the current time.
 const FOREVER: Duration = Duration::from_secs(30 * 365 * 24 * 3_600);
 

@@ -5,10 +5,21 @@ use std::time::Duration;
 use firn_api::{duration, limits, size};
 
 use crate::config::Config;
+use crate::config::auto::{MAX_THREADS, MIN_BACKGROUND_THREADS, MIN_BODY_BYTES, MIN_MEMORY_BYTES};
 use crate::config::error::{ConfigError, refuse};
+use crate::config::settings::SETTINGS;
+use crate::config::typed::AUTO;
+
+/// Whether `value` stands for `auto` in the setting `key`.
+fn is_auto(key: &str, value: u64) -> bool {
+    value == AUTO
+        && SETTINGS
+            .iter()
+            .any(|setting| setting.key == key && setting.default == "auto")
+}
 
 impl Config {
-    /// Validates ranges and combinations of settings.
+    /// Validates ranges and combinations of settings. A setting that is `auto` passes if it may pass on some machine.
     ///
     /// # Errors
     /// The first value that is out of range or conflicts with another.
@@ -27,14 +38,15 @@ impl Config {
                 limits::MAX_BATCH_BYTES,
             ),
         ] {
-            if value > max {
+            if value > max && !is_auto(key, value) {
                 return refuse(
                     key,
                     format!("{} is more than {}", size::print(value), size::print(max)),
                 );
             }
         }
-        let largest = limits.value_bytes.max(limits.body_bytes);
+        let at_least = |bytes| if bytes == AUTO { MIN_BODY_BYTES } else { bytes };
+        let largest = at_least(limits.value_bytes).max(at_least(limits.body_bytes));
         if limits.inflight_bytes < largest {
             let detail = format!(
                 "{} is less than the largest body, {}",
@@ -44,7 +56,7 @@ impl Config {
             return refuse("limits.inflight_bytes", detail);
         }
         for (key, value, min) in [
-            ("memory", self.memory_bytes, 8 << 20),
+            ("memory", self.memory_bytes, MIN_MEMORY_BYTES),
             ("limits.header_bytes", self.header_bytes, 8 << 10),
             ("cluster.log_bytes", self.cluster_log_bytes, 1 << 20),
         ] {
@@ -53,6 +65,7 @@ impl Config {
             }
         }
         for (key, value) in [
+            ("threads.resp", self.resp_threads),
             ("limits.connections", self.connections),
             ("limits.streams", self.streams),
             ("limits.page_entries", limits.page_entries),
@@ -62,6 +75,12 @@ impl Config {
             if value == 0 {
                 return refuse(key, "must be at least 1");
             }
+        }
+        if self.background_threads < MIN_BACKGROUND_THREADS {
+            let detail = format!(
+                "must be at least {MIN_BACKGROUND_THREADS}, so that flushes do not wait for compactions"
+            );
+            return refuse("threads.background", detail);
         }
         if let Some(Err(error)) = self
             .backup
@@ -111,6 +130,8 @@ impl Config {
             return refuse("cluster.request_timeout", detail);
         }
         for (key, value, max) in [
+            ("threads.background", self.background_threads, MAX_THREADS),
+            ("threads.resp", self.resp_threads, MAX_THREADS),
             ("limits.streams", self.streams, 10_000),
             ("limits.header_bytes", self.header_bytes, 16 << 20),
             ("limits.rate", limits.rate, limits::MAX_RATE),
@@ -121,7 +142,7 @@ impl Config {
                 limits::MAX_RATE_CLIENTS,
             ),
         ] {
-            if value > max {
+            if value > max && !is_auto(key, value) {
                 return refuse(key, format!("{value} is more than {max}"));
             }
         }

@@ -93,10 +93,11 @@ pub struct RespFrontend {
     shared: Arc<Shared>,
     timeouts: RespTimeouts,
     handshake: Arc<Handshake>,
+    threads: u64,
 }
 
 impl RespFrontend {
-    /// Creates the front end on a bound listener, with optional TLS.
+    /// Creates the front end on a bound listener, with optional TLS. `config` must be [fitted](Config::fit).
     pub fn new(
         listener: TcpListener,
         tls: Option<Arc<Tls>>,
@@ -124,6 +125,7 @@ impl RespFrontend {
                 write: config.timeouts().write,
             },
             handshake: Handshake::new(tls, handshake::RESP, PLAIN.into(), config),
+            threads: config.resp_threads,
         }
     }
 
@@ -142,8 +144,9 @@ impl RespFrontend {
             shared,
             timeouts,
             handshake,
+            threads,
         } = self;
-        let heartbeats: Vec<_> = (0..worker_count()).map(|_| Heartbeat::default()).collect();
+        let heartbeats: Vec<_> = (0..threads).map(|_| Heartbeat::default()).collect();
         let worker =
             |beat: &Heartbeat| start_worker(&shared, timeouts, &handshake, &phase, beat.clone());
         let task = |name| shared.metrics.tasks.register(name);
@@ -215,10 +218,6 @@ async fn sample_stats(shared: Arc<Shared>, mut phase: watch::Receiver<Phase>) {
     }
 }
 
-fn worker_count() -> usize {
-    std::thread::available_parallelism().map_or(1, |cpus| cpus.get().div_ceil(2))
-}
-
 /// An accepted socket for a worker, with its connection slot and its shutdown guard.
 type Accepted = (std::net::TcpStream, ConnectionSlot, mpsc::Sender<()>);
 
@@ -260,8 +259,10 @@ fn start_worker(
         }
         while connections.join_next().await.is_some() {}
     };
-    tokio::task::spawn_blocking(move || {
+    let thread = std::thread::Builder::new().name("firn-resp".into());
+    let started = thread.spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread()
+            .thread_name("firn-blocking")
             .enable_all()
             .build();
         match runtime {
@@ -269,5 +270,8 @@ fn start_worker(
             Err(error) => tracing::error!(%error, "cannot start a RESP worker thread"),
         }
     });
+    if let Err(error) = started {
+        tracing::error!(%error, "cannot start a RESP worker thread; lower threads.resp");
+    }
     sender
 }

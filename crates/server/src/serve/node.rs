@@ -5,7 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use firn_engine::{Db, Options};
+use firn_engine::formats::PAGED;
+use firn_engine::{Compression, Db, Options};
 use firn_io::Env;
 use firn_io::exec::ThreadPool;
 use firn_peer::Tls;
@@ -17,10 +18,9 @@ use crate::cluster::bootstrap::Bootstrap;
 use crate::cluster::discovery::OwnAddresses;
 use crate::cluster::identity::Identity;
 use crate::cluster::{self, Cluster, NetworkBuilder};
-use crate::config::Config;
+use crate::config::{Config, Machine};
 use crate::logging;
 use crate::net::socket::Socket;
-use crate::serve::BACKGROUND_THREADS;
 use crate::serve::error::{ServeError, misconfigured};
 use crate::serve::start::bind_socket;
 use crate::telemetry::task_health::{Task, TaskHealth};
@@ -148,10 +148,46 @@ async fn identify(
     Ok((identity, is_first))
 }
 
+/// Gives a value to each setting that is `auto`, logs those values with their source, and validates the result.
+pub(super) fn fit_to_machine(mut config: Config) -> Result<Config, ServeError> {
+    let machine = Machine::detect();
+    let derived = config.fit(&machine);
+    config.validate().map_err(ServeError::Config)?;
+    if !derived.is_empty() {
+        let limit = match &machine.memory {
+            Some(limit) => format!(
+                "{}MiB of memory ({})",
+                limit.bytes >> 20,
+                limit.source.display()
+            ),
+            None => "an unknown amount of memory".to_owned(),
+        };
+        tracing::info!(
+            "defaults for {} CPUs and {limit}: {}",
+            machine.cpus,
+            derived.join(" ")
+        );
+    }
+    for note in &config.notes {
+        tracing::warn!("{note}");
+    }
+    Ok(config)
+}
+
+fn background_threads(config: &Config) -> usize {
+    usize::try_from(config.background_threads).unwrap_or(usize::MAX)
+}
+
+/// The real disk and clock, with the configured background threads.
+pub(super) fn os_env(config: &Config) -> Env {
+    Env::os(background_threads(config))
+}
+
 pub(super) fn engine_options(config: &Config) -> Options {
     Options {
         memory_bytes: usize::try_from(config.memory_bytes).unwrap_or(usize::MAX),
-        background_threads: BACKGROUND_THREADS,
+        background_threads: background_threads(config),
+        bottom_compression: Some(config.compression),
         changefeed_bytes: match (&config.backup.to, &config.peer_addr) {
             // Log records that were not backed up before the last shutdown must survive recovery.
             (Some(_), None) => config.changefeed_bytes.max(config.backup.log_bytes),
@@ -177,7 +213,7 @@ pub(super) fn certificates(env: &Env, config: &Config) -> Result<Option<Arc<Tls>
 pub fn prepare_node(config: &Config) -> Result<Identity, ServeError> {
     // Start logging first: joining may wait for other nodes, and logs why.
     logging::start(config)?;
-    config.validate().map_err(ServeError::Config)?;
+    let config = &fit_to_machine(config.clone())?;
     let Some(peer) = &config.peer_addr else {
         return Err(misconfigured(
             "peer_addr",
@@ -196,7 +232,7 @@ pub fn prepare_node(config: &Config) -> Result<Identity, ServeError> {
             return Err(misconfigured(setting, detail.into()));
         }
     }
-    let env = Env::os(BACKGROUND_THREADS);
+    let env = os_env(config);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
@@ -314,7 +350,7 @@ async fn identify_and_start(
     };
     let log_env = Env {
         // One thread fsyncs while the other prepares the next segment.
-        exec: Arc::new(ThreadPool::new(2)),
+        exec: Arc::new(ThreadPool::named("firn-raft-log", 2)),
         ..env.clone()
     };
     let env = env.clone();
@@ -329,6 +365,13 @@ async fn identify_and_start(
     let cluster = starting.await.map_err(io::Error::other)??;
     if is_first {
         cluster.init_single_node(member).await?;
+    }
+    let version = cluster.node().format_version();
+    if config.compression == Compression::Zstd && version < PAGED {
+        tracing::warn!(
+            "compression is zstd, which needs format version {PAGED}, but this node has version {version} and \
+             writes LZ4 until the cluster is upgraded: run `firn cluster upgrade` once all nodes run this release"
+        );
     }
     // An existing cluster may have been bootstrapped by an older build, and the operator may want to roll back.
     if is_first && is_new {

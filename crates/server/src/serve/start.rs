@@ -29,13 +29,14 @@ use crate::net::listen::max_connections;
 use crate::net::socket::Socket;
 use crate::process::DataDisk;
 use crate::resp;
+use crate::serve::Server;
 use crate::serve::accept::{ConnectionThreads, HttpListener, connection_runtime};
 use crate::serve::dir_guard::GuardedFs;
 use crate::serve::error::{ServeError, misconfigured};
 use crate::serve::node::{
-    certificates, check_standalone, engine_options, shard_data_warning, start_node,
+    certificates, check_standalone, engine_options, fit_to_machine, os_env, shard_data_warning,
+    start_node,
 };
-use crate::serve::{BACKGROUND_THREADS, Server};
 use crate::tasks::{self, record_run};
 use crate::telemetry::task_health::TaskHealth;
 
@@ -46,7 +47,9 @@ impl Server {
     /// # Errors
     /// The configuration is invalid, an address is unavailable, or the database or node cannot be opened.
     pub async fn start(config: Config) -> Result<Self, ServeError> {
-        Self::start_in(Env::os(BACKGROUND_THREADS), config).await
+        let config = fit_to_machine(config)?;
+        let network_builder = cluster::network_builder(&config);
+        Self::start_fitted(os_env(&config), config, &network_builder).await
     }
 
     /// Like [`Server::start`], in a custom environment such as a test's clock and disk.
@@ -67,8 +70,15 @@ impl Server {
         config: Config,
         network_builder: &dyn NetworkBuilder,
     ) -> Result<Self, ServeError> {
-        config.validate().map_err(ServeError::Config)?;
-        let mut config = config;
+        Self::start_fitted(env, fit_to_machine(config)?, network_builder).await
+    }
+
+    /// Starts with a valid configuration in which no setting is `auto`.
+    async fn start_fitted(
+        env: Env,
+        mut config: Config,
+        network_builder: &dyn NetworkBuilder,
+    ) -> Result<Self, ServeError> {
         config.connections = max_connections(config.connections, env.fs.most_open_files());
         let mut http_socket = bind_socket("http", &config.http, &config).await?;
         let mut sockets = Vec::new();

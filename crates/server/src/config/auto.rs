@@ -1,0 +1,214 @@
+//! The settings whose default, `auto`, follows the [`Machine`].
+//!
+//! Each takes a share of the memory limit, up to its value on a large machine. The shares leave room for the allocator,
+//! the page cache, and the copies that a request's body passes through on its way to the disk.
+
+use firn_api::size;
+
+use crate::config::Config;
+use crate::config::machine::Machine;
+use crate::config::settings::SETTINGS;
+use crate::config::typed::AUTO;
+
+const MIB: u64 = 1 << 20;
+/// The smallest value of `memory`.
+pub(super) const MIN_MEMORY_BYTES: u64 = 8 * MIB;
+/// The smallest value that `auto` gives to `limits.value_bytes` and `limits.body_bytes`.
+pub(super) const MIN_BODY_BYTES: u64 = MIB;
+/// One background thread flushes while another compacts.
+pub(super) const MIN_BACKGROUND_THREADS: u64 = 2;
+const MAX_BACKGROUND_THREADS: u64 = 16;
+/// The upper bound of both settings for threads.
+pub(super) const MAX_THREADS: u64 = 1_024;
+/// `memory` for each background thread, so that the buffers of compactions stay a small part of it.
+const MEMORY_PER_BACKGROUND_THREAD: u64 = 32 * MIB;
+/// Memory that no setting accounts for: the program and its fixed buffers, on a server and on a cluster node.
+const SERVER_OVERHEAD_BYTES: u64 = 32 * MIB;
+const NODE_OVERHEAD_BYTES: u64 = 96 * MIB;
+/// The memory limit is this many times the largest body.
+const LIMIT_PER_BODY: u64 = 32;
+/// The part of the memory limit for each connection: several times what an idle one takes.
+const LIMIT_PER_CONNECTION: u64 = 64 << 10;
+
+impl Machine {
+    fn limit_bytes(&self) -> u64 {
+        self.memory.as_ref().map_or(u64::MAX, |limit| limit.bytes)
+    }
+
+    /// This many eighths of what the memory limit leaves after `overhead_bytes`, rounded down to whole MiB.
+    fn eighths(&self, count: u64, overhead_bytes: u64) -> u64 {
+        self.limit_bytes().saturating_sub(overhead_bytes) / 8 * count / MIB * MIB
+    }
+
+    fn memory_bytes_after(&self, overhead_bytes: u64) -> u64 {
+        self.eighths(3, overhead_bytes)
+            .clamp(MIN_MEMORY_BYTES, 512 * MIB)
+    }
+
+    /// The default of `memory` on a standalone server, in bytes.
+    pub fn default_memory_bytes(&self) -> u64 {
+        self.memory_bytes_after(SERVER_OVERHEAD_BYTES)
+    }
+
+    /// The largest `memory` that leaves room for requests and the page cache, in bytes.
+    pub fn max_memory_bytes(&self) -> u64 {
+        self.eighths(6, 0)
+    }
+
+    /// The engine's default options on this machine, for a command that opens a store without a server.
+    pub fn engine_options(&self) -> firn_engine::Options {
+        firn_engine::Options {
+            memory_bytes: usize::try_from(self.default_memory_bytes()).unwrap_or(usize::MAX),
+            ..firn_engine::Options::default()
+        }
+    }
+}
+
+fn set_if_auto(setting: &mut u64, value: u64) {
+    if *setting == AUTO {
+        *setting = value;
+    }
+}
+
+impl Config {
+    /// Replaces each `auto` by its value on `machine`, and adds a note if the result cannot fit. Returns the replaced
+    /// settings as `key=value`.
+    pub fn fit(&mut self, machine: &Machine) -> Vec<String> {
+        let automatic: Vec<_> = SETTINGS
+            .iter()
+            .filter(|setting| setting.default == "auto" && (setting.get)(self) == "auto")
+            .collect();
+        let overhead = if self.peer_addr.is_some() {
+            NODE_OVERHEAD_BYTES
+        } else {
+            SERVER_OVERHEAD_BYTES
+        };
+        set_if_auto(&mut self.memory_bytes, machine.memory_bytes_after(overhead));
+        let limits = &mut self.limits;
+        let body =
+            (machine.limit_bytes() / LIMIT_PER_BODY / MIB * MIB).clamp(MIN_BODY_BYTES, 64 * MIB);
+        set_if_auto(&mut limits.value_bytes, body);
+        // A batch has room for the largest value that the default on a large machine has room for.
+        let batch = body.max(limits.value_bytes.min(64 * MIB));
+        set_if_auto(&mut limits.body_bytes, batch);
+        let largest = limits.value_bytes.max(limits.body_bytes);
+        let inflight = machine
+            .eighths(1, overhead)
+            .clamp(2 * body, 256 * MIB)
+            .max(largest);
+        set_if_auto(&mut limits.inflight_bytes, inflight);
+        let connections = (machine.limit_bytes() / LIMIT_PER_CONNECTION).clamp(1, 20_000);
+        set_if_auto(&mut self.connections, connections);
+        let background = (machine.cpus / 2 + 1)
+            .min(self.memory_bytes / MEMORY_PER_BACKGROUND_THREAD)
+            .clamp(MIN_BACKGROUND_THREADS, MAX_BACKGROUND_THREADS);
+        set_if_auto(&mut self.background_threads, background);
+        let resp = machine.cpus.div_ceil(2).clamp(1, MAX_THREADS);
+        set_if_auto(&mut self.resp_threads, resp);
+        if let Some(note) = self.memory_warning(machine)
+            && !self.notes.contains(&note)
+        {
+            self.notes.push(note);
+        }
+        let describe =
+            |setting: &super::Setting| format!("{}={}", setting.key, (setting.get)(self));
+        automatic.into_iter().map(describe).collect()
+    }
+
+    /// A warning if `memory` and `limits.inflight_bytes` leave too little of the memory limit.
+    fn memory_warning(&self, machine: &Machine) -> Option<String> {
+        let limit = machine.memory.as_ref()?;
+        let both = self.memory_bytes.saturating_add(self.limits.inflight_bytes);
+        if self.memory_bytes <= machine.max_memory_bytes() && both <= machine.eighths(7, 0) {
+            return None;
+        }
+        Some(format!(
+            "memory ({}) and limits.inflight_bytes ({}) leave too little of the {}MiB that this process may use ({}), \
+             so the kernel may kill the server: lower them, set them to auto, or raise the limit",
+            size::print(self.memory_bytes),
+            size::print(self.limits.inflight_bytes),
+            limit.bytes / MIB,
+            limit.source.display()
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use firn_api::limits::Limits;
+
+    use super::*;
+    use crate::config::{MemoryLimit, load};
+
+    fn machine(mib: u64, cpus: u64) -> Machine {
+        let memory = Some(MemoryLimit {
+            bytes: mib * MIB,
+            source: "memory.max".into(),
+        });
+        Machine { memory, cpus }
+    }
+
+    fn fitted(flags: &[(&str, &str)], machine: &Machine) -> Config {
+        let flags = flags.iter().map(|&(key, value)| (key.into(), value.into()));
+        let mut config = load(None, [], &Vec::from_iter(flags)).unwrap();
+        config.fit(machine);
+        config.validate().unwrap();
+        config
+    }
+
+    #[test]
+    fn a_large_or_unknown_machine_gets_the_full_defaults() {
+        let unknown = Machine {
+            memory: None,
+            cpus: 2,
+        };
+        for machine in [machine(4_096, 2), machine(1 << 20, 2), unknown] {
+            let config = fitted(&[], &machine);
+            assert_eq!(config.memory_bytes, 512 * MIB);
+            assert_eq!(config.limits, Limits::default());
+            assert_eq!(config.connections, 20_000);
+            assert_eq!((config.background_threads, config.resp_threads), (2, 1));
+            assert!(config.notes.is_empty());
+        }
+    }
+
+    #[test]
+    fn a_small_container_gets_shares_of_its_limit() {
+        let derived = Config::default().fit(&machine(256, 16)).join(" ");
+        assert_eq!(
+            derived,
+            "memory=84MiB threads.background=2 threads.resp=8 limits.value_bytes=8MiB limits.body_bytes=8MiB \
+             limits.inflight_bytes=28MiB limits.connections=4096"
+        );
+        let node = fitted(&[("peer_addr", "127.0.0.1:1")], &machine(256, 2));
+        assert_eq!(node.memory_bytes, 60 * MIB);
+        assert_eq!(node.limits.inflight_bytes, 20 * MIB);
+        for mib in 0..3_000 {
+            let config = fitted(&[], &machine(mib, 1));
+            assert!(mib < 16 || config.notes.is_empty(), "{mib}");
+        }
+    }
+
+    #[test]
+    fn threads_follow_the_cpus() {
+        for (cpus, threads) in [(1, (2, 1)), (4, (3, 2)), (16, (9, 8)), (96, (16, 48))] {
+            let config = fitted(&[], &machine(8_192, cpus));
+            assert_eq!((config.background_threads, config.resp_threads), threads);
+        }
+    }
+
+    #[test]
+    fn explicit_values_stay_and_get_a_warning_if_they_cannot_fit() {
+        let small = machine(256, 2);
+        let config = fitted(&[("limits.value_bytes", "100MiB")], &small);
+        assert_eq!(config.limits.inflight_bytes, 100 * MIB);
+        assert_eq!(config.limits.body_bytes, 64 * MIB);
+        assert!(fitted(&[("memory", "192MiB")], &small).notes.is_empty());
+        for flag in [("memory", "193MiB"), ("limits.inflight_bytes", "256MiB")] {
+            let mut config = fitted(&[flag], &small);
+            assert!(config.fit(&small).is_empty());
+            assert_eq!(config.notes.len(), 1);
+            assert!(config.notes[0].contains(flag.1) && config.notes[0].contains("memory.max"));
+        }
+    }
+}
