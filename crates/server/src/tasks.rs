@@ -181,14 +181,18 @@ async fn expire_fields(core: Core, mut phase: watch::Receiver<Phase>, task: Task
 /// Garbage-collects unreachable collections.
 async fn collect_garbage(core: Core, mut phase: watch::Receiver<Phase>, task: Task) {
     const MIN_PAUSE: Duration = Duration::from_secs(10);
-    /// A pass visits every large collection. Pausing this many times as long keeps it below 5 % of one CPU.
+    /// A pass may visit every large collection. Pausing this many times as long keeps it below 5 % of one CPU.
     const PAUSE_FACTOR: u32 = 20;
     let mut delay = MIN_PAUSE;
+    let mut tracker = None;
     while pause(&mut phase, delay).await {
         let (gc_core, began) = (core.clone(), tokio::time::Instant::now());
         task.start();
-        let collected = core.blocking(move || gc_core.collect_garbage()).await;
+        let collected = core
+            .blocking(move || gc_core.collect_new_garbage(tracker))
+            .await;
         record_run(&task, &core, &collected);
+        tracker = collected.ok().map(|(_, tracker)| tracker);
         delay = MIN_PAUSE.max(began.elapsed() * PAUSE_FACTOR);
     }
 }

@@ -3,7 +3,7 @@
 //! A command that deletes a collection also deletes its subkeys. But a key can also expire, be overwritten without a
 //! read, or be covered by a range delete. So a periodic pass reads the marker subkey of each collection and checks that
 //! its metadata still exists. That costs one seek and one read per collection, whatever its size. In a cluster the
-//! leader runs the pass.
+//! leader runs the pass. A [`Tracker`] limits it to the collections that may have changed since the last one.
 //!
 //! Each batch is decided from one snapshot. Metadata that is missing there never returns, with one exception: expired
 //! metadata reappears if the clock is set back. So the batch also deletes the metadata key, on the condition that it is
@@ -18,9 +18,13 @@
 //! with a new id. A pass leaves alone the keys that an intent or a moving piece holds. It also deletes the TTL index
 //! entries of keys that the shard does not own, each on the condition that no returning key has written it again.
 
+#[cfg(test)]
+mod tests;
+mod tracker;
+
 use firn_api::code::Code;
 use firn_engine::types::NamespaceId;
-use firn_engine::{Condition, Durability, Scan, ScanOptions, Snapshot};
+use firn_engine::{Condition, Durability, Scan, SeqNo, Snapshot};
 use firn_io::codec::Reader;
 use firn_replica::planted::{self, Bug};
 use firn_replica::shard::{ShardState, Span};
@@ -28,6 +32,7 @@ use firn_replica::shard::{ShardState, Span};
 use crate::access::Scope;
 use crate::data::system::owner_of_subkey_namespace;
 use crate::error::Result;
+use crate::redis::gc::tracker::{Ledger, Tracker};
 use crate::redis::types::{Collection, chunks, read_prefix, ttl_index, unfinished};
 use crate::service::Core;
 use crate::store::ScopedNamespace;
@@ -81,8 +86,14 @@ impl Custody {
 struct Pass {
     owner: ScopedNamespace,
     subkeys: ScopedNamespace,
-    /// The subkey at which the next batch starts. `None` at the end.
-    from: Option<Vec<u8>>,
+    /// The subkeys that are left to visit, in descending order.
+    spans: Vec<Span>,
+    /// Whether the pass visits all subkeys.
+    is_full: bool,
+    /// What the pass learns. `None` if it leaves something undone, so that the next pass must visit everything.
+    ledger: Option<Ledger>,
+    /// The version up to which `spans` reflects the writes.
+    version: SeqNo,
 }
 
 /// Deletions that were decided from one snapshot.
@@ -92,17 +103,16 @@ struct Garbage {
     collections: usize,
 }
 
-/// The number of collections that a batch has deleted.
-fn count_deleted(garbage: &Garbage, outcome: WriteOutcome) -> Result<usize> {
-    match outcome.commit {
-        Ok(_) => Ok(garbage.collections),
-        // One of the keys was written, locked or moved since the snapshot. The next pass retries.
-        Err(error) if error.code == Code::ConditionFailed || error.is_fenced() => {
-            tracing::debug!(%error, "garbage collection of subkeys was postponed");
-            Ok(0)
-        }
-        Err(error) => Err(error),
-    }
+/// What a pass finds out about a collection.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    Garbage,
+    /// Its metadata exists, until this time if it expires.
+    Live {
+        expires_at_ms: Option<u64>,
+    },
+    /// It is being written, locked or moved, so the next pass must look again.
+    Undecided,
 }
 
 impl Core {
@@ -112,14 +122,39 @@ impl Core {
     /// # Errors
     /// The store cannot read or write.
     pub fn collect_garbage(&self) -> Result<usize> {
-        let (mut collected, (passes, orphans)) = (0, self.garbage_passes());
+        self.run_passes(&mut Tracker::default())
+    }
+
+    /// Like [`Core::collect_garbage`], but visits only the collections that may have changed since the call that
+    /// returned `last`. Blocks.
+    ///
+    /// # Errors
+    /// The store cannot read or write.
+    pub fn collect_new_garbage(&self, last: Option<Tracker>) -> Result<(usize, Tracker)> {
+        let db = self.engine();
+        let has_subkeys =
+            |ns: &firn_engine::Namespace| owner_of_subkey_namespace(ns.name()).is_some();
+        let mut tracker = Tracker::default();
+        if self.inner.store.is_leader() && db.namespaces().iter().any(has_subkeys) {
+            tracker = last.unwrap_or_default();
+            tracker.advance(&db);
+        }
+        Ok((self.run_passes(&mut tracker)?, tracker))
+    }
+
+    fn run_passes(&self, tracker: &mut Tracker) -> Result<usize> {
+        let mut collected = 0;
+        let (passes, orphans) = self.garbage_passes(tracker);
         for name in orphans {
             self.drop_subkey_namespace(&name)?;
         }
         for mut pass in passes {
             while let Some(mut garbage) = pass.next(self)? {
                 let ticket = self.submit(&mut garbage.batch, Durability::Buffered)?;
-                collected += count_deleted(&garbage, ticket.wait()?)?;
+                collected += pass.count_deleted(&garbage, ticket.wait()?)?;
+            }
+            if let Some(ledger) = pass.ledger {
+                tracker.keep(pass.owner.namespace.id().0, ledger);
             }
         }
         Ok(collected)
@@ -130,7 +165,8 @@ impl Core {
     /// # Errors
     /// The store cannot read or write.
     pub async fn collect_garbage_async(&self) -> Result<usize> {
-        let (mut collected, (passes, orphans)) = (0, self.garbage_passes());
+        let mut collected = 0;
+        let (passes, orphans) = self.garbage_passes(&mut Tracker::default());
         for name in orphans {
             self.inner.store.drop_namespace(self.pool(), &name).await?;
         }
@@ -142,19 +178,21 @@ impl Core {
                 pass = rest;
                 let Some(mut garbage) = garbage else { break };
                 let ticket = self.submit(&mut garbage.batch, Durability::Buffered)?;
-                collected += count_deleted(&garbage, ticket.acked().await?)?;
+                collected += pass.count_deleted(&garbage, ticket.acked().await?)?;
             }
         }
         Ok(collected)
     }
 
     /// A pass for each namespace with subkeys, and the names of the subkey namespaces whose owner was dropped.
-    fn garbage_passes(&self) -> (Vec<Pass>, Vec<String>) {
+    fn garbage_passes(&self, tracker: &mut Tracker) -> (Vec<Pass>, Vec<String>) {
         let (mut passes, mut orphans) = (Vec::new(), Vec::new());
         if !self.inner.store.is_leader() {
+            tracker.forget_unplanned();
             return (passes, orphans);
         }
         let all = self.engine().namespaces();
+        let state = (self.inner.store.node()).and_then(|node| node.fence().state());
         let scoped = |namespace: &firn_engine::Namespace| ScopedNamespace {
             namespace: namespace.clone(),
             scope: Scope::EVERYTHING,
@@ -164,37 +202,78 @@ impl Core {
                 continue;
             };
             match all.iter().find(|ns| ns.id() == NamespaceId(id)) {
-                Some(owner) => passes.push(Pass {
-                    owner: scoped(owner),
-                    subkeys: scoped(subkeys),
-                    from: Some(Vec::new()),
-                }),
+                Some(owner) => {
+                    let ranges = state.as_ref().map(|state| state.ranges(owner.id()));
+                    let (ledger, spans) = tracker.plan(id, ranges, self.time_ms());
+                    passes.push(Pass {
+                        owner: scoped(owner),
+                        subkeys: scoped(subkeys),
+                        is_full: spans.is_none(),
+                        spans: spans.unwrap_or_else(|| vec![Span::ALL]),
+                        ledger: Some(ledger),
+                        version: tracker.version(),
+                    });
+                }
                 None => orphans.push(subkeys.name().to_owned()),
             }
         }
+        tracker.forget_unplanned();
         (passes, orphans)
     }
 }
 
 impl Pass {
+    /// The number of collections that a batch has deleted.
+    fn count_deleted(&mut self, garbage: &Garbage, outcome: WriteOutcome) -> Result<usize> {
+        match outcome.commit {
+            Ok(_) => Ok(garbage.collections),
+            // One of the keys was written, locked or moved since the snapshot. The next pass retries.
+            Err(error) if error.code == Code::ConditionFailed || error.is_fenced() => {
+                tracing::debug!(%error, "garbage collection of subkeys was postponed");
+                self.ledger = None;
+                Ok(0)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
     /// Finds the next batch of garbage. Blocks.
     fn next(&mut self, core: &Core) -> Result<Option<Garbage>> {
-        while let Some(from) = self.from.take() {
+        while !self.spans.is_empty() {
             let (snapshot, state) = match core.inner.store.node().and_then(|n| n.shard_view()) {
                 Some(view) => (view.snapshot, Some(view.state)),
                 None => (core.engine().snapshot(), None),
             };
             // A snapshot without a state must be from before the store was sharded.
             if state.is_none() && core.is_sharded() {
+                self.ledger = None;
                 break;
             }
+            if snapshot.seqno() < self.version {
+                self.ledger = None;
+            }
             let mut garbage = Garbage::default();
-            let (state, batch) = (state.as_deref(), &mut garbage.batch);
-            if *from < FIRST_SUBKEY[..] {
-                let next = self.find_foreign_entries(&snapshot, state, &from, batch)?;
-                self.from = Some(next.unwrap_or_else(|| FIRST_SUBKEY.to_vec()));
-            } else {
-                self.from = self.find_collections(&snapshot, state, &from, &mut garbage)?;
+            let state = state.as_deref();
+            while garbage.batch.len() < BATCH_SIZE
+                && let Some(span) = self.spans.pop()
+            {
+                let is_index = *span.start < FIRST_SUBKEY[..];
+                let next = if is_index {
+                    let next = self.find_foreign_entries(
+                        &snapshot,
+                        state,
+                        &span.start,
+                        &mut garbage.batch,
+                    )?;
+                    Some(next.unwrap_or_else(|| FIRST_SUBKEY.to_vec()))
+                } else {
+                    self.find_collections(&snapshot, state, &span, &mut garbage)?
+                };
+                self.spans.extend(next.map(|start| Span { start, ..span }));
+                if is_index {
+                    // A conflict over an index entry must not postpone the collections.
+                    break;
+                }
             }
             if !garbage.batch.is_empty() {
                 return Ok(Some(garbage));
@@ -205,7 +284,7 @@ impl Pass {
 
     /// Deletes TTL index entries of keys that belong to other shards. Returns where to continue.
     fn find_foreign_entries(
-        &self,
+        &mut self,
         snapshot: &Snapshot,
         state: Option<&ShardState>,
         from: &[u8],
@@ -222,7 +301,12 @@ impl Pass {
                 return Ok(Some(scan.key().to_vec()));
             }
             let entry = ttl_index::read(scan.key(), scan.value());
-            if entry.is_some_and(|(key, _)| Custody::of(state, owner, key) == Custody::Foreign) {
+            let custody = entry.map(|(key, _)| Custody::of(state, owner, key));
+            if custody == Some(Custody::Arriving) {
+                // The entry becomes foreign if the move is aborted.
+                self.ledger = None;
+            }
+            if custody == Some(Custody::Foreign) {
                 let unchanged = Condition::VersionEquals(scan.version());
                 batch.require(&self.subkeys, scan.key(), unchanged)?;
                 batch.delete(&self.subkeys, scan.key())?;
@@ -233,34 +317,46 @@ impl Pass {
 
     /// Deletes the subkeys of collections whose metadata is gone. Returns where to continue.
     fn find_collections(
-        &self,
+        &mut self,
         snapshot: &Snapshot,
         state: Option<&ShardState>,
-        from: &[u8],
+        span: &Span,
         garbage: &mut Garbage,
     ) -> Result<Option<Vec<u8>>> {
-        let mut scan = snapshot.scan(&self.subkeys.namespace, ScanOptions::all())?;
-        scan.seek(from)?;
+        let mut scan = snapshot.scan(&self.subkeys.namespace, span.scan_options())?;
         while scan.next()? {
-            let Some((key, id, len)) = read_prefix(scan.key()) else {
+            let Some((owner, id, len)) = read_prefix(scan.key()) else {
                 // Not a subkey of a collection.
                 continue;
             };
             let (start, batch) = (&scan.key()[..len], &mut garbage.batch);
-            let (end, metadata_key) = ([start, &[0xff]].concat(), marked_key(&scan).unwrap_or(key));
-            let is_garbage = if chunks::is_unfinished(&metadata_key) {
-                let is_abandoned = !unfinished::contains(id);
-                if is_abandoned {
-                    let unchanged = Condition::VersionEquals(scan.version());
-                    batch.require(&self.subkeys, start, unchanged)?;
-                }
-                is_abandoned
+            let end = [start, &[0xff]].concat();
+            let marked = marked_key(&scan);
+            let metadata_key = marked.as_deref().unwrap_or(&owner);
+            let verdict = if !chunks::is_unfinished(metadata_key) {
+                self.judge(snapshot, state, (metadata_key, id), batch)?
+            } else if unfinished::contains(id) {
+                Verdict::Undecided
             } else {
-                self.is_gone(snapshot, state, (&metadata_key, id), batch)?
+                let unchanged = Condition::VersionEquals(scan.version());
+                batch.require(&self.subkeys, start, unchanged)?;
+                Verdict::Garbage
             };
-            if is_garbage {
+            if verdict == Verdict::Garbage {
                 batch.delete_range(&self.subkeys, start, Some(&end))?;
                 garbage.collections += 1;
+            } else if let Some(ledger) = &mut self.ledger {
+                ledger.collections += u64::from(self.is_full);
+                if metadata_key != owner && verdict != Verdict::Undecided {
+                    ledger.add_renamed(metadata_key, &owner);
+                }
+                match verdict {
+                    Verdict::Live {
+                        expires_at_ms: Some(at),
+                    } => ledger.visit_at(at, &owner),
+                    Verdict::Undecided => ledger.visit_at(0, &owner),
+                    _ => {}
+                }
             }
             if garbage.collections == BATCH_SIZE {
                 return Ok(Some(end));
@@ -270,20 +366,20 @@ impl Pass {
         Ok(None)
     }
 
-    /// Whether the collection with this key and id has no metadata. Adds to `batch` what keeps that true.
-    fn is_gone(
+    /// Decides about the collection with this key and id. If it has no metadata, adds to `batch` what keeps that true.
+    fn judge(
         &self,
         snapshot: &Snapshot,
         state: Option<&ShardState>,
         (key, id): (&[u8], u64),
         batch: &mut Batch,
-    ) -> Result<bool> {
+    ) -> Result<Verdict> {
         let custody = Custody::of(state, self.owner.namespace.id(), key);
         // The metadata of an arriving collection precedes its subkeys, but it may have expired, and the fence allows
         // no condition on it.
         let is_spared = custody == Custody::Arriving && !planted::is(Bug::RowsBeforeHead);
         if is_spared || custody == Custody::Locked {
-            return Ok(false);
+            return Ok(Verdict::Undecided);
         }
         let entry = snapshot.get_entry(&self.owner.namespace, key)?;
         if entry.is_none() && custody == Custody::Owned {
@@ -292,11 +388,17 @@ impl Pass {
                 batch.delete(&self.owner, key)?;
             }
         }
-        Ok(!entry.map(KeyEntry::from).is_some_and(|entry| {
+        let expires_at_ms = entry.as_ref().and_then(|entry| entry.expires_at_ms);
+        let is_live = entry.map(KeyEntry::from).is_some_and(|entry| {
             let collection = Collection::of(key, &entry).ok();
             // Keep the subkeys if the metadata cannot be decoded, so that a repair can use them.
             entry.is_typed && collection.is_none_or(|collection| collection.id() == Some(id))
-        }))
+        });
+        Ok(if is_live {
+            Verdict::Live { expires_at_ms }
+        } else {
+            Verdict::Garbage
+        })
     }
 }
 
