@@ -499,13 +499,16 @@ impl Store {
     /// Returns the namespaces' names, with estimated key counts where known.
     pub(crate) fn namespaces(&self) -> Result<Vec<(String, Option<u64>)>> {
         match self {
-            Self::Embedded { db, .. } => Ok(db
-                .namespaces()
-                .iter()
-                // Hide the system namespaces, such as the one for users.
-                .filter(|ns| !ns.name().starts_with(char::is_control))
-                .map(|ns| (ns.name().to_owned(), Some(db.approximate_count(ns))))
-                .collect()),
+            Self::Embedded { db, .. } => {
+                let core = crate::embedded::core_of(db);
+                Ok(db
+                    .namespaces()
+                    .iter()
+                    // Hide the system namespaces, such as the one for users.
+                    .filter(|ns| !ns.name().starts_with(char::is_control))
+                    .map(|ns| (ns.name().to_owned(), core.count_or_estimate_keys(ns).ok()))
+                    .collect())
+            }
             Self::Remote(client) => remote_namespaces(client),
         }
     }

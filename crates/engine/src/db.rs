@@ -1,5 +1,7 @@
 //! The database handle for embedders.
 
+pub mod key_sample;
+
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;

@@ -70,7 +70,11 @@ struct Count {
 
 /// The last count of each namespace, by its id.
 #[derive(Debug, Default)]
-pub(crate) struct KeyCounts(Mutex<BTreeMap<u32, Count>>);
+pub(crate) struct KeyCounts {
+    counts: Mutex<BTreeMap<u32, Count>>,
+    /// Estimates of the namespaces that are too large to count.
+    pub(crate) samples: sample::Samples,
+}
 
 fn earlier(a: Option<u64>, b: Option<u64>) -> Option<u64> {
     a.into_iter().chain(b).min()
@@ -83,6 +87,19 @@ fn watch(db: &Db, namespace: &Namespace) -> Option<Watch> {
 }
 
 impl KeyCounts {
+    /// Counts the keys in `namespace`, or estimates them if they are many. Blocks.
+    pub(crate) fn count_or_estimate(
+        &self,
+        db: &Db,
+        namespace: &Namespace,
+        now_ms: impl Fn() -> u64,
+    ) -> Result<Tally> {
+        match self.samples.estimate(db, namespace, now_ms())? {
+            Some(tally) => Ok(tally),
+            None => self.count(db, namespace, now_ms),
+        }
+    }
+
     /// Counts the keys in `namespace`. `now_ms` returns the time by which keys expire. Blocks.
     pub(crate) fn count(
         &self,
@@ -90,7 +107,7 @@ impl KeyCounts {
         namespace: &Namespace,
         now_ms: impl Fn() -> u64,
     ) -> Result<Tally> {
-        let mut counts = self.0.lock();
+        let mut counts = self.counts.lock();
         let id = namespace.id().0;
         // After an error the count is not put back, because it may be half updated.
         let updated = counts
@@ -108,9 +125,22 @@ impl KeyCounts {
     }
 }
 
+/// Counts the keys of a namespace by a scan, if it stores so few entries that this is cheap. Blocks.
+pub(crate) fn count_if_small(db: &Db, namespace: &Namespace) -> Result<Option<u64>> {
+    if db.stored_entries(namespace).entries >= MIN_INCREMENTAL_KEYS {
+        return Ok(None);
+    }
+    let mut scan = db.scan(namespace, ScanOptions::all().keys_only())?;
+    let mut keys = 0;
+    while scan.next()? {
+        keys += 1;
+    }
+    Ok(Some(keys))
+}
+
 impl Count {
     fn scan_all(db: &Db, namespace: &Namespace, time_ms: u64) -> Result<Self> {
-        let is_large = db.approximate_count(namespace) >= MIN_INCREMENTAL_KEYS;
+        let is_large = db.stored_entries(namespace).entries >= MIN_INCREMENTAL_KEYS;
         // Open the watch before taking the snapshot, so that no write falls between them.
         let watch = is_large.then(|| watch(db, namespace)).flatten();
         let snapshot = db.snapshot();

@@ -74,3 +74,21 @@ async fn dbsize_scans_only_near_changed_keys() {
     assert_eq!(reply.int(), 3_000);
     assert!(entries < 400, "{entries}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn namespaces_report_keys_and_not_versions() {
+    let (server, mut client) = start("for i = 1, 6000 do redis.call('SET', i, i) end").await;
+    let listed = async || {
+        let body = server.get("/v1/ns/default").await.json();
+        body["approximate_keys"].as_u64().unwrap()
+    };
+    client.line("SAVE").await;
+    let again = "for i = 1, 5000 do redis.call('SET', i, 0) end";
+    assert_eq!(client.run(&["EVAL", again, "0"]).await, Reply::Null);
+    crate::support::until("the count", async || listed().await == 6_000).await;
+    client.line("FLUSHALL").await;
+    assert_eq!(listed().await, 0);
+    assert!(!client.line("INFO keyspace").await.text().contains("db0"));
+    client.line("MSET a 1 a 2 b 3").await;
+    assert_eq!(listed().await, 2);
+}

@@ -2,21 +2,24 @@
 //!
 //! A request starts a count in the background and waits briefly for it. If the count takes longer, the request gets the
 //! previous result. A small namespace is counted for every request. Counts of a larger one are spaced so that they take
-//! at most 2 % of one CPU.
+//! at most 2 % of one CPU, unless more than 5 % of it may have changed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use firn_engine::db::key_sample::StoredEntries;
 use firn_engine::{Db, Namespace, Result};
 use parking_lot::{Condvar, Mutex};
 
-use super::{KeyCounts, MAX_EXACT_COUNT, MIN_INCREMENTAL_KEYS, Tally, sample};
+use super::{KeyCounts, MIN_INCREMENTAL_KEYS, Tally};
 
 /// A count of a small namespace that takes longer than this has skipped many deleted or expired keys.
 const SLOW_COUNT: Duration = Duration::from_millis(100);
 /// The pause after the count of a large namespace: at least this long, and this many times the count's duration.
 const MIN_PAUSE: Duration = Duration::from_secs(1);
 const PAUSE_FACTOR: u32 = 50;
+/// A count is due at once when one key or stored entry in this many may have changed.
+const ENTRIES_PER_CHANGE: u64 = 20;
 
 /// The keys of a namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,9 +33,26 @@ pub struct KeySummary {
 #[derive(Debug, Default)]
 struct State {
     last: Option<Tally>,
+    /// What was stored when `last` was counted, and whether that count was slow.
+    stored: StoredEntries,
+    was_slow: bool,
     is_running: bool,
     /// No count starts before this monotonic time.
     next_at: Duration,
+}
+
+impl State {
+    fn is_outdated(&self, stored: StoredEntries) -> bool {
+        let counted = self.stored.entries;
+        if stored.entries.abs_diff(counted) > counted / ENTRIES_PER_CHANGE {
+            return true;
+        }
+        // Deleting keys of a memtable changes no number of entries. But these writes include those to other
+        // namespaces, which must not cause slow counts.
+        let writes = stored.version.0.saturating_sub(self.stored.version.0);
+        let keys = self.last.map_or(0, |tally| tally.keys);
+        !self.was_slow && writes > keys / ENTRIES_PER_CHANGE
+    }
 }
 
 /// The last result for each namespace, by its id.
@@ -44,10 +64,11 @@ pub(crate) struct Summaries {
 
 impl Summaries {
     /// Whether a count is due. If so, the caller must run [`Summaries::refresh`].
-    pub(crate) fn begin(&self, namespace: &Namespace, now: Duration) -> bool {
+    pub(crate) fn begin(&self, db: &Db, namespace: &Namespace, now: Duration) -> bool {
+        let stored = db.stored_entries(namespace);
         let mut states = self.states.lock();
         let state = states.entry(namespace.id().0).or_default();
-        let is_due = !state.is_running && state.next_at <= now;
+        let is_due = !state.is_running && (state.is_outdated(stored) || state.next_at <= now);
         state.is_running |= is_due;
         is_due
     }
@@ -60,18 +81,19 @@ impl Summaries {
         now: impl Fn() -> Duration,
         now_ms: impl Fn() -> u64,
     ) -> Result<()> {
-        let (started, estimate) = (now(), db.approximate_count(namespace));
-        let tally = match estimate > MAX_EXACT_COUNT {
-            true => sample::estimate(db, namespace, estimate),
-            false => counts.count(db, namespace, now_ms),
-        };
+        let started = now();
+        let stored = db.stored_entries(namespace);
+        let tally = counts.count_or_estimate(db, namespace, now_ms);
         let took = now().saturating_sub(started);
-        let pause = match estimate < MIN_INCREMENTAL_KEYS && took < SLOW_COUNT {
-            true => Duration::ZERO,
-            false => MIN_PAUSE.max(took * PAUSE_FACTOR),
+        let pause = if stored.entries < MIN_INCREMENTAL_KEYS && took < SLOW_COUNT {
+            Duration::ZERO
+        } else {
+            MIN_PAUSE.max(took * PAUSE_FACTOR)
         };
         let state = State {
             last: tally.as_ref().ok().copied(),
+            stored,
+            was_slow: took >= SLOW_COUNT,
             is_running: false,
             next_at: now() + pause,
         };
@@ -94,8 +116,9 @@ impl Summaries {
         self.finished.wait_while_for(&mut states, is_running, wait);
         let last = states.get(&id).and_then(|state| state.last);
         drop(states);
+        let keys = last.map_or_else(|| db.approximate_count(namespace), |tally| tally.keys);
         KeySummary {
-            keys: last.map_or_else(|| db.approximate_count(namespace), |tally| tally.keys),
+            keys: keys.min(db.stored_entries(namespace).entries),
             expiring: last.map(|tally| {
                 let mean_ms = tally.expiry_sum_ms / u128::from(tally.expiring.max(1));
                 (tally.expiring, (mean_ms as u64).saturating_sub(now_ms))

@@ -7,13 +7,17 @@ use std::time::Duration;
 use firn_engine::Namespace;
 use firn_io::exec::Priority;
 
+use crate::access::Right;
+use crate::error::Result;
+use crate::key_counts::count_if_small;
 use crate::key_counts::summary::KeySummary;
 use crate::redis::args::Args;
 use crate::redis::databases::{DATABASES, database_name};
 use crate::service::{Core, Service};
+use crate::store::{ScopedNamespace, read_error};
 
-/// How long [`Service::keyspace`] waits for the counts that it has started.
-const MAX_WAIT: Duration = Duration::from_millis(100);
+/// How long statistics wait for the counts that they have started.
+pub(crate) const MAX_WAIT: Duration = Duration::from_millis(100);
 
 /// Counts the keys that read-only commands look up.
 ///
@@ -68,9 +72,39 @@ impl Core {
         }
     }
 
+    /// Counts the keys of a namespace, or estimates them if they are many. Blocks.
+    ///
+    /// # Errors
+    /// Namespace not found, corruption, I/O.
+    pub fn count_or_estimate_keys(&self, namespace: &Namespace) -> Result<u64> {
+        let counts = &self.inner.key_counts;
+        let tally = counts.count_or_estimate(&self.engine(), namespace, || self.time_ms());
+        Ok(tally.map_err(read_error)?.keys)
+    }
+
+    /// The number of keys for a list of namespaces. Counts until the monotonic time `deadline`, and after that returns
+    /// the last result. Blocks.
+    pub(crate) fn listed_keys(&self, name: &str, deadline: Duration) -> u64 {
+        let db = self.engine();
+        let Ok(namespace) = db.namespace(name) else {
+            return 0;
+        };
+        let wait = deadline.saturating_sub(self.clock().monotonic());
+        if !wait.is_zero() {
+            // If the scan fails, so does the count in the background, which logs the error.
+            if let Ok(Some(keys)) = count_if_small(&db, &namespace) {
+                return keys;
+            }
+            self.start_count(&namespace);
+        }
+        (self.inner.key_summaries)
+            .get(&db, &namespace, wait, self.time_ms())
+            .keys
+    }
+
     /// Starts a count of the keys in the background, if one is due. Returns whether it did.
     fn start_count(&self, namespace: &Namespace) -> bool {
-        if !(self.inner.key_summaries).begin(namespace, self.clock().monotonic()) {
+        if !(self.inner.key_summaries).begin(&self.engine(), namespace, self.clock().monotonic()) {
             return false;
         }
         let (core, db, namespace) = (self.clone(), self.engine().clone(), namespace.clone());
@@ -84,7 +118,7 @@ impl Core {
             if let Err(error) = counted
                 && !core.is_draining()
             {
-                tracing::warn!(%error, "cannot count the keys for INFO");
+                tracing::warn!(%error, "cannot count the keys of a namespace");
             }
         };
         let exec = &self.inner.parts.exec;
@@ -94,6 +128,17 @@ impl Core {
 }
 
 impl Service {
+    /// Estimates the number of keys in a namespace. `None` if they are few enough to count exactly. Blocks.
+    ///
+    /// # Errors
+    /// Permission denied, namespace not found, corruption, I/O.
+    pub(crate) fn estimated_count(&self, ns: &ScopedNamespace) -> Result<Option<u64>> {
+        ns.scope.need_range(Right::Read, &[], None)?;
+        let (db, namespace) = self.inner.store.resolve_namespace(&ns.namespace)?;
+        let tally = (self.inner.key_counts.samples).estimate(&db, &namespace, self.time_ms());
+        Ok(tally.map_err(read_error)?.map(|tally| tally.keys))
+    }
+
     /// The databases that have keys and in which the caller has a permission, by their number. Needs no quorum. Blocks
     /// briefly.
     pub fn keyspace(&self) -> Vec<(usize, KeySummary)> {

@@ -13,6 +13,7 @@ use firn_engine::types::LevelStats;
 use crate::access::Right;
 use crate::error::{Error, Result};
 use crate::range::Range;
+use crate::redis::keyspace::MAX_WAIT;
 use crate::service::{Core, Service};
 
 impl Core {
@@ -219,7 +220,7 @@ impl Service {
                     bytes: l.bytes,
                 })
                 .collect(),
-            namespaces: self.namespaces_now(),
+            namespaces: self.namespaces_now(MAX_WAIT),
             counters: named(&stats.counters.named()),
         }
     }

@@ -1,5 +1,7 @@
 //! Namespaces: list, create, drop.
 
+use std::time::Duration;
+
 use firn_api::code::Code;
 use firn_api::http::NamespaceBody;
 use tokio::runtime::Handle;
@@ -7,6 +9,9 @@ use tokio::runtime::Handle;
 use crate::error::{Error, Result};
 use crate::service::{Consistency, Service};
 use crate::store::{ScopedNamespace, is_system};
+
+/// How long a list of namespaces waits for counts of their keys.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Service {
     /// The namespaces that the caller can access, with their sizes, sorted by name. In a sharded store, the sizes are
@@ -20,22 +25,26 @@ impl Service {
             .scan_barrier(Consistency::Linearizable)
             .await?;
         let service = self.clone();
-        let mut list = self.blocking(move || Ok(service.namespaces_now())).await?;
+        let mut list = self
+            .blocking(move || Ok(service.namespaces_now(COUNT_TIMEOUT)))
+            .await?;
         if self.is_sharded() {
             Box::pin(self.add_sizes_of_shards(&mut list)).await?;
         }
         Ok(list)
     }
 
-    pub(crate) fn namespaces_now(&self) -> Vec<NamespaceBody> {
+    /// The namespaces of this node. Waits up to `timeout` for counts of their keys. Blocks.
+    pub(crate) fn namespaces_now(&self, timeout: Duration) -> Vec<NamespaceBody> {
+        let deadline = self.clock().monotonic() + timeout;
         let mut list: Vec<_> = self
             .engine_stats()
             .namespaces
             .into_iter()
             .filter(|ns| !is_system(&ns.name) && !self.caller().scope(&ns.name).is_empty())
             .map(|ns| NamespaceBody {
+                approximate_keys: self.listed_keys(&ns.name, deadline),
                 name: ns.name,
-                approximate_keys: ns.approximate_keys,
                 disk_bytes: ns.disk_bytes,
                 memtable_bytes: ns.memtable_bytes,
             })

@@ -14,6 +14,7 @@ use tokio::time::timeout;
 
 use crate::error::{Error, Result};
 use crate::limits;
+use crate::redis::keyspace::MAX_WAIT;
 use crate::service::{Core, Service};
 use crate::shard::balancer::{Recount, Segment};
 use crate::shard::call::unavailable;
@@ -156,11 +157,12 @@ fn report(core: &Core, with_ranges: bool) -> Result<Report> {
         }
         is_adjacent
     });
+    let deadline = core.clock().monotonic() + MAX_WAIT;
     for namespace in view.db.stats().namespaces {
         report.disk_bytes += namespace.disk_bytes + namespace.memtable_bytes;
         if !is_system(&namespace.name) {
             let size = Size {
-                keys: namespace.approximate_keys,
+                keys: core.listed_keys(&namespace.name, deadline),
                 disk_bytes: namespace.disk_bytes,
                 memtable_bytes: namespace.memtable_bytes,
             };

@@ -634,11 +634,11 @@ pub(crate) fn dbsize(s: &mut Context, _: Args<'_>) -> CommandResult {
     let estimate = match s.shard_reads_of(&ns) {
         Some(reads) => {
             ns.scope.need_range(Right::Read, &[], None)?;
-            reads.count(&ns)?
+            Some(reads.count(&ns)?).filter(|keys| *keys > MAX_EXACT_COUNT)
         }
-        None => s.open_fenced(&ns, all(), |_| Ok(s.service().approximate_count(&ns)?))?,
+        None => s.open_fenced(&ns, all(), |_| Ok(s.service().estimated_count(&ns)?))?,
     };
-    let count = if estimate > MAX_EXACT_COUNT {
+    let count = if let Some(estimate) = estimate {
         estimate
     } else if s.write_set.is_none() {
         s.open_fenced(&ns, all(), |_| Ok(s.service().exact_count(&ns)?))?

@@ -16,7 +16,6 @@ use tokio::time::timeout;
 
 use crate::access::{Caller, Right};
 use crate::error::{Error, Result};
-use crate::key_counts::MAX_EXACT_COUNT;
 use crate::key_counts::summary::KeySummary;
 use crate::redis::commands::keys::random_key;
 use crate::redis::error::CommandError;
@@ -146,11 +145,11 @@ impl Service {
     /// Blocks.
     fn count_owned(&self, ns: &ScopedNamespace, wants_sample: bool) -> Result<Counted> {
         let id = ns.namespace.id();
-        let (mut view, estimate) = (self.shard_view()?, self.approximate_count(ns)?);
+        let mut view = self.shard_view()?;
         let is_arriving = |view: &ShardView| {
             (view.state.incoming.as_ref()).is_some_and(|incoming| incoming.piece.namespace == id)
         };
-        let mut keys = (estimate > MAX_EXACT_COUNT).then_some(estimate);
+        let mut keys = self.estimated_count(ns)?;
         if keys.is_none() && !is_arriving(&view) {
             // The cached count covers all stored keys, so it holds only if no piece has come or gone meanwhile.
             let stored = self.exact_count(ns)?;
