@@ -6,6 +6,14 @@ use std::time::Duration;
 
 use crate::Result;
 
+/// A reply, without its contents.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Reply {
+    Value,
+    Null,
+    Error(String),
+}
+
 pub(crate) struct Client(BufReader<TcpStream>);
 
 impl Client {
@@ -25,7 +33,7 @@ impl Client {
                 write!(request, "${}\r\n{word}\r\n", word.len())?;
             }
         }
-        self.0.get_mut().write_all(&request)?;
+        self.send(&request)?;
         for command in commands {
             self.skip_reply()
                 .map_err(|error| format!("{command:.60}: {error}"))?;
@@ -33,7 +41,20 @@ impl Client {
         Ok(())
     }
 
+    /// Sends encoded commands.
+    pub(crate) fn send(&mut self, request: &[u8]) -> Result {
+        Ok(self.0.get_mut().write_all(request)?)
+    }
+
     fn skip_reply(&mut self) -> Result {
+        match self.reply()? {
+            Reply::Error(error) => Err(error.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Reads the next reply. An error inside an array is a failure.
+    pub(crate) fn reply(&mut self) -> Result<Reply> {
         let mut line = String::new();
         self.0.read_line(&mut line)?;
         let (kind, rest) = line
@@ -41,13 +62,16 @@ impl Client {
             .split_at_checked(1)
             .ok_or("the server closed the connection")?;
         match (kind, rest.parse::<u64>()) {
-            ("-", _) => Err(rest.into()),
+            ("-", _) => Ok(Reply::Error(rest.to_owned())),
+            ("$", Err(_)) => Ok(Reply::Null),
             ("$", Ok(len)) => {
                 std::io::copy(&mut (&mut self.0).take(len + 2), &mut std::io::sink())?;
-                Ok(())
+                Ok(Reply::Value)
             }
-            ("*", Ok(len)) => (0..len).try_for_each(|_| self.skip_reply()),
-            _ => Ok(()),
+            ("*", Ok(len)) => (0..len)
+                .try_for_each(|_| self.skip_reply())
+                .map(|()| Reply::Value),
+            _ => Ok(Reply::Value),
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Measures real server processes: how the cost of Redis commands grows with the data and with time, and what shards
-//! cost. Linux only: it reads `/proc`.
+//! Measures real server processes: how the cost of Redis commands grows with the data and with time, what shards cost,
+//! and how a server behaves when its data outgrows its memory. Linux only: it reads `/proc`.
 #![allow(
     clippy::print_stdout,
     clippy::print_stderr,
@@ -13,6 +13,7 @@
 mod client;
 mod growth;
 mod leaderboard;
+mod outgrow;
 mod server;
 mod shards;
 mod soak;
@@ -27,6 +28,7 @@ Usage: cargo xtask workloads growth FIRN [NAME...]
        cargo xtask workloads leaderboard FIRN REDIS OLD
        cargo xtask workloads shards FIRN OLD [PART...]
        cargo xtask workloads balance FIRN [MIB [SECONDS]]
+       cargo xtask workloads outgrow FIRN [ROW...] [FLAG...]
 
 FIRN is the binary to measure, usually target/release/firn.
 
@@ -43,6 +45,7 @@ FIRN is the binary to measure, usually target/release/firn.
   balance Grow a store with MIB (default 1024) of data from one shard to three, under load. Fails
           if a request fails, if the sizes end more than 20 % apart, or if a range moves within
           SECONDS (default 600) after the balancer has come to rest
+  outgrow Measure a server whose data is far larger than its memory. `outgrow --help` has more
 ";
 
 type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
@@ -52,6 +55,11 @@ fn main() -> ExitCode {
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     let passed = match args[..] {
         ["growth", firn, ref names @ ..] => growth::run(Path::new(firn), names),
+        ["outgrow"] | ["outgrow", .., "--help"] => {
+            eprint!("{}", outgrow::HELP);
+            return ExitCode::from(2);
+        }
+        ["outgrow", firn, ref rest @ ..] => outgrow::run(firn, rest),
         ["soak", firn] => soak::run(Path::new(firn), 30),
         ["soak", firn, minutes] => match minutes.parse() {
             Ok(minutes @ 1..) => soak::run(Path::new(firn), minutes),

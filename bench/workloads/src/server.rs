@@ -22,12 +22,21 @@ pub(crate) struct Server {
 impl Server {
     /// Starts a server in a new directory, and waits until it is ready.
     pub(crate) fn start(firn: &Path, flags: &[&str]) -> Result<Self> {
+        Self::start_command(Command::new(firn), None, flags)
+    }
+
+    /// Like [`Server::start`], through a `command` that runs the binary, and optionally in `data_dir`, which stays.
+    pub(crate) fn start_command(
+        mut command: Command,
+        data_dir: Option<&Path>,
+        flags: &[&str],
+    ) -> Result<Self> {
         let dir = tempfile::tempdir()?;
-        let mut command = Command::new(firn);
+        let firn = command.get_program().to_owned();
         command
             .arg("serve")
             .arg("--data-dir")
-            .arg(dir.path().join("data"));
+            .arg(data_dir.unwrap_or(&dir.path().join("data")));
         command.args([
             "--http",
             "127.0.0.1:0",
@@ -87,6 +96,24 @@ impl Server {
         is_ready
             .then_some(server)
             .ok_or_else(|| "redis-server did not start".into())
+    }
+
+    /// Shuts the server down cleanly, so that the next start has nothing to recover.
+    pub(crate) fn stop(mut self) -> Result {
+        Command::new("kill").arg(self.pid().to_string()).status()?;
+        let status = self.child.wait()?;
+        if !status.success() {
+            return Err(format!("the server ended with {status}").into());
+        }
+        Ok(())
+    }
+
+    /// A counter in `/proc/PID/io`, such as `rchar`.
+    pub(crate) fn io_counter(&self, name: &str) -> Result<u64> {
+        let counters = self.proc("io")?;
+        let mut lines = counters.lines();
+        let value = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
+        Ok(value.ok_or("no such I/O counter")?.parse()?)
     }
 
     pub(crate) fn pid(&self) -> u32 {

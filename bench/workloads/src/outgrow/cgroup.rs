@@ -1,0 +1,202 @@
+//! A cgroup (v1 or v2) that limits a server's memory, including its page cache, and counts and throttles its disk I/O.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::Result;
+
+const ROOT: &str = "/sys/fs/cgroup";
+/// A rate that no disk reaches. Some kernels count the I/O of a v1 cgroup only if it has a limit.
+const NO_THROTTLE: u64 = 1 << 40;
+
+/// Removed when dropped, which must happen after its processes have ended.
+pub(super) struct Cgroup {
+    /// In v2 these are the same directory.
+    memory: PathBuf,
+    io: PathBuf,
+    /// The disk, as `MAJOR:MINOR`.
+    disk: String,
+}
+
+/// What a cgroup has asked of the disk.
+#[derive(Clone, Copy)]
+pub(super) struct DiskCounts {
+    pub(super) reads: u64,
+    pub(super) read_bytes: u64,
+    pub(super) written_bytes: u64,
+}
+
+fn write(dir: &Path, name: &str, text: impl ToString) -> Result {
+    let path = dir.join(name);
+    fs::write(&path, text.to_string())
+        .map_err(|error| format!("{}: {error}", path.display()).into())
+}
+
+/// The directory of a new v1 cgroup below that of this process, whose limits therefore still apply.
+fn below_own(controller: &str, name: &str) -> Result<PathBuf> {
+    let cgroups = fs::read_to_string("/proc/self/cgroup")?;
+    let label = format!(":{controller}:/");
+    let own = cgroups.lines().find_map(|line| line.split_once(&label));
+    let (_, own) = own.ok_or(format!("no cgroup controller {controller}"))?;
+    Ok(Path::new(ROOT).join(controller).join(own).join(name))
+}
+
+/// The whole disk that holds `dir`.
+fn disk_of(dir: &Path) -> Result<String> {
+    let device = fs::metadata(dir)?.dev();
+    let major = device >> 8 & 0xfff;
+    let minor = device & 0xff | device >> 12 & 0xf_ff00;
+    let mut block = fs::canonicalize(format!("/sys/dev/block/{major}:{minor}")).map_err(|_| {
+        format!(
+            "{} is not on a block device: choose another --dir",
+            dir.display()
+        )
+    })?;
+    if block.join("partition").exists() {
+        block.pop();
+    }
+    Ok(fs::read_to_string(block.join("dev"))?.trim().to_owned())
+}
+
+impl Cgroup {
+    /// Creates a cgroup with this memory limit and no swap, for a server whose data is in `dir`.
+    pub(super) fn create(limit_bytes: u64, dir: &Path) -> Result<Self> {
+        let name = format!("firn-outgrow-{}", std::process::id());
+        let disk = disk_of(dir)?;
+        let cgroup = if Path::new(ROOT).join("cgroup.controllers").exists() {
+            // In v2, a cgroup with processes cannot give controllers to its children. Only the root can.
+            let dir = Path::new(ROOT).join(name);
+            Self {
+                memory: dir.clone(),
+                io: dir,
+                disk,
+            }
+        } else {
+            Self {
+                memory: below_own("memory", &name)?,
+                io: below_own("blkio", &name)?,
+                disk,
+            }
+        };
+        for dir in [&cgroup.memory, &cgroup.io] {
+            fs::create_dir_all(dir).map_err(|error| {
+                format!("cannot create {}, which needs root: {error}", dir.display())
+            })?;
+        }
+        let (limit, swap, swap_bytes) = if cgroup.is_v2() {
+            ("memory.max", "memory.swap.max", 0)
+        } else {
+            (
+                "memory.limit_in_bytes",
+                "memory.memsw.limit_in_bytes",
+                limit_bytes,
+            )
+        };
+        write(&cgroup.memory, limit, limit_bytes)?;
+        if cgroup.memory.join(swap).exists() {
+            write(&cgroup.memory, swap, swap_bytes)?;
+        }
+        cgroup.throttle(None)?;
+        Ok(cgroup)
+    }
+
+    fn is_v2(&self) -> bool {
+        self.memory == self.io
+    }
+
+    /// A command that enters the cgroup before it runs `program`.
+    pub(super) fn command(&self, program: &Path) -> Command {
+        let mut command = Command::new("sh");
+        let script =
+            r#"echo $$ >"$1/cgroup.procs" && echo $$ >"$2/cgroup.procs" && shift 2 && exec "$@""#;
+        command.args(["-c", script, "sh"]);
+        command.arg(&self.memory).arg(&self.io).arg(program);
+        command
+    }
+
+    /// Limits reads and writes to this many bytes per second each, or lifts the limit.
+    pub(super) fn throttle(&self, rate: Option<u64>) -> Result {
+        let rate = rate.unwrap_or(NO_THROTTLE);
+        let disk = &self.disk;
+        if self.is_v2() {
+            return write(
+                &self.io,
+                "io.max",
+                format!("{disk} rbps={rate} wbps={rate}"),
+            );
+        }
+        write(
+            &self.io,
+            "blkio.throttle.read_bps_device",
+            format!("{disk} {rate}"),
+        )?;
+        write(
+            &self.io,
+            "blkio.throttle.write_bps_device",
+            format!("{disk} {rate}"),
+        )
+    }
+
+    pub(super) fn disk_counts(&self) -> Result<DiskCounts> {
+        let counters = if self.is_v2() {
+            [
+                ("io.stat", " rios="),
+                ("io.stat", " rbytes="),
+                ("io.stat", " wbytes="),
+            ]
+        } else {
+            [
+                ("blkio.throttle.io_serviced", " Read "),
+                ("blkio.throttle.io_service_bytes", " Read "),
+                ("blkio.throttle.io_service_bytes", " Write "),
+            ]
+        };
+        let [reads, read_bytes, written_bytes] = counters.map(|(file, label)| {
+            fs::read_to_string(self.io.join(file)).map(|text| counter(&text, &self.disk, label))
+        });
+        Ok(DiskCounts {
+            reads: reads?,
+            read_bytes: read_bytes?,
+            written_bytes: written_bytes?,
+        })
+    }
+}
+
+/// The number after `label` on a line about `disk`. A disk has no line until it is used.
+fn counter(text: &str, disk: &str, label: &str) -> u64 {
+    let mut lines = text
+        .lines()
+        .filter(|line| line.split(' ').next() == Some(disk));
+    let number = lines.find_map(|line| line.split_once(label)?.1.split(' ').next()?.parse().ok());
+    number.unwrap_or(0)
+}
+
+impl Drop for Cgroup {
+    fn drop(&mut self) {
+        for dir in [&self.memory, &self.io] {
+            if dir.exists()
+                && let Err(error) = fs::remove_dir(dir)
+            {
+                eprintln!("workloads: cannot remove {}: {error}", dir.display());
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counters_are_read_in_both_formats() {
+        let v1 = "8:16 Read 1\n8:1 Read 20\n8:1 Write 30\nTotal 51\n";
+        assert_eq!(counter(v1, "8:1", " Read "), 20);
+        assert_eq!(counter(v1, "8:1", " Write "), 30);
+        let v2 = "8:16 rbytes=1 rios=2\n8:1 rbytes=4096 wbytes=0 rios=7 wios=0\n";
+        assert_eq!(counter(v2, "8:1", " rios="), 7);
+        assert_eq!(counter(v2, "8:1", " rbytes="), 4096);
+        assert_eq!(counter(v2, "9:0", " rios="), 0);
+    }
+}
