@@ -495,3 +495,47 @@ fn a_refused_watch_suggests_a_valid_version() {
     put(&server, "b");
     assert_eq!(first(&server, "2"), "2\tput\tdefault\tb\n");
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn threads_follow_their_settings_and_are_named_after_their_jobs() {
+    let test_dir = TestDir::new();
+    let flags = ["--threads-resp", "3", "--threads-background", "5"];
+    let server = Server::start(&test_dir.path("d"), &flags);
+    let count = |prefix: &str| {
+        let threads = fs::read_dir(format!("/proc/{}/task", server.child.id())).unwrap();
+        let names =
+            threads.filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("comm")).ok());
+        names.filter(|name| name.starts_with(prefix)).count()
+    };
+    crate::nodes::until("the threads have their names", || {
+        let background = count("firn-flush") + count("firn-compact");
+        (count("firn-resp") == 3 && background >= 5 && count("firn-http") > 0).then_some(())
+    });
+}
+
+#[test]
+fn hit_counts_are_exported() {
+    let test_dir = TestDir::new();
+    let mut server = Server::start(&test_dir.path("d"), &[]);
+    let mut http = Connection::open(&server.address).unwrap();
+    let value = b"cold ".repeat(100);
+    http.request("PUT", "/v1/keys/a", &value).unwrap();
+    server.signal("TERM");
+    assert_eq!(server.wait(), 0);
+    let server = Server::start(&test_dir.path("d"), &[]);
+    let mut http = Connection::open(&server.address).unwrap();
+    for _ in 0..5 {
+        assert_eq!(http.request("GET", "/v1/keys/a", b"").unwrap().body, value);
+    }
+    let page = String::from_utf8(http.request("GET", "/metrics", b"").unwrap().body).unwrap();
+    for name in [
+        "firn_cache_lookups_total{part=\"data\",result=\"miss\"} ",
+        "firn_cache_lookups_total{part=\"data\",result=\"hit\"} ",
+        "firn_cache_lookups_total{part=\"index\",result=\"hit\"} ",
+        "firn_index_and_filter_bytes ",
+    ] {
+        let value = page.lines().find_map(|line| line.strip_prefix(name));
+        assert!(value.is_some_and(|value| value != "0"), "{name} in\n{page}");
+    }
+}

@@ -26,6 +26,7 @@ use crate::process::{self, DataDisk};
 use crate::telemetry::history::History;
 use crate::telemetry::task_health::TaskHealth;
 
+mod cache;
 mod shards;
 
 /// Labels of the request counter.
@@ -380,10 +381,12 @@ const COUNTERS: &[(&str, &str, StatGetter)] = &[
     ("scan_entries", "Entries that scans returned", |s| {
         s.counters.scan_entries
     }),
-    ("block_reads", "Blocks read from disk", |s| {
-        s.counters.block_reads
-    }),
-    ("block_read_bytes", "Bytes of blocks read from disk", |s| {
+    (
+        "block_reads",
+        "Reads of SSTables, from the page cache or the disk",
+        |s| s.counters.block_reads,
+    ),
+    ("block_read_bytes", "Bytes read from SSTables", |s| {
         s.counters.block_read_bytes
     }),
     ("cache_hits", "Blocks found in the cache", |s| {
@@ -820,6 +823,7 @@ impl Collector for EngineCollector {
                 .encode_family(&[("part", part)])?
                 .encode_gauge(&bytes)?;
         }
+        cache::encode(&mut to, &self.core.engine().cache_stats())?;
         if let Some(cluster) = &self.cluster {
             encode_raft(&mut to, cluster)?;
         }

@@ -129,7 +129,8 @@ async fn record_history(
                 resident_bytes: process::stats().map(|usage| usage.resident_bytes),
                 disk_free_bytes: sampled.metrics.disk.free_bytes(),
             };
-            sampled.metrics.history.sample(&stats, resources);
+            let cache = sampled.core.engine().cache_stats();
+            sampled.metrics.history.sample(&stats, cache, resources);
             Ok(())
         };
         record_run(&task, &frontend.core, &frontend.core.blocking(sample).await);

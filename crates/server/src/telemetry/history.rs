@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use firn_api::history::{CompactionBody, EventBody, HistoryReply, SampleBody, SlowRequestBody};
+use firn_engine::types::{CacheUse, HitCounts};
 use firn_engine::{Event, Severity, Stats};
 use firn_io::clock::Clock;
 use parking_lot::Mutex;
@@ -31,6 +32,7 @@ struct Counters {
     latencies: [u64; BUCKETS],
     syncs: u64,
     sync_micros: u64,
+    cache: CacheUse,
 }
 
 /// Figures from the operating system. Each is `None` if the system does not report it.
@@ -42,7 +44,27 @@ pub struct Resources {
     pub disk_free_bytes: Option<u64>,
 }
 
-/// The reply to `GET /v1/admin/history`: a [`HistoryReply`] with one more field.
+/// How well data, indexes and filters fitted in memory during one interval. A hit rate is the fraction of the lookups
+/// that read no file, or `None` if there were no lookups.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct CacheSample {
+    /// The hit rate of data blocks.
+    pub data_hit_rate: Option<f32>,
+    /// The hit rate of indexes.
+    pub index_hit_rate: Option<f32>,
+    /// The hit rate of filters.
+    pub filter_hit_rate: Option<f32>,
+    /// Memory that the indexes and filters of all open SSTables would take as a whole.
+    pub index_and_filter_bytes: u64,
+}
+
+fn hit_rate(before: HitCounts, now: HitCounts) -> Option<f32> {
+    let hits = now.hits.saturating_sub(before.hits);
+    let lookups = hits + now.misses.saturating_sub(before.misses);
+    (lookups > 0).then(|| hits as f32 / lookups as f32)
+}
+
+/// The reply to `GET /v1/admin/history`: a [`HistoryReply`] with more fields.
 #[derive(Debug, Serialize)]
 pub struct FullHistory {
     /// The fields that clients can parse as a [`HistoryReply`].
@@ -50,11 +72,13 @@ pub struct FullHistory {
     pub base: HistoryReply,
     /// One entry for each sample, in the same order.
     pub resources: Vec<Resources>,
+    /// One entry for each sample, in the same order.
+    pub cache: Vec<CacheSample>,
 }
 
 #[derive(Debug)]
 struct HistoryState {
-    samples: VecDeque<(SampleBody, Resources)>,
+    samples: VecDeque<(SampleBody, Resources, CacheSample)>,
     last: Counters,
     slow: VecDeque<SlowRequestBody>,
     events: VecDeque<EventBody>,
@@ -113,6 +137,7 @@ impl History {
             latencies: [0; BUCKETS],
             syncs: 0,
             sync_micros: 0,
+            cache: CacheUse::default(),
         };
         Self {
             clock,
@@ -205,7 +230,7 @@ impl History {
     }
 
     /// Stores a sample of the changes since the previous one.
-    pub fn sample(&self, stats: &Stats, resources: Resources) {
+    pub fn sample(&self, stats: &Stats, cache: CacheUse, resources: Resources) {
         let state = &mut *self.state.lock();
         let now = Counters {
             requests: self.requests.load(Ordering::Relaxed),
@@ -213,6 +238,7 @@ impl History {
             latencies: std::array::from_fn(|at| self.latencies[at].load(Ordering::Relaxed)),
             syncs: stats.counters.log_syncs,
             sync_micros: stats.counters.log_sync_micros,
+            cache,
         };
         let before = std::mem::replace(&mut state.last, now);
         let latencies =
@@ -232,7 +258,13 @@ impl History {
             syncs,
             sync_us: sync_micros.checked_div(syncs).unwrap_or(0),
         };
-        state.samples.push_back((sample, resources));
+        let cache = CacheSample {
+            data_hit_rate: hit_rate(before.cache.data, cache.data),
+            index_hit_rate: hit_rate(before.cache.index, cache.index),
+            filter_hit_rate: hit_rate(before.cache.filter, cache.filter),
+            index_and_filter_bytes: cache.index_and_filter_bytes,
+        };
+        state.samples.push_back((sample, resources, cache));
         if state.samples.len() > SAMPLES {
             state.samples.pop_front();
         }
@@ -241,7 +273,7 @@ impl History {
     /// Returns the history. The caller fills in `trees` and `backup`.
     pub fn read(&self) -> FullHistory {
         let state = self.state.lock();
-        let (samples, resources) = state.samples.iter().copied().unzip();
+        let (samples, resources, cache) = state.samples.iter().copied().collect();
         let base = HistoryReply {
             every_ms: SAMPLE_INTERVAL.as_millis() as u64,
             samples,
@@ -251,7 +283,11 @@ impl History {
             trees: Vec::new(),
             backup: None,
         };
-        FullHistory { base, resources }
+        FullHistory {
+            base,
+            resources,
+            cache,
+        }
     }
 }
 
@@ -275,6 +311,31 @@ mod tests {
     }
 
     #[test]
+    fn hit_rates_cover_one_interval() {
+        let history = History::new(Arc::new(ManualClock::new(0)));
+        let mut cache = CacheUse::default();
+        cache.data.hits = 1_000;
+        cache.filter.hits = 5;
+        history.sample(&Stats::default(), cache, Resources::default());
+        cache.data.hits += 1;
+        cache.data.misses += 3;
+        cache.index.misses += 2;
+        history.sample(&Stats::default(), cache, Resources::default());
+        let rates = |sample: &CacheSample| {
+            [
+                sample.data_hit_rate,
+                sample.index_hit_rate,
+                sample.filter_hit_rate,
+            ]
+        };
+        let all: Vec<_> = history.read().cache.iter().map(rates).collect();
+        assert_eq!(
+            all,
+            [[Some(1.0), None, Some(1.0)], [Some(0.25), Some(0.0), None]]
+        );
+    }
+
+    #[test]
     fn a_sample_covers_the_interval_since_the_previous_one() {
         let clock = Arc::new(ManualClock::new(0));
         let history = History::new(clock);
@@ -282,8 +343,8 @@ mod tests {
             history.record(1, 0, Duration::from_micros(100));
         }
         history.record(0, 1, Duration::from_millis(50));
-        history.sample(&Stats::default(), Resources::default());
-        history.sample(&Stats::default(), Resources::default());
+        history.sample(&Stats::default(), CacheUse::default(), Resources::default());
+        history.sample(&Stats::default(), CacheUse::default(), Resources::default());
         let samples = history.read().base.samples;
         let [busy, idle] = samples[..] else {
             panic!("{samples:?}");
@@ -295,7 +356,7 @@ mod tests {
         );
         assert_eq!((idle.requests, idle.p99_us), (0, 0));
         for _ in 0..2 * SAMPLES {
-            history.sample(&Stats::default(), Resources::default());
+            history.sample(&Stats::default(), CacheUse::default(), Resources::default());
             history.record_event("info", "something".into());
         }
         let all = history.read().base;

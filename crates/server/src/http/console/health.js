@@ -16,22 +16,26 @@ function drawn(name, given) {
   return node;
 }
 
-// Lines over the last hour. Each has a name, a class and a value for each sample.
+// Lines over the last hour. Each has a name, a class and a value for each sample; null leaves a gap.
 function plot(title, samples, series, print) {
   const values = series.map(([, , of]) => samples.map(of));
   const most = Math.max(0, ...values.flat());
+  const label = (value) => (value == null ? '–' : print(value));
   // All there is, at most an hour.
   const now = Date.now();
   const from = Math.max(now - 3600e3, samples.length ? samples[0].at_ms : now - 1);
   const xOf = (sample) => ((sample.at_ms - from) / (now - from)) * WIDTH;
   const svg = drawn('svg', { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: 'none', role: 'img', tabindex: 0, 'data-plot': title });
-  svg.setAttribute('aria-label', `${title}: now ${values.map((line) => print(line.at(-1) ?? 0)).join(', ')}`);
+  svg.setAttribute('aria-label', `${title}: now ${values.map((line) => label(line.at(-1))).join(', ')}`);
   for (const share of [0, 0.5, 1]) svg.append(drawn('line', { x1: 0, x2: WIDTH, y1: HEIGHT * share, y2: HEIGHT * share }));
   series.forEach(([, kind], nth) => {
     const points = samples.map((sample, at) => {
-      return `${xOf(sample).toFixed(1)} ${(HEIGHT - 2 - (values[nth][at] / (most || 1)) * (HEIGHT - 4)).toFixed(1)}`;
+      const value = values[nth][at];
+      if (value === null) return '';
+      const point = `${xOf(sample).toFixed(1)} ${(HEIGHT - 2 - (value / (most || 1)) * (HEIGHT - 4)).toFixed(1)}`;
+      return values[nth][at - 1] == null ? `M${point}h0` : `L${point}`;
     });
-    if (points.length) svg.append(drawn('path', { d: `M${points.join('L')}h0`, class: kind }));
+    if (points.some(Boolean)) svg.append(drawn('path', { d: points.join(''), class: kind }));
   });
   const cursor = drawn('line', { class: 'cursor', y1: 0, y2: HEIGHT, visibility: 'hidden' });
   svg.append(cursor);
@@ -45,7 +49,7 @@ function plot(title, samples, series, print) {
     else selections.delete(title);
     cursor.setAttribute('visibility', sample ? 'visible' : 'hidden');
     for (const end of ['x1', 'x2']) cursor.setAttribute(end, sample ? xOf(sample) : 0);
-    const labels = series.map(([name, kind], nth) => make('span', { class: kind }, `${name} ${samples.length ? print(values[nth].at(at)) : '–'}`));
+    const labels = series.map(([name, kind], nth) => make('span', { class: kind }, `${name} ${label(values[nth].at(at))}`));
     readout.replaceChildren(...labels, make('span', { class: 'faint' }, sample ? `at ${time(sample.at_ms)}` : 'now'));
   };
   const point = (event) => {
@@ -119,14 +123,16 @@ function verdict(history, status, wrong) {
 
 function page(history, stats, status, wrong) {
   const { every_ms } = history;
-  const samples = history.samples.map((sample, at) => ({ ...sample, ...history.resources[at] }));
-  const { resident_bytes: resident, disk_free_bytes: free } = samples.at(-1) ?? {};
+  const samples = history.samples.map((sample, at) => ({ ...sample, ...history.resources[at], ...history.cache[at] }));
+  const { resident_bytes: resident, disk_free_bytes: free, index_and_filter_bytes: whole } = samples.at(-1) ?? {};
   const log = status.cluster ? 'Raft log' : 'Write-ahead log';
   const rate = (of) => (sample) => (of(sample) * 1000) / every_ms;
   const perSecond = (value) => `${value < 10 ? value.toFixed(1) : count(value)}/s`;
+  const percent = (share) => `${(share * 100).toFixed(1)} %`;
   const facts = [`version ${stats.server_version}`, `up since ${new Date(Date.now() - stats.uptime_ms).toLocaleString()}`,
     `${count(stats.connections)} connections`];
   const held = [['Resident memory', resident], ['Memory budget', stats.memory.budget], ['· block cache', stats.memory.block_cache], ['· memtables', stats.memory.memtables], ['· indexes and filters', stats.memory.tables],
+    ['Indexes and filters, if all were in memory', whole],
     ['Data files', stats.disk_bytes], ['· blob garbage', stats.blobs.garbage_bytes], [log, stats.log.disk_bytes], ['Free disk space', free], ['Compaction debt', stats.compaction_debt_bytes]];
   return [
     make('h1', {}, 'Health'),
@@ -138,6 +144,7 @@ function page(history, stats, status, wrong) {
       plot('Latency', samples, [['p50', 'one', (s) => s.p50_us], ['p99', 'two-line', (s) => s.p99_us]], duration),
       plot(`${log} fsync latency`, samples, [['mean', 'one', (s) => s.sync_us]], duration),
       plot('Memory', samples, [resident !== null && ['resident', 'one', (s) => s.resident_bytes ?? 0], ['engine', 'two-line', (s) => s.memory_bytes]].filter(Boolean), size),
+      plot('Cache hit rates', samples, [['data', 'one', (s) => s.data_hit_rate], ['indexes', 'two-line', (s) => s.index_hit_rate], ['filters', 'three', (s) => s.filter_hit_rate]], percent),
       plot('Disk', samples, [['in use', 'one', (s) => s.disk_bytes]], size),
       free !== null && plot('Free disk space', samples, [['free', 'one', (s) => s.disk_free_bytes ?? 0]], size)),
     make('h2', {}, 'Background tasks'),

@@ -125,6 +125,7 @@ pub(super) fn schemas() -> Value {
             "slow": { "type": "array", "items": object(&["at_ms", "path", "took_ms"], json!({ "at_ms": number(), "proto": text(), "op": text(), "code": text(), "path": text(), "took_ms": number() })) },
             "events": { "type": "array", "items": object(&["at_ms", "text"], json!({ "at_ms": number(), "severity": { "type": "string", "enum": ["info", "warning", "error"] }, "text": text() })) },
             "resources": { "type": "array", "items": object(&[], json!({ "resident_bytes": maybe("integer"), "disk_free_bytes": maybe("integer") })) },
+            "cache": { "type": "array", "items": object(&[], json!({ "data_hit_rate": maybe("number"), "index_hit_rate": maybe("number"), "filter_hit_rate": maybe("number"), "index_and_filter_bytes": number() })) },
             "merges": { "type": "array", "items": counts() },
             "backup": object(&["sends", "late"], json!({ "sends": flag(), "lag_ms": number(), "age_ms": maybe("integer"), "late": flag() })),
             "trees": { "type": "array", "items": object(&["id", "name", "levels"], json!({ "id": number(), "name": text(), "levels": { "type": "array", "items": counts() } })) },
