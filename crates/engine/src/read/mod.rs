@@ -14,6 +14,7 @@
 
 pub mod multi_get;
 pub(crate) mod part;
+mod scan_blobs;
 mod skip_deleted;
 pub mod value;
 pub mod watch;
@@ -542,6 +543,7 @@ impl Core {
             pin,
             keys_only: options.keys_only,
             blob: None,
+            blobs_read: 0,
             entries: 0,
             pauses: SkipState::default(),
         })
@@ -864,6 +866,8 @@ pub struct Scan {
     keys_only: bool,
     /// The current value, if it was read from a blob file.
     blob: Option<Value>,
+    /// The number of values read from blob files.
+    blobs_read: u64,
     entries: u64,
     pauses: SkipState,
 }
@@ -910,8 +914,7 @@ impl Scan {
     fn load_current(&mut self) -> Result<()> {
         self.entries += 1;
         if self.inner.kind().is_blob() && !self.keys_only {
-            let (key, pointer) = (self.inner.key(), self.inner.raw_value());
-            let value = self.core.read_blob(&self.state.levels, key, pointer);
+            let value = self.read_blob();
             self.blob = Some(value.inspect_err(|e| self.core.note_error(e))?);
         }
         Ok(())

@@ -18,7 +18,11 @@ const AT_ONCE: WriteOptions = WriteOptions {
 
 fn submit(db: &Db, key: u64, bytes: usize, options: &WriteOptions) -> Result<()> {
     let mut batch = WriteBatch::new();
-    batch.put(&db.default_namespace(), &key.to_be_bytes(), &vec![7; bytes])?;
+    batch.put(
+        &db.default_namespace(),
+        format!("{key:08}").as_bytes(),
+        &vec![7; bytes],
+    )?;
     db.submit(batch, options).map(drop)
 }
 
@@ -30,7 +34,7 @@ fn write_until_refused(fixture: &Fixture, db: &Db, options: &WriteOptions) -> u6
     assert!(matches!(error, Error::Overloaded { .. }), "{error}");
     assert_eq!(fixture.clock.monotonic(), started, "a writer slept");
     assert_eq!(db.stats().counters.flushes, 0, "a writer ran a flush");
-    assert_eq!(db.get(&key.to_be_bytes()).unwrap(), None);
+    assert_eq!(db.get(format!("{key:08}").as_bytes()).unwrap(), None);
     key
 }
 

@@ -9,6 +9,7 @@ use firn_io::Env;
 use firn_io::exec::ThreadPool;
 use firn_io::fs::fault::{FaultFs, OpKind, Verdict};
 use firn_io::fs::mem::MemFs;
+use firn_io::fs::slow::SlowFs;
 use firn_io::rng::Rng;
 
 use crate::fixture::{DIR, Fixture};
@@ -232,6 +233,52 @@ fn block_reads_filter_checks_and_hits_are_counted() {
         assert_eq!(stats.index.misses > 0, is_paged);
         assert_eq!(stats.filter.misses > 0, is_paged);
         db.close().unwrap();
+    }
+}
+
+#[test]
+fn a_multi_get_waits_once_for_all_partitions_and_once_for_all_blocks() {
+    let disk = disk_with_data(formats::PAGED);
+    let slow = SlowFs::new(Arc::new(disk.clone()));
+    let db = Fixture::with_fs(disk, Arc::new(slow.clone()), 1)
+        .open(cramped())
+        .unwrap();
+    get_random_keys(&db, &mut Rng::new(1), true);
+    slow.evict();
+    let before = slow.read_waits();
+    let keys: Vec<Vec<u8>> = (0..100).map(|i| key(2 * i * (KEYS / 100))).collect();
+    let keys: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
+    let found = db.multi_get(&db.default_namespace(), &keys).unwrap();
+    assert_eq!(found.iter().flatten().count(), 100);
+    let waits = slow.read_waits() - before;
+    assert!((1..=3).contains(&waits), "{waits}");
+}
+
+#[test]
+fn a_scan_reads_ahead_in_blob_files() {
+    let disk = MemFs::new();
+    let slow = SlowFs::new(Arc::new(disk.clone()));
+    let db = Fixture::with_fs(disk, Arc::new(slow.clone()), 1)
+        .open(roomy())
+        .unwrap();
+    let mut value = vec![0; 5000];
+    Rng::new(1).fill_bytes(&mut value);
+    for number in 0..100 {
+        db.put(&key(number), &value).unwrap();
+    }
+    db.flush().unwrap();
+    for options in [ScanOptions::all(), ScanOptions::all().reverse()] {
+        slow.evict();
+        let before = slow.read_waits();
+        let mut scan = db.scan(&db.default_namespace(), options).unwrap();
+        let mut count = 0;
+        while scan.next().unwrap() {
+            assert_eq!(scan.value(), value);
+            count += 1;
+        }
+        assert_eq!(count, 100);
+        let waits = slow.read_waits() - before;
+        assert!((1..=15).contains(&waits), "{waits}");
     }
 }
 
