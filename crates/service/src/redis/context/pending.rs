@@ -11,8 +11,12 @@ use crate::error::Error;
 use crate::expiry::Expiry;
 use crate::redis::error::{CommandResult, Wait};
 use crate::redis::event::{Event, notify};
+use crate::store::batch::Batch;
 use crate::store::ticket::Ticket;
 use crate::store::write::{INLINE_WRITE_BYTES, WriteMode};
+
+/// The buffer of a larger batch is freed, because no budget counts what an idle connection keeps.
+const MAX_KEPT_BATCH_BYTES: usize = 128 << 10;
 
 impl Context {
     /// Writes a string without reading it, as a plain write if possible. Call [`Context::end_plain_write`] after the
@@ -127,7 +131,11 @@ impl Context {
     }
 
     fn clear_plain(&mut self) {
-        self.plain.batch.clear();
+        if self.plain.batch.encoded_len() > MAX_KEPT_BATCH_BYTES {
+            self.plain.batch = Batch::default();
+        } else {
+            self.plain.batch.clear();
+        }
         self.plain.commands = 0;
     }
 
