@@ -19,6 +19,7 @@ const SEPARATE_CRATES: [&str; 4] = [
 pub(crate) fn run_all() -> Result {
     rustfmt(&["--check"])?;
     crate::javascript::check()?;
+    c_sources()?;
     dependencies()?;
     let mut clippy = cargo_command("clippy --workspace --all-targets -- -D warnings");
     run("clippy", &mut clippy)?;
@@ -44,6 +45,21 @@ pub(crate) fn rustfmt(args: &[&str]) -> Result {
         run(&format!("rustfmt {dir}"), format.args(args))?;
     }
     Ok(())
+}
+
+/// Checks the C source with the compiler and with cppcheck.
+fn c_sources() -> Result {
+    const SOURCE: &str = "bench/workloads/src/outgrow/slow_disk.c";
+    let mut compiler = Command::new("cc");
+    compiler.args(["-fsyntax-only", "-Wall", "-Wextra", "-Werror", SOURCE]);
+    run("cc", &mut compiler)?;
+    let mut cppcheck = Command::new("cppcheck");
+    cppcheck.args([
+        "--quiet",
+        "--enable=warning,portability",
+        "--error-exitcode=1",
+    ]);
+    run("cppcheck", cppcheck.arg(SOURCE))
 }
 
 /// Checks deny.toml. Leaves out security advisories, because their database needs access to GitHub.

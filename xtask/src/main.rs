@@ -99,7 +99,7 @@ Third-party clients (need python3 and a package registry):
 Other:
   test [ARGS]     Run `cargo test`
   bench [ARGS]    Run `firn bench` in a release build
-  workloads growth|soak|leaderboard|shards|balance FIRN ...
+  workloads growth|outgrow|soak|leaderboard|shards|balance FIRN ...
                   Measure how the cost of Redis commands grows with the data and with time, what
                   shards cost, or how the balancer spreads a store
   package [--binary FILE] [--image]

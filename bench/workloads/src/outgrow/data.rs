@@ -28,16 +28,27 @@ pub(super) enum Values {
     Small,
     /// 1,000 random bytes.
     Large,
+    /// A customer record in JSON, with random numbers and words.
+    Json,
 }
 
 impl Values {
     pub(super) fn bytes(self) -> u64 {
-        if self == Self::Large { 1_000 } else { 100 }
+        match self {
+            Self::Compressible | Self::Small => 100,
+            Self::Large => 1_000,
+            Self::Json => 300,
+        }
     }
 
     fn append(self, out: &mut Vec<u8>, seed: u64) {
         let start = out.len();
         let len = self.bytes() as usize;
+        if self == Self::Json {
+            out.extend_from_slice(customer(seed).as_bytes());
+            out.resize(start + len, b' ');
+            return;
+        }
         let random = if self == Self::Compressible {
             len / 2
         } else {
@@ -65,6 +76,30 @@ impl Values {
         }
         Ok(())
     }
+}
+
+/// A JSON document of a little under 300 bytes.
+fn customer(id: u64) -> String {
+    const NAMES: [&str; 8] = [
+        "Ada", "Bo", "Chen", "Dara", "Emil", "Fatima", "Goran", "Hana",
+    ];
+    const CITIES: [&str; 8] = [
+        "Oslo", "Lima", "Pune", "Graz", "Accra", "Kyoto", "Quito", "Perth",
+    ];
+    let random = |field: u64, limit: u64| scatter(id << 8 | field, limit);
+    let name = NAMES[random(0, 8) as usize];
+    let document = serde_json::json!({
+        "id": id,
+        "name": name,
+        "email": format!("{name}{}@example.com", random(1, 100_000)),
+        "address": { "city": CITIES[random(2, 8) as usize], "postal_code": random(3, 100_000) },
+        "session": format!("{:012x}", random(4, 1 << 48)),
+        "last_login": 1_700_000_000 + random(5, 30_000_000),
+        "balance_cents": random(6, 1_000_000),
+        "preferences": { "newsletter": random(7, 2) == 0, "language": "en", "theme": "dark" },
+        "status": "active",
+    });
+    document.to_string()
 }
 
 /// Appends a `GET` of a key. A `suffix` makes it a missing key that sorts between existing ones.

@@ -15,8 +15,9 @@ use crate::outgrow::options::Options;
 
 type Measure = fn(&Options) -> Result;
 
-const ROWS: [(&str, Measure); 4] = [
+const ROWS: [(&str, Measure); 5] = [
     ("cpu", reads::cpu),
+    ("compression", reads::compression),
     ("reads", reads::disk_reads),
     ("misses", reads::misses),
     ("writes", writes::run),

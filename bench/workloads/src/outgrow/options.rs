@@ -11,10 +11,11 @@ Usage: cargo xtask workloads outgrow FIRN [ROW...] [FLAG...]
 Measures a server whose data is far larger than its memory, and prints a Markdown table.
 
 Rows (default: all):
-  cpu     CPU time of a random GET at two numbers of keys, with default settings
-  reads   Disk reads of a GET, in a cgroup of twice --memory. Needs root
-  misses  Latency of hot GETs beside 5 % cold ones, on a simulated slow disk. Needs cc
-  writes  Writes at twice the rate that a throttled disk sustains. Needs root
+  cpu          CPU time of a random GET at two numbers of keys, with default settings
+  compression  Disk space of JSON documents and CPU time of a GET, with LZ4 and Zstandard
+  reads        Disk reads of a GET, in a cgroup of twice --memory. Needs root
+  misses       Latency of hot GETs beside 5 % cold ones, on a simulated slow disk. Needs cc
+  writes       Writes at twice the rate that a throttled disk sustains. Needs root
 
 Flags, with their defaults:
   --dir DIR                  Where data is stored; not a tmpfs [the temporary directory]
@@ -22,7 +23,7 @@ Flags, with their defaults:
                              be unable to open data that a newer one has opened
   --random-order             Load keys in scattered order, which is slower and fills all levels
   --seconds 30               Length of a measurement of reads, and of the warm-up before it
-  --memory 32                The setting memory in MiB, for all rows but cpu
+  --memory 32                The setting memory in MiB, for reads, misses and writes
   --small-keys 10000000      cpu: the first number of keys
   --large-keys 100000000     cpu: the second number of keys
   --times 200                reads: the data as a multiple of --memory

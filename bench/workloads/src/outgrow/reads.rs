@@ -1,4 +1,4 @@
-//! The rows about reads: `cpu`, `reads` and `misses`.
+//! The rows about reads: `cpu`, `compression`, `reads` and `misses`.
 
 use std::fs;
 use std::process::Command;
@@ -15,6 +15,7 @@ use crate::server::Server;
 const CLIENTS: u32 = 16;
 /// The pipeline depths of `cpu`. Without a pipeline, system calls for sockets are most of the cost.
 const DEPTHS: [u64; 2] = [1, 32];
+const JSON_KEYS: u64 = 3_000_000;
 const MISS_CLIENTS: u32 = 64;
 const HOT_KEYS: u64 = 1_000;
 const COLD_PERCENT: u64 = 5;
@@ -103,6 +104,33 @@ pub(super) fn cpu(options: &Options) -> Result {
             ),
             &format!("{:.2}", large / small),
         );
+    }
+    Ok(())
+}
+
+pub(super) fn compression(options: &Options) -> Result {
+    // The server trains dictionaries from a `memory` of 64 MiB on.
+    for (name, compression, memory) in [
+        ("LZ4", "lz4", "64MiB"),
+        ("Zstandard without a dictionary", "zstd", "63MiB"),
+        ("Zstandard", "zstd", "64MiB"),
+    ] {
+        let flags = ["--compression", compression, "--memory", memory];
+        let flags = flags.map(str::to_owned).into();
+        let data = Data::prepare(options, JSON_KEYS, Values::Json, flags)?;
+        let megabytes = data.disk_bytes()? as f64 / 1e6;
+        data.warm()?;
+        let server = data.serve(Command::new(&options.firn))?;
+        random_gets(&server, &data, options.read_time, DEPTHS[1], "")?;
+        settle(&server)?;
+        let cpu = server.cpu_micros()?;
+        let gets = random_gets(&server, &data, options.read_time, DEPTHS[1], "")?;
+        let cpu = (server.cpu_micros()? - cpu) as f64 / gets;
+        print_row(
+            &format!("{JSON_KEYS} JSON documents, {name}"),
+            &format!("{megabytes:.0} MB on disk; {cpu:.1} \u{b5}s of CPU time per pipelined `GET`"),
+        );
+        server.stop()?;
     }
     Ok(())
 }
