@@ -1,8 +1,8 @@
 //! Reads the blob values of a scan, with readahead.
 //!
-//! A blob file has its values in key order, so those next to one that a scan needs are the ones that it needs next. When
-//! a value is not in the page cache, its neighbours are requested with it: as many as the scan has read so far. A short
-//! scan therefore reads little that it does not use.
+//! A blob file has its values in key order, so a value's neighbours are the ones that a scan needs next. When a value
+//! is not in the page cache, its neighbours are requested with it: as many as the scan has read so far. A short scan
+//! therefore reads little that it does not use.
 
 use firn_io::fs::Advice;
 

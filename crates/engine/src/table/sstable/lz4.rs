@@ -172,7 +172,9 @@ fn copy_short_match(out: &mut [u8], start: usize, end: usize, len: usize) -> Opt
         let (before, after) = out.split_at_mut_checked(end)?;
         let mut from = before[start..].iter().cycle();
         let mut pattern = [0; SMALL_CHUNK];
-        pattern.fill_with(|| *from.next().unwrap_or(&0));
+        for byte in &mut pattern {
+            *byte = *from.next().unwrap_or(&0);
+        }
         // Advance by a multiple of the period, so that each copy starts at the beginning of the pattern.
         let step = SMALL_CHUNK - SMALL_CHUNK % distance;
         let mut done = 0;

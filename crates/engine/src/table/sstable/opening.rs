@@ -226,7 +226,10 @@ impl TableOpening {
             None => Vec::new(),
         };
         let dictionary = match footer.dictionary {
-            Some([first, _]) => Some(read_dictionary(file, first)?),
+            // Verification reports a damaged first copy.
+            Some([first, second]) => {
+                Some(read_dictionary(file, first).or_else(|_| read_dictionary(file, second))?)
+            }
             None => None,
         };
 

@@ -39,6 +39,8 @@ use crate::table::sstable::zstandard::Dictionary;
 const CHUNK_BYTES: usize = 256 << 10;
 /// The first bytes of a Zstandard dictionary.
 const DICTIONARY_MAGIC: [u8; 4] = [0x37, 0xa4, 0x30, 0xec];
+/// Both copies of a dictionary are within this many bytes of the end of the file.
+const DICTIONARY_SEARCH_BYTES: u64 = 64 << 10;
 
 /// The readable parts of an SSTable.
 pub(crate) struct SalvagedTable {
@@ -93,6 +95,7 @@ impl SalvagedTable {
                 parts.errors.push(error);
                 let end = parts.find_blocks(file_bytes);
                 parts.find_meta(end, file_bytes);
+                parts.find_dictionary();
             }
         }
         Ok(parts)
@@ -213,15 +216,7 @@ impl SalvagedTable {
                 break;
             };
             // Try the properties last, because their decoder is the most permissive.
-            if bytes.starts_with(&DICTIONARY_MAGIC) {
-                match read_dictionary(&*self.file, handle) {
-                    Ok(dictionary) => self.keep_dictionary(dictionary),
-                    Err(error) => self.errors.push(error),
-                }
-                break;
-            } else if self.properties.is_some() {
-                break;
-            } else if let Ok(filter) = Filter::decode(&bytes) {
+            if let Ok(filter) = Filter::decode(&bytes) {
                 self.filter = Some(filter);
             } else if let Ok(index) = Index::decode(&bytes, data_bytes)
                 && index.len() == self.blocks.len()
@@ -236,6 +231,27 @@ impl SalvagedTable {
                     self.range_tombstones.get_or_insert_default();
                 }
                 self.properties = Some(properties);
+                break;
+            }
+        }
+    }
+
+    /// Searches the end of the file for a copy of the dictionary, without a footer.
+    fn find_dictionary(&mut self) {
+        let start = self.file_bytes.saturating_sub(DICTIONARY_SEARCH_BYTES);
+        let mut tail = vec![0; (self.file_bytes - start) as usize];
+        if read_exact(&*self.file, &mut tail, start).is_err() {
+            return;
+        }
+        for (offset, bytes) in (start..).zip(tail.windows(DICTIONARY_MAGIC.len())) {
+            if bytes == DICTIONARY_MAGIC
+                && let Some(len) = find_block(&*self.file, offset, self.file_bytes, |_| true)
+            {
+                let len = len as u64;
+                match read_dictionary(&*self.file, Handle { offset, len }) {
+                    Ok(dictionary) => return self.keep_dictionary(dictionary),
+                    Err(error) => self.errors.push(error),
+                }
             }
         }
     }

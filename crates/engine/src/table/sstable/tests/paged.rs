@@ -218,6 +218,18 @@ fn a_dictionary_saves_space_and_survives_damage_to_one_copy() {
         bytes[at as usize] ^= 1;
         assert_eq!(salvage(bytes), (items.clone(), 1), "offset {at}");
     }
+
+    let mut bytes = good.clone();
+    bytes[first.offset as usize + 50] ^= 1;
+    let table = open(&bytes, 0).unwrap();
+    assert_eq!(
+        dump(&mut table.iter(ReadOptions::default())).unwrap(),
+        items
+    );
+    // With the footer and the properties damaged too, salvage still finds the second copy.
+    bytes[first.offset as usize - 20] ^= 1;
+    bytes[good.len() - 20] ^= 1;
+    assert_eq!(salvage(bytes).0, items);
 }
 
 #[cfg(feature = "zstd")]
