@@ -38,10 +38,15 @@ const QUIET_TIME: Duration = Duration::from_secs(3);
 const QUIET_DIVISOR: usize = 8;
 /// About this many entries are looked up for an SSTable, and for the new entries of a memtable.
 const SAMPLES: u64 = 48;
+/// A few entries among many can hide most bytes of blob files. So in a tree that has any, the sample is large enough to
+/// meet about [`SAMPLES`] of them if all are hidden, up to this many lookups.
+const MAX_BLOB_SAMPLES: u64 = 64 << 10;
 /// A large SSTable is sampled in runs of this many adjacent entries, which share their reads.
 const RUN_ENTRIES: u64 = 3;
 /// An SSTable up to this size is read whole, and sampled evenly.
 const SMALL_TABLE_BYTES: u64 = 256 << 10;
+/// An SSTable that needs a larger sample than this is also read whole.
+const MAX_SAMPLES_BY_OFFSET: u64 = 4 * SAMPLES;
 /// Minimum net gain in bytes that justifies a flush.
 const MIN_FREED_BYTES: u64 = 256 << 10;
 /// Bytes that an entry takes besides its key and value.
@@ -233,6 +238,14 @@ struct Older<'a> {
 }
 
 impl Older<'_> {
+    /// How many of `entries` entries to look up.
+    fn sample_size(&self, entries: u64) -> u64 {
+        let blobs = self.levels.blobs().iter();
+        let blob_values: u64 = blobs.map(|blob| blob.file.meta.value_count).sum();
+        let for_blobs = entries.saturating_mul(SAMPLES).checked_div(blob_values);
+        for_blobs.unwrap_or(0).clamp(SAMPLES, MAX_BLOB_SAMPLES)
+    }
+
     fn overlapping<'s>(&'s self, range: &'s KeyRange) -> impl Iterator<Item = &'s Arc<TableFile>> {
         let deeper = self.levels.levels()[self.first_level..].iter();
         let deeper = deeper.flat_map(|level| &level.files()[level.overlapping(range)]);
@@ -272,7 +285,7 @@ impl Older<'_> {
         new_keys: u64,
         is_new: impl Fn(SeqNo) -> bool,
     ) -> Result<u64> {
-        let mut sample = EvenSample::of(new_keys);
+        let mut sample = EvenSample::of(new_keys, self.sample_size(new_keys));
         let mut key = Vec::new();
         let mut entries = memtable.iter();
         entries.seek_to_first()?;
@@ -300,7 +313,8 @@ impl Older<'_> {
             return Ok(0);
         }
         let table = self.core.table(file)?;
-        let mut hidden = if file.meta.file_bytes <= SMALL_TABLE_BYTES {
+        let needs_many_samples = self.sample_size(file.meta.entry_count) > MAX_SAMPLES_BY_OFFSET;
+        let mut hidden = if file.meta.file_bytes <= SMALL_TABLE_BYTES || needs_many_samples {
             self.sample_evenly(file, &table)?
         } else {
             self.sample_by_offset(file, &table)?
@@ -320,7 +334,10 @@ impl Older<'_> {
     }
 
     fn sample_evenly(&self, file: &TableFile, table: &Arc<Table>) -> Result<u64> {
-        let mut sample = EvenSample::of(file.meta.entry_count);
+        let mut sample = EvenSample::of(
+            file.meta.entry_count,
+            self.sample_size(file.meta.entry_count),
+        );
         let mut entries = table.iter(ReadOptions::sequential(SMALL_TABLE_BYTES as usize));
         entries.seek_to_first()?;
         while entries.valid() {
@@ -360,7 +377,7 @@ impl Older<'_> {
     }
 }
 
-/// Estimates a sum from about [`SAMPLES`] evenly spaced terms.
+/// Estimates a sum from evenly spaced terms.
 struct EvenSample {
     stride: u64,
     offered: u64,
@@ -368,10 +385,10 @@ struct EvenSample {
 }
 
 impl EvenSample {
-    fn of(terms: u64) -> Self {
+    fn of(terms: u64, samples: u64) -> Self {
         Self {
             // An odd stride does not fall in step with keys that alternate.
-            stride: terms.div_ceil(SAMPLES) | 1,
+            stride: terms.div_ceil(samples) | 1,
             offered: 0,
             total: 0,
         }

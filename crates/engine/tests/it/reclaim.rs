@@ -255,6 +255,27 @@ fn hidden_values_are_reclaimed_without_further_writes() {
 }
 
 #[test]
+fn a_few_deletes_of_large_values_are_found_among_many_new_keys() {
+    for is_flushed in [false, true] {
+        let fixture = Fixture::new(3);
+        let (db, _) = filled(&fixture, 20, 500_000);
+        let before = stored_bytes(&fixture);
+        for number in 0..20 {
+            db.delete(&key(number)).unwrap();
+        }
+        fill(&db, 1000..6000, b"small", None);
+        if is_flushed {
+            db.flush().unwrap();
+        }
+        advance_time(&fixture, 30);
+        assert!(
+            stored_bytes(&fixture) < before / 10,
+            "flushed: {is_flushed}"
+        );
+    }
+}
+
+#[test]
 fn hidden_values_wait_for_a_snapshot() {
     let fixture = Fixture::new(3);
     let (db, _) = filled(&fixture, 4000, 1000);
