@@ -285,6 +285,8 @@ pub struct Feed {
     large: Mutex<BTreeMap<SeqNo, Weak<Committed>>>,
     /// The ring's first sequence number ([`RecordBuffer::first`]), readable without the lock.
     ring_first: AtomicU64,
+    /// The bytes in the ring, readable without the lock, whose holder may wait for the disk.
+    ring_bytes: AtomicU64,
     /// The first sequence number of each segment, once known.
     first_seqnos: Mutex<BTreeMap<u32, SeqNo>>,
     /// Monotonic time since which each segment has been retained only for watches.
@@ -440,16 +442,15 @@ impl Feed {
 
     /// Bytes in the ring.
     pub fn ring_bytes(&self) -> u64 {
-        self.ring
-            .lock()
-            .as_ref()
-            .map_or(0, |ring| ring.newest.bytes as u64)
+        self.ring_bytes.load(Ordering::Relaxed)
     }
 
-    /// Updates the cached first sequence number of the ring. The caller holds the ring's lock.
+    /// Updates the cached first sequence number and size of the ring. The caller holds the ring's lock.
     pub fn note_ring(&self, ring: Option<&Ring>) {
         let first = ring.map_or(u64::MAX, |ring| ring.newest.first().0);
         self.ring_first.store(first, Ordering::Relaxed);
+        let bytes = ring.map_or(0, |ring| ring.newest.bytes as u64);
+        self.ring_bytes.store(bytes, Ordering::Relaxed);
     }
 
     /// Whether the ring may have `seqno`.

@@ -112,3 +112,24 @@ fn a_writer_that_must_not_wait_does_not_queue_behind_one_that_waits_for_the_disk
     assert!(matches!(refused, Err(Error::Overloaded { .. })));
     submit(&db, 2, 10, &AT_ONCE).unwrap();
 }
+
+/// A server samples the statistics on the threads that serve its connections.
+#[test]
+fn statistics_do_not_wait_for_a_write_of_the_manifest() {
+    use firn_io::fs::slow::{DiskWait, SlowFs};
+
+    let disk = firn_io::fs::mem::MemFs::new();
+    let slow = SlowFs::new(Arc::new(disk.clone()));
+    let db = Fixture::with_fs(disk, Arc::new(slow.clone()), 1)
+        .open(tiny())
+        .unwrap();
+    slow.stop(DiskWait::Sync);
+    std::thread::scope(|threads| {
+        threads.spawn(|| db.create_namespace("other").unwrap());
+        while slow.stopped_threads() == 0 {
+            std::thread::yield_now();
+        }
+        assert_eq!(db.stats().namespaces.len(), 1);
+        slow.resume();
+    });
+}

@@ -334,6 +334,8 @@ pub struct VersionSet<T = (), B = ()> {
     next_file: AtomicU64,
     /// Copy of the state's format version that can be read without the lock.
     format_version: AtomicU16,
+    /// A copy of the state's WAL start, for readers that must not wait for a write of the manifest.
+    log_start: Mutex<Option<Lsn>>,
     inner: Mutex<Inner<T, B>>,
 }
 
@@ -400,6 +402,7 @@ impl<T, B> VersionSet<T, B> {
         next_file: FileId,
         manifest_id: FileId,
     ) -> Self {
+        let log_start = Mutex::new(state.global.log_start.map(Lsn));
         let format_level = AtomicU16::new(state.global.format_version.unwrap_or(formats::OLDEST));
         let inner = Inner {
             state,
@@ -415,6 +418,7 @@ impl<T, B> VersionSet<T, B> {
             read_only,
             next_file: AtomicU64::new(next_file.0),
             format_version: format_level,
+            log_start,
             inner: Mutex::new(inner),
         }
     }
@@ -544,6 +548,7 @@ impl<T, B> VersionSet<T, B> {
         let (files, blobs) = inner.state.commit(change);
         let level = inner.state.global.format_version.unwrap_or(formats::OLDEST);
         self.format_version.store(level, Ordering::Release);
+        *self.log_start.lock() = inner.state.global.log_start.map(Lsn);
         files.iter().for_each(|file| file.mark_obsolete());
         blobs.iter().for_each(|file| file.mark_obsolete());
         Ok(())
@@ -733,7 +738,7 @@ impl<T, B> VersionSet<T, B> {
 
     /// The lowest WAL position that recovery needs; `None` if no edit has recorded one yet.
     pub fn log_start(&self) -> Option<Lsn> {
-        self.inner.lock().state.global.log_start.map(Lsn)
+        *self.log_start.lock()
     }
 
     /// The WAL may have gaps before this position. The SSTables contain the data of the missing records.
