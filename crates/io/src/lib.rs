@@ -6,7 +6,8 @@
 //! `Instant::now`, `thread::spawn` and similar calls everywhere else.
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `error`,
-//! `codec`, `checksum`, `clock`, `stable_clock`, `rng`, `pages`, `priority`, `nowait`, `exec`, `fs`, `env`, `wal`.
+//! `codec`, `checksum`, `clock`, `stable_clock`, `rng`, `pages`, `priority`, `nowait`, `read_gate`, `exec`, `fs`, `env`,
+//! `wal`.
 #![deny(missing_docs)]
 
 pub mod checksum;
@@ -19,6 +20,7 @@ pub mod fs;
 pub mod nowait;
 pub mod pages;
 mod priority;
+pub mod read_gate;
 pub mod rng;
 pub mod stable_clock;
 pub mod wal;

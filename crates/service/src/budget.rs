@@ -104,6 +104,17 @@ impl Budget {
         self.reserve_body(bytes.min(self.limit_bytes())).map(Some)
     }
 
+    /// Reserves memory for a chunk of a streamed range that has a value of `bytes`. A stream has at most two chunks, so
+    /// one that is alone can send values of any size.
+    ///
+    /// # Errors
+    /// Overloaded, if the budget is exhausted.
+    pub(crate) fn reserve_chunk(&self, bytes: u64) -> Result<OwnedSemaphorePermit> {
+        const MAX_SHARE_DIVISOR: u64 = 3;
+        let bytes = bytes.min(self.0.limit / MAX_SHARE_DIVISOR);
+        self.reserve_body(usize::try_from(bytes).unwrap_or(usize::MAX))
+    }
+
     /// Reserves a thread for a streaming reply. `None`: too many replies stream already.
     pub(crate) fn reserve_stream(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.0.streams).try_acquire_owned().ok()

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use firn_api::code::Code;
 use firn_io::exec::{Executor, Priority};
+use firn_io::read_gate::ReadGate;
 use firn_replica::task_report::TaskReporter;
 use tokio::sync::{oneshot, watch};
 
@@ -14,14 +15,17 @@ use crate::error::{Error, Result};
 pub(crate) struct Pool {
     threads: Arc<dyn Executor>,
     is_draining: watch::Sender<bool>,
+    /// Limits the large values that jobs read at once.
+    pub(crate) gate: ReadGate,
     /// Receives the results of the background tasks that run on this pool.
     pub(crate) tasks: TaskReporter,
 }
 
 impl Pool {
-    pub(crate) fn new(threads: Arc<dyn Executor>) -> Self {
+    pub(crate) fn new(threads: Arc<dyn Executor>, gate: ReadGate) -> Self {
         Self {
             threads,
+            gate,
             is_draining: watch::Sender::new(false),
             tasks: TaskReporter::default(),
         }
@@ -34,9 +38,10 @@ impl Pool {
         F: FnOnce() -> T + Send + 'static,
     {
         let (sender, receiver) = oneshot::channel();
+        let gate = self.gate.clone();
         let job = move || {
             // The receiver may have been dropped.
-            let _ = sender.send(work());
+            let _ = sender.send(gate.scope(work));
         };
         self.threads.submit(Priority::High, Box::new(job));
         receiver.await.map_err(|_| self.lost_job())

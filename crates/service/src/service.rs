@@ -26,6 +26,7 @@ use firn_engine::{Db, Durability, Stats};
 use firn_io::clock::Clock;
 use firn_io::exec::{Executor, Priority};
 use firn_io::fs::Fs;
+use firn_io::read_gate::ReadGate;
 use firn_io::rng::Entropy;
 use firn_replica::task_report::TaskReporter;
 
@@ -54,6 +55,9 @@ use crate::watch_index::{DISPATCH_TASK, WatchIndex};
 pub use crate::store::Consistency;
 pub use crate::store::write::INLINE_WRITE_BYTES;
 pub use firn_engine::DEFAULT_NAMESPACE;
+
+/// Jobs on the blocking pool read large values of `limits.inflight_bytes / READ_GATE_DIVISOR` at once.
+const READ_GATE_DIVISOR: u64 = 2;
 
 /// The name of a durability level in all protocols.
 pub fn durability_name(durability: Durability) -> &'static str {
@@ -178,7 +182,9 @@ impl Core {
     }
 
     fn of(store: Store, parts: Parts) -> Self {
-        let pool = Pool::new(Arc::clone(&parts.exec));
+        let gate_bytes = parts.limits.inflight_bytes / READ_GATE_DIVISOR;
+        let gate = ReadGate::new(usize::try_from(gate_bytes).unwrap_or(usize::MAX));
+        let pool = Pool::new(Arc::clone(&parts.exec), gate);
         let clock = Arc::clone(&parts.clock);
         let executor = TxnExecutor::new(store.clone(), pool.clone(), clock, parts.write_delay);
         let inner = Inner {
@@ -435,6 +441,11 @@ impl Core {
     /// The memory budget.
     pub fn budget(&self) -> &Budget {
         &self.inner.budget
+    }
+
+    /// The gate in whose scope all work on the blocking pool must read values.
+    pub fn read_gate(&self) -> &ReadGate {
+        &self.inner.pool.gate
     }
 
     /// Counts a request against the rate limit of `client`. Front ends call this once per request. Returns `None` if

@@ -15,6 +15,7 @@ use firn_service::error::{Error, Result};
 use firn_service::range::EntryRef;
 use firn_service::request::scan::{RangeQuery, RangeScan, Sink};
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinHandle;
 use tonic::Status;
 use tonic::codegen::tokio_stream::Stream;
@@ -72,7 +73,11 @@ impl ServerStreamingService<RangeRequest> for Method {
                     // Counted as cancelled unless the stream reaches its end.
                     running.set_code("cancelled");
                     let state = fill(Box::new(scan), &running);
-                    Ok(tonic::Response::new(Chunks { state, running }))
+                    Ok(tonic::Response::new(Chunks {
+                        state,
+                        running,
+                        reservation: None,
+                    }))
                 }
                 Err(error) => {
                     running.set_code(error.code.name());
@@ -153,11 +158,13 @@ fn push_bytes(field: u32, bytes: &[u8], out: &mut Vec<u8>) {
 struct Chunks {
     state: State,
     running: Arc<Request>,
+    /// Memory for a large value in the last message, until the transport asks for the next.
+    reservation: Option<OwnedSemaphorePermit>,
 }
 
 enum State {
     Rendering(JoinHandle<RenderedChunk<ProtoSink>>),
-    /// The scan has lost a shard. Its last entries and its cursor were sent.
+    /// The scan has lost a shard, or has no memory for a large value. Its last entries and its cursor were sent.
     Failed(Error),
     Done,
 }
@@ -177,6 +184,7 @@ impl Stream for Chunks {
     type Item = std::result::Result<Bytes, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.reservation = None;
         match std::mem::replace(&mut self.state, State::Done) {
             State::Done => Poll::Ready(None),
             State::Failed(error) => self.fail(&error),
@@ -190,6 +198,7 @@ impl Stream for Chunks {
                     return self.fail(&Error::shutting_down());
                 };
                 let mut chunk = std::mem::take(&mut scan.sink.out);
+                self.reservation = scan.take_reservation();
                 if let Err(error) = outcome {
                     let Some(cursor) = scan.next_cursor() else {
                         return self.fail(&error);

@@ -204,6 +204,18 @@ struct ReservedBytes {
     _reservation: OwnedSemaphorePermit,
 }
 
+impl ReservedBytes {
+    fn wrap(bytes: Bytes, reservation: Option<OwnedSemaphorePermit>) -> Bytes {
+        match reservation {
+            Some(_reservation) => Bytes::from_owner(Self {
+                bytes,
+                _reservation,
+            }),
+            None => bytes,
+        }
+    }
+}
+
 impl AsRef<[u8]> for ReservedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
@@ -252,7 +264,7 @@ impl ReplyBody {
         }
     }
 
-    /// Reserves in-flight memory for the bytes already rendered. Streams reserve nothing.
+    /// Reserves in-flight memory for the bytes already rendered. A streamed range reserves for each large value.
     pub(crate) fn reserve(&mut self, service: &Core) -> Result<()> {
         let bytes = match &self.kind {
             Kind::Full(bytes) => bytes.len(),
@@ -306,14 +318,7 @@ impl Body for ReplyBody {
         let this = &mut *self;
         let bytes = match &mut this.kind {
             Kind::Full(bytes) => {
-                let bytes = std::mem::take(bytes);
-                match this.reservation.take() {
-                    Some(_reservation) => Bytes::from_owner(ReservedBytes {
-                        bytes,
-                        _reservation,
-                    }),
-                    None => bytes,
-                }
+                ReservedBytes::wrap(std::mem::take(bytes), this.reservation.take())
             }
             Kind::Stream(stream) => ready!(stream.poll_chunk(cx, this.request.as_ref())),
             Kind::Chunks(chunks) => match ready!(chunks.poll_chunk(cx, this.request.as_ref())) {
@@ -442,6 +447,7 @@ impl EntryStream {
                         return Poll::Ready(Bytes::new());
                     };
                     let mut chunk = std::mem::take(&mut scan.sink.out);
+                    let reservation = scan.take_reservation();
                     match outcome {
                         Err(error) => {
                             // The status was already sent, so the last line reports the error in place of the trailer
@@ -460,7 +466,7 @@ impl EntryStream {
                             self.state = State::Rendering(spawn_fill(scan, CHUNK_BYTES, request));
                         }
                     }
-                    return Poll::Ready(chunk.into());
+                    return Poll::Ready(ReservedBytes::wrap(chunk.into(), reservation));
                 }
             }
         }

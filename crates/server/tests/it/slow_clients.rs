@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::support::{Running, until};
+use crate::support::{Running, request, until};
 
 /// Larger than the kernel's socket buffers in both directions.
 const BYTES: usize = 24 << 20;
@@ -161,6 +161,36 @@ async fn replies_to_slow_readers_count_against_the_budget() {
         }
     }
     until("the budget is free", async || budget.used_bytes() == 0).await;
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_streamed_range_reserves_memory_for_a_large_value() {
+    let server = Running::start().await;
+    assert_eq!(server.put("/v1/keys/a", b"small").await.status, 204);
+    assert_eq!(
+        server
+            .put("/v1/keys/b", &vec![b'v'; VALUE_BYTES])
+            .await
+            .status,
+        204
+    );
+    let last_line = async || {
+        let lines = [("accept", "application/x-ndjson")];
+        let reply = request(server.address, "GET", "/v1/range", &lines, b"").await;
+        reply.text().lines().last().unwrap().to_owned()
+    };
+    let budget = server.service.budget();
+    until("the budget is free", async || budget.used_bytes() == 0).await;
+    let all = usize::try_from(server.service.limits().inflight_bytes).unwrap();
+    let taken = budget.reserve_body(all - VALUE_BYTES / 2).unwrap();
+    let refused = last_line().await;
+    assert!(
+        refused.contains("limits.inflight_bytes") && refused.contains("next_cursor"),
+        "{refused}"
+    );
+    drop(taken);
+    assert!(last_line().await.contains("\"count\":2"));
     server.stop().await;
 }
 

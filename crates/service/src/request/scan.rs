@@ -16,6 +16,7 @@ use firn_api::limits::{DEFAULT_PAGE_BYTES, DEFAULT_PAGE_ENTRIES};
 use firn_engine::ScanOptions;
 use firn_replica::shard::Span;
 use firn_replica::transport::BoxFuture;
+use tokio::sync::OwnedSemaphorePermit;
 
 use crate::access::Right;
 use crate::chunk::Chunk;
@@ -187,6 +188,8 @@ pub struct RangeScan<S> {
     next_cursor: Option<String>,
     /// Set if a logged-in user streams the range. The user's permission is checked before each chunk.
     permit: Option<Permit>,
+    /// Memory for the last chunk of a stream, if a large value has made it exceed its size.
+    reservation: Option<OwnedSemaphorePermit>,
 }
 
 impl<S> std::fmt::Debug for RangeScan<S> {
@@ -228,7 +231,13 @@ impl<S: Sink> RangeScan<S> {
             let detail = "a scan over shards cannot be read by a blocking call";
             return Err(Error::new(Code::Internal, detail));
         }
-        self.fill_from_source(chunk_bytes)
+        let gate = self.core.read_gate().clone();
+        gate.scope(|| self.fill_from_source(chunk_bytes))
+    }
+
+    /// Takes the memory that the last chunk has reserved for a large value. Keep it until the chunk is sent.
+    pub fn take_reservation(&mut self) -> Option<OwnedSemaphorePermit> {
+        self.reservation.take()
     }
 
     /// Like [`RangeScan::fill`], for any scan and without blocking. Returns the scan and the result.
@@ -318,6 +327,17 @@ impl<S: Sink> RangeScan<S> {
                 self.next_cursor = Some(self.cursor());
                 self.source = Source::Done;
                 return Ok(());
+            }
+            if bytes > chunk_bytes as u64 {
+                // This entry ends the chunk. Free an earlier reservation that the caller has not taken.
+                self.reservation = None;
+                match self.core.budget().reserve_chunk(bytes) {
+                    Ok(reservation) => self.reservation = Some(reservation),
+                    Err(error) => {
+                        self.next_cursor = (self.count > 0).then(|| self.cursor());
+                        return Err(error);
+                    }
+                }
             }
             self.sink.entry(entry)?;
             self.entries_left -= 1;
@@ -412,6 +432,7 @@ impl Service {
             last_key: Vec::new(),
             next_cursor: None,
             permit: None,
+            reservation: None,
             query,
         };
         if !self.is_sharded() {

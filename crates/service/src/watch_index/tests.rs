@@ -19,7 +19,10 @@ impl Fixture {
         Self {
             db: Db::open(dir.path().join("db"), Options::default()).unwrap(),
             index: WatchIndex::default(),
-            pool: Pool::new(Arc::new(ThreadPool::new(1))),
+            pool: Pool::new(
+                Arc::new(ThreadPool::new(1)),
+                firn_io::read_gate::ReadGate::new(0),
+            ),
             _dir: dir,
         }
     }

@@ -474,6 +474,7 @@ impl BlobFile {
         let offset = pointer.offset;
         let len = pointer.record_bytes(key.len());
         self.check_inside(pointer, key)?;
+        firn_io::read_gate::admit(pointer.value_len as usize);
         if pointer.stored_len < pointer.value_len {
             // The record is compressed, so read it into the reusable buffer and decompress from there.
             return READ_BUFFER.with_borrow_mut(|stored| {

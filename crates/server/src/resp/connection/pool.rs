@@ -73,10 +73,13 @@ pub(super) async fn run(
         connection.session.may_block = true;
         // Do not count the thread switch as command time.
         connection.session.start_clock();
-        if reason == Wait::Disk {
-            read_ahead(&connection);
-        }
-        let next = connection.run();
+        let gate = connection.session.service().read_gate().clone();
+        let next = gate.scope(|| {
+            if reason == Wait::Disk {
+                read_ahead(&connection);
+            }
+            connection.run()
+        });
         connection.session.may_block = false;
         (connection, next)
     });

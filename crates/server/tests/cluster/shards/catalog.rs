@@ -253,15 +253,12 @@ async fn namespaces_change_through_every_node_and_their_sizes_add_up() {
     for key in ["a", "b", "x", "y", "z"] {
         store.put((1, 0), key, "v").await;
     }
-    let on = |at| {
-        let db = store.core(at).engine();
-        db.approximate_count(&db.default_namespace())
-    };
-    let (first, second) = (on(store.leader(0).await), on(store.leader(1).await));
-    assert!(second >= 3);
     for at in store.all_nodes() {
-        let info = store.service(at).namespace_info("default").await.unwrap();
-        assert_eq!(info.approximate_keys, first + second);
+        until("both shards have counted their keys", async || {
+            let info = store.service(at).namespace_info("default").await.unwrap();
+            info.approximate_keys == 5
+        })
+        .await;
         assert_eq!(store.service(at).key_owner("default", b"x").await, Ok(1));
     }
     until("the dropped names are forgotten", async || {
