@@ -328,16 +328,16 @@ pub async fn run(
         "http"
     };
     tracing::info!(
-            version = env!("CARGO_PKG_VERSION"),
-            data_dir = %config.data_dir.display(),
-            durability = durability_name(config.durability),
-            memory = firn_api::size::print(config.memory_bytes),
-    background_threads = config.background_threads,
-    resp_threads = config.resp_threads,
-            auth,
-            "listening on {scheme}://{}",
-            server.http_addr()
-        );
+        version = env!("CARGO_PKG_VERSION"),
+        data_dir = %config.data_dir.display(),
+        durability = durability_name(config.durability),
+        memory = firn_api::size::print(config.memory_bytes),
+        background_threads = config.background_threads,
+        resp_threads = config.resp_threads,
+        auth,
+        "listening on {scheme}://{}",
+        server.http_addr()
+    );
     if let Some(cluster) = &server.cluster {
         let Identity { cluster, node } = cluster.identity();
         tracing::info!(node, %cluster, "running as a cluster node");

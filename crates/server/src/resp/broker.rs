@@ -2,18 +2,25 @@
 //!
 //! A message is encoded once per protocol version and queued in each subscriber's mailbox. Nothing is stored. As in
 //! Redis, a subscriber that reads too slowly is disconnected ([`Client::push`]), which is better than silently dropping
-//! messages.
+//! messages. Messages for subscribers that lag count against `limits.inflight_bytes`, once however many share them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use parking_lot::RwLock;
+use tokio::sync::OwnedSemaphorePermit;
 
+use firn_service::Core;
+use firn_service::budget::Budget;
 use firn_service::message::Message;
 use firn_service::redis::glob;
 use firn_service::redis::reply::{Proto, ReplyBuffer};
 
 use crate::resp::clients::{Client, ClientMessage};
+
+/// A subscriber lags if this many bytes are queued for it.
+const LAG_BYTES: usize = 256 << 10;
 
 pub(super) type Subscribers = BTreeMap<u64, Arc<Client>>;
 pub(super) type Names = BTreeMap<Vec<u8>, Subscribers>;
@@ -33,6 +40,8 @@ pub struct Broker {
     pub(super) patterns: RwLock<Names>,
     /// The channels of `SPUBLISH`.
     pub(super) shards: RwLock<Names>,
+    /// The budget for lagging subscribers, and the use up to which they may reserve from it.
+    budget: Option<(Budget, u64)>,
 }
 
 /// The subscriptions of one connection.
@@ -52,6 +61,29 @@ impl Subscriptions {
 }
 
 impl Broker {
+    /// A broker whose lagging subscribers leave a quarter of the server's budget to requests.
+    pub(crate) fn within_budget(core: &Core) -> Self {
+        let max_used_bytes = core.limits().inflight_bytes / 4 * 3;
+        Self {
+            budget: Some((core.budget().clone(), max_used_bytes)),
+            ..Self::default()
+        }
+    }
+
+    /// Returns a message that counts against the budget until it is dropped. `None` if it does not fit.
+    fn counted(&self, bytes: &Bytes) -> Option<Bytes> {
+        let Some((budget, max_used_bytes)) = &self.budget else {
+            return Some(bytes.clone());
+        };
+        if budget.used_bytes() + bytes.len() as u64 > *max_used_bytes {
+            return None;
+        }
+        Some(Bytes::from_owner(Counted {
+            bytes: bytes.clone(),
+            _reservation: budget.reserve_body(bytes.len()).ok()?,
+        }))
+    }
+
     pub(super) fn names(&self, kind: Kind) -> &RwLock<Names> {
         match kind {
             Kind::Channels => &self.channels,
@@ -88,7 +120,7 @@ impl Broker {
     /// Sends a message and returns the number of receivers.
     pub fn publish(&self, message: Message<'_>) -> usize {
         self.route(message, |listeners, parts| {
-            Encoded::of(parts).send(listeners)
+            Encoded::of(parts).send(listeners, self)
         })
     }
 
@@ -160,10 +192,34 @@ impl Encoded {
     }
 
     /// Queues the message for each subscriber.
-    fn send(&self, listeners: &Subscribers) {
+    fn send(&self, listeners: &Subscribers, broker: &Broker) {
+        let mut counted = [None, None];
         for client in listeners.values() {
-            let encoded = &self.0[usize::from(client.is_v3())];
-            client.push(ClientMessage::Message(encoded.clone()), encoded.len());
+            let version = usize::from(client.proto() == Proto::V3);
+            let bytes = &self.0[version];
+            let message = if client.queued_bytes() < LAG_BYTES {
+                Some(bytes.clone())
+            } else {
+                counted[version]
+                    .get_or_insert_with(|| broker.counted(bytes))
+                    .clone()
+            };
+            match message {
+                Some(message) => client.push(ClientMessage::Message(message), bytes.len()),
+                None => client.close_as_too_slow(),
+            }
         }
+    }
+}
+
+/// A message with its share of the budget.
+struct Counted {
+    bytes: Bytes,
+    _reservation: OwnedSemaphorePermit,
+}
+
+impl AsRef<[u8]> for Counted {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
     }
 }

@@ -130,6 +130,11 @@ impl Client {
         if self.queue_bytes(bytes) <= MAX_QUEUED_BYTES {
             return self.send(message);
         }
+        self.close_as_too_slow();
+    }
+
+    /// Closes the connection, because there is no room for its next message. No later message reaches the client.
+    pub(crate) fn close_as_too_slow(&self) {
         tracing::warn!(
             client = self.id,
             address = self.address,
@@ -151,6 +156,11 @@ impl Client {
     /// The bytes of this state and of the queued messages.
     pub fn memory_bytes(&self) -> usize {
         size_of::<Self>() + self.queued_bytes.load(Ordering::Relaxed)
+    }
+
+    /// The bytes of the queued messages.
+    pub(crate) fn queued_bytes(&self) -> usize {
+        self.queued_bytes.load(Ordering::Relaxed)
     }
 
     /// Whether messages are queued.

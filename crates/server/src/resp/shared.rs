@@ -127,6 +127,7 @@ impl Shared {
         let run_id: String = (0..5)
             .map(|_| format!("{:08x}", entropy.next_u64() as u32))
             .collect();
+        let broker = Broker::within_budget(&core);
         let notifications = Arc::new(Notifications::new(core.clone()));
         let relay = cluster.clone().map(|cluster| {
             let dropped = metrics.dropped_messages.clone();
@@ -145,7 +146,7 @@ impl Shared {
             metrics,
             stats: Stats::default(),
             clients: Mutex::default(),
-            broker: Broker::default(),
+            broker,
             monitors: Monitors::default(),
             trackers: Trackers::default(),
             pause: Pause::default(),

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
+use crate::resp_client::Resp;
 use crate::support::{Running, request, until};
 
 /// Larger than the kernel's socket buffers in both directions.
@@ -191,6 +192,32 @@ async fn a_streamed_range_reserves_memory_for_a_large_value() {
     );
     drop(taken);
     assert!(last_line().await.contains("\"count\":2"));
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_subscriber_that_would_exhaust_the_budget_is_closed() {
+    const BUDGET_BYTES: u64 = 4 << 20;
+    let server = Running::start_with(|config| {
+        config.limits.value_bytes = 1 << 20;
+        config.limits.body_bytes = 1 << 20;
+        config.limits.inflight_bytes = BUDGET_BYTES;
+    })
+    .await;
+    let mut stalled = Resp::connect(server.resp.unwrap()).await;
+    stalled.run(&["SUBSCRIBE", "news"]).await;
+    let mut publisher = Resp::connect(server.resp.unwrap()).await;
+    let text = "t".repeat(100_000);
+    // Less than one subscriber may queue, and more than the budget and the socket's buffers hold.
+    for _ in 0..BYTES / text.len() {
+        publisher.run(&["PUBLISH", "news", &text]).await;
+        assert!(server.service.budget().used_bytes() <= BUDGET_BYTES * 7 / 8);
+    }
+    let nobody = publisher.run(&["PUBLISH", "other", "x"]).await;
+    until("the subscriber is closed", async || {
+        publisher.run(&["PUBLISH", "news", "x"]).await == nobody
+    })
+    .await;
     server.stop().await;
 }
 
