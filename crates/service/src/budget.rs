@@ -132,9 +132,9 @@ impl Budget {
         })))
     }
 
-    /// Whether more than half of the budget is reserved.
-    pub(crate) fn is_half_used(&self) -> bool {
-        self.used_bytes() > self.0.limit / 2
+    /// Whether at most half of the budget would be reserved after reserving `bytes` more.
+    pub(crate) fn fits_in_half(&self, bytes: usize) -> bool {
+        self.used_bytes() + bytes as u64 <= self.0.limit / 2
     }
 
     /// The bytes that are reserved now.

@@ -109,6 +109,7 @@ impl Connection {
             let is_full =
                 !self.session.may_buffer_replies() || self.session.out.bytes.len() > out_bytes;
             if is_full || commands_left == 0 {
+                self.session.hold_prefetched();
                 return match self.session.flush_plain_writes() {
                     Ok(()) => Next::Flush,
                     Err(reason) => Next::Wait(reason),
@@ -532,6 +533,9 @@ impl Socket {
     async fn write(&mut self, session: &mut Session) -> io::Result<()> {
         let may_read_ahead = !session.is_unauthenticated();
         let time_limit = self.timeouts.write;
+        // Only the length counts against the budget, so give back what earlier, longer replies have allocated.
+        let capacity = MAX_IDLE_BUFFER.max(2 * session.out.bytes.len());
+        session.out.bytes.shrink_to(capacity);
         if !session.hold_replies() {
             self.timeouts.write = time_limit.min(OVER_BUDGET_TIMEOUT);
         }

@@ -221,6 +221,27 @@ async fn a_subscriber_that_would_exhaust_the_budget_is_closed() {
     server.stop().await;
 }
 
+/// A pipeline reads up to 32 values ahead. They wait for a slow reader just as its replies do.
+#[tokio::test(flavor = "multi_thread")]
+async fn prefetched_values_count_against_the_budget() {
+    const VALUE_BYTES: usize = 1 << 20;
+    const GETS: usize = 32;
+    let server = Running::start().await;
+    let value = vec![b'v'; VALUE_BYTES];
+    assert_eq!(server.put("/v1/keys/page", &value).await.status, 204);
+    let mut reader = TcpStream::connect(server.resp.unwrap()).await.unwrap();
+    let request = b"*2\r\n$3\r\nGET\r\n$4\r\npage\r\n".repeat(GETS);
+    reader.write_all(&request).await.unwrap();
+    let budget = server.service.budget();
+    until("the prefetched values are counted", async || {
+        budget.used_bytes() > (GETS / 2 * VALUE_BYTES) as u64
+    })
+    .await;
+    drop(reader);
+    until("the budget is free", async || budget.used_bytes() == 0).await;
+    server.stop().await;
+}
+
 /// A timeout of zero disables the timeout.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_zero_timeout_disables_the_limit() {

@@ -626,7 +626,7 @@ impl Context {
         self.write_set.is_none()
             && self.ticket.is_none()
             && self.plain.commands == 0
-            && self.prefetched.is_empty()
+            && self.prefetched.can_load()
     }
 
     /// Prefetches the keys of `GET`s that were received together. The current values are valid replies for all of them.
@@ -636,6 +636,21 @@ impl Context {
     pub fn prefetch(&mut self, keys: &[&[u8]]) -> Result<(), Wait> {
         self.prefetched
             .load(&self.service, &self.ns, keys, self.may_block)
+    }
+
+    /// Call before waiting for the client to read. Counts the prefetched entries as unsent replies, or discards them if
+    /// they do not fit into the half of the budget that pipelines may use.
+    pub fn hold_prefetched(&mut self) {
+        let prefetched_bytes = self.prefetched.value_bytes();
+        if prefetched_bytes <= COUNTED_REPLY_BYTES / 2 {
+            return;
+        }
+        let bytes = self.out.unsent_len() + prefetched_bytes;
+        let is_held = self.service().budget().fits_in_half(prefetched_bytes)
+            && self.memory().raise(Usage::Replies, bytes).is_ok();
+        if !is_held {
+            self.prefetched.suspend();
+        }
     }
 
     /// Discards prefetched entries. Call before any other command runs, because it may make them stale.

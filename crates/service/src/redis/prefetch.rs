@@ -23,12 +23,26 @@ pub(crate) struct Prefetch {
     /// End offset of each key in `keys`, and its entry.
     found: Vec<(usize, Option<Entry>)>,
     next: usize,
+    /// Set by [`Prefetch::suspend`].
+    is_suspended: bool,
 }
 
 impl Prefetch {
-    /// Whether no prefetched entry is left.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.found.is_empty()
+    /// Whether no prefetched entry is left, and prefetching is not suspended.
+    pub(crate) fn can_load(&self) -> bool {
+        self.found.is_empty() && !self.is_suspended
+    }
+
+    /// The size of the values that were not taken yet.
+    pub(crate) fn value_bytes(&self) -> usize {
+        let entries = self.found.iter().filter_map(|(_, entry)| entry.as_ref());
+        entries.map(|entry| entry.value.len()).sum()
+    }
+
+    /// Discards the entries, and loads no more until the next [`Prefetch::clear`]. They would be discarded again.
+    pub(crate) fn suspend(&mut self) {
+        self.clear();
+        self.is_suspended = true;
     }
 
     /// Prefetches `keys`, unless there are too few or one is too long. Fails if one is not in memory, unless the
@@ -64,6 +78,7 @@ impl Prefetch {
     /// Discards the prefetched entries, which are stale or no longer needed.
     #[inline]
     pub(crate) fn clear(&mut self) {
+        self.is_suspended = false;
         if !self.found.is_empty() {
             self.keys.clear();
             self.found.clear();

@@ -47,7 +47,7 @@ impl Context {
     #[inline]
     pub fn may_buffer_replies(&self) -> bool {
         self.out.unsent_len() <= COUNTED_REPLY_BYTES / 2
-            || (self.hold_replies() && !self.service().budget().is_half_used())
+            || (self.hold_replies() && self.service().budget().fits_in_half(0))
     }
 
     /// Releases the memory of replies that were sent.
