@@ -259,6 +259,8 @@ mod compat {
         cluster.builds = [Some(old.clone()), None, None];
         cluster.start_all();
         compact_with_zstd(&mut cluster, "before");
+        // The leader decides, and an old one knows no newer version to refuse.
+        cluster.transfer_lead_to(1);
         upgrade(&cluster, 1).fails(2);
         cluster.change_build(1, Some(old.clone()));
         put_and_get(&cluster, "rolled-back");

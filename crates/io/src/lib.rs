@@ -6,8 +6,8 @@
 //! `Instant::now`, `thread::spawn` and similar calls everywhere else.
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `error`,
-//! `codec`, `checksum`, `clock`, `stable_clock`, `rng`, `pages`, `priority`, `nowait`, `read_gate`, `exec`, `fs`, `env`,
-//! `wal`.
+//! `codec`, `checksum`, `clock`, `stable_clock`, `rng`, `pages`, `priority`, `nowait`, `read_gate`, `exec`, `fs`,
+//! `env`, `wal`.
 #![deny(missing_docs)]
 
 pub mod checksum;
