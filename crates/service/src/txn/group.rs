@@ -221,11 +221,11 @@ impl Group {
                 Some(ran) => ran,
                 None => {
                     self.begin_attempt(conflicts, may_block);
-                    match may_block {
-                        true => self.attempt_on_pool(is_cold).await?,
-                        false => self
-                            .attempt
-                            .run(&self.executor.waiters, &*self.executor.clock),
+                    if may_block {
+                        self.attempt_on_pool(is_cold).await?
+                    } else {
+                        self.attempt
+                            .run(&self.executor.waiters, &*self.executor.clock)
                     }
                 }
             };
