@@ -54,7 +54,7 @@ impl Budget {
         }))
     }
 
-    fn limit_bytes(&self) -> usize {
+    pub(crate) fn limit_bytes(&self) -> usize {
         usize::try_from(self.0.limit).unwrap_or(usize::MAX)
     }
 

@@ -51,6 +51,7 @@ use crate::store::{DbRef, Node, ScopedNamespace, Store, is_system};
 use crate::temp_checkpoints::TempCheckpoints;
 use crate::txn::executor::{Executor as TxnExecutor, WAKEUP_TASK};
 use crate::watch_index::{DISPATCH_TASK, WatchIndex};
+use crate::watch_memory::WatchMemory;
 
 pub use crate::store::Consistency;
 pub use crate::store::write::INLINE_WRITE_BYTES;
@@ -131,6 +132,7 @@ pub(crate) struct Inner {
     pub(crate) subscribers: OnceLock<Box<dyn Subscribers>>,
     pub(crate) watches: Watches,
     pub(crate) watch_index: WatchIndex,
+    pub(crate) watch_memory: WatchMemory,
     access: Access,
     pub(crate) temp_checkpoints: TempCheckpoints,
     pub(crate) checkpoint_hook: OnceLock<CheckpointHook>,
@@ -187,9 +189,11 @@ impl Core {
         let pool = Pool::new(Arc::clone(&parts.exec), gate);
         let clock = Arc::clone(&parts.clock);
         let executor = TxnExecutor::new(store.clone(), pool.clone(), clock, parts.write_delay);
+        let budget = Budget::new(&parts.limits);
         let inner = Inner {
             store,
-            budget: Budget::new(&parts.limits),
+            watch_memory: WatchMemory::new(&budget),
+            budget,
             rate: RateLimit::new(&parts.limits, Arc::clone(&parts.clock)),
             is_leaving: AtomicBool::new(false),
             is_stuck: AtomicBool::new(false),

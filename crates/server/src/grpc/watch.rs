@@ -15,7 +15,7 @@ use firn_api::code::Code;
 use firn_engine::Change;
 use firn_service::error::{Error, Result};
 use firn_service::request::watch::{
-    ChangeRef, Heartbeat, Progress, Sink, StreamEncoder, WatchQuery,
+    ChangeRef, Heartbeat, Progress, Reservation, Reservations, Sink, StreamEncoder, WatchQuery,
 };
 use firn_service::shard::watch::stream_watch;
 use prost::Message as _;
@@ -70,7 +70,11 @@ impl ServerStreamingService<WatchRequest> for Method {
                 Ok(chunks) => {
                     // A client disconnect is the normal end of a watch.
                     running.set_code("ok");
-                    Ok(tonic::Response::new(WatchStream { chunks, running }))
+                    Ok(tonic::Response::new(WatchStream {
+                        chunks,
+                        running,
+                        reservations: Reservations::default(),
+                    }))
                 }
                 Err(error) => {
                     running.set_code(error.code.name());
@@ -84,7 +88,7 @@ impl ServerStreamingService<WatchRequest> for Method {
 async fn open(
     frontend: &RequestHandler,
     request: WatchRequest,
-) -> Result<mpsc::Receiver<Result<Bytes>>> {
+) -> Result<mpsc::Receiver<Result<Chunk>>> {
     if request.all_namespaces && !request.namespace.is_empty() {
         let detail = "all_namespaces: cannot be combined with a namespace";
         return Err(Error::invalid(detail));
@@ -98,6 +102,7 @@ async fn open(
         .map_err(|e| e.about("heartbeat_ms"))?;
     let renderer = Renderer {
         out: Vec::new(),
+        reservations: Reservations::default(),
         keys_only: request.keys_only,
         last_version: 0,
         last_token: String::new(),
@@ -119,10 +124,18 @@ async fn open(
     Ok(received)
 }
 
+/// An encoded `WatchResponse`.
+#[derive(Debug)]
+struct Chunk {
+    message: Bytes,
+    reservations: Reservations,
+}
+
 /// Renders changes as the field `events` of a `WatchResponse`.
 #[derive(Debug)]
 struct Renderer {
     out: Vec<u8>,
+    reservations: Reservations,
     keys_only: bool,
     /// The version and the token of the last change.
     last_version: u64,
@@ -137,6 +150,10 @@ impl Sink for Renderer {
 
     fn wants_tokens(&self) -> bool {
         true
+    }
+
+    fn hold(&mut self, reservation: &Reservation) {
+        self.reservations.add(reservation);
     }
 
     fn change(&mut self, change: ChangeRef<'_>) -> Result<()> {
@@ -185,7 +202,7 @@ impl Sink for Renderer {
 }
 
 impl StreamEncoder for Renderer {
-    type Chunk = Result<Bytes>;
+    type Chunk = Result<Chunk>;
 
     fn progress(&mut self, progress: Progress<'_>) {
         encode_key(PROGRESS, WireType::Varint, &mut self.out);
@@ -208,7 +225,7 @@ impl StreamEncoder for Renderer {
         self.ended = Some(error);
     }
 
-    fn take(&mut self) -> Option<Result<Bytes>> {
+    fn take(&mut self) -> Option<Result<Chunk>> {
         if self.out.is_empty() {
             return self.ended.take().map(Err);
         }
@@ -219,13 +236,18 @@ impl StreamEncoder for Renderer {
                 ..self.last_version.into()
             });
         }
-        Some(Ok(std::mem::take(&mut self.out).into()))
+        Some(Ok(Chunk {
+            message: std::mem::take(&mut self.out).into(),
+            reservations: std::mem::take(&mut self.reservations),
+        }))
     }
 }
 
 /// The stream of response messages, produced at the client's pace.
 struct WatchStream {
-    chunks: mpsc::Receiver<Result<Bytes>>,
+    chunks: mpsc::Receiver<Result<Chunk>>,
+    /// The memory of the last message. tonic asks for the next one when it has passed that on.
+    reservations: Reservations,
     running: Arc<Request>,
 }
 
@@ -233,14 +255,19 @@ impl Stream for WatchStream {
     type Item = std::result::Result<Bytes, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.chunks.poll_recv(cx).map(|next| {
-            // The channel closed without a final error: the runtime is shutting down, or the task hit a bug.
-            let next = next.unwrap_or_else(|| Err(Error::shutting_down()));
-            Some(next.map_err(|error| {
+        self.reservations = Reservations::default();
+        let next = std::task::ready!(self.chunks.poll_recv(cx));
+        // The channel closed without a final error: the runtime is shutting down, or the task hit a bug.
+        match next.unwrap_or_else(|| Err(Error::shutting_down())) {
+            Ok(chunk) => {
+                self.reservations = chunk.reservations;
+                Poll::Ready(Some(Ok(chunk.message)))
+            }
+            Err(error) => {
                 self.running.set_code(error.code.name());
-                status::from_error(&error)
-            }))
-        })
+                Poll::Ready(Some(Err(status::from_error(&error))))
+            }
+        }
     }
 }
 
@@ -253,6 +280,7 @@ mod tests {
     fn rendered_events_decode_with_the_generated_codec() {
         let mut renderer = Renderer {
             out: Vec::new(),
+            reservations: Reservations::default(),
             keys_only: false,
             last_version: 0,
             last_token: String::new(),
@@ -277,7 +305,7 @@ mod tests {
         };
         emit(298, put);
         emit(300, Change::DropNamespace);
-        let message = WatchResponse::decode(renderer.take().unwrap().unwrap()).unwrap();
+        let message = WatchResponse::decode(renderer.take().unwrap().unwrap().message).unwrap();
         assert_eq!(message.progress, 300);
         let event = |version, change| WatchEvent {
             version,
@@ -302,7 +330,7 @@ mod tests {
             token: Some("t"),
             unreachable: &[1, 2],
         });
-        let message = WatchResponse::decode(renderer.take().unwrap().unwrap()).unwrap();
+        let message = WatchResponse::decode(renderer.take().unwrap().unwrap().message).unwrap();
         assert_eq!((message.progress, message.events.len()), (7, 0));
         assert_eq!(
             (&*message.token, message.unreachable_shards),

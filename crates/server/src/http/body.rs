@@ -199,13 +199,13 @@ pub struct ReplyBody {
 
 /// Bytes that own their memory reservation. hyper drops the body once it has taken the last bytes, but drops the bytes
 /// only after writing them to the socket.
-struct ReservedBytes {
+pub(super) struct ReservedBytes<R> {
     bytes: Bytes,
-    _reservation: OwnedSemaphorePermit,
+    _reservation: R,
 }
 
-impl ReservedBytes {
-    fn wrap(bytes: Bytes, reservation: Option<OwnedSemaphorePermit>) -> Bytes {
+impl<R: Send + 'static> ReservedBytes<R> {
+    pub(super) fn wrap(bytes: Bytes, reservation: Option<R>) -> Bytes {
         match reservation {
             Some(_reservation) => Bytes::from_owner(Self {
                 bytes,
@@ -216,7 +216,7 @@ impl ReservedBytes {
     }
 }
 
-impl AsRef<[u8]> for ReservedBytes {
+impl<R> AsRef<[u8]> for ReservedBytes<R> {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }

@@ -23,7 +23,7 @@ use firn_engine::Change;
 use firn_service::DEFAULT_NAMESPACE;
 use firn_service::error::{Error, Result};
 use firn_service::request::watch::{
-    ChangeRef, Heartbeat, Progress, Sink, StreamEncoder, WatchQuery,
+    ChangeRef, Heartbeat, Progress, Reservation, Reservations, Sink, StreamEncoder, WatchQuery,
 };
 use firn_service::shard::watch::stream_watch;
 use http::HeaderValue;
@@ -31,7 +31,7 @@ use http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use http::request::Parts;
 use tokio::sync::mpsc;
 
-use crate::http::body::ReplyBody;
+use crate::http::body::{ReplyBody, ReservedBytes};
 use crate::http::query::Params;
 use crate::http::{Reply, RequestHandler, kv, problem};
 
@@ -76,6 +76,7 @@ pub(crate) async fn get(
     let sse = kv::accepts(parts, SSE);
     let renderer = Renderer {
         out: if sse { SSE_BEGIN.to_vec() } else { Vec::new() },
+        reservations: Reservations::default(),
         sse,
         enc: params.enc()?,
         keys_only: params.flag("keys_only")?,
@@ -125,6 +126,7 @@ fn start_of<'a>(
 /// Renders changes.
 struct Renderer {
     out: Vec<u8>,
+    reservations: Reservations,
     sse: bool,
     enc: Enc,
     keys_only: bool,
@@ -234,6 +236,10 @@ impl Sink for Renderer {
         true
     }
 
+    fn hold(&mut self, reservation: &Reservation) {
+        self.reservations.add(reservation);
+    }
+
     fn change(&mut self, change: ChangeRef<'_>) -> Result<()> {
         let before = self.out.len();
         if self.render(&change).is_err() {
@@ -287,6 +293,8 @@ impl StreamEncoder for Renderer {
 
     fn take(&mut self) -> Option<Bytes> {
         let chunk = std::mem::take(&mut self.out);
-        (!chunk.is_empty()).then(|| chunk.into())
+        let reservations =
+            Some(std::mem::take(&mut self.reservations)).filter(|held| !held.is_empty());
+        (!chunk.is_empty()).then(|| ReservedBytes::wrap(chunk.into(), reservations))
     }
 }

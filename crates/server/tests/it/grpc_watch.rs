@@ -10,7 +10,7 @@ use tonic::{Code, Request, Status, Streaming};
 
 use crate::grpc::refused;
 use crate::rpc::Rpc;
-use crate::support::Running;
+use crate::support::{Running, until};
 
 const PATH: &str = "/firn.v1.KV/Watch";
 
@@ -352,5 +352,25 @@ async fn a_client_that_does_not_read_is_disconnected() {
     let mut watch = Watch::open(&rpc, from(2)).await.unwrap();
     assert_eq!(watch.events(15).await.len(), 15);
     drop((slow, watch, rpc));
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_change_counts_against_the_budget_until_it_is_read() {
+    let server = Running::start().await;
+    let rpc = Rpc::to(&server).await;
+    for _ in 0..8 {
+        server.client.put("k", vec![7; 2 << 20]).await.unwrap();
+    }
+    let budget = server.service.budget();
+    let mut watch = Watch::open(&rpc, from(1)).await.unwrap();
+    // A queued chunk, the next one and the one that is being sent.
+    until("three changes count", async || {
+        budget.used_bytes() >= 12 << 20
+    })
+    .await;
+    watch.events(8).await;
+    until("the memory is released", async || budget.used_bytes() == 0).await;
+    drop((watch, rpc));
     server.stop().await;
 }

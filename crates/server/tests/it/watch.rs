@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
+use crate::resp_client::Resp;
 use crate::support::{Running, until};
 
 /// A streamed response, read line by line as it arrives.
@@ -285,6 +286,77 @@ async fn a_slow_client_misses_nothing() {
     for version in 1..=100 {
         assert_eq!(lines.change().await["version"], version);
     }
+    server.stop().await;
+}
+
+/// Each watch starts at another version, so they share nothing.
+#[tokio::test(flavor = "multi_thread")]
+async fn stalled_watches_take_at_most_half_of_the_budget_and_miss_nothing() {
+    const BUDGET_BYTES: u64 = 32 << 20;
+    const VERSIONS: u64 = 8;
+    let server = Running::start_with(|config| {
+        config.limits.inflight_bytes = BUDGET_BYTES;
+        config.limits.body_bytes = BUDGET_BYTES;
+    })
+    .await;
+    let value = "v".repeat(2 << 20);
+    for _ in 0..VERSIONS {
+        server.client.put("k", value.clone()).await.unwrap();
+    }
+    let mut watches = Vec::new();
+    for from in 1..=VERSIONS {
+        let target = format!("/v1/watch?from={from}");
+        watches.push((from, Lines::open(&server, &target, "").await));
+    }
+    let budget = server.service.budget();
+    until("the watches count", async || {
+        budget.used_bytes() > BUDGET_BYTES / 4
+    })
+    .await;
+    assert!(budget.used_bytes() <= BUDGET_BYTES / 2);
+    server.client.put("k", value.clone()).await.unwrap();
+
+    let mut readers = tokio::task::JoinSet::new();
+    for (from, mut lines) in watches {
+        let value = value.clone();
+        readers.spawn(async move {
+            for version in from..=VERSIONS + 1 {
+                let change = lines.change().await;
+                assert_eq!(change["version"], version);
+                assert!(change["value"] == value);
+            }
+        });
+    }
+    readers.join_all().await;
+    until("the memory is released", async || budget.used_bytes() == 0).await;
+    server.stop().await;
+}
+
+/// The pause comes in the middle of a batch, whose first change must not be repeated.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_pauses_before_a_segmented_string_until_there_is_memory() {
+    let server = Running::start().await;
+    let mut client = Resp::connect(server.resp.unwrap()).await;
+    client.pipeline(&["SETRANGE s 1000000 v"]).await;
+    let mut lines = Lines::open(&server, "/v1/watch?heartbeat=100ms", "").await;
+    let all = usize::try_from(server.service.limits().inflight_bytes).unwrap();
+    let taken = server
+        .service
+        .budget()
+        .reserve_body(all - (1 << 20))
+        .unwrap();
+    let transaction = ["MULTI", "SET a 1", "SETRANGE s 0 v", "SET z 1", "EXEC"];
+    client.pipeline(&transaction).await;
+    assert_eq!(lines.change().await["key"], "a");
+    for _ in 0..2 {
+        let line = lines.next().await.unwrap();
+        assert!(line.starts_with(r#"{"progress":"#), "{line:.80}");
+    }
+    drop(taken);
+    let change = lines.change().await;
+    assert_eq!(change["key"], "s");
+    assert_eq!(change["value"].as_str().unwrap().len(), 1_000_001);
+    assert_eq!(lines.change().await["key"], "z");
     server.stop().await;
 }
 

@@ -3,8 +3,8 @@
 //! A [`Feed`] is a watch in progress. Like a [`crate::request::scan::RangeScan`], it reads on the blocking pool one
 //! chunk at a time, and holds no thread while the front end sends the chunk or nothing changes. Changes go to the front
 //! end's [`Sink`], which encodes them in place. Between chunks a feed holds at most one log batch (feeds share large
-//! ones), so a slow client costs no more than a fast one. A client that falls behind the retained log gets
-//! `version_too_old`.
+//! ones). A feed that streams to a client reserves memory for large changes, and pauses until it has it (see
+//! `watch_memory`). A client that falls behind the retained log gets `version_too_old`.
 //!
 //! `stream_changes` is the loop that every front end uses. It calls [`Feed::fill`] and sends the result. Once caught
 //! up, it waits for [`Feed::changed`], [`Core::draining`] or the next heartbeat. The front end's [`StreamEncoder`]
@@ -36,6 +36,8 @@ use crate::request::permit::Permit;
 use crate::service::{Consistency, Core, Service};
 use crate::store::is_system;
 use crate::watch_index::{Next, Subscription};
+use crate::watch_memory::UNCOUNTED_BYTES;
+pub use crate::watch_memory::{Reservation, Reservations};
 
 /// The parameters of a watch.
 #[derive(Clone, Debug, Default)]
@@ -114,6 +116,8 @@ pub trait Sink: Send + 'static {
     fn wants_tokens(&self) -> bool {
         false
     }
+    /// Receives the memory that is reserved for the next change. A sink keeps it until the client has read the change.
+    fn hold(&mut self, _reservation: &Reservation) {}
 }
 
 /// A sink whose changes become chunks of a stream.
@@ -164,13 +168,56 @@ pub struct Feed<S> {
     watch: Watch,
     /// Set while the index tells this feed which batches to read.
     subscription: Option<Subscription>,
-    /// The partly delivered batch, and the position in it.
-    batch: Option<(WatchBatch, EventCursor)>,
+    batch: Option<OpenBatch>,
+    memory: Memory,
     /// All changes up to this version were delivered or filtered out. A watch that starts at the next version continues
     /// without gaps or duplicates.
     progress: u64,
     permit: Permit,
     slot: OwnedSemaphorePermit,
+}
+
+/// A partly delivered batch.
+struct OpenBatch {
+    batch: WatchBatch,
+    cursor: EventCursor,
+    /// Where the watch reads the batch again after a pause.
+    start: WatchPosition,
+    /// The bytes that count against the budget, and their reservation.
+    counted_bytes: usize,
+    reservation: Option<Reservation>,
+}
+
+/// How a feed gets the memory for large changes.
+enum Memory {
+    /// The feed has no client that could stall it.
+    Uncounted,
+    /// It reserves what it needs.
+    Counted,
+    /// It is paused until it has a reservation of this many bytes.
+    Wanted(usize),
+    /// It has that reservation for the next [`Feed::fill`].
+    Granted(Reservation),
+}
+
+/// The bytes of a batch that count against the budget. A large batch that yields only a small chunk is not kept.
+fn counted_bytes(batch: &WatchBatch, has_values: bool) -> usize {
+    /// About the size of an encoded change without its keys and value.
+    const CHANGE_BYTES: usize = 64;
+    if batch.memory_bytes() <= UNCOUNTED_BYTES {
+        return 0;
+    }
+    let bytes_of = |event: WatchEvent<'_>| match event.change {
+        Change::Put { key, value, .. } if has_values => key.len() + value.len(),
+        Change::Put { key, .. } | Change::Delete { key } => key.len(),
+        Change::DeleteRange { start, end } => start.len() + end.len(),
+        Change::DropNamespace => 0,
+    };
+    let sizes = batch.events().map(|event| CHANGE_BYTES + bytes_of(event));
+    if sizes.sum::<usize>() < CHUNK_BYTES {
+        return 0;
+    }
+    batch.memory_bytes()
 }
 
 impl Permit {
@@ -233,60 +280,29 @@ impl<S: Sink> Feed<S> {
     /// Any error of the engine or of the sink.
     pub fn fill(&mut self, chunk_bytes: usize) -> Result<bool> {
         let mut skipped = 0;
-        // Reading a segmented string takes long even if it yields no value, so it ends the chunk.
-        let mut has_read_string = false;
         loop {
             self.core.check_unsharded()?;
-            if let Some((batch, cursor)) = self.batch.take() {
-                let mut events = batch.events_at(cursor);
-                while let Some(event) = events.next() {
-                    if is_system(event.namespace) {
-                        continue;
-                    }
-                    if is_step(&batch) {
-                        let detail = "the store had shards at that version; read the current state, and start a new \
-                                      watch";
-                        return Err(Error::new(Code::VersionTooOld, detail));
-                    }
-                    let (mut change, mut kind) = (event.change, None);
-                    let string;
-                    if let Change::Put { key, value, .. } = &mut change
-                        && events.is_typed()
-                    {
-                        let (db, has_values) = (self.core.engine(), self.sink.wants_values());
-                        has_read_string |= has_values && is_segmented(value, true);
-                        (string, kind) = typed_value(&db, &event, (key, value), has_values)?;
-                        *value = &string;
-                    }
-                    let more = events.clone().any(|next| !is_system(next.namespace));
-                    self.sink.change(ChangeRef {
-                        version: event.version.0,
-                        commit: batch.version().0,
-                        more,
-                        namespace: event.namespace,
-                        change: self.permit.clipped(change),
-                        kind,
-                        origin: None,
-                    })?;
-                    self.progress = event.version.0;
-                    if more && (has_read_string || self.sink.waiting_bytes() >= chunk_bytes) {
-                        let cursor = events.place();
-                        self.batch = Some((batch, cursor));
-                        return Ok(false);
-                    }
-                }
-                self.progress = batch.version().0;
-            }
-            if has_read_string
-                || self.sink.waiting_bytes() >= chunk_bytes
-                || skipped >= MAX_SKIPPED_BATCHES
+            if let Some(open) = self.batch.take()
+                && !self.deliver(open, chunk_bytes)?
             {
                 return Ok(false);
             }
-            match self.step()? {
+            if self.sink.waiting_bytes() >= chunk_bytes || skipped >= MAX_SKIPPED_BATCHES {
+                return Ok(false);
+            }
+            if self.follow_index() {
+                return Ok(true);
+            }
+            let start = self.watch.tell();
+            match self.watch.step()? {
                 Step::Batch(batch) => {
-                    let cursor = batch.events().place();
-                    self.batch = Some((batch, cursor));
+                    self.batch = Some(OpenBatch {
+                        cursor: batch.events().place(),
+                        start,
+                        counted_bytes: counted_bytes(&batch, self.sink.wants_values()),
+                        reservation: None,
+                        batch,
+                    });
                 }
                 Step::Passed => {
                     skipped += 1;
@@ -295,6 +311,89 @@ impl<S: Sink> Feed<S> {
                 Step::CaughtUp => return Ok(true),
             }
         }
+    }
+
+    /// Delivers the changes of a batch. Returns `false` if the chunk ends here.
+    fn deliver(&mut self, mut open: OpenBatch, chunk_bytes: usize) -> Result<bool> {
+        if open.reservation.is_none() && self.must_reserve(open.counted_bytes) {
+            open.reservation = self.try_reserve(open.counted_bytes);
+            if open.reservation.is_none() {
+                self.pause(open.start, open.counted_bytes);
+                return Ok(false);
+            }
+        }
+        // Reading a segmented string takes long even if it yields no value, so it ends the chunk.
+        let mut has_read_string = false;
+        let mut events = open.batch.events_at(open.cursor);
+        while let Some(event) = events.next() {
+            let is_delivered = event.version.0 <= self.progress;
+            if is_delivered || is_system(event.namespace) {
+                continue;
+            }
+            if is_step(&open.batch) {
+                let detail = "the store had shards at that version; read the current state, and start a new watch";
+                return Err(Error::new(Code::VersionTooOld, detail));
+            }
+            let mut change = event.change;
+            let mut kind = None;
+            let string;
+            if let Change::Put { key, value, .. } = &mut change
+                && events.is_typed()
+            {
+                let has_values = self.sink.wants_values();
+                has_read_string = has_values && is_segmented(value, true);
+                (string, kind) =
+                    typed_value(&self.core.engine(), &event, (key, value), has_values)?;
+                *value = &string;
+                if self.must_reserve(string.len()) {
+                    let Some(reservation) = self.try_reserve(string.len()) else {
+                        self.pause(open.start, open.counted_bytes + string.len());
+                        return Ok(false);
+                    };
+                    self.sink.hold(&reservation);
+                }
+            }
+            if let Some(reservation) = &open.reservation {
+                self.sink.hold(reservation);
+            }
+            let more = events.clone().any(|next| !is_system(next.namespace));
+            self.sink.change(ChangeRef {
+                version: event.version.0,
+                commit: open.batch.version().0,
+                more,
+                namespace: event.namespace,
+                change: self.permit.clipped(change),
+                kind,
+                origin: None,
+            })?;
+            self.progress = event.version.0;
+            if more && (has_read_string || self.sink.waiting_bytes() >= chunk_bytes) {
+                open.cursor = events.place();
+                self.batch = Some(open);
+                return Ok(false);
+            }
+        }
+        self.progress = open.batch.version().0;
+        Ok(!has_read_string)
+    }
+
+    fn must_reserve(&self, bytes: usize) -> bool {
+        bytes > UNCOUNTED_BYTES && !matches!(self.memory, Memory::Uncounted)
+    }
+
+    fn try_reserve(&self, bytes: usize) -> Option<Reservation> {
+        match &self.memory {
+            Memory::Granted(reservation) if reservation.covers(bytes) => Some(reservation.clone()),
+            _ => self.core.inner.watch_memory.try_reserve(bytes),
+        }
+    }
+
+    /// Goes back to the batch at `start`, which needs a reservation of `bytes`.
+    fn pause(&mut self, start: WatchPosition, bytes: usize) {
+        // The index has moved on, so the feed reads the log by itself.
+        self.subscription = None;
+        self.watch.seek(start);
+        self.memory = Memory::Wanted(bytes);
     }
 
     /// All changes up to this version were delivered or filtered out.
@@ -307,21 +406,21 @@ impl<S: Sink> Feed<S> {
         (self.progress + 1, (self.permit, self.slot), self.sink)
     }
 
-    /// Reads the next batch that may match.
-    fn step(&mut self) -> Result<Step> {
+    /// Advances to the next batch that may match. Returns `true` if there is none.
+    fn follow_index(&mut self) -> bool {
         match self.subscription.as_ref().map(Subscription::next) {
             None => {}
             Some(Next::Batch(position)) => self.skip_to(position),
             Some(Next::CaughtUp(position)) => {
                 self.skip_to(position);
-                return Ok(Step::CaughtUp);
+                return true;
             }
             Some(Next::Detached(position)) => {
                 self.skip_to(position);
                 self.subscription = None;
             }
         }
-        Ok(self.watch.step()?)
+        false
     }
 
     /// Advances over batches that do not match. No batch may be partly delivered.
@@ -382,12 +481,19 @@ pub(crate) async fn stream_changes<S: StreamEncoder>(
     feed.sink.progress(feed.progress.into());
     send(&mut feed, chunks).await?;
     let mut last_sent = Instant::now();
+    feed.memory = Memory::Counted;
     loop {
         let runtime = Handle::current();
         // The semaphore is never closed.
         let permit = core.inner.watches.polling.acquire().await;
         let filling = core.run_blocking(move || {
-            let outcome = feed.fill(CHUNK_BYTES);
+            let outcome = match feed.memory {
+                Memory::Wanted(_) => Ok(false),
+                _ => feed.fill(CHUNK_BYTES),
+            };
+            if matches!(feed.memory, Memory::Granted(_)) {
+                feed.memory = Memory::Counted;
+            }
             let outcome = outcome.map(|caught_up| caught_up && feed.subscribe(&runtime));
             (feed, outcome)
         });
@@ -428,6 +534,15 @@ pub(crate) async fn stream_changes<S: StreamEncoder>(
         }
         if has_ended || chunks.is_closed() {
             return None;
+        }
+        if let Memory::Wanted(bytes) = feed.memory {
+            tokio::select! {
+                reservation = core.inner.watch_memory.reserve(bytes) => feed.memory = Memory::Granted(reservation),
+                () = core.access().changed_since(generation) => {}
+                () = chunks.closed() => return None,
+                () = core.draining() => {}
+                () = tokio::time::sleep_until(last_sent + heartbeat) => {}
+            }
         }
         if !caught_up {
             continue;
@@ -563,6 +678,7 @@ impl Service {
                 progress: watch.next_version().0 - 1,
                 watch,
                 batch: None,
+                memory: Memory::Uncounted,
                 permit,
                 slot,
             })

@@ -17,6 +17,7 @@ use tokio::time::timeout;
 use crate::resp_client::Reply;
 use crate::rpc::Rpc;
 use crate::shards::{At, Fate, Store, basic, retry};
+use crate::support::until;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The kind of the call between shards that reads a changefeed.
@@ -233,6 +234,30 @@ async fn a_token_outlasts_a_move_that_is_larger_than_the_changefeed() {
     assert!(store.core((1, 0)).engine_stats().watch.memory_bytes <= 512 << 10);
     refusal(&store, (0, 0), &token_of(&start), (410, "version_too_old")).await;
     assert_eq!(store.core((0, 0)).engine_stats().counters.watch_too_old, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_pauses_before_a_large_value_of_another_shard_until_there_is_memory() {
+    let store = Store::configured(&[1, 1], |_, _| {}).await;
+    store.move_range("default", "m", "", 1).await;
+    let mut lines = Lines::open(&store, (0, 0), "heartbeat=100ms", "").await;
+    let core = store.core((0, 0));
+    let all = usize::try_from(core.limits().inflight_bytes).unwrap();
+    let taken = core.budget().reserve_body(all - (1 << 20)).unwrap();
+    let large = "v".repeat(1 << 20);
+    store.put((1, 0), "x", &large).await;
+    // The own shard's changes go on.
+    store.put((0, 0), "a", "1").await;
+    assert!(lines.changes(1).await == ["put a 1"]);
+    for _ in 0..2 {
+        assert!(lines.line().await.get("progress").is_some());
+    }
+    drop(taken);
+    assert!(lines.changes(1).await == [format!("put x {large}")]);
+    until("the memory is released", async || {
+        core.budget().used_bytes() == 0
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -162,6 +162,20 @@ wire_struct!(Page {
     is_caught_up
 });
 
+impl Page {
+    /// The size of all values, in bytes.
+    pub(super) fn value_bytes(&self) -> usize {
+        let value_bytes = |item: &Item| match &item.event {
+            Event::Change { change } => match &change.operation {
+                Operation::Put { value, .. } => value.len(),
+                Operation::Delete | Operation::DeleteUpTo { .. } => 0,
+            },
+            _ => 0,
+        };
+        self.items.iter().map(value_bytes).sum()
+    }
+}
+
 /// How current a page must be.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Mode {

@@ -1,7 +1,8 @@
 //! A watch over shards in progress.
 //!
 //! Each shard has at most one call that waits for changes, and one that asks for everything up to now. A shard is asked
-//! again only when its items are delivered, so a slow client costs about one page for each shard.
+//! again only when its items are delivered, so a slow client costs about one page for each shard. A page with large
+//! values counts against the budget (see `watch_memory`).
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -26,6 +27,7 @@ use crate::shard::member::Phase;
 use crate::shard::watch::changes::{ChangesCall, Filter, Mode, Operation, Page};
 use crate::shard::watch::merge::{Delivery, Merge, Role};
 use crate::shard::watch::token::Token;
+use crate::watch_memory::{Reservation, UNCOUNTED_BYTES};
 
 /// The pause after a failed call.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -36,11 +38,37 @@ const REMOVED_TRIES: u32 = 8;
 
 /// A call in a task of its own, so that it finishes while the client is slow.
 #[derive(Debug)]
-struct Fetch(JoinHandle<Result<Page>>);
+struct Fetch(JoinHandle<Result<(Page, Option<Reservation>)>>);
 
 impl Drop for Fetch {
     fn drop(&mut self) {
         self.0.abort();
+    }
+}
+
+/// Fetches a page, and reserves the memory for its values. Without that memory the page is dropped and later fetched
+/// again, unless the watch cannot wait because the pages that it has from other shards depend on this one.
+async fn fetch_counted(
+    core: &Core,
+    shard: ShardId,
+    call: ChangesCall,
+    may_wait: bool,
+) -> Result<(Page, Option<Reservation>)> {
+    let memory = &core.inner.watch_memory;
+    let mut granted: Option<Reservation> = None;
+    loop {
+        let page = core.fetch_changes(shard, call.clone()).await?;
+        let bytes = page.value_bytes();
+        if bytes <= UNCOUNTED_BYTES {
+            return Ok((page, None));
+        }
+        let covering = granted.take().filter(|granted| granted.covers(bytes));
+        let reservation = covering.or_else(|| memory.try_reserve(bytes));
+        if reservation.is_some() || !may_wait {
+            return Ok((page, reservation));
+        }
+        drop(page);
+        granted = Some(memory.reserve(bytes).await);
     }
 }
 
@@ -52,6 +80,8 @@ struct Source {
     current: Option<(u64, Fetch)>,
     /// The last round whose changes are all fetched.
     round: u64,
+    /// The memory of the fetched changes that are not delivered yet.
+    reservation: Option<Reservation>,
     has_answered: bool,
     failures: u32,
     silent_since: Option<Instant>,
@@ -252,6 +282,11 @@ impl<S: Sink> ShardFeed<S> {
                 });
             }
         };
+        if let Some(source) = self.sources.get(&shard)
+            && let Some(reservation) = &source.reservation
+        {
+            self.sink.hold(reservation);
+        }
         let key = &found.key[..];
         let (change, kind) = match &found.operation {
             Operation::Put {
@@ -311,6 +346,11 @@ impl<S: Sink> ShardFeed<S> {
         (self.sources).retain(|shard, _| merge.streams.contains_key(shard));
         for (&shard, stream) in &merge.streams {
             let awaited = merge.awaited(shard).filter(|at| *at >= stream.fetched);
+            if stream.is_empty()
+                && let Some(source) = self.sources.get_mut(&shard)
+            {
+                source.reservation = None;
+            }
             let is_idle = stream.role == Role::Joining && awaited.is_none();
             if is_idle || stream.is_gone() || !stream.is_empty() {
                 continue;
@@ -325,7 +365,7 @@ impl<S: Sink> ShardFeed<S> {
                     if let Some(pause) = pause {
                         sleep(pause).await;
                     }
-                    core.fetch_changes(shard, call).await
+                    fetch_counted(&core, shard, call, awaited.is_none()).await
                 }))
             };
             if awaited.is_none() && source.round == round {
@@ -374,13 +414,16 @@ impl<S: Sink> ShardFeed<S> {
             return Ok(());
         };
         match answer {
-            Ok(page) => {
+            Ok((page, reservation)) => {
                 (source.has_answered, source.failures) = (true, 0);
                 source.round = round.filter(|_| page.is_caught_up).unwrap_or(source.round);
                 if round.is_some() || source.current.is_none() && source.round == self.round.0 {
                     source.silent_since = None;
                 }
                 stream.add(page);
+                if reservation.is_some() && !stream.is_empty() {
+                    source.reservation = reservation;
+                }
             }
             Err(error) if stream.role == Role::Removed || is_passing(&error) => {
                 source.failures += 1;

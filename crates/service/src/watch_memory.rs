@@ -1,0 +1,150 @@
+//! The memory that watches hold for large changes. It is a part of `limits.inflight_bytes`.
+//!
+//! A watch that does not get its memory *pauses*: it drops what it has read, waits, and reads it again. It never fails
+//! for lack of memory, but it may fall behind the changefeed meanwhile.
+//!
+//! # Invariants
+//!
+//! * Watches take at most half of the budget, so stalled ones do not make the server reject writes.
+//! * Changes above [`HUGE_BYTES`] leave a quarter of that half free, so they do not pause the smaller ones.
+//! * A paused watch holds no reservation that another step of its own would have to release.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+
+use crate::budget::Budget;
+
+/// Changes of up to this many bytes are not counted. `limits.watches` bounds their memory.
+pub(crate) const UNCOUNTED_BYTES: usize = 256 << 10;
+const HUGE_BYTES: usize = 1 << 20;
+/// A change is in memory as it was read, and as it is sent.
+const COPIES: usize = 2;
+/// How often a paused watch checks whether requests have released memory.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The watches' part of the budget.
+#[derive(Debug)]
+pub(crate) struct WatchMemory {
+    budget: Budget,
+    share_bytes: usize,
+    free: Arc<Semaphore>,
+    released: Arc<Notify>,
+}
+
+/// Memory for large changes. It is released when the last clone is dropped.
+#[derive(Clone, Debug)]
+pub struct Reservation(Arc<Reserved>);
+
+#[derive(Debug)]
+struct Reserved {
+    /// The size of the changes.
+    bytes: usize,
+    /// Permits of the watches' share and of the whole budget.
+    permits: Option<[OwnedSemaphorePermit; 2]>,
+    released: Arc<Notify>,
+}
+
+impl Drop for Reserved {
+    fn drop(&mut self) {
+        self.permits = None;
+        self.released.notify_one();
+    }
+}
+
+impl Reservation {
+    /// Whether the reservation is for at least `bytes` of changes.
+    pub(crate) fn covers(&self, bytes: usize) -> bool {
+        self.0.bytes >= bytes
+    }
+}
+
+/// The reservations for the changes in one chunk of a stream.
+#[derive(Debug, Default)]
+pub struct Reservations(Vec<Reservation>);
+
+impl Reservations {
+    /// Keeps the memory of `reservation` reserved until `self` is dropped.
+    pub fn add(&mut self, reservation: &Reservation) {
+        let is_known = |held: &Reservation| Arc::ptr_eq(&held.0, &reservation.0);
+        if !self.0.iter().any(is_known) {
+            self.0.push(reservation.clone());
+        }
+    }
+
+    /// Whether the chunk has no large change.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+impl WatchMemory {
+    pub(crate) fn new(budget: &Budget) -> Self {
+        let share_bytes = (budget.limit_bytes() / 2).min(u32::MAX as usize);
+        Self {
+            budget: budget.clone(),
+            share_bytes,
+            free: Arc::new(Semaphore::new(share_bytes)),
+            released: Arc::default(),
+        }
+    }
+
+    /// Reserves memory for `bytes` of changes, if it is free. Two changes of any size fit into an unused share.
+    pub(crate) fn try_reserve(&self, bytes: usize) -> Option<Reservation> {
+        let spare_bytes = self.share_bytes / 4;
+        let max_amount = (self.share_bytes - spare_bytes) / 2;
+        let amount = bytes.saturating_mul(COPIES).min(max_amount);
+        if bytes > HUGE_BYTES && self.free.available_permits() < amount + spare_bytes {
+            return None;
+        }
+        let permits = u32::try_from(amount).ok()?;
+        let of_share = Arc::clone(&self.free).try_acquire_many_owned(permits);
+        let of_share = of_share.ok()?;
+        let of_budget = self.budget.reserve_body(amount).ok()?;
+        Some(Reservation(Arc::new(Reserved {
+            bytes,
+            permits: Some([of_share, of_budget]),
+            released: Arc::clone(&self.released),
+        })))
+    }
+
+    /// Waits until there is memory for `bytes` of changes, and reserves it. Safe to cancel.
+    pub(crate) async fn reserve(&self, bytes: usize) -> Reservation {
+        loop {
+            if let Some(reservation) = self.try_reserve(bytes) {
+                return reservation;
+            }
+            let _ = tokio::time::timeout(RETRY_INTERVAL, self.released.notified()).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use firn_api::limits::Limits;
+
+    use super::*;
+
+    #[test]
+    fn huge_changes_leave_memory_for_smaller_ones_and_for_requests() {
+        let mut limits = Limits::default();
+        limits.inflight_bytes = 32 << 20;
+        let budget = Budget::new(&limits);
+        let memory = WatchMemory::new(&budget);
+        let reserve_all = |bytes| Vec::from_iter(std::iter::from_fn(|| memory.try_reserve(bytes)));
+
+        let huge = reserve_all(100 << 20);
+        assert_eq!(huge.len(), 2);
+        let smaller = reserve_all(HUGE_BYTES);
+        assert_eq!(smaller.len(), 2);
+        assert_eq!(budget.used_bytes(), 16 << 20);
+
+        let mut chunk = Reservations::default();
+        chunk.add(&huge[0]);
+        drop((huge, smaller));
+        assert_eq!(budget.used_bytes(), 6 << 20);
+        drop(chunk);
+        assert_eq!(budget.used_bytes(), 0);
+    }
+}
