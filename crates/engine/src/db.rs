@@ -13,7 +13,7 @@ use firn_io::Env;
 use crate::base::batch::{Commit, WriteBatch};
 use crate::base::error::{Error, Result};
 use crate::base::event::{
-    CacheUse, EventListener, LevelStats, LogStats, MemoryStats, NamespaceStats, Stats,
+    CacheUse, Event, EventListener, LevelStats, LogStats, MemoryStats, NamespaceStats, Stats,
 };
 use crate::base::formats;
 use crate::base::key::{FileId, NamespaceId, SeqNo};
@@ -721,13 +721,19 @@ impl Db {
         checkpoint::copy_since(self.core(), dir, since)
     }
 
-    /// Checks all checksums and invariants while the database is in use. Corruption is listed in the report. An error
-    /// means that the check itself could not run.
+    /// Checks all checksums and invariants while the database is in use. Corruption is listed in the report, and
+    /// the listener is told of each damaged file. An error means that the check itself could not run.
     pub fn verify(&self) -> Result<VerifyReport> {
         self.core().check_open()?;
         let report = verify::verify_open(self.core())?;
-        for problem in &report.problems {
+        for of_file in report.problems.chunk_by(|a, b| a.path == b.path) {
+            let problem = &of_file[0];
             self.core().note_damaged(&problem.path);
+            self.core().observer.emit(Event::Corruption {
+                path: problem.path.clone(),
+                offset: problem.offset.unwrap_or(0),
+                detail: problem.detail.clone(),
+            });
         }
         Ok(report)
     }
