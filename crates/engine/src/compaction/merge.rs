@@ -23,8 +23,8 @@ use crate::table::sstable::ReadOptions;
 use crate::tree::version::KeyRange;
 use crate::tree::{Levels, TableFile, TableSlot, Tree};
 
-/// Entries between two checks whether the merge should stop.
-const CHECK_ENTRIES: u32 = 4096;
+/// Entries between two checks whether the merge should stop. Each entry may need a read, and closing waits for them.
+const CHECK_ENTRIES: u32 = 4;
 
 /// A compaction: what it merges, and the state of the tree in which it was planned.
 #[derive(Debug)]
