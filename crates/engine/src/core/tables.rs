@@ -12,7 +12,7 @@
 //! time reads a whole index or filter, so their buffers do not add up.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use firn_io::exec::{Priority, give_way};
@@ -50,6 +50,9 @@ pub struct TableCache {
     /// Tables that were opened paged since residency was last chosen.
     opened_paged: AtomicUsize,
     is_rebalance_queued: AtomicBool,
+    /// If not everything fitted when residency was last chosen: the highest file number at that time. Otherwise 0. Such
+    /// files are opened paged, because the free memory is needed for the page maps of the others.
+    paged_up_to: AtomicU64,
     /// The database, for the job that chooses residency.
     core: OnceLock<Weak<Core>>,
     /// Whether newly opened tables are memory-mapped.
@@ -135,7 +138,8 @@ impl Core {
 
         let fits = || {
             let used_bytes = self.tables.bytes.load(Ordering::Relaxed);
-            used_bytes + opening.estimate_resident_bytes() <= self.tables_limit_bytes()
+            file.meta.id.0 > self.tables.paged_up_to.load(Ordering::Relaxed)
+                && used_bytes + opening.estimate_resident_bytes() <= self.tables_limit_bytes()
         };
         let reads_whole_blocks = !opening.has_page_map() || fits();
         let _loading = reads_whole_blocks.then(|| self.tables.loading.lock());
@@ -285,7 +289,24 @@ impl Core {
             filter_bytes: open.table.filter_bytes(),
         };
         let candidates: Vec<Candidate> = tables.iter().map(candidate).collect();
-        residency::choose(&candidates, self.tables_limit_bytes(), may_load)
+        let mut limit = self.tables_limit_bytes();
+        if !may_load {
+            // Leave room, so that not every table that is opened next needs another choice.
+            limit -= limit / SLACK_DIVISOR;
+        }
+        let chosen = residency::choose(&candidates, limit, may_load);
+
+        let is_paged = |(chosen, candidate): (&Residency, &Candidate)| {
+            candidate.place.is_some() && *chosen != Residency::WHOLE
+        };
+        let mut paged_up_to = 0;
+        if chosen.iter().zip(&candidates).any(is_paged) {
+            paged_up_to = places.keys().map(|id| id.0).max().unwrap_or(0);
+        }
+        self.tables
+            .paged_up_to
+            .store(paged_up_to, Ordering::Relaxed);
+        chosen
     }
 
     /// Where each current table is in its tree.

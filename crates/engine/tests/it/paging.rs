@@ -68,6 +68,7 @@ struct TableReads {
     opens: AtomicU64,
     reads: AtomicU64,
     bytes: AtomicU64,
+    largest_bytes: AtomicU64,
 }
 
 impl TableReads {
@@ -84,6 +85,9 @@ impl TableReads {
                 if op.kind == OpKind::Read {
                     hook_counts.reads.fetch_add(1, Ordering::Relaxed);
                     hook_counts.bytes.fetch_add(op.len, Ordering::Relaxed);
+                    hook_counts
+                        .largest_bytes
+                        .fetch_max(op.len, Ordering::Relaxed);
                 }
             }
             Verdict::Proceed
@@ -166,6 +170,34 @@ fn a_table_with_a_page_map_opens_without_its_index_and_filter() {
         bytes < db.cache_stats().index_and_filter_bytes / 2,
         "{bytes}"
     );
+}
+
+#[test]
+fn the_inputs_of_a_compaction_share_its_memory_for_readahead() {
+    const INPUTS: u64 = 16;
+    let disk = MemFs::new();
+    let (fault, counts) = TableReads::of(&disk);
+    let options = Options {
+        memory_bytes: 8 << 20,
+        l0_compaction_trigger: 100,
+        ballast_bytes: 0,
+        ..Options::default()
+    };
+    let fixture = Fixture::with_fs(disk, Arc::new(fault), 1);
+    let db = fixture.open(options).unwrap();
+    let mut rng = Rng::new(1);
+    for _ in 0..INPUTS {
+        for number in 0..500 {
+            let value = Vec::from_iter((0..1000).map(|_| rng.below(256) as u8));
+            db.put(&key(number), &value).unwrap();
+        }
+        db.flush().unwrap();
+    }
+    assert_eq!(db.stats().levels[0].files, INPUTS);
+    db.compact_range(&db.default_namespace(), None, None)
+        .unwrap();
+    let largest_bytes = counts.largest_bytes.load(Ordering::Relaxed);
+    assert!(INPUTS * largest_bytes <= 1 << 20, "{largest_bytes}");
 }
 
 #[test]

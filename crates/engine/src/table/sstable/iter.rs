@@ -38,7 +38,7 @@ const LONG_SCAN_BLOCKS: u32 = 128;
 pub struct ReadOptions {
     /// Use the block cache. If false, the cache is neither consulted nor filled.
     pub fill_cache: bool,
-    /// Minimum bytes per read, from the first block on. With 0, readahead starts only once access is sequential.
+    /// Bytes per read, from the first block on. With 0, readahead starts only once access is sequential, and grows.
     pub readahead_bytes: usize,
     /// Bytes to read when a seek misses the block cache. At least the whole block is read.
     pub seek_bytes: usize,
@@ -296,11 +296,13 @@ impl TableIter {
         let index = self.table.resident_index();
         let data_end = self.table.properties().data_bytes;
         let end = offset + len as u64;
-        let window = match self.run {
-            0 => self.options.seek_bytes,
-            _ => self.window,
+        let window = if self.options.readahead_bytes > 0 {
+            self.options.readahead_bytes
+        } else if self.run == 0 {
+            self.options.seek_bytes
+        } else {
+            self.window
         };
-        let window = window.max(self.options.readahead_bytes);
         self.window = (2 * self.window).min(MAX_WINDOW_BYTES);
         let (mut from, mut to) = (offset, end);
         if window > len {
@@ -315,6 +317,7 @@ impl TableIter {
         }
         let wanted = (to - from) as usize;
         if self.readahead.len() < wanted {
+            self.readahead.reserve_exact(wanted - self.readahead.len());
             self.readahead.resize(wanted, 0);
         }
         self.ahead_len = 0;
