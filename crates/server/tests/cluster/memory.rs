@@ -27,15 +27,16 @@ async fn a_follower_disconnects_a_stalled_client_whose_reply_exceeds_the_budget(
     let value = "x".repeat(13_000_001);
     assert_eq!(client.run(&["SET", "large", &value]).await.text(), "OK");
     let (budget, mut stalled) = (cluster.core(follower).budget(), Vec::new());
+    until("the SET is released", async || budget.used_bytes() == 0).await;
     // The first reply fits, and the second overdraws the budget.
-    for counted in [10 << 20, 14 << 20, 14 << 20] {
+    for is_answered in [true, true, false] {
         let mut reader = cluster.resp(follower).await;
         assert_eq!(reader.line("PING").await.text(), "PONG");
         reader.send(b"GETEX large PERSIST\r\n").await;
-        until("the reply is counted", async || {
-            budget.used_bytes() > counted
-        })
-        .await;
+        if is_answered {
+            assert_eq!(reader.stream.peek(&mut [0]).await.unwrap(), 1);
+            assert!(budget.used_bytes() > 10 << 20);
+        }
         stalled.push(reader);
     }
     until("the third reader is disconnected", async || {
