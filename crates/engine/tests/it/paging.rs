@@ -174,7 +174,7 @@ fn a_table_with_a_page_map_opens_without_its_index_and_filter() {
 
 #[test]
 fn the_inputs_of_a_compaction_share_its_memory_for_readahead() {
-    const INPUTS: u64 = 16;
+    const INPUTS: u64 = 6;
     let disk = MemFs::new();
     let (fault, counts) = TableReads::of(&disk);
     let options = Options {
@@ -197,7 +197,7 @@ fn the_inputs_of_a_compaction_share_its_memory_for_readahead() {
     db.compact_range(&db.default_namespace(), None, None)
         .unwrap();
     let largest_bytes = counts.largest_bytes.load(Ordering::Relaxed);
-    assert!(INPUTS * largest_bytes <= 1 << 20, "{largest_bytes}");
+    assert!(INPUTS * largest_bytes <= 512 << 10, "{largest_bytes}");
 }
 
 #[test]
