@@ -255,6 +255,7 @@ impl Default for Config {
                 value_bytes: AUTO,
                 body_bytes: AUTO,
                 inflight_bytes: AUTO,
+                watches: AUTO,
                 ..Limits::default()
             },
             write_delay: Duration::from_secs(5),

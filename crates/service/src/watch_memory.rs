@@ -7,9 +7,10 @@
 //!
 //! * Watches take at most half of the budget, so stalled ones do not make the server reject writes.
 //! * Changes above [`HUGE_BYTES`] leave a quarter of that half free, so they do not pause the smaller ones.
+//! * A watch reads on after such a change only when its client has received it. So one stalled client pauses no other.
 //! * A paused watch holds no reservation that another step of its own would have to release.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
@@ -49,7 +50,7 @@ struct Reserved {
 impl Drop for Reserved {
     fn drop(&mut self) {
         self.permits = None;
-        self.released.notify_one();
+        self.released.notify_waiters();
     }
 }
 
@@ -58,7 +59,16 @@ impl Reservation {
     pub(crate) fn covers(&self, bytes: usize) -> bool {
         self.0.bytes >= bytes
     }
+
+    /// `None` if the changes are small enough for the watch to read on while they are sent.
+    pub(crate) fn huge_change(&self) -> Option<HugeChange> {
+        (self.0.bytes > HUGE_BYTES).then(|| HugeChange(Arc::downgrade(&self.0)))
+    }
 }
+
+/// A change above [`HUGE_BYTES`] that may still be on its way to the client.
+#[derive(Clone, Debug)]
+pub(crate) struct HugeChange(Weak<Reserved>);
 
 /// The reservations for the changes in one chunk of a stream.
 #[derive(Debug, Default)]
@@ -109,13 +119,25 @@ impl WatchMemory {
         })))
     }
 
+    /// Waits until the memory of `change` is released.
+    pub(crate) async fn sent(&self, change: &HugeChange) {
+        loop {
+            let released = self.released.notified();
+            if change.0.strong_count() == 0 {
+                return;
+            }
+            released.await;
+        }
+    }
+
     /// Waits until there is memory for `bytes` of changes, and reserves it. Safe to cancel.
     pub(crate) async fn reserve(&self, bytes: usize) -> Reservation {
         loop {
+            let released = self.released.notified();
             if let Some(reservation) = self.try_reserve(bytes) {
                 return reservation;
             }
-            let _ = tokio::time::timeout(RETRY_INTERVAL, self.released.notified()).await;
+            let _ = tokio::time::timeout(RETRY_INTERVAL, released).await;
         }
     }
 }

@@ -29,6 +29,9 @@ const NODE_OVERHEAD_BYTES: u64 = 96 * MIB;
 const LIMIT_PER_BODY: u64 = 32;
 /// The part of the memory limit for each connection: several times what an idle one takes.
 const LIMIT_PER_CONNECTION: u64 = 64 << 10;
+/// What a stalled watch holds outside of `limits.inflight_bytes`.
+const WATCH_BYTES: u64 = MIB;
+const MIN_WATCHES: u64 = 8;
 
 impl Machine {
     fn limit_bytes(&self) -> u64 {
@@ -97,6 +100,8 @@ impl Config {
             .clamp(2 * body, 256 * MIB)
             .max(largest);
         set_if_auto(&mut limits.inflight_bytes, inflight);
+        let watches = (machine.eighths(3, overhead) / WATCH_BYTES).clamp(MIN_WATCHES, 1_000);
+        set_if_auto(&mut limits.watches, watches);
         let connections = (machine.limit_bytes() / LIMIT_PER_CONNECTION).clamp(1, 20_000);
         set_if_auto(&mut self.connections, connections);
         let background = (machine.cpus / 2 + 1)
@@ -178,7 +183,7 @@ mod tests {
         assert_eq!(
             derived,
             "memory=84MiB threads.background=2 threads.resp=8 limits.value_bytes=8MiB limits.body_bytes=8MiB \
-             limits.inflight_bytes=28MiB limits.connections=4096"
+             limits.inflight_bytes=28MiB limits.watches=84 limits.connections=4096"
         );
         let node = fitted(&[("peer_addr", "127.0.0.1:1")], &machine(256, 2));
         assert_eq!(node.memory_bytes, 60 * MIB);

@@ -308,9 +308,10 @@ settings! {
          twice as much. auto is about 1/8 of the process's memory limit, at most 256MiB, and at least the largest \
          body."
         limits.inflight_bytes bytes_or_auto;
-    "limits.watches" "FIRN_LIMITS_WATCHES" "--limits-watches" "COUNT" "1000"
-        "Maximum number of open watches. Further ones are rejected as overloaded."
-        limits.watches count;
+    "limits.watches" "FIRN_LIMITS_WATCHES" "--limits-watches" "COUNT" "auto"
+        "Maximum number of open watches. Further ones are rejected as overloaded. auto is one for each MiB in about \
+         3/8 of the process's memory limit, at most 1000."
+        limits.watches count_or_auto;
     "limits.write_delay" "FIRN_LIMITS_WRITE_DELAY" "--limits-write-delay" "DURATION" "5s"
         "Maximum time that a write stall may delay a write before it is rejected as overloaded."
         write_delay time;

@@ -364,11 +364,7 @@ async fn a_large_change_counts_against_the_budget_until_it_is_read() {
     }
     let budget = server.service.budget();
     let mut watch = Watch::open(&rpc, from(1)).await.unwrap();
-    // A queued chunk, the next one and the one that is being sent.
-    until("three changes count", async || {
-        budget.used_bytes() >= 12 << 20
-    })
-    .await;
+    until("a change counts", async || budget.used_bytes() >= 4 << 20).await;
     watch.events(8).await;
     until("the memory is released", async || budget.used_bytes() == 0).await;
     drop((watch, rpc));

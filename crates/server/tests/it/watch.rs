@@ -296,6 +296,7 @@ async fn stalled_watches_take_at_most_half_of_the_budget_and_miss_nothing() {
     const VERSIONS: u64 = 8;
     let server = Running::start_with(|config| {
         config.limits.inflight_bytes = BUDGET_BYTES;
+        config.limits.value_bytes = BUDGET_BYTES;
         config.limits.body_bytes = BUDGET_BYTES;
     })
     .await;
@@ -329,6 +330,25 @@ async fn stalled_watches_take_at_most_half_of_the_budget_and_miss_nothing() {
     }
     readers.join_all().await;
     until("the memory is released", async || budget.used_bytes() == 0).await;
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_stalled_watch_pauses_no_other() {
+    let server = Running::start_with(|config| {
+        config.limits.inflight_bytes = 32 << 20;
+        config.limits.value_bytes = 32 << 20;
+        config.limits.body_bytes = 32 << 20;
+    })
+    .await;
+    let mut stalled = Lines::open(&server, "/v1/watch", "").await;
+    let mut healthy = Lines::open(&server, "/v1/watch", "").await;
+    for version in 1..=5 {
+        server.client.put("k", "v".repeat(4 << 20)).await.unwrap();
+        assert_eq!(healthy.change().await["version"], version);
+    }
+    assert_eq!(stalled.change().await["version"], 1);
+    drop(stalled);
     server.stop().await;
 }
 

@@ -36,7 +36,7 @@ use crate::request::permit::Permit;
 use crate::service::{Consistency, Core, Service};
 use crate::store::is_system;
 use crate::watch_index::{Next, Subscription};
-use crate::watch_memory::UNCOUNTED_BYTES;
+use crate::watch_memory::{HugeChange, UNCOUNTED_BYTES};
 pub use crate::watch_memory::{Reservation, Reservations};
 
 /// The parameters of a watch.
@@ -170,6 +170,7 @@ pub struct Feed<S> {
     subscription: Option<Subscription>,
     batch: Option<OpenBatch>,
     memory: Memory,
+    huge_change: Option<HugeChange>,
     /// All changes up to this version were delivered or filtered out. A watch that starts at the next version continues
     /// without gaps or duplicates.
     progress: u64,
@@ -324,6 +325,7 @@ impl<S: Sink> Feed<S> {
         }
         // Reading a segmented string takes long even if it yields no value, so it ends the chunk.
         let mut has_read_string = false;
+        let may_keep_batch = open.counted_bytes > 0 || open.batch.memory_bytes() <= UNCOUNTED_BYTES;
         let mut events = open.batch.events_at(open.cursor);
         while let Some(event) = events.next() {
             let is_delivered = event.version.0 <= self.progress;
@@ -367,7 +369,8 @@ impl<S: Sink> Feed<S> {
                 origin: None,
             })?;
             self.progress = event.version.0;
-            if more && (has_read_string || self.sink.waiting_bytes() >= chunk_bytes) {
+            let is_full = may_keep_batch && self.sink.waiting_bytes() >= chunk_bytes;
+            if more && (has_read_string || is_full) {
                 open.cursor = events.place();
                 self.batch = Some(open);
                 return Ok(false);
@@ -381,11 +384,13 @@ impl<S: Sink> Feed<S> {
         bytes > UNCOUNTED_BYTES && !matches!(self.memory, Memory::Uncounted)
     }
 
-    fn try_reserve(&self, bytes: usize) -> Option<Reservation> {
-        match &self.memory {
-            Memory::Granted(reservation) if reservation.covers(bytes) => Some(reservation.clone()),
-            _ => self.core.inner.watch_memory.try_reserve(bytes),
-        }
+    fn try_reserve(&mut self, bytes: usize) -> Option<Reservation> {
+        let reservation = match &self.memory {
+            Memory::Granted(reservation) if reservation.covers(bytes) => reservation.clone(),
+            _ => self.core.inner.watch_memory.try_reserve(bytes)?,
+        };
+        self.huge_change = reservation.huge_change();
+        Some(reservation)
     }
 
     /// Goes back to the batch at `start`, which needs a reservation of `bytes`.
@@ -535,6 +540,16 @@ pub(crate) async fn stream_changes<S: StreamEncoder>(
         if has_ended || chunks.is_closed() {
             return None;
         }
+        if feed.batch.is_none()
+            && let Some(change) = feed.huge_change.take()
+        {
+            feed.watch.rest();
+            tokio::select! {
+                () = core.inner.watch_memory.sent(&change) => {}
+                () = chunks.closed() => return None,
+                () = core.draining() => {}
+            }
+        }
         if let Memory::Wanted(bytes) = feed.memory {
             tokio::select! {
                 reservation = core.inner.watch_memory.reserve(bytes) => feed.memory = Memory::Granted(reservation),
@@ -679,6 +694,7 @@ impl Service {
                 watch,
                 batch: None,
                 memory: Memory::Uncounted,
+                huge_change: None,
                 permit,
                 slot,
             })

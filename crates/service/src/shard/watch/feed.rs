@@ -27,7 +27,7 @@ use crate::shard::member::Phase;
 use crate::shard::watch::changes::{ChangesCall, Filter, Mode, Operation, Page};
 use crate::shard::watch::merge::{Delivery, Merge, Role};
 use crate::shard::watch::token::Token;
-use crate::watch_memory::{Reservation, UNCOUNTED_BYTES};
+use crate::watch_memory::{HugeChange, Reservation, UNCOUNTED_BYTES};
 
 /// The pause after a failed call.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -82,6 +82,7 @@ struct Source {
     round: u64,
     /// The memory of the fetched changes that are not delivered yet.
     reservation: Option<Reservation>,
+    huge_change: Option<HugeChange>,
     has_answered: bool,
     failures: u32,
     silent_since: Option<Instant>,
@@ -357,11 +358,15 @@ impl<S: Sink> ShardFeed<S> {
             }
             let source = self.sources.entry(shard).or_default();
             let pause = (source.failures > 0).then_some(RETRY_INTERVAL);
+            let huge_change = source.huge_change.take().filter(|_| awaited.is_none());
             let fetch = |mode| {
                 let (core, filter) = (self.core.clone(), self.filter.clone());
                 let from = Some(stream.fetched);
                 let call = ChangesCall { filter, from, mode };
                 Fetch(tokio::spawn(async move {
+                    if let Some(change) = huge_change {
+                        core.inner.watch_memory.sent(&change).await;
+                    }
                     if let Some(pause) = pause {
                         sleep(pause).await;
                     }
@@ -422,6 +427,7 @@ impl<S: Sink> ShardFeed<S> {
                 }
                 stream.add(page);
                 if reservation.is_some() && !stream.is_empty() {
+                    source.huge_change = reservation.as_ref().and_then(Reservation::huge_change);
                     source.reservation = reservation;
                 }
             }
