@@ -1064,6 +1064,7 @@ fn close(core: &Arc<Core>, timeout: Option<Duration>) -> Result<()> {
     // Wait for all manifest writers: once the directory is unlocked, another process may open it.
     let _no_change = core.namespace_change.lock();
     scheduler::wait_stopped(core);
+    core.wait_for_rebalance();
     if core.external.is_some() {
         core.removals.finish();
         *core.lock.lock() = None;

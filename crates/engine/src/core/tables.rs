@@ -50,6 +50,8 @@ pub struct TableCache {
     /// Tables that were opened paged since residency was last chosen.
     opened_paged: AtomicUsize,
     is_rebalance_queued: AtomicBool,
+    /// Held by the job that chooses residency. Taken before all other locks here.
+    rebalancing: Mutex<()>,
     /// If not everything fitted when residency was last chosen: the highest file number at that time. Otherwise 0. Such
     /// files are opened paged, because the free memory is needed for the page maps of the others.
     paged_up_to: AtomicU64,
@@ -342,6 +344,10 @@ impl Core {
 
     /// Pages out what has lost its place, and then loads what has gained one.
     fn rebalance(&self) {
+        let _rebalancing = self.tables.rebalancing.lock();
+        if self.closed.load(Ordering::Acquire) {
+            return;
+        }
         self.tables.opened_paged.store(0, Ordering::Relaxed);
         self.tables
             .is_rebalance_queued
@@ -364,6 +370,11 @@ impl Core {
                 give_way();
             }
         }
+    }
+
+    /// Waits until no such job runs. A job keeps obsolete files from being deleted. The database must be closed.
+    pub(crate) fn wait_for_rebalance(&self) {
+        drop(self.tables.rebalancing.lock());
     }
 
     /// Makes more of a table resident, if that still fits.
