@@ -150,8 +150,10 @@ mod tests {
 
     #[test]
     fn huge_changes_leave_memory_for_smaller_ones_and_for_requests() {
-        let mut limits = Limits::default();
-        limits.inflight_bytes = 32 << 20;
+        let limits = Limits {
+            inflight_bytes: 32 << 20,
+            ..Limits::default()
+        };
         let budget = Budget::new(&limits);
         let memory = WatchMemory::new(&budget);
         let reserve_all = |bytes| Vec::from_iter(std::iter::from_fn(|| memory.try_reserve(bytes)));
