@@ -7,7 +7,8 @@
 //!
 //! * Watches take at most half of the budget, so stalled ones do not make the server reject writes.
 //! * Changes above [`HUGE_BYTES`] leave a quarter of that half free, so they do not pause the smaller ones.
-//! * A watch reads on after such a change only when its client has received it. So one stalled client pauses no other.
+//! * After a batch with such a change, a watch reads on in that shard only when its client has received it. So a
+//!   stalled client holds the memory of one batch for each shard.
 //! * A paused watch holds no reservation that another step of its own would have to release.
 
 use std::sync::{Arc, Weak};
