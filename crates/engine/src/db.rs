@@ -2,6 +2,7 @@
 
 pub mod key_sample;
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
@@ -9,6 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use firn_io::Env;
+use firn_io::fs::guard::GuardedFs;
 
 use crate::base::batch::{Commit, WriteBatch};
 use crate::base::error::{Error, Result};
@@ -18,6 +20,7 @@ use crate::base::event::{
 use crate::base::formats;
 use crate::base::key::{FileId, NamespaceId, SeqNo};
 use crate::base::options::{LEVELS, MAX_NAMESPACE_BYTES, Options};
+use crate::base::target::Target;
 use crate::commit::{Caller, Ticket, WriteOptions};
 use crate::compaction::scheduler;
 use crate::core::Core;
@@ -39,6 +42,9 @@ pub const DEFAULT_NAMESPACE: &str = "default";
 
 /// A handle to a namespace: an ordered key space with its own LSM tree. Cheap to clone. After the namespace is dropped,
 /// calls with the handle return [`Error::NamespaceNotFound`].
+///
+/// A handle stands for an ID and a name. It works with any database whose namespace of that ID has that name, such as
+/// the same database after a reopen, or a checkpoint of it. Other databases refuse it.
 #[derive(Clone, Debug)]
 pub struct Namespace(Arc<Tree>);
 
@@ -52,11 +58,43 @@ impl Namespace {
     pub fn name(&self) -> &str {
         &self.0.name
     }
+
+    /// The tree that the handle stands for in `core`. Fails if the database is closed or has no such namespace.
+    #[inline]
+    fn tree_in(&self, core: &Core) -> Result<Cow<'_, Arc<Tree>>> {
+        let tree = self.unchecked_tree_in(core)?;
+        core.check_tree(&tree)?;
+        Ok(tree)
+    }
+
+    /// Like [`Namespace::tree_in`], but the database may be closed, and the tree may be dropped.
+    #[inline]
+    fn unchecked_tree_in(&self, core: &Core) -> Result<Cow<'_, Arc<Tree>>> {
+        if self.0.uses_pool(&core.chunks) {
+            return Ok(Cow::Borrowed(&self.0));
+        }
+        self.look_up_in(core).map(Cow::Owned)
+    }
+
+    /// Looks up a handle that another database, or an earlier open, has returned.
+    #[cold]
+    fn look_up_in(&self, core: &Core) -> Result<Arc<Tree>> {
+        match core.trees.load().get(self.id()) {
+            Some(tree) if tree.name == self.0.name => Ok(Arc::clone(tree)),
+            Some(tree) => Err(tree.foreign_handle()),
+            None => Err(Error::NamespaceNotFound(self.name().into())),
+        }
+    }
 }
 
 impl From<&Namespace> for NamespaceId {
+    #[inline]
     fn from(namespace: &Namespace) -> Self {
-        namespace.id()
+        let target = Target {
+            id: namespace.0.id,
+            name_hash: Some(namespace.0.name_hash),
+        };
+        target.into_id()
     }
 }
 
@@ -85,7 +123,7 @@ pub struct Db {
     handle: Arc<Handle>,
 }
 
-/// Closes the database when the last [`Db`] is dropped. Background jobs hold only the core.
+/// Closes the database when the last [`Db`], [`Snapshot`] or [`Scan`] is dropped. Background jobs hold only the core.
 #[derive(Debug)]
 struct Handle {
     core: Arc<Core>,
@@ -102,13 +140,24 @@ impl Drop for Handle {
 impl Db {
     /// Opens the database in `dir`, and recovers it if it was not closed cleanly.
     ///
+    /// The path is resolved once, so the working directory and symbolic links may change afterwards. If the directory
+    /// itself is moved, removed or replaced, calls that need to open or create a file fail. Nothing is written to a
+    /// directory that takes its place.
+    ///
     /// Errors: another process has it open; it does not exist and `create_if_missing` is off; it is damaged (nothing is
     /// changed); its format is newer than this build.
     pub fn open(dir: impl AsRef<Path>, options: Options) -> Result<Self> {
-        Self::open_with(Env::os(options.background_threads.max(1)), dir, options)
+        let mut env = Env::os(options.background_threads.max(1));
+        let dir = env.fs.resolve(dir.as_ref())?;
+        let guard = GuardedFs::new(env.fs, &dir);
+        env.fs = Arc::clone(&guard) as _;
+        let db = Self::open_with(env, dir, options)?;
+        guard.arm();
+        Ok(db)
     }
 
-    /// Like [`Db::open`], with the caller's file system, clock and executor.
+    /// Like [`Db::open`], with the caller's file system, clock and executor. To notice a replaced directory, wrap the
+    /// file system in a [`GuardedFs`].
     pub fn open_with(env: Env, dir: impl AsRef<Path>, options: Options) -> Result<Self> {
         Self::of(recovery::open(env, dir.as_ref(), options)?)
     }
@@ -144,7 +193,7 @@ impl Db {
         &self.handle.core
     }
 
-    /// The database directory.
+    /// The database directory, as [resolved](firn_io::fs::Fs::resolve) when it was opened.
     pub fn dir(&self) -> &Path {
         &self.core().dir
     }
@@ -276,7 +325,7 @@ impl Db {
         }
     }
 
-    /// Durably removes a namespace and its data. The space is freed once no scan or snapshot reads it.
+    /// Durably removes a namespace and its data. The space is freed once no scan reads it.
     ///
     /// Errors: the namespace does not exist or is the default one. After an I/O error it is inaccessible until the drop
     /// is retried or the next open determines the outcome.
@@ -437,15 +486,13 @@ impl Db {
 
     /// The value of a key.
     pub fn get_in(&self, namespace: &Namespace, key: &[u8]) -> Result<Option<Value>> {
-        Ok(self
-            .core()
-            .get_now(&namespace.0, key)?
-            .map(|entry| entry.value))
+        Ok(self.get_entry(namespace, key)?.map(|entry| entry.value))
     }
 
     /// The value of a key with its version and expiry.
     pub fn get_entry(&self, namespace: &Namespace, key: &[u8]) -> Result<Option<Entry>> {
-        self.core().get_now(&namespace.0, key)
+        let tree = namespace.unchecked_tree_in(self.core())?;
+        self.core().get_now(&tree, key)
     }
 
     /// Like [`Db::get_entry`], but also sees unacknowledged writes up to `at_least`. They may be lost in a crash, so
@@ -459,7 +506,8 @@ impl Db {
         key: &[u8],
         at_least: SeqNo,
     ) -> Result<Option<Entry>> {
-        self.core().get_at_least(&namespace.0, key, at_least)
+        let tree = namespace.unchecked_tree_in(self.core())?;
+        self.core().get_at_least(&tree, key, at_least)
     }
 
     /// Like [`Db::get_entry_at_least`], for a part of the value.
@@ -471,8 +519,8 @@ impl Db {
         at_least: SeqNo,
         select: SelectPart<'_>,
     ) -> Result<Option<EntryPart>> {
-        let (core, tree) = (self.core(), &namespace.0);
-        core.check_tree(tree)?;
+        let core = self.core();
+        let tree = &*namespace.tree_in(core)?;
         // Load the state first: any version that it has dropped was superseded by one that is already published.
         let state = tree.state();
         let snapshot = core.snapshots.published().max(at_least);
@@ -482,17 +530,17 @@ impl Db {
     /// Reads several keys from one snapshot. The results are in the order of `keys`.
     pub fn multi_get(&self, namespace: &Namespace, keys: &[&[u8]]) -> Result<Vec<Option<Entry>>> {
         let core = self.core();
-        core.check_tree(&namespace.0)?;
-        let state = namespace.0.state();
+        let tree = namespace.tree_in(core)?;
+        let state = tree.state();
         let snapshot = core.snapshots.published();
-        core.multi_get_at(&namespace.0, &state, keys, snapshot)
+        core.multi_get_at(&tree, &state, keys, snapshot)
     }
 
     /// Reads what later reads of `keys` need from the disk, with all reads under way at once. The data is then in the
     /// block cache or the page cache.
     pub fn prefetch(&self, namespace: &Namespace, keys: &[&[u8]]) -> Result<()> {
-        self.core().check_tree(&namespace.0)?;
-        self.core().prefetch(&namespace.0, keys)
+        let tree = namespace.tree_in(self.core())?;
+        self.core().prefetch(&tree, keys)
     }
 
     /// Like [`prefetch`](Self::prefetch), for reads of a part of each value. An empty part needs no blob file.
@@ -503,15 +551,16 @@ impl Db {
         keys: &[&[u8]],
         select: SelectPart<'_>,
     ) -> Result<()> {
-        self.core().check_tree(&namespace.0)?;
-        self.core().prefetch_parts(&namespace.0, keys, select)
+        let tree = namespace.tree_in(self.core())?;
+        self.core().prefetch_parts(&tree, keys, select)
     }
 
     /// Loads into the CPU caches what reads and writes of these keys need from the active memtable. Searching for many
     /// keys at once overlaps the cache misses.
     #[doc(hidden)]
     pub fn warm_up(&self, namespace: &Namespace, keys: &[&[u8]]) {
-        let (state, mut descents) = (namespace.0.state(), Vec::with_capacity(keys.len()));
+        let state = namespace.0.state();
+        let mut descents = Vec::with_capacity(keys.len());
         state
             .active
             .get_many(keys, SeqNo::MAX, &mut descents, |_, found| {
@@ -522,10 +571,11 @@ impl Db {
     /// Opens a scan over a snapshot of the current state.
     pub fn scan(&self, namespace: &Namespace, options: ScanOptions) -> Result<Scan> {
         let core = self.core();
-        core.check_tree(&namespace.0)?;
-        let state = namespace.0.pin_state();
+        let tree = namespace.tree_in(core)?;
+        let state = tree.pin_state();
         let snapshot = core.snapshots.published();
-        core.scan_at(&namespace.0, state, snapshot, None, options)
+        let scan = core.scan_at(&tree, state, snapshot, None, options)?;
+        Ok(scan.keeping(Arc::clone(&self.handle) as _))
     }
 
     /// Like [`Db::scan`], but also sees unacknowledged writes, as [`Db::get_entry_at_least`] does at [`SeqNo::MAX`].
@@ -544,9 +594,10 @@ impl Db {
         options: ScanOptions,
     ) -> Result<Scan> {
         let core = self.core();
-        core.check_tree(&namespace.0)?;
-        let state = namespace.0.pin_state();
-        core.scan_at(&namespace.0, state, version, None, options)
+        let tree = namespace.tree_in(core)?;
+        let state = tree.pin_state();
+        let scan = core.scan_at(&tree, state, version, None, options)?;
+        Ok(scan.keeping(Arc::clone(&self.handle) as _))
     }
 
     /// Takes a consistent snapshot of all namespaces.
@@ -561,9 +612,10 @@ impl Db {
     /// # Ok::<(), firn_engine::Error>(())
     /// ```
     pub fn snapshot(&self) -> Snapshot {
-        let core = Arc::clone(self.core());
-        let seqno = core.snapshots.pin();
-        Snapshot { core, seqno }
+        Snapshot {
+            handle: Arc::clone(&self.handle),
+            seqno: self.core().snapshots.pin(),
+        }
     }
 
     /// Bytes on disk of the keys from `start` (inclusive) to `end` (exclusive), estimated from
@@ -575,8 +627,8 @@ impl Db {
         end: Option<&[u8]>,
     ) -> Result<u64> {
         let core = self.core();
-        core.check_tree(&namespace.0)?;
-        let state = namespace.0.state();
+        let tree = namespace.tree_in(core)?;
+        let state = tree.state();
         let mut bytes = 0;
         let range = KeyRange::of_user(start, end);
         for (_, file) in state
@@ -592,14 +644,16 @@ impl Db {
         Ok(bytes)
     }
 
-    /// Estimates the number of keys as the entries minus twice the tombstones.
+    /// Estimates the number of keys as the entries minus twice the tombstones. 0 for a handle that is refused.
     pub fn approximate_count(&self, namespace: &Namespace) -> u64 {
-        approximate_keys(&namespace.0)
+        let tree = namespace.unchecked_tree_in(self.core());
+        tree.map_or(0, |tree| approximate_keys(&tree))
     }
 
-    /// The levels of a namespace, from L0 down.
+    /// The levels of a namespace, from L0 down. None for a handle that is refused.
     pub fn levels(&self, namespace: &Namespace) -> Vec<LevelStats> {
-        levels_of(&namespace.0)
+        let tree = namespace.unchecked_tree_in(self.core());
+        tree.map(|tree| levels_of(&tree)).unwrap_or_default()
     }
 
     // ---- changes --------------------------------------------------------------------------------
@@ -680,10 +734,10 @@ impl Db {
         start: Option<&[u8]>,
         end: Option<&[u8]>,
     ) -> Result<()> {
-        self.core().check_tree(&namespace.0)?;
+        let tree = namespace.tree_in(self.core())?;
         self.flush()?;
         let _exclusive = scheduler::CompactionPause::new(self.core());
-        crate::compaction::run::compact_range(self.core(), &namespace.0, start, end)
+        crate::compaction::run::compact_range(self.core(), &tree, start, end)
     }
 
     /// Creates a consistent copy of all namespaces in `dir`, using hard links where the file system allows. The copy is
@@ -853,18 +907,19 @@ impl Db {
 }
 
 /// A consistent view of all namespaces: reads see exactly the operations up to its sequence number. While it is held,
-/// data that is deleted or overwritten later keeps its disk space.
+/// data that is deleted or overwritten later keeps its disk space, and the database stays open unless it is closed
+/// explicitly.
 #[derive(Debug)]
 pub struct Snapshot {
-    core: Arc<Core>,
+    handle: Arc<Handle>,
     seqno: SeqNo,
 }
 
 impl Clone for Snapshot {
     fn clone(&self) -> Self {
-        self.core.snapshots.pin_again(self.seqno);
+        self.core().snapshots.pin_again(self.seqno);
         Self {
-            core: Arc::clone(&self.core),
+            handle: Arc::clone(&self.handle),
             seqno: self.seqno,
         }
     }
@@ -872,11 +927,15 @@ impl Clone for Snapshot {
 
 impl Drop for Snapshot {
     fn drop(&mut self) {
-        self.core.unpin(self.seqno);
+        self.core().unpin(self.seqno);
     }
 }
 
 impl Snapshot {
+    fn core(&self) -> &Arc<Core> {
+        &self.handle.core
+    }
+
     /// The newest sequence number visible in the snapshot.
     pub fn seqno(&self) -> SeqNo {
         self.seqno
@@ -889,9 +948,8 @@ impl Snapshot {
 
     /// The value of a key with its version and expiry.
     pub fn get_entry(&self, namespace: &Namespace, key: &[u8]) -> Result<Option<Entry>> {
-        self.core.check_tree(&namespace.0)?;
-        self.core
-            .get_at(&namespace.0, &namespace.0.state(), key, self.seqno)
+        let tree = namespace.tree_in(self.core())?;
+        self.core().get_at(&tree, &tree.state(), key, self.seqno)
     }
 
     /// Like [`Snapshot::get_entry`], for a part of the value.
@@ -902,32 +960,31 @@ impl Snapshot {
         key: &[u8],
         select: SelectPart<'_>,
     ) -> Result<Option<EntryPart>> {
-        let tree = &namespace.0;
-        self.core.check_tree(tree)?;
-        (self.core).get_part_at(tree, &tree.state(), (key, self.seqno), select)
+        let tree = &*namespace.tree_in(self.core())?;
+        self.core()
+            .get_part_at(tree, &tree.state(), (key, self.seqno), select)
     }
 
     /// Reads several keys. The results are in the order of `keys`.
     pub fn multi_get(&self, namespace: &Namespace, keys: &[&[u8]]) -> Result<Vec<Option<Entry>>> {
-        self.core.check_tree(&namespace.0)?;
-        let state = namespace.0.state();
-        self.core
-            .multi_get_at(&namespace.0, &state, keys, self.seqno)
+        let tree = namespace.tree_in(self.core())?;
+        let state = tree.state();
+        self.core().multi_get_at(&tree, &state, keys, self.seqno)
     }
 
     /// Opens a scan.
     pub fn scan(&self, namespace: &Namespace, options: ScanOptions) -> Result<Scan> {
-        self.core.check_tree(&namespace.0)?;
+        let tree = namespace.tree_in(self.core())?;
         // The scan takes its own pin because it may outlive the snapshot.
-        self.core.snapshots.pin_again(self.seqno);
-        let state = namespace.0.pin_state();
+        self.core().snapshots.pin_again(self.seqno);
+        let state = tree.pin_state();
         let scan = self
-            .core
-            .scan_at(&namespace.0, state, self.seqno, Some(self.seqno), options);
+            .core()
+            .scan_at(&tree, state, self.seqno, Some(self.seqno), options);
         if scan.is_err() {
-            self.core.snapshots.unpin(self.seqno);
+            self.core().snapshots.unpin(self.seqno);
         }
-        scan
+        Ok(scan?.keeping(Arc::clone(&self.handle) as _))
     }
 }
 

@@ -16,6 +16,7 @@
 use crate::base::error::{Error, Result};
 use crate::base::key::{Kind, NamespaceId, SeqNo};
 use crate::base::options::{MAX_BATCH_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use crate::base::target::Target;
 use firn_io::codec;
 
 /// Bytes reserved for the longest header. The short header is aligned to the end of this space.
@@ -127,6 +128,13 @@ pub struct Savepoint {
     ttls: usize,
 }
 
+/// What a batch names a namespace for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Role {
+    Operation,
+    Condition,
+}
+
 /// Operations that are applied atomically, also across namespaces. If several operations affect one key, the last one
 /// wins.
 ///
@@ -152,8 +160,8 @@ pub struct WriteBatch {
     encoded: Vec<u8>,
     count: u32,
     requirements: Vec<Requirement>,
-    /// The distinct namespaces of the operations.
-    namespaces: Vec<NamespaceId>,
+    /// The distinct namespaces of the operations, and those of the conditions.
+    namespaces: Vec<(Target, Role)>,
     only_deletes: bool,
     /// Positions are offsets into `encoded`.
     ttls: Vec<Ttl>,
@@ -192,7 +200,7 @@ impl WriteBatch {
         key: &[u8],
         value: &[u8],
     ) -> Result<&mut Self> {
-        self.add(namespace.into(), Kind::Put, key, [value, &[]])
+        self.add(Target::of(namespace), Kind::Put, key, [value, &[]])
     }
 
     /// Sets a key that expires at `expires_at_ms` (Unix milliseconds). Errors: a limit is exceeded.
@@ -218,7 +226,12 @@ impl WriteBatch {
         expires_at_ms: u64,
     ) -> Result<&mut Self> {
         let expiry = expires_at_ms.to_le_bytes();
-        self.add(namespace.into(), Kind::PutExpiring, key, [&expiry, value])
+        self.add(
+            Target::of(namespace),
+            Kind::PutExpiring,
+            key,
+            [&expiry, value],
+        )
     }
 
     /// Sets a key with a time to live of `ms` milliseconds, which ends at `expires_at_ms` by the caller's clock. A
@@ -250,10 +263,15 @@ impl WriteBatch {
         expiry: Option<(Option<u64>, u64)>,
     ) -> Result<&mut Self> {
         let Some((ms, expires_at_ms)) = expiry else {
-            return self.add(namespace.into(), Kind::PutTyped, key, [value, &[]]);
+            return self.add(Target::of(namespace), Kind::PutTyped, key, [value, &[]]);
         };
         let at = expires_at_ms.to_le_bytes();
-        self.add(namespace.into(), Kind::PutTypedExpiring, key, [&at, value])?;
+        self.add(
+            Target::of(namespace),
+            Kind::PutTypedExpiring,
+            key,
+            [&at, value],
+        )?;
         if let Some(ms) = ms {
             let position = self.encoded.len() - value.len() - 8;
             self.ttls.push(Ttl { position, ms });
@@ -274,7 +292,7 @@ impl WriteBatch {
 
     /// Removes a key, whether it exists or not. Errors: the key is too long.
     pub fn delete(&mut self, namespace: impl Into<NamespaceId>, key: &[u8]) -> Result<&mut Self> {
-        self.add(namespace.into(), Kind::Delete, key, [&[], &[]])
+        self.add(Target::of(namespace), Kind::Delete, key, [&[], &[]])
     }
 
     /// Removes every key from `start` (inclusive) to `end` (exclusive). Costs the same however many
@@ -291,7 +309,7 @@ impl WriteBatch {
             ));
         }
         check("key_bytes", MAX_KEY_BYTES, end.len())?;
-        self.add(namespace.into(), Kind::RangeDelete, start, [end, &[]])
+        self.add(Target::of(namespace), Kind::RangeDelete, start, [end, &[]])
     }
 
     /// Makes the whole batch conditional on the state of a key just before the batch. Errors: the key is too long.
@@ -302,18 +320,26 @@ impl WriteBatch {
         condition: Condition,
     ) -> Result<&mut Self> {
         check("key_bytes", MAX_KEY_BYTES, key.len())?;
-        let namespace = namespace.into();
+        let namespace = Target::of(namespace);
+        self.note_namespace(namespace, Role::Condition);
         self.requirements.push(Requirement {
-            namespace,
+            namespace: namespace.id,
             key: key.to_vec(),
             condition,
         });
         Ok(self)
     }
 
+    #[inline]
+    fn note_namespace(&mut self, namespace: Target, role: Role) {
+        if !self.namespaces.contains(&(namespace, role)) {
+            self.namespaces.push((namespace, role));
+        }
+    }
+
     fn add(
         &mut self,
-        namespace: NamespaceId,
+        namespace: Target,
         kind: Kind,
         key: &[u8],
         value: [&[u8]; 2],
@@ -334,7 +360,7 @@ impl WriteBatch {
             self.count as usize + 1,
         )?;
         self.encoded.push(kind as u8);
-        codec::put_varint_u32(&mut self.encoded, namespace.0);
+        codec::put_varint_u32(&mut self.encoded, namespace.id.0);
         codec::put_varint_u32(&mut self.encoded, key.len() as u32);
         self.encoded.extend_from_slice(key);
         if kind != Kind::Delete {
@@ -343,9 +369,7 @@ impl WriteBatch {
             self.encoded.extend_from_slice(value[1]);
         }
         self.count += 1;
-        if !self.namespaces.contains(&namespace) {
-            self.namespaces.push(namespace);
-        }
+        self.note_namespace(namespace, Role::Operation);
         self.only_deletes &= matches!(kind, Kind::Delete | Kind::RangeDelete);
         Ok(self)
     }
@@ -402,7 +426,11 @@ impl WriteBatch {
         }
         self.encoded.truncate(savepoint.encoded);
         self.count = savepoint.count;
-        self.namespaces.truncate(savepoint.namespaces);
+        let mut position = 0;
+        self.namespaces.retain(|(_, role)| {
+            position += 1;
+            position <= savepoint.namespaces || *role == Role::Condition
+        });
         self.only_deletes = savepoint.only_deletes;
         self.ttls.truncate(savepoint.ttls);
     }
@@ -412,9 +440,9 @@ impl WriteBatch {
         self.only_deletes
     }
 
-    /// The distinct namespaces of the operations.
-    pub(crate) fn namespaces(&self) -> &[NamespaceId] {
-        &self.namespaces
+    /// The namespaces of the operations and the conditions.
+    pub(crate) fn namespaces(&self) -> impl Iterator<Item = Target> {
+        self.namespaces.iter().map(|(namespace, _)| *namespace)
     }
 
     /// The conditions that must hold for the batch to be written.
@@ -619,7 +647,7 @@ mod tests {
         }
         batch.rollback_to(savepoint);
         assert_eq!(batch.seal(SeqNo(9)), expected.seal(SeqNo(9)));
-        assert_eq!(batch.namespaces(), [NS]);
+        assert!(batch.namespaces().all(|namespace| namespace.id == NS));
         assert!(batch.only_deletes() && batch.lifetimes().next().is_none());
         assert_eq!(batch.requirements().len(), 1);
     }

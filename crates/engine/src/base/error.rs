@@ -71,9 +71,9 @@ pub enum Error {
     /// The disk is full: the write was rejected and nothing was lost. Delete data or add space. Deletes are still
     /// accepted, and other writes resume automatically.
     DiskFull(String),
-    /// A WAL write or fsync failed, so all further writes are rejected. Reads still work. Fix the disk and restart the
-    /// process. For writes that were in flight at the failure, [`is_outcome_unknown`](Self::is_outcome_unknown) is
-    /// true.
+    /// A WAL write or fsync failed, or a background job panicked, so all further writes are rejected. Reads still work.
+    /// Fix the cause and restart the process. For writes that were in flight at a failure of the WAL,
+    /// [`is_outcome_unknown`](Self::is_outcome_unknown) is true.
     Poisoned(String),
     /// Writes arrive faster than the disk can absorb them; nothing was written. Retry after the delay.
     Overloaded {

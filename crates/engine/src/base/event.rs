@@ -6,10 +6,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
+use crate::base::callback;
 use crate::base::key::{NamespaceId, SeqNo};
 
 /// Receives every [`Event`] on the thread that produced it. A listener must return quickly and must not call back into
-/// the database.
+/// the database. If it panics, the database carries on, and the listener gets the next event.
 pub trait EventListener: Send + Sync {
     /// Called for each event.
     fn on_event(&self, event: &Event);
@@ -650,7 +651,7 @@ impl Observer {
     pub fn emit(&self, event: Event) {
         let listener = self.listener.read().clone();
         if let Some(listener) = listener {
-            listener.on_event(&event);
+            callback::contain(move || listener.on_event(&event));
         }
     }
 }

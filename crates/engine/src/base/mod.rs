@@ -1,6 +1,7 @@
 //! Types that every part of the engine may use: errors, options, keys, batches and file names.
 
 pub mod batch;
+pub(crate) mod callback;
 pub mod directory;
 pub mod error;
 pub mod event;
@@ -10,3 +11,4 @@ pub mod key;
 pub mod options;
 pub(crate) mod prefetch;
 pub(crate) mod sync;
+pub(crate) mod target;

@@ -139,7 +139,8 @@ impl Ticket {
     }
 
     /// Runs `done` once the write is acknowledged or has failed. It runs on this thread if the outcome is already
-    /// known, otherwise on the thread that syncs the WAL. `done` must not block.
+    /// known, otherwise on the thread that syncs the WAL. `done` must not block. If it panics on that thread, other
+    /// writes are unaffected.
     pub fn on_ack(self, done: Box<dyn FnOnce(Result<Commit>) + Send>) {
         let commit = self.appended.commit;
         if self.is_acked() {
@@ -228,7 +229,7 @@ impl Core {
         let mut commit = self.lock_to_write(may_wait)?;
         if holds_at.is_some_and(|at| at != commit.last_seqno) {
             drop(commit);
-            reads = self.read_conditions(batch.requirements())?;
+            reads = self.read_conditions(batch)?;
             commit = self.lock_to_write(may_wait)?;
         }
         let result = self.append_locked(&mut commit, batch, &reads, options.durability, may_wait);
@@ -257,7 +258,7 @@ impl Core {
         self.check_open()?;
         self.log()?;
         let reads = match reads_conditions {
-            true => self.read_conditions(batch.requirements())?,
+            true => self.read_conditions(batch)?,
             false => Vec::new(),
         };
         self.throttle(batch, options)?;
@@ -372,9 +373,7 @@ impl Core {
 
     /// Checks that the batch's namespaces exist and, unless it only deletes, that the disk is not full.
     fn admit(&self, trees: &Trees, batch: &WriteBatch) -> Result<()> {
-        for &id in batch.namespaces() {
-            find(trees, id)?;
-        }
+        check_namespaces(trees, batch)?;
         if self.disk_full.load(Ordering::Relaxed) && !batch.only_deletes() {
             let detail = "puts are refused until space is freed";
             return Err(Error::DiskFull(detail.into()));
@@ -537,8 +536,13 @@ impl Core {
     }
 
     /// Reads the keys of the conditions before the commit lock is taken, to avoid disk reads under the lock.
-    fn read_conditions(&self, requirements: &[Requirement]) -> Result<Vec<ConditionRead>> {
+    fn read_conditions(&self, batch: &WriteBatch) -> Result<Vec<ConditionRead>> {
+        let requirements = batch.requirements();
+        if requirements.is_empty() {
+            return Ok(Vec::new());
+        }
         let trees = self.trees.load();
+        check_namespaces(&trees, batch)?;
         requirements
             .iter()
             .map(|requirement| {
@@ -691,6 +695,20 @@ fn find(trees: &crate::core::Trees, id: NamespaceId) -> Result<&Arc<Tree>> {
         Some(tree) if !tree.is_dropped() => Ok(tree),
         _ => Err(Error::NamespaceNotFound(format!("#{}", id.0))),
     }
+}
+
+/// Fails unless each namespace of the batch exists, and has the name of the handle that the batch was built with.
+fn check_namespaces(trees: &Trees, batch: &WriteBatch) -> Result<()> {
+    for namespace in batch.namespaces() {
+        let tree = find(trees, namespace.id)?;
+        if namespace
+            .name_hash
+            .is_some_and(|hash| hash != tree.name_hash)
+        {
+            return Err(tree.foreign_handle());
+        }
+    }
+    Ok(())
 }
 
 /// Assigns sequence numbers to a batch that follows `last`. Fails if sequence numbers are exhausted.

@@ -113,7 +113,7 @@ fn run_flush(core: &Arc<Core>, tree: &Arc<Tree>) {
     let result = match core.closed.load(Ordering::Acquire) {
         // Skip the flush during close: the data is safe in the WAL.
         true => Ok(()),
-        false => core.urgency.run(|| flush::flush_oldest(core, tree)),
+        false => core.run_job(|| flush::flush_oldest(core, tree)),
     };
     core.trim_after_job();
     let mut work = core.work.lock();
@@ -135,7 +135,7 @@ fn submit_cut(core: &Arc<Core>, work: &mut WorkState, external: &External) {
 }
 
 fn run_cut(core: &Arc<Core>) {
-    let result = core.urgency.run(|| flush_oldest(core));
+    let result = core.run_job(|| flush_oldest(core));
     core.trim_after_job();
     let mut work = core.work.lock();
     work.flushes -= 1;
@@ -146,7 +146,7 @@ fn run_cut(core: &Arc<Core>) {
 }
 
 fn run_compaction(core: &Arc<Core>, job: Job, priority: Priority) {
-    let result = match core.urgency.run(|| run::run(core, &job)) {
+    let result = match core.run_job(|| run::run(core, &job)) {
         // The namespace was dropped concurrently.
         Err(_) if job.is_obsolete() => Ok(()),
         result => result,

@@ -227,7 +227,8 @@ impl Running<'_> {
             readahead_bytes: readahead_bytes(core, job),
             is_cancelled: has_failed,
         };
-        self.result = Some(core.check_open().and_then(|()| merge(core, job, &part)));
+        self.result =
+            Some(core.run_job(|| core.check_open().and_then(|()| merge(core, job, &part))));
     }
 }
 
@@ -284,7 +285,7 @@ impl Helper {
         let core = &self.core;
         if let Some(parts) = self.parts.upgrade() {
             while let Some(running) = parts.take() {
-                core.urgency.run(|| running.merge(core));
+                running.merge(core);
             }
         }
         let mut work = core.work.lock();

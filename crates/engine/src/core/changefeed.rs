@@ -49,6 +49,7 @@ use firn_io::codec;
 use firn_io::wal::{Lsn, Tail};
 use parking_lot::{Condvar, Mutex};
 
+use crate::base::callback;
 use crate::base::key::{NamespaceId, SeqNo};
 
 /// The kind of changefeed record for versions that no write uses: the first and the last, each a little-endian `u64`.
@@ -336,7 +337,7 @@ impl Feed {
             taken
         };
         for wake in wakers.into_values() {
-            wake();
+            callback::contain(wake);
         }
     }
 

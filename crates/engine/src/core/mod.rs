@@ -19,6 +19,7 @@ mod tables;
 pub use self::changefeed as feed;
 
 use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
@@ -297,6 +298,8 @@ pub struct Core {
     pub lock: Mutex<Option<Box<dyn firn_io::fs::FileLock>>>,
     /// The reason why the WAL is unusable, once it has failed.
     pub poisoned: Mutex<Option<String>>,
+    /// A flush or a compaction has panicked (see [`Core::run_job`]).
+    pub(crate) job_panicked: AtomicBool,
     /// SSTables found to be damaged, which may since have become obsolete. Each has the last reported reason why its
     /// repair from a peer failed.
     pub damaged: Mutex<BTreeMap<FileId, String>>,
@@ -548,6 +551,26 @@ impl Core {
         }
         self.work_done.notify_all();
         result
+    }
+
+    /// Runs the work of a flush or a compaction on a background thread, and turns a panic into an error, so that no
+    /// caller waits for the job forever. The manifest and the trees may then disagree, so later jobs and writes fail
+    /// too, and the next open recovers from the files.
+    pub(crate) fn run_job<T>(&self, work: impl FnOnce() -> Result<T>) -> Result<T> {
+        const PANICKED: &str = "a background job panicked: close the database and open it again";
+        if self.env.exec.is_stepped() {
+            // The job runs on its caller's thread, which gets the panic.
+            return self.urgency.run(work);
+        }
+        if !self.job_panicked.load(Ordering::Acquire) {
+            if let Ok(result) = self.urgency.run(|| catch_unwind(AssertUnwindSafe(work))) {
+                return result;
+            }
+            self.job_panicked.store(true, Ordering::Release);
+            self.poisoned.lock().get_or_insert_with(|| PANICKED.into());
+            self.feed.wake();
+        }
+        Err(Error::Poisoned(PANICKED.into()))
     }
 
     /// Waits until `done` returns `Some`. With a stepped executor, runs queued background jobs on this thread.

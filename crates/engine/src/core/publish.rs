@@ -20,6 +20,7 @@ use std::collections::VecDeque;
 
 use firn_io::wal::Lsn;
 
+use crate::base::callback;
 use crate::base::error::{Error, Result};
 use crate::base::key::SeqNo;
 use crate::base::sync::{AtomicU64, Mutex, Ordering};
@@ -154,7 +155,7 @@ impl Acks {
             ready
         };
         for ack in ready {
-            (ack.run)(Ok(()));
+            callback::contain(|| (ack.run)(Ok(())));
         }
     }
 
@@ -168,11 +169,12 @@ impl Acks {
         for ack in acks {
             // Another thread may have published the batch but not yet run its callback. That write succeeded.
             let is_published = ack.last <= published;
-            (ack.run)(if is_published {
+            let result = if is_published {
                 Ok(())
             } else {
                 Err(error.duplicate())
-            });
+            };
+            callback::contain(|| (ack.run)(result));
         }
     }
 }

@@ -62,7 +62,10 @@ impl Db {
     /// Describes what a namespace stores. Reads no file.
     #[doc(hidden)]
     pub fn stored_entries(&self, namespace: &Namespace) -> StoredEntries {
-        let state = namespace.0.pin_state();
+        let Ok(tree) = namespace.unchecked_tree_in(self.core()) else {
+            return StoredEntries::default();
+        };
+        let state = tree.pin_state();
         Sources::of(&state, self.core().snapshots.published()).stored
     }
 
@@ -72,8 +75,8 @@ impl Db {
     #[doc(hidden)]
     pub fn sample_keys(&self, namespace: &Namespace, blocks: u64) -> Result<KeySample> {
         let core = self.core();
-        core.check_tree(&namespace.0)?;
-        let state = namespace.0.pin_state();
+        let tree = namespace.tree_in(core)?;
+        let state = tree.pin_state();
         let snapshot = core.snapshots.published();
         for (_, file) in state.levels.all_files() {
             if file.meta.range_tombstone_count > 0 {

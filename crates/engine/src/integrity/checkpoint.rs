@@ -57,6 +57,7 @@ fn create_checkpoint(
     with_position: bool,
 ) -> Result<Pinned> {
     core.check_writable()?;
+    let dir = &core.env.fs.resolve(dir)?;
     let _exclusive = core.checkpoint.lock();
     if core.env.fs.exists(dir)? {
         return Err(Error::InvalidArgument(format!(

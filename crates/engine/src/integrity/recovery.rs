@@ -84,6 +84,7 @@ fn open_as(
     external: Option<Arc<dyn ExternalLog>>,
 ) -> Result<Arc<Core>> {
     let settings = Settings::new(options)?;
+    let dir = &env.fs.resolve(dir)?;
     let started = env.clock.monotonic();
     let read_only = settings.given.read_only;
     if external.is_none() {
@@ -279,6 +280,7 @@ fn open_locked(
         tables,
         lock: Mutex::new(lock.take()),
         poisoned: Mutex::new(None),
+        job_panicked: AtomicBool::new(false),
         damaged: Mutex::default(),
         settings,
     });

@@ -114,6 +114,7 @@ pub fn repair_dir(
     progress: &mut dyn FnMut(&VerifyProgress),
 ) -> Result<RepairReport> {
     let settings = Settings::new(options.clone())?;
+    let dir = &env.fs.resolve(dir)?;
     directory::check(&*env.fs, dir)?;
     if directory::is_node(&*env.fs, dir)? {
         return Err(directory::node_dir_error(dir));

@@ -166,6 +166,7 @@ pub fn verify_dir(
     dir: &Path,
     progress: &mut dyn FnMut(&VerifyProgress),
 ) -> Result<VerifyReport> {
+    let dir = &env.fs.resolve(dir)?;
     let _lock = lock_if_present(env, dir)?;
     Ok(check_dir(env, dir, None, progress)?.report)
 }

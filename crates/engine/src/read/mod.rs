@@ -546,6 +546,7 @@ impl Core {
             blobs_read: 0,
             entries: 0,
             pauses: SkipState::default(),
+            owner: None,
         })
     }
 }
@@ -855,8 +856,8 @@ impl InternalIterator for Source {
     }
 }
 
-/// A consistent, one-directional scan over a range of keys. It keeps the memtables and files that it reads alive until
-/// it is dropped.
+/// A consistent, one-directional scan over a range of keys. Until it is dropped, it keeps the memtables and files that
+/// it reads, and the database stays open unless it is closed explicitly.
 pub struct Scan {
     core: Arc<Core>,
     tree: Arc<Tree>,
@@ -870,9 +871,17 @@ pub struct Scan {
     blobs_read: u64,
     entries: u64,
     pauses: SkipState,
+    /// Closes the database if it is the last reference, so it is dropped last.
+    owner: Option<Arc<dyn Send + Sync>>,
 }
 
 impl Scan {
+    /// Keeps `owner`, and with it the database, alive as long as the scan.
+    pub(crate) fn keeping(mut self, owner: Arc<dyn Send + Sync>) -> Self {
+        self.owner = Some(owner);
+        self
+    }
+
     /// Advances; `false` at the end. Must be called before the first entry. After an error the scan
     /// may be continued by [`Scan::seek`] only.
     #[allow(

@@ -27,10 +27,11 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use firn_io::wal::Lsn;
 use parking_lot::Mutex;
 
+use crate::base::error::Error;
 use crate::base::key::{NamespaceId, SeqNo};
 use crate::table::blob::BlobFile;
 use crate::table::memtable::{ChunkPool, Memtable};
-use crate::table::sstable::Table;
+use crate::table::sstable::{Table, key_hash};
 use crate::tree::deleted_ranges::DeletedRanges;
 use crate::tree::read_debt::ReadDebt;
 use crate::tree::version::{LevelFile, Version};
@@ -190,6 +191,8 @@ pub struct Tree {
     pub id: NamespaceId,
     /// The namespace's name.
     pub name: Arc<str>,
+    /// The hash of the name, by which a batch recognizes the namespace.
+    pub(crate) name_hash: u64,
     state: ArcSwap<TreeState>,
     change: Mutex<()>,
     /// Where the first record in the active memtable starts. Written under the commit lock.
@@ -222,6 +225,7 @@ impl Tree {
         let active = Arc::new(Memtable::in_pool(&chunks));
         Self {
             id,
+            name_hash: key_hash(name.as_bytes()),
             name,
             state: ArcSwap::from_pointee(TreeState {
                 active,
@@ -239,6 +243,22 @@ impl Tree {
             survey: SurveyState::default(),
             chunks,
         }
+    }
+
+    /// Whether the tree belongs to the open database that has this pool.
+    #[inline]
+    pub(crate) fn uses_pool(&self, chunks: &Arc<ChunkPool>) -> bool {
+        Arc::ptr_eq(&self.chunks, chunks)
+    }
+
+    /// The error for a handle that has this tree's ID and another name.
+    #[cold]
+    pub(crate) fn foreign_handle(&self) -> Error {
+        Error::InvalidArgument(format!(
+            "the namespace handle belongs to another database: here its ID {} is that of {:?}. \
+             Get the handle from the database that you use it with",
+            self.id.0, self.name
+        ))
     }
 
     /// Borrows the current state. Cheap; hold the guard for one operation only.

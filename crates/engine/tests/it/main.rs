@@ -3,6 +3,7 @@
 
 mod backpressure;
 mod crash;
+mod embedding;
 mod faults;
 mod fixture;
 mod formats;

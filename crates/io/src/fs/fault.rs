@@ -540,6 +540,10 @@ impl Fs for FaultFs {
         })
     }
 
+    fn resolve(&self, path: &Path) -> Result<PathBuf> {
+        self.shared.inner.resolve(path)
+    }
+
     fn space(&self, path: &Path) -> Result<Space> {
         let op = plain(OpKind::Query, path);
         self.shared

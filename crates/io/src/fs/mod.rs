@@ -11,17 +11,19 @@
 //!   successful retry proves nothing, so callers treat the failure as fatal.
 //!
 //! Implementations: `os` (the real file system), `mem` (in memory, simulates power loss), and the wrappers `fault`
-//! (injects faults), `slow` (a cold and slow disk) and `trace` (records calls for golden files).
+//! (injects faults), `guard` (notices a replaced directory), `slow` (a cold and slow disk) and `trace` (records calls
+//! for golden files).
 
 use std::fmt::Debug;
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
 
 mod copy;
 pub mod fault;
+pub mod guard;
 pub mod mem;
 pub mod os;
 pub mod owner;
@@ -194,6 +196,11 @@ pub trait Fs: Send + Sync + Debug {
     fn lock(&self, path: &Path) -> Result<Box<dyn FileLock>>;
     /// The free and total space of the file system that holds `path`.
     fn space(&self, path: &Path) -> Result<Space>;
+    /// A form of `path` that keeps its meaning when the working directory or a symbolic link changes. The path need not
+    /// exist. The default suits a file system that has neither; a wrapper asks the file system that it wraps.
+    fn resolve(&self, path: &Path) -> Result<PathBuf> {
+        Ok(path.to_owned())
+    }
     /// The process's limit on open files, or `None` if it is unlimited or unknown.
     fn most_open_files(&self) -> Option<u64> {
         None

@@ -165,6 +165,17 @@ impl Fs for OsFs {
         on("query space", path, sys::space(path))
     }
 
+    fn resolve(&self, path: &Path) -> Result<PathBuf> {
+        let absolute = on("resolve", path, std::path::absolute(path))?;
+        let resolve_up_to = |existing: &Path| {
+            let mut resolved = existing.canonicalize().ok()?;
+            resolved.extend(absolute.strip_prefix(existing).ok()?);
+            Some(resolved)
+        };
+        let resolved = absolute.ancestors().find_map(resolve_up_to);
+        Ok(resolved.unwrap_or(absolute))
+    }
+
     fn most_open_files(&self) -> Option<u64> {
         descriptors::limit()
     }

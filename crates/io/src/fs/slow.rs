@@ -178,6 +178,10 @@ impl Fs for SlowFs {
         self.0.inner.lock(path)
     }
 
+    fn resolve(&self, path: &Path) -> Result<PathBuf> {
+        self.0.inner.resolve(path)
+    }
+
     fn space(&self, path: &Path) -> Result<Space> {
         self.0.inner.space(path)
     }

@@ -256,6 +256,10 @@ impl Fs for TraceFs {
         })
     }
 
+    fn resolve(&self, path: &Path) -> Result<PathBuf> {
+        self.shared.inner.resolve(path)
+    }
+
     fn space(&self, path: &Path) -> Result<Space> {
         self.shared.inner.space(path)
     }

@@ -2,9 +2,11 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use firn_io::Env;
-use firn_io::clock::ManualClock;
+use firn_io::clock::{Clock, ManualClock};
 use firn_io::exec::Stepper;
 use firn_io::fs::fault::{Fault, FaultFs, OpKind, Rule};
 use firn_io::fs::mem::{CrashMode, MemFs};
@@ -12,7 +14,6 @@ use firn_io::rng::SeededEntropy;
 
 use super::*;
 use crate::base::batch::Condition;
-use crate::base::event::{Event, EventListener};
 use crate::base::key::NamespaceId;
 use crate::{Db, Error, Options};
 
@@ -55,7 +56,7 @@ const DEFAULT_NS: NamespaceId = NamespaceId(0);
 /// Builds the queue items for these batches.
 fn queued(db: &Db, batches: Vec<WriteBatch>) -> Vec<Write> {
     let batches = batches.into_iter().map(|batch| Write {
-        reads: db.core().read_conditions(batch.requirements()).unwrap(),
+        reads: db.core().read_conditions(&batch).unwrap(),
         batch,
         result: None,
     });
@@ -171,28 +172,47 @@ fn deletes_succeed_when_the_wal_has_no_space_for_their_group() {
     assert_eq!(seen, [true; 2], "some fitted, and some did not");
 }
 
-/// An event listener that panics when the WAL is poisoned.
-struct Panics;
+/// A clock that stands still, and panics once after it was armed.
+#[derive(Debug, Default)]
+struct PanickingClock(AtomicBool);
 
-impl EventListener for Panics {
-    fn on_event(&self, event: &Event) {
-        assert!(!matches!(event, Event::LogPoisoned { .. }), "on purpose");
+impl Clock for PanickingClock {
+    fn unix_ms(&self) -> u64 {
+        0
     }
+
+    fn monotonic(&self) -> Duration {
+        assert!(!self.0.swap(false, Ordering::Relaxed), "on purpose");
+        Duration::ZERO
+    }
+
+    fn sleep(&self, _: Duration) {}
 }
 
 #[test]
 fn a_thread_that_panics_acknowledges_no_durable_write() {
-    let fixture = open(&MemFs::new());
-    let rule = Rule::new(Fault::LostSync)
-        .on(OpKind::Sync)
-        .path_ends(".wal");
-    fixture.faults.add_rule(rule.times(1));
-    fixture.db.set_listener(Arc::new(Panics));
-    let mut writes = queued(&fixture.db, vec![put(b"a", b"1"), put(b"b", b"2")]);
-    let core = fixture.db.core();
+    let clock = Arc::new(PanickingClock::default());
+    let env = Env {
+        fs: Arc::new(MemFs::new()),
+        clock: clock.clone(),
+        entropy: Arc::new(SeededEntropy::new(1)),
+        exec: Arc::new(Stepper::new(1, Arc::new(ManualClock::new(0)))),
+    };
+    let options = Options {
+        memory_bytes: 8 << 20,
+        ballast_bytes: 0,
+        ..Options::default()
+    };
+    let db = Db::open_with(env, "/db", options).unwrap();
+    // The first delete of a memtable reads the clock, after the group was appended to the WAL.
+    let mut delete = WriteBatch::new();
+    delete.delete(DEFAULT_NS, b"b").unwrap();
+    let mut writes = queued(&db, vec![put(b"a", b"1"), delete]);
+    clock.0.store(true, Ordering::Relaxed);
+    let core = db.core();
     catch_unwind(AssertUnwindSafe(|| core.write_group(&mut writes))).unwrap_err();
     assert!(writes.iter().all(|write| write.result.is_none()));
-    let refused = fixture.db.put(b"c", b"3");
+    let refused = db.put(b"c", b"3");
     assert!(matches!(refused, Err(Error::Poisoned(_))), "{refused:?}");
 }
 
