@@ -82,6 +82,8 @@ pub struct Reader<'a> {
     input: Input<'a>,
     version: Version,
     db: u64,
+    /// The expiry of the next key. Other records can come between the two.
+    expires_at_ms: Option<u64>,
 }
 
 impl fmt::Debug for Reader<'_> {
@@ -96,8 +98,12 @@ impl<'a> Reader<'a> {
         let mut input = Input::new(from);
         input.crc = verifies.then_some(0);
         let version = version_of(&input.array::<9>()?).ok_or(Error::NotRdb)?;
-        let db = 0;
-        Ok(Self { input, version, db })
+        Ok(Self {
+            input,
+            version,
+            db: 0,
+            expires_at_ms: None,
+        })
     }
 
     /// The number of bytes read.
@@ -112,17 +118,16 @@ impl<'a> Reader<'a> {
 
     /// The next record, or `None` at the end of the file.
     pub fn record(&mut self) -> Result<Option<Record>> {
-        let mut expires_at_ms = None;
         loop {
             let input = &mut self.input;
             match input.byte()? {
                 opcode::END => return self.end().map(|()| None),
                 opcode::DATABASE => self.db = input.length()?,
                 // A negative time is in the past.
-                opcode::EXPIRY_MS => expires_at_ms = Some((input.u64()? as i64).max(1) as u64),
+                opcode::EXPIRY_MS => self.expires_at_ms = Some((input.u64()? as i64).max(1) as u64),
                 opcode::EXPIRY_SECONDS => {
                     let seconds = u32::from_le_bytes(input.array()?);
-                    expires_at_ms = Some(u64::from(seconds.max(1)) * 1_000);
+                    self.expires_at_ms = Some(u64::from(seconds.max(1)) * 1_000);
                 }
                 opcode::TABLE_SIZES => input.skip_lengths(2)?,
                 opcode::SLOT_SIZES => input.skip_lengths(3)?,
@@ -145,7 +150,7 @@ impl<'a> Reader<'a> {
                     return Ok(Some(Record::Key(Key {
                         db: self.db,
                         name: self.name()?,
-                        expires_at_ms,
+                        expires_at_ms: self.expires_at_ms.take(),
                         kind,
                     })));
                 }

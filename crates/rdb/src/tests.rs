@@ -224,6 +224,26 @@ fn read_file(mut bytes: &[u8]) -> Result<Vec<Result<Object, String>>, Error> {
 }
 
 #[test]
+fn an_expiry_belongs_to_the_next_key_whatever_comes_between() {
+    // A property, a function library, and a module's data.
+    for between in [&b"\xfa\x01n\x01v"[..], b"\xf5\x01f", b"\xf7\x01\0"] {
+        let start = b"REDIS0010\xfc\x07\0\0\0\0\0\0\0";
+        let keys = b"\0\x01a\x01v\0\x01b\x01v\xff\0\0\0\0\0\0\0\0";
+        let file = [start, between, keys].concat();
+        let mut bytes = &file[..];
+        let mut reader = Reader::new(&mut bytes, true).unwrap();
+        let mut times = Vec::new();
+        while let Some(record) = reader.record().unwrap() {
+            if let Record::Key(key) = record {
+                reader.value(&key, &mut Whole(1)).unwrap();
+                times.push(key.expires_at_ms);
+            }
+        }
+        assert_eq!(times, [Some(7), None]);
+    }
+}
+
+#[test]
 fn files_round_trip_and_a_changed_byte_is_found() {
     let (version, mut records, mut bytes) = (Version::VALKEY_9, Vec::new(), Vec::new());
     file::put_function(&mut records, b"code");
