@@ -190,6 +190,63 @@ fn documents_of_other_stores_are_read() {
 }
 
 #[test]
+fn an_object_that_only_starts_like_a_response_is_stored_whole() {
+    for (object, want) in [
+        (r#"{"entries":[],"title":"t"}"#, "entries\t[]\ntitle\tt\n"),
+        (r#"{"entries":[]}"#, "entries\t[]\n"),
+        (r#"{"entries":[1],"count":1}"#, "count\t1\nentries\t[1]\n"),
+        (
+            r#"{"entries":[{"key":"a","value":"1"}],"z":2}"#,
+            "entries\t[{\"key\":\"a\",\"value\":\"1\"}]\nz\t2\n",
+        ),
+        (
+            r#"{"header":{"cluster_id":1},"z":2}"#,
+            "header\t{\"cluster_id\":1}\nz\t2\n",
+        ),
+        (r#"{"entries":[],"count":0,"next_cursor":null}"#, ""),
+    ] {
+        stores("json", &[], object.as_bytes(), want);
+    }
+    // These are too long to be seen whole before the first entry is stored.
+    let long = "v".repeat(1 << 20);
+    let object = format!(r#"{{"entries":[{{"text":"{long}"}}],"z":2}}"#);
+    assert!(
+        import("json", &[], object.as_bytes())
+            .1
+            .ends_with("\nz\t2\n")
+    );
+    let object = format!(r#"{{"entries":[{{"key":"a","value":"{long}"}}],"z":2}}"#);
+    let output = import("json", &[], object.as_bytes()).0.fails(2);
+    assert!(output.stderr.contains("the field \"z\""), "{output:?}");
+
+    let (output, stored) = import("json", &["--key", "id"], br#"{"entries":[{"id":7}],"z":2}"#);
+    assert_eq!(stored, "7\t{\"id\":7}\n");
+    assert!(output.stderr.contains("\"z\" was left out"), "{output:?}");
+    let row = r#"{"id":7,"end":true,"count":0}"#;
+    stores(
+        "ndjson",
+        &["--key", "id"],
+        row.as_bytes(),
+        &format!("7\t{row}\n"),
+    );
+}
+
+#[test]
+fn csv_columns_that_differ_only_in_case_are_told_apart() {
+    let table = b"id,ID\n1,2\n";
+    let row = r#"{"id":"1","ID":"2"}"#;
+    stores("csv", &["--key", "ID"], table, &format!("2\t{row}\n"));
+    stores("csv", &["--key", "id"], table, &format!("1\t{row}\n"));
+    refuses("csv", &["--key", "Id"], table, "the exact name");
+    stores(
+        "csv",
+        &[],
+        b"KEY,key\n1,2\n",
+        "2\t{\"KEY\":\"1\",\"key\":\"2\"}\n",
+    );
+}
+
+#[test]
 fn csv_files_have_a_key_column() {
     let want = "user/1\tAda\nuser/2\tHopper, Grace\nuser/3\ttwo\\nlines\n";
     let table =

@@ -48,6 +48,21 @@ struct Columns {
     value: Option<usize>,
 }
 
+/// The column with exactly this name, or else the only one that has it in another case.
+fn position(names: &[String], wanted: &str) -> std::result::Result<Option<usize>, String> {
+    if let Some(at) = names.iter().position(|name| name == wanted) {
+        return Ok(Some(at));
+    }
+    let mut similar = (0..names.len()).filter(|at| names[*at].eq_ignore_ascii_case(wanted));
+    match (similar.next(), similar.next()) {
+        (Some(one), Some(other)) => Err(format!(
+            "line 1: {wanted:?} can mean the column {:?} or {:?}: pass --key with the exact name",
+            names[one], names[other]
+        )),
+        (only, _) => Ok(only),
+    }
+}
+
 impl Columns {
     fn of(names: &Row, wanted: Option<&str>) -> std::result::Result<Self, String> {
         let names = names.cells().map(std::str::from_utf8);
@@ -68,11 +83,7 @@ impl Columns {
         }
         // Some spreadsheets write trailing separators.
         while names.pop_if(|name| name.is_empty()).is_some() {}
-        let at = |wanted: &str| {
-            names
-                .iter()
-                .position(|name| name.eq_ignore_ascii_case(wanted))
-        };
+        let at = |wanted: &str| position(&names, wanted);
         let shown = names.join(", ");
         for (number, name) in names.iter().enumerate() {
             if names[..number].contains(name) {
@@ -80,8 +91,8 @@ impl Columns {
             }
         }
         let key = match wanted {
-            Some(name) => at(name).ok_or_else(|| format!("there is no column {name:?} among {shown}: the header must be the first line"))?,
-            None => at("key").ok_or_else(|| {
+            Some(name) => at(name)?.ok_or_else(|| format!("there is no column {name:?} among {shown}: the header must be the first line"))?,
+            None => at("key")?.ok_or_else(|| {
                 format!(
                     "line 1 must be a header with a key column, but has {shown}: if this is the header, select the \
                      key column, as in --key {}; otherwise add a header line, or remove the lines above it",
@@ -89,7 +100,8 @@ impl Columns {
                 )
             })?,
         };
-        let value = at("value").filter(|_| names.len() == 2 && at("key") == Some(key));
+        let is_pair = names.len() == 2 && names[key].eq_ignore_ascii_case("key");
+        let value = if is_pair { at("value")? } else { None };
         if wanted.is_none() && value.is_none() {
             note(format_args!(
                 "the columns are {shown}, not just key and value: each row is stored as a JSON object"

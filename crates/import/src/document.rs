@@ -19,55 +19,106 @@ use firn_api::lenient_json::{Json, Utf8};
 use firn_api::text::base64_decode;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
+use serde_json::Value;
 
 use crate::entry::{Entry, OnEntry};
 use crate::error::{Failure, Result};
-use crate::input::Input;
+use crate::input::{self, Input};
 use crate::line::EntryParser;
-use crate::messages::note;
+use crate::messages::{note, warn};
 use crate::text::{json_error, show_key};
 
 /// Maximum size of a field name or value.
-const MAX_BYTES: usize = crate::input::MAX_LINE_BYTES;
+const MAX_BYTES: usize = input::MAX_LINE_BYTES;
 
-/// Objects up to this size are buffered, in case they turn out to be the first line of an NDJSON file.
+/// Objects up to this size are buffered, in case they turn out to be the first line of an NDJSON file, or only to
+/// start like a response.
 const LINE_BYTES: u64 = 1 << 20;
 
-/// Returns the quoted name of the entry array if the document starts like an etcd or FirnDB response.
-fn list_of(head: &[u8]) -> Option<&'static [u8]> {
-    let head = head.iter().filter(|byte| !byte.is_ascii_whitespace());
-    let head: Vec<u8> = head.take(64).copied().collect();
-    if head.starts_with(b"{\"header\":{\"cluster_id\":") {
-        Some(b"\"kvs\"")
-    } else if head.starts_with(b"{\"entries\":[") {
-        Some(b"\"entries\"")
+/// A response that wraps an array of entries.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Response {
+    /// The field with the entries.
+    list: &'static str,
+    /// The other fields that it can have.
+    others: &'static [&'static str],
+}
+
+const ETCD: Response = Response {
+    list: "kvs",
+    others: &["header", "more", "count"],
+};
+const PAGE: Response = Response {
+    list: "entries",
+    others: &["count", "next_cursor"],
+};
+
+/// Recognizes an etcd or FirnDB response. An ordinary object can start like one, so this checks as much as `head` has.
+/// With `has_key`, the elements of `entries` can be any objects.
+fn response_of(head: &[u8], has_key: bool) -> Option<Response> {
+    let start = head.iter().filter(|byte| !byte.is_ascii_whitespace());
+    let start: Vec<u8> = start.take(64).copied().collect();
+    let response = if start.starts_with(b"{\"header\":{\"cluster_id\":") {
+        ETCD
+    } else if start.starts_with(b"{\"entries\":[") {
+        PAGE
     } else {
-        None
+        return None;
+    };
+    if has_key {
+        return Some(response);
     }
+    // Empty if the document is longer than `head`.
+    let fields: BTreeMap<String, Value> = serde_json::from_slice(head).unwrap_or_default();
+    let is_known = |name: &String| name == response.list || response.others.contains(&&name[..]);
+    if !fields.keys().all(is_known) {
+        return None;
+    }
+    if response == ETCD {
+        return Some(response);
+    }
+    let elements = head.splitn(2, |byte| *byte == b'[').nth(1)?;
+    let first = serde_json::Deserializer::from_slice(elements)
+        .into_iter::<Value>()
+        .next();
+    let is_page = match first {
+        Some(Ok(first)) => first.is_null() || first.get("key").or(first.get("key_b64")).is_some(),
+        _ if start.starts_with(b"{\"entries\":[]") => fields.get("count") == Some(&Value::from(0)),
+        _ => start.starts_with(b"{\"entries\":[{\"key"),
+    };
+    is_page.then_some(response)
 }
 
 /// Reads a document. If `key` is given, it names the field of each element to use as the key.
 pub(crate) fn read(
-    mut input: Input,
+    input: Input,
     key: Option<&str>,
     parser: &mut EntryParser<'_>,
     on_entry: &mut OnEntry<'_>,
 ) -> Result<()> {
-    let list = list_of(input.fill_buf()?);
+    let (head, input) = input::peek(input, LINE_BYTES)?;
+    let response = response_of(&head, key.is_some());
     let mut number = 0;
     let mut on_entry = |entry: std::result::Result<Entry, String>| {
         number += 1;
         on_entry(entry.map_err(|detail| Failure::usage(format!("entry {number}: {detail}"))))
     };
     let mut tokenizer = Tokenizer { input, line: 1 };
-    match (tokenizer.next()?, list) {
+    match (tokenizer.next()?, response) {
         (b'[', _) => tokenizer.each(b']', &mut |_, element| {
             on_entry(entry(&element, key, false, parser))
         })?,
-        (b'{', Some(list)) => {
-            let is_etcd = list == b"\"kvs\"";
-            let is_last_page = tokenizer.for_each_element(list, &mut |element| {
-                on_entry(entry(&element, key, is_etcd, parser))
+        (b'{', Some(response)) => {
+            let is_last_page = tokenizer.for_each_element(response, &mut |found| match found {
+                Found::Element(element) => on_entry(entry(&element, key, response == ETCD, parser)),
+                Found::OtherField(name) if key.is_some() => {
+                    warn(format_args!("the field {name} was left out"));
+                    Ok(())
+                }
+                Found::OtherField(name) => on_entry(Err(format!(
+                    "the document starts like a list of entries, but also has the field {name}: to store each field \
+                     as a key, put that field first; --skip-bad leaves it out"
+                ))),
             })?;
             if !is_last_page {
                 note(format_args!(
@@ -109,6 +160,13 @@ pub(crate) fn read(
         None => Ok(()),
         Some(_) => Err(tokenizer.syntax_error("unexpected data after the document")),
     }
+}
+
+/// A part of a [`Response`].
+enum Found {
+    Element(Vec<u8>),
+    /// The name of a field that such a response does not have.
+    OtherField(String),
 }
 
 /// A streaming JSON tokenizer that holds one value at a time.
@@ -175,25 +233,28 @@ impl Tokenizer {
         }
     }
 
-    /// Calls `on_item` with each element of the object's array field `list`. Returns `false` if the object indicates
-    /// further pages.
+    /// Calls `on_item` with the parts of a response. Returns `false` if it indicates further pages.
     fn for_each_element(
         &mut self,
-        list: &[u8],
-        on_item: &mut dyn FnMut(Vec<u8>) -> Result<()>,
+        response: Response,
+        on_item: &mut dyn FnMut(Found) -> Result<()>,
     ) -> Result<bool> {
         let mut is_last_page = true;
         loop {
             let name = self.name()?;
-            if name != list {
+            let is = |field: &str| name == format!("\"{field}\"").as_bytes();
+            if !is(response.list) {
                 let value = self.value()?;
+                if !response.others.iter().copied().any(is) {
+                    on_item(Found::OtherField(show_key(&name)))?;
+                }
                 is_last_page &= match &name[..] {
                     b"\"next_cursor\"" => value == b"null",
                     b"\"more\"" => value == b"false",
                     _ => true,
                 };
             } else if self.next()? == b'[' {
-                self.each(b']', &mut |_, element| on_item(element))?;
+                self.each(b']', &mut |_, element| on_item(Found::Element(element)))?;
             } else {
                 return Err(self.syntax_error("expected an array"));
             }

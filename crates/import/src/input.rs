@@ -79,12 +79,14 @@ pub fn open_text(path: &Path) -> Result<Input> {
 pub(crate) const HEAD_BYTES: usize = 4096;
 
 /// Returns the first `HEAD_BYTES` bytes, and a reader that still yields the whole input.
-pub(crate) fn peek_head(mut input: Input) -> Result<(Vec<u8>, Input)> {
+pub(crate) fn peek_head(input: Input) -> Result<(Vec<u8>, Input)> {
+    peek(input, HEAD_BYTES as u64)
+}
+
+/// Like [`peek_head`], for the first `bytes` bytes.
+pub(crate) fn peek(mut input: Input, bytes: u64) -> Result<(Vec<u8>, Input)> {
     let mut head = Vec::new();
-    input
-        .by_ref()
-        .take(HEAD_BYTES as u64)
-        .read_to_end(&mut head)?;
+    input.by_ref().take(bytes).read_to_end(&mut head)?;
     let rejoined = Cursor::new(head.clone()).chain(input);
     Ok((head, boxed(Box::new(rejoined))))
 }

@@ -33,7 +33,8 @@ pub(crate) fn ndjson(
                 "line {number}: data after the trailer"
             )));
         }
-        if let Some(trailer) = trailer(&line) {
+        let is_row = || key.is_some_and(|name| document::keyed(&line, name).is_ok());
+        if let Some(trailer) = trailer(&line).filter(|_| !is_row()) {
             if trailer.count != entries {
                 let declared_count = trailer.count;
                 let message = format!(
