@@ -9,7 +9,7 @@ use std::time::Duration;
 use firn_client::PutOptions;
 use firn_engine::{Condition, Db, Namespace, Options, ScanOptions, SeqNo, WriteBatch};
 use firn_import::redis::rdb::Databases;
-use firn_import::redis::target::{MAX_EXACT_KEYS, Reason, Refusal, Target, database_of};
+use firn_import::redis::target::{MAX_EXACT_KEYS, OnKey, Reason, Refusal, Target, database_of};
 use firn_service::redis::import::batch;
 
 use crate::embedded;
@@ -579,6 +579,20 @@ impl Target for Store {
             Ok(true)
         })?;
         Ok(if Some(seen) == limit { counted } else { seen })
+    }
+
+    fn scan_keys(&self, namespace: &str, each: &mut OnKey<'_>) -> std::result::Result<(), Refusal> {
+        if !self.namespace_names()?.iter().any(|name| name == namespace) {
+            return Ok(());
+        }
+        let keys = Range {
+            keys_only: true,
+            ..Range::default()
+        };
+        Ok(self.namespace(namespace)?.scan(&keys, &mut |entry| {
+            each(entry.key, entry.expires_at_ms);
+            Ok(true)
+        })?)
     }
 
     fn ensure_namespace(&self, name: &str) -> std::result::Result<(), Refusal> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::Args;
 use firn_import::entry::now_ms;
-use firn_import::redis::digest::{Summaries, Summary, summarize};
+use firn_import::redis::digest::{NOT_READ, Summaries, Summary, summarize};
 use firn_import::redis::export::HELD_EXPIRY;
 use firn_import::redis::rdb::Databases;
 use firn_io::clock::{Clock as _, SystemClock};
@@ -24,7 +24,8 @@ use crate::text::{count, escape};
 /// Prints one line for each key whose type, value or expiry differs, or that only one side has: the database, the
 /// difference and the key, separated by tabs. The exit code is 1 if any key differs. Keys that differ are read again a
 /// few times, so that writes which a follower has not applied yet are not reported. Memory use is about 150 bytes for
-/// each key of the largest database.
+/// each key of the largest database. A key that would take Redis near its `maxmemory` is not read, and counts as a
+/// difference.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  firn compare redis://127.0.0.1:6379\n  firn compare rediss://ada@cache:6380 --db 2 --ns shop"
@@ -50,6 +51,7 @@ const RECHECK_DELAY: Duration = Duration::from_millis(300);
 const MAX_RECHECKED_KEYS: usize = 100_000;
 /// How far expiry times may differ if the source reports only TTLs.
 const TTL_TOLERANCE_MS: u64 = 2_000;
+const TOO_LARGE: &str = "not compared: too large for the free memory of Redis";
 
 /// One database on both sides.
 struct Pair<'a> {
@@ -74,6 +76,7 @@ pub(crate) fn run(args: &CompareArgs) -> Result<()> {
     }
     let (mut out, mut compared, mut different) = (output::stdout(), 0, 0);
     let has_held_expiry = Cell::new(false);
+    let mut unread = 0;
     for db in numbers {
         let store = stored.get(&db).map(|name| store.namespace(name));
         let mut pair = Pair {
@@ -90,6 +93,9 @@ pub(crate) fn run(args: &CompareArgs) -> Result<()> {
             }
         }
         different += differences.len() as u64;
+        unread += (differences.values())
+            .filter(|what| *what == TOO_LARGE)
+            .count() as u64;
         // The exit code reports the differences even if nobody reads them.
         let _ = (differences.iter())
             .try_for_each(|(key, what)| writeln!(out, "{db}\t{what}\t{}", escape(key)));
@@ -100,7 +106,21 @@ pub(crate) fn run(args: &CompareArgs) -> Result<()> {
             "keys do not expire in FirnDB yet: {HELD_EXPIRY}"
         ));
     }
-    let (compared, differing) = (count(compared), count(different));
+    if let evicted @ 1.. = source.evicted_keys()? {
+        output::warn(format_args!(
+            "Redis evicted {} keys during the comparison, and a follower deletes those too",
+            count(evicted)
+        ));
+    }
+    if unread > 0 {
+        output::warn(format_args!(
+            "{} keys were not compared, because each takes more than half of the memory that Redis has left: raise \
+             its maxmemory, or compare a replica without one",
+            count(unread)
+        ));
+    }
+    let compared = count(compared.saturating_sub(unread));
+    let differing = count(different - unread);
     output::note(format_args!("compared {compared} keys; {differing} differ"));
     store.close()?;
     match different {
@@ -140,6 +160,7 @@ impl Pair<'_> {
         };
         let show = |at: Option<u64>| at.map_or("none".into(), |at| at.to_string());
         match (source.expires_at_ms, target.expires_at_ms) {
+            _ if source.kind == NOT_READ => Some(TOO_LARGE.into()),
             _ if source.kind != target.kind => Some(format!(
                 "type: {} in Redis, {} in FirnDB",
                 source.kind, target.kind

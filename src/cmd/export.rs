@@ -16,7 +16,7 @@ use crate::flags::redis::check_databases;
 use crate::host;
 use crate::output;
 use crate::progress::Progress;
-use crate::store::{Access, Range, Store, Visit};
+use crate::store::{Access, DEFAULT_NAMESPACE, Range, Store, Visit};
 
 pub(crate) fn run(args: &ExportArgs) -> Result<()> {
     let range = Range {
@@ -46,8 +46,58 @@ pub(crate) fn run(args: &ExportArgs) -> Result<()> {
         }
     }
     progress.finish();
+    report_other_namespaces(&store, args);
     output::note(format_args!("exported {}", progress.rates()));
     store.close()
+}
+
+/// Names the namespaces that have keys and are not in the export.
+fn report_other_namespaces(store: &Store, args: &ExportArgs) {
+    let Ok(mut others) = store.namespaces() else {
+        return output::warn(format_args!(
+            "the namespaces cannot be listed, so it is unknown whether the export leaves out any"
+        ));
+    };
+    let has_all_databases = args.rdb.db == Some(Databases::All);
+    others.retain(|(name, estimate)| {
+        let is_exported =
+            *name == args.store.ns || has_all_databases && database_of(name).is_some();
+        !is_exported && (*estimate != Some(0) || has_keys(store, name).unwrap_or(true))
+    });
+    let names = Vec::from_iter(others.iter().map(|(name, _)| name.as_str()));
+    if names.is_empty() {
+        return;
+    }
+    let has_databases = names.iter().any(|name| database_of(name).is_some());
+    let advice = if args.format == ExportFormat::Rdb && has_databases {
+        "pass --db all for the numbered databases, and export any other with --ns NAME"
+    } else {
+        "export each with --ns NAME"
+    };
+    // Whoever names a namespace expects that the others are left out, so `--quiet` hides this.
+    let print = if args.store.ns == DEFAULT_NAMESPACE {
+        output::warn
+    } else {
+        output::note
+    };
+    print(format_args!(
+        "other namespaces were left out: {}; {advice}",
+        names.join(", ")
+    ));
+}
+
+fn has_keys(store: &Store, namespace: &str) -> Result<bool> {
+    let first_key = Range {
+        keys_only: true,
+        limit: Some(1),
+        ..Range::default()
+    };
+    let mut is_found = false;
+    store.namespace(namespace)?.scan(&first_key, &mut |_| {
+        is_found = true;
+        Ok(false)
+    })?;
+    Ok(is_found)
 }
 
 /// Refuses to replace a file that is neither empty nor an earlier export.
@@ -149,16 +199,6 @@ fn write_rdb(
             progress.advance(1, (entry.key.len() + entry.value.len()) as u64, 0);
             Ok(true)
         })?;
-    }
-    if args.rdb.db.is_none() {
-        let mut others = store.namespaces().unwrap_or_default();
-        others.retain(|(name, keys)| name != ns && *keys != Some(0) && database_of(name).is_some());
-        if !others.is_empty() {
-            output::warn(format_args!(
-                "{} other databases were left out: pass --db all",
-                others.len()
-            ));
-        }
     }
     let version = writer.finish(out)?;
     output::note(format_args!(

@@ -14,7 +14,7 @@ use crate::host;
 /// Maximum size of a password or PEM file.
 const MAX_FILE_BYTES: usize = 1 << 20;
 
-/// Credentials for the source.
+/// Credentials for the source, and what it may be.
 #[derive(Clone, Debug, Default, Args)]
 #[command(next_help_heading = "Source")]
 pub(crate) struct SourceArgs {
@@ -30,6 +30,9 @@ pub(crate) struct SourceArgs {
     /// Private key file for --source-cert [default: the file given with --source-cert]
     #[arg(long, value_name = "FILE", requires = "source_cert", value_parser = path())]
     source_cert_key: Option<PathBuf>,
+    /// Accept a node of a Redis Cluster, although it has only the keys of its shard
+    #[arg(long)]
+    one_shard: bool,
 }
 
 impl SourceArgs {
@@ -54,7 +57,10 @@ impl SourceArgs {
             ca: read(self.source_ca.as_ref())?,
             identity: read(self.source_cert.as_ref())?.zip(key),
         };
-        let source = Source::new(url, secrets)?;
+        let mut source = Source::new(url, secrets)?;
+        if self.one_shard {
+            source.accept_shard();
+        }
         let databases = db
             .or(source.db.map(Databases::One))
             .unwrap_or(Databases::All);

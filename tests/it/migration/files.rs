@@ -133,6 +133,45 @@ fn concatenated_files_are_not_taken_for_one() {
 }
 
 #[test]
+fn a_file_of_keydb_keeps_the_expiry_of_keys_and_reports_that_of_members() {
+    let firn = Firn::start("");
+    let at = 4_000_000_000_000_i64;
+    let file = [
+        &b"REDIS0009\xfc"[..],
+        &at.to_le_bytes(),
+        b"\xfa\x0bmvcc-tstamp\x011\x02\x03set\x01\x01m",
+        b"\xfa\x13keydb-subexpire-key\x01m\xfa\x14keydb-subexpire-when\x015",
+        b"\xfe\x10\0\x03far\x01v\xff\0\0\0\0\0\0\0\0",
+    ];
+    firn.run_with("import --db all", &file.concat())
+        .says(0, "(EXPIREMEMBER of KeyDB) were left out (the key set)")
+        .says(0, "cannot select database 16");
+    assert_eq!(firn.client().run("PEXPIRETIME set"), Reply::Int(at));
+}
+
+#[test]
+fn an_export_names_the_namespaces_that_it_leaves_out() {
+    let firn = Firn::start("");
+    firn.client().run("SET a 1; SELECT 2; SET b 1");
+    for line in ["ns create empty", "ns create shop", "put --ns shop c 1"] {
+        firn.run(line).ok();
+    }
+    for (flags, names) in [
+        ("--format rdb --db all", "shop"),
+        ("--format rdb --db 0", "db2, shop"),
+        ("--format dump", "db2, shop"),
+        ("--quiet", "db2, shop"),
+        ("--ns shop", "db2, default"),
+    ] {
+        let output = firn.run(&format!("export {flags}")).fails(0);
+        let (_, rest) = output.stderr.split_once("left out: ").expect(flags);
+        let mut found = Vec::from_iter(rest.split(';').next().unwrap().split(", "));
+        found.sort_unstable();
+        assert_eq!(found.join(", "), names, "{flags}");
+    }
+}
+
+#[test]
 fn collections_are_synced_on_a_server_that_buffers_by_default() {
     let firn = Firn::start("--durability buffered");
     let file = rdb_of(&[("list", Object::List(vec![b"a".to_vec()]))]);

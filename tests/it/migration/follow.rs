@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::path::PathBuf;
 use std::process::{Child, Stdio};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use firn_io::rng::Rng;
@@ -19,9 +19,12 @@ use crate::process::{TestDir, command};
 use crate::resp_client::{Reply, bulk};
 
 /// A running `firn import --follow`. Killed with SIGKILL when dropped.
-struct Follower {
+pub(super) struct Follower {
     child: Child,
     log: PathBuf,
+    dir: PathBuf,
+    /// The flags that select the target.
+    target: Vec<String>,
 }
 
 impl Follower {
@@ -42,10 +45,21 @@ impl Follower {
             .stderr(File::create(&log).unwrap())
             .spawn();
         let child = child.unwrap();
-        Self { child, log }
+        let mut target = vec!["--server".to_owned(), server.to_owned()];
+        for pair in Vec::from_iter(line.split_whitespace()).windows(2) {
+            if ["--ns", "--user", "--password-file"].contains(&pair[0]) {
+                target.extend(pair.iter().map(|word| (*word).to_owned()));
+            }
+        }
+        Self {
+            child,
+            log,
+            dir: dir.path(""),
+            target,
+        }
     }
 
-    fn of(firn: &Firn, line: &str) -> Self {
+    pub(super) fn of(firn: &Firn, line: &str) -> Self {
         Self::start(&firn.dir, &firn.http, line)
     }
 
@@ -54,7 +68,7 @@ impl Follower {
     }
 
     #[track_caller]
-    fn wait_for(&mut self, text: &str) {
+    pub(super) fn wait_for(&mut self, text: &str) {
         let started = Instant::now();
         loop {
             let is_over = self.child.try_wait().unwrap().is_some()
@@ -68,7 +82,7 @@ impl Follower {
     }
 
     #[track_caller]
-    fn ends(mut self, code: i32, text: &str) {
+    pub(super) fn ends(mut self, code: i32, text: &str) {
         self.wait_for(text);
         assert_eq!(
             self.child.wait_or_kill().code(),
@@ -78,14 +92,22 @@ impl Follower {
         );
     }
 
-    /// Waits until the source has the follower's confirmation of a new write.
+    /// Waits until the target has a new write from the source's stream.
     #[track_caller]
-    fn catch_up(&mut self, source: &mut Client) {
-        source.run("INCR marker");
-        until("the follower catches up", || {
-            assert!(self.child.try_wait().unwrap().is_none(), "{}", self.log());
-            (source.run("WAIT 1 100") == Reply::Int(1)).then_some(())
-        });
+    pub(super) fn catch_up(&mut self, source: &mut Client) {
+        static MARKERS: AtomicU64 = AtomicU64::new(0);
+        // The first write may arrive in a snapshot that is still loading.
+        for _ in 0..2 {
+            let marker = MARKERS.fetch_add(1, Ordering::Relaxed).to_string();
+            source.run(&format!("SET marker {marker}"));
+            until("the follower catches up", || {
+                assert!(self.child.try_wait().unwrap().is_none(), "{}", self.log());
+                let mut get = command();
+                get.args(["get", "marker"]).args(&self.target);
+                let found = get.current_dir(&self.dir).output().unwrap().stdout;
+                (found.trim_ascii() == marker.as_bytes()).then_some(())
+            });
+        }
     }
 }
 

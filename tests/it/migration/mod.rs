@@ -5,6 +5,7 @@
 
 mod files;
 mod follow;
+mod harm;
 mod servers;
 
 fn scale() -> usize {

@@ -140,6 +140,7 @@ impl Client {
                     .collect()
             }
             _ => {
+                assert_eq!(kind, "stream", "the type of {}", key.escape_ascii());
                 let mut lines = Vec::new();
                 let info = self.call(&[b"XINFO", b"STREAM", key, b"FULL", b"COUNT", b"0"]);
                 stream_lines(&info, "", detail, &mut lines);
@@ -287,9 +288,17 @@ impl Redis {
     }
 
     /// Stops the server with `SHUTDOWN SAVE` or `SHUTDOWN NOSAVE`.
-    pub(super) fn shut_down(&mut self, mut client: Client, mode: &str) {
-        let words = [b"SHUTDOWN", mode.as_bytes(), b"NOW"];
-        client.0.get_mut().write_all(&encode(&words)).unwrap();
+    pub(super) fn shut_down(&mut self, client: Client, mode: &str) {
+        self.end_with(client, &[b"SHUTDOWN", mode.as_bytes(), b"NOW"]);
+    }
+
+    /// Stops the server once its replicas have confirmed all writes.
+    pub(super) fn shut_down_after_replicas(&mut self, client: Client) {
+        self.end_with(client, &[b"SHUTDOWN", b"NOSAVE"]);
+    }
+
+    fn end_with(&mut self, mut client: Client, words: &[&[u8]]) {
+        client.0.get_mut().write_all(&encode(words)).unwrap();
         crate::child::ChildExt::wait_or_kill(&mut self.child.take().unwrap());
     }
 

@@ -24,6 +24,7 @@ pub struct Source {
     tls: Option<Tls>,
     /// The database that the URL names.
     pub db: Option<u64>,
+    pub(super) accepts_shard: bool,
 }
 
 /// Shows no credentials.
@@ -95,7 +96,13 @@ impl Source {
             password: decode(password)?.or(secrets.password),
             tls,
             db: db.transpose()?,
+            accepts_shard: false,
         })
+    }
+
+    /// Accepts a node of a Redis Cluster, although it has only the keys of its shard.
+    pub fn accept_shard(&mut self) {
+        self.accepts_shard = true;
     }
 
     /// The host and port.

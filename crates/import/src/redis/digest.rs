@@ -3,6 +3,9 @@
 //! A digest covers the elements of a value in any encoding, and the expiry of hash fields. Of a stream it covers the
 //! entries, the last ID, the groups and the owners of pending entries. It leaves out what Redis does not replicate
 //! exactly: delivery times and counts, idle consumers, read counters, and the cached count of a HyperLogLog.
+//!
+//! Replies that a server has not sent yet count for its `maxmemory`, above which it evicts keys or refuses writes. So
+//! [`Summaries`] asks for the sizes of keys and for the free memory first, and requests only as much as fits.
 
 use std::collections::BTreeSet;
 
@@ -14,16 +17,27 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::entry::now_ms;
 use crate::error::{Cause, Result};
+use crate::messages::warn;
 use crate::redis::connection::{Connection, Source};
+use crate::redis::info::{self, Info, unless_refused};
 use crate::redis::resp::{self, Reply};
 
-/// The number of keys in one round trip.
-const PAGE_KEYS: usize = 500;
+/// The smallest and the largest number of keys in a page, and the memory that each may take in its requests.
+const MIN_PAGE_KEYS: u64 = 16;
+const MAX_PAGE_KEYS: u64 = 500;
+const PAGE_BYTES_PER_KEY: u64 = 1 << 10;
+/// The size of the values that are requested together.
+const ROUND_TRIP_BYTES: u64 = 1 << 20;
+/// The reply buffer that a server has for every connection, even if its memory is full.
+const REPLY_BUFFER_BYTES: u64 = 16 << 10;
+
+/// The [`Summary::kind`] of a key that was not read, because its value would have taken the server to its `maxmemory`.
+pub const NOT_READ: &str = "not read";
 
 /// What is compared of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Summary {
-    /// The name of the type, or `unsupported`.
+    /// The name of the type, `unsupported`, or [`NOT_READ`].
     pub kind: &'static str,
     /// A hash of the value.
     pub digest: u128,
@@ -194,6 +208,22 @@ pub struct Summaries {
     /// Whether the server has `PEXPIRETIME`. Otherwise expiry times are estimated from `PTTL`.
     pub has_exact_expiry: bool,
     db: u64,
+    has_info: bool,
+    has_memory_usage: bool,
+    /// How much of the server's memory replies may take.
+    room_bytes: u64,
+    /// The server's count of evicted keys at the start.
+    evicted_before: Option<u64>,
+}
+
+/// Half of the memory that a server has left, so that its other clients can go on.
+fn room_bytes(info: &Info) -> u64 {
+    let number = |name| info.number(name).unwrap_or(0);
+    let counted = number("used_memory").saturating_sub(number("mem_not_counted_for_evict"));
+    match number("maxmemory") {
+        0 => u64::MAX,
+        max => (max.saturating_sub(counted) / 2).max(REPLY_BUFFER_BYTES),
+    }
 }
 
 /// Receives a key with its summary, or with `None` if it does not exist.
@@ -211,11 +241,46 @@ impl Summaries {
                 .contains("unknown command"),
             Ok(_) => true,
         };
+        let info = info::read(&mut connection)?;
+        info::require_all_keys(source, &mut connection, info.as_ref())?;
+        // Otherwise every key counts as recently used, and the server later evicts the wrong ones. New in Redis 7.2.
+        unless_refused(connection.call(&["CLIENT", "NO-TOUCH", "ON"]))?;
+        let probe = connection.call(&["MEMORY", "USAGE", ""]);
+        // A node of a cluster checks the key's slot only after the command and the permission.
+        let message = probe
+            .as_ref()
+            .err()
+            .and_then(|error| error.message.as_ref());
+        let is_elsewhere =
+            message.is_some_and(|text| text.contains("MOVED") || text.contains("CLUSTERDOWN"));
+        let has_memory_usage = is_elsewhere || unless_refused(probe)?.is_some();
+        let room_bytes = info.as_ref().map_or(u64::MAX, room_bytes);
+        if info.is_none() || !has_memory_usage {
+            warn(format_args!(
+                "the source refuses INFO or MEMORY USAGE, so keys are read one by one, which is slow; a key that is \
+                 larger than its free memory can make it evict others"
+            ));
+        }
         Ok(Self {
             connection,
             has_exact_expiry,
             db: 0,
+            has_info: info.is_some(),
+            has_memory_usage,
+            room_bytes,
+            evicted_before: info.and_then(|info| info.number("evicted_keys")),
         })
+    }
+
+    /// The number of keys that the server has evicted since [`Summaries::open`], for whatever reason.
+    pub fn evicted_keys(&mut self) -> Result<u64> {
+        let now = info::read(&mut self.connection)?.and_then(|info| info.number("evicted_keys"));
+        let both = now.zip(self.evicted_before);
+        Ok(both.map_or(0, |(now, before)| now.saturating_sub(before)))
+    }
+
+    fn page_keys(&self) -> usize {
+        (self.room_bytes / PAGE_BYTES_PER_KEY).clamp(MIN_PAGE_KEYS, MAX_PAGE_KEYS) as usize
     }
 
     /// The databases that have keys.
@@ -235,8 +300,9 @@ impl Summaries {
     /// Summarizes every key of a database. A key may occur more than once.
     pub fn all(&mut self, db: u64, each: &mut OnSummary<'_>) -> Result<()> {
         self.select(db)?;
-        let (mut cursor, count) = (b"0".to_vec(), PAGE_KEYS.to_string());
+        let mut cursor = b"0".to_vec();
         loop {
+            let count = self.page_keys().to_string();
             let reply =
                 (self.connection).call(&[&b"SCAN"[..], &cursor, b"COUNT", count.as_bytes()])?;
             let Reply::Array(reply) = reply else {
@@ -260,33 +326,86 @@ impl Summaries {
     /// Summarizes the given keys.
     pub fn some(&mut self, db: u64, keys: &[Vec<u8>], each: &mut OnSummary<'_>) -> Result<()> {
         self.select(db)?;
+        for page in keys.chunks(self.page_keys()) {
+            let Some(sizes) = self.measure(page)? else {
+                (page.iter()).try_for_each(|key| self.read(&[key], each))?;
+                continue;
+            };
+            let mut together = Vec::new();
+            let mut together_bytes = 0;
+            for (key, bytes) in page.iter().zip(sizes) {
+                if bytes > self.room_bytes {
+                    let summary = Summary {
+                        kind: NOT_READ,
+                        digest: 0,
+                        expires_at_ms: None,
+                    };
+                    each(key.clone(), Some(summary));
+                    continue;
+                }
+                if together_bytes + bytes > self.room_bytes.min(ROUND_TRIP_BYTES) {
+                    self.read(&std::mem::take(&mut together), each)?;
+                    together_bytes = 0;
+                }
+                together.push(&key[..]);
+                together_bytes += bytes;
+            }
+            self.read(&together, each)?;
+        }
+        Ok(())
+    }
+
+    /// Updates the room for replies, and returns the memory that each key takes. `None` if the server does not say.
+    fn measure(&mut self, keys: &[Vec<u8>]) -> Result<Option<Vec<u64>>> {
+        if !self.has_info || !self.has_memory_usage {
+            return Ok(None);
+        }
+        let mut requests = Vec::new();
+        resp::put_command(&mut requests, &["INFO", "memory"]);
+        for key in keys {
+            // By default, the size of a collection is estimated from five elements.
+            let words = [&b"MEMORY"[..], b"USAGE", key, b"SAMPLES", b"0"];
+            resp::put_command(&mut requests, &words);
+        }
+        self.connection.send(&requests)?;
+        let Reply::Text(info) = self.connection.reply(b"INFO")? else {
+            return Err(self.connection.unexpected("INFO"));
+        };
+        self.room_bytes = room_bytes(&Info(String::from_utf8_lossy(&info).into_owned()));
+        let sizes = keys.iter().map(|_| {
+            Ok(match self.connection.reply(b"MEMORY USAGE")? {
+                Reply::Integer(bytes) => bytes.unsigned_abs(),
+                _ => 0,
+            })
+        });
+        sizes.collect::<Result<_>>().map(Some)
+    }
+
+    /// Summarizes keys in one round trip.
+    fn read(&mut self, keys: &[&[u8]], each: &mut OnSummary<'_>) -> Result<()> {
         let expiry: &[u8] = if self.has_exact_expiry {
             b"PEXPIRETIME"
         } else {
             b"PTTL"
         };
-        for keys in keys.chunks(PAGE_KEYS) {
-            let mut requests = Vec::new();
-            for key in keys {
-                resp::put_command(&mut requests, &[&b"DUMP"[..], key]);
-                resp::put_command(&mut requests, &[expiry, key]);
-            }
-            let base_ms = if self.has_exact_expiry { 0 } else { now_ms() };
-            self.connection.send(&requests)?;
-            for key in keys {
-                let summary = match (
-                    self.connection.reply(b"DUMP")?,
-                    self.connection.reply(expiry)?,
-                ) {
-                    (Reply::Text(payload), Reply::Integer(time @ -1..)) => summarize(
-                        &payload,
-                        true,
-                        u64::try_from(time).ok().map(|ms| base_ms + ms),
-                    ),
-                    _ => None,
-                };
-                each(key.clone(), summary);
-            }
+        let mut requests = Vec::new();
+        for key in keys {
+            // A server evicts before it runs a command, so none follows the last value.
+            resp::put_command(&mut requests, &[expiry, key]);
+            resp::put_command(&mut requests, &[&b"DUMP"[..], key]);
+        }
+        let base_ms = if self.has_exact_expiry { 0 } else { now_ms() };
+        self.connection.send(&requests)?;
+        for key in keys {
+            let time = self.connection.reply(expiry)?;
+            let summary = match (time, self.connection.reply(b"DUMP")?) {
+                (Reply::Integer(time @ -1..), Reply::Text(payload)) => {
+                    let expires_at_ms = u64::try_from(time).ok().map(|ms| base_ms + ms);
+                    summarize(&payload, true, expires_at_ms)
+                }
+                _ => None,
+            };
+            each(key.to_vec(), summary);
         }
         Ok(())
     }

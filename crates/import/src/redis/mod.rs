@@ -6,6 +6,7 @@
 //! | [`export`] | writes RDB files |
 //! | [`chunked`] | large values as ordinary commands, for servers without `FIRN.IMPORT` |
 //! | `resp`, [`connection`] | the Redis protocol; a connection to a source server |
+//! | `info` | what a source says about itself; whether it has all keys |
 //! | [`target`] | the store that commands are applied to |
 //! | `rewrite`, `replay` | adapts one command of a source; applies snapshots and command streams in batches |
 //! | [`aof`] | append-only files |
@@ -18,6 +19,7 @@ pub mod connection;
 pub mod digest;
 pub mod export;
 pub mod follow;
+mod info;
 pub mod rdb;
 mod replay;
 mod resp;

@@ -1,5 +1,6 @@
 //! Reads RDB files and `DUMP` payloads as entries. A large collection becomes several entries, one for each part.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::io::{BufRead, Read as _};
 use std::str::FromStr;
@@ -10,6 +11,7 @@ use firn_rdb::file::{self, Reader, Record, Value};
 use firn_rdb::payload::Payload;
 use firn_rdb::{Error, Object};
 use firn_service::redis::import::batch;
+use firn_service::redis::{DATABASES, database_name};
 
 use crate::entry::{Entry, Expiry, Kind, OnEntry};
 use crate::error::{Cause, Failure, Result};
@@ -63,8 +65,17 @@ impl fmt::Display for Databases {
 
 /// The report for keys of a database that was not selected.
 pub fn other_database(db: u64) -> String {
-    let namespace = firn_service::redis::database_name(db as usize);
+    let namespace = database_name(db as usize);
     format!("database {db} was left out; pass --db all, or --db {db} --ns {namespace}")
+}
+
+/// The report for keys of a database whose number `SELECT` does not accept.
+pub(super) fn unselectable(db: u64) -> String {
+    let namespace = database_name(db as usize);
+    format!(
+        "Redis clients cannot select database {db}, because FirnDB has {DATABASES} databases: only HTTP and gRPC \
+         reach its namespace {namespace}"
+    )
 }
 
 impl From<Error> for Failure {
@@ -251,12 +262,40 @@ fn in_key(mut failure: Failure, key: &[u8]) -> Failure {
     failure
 }
 
-/// The properties of a file that an import uses.
-#[derive(Clone, Copy, Debug, Default)]
+/// Calls `each` with the database and the name of every key of a verified file.
+pub(super) fn each_key(file: &Rewindable, each: &mut dyn FnMut(u64, &[u8])) -> Result<()> {
+    let mut input = file.open()?;
+    let mut reader = Reader::new(&mut input, false)?;
+    while let Some(record) = reader.record()? {
+        if let Record::Key(key) = record {
+            let read = reader.value(&key, &mut Discard);
+            read.map_err(|error| in_key(error.into(), &key.name))?;
+            each(key.db, &key.name);
+        }
+    }
+    Ok(())
+}
+
+/// The properties of a file that an import uses, and what it has left out.
+#[derive(Debug, Default)]
 pub(crate) struct Properties {
     /// The database that a replication stream continues in.
     pub(crate) stream_db: u64,
     pub(crate) is_aof_base: bool,
+    omissions: Omissions,
+    /// The modules that have global data.
+    modules: BTreeSet<String>,
+}
+
+impl Properties {
+    pub(crate) fn report_omissions(&self) {
+        for name in &self.modules {
+            warn(format_args!(
+                "the global data of the module {name} was left out"
+            ));
+        }
+        self.omissions.report();
+    }
 }
 
 /// Reads the keys of `databases` and the function libraries, up to the end of the RDB data.
@@ -267,8 +306,10 @@ pub(crate) fn read(
     on_entry: &mut OnEntry<'_>,
 ) -> Result<Properties> {
     let mut reader = Reader::new(input, verifies)?;
-    let (mut properties, mut omissions, mut offset) =
-        (Properties::default(), Omissions::default(), 0);
+    let mut properties = Properties::default();
+    let mut offset = 0;
+    // The name of the previous key, if it was passed on.
+    let mut previous: Option<Vec<u8>> = None;
     while let Some(record) = reader.record()? {
         match record {
             Record::Property(name, value) => match &name[..] {
@@ -276,18 +317,29 @@ pub(crate) fn read(
                 b"repl-stream-db" => {
                     properties.stream_db = String::from_utf8_lossy(&value).parse().unwrap_or(0);
                 }
+                // KeyDB writes this after the key that it belongs to.
+                b"keydb-subexpire-when" => {
+                    if let Some(key) = previous.take() {
+                        let what =
+                            "the expiry times of members (EXPIREMEMBER of KeyDB) were left out";
+                        properties.omissions.add(what, &key);
+                    }
+                }
                 _ => {}
             },
-            Record::ModuleData(name) => warn(format_args!(
-                "the global data of the module {name} was left out"
-            )),
+            Record::ModuleData(name) => drop(properties.modules.insert(name)),
             Record::Function(code) => on_entry(Ok(Entry::function(code)))?,
             Record::Key(key) if !databases.contains(key.db) => {
                 let read = reader.value(&key, &mut Discard);
                 read.map_err(|error| in_key(error.into(), &key.name))?;
-                omissions.add(&other_database(key.db), &key.name);
+                properties.omissions.add(&other_database(key.db), &key.name);
+                previous = None;
             }
             Record::Key(mut key) => {
+                previous.get_or_insert_default().clone_from(&key.name);
+                if databases == Databases::All && key.db >= DATABASES as u64 {
+                    properties.omissions.add(&unselectable(key.db), &key.name);
+                }
                 let template = Entry {
                     db: key.db,
                     expiry: key.expires_at_ms.map(Expiry::AtMs),
@@ -313,7 +365,7 @@ pub(crate) fn read(
                     }
                     Value::Decoded(Decoded { object, losses }) => {
                         for loss in losses {
-                            omissions.add(loss, &parts.template.key);
+                            properties.omissions.add(loss, &parts.template.key);
                         }
                         parts.finish(object)?;
                     }
@@ -321,7 +373,6 @@ pub(crate) fn read(
             }
         }
     }
-    omissions.report();
     Ok(properties)
 }
 
@@ -332,7 +383,9 @@ pub fn read_verified(
     on_entry: &mut OnEntry<'_>,
 ) -> Result<()> {
     let (mut input, mut rest) = (file.open()?, Vec::new());
-    if read(&mut input, databases, false, on_entry)?.is_aof_base {
+    let properties = read(&mut input, databases, false, on_entry)?;
+    properties.report_omissions();
+    if properties.is_aof_base {
         warn(format_args!(
             "this is only the base of an append-only file (AOF): for the newer writes, import the directory that has \
              its manifest"

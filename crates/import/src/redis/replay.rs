@@ -45,6 +45,9 @@ pub(super) struct Position {
 
 /// What differs between following a server and loading an append-only file.
 pub(super) trait Destination {
+    /// Whether batches are only checked. No batch then sees the effect of an earlier one, and no warning is printed.
+    const IS_REHEARSAL: bool = false;
+
     /// Applies a batch atomically. `after` is the position at its end.
     fn apply(&mut self, batch: &[u8], after: &Position) -> std::result::Result<(), Refusal>;
 
@@ -97,7 +100,7 @@ pub(super) enum Next {
 
 pub(super) struct Replayer<'a, D> {
     pub(super) destination: D,
-    settings: Settings<'a>,
+    pub(super) settings: Settings<'a>,
     /// The position after the last queued unit.
     pub(super) position: Position,
     /// For each database that `SWAPDB` has moved, the one that stores it. `None` if swaps cannot be tracked.
@@ -274,7 +277,7 @@ impl<'a, D: Destination> Replayer<'a, D> {
         );
         if !is_skippable || !self.settings.skip_bad {
             let advice = is_skippable.then(|| match self.destination.can_resync() {
-                true => "--resync loads a new snapshot, which has its effect; --skip-bad continues without it".into(),
+                true => "--resync loads a new snapshot, if FirnDB can store all its keys; --skip-bad continues without it".into(),
                 false => "--skip-bad continues without it".into(),
             });
             return Err(Failure {
@@ -284,7 +287,9 @@ impl<'a, D: Destination> Replayer<'a, D> {
         }
         self.skipped += 1;
         self.destination.count_skipped();
-        warn(format_args!("skipped: {message}"));
+        if !D::IS_REHEARSAL {
+            warn(format_args!("skipped: {message}"));
+        }
         Ok(())
     }
 
@@ -298,6 +303,9 @@ impl<'a, D: Destination> Replayer<'a, D> {
             Ok(entry) => self.entry(entry),
             Err(failure) => self.skip("the snapshot", failure, true),
         })?;
+        if !D::IS_REHEARSAL {
+            properties.report_omissions();
+        }
         self.position.db = properties.stream_db;
         Ok(())
     }
@@ -305,6 +313,15 @@ impl<'a, D: Destination> Replayer<'a, D> {
     fn entry(&mut self, mut entry: Entry) -> Result<()> {
         let mut records = Vec::with_capacity(entry.key.len() + entry.value.len() + 32);
         if entry.kind == Kind::Function {
+            if D::IS_REHEARSAL {
+                if !self.takes_functions() {
+                    return Ok(());
+                }
+                // The snapshot replaces the source's old libraries, which may have the same function names.
+                let old = self.position.libraries.clone();
+                self.flush_libraries(&mut records);
+                self.position.libraries = old;
+            }
             self.load_library(&mut records, &entry.value);
             let label = format!("FUNCTION LOAD {}", show_key(&entry.key));
             return self.queue(records, label, None);
@@ -324,7 +341,8 @@ impl<'a, D: Destination> Replayer<'a, D> {
         let selection = records.clone();
         match hold_entry(&mut entry) {
             Ok(at) if !entry.deleted => {
-                batch::put_value(&mut records, &entry.key, &entry.value, at, !is_first);
+                let is_continuation = !is_first && !D::IS_REHEARSAL;
+                batch::put_value(&mut records, &entry.key, &entry.value, at, is_continuation);
             }
             held => {
                 batch::put_command(&mut records, &[&b"DEL"[..], &entry.key]);
@@ -337,6 +355,13 @@ impl<'a, D: Destination> Replayer<'a, D> {
                 }
                 return self.queue(records, label, None);
             }
+        }
+        if D::IS_REHEARSAL && !rest.is_empty() {
+            // The last byte shows whether the target accepts a string of this length.
+            let last = (STRING_PIECE_BYTES + rest.len() - 1).to_string();
+            let words = [&b"SETRANGE"[..], &entry.key, last.as_bytes(), b"x"];
+            batch::put_command(&mut records, &words);
+            return self.queue(records, label, part_of);
         }
         for piece in rest.chunks(STRING_PIECE_BYTES) {
             let earlier = std::mem::replace(&mut records, selection.clone());
@@ -389,7 +414,9 @@ impl<'a, D: Destination> Replayer<'a, D> {
             ));
         }
         batch::put_command(records, &[&b"FUNCTION"[..], b"LOAD", b"REPLACE", code]);
-        self.position.libraries.insert(name);
+        if !D::IS_REHEARSAL {
+            self.position.libraries.insert(name);
+        }
     }
 
     fn delete_library(&mut self, records: &mut Vec<u8>, name: &str) {

@@ -42,6 +42,9 @@ impl From<Refusal> for Failure {
 /// The number of keys up to which `DBSIZE` is exact.
 pub const MAX_EXACT_KEYS: u64 = 1_000_000;
 
+/// Receives a key, and its stored expiry time in Unix milliseconds.
+pub type OnKey<'a> = dyn FnMut(&[u8], Option<u64>) + 'a;
+
 /// A FirnDB server or data directory.
 pub trait Target {
     /// Runs a Redis command in the import's namespace. Returns the text of a string or integer reply.
@@ -55,6 +58,14 @@ pub trait Target {
 
     /// The number of keys in a namespace. A number above [`MAX_EXACT_KEYS`] is an estimate.
     fn count_keys(&self, namespace: &str) -> Result<u64, Refusal>;
+
+    /// Calls `each` with the keys of a namespace, if it exists. A follower needs this after its source has restarted.
+    fn scan_keys(&self, namespace: &str, _each: &mut OnKey<'_>) -> Result<(), Refusal> {
+        Err(Refusal {
+            reason: Reason::Other,
+            failure: Failure::usage(format!("the keys of {namespace} cannot be listed")),
+        })
+    }
 
     /// Makes the writes of earlier commands durable, whatever the store's default durability is.
     fn sync(&self) -> Result<(), Refusal> {

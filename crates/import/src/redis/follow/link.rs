@@ -3,6 +3,9 @@
 //! A source disconnects a replica that reads too slowly or stops sending acknowledgements. So a thread moves the stream
 //! into a temporary file as fast as it arrives, whatever the target does. The file is emptied whenever its reader has
 //! caught up.
+//!
+//! The acknowledgements name the offset 0, which only keeps the connection open. A source would take a replica at its
+//! own offset for one that `FAILOVER` can promote, and count it for `WAIT`.
 #![allow(
     clippy::disallowed_methods,
     reason = "a connection to another server runs on real threads and time"
@@ -233,7 +236,7 @@ impl Stream {
         &self.input.get_ref().0
     }
 
-    /// Tells the source that the target has everything up to `offset`.
+    /// Tells the source that the target has everything up to `offset`. The source never forgets that.
     pub(super) fn acknowledge(&self, offset: u64) {
         self.shared().acknowledged.store(offset, Ordering::Release);
     }

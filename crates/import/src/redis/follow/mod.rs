@@ -10,10 +10,13 @@
 //!    so no amount of lag or downtime removes a key that a later command needs.
 //! 4. **Only the import's own data is deleted.** Before a snapshot or a flush empties a namespace, the target checks
 //!    that followers wrote all its keys. Anything else needs `--replace`.
-//! 5. **A snapshot is verified before the target changes,** and the source is told only offsets that the target has
-//!    confirmed.
+//! 5. **A snapshot is checked before the target changes:** its checksum, that the target accepts every key, and, if the
+//!    source has a new history, that it has not lost the target's keys. `precheck` has the last two checks.
 //! 6. **A cut-over checks and syncs first.** Invariant 1 does not hold if someone else deletes keys in the target, so
-//!    the numbers of keys are compared. Clients are invited only when all data is durable.
+//!    the numbers of keys are compared. The source must not be a part of a Redis Cluster, nor have keys in a database
+//!    that clients cannot select. Clients are invited only when all data is durable.
+//! 7. **The source does not take the follower for an up-to-date replica.** It is told the applied offset only while it
+//!    shuts down, because it waits for that.
 //!
 //! # What a crash leaves
 //!
@@ -30,12 +33,13 @@
 )]
 
 mod link;
+mod precheck;
 mod session;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use firn_rdb::file::{Reader, Record};
+use firn_service::redis::DATABASES;
 
 use crate::error::{Cause, Failure, Result};
 use crate::input::Rewindable;
@@ -43,9 +47,10 @@ use crate::messages::{note, warn};
 use crate::redis::connection::{Connection, Source};
 use crate::redis::follow::link::{Start, Stream};
 use crate::redis::follow::session::{Phase, RETRY_INTERVAL, Session, State};
+use crate::redis::info::{self, Info};
 use crate::redis::rdb::{self, Databases};
 use crate::redis::replay::{Destination as _, Next, Replayer, Settings};
-use crate::redis::target::{MAX_EXACT_KEYS, Target};
+use crate::redis::target::{MAX_EXACT_KEYS, Target, database_of};
 use crate::text::count;
 
 const IDLE_INTERVAL: Duration = Duration::from_millis(10);
@@ -54,6 +59,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// A cut-over waits until the source has had no write for this long.
 const QUIET_PERIOD: Duration = Duration::from_millis(100);
+/// How many missing keys a cut-over puts down to one skip, which may have been a transaction.
+const MAX_KEYS_PER_SKIP: u64 = 100;
 
 /// When to end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,6 +98,8 @@ struct Follower<'a> {
     needs_snapshot: bool,
     /// Whether the source has ever accepted this process as a replica.
     has_started: bool,
+    /// Whether the user has agreed that the next snapshot deletes whatever keys it lacks.
+    accepts_loss: bool,
 }
 
 /// Follows the source. Returns after a cut-over, or with an error that a retry would not fix.
@@ -105,6 +114,7 @@ pub fn follow(target: &dyn Target, options: Options<'_>) -> Result<()> {
         replayer: Replayer::new(Session::new(target, options.replace), settings),
         needs_snapshot: options.resync,
         has_started: false,
+        accepts_loss: options.resync,
     };
     let done = follower.run();
     follower.replayer.omissions.report();
@@ -167,6 +177,38 @@ impl<'a> Follower<'a> {
         }
     }
 
+    /// Fails if no cut-over from this source could succeed, and warns about what following does to it.
+    fn check_source(&self, connection: &mut Connection) -> Result<()> {
+        let info = info::read(connection)?;
+        info::require_all_keys(self.options.source, connection, info.as_ref())?;
+        if self.options.until == Until::CaughtUp {
+            return (info.iter()).try_for_each(|info| self.check_selectable(info));
+        }
+        warn(format_args!(
+            "the source lists this process as a replica that never catches up: WAIT does not count it, and FAILOVER \
+             without a real replica pauses writes until its TIMEOUT or FAILOVER ABORT"
+        ));
+        // The source reports this number only if the setting is in use.
+        if info.is_none_or(|info| info.field("min_slaves_good_slaves").is_some()) {
+            warn(format_args!(
+                "min-replicas-to-write counts this process: if the source relies on that setting, raise it by one \
+                 while this process runs, or follow a replica"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Fails if the source has keys that Redis clients could not reach after a cut-over.
+    fn check_selectable(&self, info: &Info) -> Result<()> {
+        let beyond = info.keys().find(|(db, _)| *db >= DATABASES as u64);
+        let Some((db, _)) = beyond.filter(|_| self.options.databases == Databases::All) else {
+            return Ok(());
+        };
+        let advice = "there was no cut-over: MOVE its keys to a lower database in the source, or accept that with \
+                      --cut-over --offline once the follower has caught up";
+        Err(Failure::new(Cause::Refused, rdb::unselectable(db)).advise(advice))
+    }
+
     fn run(&mut self) -> Result<()> {
         // Check everything that can be checked before taking over from a follower that works.
         let state = self.session().peek()?;
@@ -183,8 +225,12 @@ impl<'a> Follower<'a> {
         };
         if let Some(connection) = &mut first {
             connection.call(&["REPLCONF", "capa", "eof"])?;
+            self.check_source(connection)?;
         }
         let state = self.session().claim()?;
+        // Only a switch to another source, so that a forgotten `--replace` does not apply to every later restart.
+        self.accepts_loss |= self.options.replace
+            && (state.as_ref()).is_some_and(|state| state.source != self.options.source.address());
         if self.check(state.as_ref())? {
             if self.options.until == Until::Stopped {
                 note(format_args!(
@@ -239,6 +285,7 @@ impl<'a> Follower<'a> {
             Start::Partial(id) => {
                 note(format_args!("resuming at offset {}", state.position.offset));
                 self.session().state.replication_id = id.unwrap_or(state.replication_id);
+                self.accepts_loss = false;
                 Stream::start(connection, state.position.offset)?
             }
             Start::Full(id, offset) => {
@@ -257,20 +304,26 @@ impl<'a> Follower<'a> {
 
     fn load(&mut self, snapshot: &Rewindable, id: String, offset: u64) -> Result<()> {
         rdb::verify(snapshot)?;
-        let old = &self.replayer.destination.state;
-        let has_restarted = old.phase == Phase::Streaming && old.replication_id != id;
-        if has_restarted && !self.options.replace && !self.options.resync && is_empty(snapshot)? {
-            let message =
-                "the source has restarted without any keys, so the target may have the only copy";
-            let advice =
-                "keep the target's data with --cut-over --offline, or delete it with --resync";
-            return Err(Failure::new(Cause::Refused, message).advise(advice));
+        let old_id = &self.replayer.destination.state.replication_id;
+        let has_followed = !old_id.is_empty();
+        if has_followed && *old_id != id && !self.accepts_loss {
+            let namespaces = self.namespaces_by_database()?;
+            precheck::require_known_keys(self.session(), &namespaces, snapshot)?;
+        }
+        // Otherwise the target is empty.
+        if has_followed || self.options.replace {
+            note(format_args!(
+                "checking the snapshot before any key is deleted"
+            ));
+            let settings = self.replayer.settings;
+            precheck::rehearse(self.session(), settings, snapshot)?;
         }
         let databases = self.options.databases.to_string();
         let state = &mut self.session().state;
         (state.phase, state.replication_id, state.databases) = (Phase::Loading, id, databases);
         state.skipped = 0;
-        (self.needs_snapshot, self.options.resync) = (false, false);
+        self.needs_snapshot = false;
+        self.accepts_loss = false;
         (self.replayer.position.offset, self.replayer.keys) = (offset, 0);
         self.replayer.clear()?;
         self.replayer.flush()?;
@@ -280,6 +333,16 @@ impl<'a> Follower<'a> {
         self.session().enter(Phase::Streaming, &position)?;
         note(format_args!("loaded {} keys", count(self.replayer.keys)));
         Ok(())
+    }
+
+    fn namespaces_by_database(&mut self) -> Result<BTreeMap<u64, String>> {
+        let names = self.replayer.namespaces()?.into_iter();
+        Ok(match self.options.databases {
+            Databases::All => {
+                (names.filter_map(|name| Some((database_of(&name)?, name)))).collect()
+            }
+            Databases::One(db) => names.map(|name| (db, name)).collect(),
+        })
     }
 
     fn apply_stream(&mut self, mut stream: Stream) -> Result<Next> {
@@ -292,7 +355,9 @@ impl<'a> Follower<'a> {
             }
             let state = &self.replayer.destination.state;
             let applied = state.position.offset;
-            stream.acknowledge(applied);
+            if lag.is_shutting_down {
+                stream.acknowledge(applied);
+            }
             lag.tick(
                 state,
                 stream.received_offset(),
@@ -314,10 +379,14 @@ impl<'a> Follower<'a> {
             }
             if self.options.until == Until::CaughtUp
                 && quiet_since.elapsed() >= QUIET_PERIOD
-                && let Some(progress) = lag.source_progress(state)?
-                && progress.offset == applied
+                && let Some((offset, info)) = lag.source_progress(state)?
+                && offset == applied
             {
-                self.check_key_counts(&progress.keys)?;
+                // Slots and keys may have moved since the start.
+                let source = self.options.source;
+                info::require_all_keys(source, &mut source.connect()?, Some(&info))?;
+                self.check_selectable(&info)?;
+                self.check_key_counts(&info)?;
                 return Ok(Next::Continue);
             }
             stream.is_ready(IDLE_INTERVAL);
@@ -325,9 +394,15 @@ impl<'a> Follower<'a> {
     }
 
     /// Fails if a database has fewer keys than in the source, and nothing that was skipped explains it.
-    fn check_key_counts(&mut self, source: &[(u64, u64)]) -> Result<()> {
-        let databases = self.options.databases;
-        for &(db, expected) in source.iter().filter(|(db, _)| databases.contains(*db)) {
+    fn check_key_counts(&mut self, source: &Info) -> Result<()> {
+        for (db, expected) in source.keys() {
+            if !self.options.databases.contains(db) {
+                warn(format_args!(
+                    "database {db} of the source has {} keys, and is not part of this cut-over",
+                    count(expected)
+                ));
+                continue;
+            }
             let namespace = self.replayer.namespace_of(db);
             let Some(found) = self.session().count_keys(&namespace)? else {
                 warn(format_args!(
@@ -338,11 +413,17 @@ impl<'a> Follower<'a> {
             if found >= expected || found > MAX_EXACT_KEYS && found >= expected / 2 {
                 continue;
             }
+            let explained = self
+                .session()
+                .state
+                .skipped
+                .saturating_mul(MAX_KEYS_PER_SKIP);
+            let is_explained = expected - found <= explained;
             let (found, expected) = (count(found), count(expected));
             let message = format!(
                 "the namespace {namespace} has {found} keys, but database {db} of the source has {expected}"
             );
-            if self.session().state.skipped == 0 {
+            if !is_explained {
                 let advice = "keys were deleted in FirnDB, so there was no cut-over: copy them again with --resync, \
                               or accept the loss with --cut-over --offline";
                 return Err(Failure::new(Cause::Refused, message).advise(advice));
@@ -382,25 +463,6 @@ impl<'a> Follower<'a> {
     }
 }
 
-fn is_empty(snapshot: &Rewindable) -> Result<bool> {
-    let mut input = snapshot.open()?;
-    let mut reader = Reader::new(&mut input, false)?;
-    while let Some(record) = reader.record()? {
-        if matches!(record, Record::Key(_)) {
-            return Ok(false);
-        }
-    }
-    Ok(true)
-}
-
-/// The source at one moment.
-struct SourceProgress {
-    /// The end of its stream.
-    offset: u64,
-    /// Each database that has keys, with their number.
-    keys: Vec<(u64, u64)>,
-}
-
 /// Measures and prints how far the target is behind, with a second connection to the source.
 struct Lag<'a> {
     source: &'a Source,
@@ -409,6 +471,8 @@ struct Lag<'a> {
     samples: VecDeque<(u64, Instant)>,
     next_sample: Instant,
     next_report: Instant,
+    /// Whether the source waits for its replicas, to shut down.
+    is_shutting_down: bool,
 }
 
 impl<'a> Lag<'a> {
@@ -420,25 +484,21 @@ impl<'a> Lag<'a> {
             samples: VecDeque::new(),
             next_sample,
             next_report: next_sample,
+            is_shutting_down: false,
         }
     }
 
-    /// `None` if another history answers at the source's address, as after a failover.
-    fn source_progress(&mut self, state: &State) -> Result<Option<SourceProgress>> {
+    /// The end of the source's stream, and its `INFO` at that moment. `None` if another history answers at the source's
+    /// address, as after a failover, or if the source is a replica that has lost its primary.
+    fn source_progress(&mut self, state: &State) -> Result<Option<(u64, Info)>> {
         let mut connection = (self.connection.take()).map_or_else(|| self.source.connect(), Ok)?;
-        let info = connection.text(&["INFO"])?;
+        let info = Info(connection.text(&["INFO"])?);
         self.connection = Some(connection);
-        let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name));
-        let is_same = field("master_replid:").is_none_or(|id| id == state.replication_id);
-        let keys = info.lines().filter_map(|line| {
-            let (db, rest) = line.strip_prefix("db")?.split_once(":keys=")?;
-            Some((db.parse().ok()?, rest.split(',').next()?.parse().ok()?))
-        });
-        let offset = field("master_repl_offset:").and_then(|text| text.parse().ok());
-        Ok(offset.filter(|_| is_same).map(|offset| SourceProgress {
-            offset,
-            keys: keys.collect(),
-        }))
+        self.is_shutting_down = info.field("shutdown_in_milliseconds").is_some();
+        let is_same = (info.field("master_replid")).is_none_or(|id| id == state.replication_id);
+        let is_current = info.field("master_link_status") != Some("down");
+        let offset = info.number("master_repl_offset");
+        Ok((offset.filter(|_| is_same && is_current)).map(|offset| (offset, info)))
     }
 
     fn tick(&mut self, state: &State, received: u64, commands: u64, until: Until) {
@@ -448,7 +508,7 @@ impl<'a> Lag<'a> {
         }
         // Without the permission for `INFO`, count only what has arrived.
         let newest = self.source_progress(state).ok().flatten();
-        let newest = newest.map_or(received, |progress| progress.offset);
+        let newest = newest.map_or(received, |(offset, _)| offset);
         self.samples.push_back((newest, now));
         while self
             .samples

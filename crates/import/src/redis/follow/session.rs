@@ -52,7 +52,7 @@ impl State {
 }
 
 pub(super) struct Session<'a> {
-    target: &'a dyn Target,
+    pub(super) target: &'a dyn Target,
     owner: String,
     sequence: u64,
     /// The position is that of the last confirmed batch. The next batch stores the other fields as they are then.
@@ -76,7 +76,7 @@ impl<'a> Session<'a> {
     }
 
     /// Repeats a request for as long as the target is unavailable.
-    fn retry<T>(
+    pub(super) fn retry<T>(
         &self,
         request: impl Fn() -> std::result::Result<T, Refusal>,
     ) -> std::result::Result<T, Refusal> {
@@ -100,7 +100,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    fn call(&self, words: &[&[u8]]) -> std::result::Result<Vec<u8>, Refusal> {
+    pub(super) fn call(&self, words: &[&[u8]]) -> std::result::Result<Vec<u8>, Refusal> {
         let words = [&[&b"FIRN.IMPORT"[..]], words].concat();
         self.retry(|| self.target.command(&words))
     }
