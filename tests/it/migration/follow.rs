@@ -92,22 +92,22 @@ impl Follower {
         );
     }
 
-    /// Waits until the target has a new write from the source's stream.
+    /// Waits until the target has a new write of the source, and all before it.
     #[track_caller]
     pub(super) fn catch_up(&mut self, source: &mut Client) {
         static MARKERS: AtomicU64 = AtomicU64::new(0);
-        // The first write may arrive in a snapshot that is still loading.
-        for _ in 0..2 {
-            let marker = MARKERS.fetch_add(1, Ordering::Relaxed).to_string();
-            source.run(&format!("SET marker {marker}"));
-            until("the follower catches up", || {
-                assert!(self.child.try_wait().unwrap().is_none(), "{}", self.log());
-                let mut get = command();
-                get.args(["get", "marker"]).args(&self.target);
-                let found = get.current_dir(&self.dir).output().unwrap().stdout;
-                (found.trim_ascii() == marker.as_bytes()).then_some(())
-            });
-        }
+        let marker = MARKERS.fetch_add(1, Ordering::Relaxed).to_string();
+        source.run(&format!("SET marker {marker}"));
+        until("the follower catches up", || {
+            assert!(self.child.try_wait().unwrap().is_none(), "{}", self.log());
+            let mut get = command();
+            get.args(["get", "marker"]).args(&self.target);
+            let found = get.current_dir(&self.dir).output().unwrap().stdout;
+            // The write may have arrived in a snapshot that is still loading.
+            let log = self.log();
+            let is_loading = log.rfind("receiving a snapshot") > log.rfind("loaded ");
+            (found.trim_ascii() == marker.as_bytes() && !is_loading).then_some(())
+        });
     }
 }
 

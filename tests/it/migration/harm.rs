@@ -226,6 +226,8 @@ fn redis_does_not_take_the_follower_for_a_replica_that_has_caught_up() {
     follower.wait_for("FAILOVER");
     follower.wait_for("min-replicas-to-write counts this process");
     source.run("CONFIG SET min-replicas-to-write 0");
+    // A write before the snapshot would leave the offset at 0, which every replica has reached.
+    follower.wait_for("loaded");
     follower.catch_up(&mut source);
     assert_eq!(source.run("WAIT 1 500"), Reply::Int(0));
 
