@@ -3,6 +3,8 @@
 #[path = "../it/memory/checks.rs"]
 mod checks;
 
+use std::time::Duration;
+
 use firn_server::config::Config;
 
 use crate::nodes::Cluster;
@@ -20,23 +22,31 @@ async fn a_follower_disconnects_a_stalled_client_whose_reply_exceeds_the_budget(
     let configure = |config: &mut Config| {
         (config.limits.value_bytes, config.limits.body_bytes) = (16 << 20, 16 << 20);
         config.limits.inflight_bytes = 20 << 20;
+        // On a busy machine the large entry would cause an election, and a leader answers with an error instead.
+        config.election_timeout = Duration::from_secs(20);
+        config.request_timeout = Duration::from_secs(20);
     };
     let cluster = Cluster::configured(configure, |_| {}).await;
-    let follower = (cluster.leader().await + 1) % 3;
+    let leader = cluster.leader().await;
+    let follower = (leader + 1) % 3;
     let mut client = cluster.resp(follower).await;
     let value = "x".repeat(13_000_001);
     assert_eq!(client.run(&["SET", "large", &value]).await.text(), "OK");
     let (budget, mut stalled) = (cluster.core(follower).budget(), Vec::new());
+    let leader_budget = cluster.core(leader).budget();
     until("the SET is released", async || budget.used_bytes() == 0).await;
-    // The first reply fits, and the second overdraws the budget.
-    for is_answered in [true, true, false] {
+    // The first reply fits, the second overdraws the budget, and the third exceeds it.
+    for _ in 0..3 {
+        until("the leader has room", async || {
+            leader_budget.used_bytes() == 0
+        })
+        .await;
         let mut reader = cluster.resp(follower).await;
-        assert_eq!(reader.line("PING").await.text(), "PONG");
         reader.send(b"GETEX large PERSIST\r\n").await;
-        if is_answered {
-            assert_eq!(reader.stream.peek(&mut [0]).await.unwrap(), 1);
-            assert!(budget.used_bytes() > 10 << 20);
-        }
+        let mut first = [0];
+        reader.stream.peek(&mut first).await.unwrap();
+        assert_eq!(&first, b"$");
+        assert!(budget.used_bytes() > 10 << 20);
         stalled.push(reader);
     }
     until("the third reader is disconnected", async || {
