@@ -27,6 +27,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use firn_service::request::watch::{Transport, WatchClient};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use http::header::{CONNECTION, CONTENT_LENGTH};
@@ -163,9 +164,10 @@ impl AnyBody {
 }
 
 /// The replies of a connection.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Replies {
     slots: Mutex<Slots>,
+    write_timeout: Duration,
 }
 
 #[derive(Debug, Default)]
@@ -183,6 +185,18 @@ struct Slot {
     content: Mutex<Option<Content>>,
 }
 
+impl Transport for Slot {
+    fn blocked_at(&self) -> Option<u64> {
+        let turn = self.turn.load(Ordering::Acquire);
+        (turn % 2 == 1).then_some(turn)
+    }
+
+    fn disconnect(&self) {
+        let content = lock(&self.content).take();
+        drop(content);
+    }
+}
+
 #[derive(Debug)]
 struct Content {
     /// The unsent rest of a frame larger than `CHUNK_BYTES`.
@@ -195,6 +209,13 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Replies {
+    pub(crate) fn new(write_timeout: Duration) -> Self {
+        Self {
+            slots: Mutex::default(),
+            write_timeout,
+        }
+    }
+
     /// Adapts a reply to HTTP/2 and registers it for stall detection.
     pub(crate) fn adopt(
         self: &Arc<Self>,
@@ -221,6 +242,9 @@ impl Replies {
                 body,
             })),
         });
+        if let Some(client) = parts.extensions.get::<WatchClient>() {
+            client.attach(Arc::<Slot>::downgrade(&slot), self.write_timeout);
+        }
         let mut slots = lock(&self.slots);
         let id = slots.next;
         slots.next += 1;
@@ -302,7 +326,11 @@ impl Body for StallCheckedBody {
                 None => return Poll::Ready(None),
             }
         }
-        let chunk = rest.split_to(rest.len().min(CHUNK_BYTES));
+        let mut chunk = rest.split_to(rest.len().min(CHUNK_BYTES));
+        if !rest.is_empty() {
+            // hyper keeps the chunk of a stalled stream. A slice would keep the whole frame and its reservation.
+            chunk = Bytes::copy_from_slice(&chunk);
+        }
         turn.fetch_add(1, Ordering::Release);
         Poll::Ready(Some(Ok(Frame::data(chunk))))
     }
@@ -343,7 +371,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_reply_is_sent_in_chunks_and_dropped_if_the_client_does_not_read() {
-        let replies = Arc::new(Replies::default());
+        let replies = Arc::new(Replies::new(Duration::MAX));
         let mut body = replies.adopt(&Method::GET, reply(100_000)).into_body();
         assert_eq!(body.size_hint().exact(), Some(100_000));
         assert_eq!(next(&mut body).await, Some(Ok(CHUNK_BYTES)));
@@ -365,8 +393,20 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_chunk_does_not_keep_a_dropped_reply_in_memory() {
+        let replies = Arc::new(Replies::new(Duration::MAX));
+        let bytes = Bytes::from(vec![7; 200_000]);
+        let reply = Response::new(AnyBody::Http(ReplyBody::full(bytes.clone())));
+        let mut body = replies.adopt(&Method::GET, reply).into_body();
+        let _chunk = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await;
+        assert!(!bytes.is_unique());
+        body.slot.disconnect();
+        assert!(bytes.is_unique());
+    }
+
+    #[tokio::test]
     async fn a_pending_reply_does_not_time_out() {
-        let replies = Arc::new(Replies::default());
+        let replies = Arc::new(Replies::new(Duration::MAX));
         let mut body = replies.adopt(&Method::GET, reply(10)).into_body();
         for _ in 0..3 {
             assert_eq!(replies.drop_stalled(), 0);
@@ -376,7 +416,7 @@ mod tests {
 
     #[test]
     fn a_head_response_has_the_length_of_the_omitted_body() {
-        let replies = Arc::new(Replies::default());
+        let replies = Arc::new(Replies::new(Duration::MAX));
         let reply = replies.adopt(&Method::HEAD, reply(10));
         assert_eq!(reply.headers()[CONTENT_LENGTH], "10");
         assert!(reply.body().is_end_stream());

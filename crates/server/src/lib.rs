@@ -25,8 +25,9 @@
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `blocking`, `net::socket`, `drain`,
 //! `config`, `credentials`, `net::bind_policy`, `telemetry`, `logging`, `net::stream`, `net::handshake`,
-//! `cluster`, `net::input_buffer`, `net::timeouts`, `process`, `backup`, `metrics`, `net::listen`,
-//! `health`, `http`, `cluster::bootstrap`, `cluster::join`, `dialect`, `grpc`, `http2`, `resp`, `tasks`, `serve`.
+//! `cluster`, `net::input_buffer`, `net::reserved_bytes`, `net::timeouts`, `process`, `backup`, `metrics`,
+//! `net::listen`, `health`, `http`, `cluster::bootstrap`, `cluster::join`, `dialect`, `grpc`, `http2`, `resp`, `tasks`,
+//! `serve`.
 #![recursion_limit = "256"]
 #![deny(missing_docs)]
 

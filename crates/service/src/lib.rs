@@ -20,6 +20,7 @@
 //! | [`chunk`] | entries in the form in which shards send them |
 //! | [`store`] | a local database or a cluster node behind one interface |
 //! | `watch_index` | finds the watches that a change concerns |
+//! | `watch_client` | when a stalled watch loses its memory |
 //! | `watch_memory` | the watches' part of the budget |
 //! | [`txn`] | the transaction executor |
 //! | [`service`] | [`Core`], the shared state, and [`Service`], the core bound to one caller |
@@ -29,10 +30,10 @@
 //! | [`shard`] | a store of several clusters: routing, writes and reads over shards, moves |
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `error`, `message`, `limits`,
-//! `budget`, `watch_memory`, `pool`, `backpressure`, `maxmemory`, `temp_checkpoints`, `cursors`, `key_counts`,
-//! `encodings`, `scripts`, `dedup`, `forwarding`, `access`, `expiry`, `range`, `chunk`, `store`, `watch_index`, `txn`,
-//! `shard::transport`, `shard::routes`, `shard::pins`, `shard::census`, `shard::move_state`, `shard::tickets`,
-//! `shard::wait_state`, `shard::runtime`, `service`, `data`, `redis`, `request`, `shard`.
+//! `budget`, `watch_client`, `watch_memory`, `pool`, `backpressure`, `maxmemory`, `temp_checkpoints`, `cursors`,
+//! `key_counts`, `encodings`, `scripts`, `dedup`, `forwarding`, `access`, `expiry`, `range`, `chunk`, `store`,
+//! `watch_index`, `txn`, `shard::transport`, `shard::routes`, `shard::pins`, `shard::census`, `shard::move_state`,
+//! `shard::tickets`, `shard::wait_state`, `shard::runtime`, `service`, `data`, `redis`, `request`, `shard`.
 #![deny(missing_docs)]
 
 pub mod access;
@@ -60,6 +61,7 @@ pub mod shard;
 pub mod store;
 pub(crate) mod temp_checkpoints;
 pub mod txn;
+pub(crate) mod watch_client;
 pub(crate) mod watch_index;
 pub(crate) mod watch_memory;
 

@@ -10,20 +10,24 @@
 //! * After a batch with such a change, a watch reads on in that shard only when its client has received it. So a
 //!   stalled client holds the memory of one batch for each shard.
 //! * A paused watch holds no reservation that another step of its own would have to release.
+//! * While a watch is paused, the stalled clients that hold reservations are disconnected (see `watch_client`).
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
 
 use crate::budget::Budget;
+use crate::watch_client::{Holding, WatchClient};
 
 /// Changes of up to this many bytes are not counted. `limits.watches` bounds their memory.
 pub(crate) const UNCOUNTED_BYTES: usize = 256 << 10;
 const HUGE_BYTES: usize = 1 << 20;
 /// A change is in memory as it was read, and as it is sent.
 const COPIES: usize = 2;
-/// How often a paused watch checks whether requests have released memory.
+/// How often a paused watch checks whether requests have released memory, or clients have stalled.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The watches' part of the budget.
@@ -33,6 +37,9 @@ pub(crate) struct WatchMemory {
     share_bytes: usize,
     free: Arc<Semaphore>,
     released: Arc<Notify>,
+    reservations: Mutex<Vec<Weak<Reserved>>>,
+    /// When the clients that hold reservations were last checked. One check serves all paused watches.
+    checked_at: Mutex<Option<Instant>>,
 }
 
 /// Memory for large changes. It is released when the last clone is dropped.
@@ -45,6 +52,7 @@ struct Reserved {
     bytes: usize,
     /// Permits of the watches' share and of the whole budget.
     permits: Option<[OwnedSemaphorePermit; 2]>,
+    holding: Holding,
     released: Arc<Notify>,
 }
 
@@ -98,11 +106,13 @@ impl WatchMemory {
             share_bytes,
             free: Arc::new(Semaphore::new(share_bytes)),
             released: Arc::default(),
+            reservations: Mutex::default(),
+            checked_at: Mutex::default(),
         }
     }
 
     /// Reserves memory for `bytes` of changes, if it is free. Two changes of any size fit into an unused share.
-    pub(crate) fn try_reserve(&self, bytes: usize) -> Option<Reservation> {
+    pub(crate) fn try_reserve(&self, bytes: usize, client: &WatchClient) -> Option<Reservation> {
         let spare_bytes = self.share_bytes / 4;
         let max_amount = (self.share_bytes - spare_bytes) / 2;
         let amount = bytes.saturating_mul(COPIES).min(max_amount);
@@ -113,11 +123,30 @@ impl WatchMemory {
         let of_share = Arc::clone(&self.free).try_acquire_many_owned(permits);
         let of_share = of_share.ok()?;
         let of_budget = self.budget.reserve_body(amount).ok()?;
-        Some(Reservation(Arc::new(Reserved {
+        let reserved = Arc::new(Reserved {
             bytes,
             permits: Some([of_share, of_budget]),
+            holding: client.hold(),
             released: Arc::clone(&self.released),
-        })))
+        });
+        let mut reservations = self.reservations.lock();
+        reservations.retain(|other| other.strong_count() > 0);
+        reservations.push(Arc::downgrade(&reserved));
+        Some(Reservation(reserved))
+    }
+
+    fn disconnect_stalled_holders(&self) {
+        let now = Instant::now();
+        let mut checked_at = self.checked_at.lock();
+        if checked_at.is_some_and(|at| now < at + RETRY_INTERVAL) {
+            return;
+        }
+        *checked_at = Some(now);
+        drop(checked_at);
+        let reservations = self.reservations.lock().clone();
+        for reserved in reservations.iter().filter_map(Weak::upgrade) {
+            reserved.holding.client().disconnect_if_stalled(now);
+        }
     }
 
     /// Waits until the memory of `change` is released.
@@ -132,12 +161,13 @@ impl WatchMemory {
     }
 
     /// Waits until there is memory for `bytes` of changes, and reserves it. Safe to cancel.
-    pub(crate) async fn reserve(&self, bytes: usize) -> Reservation {
+    pub(crate) async fn reserve(&self, bytes: usize, client: &WatchClient) -> Reservation {
         loop {
             let released = self.released.notified();
-            if let Some(reservation) = self.try_reserve(bytes) {
+            if let Some(reservation) = self.try_reserve(bytes, client) {
                 return reservation;
             }
+            self.disconnect_stalled_holders();
             let _ = tokio::time::timeout(RETRY_INTERVAL, released).await;
         }
     }
@@ -157,7 +187,9 @@ mod tests {
         };
         let budget = Budget::new(&limits);
         let memory = WatchMemory::new(&budget);
-        let reserve_all = |bytes| Vec::from_iter(std::iter::from_fn(|| memory.try_reserve(bytes)));
+        let client = WatchClient::default();
+        let reserve_all =
+            |bytes| Vec::from_iter(std::iter::from_fn(|| memory.try_reserve(bytes, &client)));
 
         let huge = reserve_all(100 << 20);
         assert_eq!(huge.len(), 2);

@@ -15,7 +15,8 @@ use firn_api::code::Code;
 use firn_engine::Change;
 use firn_service::error::{Error, Result};
 use firn_service::request::watch::{
-    ChangeRef, Heartbeat, Progress, Reservation, Reservations, Sink, StreamEncoder, WatchQuery,
+    ChangeRef, Heartbeat, Progress, Reservation, Reservations, Sink, StreamEncoder, WatchClient,
+    WatchQuery,
 };
 use firn_service::shard::watch::stream_watch;
 use prost::Message as _;
@@ -66,15 +67,18 @@ impl ServerStreamingService<WatchRequest> for Method {
     fn call(&mut self, call: tonic::Request<WatchRequest>) -> Self::Future {
         let (frontend, running) = (Arc::clone(&self.frontend), Arc::clone(&self.running));
         Box::pin(async move {
-            match open(&frontend, call.into_inner()).await {
+            let client = WatchClient::default();
+            match open(&frontend, call.into_inner(), client.clone()).await {
                 Ok(chunks) => {
                     // A client disconnect is the normal end of a watch.
                     running.set_code("ok");
-                    Ok(tonic::Response::new(WatchStream {
+                    let mut response = tonic::Response::new(WatchStream {
                         chunks,
                         running,
                         reservations: Reservations::default(),
-                    }))
+                    });
+                    response.extensions_mut().insert(client);
+                    Ok(response)
                 }
                 Err(error) => {
                     running.set_code(error.code.name());
@@ -88,6 +92,7 @@ impl ServerStreamingService<WatchRequest> for Method {
 async fn open(
     frontend: &RequestHandler,
     request: WatchRequest,
+    client: WatchClient,
 ) -> Result<mpsc::Receiver<Result<Chunk>>> {
     if request.all_namespaces && !request.namespace.is_empty() {
         let detail = "all_namespaces: cannot be combined with a namespace";
@@ -103,6 +108,7 @@ async fn open(
     let renderer = Renderer {
         out: Vec::new(),
         reservations: Reservations::default(),
+        client,
         keys_only: request.keys_only,
         last_version: 0,
         last_token: String::new(),
@@ -136,6 +142,7 @@ struct Chunk {
 struct Renderer {
     out: Vec<u8>,
     reservations: Reservations,
+    client: WatchClient,
     keys_only: bool,
     /// The version and the token of the last change.
     last_version: u64,
@@ -154,6 +161,10 @@ impl Sink for Renderer {
 
     fn hold(&mut self, reservation: &Reservation) {
         self.reservations.add(reservation);
+    }
+
+    fn client(&self) -> WatchClient {
+        self.client.clone()
     }
 
     fn change(&mut self, change: ChangeRef<'_>) -> Result<()> {
@@ -281,6 +292,7 @@ mod tests {
         let mut renderer = Renderer {
             out: Vec::new(),
             reservations: Reservations::default(),
+            client: WatchClient::default(),
             keys_only: false,
             last_version: 0,
             last_token: String::new(),

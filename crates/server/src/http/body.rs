@@ -19,6 +19,7 @@ use tokio::task::JoinHandle;
 
 use crate::http::problem;
 use crate::http::request::Request;
+use crate::net::reserved_bytes::ReservedBytes;
 
 /// An incoming request body, and the time that the server has waited for it.
 #[derive(Debug)]
@@ -195,31 +196,6 @@ pub struct ReplyBody {
     pub(crate) request: Option<Arc<Request>>,
     /// Memory reservation for the body's bytes until they are sent.
     reservation: Option<OwnedSemaphorePermit>,
-}
-
-/// Bytes that own their memory reservation. hyper drops the body once it has taken the last bytes, but drops the bytes
-/// only after writing them to the socket.
-pub(super) struct ReservedBytes<R> {
-    bytes: Bytes,
-    _reservation: R,
-}
-
-impl<R: Send + 'static> ReservedBytes<R> {
-    pub(super) fn wrap(bytes: Bytes, reservation: Option<R>) -> Bytes {
-        match reservation {
-            Some(_reservation) => Bytes::from_owner(Self {
-                bytes,
-                _reservation,
-            }),
-            None => bytes,
-        }
-    }
-}
-
-impl<R> AsRef<[u8]> for ReservedBytes<R> {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
 }
 
 #[derive(Debug)]

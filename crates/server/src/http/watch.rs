@@ -14,6 +14,7 @@
 //! the ID of its event.
 
 use std::borrow::Cow;
+use std::collections::VecDeque;
 
 use bytes::Bytes;
 use firn_api::code::Code;
@@ -23,7 +24,8 @@ use firn_engine::Change;
 use firn_service::DEFAULT_NAMESPACE;
 use firn_service::error::{Error, Result};
 use firn_service::request::watch::{
-    ChangeRef, Heartbeat, Progress, Reservation, Reservations, Sink, StreamEncoder, WatchQuery,
+    ChangeRef, Heartbeat, Progress, Reservation, Reservations, Sink, StreamEncoder, WatchClient,
+    WatchQuery,
 };
 use firn_service::shard::watch::stream_watch;
 use http::HeaderValue;
@@ -31,12 +33,17 @@ use http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use http::request::Parts;
 use tokio::sync::mpsc;
 
-use crate::http::body::{ReplyBody, ReservedBytes};
+use crate::http::body::ReplyBody;
 use crate::http::query::Params;
 use crate::http::{Reply, RequestHandler, kv, problem};
+use crate::net::reserved_bytes::ReservedBytes;
 
 /// Sets the browser's reconnection delay, in milliseconds.
 const SSE_BEGIN: &[u8] = b"retry: 1000\n";
+
+/// Text values above this size are escaped in pieces of this size, as the client reads them. Escaping can multiply the
+/// size by six.
+const PIECE_BYTES: usize = 32 << 10;
 
 /// `GET`: watches the namespace named in the path or the query, or all namespaces.
 pub(crate) async fn get(
@@ -74,7 +81,10 @@ pub(crate) async fn get(
     }
     let heartbeat = Heartbeat::every(params.parsed("heartbeat", firn_api::duration::parse)?)?;
     let sse = kv::accepts(parts, SSE);
+    let client = WatchClient::default();
     let renderer = Renderer {
+        long_values: VecDeque::new(),
+        client: client.clone(),
         out: if sse { SSE_BEGIN.to_vec() } else { Vec::new() },
         reservations: Reservations::default(),
         sse,
@@ -92,6 +102,7 @@ pub(crate) async fn get(
     let (chunks, received) = mpsc::channel(1);
     tokio::spawn(stream_watch(frontend.core.clone(), feed, heartbeat, chunks));
     let mut reply = Reply::new(ReplyBody::task(received));
+    reply.extensions_mut().insert(client);
     let kind = HeaderValue::from_static(if sse { SSE } else { NDJSON });
     let headers = reply.headers_mut();
     headers.insert(CONTENT_TYPE, kind);
@@ -123,10 +134,32 @@ fn start_of<'a>(
     }
 }
 
-/// Renders changes.
+/// A text value that is not escaped yet.
+struct LongValue {
+    /// The output that precedes the next piece.
+    before: Vec<u8>,
+    text: String,
+    sent_bytes: usize,
+}
+
+impl LongValue {
+    fn next_piece(&mut self) -> Vec<u8> {
+        let end = self.text.floor_char_boundary(self.sent_bytes + PIECE_BYTES);
+        let mut quoted = Vec::new();
+        text::push_json_string(&mut quoted, &self.text[self.sent_bytes..end]);
+        self.sent_bytes = end;
+        let mut piece = std::mem::take(&mut self.before);
+        piece.extend_from_slice(&quoted[1..quoted.len() - 1]);
+        piece
+    }
+}
+
+/// Renders changes. The output is that of `long_values`, and then `out`.
 struct Renderer {
+    long_values: VecDeque<LongValue>,
     out: Vec<u8>,
     reservations: Reservations,
+    client: WatchClient,
     sse: bool,
     enc: Enc,
     keys_only: bool,
@@ -170,6 +203,28 @@ impl Renderer {
         self.push(if self.sse { "}\n\n" } else { "}\n" });
     }
 
+    fn member(&mut self, name: &str, bytes: &[u8]) -> std::result::Result<(), text::NotUtf8> {
+        self.push(",");
+        text::push_member(&mut self.out, name, bytes, self.enc)
+    }
+
+    fn value(&mut self, value: &[u8]) -> std::result::Result<(), text::NotUtf8> {
+        if value.len() > PIECE_BYTES
+            && self.enc != Enc::Base64
+            && let Ok(text) = std::str::from_utf8(value)
+        {
+            self.push(",\"value\":\"");
+            self.long_values.push_back(LongValue {
+                before: std::mem::take(&mut self.out),
+                text: text.to_owned(),
+                sent_bytes: 0,
+            });
+            self.push("\"");
+            return Ok(());
+        }
+        self.member("value", value)
+    }
+
     fn render(&mut self, change: &ChangeRef<'_>) -> std::result::Result<(), text::NotUtf8> {
         if self.sse {
             self.id(change.version, change.origin.map(|origin| origin.token));
@@ -188,32 +243,27 @@ impl Renderer {
         }
         self.push(",\"ns\":");
         text::push_json_string(&mut self.out, change.namespace);
-        let (enc, keys_only) = (self.enc, self.keys_only);
-        let mut member = |name, bytes| {
-            self.out.push(b',');
-            text::push_member(&mut self.out, name, bytes, enc)
-        };
         match change.change {
             Change::Put {
                 key,
                 value,
                 expires_at_ms,
             } => {
-                member("key", key)?;
+                self.member("key", key)?;
                 if let Some(kind) = change.kind {
                     self.push(",\"type\":");
                     text::push_json_string(&mut self.out, kind);
-                } else if !keys_only {
-                    member("value", value)?;
+                } else if !self.keys_only {
+                    self.value(value)?;
                 }
                 if let Some(ms) = expires_at_ms {
                     self.number(",\"expires_at_ms\":", ms);
                 }
             }
-            Change::Delete { key } => member("key", key)?,
+            Change::Delete { key } => self.member("key", key)?,
             Change::DeleteRange { start, end } => {
-                member("start", start)?;
-                member("to", end)?;
+                self.member("start", start)?;
+                self.member("to", end)?;
             }
             Change::DropNamespace => {}
         }
@@ -240,6 +290,10 @@ impl Sink for Renderer {
         self.reservations.add(reservation);
     }
 
+    fn client(&self) -> WatchClient {
+        self.client.clone()
+    }
+
     fn change(&mut self, change: ChangeRef<'_>) -> Result<()> {
         let before = self.out.len();
         if self.render(&change).is_err() {
@@ -254,7 +308,8 @@ impl Sink for Renderer {
     }
 
     fn waiting_bytes(&self) -> usize {
-        self.out.len()
+        let bytes_of = |value: &LongValue| value.before.len() + value.text.len();
+        self.long_values.iter().map(bytes_of).sum::<usize>() + self.out.len()
     }
 }
 
@@ -292,6 +347,13 @@ impl StreamEncoder for Renderer {
     }
 
     fn take(&mut self) -> Option<Bytes> {
+        if let Some(value) = self.long_values.front_mut() {
+            let piece = value.next_piece();
+            if value.sent_bytes == value.text.len() {
+                self.long_values.pop_front();
+            }
+            return Some(piece.into());
+        }
         let chunk = std::mem::take(&mut self.out);
         let reservations =
             Some(std::mem::take(&mut self.reservations)).filter(|held| !held.is_empty());

@@ -15,7 +15,7 @@
 //! detected, so the connection is idle until the next byte.
 //!
 //! In every phase, a write that makes no progress for `limits.write_timeout` closes the connection. Meanwhile, input
-//! from an HTTP/1 client is buffered (`input_buffer`).
+//! from an HTTP/1 client is buffered (`input_buffer`). The memory budget of watches can close such a connection sooner.
 //!
 //! The first bytes distinguish HTTP/2 from HTTP/1 ([`TimeoutStream::protocol`]). HTTP/2 has no such phases, because
 //! requests overlap and frames arrive at any time. For HTTP/2, [`TimeoutStream`] times only writes, and
@@ -31,6 +31,8 @@ use std::time::Duration;
 
 use firn_service::Core;
 use firn_service::access::rate_limit::Client;
+use firn_service::request::watch::Transport;
+use futures_util::task::AtomicWaker;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep};
 
@@ -62,6 +64,11 @@ pub struct Activity {
     has_content_length: AtomicBool,
     /// A request on this connection was authenticated.
     is_authenticated: AtomicBool,
+    /// A write has been blocked long enough that the client may be blocked on its own write.
+    is_stuck: AtomicBool,
+    /// The blocked write must fail, and the waker of its task.
+    is_disconnected: AtomicBool,
+    writer: AtomicWaker,
     peer: IpAddr,
     certificate_name: Option<Arc<str>>,
 }
@@ -84,6 +91,9 @@ impl Activity {
             is_mid_message: AtomicBool::new(false),
             has_content_length: AtomicBool::new(false),
             is_authenticated: AtomicBool::new(false),
+            is_stuck: AtomicBool::new(false),
+            is_disconnected: AtomicBool::new(false),
+            writer: AtomicWaker::new(),
             peer,
             certificate_name,
         }
@@ -158,6 +168,18 @@ impl Activity {
     }
 }
 
+impl Transport for Activity {
+    fn blocked_at(&self) -> Option<u64> {
+        let is_stuck = self.is_stuck.load(Ordering::Relaxed);
+        is_stuck.then(|| self.progress.load(Ordering::Relaxed))
+    }
+
+    fn disconnect(&self) {
+        self.is_disconnected.store(true, Ordering::Release);
+        self.writer.wake();
+    }
+}
+
 /// A socket that fails with a timeout if its client is too slow.
 #[derive(Debug)]
 pub struct TimeoutStream {
@@ -167,8 +189,6 @@ pub struct TimeoutStream {
     timeouts: Timeouts,
     reading: Option<ReadTimer>,
     writing: Option<Pin<Box<Sleep>>>,
-    /// A write has been blocked long enough that the client may be blocked on its own write.
-    is_stuck: bool,
     /// Input buffered while the write is blocked.
     input_buffer: InputBuffer,
     /// Deadline for the client to close after the server has shut down its side.
@@ -250,7 +270,6 @@ impl TimeoutStream {
             timeouts,
             reading: None,
             writing: None,
-            is_stuck: false,
             input_buffer: InputBuffer::new(service.clone()),
             core: service,
             closing: None,
@@ -316,13 +335,19 @@ impl TimeoutStream {
     ) -> Poll<io::Result<usize>> {
         if let Poll::Ready(sent) = &done {
             self.activity.bytes_sent(*sent.as_ref().unwrap_or(&0));
-            (self.writing, self.is_stuck) = (None, false);
+            self.writing = None;
+            self.activity.is_stuck.store(false, Ordering::Relaxed);
             return done;
+        }
+        self.activity.writer.register(cx.waker());
+        if self.activity.is_disconnected.load(Ordering::Acquire) {
+            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         let is_trusted =
             self.activity.is_authenticated.load(Ordering::Relaxed) || !self.core.access().is_on();
         loop {
-            if self.is_stuck
+            let is_stuck = self.activity.is_stuck.load(Ordering::Relaxed);
+            if is_stuck
                 && is_trusted
                 && !self.multiplexed
                 && let Poll::Ready(read) = self.input_buffer.poll_more(&mut self.stream, cx)
@@ -332,9 +357,10 @@ impl TimeoutStream {
                 self.writing = None;
                 continue;
             }
-            let time_limit = match self.is_stuck {
-                true => self.timeouts.write,
-                false => BUFFER_INPUT_AFTER,
+            let time_limit = if is_stuck {
+                self.timeouts.write
+            } else {
+                BUFFER_INPUT_AFTER
             };
             let timer = self
                 .writing
@@ -342,10 +368,11 @@ impl TimeoutStream {
             if timer.as_mut().poll(cx).is_pending() {
                 return Poll::Pending;
             }
-            if self.is_stuck {
+            if is_stuck {
                 return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
             }
-            (self.writing, self.is_stuck) = (None, true);
+            self.writing = None;
+            self.activity.is_stuck.store(true, Ordering::Relaxed);
         }
     }
 }

@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::RwLock;
-use tokio::sync::OwnedSemaphorePermit;
 
 use firn_service::Core;
 use firn_service::budget::Budget;
@@ -17,6 +16,7 @@ use firn_service::message::Message;
 use firn_service::redis::glob;
 use firn_service::redis::reply::{Proto, ReplyBuffer};
 
+use crate::net::reserved_bytes::ReservedBytes;
 use crate::resp::clients::{Client, ClientMessage};
 
 /// A subscriber lags if this many bytes are queued for it.
@@ -78,10 +78,8 @@ impl Broker {
         if budget.used_bytes() + bytes.len() as u64 > *max_used_bytes {
             return None;
         }
-        Some(Bytes::from_owner(Counted {
-            bytes: bytes.clone(),
-            _reservation: budget.reserve_body(bytes.len()).ok()?,
-        }))
+        let reservation = budget.reserve_body(bytes.len()).ok()?;
+        Some(ReservedBytes::wrap(bytes.clone(), Some(reservation)))
     }
 
     pub(super) fn names(&self, kind: Kind) -> &RwLock<Names> {
@@ -209,17 +207,5 @@ impl Encoded {
                 None => client.close_as_too_slow(),
             }
         }
-    }
-}
-
-/// A message with its share of the budget.
-struct Counted {
-    bytes: Bytes,
-    _reservation: OwnedSemaphorePermit,
-}
-
-impl AsRef<[u8]> for Counted {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
     }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use firn_service::request::watch::WatchClient;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
@@ -161,6 +162,7 @@ pub(super) async fn serve_connection(
                 let (handler, activity) = (Arc::clone(&handler), Arc::clone(&activity));
                 let (dialect_handler, session) = (dialect_handler.clone(), Arc::clone(&session));
                 async move {
+                    let transport = Arc::downgrade(&activity);
                     let reply = match dialect_handler {
                         None => handler.handle(request, activity).await,
                         Some(dialect_handler) => {
@@ -169,6 +171,9 @@ pub(super) async fn serve_connection(
                                 .await
                         }
                     };
+                    if let Some(client) = reply.extensions().get::<WatchClient>() {
+                        client.attach(transport, timeouts.write);
+                    }
                     Ok::<_, std::convert::Infallible>(reply)
                 }
             });
@@ -204,7 +209,7 @@ async fn serve_http2(
     timeouts: Timeouts,
     phase: &mut watch::Receiver<Phase>,
 ) -> hyper::Result<()> {
-    let replies = Arc::new(Replies::default());
+    let replies = Arc::new(Replies::new(timeouts.write));
     let (request_replies, grpc) = (Arc::clone(&replies), builders.grpc);
     let shared_activity = Arc::clone(&activity);
     let service = service_fn(move |request: http::Request<hyper::body::Incoming>| {

@@ -11,6 +11,7 @@ use tonic::{Code, Request, Status, Streaming};
 use crate::grpc::refused;
 use crate::rpc::Rpc;
 use crate::support::{Running, until};
+use crate::watch::{check_stalled_watches_give_way, server_with_a_huge_change};
 
 const PATH: &str = "/firn.v1.KV/Watch";
 
@@ -368,5 +369,19 @@ async fn a_large_change_counts_against_the_budget_until_it_is_read() {
     watch.events(8).await;
     until("the memory is released", async || budget.used_bytes() == 0).await;
     drop((watch, rpc));
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stalled_watches_are_reset_when_another_needs_their_memory() {
+    let server = server_with_a_huge_change().await;
+    let mut stalled = Vec::new();
+    for _ in 0..2 {
+        let rpc = Rpc::to(&server).await;
+        let request = Request::new(from(1).encode_to_vec().into());
+        stalled.push(rpc.stream(PATH, request).await.unwrap());
+    }
+    check_stalled_watches_give_way(&server).await;
+    drop(stalled);
     server.stop().await;
 }

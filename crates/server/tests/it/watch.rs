@@ -18,6 +18,7 @@ pub(crate) struct Lines {
     head: String,
     raw: Vec<u8>,
     text: Vec<u8>,
+    largest_chunk: usize,
 }
 
 impl Lines {
@@ -30,6 +31,7 @@ impl Lines {
             head: String::new(),
             raw: Vec::new(),
             text: Vec::new(),
+            largest_chunk: 0,
         };
         let end = loop {
             if let Some(end) = lines.raw.windows(4).position(|w| w == b"\r\n\r\n") {
@@ -67,6 +69,7 @@ impl Lines {
                     self.text
                         .extend_from_slice(&self.raw[at + 2..at + 2 + size]);
                     self.raw.drain(..at + size + 4);
+                    self.largest_chunk = self.largest_chunk.max(size);
                 }
                 _ => {
                     if !self.more().await {
@@ -298,6 +301,7 @@ async fn stalled_watches_take_at_most_half_of_the_budget_and_miss_nothing() {
         config.limits.inflight_bytes = BUDGET_BYTES;
         config.limits.value_bytes = BUDGET_BYTES;
         config.limits.body_bytes = BUDGET_BYTES;
+        config.write_timeout = Duration::ZERO;
     })
     .await;
     let value = "v".repeat(2 << 20);
@@ -349,6 +353,61 @@ async fn one_stalled_watch_pauses_no_other() {
     }
     assert_eq!(stalled.change().await["version"], 1);
     drop(stalled);
+    server.stop().await;
+}
+
+/// A server on which two stalled watches take all the memory for the change with version 1.
+pub(crate) async fn server_with_a_huge_change() -> Running {
+    let server = Running::start_with(|config| {
+        config.limits.inflight_bytes = 32 << 20;
+        config.limits.value_bytes = 32 << 20;
+        config.limits.body_bytes = 32 << 20;
+        // Longer than a test waits for anything.
+        config.write_timeout = Duration::from_secs(75);
+    })
+    .await;
+    server.client.put("k", vec![0xff; 8 << 20]).await.unwrap();
+    server
+}
+
+/// Checks that a third watch gets that change beside the two stalled ones.
+pub(crate) async fn check_stalled_watches_give_way(server: &Running) {
+    let budget = server.service.budget();
+    until("two watches count", async || {
+        budget.used_bytes() == 12 << 20
+    })
+    .await;
+    let mut healthy = Lines::open(server, "/v1/watch?from=1", "").await;
+    let change = tokio::time::timeout(Duration::from_secs(60), healthy.change()).await;
+    assert_eq!(change.unwrap()["version"], 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stalled_watches_are_disconnected_when_another_needs_their_memory() {
+    let server = server_with_a_huge_change().await;
+    let first = Lines::open(&server, "/v1/watch?from=1", "").await;
+    let second = Lines::open(&server, "/v1/watch?from=1", "").await;
+    check_stalled_watches_give_way(&server).await;
+    drop((first, second));
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn long_text_values_are_escaped_in_pieces() {
+    let server = Running::start().await;
+    let value = "\0\"\u{20ac}\n\u{1}".repeat(50_000);
+    let batch = Batch::new()
+        .put("a", value.clone())
+        .put("b", "1")
+        .put("c", value.clone());
+    server.client.batch(batch).await.unwrap();
+    let mut lines = Lines::open(&server, "/v1/watch?from=1", "").await;
+    for (key, value) in [("a", value.as_str()), ("b", "1"), ("c", &value)] {
+        let change = lines.change().await;
+        assert_eq!(change["key"], key);
+        assert!(change["value"] == value);
+    }
+    assert!(lines.largest_chunk < value.len());
     server.stop().await;
 }
 

@@ -35,6 +35,7 @@ use crate::redis::types::type_name;
 use crate::request::permit::Permit;
 use crate::service::{Consistency, Core, Service};
 use crate::store::is_system;
+pub use crate::watch_client::{Transport, WatchClient};
 use crate::watch_index::{Next, Subscription};
 use crate::watch_memory::{HugeChange, UNCOUNTED_BYTES};
 pub use crate::watch_memory::{Reservation, Reservations};
@@ -118,6 +119,10 @@ pub trait Sink: Send + 'static {
     }
     /// Receives the memory that is reserved for the next change. A sink keeps it until the client has read the change.
     fn hold(&mut self, _reservation: &Reservation) {}
+    /// The client that reads from the sink.
+    fn client(&self) -> WatchClient {
+        WatchClient::default()
+    }
 }
 
 /// A sink whose changes become chunks of a stream.
@@ -387,7 +392,11 @@ impl<S: Sink> Feed<S> {
     fn try_reserve(&mut self, bytes: usize) -> Option<Reservation> {
         let reservation = match &self.memory {
             Memory::Granted(reservation) if reservation.covers(bytes) => reservation.clone(),
-            _ => self.core.inner.watch_memory.try_reserve(bytes)?,
+            _ => self
+                .core
+                .inner
+                .watch_memory
+                .try_reserve(bytes, &self.sink.client())?,
         };
         self.huge_change = reservation.huge_change();
         Some(reservation)
@@ -551,8 +560,11 @@ pub(crate) async fn stream_changes<S: StreamEncoder>(
             }
         }
         if let Memory::Wanted(bytes) = feed.memory {
+            let client = feed.sink.client();
             tokio::select! {
-                reservation = core.inner.watch_memory.reserve(bytes) => feed.memory = Memory::Granted(reservation),
+                reservation = core.inner.watch_memory.reserve(bytes, &client) => {
+                    feed.memory = Memory::Granted(reservation);
+                }
                 () = core.access().changed_since(generation) => {}
                 () = chunks.closed() => return None,
                 () = core.draining() => {}

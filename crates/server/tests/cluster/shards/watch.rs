@@ -261,6 +261,27 @@ async fn a_watch_pauses_before_a_large_value_of_another_shard_until_there_is_mem
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_shard_is_not_unreachable_while_its_watch_waits_for_memory() {
+    let store = Store::configured(&[1, 1], |_, _| {}).await;
+    store.move_range("default", "m", "", 1).await;
+    let start = Lines::open(&store, (0, 0), "", "").await.line().await;
+    let core = store.core((0, 0));
+    let all = usize::try_from(core.limits().inflight_bytes).unwrap();
+    let taken = core.budget().reserve_body(all - (1 << 20)).unwrap();
+    let large = "v".repeat(1 << 20);
+    store.put((1, 0), "x", &large).await;
+    let query = format!("heartbeat=100ms&{}", token_of(&start));
+    let mut lines = Lines::open(&store, (0, 0), &query, "").await;
+    // A busy machine can delay the shard's first answer.
+    until("all shards are reachable", async || {
+        lines.line().await.get("unreachable_shards").is_none()
+    })
+    .await;
+    drop(taken);
+    assert!(lines.changes(1).await == [format!("put x {large}")]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn changes_keep_their_order_and_batches_over_all_protocols() {
     let mut store = Store::split_at_m([1, 1]).await;
     let mut live = Lines::open(&store, (1, 0), "all_ns&heartbeat=100ms", "").await;

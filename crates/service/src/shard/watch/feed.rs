@@ -7,7 +7,8 @@
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::{Error, Result};
 use crate::request::permit::Permit;
-use crate::request::watch::{ChangeRef, ShardOrigin, Sink};
+use crate::request::watch::{ChangeRef, ShardOrigin, Sink, WatchClient};
 use crate::service::Core;
 use crate::shard::member::Phase;
 use crate::shard::watch::changes::{ChangesCall, Filter, Mode, Operation, Page};
@@ -46,15 +47,26 @@ impl Drop for Fetch {
     }
 }
 
+/// What the calls to one shard share with their feed.
+#[derive(Debug, Default)]
+struct Backpressure {
+    /// A page that the watch has from another shard depends on the next page of this one.
+    is_awaited: AtomicBool,
+    /// A call has waited for memory since the last answer, so the delay is not the shard's.
+    has_paused: AtomicBool,
+}
+
 /// Fetches a page, and reserves the memory for its values. Without that memory the page is dropped and later fetched
-/// again, unless the watch cannot wait because the pages that it has from other shards depend on this one.
+/// again. Only a watch whose own reservations depend on the page cannot wait, and takes it uncounted.
 async fn fetch_counted(
     core: &Core,
     shard: ShardId,
     call: ChangesCall,
-    may_wait: bool,
+    client: &WatchClient,
+    backpressure: &Backpressure,
 ) -> Result<(Page, Option<Reservation>)> {
     let memory = &core.inner.watch_memory;
+    let may_wait = || !(backpressure.is_awaited.load(Ordering::Relaxed) && client.holds_memory());
     let mut granted: Option<Reservation> = None;
     loop {
         let page = core.fetch_changes(shard, call.clone()).await?;
@@ -63,12 +75,17 @@ async fn fetch_counted(
             return Ok((page, None));
         }
         let covering = granted.take().filter(|granted| granted.covers(bytes));
-        let reservation = covering.or_else(|| memory.try_reserve(bytes));
-        if reservation.is_some() || !may_wait {
+        let reservation = covering.or_else(|| memory.try_reserve(bytes, client));
+        if reservation.is_some() || !may_wait() {
             return Ok((page, reservation));
         }
         drop(page);
-        granted = Some(memory.reserve(bytes).await);
+        backpressure.has_paused.store(true, Ordering::Relaxed);
+        while granted.is_none() && may_wait() {
+            granted = timeout(RETRY_INTERVAL, memory.reserve(bytes, client))
+                .await
+                .ok();
+        }
     }
 }
 
@@ -83,6 +100,7 @@ struct Source {
     /// The memory of the fetched changes that are not delivered yet.
     reservation: Option<Reservation>,
     huge_change: Option<HugeChange>,
+    backpressure: Arc<Backpressure>,
     has_answered: bool,
     failures: u32,
     silent_since: Option<Instant>,
@@ -198,7 +216,10 @@ impl<S: Sink> ShardFeed<S> {
 
     /// The shards that do not answer. The watch delivers their changes when they return.
     pub fn unreachable(&self) -> Vec<ShardId> {
-        let unreachable = self.serving().filter(|(_, source)| source.is_unreachable());
+        let has_paused = |source: &Source| source.backpressure.has_paused.load(Ordering::Relaxed);
+        let unreachable = self
+            .serving()
+            .filter(|(_, source)| source.is_unreachable() && !has_paused(source));
         unreachable.map(|(shard, _)| shard).collect()
     }
 
@@ -359,7 +380,13 @@ impl<S: Sink> ShardFeed<S> {
             let source = self.sources.entry(shard).or_default();
             let pause = (source.failures > 0).then_some(RETRY_INTERVAL);
             let huge_change = source.huge_change.take().filter(|_| awaited.is_none());
+            let backpressure = &source.backpressure;
+            backpressure
+                .is_awaited
+                .store(awaited.is_some(), Ordering::Relaxed);
             let fetch = |mode| {
+                let client = self.sink.client();
+                let backpressure = Arc::clone(backpressure);
                 let (core, filter) = (self.core.clone(), self.filter.clone());
                 let from = Some(stream.fetched);
                 let call = ChangesCall { filter, from, mode };
@@ -370,7 +397,7 @@ impl<S: Sink> ShardFeed<S> {
                     if let Some(pause) = pause {
                         sleep(pause).await;
                     }
-                    fetch_counted(&core, shard, call, awaited.is_none()).await
+                    fetch_counted(&core, shard, call, &client, &backpressure).await
                 }))
             };
             if awaited.is_none() && source.round == round {
@@ -418,6 +445,10 @@ impl<S: Sink> ShardFeed<S> {
         ) else {
             return Ok(());
         };
+        source
+            .backpressure
+            .has_paused
+            .store(false, Ordering::Relaxed);
         match answer {
             Ok((page, reservation)) => {
                 (source.has_answered, source.failures) = (true, 0);
