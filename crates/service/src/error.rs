@@ -100,6 +100,15 @@ impl Error {
         }
     }
 
+    /// Converts the error of a step that follows a committed change. Most codes would promise that nothing was written.
+    pub(crate) fn after_commit(self) -> Self {
+        let cause = self.detail.trim_end_matches("; nothing was written");
+        let detail = format!(
+            "the change may have taken effect, but this node could not confirm it: {cause}"
+        );
+        Self::new(Code::OutcomeUnknown, detail)
+    }
+
     /// Whether a shard's fence refused the request, so that it wrote nothing and can be routed again.
     pub(crate) fn is_fenced(&self) -> bool {
         matches!(self.code, Code::WrongShard | Code::KeyLocked)

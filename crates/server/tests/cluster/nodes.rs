@@ -36,6 +36,8 @@ struct TestNetwork {
     nodes: Mutex<BTreeMap<String, Node>>,
     /// Makes the nodes see each other as older builds.
     appear_as_old_builds: AtomicBool,
+    /// The address of a node that can call the others, but gets no calls.
+    deaf: Mutex<Option<String>>,
 }
 
 /// Holds a runtime until the node's thread takes it.
@@ -107,7 +109,10 @@ impl TestTransport {
     fn reach(&self, to: &Peer) -> Result<Node, TransportError> {
         let nodes = self.test_network.nodes.lock();
         let is_sender_connected = nodes.contains_key(&self.address);
-        let node = nodes.get(&to.address).filter(|_| is_sender_connected);
+        let is_deaf = self.test_network.deaf.lock().as_ref() == Some(&to.address);
+        let node = nodes
+            .get(&to.address)
+            .filter(|_| is_sender_connected && !is_deaf);
         node.cloned()
             .ok_or_else(|| TransportError::Unreachable(to.address.clone()))
     }
@@ -812,4 +817,29 @@ async fn a_standalone_server_becomes_a_cluster_that_grows_and_shrinks() {
     let error = cluster.start_as(standalone, 0).await.unwrap_err();
     assert!(error.to_string().contains("--peer-addr"), "{error}");
     assert_eq!(error.exit_code(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_committed_change_of_a_namespace_is_not_reported_as_not_written() {
+    let configure = |config: &mut Config| {
+        config.election_timeout = Duration::from_secs(5);
+        config.request_timeout = Duration::from_secs(5);
+    };
+    let cluster = Cluster::configured(configure, |_| {}).await;
+    let leader = cluster.leader().await;
+    let follower = (leader + 1) % 3;
+    let send = async |at, method, target| cluster.send(at, method, target, &[], b"").await;
+    assert_eq!(send(follower, "PUT", "/v1/ns/old").await.status, 201);
+
+    *cluster.test_network.deaf.lock() = cluster.config(follower).peer_addr;
+    let (dropped, created) = tokio::join!(
+        send(follower, "DELETE", "/v1/ns/old"),
+        send(follower, "PUT", "/v1/ns/new")
+    );
+    *cluster.test_network.deaf.lock() = None;
+    dropped.problem(500, "outcome_unknown");
+    created.problem(500, "outcome_unknown");
+    assert!(!dropped.text().contains("nothing was written"));
+    assert_eq!(send(leader, "GET", "/v1/ns/old").await.status, 404);
+    assert_eq!(send(leader, "GET", "/v1/ns/new").await.status, 200);
 }

@@ -21,7 +21,7 @@ use serde::de::DeserializeOwned;
 use crate::access::credential::{self, MARKER_PREFIX, Markers};
 use crate::access::user::{check_name, decode, encode};
 use crate::access::{ADMIN, Right, Role, USERS, User, UserSet};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, unacknowledged};
 use crate::service::{Consistency, Core, Service};
 use crate::store::batch::Batch;
 use crate::store::read_error;
@@ -325,10 +325,11 @@ impl Service {
             tracing::warn!(target: "audit", by = service.caller().name(), "changed {key}");
             let published = service.publish_catalog().await;
             let core = Core::clone(&service);
-            service.blocking(move || core.refresh_access()).await?;
+            let refreshed = service.blocking(move || core.refresh_access()).await;
+            refreshed.map_err(Error::after_commit)?;
             published.map(|()| existed)
         });
-        apply.await.map_err(|_| Error::shutting_down())?
+        apply.await.map_err(|_| unacknowledged(None))?
     }
 
     /// Writes a change in this server's own store. `prepare` runs again after a concurrent change.

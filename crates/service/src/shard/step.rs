@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use firn_api::code::Code;
 use firn_replica::shard::{Blocker, Causes, ShardId, Step};
 use firn_replica::transport::BoxFuture;
 use firn_replica::{Outcome, Write, wire_struct};
@@ -174,7 +173,7 @@ impl Core {
         // Otherwise this node would report a version from before the step, and later steps would lack a cause.
         match node.wait_applied(written.id.index).await {
             Ok(()) => Ok(written.outcome),
-            Err(error) => Err(Error::new(Code::OutcomeUnknown, error.to_string())),
+            Err(error) => Err(Error::from(error).after_commit()),
         }
     }
 

@@ -81,9 +81,7 @@ async fn create_replicated(node: &dyn Node, name: &str) -> Result<bool> {
         max,
         name.len() as u64,
     )?;
-    let written = node.propose(Write::create_namespace(name)).await?;
-    node.wait_applied(written.id.index).await?;
-    match written.outcome {
+    match apply(node, Write::create_namespace(name)).await? {
         Outcome::Created(_) => Ok(true),
         Outcome::NamespaceExists(_) => Ok(false),
         Outcome::WrongShard => Err(Error::wrong_shard()),
@@ -104,13 +102,22 @@ async fn drop_replicated(node: &dyn Node, name: &str) -> Result<()> {
     if name.is_empty() || name.len() > MAX_NAMESPACE_BYTES {
         return Err(missing());
     }
-    let written = node.propose(Write::drop_namespace(name)).await?;
-    node.wait_applied(written.id.index).await?;
-    match written.outcome {
+    match apply(node, Write::drop_namespace(name)).await? {
         Outcome::Dropped => Ok(()),
         Outcome::NamespaceNotFound => Err(missing()),
         Outcome::WrongShard => Err(Error::wrong_shard()),
         other => Err(unexpected(&other)),
+    }
+}
+
+/// Proposes a change of a namespace, and waits until this node has applied it.
+async fn apply(node: &dyn Node, write: Write) -> Result<Outcome> {
+    let written = node.propose(write).await?;
+    let has_changed = matches!(written.outcome, Outcome::Created(_) | Outcome::Dropped);
+    match node.wait_applied(written.id.index).await {
+        Ok(()) => Ok(written.outcome),
+        Err(error) if has_changed => Err(Error::from(error).after_commit()),
+        Err(error) => Err(error.into()),
     }
 }
 

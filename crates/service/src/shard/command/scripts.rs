@@ -11,7 +11,7 @@ use firn_replica::wire_enum;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::redis::args::{ArgBuffer, Args};
 use crate::redis::table::COMMANDS;
 use crate::redis::{CommandList, CommandRequest, CommandResponse, DataCommand};
@@ -73,7 +73,8 @@ impl Core {
         let published = self.publish_catalog().await;
         let is_flush = |command: &DataCommand| command.name == "script|flush";
         if (request.commands.commands()).any(|(command, _)| command.is_some_and(is_flush)) {
-            self.call_all_nodes(ScriptsCall::FlushCache).await?;
+            let flushed = self.call_all_nodes(ScriptsCall::FlushCache).await;
+            flushed.map_err(Error::after_commit)?;
         }
         published
     }
