@@ -201,6 +201,9 @@ impl Transport for Slot {
 struct Content {
     /// The unsent rest of a frame larger than `CHUNK_BYTES`.
     rest: Bytes,
+    /// Set for a watch, and from the first large frame on. hyper keeps the last chunk of a stalled stream, and a slice
+    /// would keep the whole frame and its reservation.
+    copies_chunks: bool,
     body: AnyBody,
 }
 
@@ -235,14 +238,16 @@ impl Replies {
                 .entry(CONTENT_LENGTH)
                 .or_insert(HeaderValue::from(length));
         }
+        let watch_client = parts.extensions.get::<WatchClient>();
         let slot = Arc::new(Slot {
             turn: AtomicU64::new(0),
             content: Mutex::new(body.map(|body| Content {
                 rest: Bytes::new(),
+                copies_chunks: watch_client.is_some(),
                 body,
             })),
         });
-        if let Some(client) = parts.extensions.get::<WatchClient>() {
+        if let Some(client) = watch_client {
             client.attach(Arc::<Slot>::downgrade(&slot), self.write_timeout);
         }
         let mut slots = lock(&self.slots);
@@ -306,7 +311,12 @@ impl Body for StallCheckedBody {
             return Poll::Ready(None);
         }
         let mut content = lock(&self.slot.content);
-        let Some(Content { rest, body }) = &mut *content else {
+        let Some(Content {
+            rest,
+            copies_chunks,
+            body,
+        }) = &mut *content
+        else {
             let detail = "the client did not read the reply in time: see limits.write_timeout";
             return Poll::Ready(Some(Err(detail.into())));
         };
@@ -327,8 +337,8 @@ impl Body for StallCheckedBody {
             }
         }
         let mut chunk = rest.split_to(rest.len().min(CHUNK_BYTES));
-        if !rest.is_empty() {
-            // hyper keeps the chunk of a stalled stream. A slice would keep the whole frame and its reservation.
+        *copies_chunks |= !rest.is_empty();
+        if *copies_chunks {
             chunk = Bytes::copy_from_slice(&chunk);
         }
         turn.fetch_add(1, Ordering::Release);
@@ -393,15 +403,24 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_chunk_does_not_keep_a_dropped_reply_in_memory() {
-        let replies = Arc::new(Replies::new(Duration::MAX));
-        let bytes = Bytes::from(vec![7; 200_000]);
-        let reply = Response::new(AnyBody::Http(ReplyBody::full(bytes.clone())));
-        let mut body = replies.adopt(&Method::GET, reply).into_body();
-        let _chunk = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await;
-        assert!(!bytes.is_unique());
-        body.slot.disconnect();
-        assert!(bytes.is_unique());
+    async fn no_chunk_keeps_a_dropped_reply_in_memory() {
+        for (len, is_watch, sent_chunks) in [(100_000, false, 1), (100_000, false, 2), (3, true, 1)]
+        {
+            let replies = Arc::new(Replies::new(Duration::MAX));
+            let bytes = Bytes::from(vec![7; len]);
+            let mut reply = Response::new(AnyBody::Http(ReplyBody::full(bytes.clone())));
+            if is_watch {
+                reply.extensions_mut().insert(WatchClient::default());
+            }
+            let mut body = replies.adopt(&Method::GET, reply).into_body();
+            assert!(!bytes.is_unique());
+            let mut chunks = Vec::new();
+            for _ in 0..sent_chunks {
+                chunks.push(poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await);
+            }
+            body.slot.disconnect();
+            assert!(bytes.is_unique(), "{len} bytes, {} chunks", chunks.len());
+        }
     }
 
     #[tokio::test]

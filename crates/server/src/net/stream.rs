@@ -28,6 +28,17 @@ impl Stream {
         }
     }
 
+    /// Lets the kernel queue little unsent output. Otherwise it wakes a blocked writer only when the client has read a
+    /// third of the send buffer, which can be megabytes, so a slow client looks like a stalled one.
+    pub(crate) fn limit_unsent_bytes(&self) {
+        #[cfg(target_os = "linux")]
+        {
+            const MAX_UNSENT_BYTES: u32 = 128 << 10;
+            // The connection works without the limit.
+            let _ = socket2::SockRef::from(self.socket()).set_tcp_notsent_lowat(MAX_UNSENT_BYTES);
+        }
+    }
+
     /// Returns the first DNS name in the client certificate, if the client sent one.
     pub fn certificate_name(&self) -> Option<Arc<str>> {
         match self {
@@ -113,5 +124,27 @@ impl AsyncWrite for Stream {
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         either!(self.poll_shutdown(cx))
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_limited_socket_queues_little_for_a_client_that_does_not_read() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let _client = TcpStream::connect(address).await.unwrap();
+        let stream = Stream::Plain(listener.accept().await.unwrap().0);
+        stream.limit_unsent_bytes();
+        stream.socket().writable().await.unwrap();
+        let mut queued_bytes = 0;
+        while let Ok(count) = stream.socket().try_write(&[0; 4096]) {
+            queued_bytes += count;
+        }
+        assert!((1..1 << 20).contains(&queued_bytes), "{queued_bytes}");
     }
 }

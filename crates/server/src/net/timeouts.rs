@@ -64,6 +64,8 @@ pub struct Activity {
     has_content_length: AtomicBool,
     /// A request on this connection was authenticated.
     is_authenticated: AtomicBool,
+    /// A watch has started, and the socket is not prepared for it yet.
+    has_new_watch: AtomicBool,
     /// A write has been blocked long enough that the client may be blocked on its own write.
     is_stuck: AtomicBool,
     /// The blocked write must fail, and the waker of its task.
@@ -91,6 +93,7 @@ impl Activity {
             is_mid_message: AtomicBool::new(false),
             has_content_length: AtomicBool::new(false),
             is_authenticated: AtomicBool::new(false),
+            has_new_watch: AtomicBool::new(false),
             is_stuck: AtomicBool::new(false),
             is_disconnected: AtomicBool::new(false),
             writer: AtomicWaker::new(),
@@ -119,6 +122,11 @@ impl Activity {
     /// after this call.
     pub(crate) fn authenticated(&self) {
         self.is_authenticated.store(true, Ordering::Relaxed);
+    }
+
+    /// Records that a watch has started. The progress of its client must be visible in small steps.
+    pub(crate) fn watch_started(&self) {
+        self.has_new_watch.store(true, Ordering::Relaxed);
     }
 
     /// Records that a request's head is complete.
@@ -333,6 +341,10 @@ impl TimeoutStream {
         cx: &mut Context<'_>,
         done: Poll<io::Result<usize>>,
     ) -> Poll<io::Result<usize>> {
+        if self.activity.has_new_watch.load(Ordering::Relaxed) {
+            self.activity.has_new_watch.store(false, Ordering::Relaxed);
+            self.stream.limit_unsent_bytes();
+        }
         if let Poll::Ready(sent) = &done {
             self.activity.bytes_sent(*sent.as_ref().unwrap_or(&0));
             self.writing = None;

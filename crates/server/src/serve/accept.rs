@@ -162,7 +162,7 @@ pub(super) async fn serve_connection(
                 let (handler, activity) = (Arc::clone(&handler), Arc::clone(&activity));
                 let (dialect_handler, session) = (dialect_handler.clone(), Arc::clone(&session));
                 async move {
-                    let transport = Arc::downgrade(&activity);
+                    let connection = Arc::clone(&activity);
                     let reply = match dialect_handler {
                         None => handler.handle(request, activity).await,
                         Some(dialect_handler) => {
@@ -172,7 +172,8 @@ pub(super) async fn serve_connection(
                         }
                     };
                     if let Some(client) = reply.extensions().get::<WatchClient>() {
-                        client.attach(transport, timeouts.write);
+                        connection.watch_started();
+                        client.attach(Arc::<Activity>::downgrade(&connection), timeouts.write);
                     }
                     Ok::<_, std::convert::Infallible>(reply)
                 }
@@ -217,6 +218,7 @@ async fn serve_http2(
         let (activity, replies) = (Arc::clone(&shared_activity), Arc::clone(&request_replies));
         async move {
             let method = request.method().clone();
+            let connection = Arc::clone(&activity);
             let reply = if grpc::is_grpc(&request) {
                 grpc.handle(&handler, request, activity)
                     .await
@@ -224,6 +226,9 @@ async fn serve_http2(
             } else {
                 handler.handle(request, activity).await.map(AnyBody::Http)
             };
+            if reply.extensions().get::<WatchClient>().is_some() {
+                connection.watch_started();
+            }
             Ok::<_, std::convert::Infallible>(replies.adopt(&method, reply))
         }
     });

@@ -52,11 +52,15 @@ impl Lines {
 
     /// The next line; `None` at the orderly end of the stream.
     async fn next(&mut self) -> Option<String> {
+        let mut searched = 0;
         loop {
-            if let Some(end) = self.text.iter().position(|&byte| byte == b'\n') {
+            let unsearched = &self.text[searched..];
+            if unsearched.contains(&b'\n') {
+                let end = searched + unsearched.iter().position(|&byte| byte == b'\n').unwrap();
                 let line: Vec<u8> = self.text.drain(..=end).collect();
                 return Some(String::from_utf8(line[..end].to_vec()).unwrap());
             }
+            searched = self.text.len();
             let size = self.raw.windows(2).position(|w| w == b"\r\n").map(|at| {
                 let text = std::str::from_utf8(&self.raw[..at]).unwrap();
                 (at, usize::from_str_radix(text, 16).unwrap())
@@ -343,6 +347,7 @@ async fn one_stalled_watch_pauses_no_other() {
         config.limits.inflight_bytes = 32 << 20;
         config.limits.value_bytes = 32 << 20;
         config.limits.body_bytes = 32 << 20;
+        config.write_timeout = Duration::ZERO;
     })
     .await;
     let mut stalled = Lines::open(&server, "/v1/watch", "").await;
