@@ -52,6 +52,7 @@ mod partition;
 pub(crate) mod properties;
 pub(crate) mod reader;
 pub(crate) mod salvage;
+mod scratch;
 pub(crate) mod training;
 pub(crate) mod writer;
 #[cfg(feature = "zstd")]

@@ -8,7 +8,6 @@
 //! it. Both searches run over dense integer arrays. The result is a slice of the cached block, not a copy. A block that
 //! the cache does not admit is decompressed only up to the entry, which is copied.
 
-use std::cell::RefCell;
 use std::fmt;
 use std::sync::Arc;
 
@@ -33,6 +32,7 @@ use crate::table::sstable::page_map::PageMap;
 use crate::table::sstable::paging::{BlockHandle, IndexCursor};
 use crate::table::sstable::properties::Properties;
 use crate::table::sstable::salvage::{SalvageIter, SalvagedTable};
+use crate::table::sstable::scratch;
 use crate::table::sstable::zstandard::Dictionary;
 
 /// The result of searching a block for one key; see [`BlockSearch`].
@@ -102,25 +102,12 @@ pub(crate) const fn newest_trailer(snapshot: SeqNo) -> u64 {
     snapshot.0 << 8 | 0xff
 }
 
-/// A read buffer larger than this is freed instead of reused.
-const MAX_SCRATCH_BYTES: usize = 64 << 10;
 /// Estimated memory of an open table's small allocations, in bytes: its path, its file and the allocator's headers.
 const TABLE_OVERHEAD_BYTES: usize = 512;
 
 /// A partly completed index search; see [`Table::start_search`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct IndexSearch(std::result::Result<usize, usize>);
-
-/// Per-thread buffers for reading and decoding blocks.
-#[derive(Default)]
-struct Scratch {
-    stored: Vec<u8>,
-    buf: BlockBuf,
-}
-
-thread_local! {
-    static SCRATCH: RefCell<Scratch> = RefCell::default();
-}
 
 /// An entry found by [`Table::get`].
 #[derive(Clone, Debug)]
@@ -593,7 +580,7 @@ impl Table {
         })
     }
 
-    /// Reads a block into a thread-local buffer and verifies it. Calls `f` with its payload and compression type, and a
+    /// Reads a block into a reusable buffer and verifies it. Calls `f` with its payload and compression type, and a
     /// buffer for decoding.
     fn with_payload<T>(
         &self,
@@ -601,20 +588,10 @@ impl Table {
         f: impl FnOnce((&[u8], u8), &mut BlockBuf) -> std::result::Result<T, BlockError>,
     ) -> Result<T> {
         let BlockHandle { offset, len, .. } = handle;
-        SCRATCH.with_borrow_mut(|scratch| {
-            let Scratch { stored, buf } = scratch;
-            if stored.len() < len {
-                stored.resize(len, 0);
-            }
-            let bytes = &mut stored[..len];
-            let done = self.read_data(bytes, offset).and_then(|()| {
-                let done = envelope::open(bytes, offset).and_then(|payload| f(payload, buf));
-                done.map_err(|cause| block_error(&*self.file, offset, cause))
-            });
-            if stored.len().max(buf.memory_bytes()) > MAX_SCRATCH_BYTES {
-                *scratch = Scratch::default();
-            }
-            done
+        scratch::with_buffers(len, |bytes, buf| {
+            self.read_data(bytes, offset)?;
+            let done = envelope::open(bytes, offset).and_then(|payload| f(payload, buf));
+            done.map_err(|cause| block_error(&*self.file, offset, cause))
         })
     }
 
