@@ -112,7 +112,7 @@ impl From<BackupError> for Failure {
         let message = error.to_string();
         match error {
             BackupError::Engine(error) => error.into(),
-            BackupError::Usage(_) => Self::usage(message),
+            BackupError::Usage(_) | BackupError::Archived(_) => Self::usage(message),
             BackupError::Damaged(_) => Self::new(Exit::Corruption, message),
             BackupError::Storage(_) => Self::new(Exit::Unreachable, message).advise(
                 "run the command again: data that was already transferred is not sent twice",
@@ -468,12 +468,11 @@ fn list(repository: &Repository, format: ReportFormat) -> Result<()> {
             .sum();
         for base in &chain.bases {
             // Only mark a damaged backup here; `firn backup verify` reports the details.
-            rows.push((
-                chain,
-                base.time_ms,
-                catalog::base_bytes(repository, base)?,
-                log_bytes,
-            ));
+            let bytes = match catalog::base_bytes(repository, base) {
+                Err(BackupError::Archived(_)) => Err("archived"),
+                bytes => bytes?.ok_or("damaged"),
+            };
+            rows.push((chain, base.time_ms, bytes, log_bytes));
         }
     }
     rows.sort_by_key(|row| row.1);
@@ -485,7 +484,7 @@ fn list(repository: &Repository, format: ReportFormat) -> Result<()> {
                 "sharded_store": chain.shard.map(|tag| format!("{:016x}", tag.store)),
                 "shard": chain.shard.map(|tag| tag.shard),
                 "time_ms": time_ms,
-                "bytes": bytes,
+                "bytes": bytes.ok(),
                 "until_ms": chain.until_ms,
                 "log_bytes": log_bytes,
             })
@@ -509,7 +508,7 @@ fn list(repository: &Repository, format: ReportFormat) -> Result<()> {
             true => utc(chain.until_ms.max(time_ms + 999)),
             false => "-".into(),
         };
-        let bytes = bytes.map_or_else(|| "damaged".into(), text::size);
+        let bytes = bytes.map_or_else(String::from, text::size);
         let shard = chain.shard.map_or_else(
             || "-".into(),
             |tag| format!("{} of {:016x}", tag.shard, tag.store),

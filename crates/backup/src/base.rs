@@ -15,6 +15,7 @@ use std::path::Path;
 use firn_engine::SeqNo;
 use firn_io::codec::{Reader, put_bytes, put_u8, put_u64, put_varint_u64};
 
+use crate::archive;
 use crate::error::{Error, Result};
 use crate::names;
 use crate::repository::{ChunkId, Repository};
@@ -135,10 +136,16 @@ impl Base {
 /// Reads a chunk and checks its content against its ID.
 ///
 /// # Errors
-/// The chunk is missing or damaged, or the destination failed.
+/// The chunk is missing, damaged or archived, or the destination failed.
 pub fn read_chunk(repository: &Repository, chunk_id: ChunkId) -> Result<Vec<u8>> {
-    let name = names::chunk(chunk_id);
-    let content = repository.get_required(&name)?;
+    let mut name = names::chunk(chunk_id);
+    let content = match repository.get_required(&name) {
+        Err(error @ Error::Archived(_)) => {
+            name = archive::newest_copy(repository, chunk_id)?.ok_or(error)?;
+            repository.get_required(&name)?
+        }
+        read => read?,
+    };
     if repository.chunk_id(&content) != chunk_id {
         let detail = format!("{name}: the content does not match the chunk's hash");
         return Err(Error::Damaged(detail));
@@ -182,6 +189,13 @@ impl Uploaded {
         });
         stored_chunks.retain(|chunk_id, _| !self.chunk_ids.contains(chunk_id));
         self.unlisted = stored_chunks;
+    }
+
+    /// The known chunks, sorted.
+    pub(crate) fn chunk_ids(&self) -> Vec<ChunkId> {
+        let mut chunk_ids: Vec<_> = self.chunk_ids.iter().copied().collect();
+        chunk_ids.sort_unstable_by_key(|chunk_id| chunk_id.0);
+        chunk_ids
     }
 
     /// Length of the existing object that an upload of this chunk would replace.

@@ -7,7 +7,7 @@ use firn_replica::shard::{self, ShardId};
 
 use crate::base::{Base, FileId};
 use crate::chain_info::{ChainInfo, ChainKind};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, unless_archived};
 use crate::log::Segment;
 use crate::names::{self, BaseName, Interval, IntervalKind};
 use crate::parallel;
@@ -179,7 +179,7 @@ pub(crate) fn summarize(
     };
     let body = segments
         .last()
-        .map(|last| repository.get_authentic(&last.name));
+        .map(|last| unless_archived(repository.get_authentic(&last.name)));
     let body = body.transpose()?.flatten();
     let first_of = |listed: &ObjectInfo| names::parse_log(&listed.name);
     // A restore reports the damage of a segment when it needs that segment.
@@ -291,8 +291,7 @@ pub fn link_to_earlier_release(
         .iter()
         .rfind(|chain| chain.info.is_none() && !chain.bases.is_empty())
         && let Some(base) = newest.bases.last()
-        && let Some(Ok(list)) = repository
-            .get_authentic(&base.object())?
+        && let Some(Ok(list)) = unless_archived(repository.get_authentic(&base.object()))?
             .as_deref()
             .map(Base::decode)
         && list

@@ -12,7 +12,7 @@ use firn_replica::shard::ShardId;
 
 use crate::chain_info::{ChainInfo, ChainKind};
 use crate::change_log::{Change, ChangeLog, ChangeReader, Read};
-use crate::error::{Error, Result};
+use crate::error::{Result, is_permitted};
 use crate::log::{Namespaces, SegmentBuilder};
 use crate::names::{self, Interval, IntervalKind};
 use crate::repository::Repository;
@@ -281,14 +281,10 @@ impl LogCursor {
         self.send_descriptions(repository)?;
         self.sent_intervals
             .drain(..self.sent_intervals.len().saturating_sub(MAX_HEAD_INTERVALS));
-        match repository.put(
-            &names::head(&self.chain),
-            &self.info.encode(&self.sent_intervals),
-        ) {
-            // Some buckets forbid replacing an object. A restore then knows only the time of the last write.
-            Ok(_) | Err(Error::Usage(_)) => self.head_at = Some(now),
-            Err(error) => return Err(error),
-        }
+        let head = self.info.encode(&self.sent_intervals);
+        // Some buckets forbid replacing an object. A restore then knows only the time of the last write.
+        is_permitted(repository.put(&names::head(&self.chain), &head))?;
+        self.head_at = Some(now);
         self.shown_ms = self.shown_ms.max(self.info.time_ms);
         Ok(())
     }

@@ -16,14 +16,41 @@ pub enum Error {
     Engine(firn_engine::Error),
     /// The operation was cancelled.
     Cancelled,
+    /// An object is in an archive storage class, and cannot be read until the provider has restored it.
+    Archived(String),
+}
+
+impl Error {
+    /// Whether the destination has refused a write or a delete, and would refuse it again.
+    pub(crate) fn is_refusal(&self) -> bool {
+        matches!(self, Self::Usage(_) | Self::Archived(_))
+    }
+}
+
+/// Treats an archived object as a missing one. Only for objects that the caller can do without.
+pub(crate) fn unless_archived<T>(read: Result<Option<T>>) -> Result<Option<T>> {
+    match read {
+        Err(Error::Archived(_)) => Ok(None),
+        read => read,
+    }
+}
+
+/// Returns whether the destination permitted a write or a delete that the caller can do without.
+pub(crate) fn is_permitted<T>(outcome: Result<T>) -> Result<bool> {
+    match outcome {
+        Ok(_) => Ok(true),
+        Err(error) if error.is_refusal() => Ok(false),
+        Err(error) => Err(error),
+    }
 }
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Usage(detail) | Self::Storage(detail) | Self::Damaged(detail) => {
-                f.write_str(detail)
-            }
+            Self::Usage(detail)
+            | Self::Storage(detail)
+            | Self::Damaged(detail)
+            | Self::Archived(detail) => f.write_str(detail),
             Self::Engine(error) => write!(f, "{error}"),
             Self::Cancelled => f.write_str("the operation was cancelled"),
         }

@@ -2,15 +2,17 @@
 //!
 //! * A prune writes a *lease* object, then reads which chunks are referenced, removes the others, and ends the lease.
 //! * An upload writes `part` with all its chunks, waits until there is no lease, and then checks that the chunks exist.
+//!   If the bucket forbids replacing `part`, the upload waits and checks again after it has written its base.
 //!
 //! Each side writes before it reads, so at least one sees the other: either the prune keeps the chunks, or the upload
 //! finds them missing and sends them again. The lease of a prune that crashed expires.
 
+use std::cell::RefCell;
 use std::time::Duration;
 
 use firn_io::Env;
 
-use crate::error::Result;
+use crate::error::{Result, is_permitted};
 use crate::names;
 use crate::rate_limit::RateLimiter;
 use crate::repository::Repository;
@@ -32,7 +34,7 @@ fn list(repository: &Repository, env: &Env) -> Result<(Vec<ObjectInfo>, Vec<Obje
             Ok(true)
         })?;
     let now_ms = env.clock.unix_ms();
-    let leases = repository.retain_own(leases)?.into_iter();
+    let leases = repository.split_own(leases)?.own.into_iter();
     Ok(leases.partition(|lease| lease.modified_ms + MAX_AGE_MS > now_ms))
 }
 
@@ -42,18 +44,32 @@ pub(crate) fn with_lease<T>(
     env: &Env,
     work: impl FnOnce(&dyn Fn()) -> Result<T>,
 ) -> Result<T> {
-    let name = names::lease(env.entropy.next_u64());
+    let storage = repository.storage();
+    let new_name = || names::lease(env.entropy.next_u64());
+    let name = new_name();
     // Without the permission to delete, this fails before a lease is left behind.
-    let expired = list(repository, env)?.1.into_iter().map(|lease| lease.name);
-    repository
-        .storage()
-        .remove(&Vec::from_iter(expired.chain([name.clone()])))?;
+    storage.remove(std::slice::from_ref(&name))?;
+    // A retention policy keeps leases like all young objects. They expire, and a later prune removes them.
+    for lease in list(repository, env)?.1 {
+        is_permitted(storage.remove(&[lease.name]))?;
+    }
+    let written = RefCell::new(vec![name.clone()]);
     // A full destination rejects the lease but must still be pruned. It rejects the objects of uploads too.
-    let renew = || drop(repository.put(&name, b""));
+    let renew = || {
+        if repository
+            .put(&name, b"")
+            .is_err_and(|error| error.is_refusal())
+        {
+            // Where objects cannot be replaced, a further lease shows that the prune is alive.
+            let further = new_name();
+            let _ = repository.put(&further, b"");
+            written.borrow_mut().push(further);
+        }
+    };
     renew();
     let done = work(&renew);
-    let released = repository.storage().remove(&[name]);
-    done.and_then(|done| released.map(|()| done))
+    let released = is_permitted(storage.remove(&written.into_inner()));
+    done.and_then(|done| released.map(|_| done))
 }
 
 /// Waits until no prune is removing chunks.

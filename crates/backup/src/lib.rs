@@ -9,6 +9,7 @@
 //! ```text
 //! firn-backups                             header: marks the destination, holds the salt and a key check
 //! data/ab/ab12...                          a chunk of a file, at most 16 MiB, named by its content
+//! data/ab/ab12...-N                        a copy of a chunk whose original is in an archive storage class
 //! chains/C/info, chains/C/head             the chain's store; how far the chain reaches
 //! chains/C/base/VERSION-TIME-VERSION       the file list of a base: each file with its chunks
 //! chains/C/part                            the partial file list of an upload in progress
@@ -51,17 +52,18 @@
 //!
 //! * A destination that holds other data is not claimed ([`repository`]). One that is in use may hold foreign objects,
 //!   so [`prune`] needs proof of ownership for each object, and [`upload`] replaces only chunks that have FirnDB's
-//!   header.
+//!   header, or that are archived and in an authentic file list.
 //! * Listing, verifying, restoring and a dry run write nothing to the destination.
 //! * Local working files are in [scratch directories](firn_io::fs::scratch).
 
 // Module order, bottom first: `error`, `parallel`, `storage`, `rate_limit`, `names`, `repository`, `records`,
-// `chain_info`, `shard_tag`, `time_index`, `base`, `log`, `catalog`, `choice`, `lease`, `prune`, `upload`, `spool`,
-// `change_log`, `cursor`, `resume`, `failover`, `shipper`, `verify`, `download`, `target`, `restore`, `shard_log`,
-// `shard_choice`, `shard_resolve`, `shard_restore`.
+// `chain_info`, `shard_tag`, `time_index`, `archive`, `base`, `log`, `catalog`, `choice`, `lease`, `prune`, `upload`,
+// `spool`, `change_log`, `cursor`, `resume`, `failover`, `shipper`, `verify`, `download`, `target`, `restore`,
+// `shard_log`, `shard_choice`, `shard_resolve`, `shard_restore`.
 
 #![deny(missing_docs)]
 
+mod archive;
 pub mod base;
 pub mod catalog;
 pub mod chain_info;

@@ -50,6 +50,24 @@ pub fn parse_chunk(name: &str) -> Option<ChunkId> {
     Some(ChunkId(id)).filter(|&id| chunk(id) == name)
 }
 
+/// The object name of a further copy of a chunk. Copies count from 1, and sort by number right after their chunk.
+pub(crate) fn chunk_copy(id: ChunkId, number: u32) -> String {
+    format!("{}-{number:010}", chunk(id))
+}
+
+/// Parses the object name of a copy of a chunk.
+pub(crate) fn parse_chunk_copy(name: &str) -> Option<(ChunkId, u32)> {
+    let (original, digits) = name.rsplit_once('-')?;
+    let id = parse_chunk(original)?;
+    let number = digits.parse().ok()?;
+    (chunk_copy(id, number) == name).then_some((id, number))
+}
+
+/// The chunk that an object holds, be it the original or a copy.
+pub(crate) fn chunk_in(name: &str) -> Option<ChunkId> {
+    parse_chunk(name).or_else(|| Some(parse_chunk_copy(name)?.0))
+}
+
 /// The folder name of a chain that starts at `start_ms`.
 pub fn chain(start_ms: u64, random: u64) -> String {
     format!("{CHAINS}/{start_ms:013}-{:08x}", random as u32)

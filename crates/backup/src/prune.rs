@@ -23,9 +23,11 @@
 //! | log segment, `info`, `head`, interval | its header, and an authentic object in the same chain |
 //! | chunk | its header, and an authentic file list that references it, or else its own checksum or tag |
 //!
-//! Everything else stays, including FirnDB's own damaged file lists and damaged unreferenced chunks. All file lists are
-//! read before anything is removed. Removal goes from file lists to the log to chunks, so a crash leaves only
-//! unreferenced objects, and the next run removes those.
+//! The header of an archived log segment or chunk cannot be read, so an authentic object that vouches for it suffices.
+//!
+//! Everything else stays, including FirnDB's own damaged file lists, and unreferenced chunks that are damaged or
+//! archived. All file lists are read before anything is removed. Removal goes from file lists to the log to chunks, so
+//! a crash leaves only unreferenced objects, and the next run removes those that it can read.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
@@ -35,11 +37,11 @@ use firn_io::Env;
 
 use crate::base::Base;
 use crate::catalog::{self, Summary};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, is_permitted, unless_archived};
 use crate::lease;
 use crate::names::{self, BaseName};
 use crate::records::StoreId;
-use crate::repository::{ChunkId, Repository};
+use crate::repository::{ChunkId, Ownership, Repository};
 use crate::shard_tag::CUT_MARGIN_MS;
 use crate::storage::ObjectInfo;
 
@@ -186,7 +188,7 @@ fn needed_chunks(
         .filter(|name| names::is_chain(name))
     {
         // Read `part` first: an upload writes its base before it removes `part`.
-        let part = read_list(repository, &names::part(chain))?;
+        let part = unless_archived(read_list(repository, &names::part(chain)))?;
         needed.extend(
             part.filter(|part| part.time_ms + GRACE_MS >= now_ms)
                 .into_iter()
@@ -228,14 +230,16 @@ impl Remover<'_> {
         }
     }
 
-    /// Removes the `objects` that have FirnDB's header and satisfy `is_verified_ours`. Returns their number.
+    /// Removes the `objects` that satisfy `is_verified_ours`, and have FirnDB's header or are archived. Returns their
+    /// number.
     fn remove_own(
         &mut self,
         objects: Vec<ObjectInfo>,
         is_verified_ours: &mut dyn FnMut(&str) -> Result<bool>,
     ) -> Result<u64> {
         let mut names = Vec::new();
-        for listed in self.repository.retain_own(objects)? {
+        let Ownership { own, archived } = self.repository.split_own(objects)?;
+        for listed in own.into_iter().chain(archived) {
             if is_verified_ours(&listed.name)? {
                 self.pruned.bytes += listed.len;
                 names.push(listed.name);
@@ -255,7 +259,7 @@ impl Remover<'_> {
     ) -> Result<()> {
         let repository = self.repository;
         let mut is_verified_ours = |name: &str| {
-            is_own = is_own || repository.get_authentic(name)?.is_some();
+            is_own = is_own || unless_archived(repository.get_authentic(name))?.is_some();
             Ok(is_own)
         };
         let (mut batch, mut previous) = (Vec::new(), None);
@@ -321,7 +325,7 @@ impl Remover<'_> {
         self.repository
             .storage()
             .list(names::DATA, None, &mut |object| {
-                if let Some(id) = names::parse_chunk(&object.name)
+                if let Some(id) = names::chunk_in(&object.name)
                     && !needed.contains(&id)
                     && (released.contains(&id) || object.modified_ms + GRACE_MS < now_ms)
                 {
@@ -330,14 +334,21 @@ impl Remover<'_> {
                 Ok(true)
             })?;
         let mut unused = Vec::new();
-        for object in self.repository.retain_own(candidates)? {
-            if let Some(id) = names::parse_chunk(&object.name)
+        let Ownership { own, archived } = self.repository.split_own(candidates)?;
+        for object in archived {
+            let id = names::chunk_in(&object.name).filter(|id| released.contains(id));
+            unused.extend(id.map(|id| (id, object)));
+        }
+        for object in own {
+            if let Some(id) = names::chunk_in(&object.name)
                 && (released.contains(&id)
                     || self.repository.get_authentic(&object.name)?.is_some())
             {
                 unused.push((id, object));
             }
         }
+        // An original goes before its copies, so an upload that still finds the original can rely on them.
+        unused.sort_by(|(_, a), (_, b)| a.name.cmp(&b.name));
         Ok(unused)
     }
 }
@@ -345,7 +356,8 @@ impl Remover<'_> {
 /// Removes the backups in `scope` that `keep` does not retain. With `dry_run`, only counts them.
 ///
 /// # Errors
-/// A retained file list is damaged, in which case nothing is removed. The destination failed.
+/// A retained file list is damaged, or any is archived, in which case nothing is removed. The destination
+/// failed.
 pub fn prune(
     repository: &Repository,
     env: &Env,
@@ -368,6 +380,7 @@ pub fn prune(
         pruned: Pruned::default(),
     };
     let (mut old_lists, mut old_logs) = (Vec::new(), Vec::new());
+    let mut old_parts = Vec::new();
     for store in stores {
         let own: Vec<_> = chains
             .iter()
@@ -397,11 +410,10 @@ pub fn prune(
                 }
             }
             let mut is_uploading = false;
-            if let Some(list) = read_list(repository, &names::part(&chain.name))? {
+            if let Some(list) = unless_archived(read_list(repository, &names::part(&chain.name)))? {
                 is_uploading = list.time_ms + GRACE_MS >= now_ms;
                 if !is_uploading {
-                    released.extend(chunks_of(list));
-                    old_lists.push(names::part(&chain.name));
+                    old_parts.push((names::part(&chain.name), list));
                 }
             }
             // The first base of a chain may still be uploading. Until then its log shows a restore what it lacks.
@@ -420,6 +432,12 @@ pub fn prune(
     old_lists
         .chunks(DELETE_BATCH_SIZE)
         .try_for_each(|names| remover.remove(names))?;
+    for (name, list) in old_parts {
+        // Under a retention policy, an upload cannot remove its `part`, and a prune only after the period.
+        if is_permitted(remover.remove(&[name]))? {
+            released.extend(chunks_of(list));
+        }
+    }
     for (chain, first_kept, is_own) in old_logs {
         remover.remove_log(&chain.name, first_kept.map(|base| base.log_from), is_own)?;
         remover.remove_descriptions(chain, first_kept.map(|base| base.time_ms))?;

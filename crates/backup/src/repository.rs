@@ -37,7 +37,7 @@ use chacha20poly1305::{AeadInOut as _, KeyInit as _, XChaCha20Poly1305};
 use firn_io::checksum::{crc32c, crc32c_append, mask};
 use firn_io::codec::{Reader, get_u16, get_u32, put_u8, put_u32};
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, unless_archived};
 use crate::names::{self, BaseName};
 use crate::storage::{
     HEADER_MAGIC, OBJECT_MAGIC as MAGIC, ObjectInfo, Storage, dir, is_system_entry,
@@ -58,6 +58,7 @@ const NONCE_AT: usize = 16;
 const RANDOM_AT: usize = 28;
 const TAG_BYTES: usize = 16;
 const CRC_BYTES: usize = 4;
+const MIN_OBJECT_BYTES: u64 = (OBJECT_HEADER_BYTES + CRC_BYTES) as u64;
 const COMPRESSED: u16 = 1;
 const ENCRYPTED: u16 = 2;
 /// Minimum length of the secret in bytes.
@@ -129,6 +130,14 @@ impl fmt::Debug for Repository {
             .field("is_encrypted", &self.key.is_some())
             .finish()
     }
+}
+
+/// The result of [`Repository::split_own`].
+pub(crate) struct Ownership {
+    /// Objects with FirnDB's header.
+    pub(crate) own: Vec<ObjectInfo>,
+    /// Objects whose header cannot be read, because they are archived.
+    pub(crate) archived: Vec<ObjectInfo>,
 }
 
 fn damaged(name: &str, detail: &str) -> Error {
@@ -228,9 +237,8 @@ fn find_sample(
             Ok(true)
         })?;
         for name in samples.iter().rev() {
-            let object = storage
-                .get(name)?
-                .filter(|object| object.starts_with(MAGIC));
+            let object =
+                unless_archived(storage.get(name))?.filter(|object| object.starts_with(MAGIC));
             if let Some(object) = object
                 && accept(name, object)?
             {
@@ -393,7 +401,7 @@ impl Repository {
     /// # Errors
     /// The destination cannot be reached.
     pub fn retain_own(&self, mut objects: Vec<ObjectInfo>) -> Result<Vec<ObjectInfo>> {
-        objects.retain(|listed| listed.len >= (OBJECT_HEADER_BYTES + CRC_BYTES) as u64);
+        objects.retain(|listed| listed.len >= MIN_OBJECT_BYTES);
         let names: Vec<_> = objects.iter().map(|listed| listed.name.clone()).collect();
         let mut heads = self
             .storage
@@ -408,6 +416,22 @@ impl Repository {
             })
         });
         Ok(objects)
+    }
+
+    /// Like [`retain_own`](Self::retain_own), but sets archived objects aside instead of failing.
+    pub(crate) fn split_own(&self, mut objects: Vec<ObjectInfo>) -> Result<Ownership> {
+        let mut archived = Vec::new();
+        let own = match self.retain_own(objects.clone()) {
+            Err(Error::Archived(_)) => {
+                objects.retain(|listed| listed.len >= MIN_OBJECT_BYTES);
+                let names: Vec<_> = objects.iter().map(|listed| listed.name.clone()).collect();
+                let mut flags = self.storage.archived(&names)?.into_iter();
+                archived.extend(objects.extract_if(.., |_| flags.next() == Some(true)));
+                self.retain_own(objects)?
+            }
+            own => own?,
+        };
+        Ok(Ownership { own, archived })
     }
 
     /// Like [`get`](Self::get), but an object that fails its checksum or tag, and so may be foreign, counts as missing.

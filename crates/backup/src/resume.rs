@@ -8,7 +8,7 @@ use firn_io::Env;
 
 use crate::catalog::{self, Summary};
 use crate::change_log::{ChangeLog, ChangeReader, Read};
-use crate::error::Result;
+use crate::error::{Result, unless_archived};
 use crate::log::Segment;
 use crate::repository::Repository;
 
@@ -28,7 +28,7 @@ pub(crate) enum Relation {
     Behind(SeqNo),
     /// The chain has other writes than the store: the store is a changed copy.
     Diverged,
-    /// The chain's last segment is missing or damaged.
+    /// The chain's last segment is missing, damaged or archived.
     Unreadable,
 }
 
@@ -43,7 +43,7 @@ pub(crate) fn compare(
         && let Some(listed) = catalog::log(repository, chain, SeqNo::ZERO)?.pop()
     {
         // No segment was uploaded since the newest base.
-        last = repository.get_authentic(&listed.name)?;
+        last = unless_archived(repository.get_authentic(&listed.name))?;
     }
     let segment = last
         .as_deref()

@@ -85,6 +85,7 @@ impl Chosen {
 pub(crate) fn in_shard(shard: ShardId, error: Error) -> Error {
     match error {
         Error::Usage(detail) => Error::Usage(format!("shard {shard}: {detail}")),
+        Error::Archived(detail) => Error::Archived(format!("shard {shard}: {detail}")),
         Error::Damaged(detail) => Error::Damaged(format!("shard {shard}: {detail}")),
         error => error,
     }

@@ -1,15 +1,16 @@
 //! Uploads a base backup: first the chunks that the destination lacks, then the file list.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::Path;
 use std::time::Duration;
 
 use firn_io::Env;
 use firn_io::fs::OpenMode;
 
+use crate::archive::{self, Copies};
 use crate::base::{Base, CHUNK_BYTES, File, FileId, Uploaded, read_chunk};
 use crate::catalog;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, is_permitted};
 use crate::lease;
 use crate::names::{self, BaseName, ChunkId};
 use crate::rate_limit::RateLimiter;
@@ -86,12 +87,24 @@ pub struct Progress {
 }
 
 /// Finds the files and chunks that an upload can reuse: those in the newest base and the partial file list of `chain`
-/// and of the newest chains of the same shard. Chunks that are missing from the destination are left out, so that they
-/// are uploaded again.
+/// and of the newest chains of the same shard. Chunks that are missing from the destination or archived are left out,
+/// so that they are uploaded again.
 ///
 /// # Errors
 /// The destination failed.
 pub fn find_uploaded(repository: &Repository, chain: &str, now_ms: u64) -> Result<Uploaded> {
+    Ok(take_inventory(repository, chain, now_ms)?.uploaded)
+}
+
+/// What an upload knows about the chunks in the destination.
+struct Inventory {
+    uploaded: Uploaded,
+    copies: Copies,
+    /// Chunks of authentic file lists that are archived, and so are not in `uploaded`.
+    archived: HashSet<ChunkId>,
+}
+
+fn take_inventory(repository: &Repository, chain: &str, now_ms: u64) -> Result<Inventory> {
     let mut uploaded = Uploaded::default();
     let chains = catalog::chains(repository)?;
     // Shards make their checkpoints independently, so files of equal name, length and time may differ.
@@ -110,8 +123,8 @@ pub fn find_uploaded(repository: &Repository, chain: &str, now_ms: u64) -> Resul
         for name in newest.into_iter().chain([names::part(&chain.name)]) {
             let is_part = name.ends_with("/part");
             let bytes = match repository.get(&name) {
-                // Files that only a damaged list references are uploaded again.
-                Err(Error::Damaged(_)) => continue,
+                // Files that only a damaged or archived list references are uploaded again.
+                Err(Error::Damaged(_) | Error::Archived(_)) => continue,
                 read => read?,
             };
             if let Some(Ok(base)) = bytes.as_deref().map(Base::decode)
@@ -121,20 +134,29 @@ pub fn find_uploaded(repository: &Repository, chain: &str, now_ms: u64) -> Resul
             }
         }
     }
-    uploaded.keep_only(stored_chunks(repository)?);
-    Ok(uploaded)
+    let (mut stored, copies) = stored_chunks(repository)?;
+    let archived = archive::unreadable(repository, &uploaded.chunk_ids(), &copies)?;
+    stored.retain(|chunk_id, _| !archived.contains(chunk_id));
+    uploaded.keep_only(stored);
+    Ok(Inventory {
+        uploaded,
+        copies,
+        archived,
+    })
 }
 
-/// The length of each object that has a chunk's name.
-fn stored_chunks(repository: &Repository) -> Result<HashMap<ChunkId, u64>> {
+/// The length of each object that has a chunk's name, and the copies of chunks.
+fn stored_chunks(repository: &Repository) -> Result<(HashMap<ChunkId, u64>, Copies)> {
     let mut stored = HashMap::new();
+    let mut copies = Copies::new();
     repository
         .storage()
         .list(names::DATA, None, &mut |listed| {
             stored.extend(names::parse_chunk(&listed.name).map(|chunk_id| (chunk_id, listed.len)));
+            copies.extend(names::parse_chunk_copy(&listed.name));
             Ok(true)
         })?;
-    Ok(stored)
+    Ok((stored, copies))
 }
 
 /// Refuses to replace an object of `len` bytes that has a chunk's name but was not written by FirnDB.
@@ -162,7 +184,7 @@ struct FileSender<'a> {
     files: &'a dyn Files,
     limiter: &'a RateLimiter,
     on_progress: &'a dyn Fn(Progress),
-    uploaded: Uploaded,
+    inventory: Inventory,
     progress: Progress,
 }
 
@@ -173,32 +195,70 @@ impl FileSender<'_> {
         for offset in (0..file.len).step_by(CHUNK_BYTES as usize) {
             self.limiter.check()?;
             let len = CHUNK_BYTES.min(file.len - offset);
-            let mut object = Vec::with_capacity(OBJECT_HEADER_BYTES + len as usize + 16);
-            object.resize(OBJECT_HEADER_BYTES, 0);
-            self.files.read(file, offset, len as usize, &mut object)?;
+            let read = || {
+                let mut object = Vec::with_capacity(OBJECT_HEADER_BYTES + len as usize + 16);
+                object.resize(OBJECT_HEADER_BYTES, 0);
+                self.files.read(file, offset, len as usize, &mut object)?;
+                Ok(object)
+            };
+            let object = read()?;
             let chunk_id = self.repository.chunk_id(&object[OBJECT_HEADER_BYTES..]);
-            if self.uploaded.insert_chunk(chunk_id) {
-                let existing = self.uploaded.replaced_len(chunk_id);
-                if let Some(len) = existing {
-                    check_replaceable(self.repository, names::chunk(chunk_id), len)?;
-                }
+            if self.inventory.uploaded.insert_chunk(chunk_id) {
                 self.limiter.acquire(len)?;
-                self.progress.sent += match self.repository.put_raw(&names::chunk(chunk_id), object)
-                {
-                    // Some buckets forbid replacing an object.
-                    Err(Error::Usage(_))
-                        if existing.is_some() && read_chunk(self.repository, chunk_id).is_ok() =>
-                    {
-                        0
-                    }
-                    sent => sent?,
-                };
+                self.progress.sent += self.send_chunk(chunk_id, object, &read)?;
             }
             chunk_ids.push(chunk_id);
             self.progress.done = self.progress.total.min(self.progress.done + len);
             (self.on_progress)(self.progress);
         }
         Ok(chunk_ids)
+    }
+
+    /// Makes sure that a chunk can be read from the destination. Returns the bytes sent. `read` gets `object` again.
+    fn send_chunk(
+        &self,
+        id: ChunkId,
+        object: Vec<u8>,
+        read: &dyn Fn() -> Result<Vec<u8>>,
+    ) -> Result<u64> {
+        let repository = self.repository;
+        let Inventory {
+            uploaded,
+            copies,
+            archived,
+        } = &self.inventory;
+        if let Some(len) = uploaded.replaced_len(id) {
+            if len > 0 && !archive::unreadable(repository, &[id], copies)?.is_empty() {
+                return archive::add_copy(repository, id, object, copies, false);
+            }
+            match check_replaceable(repository, names::chunk(id), len) {
+                Err(Error::Archived(_)) => return read_chunk(repository, id).map(|_| 0),
+                checked => checked?,
+            }
+        }
+        let refusal = match repository.put_raw(&names::chunk(id), object) {
+            Err(error) if error.is_refusal() => error,
+            sent => return sent,
+        };
+        if archived.contains(&id) {
+            return archive::add_copy(repository, id, read()?, copies, true);
+        }
+        // Some buckets forbid replacing an object. It may also stem from another shard, or from an attempt whose
+        // response was lost.
+        read_chunk(repository, id).map(|_| 0).map_err(|_| refusal)
+    }
+
+    /// Waits for running prunes, and uploads the chunks of `base` that one has removed.
+    fn send_pruned(&mut self, base: &Base, env: &Env) -> Result<()> {
+        lease::wait_for_prunes(self.repository, env, self.limiter)?;
+        let (stored, _) = stored_chunks(self.repository)?;
+        let is_incomplete = |file: &&File| file.chunks.iter().any(|id| !stored.contains_key(id));
+        let incomplete: Vec<_> = base.files.iter().filter(is_incomplete).collect();
+        self.inventory.uploaded.keep_only(stored);
+        for file in incomplete {
+            self.send(&file.file)?;
+        }
+        Ok(())
     }
 }
 
@@ -227,7 +287,7 @@ pub fn upload_base(
         files,
         limiter,
         on_progress,
-        uploaded: find_uploaded(repository, chain, env.clock.unix_ms())?,
+        inventory: take_inventory(repository, chain, env.clock.unix_ms())?,
         progress: Progress {
             total: list.iter().map(|file| file.len).sum(),
             ..Progress::default()
@@ -238,15 +298,11 @@ pub fn upload_base(
             time_ms: env.clock.unix_ms(),
             ..base.clone()
         };
-        match repository.put(&names::part(chain), &part.encode()) {
-            // A bucket that forbids replacing an object also forbids the deletes that `part` protects from.
-            Ok(_) | Err(Error::Usage(_)) => Ok(()),
-            Err(error) => Err(error),
-        }
+        is_permitted(repository.put(&names::part(chain), &part.encode()))
     };
     let mut new_files = Vec::new();
     for file in list {
-        match sender.uploaded.file(&file).cloned() {
+        match sender.inventory.uploaded.file(&file).cloned() {
             Some(chunks) => {
                 sender.progress.done += file.len;
                 base.files.push(File { file, chunks });
@@ -272,17 +328,20 @@ pub fn upload_base(
         }
     }
     // A prune may have removed chunks before `part` listed them. From here on, none does.
-    save_part(&base)?;
-    lease::wait_for_prunes(repository, env, limiter)?;
-    let stored = stored_chunks(repository)?;
-    let is_incomplete = |file: &&File| file.chunks.iter().any(|id| !stored.contains_key(id));
-    let incomplete: Vec<_> = base.files.iter().filter(is_incomplete).collect();
-    sender.uploaded.keep_only(stored);
-    for file in incomplete {
-        sender.send(&file.file)?;
-    }
+    let is_protected = save_part(&base)?;
+    sender.send_pruned(&base, env)?;
     base.files.sort_by(|a, b| a.file.name.cmp(&b.file.name));
-    repository.put(&name.object(), &base.encode())?;
+    let list = base.encode();
+    if let Err(error) = repository.put(&name.object(), &list) {
+        // A write-once bucket refuses the retry of a write whose response was lost.
+        if !error.is_refusal() || repository.get(&name.object())? != Some(list) {
+            return Err(error);
+        }
+    }
+    if !is_protected {
+        // The bucket forbids replacing `part`, but it may permit deletes. Only the base itself protects the chunks.
+        sender.send_pruned(&base, env)?;
+    }
     // The backup is complete even if the destination permits no deletes. A prune removes a leftover.
     let _ = repository.storage().remove(&[names::part(chain)]);
     Ok(())

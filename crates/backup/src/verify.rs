@@ -1,6 +1,6 @@
 //! Verifies backups by reading every object that a restore may need.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 
 use firn_engine::SeqNo;
 
@@ -29,21 +29,11 @@ pub struct Report {
     pub problems: Vec<String>,
 }
 
-/// Adds damage to the report. Any other error aborts the verification.
-fn record_damage<T>(report: &mut Report, result: Result<T>) -> Result<Option<T>> {
-    match result {
-        Err(Error::Damaged(detail)) => {
-            report.problems.push(detail);
-            Ok(None)
-        }
-        result => result.map(Some),
-    }
-}
-
 /// Verifies all backups.
 ///
 /// # Errors
-/// The destination failed, or the verification was cancelled.
+/// The destination failed, or the verification was cancelled. [`Error::Archived`] if some objects are archived and all
+/// others are intact.
 pub fn verify(
     repository: &Repository,
     limiter: &RateLimiter,
@@ -56,6 +46,7 @@ pub fn verify(
         report: Report::default(),
         progress: Progress::default(),
         seen: HashSet::new(),
+        archived: BTreeSet::new(),
     };
     verifier
         .report
@@ -77,6 +68,17 @@ pub fn verify(
             (verifier.report, verifier.seen) = (report, seen);
         }
     }
+    if let Some(first) = verifier.archived.first() {
+        let count = verifier.archived.len();
+        let detail =
+            format!("archived objects were not verified, {count} in all. The first: {first}");
+        if verifier.report.problems.is_empty() {
+            return Err(Error::Archived(format!(
+                "no damage was found, but {detail}"
+            )));
+        }
+        verifier.report.problems.push(detail);
+    }
     Ok(verifier.report)
 }
 
@@ -87,9 +89,23 @@ struct Verifier<'a> {
     report: Report,
     progress: Progress,
     seen: HashSet<ChunkId>,
+    /// One message per archived object.
+    archived: BTreeSet<String>,
 }
 
 impl Verifier<'_> {
+    /// Notes damaged and archived objects. Any other error aborts the verification.
+    fn record<T>(&mut self, result: Result<T>) -> Result<Option<T>> {
+        match result {
+            Err(Error::Damaged(detail)) => self.report.problems.push(detail),
+            Err(Error::Archived(detail)) => {
+                self.archived.insert(detail);
+            }
+            result => return result.map(Some),
+        }
+        Ok(None)
+    }
+
     fn chain(&mut self, chain: &Chain) -> Result<()> {
         for base in &chain.bases {
             self.base(base)?;
@@ -97,12 +113,12 @@ impl Verifier<'_> {
         // Read the descriptions before the log, which a server may be extending.
         let mut promised = SeqNo::ZERO;
         for name in [names::info(&chain.name), names::head(&chain.name)] {
-            let body = record_damage(&mut self.report, self.repository.get(&name))?.flatten();
+            let body = self.record(self.repository.get(&name))?.flatten();
             let info = body.as_deref().and_then(ChainInfo::decode);
             promised = info.map_or(promised, |(info, _)| promised.max(info.version));
         }
         let tag = self.repository.get(&names::shard(&chain.name));
-        record_damage(&mut self.report, tag)?;
+        self.record(tag)?;
         let Some(first) = chain.bases.first() else {
             return Ok(());
         };
@@ -128,7 +144,7 @@ impl Verifier<'_> {
         let read = self.repository.get_required(&name).and_then(|bytes| {
             Base::decode(&bytes).map_err(|detail| Error::Damaged(format!("{name}: {detail}")))
         });
-        let Some(list) = record_damage(&mut self.report, read)? else {
+        let Some(list) = self.record(read)? else {
             return Ok(());
         };
         self.progress.total = self.progress.total.max(list.bytes());
@@ -137,9 +153,7 @@ impl Verifier<'_> {
                 continue;
             }
             self.limiter.check()?;
-            let Some(content) =
-                record_damage(&mut self.report, read_chunk(self.repository, chunk_id))?
-            else {
+            let Some(content) = self.record(read_chunk(self.repository, chunk_id))? else {
                 continue;
             };
             let len = content.len() as u64;
@@ -165,7 +179,7 @@ impl Verifier<'_> {
                 let segment = Segment::read_object(&listed.name, &bytes)?;
                 Ok((segment.first, segment.last))
             });
-            let found = record_damage(&mut self.report, read)?;
+            let found = self.record(read)?;
             if let (Some(last), Some((begin, _))) = (last, found)
                 && begin.0 > last.0 + 1
             {

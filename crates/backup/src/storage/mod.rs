@@ -96,6 +96,15 @@ pub trait Storage: Send + Sync + Debug {
     /// As [`put`](Self::put).
     fn prefixes(&self, names: &[String], len: usize) -> Result<Vec<Vec<u8>>>;
 
+    /// Whether each object is in an archive storage class, in the order of `names`. Reading such an object fails with
+    /// [`Error::Archived`], except while a temporary copy exists. A missing object is not archived. None may be empty.
+    ///
+    /// # Errors
+    /// As [`put`](Self::put).
+    fn archived(&self, names: &[String]) -> Result<Vec<bool>> {
+        Ok(vec![false; names.len()])
+    }
+
     /// Calls `each` for the objects below `folder`, at any depth and in name order, until it returns `false`. With
     /// `after`, lists only names greater than that one. Results are streamed, so a long listing needs little memory. An
     /// empty `folder` lists the whole destination, possibly without the entries that [`is_system_entry`] matches.

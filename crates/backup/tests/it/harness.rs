@@ -1,6 +1,6 @@
 //! A store that is backed up to a directory on another disk.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -38,6 +38,8 @@ pub(crate) struct Flaky {
     pub(crate) failure_percent: AtomicU64,
     /// Sees the kind and the object of each call first, and may reject it.
     pub(crate) rule: Mutex<Option<Rule>>,
+    /// Objects in an archive storage class. Writing or removing one takes it out.
+    pub(crate) archived: Mutex<BTreeSet<String>>,
 }
 
 pub(crate) type Rule = Arc<dyn Fn(&str, &str) -> Result<()> + Send + Sync>;
@@ -59,6 +61,13 @@ impl Flaky {
         rule.map_or(Ok(()), |rule| rule(kind, name))
     }
 
+    fn check_readable(&self, name: &str) -> Result<()> {
+        if self.archived.lock().contains(name) {
+            return Err(Error::Archived(format!("{name} is archived")));
+        }
+        Ok(())
+    }
+
     fn attempt<T>(&self, call: impl FnOnce() -> Result<T>) -> Result<T> {
         let failure_percent = self.failure_percent.load(Ordering::Relaxed);
         let roll = self.rng.lock().below(200);
@@ -78,6 +87,7 @@ impl Storage for Flaky {
     fn put(&self, name: &str, bytes: Vec<u8>) -> Result<()> {
         self.check("put", name)?;
         self.record_write(name);
+        self.archived.lock().remove(name);
         self.attempt(|| self.inner.put(name, bytes))
     }
 
@@ -89,11 +99,20 @@ impl Storage for Flaky {
 
     fn get(&self, name: &str) -> Result<Option<Vec<u8>>> {
         self.check("get", name)?;
+        self.check_readable(name)?;
         self.attempt(|| self.inner.get(name))
     }
 
     fn prefixes(&self, names: &[String], len: usize) -> Result<Vec<Vec<u8>>> {
+        names
+            .iter()
+            .try_for_each(|name| self.check_readable(name))?;
         self.attempt(|| self.inner.prefixes(names, len))
+    }
+
+    fn archived(&self, names: &[String]) -> Result<Vec<bool>> {
+        let archived = self.archived.lock();
+        Ok(names.iter().map(|name| archived.contains(name)).collect())
     }
 
     fn list(
@@ -120,6 +139,7 @@ impl Storage for Flaky {
         names
             .iter()
             .try_for_each(|name| self.check("remove", name))?;
+        self.archived.lock().retain(|name| !names.contains(name));
         self.attempt(|| self.inner.remove(names))
     }
 
@@ -315,6 +335,7 @@ impl Harness {
             written: Mutex::default(),
             failure_percent: AtomicU64::new(0),
             rule: Mutex::default(),
+            archived: Mutex::default(),
         });
         let shared_storage = Arc::clone(&storage);
         let open = move |is_new| Repository::open(Arc::clone(&shared_storage) as _, secret, is_new);

@@ -7,6 +7,7 @@ mod maintenance;
 mod model;
 mod ownership;
 mod point_in_time;
+mod protected;
 mod resume;
 mod shard_cut;
 mod shard_harness;

@@ -18,7 +18,7 @@ use firn_io::fs::mem::MemFs;
 use crate::harness::{Harness, env, latest, limiter, settings};
 use crate::maintenance::{names as objects, put, send};
 
-const FILE_BYTES: usize = 10_000;
+pub(crate) const FILE_BYTES: usize = 10_000;
 
 /// Five files, each filled with its number, which is also its modification time.
 struct FiveFiles {
@@ -47,7 +47,11 @@ impl Files for FiveFiles {
 }
 
 /// Backs up the five files in a new chain, as `firn backup` does. Returns how many were uploaded.
-fn back_up(harness: &Harness, repository: &Repository, unreadable: Option<u64>) -> Result<u64> {
+pub(crate) fn back_up(
+    harness: &Harness,
+    repository: &Repository,
+    unreadable: Option<u64>,
+) -> Result<u64> {
     harness.clock.advance(Duration::from_secs(1));
     let name = BaseName {
         chain: names::chain(harness.now_ms(), 1),

@@ -2,6 +2,8 @@
 
 use std::error::Error as StdError;
 
+use object_store::path::Path;
+
 use super::http_client::TransportError;
 use crate::error::Error;
 
@@ -100,6 +102,32 @@ impl ErrorResponse {
         self.status == 400 && matches!(self.code.as_str(), "InvalidRequest" | "MissingContentMD5")
     }
 
+    /// Whether this is how Amazon rejects a write without `If-None-Match` if the bucket's policy demands that header.
+    pub(super) fn may_need_condition(&self) -> bool {
+        self.status == 403 && self.code == "AccessDenied"
+    }
+
+    /// Whether a retention policy or a legal hold protects the object.
+    fn is_immutable(&self) -> bool {
+        const CODES: &[&str] = &[
+            // Azure, with status 409.
+            "BlobImmutableDueToLegalHold",
+            "BlobImmutableDueToPolicy",
+            // Cloudflare R2, with status 409.
+            "ObjectLockedByBucketPolicy",
+            // Google, with status 403.
+            "ObjectUnderActiveHold",
+            "RetentionPolicyNotMet",
+        ];
+        CODES.contains(&self.code.as_str())
+    }
+
+    /// Whether the object is in an archive storage class.
+    pub(super) fn is_archived(&self) -> bool {
+        const CODES: &[&str] = &["BlobArchived", "BlobBeingRehydrated", "InvalidObjectState"];
+        CODES.contains(&self.code.as_str())
+    }
+
     /// Whether the bucket's quota or the server's disk is full. Providers use many codes and statuses for that.
     fn is_full(&self) -> bool {
         let text = format!("{} {}", self.code, self.message).to_ascii_lowercase();
@@ -145,6 +173,15 @@ impl ErrorContext {
     /// Like [`explain`](Self::explain), for the failure of a delete.
     pub(super) fn explain_delete(&self, error: &object_store::Error) -> Error {
         match (self.explain(error), ErrorResponse::of(error)) {
+            // For a blob in a batch of deletes, the library passes on only Azure's status.
+            (_, Some(response)) if response.is_immutable() || response.status == 409 => {
+                Error::Usage(format!(
+                    "{}: the server does not permit deletes of protected objects ({}). Backups still work, but old ones \
+                     stay. Set backup.keep to more than the bucket's retention period, or to \"0s\" during a hold",
+                    self.address,
+                    response.summary()
+                ))
+            }
             (Error::Usage(_), Some(response)) if !response.is_bucket_missing() => {
                 Error::Usage(format!(
                     "{}: the server does not permit deletes ({}). Backups still work, but old ones stay. Grant the \
@@ -154,6 +191,19 @@ impl ErrorContext {
                 ))
             }
             (error, _) => error,
+        }
+    }
+
+    /// Like [`explain`](Self::explain), for a read or a write of the object at `path`.
+    pub(super) fn explain_at(&self, path: &Path, error: &object_store::Error) -> Error {
+        match ErrorResponse::of(error).filter(ErrorResponse::is_archived) {
+            Some(response) => Error::Archived(format!(
+                "{}: {path} is in an archive storage class ({}): restore the objects with the provider's tools first. \
+                 Backups and pruning go on if a lifecycle rule archives only the objects under data/",
+                self.address,
+                response.summary()
+            )),
+            None => self.explain(error),
         }
     }
 
@@ -173,16 +223,9 @@ impl ErrorContext {
                 _ if response.code == "RequestTimeTooSkewed" => Error::Storage(format!(
                     "{address}: this machine's clock differs too much from the server's ({summary}): correct it"
                 )),
-                _ if matches!(
-                    response.code.as_str(),
-                    "InvalidObjectState" | "BlobArchived"
-                ) =>
-                {
-                    Error::Usage(format!(
-                        "{address}: an object is in an archive storage class ({summary}): restore the objects with the \
-                     provider's tools first"
-                    ))
-                }
+                _ if response.is_immutable() => Error::Usage(format!(
+                    "{address}: a retention policy or a hold protects the object ({summary})"
+                )),
                 _ if response.is_credentials() => Error::Usage(format!(
                     "{address}: the server rejected the credentials ({summary}): check {}, and that they may read, \
                      write and list there",

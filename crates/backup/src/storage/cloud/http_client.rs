@@ -81,6 +81,10 @@ impl Attempts {
     }
 }
 
+/// Marks a response that Amazon served from the temporary copy of an archived object.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct FromArchive;
+
 /// Creates HTTP clients for `object_store` that share one connection pool.
 #[derive(Clone, Debug)]
 pub(super) struct Connector {
@@ -151,8 +155,12 @@ impl HttpService for PooledHttpService {
             .entry(USER_AGENT)
             .or_insert(HeaderValue::from_static("firn"));
         let response = self.connector.client.request(request).await;
-        let response =
+        let mut response =
             response.map_err(|error| TransportError::of(&error, error.is_connect()).into_http())?;
+        let class = response.headers().get("x-amz-storage-class");
+        if class.is_some_and(|class| class == "GLACIER" || class == "DEEP_ARCHIVE") {
+            response.extensions_mut().insert(FromArchive);
+        }
         let body = |body: hyper::body::Incoming| {
             HttpResponseBody::new(
                 body.map_err(|error| TransportError::of(&error, false).into_http()),

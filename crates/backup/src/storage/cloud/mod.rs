@@ -11,14 +11,15 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::path::Path;
 use object_store::{
-    Error as StoreError, Extensions, ObjectMeta, ObjectStore, ObjectStoreExt as _, PutMode,
-    PutOptions,
+    Error as StoreError, Extensions, GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt as _,
+    PutMode, PutOptions,
 };
 use tokio::runtime::{Builder, Runtime};
 
 use super::{ObjectInfo, Storage};
 use crate::error::{Error, Result};
 
+mod connection_string;
 mod errors;
 mod http_client;
 mod proxy;
@@ -28,7 +29,7 @@ mod tests;
 mod tls;
 
 use errors::ErrorResponse;
-use http_client::Attempts;
+use http_client::{Attempts, FromArchive};
 use settings::StoreClient;
 
 /// Maximum number of listed objects fetched per call into the runtime.
@@ -62,6 +63,7 @@ pub fn open(address: &str, variables: &[(String, String)]) -> Result<Arc<dyn Sto
         lacks_bulk_delete: AtomicBool::new(false),
         lacks_conditional_put: AtomicBool::new(false),
         needs_checksum: AtomicBool::new(false),
+        needs_condition: AtomicBool::new(false),
         runtime: BackgroundRuntime(Some(runtime)),
     }))
 }
@@ -96,6 +98,8 @@ struct Cloud {
     lacks_conditional_put: AtomicBool,
     /// The bucket rejects objects without a checksum.
     needs_checksum: AtomicBool,
+    /// The bucket rejects writes that could replace an object.
+    needs_condition: AtomicBool,
     runtime: BackgroundRuntime,
 }
 
@@ -144,7 +148,7 @@ impl Cloud {
         match read.await {
             Ok(bytes) => Ok(Some(bytes)),
             Err(error) if Self::is_not_found_error(&error) => Ok(None),
-            Err(error) => Err(self.explain(&error)),
+            Err(error) => Err(self.client.context.explain_at(path, &error)),
         }
     }
 
@@ -153,10 +157,30 @@ impl Cloud {
         match self.client.store.get_range(&path, 0..len as u64).await {
             Ok(bytes) => Ok(bytes.into()),
             Err(error) if Self::is_not_found_error(&error) => Ok(Vec::new()),
-            // Some servers and proxies ignore the range. The library has no error kind for that.
-            Err(error) if error.to_string().contains("non-partial response") => {
+            Err(error) if ignores_ranges(&error) => {
                 let bytes = self.read(&path).await?.unwrap_or_default();
                 Ok(bytes[..len.min(bytes.len())].into())
+            }
+            Err(error) => Err(self.client.context.explain_at(&path, &error)),
+        }
+    }
+
+    /// Reads an object's first byte. Listings would not show the archive tiers of S3 Intelligent-Tiering.
+    async fn is_archived(&self, name: &str) -> Result<bool> {
+        let path = self.path(name)?;
+        let options = GetOptions::new().with_range(Some(0..1));
+        match self.client.store.get_opts(&path, options).await {
+            Ok(found) => {
+                let is_temporary_copy = found.extensions.get::<FromArchive>().is_some();
+                // The connection can be used again only after the body was read.
+                found.bytes().await.map_err(|error| self.explain(&error))?;
+                Ok(is_temporary_copy)
+            }
+            Err(error) if Self::is_not_found_error(&error) || ignores_ranges(&error) => Ok(false),
+            Err(error)
+                if ErrorResponse::of(&error).is_some_and(|response| response.is_archived()) =>
+            {
+                Ok(true)
             }
             Err(error) => Err(self.explain(&error)),
         }
@@ -191,9 +215,23 @@ impl Cloud {
         Ok(())
     }
 
+    /// Writes or replaces an object. If the bucket turns out to take only conditional writes, a new object is written
+    /// with the condition, and a replacement fails.
     async fn write(&self, path: &Path, bytes: Bytes) -> Result<()> {
-        let written = self.put_object(path, &bytes, PutOptions::default).await;
-        written.map_err(|error| self.explain(&error))
+        let needs_condition = self.needs_condition.load(Ordering::Relaxed);
+        if needs_condition && self.create_at(path, bytes.clone()).await? {
+            return Ok(());
+        }
+        let Err(error) = self.put_object(path, &bytes, PutOptions::default).await else {
+            return Ok(());
+        };
+        let may_need_condition =
+            ErrorResponse::of(&error).is_some_and(|response| response.may_need_condition());
+        if may_need_condition && !needs_condition && self.create_at(path, bytes).await? {
+            self.needs_condition.store(true, Ordering::Relaxed);
+            return Ok(());
+        }
+        Err(self.client.context.explain_at(path, &error))
     }
 
     async fn create_at(&self, path: &Path, bytes: Bytes) -> Result<bool> {
@@ -239,8 +277,8 @@ impl Cloud {
                 error => return Err(self.explain(&error)),
             }
         }
-        self.write(path, bytes).await?;
-        Ok(true)
+        let written = self.put_object(path, &bytes, PutOptions::default).await;
+        written.map(|()| true).map_err(|error| self.explain(&error))
     }
 
     async fn remove_with(&self, store: &dyn ObjectStore, paths: &[Path]) -> Result<(), StoreError> {
@@ -295,6 +333,15 @@ impl Storage for Cloud {
 
     fn prefixes(&self, names: &[String], len: usize) -> Result<Vec<Vec<u8>>> {
         let reads = stream::iter(names).map(|name| self.read_prefix(name, len));
+        self.runtime
+            .wait(reads.buffered(CONCURRENT_READS).try_collect())?
+    }
+
+    fn archived(&self, names: &[String]) -> Result<Vec<bool>> {
+        if !self.client.can_archive {
+            return Ok(vec![false; names.len()]);
+        }
+        let reads = stream::iter(names).map(|name| self.is_archived(name));
         self.runtime
             .wait(reads.buffered(CONCURRENT_READS).try_collect())?
     }
@@ -367,6 +414,11 @@ impl Storage for Cloud {
     fn concurrency(&self) -> usize {
         CONCURRENT_DOWNLOADS
     }
+}
+
+/// Whether a server or a proxy sent a whole object instead of a range. The library has no error kind for that.
+fn ignores_ranges(error: &StoreError) -> bool {
+    error.to_string().contains("non-partial response")
 }
 
 /// Whether `name` is inside `folder`. Cloud consoles create a placeholder object with the folder's own name.

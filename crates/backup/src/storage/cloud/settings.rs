@@ -14,6 +14,7 @@ use object_store::path::Path;
 use object_store::{BackoffConfig, ClientOptions, ObjectStore, ObjectStoreScheme, RetryConfig};
 use url::Url;
 
+use super::connection_string;
 use super::errors::ErrorContext;
 use super::http_client::Connector;
 use super::proxy::Proxies;
@@ -34,6 +35,8 @@ pub(super) struct StoreClient {
     pub(super) store: Arc<dyn ObjectStore>,
     /// `None` for other providers than S3.
     pub(super) fallbacks: Option<Fallbacks>,
+    /// Whether the provider has storage classes that cannot be read at once. Google has none.
+    pub(super) can_archive: bool,
     /// Prefix of all object names.
     pub(super) base: Path,
     pub(super) context: ErrorContext,
@@ -175,6 +178,7 @@ pub(super) fn open(address: &str, variables: &[(String, String)]) -> Result<Stor
     Ok(StoreClient {
         store,
         fallbacks,
+        can_archive: scheme != ObjectStoreScheme::GoogleCloudStorage,
         base,
         context: ErrorContext {
             address,
@@ -303,38 +307,8 @@ fn azure_settings(variables: Variables<'_>) -> Vec<(Azure, String)> {
         ("IDENTITY_ENDPOINT", Azure::MsiEndpoint),
     ];
     let mut settings = Vec::new();
-    if let Some(text) = variables.get("AZURE_STORAGE_CONNECTION_STRING") {
-        let parts: Vec<_> = text
-            .split(';')
-            .filter_map(|part| part.split_once('='))
-            .collect();
-        let get = |name| {
-            parts
-                .iter()
-                .find_map(|(key, value)| (*key == name).then_some(*value))
-        };
-        let explicit_endpoint = get("BlobEndpoint").map(str::to_owned);
-        let default_endpoint =
-            get("AccountName")
-                .zip(get("EndpointSuffix"))
-                .map(|(account, suffix)| {
-                    let scheme = get("DefaultEndpointsProtocol").unwrap_or("https");
-                    format!("{scheme}://{account}.blob.{suffix}")
-                });
-        let found = [
-            (Azure::AccountName, get("AccountName").map(str::to_owned)),
-            (Azure::AccessKey, get("AccountKey").map(str::to_owned)),
-            (
-                Azure::SasKey,
-                get("SharedAccessSignature").map(str::to_owned),
-            ),
-            (Azure::Endpoint, explicit_endpoint.or(default_endpoint)),
-        ];
-        settings.extend(
-            found
-                .into_iter()
-                .filter_map(|(key, value)| Some((key, value?))),
-        );
+    if let Some(text) = variables.get(connection_string::VARIABLE) {
+        settings.extend(connection_string::parse(text));
     }
     let named = NAMES
         .iter()
@@ -366,8 +340,24 @@ fn azure(url: &Url, variables: Variables<'_>) -> Result<BuiltClient> {
              AZURE_CREDENTIAL_TYPE=managed_identity to use the identity of this Azure machine"
         )));
     }
+    let has = |key| builder.get_config_value(&key).is_some();
+    let is_emulator = is_true(builder.get_config_value(&Azure::UseEmulator));
+    if !has(Azure::AccountName) && !is_emulator {
+        if has(Azure::Endpoint) && !has(Azure::AccessKey) {
+            // The library insists on a name, but uses it only for a default endpoint and to sign with an account key.
+            builder = builder.with_account("unnamed");
+        } else if url.scheme() == "az" && url.username().is_empty() {
+            return Err(Error::Usage(format!(
+                "{url}: no storage account: set AZURE_STORAGE_ACCOUNT. A connection string needs AccountName beside \
+                 AccountKey, or BlobEndpoint beside SharedAccessSignature"
+            )));
+        }
+    }
     let store = builder.build().map_err(config_error(url))?;
-    Ok((Arc::new(store), None, NAMES))
+    let names = variables
+        .get(connection_string::VARIABLE)
+        .map_or(NAMES, |_| connection_string::VARIABLE);
+    Ok((Arc::new(store), None, names))
 }
 
 /// Whether the settings select credentials or unsigned requests, so that the library does not fall back to the instance

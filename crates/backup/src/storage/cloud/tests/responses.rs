@@ -204,6 +204,118 @@ fn a_bucket_with_object_lock_gets_checksums() {
     assert_eq!(Vec::from_iter(has_checksum), [false, true, false, true]);
 }
 
+/// An Azure container on a scripted server. `ENDPOINT` in the connection string stands for the server's address.
+fn container(
+    connection_string: &str,
+    exchanges: impl Into<Vec<Exchange>>,
+) -> (Arc<dyn Storage>, JoinHandle<Vec<String>>) {
+    let (endpoint, server) = server(exchanges.into());
+    let text = connection_string.replace("ENDPOINT", &endpoint);
+    let variables = variables(&[("AZURE_STORAGE_CONNECTION_STRING", &text)]);
+    (open("az://b/p", &variables).unwrap(), server)
+}
+
+const WITH_KEY: &str = "AccountName=account;AccountKey=a2V5;BlobEndpoint=ENDPOINT";
+
+#[test]
+fn a_connection_string_with_a_signature_needs_no_account() {
+    for text in [
+        "BlobEndpoint=ENDPOINT/;QueueEndpoint=ENDPOINT/queue;SharedAccessSignature=sv=1&sig=a%2Bb%3D",
+        "BlobEndpoint=ENDPOINT;\nSharedAccessSignature=sv=1&amp;sig=a%2Bb%3D\n",
+        "sharedaccesssignature=?sv=1&sig=a%2Bb%3D; blobendpoint=ENDPOINT;",
+    ] {
+        let (storage, server) = container(
+            text,
+            [("GET /b/p/x?sv=1&sig=a%2Bb%3D ", "200 OK", OBJECT, "object")],
+        );
+        assert_eq!(storage.get("x").unwrap(), Some(b"object".to_vec()));
+        server.join().unwrap();
+    }
+    for text in [
+        "QueueEndpoint=http://127.0.0.1:1;SharedAccessSignature=sv=1&sig=secret",
+        "BlobEndpoint=http://127.0.0.1:1;AccountKey=secret",
+    ] {
+        let variables = variables(&[("AZURE_STORAGE_CONNECTION_STRING", text)]);
+        let detail = usage(open("az://b/p", &variables));
+        assert!(
+            detail.contains("needs AccountName") && !detail.contains("secret"),
+            "{detail}"
+        );
+    }
+}
+
+#[test]
+fn an_immutable_blob_is_a_refusal_and_no_failure_of_the_server() {
+    for body in [
+        "<Error><Code>BlobImmutableDueToPolicy</Code></Error>",
+        "<Error><Code>BlobImmutableDueToLegalHold</Code></Error>",
+    ] {
+        let exchanges = [
+            ("PUT /b/p/x ", "409 Conflict", "", body),
+            ("POST /b?", "409 Conflict", "", body),
+        ];
+        let (storage, server) = container(WITH_KEY, exchanges);
+        let detail = usage(storage.put("x", vec![1]));
+        assert!(detail.contains("protects the object"), "{detail}");
+        let detail = usage(storage.remove(&["x".into()]));
+        assert!(detail.contains("the bucket's retention period"), "{detail}");
+        server.join().unwrap();
+    }
+}
+
+#[test]
+fn a_bucket_that_enforces_conditional_writes_gets_them() {
+    let denied = "<Error><Code>AccessDenied</Code></Error>";
+    let (storage, server) = bucket([
+        ("PUT /b/p/x ", "403 Forbidden", "", denied),
+        ("HEAD /b/p/x ", "404 Not Found", "", ""),
+        ("PUT /b/p/x ", "200 OK", OBJECT, ""),
+        ("HEAD /b/p/y ", "404 Not Found", "", ""),
+        ("PUT /b/p/y ", "200 OK", OBJECT, ""),
+        ("HEAD /b/p/y ", "200 OK", OBJECT, ""),
+        ("PUT /b/p/y ", "403 Forbidden", "", denied),
+    ]);
+    storage.put("x", vec![1]).unwrap();
+    storage.put("y", vec![1]).unwrap();
+    // A replacement that did not happen is no success.
+    usage(storage.put("y", vec![2]));
+    let heads = server.join().unwrap();
+    let puts = heads.iter().filter(|head| head.starts_with("PUT"));
+    let is_conditional = puts.map(|head| head.contains("if-none-match: *"));
+    assert_eq!(Vec::from_iter(is_conditional), [false, true, true, false]);
+}
+
+#[test]
+fn archived_objects_are_recognized() {
+    let is_archived = |storage: &dyn Storage| storage.archived(&["x".into()]).unwrap() == [true];
+    let error = |code: &str| &*format!("<Error><Code>{code}</Code></Error>").leak();
+    let of_class = |class: &str| {
+        &*format!("{OBJECT}Content-Range: bytes 0-0/9\r\nx-amz-storage-class: {class}\r\n").leak()
+    };
+    for (status, headers, body, expected) in [
+        ("403 Forbidden", "", error("InvalidObjectState"), true),
+        ("206 Partial Content", of_class("DEEP_ARCHIVE"), "F", true),
+        ("206 Partial Content", of_class("GLACIER_IR"), "F", false),
+        ("404 Not Found", "", error("NoSuchKey"), false),
+    ] {
+        let (storage, server) = bucket([("GET /b/p/x ", status, headers, body)]);
+        assert_eq!(is_archived(&*storage), expected, "{status} {headers}");
+        server.join().unwrap();
+    }
+    for code in ["BlobArchived", "BlobBeingRehydrated"] {
+        let refusal = |request| (request, "409 Conflict", "", error(code));
+        let (storage, server) = container(WITH_KEY, ["GET", "GET", "PUT"].map(refusal));
+        assert!(is_archived(&*storage));
+        for outcome in [storage.get("x").map(drop), storage.put("x", vec![1])] {
+            assert!(
+                matches!(&outcome, Err(Error::Archived(detail)) if detail.contains("p/x is in an archive")),
+                "{outcome:?}"
+            );
+        }
+        server.join().unwrap();
+    }
+}
+
 #[test]
 fn a_full_bucket_and_a_forbidden_delete_are_explained() {
     let (storage, server) = bucket([
