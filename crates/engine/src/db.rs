@@ -31,7 +31,7 @@ use crate::integrity::verify::{self, VerifyReport};
 use crate::read::part::{EntryPart, SelectPart};
 use crate::read::value::{Entry, Value};
 use crate::read::watch::{Watch, WatchOptions};
-use crate::read::{Scan, ScanOptions};
+use crate::read::{Holds, Scan, ScanOptions};
 use crate::state_machine::apply::Applier;
 use crate::state_machine::state::ExternalLog;
 use crate::tree::Tree;
@@ -128,6 +128,14 @@ pub struct Db {
 struct Handle {
     core: Arc<Core>,
     default: Namespace,
+}
+
+impl Handle {
+    /// Lets a scan keep the database open.
+    fn holds(self: &Arc<Self>, pin: Option<SeqNo>) -> Holds {
+        let owner = Some(Arc::clone(self) as _);
+        Holds { pin, owner }
+    }
 }
 
 impl Drop for Handle {
@@ -574,8 +582,7 @@ impl Db {
         let tree = namespace.tree_in(core)?;
         let state = tree.pin_state();
         let snapshot = core.snapshots.published();
-        let scan = core.scan_at(&tree, state, snapshot, None, options)?;
-        Ok(scan.keeping(Arc::clone(&self.handle) as _))
+        core.scan_holding(&tree, state, snapshot, self.handle.holds(None), options)
     }
 
     /// Like [`Db::scan`], but also sees unacknowledged writes, as [`Db::get_entry_at_least`] does at [`SeqNo::MAX`].
@@ -596,8 +603,7 @@ impl Db {
         let core = self.core();
         let tree = namespace.tree_in(core)?;
         let state = tree.pin_state();
-        let scan = core.scan_at(&tree, state, version, None, options)?;
-        Ok(scan.keeping(Arc::clone(&self.handle) as _))
+        core.scan_holding(&tree, state, version, self.handle.holds(None), options)
     }
 
     /// Takes a consistent snapshot of all namespaces.
@@ -978,13 +984,14 @@ impl Snapshot {
         // The scan takes its own pin because it may outlive the snapshot.
         self.core().snapshots.pin_again(self.seqno);
         let state = tree.pin_state();
+        let holds = self.handle.holds(Some(self.seqno));
         let scan = self
             .core()
-            .scan_at(&tree, state, self.seqno, Some(self.seqno), options);
+            .scan_holding(&tree, state, self.seqno, holds, options);
         if scan.is_err() {
             self.core().snapshots.unpin(self.seqno);
         }
-        Ok(scan?.keeping(Arc::clone(&self.handle) as _))
+        scan
     }
 }
 

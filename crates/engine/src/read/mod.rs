@@ -432,8 +432,20 @@ impl Core {
         pin: Option<SeqNo>,
         options: ScanOptions,
     ) -> Result<Scan> {
+        self.scan_holding(tree, state, snapshot, Holds { pin, owner: None }, options)
+    }
+
+    /// Like [`scan_at`](Self::scan_at), for a scan that may also keep the database open.
+    pub(crate) fn scan_holding(
+        self: &Arc<Self>,
+        tree: &Arc<Tree>,
+        state: Arc<TreeState>,
+        snapshot: SeqNo,
+        holds: Holds,
+        options: ScanOptions,
+    ) -> Result<Scan> {
         let now_ms = self.env.clock.unix_ms();
-        self.scan_at_time(tree, state, snapshot, pin, options, now_ms)
+        self.scan_at_time(tree, state, snapshot, holds, options, now_ms)
             .inspect_err(|e| self.note_error(e))
     }
 
@@ -446,8 +458,15 @@ impl Core {
         pin: Option<SeqNo>,
         options: ScanOptions,
     ) -> Result<Scan> {
-        self.scan_at_time(tree, state, snapshot, pin, options, 0)
-            .inspect_err(|e| self.note_error(e))
+        self.scan_at_time(
+            tree,
+            state,
+            snapshot,
+            Holds { pin, owner: None },
+            options,
+            0,
+        )
+        .inspect_err(|e| self.note_error(e))
     }
 
     fn scan_at_time(
@@ -455,7 +474,7 @@ impl Core {
         tree: &Arc<Tree>,
         state: Arc<TreeState>,
         snapshot: SeqNo,
-        pin: Option<SeqNo>,
+        Holds { pin, owner }: Holds,
         options: ScanOptions,
         now_ms: u64,
     ) -> Result<Scan> {
@@ -546,7 +565,7 @@ impl Core {
             blobs_read: 0,
             entries: 0,
             pauses: SkipState::default(),
-            owner: None,
+            _owner: owner,
         })
     }
 }
@@ -872,16 +891,19 @@ pub struct Scan {
     entries: u64,
     pauses: SkipState,
     /// Closes the database if it is the last reference, so it is dropped last.
-    owner: Option<Arc<dyn Send + Sync>>,
+    _owner: Option<Arc<dyn Send + Sync>>,
+}
+
+/// What a scan holds until it is dropped, besides its memtables and files.
+#[derive(Default)]
+pub(crate) struct Holds {
+    /// A pinned sequence number, which the scan releases.
+    pub(crate) pin: Option<SeqNo>,
+    /// The handle that keeps the database open.
+    pub(crate) owner: Option<Arc<dyn Send + Sync>>,
 }
 
 impl Scan {
-    /// Keeps `owner`, and with it the database, alive as long as the scan.
-    pub(crate) fn keeping(mut self, owner: Arc<dyn Send + Sync>) -> Self {
-        self.owner = Some(owner);
-        self
-    }
-
     /// Advances; `false` at the end. Must be called before the first entry. After an error the scan
     /// may be continued by [`Scan::seek`] only.
     #[allow(

@@ -219,7 +219,14 @@ impl Scan {
         };
         let (state, seqno) = (Arc::clone(&probe.state), probe.seqno);
         let (core, tree) = (&self.core, &self.tree);
-        let mut scan = core.scan_at_time(tree, state, seqno, None, options, probe.now_ms)?;
+        let mut scan = core.scan_at_time(
+            tree,
+            state,
+            seqno,
+            super::Holds::default(),
+            options,
+            probe.now_ms,
+        )?;
         scan.inner.pause_after(u64::MAX);
         let found = scan.next()?;
         Ok(if view.reverse {
