@@ -14,6 +14,7 @@ mod redis;
 mod repair;
 mod scans;
 mod transactions;
+mod versions;
 mod waiting;
 mod watch;
 

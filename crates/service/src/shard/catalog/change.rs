@@ -150,6 +150,7 @@ impl Core {
                     ..Error::new(Code::NoLeader, detail)
                 }
             })?;
+            self.outrun_other_shards().await?;
             released = reply.dropped;
         }
     }
@@ -160,7 +161,10 @@ impl Core {
         let name = name.to_owned();
         let call = ChangeCall::Drop { name };
         self.call_shard(CATALOG_SHARD, &call).await?;
-        self.publish_catalog().await
+        self.publish_catalog().await?;
+        // Needed only if a shard leaves before the name is released, which repeats this. The drop has succeeded.
+        let _ = self.outrun_other_shards().await;
+        Ok(())
     }
 
     /// On shard 0's leader: deletes the rows `dropped/NAME` of the drops that all shards have.
@@ -171,6 +175,7 @@ impl Core {
         let part = self.blocking(move || core.dropped_names()).await?;
         drop(guard);
         if part.bytes() > 0 && self.copy_everywhere().await.is_ok() {
+            self.outrun_other_shards().await?;
             self.write_own_catalog(part).await?;
         }
         Ok(())

@@ -8,6 +8,7 @@
 //! | `copy` | brings a shard's copy up to date |
 //! | `publish` | waits until all shards have a change; decides whether a node may serve clients |
 //! | `change` | changes namespaces and users through any node |
+//! | `versions` | keeps versions growing when a name is used again |
 //! | `balance` | the balancer's switch, and the drained shards |
 //! | `members` | changes the list of shards |
 //!
@@ -20,7 +21,7 @@
 //! 3. **A change is acknowledged when every active shard has it.** Otherwise its outcome is unknown, and the missing
 //!    shards copy it when they return.
 //! 4. **A dropped name is not used again while a shard may have the old namespace.** The row `dropped/NAME` is written
-//!    before the drop, and deleted only after all shards have the drop.
+//!    before the drop, and deleted only after all shards have the drop and shard 0 has skipped their versions.
 //! 5. **A node serves clients only while its shard is a member,** and after it has loaded the store's users.
 //! 6. **No shard copies from a suspended shard 0,** whose catalog may be older than the copies.
 //!
@@ -39,3 +40,4 @@ pub(crate) mod copy;
 pub(crate) mod members;
 pub(crate) mod publish;
 pub(crate) mod rows;
+mod versions;
