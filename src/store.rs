@@ -241,6 +241,7 @@ pub(crate) fn open_db(dir: &Path, memory_bytes: Option<usize>, access: Access) -
     }
     if access == Access::Create {
         let env = firn_io::Env::os(1);
+        firn_server::serve::check_restore_target(&*env.fs, dir).map_err(Failure::usage)?;
         if let Some(inner) = firn_engine::directory::below(&*env.fs, dir)? {
             let (dir, inner) = (dir.display(), inner.display());
             crate::output::note(format_args!(

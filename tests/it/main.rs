@@ -31,6 +31,7 @@ mod few_files;
 mod foreign_files;
 mod format_version;
 mod http;
+mod identity;
 mod import;
 mod kill;
 mod kill_chunks;

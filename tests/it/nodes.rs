@@ -77,6 +77,21 @@ impl Node {
         child.wait_or_kill().code().unwrap_or(-1)
     }
 
+    /// Starts the process, which must refuse to run. Returns its log.
+    #[track_caller]
+    pub(crate) fn start_refused(&mut self) -> String {
+        self.start();
+        let code = self.child.take().unwrap().wait_or_kill().code();
+        assert_eq!(code, Some(2), "{}", self.log_text());
+        self.log_text()
+    }
+
+    /// Kills the process, and deletes its data.
+    pub(crate) fn lose_volume(&mut self) {
+        self.kill();
+        std::fs::remove_dir_all(&self.dir).unwrap();
+    }
+
     /// The node's log since its last start.
     pub(crate) fn log_text(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap()

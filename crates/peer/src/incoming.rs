@@ -51,6 +51,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep, timeout};
 
+use crate::callers::{self, Callers};
 use crate::frame::{Frame, Kind};
 use crate::handshake::{
     Hello, MIN_SHARD_VERSION, Reason, Refusal, SHARD_CLASS_CODE, Welcome, class_code,
@@ -63,7 +64,7 @@ use crate::versions::PeerVersions;
 use crate::wire::{FLUSH_THRESHOLD_BYTES, FramedConnection, Stream, WireError};
 
 /// Maximum number of concurrent handshakes.
-const MAX_PENDING_HANDSHAKES: usize = 64;
+pub(crate) const MAX_PENDING_HANDSHAKES: usize = 64;
 
 /// Minimum interval between warnings about refused connections. Other refusals are logged at debug level.
 const WARN_INTERVAL: Duration = Duration::from_secs(5);
@@ -100,6 +101,7 @@ pub struct Listener {
     pub(crate) versions: Arc<PeerVersions>,
     pub(crate) registry: Arc<Registry>,
     pub(crate) shard_handler: Arc<HandlerSlot>,
+    pub(crate) callers: Arc<Callers>,
     pub(crate) closed: watch::Receiver<bool>,
 }
 
@@ -141,6 +143,7 @@ struct Acceptor {
     registry: Arc<Registry>,
     handler: Arc<dyn Handler>,
     shard_handler: Arc<HandlerSlot>,
+    callers: Arc<Callers>,
     connection_table: ConnectionTable,
     /// When the last refusal was logged as a warning.
     last_refusal_warning: Mutex<Option<Instant>>,
@@ -182,6 +185,7 @@ impl Listener {
             registry: self.registry,
             handler,
             shard_handler: self.shard_handler,
+            callers: self.callers,
             connection_table: ConnectionTable::default(),
             last_refusal_warning: Mutex::default(),
             closed: self.closed.clone(),
@@ -226,6 +230,29 @@ impl Listener {
     }
 }
 
+/// Runs the TLS handshake of a new connection, and reads its first frame.
+pub(crate) async fn first_frame(
+    options: &PeerOptions,
+    stream: TcpStream,
+    from: SocketAddr,
+) -> Result<(FramedConnection, Frame), String> {
+    // Disable Nagle's algorithm, which would delay small responses.
+    let _ = stream.set_nodelay(true);
+    let stream: Box<dyn Stream> = match &options.tls {
+        None if !options.allows_plaintext(from) => {
+            return Err("plain text connections from other machines are not allowed".into());
+        }
+        None => Box::new(stream),
+        Some(tls) => {
+            let encrypted = tls.accept(ALPN, stream).await;
+            Box::new(encrypted.map_err(|(error, _)| format!("TLS: {error}"))?)
+        }
+    };
+    let mut wire = FramedConnection::new(stream, 0, Arc::default());
+    let frame = wire.frame().await.map_err(|error| error.to_string())?;
+    Ok((wire, frame))
+}
+
 /// A connection that has completed the handshake.
 struct Accepted {
     wire: FramedConnection,
@@ -259,20 +286,10 @@ impl Acceptor {
         stream: TcpStream,
         from: SocketAddr,
     ) -> Result<Accepted, String> {
-        // Disable Nagle's algorithm, which would delay small responses.
-        let _ = stream.set_nodelay(true);
-        let stream: Box<dyn Stream> = match &self.options.tls {
-            None if !self.options.allows_plaintext(from) => {
-                return Err("plain text connections from other machines are not allowed".into());
-            }
-            None => Box::new(stream),
-            Some(tls) => {
-                let encrypted = tls.accept(ALPN, stream).await;
-                Box::new(encrypted.map_err(|(error, _)| format!("TLS: {error}"))?)
-            }
-        };
-        let mut wire = FramedConnection::new(stream, 0, Arc::default());
-        let frame = wire.frame().await.map_err(|error| error.to_string())?;
+        let (mut wire, frame) = first_frame(&self.options, stream, from).await?;
+        if let Some(caller) = callers::Caller::of(&frame) {
+            *self.callers.last.lock() = Some(caller);
+        }
         match self.admit(&frame).await {
             Ok(admitted) => {
                 wire.push(Kind::Welcome, 0, admitted.welcome.encode().into());
@@ -349,7 +366,9 @@ impl Acceptor {
             );
             return Err(Refusal::new(Reason::Incarnation, text));
         }
-        if self.incarnations.incarnation(hello.from) != Some(hello.incarnation) {
+        if hello.from == options.node {
+            self.callers.count_own();
+        } else if self.incarnations.incarnation(hello.from) != Some(hello.incarnation) {
             let incarnations = Arc::clone(&self.incarnations);
             let check = move || incarnations.check(hello.from, hello.incarnation);
             let checked = tokio::task::spawn_blocking(check).await;
@@ -360,12 +379,16 @@ impl Acceptor {
         let slot = self.register(Caller::Member(node, class), options.max_connections)?;
         // The minimum may have risen while the incarnation was recorded.
         let version = hello.negotiate_version(self.versions.min_version())?;
-        self.versions.record(node, version);
+        let mut counters = Arc::default();
+        if node != options.node {
+            self.versions.record(node, version);
+            counters = self.registry.link(node, class, Direction::Incoming);
+        }
         Ok(Admitted {
             welcome: self.welcome(&hello, version),
             slot,
             receiver: Receiver::Member(Arc::clone(&self.handler)),
-            counters: self.registry.link(node, class, Direction::Incoming),
+            counters,
         })
     }
 

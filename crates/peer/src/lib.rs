@@ -30,12 +30,14 @@
 //! peer that went away without closing its socket, for example after a power failure.
 //!
 //! Module order, bottom first (a module uses only modules before it in this list): `frame`, `handshake`,
-//! `shard_link`, `stats`, `incarnations`, `address_book`, `versions`, `tls`, `options`, `wire`, `outgoing`, `incoming`,
-//! `peers`.
+//! `shard_link`, `callers`, `stats`, `incarnations`, `address_book`, `versions`, `tls`, `options`, `wire`, `outgoing`,
+//! `incoming`, `doorbell`, `peers`.
 
 #![deny(missing_docs)]
 
 mod address_book;
+mod callers;
+mod doorbell;
 pub mod frame;
 pub mod handshake;
 mod incarnations;
@@ -49,6 +51,8 @@ mod tls;
 mod versions;
 mod wire;
 
+pub use crate::callers::{Caller, NO_NODE};
+pub use crate::doorbell::Doorbell;
 pub use crate::handshake::ClusterId;
 pub use crate::incarnations::MAX_INCARNATIONS;
 pub use crate::incoming::{Handler, Listener};

@@ -564,6 +564,12 @@ impl ChannelPool {
                         welcome.version
                     ));
                 }
+                if welcome.node == options.node {
+                    // The node has called itself or a copy of itself. There is nothing to record.
+                    let is_same = welcome.incarnation == options.incarnation;
+                    let other = || "the peer has this node's ID, but other data".to_owned();
+                    return is_same.then_some(welcome).ok_or_else(other);
+                }
                 let recorded = self.incarnations.incarnation(welcome.node);
                 if recorded.is_none() && !target.in_membership && options.tls.is_none() {
                     return Err(format!(

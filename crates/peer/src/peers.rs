@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
+use crate::callers::{Caller, Callers};
 use crate::incarnations::Incarnations;
 use crate::incoming::{self, Listener};
 use crate::options::{PeerError, PeerOptions};
@@ -35,6 +36,7 @@ pub struct Peers {
     channels: Arc<ChannelPool>,
     shard_pools: Mutex<ShardPools>,
     shard_handler: Arc<HandlerSlot>,
+    callers: Arc<Callers>,
     close: watch::Sender<bool>,
 }
 
@@ -80,6 +82,7 @@ impl Peers {
             channels: Arc::new(channels),
             shard_pools: Mutex::default(),
             shard_handler: Arc::default(),
+            callers: Arc::default(),
             close,
         }))
     }
@@ -107,6 +110,7 @@ impl Peers {
             versions: Arc::clone(&self.versions),
             registry: Arc::clone(&self.registry),
             shard_handler: Arc::clone(&self.shard_handler),
+            callers: Arc::clone(&self.callers),
             closed: self.close.subscribe(),
         })
     }
@@ -139,6 +143,22 @@ impl Peers {
             let response = Some(response.await?).filter(|response| !response.is_empty());
             response.ok_or_else(unknown)
         })
+    }
+
+    /// The sender of the last hello that this node has received, whether or not it was accepted.
+    pub fn last_caller(&self) -> Option<Caller> {
+        *self.callers.last.lock()
+    }
+
+    /// Whether another process answers at `address` with this node's cluster ID, node ID and incarnation. One of the
+    /// two then runs on a copy of the other's directory. An address that leads to this process does not count.
+    pub async fn has_twin_at(&self, address: &str) -> bool {
+        let at = Peer {
+            id: self.options.node,
+            address: address.to_owned(),
+        };
+        let own_calls = self.callers.own();
+        self.channels.probe(&at).await.is_ok() && self.callers.own() == own_calls
     }
 
     /// Statistics of the connections within the cluster, by node, class and direction.

@@ -40,6 +40,9 @@ use crate::shard::apply::StepWrite;
 use crate::shard::{Causes, Step};
 use crate::wire::Wire;
 
+/// The size of the largest write with values that a full disk accepts.
+const MAX_FULL_DISK_BYTES: usize = 256 << 10;
+
 /// The command format version that this build reads and writes.
 pub const COMMAND_VERSION: u8 = 1;
 /// Maximum number of conditions in one write.
@@ -197,6 +200,17 @@ impl Write {
     pub fn batch_reader(&self) -> Option<BatchReader<'_>> {
         let (_, batch) = Parsed::read(&self.bytes).ok()?.into_batch()?;
         Some(batch)
+    }
+
+    /// Whether a full disk accepts the write: it only deletes, or it is a small part of a copy of the catalog, which is
+    /// how a revocation reaches a full shard.
+    pub(crate) fn fits_full_disk(&self) -> bool {
+        let is_part = |step: &Step| matches!(step, Step::CopyCatalog { base, version } if version.number == *base);
+        let is_small_part = || {
+            self.bytes.len() <= MAX_FULL_DISK_BYTES
+                && matches!(Parsed::read(&self.bytes), Ok(Parsed::Step(write)) if is_part(&write.step))
+        };
+        self.only_deletes() || is_small_part()
     }
 
     /// Whether the write only deletes. Such writes are accepted on a full disk because they free space.

@@ -21,8 +21,9 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 
 use crate::backup::Backups;
-use crate::cluster::Cluster;
 use crate::cluster::identity::Identity;
+use crate::cluster::notes::Notes;
+use crate::cluster::{Cluster, belonging};
 use crate::config::Config;
 use crate::drain::Phase;
 use crate::grpc::GrpcFrontend;
@@ -32,8 +33,9 @@ use crate::net::listen::ConnectionLimiter;
 use crate::resp;
 use crate::serve::accept::{
     Builders, HttpListener, accept, connection_runtime, move_to, serve_connection, too_many,
+    until_dismissed,
 };
-use crate::serve::dir_guard::GuardedFs;
+use crate::serve::dir_guard::DirGuard;
 use crate::serve::node::node_failed;
 use crate::serve::signals::reload_on_sighup;
 use crate::tasks;
@@ -41,12 +43,14 @@ use crate::tasks;
 mod accept;
 mod dir_guard;
 mod error;
+mod new_node;
 mod node;
 mod signals;
 mod start;
 
 pub use crate::serve::accept::ConnectionThreads;
 pub use crate::serve::error::ServeError;
+pub use crate::serve::new_node::{check_bootstrap, check_restore_target};
 pub use crate::serve::node::{prepare_node, shard_data_warning};
 pub use crate::serve::signals::termination;
 pub use crate::serve::start::check_addresses;
@@ -70,7 +74,7 @@ pub struct Server {
     resp: Option<resp::RespFrontend>,
     tls: Option<Arc<Tls>>,
     backups: Option<Arc<Backups>>,
-    dir_guard: Arc<GuardedFs>,
+    dir_guard: Arc<DirGuard>,
     connection_threads: ConnectionThreads,
 }
 
@@ -193,7 +197,10 @@ impl Server {
                 }
             };
             let frontend = Arc::clone(&self.frontend);
-            runtime.spawn(serve_connection(
+            // A connection that opens later is told why with each request.
+            let may_be_dismissed = self.cluster.is_some() && !self.core.is_outcast();
+            let standing = may_be_dismissed.then(|| Arc::clone(self.core.standing()));
+            let connection = serve_connection(
                 builders.clone(),
                 (stream, peer, slot),
                 (
@@ -204,7 +211,13 @@ impl Server {
                 timeouts,
                 stopping.clone(),
                 alive.clone(),
-            ));
+            );
+            match standing {
+                None => drop(runtime.spawn(connection)),
+                Some(standing) => {
+                    drop(runtime.spawn(until_dismissed(standing, Box::pin(connection))))
+                }
+            }
         }
         let Self {
             config,
@@ -264,6 +277,8 @@ impl Server {
         // Data that is not flushed in time is recovered from the log.
         let remaining = config.drain_timeout.saturating_sub(draining.elapsed());
         let closed = if let Some(cluster) = cluster {
+            let notes = Notes::new(&(Arc::clone(&dir_guard.fs) as _), &config.data_dir);
+            belonging::save_positions(&core, &notes).await;
             cluster.close(remaining).await.map_err(ServeError::from)
         } else {
             let closing = tokio::task::spawn_blocking(move || {

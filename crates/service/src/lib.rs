@@ -15,6 +15,8 @@
 //! | [`maxmemory`] | the `maxmemory` limit |
 //! | [`dedup`], [`forwarding`] | deduplication of forwarded requests across failover; the state of forwarding |
 //! | [`access`] | authentication, permissions and rate limits |
+//! | [`agreement`] | the settings on which nodes must agree |
+//! | [`standing`] | whether a node belongs to its store |
 //! | [`expiry`] | expiry times and TTLs |
 //! | [`range`] | key ranges and their iterator |
 //! | [`chunk`] | entries in the form in which shards send them |
@@ -33,10 +35,12 @@
 //! `budget`, `watch_client`, `watch_memory`, `pool`, `backpressure`, `maxmemory`, `temp_checkpoints`, `cursors`,
 //! `key_counts`, `encodings`, `scripts`, `dedup`, `forwarding`, `access`, `expiry`, `range`, `chunk`, `store`,
 //! `watch_index`, `txn`, `shard::transport`, `shard::routes`, `shard::pins`, `shard::census`, `shard::move_state`,
-//! `shard::tickets`, `shard::wait_state`, `shard::runtime`, `service`, `data`, `redis`, `request`, `shard`.
+//! `shard::tickets`, `shard::wait_state`, `shard::runtime`, `agreement`, `standing`, `service`, `data`, `redis`,
+//! `request`, `shard`.
 #![deny(missing_docs)]
 
 pub mod access;
+pub mod agreement;
 pub(crate) mod backpressure;
 pub mod budget;
 pub mod chunk;
@@ -58,6 +62,7 @@ pub mod request;
 pub(crate) mod scripts;
 pub mod service;
 pub mod shard;
+pub mod standing;
 pub mod store;
 pub(crate) mod temp_checkpoints;
 pub mod txn;

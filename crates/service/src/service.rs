@@ -32,6 +32,7 @@ use firn_replica::task_report::TaskReporter;
 
 use crate::access::rate_limit::{BucketState, Client, RateLimit};
 use crate::access::{Access, Caller, Scope, Settings};
+use crate::agreement::{NodeSettings, USERS_FILE};
 use crate::budget::Budget;
 use crate::cursors::Cursors;
 use crate::encodings::Encodings;
@@ -46,6 +47,7 @@ use crate::message::Subscribers;
 use crate::pool::Pool;
 use crate::scripts::Scripts;
 use crate::shard::runtime::Shards;
+use crate::standing::Standing;
 use crate::store::cold::try_read;
 use crate::store::{DbRef, Node, ScopedNamespace, Store, is_system};
 use crate::temp_checkpoints::TempCheckpoints;
@@ -128,6 +130,8 @@ pub(crate) struct Inner {
     scripts: Scripts,
     pub(crate) forwarding: Forwarding,
     pub(crate) shards: Shards,
+    standing: Arc<Standing>,
+    settings: OnceLock<NodeSettings>,
     /// Set if the server has a front end for pub/sub.
     pub(crate) subscribers: OnceLock<Box<dyn Subscribers>>,
     pub(crate) watches: Watches,
@@ -210,6 +214,8 @@ impl Core {
             scripts: Scripts::default(),
             forwarding: Forwarding::default(),
             shards: Shards::default(),
+            standing: Arc::default(),
+            settings: OnceLock::new(),
             subscribers: OnceLock::new(),
             watches: Watches::new(parts.limits.watches),
             watch_index: WatchIndex::default(),
@@ -281,6 +287,29 @@ impl Core {
             }
             _ => error,
         }
+    }
+
+    /// Whether this node belongs to its store.
+    #[inline]
+    pub fn standing(&self) -> &Arc<Standing> {
+        &self.inner.standing
+    }
+
+    /// Sets the settings that this node reports to others. Only the first call has an effect.
+    pub fn set_node_settings(&self, settings: NodeSettings) {
+        let _ = self.inner.settings.set(settings);
+    }
+
+    /// The settings on which this node must agree with the others, with the users that are in effect now.
+    pub fn node_settings(&self) -> NodeSettings {
+        let mut settings = self.inner.settings.get().cloned().unwrap_or_default();
+        let users = &self.access().directory().user_set;
+        if self.access().is_from_file() {
+            settings.set_hidden(USERS_FILE, serde_json::to_string(users).ok().as_deref());
+        } else {
+            settings.has_stored_users = !users.user.is_empty();
+        }
+        settings
     }
 
     /// The authentication state.

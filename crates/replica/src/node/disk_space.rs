@@ -300,7 +300,7 @@ impl Inner {
         let mut bytes = 0;
         let (accepted, refused): (Vec<_>, Vec<_>) = pending.into_iter().partition(|pending| {
             let is_refused =
-                self.disk_space.is_too_large(pending.bytes()) && !pending.only_deletes();
+                self.disk_space.is_too_large(pending.bytes()) && !pending.fits_full_disk();
             let total_bytes = (bytes + pending.bytes()) as u64;
             if is_refused || self.log_can_accept(total_bytes) != Some(true) {
                 return false;
@@ -309,7 +309,7 @@ impl Inner {
             true
         });
         for pending in refused {
-            let error = match pending.only_deletes() {
+            let error = match pending.fits_full_disk() {
                 // Retryable: purging flushed entries will make space in the log for the deletes.
                 true => Error::Overloaded,
                 false => Error::DiskFull,

@@ -63,8 +63,8 @@ impl PendingWrite {
         self.bytes
     }
 
-    pub(super) fn only_deletes(&self) -> bool {
-        self.writes.iter().all(Write::only_deletes)
+    pub(super) fn fits_full_disk(&self) -> bool {
+        self.writes.iter().all(Write::fits_full_disk)
     }
 }
 
@@ -531,7 +531,7 @@ pub(super) async fn propose(inner: Arc<Inner>) {
                 // because they must not be rejected for a full disk.
                 let (deletes, others) = pending
                     .into_iter()
-                    .partition(|pending| inner.disk_space.is_low() && pending.only_deletes());
+                    .partition(|pending| inner.disk_space.is_low() && pending.fits_full_disk());
                 inner.forward_writes(&peer, deletes);
                 inner.forward_writes(&peer, others);
             }

@@ -5,7 +5,7 @@
 //!
 //! | Step | Where | Effect | After a crash |
 //! |---|---|---|---|
-//! | candidate | new cluster | None: it reports its ID and members, or refuses because it has data. | |
+//! | candidate | new cluster | None: it reports its ID and members, or refuses its data or settings. | |
 //! | invite | store | The catalog reserves a number for that cluster ID. | The shard is `joining`. |
 //! | join | new cluster | It becomes that shard, and owns nothing. | The same. |
 //! | activate | store | The shard has copied the catalog, and may receive ranges. | |
@@ -13,16 +13,20 @@
 //! Every step is idempotent, so repeating the request completes it. For a cluster that is already a shard of the store,
 //! the steps only record its current addresses.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_api::http::Problem;
 use firn_api::shards::{Candidate, Invitation, ShardSummary};
+use firn_service::agreement::NodeSettings;
 use firn_service::error::{Error, Result};
 use firn_service::{Core, Service};
 use http::StatusCode;
 
 use crate::cluster::Cluster;
+use crate::cluster::http_client::NodeClient;
+use crate::cluster::settings::{self, SETTINGS_HEADER};
 
 /// Timeout for a request to the new cluster, which may wait for an election.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -43,7 +47,9 @@ impl Cluster {
             let detail = "this store is not sharded: run `firn shards enable` first";
             return Err(Error::new(Code::Unsupported, detail));
         };
-        let reply = self.ask(address, "/v1/shards/candidate", &()).await?;
+        let own_settings = settings::to_header(&service.node_settings());
+        let client = self.client.with_header(SETTINGS_HEADER, &own_settings);
+        let reply = ask(&client, address, "/v1/shards/candidate", &()).await?;
         let candidate = serde_json::from_slice::<Candidate>(&reply).ok();
         let candidate = candidate.filter(|candidate| !candidate.members.is_empty());
         let candidate = candidate.ok_or_else(|| not_firn(address))?;
@@ -71,16 +77,25 @@ impl Cluster {
             }
             error
         };
-        let joined = self.ask(address, "/v1/shards/join", &invitation).await;
+        let joined = ask(&client, address, "/v1/shards/join", &invitation).await;
         joined.map_err(unfinished)?;
         let status = service.activate_shard(shard).await.map_err(unfinished)?;
         let added = status.shards.into_iter().find(|it| it.shard == shard);
         added.ok_or_else(|| Error::invalid(format!("shard {shard} was removed meanwhile")))
     }
 
-    /// Describes this cluster to a store that wants to add it.
-    pub(crate) async fn shard_candidate(&self, core: &Core) -> Result<Candidate> {
+    /// Describes this cluster to a store that wants to add it, and has the settings `store`.
+    pub(crate) async fn shard_candidate(
+        &self,
+        core: &Core,
+        store: &NodeSettings,
+    ) -> Result<Candidate> {
+        self.is_lone_founder.store(false, Ordering::SeqCst);
         let mut candidate = core.shard_candidate().await?;
+        // A shard that has data must be reached whatever its settings are.
+        if candidate.shard.is_none() {
+            self.check_store_settings(core, store)?;
+        }
         candidate.cluster = self.identity.cluster.to_string();
         Ok(candidate)
     }
@@ -96,25 +111,22 @@ impl Cluster {
         }
         core.join_store(invitation).await
     }
+}
 
-    /// Posts to the new cluster, and returns the body of a successful response.
-    async fn ask(
-        &self,
-        address: &str,
-        path: &str,
-        body: &impl serde::Serialize,
-    ) -> Result<Vec<u8>> {
-        let posted = self
-            .client
-            .post(address, address, path, body, REQUEST_TIMEOUT);
-        let (status, reply) = posted.await.map_err(|detail| {
-            Error::invalid(format!("cannot reach the new cluster at {detail}"))
-        })?;
-        match status.is_success() {
-            true => Ok(reply),
-            false => Err(refusal(address, status, &reply)),
-        }
+/// Posts to the new cluster, and returns the body of a successful response.
+async fn ask(
+    client: &NodeClient,
+    address: &str,
+    path: &str,
+    body: &impl serde::Serialize,
+) -> Result<Vec<u8>> {
+    let posted = client.post(address, address, path, body, REQUEST_TIMEOUT);
+    let unreachable = |detail| Error::invalid(format!("cannot reach the new cluster at {detail}"));
+    let (status, reply) = posted.await.map_err(unreachable)?;
+    if !status.is_success() {
+        return Err(refusal(address, status, &reply));
     }
+    Ok(reply)
 }
 
 fn not_firn(address: &str) -> Error {

@@ -15,6 +15,11 @@
 //! yields to neither if it does not contact them, and otherwise to one at a time. A node that is down or whose name
 //! does not resolve blocks the bootstrap, because it may be a member that holds the cluster's data.
 //!
+//! The nodes in `join` may not be all members: a seed lists only itself, and a name may resolve to some of its nodes.
+//! So a node also listens for a while before it bootstraps. **A node that has heard of a cluster neither bootstraps nor
+//! yields,** also after a restart, because the cluster may stop calling. A reply of a member counts, and so does a
+//! member's call (see `evidence`). With `cluster_id`, only that cluster counts.
+//!
 //! Older builds without claims send a join request instead. They read a rejection as "not a member" and may then
 //! bootstrap, so a join request also invalidates the round.
 
@@ -26,7 +31,8 @@ use std::time::Duration;
 use firn_api::code::Code;
 use firn_api::http::{ClaimBody, ClaimReply};
 use firn_io::Env;
-use firn_peer::Tls;
+use firn_peer::{Doorbell, Tls};
+use firn_service::agreement::NodeSettings;
 use firn_service::error::{Error, Result};
 use http::request::Parts;
 use http::{Method, StatusCode};
@@ -39,8 +45,11 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
+use crate::cluster::FIRST_NODE;
+use crate::cluster::evidence::{self, GREETING_HEADER, MEMBER_HEADER};
 use crate::cluster::http_client::NodeClient;
-use crate::config::Config;
+use crate::cluster::settings::{self, SETTINGS_HEADER};
+use crate::config::{ClusterId, Config};
 use crate::credentials;
 use crate::health::{self, Check};
 use crate::http::body::Upload;
@@ -63,9 +72,25 @@ const MAX_ROUND_DURATION: Duration = Duration::from_secs(6);
 const VOTE_DURATION: Duration = Duration::from_secs(8);
 /// Interval at which an unchanged reason for waiting is logged again.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a node with `join` listens before it bootstraps, besides two election timeouts. Members call its HTTP
+/// address once a second.
+const QUIET_WITH_JOIN: Duration = Duration::from_secs(3);
+/// The bounds of that time without `join`, where it is one election timeout. A leader calls several times in each.
+const MIN_QUIET: Duration = Duration::from_millis(500);
+const MAX_QUIET: Duration = Duration::from_millis(1_500);
 
 #[derive(Debug, Default)]
 struct State {
+    /// The peer address that this node advertises.
+    peer: String,
+    /// The text with which this node refuses calls on its peer address, while it listens there.
+    greeting: Option<String>,
+    /// The value of [`SETTINGS_HEADER`] in a request to join.
+    settings: String,
+    /// How this node knows that a cluster exists.
+    evidence: Option<String>,
+    /// The cluster and the HTTP address of the last member that has called.
+    invitation: Option<(ClusterId, String)>,
     /// Incremented to invalidate the current round.
     round: u64,
     /// Claims of the nodes in `join`, as of the last round.
@@ -92,7 +117,8 @@ impl State {
                 .iter()
                 .chain(&own_claim)
                 .all(|&other| requested_claim <= other);
-        if self.is_bootstrapping || !is_lowest || self.has_voted(Some(requested_claim), now) {
+        let may_yield = !self.is_bootstrapping && self.evidence.is_none();
+        if !may_yield || !is_lowest || self.has_voted(Some(requested_claim), now) {
             return false;
         }
         self.round += 1;
@@ -112,7 +138,12 @@ pub(crate) struct Round {
 pub struct Bootstrap {
     /// This node's claim, if it may bootstrap a cluster.
     claim: Option<u64>,
-    peer: String,
+    /// The only cluster that this node may belong to.
+    cluster_id: Option<ClusterId>,
+    /// How long this node listens for members before it bootstraps.
+    quiet_time: Duration,
+    /// Tells this process from whatever else may answer at its peer address.
+    token: u64,
     /// The server is meant to be reachable from this machine only.
     local: bool,
     client: NodeClient,
@@ -133,16 +164,28 @@ impl Bootstrap {
     pub fn new(env: &Env, config: &Config, peer: &str, tls: Option<Arc<Tls>>) -> Arc<Self> {
         // 52 bits, so that every JSON parser can represent the claim exactly.
         let draw = || env.entropy.next_u64() >> 12;
-        Arc::new(Self {
-            claim: config.init_cluster.then(draw),
+        let quiet_time = if config.join.is_empty() {
+            config.election_timeout.clamp(MIN_QUIET, MAX_QUIET)
+        } else {
+            QUIET_WITH_JOIN + 2 * config.election_timeout
+        };
+        let state = State {
             peer: peer.to_owned(),
+            ..State::default()
+        };
+        Arc::new(Self {
+            // The first node of a cluster has a fixed ID.
+            claim: (config.init_cluster && config.node_id <= FIRST_NODE).then(draw),
+            cluster_id: config.cluster_id,
+            quiet_time,
+            token: draw(),
             local: bind_policy::is_local(config),
             client: NodeClient::new(
                 tls.clone(),
                 credentials::join_token(config).ok().flatten().as_deref(),
             ),
             handshake: Handshake::new(tls, HTTP1, problem::plain_to_tls(), config),
-            state: Mutex::default(),
+            state: Mutex::new(state),
         })
     }
 
@@ -154,6 +197,86 @@ impl Bootstrap {
     /// Returns this node's claim, if it may bootstrap a cluster.
     pub(crate) fn claim(&self) -> Option<u64> {
         self.claim
+    }
+
+    /// Returns the only cluster that this node may belong to.
+    pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
+        self.cluster_id
+    }
+
+    /// Returns how long this node must listen for members before it bootstraps.
+    pub(crate) fn quiet_time(&self) -> Duration {
+        self.quiet_time
+    }
+
+    /// Returns the client for a request to join with the peer address `peer`.
+    pub(crate) fn client_to_join(&self, peer: &str) -> NodeClient {
+        let state = &mut *self.state.lock();
+        peer.clone_into(&mut state.peer);
+        let client = self.client.with_header(SETTINGS_HEADER, &state.settings);
+        match &state.greeting {
+            Some(greeting) => client.with_header(GREETING_HEADER, greeting),
+            None => client,
+        }
+    }
+
+    /// Sets the settings that a request to join reports.
+    pub(crate) fn set_settings(&self, settings: &NodeSettings) {
+        self.state.lock().settings = settings::to_header(settings);
+    }
+
+    /// Records that a cluster exists. The first evidence is kept.
+    pub(crate) fn add_evidence(&self, evidence: String) {
+        self.state.lock().evidence.get_or_insert(evidence);
+    }
+
+    /// Returns how this node knows that a cluster exists.
+    pub(crate) fn evidence(&self) -> Option<String> {
+        self.state.lock().evidence.clone()
+    }
+
+    /// Returns the cluster and the HTTP address of the last member that has called.
+    pub(crate) fn invitation(&self) -> Option<(ClusterId, String)> {
+        self.state.lock().invitation.clone()
+    }
+
+    /// Records a member's call, if the request is one.
+    fn note_member(&self, parts: &Parts) -> Option<()> {
+        let value = parts.headers.get(MEMBER_HEADER)?.to_str().ok()?;
+        let (cluster, address) = value.split_once(' ')?;
+        let cluster = ClusterId::parse(cluster)?;
+        if self.client.accepts(&parts.headers) && self.cluster_id.is_none_or(|own| own == cluster) {
+            self.add_evidence(format!(
+                "a member of the cluster {cluster} has called from {address}"
+            ));
+            self.state.lock().invitation = Some((cluster, address.to_owned()));
+        }
+        Some(())
+    }
+
+    /// Runs `work`, and meanwhile listens for members on the peer address if there is a `doorbell`.
+    pub(crate) async fn listen_during<T>(
+        &self,
+        doorbell: Option<Doorbell>,
+        work: impl Future<Output = T>,
+    ) -> T {
+        let Some(doorbell) = doorbell else {
+            return work.await;
+        };
+        let greeting = format!(
+            "this node belongs to no cluster yet (process {:x})",
+            self.token
+        );
+        self.state.lock().greeting = Some(greeting.clone());
+        let report = |caller| {
+            if let Some(evidence) = evidence::of_caller(caller, self.cluster_id) {
+                self.add_evidence(evidence);
+            }
+        };
+        tokio::select! {
+            done = work => done,
+            never = doorbell.answer(&greeting, report) => match never {},
+        }
     }
 
     /// Starts a round.
@@ -179,7 +302,9 @@ impl Bootstrap {
 
     fn decide_at(&self, round: Round, now: Instant) -> bool {
         let state = &mut *self.state.lock();
-        let is_valid = state.round == round.number && now < round.started_at + MAX_ROUND_DURATION;
+        let is_valid = state.round == round.number
+            && state.evidence.is_none()
+            && now < round.started_at + MAX_ROUND_DURATION;
         state.is_bootstrapping |=
             self.claim.is_some() && is_valid && !state.has_voted(self.claim, now);
         state.is_bootstrapping
@@ -210,7 +335,7 @@ impl Bootstrap {
             member: false,
             yields,
             claim: self.claim,
-            peer: self.peer.clone(),
+            peer: self.state.lock().peer.clone(),
         }
     }
 
@@ -225,6 +350,7 @@ impl Bootstrap {
 
     async fn dispatch(&self, parts: &Parts, body: &mut Incoming) -> Result<Reply> {
         origin::check(parts, self.local, &AllowedOrigins::default())?;
+        self.note_member(parts);
         match Target::parse(parts.uri.path()) {
             Some(Target::Livez) => Ok(text_page(StatusCode::OK, health::page("livez", &[], false))),
             Some(Target::Readyz) => {
@@ -334,7 +460,9 @@ mod tests {
     fn bootstrap(claim: Option<u64>) -> Bootstrap {
         Bootstrap {
             claim,
-            peer: String::new(),
+            cluster_id: None,
+            quiet_time: Duration::ZERO,
+            token: 0,
             local: true,
             client: NodeClient::default(),
             handshake: Handshake::new(None, HTTP1, String::new(), &Config::default()),
@@ -376,6 +504,17 @@ mod tests {
             !joiner.decide_at(joiner.begin_at(now), now),
             "a node without a claim never bootstraps"
         );
+    }
+
+    #[test]
+    fn a_node_that_has_heard_of_a_cluster_neither_bootstraps_nor_yields() {
+        let now = Instant::now();
+        let node = bootstrap(Some(2));
+        node.set_claims(vec![1]);
+        let round = node.begin_at(now);
+        node.add_evidence("a member has called".into());
+        assert!(!node.decide_at(round, now));
+        assert!(!node.answer(Some(1), now).yields);
     }
 
     /// A simulated node and the requests and responses of its current round.

@@ -6,11 +6,12 @@
 //! addresses. The responses contain peer addresses. These are only hints: the peer handshake verifies the node's
 //! identity (see [`firn_peer`]).
 //!
-//! A node that was removed while it was down finds out the same way: a leader with a quorum does not list it. The node
-//! keeps running, so that an operator can see why it is not ready.
+//! A node that was removed while it was down finds out the same way: a leader with a quorum does not list it. Or
+//! most voters answer its announcement by saying that they do not know it, which needs no join token. The node serves
+//! nothing then, but keeps running, so that an operator can see why.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::Cluster;
+use crate::cluster::address::{is_loopback, is_wildcard, narrow, with_host_of};
 use crate::config::Config;
 use crate::telemetry::task_health::Task;
 
@@ -45,20 +47,18 @@ pub struct OwnAddresses {
 
 /// Returns whether the listen address `bound` is usable by peers that have the address `recorded` for this node.
 fn is_usable(bound: &str, recorded: &str) -> bool {
-    let ip = |address: &str| -> Option<IpAddr> {
-        let (host, _) = address.rsplit_once(':')?;
-        match host {
-            "localhost" => Some(IpAddr::from([127, 0, 0, 1])),
-            host => host.trim_matches(['[', ']']).parse().ok(),
-        }
-    };
-    match ip(bound) {
-        Some(wildcard) if wildcard.is_unspecified() => false,
-        Some(own_address) if own_address.is_loopback() => {
-            recorded.is_empty() || ip(recorded).is_some_and(|recorded| recorded.is_loopback())
-        }
-        _ => true,
+    if is_loopback(bound) {
+        return recorded.is_empty() || is_loopback(recorded);
     }
+    !is_wildcard(bound)
+}
+
+/// Gives a wildcard HTTP address the host of the peer address.
+pub(crate) fn complete(mut member: Member) -> Member {
+    if is_wildcard(&member.http) && !is_wildcard(&member.address) {
+        member.http = with_host_of(&member.http, &member.address);
+    }
+    member
 }
 
 impl OwnAddresses {
@@ -78,20 +78,62 @@ impl OwnAddresses {
     /// replace a routable one.
     pub(crate) fn to_advertise(&self, recorded: Option<&Member>) -> Member {
         let Some(recorded) = recorded else {
-            return self.member.clone();
+            return complete(self.member.clone());
         };
         let choose = |at: usize, own_address: &String, recorded: &String| {
-            if self.is_explicit[at] || is_usable(own_address, recorded) {
+            let is_explicit = self.is_explicit[at] && !is_wildcard(own_address);
+            if is_explicit || is_usable(own_address, recorded) {
                 own_address.clone()
             } else {
                 recorded.clone()
             }
         };
-        Member {
-            address: choose(0, &self.member.address, &recorded.address),
-            http: choose(1, &self.member.http, &recorded.http),
-            resp: choose(2, &self.member.resp, &recorded.resp),
+        let mut http = choose(1, &self.member.http, &recorded.http);
+        // An address that was completed from the peer address follows that.
+        if is_wildcard(&self.member.http)
+            && http == with_host_of(&self.member.http, &recorded.address)
+        {
+            http.clone_from(&self.member.http);
         }
+        complete(Member {
+            address: choose(0, &self.member.address, &recorded.address),
+            http,
+            resp: choose(2, &self.member.resp, &recorded.resp),
+        })
+    }
+
+    /// Returns the addresses to advertise in place of `current`, so that a node at `target` can use them. This machine
+    /// reaches that node from `source`.
+    ///
+    /// # Errors
+    /// This node listens only on a loopback address, and the other is on another machine.
+    pub(crate) fn towards(
+        &self,
+        current: &Member,
+        source: SocketAddr,
+        target: SocketAddr,
+    ) -> Result<Member, String> {
+        let is_remote = !target.ip().is_loopback() && source.ip() != target.ip();
+        let is_usable =
+            !is_wildcard(&current.address) && !(is_remote && is_loopback(&current.address));
+        if is_wildcard(&self.member.address) && !is_usable {
+            let mut member = current.clone();
+            member.address = narrow(&self.member.address, source);
+            if is_wildcard(&self.member.http)
+                && (is_wildcard(&member.http) || is_loopback(&member.http))
+            {
+                member.http.clone_from(&self.member.http);
+            }
+            return Ok(complete(member));
+        }
+        if is_usable || self.is_explicit[0] {
+            return Ok(current.clone());
+        }
+        Err(format!(
+            "the leader's peer address is {}, which a node on another machine cannot use: restart the members with a \
+             peer_addr on the network first",
+            current.address
+        ))
     }
 }
 
@@ -109,6 +151,10 @@ struct TaskState {
     search: Option<(Instant, Duration)>,
     /// Number of times that a leader did not list this node as a member.
     times_omitted: u32,
+    /// The nodes that answered the last announcement by saying that this node is no member.
+    disowned_by: BTreeSet<u64>,
+    /// Whether this node's own membership has listed it.
+    was_member: bool,
 }
 
 impl TaskState {
@@ -155,8 +201,23 @@ async fn round(
         }
     } else {
         (state.unready_rounds, state.times_omitted) = (0, 0);
+        state.disowned_by.clear();
+    }
+    let other_voters = members
+        .keys()
+        .filter(|&&id| id != me && status.membership.is_voter(id));
+    let (disowning, others): (Vec<&u64>, Vec<&u64>) =
+        other_voters.partition(|id| state.disowned_by.contains(id));
+    // A quorum has known this node before it became a voter.
+    let is_disowned = status.membership.is_voter(me) && disowning.len() > others.len();
+    if recorded.is_none() && state.was_member
+        || is_disowned && state.unready_rounds >= UNREADY_ROUNDS
+    {
+        cluster.set_removed(Some(removal(me)));
+    } else if recorded.is_some() && !cluster.is_unready() {
         cluster.set_removed(None);
     }
+    state.was_member |= recorded.is_some();
     if is_moved && status.leader == Some(me) {
         let moved = cluster
             .node
@@ -189,7 +250,11 @@ async fn round(
                     own_addresses.address
                 ));
             }
-            Ok(Some(_)) => {
+            Ok(Some(answer)) => {
+                state.disowned_by.remove(&id);
+                if matches!(answer, AddressUpdateResponse::NotMember) {
+                    state.disowned_by.insert(id);
+                }
                 state.announced.insert(id, own_addresses.clone());
             }
             Ok(None) => {
@@ -236,7 +301,8 @@ async fn search(
         requests.map(|at| client.get::<ClusterReply>(at, "/v1/cluster", REQUEST_TIMEOUT));
     let replies = join_all(requests).await;
     let cluster_id = cluster.identity.cluster.to_string();
-    let (mut leader, mut is_member) = (None, false);
+    let mut is_omitted = false;
+    let mut is_member = false;
     let transport = cluster.network.transport();
     for reply in replies.into_iter().flatten() {
         if reply.cluster != cluster_id || reply.node == status.node {
@@ -254,23 +320,26 @@ async fn search(
         if is_leader && reply.members.iter().any(|other| other.node == status.node) {
             is_member = true;
         } else if is_leader {
-            leader = Some(reply.node);
+            is_omitted = true;
         }
     }
     if is_member {
         state.times_omitted = 0;
         cluster.set_removed(None);
-    } else if let Some(leader) = leader.filter(|_| state.unready_rounds >= UNREADY_ROUNDS) {
+    } else if is_omitted && state.unready_rounds >= UNREADY_ROUNDS {
         state.times_omitted += 1;
         if state.times_omitted >= REMOVAL_CONFIRMATIONS {
-            cluster.set_removed(Some(format!(
-                "node {} was removed from the cluster (the leader is node {leader}) and its data is no longer \
-                 updated. To add it again, stop it, empty its data_dir, and start it with join; it will get a \
-                 new ID",
-                status.node
-            )));
+            cluster.set_removed(Some(removal(status.node)));
         }
     }
+}
+
+/// Explains to an operator that this node was removed.
+fn removal(node: u64) -> String {
+    format!(
+        "node {node} was removed from the cluster and its data is no longer updated. To add it again, stop it, empty \
+         its data_dir, and start it with join; it will get a new ID"
+    )
 }
 
 #[cfg(test)]
@@ -310,6 +379,51 @@ mod tests {
             ("0.0.0.0:1", "10.0.0.1:2")
         );
         own_addresses.is_explicit[0] = true;
-        assert_eq!(own_addresses.to_advertise(Some(&recorded)), member(2));
+        own_addresses.member.address = "node1:2".into();
+        assert_eq!(
+            own_addresses.to_advertise(Some(&recorded)),
+            own_addresses.member
+        );
+    }
+
+    #[test]
+    fn wildcards_become_addresses_that_the_other_node_can_use() {
+        let member = |peer: &str, http: &str| Member {
+            address: format!("{peer}:7001"),
+            http: format!("{http}:8080"),
+            resp: String::new(),
+        };
+        let listening_on = |peer, http| OwnAddresses {
+            member: member(peer, http),
+            is_explicit: [false; 3],
+        };
+        let moved = listening_on("10.0.0.9", "0.0.0.0");
+        for recorded in [
+            None,
+            Some(member("10.0.0.1", "0.0.0.0")),
+            Some(member("10.0.0.1", "10.0.0.1")),
+        ] {
+            assert_eq!(
+                moved.to_advertise(recorded.as_ref()),
+                member("10.0.0.9", "10.0.0.9")
+            );
+        }
+        let named = member("10.0.0.9", "db.example");
+        assert_eq!(moved.to_advertise(Some(&named)), named);
+
+        let source = "10.0.0.1:5".parse().unwrap();
+        let remote = "10.0.0.2:7001".parse().unwrap();
+        let first = listening_on("0.0.0.0", "0.0.0.0");
+        for current in ["0.0.0.0", "127.0.0.1", "10.0.0.1"] {
+            let usable = first.towards(&member(current, current), source, remote);
+            assert_eq!(usable, Ok(member("10.0.0.1", "10.0.0.1")), "{current}");
+        }
+        let local = listening_on("127.0.0.1", "0.0.0.0");
+        let refused = local.towards(&local.member, source, remote).unwrap_err();
+        assert!(refused.contains("another machine"), "{refused}");
+        assert_eq!(
+            local.towards(&local.member, source, source),
+            Ok(local.member.clone())
+        );
     }
 }

@@ -11,8 +11,9 @@ use bytes::Bytes;
 use firn_api::http::{ClaimBody, ClaimReply, FORMAT_VERSION_HEADER};
 use firn_peer::Tls;
 use firn_replica::formats;
+use firn_service::access::secret::Digest;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue};
-use http::{Method, Request, StatusCode};
+use http::{HeaderMap, Method, Request, StatusCode};
 use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
@@ -72,6 +73,8 @@ pub struct NodeClient {
     tls: Option<Arc<Tls>>,
     /// `Authorization` header that carries the join token.
     token: Option<HeaderValue>,
+    /// Further headers of every request.
+    headers: HeaderMap,
 }
 
 impl NodeClient {
@@ -82,7 +85,28 @@ impl NodeClient {
             header.set_sensitive(true);
             header
         });
-        Self { tls, token }
+        Self {
+            tls,
+            token,
+            headers: HeaderMap::new(),
+        }
+    }
+
+    /// A client that also sends this header.
+    pub(crate) fn with_header(&self, name: &'static str, value: &str) -> Self {
+        let mut client = self.clone();
+        if let Ok(value) = HeaderValue::try_from(value) {
+            client.headers.insert(name, value);
+        }
+        client
+    }
+
+    /// Whether a request has this node's join token, or this node has none.
+    pub(crate) fn accepts(&self, headers: &HeaderMap) -> bool {
+        let digest = |value: &HeaderValue| Digest::of(value.as_bytes());
+        let given = headers.get(AUTHORIZATION).map(digest);
+        let own = self.token.as_ref().map(digest);
+        own.is_none_or(|own| given.is_some_and(|given| given.is(&own)))
     }
 
     async fn send(
@@ -106,6 +130,7 @@ impl NodeClient {
             if let Some(token) = &self.token {
                 request.headers_mut().insert(AUTHORIZATION, token.clone());
             }
+            request.headers_mut().extend(self.headers.clone());
             let stream = TcpStream::connect(to).await?;
             let Some(tls) = &self.tls else {
                 return exchange(stream, request).await;
@@ -146,6 +171,21 @@ impl NodeClient {
         self.send(to, address, request, time_limit).await
     }
 
+    /// Gets `path` from `to`, with `address` as the host name. Returns the response status and body.
+    ///
+    /// # Errors
+    /// As [`NodeClient::post`].
+    pub(crate) async fn fetch(
+        &self,
+        to: impl ToSocketAddrs,
+        address: &str,
+        path: &str,
+        time_limit: Duration,
+    ) -> Result<(StatusCode, Vec<u8>), String> {
+        let request = (Method::GET, path, None);
+        self.send(to, address, request, time_limit).await
+    }
+
     /// Gets `path` from `address` and parses the JSON response.
     ///
     /// # Errors
@@ -156,8 +196,7 @@ impl NodeClient {
         path: &str,
         time_limit: Duration,
     ) -> Result<T, String> {
-        let request = (Method::GET, path, None);
-        let (status, response_body) = self.send(address, address, request, time_limit).await?;
+        let (status, response_body) = self.fetch(address, address, path, time_limit).await?;
         if !status.is_success() {
             return Err(format!("{address}: {status}"));
         }

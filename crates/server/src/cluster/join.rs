@@ -4,7 +4,15 @@
 //! (see [`mod@crate::cluster::bootstrap`]). `POST /v1/cluster/members` adds this node as a learner, and `POST
 //! /v1/cluster/promote` makes it a voter once it has caught up. A follower responds with the leader's address, and the
 //! request is repeated there.
+//!
+//! # Invariants
+//!
+//! 1. **A node asks to be admitted only where it has just read the right cluster ID:** that of `cluster_id`, or else
+//!    that of the only cluster with a leader that `join` leads to. That holds after a redirect, too.
+//! 2. **It bootstraps only if every address of every name in `join` has answered.** A name may have addresses of an IP
+//!    version that no node listens on, as `localhost` has. Those do not count if all of the other version answer.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -12,14 +20,14 @@ use firn_api::code::Code;
 use firn_api::http::{ClaimBody, ClaimReply, JoinBody, JoinReply, NodeBody, Problem};
 use firn_replica::{Member, Replicator};
 use futures_util::future::join_all;
-use serde::Serialize;
-use tokio::net::lookup_host;
-use tokio::time::{sleep, timeout};
+use serde::{Deserialize, Serialize};
+use tokio::net::{ToSocketAddrs, lookup_host};
+use tokio::time::{Instant, sleep, timeout};
 
-use crate::cluster::Cluster;
 use crate::cluster::bootstrap::Bootstrap;
 use crate::cluster::http_client::{NodeClient, PROBE_TIMEOUT};
 use crate::cluster::identity::Identity;
+use crate::cluster::{Cluster, address, discovery};
 use crate::config::ClusterId;
 use crate::telemetry::task_health::Task;
 
@@ -41,28 +49,58 @@ enum JoinError {
     Rejected(String),
 }
 
+/// The part of `GET /v1/cluster` that identifies a cluster.
+#[derive(Debug, Deserialize)]
+struct Description {
+    cluster: String,
+    leader: Option<u64>,
+}
+
+/// Asks the server at `socket` for its cluster's ID, and whether that has a leader.
+async fn identify(
+    client: &NodeClient,
+    socket: impl ToSocketAddrs,
+    address: &str,
+) -> Result<(ClusterId, bool), JoinError> {
+    let response = client
+        .fetch(socket, address, "/v1/cluster", PROBE_TIMEOUT)
+        .await;
+    let (status, body) = response.map_err(JoinError::Retry)?;
+    if let Ok(description) = serde_json::from_slice::<Description>(&body)
+        && let Some(cluster) = ClusterId::parse(&description.cluster)
+    {
+        return Ok((cluster, description.leader.is_some()));
+    }
+    let problem: Problem = serde_json::from_slice(&body).unwrap_or_default();
+    let detail = format!("{address}: {status}: {}", problem.detail);
+    if [Code::Unsupported.name(), Code::RouteNotFound.name()].contains(&&*problem.code) {
+        return Err(JoinError::NoCluster(detail));
+    }
+    Err(JoinError::Retry(detail))
+}
+
 /// Posts to `address`, following leader redirects, and returns the body of a successful response. `socket`, if given,
-/// selects one of the addresses that `address` resolves to.
+/// selects one of the addresses that `address` resolves to. Posts only to members of `cluster`.
 async fn post_to_leader(
     client: &NodeClient,
     (address, mut socket): (&str, Option<SocketAddr>),
+    cluster: ClusterId,
     path: &str,
     body: &impl Serialize,
 ) -> Result<Vec<u8>, JoinError> {
     let mut address = address.to_owned();
     for _ in 0..MAX_HOPS {
-        let response = match socket.take() {
-            Some(socket) => {
-                client
-                    .post(socket, &address, path, body, REQUEST_TIMEOUT)
-                    .await
-            }
-            None => {
-                client
-                    .post(&*address, &address, path, body, REQUEST_TIMEOUT)
-                    .await
-            }
-        };
+        let to = socket
+            .take()
+            .map_or_else(|| address.clone(), |socket| socket.to_string());
+        let (found, _) = identify(client, &*to, &address).await?;
+        if found != cluster {
+            let detail = format!("{address} belongs to the cluster {found}, not to {cluster}");
+            return Err(JoinError::Retry(detail));
+        }
+        let response = client
+            .post(&*to, &address, path, body, REQUEST_TIMEOUT)
+            .await;
         let (status, response_body) = response.map_err(JoinError::Retry)?;
         if status.is_success() {
             return Ok(response_body);
@@ -87,156 +125,316 @@ async fn post_to_leader(
     Err(JoinError::Retry(format!("{address}: no leader is known")))
 }
 
-/// The state of the node at a join address.
+/// A member that answers at a join address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Found {
+    /// The name in `join`, against which TLS verifies the certificate.
+    address: String,
+    socket: SocketAddr,
+    cluster: ClusterId,
+    has_leader: bool,
+}
+
+/// The state of the node at one IP address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum ProbeResult {
-    /// A member, or an older build that reveals its membership only in response to a join request.
-    Member(SocketAddr),
-    /// A node that is not a member and does not compete to bootstrap a cluster.
-    Unjoined,
-    /// A node that does not yield to this node's claim.
-    Competing(String),
+    Member(Found),
+    /// A node that is not a member and does not compete to bootstrap a cluster, with its own claim.
+    Unjoined(Option<u64>),
+    /// A node that does not yield to this node's claim, with its own.
+    Competing(Option<u64>),
     /// No usable response.
     Unreachable(String),
 }
 
-async fn probe_socket(
+async fn probe(
     client: &NodeClient,
     socket: SocketAddr,
     address: &str,
     claim: Option<u64>,
-) -> (ProbeResult, Option<u64>) {
-    let (path, body) = ("/v1/cluster/claim", ClaimBody { claim });
-    let (status, response_body) = match client
-        .post(socket, address, path, &body, PROBE_TIMEOUT)
-        .await
-    {
-        Ok(response_body) => response_body,
-        Err(detail) => return (ProbeResult::Unreachable(detail), None),
+) -> ProbeResult {
+    let body = ClaimBody { claim };
+    let response = client.post(socket, address, "/v1/cluster/claim", &body, PROBE_TIMEOUT);
+    let (status, response_body) = match response.await {
+        Ok(response) => response,
+        Err(detail) => return ProbeResult::Unreachable(detail),
     };
     if status.is_success() {
-        return match serde_json::from_slice::<ClaimReply>(&response_body) {
-            Ok(reply) if reply.member => (ProbeResult::Member(socket), None),
-            Ok(reply) if reply.yields || claim.is_none() => (ProbeResult::Unjoined, reply.claim),
-            Ok(reply) => {
-                let detail = format!(
-                    "{address} is bootstrapping the cluster or has yielded to another node, or its join \
-                     setting does not list this node"
-                );
-                (ProbeResult::Competing(detail), reply.claim)
+        match serde_json::from_slice::<ClaimReply>(&response_body) {
+            Ok(reply) if reply.member => {}
+            Ok(reply) if reply.yields || claim.is_none() => {
+                return ProbeResult::Unjoined(reply.claim);
             }
-            Err(error) => (
-                ProbeResult::Unreachable(format!("{address}: {error}")),
-                None,
-            ),
-        };
-    }
-    let problem: Problem = serde_json::from_slice(&response_body).unwrap_or_default();
-    let is = |code: Code| problem.code == code.name();
-    let found = if is(Code::Unauthenticated) {
-        let detail = "authentication required: give both nodes the same join_token_file";
-        ProbeResult::Unreachable(format!("{address}: {detail}"))
-    } else if is(Code::RouteNotFound) {
-        ProbeResult::Member(socket)
-    } else if is(Code::Unsupported) {
-        ProbeResult::Unjoined
+            Ok(reply) => return ProbeResult::Competing(reply.claim),
+            Err(error) => return ProbeResult::Unreachable(format!("{address}: {error}")),
+        }
     } else {
-        ProbeResult::Unreachable(format!("{address}: {status}: {}", problem.detail))
-    };
-    (found, None)
+        let problem: Problem = serde_json::from_slice(&response_body).unwrap_or_default();
+        match Code::from_name(&problem.code) {
+            // An older build without claims.
+            Some(Code::RouteNotFound) => {}
+            Some(Code::Unsupported) => return ProbeResult::Unjoined(None),
+            Some(Code::Unauthenticated) => {
+                let detail = "authentication required: give both nodes the same join_token_file";
+                return ProbeResult::Unreachable(format!("{address}: {detail}"));
+            }
+            _ => {
+                return ProbeResult::Unreachable(format!(
+                    "{address}: {status}: {}",
+                    problem.detail
+                ));
+            }
+        }
+    }
+    match identify(client, socket, address).await {
+        Ok((cluster, has_leader)) => ProbeResult::Member(Found {
+            address: address.to_owned(),
+            socket,
+            cluster,
+            has_leader,
+        }),
+        Err(JoinError::NoCluster(_)) => ProbeResult::Unjoined(None),
+        Err(JoinError::Retry(detail) | JoinError::Rejected(detail)) => {
+            ProbeResult::Unreachable(detail)
+        }
+    }
 }
 
-/// Probes every IP address of one `--join` entry, some of which may be unused. Returns the most significant state and
-/// all claims seen.
-async fn probe(client: &NodeClient, address: &str, claim: Option<u64>) -> (ProbeResult, Vec<u64>) {
-    let unreachable = |detail| (ProbeResult::Unreachable(detail), Vec::new());
-    let sockets: Vec<SocketAddr> = match timeout(PROBE_TIMEOUT, lookup_host(address)).await {
+/// What the addresses in `join` have answered in one round.
+#[derive(Debug, Default)]
+struct Survey {
+    members: Vec<Found>,
+    claims: Vec<u64>,
+    /// Descriptions of the nodes that do not yield.
+    competitors: Vec<String>,
+    /// Descriptions of the addresses that have not answered.
+    failures: Vec<String>,
+}
+
+impl Survey {
+    async fn of(addresses: &[String], bootstrap: &Bootstrap) -> Self {
+        let probes = addresses
+            .iter()
+            .map(|address| probe_name(address, bootstrap));
+        let mut survey = Self::default();
+        for (address, results) in addresses.iter().zip(join_all(probes).await) {
+            match results {
+                Ok(results) => survey.add(address, &results),
+                Err(detail) => survey.failures.push(detail),
+            }
+        }
+        survey
+    }
+
+    /// Adds the results of all IP addresses of one name.
+    fn add(&mut self, address: &str, results: &[(SocketAddr, ProbeResult)]) {
+        let has_answer = |is_ipv4: bool| {
+            let mut family = results
+                .iter()
+                .filter(|(socket, _)| socket.is_ipv4() == is_ipv4);
+            family.any(|(_, result)| !matches!(result, ProbeResult::Unreachable(_)))
+        };
+        for (socket, result) in results {
+            match result {
+                ProbeResult::Member(found) => self.members.push(found.clone()),
+                ProbeResult::Unjoined(claim) => self.claims.extend(claim),
+                ProbeResult::Competing(claim) => {
+                    self.claims.extend(claim);
+                    self.competitors.push(format!(
+                        "{address} is bootstrapping the cluster, has yielded to another node or has heard of a \
+                         cluster, or its join setting does not list this node"
+                    ));
+                }
+                ProbeResult::Unreachable(_)
+                    if !has_answer(socket.is_ipv4()) && has_answer(!socket.is_ipv4()) => {}
+                ProbeResult::Unreachable(detail) if results.len() > 1 => {
+                    self.failures.push(format!("{detail} (at {socket})"));
+                }
+                ProbeResult::Unreachable(detail) => self.failures.push(detail.clone()),
+            }
+        }
+    }
+
+    /// Leaves only the members that this node may join through, and counts the others as failures.
+    ///
+    /// # Errors
+    /// Every address has answered, and the only cluster there is not `wanted`.
+    fn choose_cluster(&mut self, wanted: Option<ClusterId>) -> Result<(), String> {
+        let describe =
+            |found: &Found| format!("{} belongs to the cluster {}", found.address, found.cluster);
+        if let Some(wanted) = wanted {
+            let others = self.members.iter().filter(|found| found.cluster != wanted);
+            let others: Vec<String> = others.map(describe).collect();
+            self.members.retain(|found| found.cluster == wanted);
+            if !others.is_empty() {
+                let detail = format!("{}, but cluster_id is {wanted}", others.join(", and "));
+                if self.members.is_empty()
+                    && self.failures.is_empty()
+                    && self.competitors.is_empty()
+                {
+                    return Err(detail);
+                }
+                self.failures.push(detail);
+            }
+            return Ok(());
+        }
+        // The nodes that were lost before `firn cluster recover` have another ID, and no leader.
+        if self.members.iter().any(|found| found.has_leader) {
+            let led = self.members.iter().filter(|found| found.has_leader);
+            let clusters: BTreeSet<u64> = led.map(|found| found.cluster.0).collect();
+            self.members
+                .retain(|found| clusters.contains(&found.cluster.0));
+            if clusters.len() > 1 {
+                let all: Vec<String> = self
+                    .members
+                    .drain(..)
+                    .map(|found| describe(&found))
+                    .collect();
+                self.failures.push(format!(
+                    "{}: correct join, or set cluster_id",
+                    all.join(", but ")
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Why a node that cannot join or bootstrap yet waits.
+    fn wait_reason(&self, bootstrap: &Bootstrap, is_quiet: bool) -> String {
+        let failures = self.failures.join("; ");
+        let evidence = bootstrap.claim().and(bootstrap.evidence());
+        match evidence {
+            Some(evidence) if failures.is_empty() => format!(
+                "it does not bootstrap one, because {evidence}; add the HTTP address of a member to join"
+            ),
+            Some(evidence) => {
+                format!("it does not bootstrap one, because {evidence}; waiting for: {failures}")
+            }
+            None if bootstrap.claim().is_none() && failures.is_empty() => {
+                "no node in join is a cluster member".into()
+            }
+            None if bootstrap.claim().is_none() => format!("no member responds ({failures})"),
+            None if !failures.is_empty() => format!(
+                "it will bootstrap one once every node in join has reported that it is not a member; waiting for: \
+                 {failures}"
+            ),
+            None if !self.competitors.is_empty() => self.competitors.join("; "),
+            None if is_quiet => "another node will bootstrap the cluster".into(),
+            None => {
+                "it will bootstrap one unless a member of an existing cluster calls soon".into()
+            }
+        }
+    }
+}
+
+/// Probes every IP address of one `--join` entry.
+async fn probe_name(
+    address: &str,
+    bootstrap: &Bootstrap,
+) -> Result<Vec<(SocketAddr, ProbeResult)>, String> {
+    let sockets: BTreeSet<SocketAddr> = match timeout(PROBE_TIMEOUT, lookup_host(address)).await {
         Ok(Ok(sockets)) => sockets.collect(),
-        Ok(Err(error)) => return unreachable(format!("cannot resolve {address}: {error}")),
-        Err(_) => return unreachable(format!("cannot resolve {address}: timed out")),
+        Ok(Err(error)) => return Err(format!("cannot resolve {address}: {error}")),
+        Err(_) => return Err(format!("cannot resolve {address}: timed out")),
     };
+    if sockets.is_empty() {
+        return Err(format!("{address} has no address"));
+    }
     let probes = sockets
         .iter()
-        .map(|&socket| probe_socket(client, socket, address, claim));
-    let rank = |found: &ProbeResult| match found {
-        ProbeResult::Member(_) => 0,
-        ProbeResult::Competing(_) => 1,
-        ProbeResult::Unjoined => 2,
-        ProbeResult::Unreachable(_) => 3,
-    };
-    let (found, claims): (Vec<_>, Vec<_>) = join_all(probes).await.into_iter().unzip();
-    match found.into_iter().min_by_key(rank) {
-        Some(found) => (found, claims.into_iter().flatten().collect()),
-        None => unreachable(format!("{address} has no address")),
+        .map(|&socket| probe(bootstrap.client(), socket, address, bootstrap.claim()));
+    let results = join_all(probes).await;
+    Ok(sockets.into_iter().zip(results).collect())
+}
+
+/// Asks a member to admit this node.
+async fn request_admission(
+    found: &Found,
+    member: &Member,
+    requested_id: Option<u64>,
+    bootstrap: &Bootstrap,
+) -> Result<Identity, JoinError> {
+    let mut member = member.clone();
+    if address::is_wildcard(&member.address)
+        && let Some(source) = address::source_towards(found.socket).await
+    {
+        member.address = address::narrow(&member.address, source);
     }
+    let member = discovery::complete(member);
+    let client = bootstrap.client_to_join(&member.address);
+    let body = JoinBody {
+        peer: member.address,
+        http: member.http,
+        resp: member.resp,
+        node: requested_id,
+    };
+    let at = (&*found.address, Some(found.socket));
+    let reply = post_to_leader(&client, at, found.cluster, "/v1/cluster/members", &body).await?;
+    let reply = serde_json::from_slice::<JoinReply>(&reply).ok();
+    // A load balancer may have sent the two requests to different clusters.
+    let Some(reply) = reply.filter(|reply| ClusterId::parse(&reply.cluster) == Some(found.cluster))
+    else {
+        return Err(JoinError::Rejected(format!(
+            "{}: the response is not from the cluster {}",
+            found.address, found.cluster
+        )));
+    };
+    tracing::info!(node = reply.node, cluster = %found.cluster, "joined");
+    Ok(Identity {
+        cluster: found.cluster,
+        node: reply.node,
+    })
 }
 
 /// Joins the cluster of a member at one of `addresses`. Returns `Ok(None)` if none of them is a member and this node
 /// must bootstrap a cluster.
 ///
 /// # Errors
-/// The reason why the cluster rejected this node.
+/// The reason why the cluster rejected this node, or why this node rejected the cluster.
 pub async fn join(
     addresses: &[String],
     member: &Member,
     requested_id: Option<u64>,
     bootstrap: &Bootstrap,
 ) -> Result<Option<Identity>, String> {
-    let body = JoinBody {
-        peer: member.address.clone(),
-        http: member.http.clone(),
-        resp: member.resp.clone(),
-        node: requested_id,
-    };
+    let quiet_at = Instant::now() + bootstrap.quiet_time();
     loop {
         let round = bootstrap.begin();
-        let client = bootstrap.client();
-        let probes = addresses
-            .iter()
-            .map(|at| probe(client, at, bootstrap.claim()));
-        let (found, claims): (Vec<_>, Vec<_>) = join_all(probes).await.into_iter().unzip();
-        bootstrap.set_claims(claims.concat());
-        let (mut failures, mut competitors) = (Vec::new(), Vec::new());
-        for (address, found) in addresses.iter().zip(found) {
-            match found {
-                ProbeResult::Unjoined => {}
-                ProbeResult::Competing(detail) => competitors.push(detail),
-                ProbeResult::Unreachable(detail) => failures.push(detail),
-                ProbeResult::Member(at) => {
-                    // Pass the host name too, because TLS verifies the certificate against it.
-                    let at = (&**address, Some(at));
-                    match post_to_leader(client, at, "/v1/cluster/members", &body).await {
-                        Ok(response_body) => {
-                            let reply: JoinReply = serde_json::from_slice(&response_body)
-                                .map_err(|error| format!("{address}: {error}"))?;
-                            let cluster = ClusterId::parse(&reply.cluster).ok_or_else(|| {
-                                format!("{address}: the response has no valid cluster ID")
-                            })?;
-                            tracing::info!(node = reply.node, %cluster, "joined");
-                            let node = reply.node;
-                            return Ok(Some(Identity { cluster, node }));
-                        }
-                        Err(JoinError::Rejected(detail)) => return Err(detail),
-                        Err(JoinError::NoCluster(_)) => {}
-                        Err(JoinError::Retry(detail)) => failures.push(detail),
-                    }
+        let mut survey = Survey::of(addresses, bootstrap).await;
+        bootstrap.set_claims(std::mem::take(&mut survey.claims));
+        // A node that would otherwise bootstrap joins the cluster that has called it.
+        if survey.members.is_empty()
+            && survey.failures.is_empty()
+            && bootstrap.claim().is_some()
+            && let Some((cluster, address)) = bootstrap.invitation()
+        {
+            survey = Survey::of(&[address], bootstrap).await;
+            survey.members.retain(|found| found.cluster == cluster);
+        }
+        survey.choose_cluster(bootstrap.cluster_id())?;
+        for found in &survey.members {
+            let evidence = format!(
+                "{} is a member of the cluster {}",
+                found.address, found.cluster
+            );
+            bootstrap.add_evidence(evidence);
+            match request_admission(found, member, requested_id, bootstrap).await {
+                Ok(identity) => return Ok(Some(identity)),
+                Err(JoinError::Rejected(detail)) => return Err(detail),
+                Err(JoinError::NoCluster(detail) | JoinError::Retry(detail)) => {
+                    survey.failures.push(detail)
                 }
             }
         }
-        if failures.is_empty() && competitors.is_empty() && bootstrap.decide(round) {
+        let is_quiet = Instant::now() >= quiet_at;
+        if survey.failures.is_empty()
+            && survey.competitors.is_empty()
+            && is_quiet
+            && bootstrap.decide(round)
+        {
             return Ok(None);
         }
-        bootstrap.set_wait_reason(match (failures.is_empty(), bootstrap.claim()) {
-            (true, None) => "no node in join is a cluster member".into(),
-            (true, Some(_)) if competitors.is_empty() => "another node will bootstrap the cluster".into(),
-            (true, Some(_)) => competitors.join("; "),
-            (false, None) => format!("no member responds ({})", failures.join("; ")),
-            (false, Some(_)) => format!(
-                "it will bootstrap one once every node in join has reported that it is not a member; waiting \
-                 for: {}",
-                failures.join("; ")
-            ),
-        });
+        bootstrap.set_wait_reason(survey.wait_reason(bootstrap, is_quiet));
         sleep(RETRY_INTERVAL).await;
     }
 }
@@ -253,15 +451,17 @@ pub async fn become_voter(cluster: std::sync::Weak<Cluster>, addresses: Vec<Stri
         };
         let status = cluster.node().status();
         let me = status.node;
-        if status.membership.is_voter(me) {
+        if !cluster.awaits_promotion() {
             return task.skip();
         }
-        let is_member = status.membership.nodes.contains_key(&me);
-        if !is_member || cluster.unready_reason().is_some() {
+        let is_learner =
+            status.membership.nodes.contains_key(&me) && !status.membership.is_voter(me);
+        if !is_learner || cluster.is_unready() {
             task.skip();
             continue;
         }
         let (leader, client) = (cluster.leader_http(), cluster.client().clone());
+        let cluster_id = cluster.identity().cluster;
         drop(cluster);
         let body = NodeBody {
             node: Some(me),
@@ -271,7 +471,7 @@ pub async fn become_voter(cluster: std::sync::Weak<Cluster>, addresses: Vec<Stri
         let mut result = Ok(());
         for address in leader.iter().chain(&addresses) {
             let at = (&**address, None);
-            match post_to_leader(&client, at, "/v1/cluster/promote", &body).await {
+            match post_to_leader(&client, at, cluster_id, "/v1/cluster/promote", &body).await {
                 Ok(_) => {
                     tracing::info!(node = me, "promoted to voter");
                     result = Ok(());
@@ -292,5 +492,66 @@ pub async fn become_voter(cluster: std::sync::Weak<Cluster>, addresses: Vec<Stri
             }
             result => task.record(&result),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The addresses that a name leaves unanswered, given which of its IP addresses answer.
+    fn failures(answers: &[(&str, bool)]) -> Vec<String> {
+        let result = |&(socket, answers): &(&str, bool)| {
+            let mut result = ProbeResult::Unreachable("refused".into());
+            if answers {
+                result = ProbeResult::Unjoined(None);
+            }
+            (socket.parse().unwrap(), result)
+        };
+        let mut survey = Survey::default();
+        survey.add("firn:80", &answers.iter().map(result).collect::<Vec<_>>());
+        survey.failures
+    }
+
+    #[test]
+    fn every_address_of_a_name_must_answer() {
+        let one_down = failures(&[("10.0.0.1:80", true), ("10.0.0.2:80", false)]);
+        assert_eq!(one_down, ["refused (at 10.0.0.2:80)"]);
+        assert!(failures(&[("127.0.0.1:80", true), ("[::1]:80", false)]).is_empty());
+        assert_eq!(
+            failures(&[("127.0.0.1:80", false), ("[::1]:80", false)]).len(),
+            2
+        );
+        let both_versions = [
+            ("10.0.0.1:80", true),
+            ("[fd00::1]:80", true),
+            ("[fd00::2]:80", false),
+        ];
+        assert_eq!(failures(&both_versions).len(), 1);
+    }
+
+    #[test]
+    fn a_node_joins_only_a_cluster_that_is_certainly_meant() {
+        let survey = |clusters: &[(u64, bool)]| {
+            let found = |&(cluster, has_leader): &(u64, bool)| Found {
+                address: "firn:80".into(),
+                socket: "10.0.0.1:80".parse().unwrap(),
+                cluster: ClusterId(cluster),
+                has_leader,
+            };
+            Survey {
+                members: clusters.iter().map(found).collect(),
+                ..Survey::default()
+            }
+        };
+        let chosen = |clusters, wanted: Option<u64>| {
+            let mut survey = survey(clusters);
+            survey.choose_cluster(wanted.map(ClusterId))?;
+            Ok::<Vec<u64>, String>(survey.members.iter().map(|found| found.cluster.0).collect())
+        };
+        assert_eq!(chosen(&[(1, true), (2, true)], None), Ok(vec![]));
+        assert_eq!(chosen(&[(1, true), (2, true)], Some(2)), Ok(vec![2]));
+        assert_eq!(chosen(&[(1, false), (2, true)], None), Ok(vec![2]));
+        assert!(chosen(&[(1, true)], Some(2)).is_err());
     }
 }

@@ -18,6 +18,7 @@ use bytes::Bytes;
 use firn_api::status::{ClusterHealth, ClusterState, MemberHealth, MemberState};
 use firn_replica::transport::Peer;
 use firn_replica::{Node, NodeId, Replicator as _, Status};
+use firn_service::agreement::NodeSettings;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -40,6 +41,7 @@ struct Report {
     version: Option<String>,
     unready_reason: Option<String>,
     problems: Vec<String>,
+    settings: NodeSettings,
     /// The leader's view of all members. Empty on other nodes.
     members: Vec<MemberHealth>,
 }
@@ -65,6 +67,8 @@ pub(super) struct MemberMonitor {
     observations: Mutex<Observations>,
     /// What needs attention on this node.
     pub(super) problems: Mutex<Vec<String>>,
+    /// The settings of this node.
+    pub(super) settings: Mutex<NodeSettings>,
 }
 
 impl MemberMonitor {
@@ -73,7 +77,20 @@ impl MemberMonitor {
             interval: election_timeout.max(MIN_INTERVAL),
             observations: Mutex::default(),
             problems: Mutex::default(),
+            settings: Mutex::default(),
         }
+    }
+
+    /// The settings of the other members that respond.
+    pub(super) fn reported_settings(&self) -> BTreeMap<NodeId, NodeSettings> {
+        let is_recent = |at: Instant| at.elapsed() < self.interval * DEAD_AFTER;
+        let observations = self.observations.lock();
+        let recent = observations
+            .iter()
+            .filter(|(_, seen)| seen.responded_at.is_some_and(is_recent));
+        recent
+            .map(|(id, seen)| (*id, seen.report.settings.clone()))
+            .collect()
     }
 
     /// Publishes this node's report, and pings all other members once.
@@ -88,6 +105,7 @@ impl MemberMonitor {
             version: Some(VERSION.into()),
             unready_reason,
             problems: self.problems.lock().clone(),
+            settings: self.settings.lock().clone(),
             members,
         };
         // Serializing a plain struct cannot fail.

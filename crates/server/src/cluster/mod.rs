@@ -13,30 +13,39 @@
 //! 1. A directory becomes a node in one of two ways. [`bootstrap()`] makes it the first node of a new cluster, keeping
 //!    any standalone data (see [`firn_replica::adopt`]). Or it joins through a member ([`Cluster::admit`]), which
 //!    assigns an unused node ID. Until then it waits in [`mod@bootstrap`].
-//! 2. An admitted node is a learner. It is promoted to voter once it has caught up.
+//! 2. An admitted node is a learner. It is promoted to voter once it has caught up, and is not ready before.
 //! 3. A member removes it. A node that lost its disk rejoins under a new ID: the old member is removed when the new one
 //!    joins from the same address.
 //!
-//! A member's address may change at any time; [`discovery`] announces it to the others.
+//! A member's address may change at any time; [`discovery`] announces it to the others. An address says where to try,
+//! not who is there: `admission` tests the address of a new node, and `belonging` finds copies and second clusters.
 //!
 //! Node IDs are never reused: a new ID is greater than every existing ID and every log index so far, and the entry that
 //! admits the node advances the log.
 
 mod add_shard;
+mod address;
+mod admission;
+pub(crate) mod agreement;
+pub(crate) mod beacon;
+pub(crate) mod belonging;
 pub mod bootstrap;
 pub mod discovery;
+pub(crate) mod evidence;
 pub mod http_client;
 pub mod identity;
 pub mod join;
 mod member_health;
 pub mod network;
+pub(crate) mod notes;
+pub(crate) mod settings;
 mod shard_network;
 
 use std::collections::BTreeSet;
 use std::fmt;
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use firn_api::code::Code;
@@ -44,9 +53,9 @@ use firn_api::http::{ClusterReply, FORMAT_VERSION_HEADER, MemberReply};
 use firn_api::status::{ClusterHealth, ClusterState};
 use firn_engine::Options;
 use firn_io::Env;
-use firn_peer::ShardHandler;
+use firn_peer::{Caller, Doorbell, ShardHandler};
 use firn_replica::adopt::Recovered;
-use firn_replica::transport::Transport;
+use firn_replica::transport::{BoxFuture, Transport};
 use firn_replica::{
     Member, MemberChange, Node, NodeEnv, NodeOptions, NodeThread, ReadLevel, Replicator, Role,
     Status, formats,
@@ -54,6 +63,7 @@ use firn_replica::{
 use firn_service::Core;
 use firn_service::error::{Error, Result};
 use firn_service::shard::transport::{BalanceOptions, ShardOptions, ShardTransport};
+use firn_service::standing::{Exclusion, Standing};
 use parking_lot::Mutex;
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
@@ -63,6 +73,7 @@ use crate::cluster::discovery::OwnAddresses;
 use crate::cluster::http_client::NodeClient;
 use crate::cluster::identity::Identity;
 use crate::cluster::member_health::MemberMonitor;
+use crate::cluster::notes::{Note, Notes};
 use crate::cluster::shard_network::IncomingCalls;
 use crate::config::{ClusterId, Config};
 use crate::telemetry::task_health::{Task, TaskHealth};
@@ -101,6 +112,14 @@ pub trait Network: fmt::Debug + Send + Sync {
     fn attach_shards(&self, _handler: Arc<dyn ShardHandler>) -> Option<Arc<dyn ShardTransport>> {
         None
     }
+    /// The sender of the last call, accepted or not, if this network can tell.
+    fn last_caller(&self) -> Option<Caller> {
+        None
+    }
+    /// Whether another process answers as this node at `address`.
+    fn has_twin_at<'a>(&'a self, _address: &'a str) -> BoxFuture<'a, bool> {
+        Box::pin(std::future::ready(false))
+    }
     /// Stops accepting requests from peers.
     fn detach(&self);
     /// Reloads the peer certificates, if any, for new connections. Blocks.
@@ -124,6 +143,16 @@ pub trait NetworkBuilder: fmt::Debug + Send + Sync {
     /// # Errors
     /// The address cannot be bound.
     fn bind(&self, address: &str) -> std::io::Result<String>;
+    /// Listens on the address while the node has no ID. `None` if this network cannot.
+    ///
+    /// # Errors
+    /// As [`NetworkBuilder::connect`], which would fail in the same way.
+    fn doorbell<'a>(
+        &'a self,
+        _env: &'a Env,
+    ) -> BoxFuture<'a, std::result::Result<Option<Doorbell>, String>> {
+        Box::pin(std::future::ready(Ok(None)))
+    }
     /// Creates the node's network.
     ///
     /// # Errors
@@ -149,6 +178,14 @@ pub struct Cluster {
     unready_reason: Mutex<Option<String>>,
     /// Explanation for the operator, set if the node was removed from the cluster.
     removed: Mutex<Option<String>>,
+    /// The service's record of why the node serves nothing.
+    standing: OnceLock<Arc<Standing>>,
+    /// Whether the directory became a node in this process.
+    is_new: AtomicBool,
+    /// Whether this process has bootstrapped the cluster, and no other node or store has asked for it since.
+    is_lone_founder: AtomicBool,
+    /// Whether the node asks for promotion, and has not been a voter since it started.
+    awaits_promotion: AtomicBool,
     /// Why the node has failed permanently.
     failure: watch::Sender<Option<String>>,
     leader_changes: AtomicU64,
@@ -216,6 +253,10 @@ pub fn recover(
     // repeated.
     identity.write(env, dir).map_err(failed)?;
     let recovered = firn_replica::adopt::recover(env, env, dir, identity.node, options)?;
+    let notes = Notes::new(&env.fs, dir);
+    for note in [Note::ClusterExists, Note::Removed, Note::Copy] {
+        notes.set(note, None).map_err(failed)?;
+    }
     Ok((identity, recovered))
 }
 
@@ -257,6 +298,10 @@ pub fn start(
         client,
         unready_reason: Mutex::new(Some("the node has just started".into())),
         removed: Mutex::default(),
+        standing: OnceLock::new(),
+        is_new: AtomicBool::new(false),
+        is_lone_founder: AtomicBool::new(false),
+        awaits_promotion: AtomicBool::new(false),
         failure: watch::Sender::new(None),
         leader_changes: AtomicU64::new(0),
         member_monitor,
@@ -356,22 +401,70 @@ impl Cluster {
 
     /// Returns the health of the cluster as this node sees it.
     pub fn health(&self) -> ClusterHealth {
-        let (status, unready_reason) = (self.node.status(), self.unready_reason());
+        let (status, unready_reason) = (self.node.status(), self.lag_reason());
         let mut health = self
             .member_monitor
             .assess(&status, unready_reason.as_deref());
-        if let Some(reason) = self.removed.lock().clone() {
-            // The membership that this node has is out of date.
+        if let Some(reason) = self.exclusion() {
+            // The membership that this node has says nothing about the store.
             health = ClusterHealth::default();
             (health.state, health.summary) = (ClusterState::NotMember, reason);
         }
         health
     }
 
+    /// Records how the node has started. `is_new` tells whether its directory has just become a node.
+    pub(crate) fn set_origin(&self, config: &Config, is_new: bool) {
+        let is_founder = is_new && self.identity.node == FIRST_NODE;
+        self.is_new.store(is_new, Ordering::Relaxed);
+        self.is_lone_founder.store(is_founder, Ordering::SeqCst);
+        self.awaits_promotion
+            .store(!config.join.is_empty(), Ordering::Relaxed);
+    }
+
     /// Returns why the node is not ready, or `None` if it is ready.
+    ///
+    /// A node that asks for promotion is ready only as a voter, because a rolling update stops the next node then.
     pub fn unready_reason(&self) -> Option<String> {
+        let excluded = self.standing.get().and_then(|it| it.exclusion());
+        let reason = excluded
+            .map(|(_, reason)| reason)
+            .or_else(|| self.lag_reason());
+        reason.or_else(|| {
+            self.awaits_promotion().then(|| {
+                "this node has caught up, but is not a voter yet; `firn cluster promote` tells why if that lasts".into()
+            })
+        })
+    }
+
+    /// Whether the node asks for promotion, and the other voters could not do without one of theirs yet.
+    fn awaits_promotion(&self) -> bool {
+        if !self.awaits_promotion.load(Ordering::Relaxed) {
+            return false;
+        }
+        let status = self.node.status();
+        // In a joint configuration, a quorum of the earlier voters is needed too.
+        let is_voter =
+            status.membership.is_voter(status.node) && status.membership.voters.len() == 1;
+        if is_voter {
+            self.awaits_promotion.store(false, Ordering::Relaxed);
+        }
+        !is_voter
+    }
+
+    /// Returns why the node cannot serve reads now.
+    fn lag_reason(&self) -> Option<String> {
         let unready_reason = self.unready_reason.lock().clone()?;
         Some(self.removed.lock().clone().unwrap_or(unready_reason))
+    }
+
+    /// Returns why the node does not belong to its store, if that is known.
+    fn exclusion(&self) -> Option<String> {
+        let Some(standing) = self.standing.get() else {
+            return self.removed.lock().clone();
+        };
+        let (cause, reason) = standing.exclusion()?;
+        (cause != Exclusion::Unconfirmed).then_some(reason)
     }
 
     fn is_unready(&self) -> bool {
@@ -379,9 +472,9 @@ impl Cluster {
     }
 
     fn set_removed(&self, reason: Option<String>) {
-        let before = std::mem::replace(&mut *self.removed.lock(), reason.clone());
-        if let Some(reason) = reason.filter(|_| before.is_none()) {
-            tracing::error!("{reason}");
+        self.removed.lock().clone_from(&reason);
+        if let Some(standing) = self.standing.get() {
+            standing.set(Exclusion::Removed, reason);
         }
     }
 
@@ -545,6 +638,12 @@ impl Cluster {
                 return Err(Error::invalid(detail));
             }
         }
+        if requested_id.is_some_and(|id| id <= FIRST_NODE) {
+            return Err(Error::invalid(
+                "the node_id of a joining node must be greater than 1; if this node has lost its disk, omit node_id",
+            ));
+        }
+        self.is_lone_founder.store(false, Ordering::SeqCst);
         let nodes = &status.membership.nodes;
         let same_address = nodes.iter().find(|(_, m)| m.address == member.address);
         if let Some((&id, existing)) = same_address {
@@ -553,17 +652,15 @@ impl Cluster {
                     node_id";
                 return Err(Error::invalid(format!("node_id {id}: {detail}")));
             }
+            if let Some(taken) = requested_id.filter(|id| nodes.contains_key(id)) {
+                return Err(Error::invalid(format!("node {taken} is already a member")));
+            }
             self.remove_replaced(id, existing).await?;
         }
         let successor = |last: Option<u64>| last.map_or(1, |last| last + 1);
         let next_id =
             successor(status.last_index).max(successor(nodes.keys().next_back().copied()));
         let id = requested_id.unwrap_or(next_id);
-        if id <= FIRST_NODE {
-            return Err(Error::invalid(
-                "the node_id of a joining node must be greater than 1",
-            ));
-        }
         self.change(MemberChange::AddLearner(id, member)).await?;
         Ok(id)
     }
@@ -719,7 +816,7 @@ async fn monitor_members(weak: Weak<Cluster>, task: Task) {
     let mut round = 0;
     while let Some(cluster) = weak.upgrade() {
         round += 1;
-        let (monitor, unready_reason) = (&cluster.member_monitor, cluster.unready_reason());
+        let (monitor, unready_reason) = (&cluster.member_monitor, cluster.lag_reason());
         monitor
             .run_round(&cluster.node, round, unready_reason)
             .await;

@@ -7,9 +7,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use firn_io::Env;
-use firn_peer::{Direction, LinkStats, Listener, PeerOptions, Peers, ShardHandler, Tls, TlsFiles};
+use firn_peer::{
+    Caller, Direction, Doorbell, LinkStats, Listener, NO_NODE, PeerOptions, Peers, ShardHandler,
+    Tls, TlsFiles,
+};
 use firn_replica::data_dir::DataDir;
-use firn_replica::transport::Transport;
+use firn_replica::transport::{BoxFuture, Transport};
 use firn_replica::{Node, Timing};
 use firn_service::shard::transport::ShardTransport;
 use parking_lot::Mutex;
@@ -39,6 +42,23 @@ impl TcpNetworkBuilder {
             address: Mutex::default(),
         }
     }
+
+    /// Loads the certificates, and returns the options of a node with these IDs.
+    fn options(
+        &self,
+        env: &Env,
+        cluster: [u8; 16],
+        node: u64,
+        incarnation: u64,
+    ) -> Result<PeerOptions, String> {
+        let tls = self.tls.clone().map(|files| Tls::load(env, files));
+        let options = PeerOptions {
+            tls: tls.transpose().map_err(|error| error.to_string())?,
+            insecure: self.insecure,
+            ..PeerOptions::new(firn_peer::ClusterId(cluster), node, incarnation)
+        };
+        Ok(options.with_timing(&self.timing))
+    }
 }
 
 impl NetworkBuilder for TcpNetworkBuilder {
@@ -53,6 +73,15 @@ impl NetworkBuilder for TcpNetworkBuilder {
         Ok(bound)
     }
 
+    fn doorbell<'a>(&'a self, env: &'a Env) -> BoxFuture<'a, Result<Option<Doorbell>, String>> {
+        Box::pin(async move {
+            let options = self.options(env, [0; 16], NO_NODE, 0)?;
+            let address = self.address.lock().clone();
+            let bound = Doorbell::bind(&address, options).await;
+            bound.map(Some).map_err(|error| error.to_string())
+        })
+    }
+
     fn connect(
         &self,
         env: &Env,
@@ -61,17 +90,9 @@ impl NetworkBuilder for TcpNetworkBuilder {
     ) -> Result<Arc<dyn Network>, String> {
         let data_dir = DataDir::open(Arc::clone(&env.fs), dir, identity.node, &*env.entropy);
         let data_dir = data_dir.map_err(|error| error.to_string())?;
-        let cluster = firn_peer::ClusterId(identity.cluster.to_bytes());
-        let tls = match &self.tls {
-            Some(files) => Some(Tls::load(env, files.clone()).map_err(|e| e.to_string())?),
-            None => None,
-        };
-        let options = PeerOptions {
-            tls: tls.clone(),
-            insecure: self.insecure,
-            ..PeerOptions::new(cluster, identity.node, data_dir.incarnation())
-        };
-        let options = options.with_timing(&self.timing);
+        let cluster = identity.cluster.to_bytes();
+        let options = self.options(env, cluster, identity.node, data_dir.incarnation())?;
+        let tls = options.tls.clone();
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
@@ -135,6 +156,14 @@ impl Network for TcpNetwork {
     fn attach_shards(&self, handler: Arc<dyn ShardHandler>) -> Option<Arc<dyn ShardTransport>> {
         self.peers.serve_shards(handler);
         Some(Arc::new(OutgoingCalls(Arc::clone(&self.peers))))
+    }
+
+    fn last_caller(&self) -> Option<Caller> {
+        self.peers.last_caller()
+    }
+
+    fn has_twin_at<'a>(&'a self, address: &'a str) -> BoxFuture<'a, bool> {
+        Box::pin(self.peers.has_twin_at(address))
     }
 
     fn detach(&self) {

@@ -80,6 +80,10 @@ impl DialectHandler {
         };
         let checked = admitted
             .and(identified)
+            .and_then(|()| match parts.uri.path() {
+                "/metrics" if self.dialect.is_health("/metrics") => Ok(()),
+                _ => frontend.core.require_belonging(),
+            })
             .and_then(|()| coding::check(&parts))
             .and_then(|()| coding::check_content(&parts));
         let answer = match checked {

@@ -65,6 +65,9 @@ impl GrpcFrontend {
             };
             let frontend = identified.as_ref().unwrap_or(frontend);
             method.requirement.check(frontend.service.caller())?;
+            if method.requirement != Requirement::Open && !matches!(method.op, "stats" | "verify") {
+                frontend.core.require_belonging()?;
+            }
             let work = self.dispatch(frontend, parts, body, method, &running);
             match deadline {
                 None => work.await,

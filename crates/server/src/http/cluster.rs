@@ -8,7 +8,8 @@ use firn_service::error::{Error, Result};
 use http::StatusCode;
 use http::request::Parts;
 
-use crate::cluster::Cluster;
+use crate::cluster::evidence::GREETING_HEADER;
+use crate::cluster::{Cluster, settings};
 use crate::http::body::Upload;
 use crate::http::query::Params;
 use crate::http::route::Target;
@@ -65,6 +66,11 @@ pub(crate) async fn admit(
         http: request.http,
         resp: request.resp,
     };
+    cluster.check_joiner_settings(&frontend.core, &settings::from_headers(&parts.headers))?;
+    let greeting = parts.headers.get(GREETING_HEADER);
+    if let Some(greeting) = greeting.and_then(|greeting| greeting.to_str().ok()) {
+        Box::pin(cluster.check_joiner_address(&member.address, greeting)).await?;
+    }
     let node = cluster.admit(member, request.node).await?;
     let cluster = cluster.identity().cluster.to_string();
     Ok(json(StatusCode::CREATED, &JoinReply { cluster, node }))

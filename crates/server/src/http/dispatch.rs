@@ -21,13 +21,38 @@ use crate::health;
 use crate::http::body::Upload;
 use crate::http::query::Params;
 use crate::http::request::Request;
-use crate::http::route::Target;
+use crate::http::route::{ShardRoute, Target};
 use crate::http::{
     HttpFrontend, Reply, RequestHandler, admin, batch, cluster, coding, command, console,
     discard_body, empty, json, key_of, kv, openapi, permissions, problem, range, rate, routing,
     shards, text_page, users, watch,
 };
 use crate::net::timeouts::Activity;
+
+/// Whether a node that does not belong to its store still serves the route, so that an operator can find out why and
+/// correct it. None of these returns data.
+fn is_for_operators(target: Target<'_>) -> bool {
+    matches!(
+        target,
+        Target::Livez
+            | Target::Readyz
+            | Target::Metrics
+            | Target::OpenApi
+            | Target::Console { .. }
+            | Target::ConsolePermissions
+            | Target::Status
+            | Target::Stats
+            | Target::History
+            | Target::Verify
+            | Target::Cluster
+            | Target::Claim
+            | Target::Promote
+            | Target::Demote
+            | Target::Remove
+            | Target::Transfer
+            | Target::Shards(ShardRoute::Candidate | ShardRoute::Join)
+    )
+}
 
 impl RequestHandler {
     /// Handles a request. Errors are returned as replies.
@@ -176,6 +201,9 @@ impl RequestHandler {
             return Err(Error::new(Code::MethodNotAllowed, detail));
         }
         running.set_op(target.op(&parts.method));
+        if !is_for_operators(target) {
+            self.core.require_belonging()?;
+        }
         if let Some(reply) = redirect(self, parts, target)? {
             return Ok(reply);
         }

@@ -191,13 +191,15 @@ impl RespFrontend {
     }
 }
 
-/// Wakes all connections when users change. A subscriber runs no commands, so it would not notice otherwise.
+/// Wakes all connections when users change. A subscriber runs no commands, so it would not notice otherwise. Closes
+/// them when the node stops belonging to its store.
 async fn watch_user_changes(shared: Arc<Shared>, mut phase: watch::Receiver<Phase>) {
     let mut generation = shared.core.access().generation();
     loop {
         tokio::select! {
             () = reached(&mut phase, Phase::Draining) => return,
             () = shared.core.access().changed_since(generation) => {}
+            () = shared.core.standing().dismissed() => drain_all(&shared, true),
         }
         let now = shared.core.access().generation();
         if std::mem::replace(&mut generation, now) != now {

@@ -535,6 +535,12 @@ impl Session {
             self.fail_queue();
             return Err(refused);
         }
+        if let Err(excluded) = self.shared.core.require_belonging()
+            && !is_for_operators(command)
+        {
+            self.fail_queue();
+            return Err(excluded.into());
+        }
         if self.out.proto == Proto::V2
             && self.subscriptions.any()
             && !allowed_while_subscribed(command)
@@ -877,6 +883,26 @@ fn runs_in_multi(command: &Command) -> bool {
     matches!(
         command.name,
         "exec" | "discard" | "multi" | "watch" | "quit" | "reset"
+    )
+}
+
+/// Whether a node that does not belong to its store still runs a command. `PING` fails, so that pools drop the node.
+fn is_for_operators(command: &Command) -> bool {
+    let name = command.name.split('|').next();
+    matches!(
+        name,
+        Some(
+            "auth"
+                | "hello"
+                | "quit"
+                | "reset"
+                | "discard"
+                | "info"
+                | "client"
+                | "command"
+                | "config"
+                | "slowlog"
+        )
     )
 }
 

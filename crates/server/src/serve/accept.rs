@@ -8,6 +8,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use firn_service::request::watch::WatchClient;
+use firn_service::standing::Standing;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
@@ -199,6 +200,15 @@ pub(super) async fn serve_connection(
         tracing::debug!(%error, "connection ended");
     }
     drop(alive);
+}
+
+/// Runs a connection of a cluster node, and closes it if the node stops belonging to its store.
+pub(super) async fn until_dismissed(standing: Arc<Standing>, connection: impl Future<Output = ()>) {
+    tokio::select! {
+        biased;
+        () = connection => {}
+        () = standing.dismissed() => {}
+    }
 }
 
 /// Serves an HTTP/2 connection, which multiplexes HTTP and gRPC requests.

@@ -1,69 +1,30 @@
-//! Notices when the data directory of a running server is moved, removed or replaced.
-//!
-//! The engine creates and removes files by path. If another directory took that path, as in a restore without a stop,
-//! the server would mix its files into that directory and damage both. [`GuardedFs`] therefore checks before each
-//! operation that the path still leads to the directory that was opened. Once it does not, every operation below it
-//! fails and the server stops. Open files stay usable, so the WAL of the original directory keeps all acknowledged
-//! writes.
+//! Stops the server when its data directory is moved, removed or replaced. [`GuardedFs`] keeps it from writing there.
 
-use std::io::{self, ErrorKind};
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
-use firn_io::error::{Error, Result};
-use firn_io::fs::{DirEntry, File, FileLock, Fs, OpenMode, Space};
+use firn_io::fs::Fs;
+use firn_io::fs::guard::GuardedFs;
 
 /// Interval between checks of an idle server.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A file system that refuses operations in the data directory after that was replaced.
+/// Watches the data directory.
 #[derive(Debug)]
-pub(super) struct GuardedFs {
-    inner: Arc<dyn Fs>,
+pub(super) struct DirGuard {
+    /// The file system that the store must use.
+    pub(super) fs: Arc<GuardedFs>,
     dir: PathBuf,
-    /// The open directory. Holding it also keeps its inode number from being reused.
-    opened: OnceLock<std::fs::File>,
-    is_replaced: AtomicBool,
 }
 
-impl GuardedFs {
-    /// Wraps `inner`. Nothing is checked before [`arm`](Self::arm).
+impl DirGuard {
+    /// Wraps `inner`. Nothing is checked before [`GuardedFs::arm`].
     pub(super) fn new(inner: Arc<dyn Fs>, dir: &Path) -> Arc<Self> {
         Arc::new(Self {
-            inner,
+            fs: GuardedFs::new(inner, dir),
             dir: dir.to_owned(),
-            opened: OnceLock::new(),
-            is_replaced: AtomicBool::new(false),
         })
-    }
-
-    /// Remembers the directory, which must exist by now. Does nothing on a simulated disk.
-    #[allow(
-        clippy::disallowed_methods,
-        reason = "only the operating system can identify a directory"
-    )]
-    pub(super) fn arm(&self) {
-        if let Ok(dir) = std::fs::File::open(&self.dir) {
-            let _ = self.opened.set(dir);
-        }
-    }
-
-    fn is_replaced(&self) -> bool {
-        let Some(opened) = self.opened.get() else {
-            return false;
-        };
-        let differs = match (opened.metadata(), std::fs::metadata(&self.dir)) {
-            (Ok(opened), Ok(named)) => (opened.dev(), opened.ino()) != (named.dev(), named.ino()),
-            (_, Err(error)) => {
-                matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
-            }
-            // The operation itself reports other failures of the disk.
-            (Err(_), Ok(_)) => false,
-        };
-        self.is_replaced.fetch_or(differs, Ordering::Relaxed) || differs
     }
 
     fn reason(&self) -> String {
@@ -77,7 +38,7 @@ impl GuardedFs {
 
     /// Returns the reason if the directory has been replaced.
     pub(super) fn failure(&self) -> Option<String> {
-        self.is_replaced().then(|| self.reason())
+        self.fs.is_replaced().then(|| self.reason())
     }
 
     /// Resolves with the reason when the directory has been replaced.
@@ -90,81 +51,5 @@ impl GuardedFs {
                 return reason;
             }
         }
-    }
-
-    /// Returns the file system if `path` may be used.
-    fn checked(&self, path: &Path) -> Result<&dyn Fs> {
-        match path.starts_with(&self.dir) && self.is_replaced() {
-            true => Err(Error::new(
-                "use",
-                path,
-                io::Error::other("the data directory was replaced"),
-            )),
-            false => Ok(&*self.inner),
-        }
-    }
-}
-
-impl Fs for GuardedFs {
-    fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn File>> {
-        self.checked(path)?.open(path, mode)
-    }
-
-    fn create_dir_all(&self, path: &Path) -> Result<()> {
-        self.checked(path)?.create_dir_all(path)
-    }
-
-    fn create_private_dir(&self, path: &Path) -> Result<()> {
-        self.checked(path)?.create_private_dir(path)
-    }
-
-    fn remove_file(&self, path: &Path) -> Result<()> {
-        self.checked(path)?.remove_file(path)
-    }
-
-    fn remove_dir(&self, path: &Path) -> Result<()> {
-        self.checked(path)?.remove_dir(path)
-    }
-
-    fn remove_dir_all(&self, path: &Path) -> Result<()> {
-        self.checked(path)?.remove_dir_all(path)
-    }
-
-    fn rename(&self, from: &Path, to: &Path) -> Result<()> {
-        self.checked(from).and(self.checked(to))?.rename(from, to)
-    }
-
-    fn hard_link(&self, existing: &Path, new: &Path) -> Result<()> {
-        self.checked(existing)
-            .and(self.checked(new))?
-            .hard_link(existing, new)
-    }
-
-    fn list(&self, dir: &Path) -> Result<Vec<DirEntry>> {
-        self.checked(dir)?.list(dir)
-    }
-
-    fn exists(&self, path: &Path) -> Result<bool> {
-        self.checked(path)?.exists(path)
-    }
-
-    fn modified_ns(&self, path: &Path) -> Result<Option<u64>> {
-        self.checked(path)?.modified_ns(path)
-    }
-
-    fn sync_dir(&self, dir: &Path) -> Result<()> {
-        self.checked(dir)?.sync_dir(dir)
-    }
-
-    fn lock(&self, path: &Path) -> Result<Box<dyn FileLock>> {
-        self.checked(path)?.lock(path)
-    }
-
-    fn space(&self, path: &Path) -> Result<Space> {
-        self.inner.space(path)
-    }
-
-    fn most_open_files(&self) -> Option<u64> {
-        self.inner.most_open_files()
     }
 }

@@ -13,15 +13,19 @@ use firn_peer::Tls;
 use firn_replica::log_store::LogStoreOptions;
 use firn_replica::shard::ShardState;
 use firn_replica::{Member, NodeOptions};
+use firn_service::agreement::NodeSettings;
 
+use crate::cluster::belonging::copy_refusal;
 use crate::cluster::bootstrap::Bootstrap;
-use crate::cluster::discovery::OwnAddresses;
+use crate::cluster::discovery::{self, OwnAddresses};
 use crate::cluster::identity::Identity;
+use crate::cluster::notes::{Note, Notes};
 use crate::cluster::{self, Cluster, NetworkBuilder};
 use crate::config::{Config, Machine};
 use crate::logging;
 use crate::net::socket::Socket;
 use crate::serve::error::{ServeError, misconfigured};
+use crate::serve::new_node;
 use crate::serve::start::bind_socket;
 use crate::telemetry::task_health::{Task, TaskHealth};
 
@@ -44,7 +48,7 @@ pub(super) fn check_standalone(env: &Env, dir: &Path) -> Result<(), ServeError> 
         );
         return Err(misconfigured("data_dir", detail));
     }
-    warn_if_above_database(env, dir)
+    new_node::check_new_database(env, dir)
 }
 
 /// If the database in `dir` is one shard of a sharded store, for example after a restore, returns why it must not be
@@ -66,75 +70,31 @@ pub fn shard_data_warning(db: &Db, dir: &Path) -> firn_engine::Result<Option<Str
     }))
 }
 
-/// Warns if a new database would be created directly above an existing one, which suggests an incomplete path.
-fn warn_if_above_database(env: &Env, dir: &Path) -> Result<(), ServeError> {
-    if let Some(inner) = firn_engine::directory::below(&*env.fs, dir)? {
-        let (dir, inner) = (dir.display(), inner.display());
-        tracing::warn!("{dir} holds no database, so a new one is created; there is one in {inner}");
-    }
-    Ok(())
-}
-
-/// Returns the directory's identity, after bootstrapping or joining a cluster if it has none. Also returns whether it
-/// is the cluster's first node.
+/// Returns the directory's identity, after bootstrapping or joining a cluster if it has none. Meanwhile it listens on
+/// the peer address, if there is a `network_builder`.
 async fn identify(
     env: &Env,
     config: &Config,
     engine: &Options,
     member: &Member,
     bootstrap: &Bootstrap,
-) -> Result<(Identity, bool), ServeError> {
+    network_builder: Option<&dyn NetworkBuilder>,
+) -> Result<Identity, ServeError> {
     let dir = &config.data_dir;
-    let stored = Identity::read(env, dir).map_err(|detail| misconfigured("data_dir", detail))?;
-    let mut is_first = stored.is_some_and(|stored| stored.node == cluster::FIRST_NODE);
-    let bootstrap_cluster = || {
-        let (env, dir, engine) = (env.clone(), dir.clone(), engine.clone());
-        let (cluster_id, member) = (config.cluster_id, member.clone());
-        tokio::task::spawn_blocking(move || {
-            cluster::bootstrap(&env, &dir, cluster_id, &member, &engine)
-        })
-    };
-    let identity = match stored {
-        // Complete a bootstrap that a crash may have interrupted.
-        Some(_) if is_first => bootstrap_cluster().await.map_err(io::Error::other)??,
-        Some(stored) => stored,
-        None => {
-            warn_if_above_database(env, dir)?;
-            Identity::check_claim(env, dir).map_err(|detail| misconfigured("data_dir", detail))?;
-            let joined = if config.join.is_empty() {
-                None
-            } else {
-                if firn_replica::adopt::is_adoptable(env, dir)? {
-                    let detail = "there is a database in data_dir, which joining a cluster would discard: use \
-                        an empty directory";
-                    return Err(misconfigured("join", detail.into()));
-                }
-                let requested_id = (config.node_id != 0).then_some(config.node_id);
-                let joined =
-                    cluster::join::join(&config.join, member, requested_id, bootstrap).await;
-                joined.map_err(|detail| misconfigured("join", detail))?
-            };
-            match joined {
-                Some(joined) => {
-                    let written = joined.write(env, dir);
-                    written.map_err(|detail| misconfigured("data_dir", detail))?;
-                    joined
-                }
-                None if config.init_cluster => {
-                    is_first = true;
-                    bootstrap_cluster().await.map_err(io::Error::other)??
-                }
-                None => {
-                    let detail = format!(
-                        "{} is not a cluster node yet: pass --init-cluster to bootstrap a new cluster, or \
-                         --join with the address of a member",
-                        dir.display()
-                    );
-                    return Err(misconfigured("peer_addr", detail));
-                }
-            }
+    let refuse = |detail| misconfigured("data_dir", detail);
+    let Some(identity) = Identity::read(env, dir).map_err(refuse)? else {
+        let has_database = new_node::check(env, config)?;
+        let mut doorbell = None;
+        if let Some(network_builder) = network_builder {
+            let bound = network_builder.doorbell(env).await;
+            doorbell = bound.map_err(|detail| misconfigured("peer_addr", detail))?;
         }
+        let new = (member, has_database);
+        return new_node::identify(env, config, engine, new, bootstrap, doorbell).await;
     };
+    if let Some(reason) = Notes::new(&env.fs, dir).read(Note::Copy).map_err(refuse)? {
+        return Err(refuse(copy_refusal(&reason)));
+    }
     if let Some(wanted) = config.cluster_id
         && wanted != identity.cluster
     {
@@ -145,7 +105,10 @@ async fn identify(
         let detail = format!("{} is node {}", dir.display(), identity.node);
         return Err(misconfigured("node_id", detail));
     }
-    Ok((identity, is_first))
+    if identity.node == cluster::FIRST_NODE {
+        return new_node::found_cluster(env, config, engine, member).await;
+    }
+    Ok(identity)
 }
 
 /// Gives a value to each setting that is `auto`, logs those values with their source, and validates the result.
@@ -221,6 +184,7 @@ pub fn prepare_node(config: &Config) -> Result<Identity, ServeError> {
         ));
     };
     let member = config.member(peer, &config.http, config.resp.as_deref());
+    let member = discovery::complete(member);
     for (setting, address) in [
         ("peer_addr", &member.address),
         ("http", &member.http),
@@ -246,11 +210,10 @@ pub fn prepare_node(config: &Config) -> Result<Identity, ServeError> {
             false => bind_socket("http", &config.http, config).await.ok(),
         };
         let listener = listener.and_then(|socket| socket.listen().ok());
-        let identified = Box::pin(identify(&env, config, &engine, &member, &bootstrap));
+        let identified = Box::pin(identify(&env, config, &engine, &member, &bootstrap, None));
         bootstrap.serve_during(listener.as_ref(), identified).await
     };
-    let (identity, _) = runtime.block_on(identified)?;
-    Ok(identity)
+    runtime.block_on(identified)
 }
 
 /// Starts the cluster node. `advertised_member` builds the advertised addresses from the peer address that
@@ -261,7 +224,7 @@ pub(super) async fn start_node(
     engine: Options,
     (peer_addr, network_builder): (&String, &dyn NetworkBuilder),
     advertised_member: impl Fn(&str) -> Member,
-    (http, tls): (Socket, Option<Arc<Tls>>),
+    (http, tls, settings): (Socket, Option<Arc<Tls>>, &NodeSettings),
     tasks: &TaskHealth,
 ) -> Result<(Cluster, Socket), ServeError> {
     let bound = network_builder
@@ -275,6 +238,7 @@ pub(super) async fn start_node(
     let stored = Identity::read(env, &config.data_dir);
     let stored = stored.map_err(|detail| misconfigured("data_dir", detail))?;
     let bootstrap = Bootstrap::new(env, config, &member.address, tls);
+    bootstrap.set_settings(settings);
     let is_new = stored.is_none();
     let starting = identify_and_start(
         env,
@@ -332,7 +296,18 @@ async fn identify_and_start(
     tasks: &TaskHealth,
 ) -> Result<Cluster, ServeError> {
     let dir = &config.data_dir;
-    let (identity, is_first) = identify(env, config, &engine, &member, bootstrap).await?;
+    let own_addresses = OwnAddresses::new(config, member);
+    let member = own_addresses.to_advertise(None);
+    let identified = identify(
+        env,
+        config,
+        &engine,
+        &member,
+        bootstrap,
+        Some(network_builder),
+    );
+    let identity = Box::pin(identified).await?;
+    let is_first = identity.node == cluster::FIRST_NODE;
     let network = network_builder.connect(env, identity, dir);
     let network = network.map_err(|detail| misconfigured("peer_addr", detail))?;
     let cache = usize::try_from(config.memory_bytes / 8).unwrap_or(usize::MAX);
@@ -353,16 +328,17 @@ async fn identify_and_start(
         exec: Arc::new(ThreadPool::named("firn-raft-log", 2)),
         ..env.clone()
     };
+    let fs = Arc::clone(&env.fs);
     let env = env.clone();
-    let node_identity = (
-        identity,
-        OwnAddresses::new(config, member.clone()),
-        bootstrap.client().clone(),
-    );
+    let node_identity = (identity, own_addresses, bootstrap.client().clone());
     let starting = tokio::task::spawn_blocking(move || {
         cluster::start(env, log_env, options, node_identity, network)
     });
     let cluster = starting.await.map_err(io::Error::other)??;
+    cluster.set_origin(config, is_new);
+    if let Err(warning) = new_node::check_bootstrap(&*fs, config) {
+        tracing::warn!("{warning}");
+    }
     if is_first {
         cluster.init_single_node(member).await?;
     }

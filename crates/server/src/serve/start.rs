@@ -14,7 +14,9 @@ use tokio::net::TcpSocket;
 
 use crate::backup::Backups;
 use crate::blocking::Blocking;
-use crate::cluster::{self, NetworkBuilder, discovery};
+use crate::cluster::belonging::Belonging;
+use crate::cluster::notes::Notes;
+use crate::cluster::{self, Cluster, NetworkBuilder, agreement, beacon, discovery};
 use crate::config::listen::ListenerApi;
 use crate::config::{Config, ConfigError};
 use crate::credentials;
@@ -31,7 +33,7 @@ use crate::process::DataDisk;
 use crate::resp;
 use crate::serve::Server;
 use crate::serve::accept::{ConnectionThreads, HttpListener, connection_runtime};
-use crate::serve::dir_guard::GuardedFs;
+use crate::serve::dir_guard::DirGuard;
 use crate::serve::error::{ServeError, misconfigured};
 use crate::serve::node::{
     certificates, check_standalone, engine_options, fit_to_machine, os_env, shard_data_warning,
@@ -101,8 +103,8 @@ impl Server {
         let tls = certificates(&env, &config)?;
         let options = engine_options(&config);
         let mut env = env;
-        let dir_guard = GuardedFs::new(env.fs, &config.data_dir);
-        env.fs = Arc::clone(&dir_guard) as _;
+        let dir_guard = DirGuard::new(env.fs, &config.data_dir);
+        env.fs = Arc::clone(&dir_guard.fs) as _;
         let wall_clock_env = env.clone();
         if config.peer_addr.is_none() {
             // Standalone only: cluster nodes agree on their own clock.
@@ -128,13 +130,15 @@ impl Server {
             let resp = resp_socket.as_ref().map(bound).transpose()?;
             let member = |peer: &str| config.member(peer, &http, resp.as_deref());
             let network = (peer_addr, network_builder);
-            let frontend = (http_socket, tls.clone());
+            let settings = cluster::settings::of(&config, needs_credentials);
+            let frontend = (http_socket, tls.clone(), &settings);
             let starting = start_node(&env, &config, options, network, member, frontend, &tasks);
             let (cluster, socket) = starting.await?;
             http_socket = socket;
             let cluster = Arc::new(cluster);
             let node = Arc::new(cluster.node().clone());
             let core = Core::on_node(node, parts);
+            core.set_node_settings(settings);
             core.serve_forwarded();
             (core, Some(cluster))
         } else {
@@ -148,7 +152,7 @@ impl Server {
             }
             (Core::new(db, parts), None)
         };
-        dir_guard.arm();
+        dir_guard.fs.arm();
         if config.no_scripts {
             core.scripts().disable();
         }
@@ -173,17 +177,6 @@ impl Server {
                 "the disk is full: puts are refused until space is freed, but deletes still work"
             );
         }
-        if let Some(cluster) = &cluster {
-            cluster.spawn_probes(&tasks);
-            let weak = Arc::downgrade(cluster);
-            let task = tasks.register("peer_discovery").periodic();
-            task.spawn(|task| discovery::run(weak, config.join.clone(), task));
-            if !config.join.is_empty() {
-                let (weak, join) = (Arc::downgrade(cluster), config.join.clone());
-                let task = tasks.register("voter_promotion");
-                task.spawn(|task| cluster::join::become_voter(weak, join, task));
-            }
-        }
         let task_core = core.clone();
         let remove = move || task_core.remove_abandoned_checkpoints();
         let removed = core.blocking(remove).await;
@@ -199,8 +192,7 @@ impl Server {
                     (status.sends && status.lag > allowed).then(|| reason.to_owned())
                 });
             }
-            let runtime = connection_runtime(Some(cluster), ConnectionThreads::default());
-            cluster.start_shards(&core, &config, runtime);
+            start_node_tasks(&env, &config, cluster, &core, &tasks).await?;
         }
         let frontend = Arc::new(HttpFrontend {
             core: core.clone(),
@@ -267,6 +259,44 @@ impl Server {
             connection_threads: ConnectionThreads::default(),
         })
     }
+}
+
+/// Checks that the node is the one that its store means, and then starts the tasks with which it takes part.
+async fn start_node_tasks(
+    env: &Env,
+    config: &Config,
+    cluster: &Arc<Cluster>,
+    core: &Core,
+    tasks: &TaskHealth,
+) -> Result<(), ServeError> {
+    let refuse = |detail| misconfigured("data_dir", detail);
+    let notes = Notes::new(&env.fs, &config.data_dir);
+    let mut belonging = Belonging::load(cluster, core, config, notes).map_err(refuse)?;
+    let runtime = connection_runtime(Some(cluster), ConnectionThreads::default());
+    cluster.start_shards(core, config, runtime);
+    if let Err(refusal) = Box::pin(belonging.confirm(cluster)).await {
+        core.begin_drain();
+        if let Err(error) = cluster.close(config.drain_timeout).await {
+            tracing::warn!(%error, "cannot close the node");
+        }
+        return Err(refuse(refusal));
+    }
+    let task = tasks.register("identity_check").periodic();
+    task.spawn(|task| Box::pin(belonging.run(task)));
+    let task = tasks.register("settings_check").periodic();
+    task.spawn(|task| Box::pin(agreement::run(Arc::downgrade(cluster), core.clone(), task)));
+    cluster.spawn_probes(tasks);
+    let task = tasks.register("peer_discovery").periodic();
+    task.spawn(|task| discovery::run(Arc::downgrade(cluster), config.join.clone(), task));
+    let task = tasks.register("member_beacon").periodic();
+    task.spawn(|task| beacon::run(Arc::downgrade(cluster), config.join.clone(), task));
+    if !config.join.is_empty() {
+        let task = tasks.register("voter_promotion");
+        task.spawn(|task| {
+            cluster::join::become_voter(Arc::downgrade(cluster), config.join.clone(), task)
+        });
+    }
+    Ok(())
 }
 
 /// Loads the users and, on a cluster node, polls for changes.

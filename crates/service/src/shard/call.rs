@@ -137,6 +137,7 @@ impl Core {
     /// # Errors
     /// The call's own error; `no_leader` if it was not served; `outcome_unknown` if it may have been.
     pub(crate) async fn call_node<C: Call>(&self, peer: &ShardPeer, call: &C) -> Result<C::Reply> {
+        self.check_standing_for::<C>()?;
         let (identity, shards) = (self.shard_state()?.identity, &self.inner.shards);
         if peer.shard == identity.shard && peer.node == self.shard_node()?.id() {
             return self.serve_call(call.clone()).await;
@@ -206,8 +207,17 @@ impl Core {
         });
     }
 
+    /// A node that may be a copy sends and serves no call but the one that finds out.
+    fn check_standing_for<C: Call>(&self) -> Result<()> {
+        if C::KIND == kind::SEEN {
+            return Ok(());
+        }
+        self.standing().check_for_shards()
+    }
+
     /// Serves a call on this node.
     pub(crate) async fn serve_call<C: Call>(&self, call: C) -> Result<C::Reply> {
+        self.check_standing_for::<C>()?;
         let node = self.shard_node()?;
         if call.needs_leader() && !node.is_leader() {
             let detail = format!("node {} is not the leader", node.id());

@@ -147,8 +147,8 @@ fn faults_in(round: &Round, namespace: &str) -> SpanMap<Fault> {
 }
 
 impl Service {
-    /// Checks that each key has one owner, that no shard stores keys of another, and that all have the same catalog.
-    /// The store keeps serving. A shard that is down is reported as a problem.
+    /// Checks that each key has one owner, that no shard stores keys of another, and that all have the same catalog
+    /// and settings. The store keeps serving. A shard that is down is reported as a problem.
     ///
     /// # Errors
     /// Permission denied; the store is not sharded; shard 0 is unavailable.
@@ -194,6 +194,9 @@ impl Service {
             sleep(ROUND_PAUSE).await;
         }
         check.problems.extend(problems);
+        check
+            .problems
+            .extend(self.shard_setting_differences().await?);
         earlier.unwrap_or_default().describe(&mut check.problems);
         if check.problems.len() > MAX_PROBLEMS {
             let more = check.problems.split_off(MAX_PROBLEMS).len();

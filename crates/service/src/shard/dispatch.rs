@@ -21,11 +21,13 @@ use crate::shard::message::{Call, Header, encode_response, kind, split_request};
 use crate::shard::mover::{
     CopyCall as PieceCopyCall, JobsCall, OutgoingCall, OwnedCall, ProbeCall, SendCall,
 };
+use crate::shard::position::{NodesCall, SeenCall};
 use crate::shard::repair::RepairCall;
 use crate::shard::route::RangesCall;
 use crate::shard::scan::keys::KeysCall;
 use crate::shard::scan::mark::{ConfirmCall, LeaderCall, MarkCall, RenewCall};
 use crate::shard::scan::read::{ReadAloneCall, ReadCall};
+use crate::shard::settings::SettingsCall;
 use crate::shard::status::{OwnsCall, StatusCall};
 use crate::shard::step::StepCall;
 use crate::shard::transaction::owner::{
@@ -90,6 +92,11 @@ impl Core {
             RepairCall::KIND => self.answer_call::<RepairCall>(call).await,
             SurveyCall::KIND => self.answer_call::<SurveyCall>(call).await,
             BalancerCall::KIND => self.answer_call::<BalancerCall>(call).await,
+
+            // Identity and agreement.
+            SeenCall::KIND => self.answer_call::<SeenCall>(call).await,
+            NodesCall::KIND => self.answer_call::<NodesCall>(call).await,
+            SettingsCall::KIND => self.answer_call::<SettingsCall>(call).await,
 
             // Moves.
             JobsCall::KIND => self.answer_call::<JobsCall>(call).await,

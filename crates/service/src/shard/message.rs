@@ -63,7 +63,12 @@ pub(crate) mod kind {
     pub(crate) const CHECK: u8 = 38;
     pub(crate) const REPAIR: u8 = 39;
     /// What a removed shard may still ask. From the replies it learns that it was removed.
-    pub(crate) const AFTER_REMOVAL: [u8; 3] = [RANGES, FETCH_CATALOG, CATALOG_VERSION];
+    pub(crate) const AFTER_REMOVAL: [u8; 4] = [RANGES, FETCH_CATALOG, CATALOG_VERSION, SEEN];
+
+    // Identity and agreement: 150 to 159.
+    pub(crate) const SEEN: u8 = 150;
+    pub(crate) const NODES: u8 = 151;
+    pub(crate) const SETTINGS: u8 = 152;
 
     // The balancer: 140 to 149.
     pub(crate) const SURVEY: u8 = 140;

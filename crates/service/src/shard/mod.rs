@@ -13,6 +13,8 @@
 //! | [`restored`] | the catalog, as backups and restores see it |
 //! | `message`, `call`, `dispatch` | calls between shards: their format, the sender and the receiver |
 //! | `route` | finds the owners of keys, and retries while they move |
+//! | `position` | tells a shard from a copy of it |
+//! | `settings` | compares the settings of all nodes |
 //! | `redirect` | tells clients which node to ask for a key |
 //! | `part` | one shard's part of a batch, in the form that other shards understand |
 //! | `step` | proposes steps in any shard |
@@ -57,6 +59,7 @@ pub(crate) mod move_state;
 mod mover;
 mod part;
 pub(crate) mod pins;
+mod position;
 mod redirect;
 mod repair;
 mod resolve;
@@ -65,6 +68,7 @@ mod route;
 pub(crate) mod routes;
 pub mod runtime;
 mod scan;
+mod settings;
 mod status;
 mod step;
 mod tasks;
@@ -77,6 +81,7 @@ pub mod watch;
 mod write;
 
 pub use firn_replica::shard::{Identity, ShardId, StoreId};
+pub use position::PositionCheck;
 pub use redirect::KeyLocation;
 pub use runtime::ShardMetrics;
 pub use transport::{BalanceOptions, ShardOptions, ShardPeer, ShardTransport};

@@ -1,4 +1,5 @@
-//! The in-memory state of a node of a sharded store. A restart loses it, and nothing depends on that.
+//! The in-memory state of a node of a sharded store. A restart loses it, except for the versions
+//! that it has seen of other shards, which the server saves.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -5,9 +5,11 @@
 mod network;
 
 // The tests, one file for each area.
+mod agreement;
 mod balance;
 mod catalog;
 mod client;
+mod identity;
 mod mover;
 mod ops;
 mod redis;

@@ -114,6 +114,10 @@ impl Network for Faulty<Arc<dyn Network>> {
         Some(self.wrap(self.inner.attach_shards(handler)?))
     }
 
+    fn has_twin_at<'a>(&'a self, address: &'a str) -> BoxFuture<'a, bool> {
+        self.inner.has_twin_at(address)
+    }
+
     fn detach(&self) {
         self.inner.detach();
     }

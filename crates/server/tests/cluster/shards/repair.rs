@@ -23,7 +23,7 @@ fn impatient(_: At, config: &mut Config) {
     config.request_timeout = Duration::from_secs(3);
 }
 
-fn copy_dir(from: &Path, to: &Path) {
+pub(super) fn copy_dir(from: &Path, to: &Path) {
     fs::create_dir(to).unwrap();
     for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
         let to = to.join(entry.file_name());
@@ -292,18 +292,20 @@ async fn a_lost_shard_is_given_up_and_cannot_interfere_when_it_returns() {
     store.put((0, 0), "x", "new").await;
     service.disable_shards().await.unwrap();
 
-    // Until it learns of its removal, its writes to the store are refused.
+    // Before it has copied its removal, the store tells it, and refuses its writes.
     store.filter_calls(|_, _, request| match request[1] {
         FETCH_CATALOG => Fate::Refuse,
         _ => Fate::Deliver,
     });
-    store.start_shard(1).await;
-    let reply = store.send((1, 0), "PUT", "/v1/keys/a", &[], b"v").await;
-    assert!(
-        reply.text().contains("shard 1 was removed"),
-        "{}",
-        reply.text()
-    );
+    store.try_start((1, 0)).await.unwrap();
+    for (method, key) in [("PUT", "a"), ("GET", "x")] {
+        until("the request is refused", async || {
+            let target = format!("/v1/keys/{key}");
+            let reply = store.send((1, 0), method, &target, &[], b"").await;
+            reply.text().contains("shard 1 was removed")
+        })
+        .await;
+    }
     store.heal();
     until("it stops serving its old keys", async || {
         store

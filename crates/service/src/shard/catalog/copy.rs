@@ -15,6 +15,7 @@ use firn_replica::shard::{ShardId, ShardView, Step};
 use firn_replica::transport::BoxFuture;
 use firn_replica::{Outcome, wire_struct};
 
+use crate::access::USERS;
 use crate::error::{Error, Result};
 use crate::service::Core;
 use crate::shard::catalog::rows::{
@@ -239,6 +240,33 @@ impl Core {
         if namespaces.is_empty() && version.as_ref().is_none_or(|version| *version == *old) {
             return Ok(true);
         }
+        let users = namespaces.get(USERS).cloned();
+        let written = self.write_copy(view, namespaces, version).await;
+        if let Some(users) = users
+            && written
+                .as_ref()
+                .is_err_and(|error| error.code == Code::DiskFull)
+        {
+            // A full disk takes this much, and a revocation must not wait for space.
+            let users = [(USERS.to_owned(), users)].into();
+            let view = self.shard_view()?;
+            // Another leader may have copied a later version meanwhile.
+            if view.state.catalog.number == old.number {
+                self.write_copy(view, users, None).await?;
+            }
+        }
+        written
+    }
+
+    /// Gives the copy in `view` these buckets, and this version if there is one. Returns whether it has that version.
+    async fn write_copy(
+        &self,
+        view: ShardView,
+        namespaces: BTreeMap<String, Buckets>,
+        version: Option<CatalogVersion>,
+    ) -> Result<bool> {
+        let own = view.state.identity.shard;
+        let old = view.state.catalog.clone();
         let names: BTreeSet<String> = namespaces.keys().cloned().collect();
         let part = self.blocking(move || edits(&view, namespaces)).await?;
         for name in &names {

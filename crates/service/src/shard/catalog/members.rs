@@ -18,7 +18,7 @@
 use firn_api::code::Code;
 use firn_replica::shard::rows::{self, CATALOG_NAMESPACE};
 use firn_replica::shard::types::CATALOG_SHARD;
-use firn_replica::shard::{ShardId, Step};
+use firn_replica::shard::{ShardId, ShardState, Step};
 use firn_replica::transport::BoxFuture;
 use firn_replica::{Outcome, wire_enum, wire_struct};
 
@@ -29,7 +29,9 @@ use crate::shard::member::{Phase, ShardInfo, ShardMember};
 use crate::shard::message::{Call, kind};
 use crate::shard::move_state::Reason;
 use crate::shard::part::Part;
+use crate::shard::position::are_apart;
 use crate::shard::route::owned_spans;
+use crate::standing::Exclusion;
 
 /// The most shards that a store has at one time.
 const MAX_SHARDS: usize = 32;
@@ -101,6 +103,7 @@ impl Call for MemberCall {
                     cluster,
                     members,
                 } => {
+                    core.check_claimant(shard, &members).await?;
                     if let Some(cluster) = &cluster {
                         let info = ShardInfo {
                             shard,
@@ -410,15 +413,50 @@ impl Core {
         let call = MemberCall::Report {
             shard,
             cluster: None,
-            members,
+            members: members.clone(),
         };
-        self.call_shard(CATALOG_SHARD, &call).await.map(drop)
+        let reported = self.call_shard(CATALOG_SHARD, &call).await;
+        if let Err(error) = &reported
+            && error.code == Code::ConditionFailed
+        {
+            // The cluster that answers may be this one, if it has moved while the report was on its way.
+            self.read_barrier(false, None).await?;
+            if self.own_members()? != members {
+                return Ok(());
+            }
+            let reason = error.detail.clone();
+            self.standing().set(Exclusion::Copy, Some(reason));
+        }
+        reported.map(drop)
+    }
+
+    /// Why this node serves nothing, if the catalog has another cluster, at other addresses, as its shard.
+    fn superseded_by(&self, state: &ShardState) -> Result<Option<String>> {
+        let shard = state.identity.shard;
+        let (Some(own), Some(info)) = (self.inner.shards.cluster_id.get(), self.shard_info(shard)?)
+        else {
+            return Ok(None);
+        };
+        // A recovered shard is not listed before `firn shards add`, and serves nothing anyway.
+        let is_superseded = state.suspended.is_none()
+            && !info.cluster.is_empty()
+            && info.cluster != *own
+            && are_apart(&info.members, &self.own_members()?);
+        Ok(is_superseded.then(|| {
+            format!(
+                "the store has the cluster {} as shard {shard}, but this is the cluster {own}. If this one was \
+                 recovered, run `firn shards add` with its address on a node of shard 0; otherwise stop its nodes",
+                info.cluster
+            )
+        }))
     }
 
     /// The background task: a leader reports its addresses, and continues `add` and `remove`.
     pub(crate) async fn maintain_members(&self) -> Result<()> {
         let state = self.shard_state()?;
         let (shard, shards) = (state.identity.shard, &self.inner.shards);
+        let superseded = self.superseded_by(&state)?;
+        self.standing().set(Exclusion::Superseded, superseded);
         if !self.shard_node()?.is_leader() {
             return Ok(());
         }

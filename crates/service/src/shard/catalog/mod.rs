@@ -17,7 +17,7 @@
 //! 1. **Only shard 0 decides.** A change that another shard has prepared from its copy is conditional on what it read.
 //! 2. **A copy is a version of the catalog.** One step replaces the rows, the namespaces and the version, on the
 //!    condition that the copy still has the version that was compared. Only stored scripts, which are independent of
-//!    each other, and addresses may arrive earlier.
+//!    each other, addresses, and the users of a shard whose disk is full may arrive earlier.
 //! 3. **A change is acknowledged when every active shard has it.** Otherwise its outcome is unknown, and the missing
 //!    shards copy it when they return.
 //! 4. **A dropped name is not used again while a shard may have the old namespace.** The row `dropped/NAME` is written

@@ -18,6 +18,7 @@ use crate::shard::call::unavailable;
 use crate::shard::catalog::copy::CopyCall;
 use crate::shard::member::{Phase, ShardInfo};
 use crate::shard::message::{Call, kind};
+use crate::standing::Exclusion;
 
 /// The longest wait of one run of the task that reloads the users.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
@@ -156,6 +157,26 @@ impl Core {
             .node()
             .and_then(|node| node.fence().state());
         state.is_some_and(|state| state.is_retired)
+    }
+
+    /// Refuses a client's request if this node does not belong to its store: see [`crate::standing`]. Front ends call
+    /// this for every request but those that diagnose the node.
+    ///
+    /// # Errors
+    /// `unsupported` if the node's shard was removed, and otherwise `no_leader`. The detail names the cause.
+    #[inline]
+    pub fn require_belonging(&self) -> Result<()> {
+        self.standing().check()?;
+        if self.is_retired() {
+            return self.require_joined();
+        }
+        Ok(())
+    }
+
+    /// Whether this node is known not to belong to its store. A node that has just started may not know yet.
+    pub fn is_outcast(&self) -> bool {
+        let exclusion = self.standing().exclusion();
+        exclusion.is_some_and(|(cause, _)| cause != Exclusion::Unconfirmed) || self.is_retired()
     }
 
     /// Why this node serves no clients, if its shard was removed from the store.

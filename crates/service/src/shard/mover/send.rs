@@ -266,6 +266,12 @@ impl Sender {
     async fn probe(&self) -> Result<Option<String>> {
         let (core, target) = (&self.core, self.order.to);
         let namespace = self.order.namespace.clone();
+        let is_lost = core.would_lose_backups(target).await;
+        if is_lost.map_err(|error| error.about(&format!("shard {target}")))? {
+            return Ok(Some(format!(
+                "shard {target} takes no keys because it has no backup.to, and they would no longer be backed up"
+            )));
+        }
         let before_ms = core.time_ms();
         let answer = core.try_shard(target, &ProbeCall { namespace }).await;
         let (_, reply) = answer.map_err(|error| error.about(&format!("shard {target}")))?;

@@ -21,6 +21,9 @@ use crate::shard::member::Phase;
 use crate::shard::repair::call::{MAX_COUNTED_KEYS, RepairCall};
 use crate::shard::repair::plan::{Action, plan};
 
+/// One node of each shard is asked. The others may have seen the versions of a second or two more, and would take a
+/// shard that resumes below those for an older copy.
+const UNSURVEYED_VERSIONS: u64 = 1 << 24;
 /// How often a repair looks for two equal rounds, and the pause between them.
 const MAX_ROUNDS: usize = 500;
 const ROUND_PAUSE: Duration = Duration::from_millis(5);
@@ -42,7 +45,8 @@ impl Survey {
             .round
             .values()
             .filter_map(|other| other.seen.get(&shard));
-        seen.copied().max().unwrap_or_default()
+        let highest = seen.copied().max().unwrap_or_default();
+        SeqNo(highest.0 + UNSURVEYED_VERSIONS).min(SeqNo::MAX)
     }
 
     /// The highest version that any shard is known to have had.

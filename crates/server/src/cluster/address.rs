@@ -1,0 +1,73 @@
+//! Turns listen addresses into addresses that other nodes can use.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use tokio::net::UdpSocket;
+
+/// The host and the port of an address.
+pub(crate) fn split(address: &str) -> (&str, &str) {
+    address.rsplit_once(':').unwrap_or((address, ""))
+}
+
+/// The IP address in `address`, unless it has a host name that only a lookup resolves.
+pub(crate) fn ip_of(address: &str) -> Option<IpAddr> {
+    match split(address).0 {
+        "localhost" => Some(Ipv4Addr::LOCALHOST.into()),
+        host => host.trim_matches(['[', ']']).parse().ok(),
+    }
+}
+
+/// Whether `address` stands for all interfaces of a machine. On any other machine, it leads to that machine.
+pub(crate) fn is_wildcard(address: &str) -> bool {
+    ip_of(address).is_some_and(|ip| ip.is_unspecified())
+}
+
+/// Whether `address` leads only to the machine on which it is used.
+pub(crate) fn is_loopback(address: &str) -> bool {
+    ip_of(address).is_some_and(|ip| ip.is_loopback())
+}
+
+/// `address` with the host of `other`.
+pub(crate) fn with_host_of(address: &str, other: &str) -> String {
+    format!("{}:{}", split(other).0, split(address).1)
+}
+
+/// The address from which this machine reaches `target`. Sends nothing.
+pub(crate) async fn source_towards(target: SocketAddr) -> Option<SocketAddr> {
+    let any: IpAddr = match target {
+        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let socket = UdpSocket::bind((any, 0)).await.ok()?;
+    socket.connect(target).await.ok()?;
+    socket.local_addr().ok()
+}
+
+/// The address under which a listener on the wildcard `bound` is reached from the network of `source`.
+pub(crate) fn narrow(bound: &str, source: SocketAddr) -> String {
+    // A listener on 0.0.0.0 takes no IPv6 connections.
+    let is_ipv4_only = ip_of(bound).is_some_and(|ip| ip.is_ipv4());
+    match source.ip() {
+        IpAddr::V6(ip) if is_ipv4_only && ip.is_loopback() => with_host_of(bound, "127.0.0.1:0"),
+        IpAddr::V6(_) if is_ipv4_only => bound.to_owned(),
+        _ => with_host_of(bound, &source.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wildcard_gets_the_host_from_which_the_peer_is_reached() {
+        for (bound, source, expected) in [
+            ("0.0.0.0:7001", "10.0.0.2:5", "10.0.0.2:7001"),
+            ("[::]:7001", "10.0.0.2:5", "10.0.0.2:7001"),
+            ("[::]:7001", "[fd00::2]:5", "[fd00::2]:7001"),
+            ("0.0.0.0:7001", "[::1]:5", "127.0.0.1:7001"),
+            ("0.0.0.0:7001", "[fd00::2]:5", "0.0.0.0:7001"),
+        ] {
+            assert_eq!(narrow(bound, source.parse().unwrap()), expected);
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! Before the leader admits a node, it checks that the two can use each other's peer addresses.
+
+use firn_api::code::Code;
+use firn_peer::NO_NODE;
+use firn_replica::MemberChange;
+use firn_replica::transport::Peer;
+use firn_service::error::{Error, Result};
+use tokio::net::lookup_host;
+
+use crate::cluster::{Cluster, address};
+
+impl Cluster {
+    /// Calls a joining node at `peer`, where it must answer with `greeting`. If that node could not call back at this
+    /// node's address, corrects the address or refuses.
+    ///
+    /// # Errors
+    /// This node is not the leader; one of the two addresses is of no use to the other node.
+    pub(crate) async fn check_joiner_address(&self, peer: &str, greeting: &str) -> Result<()> {
+        let me = self.require_leader()?.node;
+        let at = Peer {
+            id: NO_NODE,
+            address: peer.to_owned(),
+        };
+        let answer = self.network.transport().probe(&at).await;
+        let answer = answer.err().map(|error| error.to_string());
+        let answer = answer.unwrap_or_default();
+        if !answer.contains(greeting) {
+            // The node tries again: its name may not resolve yet.
+            return Err(Error::new(
+                Code::NoLeader,
+                format!(
+                    "the leader does not reach the new node at {peer} ({answer}); set advertise_peer to an address \
+                     that the members can use"
+                ),
+            ));
+        }
+        let target = lookup_host(peer).await.ok().and_then(|mut all| all.next());
+        let Some(target) = target else {
+            return Ok(());
+        };
+        let Some(source) = address::source_towards(target).await else {
+            return Ok(());
+        };
+        let current = self.advertised();
+        let usable = self.own_addresses.towards(&current, source, target);
+        let usable = usable.map_err(Error::invalid)?;
+        if usable != current {
+            self.change(MemberChange::UpdateAddresses(me, usable))
+                .await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,96 @@
+//! Compares this node's [settings](crate::cluster::settings) with those of the other nodes of its store.
+
+use std::sync::Weak;
+use std::time::Duration;
+
+use firn_replica::shard::types::CATALOG_SHARD;
+use firn_service::Core;
+use firn_service::agreement::NodeSettings;
+use firn_service::error::{Error, Result};
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::Cluster;
+use crate::telemetry::task_health::Task;
+
+/// The pause between two comparisons within the cluster, whose members report their settings in any case.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The pause between two comparisons with the other shards, whose nodes must be asked.
+const SHARD_INTERVAL: Duration = Duration::from_secs(10);
+
+impl Cluster {
+    /// Refuses a node that wants to join, if it lacks a protection of this one.
+    pub(crate) fn check_joiner_settings(&self, core: &Core, joiner: &NodeSettings) -> Result<()> {
+        // Only the leader decides.
+        self.require_leader()?;
+        let own = core.node_settings();
+        let losses = own.losses(joiner);
+        if losses.is_empty() {
+            return Ok(());
+        }
+        Err(Error::invalid(format!(
+            "the new node lacks settings that protect the cluster's data: give it {} as on the other nodes",
+            losses.join(" and ")
+        )))
+    }
+
+    /// Refuses to become a shard of a store with the settings `store`, if a node of this cluster lacks a protection.
+    pub(crate) fn check_store_settings(&self, core: &Core, store: &NodeSettings) -> Result<()> {
+        let mut nodes = self.member_monitor.reported_settings();
+        nodes.insert(self.identity.node, core.node_settings());
+        for (node, mut settings) in nodes {
+            // The store's users replace those of this cluster.
+            settings.forget_stored_users();
+            let losses = store.losses_of_shard(&settings);
+            if !losses.is_empty() {
+                return Err(Error::invalid(format!(
+                    "its node {node} would not protect the store's data: give all its nodes {} as in the store",
+                    losses.join(" and ")
+                )));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Publishes this node's settings to the members, and fails while another node's differ. The leader of shard 0 also
+/// compares the other shards.
+pub(crate) async fn run(weak: Weak<Cluster>, core: Core, task: Task) {
+    let mut between_shards = Vec::new();
+    let mut next_survey = Instant::now();
+    while let Some(cluster) = weak.upgrade().filter(|_| !core.is_draining()) {
+        let own = core.node_settings();
+        let own_name = format!("node {}", cluster.identity.node);
+        let mut differences = Vec::new();
+        for (node, other) in cluster.member_monitor.reported_settings() {
+            differences.extend(own.differences(&own_name, &other, &format!("node {node}")));
+        }
+        *cluster.member_monitor.settings.lock() = own;
+        let is_first = core
+            .shard_identity()
+            .is_some_and(|it| it.shard == CATALOG_SHARD);
+        let surveys = is_first && cluster.is_leader();
+        drop(cluster);
+        if !surveys {
+            between_shards.clear();
+        } else if Instant::now() >= next_survey {
+            // Other tasks report a catalog that cannot be read.
+            between_shards = core.shard_setting_differences().await.unwrap_or_default();
+            next_survey = Instant::now() + SHARD_INTERVAL;
+        }
+        if differences.is_empty() {
+            differences.clone_from(&between_shards);
+        }
+        if differences.is_empty() {
+            task.skip();
+        } else {
+            task.fail(format!(
+                "the nodes must have the same settings: {}",
+                differences.join("; ")
+            ));
+        }
+        tokio::select! {
+            () = sleep(INTERVAL) => {}
+            () = core.draining() => {}
+        }
+    }
+}

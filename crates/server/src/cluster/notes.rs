@@ -1,0 +1,92 @@
+//! What a node has found out about its data directory, and must not forget at a restart.
+//!
+//! Each note is a small text file, which is replaced atomically. Earlier releases ignore these files.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use firn_io::fs::Fs;
+use firn_io::fs::owner::read_prefix;
+
+/// The most bytes of a note that are read.
+const MAX_BYTES: usize = 64 << 10;
+
+/// The kinds of notes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Note {
+    /// A cluster existed when this directory was new, so the directory must not start another.
+    ClusterExists,
+    /// The node was removed from its cluster.
+    Removed,
+    /// The directory is a copy of another node's.
+    Copy,
+    /// The highest version that the node has seen of each shard.
+    Positions,
+    /// Written and removed again, to test the disk.
+    DiskTest,
+}
+
+impl Note {
+    fn file_name(self) -> &'static str {
+        match self {
+            Self::ClusterExists => "FIRN-CLUSTER-EXISTS",
+            Self::Removed => "FIRN-REMOVED",
+            Self::Copy => "FIRN-COPY",
+            Self::Positions => "FIRN-SHARDS",
+            Self::DiskTest => "FIRN-DISK-TEST",
+        }
+    }
+}
+
+/// The notes of one data directory.
+#[derive(Clone, Debug)]
+pub(crate) struct Notes {
+    fs: Arc<dyn Fs>,
+    dir: PathBuf,
+}
+
+impl Notes {
+    pub(crate) fn new(fs: &Arc<dyn Fs>, dir: &Path) -> Self {
+        Self {
+            fs: Arc::clone(fs),
+            dir: dir.to_owned(),
+        }
+    }
+
+    pub(crate) fn path(&self, note: Note) -> PathBuf {
+        self.dir.join(note.file_name())
+    }
+
+    /// The text of a note, if it exists. Blocks.
+    pub(crate) fn read(&self, note: Note) -> Result<Option<String>, String> {
+        match read_prefix(&*self.fs, &self.path(note), MAX_BYTES) {
+            Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).trim_end().to_owned())),
+            Err(error) if error.source.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+
+    /// Writes a note durably, or removes it if `text` is `None`. Blocks.
+    pub(crate) fn set(&self, note: Note, text: Option<&str>) -> Result<(), String> {
+        let path = self.path(note);
+        let change = || -> firn_io::Result<()> {
+            if let Some(text) = text {
+                self.fs.create_private_dir_durable(&self.dir)?;
+                self.fs.write_whole(&path, format!("{text}\n").as_bytes())?;
+            } else if self.fs.exists(&path)? {
+                self.fs.remove_file(&path)?;
+                self.fs.sync_dir(&self.dir)?;
+            }
+            Ok(())
+        };
+        change().map_err(|error| error.to_string())
+    }
+
+    /// Like [`Notes::set`], on the blocking pool.
+    pub(crate) async fn save(&self, note: Note, text: Option<String>) -> Result<(), String> {
+        let notes = self.clone();
+        let saving = tokio::task::spawn_blocking(move || notes.set(note, text.as_deref()));
+        saving.await.map_err(|error| error.to_string())?
+    }
+}

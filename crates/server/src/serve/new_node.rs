@@ -1,0 +1,249 @@
+//! Makes a new directory a cluster node, by joining a cluster or by bootstrapping one.
+//!
+//! **Whatever can be checked is checked before the cluster is asked,** because admission may remove the member that had
+//! this node's address, and leaves a learner behind. That covers the directory, its disk, the peer address with its
+//! certificates, `cluster_id` and `node_id`.
+//!
+//! A crash after admission and before the identity is written leaves a learner that never connects. The next start
+//! replaces it, because it has the same addresses.
+
+use std::convert::Infallible;
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use firn_engine::Options;
+use firn_engine::filenames::CURRENT;
+use firn_io::Env;
+use firn_io::fs::Fs;
+use firn_peer::Doorbell;
+use firn_replica::Member;
+use firn_replica::data_dir::DataDir;
+use tokio::time::sleep;
+
+use crate::cluster::bootstrap::Bootstrap;
+use crate::cluster::identity::Identity;
+use crate::cluster::notes::{Note, Notes};
+use crate::cluster::{self, FIRST_NODE, evidence};
+use crate::config::{Config, ConfigError};
+use crate::serve::error::{ServeError, misconfigured};
+
+/// The directory of an unfinished restore in its target.
+const RESTORE_SCRATCH: &str = ".restoring";
+/// The file in which a node lists the peers that it has met.
+const PEERS: &str = "PEERS";
+/// The size of the file that tests a new node's disk.
+const DISK_TEST_BYTES: usize = 64 << 10;
+/// How often a waiting node looks for evidence to save.
+const EVIDENCE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Refuses to create a database in the target of a restore that is unfinished or has several shards. The new database
+/// would be empty, and take writes in place of the restored store.
+///
+/// # Errors
+/// A message that says what to do with the directory; it cannot be read.
+pub fn check_restore_target(fs: &dyn Fs, dir: &Path) -> Result<(), String> {
+    let failed = |error: firn_io::Error| error.to_string();
+    let is_database = |dir: &Path| -> Result<bool, String> {
+        let is_node =
+            firn_engine::directory::is_node(fs, dir).map_err(|error| error.to_string())?;
+        Ok(is_node || fs.exists(&dir.join(CURRENT)).map_err(failed)?)
+    };
+    if !fs.exists(dir).map_err(failed)? || is_database(dir)? {
+        return Ok(());
+    }
+    let shown = dir.display();
+    let entries = fs.list(dir).map_err(failed)?;
+    if entries.iter().any(|entry| entry.name == RESTORE_SCRATCH) {
+        return Err(format!(
+            "{shown} is the target of a restore that has not finished: run `firn restore` again, or name another \
+             directory"
+        ));
+    }
+    for entry in entries.iter().filter(|entry| entry.is_dir) {
+        let number = entry.name.strip_prefix("shard-");
+        if number.is_some_and(|number| number.parse::<u16>().is_ok())
+            && is_database(&dir.join(&entry.name))?
+        {
+            return Err(format!(
+                "{shown} holds the shards of a sharded store, such as {}, and no database of its own: start each \
+                 shard's directory as a cluster (firn serve --data-dir {shown}/shard-0 --peer-addr ADDR \
+                 --init-cluster), and connect them with `firn shards add`",
+                entry.name
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Checks a directory in which a database may be created. Warns if there is one directly below it, which suggests an
+/// incomplete path.
+pub(super) fn check_new_database(env: &Env, dir: &Path) -> Result<(), ServeError> {
+    check_restore_target(&*env.fs, dir).map_err(|detail| misconfigured("data_dir", detail))?;
+    if let Some(inner) = firn_engine::directory::below(&*env.fs, dir)? {
+        let (dir, inner) = (dir.display(), inner.display());
+        tracing::warn!("{dir} holds no database, so a new one is created; there is one in {inner}");
+    }
+    Ok(())
+}
+
+/// Fails for a node of a larger cluster that may bootstrap, and has no other node to ask first. If it loses its volume
+/// while the others are down, it starts a second cluster.
+///
+/// # Errors
+/// The settings are such a node's.
+pub fn check_bootstrap(fs: &dyn Fs, config: &Config) -> Result<(), ConfigError> {
+    let is_own = |address: &String| {
+        *address == config.http || config.advertise_http.as_ref() == Some(address)
+    };
+    let has_peers =
+        || !config.join.is_empty() || fs.exists(&config.data_dir.join(PEERS)).unwrap_or(false);
+    if config.init_cluster && config.join.iter().all(is_own) && has_peers() {
+        return Err(ConfigError {
+            origin: "join".into(),
+            detail: "with init_cluster and no other node in join, this node starts a second, empty cluster if it loses \
+                     its data while the other members are down: list all nodes in join, or remove init_cluster once \
+                     the cluster exists"
+                .into(),
+        });
+    }
+    Ok(())
+}
+
+/// Bootstraps a cluster in the data directory, or completes a bootstrap that a crash has interrupted.
+pub(super) async fn found_cluster(
+    env: &Env,
+    config: &Config,
+    engine: &Options,
+    member: &Member,
+) -> Result<Identity, ServeError> {
+    let env = env.clone();
+    let dir = config.data_dir.clone();
+    let engine = engine.clone();
+    let cluster_id = config.cluster_id;
+    let member = member.clone();
+    let found = move || cluster::bootstrap(&env, &dir, cluster_id, &member, &engine);
+    Ok(tokio::task::spawn_blocking(found)
+        .await
+        .map_err(io::Error::other)??)
+}
+
+/// Checks that the settings and the directory, which has no identity, can yield a node. Returns whether the directory
+/// has a database.
+pub(super) fn check(env: &Env, config: &Config) -> Result<bool, ServeError> {
+    let dir = &config.data_dir;
+    let refuse = |detail| misconfigured("data_dir", detail);
+    check_new_database(env, dir)?;
+    Identity::check_claim(env, dir).map_err(refuse)?;
+    let has_database = firn_replica::adopt::is_adoptable(env, dir)?;
+    if config.join.is_empty() && !config.init_cluster {
+        let detail = format!(
+            "{} is not a cluster node yet: pass --init-cluster to bootstrap a new cluster, or --join with the address \
+             of a member",
+            dir.display()
+        );
+        return Err(misconfigured("peer_addr", detail));
+    }
+    if config.join.is_empty() && config.node_id > FIRST_NODE {
+        let detail = format!(
+            "the node that bootstraps a cluster is node {FIRST_NODE}: omit node_id, or pass --join"
+        );
+        return Err(misconfigured("node_id", detail));
+    }
+    if has_database && !config.join.is_empty() {
+        let detail = "there is a database in data_dir, which joining a cluster would discard: use an empty directory";
+        return Err(misconfigured("join", detail.into()));
+    }
+    if let Some(old) = DataDir::open_read_only(env.fs.clone(), dir)?
+        && (old.node() != FIRST_NODE || !config.join.is_empty())
+    {
+        return Err(refuse(format!(
+            "{} has the files of node {}, but not its file {}: empty the directory, and join again",
+            dir.display(),
+            old.node(),
+            cluster::identity::FILE
+        )));
+    }
+    if !config.join.is_empty() {
+        let notes = Notes::new(&env.fs, dir);
+        let written = notes.set(Note::DiskTest, Some(&" ".repeat(DISK_TEST_BYTES)));
+        written
+            .and_then(|()| notes.set(Note::DiskTest, None))
+            .map_err(refuse)?;
+    }
+    Ok(has_database)
+}
+
+/// Gives an identity to a directory that has passed [`check`]. Listens for members on `doorbell` meanwhile.
+pub(super) async fn identify(
+    env: &Env,
+    config: &Config,
+    engine: &Options,
+    (member, has_database): (&Member, bool),
+    bootstrap: &Bootstrap,
+    doorbell: Option<Doorbell>,
+) -> Result<Identity, ServeError> {
+    let refuse = |detail| misconfigured("data_dir", detail);
+    let notes = Notes::new(&env.fs, &config.data_dir);
+    let note = notes.path(Note::ClusterExists);
+    if let Some(earlier) = notes.read(Note::ClusterExists).map_err(refuse)? {
+        bootstrap.add_evidence(format!("{earlier}, as {} records", note.display()));
+    }
+    if config.join.is_empty() {
+        // Nobody knows a port that has just been chosen.
+        let is_known = |address: &String| !address.ends_with(":0");
+        if doorbell.is_some() && config.peer_addr.as_ref().is_some_and(is_known) {
+            bootstrap
+                .listen_during(doorbell, sleep(bootstrap.quiet_time()))
+                .await;
+        }
+        let Some(found) = bootstrap.evidence() else {
+            return found_cluster(env, config, engine, member).await;
+        };
+        // A database was put here on purpose, and may start a cluster once the old one is gone.
+        if !has_database {
+            save_evidence(&notes, &found).await;
+        }
+        let detail = format!(
+            "no cluster is bootstrapped, because {found}. {}",
+            evidence::advice(&note)
+        );
+        return Err(misconfigured("init_cluster", detail));
+    }
+    let requested_id = (config.node_id != 0).then_some(config.node_id);
+    let joining = cluster::join::join(&config.join, member, requested_id, bootstrap);
+    let joined = tokio::select! {
+        joined = bootstrap.listen_during(doorbell, Box::pin(joining)) => joined,
+        never = keep_evidence(&notes, bootstrap) => match never {},
+    };
+    let Some(identity) = joined.map_err(|detail| misconfigured("join", detail))? else {
+        return found_cluster(env, config, engine, member).await;
+    };
+    identity.write(env, &config.data_dir).map_err(refuse)?;
+    notes.set(Note::ClusterExists, None).map_err(refuse)?;
+    Ok(identity)
+}
+
+/// Saves the evidence of a cluster that a waiting node gets, if the node could otherwise bootstrap.
+async fn keep_evidence(notes: &Notes, bootstrap: &Bootstrap) -> Infallible {
+    while bootstrap.claim().is_some() {
+        sleep(EVIDENCE_INTERVAL).await;
+        if let Some(found) = bootstrap.evidence() {
+            save_evidence(notes, &found).await;
+            break;
+        }
+    }
+    std::future::pending().await
+}
+
+async fn save_evidence(notes: &Notes, found: &str) {
+    if matches!(notes.read(Note::ClusterExists), Ok(Some(_))) {
+        return;
+    }
+    if let Err(error) = notes
+        .save(Note::ClusterExists, Some(found.to_owned()))
+        .await
+    {
+        tracing::warn!("cannot record that a cluster exists: {error}");
+    }
+}

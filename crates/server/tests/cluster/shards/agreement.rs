@@ -1,0 +1,197 @@
+//! No node with other settings, and no full disk, opens a store or leaves it without backups.
+
+use std::sync::Arc;
+
+use firn_io::fs::mem::MemFs;
+use firn_server::config::Config;
+use serde_json::json;
+
+use crate::shards::{At, Store, basic, retry};
+use crate::support::until;
+
+const FIRST: At = (0, 0);
+const SECOND: At = (1, 0);
+
+/// Gives a node a users file, backups and a key for them.
+fn protect(store: &mut Store, at: At) {
+    let users = store.path("users.toml");
+    std::fs::write(
+        &users,
+        "[user.default]\nnopass = true\ngrants = [\"admin\", \"read\", \"write\"]\n",
+    )
+    .unwrap();
+    let backups = store.path("backups").display().to_string();
+    let config = store.config(at);
+    config.users_file = Some(users);
+    config.backup.to = Some(backups);
+    config.backup.key_file.clone_from(&config.join_token_file);
+}
+
+/// The changes that take a protection away, each with the setting that its refusal names.
+const LOSSES: [(&str, fn(&mut Config)); 3] = [
+    ("users_file", |config| config.users_file = None),
+    ("backup.to", |config| config.backup.to = None),
+    ("backup.key_file", |config| config.backup.key_file = None),
+];
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_or_a_shard_that_lacks_a_protection_is_refused() {
+    let mut store = Store::stopped(&[2, 1], |_, _| {});
+    protect(&mut store, FIRST);
+    store.start_node(FIRST).await;
+    store.enable().await;
+    let add = json!({ "address": store.config(SECOND).http });
+    for (setting, lose) in LOSSES {
+        for at in [(0, 1), SECOND] {
+            protect(&mut store, at);
+            lose(store.config(at));
+        }
+        let refusal = store.try_start((0, 1)).await.unwrap_err().to_string();
+        assert!(
+            refusal.contains("lacks settings") && refusal.contains(setting),
+            "{refusal}"
+        );
+        // Its own backups would be those of another store.
+        let elsewhere = store.path(setting).display().to_string();
+        let backup = &mut store.config(SECOND).backup;
+        backup.to = backup.to.take().map(|_| elsewhere);
+        store.start_node(SECOND).await;
+        let refused = store.post(FIRST, "/v1/shards/add", add.clone()).await;
+        assert!(
+            refused.status == 400 && refused.text().contains(setting),
+            "{}",
+            refused.text()
+        );
+        store.stop_node(SECOND).await;
+        std::fs::remove_dir_all(&store.config(SECOND).data_dir).unwrap();
+    }
+    for at in [(0, 1), SECOND] {
+        protect(&mut store, at);
+        store.start_node(at).await;
+    }
+    until("the shard is added", async || {
+        store
+            .post(FIRST, "/v1/shards/add", add.clone())
+            .await
+            .status
+            == 200
+    })
+    .await;
+    let service = store.service(FIRST);
+    assert_eq!(
+        retry("check", async || service.check_shards().await)
+            .await
+            .problems,
+        [""; 0]
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shard_that_restarts_without_backups_is_reported_and_gets_no_keys() {
+    let mut store = Store::stopped(&[1, 1], |_, _| {});
+    protect(&mut store, FIRST);
+    store.start_nodes(&[FIRST, SECOND]).await;
+    store.enable().await;
+    // The service does not compare settings, and so adds the shard as an earlier release did.
+    store.add(1).await;
+    store.stop_node(SECOND).await;
+    store.config(SECOND).no_scripts = true;
+    store.config(SECOND).limits.batch_ops = 7;
+    store.start_node(SECOND).await;
+    let service = store.service(FIRST);
+    let mut problems = Vec::new();
+    until("the check reaches the shard", async || {
+        problems = retry("check", async || service.check_shards().await)
+            .await
+            .problems;
+        problems
+            .iter()
+            .any(|problem| problem.contains("node 1 of shard 1"))
+    })
+    .await;
+    let named: Vec<&str> = problems
+        .iter()
+        .filter_map(|problem| problem.split(' ').next())
+        .collect();
+    assert_eq!(
+        named,
+        [
+            "access_control",
+            "backup.to",
+            "limits.batch_ops",
+            "no_scripts",
+            "users_file"
+        ]
+    );
+    let job = store.start_move("default", "m", "", 1).await;
+    store
+        .wait_for_job(job.id, |job| {
+            format!("{job:?}").contains("it has no backup.to")
+        })
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_with_other_limits_make_their_cluster_degraded() {
+    let store = Store::clusters(&[2], |at, config| config.limits.key_bytes = 1024 << at.1).await;
+    until("the difference is reported", async || {
+        let status = store.send(FIRST, "GET", "/v1/status", &[], b"").await;
+        status
+            .text()
+            .contains("limits.key_bytes is 1KiB on node 1, but 2KiB on node")
+    })
+    .await;
+    until("the cluster is degraded", async || {
+        store
+            .node(FIRST)
+            .health()
+            .summary
+            .contains("settings_check")
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_revocation_reaches_a_shard_whose_disk_is_full() {
+    let mut store = Store::stopped(&[1, 1], |_, config| config.cluster_log_bytes = 16 << 20);
+    let disk = MemFs::new();
+    store.shards[1][0].env.fs = Arc::new(disk.clone());
+    store.start_nodes(&[FIRST, SECOND]).await;
+    store.enable().await;
+    store.add(1).await;
+    store.move_range("default", "m", "", 1).await;
+    store.require_login().await;
+    store.create_user("ada", &["read"]).await;
+    disk.set_capacity(disk.used_bytes() + (64 << 10));
+    until("the disk is full", async || {
+        store
+            .send(SECOND, "PUT", "/v1/keys/z", &[], b"v")
+            .await
+            .status
+            == 507
+    })
+    .await;
+    let ada = basic("ada");
+    let read = async || {
+        store
+            .send(SECOND, "GET", "/v1/keys/a", &[("authorization", &ada)], b"")
+            .await
+    };
+    assert_eq!(read().await.status, 404);
+    // The shard cannot confirm the rest of the catalog.
+    store.send(FIRST, "DELETE", "/v1/users/ada", &[], b"").await;
+    until("the user is locked out", async || {
+        read().await.status == 401
+    })
+    .await;
+
+    disk.set_capacity(u64::MAX / 2);
+    let service = store.service(FIRST);
+    until("the shard has the whole catalog", async || {
+        service
+            .check_shards()
+            .await
+            .is_ok_and(|check| check.problems.is_empty())
+    })
+    .await;
+}

@@ -1,0 +1,272 @@
+//! Lost volumes, copied directories and wrong addresses end in the right cluster, or in a refusal that names the cause.
+
+use std::net::TcpListener;
+use std::process::Command;
+
+use serde_json::Value;
+
+use crate::address::free_address;
+use crate::child;
+use crate::nodes::{Node, start_three_nodes, until, wait_until_all_ready};
+use crate::process::TestDir;
+
+#[track_caller]
+fn assert_contains(text: &str, part: &str) {
+    assert!(text.contains(part), "{text}");
+}
+
+fn members(node: &Node) -> Vec<Value> {
+    node.json("/v1/cluster")["members"]
+        .as_array()
+        .unwrap()
+        .clone()
+}
+
+fn start_alone(test_dir: &TestDir, name: &str, flags: &[&str]) -> Node {
+    let mut node = Node::new(test_dir, name);
+    node.flags(&[&["--init-cluster"], flags].concat());
+    node.start();
+    node.wait_until_ready();
+    node
+}
+
+#[test]
+fn a_seed_that_has_lost_its_volume_rejoins_and_is_ready_only_as_a_voter() {
+    let test_dir = TestDir::new();
+    let mut nodes = start_three_nodes(&test_dir);
+    nodes[1].put("a", b"kept");
+    let seed = nodes[0].http.clone();
+    // It listens for two election timeouts, and so cannot miss the others on a busy machine.
+    let patient = [
+        "--init-cluster",
+        "--join",
+        &seed,
+        "--cluster-election-timeout",
+        "10s",
+    ];
+    nodes[0].flags(&patient);
+    nodes[0].lose_volume();
+    nodes[0].start();
+    nodes[0].wait_until_ready();
+    let all = members(&nodes[0]);
+    let voters = all.iter().filter(|member| member["role"] != "learner");
+    assert_eq!(voters.count(), 3, "{all:?}");
+    assert_eq!(nodes[0].get("a"), b"kept");
+
+    let check = [
+        "config",
+        "check",
+        "--peer-addr",
+        &nodes[0].peer,
+        "--http",
+        &seed,
+    ];
+    let checked = test_dir.run(&[&check[..], &patient].concat()).fails(2);
+    assert_contains(&checked.stderr, "starts a second, empty cluster");
+}
+
+#[test]
+fn a_seed_that_starts_before_the_others_stops_serving_when_they_call() {
+    let test_dir = TestDir::new();
+    let mut nodes = start_three_nodes(&test_dir);
+    nodes[1].put("a", b"kept");
+    for node in &mut nodes {
+        node.kill();
+    }
+    nodes[0].lose_volume();
+    nodes[0].start();
+    nodes[0].wait_until_ready();
+    nodes[1].start();
+    nodes[2].start();
+    let cause = "expects its node 1 at this node's peer address";
+    nodes[0].wait_for_readyz_text(cause);
+    assert_eq!(nodes[0].request("PUT", "/v1/keys/b", b"lost").status, 503);
+    // It remembers that while nobody calls.
+    until("the finding is not saved", || {
+        nodes[0]
+            .dir
+            .join("FIRN-CLUSTER-EXISTS")
+            .exists()
+            .then_some(())
+    });
+    nodes[0].kill();
+    let peer = std::mem::replace(&mut nodes[0].peer, free_address());
+    nodes[0].start();
+    assert_eq!(nodes[0].request("PUT", "/v1/keys/b", b"lost").status, 503);
+    assert_contains(&nodes[0].readiness(), cause);
+
+    nodes[0].lose_volume();
+    nodes[0].peer = peer;
+    let member = nodes[1].http.clone();
+    nodes[0].flags(&["--init-cluster", "--join", &member]);
+    nodes[0].start();
+    wait_until_all_ready(&nodes, 3);
+    assert_eq!(nodes[0].get("a"), b"kept");
+}
+
+#[test]
+fn a_node_that_has_heard_of_a_cluster_bootstraps_none_after_a_restart() {
+    let test_dir = TestDir::new();
+    let first = start_alone(&test_dir, "n1", &[]);
+    // The leader calls this learner's peer address, and nobody knows its HTTP address.
+    let mut node = Node::new(&test_dir, "n2");
+    let learner = format!(r#"{{"peer":"{}"}}"#, node.peer);
+    assert_eq!(
+        first
+            .request("POST", "/v1/cluster/members", learner.as_bytes())
+            .status,
+        201
+    );
+    let own = node.http.clone();
+    node.flags(&[
+        "--init-cluster",
+        "--join",
+        &own,
+        "--cluster-election-timeout",
+        "10s",
+    ]);
+    node.start();
+    node.wait_for_readyz_text("does not bootstrap one, because the cluster");
+    let note = node.dir.join("FIRN-CLUSTER-EXISTS");
+    until("the evidence is not saved", || note.exists().then_some(()));
+    node.kill();
+    drop(first);
+    node.flags(&["--init-cluster"]);
+    assert_contains(&node.start_refused(), "no cluster is bootstrapped");
+    std::fs::remove_file(note).unwrap();
+    node.start();
+    node.wait_until_ready();
+}
+
+#[test]
+fn a_node_is_admitted_only_after_all_its_checks() {
+    let test_dir = TestDir::new();
+    let ours = start_alone(&test_dir, "ours", &["--cluster-id", "aaaaaaaaaaaaaaaa"]);
+    let other = start_alone(&test_dir, "other", &[]);
+    let both = format!("{},{}", other.http, ours.http);
+    let mut new = Node::new(&test_dir, "new");
+
+    new.flags(&["--join", &other.http, "--cluster-id", "aaaaaaaaaaaaaaaa"]);
+    assert_contains(&new.start_refused(), "but cluster_id is aaaaaaaaaaaaaaaa");
+    new.flags(&["--join", &both]);
+    new.start();
+    new.wait_for_readyz_text("correct join, or set cluster_id");
+    new.kill();
+
+    new.flags(&["--join", &ours.http]);
+    let taken = TcpListener::bind(&new.peer).unwrap();
+    assert_contains(&new.start_refused(), "cannot listen");
+    drop(taken);
+    // Not even root can write a file in place of a directory.
+    let obstacle = new.dir.join("FIRN-DISK-TEST.tmp");
+    std::fs::create_dir(&obstacle).unwrap();
+    assert_contains(&new.start_refused(), "data_dir");
+    std::fs::remove_dir(obstacle).unwrap();
+
+    // Nothing answers at the first address, and another node at the second.
+    for wrong in [free_address(), other.peer.clone()] {
+        new.flags(&["--join", &ours.http, "--advertise-peer", &wrong]);
+        new.start();
+        new.wait_for_readyz_text("the leader does not reach the new node");
+        new.kill();
+    }
+    assert_eq!((members(&ours).len(), members(&other).len()), (1, 1));
+
+    let wildcard = new.peer.replace("127.0.0.1", "0.0.0.0");
+    let id = "aaaaaaaaaaaaaaaa";
+    new.flags(&[
+        "--join",
+        &both,
+        "--cluster-id",
+        id,
+        "--advertise-peer",
+        &wildcard,
+    ]);
+    new.start();
+    new.wait_until_ready();
+    assert_eq!(members(&ours)[1]["peer"], *new.peer);
+    other.put("a", b"still served");
+}
+
+#[test]
+fn the_first_node_replaces_its_wildcard_address_when_a_node_joins() {
+    let test_dir = TestDir::new();
+    let mut nodes = [Node::new(&test_dir, "n1"), Node::new(&test_dir, "n2")];
+    let [peer, http] =
+        [&nodes[0].peer, &nodes[0].http].map(|it| it.replace("127.0.0.1", "0.0.0.0"));
+    nodes[0].flags(&[
+        "--init-cluster",
+        "--advertise-peer",
+        &peer,
+        "--advertise-http",
+        &http,
+    ]);
+    let first = nodes[0].http.clone();
+    nodes[1].flags(&["--join", &first]);
+    for node in &mut nodes {
+        node.start();
+    }
+    wait_until_all_ready(&nodes, 2);
+    let listed = &members(&nodes[1])[0];
+    assert_eq!(listed["peer"], *nodes[0].peer);
+    assert_eq!(listed["http"], *nodes[0].http);
+}
+
+#[test]
+fn a_copy_of_a_running_node_never_starts() {
+    let test_dir = TestDir::new();
+    let mut original = start_alone(&test_dir, "original", &[]);
+    original.stop();
+    let mut copy = Node::new(&test_dir, "copy");
+    child::succeed(
+        Command::new("cp")
+            .arg("-r")
+            .args([&original.dir, &copy.dir]),
+    );
+    // Its old address leads to the node itself, which is no copy.
+    let alias = original.peer.replace("127.0.0.1", "localhost");
+    original.flags(&["--advertise-peer", &alias]);
+    original.start();
+    original.put("a", b"new");
+    assert_contains(&copy.start_refused(), "is already running at");
+    original.kill();
+    assert_contains(&copy.start_refused(), "firn cluster recover");
+    let dir = copy.dir.to_str().unwrap();
+    test_dir
+        .run(&["cluster", "recover", "--data-dir", dir, "--yes"])
+        .ok();
+    copy.start();
+    copy.wait_until_ready();
+}
+
+#[test]
+fn no_database_is_created_in_the_target_of_a_restore() {
+    let test_dir = TestDir::new();
+    test_dir
+        .run(&["put", "a", "1", "--data-dir", "sharded/shard-0"])
+        .ok();
+    std::fs::create_dir_all(test_dir.path("unfinished/.restoring")).unwrap();
+    for (name, cause) in [
+        ("sharded", "holds the shards"),
+        ("unfinished", "has not finished"),
+    ] {
+        let mut node = Node::new(&test_dir, name);
+        for flags in [&["--init-cluster"][..], &["--join", &free_address()]] {
+            node.flags(flags);
+            assert_contains(&node.start_refused(), cause);
+        }
+        let standalone = [
+            "serve",
+            "--data-dir",
+            name,
+            "--http",
+            &node.http,
+            "--resp",
+            "off",
+        ];
+        for args in [&standalone[..], &["put", "b", "2", "--data-dir", name]] {
+            assert_contains(&test_dir.run(args).fails(2).stderr, cause);
+        }
+        assert_eq!(std::fs::read_dir(&node.dir).unwrap().count(), 1);
+    }
+}
