@@ -114,9 +114,9 @@ impl OwnAddresses {
         target: SocketAddr,
     ) -> Result<Member, String> {
         let is_remote = !target.ip().is_loopback() && source.ip() != target.ip();
-        let is_usable =
-            !is_wildcard(&current.address) && !(is_remote && is_loopback(&current.address));
-        if is_wildcard(&self.member.address) && !is_usable {
+        let is_unusable =
+            is_wildcard(&current.address) || (is_remote && is_loopback(&current.address));
+        if is_wildcard(&self.member.address) && is_unusable {
             let mut member = current.clone();
             member.address = narrow(&self.member.address, source);
             if is_wildcard(&self.member.http)
@@ -126,7 +126,7 @@ impl OwnAddresses {
             }
             return Ok(complete(member));
         }
-        if is_usable || self.is_explicit[0] {
+        if !is_unusable || self.is_explicit[0] {
             return Ok(current.clone());
         }
         Err(format!(

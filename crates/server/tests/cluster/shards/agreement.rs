@@ -27,8 +27,10 @@ fn protect(store: &mut Store, at: At) {
     config.backup.key_file.clone_from(&config.join_token_file);
 }
 
+type Configure = fn(&mut Config);
+
 /// The changes that take a protection away, each with the setting that its refusal names.
-const LOSSES: [(&str, fn(&mut Config)); 3] = [
+const LOSSES: [(&str, Configure); 3] = [
     ("users_file", |config| config.users_file = None),
     ("backup.to", |config| config.backup.to = None),
     ("backup.key_file", |config| config.backup.key_file = None),
