@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use firn_client::{Batch, Client, ScanOptions};
 use parking_lot::Mutex;
@@ -49,11 +50,9 @@ async fn served(store: &Store, at: At) -> u64 {
     ops.map(count).iter().sum::<f64>() as u64
 }
 
-/// The number of calls between shards, including a few each second for background tasks.
+/// The number of calls between shards for clients' keys. Those of background tasks would grow with a test's duration.
 fn forwarded(store: &Store) -> u64 {
-    let nodes = store.running_nodes().into_iter();
-    let counters = nodes.flat_map(|at| store.core(at).shard_metrics().unwrap().forwarded);
-    counters.map(|(_, count)| count).sum()
+    store.faults.data_calls.load(Ordering::Relaxed)
 }
 
 /// Uses a key until all its requests reach the leader of `shard`, and the store does not forward them.
@@ -62,8 +61,7 @@ async fn until_direct(store: &Store, client: &Client, key: &str, shard: usize) {
         let leader = store.leader(shard).await;
         let before = (served(store, leader).await, forwarded(store));
         use_key(client, key).await;
-        forwarded(store) - before.1 < REQUESTS / 3
-            && served(store, leader).await - before.0 == REQUESTS
+        forwarded(store) == before.1 && served(store, leader).await - before.0 == REQUESTS
     })
     .await;
 }
@@ -262,7 +260,7 @@ async fn an_owner_is_used_only_with_a_valid_certificate() {
         forwarded(&store) - before
     };
     until("shard 1 is asked directly", async || {
-        forwarded_for("n").await < REQUESTS / 3
+        forwarded_for("n").await == 0
     })
     .await;
     assert!(forwarded_for("z").await >= REQUESTS);

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,6 +21,9 @@ use parking_lot::Mutex;
 use tokio::runtime::{Handle, Runtime};
 
 type Call = BoxFuture<'static, Result<Bytes, TransportError>>;
+
+/// The kinds of calls that read or write keys for a client: gets, writes, scans, multi-gets and commands.
+const DATA_CALLS: [u8; 6] = [2, 3, 14, 15, 16, 20];
 
 /// What happens to a call between shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,6 +44,8 @@ pub(crate) type CallFilter = Arc<dyn Fn(ShardId, ShardId, &[u8]) -> Fate + Send 
 #[derive(Default)]
 pub(crate) struct Faults {
     pub(super) filter: Mutex<Option<CallFilter>>,
+    /// The number of calls of the kinds in [`DATA_CALLS`].
+    pub(super) data_calls: AtomicU64,
 }
 
 impl fmt::Debug for Faults {
@@ -125,6 +131,9 @@ impl Network for Faulty<Arc<dyn Network>> {
 
 impl ShardTransport for Faulty<Arc<dyn ShardTransport>> {
     fn call(&self, from: Identity, to: &ShardPeer, request: Bytes, timeout: Duration) -> Call {
+        if DATA_CALLS.contains(&request[1]) {
+            self.faults.data_calls.fetch_add(1, Ordering::Relaxed);
+        }
         let filter = self.faults.filter.lock().clone();
         let fate = filter.map_or(Fate::Deliver, |filter| {
             filter(from.shard, to.shard, &request)
