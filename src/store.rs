@@ -243,7 +243,8 @@ pub(crate) fn open_db(dir: &Path, memory_bytes: Option<usize>, access: Access) -
         let env = firn_io::Env::os(1);
         firn_server::serve::check_restore_target(&*env.fs, dir).map_err(Failure::usage)?;
         if let Some(inner) = firn_engine::directory::below(&*env.fs, dir)? {
-            let (dir, inner) = (dir.display(), inner.display());
+            let dir = dir.display();
+            let inner = inner.display();
             crate::output::note(format_args!(
                 "firn: {dir} holds no database, so a new one is created; an existing database is in {inner}"
             ));

@@ -257,9 +257,10 @@ impl Core {
     ) -> Result<Vec<ConditionRead>> {
         self.check_open()?;
         self.log()?;
-        let reads = match reads_conditions {
-            true => self.read_conditions(batch)?,
-            false => Vec::new(),
+        let reads = if reads_conditions {
+            self.read_conditions(batch)?
+        } else {
+            Vec::new()
         };
         self.throttle(batch, options)?;
         Ok(reads)

@@ -276,10 +276,12 @@ impl<'a, D: Destination> Replayer<'a, D> {
             failure.message.unwrap_or_default()
         );
         if !is_skippable || !self.settings.skip_bad {
-            let advice = is_skippable.then(|| match self.destination.can_resync() {
-                true => "--resync loads a new snapshot, if FirnDB can store all its keys; --skip-bad continues without it".into(),
-                false => "--skip-bad continues without it".into(),
-            });
+            let remedy = if self.destination.can_resync() {
+                "--resync loads a new snapshot, if FirnDB can store all its keys; --skip-bad continues without it"
+            } else {
+                "--skip-bad continues without it"
+            };
+            let advice = is_skippable.then(|| remedy.into());
             return Err(Failure {
                 advice,
                 ..Failure::new(Cause::Refused, message)

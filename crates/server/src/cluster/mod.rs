@@ -401,7 +401,8 @@ impl Cluster {
 
     /// Returns the health of the cluster as this node sees it.
     pub fn health(&self) -> ClusterHealth {
-        let (status, unready_reason) = (self.node.status(), self.lag_reason());
+        let status = self.node.status();
+        let unready_reason = self.lag_reason();
         let mut health = self
             .member_monitor
             .assess(&status, unready_reason.as_deref());
@@ -816,7 +817,8 @@ async fn monitor_members(weak: Weak<Cluster>, task: Task) {
     let mut round = 0;
     while let Some(cluster) = weak.upgrade() {
         round += 1;
-        let (monitor, unready_reason) = (&cluster.member_monitor, cluster.lag_reason());
+        let monitor = &cluster.member_monitor;
+        let unready_reason = cluster.lag_reason();
         monitor
             .run_round(&cluster.node, round, unready_reason)
             .await;

@@ -81,7 +81,8 @@ pub fn check_restore_target(fs: &dyn Fs, dir: &Path) -> Result<(), String> {
 pub(super) fn check_new_database(env: &Env, dir: &Path) -> Result<(), ServeError> {
     check_restore_target(&*env.fs, dir).map_err(|detail| misconfigured("data_dir", detail))?;
     if let Some(inner) = firn_engine::directory::below(&*env.fs, dir)? {
-        let (dir, inner) = (dir.display(), inner.display());
+        let dir = dir.display();
+        let inner = inner.display();
         tracing::warn!("{dir} holds no database, so a new one is created; there is one in {inner}");
     }
     Ok(())
