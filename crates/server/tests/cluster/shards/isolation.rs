@@ -103,7 +103,18 @@ async fn check_watch(store: &Store) {
             for (lines, is_aborted) in [
                 (&["SET watched v", "DEL watched"][..], true),
                 (&["SADD watched v", "FLUSHDB"], true),
+                (&["MULTI", "SET watched v", "DEL watched", "EXEC"], true),
+                (&["MULTI", "RPUSH watched v", "LPOP watched", "EXEC"], true),
                 (&["SET unrelated v", "DEL watched", "FLUSHDB"], false),
+                (&["SUNIONSTORE watched missing", "GETDEL watched"], false),
+                (
+                    &[
+                        "FIRN.DURABILITY buffered",
+                        "FLUSHDB",
+                        "FIRN.DURABILITY sync",
+                    ],
+                    false,
+                ),
             ] {
                 assert_eq!(watcher.line("WATCH watched").await, ok());
                 for line in lines {
@@ -126,6 +137,25 @@ async fn scans_are_isolated_on_one_server() {
     check_watch(&store).await;
     check_isolation(&store).await;
     check_progress(&store).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn many_unrelated_writes_do_not_abort_a_watch() {
+    const WRITES: usize = 11_000;
+    let store = standalone().await;
+    let mut watcher = store.resp((0, 0)).await;
+    let mut writer = store.resp((0, 0)).await;
+    assert_eq!(watcher.line("WATCH watched").await, ok());
+    assert_eq!(
+        writer.line("FIRN.DURABILITY buffered").await,
+        bulk("buffered")
+    );
+    assert_eq!(writer.line("FLUSHDB").await, ok());
+    for _ in 0..WRITES {
+        assert_eq!(writer.line("SET unrelated v").await, ok());
+    }
+    let executed = multi(&mut watcher, &["SET result v"]).await;
+    assert_eq!(executed, Reply::Array(vec![ok()]));
 }
 
 #[tokio::test(flavor = "multi_thread")]

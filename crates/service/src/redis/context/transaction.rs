@@ -8,7 +8,7 @@ use crate::access::Right;
 use crate::limits;
 use crate::redis::error::{CommandError, CommandResult, Wait};
 use crate::store::ScopedNamespace;
-use crate::store::history::may_have_put;
+use crate::store::history::may_have_written;
 use crate::txn::job::Txn;
 use crate::txn::scans::Examined;
 
@@ -108,12 +108,12 @@ impl Context {
         let now = db.last_seqno();
         let mut reads = ReadSet::new();
         reads.add_key(watched.ns.namespace.id(), &watched.key, since);
-        // A delete of an absent key is no change.
+        // A range delete that covers an absent key is no change.
         if !db.is_unchanged(&reads)? {
             if !self.may_block {
                 return Err(Wait::Disk.into());
             }
-            if may_have_put(&db, watched.ns.name(), &watched.key, since..now) {
+            if may_have_written(&db, watched.ns.name(), &watched.key, since..now) {
                 return Ok(true);
             }
         }

@@ -21,7 +21,7 @@ use crate::service::{Core, Service};
 use crate::shard::message::{Call, kind};
 use crate::shard::route::Retry;
 use crate::shard::transaction::ranges::{ScannedRange, ScannedRanges};
-use crate::store::history::may_have_put;
+use crate::store::history::may_have_written;
 use crate::store::{ScopedNamespace, find_namespace, read_error};
 
 /// Reads the versions of keys together with that of their shard.
@@ -88,7 +88,7 @@ impl Absence {
             return Ok(true);
         }
         let versions = self.since..view.snapshot.seqno();
-        Ok(!may_have_put(
+        Ok(!may_have_written(
             &view.db,
             &self.namespace,
             &self.key,
