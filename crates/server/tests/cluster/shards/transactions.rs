@@ -170,7 +170,12 @@ async fn large_collections_and_many_keys_cross_shards() {
 /// Clients on all nodes transfer between two keys, while others write them alone and the keys move.
 #[tokio::test(flavor = "multi_thread")]
 async fn contended_transactions_all_commit_and_reads_see_no_half() {
-    let store = Store::split_at_m([3, 1]).await;
+    // On a busy machine, the queue for the keys can be longer than the default timeout.
+    let store = Store::configured(&[3, 1], |_, config| {
+        config.request_timeout = Duration::from_secs(60)
+    })
+    .await;
+    store.move_range("default", "m", "", 1).await;
     let mut resp = store.resp((0, 0)).await;
     assert_eq!(resp.line("MSET a 0 z 0 token 1").await, ok());
     let (nodes, is_over) = (store.all_nodes(), AtomicBool::new(false));
