@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use firn_api::code::Code;
@@ -343,6 +343,26 @@ impl Store {
             run.restart_failed().await?;
         }
         Ok(())
+    }
+
+    /// Runs `work` in a healed store, and meanwhile restarts the nodes that earlier faults stop only now.
+    pub async fn supervise<T>(&mut self, work: impl Future<Output = T>) -> Result<T, String> {
+        const INTERVAL: Duration = Duration::from_millis(200);
+        let is_over = AtomicBool::new(false);
+        let work = async {
+            let output = work.await;
+            is_over.store(true, Ordering::Relaxed);
+            output
+        };
+        // A restart must not be cancelled halfway, so this ends by itself.
+        let restart = async {
+            while !is_over.load(Ordering::Relaxed) {
+                self.wait_healed(INTERVAL).await?;
+            }
+            Ok::<(), String>(())
+        };
+        let (output, restarted) = tokio::join!(biased; work, restart);
+        restarted.map(|()| output)
     }
 
     /// Waits until the balancer rests and no job, intent, record or piece is left, which must happen within

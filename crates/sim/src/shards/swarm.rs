@@ -205,9 +205,9 @@ async fn phases(plan: &ShardPlan, store: &mut Store, report: &mut Report) -> Res
     // An operator completes a command that has failed halfway.
     let last = (0..access.cluster_count()).rfind(|cluster| access.shard_of(*cluster).is_some());
     store.grow_to(last.unwrap_or(0) + 1).await?;
-    workload.stop().await;
+    store.supervise(workload.stop()).await?;
     store.come_to_rest().await?;
-    let checked = workload.check().await?;
+    let checked = store.supervise(workload.check()).await??;
     (report.counts, report.undecided) = (checked.counts, checked.undecided);
     if plan.store.faults.is_empty() && !checked.failures.is_empty() {
         return Err(format!(
