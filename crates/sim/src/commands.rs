@@ -173,3 +173,26 @@ pub(crate) async fn final_read(
     }
     Err(format!("{read:?} fails on a healed cluster: {last:?}"))
 }
+
+/// Reads several keys with [`final_read`], until two rounds agree. Returns the values of all keys.
+///
+/// One round is no snapshot: a write whose client has timed out may still commit between two of its reads.
+pub(crate) async fn final_reads(
+    nodes: &Mutex<Endpoints>,
+    rng: &mut Rng,
+    reads: &[Command],
+) -> Result<Vec<String>, String> {
+    const MAX_ROUNDS: usize = 5;
+    let mut previous = None;
+    for _ in 0..MAX_ROUNDS {
+        let mut values = Vec::new();
+        for read in reads {
+            values.extend(final_read(nodes, rng, read.clone()).await?);
+        }
+        if previous.as_ref() == Some(&values) {
+            return Ok(values);
+        }
+        previous = Some(values);
+    }
+    Err(format!("the replies to {reads:?} change without a client"))
+}

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::cluster::{Endpoint, Endpoints};
 use crate::commands::{
-    Command, Outcome, UpgradedNodes, any_node, command, final_read, on_node, request, send,
+    Command, Outcome, UpgradedNodes, any_node, command, final_reads, on_node, request, send,
 };
 
 /// How long each pair of lists is used. A pop with an unknown outcome excuses a loss only in its own epoch.
@@ -212,11 +212,8 @@ impl Queues {
         let epochs = std::mem::take(&mut *self.shared.epochs.lock());
         let (mut rng, mut popped) = (Rng::new(!self.seed), 0);
         for (epoch, history) in epochs {
-            let mut remaining = Vec::new();
-            for key in keys(epoch) {
-                let read = command(&["lrange", &key, "0", "-1"]);
-                remaining.extend(final_read(nodes, &mut rng, read).await?);
-            }
+            let reads = keys(epoch).map(|key| command(&["lrange", &key, "0", "-1"]));
+            let remaining = final_reads(nodes, &mut rng, &reads).await?;
             let checked = history.check(&remaining);
             checked.map_err(|reason| format!("queues of epoch {epoch}: {reason}"))?;
             popped += history.popped.len() as u64;

@@ -10,7 +10,7 @@ use firn_service::error::Result as ServiceResult;
 use firn_service::redis::error::CommandError;
 use firn_service::redis::{CommandRequest, Form, Watched};
 
-use crate::commands::{Command, Outcome, command, final_read, is_disk_fault, request};
+use crate::commands::{Command, Outcome, command, final_reads, is_disk_fault, request};
 use crate::shards::requests::{Client, is_unknown};
 
 const KEYS: usize = 3;
@@ -180,11 +180,8 @@ impl Goods {
 
     /// Checks the keys of a store that has come to rest.
     pub(super) async fn check(self, client: &mut Client) -> Result<(), String> {
-        let mut values = Vec::new();
-        for at in 0..KEYS {
-            let nodes = &client.shared.access.nodes;
-            values.extend(final_read(nodes, &mut client.rng, self.read_of(at)).await?);
-        }
+        let reads: Vec<Command> = (0..KEYS).map(|at| self.read_of(at)).collect();
+        let values = final_reads(&client.shared.access.nodes, &mut client.rng, &reads).await?;
         self.check_all(&values)
             .map_err(|text| format!("at the end, {text}"))
     }
