@@ -24,6 +24,7 @@
 //! |---|---|
 //! | [`options`] | a client's tracking options |
 //! | [`table`] | the readers of each key |
+//! | `prefixes` | the `BCAST` clients of each prefix |
 //! | [`progress`] | how far the changefeed has been turned into invalidations |
 //! | `writes` | the writes of a connection that wait for their invalidations |
 //! | `reads` | the reads of a connection that wait for their registration |
@@ -33,6 +34,7 @@
 pub(crate) mod commands;
 pub(crate) mod follow;
 pub mod options;
+mod prefixes;
 pub mod progress;
 pub(crate) mod reads;
 pub mod table;

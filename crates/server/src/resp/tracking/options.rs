@@ -28,6 +28,14 @@ pub struct TrackingOptions {
 }
 
 impl TrackingOptions {
+    /// The prefixes of a `BCAST` client. Other clients have none.
+    pub(super) fn prefixes(&self) -> &[Vec<u8>] {
+        match &self.keys {
+            TrackingMode::Broadcast(prefixes) => prefixes,
+            _ => &[],
+        }
+    }
+
     /// Whether the keys that the next command reads are tracked.
     pub fn tracks_reads(&self) -> bool {
         match self.keys {

@@ -10,7 +10,8 @@ use tokio::sync::Notify;
 
 use crate::resp::clients::{Client, ClientMessage};
 use crate::resp::invalidation::{Invalidation, InvalidationKind};
-use crate::resp::tracking::options::{TrackingMode, TrackingOptions};
+use crate::resp::tracking::options::TrackingOptions;
+use crate::resp::tracking::prefixes::Prefixes;
 use crate::resp::tracking::progress::Progress;
 
 /// The default of `tracking-table-max-keys`. Adding a key to a full table invalidates an arbitrary one.
@@ -80,6 +81,7 @@ type Invalidations = BTreeMap<(u64, Vec<u8>), Vec<(Vec<u8>, u64)>>;
 #[derive(Debug, Default)]
 struct State {
     trackers: BTreeMap<u64, Tracker>,
+    prefixes: Prefixes,
     keys: HashMap<Key, TrackedKey>,
     /// The number of readers, summed over `keys`.
     reader_count: usize,
@@ -142,16 +144,30 @@ impl State {
     }
 
     fn change_prefix(&self, key: &[u8], version: u64, invalidated: &mut Invalidations) {
-        for (id, tracker) in &self.trackers {
-            if let TrackingMode::Broadcast(prefixes) = &tracker.opts.keys
-                && let Some(prefix) = prefixes.iter().find(|prefix| key.starts_with(prefix))
-            {
-                invalidated
-                    .entry((*id, prefix.clone()))
-                    .or_default()
-                    .push((key.to_vec(), version));
+        for (id, prefix) in self.prefixes.matches(key) {
+            invalidated
+                .entry((id, prefix.to_vec()))
+                .or_default()
+                .push((key.to_vec(), version));
+        }
+    }
+
+    fn remove_tracker(&mut self, id: u64) {
+        if let Some(tracker) = self.trackers.remove(&id) {
+            for prefix in tracker.opts.prefixes() {
+                self.prefixes.remove(prefix, id);
             }
         }
+    }
+
+    /// Adds a client, or replaces its options.
+    fn add_tracker(&mut self, tracker: Tracker) {
+        let id = tracker.client.id;
+        self.remove_tracker(id);
+        for prefix in tracker.opts.prefixes() {
+            self.prefixes.insert(prefix, id);
+        }
+        self.trackers.insert(id, tracker);
     }
 }
 
@@ -165,13 +181,9 @@ impl Trackers {
     /// Whether a change of one of these keys would cause an invalidation.
     pub(crate) fn concern(&self, keys: &[Key]) -> bool {
         let state = &*self.state.lock();
-        let mut invalidated = Invalidations::new();
-        keys.iter().any(|key| {
-            if self.has_prefixes() {
-                state.change_prefix(&key.1, 0, &mut invalidated);
-            }
-            !invalidated.is_empty() || state.keys.contains_key(key)
-        })
+        let has_prefix = |key: &Key| state.prefixes.matches(&key.1).next().is_some();
+        keys.iter()
+            .any(|key| has_prefix(key) || state.keys.contains_key(key))
     }
 
     /// Whether a version of a key is registered for a client.
@@ -206,14 +218,7 @@ impl Trackers {
 
     /// The number of distinct prefixes of `BCAST` clients.
     pub(crate) fn prefix_count(&self) -> usize {
-        let state = self.state.lock();
-        let mut distinct = BTreeSet::new();
-        for tracker in state.trackers.values() {
-            if let TrackingMode::Broadcast(prefixes) = &tracker.opts.keys {
-                distinct.extend(prefixes);
-            }
-        }
-        distinct.len()
+        self.state.lock().prefixes.len()
     }
 
     /// Limits the number of tracked keys, and invalidates those beyond the limit. 0 removes the limit.
@@ -236,9 +241,8 @@ impl Trackers {
     }
 
     fn update_flags(&self, state: &State) {
-        let mut trackers = state.trackers.values();
-        let has = trackers.any(|tracker| matches!(tracker.opts.keys, TrackingMode::Broadcast(_)));
-        self.has_prefixes.store(has, Ordering::Relaxed);
+        self.has_prefixes
+            .store(!state.prefixes.is_empty(), Ordering::Relaxed);
         self.has_clients
             .store(!state.trackers.is_empty(), Ordering::SeqCst);
     }
@@ -251,7 +255,7 @@ impl Trackers {
             // The changefeed may still be followed for clients that have left. Their changes concern nobody.
             state.from = None;
         }
-        state.trackers.insert(tracker.client.id, tracker);
+        state.add_tracker(tracker);
         state.from.get_or_insert(version + 1);
         self.update_flags(state);
         self.tracking_enabled.notify_one();
@@ -260,7 +264,7 @@ impl Trackers {
     /// Unregisters a client. Its keys are removed when they change, or when the last client leaves.
     pub(crate) fn leave(&self, id: u64) {
         let state = &mut *self.state.lock();
-        state.trackers.remove(&id);
+        state.remove_tracker(id);
         self.update_flags(state);
         if state.trackers.is_empty() {
             self.progress.advance(u64::MAX);
@@ -424,6 +428,7 @@ mod tests {
     use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
     use super::*;
+    use crate::resp::tracking::options::TrackingMode;
 
     fn tracker(id: u64, keys: TrackingMode) -> (Tracker, UnboundedReceiver<ClientMessage>) {
         let (mailbox, inbox) = unbounded_channel();
