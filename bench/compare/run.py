@@ -17,6 +17,8 @@ SUITES = {  # name: (engines, options, phases of each process in turn)
         "fresh,fillseq,fresh,fillbatch,fresh,fillrandom,warm,readrandom,readhot,readmissing,multiget32,"
         "readseq,readreverse,seek10,seek100,seekrev10,readcold,multicold32,seqcold,readwhilewriting,overwrite,"
         "ycsb-a,ycsb-b,ycsb-c,ycsb-d,ycsb-e,ycsb-f,deleterandom,scanafterdelete,wipe"]),
+    "ycsb": (["firn", "rocksdb"], "--n 1000000 --value 100 --cache-mb 32 --memtable-mb 8 --read-secs 5 --compact-secs 60", [
+        "fresh,load,warm,ycsb-a,settle,ycsb-b,settle,ycsb-d,settle,ycsb-f,wipe"]),
     "kib": (ALL, "--n 400000 --value 1024 --cache-mb 64 --read-secs 1 --write-secs 6", [
         "fresh,fillrandom,warm,readrandom,readseq,seek10,readcold,overwrite,ycsb-a,ycsb-b,wipe"]),
     "sync": (ALL, "--n 100000 --value 100 --cache-mb 64 --read-secs 1.5", [
@@ -41,7 +43,7 @@ SUITES = {  # name: (engines, options, phases of each process in turn)
 
 ap = argparse.ArgumentParser()
 for n, d in (("bin", None), ("dir", None), ("out", None), ("lock", os.environ.get("MEASURE_LOCK", "measure.lock")), ("engines", ""),
-             ("suites", "core,sync,recovery,kib,big16k,big64k,direct"), ("reps", "3"), ("hold", "240"), ("scale", "1"),
+             ("suites", "core,ycsb,sync,recovery,kib,big16k,big64k,direct"), ("reps", "3"), ("hold", "240"), ("scale", "1"),
              ("first", "1"), ("until", ""), ("lock-fd", ""), ("plan", "")):
     ap.add_argument("--" + n, default=d, required=d is None)
 a = ap.parse_args()

@@ -305,7 +305,7 @@ impl Db {
         core.sync_log(log, log.appended())?;
         let (id, levels) = core.versions.create_namespace(name, id)?;
         let tree = Arc::new(Tree::new(id, name.into(), levels, Arc::clone(&core.chunks)));
-        let _no_write = core.lock_commit();
+        let _no_write = core.commit_lock();
         let mut trees = (**core.trees.load()).clone();
         trees.insert(Arc::clone(&tree));
         core.trees.store(Arc::new(trees));
@@ -366,7 +366,7 @@ impl Db {
         let _no_compaction = scheduler::CompactionPause::new(core);
         let log = core.log()?;
         let (last, end) = {
-            let mut commit = core.lock_commit();
+            let mut commit = core.commit_lock();
             if !tree.is_dropped() {
                 core.log_drop(&mut commit, &tree)?;
                 core.leaving.lock().push(Arc::clone(&tree));
@@ -469,7 +469,7 @@ impl Db {
             let detail = format!("version {last} is out of range");
             return Err(Error::InvalidArgument(detail));
         }
-        let mut commit = core.lock_commit();
+        let mut commit = core.commit_lock();
         if last > commit.last_seqno {
             commit.last_seqno = last;
             let published = core.snapshots.number();
@@ -736,7 +736,7 @@ impl Db {
         let core = self.core();
         core.check_open()?;
         {
-            let commit = core.lock_commit();
+            let commit = core.commit_lock();
             for tree in core.trees.load().iter() {
                 core.rotate(&commit, tree)?;
             }
@@ -1162,7 +1162,7 @@ fn close(core: &Arc<Core>, timeout: Option<Duration>) -> Result<()> {
     // Flushing speeds up the next open. If it fails, the WAL still has all data.
     if core.poisoned.lock().is_none() && !core.disk_full.load(Ordering::Acquire) {
         let rotated = {
-            let commit = core.lock_commit();
+            let commit = core.commit_lock();
             core.trees
                 .load()
                 .iter()
@@ -1173,7 +1173,7 @@ fn close(core: &Arc<Core>, timeout: Option<Duration>) -> Result<()> {
     }
     {
         // The commit lock ensures that every admitted write reaches the WAL before it is closed.
-        let _no_write = core.lock_commit();
+        let _no_write = core.commit_lock();
         if core.closed.swap(true, Ordering::AcqRel) {
             return Ok(());
         }

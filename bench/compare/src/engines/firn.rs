@@ -1,7 +1,7 @@
 //! FirnDB, with the settings that the README gives for all engines.
 
 use super::transactions::{incremented, Transactional};
-use super::{Cfg, Engine};
+use super::{Cfg, Engine, Jobs};
 use firn_engine::{
     Db, Durability, Namespace, Options, ScanOptions, Transaction, WriteBatch, WriteOptions,
 };
@@ -183,6 +183,13 @@ impl Engine for Firn {
     fn settle(&self) {
         self.db.flush().unwrap();
         self.db.wait_idle().unwrap();
+    }
+    fn jobs(&self) -> Option<Jobs> {
+        let counters = self.db.stats().counters;
+        Some(Jobs {
+            flushes: counters.flushes,
+            compactions: counters.compactions,
+        })
     }
     fn info(&self) -> String {
         let stats = self.db.stats();

@@ -38,6 +38,14 @@ pub struct Cfg {
     pub direct: bool,
 }
 
+/// Background jobs that an engine has completed since it was opened.
+#[derive(Clone, Copy, Debug)]
+pub struct Jobs {
+    pub flushes: u64,
+    /// Excludes compactions that only move files.
+    pub compactions: u64,
+}
+
 pub trait Engine: Send + Sync {
     /// One put. With `sync` it is durable on return. Otherwise it is handed to the OS and survives a process crash, if
     /// the engine supports that.
@@ -55,6 +63,10 @@ pub trait Engine: Send + Sync {
     fn sync(&self);
     /// Flushes write buffers and waits until background work is done.
     fn settle(&self);
+    /// `None` if the engine has no such jobs or its adapter does not count them.
+    fn jobs(&self) -> Option<Jobs> {
+        None
+    }
     /// Free text, e.g. the number of files per level.
     fn info(&self) -> String {
         String::new()

@@ -1,5 +1,5 @@
-//! Synchronization primitives for the model-checked modules (`memtable`, `publish`, `group`). `cargo xtask loom`
-//! replaces them by loom's.
+//! Synchronization primitives for the model-checked modules (`memtable`, `publish`, `group`, `gate`).
+//! `cargo xtask loom` replaces them by loom's.
 
 #[cfg(not(all(test, loom)))]
 pub(crate) use self::real::*;
@@ -9,13 +9,58 @@ pub(crate) use self::model::*;
 
 #[cfg(not(all(test, loom)))]
 mod real {
-    pub(crate) use parking_lot::Mutex;
+    pub(crate) use parking_lot::{Mutex, MutexGuard};
     pub(crate) use std::sync::atomic::{
         AtomicPtr, AtomicU32, AtomicU64, AtomicUsize, Ordering, fence,
     };
     pub(crate) use std::thread;
 
-    use std::sync::OnceLock;
+    use std::sync::{Condvar, OnceLock, PoisonError};
+    use std::time::Duration;
+
+    /// A mutex with a condition variable. These are the std types, which sleep without yielding first. Poisoning is
+    /// ignored.
+    #[derive(Debug)]
+    pub(crate) struct Monitor<T> {
+        value: std::sync::Mutex<T>,
+        changed: Condvar,
+    }
+
+    impl<T> Monitor<T> {
+        pub(crate) const fn new(value: T) -> Self {
+            Self {
+                value: std::sync::Mutex::new(value),
+                changed: Condvar::new(),
+            }
+        }
+
+        pub(crate) fn lock(&self) -> std::sync::MutexGuard<'_, T> {
+            self.value.lock().unwrap_or_else(PoisonError::into_inner)
+        }
+
+        /// Sleeps until a notification or a spurious wake-up. Also returns whether `timeout` has passed instead.
+        pub(crate) fn wait<'a>(
+            &self,
+            guard: std::sync::MutexGuard<'a, T>,
+            timeout: Option<Duration>,
+        ) -> (std::sync::MutexGuard<'a, T>, bool) {
+            let Some(timeout) = timeout else {
+                let woken = self.changed.wait(guard);
+                return (woken.unwrap_or_else(PoisonError::into_inner), false);
+            };
+            let woken = self.changed.wait_timeout(guard, timeout);
+            let (guard, result) = woken.unwrap_or_else(PoisonError::into_inner);
+            (guard, result.timed_out())
+        }
+
+        pub(crate) fn notify_one(&self) {
+            self.changed.notify_one();
+        }
+
+        pub(crate) fn notify_all(&self) {
+            self.changed.notify_all();
+        }
+    }
 
     /// A value that is set once and that any number of threads can wait for. One system call wakes them all, where the
     /// OS supports it.
@@ -59,6 +104,7 @@ mod real {
 
 #[cfg(all(test, loom))]
 mod model {
+    pub(crate) use loom::sync::MutexGuard;
     pub(crate) use loom::sync::atomic::{Ordering, fence};
     pub(crate) use loom::thread;
 
@@ -102,6 +148,62 @@ mod model {
     atomic!(AtomicU32, u32);
     atomic!(AtomicU64, u64);
     atomic!(AtomicUsize, usize);
+
+    impl AtomicU32 {
+        #[track_caller]
+        pub(crate) fn swap(&self, value: u32, order: Ordering) -> u32 {
+            self.gate.store(0, Ordering::Relaxed);
+            self.inner.swap(value, order)
+        }
+
+        #[track_caller]
+        pub(crate) fn compare_exchange(
+            &self,
+            current: u32,
+            new: u32,
+            success: Ordering,
+            failure: Ordering,
+        ) -> Result<u32, u32> {
+            self.gate.store(0, Ordering::Relaxed);
+            self.inner.compare_exchange(current, new, success, failure)
+        }
+    }
+
+    /// A mutex with a condition variable. Its waits never time out, so a lost wake-up fails the model.
+    #[derive(Debug)]
+    pub(crate) struct Monitor<T> {
+        value: loom::sync::Mutex<T>,
+        changed: loom::sync::Condvar,
+    }
+
+    impl<T> Monitor<T> {
+        pub(crate) fn new(value: T) -> Self {
+            Self {
+                value: loom::sync::Mutex::new(value),
+                changed: loom::sync::Condvar::new(),
+            }
+        }
+
+        pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
+            self.value.lock().unwrap()
+        }
+
+        pub(crate) fn wait<'a>(
+            &self,
+            guard: MutexGuard<'a, T>,
+            _timeout: Option<std::time::Duration>,
+        ) -> (MutexGuard<'a, T>, bool) {
+            (self.changed.wait(guard).unwrap(), false)
+        }
+
+        pub(crate) fn notify_one(&self) {
+            self.changed.notify_one();
+        }
+
+        pub(crate) fn notify_all(&self) {
+            self.changed.notify_all();
+        }
+    }
 
     impl Default for AtomicU64 {
         fn default() -> Self {

@@ -8,7 +8,8 @@ use firn_io::wal::{Entry, Lsn};
 use crate::base::batch::{Commit, WriteBatch};
 use crate::base::error::Result;
 use crate::base::options::Durability;
-use crate::commit::{WriteOptions, seqnos_after};
+use crate::commit::insert::Logged;
+use crate::commit::{IfNoSegment, Prepared, WriteOptions, seqnos_after};
 use crate::compaction::scheduler;
 use crate::core::group::Write;
 use crate::core::{CommitState, Core, RECORD_BATCH};
@@ -73,7 +74,7 @@ impl Core {
         };
         let mut done = GroupResult::default();
         {
-            let mut commit = self.commit.lock();
+            let mut commit = self.commit_lock();
             let mut rest = &mut *writes;
             while !rest.is_empty() {
                 let count = self.count_batchable(rest).max(1);
@@ -86,6 +87,7 @@ impl Core {
                 rest = later;
             }
         }
+        self.start_upkeep();
         if done.needs_scheduling {
             scheduler::schedule(self);
         }
@@ -165,7 +167,14 @@ impl Core {
         }
         let trees = self.trees.load();
         for (write, seqnos) in writes.iter().zip(seqnos) {
-            let inserted = self.insert(commit, &trees, &write.batch, seqnos, &(start..end), true);
+            let logged = Logged {
+                batch: &write.batch,
+                plan: None,
+                seqnos,
+                record: start..end,
+                sync: true,
+            };
+            let inserted = self.insert(commit, &trees, &logged);
             done.results.push(inserted.map(|(_, needs_scheduling)| {
                 done.needs_scheduling |= needs_scheduling;
                 seqnos
@@ -181,9 +190,16 @@ impl Core {
         write: &mut Write,
         done: &mut GroupResult,
     ) {
-        let watched = write.watched.take();
-        let Write { batch, reads, .. } = write;
-        let result = self.append_locked(commit, batch, reads, watched, Durability::Sync, true);
+        let prepared = Prepared {
+            reads: std::mem::take(&mut write.reads),
+            watched: write.watched.take(),
+            plan: None,
+            durability: Durability::Sync,
+        };
+        let result = self.append_locked(commit, &mut write.batch, &prepared, IfNoSegment::Wait);
+        // The reads may hold the last reference to a memtable, which must not be freed under the lock.
+        write.reads = prepared.reads;
+        let result = result.and_then(|written| written.ok_or_else(|| self.disk_is_busy()));
         done.results
             .push(result.map(|(appended, needs_scheduling)| {
                 done.needs_scheduling |= needs_scheduling;

@@ -2,8 +2,9 @@
 //!
 //! 1. *Backpressure.* The pacer delays a writer while background work is behind. A write whose delay would exceed its
 //!    limit is rejected.
-//! 2. *Order.* Under the commit lock, the writer checks the batch's conditions and its read set (`validate`), assigns
-//!    sequence numbers, appends the record to the WAL and inserts the operations into the memtables. The append is a
+//! 2. *Order.* The writer reads the keys of its conditions (`conditions`), and finds the places of its operations in
+//!    the memtables (`plan`). Under the commit lock, it then checks the conditions and its read set (`validate`),
+//!    assigns sequence numbers, appends the record to the WAL and inserts the operations (`insert`). The append is a
 //!    copy into a mapped segment, or one system call if the WAL is synced often.
 //! 3. *Sync.* Outside the lock, a writer that needs durability either syncs the WAL for all earlier writers or waits
 //!    for the thread that does.
@@ -20,30 +21,33 @@
 //! sync fails with [`Error::WouldWait`].
 //!
 //! Inserting under the lock, one batch at a time, is deliberate: an insert is faster than a handoff between threads,
-//! and it keeps the WAL and the memtables in the same order.
+//! and it keeps the WAL and the memtables in the same order. Background jobs map the memory for both ahead of time.
+//! A writer wakes them only after it has released the lock, because the woken thread may take its CPU.
 //!
 //! After a crash between steps 2 and 3 the record may or may not be in the WAL, but the write was not acknowledged.
 //! After step 3 it is durable. A failed append or fsync poisons the WAL. Pending batches stay unpublished, although
 //! recovery may find them, so their writers get an unknown-outcome error. Later writes are rejected.
 
+mod conditions;
 mod durable;
+mod insert;
+mod plan;
 mod validate;
 mod write_stall;
 
-use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use firn_io::exec::give_way;
 use firn_io::wal::{Entry, Lsn};
 
-use crate::base::batch::{Commit, Requirement, WriteBatch};
+use crate::base::batch::{Commit, WriteBatch};
 use crate::base::error::{Error, Result};
-use crate::base::key::{Kind, NamespaceId, SeqNo};
+use crate::base::key::{NamespaceId, SeqNo};
 use crate::base::options::Durability;
+use crate::commit::insert::Logged;
+use crate::commit::plan::Plan;
 use crate::compaction::scheduler;
-use crate::compaction::survey;
 use crate::core::changefeed::DropRecord;
 use crate::core::group::ConditionRead;
 use crate::core::publish::AckFn;
@@ -55,13 +59,6 @@ use crate::tree::{Immutable, Tree};
 /// For a durable batch of at least this size, writeback starts before the memtable insert, so that the two overlap. For
 /// smaller batches the extra system call costs more than it saves.
 const EARLY_SYNC_BYTES: usize = 8 << 10;
-
-/// Operations between two yields of a buffered writer: 1 to 2 ms of small writes. Yields are rare enough not to affect
-/// the p99.9 latency of single puts.
-const YIELD_OPERATIONS: u64 = 1024;
-/// A writer that takes longer than this for `YIELD_OPERATIONS` is not saturating the CPU with writes and does not
-/// yield.
-const YIELD_WINDOW: Duration = Duration::from_millis(5);
 
 /// When memtables exceed their total budget, at least `1 / ROTATE_DIVISOR` of the budget is rotated at once.
 const ROTATE_DIVISOR: usize = 8;
@@ -102,6 +99,27 @@ pub(crate) enum Caller {
         /// checked again if nothing was written since.
         holds_at: Option<SeqNo>,
     },
+}
+
+/// What a writer has found out about its batch before it takes the commit lock.
+#[derive(Debug)]
+struct Prepared {
+    reads: Vec<ConditionRead>,
+    /// The registration of the batch's read set, if it has one.
+    watched: Option<Arc<WatchedRead>>,
+    plan: Option<Plan>,
+    durability: Durability,
+}
+
+/// What an append does under the commit lock if no WAL segment has room for its record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum IfNoSegment {
+    /// Writes nothing, and has a segment prepared in the background. For a writer that must not wait.
+    Request,
+    /// Writes nothing. The writer waits for a segment without the lock.
+    Return,
+    /// Waits for a segment.
+    Wait,
 }
 
 /// A submitted batch that is ordered and in the WAL but may not be acknowledged yet. Dropping the ticket does not
@@ -175,10 +193,6 @@ impl Core {
             return self.write_durably(batch, options);
         }
         let appended = self.append_batch(batch, options, Caller::Plain)?;
-        if options.durability == Durability::Buffered {
-            // `submit` does not yield: its callers must not wait, and may hold locks.
-            self.maybe_yield(appended.commit);
-        }
         self.wait_for_ack(&appended)
     }
 
@@ -226,18 +240,44 @@ impl Core {
             }
         };
         // If nothing was written since `holds_at`, the conditions still hold: `reads` stays empty and none is checked.
-        let mut reads = self.prepare(batch, options, holds_at.is_none())?;
+        let reads = self.prepare(batch, options, holds_at.is_none())?;
         let may_wait = self.max_delay(options) != Some(Duration::ZERO);
-        let watched = self.watch_read_set(batch, may_wait)?;
-        let mut commit = self.lock_to_write(may_wait)?;
-        if holds_at.is_some_and(|at| at != commit.last_seqno) {
+        let mut prepared = Prepared {
+            reads,
+            watched: self.watch_read_set(batch, may_wait)?,
+            plan: Plan::new(&self.trees.load(), batch),
+            durability: options.durability,
+        };
+        let mut unchecked_since = holds_at;
+        let mut if_no_segment = if may_wait {
+            IfNoSegment::Return
+        } else {
+            IfNoSegment::Request
+        };
+        let result = loop {
+            let mut commit = self.lock_to_write(may_wait)?;
+            if unchecked_since.is_some_and(|at| at != commit.last_seqno) {
+                drop(commit);
+                prepared.reads = self.read_conditions(batch)?;
+                unchecked_since = None;
+                continue;
+            }
+            let written = self.append_locked(&mut commit, batch, &prepared, if_no_segment);
             drop(commit);
-            reads = self.read_conditions(batch)?;
-            commit = self.lock_to_write(may_wait)?;
-        }
-        let durability = options.durability;
-        let result = self.append_locked(&mut commit, batch, &reads, watched, durability, may_wait);
-        drop(commit);
+            match written {
+                Ok(Some(written)) => break Ok(written),
+                Ok(None) if may_wait => {}
+                Ok(None) => break Err(self.disk_is_busy()),
+                Err(error) => break Err(error),
+            }
+            if let Err(error) = self.wait_for_segment(batch) {
+                break Err(error);
+            }
+            // Other writers may fill that segment first. Then wait under the lock, so that a large batch cannot starve.
+            if_no_segment = IfNoSegment::Wait;
+        };
+        drop(prepared);
+        self.start_upkeep();
         let (appended, needs_scheduling) = result.map_err(|error| match error {
             Error::ConditionFailed { .. } | Error::Conflict if caller != Caller::Plain => error,
             Error::Overloaded { .. } | Error::WouldWait => error,
@@ -250,6 +290,16 @@ impl Core {
             self.arm_background_sync();
         }
         Ok(appended)
+    }
+
+    /// Submits the jobs that prepare WAL segments and memory, if a write has made them due. The caller has released the
+    /// commit lock.
+    #[inline]
+    fn start_upkeep(&self) {
+        if let Some(log) = &self.log {
+            log.submit_deferred_jobs();
+        }
+        self.chunks.refill();
     }
 
     /// The steps before the commit lock: checks the database state, waits for reservations, reads condition keys and
@@ -275,22 +325,23 @@ impl Core {
         Ok(reads)
     }
 
-    /// Checks a batch's conditions and writes it, under the commit lock. Also returns whether background work may be
-    /// due.
+    /// Checks a batch's conditions and writes it. Also returns whether background work may be due. Returns `None` if
+    /// nothing was written for lack of a WAL segment.
+    ///
+    /// This is all that a write does under the commit lock. It is never inlined, so that a profile shows that share.
+    #[inline(never)]
     fn append_locked(
         self: &Arc<Self>,
         commit: &mut CommitState,
         batch: &mut WriteBatch,
-        reads: &[ConditionRead],
-        watched: Option<Arc<WatchedRead>>,
-        durability: Durability,
-        may_wait: bool,
-    ) -> Result<(Appended, bool)> {
+        prepared: &Prepared,
+        if_no_segment: IfNoSegment,
+    ) -> Result<Option<(Appended, bool)>> {
         self.check_usable()?;
         if let Some(read_set) = batch.read_set() {
-            self.check_read_set(commit, read_set, watched)?;
+            self.check_read_set(commit, read_set, prepared.watched.as_deref())?;
         }
-        self.check_conditions(batch.requirements(), reads)?;
+        self.check_conditions(batch.requirements(), &prepared.reads)?;
         if batch.is_empty() {
             let last = commit.last_seqno;
             let appended = Appended {
@@ -298,9 +349,9 @@ impl Core {
                 lsn: self.log()?.appended(),
                 acked: commit.unpublished.is_empty(),
             };
-            return Ok((appended, false));
+            return Ok(Some((appended, false)));
         }
-        self.append_and_insert(commit, batch, durability, may_wait)
+        self.append_and_insert(commit, batch, prepared, if_no_segment)
     }
 
     /// Refuses writes when the database was closed or its log has failed.
@@ -327,28 +378,13 @@ impl Core {
         }
     }
 
-    /// Yields the CPU periodically while background jobs run. The jobs yield too (see `file_writer`), so a writer that
-    /// never did would starve them.
-    #[inline]
-    fn maybe_yield(&self, commit: Commit) {
-        let crosses_interval =
-            commit.first.0 / YIELD_OPERATIONS != (commit.last.0 + 1) / YIELD_OPERATIONS;
-        if crosses_interval && self.jobs.load(Ordering::Relaxed) > 0 {
-            let now = self.env.clock.monotonic().as_micros() as u64;
-            let before = self.turn_ended_micros.swap(now, Ordering::Relaxed);
-            if now.saturating_sub(before) < YIELD_WINDOW.as_micros() as u64 {
-                give_way();
-            }
-        }
-    }
-
     fn append_and_insert(
         self: &Arc<Self>,
         commit: &mut CommitState,
         batch: &mut WriteBatch,
-        durability: Durability,
-        may_wait: bool,
-    ) -> Result<(Appended, bool)> {
+        prepared: &Prepared,
+        if_no_segment: IfNoSegment,
+    ) -> Result<Option<(Appended, bool)>> {
         let log = self.log()?;
         let trees = self.trees.load();
         self.admit(&trees, batch)?;
@@ -359,30 +395,37 @@ impl Core {
             kind: RECORD_BATCH,
             parts: &[batch.seal(seqnos.first)],
         };
-        let appended = if may_wait {
-            self.append_waiting(log, &[record], use_reserve).map(Some)
-        } else {
-            log.try_append_many(&[record], use_reserve)
+        let appended = match if_no_segment {
+            IfNoSegment::Request => log.try_append_many(&[record], use_reserve),
+            IfNoSegment::Return => log.append_if_ready(&[record], use_reserve),
+            IfNoSegment::Wait => self.append_waiting(log, &[record], use_reserve).map(Some),
         };
         let lsn = match appended {
             Ok(Some(lsn)) => lsn,
-            Ok(None) => return Err(self.disk_is_busy()),
+            Ok(None) => return Ok(None),
             Err(error) => return Err(self.map_wal_error(log, &error)),
         };
         // From here on the batch is in the log: nothing below may fail.
-        let sync = durability == Durability::Sync;
+        let sync = prepared.durability == Durability::Sync;
+        let may_wait = if_no_segment != IfNoSegment::Request;
         // Starting writeback blocks while the disk's queue is full.
         if sync && may_wait && batch.encoded_len() >= EARLY_SYNC_BYTES {
             log.start_sync(start);
         }
-        let (acked, needs_scheduling) =
-            self.insert(commit, &trees, batch, seqnos, &(start..lsn), sync)?;
+        let logged = Logged {
+            batch,
+            plan: prepared.plan.as_ref(),
+            seqnos,
+            record: start..lsn,
+            sync,
+        };
+        let (acked, needs_scheduling) = self.insert(commit, &trees, &logged)?;
         let appended = Appended {
             commit: seqnos,
             lsn,
             acked,
         };
-        Ok((appended, needs_scheduling))
+        Ok(Some((appended, needs_scheduling)))
     }
 
     /// Checks that the batch's namespaces exist and, unless it only deletes, that the disk is not full.
@@ -393,76 +436,6 @@ impl Core {
             return Err(Error::DiskFull(detail.into()));
         }
         Ok(())
-    }
-
-    /// Inserts a batch, whose WAL record lies within `record`, into the memtables. Returns whether it was published and
-    /// whether background work may be due.
-    fn insert(
-        self: &Arc<Self>,
-        commit: &mut CommitState,
-        trees: &Trees,
-        batch: &WriteBatch,
-        seqnos: Commit,
-        record: &Range<Lsn>,
-        sync: bool,
-    ) -> Result<(bool, bool)> {
-        commit.last_seqno = seqnos.last;
-        self.watched_reads.note_write(batch);
-        let mut needs_scheduling = false;
-        let mut seqno = seqnos.first;
-        let mut operations = batch.operations().map_while(|o| o.ok()).peekable();
-        while let Some(id) = operations.peek().map(|o| o.namespace) {
-            // The tree exists: that was checked earlier, and namespaces change only under the commit lock.
-            let Some(tree) = trees.get(id) else { break };
-            if tree.note_record(record.start) {
-                self.overview.note_need(record.start, id);
-            }
-            let state = tree.state();
-            let memtable = &state.active;
-            let before = memtable.memory_bytes();
-            let mut deletes = false;
-            let has_deleted_ranges = tree.voids.any();
-            while let Some(operation) = operations.next_if(|o| o.namespace == id) {
-                deletes |= matches!(operation.kind, Kind::Delete | Kind::RangeDelete);
-                if operation.kind == Kind::RangeDelete {
-                    memtable.add_range_tombstone(operation.key, operation.value, seqno);
-                } else {
-                    memtable.insert(operation.key, seqno, operation.kind, operation.value);
-                    if has_deleted_ranges && operation.kind != Kind::Delete {
-                        tree.voids.fill(operation.key);
-                    }
-                }
-                seqno.0 += 1;
-            }
-            let after = memtable.memory_bytes();
-            drop(state);
-            survey::after_write(self, tree);
-            // The first delete in a memtable needs the scheduler too, to arm the reclaim timer.
-            needs_scheduling |= deletes && self.note_deletes(tree);
-            if after != before {
-                self.memtables_bytes
-                    .fetch_add(after - before, Ordering::Relaxed);
-            }
-            if after >= self.settings.retire_bytes {
-                // A tree that is touched again later in this batch starts a new memtable there: its
-                // part of the batch is then in two memtables, both covered by the same log record.
-                let so_far = CommitState {
-                    last_seqno: SeqNo(seqno.0 - 1),
-                    ..Default::default()
-                };
-                needs_scheduling |= self.rotate(&so_far, tree)?;
-            }
-        }
-        let published = self.snapshots.number();
-        let acked = commit
-            .unpublished
-            .place(published, seqnos.last, record.end, sync);
-        needs_scheduling |= self.rotate_for_budget(commit)?;
-        let counters = &self.observer.counters;
-        counters.writes.add(1);
-        counters.write_ops.add(batch.len() as u64);
-        counters.write_bytes.add(batch.encoded_len() as u64);
-        Ok((acked, needs_scheduling))
     }
 
     /// Logs a namespace drop with its own sequence number. The drop takes effect once it is durable. The caller holds
@@ -550,57 +523,10 @@ impl Core {
         Ok(rotated)
     }
 
-    /// Reads the keys of the conditions before the commit lock is taken, to avoid disk reads under the lock.
-    fn read_conditions(&self, batch: &WriteBatch) -> Result<Vec<ConditionRead>> {
-        let requirements = batch.requirements();
-        if requirements.is_empty() {
-            return Ok(Vec::new());
-        }
-        let trees = self.trees.load();
-        check_namespaces(&trees, batch)?;
-        requirements
-            .iter()
-            .map(|requirement| {
-                let tree = find(&trees, requirement.namespace)?;
-                let state = tree.pin_state();
-                let version = self.version_at(&state, &requirement.key, SeqNo::MAX)?;
-                Ok(ConditionRead { state, version })
-            })
-            .collect()
-    }
-
-    /// Checks conditions under the commit lock. Reuses the earlier read unless the levels changed or a memtable has
-    /// the key.
-    fn check_conditions(
-        &self,
-        requirements: &[Requirement],
-        reads: &[ConditionRead],
-    ) -> Result<()> {
-        let trees = self.trees.load();
-        for (index, (requirement, read)) in requirements.iter().zip(reads).enumerate() {
-            let state = find(&trees, requirement.namespace)?.pin_state();
-            let look_up = || self.version_at(&state, &requirement.key, SeqNo::MAX);
-            let version = if self.memtables_know(&state, &requirement.key) {
-                look_up()?
-            } else if Arc::ptr_eq(&state.levels, &read.state.levels) {
-                read.version
-            } else if firn_io::nowait::is_active() {
-                look_up()?
-            } else {
-                self.waiting_for_disk(look_up)?
-            };
-            if !requirement.condition.holds(version) {
-                let actual = version.map(|seqno| seqno.0);
-                return Err(Error::ConditionFailed { index, actual });
-            }
-        }
-        Ok(())
-    }
-
     /// Syncs pending writes before returning `error`. A failed condition may depend on a write that is not durable yet,
     /// and must not reveal it early.
     fn sync_before_error(&self, error: Error) -> Error {
-        let waiting = self.commit.lock().unpublished.needs();
+        let waiting = self.commit_lock().unpublished.needs();
         let Some(lsn) = waiting else { return error };
         if let Err(would_wait) = file_reader::check_may_wait() {
             return would_wait;
@@ -667,7 +593,7 @@ impl Core {
     /// Publishes batches up to the first that still needs an fsync, then acknowledges them and wakes watches.
     pub fn publish_synced(&self, synced: Lsn) {
         let published = self.snapshots.number();
-        self.commit.lock().unpublished.advance(published, synced);
+        self.commit_lock().unpublished.advance(published, synced);
         self.acks.run(published);
         // Wake watches after publishing, so that a read finds every change that a watch has reported.
         self.feed.advance(synced);
@@ -696,7 +622,7 @@ impl Core {
                 core.sync_armed.store(false, Ordering::Release);
                 if let Ok(log) = core.log() {
                     // Take the lock once, so that every write that found the timer armed is in the WAL.
-                    drop(core.lock_commit());
+                    drop(core.commit_lock());
                     // A failure poisons the log, which every later write reports.
                     let _ = core.sync_log(log, log.appended());
                 }
@@ -741,3 +667,6 @@ fn seqnos_after(last: SeqNo, batch: &WriteBatch) -> Result<Commit> {
     }
     Ok(seqnos)
 }
+
+#[cfg(all(test, not(loom)))]
+mod tests;

@@ -48,7 +48,7 @@ impl Core {
         &self,
         commit: &CommitState,
         reads: &ReadSet,
-        watched: Option<Arc<WatchedRead>>,
+        watched: Option<&WatchedRead>,
     ) -> Result<()> {
         let trees = self.trees.load();
         for reads in reads.namespaces() {

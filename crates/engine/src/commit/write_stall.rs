@@ -7,21 +7,18 @@ use std::time::Duration;
 
 use firn_io::nowait;
 use firn_io::wal::{Entry, Log, Lsn};
-use parking_lot::MutexGuard;
 
 use crate::base::batch::WriteBatch;
 use crate::base::error::{Error, Result};
 use crate::base::event::Event;
 use crate::commit::WriteOptions;
 use crate::compaction::scheduler;
-use crate::core::{CommitState, Core, MAX_IMMUTABLES, WorkState};
+use crate::core::{CommitGuard, CommitState, Core, MAX_IMMUTABLES, WorkState};
 
 /// When a writer should try again after it found the WAL or the commit lock waiting for the disk, in milliseconds.
 const DISK_RETRY_MS: u64 = 1;
 /// When a writer should try again after it found the memtables full, in milliseconds.
 const FLUSH_RETRY_MS: u64 = 5;
-/// How often a writer that must not wait for the disk checks whether the holder of the commit lock does.
-const LOCK_POLL_INTERVAL: Duration = Duration::from_micros(500);
 
 impl Core {
     /// The longest time for which a write may be delayed; `None` for no limit.
@@ -35,19 +32,23 @@ impl Core {
 
     /// Takes the commit lock. Unless `may_wait` is set, fails if its holder waits for the disk.
     #[inline]
-    pub(super) fn lock_to_write(&self, may_wait: bool) -> Result<MutexGuard<'_, CommitState>> {
+    pub(super) fn lock_to_write(&self, may_wait: bool) -> Result<CommitGuard<'_>> {
         if may_wait {
-            return Ok(self.commit.lock());
+            return Ok(self.commit_lock());
         }
-        if let Some(commit) = self.commit.try_lock() {
-            return Ok(commit);
-        }
-        while !self.commit_waits_for_disk.load(Ordering::Relaxed) {
-            if let Some(commit) = self.commit.try_lock_for(LOCK_POLL_INTERVAL) {
-                return Ok(commit);
-            }
-        }
-        Err(self.disk_is_busy())
+        self.commit_lock_unless_on_disk()
+            .ok_or_else(|| self.disk_is_busy())
+    }
+
+    /// Prepares a WAL segment for `batch`, or waits for the thread that does. The caller does not hold the commit lock.
+    #[cold]
+    pub(super) fn wait_for_segment(&self, batch: &WriteBatch) -> Result<()> {
+        let log = self.log()?;
+        let prepared = log.prepare_room(batch.encoded_len() as u64, batch.fits_full_disk());
+        let Err(error) = prepared else { return Ok(()) };
+        // The database may have been closed meanwhile.
+        self.check_open()?;
+        Err(self.map_wal_error(log, &error))
     }
 
     /// Runs `work`, which may wait for the disk. The caller holds the commit lock.
@@ -202,7 +203,7 @@ impl Core {
         max_delay: Option<Duration>,
     ) -> Result<()> {
         loop {
-            if !self.start_flushes(&self.lock_commit())? {
+            if !self.start_flushes(&self.commit_lock())? {
                 return Ok(());
             }
             scheduler::schedule(self);

@@ -83,7 +83,7 @@ fn rotate_for_deletes(core: &Arc<Core>) -> Result<()> {
         let Some(tree) = trees.get(id) else { continue };
         tree.forget_deletes();
         if frees_enough(tree) {
-            let commit = core.lock_commit();
+            let commit = core.commit_lock();
             core.rotate(&commit, tree)?;
         }
     }

@@ -113,7 +113,7 @@ fn run_flush(core: &Arc<Core>, tree: &Arc<Tree>) {
     let result = match core.closed.load(Ordering::Acquire) {
         // Skip the flush during close: the data is safe in the WAL.
         true => Ok(()),
-        false => core.run_job(|| flush::flush_oldest(core, tree)),
+        false => core.run_job(|| core.flush_urgency.run(|| flush::flush_oldest(core, tree))),
     };
     core.trim_after_job();
     let mut work = core.work.lock();
@@ -316,7 +316,7 @@ fn complete_drops(core: &Arc<Core>) -> bool {
     let Some(_no_compaction) = CompactionPause::now(core) else {
         return false;
     };
-    let last = core.lock_commit().last_seqno;
+    let last = core.commit_lock().last_seqno;
     let dropping = core.leaving.lock().clone();
     let is_unfinished = |tree: &Arc<Tree>| {
         let is_unfinished = tree.flushing.load(Ordering::Acquire)
@@ -340,7 +340,7 @@ fn rotate_to_free_space(core: &Core) {
         return;
     }
     drop(work);
-    let commit = core.lock_commit();
+    let commit = core.commit_lock();
     for tree in core.trees.load().iter() {
         // Rotation fails only without a WAL, when nothing was written. The next poll retries.
         let _ = core.rotate(&commit, tree);
@@ -434,7 +434,11 @@ pub fn place_ballast(core: &Core) -> Result<()> {
 /// Updates the write pacer with the current flush and compaction backlog.
 pub fn update_pacing(core: &Core) {
     let load = run::load(core);
-    core.urgency.set(core.pacer.is_behind(&load));
+    let is_behind = core.pacer.is_behind(&load);
+    core.urgency.set(is_behind);
+    // Writers never yield, so a flush that does may get too little CPU time. It must catch up before they are paced.
+    let is_flush_behind = load.waiting_memtable_bytes > core.settings.memtable_bytes as u64;
+    core.flush_urgency.set(is_behind || is_flush_behind);
     let written_bytes = core.observer.counters.write_bytes.get();
     core.pacer.update_after(written_bytes, load);
 }

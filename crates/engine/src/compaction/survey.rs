@@ -138,7 +138,7 @@ fn run(core: &Arc<Core>, tree: &Arc<Tree>, activity: &Activity) {
     }
     {
         // Writers test the flag under this lock, so each write is either seen below or arms the timer again.
-        let _no_write = core.lock_commit();
+        let _no_write = core.commit_lock();
         tree.survey.is_armed.store(false, Ordering::Release);
     }
     let is_quiet = activity.is_quiet_since(core, tree);
@@ -204,7 +204,7 @@ fn survey_memtable(core: &Core, tree: &Arc<Tree>) -> Result<()> {
         first_level: 1,
     };
     let (last_seqno, keys) = {
-        let commit = core.lock_commit();
+        let commit = core.commit_lock();
         (commit.last_seqno, memtable.key_count())
     };
     let new_keys = keys.saturating_sub(survey.keys) as u64;
@@ -222,7 +222,7 @@ fn survey_memtable(core: &Core, tree: &Arc<Tree>) -> Result<()> {
         tree.survey.wants_cut.store(true, Ordering::Relaxed);
         core.note_deletes(tree);
     } else {
-        core.rotate(&core.lock_commit(), tree)?;
+        core.rotate(&core.commit_lock(), tree)?;
     }
     Ok(())
 }

@@ -22,13 +22,20 @@ use crate::base::error::Result;
 use crate::base::key::SeqNo;
 use crate::base::sync::{AtomicUsize, Mutex, OnceSignal, Ordering, thread};
 use crate::core::watched_reads::WatchedRead;
+use crate::table::memtable::Position;
 use crate::tree::TreeState;
 
 /// The version of a condition's key, read before the commit lock was taken, and the tree state it was read from.
 #[derive(Debug)]
 pub(crate) struct ConditionRead {
     pub(crate) state: Arc<TreeState>,
+    /// The read saw every write up to this sequence number, and may have seen later ones.
+    pub(crate) seen: SeqNo,
+    /// The key's position in the active memtable of `state`.
+    pub(crate) position: Position,
     pub(crate) version: Option<SeqNo>,
+    /// When `version` expires, in Unix milliseconds.
+    pub(crate) expires_at_ms: Option<u64>,
 }
 
 /// A queued batch and, once processed, its result.

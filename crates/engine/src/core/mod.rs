@@ -4,7 +4,9 @@
 //! change lock, the version set's lock, `work` (background jobs). Only the first two may be held across a WAL fsync.
 
 pub mod changefeed;
+mod commit_lock;
 mod descriptors;
+mod gate;
 pub(crate) mod group;
 mod open_files;
 pub mod publish;
@@ -41,6 +43,8 @@ use crate::base::options::{Compression, Options};
 use crate::compaction::pacing::Pacer;
 use crate::compaction::pick::{self, PickOptions};
 use crate::core::changefeed::Feed;
+pub(crate) use crate::core::commit_lock::CommitGuard;
+pub(crate) use crate::core::gate::Gate;
 use crate::core::group::{Group, Write};
 use crate::core::publish::{Acks, Queue};
 pub use crate::core::removals::{Removal, Removals};
@@ -259,8 +263,10 @@ pub struct Core {
     pub(crate) watched_reads: WatchedReads,
     /// What transactions that keep conflicting have reserved.
     pub(crate) reservations: Reservations,
-    /// Orders writes.
+    /// Orders writes. The engine takes it with `commit_lock`.
     pub commit: Mutex<CommitState>,
+    /// Where threads wait for `commit`.
+    pub(crate) gate: Gate,
     /// Set while the holder of the commit lock waits for the disk.
     pub(crate) commit_waits_for_disk: AtomicBool,
     /// The memory pool of memtables.
@@ -269,9 +275,9 @@ pub struct Core {
     pub memtables_bytes: AtomicUsize,
     /// State of the background scheduler.
     pub work: Mutex<WorkState>,
-    /// Number of background jobs that writers should yield to. Mirrors `work`, whose lock writers must not wait for.
+    /// Number of background jobs that yield the CPU. Mirrors `work`, and can be read without its lock.
     pub jobs: AtomicUsize,
-    /// When a writer last reached a yield point while jobs were running, in microseconds of the monotonic clock.
+    /// Unused and always 0. Kept for compatibility.
     pub turn_ended_micros: AtomicU64,
     /// Notified when a background job ended.
     pub work_done: Condvar,
@@ -279,6 +285,8 @@ pub struct Core {
     pub pacer: Pacer,
     /// Set while background work is so far behind that writers wait for it, or soon will.
     pub(crate) urgency: Urgency,
+    /// Set with `urgency`, and as soon as more than a memtable's budget waits for its flush.
+    pub(crate) flush_urgency: Urgency,
     /// With an external log: scans skip so many tombstones that the Raft node should rotate the memtables.
     pub(crate) scans_want_cut: AtomicBool,
     /// Starts due background work. This is `scheduler::schedule`, held as a pointer because that module is in a higher
@@ -385,7 +393,7 @@ impl Core {
             .store(micros(until), Ordering::Relaxed);
     }
 
-    /// Takes the commit lock.
+    /// Takes the commit lock, and yields the CPU while it waits. The engine itself uses `commit_lock`, which does not.
     pub fn lock_commit(&self) -> MutexGuard<'_, CommitState> {
         self.commit.lock()
     }
@@ -501,7 +509,7 @@ impl Core {
     /// The oldest WAL position that any tree needs, ignoring the memtable identified by `flushed`.
     pub fn log_needed_from(&self, flushed: Option<(Lsn, NamespaceId)>) -> Result<Lsn> {
         // Take the commit lock, so that every appended record is already registered with its tree.
-        let _no_write = self.commit.lock();
+        let _no_write = self.commit_lock();
         let appended = self.log()?.appended();
         let oldest = self.overview.oldest_need(flushed);
         Ok(oldest.map_or(appended, |(lsn, _)| lsn))
@@ -529,8 +537,8 @@ impl Core {
         Ok(())
     }
 
-    /// Publishes the number of jobs that writers should yield to. It is zero while a high-priority compaction runs,
-    /// since that job would keep the CPU until preempted. Call this before releasing the work lock after a change.
+    /// Updates [`Core::jobs`], which is zero while a high-priority compaction runs. Call this before releasing the work
+    /// lock after a change.
     pub fn note_jobs(&self, work: &WorkState) {
         let jobs = match work.prompt_compactions {
             0 => work.flushes + work.compactions,

@@ -117,7 +117,7 @@ fn pin(core: &Arc<Core>, flush_first: bool) -> Result<Pinned> {
     let _no_namespace_change = core.namespace_change.lock();
     core.check_open()?;
     let cut = {
-        let commit = core.lock_commit();
+        let commit = core.commit_lock();
         for tree in core.trees.load().iter() {
             core.rotate(&commit, tree)?;
         }
@@ -142,7 +142,7 @@ fn pin_external(core: &Arc<Core>, external: &External, flush_first: bool) -> Res
     core.check_open()?;
     external.check_whole()?;
     {
-        let commit = core.lock_commit();
+        let commit = core.commit_lock();
         if flush_first {
             external.cut(core.trees.load().iter(), commit.last_seqno);
         }

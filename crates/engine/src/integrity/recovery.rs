@@ -49,7 +49,7 @@ use crate::core::reservations::Reservations;
 use crate::core::snapshot::SnapshotList;
 use crate::core::watched_reads::WatchedReads;
 use crate::core::{
-    CommitState, Core, MAX_PRELOADED_TABLES, RECORD_BATCH, RECORD_DROP, Removals, Settings,
+    CommitState, Core, Gate, MAX_PRELOADED_TABLES, RECORD_BATCH, RECORD_DROP, Removals, Settings,
     TableCache, Trees, WorkState,
 };
 use crate::state_machine::state::{External, ExternalLog};
@@ -243,6 +243,7 @@ fn open_locked(
     let tables = TableCache::within(env.fs.most_open_files());
     let core = Arc::new(Core {
         urgency: Urgency::default(),
+        flush_urgency: Urgency::default(),
         scans_want_cut: false.into(),
         commit_waits_for_disk: false.into(),
         pacer: Pacer::new(Arc::clone(&env.clock), settings.memtable_bytes as u64)
@@ -267,6 +268,7 @@ fn open_locked(
             last_seqno,
             unpublished: Queue::default(),
         }),
+        gate: Gate::default(),
         chunks,
         memtables_bytes: AtomicUsize::new(0),
         work: Mutex::new(WorkState::default()),
@@ -293,6 +295,10 @@ fn open_locked(
     core.snapshots.number().set(last_seqno);
     if let Ok(log) = core.log() {
         core.feed.advance(log.synced());
+        if !core.env.exec.is_stepped() {
+            // See `Core::start_upkeep`.
+            log.defer_jobs();
+        }
     }
     core.recount_memtables();
     for tree in core.trees.load().iter() {
@@ -399,7 +405,7 @@ fn rotate_replayed_memtables(core: &Core) -> Result<()> {
     if core.memtables_bytes.load(Ordering::Relaxed) < core.settings.memtable_bytes {
         return Ok(());
     }
-    let commit = core.lock_commit();
+    let commit = core.commit_lock();
     for tree in core.trees.load().iter() {
         core.rotate(&commit, tree)?;
     }

@@ -36,6 +36,7 @@ use crate::table::blob::BlobPointer;
 use crate::table::iterator::InternalIterator;
 use crate::table::lookup_counts::Count;
 use crate::table::memtable::MemtableIter;
+use crate::table::memtable::Position;
 use crate::table::merge::concat::{ConcatIter, RunSource};
 use crate::table::merge::merging::MergingIter;
 use crate::table::merge::visible::{StepResult, View, VisibleIter};
@@ -134,10 +135,11 @@ pub struct KeyVersion {
 
 impl Core {
     /// The newest version of `key` at or before `snapshot` that no range tombstone covers; a point
-    /// tombstone is returned as such.
+    /// tombstone is returned as such. `position` is unknown, or was found for this key.
     fn newest<'a>(
         &self,
         state: &'a TreeState,
+        position: &Position,
         key: &[u8],
         snapshot: SeqNo,
         probed: &mut u64,
@@ -150,7 +152,7 @@ impl Core {
             if memtable.has_range_tombstones() {
                 covered = covered.max(memtable.covering(key, snapshot).unwrap_or_default());
             }
-            if let Some((trailer, value)) = memtable.get(key, snapshot) {
+            if let Some((trailer, value)) = memtable.get_at(position, key, snapshot) {
                 let found = StoredVersion::Memtable(trailer, value);
                 return Ok(uncovered(trailer, covered).then_some(found));
             }
@@ -290,7 +292,7 @@ impl Core {
     ) -> Result<Option<StoredVersion<'a>>> {
         let mut probed = 0;
         let found = self
-            .newest(state, key, snapshot, &mut probed)
+            .newest(state, &Position::UNKNOWN, key, snapshot, &mut probed)
             .inspect_err(|e| self.note_error(e))?;
         let count = self.observer.counters.reading.read();
         if probed > 1 && count.is_multiple_of(SAMPLE_INTERVAL) {
@@ -397,7 +399,19 @@ impl Core {
         key: &[u8],
         snapshot: SeqNo,
     ) -> Result<Option<KeyVersion>> {
-        let Some(found) = self.newest(state, key, snapshot, &mut 0)? else {
+        self.key_version_from(state, &Position::UNKNOWN, key, snapshot)
+    }
+
+    /// Like [`Core::key_version_at`], given the key's position in the active memtable.
+    #[inline]
+    pub(crate) fn key_version_from(
+        &self,
+        state: &TreeState,
+        position: &Position,
+        key: &[u8],
+        snapshot: SeqNo,
+    ) -> Result<Option<KeyVersion>> {
+        let Some(found) = self.newest(state, position, key, snapshot, &mut 0)? else {
             return Ok(None);
         };
         let trailer = found.trailer();

@@ -89,7 +89,7 @@ impl Scan {
         let rotate = move || {
             let Some(core) = core.upgrade() else { return };
             {
-                let (commit, state) = (core.lock_commit(), tree.state());
+                let (commit, state) = (core.commit_lock(), tree.state());
                 // Another flush may have started since the scan began.
                 let is_due =
                     state.immutables.is_empty() && state.active.tombstone_count() >= MIN_TOMBSTONES;
@@ -182,7 +182,7 @@ impl Scan {
 
     fn begin_probe(&self, start: &[u8]) -> Option<RangeProbe<'_>> {
         let reverse = self.inner.view().reverse;
-        let commit = self.core.lock_commit();
+        let commit = self.core.commit_lock();
         let seqno = commit.last_seqno;
         // Pin the current state under the commit lock, so that it holds every earlier put. Any key missing from it
         // either expired before the clock is read below, or was deleted at or before `seqno`.

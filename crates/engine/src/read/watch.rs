@@ -784,7 +784,7 @@ impl Core {
         let (next, end) = match history_bounds {
             Some((_, next)) => (next, Lsn::ZERO),
             None => {
-                let commit = self.lock_commit();
+                let commit = self.commit_lock();
                 (SeqNo(commit.last_seqno.0 + 1), self.log()?.appended())
             }
         };
@@ -845,7 +845,7 @@ impl Core {
         }
         let log = self.log()?;
         let (next, end) = {
-            let commit = self.lock_commit();
+            let commit = self.commit_lock();
             (SeqNo(commit.last_seqno.0 + 1), log.appended())
         };
         for (segment, _) in log.segments() {

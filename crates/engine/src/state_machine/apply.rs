@@ -232,7 +232,7 @@ impl Applier {
         self.core.check_open()?;
         let external = self.external()?;
         if after.is_none() || external.cut_at() <= after {
-            let commit = self.core.lock_commit();
+            let commit = self.core.commit_lock();
             external.cut(self.core.trees.load().iter(), commit.last_seqno);
         }
         let cut_at = external.cut_at();
@@ -290,7 +290,7 @@ impl Applier {
         let external = self.external()?;
         core.check_open()?;
         external.check_whole()?;
-        let mut commit = core.commit.lock();
+        let mut commit = core.commit_lock();
         if let (Some(before), _) = external.applied()
             && position <= before
         {
@@ -334,6 +334,7 @@ impl Applier {
             && self.is_filled_to(external, 10)
             && external.cut(core.trees.load().iter(), commit.last_seqno);
         drop(commit);
+        core.chunks.refill();
         if has_changes {
             core.feed.wake();
         }
@@ -618,7 +619,7 @@ impl Applier {
     pub fn flush_soon(&self) -> Result<bool> {
         let external = self.external()?;
         let cut = {
-            let commit = self.core.lock_commit();
+            let commit = self.core.commit_lock();
             external.cut(self.core.trees.load().iter(), commit.last_seqno)
         };
         scheduler::schedule(&self.core);

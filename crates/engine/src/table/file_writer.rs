@@ -6,7 +6,7 @@
 //!
 //! The writer yields the CPU every [`YIELD_INTERVAL_BYTES`]. Flushes and compactions are the only work that runs for
 //! many milliseconds, and foreground writers on the same CPU would otherwise wait for the scheduler tick (usually 4
-//! ms). Foreground writers yield too (see `commit`), so that foreground and background work share the CPU about fairly.
+//! ms). Foreground writers never yield, so a job stops yielding once it falls behind (see `scheduler::update_pacing`).
 
 use std::sync::Arc;
 

@@ -1,5 +1,6 @@
 //! Writers that must not wait: they are refused at once, and admitted later whatever their size.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Barrier};
 use std::time::Duration;
 
@@ -85,8 +86,8 @@ fn a_guarded_writer_waits_for_no_flush() {
     submit(&db, key, 300, &WriteOptions::buffered()).unwrap();
 }
 
-#[test]
-fn a_writer_that_must_not_wait_does_not_queue_behind_one_that_waits_for_the_disk() {
+/// Runs `meanwhile` while another thread's `write` hangs in the allocation of a WAL segment.
+fn during_allocation(write: impl FnOnce(&Db, WriteBatch) + Send, meanwhile: impl FnOnce(&Db)) {
     let disk = MemFs::new();
     let faults = Arc::new(FaultFs::new(Arc::new(disk.clone()), 1));
     let fixture = Fixture::with_fs(disk, faults.clone(), 1);
@@ -100,17 +101,42 @@ fn a_writer_that_must_not_wait_does_not_queue_behind_one_that_waits_for_the_disk
         }
         Verdict::Proceed
     }));
-    let refused = std::thread::scope(|scope| {
-        // This record needs a segment of its own, whose allocation hangs.
-        scope.spawn(|| submit(&db, 1, 10_000, &WriteOptions::buffered()).unwrap());
+    // This record needs a segment of its own.
+    let mut large = WriteBatch::new();
+    large
+        .put(&db.default_namespace(), b"large", &[7; 10_000])
+        .unwrap();
+    let outcome = std::thread::scope(|scope| {
+        scope.spawn(|| write(&db, large));
         turn.wait();
-        let refused = submit(&db, 2, 10, &AT_ONCE);
+        let outcome = catch_unwind(AssertUnwindSafe(|| meanwhile(&db)));
         turn.wait();
-        refused
+        outcome
     });
+    outcome.unwrap();
     faults.clear_hooks();
-    assert!(matches!(refused, Err(Error::Overloaded { .. })));
+    assert!(db.get(b"large").unwrap().is_some());
     submit(&db, 2, 10, &AT_ONCE).unwrap();
+}
+
+#[test]
+fn a_writer_that_must_not_wait_does_not_queue_behind_one_that_waits_for_the_disk() {
+    // The leader of a group of durable writes waits for its segment under the commit lock.
+    let write = |db: &Db, batch| {
+        db.write(batch, &WriteOptions::sync()).unwrap();
+    };
+    during_allocation(write, |db| {
+        let refused = submit(db, 2, 10, &AT_ONCE);
+        assert!(matches!(refused, Err(Error::Overloaded { .. })));
+    });
+}
+
+#[test]
+fn a_writer_that_waits_for_a_wal_segment_holds_up_no_other() {
+    let write = |db: &Db, batch| {
+        db.write(batch, &WriteOptions::buffered()).unwrap();
+    };
+    during_allocation(write, |db| submit(db, 2, 10, &AT_ONCE).unwrap());
 }
 
 /// A server samples the statistics on the threads that serve its connections.

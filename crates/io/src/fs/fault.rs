@@ -719,6 +719,14 @@ impl MappedFile for FaultMap {
         self.inner.prepare(bytes);
     }
 
+    fn prefault(&self, range: std::ops::Range<u64>) {
+        self.inner.prefault(range);
+    }
+
+    fn release(&self, end: u64) {
+        self.inner.release(end);
+    }
+
     fn len(&self) -> u64 {
         self.inner.len()
     }

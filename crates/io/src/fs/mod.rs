@@ -308,6 +308,16 @@ pub trait MappedFile: Send + Sync + Debug {
     /// become dirty and the next sync writes them, although their contents are unchanged. Does nothing where
     /// unsupported.
     fn prepare(&self, bytes: u64);
+    /// Like [`MappedFile::prepare`], for the mapped part of `range`. Writes can continue meanwhile.
+    fn prefault(&self, range: std::ops::Range<u64>) {
+        let _ = range;
+    }
+    /// Lets the pages before `end` stop counting toward the process's memory. No byte changes, and writes can continue
+    /// meanwhile. Until the first call, writes release the pages behind them; after it, only if the caller falls
+    /// several megabytes behind. Does nothing where unsupported.
+    fn release(&self, end: u64) {
+        let _ = end;
+    }
     /// The number of mapped bytes.
     fn len(&self) -> u64;
     /// Whether nothing is mapped.

@@ -376,6 +376,14 @@ impl MappedFile for TraceMap {
         self.shared.push(format!("map-prepare {name}"));
     }
 
+    fn prefault(&self, range: std::ops::Range<u64>) {
+        self.inner.prefault(range);
+    }
+
+    fn release(&self, end: u64) {
+        self.inner.release(end);
+    }
+
     fn len(&self) -> u64 {
         self.inner.len()
     }

@@ -252,7 +252,7 @@ pub(crate) const MIN_SYSCALL_BYTES: usize = 8 << 10;
 /// continue meanwhile. It is skipped if the log is synced often, because the next sync would write all these pages. It
 /// is also skipped if appends use system calls, which do not benefit: with 64 KiB values it took a quarter of the
 /// writer's time.
-const PREFAULT_BYTES: u64 = 2 << 20;
+pub(crate) const PREFAULT_BYTES: u64 = 2 << 20;
 
 /// An older segment or a spare file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -281,7 +281,7 @@ pub(crate) struct Segment {
     pub(crate) header: SegmentHeader,
     pub(crate) key: FrameKey,
     pub(crate) file: Arc<dyn File>,
-    map: Option<Box<dyn MappedFile>>,
+    map: Option<Arc<dyn MappedFile>>,
     /// Created from the reserve. Only appends with `use_reserve` may write to it.
     pub(crate) is_reserve: bool,
     /// All blocks are known to have been written before, at least with zeros, so a sync writes no metadata.
@@ -295,11 +295,15 @@ impl Segment {
         mapped: bool,
         is_reserve: bool,
     ) -> Result<Self> {
-        let map = if mapped {
-            file.map(header.capacity)?
+        let map: Option<Arc<dyn MappedFile>> = if mapped {
+            file.map(header.capacity)?.map(Arc::from)
         } else {
             None
         };
+        if let Some(map) = &map {
+            // From now on a background job releases the written pages (see `writer::upkeep`).
+            map.release(0);
+        }
         Ok(Self {
             header,
             key: header.key(),
@@ -322,6 +326,10 @@ impl Segment {
 
     pub(crate) fn is_mapped(&self) -> bool {
         self.map.is_some()
+    }
+
+    pub(crate) fn mapping(&self) -> Option<Arc<dyn MappedFile>> {
+        self.map.clone()
     }
 
     /// Prefaults the first `bytes` of the mapping, if there is one.

@@ -24,6 +24,7 @@ mod next;
 mod recover;
 mod rewrite;
 mod sync;
+mod upkeep;
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -167,6 +168,10 @@ struct Inner {
     appended_bytes: u64,
     /// `appended_bytes` and the sync count at the time the current segment became current.
     segment_began: (u64, u64),
+    /// `appended_bytes` at the start of the last sync that included the current segment of that time.
+    current_synced_bytes: u64,
+    /// The value of `appended_bytes` from which the upkeep of the mappings is due.
+    upkeep_due_bytes: u64,
     scratch: Vec<u8>,
 }
 
@@ -194,6 +199,9 @@ struct Shared {
     synced_bytes: AtomicU64,
     poisoned: AtomicBool,
     background: AtomicU8,
+    /// See [`Log::defer_jobs`].
+    defers_jobs: AtomicBool,
+    deferred_jobs: AtomicU8,
     listener: Mutex<Option<SyncListener>>,
     syncs: AtomicU64,
     sync_micros: AtomicU64,
@@ -344,6 +352,22 @@ impl Log {
         self.append_in(Room::Ready, entries, use_reserve)
     }
 
+    /// Makes sure that a segment has room for a record of `payload_bytes`: prepares one if necessary, or waits for the
+    /// thread that does. Other appends continue meanwhile, and may take that room.
+    ///
+    /// # Errors
+    /// Fails like [`Log::append`].
+    pub fn prepare_room(&self, payload_bytes: u64, use_reserve: bool) -> Result<()> {
+        let shared = &*self.shared;
+        if payload_bytes > MAX_PAYLOAD_BYTES {
+            let detail = format!("a record of {payload_bytes} bytes is too large");
+            return Err(invalid("append", &shared.dir, detail));
+        }
+        let total = frame_bytes(payload_bytes);
+        let prepared = shared.make_room(Room::Prepare, total, use_reserve, &mut false);
+        prepared.map(drop)
+    }
+
     fn append_in(
         &self,
         room: Room,
@@ -381,11 +405,9 @@ impl Log {
         // In a frequently synced log, sync the new segment too, so that the next writer waits for one sync instead of
         // two.
         let often_synced = inner.current.is_written;
-        let prepare = inner.queue_prepare(shared);
+        let jobs = inner.take_due_jobs(shared);
         drop(inner);
-        if prepare {
-            shared.submit_prepare();
-        }
+        shared.start_jobs(jobs);
         if switched && often_synced {
             self.request_sync();
         } else if switched && shared.options.sync_filled {

@@ -4,8 +4,8 @@
 //! Chunks start small, so that a thousand nearly empty namespaces are cheap, and grow to 1 MiB. An allocation that is
 //! large relative to the current chunk size gets its own chunk. Nothing is freed until the arena is dropped, which
 //! visits chunks, not entries. All but the small chunks are pages mapped from the OS, so that a flushed memtable's
-//! memory leaves the process instead of fragmenting the heap. Full-size chunks are recycled through a pool, if there is
-//! one.
+//! memory leaves the process instead of fragmenting the heap. They come from a pool, if there is one, which recycles
+//! them and maps the next one while the current one is still half empty.
 //!
 //! An entry is written once, before it is published, and not changed after (except `next`):
 //!
@@ -46,18 +46,18 @@ use firn_io::pages::{PAGE_BYTES, Pages};
 
 use crate::base::key::{SeqNo, Trailer};
 use crate::base::sync::{AtomicPtr, Ordering, WriteMarker};
-use crate::table::memtable::pool::{ChunkPool, POOLED_BYTES};
+use crate::table::memtable::pool::{ChunkPool, MAX_POOLED_BYTES, MIN_POOLED_BYTES};
 
 /// Alignment of tree nodes: the low eight bits of their addresses are free for tags.
 pub(super) const NODE_ALIGN: usize = 256;
 const ENTRY_ALIGN: usize = 8;
 /// Maximum size of a regular chunk, in bytes.
-const MAX_CHUNK: usize = POOLED_BYTES;
+const MAX_CHUNK: usize = MAX_POOLED_BYTES;
 /// Initial chunk sizes for entries and for nodes, in bytes.
 const MIN_ENTRY_CHUNK: usize = 512;
 const MIN_NODE_CHUNK: usize = 256;
 /// Chunks of at least this size are mapped from the OS instead of the heap.
-const PAGES_CHUNK: usize = 64 << 10;
+const PAGES_CHUNK: usize = MIN_POOLED_BYTES;
 /// Keys up to this length are copied into each version; longer keys are shared by pointer.
 const MAX_INLINE_KEY_BYTES: usize = 32;
 
@@ -89,6 +89,8 @@ struct Links {
 struct Bump {
     free: *mut u8,
     left: usize,
+    /// The next chunk is announced to the pool once `left` is below this; 0 after that.
+    announce_below: usize,
     allocated: usize,
     min_chunk: usize,
     /// An allocation larger than the chunk size divided by this gets its own chunk.
@@ -131,15 +133,22 @@ impl Bump {
         Self {
             free: ptr::null_mut(),
             left: 0,
+            announce_below: 0,
             allocated: 0,
             min_chunk,
             large_divisor,
         }
     }
+
+    /// The size of the next regular chunk, in bytes.
+    fn next_chunk_bytes(&self) -> usize {
+        let bytes = (self.allocated / 4).next_power_of_two();
+        bytes.clamp(self.min_chunk, MAX_CHUNK)
+    }
 }
 
 impl Arena {
-    /// Creates an empty arena. Full-size chunks come from `pool` while it has any.
+    /// Creates an empty arena. Mapped chunks come from `pool` while it has any.
     pub(super) fn new(pool: Option<Arc<ChunkPool>>) -> Self {
         Self {
             chunks: Chunks {
@@ -154,6 +163,19 @@ impl Arena {
     /// Bytes of all chunks.
     pub(super) fn allocated(&self) -> usize {
         self.entries.allocated + self.nodes.allocated
+    }
+
+    /// Tells the pool which chunks will soon be needed.
+    #[inline]
+    pub(super) fn announce_chunks(&mut self) {
+        for bump in [&mut self.entries, &mut self.nodes] {
+            if bump.left < bump.announce_below {
+                bump.announce_below = 0;
+                if let Some(pool) = &self.chunks.pool {
+                    pool.announce(bump.next_chunk_bytes());
+                }
+            }
+        }
     }
 
     /// Uninitialized memory for a tree node of type `T`.
@@ -178,8 +200,7 @@ impl Arena {
     #[inline]
     fn take(chunks: &mut Chunks, bump: &mut Bump, size: usize, align: usize) -> NonNull<u8> {
         if size > bump.left {
-            let chunk_size = (bump.allocated / 4).next_power_of_two();
-            let chunk_size = chunk_size.clamp(bump.min_chunk, MAX_CHUNK);
+            let chunk_size = bump.next_chunk_bytes();
             let large = size > chunk_size / bump.large_divisor;
             let bytes = if large { size } else { chunk_size };
             let (chunk, bytes) = chunks.add(bytes, align);
@@ -189,6 +210,7 @@ impl Arena {
             }
             bump.free = chunk.as_ptr();
             bump.left = bytes;
+            bump.announce_below = bytes / 2;
         }
         let taken = bump.free;
         // SAFETY: `size <= left` bytes follow `free` in the current chunk; `free` stays aligned
@@ -302,10 +324,7 @@ impl Chunks {
         let layout = Layout::from_size_align(bytes, align).expect("chunk layout");
         const { assert!(NODE_ALIGN <= PAGE_BYTES) };
         if bytes >= PAGES_CHUNK {
-            let pooled = match &self.pool {
-                Some(pool) if bytes == POOLED_BYTES => pool.take(),
-                _ => None,
-            };
+            let pooled = self.pool.as_ref().and_then(|pool| pool.take(bytes));
             let Some(pages) = pooled.or_else(|| Pages::new(bytes)) else {
                 handle_alloc_error(layout)
             };
@@ -330,8 +349,7 @@ impl Drop for Chunks {
             match chunk {
                 // SAFETY: allocated by `add` with this layout, freed only here.
                 Chunk::Heap(memory, layout) => unsafe { dealloc(memory.as_ptr(), layout) },
-                Chunk::Pages(pages) if pages.len() == POOLED_BYTES => pooled.push(pages),
-                Chunk::Pages(_) => {}
+                Chunk::Pages(pages) => pooled.push(pages),
             }
         }
         if let Some(pool) = &self.pool

@@ -36,11 +36,14 @@
 
 pub(crate) mod batch;
 pub(super) mod cursor;
+pub(super) mod insert;
+pub(crate) mod position;
 
 use std::collections::VecDeque;
 use std::fmt;
 use std::ptr::{self, NonNull};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use std::cmp::Ordering as Order;
 
@@ -49,6 +52,8 @@ use crate::base::sync::{
     AtomicPtr, AtomicU32, AtomicU64, AtomicUsize, Mutex, Ordering, before_retry, fence,
 };
 use crate::table::memtable::arena::{Arena, Entry, Header};
+use crate::table::memtable::btree::insert::Finger;
+use crate::table::memtable::btree::position::Position;
 use crate::table::memtable::pool::ChunkPool;
 
 /// Bytes of an entry to prefetch: the header, a short key and a short value.
@@ -83,7 +88,7 @@ struct Inner<const I: usize> {
     skip: AtomicU32,
     len: AtomicUsize,
     /// `window[i]` and `separator[i]` describe the smallest key under `child[i]`. Index 0 is unused: the first child
-    /// has no lower bound in this node.
+    /// has no lower bound in this node. The windows from `len` on are `u64::MAX`, so that no search counts them.
     window: [AtomicU64; I],
     separator: [AtomicPtr<Header>; I],
     child: [AtomicPtr<u8>; I],
@@ -117,7 +122,10 @@ fn generation(link: Link) -> u32 {
 }
 
 fn common_prefix(a: &[u8], b: &[u8]) -> usize {
-    a.iter().zip(b).take_while(|(a, b)| a == b).count()
+    let words = a.as_chunks::<8>().0.iter().zip(b.as_chunks::<8>().0);
+    let equal = 8 * words.take_while(|(a, b)| a == b).count();
+    let rest = a[equal..].iter().zip(&b[equal..]);
+    equal + rest.take_while(|(a, b)| a == b).count()
 }
 
 fn order_len(order: u64) -> usize {
@@ -185,20 +193,19 @@ impl<const L: usize> Leaf<L> {
     fn find(&self, order: u64, key: &[u8]) -> Option<LeafPosition<'_>> {
         let len = order_len(order).min(L);
         let wanted = window(key, self.skip.load(Ordering::Relaxed) as usize);
-        let (mut less, mut equal) = (0, 0_u32);
-        for (slot, window) in self.window[..len].iter().enumerate() {
-            let window = window.load(Ordering::Relaxed);
-            less += usize::from(window < wanted);
-            equal |= u32::from(window == wanted) << slot;
+        let mut low = 0;
+        for window in &self.window[..len] {
+            low += usize::from(window.load(Ordering::Relaxed) < wanted);
         }
-        if equal == 0 {
-            return Some(LeafPosition {
-                rank: less,
-                found: None,
-            });
+        // Keys with equal windows come next in the order, so binary search among them.
+        let mut high = low;
+        while high < len {
+            let window = self.window.get(order_slot(order, high))?;
+            if window.load(Ordering::Relaxed) != wanted {
+                break;
+            }
+            high += 1;
         }
-        // Keys with equal windows are adjacent in the order, so binary search among them.
-        let (mut low, mut high) = (less, less + equal.count_ones() as usize);
         while low < high {
             let middle = usize::midpoint(low, high);
             let slot = order_slot(order, middle);
@@ -242,7 +249,7 @@ impl<const I: usize> Inner<I> {
             generation: AtomicU32::new(0),
             skip: AtomicU32::new(0),
             len: AtomicUsize::new(0),
-            window: std::array::from_fn(|_| AtomicU64::new(0)),
+            window: std::array::from_fn(|_| AtomicU64::new(u64::MAX)),
             separator: std::array::from_fn(|_| AtomicPtr::new(ptr::null_mut())),
             child: std::array::from_fn(|_| AtomicPtr::new(ptr::null_mut())),
         }
@@ -250,6 +257,14 @@ impl<const I: usize> Inner<I> {
 
     fn len(&self) -> usize {
         self.len.load(Ordering::Relaxed).min(I)
+    }
+
+    /// Completes an unpublished node, which may be a recycled one, once it has its `len` children.
+    fn set_len(&self, len: usize) {
+        for window in self.window.iter().take(self.len()).skip(len) {
+            window.store(u64::MAX, Ordering::Relaxed);
+        }
+        self.len.store(len, Ordering::Release);
     }
 
     #[inline]
@@ -285,18 +300,17 @@ impl<const I: usize> Inner<I> {
         // Find the last child whose separator has a smaller window, in two passes: count over every eighth window, then
         // within the selected group of eight. The comparisons of a pass are independent and branch-free.
         let smaller = |i: usize| {
-            let less = self.window[i].load(Ordering::Relaxed) < wanted;
-            usize::from(i < len) & usize::from(less)
+            let window = self.window.get(i);
+            usize::from(window.is_some_and(|window| window.load(Ordering::Relaxed) < wanted))
         };
-        let mut base = 0;
-        for i in (8..I).step_by(8) {
-            base += 8 * smaller(i);
+        let mut groups = 0;
+        for group in 1..I.div_ceil(8) {
+            groups += smaller(8 * group);
         }
-        let mut near = 0;
-        for i in base + 1..(base + 8).min(I) {
-            near += smaller(i);
+        let mut base = 8 * groups;
+        for i in 1..8 {
+            base += smaller(8 * groups + i);
         }
-        base += near;
         let mut ties = base + 1;
         while ties < len && self.window[ties].load(Ordering::Relaxed) == wanted {
             ties += 1;
@@ -365,6 +379,27 @@ impl Bounds<'_> {
     }
 }
 
+/// The `skip` of an inner node that has `len` children and these first and last separators.
+fn inner_skip(bounds: &Bounds<'_>, outermost: Option<(&[u8], &[u8])>, len: usize) -> u32 {
+    // All keys that reach this node share `shared` bytes. If the separators' windows at that offset are all equal,
+    // skip the separators' longer common prefix instead, and make searches verify it.
+    let shared = bounds.shared();
+    match outermost {
+        Some((first, last)) if len > 2 && window(first, shared) == window(last, shared) => {
+            common_prefix(first, last) as u32 | VERIFY
+        }
+        _ => shared as u32,
+    }
+}
+
+/// The two nodes that replace a split one.
+struct Halves {
+    left: Link,
+    /// The smallest key that belongs to `right`.
+    separator: NonNull<Header>,
+    right: Link,
+}
+
 /// State protected by the writer lock.
 struct Writer<const L: usize, const I: usize> {
     arena: Arena,
@@ -372,12 +407,17 @@ struct Writer<const L: usize, const I: usize> {
     free_inners: VecDeque<NonNull<Inner<I>>>,
     /// The rightmost leaf and the greatest key in it: ascending inserts need no descent.
     last: Option<(NonNull<Leaf<L>>, NonNull<Header>)>,
+    finger: Option<Finger>,
+    /// A saturating count of the recent inserts that went to the leaf of their predecessor.
+    locality: u8,
 }
 
 // SAFETY: its pointers are to nodes and entries of the arena that it owns.
 unsafe impl<const L: usize, const I: usize> Send for Writer<L, I> {}
 
-/// Counters that are written under the writer lock and read without it.
+/// Counters that are written under the writer lock and read without it. The alignment keeps every insert from
+/// taking the cache line of `root` away from the readers.
+#[repr(align(64))]
 struct Counters {
     entries: AtomicUsize,
     keys: AtomicUsize,
@@ -388,8 +428,13 @@ struct Counters {
 }
 
 /// The B+-tree. `L` must be in 2..=15 and `I` in 4..=63.
+#[repr(C)]
 pub(super) struct Tree<const L: usize, const I: usize> {
     root: AtomicPtr<u8>,
+    /// Tells the positions in this tree from those in others.
+    id: u64,
+    /// See [`Tree::is_local`].
+    is_local: AtomicBool,
     counters: Counters,
     writer: Mutex<Writer<L, I>>,
 }
@@ -407,6 +452,8 @@ impl<const L: usize, const I: usize> Tree<L, I> {
         const { assert!(2 <= L && L <= MAX_LEAF && 4 <= I && I <= MAX_INNER) };
         Self {
             root: AtomicPtr::new(ptr::null_mut()),
+            id: position::new_tree_id(),
+            is_local: AtomicBool::new(false),
             counters: Counters {
                 entries: AtomicUsize::new(0),
                 keys: AtomicUsize::new(0),
@@ -420,6 +467,8 @@ impl<const L: usize, const I: usize> Tree<L, I> {
                 free_leaves: VecDeque::new(),
                 free_inners: VecDeque::new(),
                 last: None,
+                finger: None,
+                locality: 0,
             }),
         }
     }
@@ -515,25 +564,8 @@ impl<const L: usize, const I: usize> Tree<L, I> {
 
     /// Inserts a version of a key. Does nothing if a version with the same key and sequence number exists.
     pub(super) fn insert(&self, key: &[u8], seqno: SeqNo, kind: Kind, value: [&[u8]; 2]) {
-        let trailer = Trailer::new(seqno, kind);
-        let mut writer = self.writer.lock();
-        if self.insert_locked(&mut writer, key, trailer, value) {
-            let counters = &self.counters;
-            let add = |counter: &AtomicUsize, n: usize| {
-                counter.store(counter.load(Ordering::Relaxed) + n, Ordering::Relaxed);
-            };
-            add(&counters.entries, 1);
-            add(&counters.tombstones, usize::from(kind == Kind::Delete));
-            if seqno.0 < counters.min_seqno.load(Ordering::Relaxed) {
-                counters.min_seqno.store(seqno.0, Ordering::Relaxed);
-            }
-            if seqno.0 > counters.max_seqno.load(Ordering::Relaxed) {
-                counters.max_seqno.store(seqno.0, Ordering::Relaxed);
-            }
-        }
-        self.counters
-            .bytes
-            .store(writer.arena.allocated(), Ordering::Relaxed);
+        self.inserter()
+            .insert(&Position::UNKNOWN, key, seqno, kind, value);
     }
 
     /// Writes an entry to the arena. It is invisible until it is passed to [`Tree::load`].
@@ -569,7 +601,8 @@ impl<const L: usize, const I: usize> Tree<L, I> {
             let entry = self.entry(sorted.entry);
             if !was_empty {
                 let (key, value) = (entry.key(), [entry.value(), &[]]);
-                let is_new = self.insert_locked(writer, key, entry.trailer(), value);
+                let is_new =
+                    self.insert_locked(writer, &Position::UNKNOWN, key, entry.trailer(), value);
                 entries += usize::from(is_new);
                 continue;
             }
@@ -641,65 +674,6 @@ impl<const L: usize, const I: usize> Tree<L, I> {
             link = inner.child[index].load(Ordering::Relaxed);
         }
         self.split(writer, &path[..height], link, L, entry.raw());
-    }
-
-    fn insert_locked(
-        &self,
-        writer: &mut Writer<L, I>,
-        key: &[u8],
-        trailer: Trailer,
-        value: [&[u8]; 2],
-    ) -> bool {
-        if let Some((leaf, last)) = writer.last
-            && self.entry(last).cmp_key(key) == Order::Greater
-        {
-            // SAFETY: the rightmost leaf is in use, in this tree's arena.
-            let leaf = unsafe { leaf.as_ref() };
-            let order = leaf.order.load(Ordering::Relaxed);
-            if order_len(order) < L {
-                let entry = writer.arena.alloc_unlinked(key, trailer, value);
-                leaf.push(order, order_len(order), key, entry);
-                writer.last = Some((NonNull::from(leaf), entry));
-                self.count_key();
-                return true;
-            }
-        }
-        // The writer lock is held, so no node changes or is recycled during the descent.
-        let mut link = self.root.load(Ordering::Relaxed);
-        if link.is_null() {
-            let entry = writer.arena.alloc_unlinked(key, trailer, value);
-            let leaf = self.new_leaf(writer, 0, &[entry]);
-            writer.last = Some((NonNull::from(leaf), entry));
-            self.root.store(link_to_leaf(leaf), Ordering::Release);
-            self.count_key();
-            return true;
-        }
-        let mut path = [NO_STEP; MAX_HEIGHT];
-        let mut height = 0;
-        while !is_leaf(link) {
-            let inner = self.inner(link);
-            let index = inner.find(key);
-            path[height] = Step { inner: link, index };
-            height += 1;
-            link = inner.child[index].load(Ordering::Relaxed);
-        }
-        let leaf = self.leaf(link);
-        let order = leaf.order.load(Ordering::Relaxed);
-        let Some(position) = leaf.find(order, key) else {
-            // Not reached: every slot that `order` names is filled.
-            return false;
-        };
-        if let Some((slot, head)) = position.found {
-            return self.insert_version(writer, &leaf.entry[slot], head, trailer, value);
-        }
-        let entry = writer.arena.alloc_unlinked(key, trailer, value);
-        if order_len(order) < L {
-            leaf.push(order, position.rank, key, entry);
-        } else {
-            self.split(writer, &path[..height], link, position.rank, entry);
-        }
-        self.count_key();
-        true
     }
 
     fn count_key(&self) {
@@ -790,14 +764,9 @@ impl<const L: usize, const I: usize> Tree<L, I> {
         leaf
     }
 
-    /// Builds an unpublished inner node with at most `I` children. The first child's separator is ignored.
-    fn new_inner<'a>(
-        &'a self,
-        writer: &mut Writer<L, I>,
-        bounds: &Bounds<'_>,
-        children: &[(*mut Header, Link)],
-    ) -> &'a Inner<I> {
-        let inner = if writer.free_inners.len() > RECYCLE_DELAY
+    /// An unpublished inner node with arbitrary contents.
+    fn alloc_inner<'a>(&'a self, writer: &mut Writer<L, I>) -> &'a Inner<I> {
+        if writer.free_inners.len() > RECYCLE_DELAY
             && let Some(inner) = writer.free_inners.pop_front()
         {
             // SAFETY: an inner node of this tree's arena; its fields are atomic.
@@ -814,21 +783,77 @@ impl<const L: usize, const I: usize> Tree<L, I> {
                 memory.write(Inner::empty());
                 memory.as_ref()
             }
+        }
+    }
+
+    /// Copies `old`, which is not full, with `left` and `right` in place of child `index`. The other separators keep
+    /// their windows, so their keys are not read. Returns `None` if the windows must start at another offset.
+    fn grow_inner<'a>(
+        &'a self,
+        writer: &mut Writer<L, I>,
+        bounds: &Bounds<'_>,
+        old: &Inner<I>,
+        index: usize,
+        halves: &Halves,
+    ) -> Option<&'a Inner<I>> {
+        let len = old.len();
+        let separator = self.entry(halves.separator);
+        let skip = old.skip.load(Ordering::Relaxed);
+        // The offset depends only on the bounds, which are unchanged, and on the first and the last separator.
+        if index == 0 || index == len - 1 {
+            let first = if index == 0 {
+                separator
+            } else {
+                old.separator(1)?
+            };
+            let last = if index == len - 1 {
+                separator
+            } else {
+                old.separator(len - 1)?
+            };
+            if inner_skip(bounds, Some((first.key(), last.key())), len + 1) != skip {
+                return None;
+            }
+        }
+        let new = self.alloc_inner(writer);
+        new.skip.store(skip, Ordering::Relaxed);
+        let copy = |from: usize, to: usize| {
+            let window = old.window[from].load(Ordering::Relaxed);
+            new.window[to].store(window, Ordering::Relaxed);
+            let separator = old.separator[from].load(Ordering::Relaxed);
+            new.separator[to].store(separator, Ordering::Release);
+            let child = old.child[from].load(Ordering::Relaxed);
+            new.child[to].store(child, Ordering::Release);
         };
-        // All keys that reach this node share `shared` bytes. If the separators' windows at that offset are all equal,
-        // skip the separators' longer common prefix instead, and make searches verify it.
-        let shared = bounds.shared();
-        let mut skip = shared as u32;
+        for from in 0..(index + 1).min(I) {
+            copy(from, from);
+        }
+        for from in index + 1..len.min(I - 1) {
+            copy(from, from + 1);
+        }
+        let window = window(separator.key(), (skip & !VERIFY) as usize);
+        new.window[index + 1].store(window, Ordering::Relaxed);
+        new.separator[index + 1].store(halves.separator.as_ptr(), Ordering::Release);
+        new.child[index].store(halves.left, Ordering::Release);
+        new.child[index + 1].store(halves.right, Ordering::Release);
+        new.set_len(len + 1);
+        Some(new)
+    }
+
+    /// Builds an unpublished inner node with at most `I` children. The first child's separator is ignored.
+    fn new_inner<'a>(
+        &'a self,
+        writer: &mut Writer<L, I>,
+        bounds: &Bounds<'_>,
+        children: &[(*mut Header, Link)],
+    ) -> &'a Inner<I> {
+        let inner = self.alloc_inner(writer);
         let key = |index: usize| {
             let (separator, _): (*mut Header, Link) = *children.get(index)?;
             Some(self.entry(NonNull::new(separator)?).key())
         };
-        if let (Some(first), Some(last)) = (key(1), key(children.len() - 1))
-            && window(first, shared) == window(last, shared)
-            && children.len() > 2
-        {
-            skip = common_prefix(first, last) as u32 | VERIFY;
-        }
+        let outermost = key(1).zip(key(children.len() - 1));
+        let skip = inner_skip(bounds, outermost, children.len());
         inner.skip.store(skip, Ordering::Relaxed);
         let skip = (skip & !VERIFY) as usize;
         for (index, &(separator, child)) in children.iter().enumerate() {
@@ -839,7 +864,7 @@ impl<const L: usize, const I: usize> Tree<L, I> {
             }
             inner.child[index].store(child, Ordering::Release);
         }
-        inner.len.store(children.len(), Ordering::Release);
+        inner.set_len(children.len());
         inner
     }
 
@@ -870,6 +895,7 @@ impl<const L: usize, const I: usize> Tree<L, I> {
         rank: usize,
         entry: NonNull<Header>,
     ) {
+        writer.finger = None;
         let leaf = self.leaf(leaf_link);
         let order = leaf.order.load(Ordering::Relaxed);
         let bounds = self.bounds(path);
@@ -936,7 +962,10 @@ impl<const L: usize, const I: usize> Tree<L, I> {
         if replaced && leaf.generation.load(Ordering::Relaxed) < LAST_GENERATION {
             writer.free_leaves.push_back(NonNull::from(leaf));
         }
-        for step in replaced_inners {
+        for (depth, step) in path.iter().enumerate().rev() {
+            if replaced_inners & (1 << depth) == 0 {
+                continue;
+            }
             let inner = self.inner(step.inner);
             if inner.generation.load(Ordering::Relaxed) < LAST_GENERATION {
                 writer.free_inners.push_back(NonNull::from(inner));
@@ -944,17 +973,25 @@ impl<const L: usize, const I: usize> Tree<L, I> {
         }
     }
 
+    /// Publishes `new` in place of the node that `path` leads to.
+    fn replace(&self, path: &[Step], new: Link) {
+        match path.last() {
+            None => self.root.store(new, Ordering::Release),
+            Some(step) => self.inner(step.inner).child[step.index].store(new, Ordering::Release),
+        }
+    }
+
     /// Replaces the child that `path` leads to with `left` and `right`, split at `separator`. Returns the inner nodes
-    /// that were replaced.
-    fn publish<'p>(
+    /// that were replaced, as one bit for each index of `path`.
+    fn publish(
         &self,
         writer: &mut Writer<L, I>,
-        mut path: &'p [Step],
+        mut path: &[Step],
         mut left: Link,
         mut separator: NonNull<Header>,
         mut right: Link,
-    ) -> Vec<&'p Step> {
-        let mut replaced = Vec::new();
+    ) -> u32 {
+        let mut replaced = 0;
         while let Some((step, above)) = path.split_last() {
             path = above;
             let inner = self.inner(step.inner);
@@ -971,7 +1008,18 @@ impl<const L: usize, const I: usize> Tree<L, I> {
                 (left, right) = (step.inner, link_to_inner(new));
                 continue;
             }
-            replaced.push(step);
+            replaced |= 1 << above.len();
+            let halves = Halves {
+                left,
+                separator,
+                right,
+            };
+            if len < I
+                && let Some(new) = self.grow_inner(writer, &bounds, inner, index, &halves)
+            {
+                self.replace(above, link_to_inner(new));
+                return replaced;
+            }
             let mut children = [(ptr::null_mut(), ptr::null_mut()); MAX_INNER + 1];
             for (i, child) in children[..=len].iter_mut().enumerate() {
                 *child = match i.cmp(&(index + 1)) {
@@ -986,18 +1034,13 @@ impl<const L: usize, const I: usize> Tree<L, I> {
             }
             if len < I {
                 let new = link_to_inner(self.new_inner(writer, &bounds, &children[..=len]));
-                match above.last() {
-                    None => self.root.store(new, Ordering::Release),
-                    Some(step) => {
-                        self.inner(step.inner).child[step.index].store(new, Ordering::Release);
-                    }
-                }
+                self.replace(above, new);
                 return replaced;
             }
             let middle = len.div_ceil(2);
             let Some(up) = NonNull::new(children[middle].0) else {
                 // Not reached: only the first child has no separator, and `middle` is not 0.
-                return Vec::new();
+                return 0;
             };
             let low = Bounds {
                 low: bounds.low,

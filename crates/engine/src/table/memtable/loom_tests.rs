@@ -307,3 +307,30 @@ fn two_writers_and_a_reader() {
         assert_eq!(tree.entry_count(), 4);
     });
 }
+
+/// The search ahead may pass through nodes that are being split, replaced and recycled.
+#[test]
+fn splits_during_a_search_ahead() {
+    for new in [&["c"][..], &["c", "a"], &["f", "g"]] {
+        model(move || {
+            let tree = filled(&["b", "d", "h"]);
+            let writer = {
+                let tree = Arc::clone(&tree);
+                loom::thread::spawn(move || new.iter().for_each(|key| insert(&tree, key, 2)))
+            };
+            let keys = ["e", "i"];
+            let mut positions = [super::Position::UNKNOWN; 2];
+            tree.locate(&keys.map(str::as_bytes), |index, position| {
+                positions[index] = position;
+            });
+            for (key, position) in keys.iter().zip(&positions) {
+                let value = value(key, 3);
+                let mut inserter = tree.inserter();
+                inserter.insert(position, key.as_bytes(), SeqNo(3), Kind::Put, [&value, b""]);
+            }
+            writer.join().unwrap();
+            assert_eq!(walk(&tree, true).len(), 5 + new.len());
+            assert_eq!(keys.map(|key| get(&tree, key, 9)), [Some(3); 2]);
+        });
+    }
+}

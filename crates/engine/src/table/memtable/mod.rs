@@ -33,6 +33,7 @@ use crate::table::memtable::btree::Tree;
 use crate::table::memtable::btree::cursor::Cursor;
 
 pub(crate) use crate::table::memtable::btree::batch::Descent;
+pub(crate) use crate::table::memtable::btree::position::{LOCATE_KEYS, Position};
 use crate::table::memtable::ranges::Ranges;
 use crate::table::range_del::{RangeTombstone, RangeTombstones};
 
@@ -93,6 +94,36 @@ impl Memtable {
     /// If key or value are 4 GiB or longer.
     pub fn insert_parts(&self, key: &[u8], seqno: SeqNo, kind: Kind, value: [&[u8]; 2]) {
         self.tree.insert(key, seqno, kind, value);
+    }
+
+    /// Takes the lock for a series of inserts. [`memory_bytes`](Self::memory_bytes) includes them once it is released.
+    #[inline]
+    pub(crate) fn inserter(&self) -> Inserter<'_> {
+        Inserter(self.tree.inserter())
+    }
+
+    /// Finds the positions of at most [`LOCATE_KEYS`] keys, without a lock. Calls `found` with the index of each key
+    /// that has one.
+    pub(crate) fn locate(&self, keys: &[&[u8]], found: impl FnMut(usize, Position)) {
+        self.tree.locate(keys, found);
+    }
+
+    /// Whether most recent inserts were next to each other. Such inserts are faster without a position.
+    #[inline]
+    pub(crate) fn has_local_inserts(&self) -> bool {
+        self.tree.is_local()
+    }
+
+    /// Like [`get`](Self::get). REQUIRES: `position` is unknown, or was found for this key in any memtable.
+    #[inline]
+    pub(crate) fn get_at(
+        &self,
+        position: &Position,
+        key: &[u8],
+        snapshot: SeqNo,
+    ) -> Option<(Trailer, &[u8])> {
+        let entry = self.tree.head_at(position, key)?.visible(snapshot)?;
+        Some((entry.trailer(), entry.value()))
     }
 
     /// Returns the newest version of a key at or below `snapshot`, which may be a tombstone. Ignores range tombstones.
@@ -228,6 +259,24 @@ impl Memtable {
 
     fn range_seqnos(&self) -> Option<(SeqNo, SeqNo)> {
         self.ranges.get()?.seqnos()
+    }
+}
+
+/// Holds a memtable's lock for inserts.
+pub(crate) struct Inserter<'a>(btree::insert::Inserter<'a, LEAF, INNER>);
+
+impl Inserter<'_> {
+    /// Like [`Memtable::insert`]. REQUIRES: `position` is unknown, or was found for this key in any memtable.
+    #[inline]
+    pub(crate) fn insert(
+        &mut self,
+        position: &Position,
+        key: &[u8],
+        seqno: SeqNo,
+        kind: Kind,
+        value: &[u8],
+    ) {
+        self.0.insert(position, key, seqno, kind, [value, &[]]);
     }
 }
 

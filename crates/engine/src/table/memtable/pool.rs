@@ -1,12 +1,14 @@
-//! Recycles the arena chunks of flushed memtables.
+//! Supplies arena chunks, so that an insert need not get them from the OS.
 //!
 //! Getting a chunk from the OS costs zeroing its pages, and returning one takes the lock that every page fault of the
-//! process needs. A [`ChunkPool`] passes a flushed memtable's chunks to the active memtable instead. It holds at most
-//! one memtable's worth, which the process was already using. (Large values that get their own chunks bypass the pool,
-//! so pooled chunks then add to memory use.) Every [`TRIM_INTERVAL`], chunks that were not needed since the previous
-//! trim return to the OS, until the pool is empty.
+//! process needs. A [`ChunkPool`] passes a flushed memtable's chunks to the active memtable instead. If it has none of
+//! the size that an arena announces, a background job maps some. It holds at most one memtable's worth, which the
+//! process was already using or is about to. (Large values that get their own chunks bypass the pool, so pooled chunks
+//! then add to memory use.) Every [`TRIM_INTERVAL`], chunks that were not needed since the previous trim return to the
+//! OS, until the pool is empty.
 
 use std::fmt;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -14,33 +16,62 @@ use firn_io::exec::{Executor, Priority, give_way};
 use firn_io::pages::Pages;
 use parking_lot::Mutex;
 
-/// Size of pooled chunks, in bytes. Chunks of other sizes are rare and are not pooled.
-pub(super) const POOLED_BYTES: usize = 1 << 20;
+/// The sizes of pooled chunks are the powers of two from the first of these to the second, in bytes.
+pub(super) const MIN_POOLED_BYTES: usize = 64 << 10;
+pub(super) const MAX_POOLED_BYTES: usize = 1 << 20;
+const SIZES: usize = (MAX_POOLED_BYTES / MIN_POOLED_BYTES).ilog2() as usize + 1;
+/// Chunks of an announced size that are kept ready, because two arenas may need that size at the same time.
+const SPARE_CHUNKS: usize = 2;
 /// Interval between trims of unused chunks.
 const TRIM_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Memory for the memtables of one database, shared by all of them.
 pub struct ChunkPool {
     exec: Arc<dyn Executor>,
-    /// Maximum number of pooled chunks.
-    max_chunks: usize,
+    /// Maximum bytes of pooled chunks.
+    max_bytes: usize,
+    /// One bit for each size that was announced since the last refill.
+    announced: AtomicU32,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    chunks: Vec<Pages>,
-    /// Minimum size of the pool since the last trim, which is the number of idle chunks.
-    idle: usize,
+    sizes: [Stock; SIZES],
     /// A trim is queued.
     armed: bool,
+}
+
+/// The chunks of one size.
+#[derive(Default)]
+struct Stock {
+    chunks: Vec<Pages>,
+    /// The number of chunks that were not needed since the last trim.
+    idle: usize,
+}
+
+impl State {
+    fn bytes(&self) -> usize {
+        let sizes = self.sizes.iter().enumerate();
+        sizes
+            .map(|(index, stock)| stock.chunks.len() * (MIN_POOLED_BYTES << index))
+            .sum()
+    }
+}
+
+/// The index of a pooled size.
+fn size_index(bytes: usize) -> Option<usize> {
+    if !bytes.is_power_of_two() || !(MIN_POOLED_BYTES..=MAX_POOLED_BYTES).contains(&bytes) {
+        return None;
+    }
+    Some((bytes / MIN_POOLED_BYTES).ilog2() as usize)
 }
 
 impl fmt::Debug for ChunkPool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ChunkPool")
-            .field("chunks", &self.state.lock().chunks.len())
-            .field("max_chunks", &self.max_chunks)
+            .field("bytes", &self.state.lock().bytes())
+            .field("max_bytes", &self.max_bytes)
             .finish_non_exhaustive()
     }
 }
@@ -50,31 +81,95 @@ impl ChunkPool {
     pub fn new(bytes: usize, exec: Arc<dyn Executor>) -> Arc<Self> {
         Arc::new(Self {
             exec,
-            max_chunks: bytes / POOLED_BYTES,
+            max_bytes: bytes,
+            announced: AtomicU32::new(0),
             state: Mutex::default(),
         })
     }
 
-    /// Takes a chunk from the pool, if there is one. Its content is arbitrary.
-    pub(super) fn take(&self) -> Option<Pages> {
-        let mut state = self.state.lock();
-        let chunk = state.chunks.pop();
-        state.idle = state.idle.min(state.chunks.len());
+    /// Takes a chunk of exactly `bytes` from the pool, if there is one. Its content is arbitrary.
+    pub(super) fn take(&self, bytes: usize) -> Option<Pages> {
+        let index = size_index(bytes)?;
+        let stock = &mut self.state.lock().sizes[index];
+        let chunk = stock.chunks.pop();
+        stock.idle = stock.idle.min(stock.chunks.len());
         chunk
     }
 
-    /// Adds chunks up to the pool's limit and frees the rest.
-    pub(super) fn release(self: &Arc<Self>, mut chunks: Vec<Pages>) {
-        let arm = {
+    /// Records that a chunk of `bytes` will soon be taken. [`ChunkPool::refill`] then provides it.
+    #[cold]
+    pub(super) fn announce(&self, bytes: usize) {
+        // A stepped executor would map the chunk on the writer's thread, which gains nothing.
+        if let Some(index) = size_index(bytes)
+            && !self.exec.is_stepped()
+        {
+            self.announced.fetch_or(1 << index, Ordering::Relaxed);
+        }
+    }
+
+    /// Has the announced chunks mapped in the background, unless the pool has them. Call this after inserts, without
+    /// the commit lock.
+    #[inline]
+    pub(crate) fn refill(self: &Arc<Self>) {
+        if self.announced.load(Ordering::Relaxed) != 0 {
+            self.submit_refill();
+        }
+    }
+
+    #[cold]
+    fn submit_refill(self: &Arc<Self>) {
+        let announced = self.announced.swap(0, Ordering::Relaxed);
+        for index in (0..SIZES).filter(|index| announced & (1 << index) != 0) {
             let mut state = self.state.lock();
-            let free_slots = self.max_chunks.saturating_sub(state.chunks.len());
-            let kept = chunks.len().min(free_slots);
-            let surplus = chunks.split_off(kept);
-            state.chunks.append(&mut chunks);
-            chunks = surplus;
-            !state.chunks.is_empty() && !std::mem::replace(&mut state.armed, true)
-        };
-        free_chunks(chunks);
+            let stock = &mut state.sizes[index];
+            // The spare chunks are needed, so the next trim must keep them.
+            let unneeded = stock.chunks.len().saturating_sub(SPARE_CHUNKS);
+            stock.idle = stock.idle.min(unneeded);
+            let has_chunk = !stock.chunks.is_empty();
+            drop(state);
+            if !has_chunk {
+                let pool = Arc::downgrade(self);
+                let job = move || Self::map_spares(&pool, index);
+                self.exec.submit(Priority::High, Box::new(job));
+            }
+        }
+    }
+
+    fn map_spares(pool: &Weak<Self>, index: usize) {
+        let Some(pool) = pool.upgrade() else { return };
+        let bytes = MIN_POOLED_BYTES << index;
+        for _ in 0..SPARE_CHUNKS {
+            let state = pool.state.lock();
+            let has_enough = state.sizes[index].chunks.len() >= SPARE_CHUNKS;
+            if has_enough || state.bytes() + bytes > pool.max_bytes {
+                return;
+            }
+            drop(state);
+            // If memory is exhausted, the arena reports that.
+            let Some(chunk) = Pages::new(bytes) else {
+                return;
+            };
+            pool.release(vec![chunk]);
+        }
+    }
+
+    /// Adds the chunks that have a pooled size, up to the pool's limit, and frees the rest.
+    pub(super) fn release(self: &Arc<Self>, chunks: Vec<Pages>) {
+        let mut surplus = Vec::new();
+        let mut state = self.state.lock();
+        let mut bytes = state.bytes();
+        for chunk in chunks {
+            match size_index(chunk.len()) {
+                Some(index) if bytes + chunk.len() <= self.max_bytes => {
+                    bytes += chunk.len();
+                    state.sizes[index].chunks.push(chunk);
+                }
+                _ => surplus.push(chunk),
+            }
+        }
+        let arm = bytes > 0 && !std::mem::replace(&mut state.armed, true);
+        drop(state);
+        free_chunks(surplus);
         if arm {
             self.arm();
         }
@@ -90,14 +185,16 @@ impl ChunkPool {
     /// Frees the chunks that were not needed since the last trim.
     fn trim(pool: &Weak<Self>) {
         let Some(pool) = pool.upgrade() else { return };
-        let (idle, arm) = {
-            let mut state = pool.state.lock();
-            let retained = state.chunks.len() - state.idle;
-            let idle = state.chunks.split_off(retained);
-            state.idle = retained;
-            state.armed = retained > 0;
-            (idle, state.armed)
-        };
+        let mut idle = Vec::new();
+        let mut state = pool.state.lock();
+        for stock in &mut state.sizes {
+            let retained = stock.chunks.len() - stock.idle;
+            idle.extend(stock.chunks.drain(retained..));
+            stock.idle = retained;
+        }
+        let arm = state.bytes() > 0;
+        state.armed = arm;
+        drop(state);
         free_chunks(idle);
         if arm {
             pool.arm();
@@ -114,15 +211,18 @@ fn free_chunks(chunks: Vec<Pages>) {
 }
 
 #[cfg(test)]
+#[cfg(not(loom))]
 mod tests {
     use firn_io::clock::ManualClock;
-    use firn_io::exec::Stepper;
+    use firn_io::exec::{Job, Stepper};
 
     use super::*;
+    use crate::base::key::{Kind, SeqNo};
+    use crate::table::memtable::Memtable;
 
     fn chunks(count: usize) -> Vec<Pages> {
         (0..count)
-            .map(|_| Pages::new(POOLED_BYTES).unwrap())
+            .map(|_| Pages::new(MAX_POOLED_BYTES).unwrap())
             .collect()
     }
 
@@ -130,12 +230,12 @@ mod tests {
     fn the_pool_is_bounded_and_frees_unused_chunks() {
         let clock = Arc::new(ManualClock::new(0));
         let exec = Arc::new(Stepper::new(1, clock.clone()));
-        let pool = ChunkPool::new(4 * POOLED_BYTES, exec.clone());
-        assert!(pool.take().is_none());
+        let pool = ChunkPool::new(4 * MAX_POOLED_BYTES, exec.clone());
+        assert!(pool.take(MAX_POOLED_BYTES).is_none());
         pool.release(chunks(6));
-        let held = |pool: &ChunkPool| pool.state.lock().chunks.len();
+        let held = |pool: &ChunkPool| pool.state.lock().bytes() / MAX_POOLED_BYTES;
         assert_eq!(held(&pool), 4);
-        let taken = pool.take().unwrap();
+        let taken = pool.take(MAX_POOLED_BYTES).unwrap();
         assert_eq!(held(&pool), 3);
         let run_trim = || {
             clock.advance(TRIM_INTERVAL);
@@ -145,7 +245,7 @@ mod tests {
         run_trim();
         assert_eq!(held(&pool), 3);
         // One of the three was needed.
-        let other = pool.take().unwrap();
+        let other = pool.take(MAX_POOLED_BYTES).unwrap();
         pool.release(vec![other]);
         run_trim();
         assert_eq!(held(&pool), 1);
@@ -157,5 +257,50 @@ mod tests {
         run_trim();
         run_trim();
         assert_eq!(held(&pool), 0);
+    }
+
+    /// Hides that its stepper is one.
+    #[derive(Debug)]
+    struct Threads(Stepper);
+
+    impl Executor for Threads {
+        fn submit(&self, priority: Priority, job: Job) {
+            self.0.submit(priority, job);
+        }
+
+        fn submit_after(&self, delay: Duration, priority: Priority, job: Job) {
+            self.0.submit_after(delay, priority, job);
+        }
+
+        fn run_one(&self) -> bool {
+            self.0.run_one()
+        }
+
+        fn threads(&self) -> usize {
+            2
+        }
+    }
+
+    #[test]
+    fn an_insert_maps_no_chunk_if_the_job_is_in_time() {
+        let clock = Arc::new(ManualClock::new(0));
+        let exec = Arc::new(Threads(Stepper::new(1, clock)));
+        let pool = ChunkPool::new(16 * MAX_POOLED_BYTES, exec.clone());
+        let pooled = || pool.state.lock().bytes();
+        let memtable = Memtable::in_pool(&pool);
+        let mut seqno = 0;
+        while memtable.memory_bytes() < 6 * MAX_POOLED_BYTES {
+            seqno += 1;
+            let key = firn_io::rng::mix(seqno).to_le_bytes();
+            let used_before = memtable.memory_bytes();
+            let pooled_before = pooled();
+            memtable.insert(&key, SeqNo(seqno), Kind::Put, &[0; 300]);
+            let added = memtable.memory_bytes() - used_before;
+            let taken = pooled_before - pooled();
+            assert!(added - taken < MIN_POOLED_BYTES, "mapped {added} bytes");
+            pool.refill();
+            while exec.run_one() {}
+        }
+        assert!(pooled() <= 2 * SPARE_CHUNKS * MAX_POOLED_BYTES);
     }
 }

@@ -579,3 +579,91 @@ fn many_keys_are_loaded() {
     check_load(&entries, 4000);
     check_load(&entries, usize::MAX);
 }
+
+/// Inserts batches of keys. The positions of every other batch are found `lag` batches before they are used.
+fn insert_with_positions<const L: usize, const I: usize>(batches: &[Vec<Vec<u8>>], lag: usize) {
+    let tree = Arc::new(Tree::<L, I>::new(None));
+    let mut model = Model::new();
+    let mut positions = vec![[Position::UNKNOWN; LOCATE_KEYS]; batches.len()];
+    for (number, batch) in batches.iter().enumerate() {
+        let ahead = number + lag;
+        if ahead.is_multiple_of(2) && ahead < batches.len() {
+            let keys: Vec<&[u8]> = batches[ahead].iter().map(Vec::as_slice).collect();
+            tree.locate(&keys, |index, position| positions[ahead][index] = position);
+        }
+        let mut inserter = tree.inserter();
+        for (key, position) in batch.iter().zip(&positions[number]) {
+            let head = tree.head(key).map(super::arena::Entry::raw);
+            let hinted = tree.head_at(position, key).map(super::arena::Entry::raw);
+            assert_eq!(hinted, head);
+            let seqno = model.len() as u64;
+            inserter.insert(position, key, SeqNo(seqno), Kind::Put, [key, b""]);
+            model.insert((key.clone(), Reverse(seqno)), (Kind::Put, key.clone()));
+        }
+    }
+    check(&tree, &model);
+}
+
+/// Keys that ascend, descend or repeat, with steps that may cross other keys.
+fn adjacent_keys() -> impl Strategy<Value = Vec<Vec<u8>>> {
+    let shape = (0..3_u8, 100..200_i32, -3..=3_i32, 1..=LOCATE_KEYS as i32);
+    shape.prop_map(|(list, first, step, count)| {
+        let key = |n: i32| format!("long-shared-prefix/{list}/{:03}", first + n * step);
+        (0..count).map(|n| key(n).into_bytes()).collect()
+    })
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    #[test]
+    fn outdated_positions_and_fingers_misplace_no_key(
+        batches in prop::collection::vec(
+            prop_oneof![prop::collection::vec(key(), 1..=LOCATE_KEYS), adjacent_keys()],
+            0..60,
+        ),
+        lag in 0..12_usize,
+    ) {
+        insert_with_positions::<2, 4>(&batches, lag);
+        insert_with_positions::<4, 4>(&batches, lag);
+        insert_with_positions::<LEAF, INNER>(&batches, lag);
+    }
+}
+
+#[test]
+fn a_position_in_a_dropped_memtable_is_ignored() {
+    let old = Memtable::new();
+    old.insert(b"key", SeqNo(1), Kind::Put, b"old");
+    let mut position = None;
+    old.locate(&[b"key"], |_, found| position = Some(found));
+    let position = position.unwrap();
+    drop(old);
+    let new = Memtable::new();
+    new.insert(b"other", SeqNo(2), Kind::Put, b"other");
+    assert!(new.get_at(&position, b"key", SeqNo::MAX).is_none());
+    new.inserter()
+        .insert(&position, b"key", SeqNo(3), Kind::Put, b"new");
+    assert_eq!(new.get(b"key", SeqNo::MAX).unwrap().1, b"new");
+    assert_eq!(new.get(b"other", SeqNo::MAX).unwrap().1, b"other");
+}
+
+#[test]
+fn only_scattered_inserts_ask_for_positions() {
+    let memtable = Memtable::new();
+    let mut seqno = 0;
+    let mut is_local_after = |keys: &mut dyn Iterator<Item = u64>| {
+        for key in keys {
+            seqno += 1;
+            let key = format!("{key:08}");
+            memtable.insert(key.as_bytes(), SeqNo(seqno), Kind::Put, b"");
+        }
+        memtable.has_local_inserts()
+    };
+    let scattered = || (0..2000).map(|i| i * 7919 % 20_011 * 1000);
+    assert!(!is_local_after(&mut scattered()));
+    assert!(is_local_after(&mut (5_000_001..5_000_900).rev()));
+    assert!(!is_local_after(&mut scattered()));
+    assert!(is_local_after(&mut std::iter::repeat_n(7, 100)));
+    assert!(!is_local_after(&mut scattered()));
+    assert!(is_local_after(&mut (90_000_000..90_000_100)));
+}

@@ -25,6 +25,7 @@
 
 use std::fs;
 use std::mem;
+use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::ptr::{self, NonNull};
 use std::sync::OnceLock;
@@ -33,7 +34,6 @@ use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicUsize, Ordering, compiler_f
 use libc::{c_int, c_void, siginfo_t};
 use parking_lot::Mutex;
 
-use crate::exec::give_way;
 use crate::fs::{MappedFile, MappedReads};
 
 /// Maps the first `len` bytes for writing. Returns `None` if mapping fails or a store could need disk space.
@@ -55,13 +55,11 @@ pub(in crate::fs) fn map(file: &fs::File, len: u64) -> Option<Box<dyn MappedFile
     // from the mapping, and the first store would block 3 ms on disks that read ahead 8 MiB. Failure is harmless.
     let _ = unsafe { libc::madvise(start, size, libc::MADV_RANDOM) };
     Some(Box::new(OsMap {
-        region: Mutex::new(Region {
-            start: NonNull::new(start.cast::<u8>())?,
-            size,
-            released: 0,
-            is_refused: false,
-        }),
-        len,
+        start: NonNull::new(start.cast::<u8>())?,
+        size,
+        released: AtomicUsize::new(0),
+        max_unreleased: AtomicUsize::new(RELEASE_BYTES),
+        is_refused: Mutex::new(false),
     }))
 }
 
@@ -81,6 +79,8 @@ fn overwrites_in_place(file: &fs::File) -> bool {
 
 /// Written pages are removed from the page tables in steps of this size.
 const RELEASE_BYTES: usize = 256 << 10;
+/// Once the owner releases pages, a write does so only if this many bytes before it are still resident.
+const MAX_UNRELEASED_BYTES: usize = 4 << 20;
 
 /// Bytes prefaulted per call. The call holds the process's mmap lock, which every new mapping needs, including memtable
 /// memory. With 2 MiB per call, a writer waited 4 to 8 ms for it.
@@ -88,52 +88,54 @@ const PREPARE_BYTES: usize = 64 << 10;
 
 /// `size` bytes of shared memory at `start`, owned by this value, unmapped on drop.
 #[derive(Debug)]
-struct Region {
+struct OsMap {
     start: NonNull<u8>,
     size: usize,
     /// Pages before this offset are not resident, unless they were written again.
-    released: usize,
-    /// A store failed, and some pages were replaced with anonymous memory.
-    is_refused: bool,
+    released: AtomicUsize,
+    /// A write releases the pages before it once they have this many bytes.
+    max_unreleased: AtomicUsize,
+    /// Whether a store has failed, so that some pages were replaced with anonymous memory. Locked during each store:
+    /// callers serialize their writes, but the soundness of a safe function cannot rely on that. The lock is
+    /// uncontended and costs a few nanoseconds.
+    is_refused: Mutex<bool>,
 }
 
-impl Region {
-    /// Removes the pages before `end` from the page tables, in steps of [`RELEASE_BYTES`]. Otherwise a sequentially
-    /// written file would count in full toward the process's memory. The data stays in the page cache.
-    fn release(&mut self, end: usize) {
-        if end < self.released + RELEASE_BYTES {
-            return;
-        }
-        let upto = end - end % RELEASE_BYTES;
-        // SAFETY: whole pages of the mapping (`released` and `upto` are multiples of their size,
-        // `upto` is at most `size`). It is a shared mapping of a file: bytes stored there stay
-        // in the file, and the next access maps its page again. The result is ignored: the
-        // pages then stay.
-        let _ = unsafe {
-            let start = self.start.as_ptr().add(self.released).cast();
-            libc::madvise(start, upto - self.released, libc::MADV_DONTNEED)
-        };
-        self.released = upto;
-    }
-}
+// SAFETY: the mapping belongs to the process, not to a thread, and nothing else holds the pointer.
+unsafe impl Send for OsMap {}
+// SAFETY: stores are made under a lock, the memory is never read, and the other calls change none of its bytes.
+unsafe impl Sync for OsMap {}
 
-// SAFETY: the mapping belongs to the process, not to a thread, and nothing else holds the
-// pointer.
-unsafe impl Send for Region {}
-
-impl Drop for Region {
+impl Drop for OsMap {
     fn drop(&mut self) {
         // SAFETY: exactly the range that `mmap` returned, owned by `self`, unmapped once.
         let _ = unsafe { libc::munmap(self.start.as_ptr().cast(), self.size) };
     }
 }
 
-#[derive(Debug)]
-struct OsMap {
-    /// Callers serialize their writes, but the soundness of a safe function cannot rely on that. The lock is
-    /// uncontended and costs a few nanoseconds.
-    region: Mutex<Region>,
-    len: u64,
+impl OsMap {
+    /// Removes the pages before `end` from the page tables, in steps of [`RELEASE_BYTES`]. The data stays in the page
+    /// cache.
+    fn unmap_before(&self, end: u64) {
+        let end = self.clamp(end);
+        let end = end - end % RELEASE_BYTES;
+        let first = self.released.fetch_max(end, Ordering::Relaxed);
+        if first >= end {
+            return;
+        }
+        // SAFETY: whole pages of the mapping (`first` and `end` are multiples of their size, and `end` is at most
+        // `size`). It is a shared mapping of a file: bytes stored there stay in the file, and the next access maps its
+        // page again. The result is ignored: the pages then stay.
+        let _ = unsafe {
+            let start = self.start.as_ptr().add(first).cast();
+            libc::madvise(start, end - first, libc::MADV_DONTNEED)
+        };
+    }
+
+    /// `offset`, or the end of the mapping if that comes first.
+    fn clamp(&self, offset: u64) -> usize {
+        self.size.min(usize::try_from(offset).unwrap_or(usize::MAX))
+    }
 }
 
 impl MappedFile for OsMap {
@@ -144,60 +146,68 @@ impl MappedFile for OsMap {
 
     fn try_write(&self, offset: u64, bytes: &[u8]) -> bool {
         let end = offset.checked_add(bytes.len() as u64);
-        let in_range = end.is_some_and(|end| end <= self.len);
+        let in_range = end.is_some_and(|end| end <= self.len());
         assert!(
             in_range,
             "{} bytes at {offset} to a mapping of {}",
             bytes.len(),
-            self.len
+            self.size
         );
-        let mut region = self.region.lock();
-        if region.is_refused {
+        let mut was_refused = self.is_refused.lock();
+        if *was_refused {
             return false;
         }
-        let start = region.start.as_ptr();
+        let start = self.start.as_ptr();
         let is_refused = AtomicBool::new(false);
-        let addresses = start.addr()..start.addr() + region.size;
+        let addresses = start.addr()..start.addr() + self.size;
         Access::within(addresses, &is_refused, || {
-            // SAFETY: the range is inside of the mapping (checked above: `len` is the region's
-            // size, so `offset` fits into a usize), which is writable and lives as long as
-            // `region`. The lock makes this the only access, no reference to these bytes is ever
-            // made, and so `bytes` cannot overlap them.
+            // SAFETY: the range is inside of the mapping (checked above, so `offset` fits into a usize), which is
+            // writable and lives as long as `self`. The lock makes this the only access, no reference to these bytes
+            // is ever made, and so `bytes` cannot overlap them.
             unsafe {
                 let to = start.add(offset as usize);
                 ptr::copy_nonoverlapping(bytes.as_ptr(), to, bytes.len());
             }
         });
-        region.is_refused = is_refused.into_inner();
-        region.release(offset as usize + bytes.len());
-        !region.is_refused
+        *was_refused = is_refused.into_inner();
+        let unreleased = (offset as usize).saturating_sub(self.released.load(Ordering::Relaxed));
+        if unreleased >= self.max_unreleased.load(Ordering::Relaxed) {
+            self.unmap_before(offset);
+        }
+        !*was_refused
     }
 
     fn prepare(&self, bytes: u64) {
-        let region = self.region.lock();
-        let size = region
-            .size
-            .min(usize::try_from(bytes).unwrap_or(usize::MAX));
-        for at in (0..size).step_by(PREPARE_BYTES) {
-            // SAFETY: the range is inside the region's mapping, and no byte changes. Failure is harmless: kernels
-            // before 5.14 lack this advice, and a page that cannot be prefaulted faults again on the store.
+        self.prefault(0..bytes);
+    }
+
+    /// Does not yield between its steps: a writer that never yields would then overtake it.
+    fn prefault(&self, range: Range<u64>) {
+        let first = self.clamp(range.start);
+        let first = first - first % PAGE_BYTES.load(Ordering::Relaxed);
+        let end = self.clamp(range.end);
+        for at in (first..end).step_by(PREPARE_BYTES) {
+            let len = PREPARE_BYTES.min(end - at);
+            // SAFETY: the range is inside the mapping, and no byte changes. Failure is harmless: kernels before 5.14
+            // lack this advice, and a page that cannot be prefaulted faults again on the store.
             let failed = unsafe {
-                let start = region.start.as_ptr().add(at).cast();
-                libc::madvise(
-                    start,
-                    PREPARE_BYTES.min(size - at),
-                    libc::MADV_POPULATE_WRITE,
-                )
+                let start = self.start.as_ptr().add(at).cast();
+                libc::madvise(start, len, libc::MADV_POPULATE_WRITE)
             } != 0;
             if failed {
                 break;
             }
-            give_way();
         }
     }
 
+    fn release(&self, end: u64) {
+        self.max_unreleased
+            .store(MAX_UNRELEASED_BYTES, Ordering::Relaxed);
+        self.unmap_before(end);
+    }
+
     fn len(&self) -> u64 {
-        self.len
+        self.size as u64
     }
 }
 
@@ -310,7 +320,7 @@ thread_local! {
 impl Access {
     /// Runs `access`, which reads or writes `addresses`. Sets `is_refused` if a page in the range raises `SIGBUS`.
     #[inline]
-    fn within(addresses: std::ops::Range<usize>, is_refused: &AtomicBool, access: impl FnOnce()) {
+    fn within(addresses: Range<usize>, is_refused: &AtomicBool, access: impl FnOnce()) {
         ACCESS.with(|current| {
             let flag = ptr::from_ref(is_refused).cast_mut();
             current.is_refused.store(flag, Ordering::Relaxed);

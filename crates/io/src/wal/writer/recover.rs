@@ -20,6 +20,7 @@ use crate::wal::segment::{
 };
 use crate::wal::writer::next::{AfterNext, EarlySwitch, Next, Request};
 use crate::wal::writer::sync::IDLE;
+use crate::wal::writer::upkeep::STEP_BYTES;
 use crate::wal::writer::{Inner, Log, Replayed, Shared, invalid};
 
 impl Log {
@@ -120,8 +121,12 @@ impl Log {
                 marker_armed: false,
                 appended_bytes: 0,
                 segment_began: (0, 0),
+                current_synced_bytes: 0,
+                upkeep_due_bytes: STEP_BYTES,
                 scratch: Vec::new(),
             }),
+            defers_jobs: AtomicBool::new(false),
+            deferred_jobs: AtomicU8::new(0),
             prepared: Condvar::new(),
             appended: AtomicU64::new(end.0),
             synced: AtomicU64::new(end.0),

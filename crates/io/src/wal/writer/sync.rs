@@ -66,7 +66,7 @@ impl Shared {
     /// `running`.
     fn sync_now(&self, wanted: u64) -> Result<()> {
         let (target, target_bytes, files, current) = {
-            let inner = self.inner.lock();
+            let mut inner = self.inner.lock();
             if let Some(error) = &inner.poison {
                 return Err(error.duplicate());
             }
@@ -81,6 +81,7 @@ impl Shared {
                 (start, inner.segment_began.0, files, current)
             } else {
                 files.push(Arc::clone(&inner.current.file));
+                inner.current_synced_bytes = inner.appended_bytes;
                 (inner.end(), inner.appended_bytes, files, current)
             }
         };

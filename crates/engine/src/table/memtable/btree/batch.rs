@@ -13,11 +13,16 @@ use crate::table::memtable::btree::{ENTRY_BYTES, Leaf, Link, Tree, is_leaf, orde
 /// restart.
 #[derive(Clone, Copy)]
 pub(crate) struct Descent {
-    link: Link,
+    pub(super) link: Link,
     index: usize,
 }
 
 impl Descent {
+    pub(super) const RESTART: Self = Self {
+        link: ptr::null_mut(),
+        index: 0,
+    };
+
     #[inline]
     fn is_at_inner(&self) -> bool {
         !self.link.is_null() && !is_leaf(self.link)
@@ -25,17 +30,12 @@ impl Descent {
 }
 
 impl<const L: usize, const I: usize> Tree<L, I> {
-    /// Batched [`Tree::head`]. Runs each step of the descent for all keys before the next step, so that the CPU cache
-    /// misses on nodes, and then on entries, overlap.
-    pub(in crate::table::memtable) fn heads<'a>(
-        &'a self,
-        keys: &[&[u8]],
-        descents: &mut Vec<Descent>,
-        mut found: impl FnMut(usize, Option<Entry<'a>>),
-    ) {
-        descents.clear();
+    /// Descends to the leaf of each key. Runs each step for all keys before the next step, so that the CPU cache misses
+    /// overlap.
+    #[inline]
+    pub(super) fn descend_all(&self, keys: &[&[u8]], descents: &mut [Descent]) {
         let link = self.root.load(Ordering::Acquire);
-        descents.resize(keys.len(), Descent { link, index: 0 });
+        descents.fill(Descent { link, index: 0 });
         let mut descending = true;
         while descending {
             descending = false;
@@ -49,7 +49,7 @@ impl<const L: usize, const I: usize> Tree<L, I> {
                 }
             }
             for descent in descents.iter_mut().filter(|descent| descent.is_at_inner()) {
-                // If the node was recycled, the search restarts from the root in the loop below.
+                // If the node was recycled, the caller must search from the root again.
                 descent.link = self
                     .child(descent.link, descent.index)
                     .unwrap_or(ptr::null_mut());
@@ -62,6 +62,18 @@ impl<const L: usize, const I: usize> Tree<L, I> {
                 }
             }
         }
+    }
+
+    /// Batched [`Tree::head`], in which the CPU cache misses on nodes, and then on entries, overlap.
+    pub(in crate::table::memtable) fn heads<'a>(
+        &'a self,
+        keys: &[&[u8]],
+        descents: &mut Vec<Descent>,
+        mut found: impl FnMut(usize, Option<Entry<'a>>),
+    ) {
+        descents.clear();
+        descents.resize(keys.len(), Descent::RESTART);
+        self.descend_all(keys, descents);
         let mut first = 0;
         for (descents, keys) in descents
             .chunks(PREFETCH_BATCH_SIZE)
