@@ -77,6 +77,17 @@ const CASES: &[(&[&str], &[&str])] = &[
             "HDEL k f2",
         ],
     ),
+    (
+        // These leave two pages, and a row in the metadata.
+        &[
+            "HSET k a x b x c x",
+            "EVAL redis.call('HSET','k','big',string.rep('x',2000)) 0",
+            "HSET k b y",
+            "EVAL redis.call('HSET','k','c',string.rep('x',300)) 0",
+            "HSET k d z",
+        ],
+        &["HGETALL k", "HSET k a y", "HDEL k b", "HSET k big y"],
+    ),
 ];
 /// Run after the commands of every case.
 const GENERIC: &[&str] = &[

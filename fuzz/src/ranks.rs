@@ -12,6 +12,9 @@ const LIMITS: Limits = Limits {
     bucket_rows: 4,
     node_children: 4,
     change_bytes: 0,
+    min_rows: 8,
+    metadata_delta_bytes: 8,
+    node_delta_bytes: 8,
     ..Limits::DEFAULT
 };
 /// The rows are the single bytes below this.

@@ -59,12 +59,12 @@ fn expect_startup_failure(build: &Path, dir: &Path, flags: &[&str]) -> ProcessOu
 /// Raises the format version through a follower, and waits until every node has it.
 fn raise(cluster: &Cluster) {
     let raised = upgrade(cluster, (cluster.leader() + 1) % 3);
-    assert!(raised.stderr.contains("format version 6"), "{raised:?}");
+    assert!(raised.stderr.contains("format version 7"), "{raised:?}");
     raised.ok();
     upgrade(cluster, 0).ok();
     for at in 0..3 {
         let started_at = Instant::now();
-        while cluster.cluster_status(at).unwrap()["level"] != 6 {
+        while cluster.cluster_status(at).unwrap()["level"] != 7 {
             assert!(
                 started_at.elapsed() < TIMEOUT,
                 "node {at} keeps the old format version"
@@ -97,7 +97,7 @@ fn a_cluster_is_raised_when_all_nodes_support_the_next_version() {
     raise(&cluster);
     cluster.stop(2);
     cluster.start(2, &[]);
-    assert_eq!(cluster.cluster_status(2).unwrap()["level"], 6);
+    assert_eq!(cluster.cluster_status(2).unwrap()["level"], 7);
     put_and_get(&cluster, "b");
 }
 
@@ -132,7 +132,7 @@ fn only_a_new_cluster_is_raised_automatically() {
     let mut new = Cluster::on_loopback();
     new.start_all();
     until("a new cluster stays at format version 1", || {
-        (new.cluster_status(0)?["level"] == 6).then_some(())
+        (new.cluster_status(0)?["level"] == 7).then_some(())
     });
     assert_eq!(existing.cluster_status(0).unwrap()["level"], 1);
 }
@@ -278,7 +278,7 @@ mod compat {
         cluster.stop(1);
         let peer = cluster.peer[1].clone();
         let output = expect_startup_failure(&old, &cluster.dir(1), &["--peer-addr", &peer]);
-        assert!(output.stderr.contains("format version 6"), "{output:?}");
+        assert!(output.stderr.contains("format version 7"), "{output:?}");
     }
 
     #[test]

@@ -8,6 +8,8 @@
 //!
 //! `UPDATE=1 cargo xtask compat` regenerates the archives. That is needed only after a change to the data below.
 
+mod collections;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -38,8 +38,8 @@ use firn_store::error::Error;
 use firn_store::expiry::Expiry;
 use firn_store::store::read::CollectionSnapshot;
 use firn_store::txn::scans::Scans;
-use firn_store::txn::write_set::PendingWrite;
 pub use firn_store::txn::write_set::{Bytes, KeyEntry, KeyPart, WriteSet};
+use firn_store::txn::write_set::{PendingWrite, ValueKind};
 use parking_lot::Mutex;
 
 use crate::args::Args;
@@ -237,6 +237,11 @@ pub struct Context {
     has_typed_format: bool,
     /// Cache of the last lookup from a namespace id to the hidden namespace with its subkeys.
     pub(crate) subkey_namespace_cache: Option<(u32, ScopedNamespace)>,
+    /// Whether the last collection that was read is external. The next read then takes its snapshot first, which saves
+    /// reading the metadata twice.
+    pub(crate) expects_subkeys: bool,
+    /// Memory for encoding metadata, which the next command reuses.
+    pub(crate) metadata_buffer: Vec<u8>,
     /// Planted bug for tests: reads are not added to the read set.
     pub(crate) skips_read_set: bool,
     /// Whether the running command replies with the version that it writes.
@@ -298,6 +303,8 @@ impl Context {
             supervisor: None,
             has_typed_format: false,
             subkey_namespace_cache: None,
+            expects_subkeys: false,
+            metadata_buffer: Vec::new(),
             skips_read_set: false,
             reply_with_version: false,
             needs_fresh_state: AtomicBool::new(false),
@@ -530,28 +537,28 @@ impl Context {
     /// Writes a string.
     #[inline]
     pub fn put(&mut self, key: &[u8], value: &[u8], expiry: Option<Expiry>) -> CommandResult {
-        self.put_as(key, value, expiry, false)
+        self.put_as(key, value, expiry, ValueKind::Plain)
     }
 
     /// Writes a string or a collection.
     pub(crate) fn put_as(
         &mut self,
         key: &[u8],
-        value: impl AsRef<[u8]> + Into<Vec<u8>>,
+        value: &[u8],
         expiry: Option<Expiry>,
-        is_typed: bool,
+        kind: ValueKind,
     ) -> CommandResult {
-        self.check_size(key, value.as_ref().len())?;
-        self.spend(cost::bytes(value.as_ref().len()))?;
-        if is_typed {
+        self.check_size(key, value.len())?;
+        self.spend(cost::bytes(value.len()))?;
+        if kind != ValueKind::Plain {
             self.require_typed_format()?;
         }
         if self.notify_flags & notify::NEW != 0 {
             self.record_new(key)?;
         }
         let write = PendingWrite {
-            value: Some(value.into()),
-            is_typed,
+            value: Some(value),
+            kind,
             expiry,
         };
         self.write(key, write)?;
@@ -559,7 +566,7 @@ impl Context {
     }
 
     #[inline]
-    fn write(&mut self, key: &[u8], write: PendingWrite) -> CommandResult {
+    fn write(&mut self, key: &[u8], write: PendingWrite<'_>) -> CommandResult {
         self.ns.need(Right::Write, key)?;
         self.fence.check_key(&self.ns, key, Right::Write)?;
         let writes = self

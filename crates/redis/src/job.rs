@@ -22,6 +22,7 @@ use firn_store::error::{Error, Result};
 use firn_store::expiry::Expiry;
 use firn_store::txn::job::{Job, JobStep, Txn, WaitKeys};
 use firn_store::txn::write_set::PendingWrite;
+use smallvec::SmallVec;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use crate::context::Context;
@@ -210,7 +211,7 @@ impl CommandJob {
                 let (command, args) = commands.get(at);
                 command?.key_positions(args).next().map(|at| args.get(at))
             };
-            let mut keys = Vec::with_capacity(next.len());
+            let mut keys = SmallVec::<[_; prefetch::MAX_KEYS]>::new();
             keys.extend(next.filter_map(first_key));
             keys.dedup();
             if keys.len() >= prefetch::MIN_KEYS {
@@ -542,10 +543,10 @@ impl Job for CommandJob {
             cached.clear();
         }
         self.run.answer = Some(answer);
+        let value = id.value(&cached);
         let write = PendingWrite {
-            value: Some(id.value(&cached)),
-            is_typed: false,
             expiry: Some(Expiry::after(dedup::REPLY_TTL_MS, self.context.time_ms())),
+            ..PendingWrite::plain(&value)
         };
         txn.writes.insert(&replies, &id.key(), write);
         txn.writes.emit(&mut txn.batch)

@@ -97,7 +97,7 @@ pub(crate) fn write(
     expiry: Option<Expiry>,
     is_continuation: bool,
 ) -> CommandResult {
-    let open = |s: &mut Context, kind: Type| -> Result<Collection, CommandError> {
+    let open = |s: &mut Context, kind: Type| -> Result<Box<Collection>, CommandError> {
         let found = if is_continuation {
             Collection::fetch(s, key, kind)?
         } else {

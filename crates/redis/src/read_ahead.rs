@@ -20,6 +20,8 @@ use crate::types::hash::row_of;
 
 /// How many commands of a pipeline are read ahead at once.
 pub const MAX_COMMANDS: usize = 256;
+/// The groups of the commands that work on collections.
+const COLLECTION_GROUPS: [&str; 6] = ["hash", "list", "set", "sorted-set", "geo", "stream"];
 
 /// How much of its keys a command reads. `None` if it reads nothing.
 fn depth_of<R>(command: &Command<R>, args: Args<'_>) -> Option<Depth> {
@@ -98,7 +100,9 @@ pub(super) fn plan<'a, R: 'a>(
         match stage {
             Stage::Keys => keys.for_each(|key| plan.add(&ns.namespace, depth, key.to_vec())),
             Stage::Subkeys => {
-                if let Some(key) = keys.next() {
+                if let Some(key) = keys.next()
+                    && COLLECTION_GROUPS.contains(&command.group)
+                {
                     plan_subkeys(redis, ns, key, element_names(command, args), plan);
                 }
             }
@@ -106,7 +110,7 @@ pub(super) fn plan<'a, R: 'a>(
     }
 }
 
-/// Adds the subkeys of the elements `names`, if `key` holds an external collection.
+/// Adds the subkeys of the elements `names`, if `key` holds an external collection, or all pages of a paged one.
 fn plan_subkeys<'a>(
     redis: &Redis,
     ns: &ScopedNamespace,
@@ -114,8 +118,6 @@ fn plan_subkeys<'a>(
     names: impl Iterator<Item = &'a [u8]>,
     plan: &mut ReadPlan,
 ) -> Option<()> {
-    let mut names = names.peekable();
-    names.peek()?;
     let subkeys = redis.store.subkeys_of(ns).ok()??;
     let metadata = redis
         .store
@@ -123,9 +125,12 @@ fn plan_subkeys<'a>(
         .ok()??;
     let collection = Collection::of(key, &KeyEntry::from(metadata.entry)).ok()?;
     let external = collection.external()?;
-    for name in names {
-        let subkey = external.key(&row_of(name).0);
-        plan.add(&subkeys.namespace, Depth::Value, subkey);
+    let mut wanted = collection.unread_page_subkeys();
+    if wanted.is_empty() {
+        wanted.extend(names.map(|name| external.key(&row_of(name).0)));
+    }
+    for subkey in wanted {
+        plan.add(&subkeys.namespace, Depth::Value, subkey.to_vec());
     }
     Some(())
 }

@@ -10,8 +10,6 @@
 
 pub(crate) mod items;
 
-use std::io::Write as _;
-
 use firn_api::code::Code;
 use firn_store::error::Error;
 use tokio::sync::mpsc::Sender;
@@ -157,7 +155,12 @@ impl ReplyBuffer {
     /// Writes a double.
     #[inline]
     pub fn double(&mut self, value: f64) {
-        self.double_of(&double_text(value));
+        // Most scores are integers, which need no allocation. Zero has a sign.
+        if value != 0.0 && is_exact_integer(value) {
+            self.double_of(itoa::Buffer::new().format(value as i64));
+        } else {
+            self.double_of(&double_text(value));
+        }
     }
 
     /// Writes a double that is already formatted.
@@ -292,11 +295,17 @@ impl ReplyBuffer {
         if (0..10).contains(&value) {
             self.bytes.push(b'0' + value as u8);
         } else {
-            // Writing to a vector does not fail.
-            let _ = write!(self.bytes, "{value}");
+            let mut digits = itoa::Buffer::new();
+            self.bytes
+                .extend_from_slice(digits.format(value).as_bytes());
         }
         self.bytes.extend_from_slice(b"\r\n");
     }
+}
+
+/// Whether `value` is an integer below 2^53, up to which every integer is a double.
+fn is_exact_integer(value: f64) -> bool {
+    value.fract() == 0.0 && value.abs() < (1_u64 << f64::MANTISSA_DIGITS) as f64
 }
 
 /// Formats a double as Redis does: the shortest text that round-trips, with an exponent if it would be long.
@@ -307,8 +316,7 @@ pub fn double_text(value: f64) -> String {
     if value.is_infinite() {
         return if value > 0.0 { "inf" } else { "-inf" }.to_owned();
     }
-    // Integers below 2^53 are exact.
-    if value.fract() == 0.0 && value.abs() < (1_u64 << 53) as f64 {
+    if is_exact_integer(value) {
         let sign = if value.is_sign_negative() && value == 0.0 {
             "-"
         } else {

@@ -16,6 +16,7 @@ use crate::context::{Bytes, Context, KeyEntry, KeyPart};
 use crate::error::{CommandError, CommandResult, WRONG_TYPE};
 use crate::meter::cost;
 use crate::types::segments::{DAMAGED, Segmented, is_segmented};
+use crate::types::value_kind;
 
 /// A change rewrites a string whole if that copies at most this many unchanged bytes.
 const MAX_REWRITE_BYTES: usize = 16 << 10;
@@ -161,7 +162,8 @@ impl Context {
         {
             return Segmented::create(self, key, &found.value, expiry);
         }
-        self.put_as(key, found.value.into_vec(), expiry, found.is_typed)
+        let kind = value_kind(&found.value, found.is_typed);
+        self.put_as(key, &found.value, expiry, kind)
     }
 
     fn may_segment(&self, key: &[u8]) -> Result<bool, CommandError> {
@@ -267,7 +269,7 @@ impl<'k> StringEdit<'k> {
         if is_small_change && s.may_segment(self.key)? {
             Segmented::create(s, self.key, &value, self.expiry)
         } else {
-            s.put_as(self.key, value, self.expiry, false)
+            s.put(self.key, &value, self.expiry)
         }
     }
 }

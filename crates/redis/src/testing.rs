@@ -7,6 +7,7 @@ use firn_store::access::Caller;
 use crate::error::CommandError;
 use crate::local::Origin;
 use crate::multi::CommandList;
+use crate::reply::ReplyBuffer;
 use crate::request::{CommandRequest, CommandResponse};
 use crate::state::Redis;
 use crate::wait::Unblock;
@@ -38,4 +39,20 @@ pub(crate) async fn call(
         ticket.acked().await?;
     }
     Ok(response)
+}
+
+/// The words of the reply to a command, without lengths.
+pub(crate) async fn run_as(redis: &Arc<Redis>, caller: &Caller, words: &[&str]) -> String {
+    let mut out = ReplyBuffer::new();
+    match call(redis, caller, Arc::new(request_of(&[words]))).await {
+        Ok(response) => out.bytes.extend(response.reply),
+        Err(error) => error.write_to(&mut out),
+    }
+    let text = String::from_utf8_lossy(&out.bytes);
+    let lines = text.lines().filter(|line| !line.starts_with(['*', '$']));
+    lines.collect::<Vec<_>>().join(" ")
+}
+
+pub(crate) async fn run(redis: &Arc<Redis>, command: &str) -> String {
+    run_as(redis, ADMIN, &command.split(' ').collect::<Vec<_>>()).await
 }

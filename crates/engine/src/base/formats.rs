@@ -17,11 +17,12 @@
 //! | 4 | rank indexes and counters in Redis collections |
 //! | 5 | shards |
 //! | 6 | SSTables of version 2, and Zstandard in the default build; observations in the replicated log |
+//! | 7 | paged Redis collections; deltas in rank indexes |
 
 /// The format version of a database that does not record one.
 pub const OLDEST: u16 = 1;
 /// The newest format version that this build supports.
-pub const NEWEST: u16 = 6;
+pub const NEWEST: u16 = 7;
 /// The format version that introduced typed values.
 pub const TYPED: u16 = 3;
 /// The format version that introduced rank indexes and counters in collections, which older builds would not update,
@@ -33,6 +34,8 @@ pub const SHARDED: u16 = 5;
 pub const PAGED: u16 = 6;
 /// The format version that introduced observations in log entries, and read sets in writes that a follower forwards.
 pub const OBSERVED: u16 = 6;
+/// The format version that introduced paged collections and deltas in rank indexes, which keep small writes small.
+pub const INCREMENTAL: u16 = 7;
 
 /// Returns an error message if this build does not support format version `level`.
 pub fn unknown(level: u16) -> Option<String> {

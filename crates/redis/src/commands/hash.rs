@@ -3,7 +3,7 @@
 //! A stored field value starts with a tag byte: 0, or 1 followed by the expiry time (u64, Unix milliseconds). A field
 //! that expires also has an entry in the TTL index ([`ttl_index`]), and its hash's `meta` is the byte 1.
 
-use firn_io::codec::{get_u64, put_u8, put_u64};
+use firn_io::codec::get_u64;
 use firn_rdb::{ExpiringField, Object};
 use firn_store::backend::ScopedNamespace;
 
@@ -17,6 +17,7 @@ use crate::reply::{Proto, ReplyBuffer};
 use crate::reply_limit::RepeatLimit;
 use crate::scan_options::{PageOptions, write_page};
 use crate::types::hash::Fields;
+use crate::types::short_bytes::{ShortBytes, concat};
 use crate::types::{Collection, Type, ttl_index};
 
 /// Decodes a stored field value. Returns `None` if the field has expired.
@@ -40,17 +41,14 @@ pub fn expiry_of(stored: &[u8]) -> Option<u64> {
 
 /// The stored value of a field that expires, with another expiry.
 pub fn with_expiry(expiring: &[u8], at_ms: u64) -> Vec<u8> {
-    stored(&expiring[1 + size_of::<u64>()..], Some(at_ms))
+    stored(&expiring[1 + size_of::<u64>()..], Some(at_ms)).to_vec()
 }
 
-pub(crate) fn stored(value: &[u8], expires_at: Option<u64>) -> Vec<u8> {
-    let mut out = Vec::with_capacity(value.len() + 9);
-    put_u8(&mut out, u8::from(expires_at.is_some()));
-    if let Some(at) = expires_at {
-        put_u64(&mut out, at);
+pub(crate) fn stored(value: &[u8], expires_at: Option<u64>) -> ShortBytes {
+    match expires_at {
+        Some(at) => concat([&[1], &at.to_le_bytes(), value]),
+        None => concat([&[0], value]),
     }
-    out.extend_from_slice(value);
-    out
 }
 
 pub(crate) fn fetch(s: &mut Context, key: &[u8]) -> Result<Option<Fields>, CommandError> {
@@ -87,7 +85,7 @@ pub(crate) fn delete_if_all_expired(
 /// Writes a hash from which fields may have been removed, and emits `events`.
 pub(crate) fn store_with(
     s: &mut Context,
-    hash: &Fields,
+    hash: &mut Fields,
     events: &[(bool, &'static str)],
 ) -> CommandResult {
     hash.store(s)?;
@@ -187,14 +185,14 @@ pub(crate) fn index_expiry(
     let Some(at) = at else {
         return Ok(());
     };
-    hash.0.meta = vec![1];
+    hash.0.meta = ShortBytes::from_slice(&[1]);
     ttl_index::insert(s, (&hash.0.key, field), old, at)
 }
 
 /// Indexes the expiring fields of a renamed or copied hash under its new key `to`. `hash` is read from `ns`.
 pub(crate) fn index_all_expiries(
     s: &mut Context,
-    hash: Collection,
+    hash: Box<Collection>,
     ns: &ScopedNamespace,
     to: &[u8],
 ) -> CommandResult {
@@ -301,7 +299,7 @@ pub(crate) fn hdel(s: &mut Context, args: Args<'_>) -> CommandResult {
             deleted += i64::from(remove(s, &mut hash, field)?);
         }
         if hash.len() < len {
-            store_with(s, &hash, &[(deleted > 0, "hdel")])?;
+            store_with(s, &mut hash, &[(deleted > 0, "hdel")])?;
         }
     }
     s.out.int(deleted);

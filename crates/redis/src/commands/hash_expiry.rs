@@ -100,7 +100,11 @@ fn expire(s: &mut Context, args: Args<'_>, ms: i64, is_relative: bool) -> Comman
         }
     }
     if is_changed || is_deleted {
-        store_with(s, &hash, &[(is_deleted, "hdel"), (is_changed, "hexpire")])?;
+        store_with(
+            s,
+            &mut hash,
+            &[(is_deleted, "hdel"), (is_changed, "hexpire")],
+        )?;
     }
     Ok(())
 }
@@ -133,7 +137,7 @@ pub(crate) fn purge(s: &mut Context, args: Args<'_>) -> CommandResult {
             }
         }
         if purged > 0 {
-            store_with(s, &hash, &[(true, "hexpired")])?;
+            store_with(s, &mut hash, &[(true, "hexpired")])?;
         }
     }
     s.out.int(purged);
@@ -161,7 +165,7 @@ pub(crate) fn hpersist(s: &mut Context, args: Args<'_>) -> CommandResult {
             (value, _) => s.out.int(if value.is_some() { -1 } else { -2 }),
         }
     }
-    if let Some(hash) = hash.filter(|_| is_changed) {
+    if let Some(mut hash) = hash.filter(|_| is_changed) {
         hash.store(s)?;
         s.event(notify::HASH, "hpersist", args.get(1));
     }
@@ -364,7 +368,7 @@ pub(crate) fn hsetex(s: &mut Context, args: Args<'_>) -> CommandResult {
             write_field(s, &mut hash, pairs.get(at), pairs.get(at + 1), change)?;
         }
         let expires = matches!(change, ExpiryChange::At(_));
-        store_with(s, &hash, &[(true, "hset"), (expires, "hexpire")])?;
+        store_with(s, &mut hash, &[(true, "hset"), (expires, "hexpire")])?;
     }
     s.out.int(i64::from(!is_refused));
     Ok(())
@@ -396,7 +400,7 @@ pub(crate) fn hgetex(s: &mut Context, args: Args<'_>) -> CommandResult {
     if is_changed {
         let is_persist = options.change == Some(ExpiryChange::Persist);
         let name = if is_persist { "hpersist" } else { "hexpire" };
-        store_with(s, &hash, &[(true, name)])?;
+        store_with(s, &mut hash, &[(true, name)])?;
     }
     Ok(())
 }
@@ -420,8 +424,8 @@ pub(crate) fn hgetdel(s: &mut Context, args: Args<'_>) -> CommandResult {
             is_changed = true;
         }
     }
-    if let Some(hash) = hash.filter(|_| is_changed) {
-        store_with(s, &hash, &[(true, "hdel")])?;
+    if let Some(mut hash) = hash.filter(|_| is_changed) {
+        store_with(s, &mut hash, &[(true, "hdel")])?;
     }
     Ok(())
 }

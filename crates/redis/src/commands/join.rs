@@ -278,7 +278,7 @@ impl<'c> Source<'c> {
         // External inputs require subkey order. Without them any order works, so sort by name for a readable reply.
         let sort_key = |member: &[u8]| match external {
             0 => member.to_vec(),
-            _ => row_of(member).0,
+            _ => row_of(member).0.to_vec(),
         };
         let rest = table.iter().map(|(m, value)| (sort_key(m), m, value));
         let mut rest: Vec<_> = rest.collect();

@@ -265,7 +265,7 @@ fn move_value(
         }
         s.delete_found(from, &found)?;
     } else {
-        let renamed = Collection::of(from, &found)?.renamed(s, to)?;
+        let mut renamed = Collection::load(s, from, &found)?.renamed(s, to)?;
         renamed.store(s, false)?;
         let ns = s.ns.clone();
         hash::index_all_expiries(s, renamed, &ns, to)?;
@@ -419,7 +419,10 @@ fn copy_into(
         return Ok(false);
     }
     if found.is_typed {
-        let original = Collection::of(from, found)?;
+        let target_ns = std::mem::replace(&mut s.ns, source_ns.clone());
+        let original = Collection::load(s, from, found);
+        s.ns = target_ns;
+        let original = original?;
         original.copied(s, source_ns, to)?.store(s, false)?;
         // Read the original, because the subkeys of the copy are not visible yet.
         hash::index_all_expiries(s, original, source_ns, to)?;

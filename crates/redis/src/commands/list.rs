@@ -37,7 +37,7 @@ fn end(text: &[u8]) -> Result<End, CommandError> {
 }
 
 /// Stores a changed list and emits `event`, followed by `del` if the list is now empty.
-fn store(s: &mut Context, mut list: List, event: &'static str) -> CommandResult {
+fn store(s: &mut Context, list: &mut List, event: &'static str) -> CommandResult {
     list.store(s)?;
     s.event(notify::LIST, event, &list.collection.key);
     if list.len() == 0 {
@@ -67,7 +67,7 @@ fn push(s: &mut Context, args: Args<'_>, end: End, must_exist: bool) -> CommandR
         list.push(s, end, element)?;
     }
     s.out.number(list.len());
-    store(s, list, name_of(end, "lpush", "rpush"))
+    store(s, &mut list, name_of(end, "lpush", "rpush"))
 }
 
 pub(crate) fn lpush(s: &mut Context, args: Args<'_>) -> CommandResult {
@@ -101,7 +101,7 @@ pub(crate) fn linsert(s: &mut Context, args: Args<'_>) -> CommandResult {
         return Ok(());
     }
     s.out.number(list.len());
-    store(s, list, "linsert")
+    store(s, &mut list, "linsert")
 }
 
 pub(crate) fn lset(s: &mut Context, args: Args<'_>) -> CommandResult {
@@ -110,7 +110,7 @@ pub(crate) fn lset(s: &mut Context, args: Args<'_>) -> CommandResult {
         return Err(command_error("ERR index out of range"));
     }
     s.out.ok();
-    store(s, list, "lset")
+    store(s, &mut list, "lset")
 }
 
 // ---- pop ----------------------------------------------------------------------------------------
@@ -132,7 +132,7 @@ fn take(
         }
         taken.push(element);
     }
-    store(s, list, name_of(end, "lpop", "rpop"))?;
+    store(s, &mut list, name_of(end, "lpop", "rpop"))?;
     Ok(taken)
 }
 
@@ -276,18 +276,18 @@ fn move_element(s: &mut Context, from: &[u8], to: &[u8], out: End, into: End) ->
     let Some(element) = source.pop(s, out)? else {
         // A damaged list has turned out to be empty.
         s.out.null();
-        return store(s, source, popped);
+        return store(s, &mut source, popped);
     };
     match target {
         None => {
             source.push(s, into, &element)?;
             s.event(notify::LIST, popped, from);
-            store(s, source, pushed)?;
+            store(s, &mut source, pushed)?;
         }
         Some(mut target) => {
             target.push(s, into, &element)?;
-            store(s, target, pushed)?;
-            store(s, source, popped)?;
+            store(s, &mut target, pushed)?;
+            store(s, &mut source, popped)?;
         }
     }
     s.out.bulk(&element);
@@ -332,7 +332,7 @@ pub(crate) fn lrem(s: &mut Context, args: Args<'_>) -> CommandResult {
     s.out.number(removed);
     match removed {
         0 => Ok(()),
-        _ => store(s, list, "lrem"),
+        _ => store(s, &mut list, "lrem"),
     }
 }
 
@@ -341,7 +341,7 @@ pub(crate) fn ltrim(s: &mut Context, args: Args<'_>) -> CommandResult {
     let stop = int(args.get(3))?;
     if let Some(mut list) = List::fetch(s, args.get(1))? {
         if list.trim(s, start, stop)? {
-            store(s, list, "ltrim")?
+            store(s, &mut list, "ltrim")?
         } else {
             list.collection.delete(s)?;
             s.event(notify::LIST, "ltrim", args.get(1));

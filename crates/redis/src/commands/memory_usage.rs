@@ -18,7 +18,11 @@ const DEFAULT_SAMPLES: u64 = 32;
 const PENDING_BYTES: u64 = 128;
 
 /// Estimates the bytes of the subkeys of an external collection from its first `samples` elements.
-fn subkey_bytes(s: &mut Context, found: Collection, samples: u64) -> Result<u64, CommandError> {
+fn subkey_bytes(
+    s: &mut Context,
+    found: Box<Collection>,
+    samples: u64,
+) -> Result<u64, CommandError> {
     let mut seen = 0;
     let mut bytes = 0;
     let mut more = 0;
@@ -86,10 +90,12 @@ pub(crate) fn memory_usage(s: &mut Context, args: Args<'_>) -> CommandResult {
     };
     let mut bytes = (key.len() + len) as u64 + ENTRY_OVERHEAD_BYTES;
     if found.is_typed {
-        let collection = Collection::of(key, &found)?;
-        if collection.external().is_some() {
-            bytes = bytes.saturating_add(subkey_bytes(s, collection, samples)?);
-        }
+        let collection = Collection::load(s, key, &found)?;
+        let more = match collection.external() {
+            Some(_) => subkey_bytes(s, collection, samples)?,
+            None => collection.paged_bytes() as u64,
+        };
+        bytes = bytes.saturating_add(more);
     }
     s.out.number(bytes);
     Ok(())

@@ -24,7 +24,7 @@ fn view(s: &mut Context, key: &[u8]) -> Result<Option<Fields>, CommandError> {
     Fields::view(s, key, Type::Set)
 }
 
-fn store(s: &mut Context, set: &Fields, event: &'static str) -> CommandResult {
+fn store(s: &mut Context, set: &mut Fields, event: &'static str) -> CommandResult {
     set.store(s)?;
     s.event(notify::SET, event, &set.0.key);
     if set.len() == 0 {
@@ -43,7 +43,7 @@ pub(crate) fn sadd(s: &mut Context, args: Args<'_>) -> CommandResult {
         added += i64::from(set.put(s, member, b"")?);
     }
     if added > 0 {
-        store(s, &set, "sadd")?;
+        store(s, &mut set, "sadd")?;
     }
     s.out.int(added);
     Ok(())
@@ -56,7 +56,7 @@ pub(crate) fn srem(s: &mut Context, args: Args<'_>) -> CommandResult {
             removed += i64::from(set.remove(s, member)?);
         }
         if removed > 0 {
-            store(s, &set, "srem")?;
+            store(s, &mut set, "srem")?;
         }
     }
     s.out.int(removed);
@@ -81,9 +81,9 @@ pub(crate) fn smove(s: &mut Context, args: Args<'_>) -> CommandResult {
     if is_moved {
         let mut target = target.unwrap_or_else(|| Fields::new(to, Type::Set));
         let is_new = target.put(s, member, b"")?;
-        store(s, &source, "srem")?;
+        store(s, &mut source, "srem")?;
         if is_new {
-            store(s, &target, "sadd")?;
+            store(s, &mut target, "sadd")?;
         }
     }
     s.out.int(i64::from(is_moved));
@@ -183,7 +183,7 @@ pub(crate) fn spop(s: &mut Context, args: Args<'_>) -> CommandResult {
     for (member, _) in &found {
         set.remove(s, member)?;
     }
-    store(s, &set, "spop")
+    store(s, &mut set, "spop")
 }
 
 pub(crate) fn srandmember(s: &mut Context, args: Args<'_>) -> CommandResult {
@@ -257,7 +257,7 @@ fn join_store(s: &mut Context, args: Args<'_>, join: Join, event: &'static str) 
     Joined::open(s, args.from(2), join, false)?
         .each(s, |s, member, _| set.insert(s, member, b"").map(|()| true))?;
     if s.clear_destination(args.get(1), set.len())? {
-        store(s, &set, event)?;
+        store(s, &mut set, event)?;
     }
     s.out.number(set.len());
     Ok(())

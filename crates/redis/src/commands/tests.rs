@@ -6,28 +6,11 @@ use std::sync::Arc;
 use firn_io::rng::split_mix;
 use firn_store::access::{Caller, Grant};
 
-use crate::reply::ReplyBuffer;
 use crate::state::Redis;
-use crate::testing::{ADMIN, call, redis, request_of};
+use crate::testing::{ADMIN, redis, run, run_as};
 
 /// Enough for a collection to outgrow its inline form.
 const STEPS: u64 = 600;
-
-/// The words of the reply to a command, without lengths.
-async fn run_as(redis: &Arc<Redis>, caller: &Caller, words: &[&str]) -> String {
-    let mut out = ReplyBuffer::new();
-    match call(redis, caller, Arc::new(request_of(&[words]))).await {
-        Ok(response) => out.bytes.extend(response.reply),
-        Err(error) => error.write_to(&mut out),
-    }
-    let text = String::from_utf8_lossy(&out.bytes);
-    let lines = text.lines().filter(|line| !line.starts_with(['*', '$']));
-    lines.collect::<Vec<_>>().join(" ")
-}
-
-async fn run(redis: &Arc<Redis>, command: &str) -> String {
-    run_as(redis, ADMIN, &command.split(' ').collect::<Vec<_>>()).await
-}
 
 fn has_subkeys(redis: &Redis) -> bool {
     let ns = redis.store.default_namespace(ADMIN);

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
+use smallvec::SmallVec;
+
 use crate::args::Args;
 use crate::commands::join::{Join, Joined, Scores};
 use crate::commands::list::{count_of, counted_keys, timeout};
@@ -15,6 +17,7 @@ use crate::reply::{Proto, ReplyBuffer};
 use crate::scan_options::{PageOptions, write_page};
 use crate::types::hash::Fields;
 use crate::types::list::range_of;
+use crate::types::short_bytes::ShortBytes;
 use crate::types::zset::{MemberRange, SortedSet, read_score};
 use crate::wait::WaitKind;
 
@@ -147,7 +150,9 @@ pub(crate) fn zadd(s: &mut Context, args: Args<'_>) -> CommandResult {
     let mut options = AddOptions::default();
     let mut at = 2;
     while at < args.len() {
-        match args.get(at).to_ascii_lowercase().as_slice() {
+        let mut option = ShortBytes::from_slice(args.get(at));
+        option.make_ascii_lowercase();
+        match option.as_slice() {
             b"nx" => options.nx = true,
             b"xx" => options.xx = true,
             b"gt" => options.gt = true,
@@ -177,7 +182,7 @@ pub(crate) fn zadd(s: &mut Context, args: Args<'_>) -> CommandResult {
             "ERR INCR option supports a single increment-element pair",
         ));
     }
-    let mut members = Vec::with_capacity(pairs.len() / 2);
+    let mut members = SmallVec::<[_; 4]>::with_capacity(pairs.len() / 2);
     for at in (0..pairs.len()).step_by(2) {
         members.push((float(pairs.get(at)).ok_or(NOT_A_FLOAT)?, pairs.get(at + 1)));
     }

@@ -102,11 +102,7 @@ fn load(s: &mut Context, hidden: &ScopedNamespace) -> Result<Stored, CommandErro
 fn emit(s: &mut Context, entry: Option<(&ScopedNamespace, Vec<u8>, Vec<u8>)>) -> CommandResult {
     let writes = s.write_set.as_mut().ok_or(CommandError::NeedsTransaction)?;
     if let Some((hidden, key, value)) = entry {
-        let write = PendingWrite {
-            value: Some(value),
-            ..PendingWrite::DELETED
-        };
-        writes.insert(hidden, &key, write);
+        writes.insert(hidden, &key, PendingWrite::plain(&value));
     }
     Ok(writes.emit(&mut s.batch)?)
 }

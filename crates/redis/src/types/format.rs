@@ -1,8 +1,8 @@
-//! Decides whether a command may write the structures added in format version 4: rank indexes, counters and segmented
-//! strings.
+//! Decides whether a command may write the structures of later format versions: rank indexes, counters and segmented
+//! strings from version 4, pages and the deltas of rank indexes from version 7.
 //!
 //! These structures only make commands faster, so their absence is never an error. A value that already has one must
-//! keep it up to date without checking the version: the store had version 4 when the structure was written, and a
+//! keep it up to date without checking the version: the store had that version when the structure was written, and a
 //! version is never lowered.
 
 use firn_engine::formats;
@@ -11,19 +11,28 @@ use crate::context::Context;
 use crate::error::CommandError;
 
 impl Context {
-    /// Whether the running command may add a structure of [`formats::INDEXED`] to a value. Call it only just before
-    /// writing one, because it upgrades a standalone store. A cluster is upgraded by its operator, who may still want
-    /// to roll back.
+    /// Whether the running command may add a structure of [`formats::INDEXED`] to a value.
     pub(crate) fn may_write_indexed(&self) -> Result<bool, CommandError> {
-        let redis = self.redis();
-        if redis.store.engine().format_level() >= formats::INDEXED {
+        self.may_write(formats::INDEXED)
+    }
+
+    /// Whether the running command may add a structure of [`formats::INCREMENTAL`] to a value.
+    pub(crate) fn may_write_incremental(&self) -> Result<bool, CommandError> {
+        self.may_write(formats::INCREMENTAL)
+    }
+
+    /// Call this only just before writing a structure of `version`, because it upgrades a standalone store. A cluster
+    /// is upgraded by its operator, who may still want to roll back.
+    fn may_write(&self, version: u16) -> Result<bool, CommandError> {
+        let store = self.store();
+        if store.engine().format_level() >= version {
             return Ok(true);
         }
-        if redis.store.backend.node().is_some() {
+        if store.backend.node().is_some() {
             return Ok(false);
         }
         self.need_blocking_pool()?;
         // If the manifest cannot be written, the command's own write reports the cause, or succeeds in the old form.
-        Ok(redis.store.require_format_version(formats::INDEXED).is_ok())
+        Ok(store.require_format_version(version).is_ok())
     }
 }

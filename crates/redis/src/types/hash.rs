@@ -19,6 +19,7 @@ use sha2::{Digest, Sha256};
 use crate::context::{Context, max_request};
 use crate::error::{CommandError, CommandResult, command_error_with};
 use crate::meter::cost;
+use crate::types::short_bytes::{ShortBytes, concat};
 use crate::types::{Collection, Elements, Type, prefix_bounds};
 
 /// Maximum length of a name that is stored in the subkey itself.
@@ -31,7 +32,7 @@ const MAX_REJECTED_DRAWS: u32 = 64;
 
 /// A hash or a set.
 #[derive(Clone, Debug)]
-pub(crate) struct Fields(pub(crate) Collection);
+pub(crate) struct Fields(pub(crate) Box<Collection>);
 
 pub(crate) fn hash_of(name: &[u8]) -> u32 {
     (xxhash_rust::xxh3::xxh3_64(name) >> 32) as u32
@@ -41,28 +42,23 @@ pub(crate) fn hash_of(name: &[u8]) -> u32 {
     clippy::big_endian_bytes,
     reason = "byte order must equal numeric order"
 )]
-fn start_of(hash: u32) -> Vec<u8> {
-    let mut row = vec![b'm'];
-    row.extend_from_slice(&hash.to_be_bytes());
-    row
+fn start_of(hash: u32) -> [u8; 5] {
+    let [a, b, c, d] = hash.to_be_bytes();
+    [b'm', a, b, c, d]
 }
 
 /// A name and a value.
 pub(crate) type Pair = (Vec<u8>, Vec<u8>);
 
 /// Returns the subkey for `name` and the prefix of its stored value.
-pub(crate) fn row_of(name: &[u8]) -> (Vec<u8>, Vec<u8>) {
-    let mut row = start_of(hash_of(name));
+pub(crate) fn row_of(name: &[u8]) -> (ShortBytes, Vec<u8>) {
+    let start = start_of(hash_of(name));
     let mut value = Vec::new();
     if name.len() <= MAX_NAME_IN_KEY_BYTES {
-        row.push(0);
-        row.extend_from_slice(name);
-    } else {
-        row.push(1);
-        row.extend_from_slice(&Sha256::digest(name));
-        put_bytes(&mut value, name);
+        return (concat([&start, &[0], name]), value);
     }
-    (row, value)
+    put_bytes(&mut value, name);
+    (concat([&start, &[1], &Sha256::digest(name)]), value)
 }
 
 /// Decodes a subkey and its stored value into the element's name and value.
@@ -301,7 +297,7 @@ impl Fields {
         let mut next = 0;
         let mut last = None;
         let mut found = Vec::new();
-        let bounds = (Bound::Included(start_of(from)), end);
+        let bounds = (Bound::Included(start_of(from).to_vec()), end);
         let memory = s.memory();
         self.0.walk(s, bounds, false, count, |row, value| {
             let hash = row.get(1..5).map(<[u8]>::to_vec);
@@ -336,7 +332,7 @@ impl Fields {
         let mut found = None;
         // Scan from the random position and wrap around if needed.
         for start in [from, 0] {
-            let bounds = (Bound::Included(start_of(start)), end.clone());
+            let bounds = (Bound::Included(start_of(start).to_vec()), end.clone());
             self.0.walk(s, bounds, false, SAMPLE_WINDOW, |row, value| {
                 if skip > 0 {
                     skip -= 1;
@@ -465,7 +461,8 @@ impl Fields {
     }
 
     /// Writes the metadata, or deletes the collection if it is empty.
-    pub(crate) fn store(&self, s: &mut Context) -> CommandResult {
-        self.0.store(s, self.len() == 0)
+    pub(crate) fn store(&mut self, s: &mut Context) -> CommandResult {
+        let is_empty = self.len() == 0;
+        self.0.store(s, is_empty)
     }
 }

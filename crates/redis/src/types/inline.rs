@@ -4,63 +4,180 @@
 //! table := n varint | n * (length of the key varint | length of the value varint | key | value)
 //! ```
 
-use firn_io::codec::{Reader, put_varint_u64};
+use std::cell::Cell;
+use std::mem;
+
+use firn_io::codec::{MAX_VARINT_U32_LEN, Reader, put_varint_u64};
+
+use crate::types::short_bytes::ShortBytes;
 
 /// A table with more rows or more bytes than these limits moves to subkeys.
-const MAX_ROWS: usize = 128;
+pub(super) const MAX_ROWS: usize = 128;
 const MAX_BYTES: usize = 4 << 10;
-/// Room for a small row in a decoded table, which saves a reallocation.
-const SPARE_BYTES: usize = 64;
+/// The usual size of the two lengths of an encoded row.
+const LENGTHS_BYTES: usize = 2;
 
-#[derive(Clone, Copy, Debug)]
-struct Row {
-    at: u32,
-    key: u32,
-    value: u32,
+/// A table whose buffers have grown beyond this does not leave them to the next one.
+const MAX_KEPT_BYTES: usize = 16 << 10;
+
+thread_local! {
+    /// The empty buffers of the last table that was dropped on this thread.
+    static SPARE: Cell<(Vec<u8>, Vec<Row>)> = const { Cell::new((Vec::new(), Vec::new())) };
 }
 
-/// Key/value rows, in an order that the caller maintains.
+/// Where a row is stored. Neighbouring rows of a [page](super::pages) have consecutive origins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Origin(u32);
+
+impl Origin {
+    /// Nowhere yet: the running command has written it.
+    pub(super) const NEW: Self = Self(u32::MAX);
+    /// In the metadata.
+    pub(super) const METADATA: Self = Self(u32::MAX - 1);
+
+    #[inline]
+    pub(super) fn in_page(page: u8, index: u16) -> Self {
+        Self(u32::from(page) << u16::BITS | u32::from(index))
+    }
+
+    /// The page, and the row's index in it.
+    #[inline]
+    pub(super) fn page(self) -> Option<(u8, u16)> {
+        let page = u8::try_from(self.0 >> u16::BITS).ok()?;
+        Some((page, self.0 as u16))
+    }
+
+    /// The origin of a later row of the same page.
+    #[inline]
+    pub(super) fn after(self, rows: usize) -> Self {
+        Self(self.0 + rows as u32)
+    }
+}
+
+/// A row of a table.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Row {
+    /// The position of the encoded row in the bytes of its table.
+    pub(super) at: u32,
+    pub(super) origin: Origin,
+}
+
+/// The parts of the encoded row at the start of `bytes`: its lengths, its key and its value.
+#[inline]
+fn split_row(bytes: &[u8]) -> Option<[&[u8]; 3]> {
+    let (key, value, lengths) = match *bytes {
+        [key @ ..0x80, value @ ..0x80, ..] => (key.into(), value.into(), LENGTHS_BYTES),
+        _ => read_long_lengths(bytes)?,
+    };
+    let (lengths, rest) = bytes.split_at_checked(lengths)?;
+    let (key, rest) = rest.split_at_checked(key)?;
+    Some([lengths, key, rest.get(..value)?])
+}
+
+/// The lengths of a row's key and value, and how many bytes those take.
+fn read_long_lengths(row: &[u8]) -> Option<(usize, usize, usize)> {
+    let mut r = Reader::new(row);
+    let key = r.varint_u32()? as usize;
+    let value = r.varint_u32()? as usize;
+    Some((key, value, r.position()))
+}
+
+/// The size of the encoded row at the start of `bytes`.
+#[inline]
+pub(super) fn row_bytes(bytes: &[u8]) -> Option<usize> {
+    let [lengths, key, value] = split_row(bytes)?;
+    Some(lengths.len() + key.len() + value.len())
+}
+
+/// Key/value rows, in an order that the caller maintains. A row is decoded only when it is used.
 #[derive(Clone, Debug, Default)]
 pub struct InlineTable {
-    /// Keys and values, including those of removed rows.
-    bytes: Vec<u8>,
-    rows: Vec<Row>,
-    used: usize,
+    /// Encoded rows, including removed ones.
+    pub(super) bytes: Vec<u8>,
+    pub(super) rows: Vec<Row>,
+    /// The encoded size of `rows`.
+    pub(super) encoded_bytes: usize,
+}
+
+impl Drop for InlineTable {
+    fn drop(&mut self) {
+        if (1..=MAX_KEPT_BYTES).contains(&self.memory_bytes()) {
+            self.bytes.clear();
+            self.rows.clear();
+            let buffers = (mem::take(&mut self.bytes), mem::take(&mut self.rows));
+            // This fails only while the thread ends.
+            let _ = SPARE.try_with(|spare| spare.set(buffers));
+        }
+    }
 }
 
 impl InlineTable {
-    pub(crate) fn decode(r: &mut Reader<'_>) -> Option<Self> {
-        let count = usize::try_from(r.varint_u64()?).ok()?;
-        let mut rows = Vec::with_capacity(count.min(r.remaining()) + 1);
-        let bytes = r.rest();
-        let mut used = 0;
-        let mut own = Reader::new(bytes);
-        for _ in 0..count {
-            let key = own.varint_u32()?;
-            let value = own.varint_u32()?;
-            let at = u32::try_from(own.position()).ok()?;
-            used += own.take(key as usize + value as usize)?.len();
-            rows.push(Row { at, key, value });
+    /// An empty table with the buffers of an earlier one.
+    pub(super) fn recycled() -> Self {
+        let (bytes, rows) = SPARE.take();
+        Self {
+            bytes,
+            rows,
+            encoded_bytes: 0,
         }
-        let mut bytes = Vec::with_capacity(own.position() + SPARE_BYTES);
-        bytes.extend_from_slice(r.take(own.position())?);
-        Some(Self { bytes, rows, used })
+    }
+
+    pub(crate) fn decode(r: &mut Reader<'_>) -> Option<Self> {
+        let count = r.varint_u64()?;
+        let mut table = Self::recycled();
+        let bytes = r.rest();
+        let mut end = 0;
+        for _ in 0..count {
+            table.rows.push(Row {
+                at: end as u32,
+                origin: Origin::METADATA,
+            });
+            end += row_bytes(&bytes[end..])?;
+        }
+        table.bytes.extend_from_slice(r.take(end)?);
+        table.encoded_bytes = end;
+        Some(table)
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        out.reserve(self.used + 4 * self.rows.len() + 4);
+        out.reserve(MAX_VARINT_U32_LEN + self.encoded_bytes);
         put_varint_u64(out, self.rows.len() as u64);
         for row in &self.rows {
-            put_varint_u64(out, u64::from(row.key));
-            put_varint_u64(out, u64::from(row.value));
-            let at = row.at as usize;
-            out.extend_from_slice(&self.bytes[at..at + (row.key + row.value) as usize]);
+            out.extend_from_slice(self.encoded(*row));
+        }
+    }
+
+    /// The bytes from a row on.
+    #[inline]
+    fn bytes_from(&self, row: Row) -> &[u8] {
+        self.bytes.get(row.at as usize..).unwrap_or_default()
+    }
+
+    /// The encoded form of a row.
+    #[inline]
+    pub(super) fn encoded(&self, row: Row) -> &[u8] {
+        let bytes = self.bytes_from(row);
+        // Only a damaged page has a row that cannot be decoded. It counts as an empty one.
+        row_bytes(bytes).map_or(&[0; LENGTHS_BYTES], |len| &bytes[..len])
+    }
+
+    /// The key and the value of a row.
+    #[inline]
+    fn entry(&self, row: Row) -> (&[u8], &[u8]) {
+        let [_, key, value] = split_row(self.bytes_from(row)).unwrap_or_default();
+        (key, value)
+    }
+
+    /// Forgets where the rows are stored.
+    pub(super) fn mark_all_new(&mut self) {
+        for row in &mut self.rows {
+            row.origin = Origin::NEW;
         }
     }
 
     /// Whether the table is too large to stay inline.
     pub(crate) fn is_large(&self) -> bool {
-        self.rows.len() > MAX_ROWS || self.used > MAX_BYTES
+        self.len() > MAX_ROWS || self.encoded_bytes > MAX_BYTES + LENGTHS_BYTES * self.len()
     }
 
     /// Bytes that the table has allocated.
@@ -77,23 +194,31 @@ impl InlineTable {
     }
 
     pub(crate) fn key(&self, index: usize) -> &[u8] {
-        let row = self.rows[index];
-        &self.bytes[row.at as usize..(row.at + row.key) as usize]
+        self.entry(self.rows[index]).0
     }
 
     pub fn value(&self, index: usize) -> &[u8] {
-        let row = self.rows[index];
-        let at = (row.at + row.key) as usize;
-        &self.bytes[at..at + row.value as usize]
+        self.entry(self.rows[index]).1
     }
 
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (&[u8], &[u8])> + ExactSizeIterator {
-        (0..self.len()).map(|index| (self.key(index), self.value(index)))
+        self.rows.iter().map(|row| self.entry(*row))
     }
 
     /// Index of the row with this key.
     pub(crate) fn find(&self, key: &[u8]) -> Option<usize> {
-        (0..self.len()).find(|&index| self.key(index) == key)
+        // Names in one collection often have the same length and the same beginning, so compare their ends first.
+        let last = key.last();
+        self.iter()
+            .position(|(other, _)| other.last() == last && other == key)
+    }
+
+    /// Index of the first row that is not before a position. The rows before it must come first.
+    pub(crate) fn partition_point(&self, is_before: impl Fn(&[u8], &[u8]) -> bool) -> usize {
+        self.rows.partition_point(|row| {
+            let (key, value) = self.entry(*row);
+            is_before(key, value)
+        })
     }
 
     pub(crate) fn insert(&mut self, index: usize, key: &[u8], value: &[u8]) {
@@ -107,26 +232,37 @@ impl InlineTable {
 
     pub fn set_value(&mut self, index: usize, value: &[u8]) {
         let old = self.rows[index];
-        if old.value as usize == value.len() {
-            let at = (old.at + old.key) as usize;
-            return self.bytes[at..at + value.len()].copy_from_slice(value);
+        let (key, old_value) = self.entry(old);
+        if old_value == value {
+            return;
         }
-        let key = self.key(index).to_vec();
-        self.used -= (old.key + old.value) as usize;
+        if old_value.len() == value.len() {
+            let end = old.at as usize + self.encoded(old).len();
+            self.bytes[end - value.len()..end].copy_from_slice(value);
+            self.rows[index].origin = Origin::NEW;
+            return;
+        }
+        let key = ShortBytes::from_slice(key);
+        self.uncount(old);
         self.rows[index] = self.row_of(&key, value);
     }
 
     pub(crate) fn remove(&mut self, index: usize) {
         let old = self.rows.remove(index);
-        self.used -= (old.key + old.value) as usize;
+        self.uncount(old);
+    }
+
+    fn uncount(&mut self, row: Row) {
+        let bytes = self.encoded(row).len();
+        self.encoded_bytes = self.encoded_bytes.saturating_sub(bytes);
     }
 
     /// Keeps only the rows in `start..end`.
     pub(crate) fn keep(&mut self, start: usize, end: usize) {
         self.rows.truncate(end);
         self.rows.drain(..start.min(self.rows.len()));
-        let bytes = self.rows.iter().map(|row| (row.key + row.value) as usize);
-        self.used = bytes.sum();
+        let sizes = self.rows.iter().map(|row| self.encoded(*row).len());
+        self.encoded_bytes = sizes.sum();
     }
 
     fn row_of(&mut self, key: &[u8], value: &[u8]) -> Row {
@@ -135,23 +271,26 @@ impl InlineTable {
         if self.bytes.len() + key.len() + value.len() > 1 << 30 {
             self.compact();
         }
-        let at = self.bytes.len() as u32;
+        let at = self.bytes.len();
+        self.bytes
+            .reserve(2 * MAX_VARINT_U32_LEN + key.len() + value.len());
+        put_varint_u64(&mut self.bytes, key.len() as u64);
+        put_varint_u64(&mut self.bytes, value.len() as u64);
         self.bytes.extend_from_slice(key);
         self.bytes.extend_from_slice(value);
-        self.used += key.len() + value.len();
+        self.encoded_bytes += self.bytes.len() - at;
         Row {
-            at,
-            key: key.len() as u32,
-            value: value.len() as u32,
+            at: at as u32,
+            origin: Origin::NEW,
         }
     }
 
     fn compact(&mut self) {
-        let mut bytes = Vec::with_capacity(self.used);
-        for row in &mut self.rows {
-            let from = row.at as usize;
-            row.at = bytes.len() as u32;
-            bytes.extend_from_slice(&self.bytes[from..from + (row.key + row.value) as usize]);
+        let mut bytes = Vec::with_capacity(self.encoded_bytes);
+        for index in 0..self.len() {
+            let at = bytes.len() as u32;
+            bytes.extend_from_slice(self.encoded(self.rows[index]));
+            self.rows[index].at = at;
         }
         self.bytes = bytes;
     }
@@ -179,7 +318,7 @@ mod tests {
             read.iter().collect::<Vec<_>>(),
             table.iter().collect::<Vec<_>>()
         );
-        assert_eq!((read.used, read.find(b"b")), (5, Some(1)));
+        assert_eq!((read.encoded_bytes, read.find(b"b")), (9, Some(1)));
         for cut in 0..bytes.len() {
             assert!(InlineTable::decode(&mut Reader::new(&bytes[..cut])).is_none());
         }

@@ -17,13 +17,16 @@
 
 use std::ops::{Bound, Range};
 
-use firn_io::codec::{Reader, put_u8, put_u64};
+use firn_io::codec::Reader;
 use firn_store::range::Bounds;
 
 use crate::context::{Context, max_request};
 use crate::error::{CommandError, CommandResult};
-use crate::types::position::{PLAIN_BYTES, TAG, between, position_of, row_at, spaced_row};
+use crate::types::position::{
+    PLAIN_BYTES, TAG, between, plain_row, position_of, row_at, spaced_row,
+};
 use crate::types::ranked::Extent;
+use crate::types::short_bytes::concat;
 use crate::types::tombstones::Deletions;
 use crate::types::{Collection, DAMAGED, Elements, Type, prefix_bounds};
 
@@ -45,7 +48,7 @@ pub(crate) enum End {
 /// A list that a command works on.
 #[derive(Clone, Debug)]
 pub(crate) struct List {
-    pub(crate) collection: Collection,
+    pub(crate) collection: Box<Collection>,
     first: u64,
     end: u64,
     is_uneven: bool,
@@ -76,7 +79,7 @@ fn rows_between(first: u64, end: u64) -> Bounds {
 }
 
 impl List {
-    fn of(collection: Collection) -> Self {
+    fn of(collection: Box<Collection>) -> Self {
         let mut r = Reader::new(&collection.meta);
         let first = r.u64().unwrap_or(MIDDLE);
         let end = r.u64().unwrap_or(MIDDLE);
@@ -229,7 +232,7 @@ impl List {
                 self.end - 1
             }
         };
-        self.add_row(s, &row_at(at), element)
+        self.add_row(s, &plain_row(at), element)
     }
 
     pub(crate) fn push(&mut self, s: &mut Context, end: End, element: &[u8]) -> CommandResult {
@@ -662,13 +665,15 @@ impl List {
         }
         self.collection.meta.clear();
         if self.collection.external().is_some() {
-            put_u64(&mut self.collection.meta, self.first);
-            put_u64(&mut self.collection.meta, self.end);
-            put_u8(&mut self.collection.meta, u8::from(self.is_uneven));
-            if self.is_uneven {
-                put_u8(&mut self.collection.meta, u8::from(self.is_verified));
-            }
+            let flags: &[u8] = if self.is_uneven {
+                &[1, self.is_verified.into()]
+            } else {
+                &[0]
+            };
+            let first = self.first.to_le_bytes();
+            self.collection.meta = concat([&first, &self.end.to_le_bytes(), flags]);
         }
-        self.collection.store(s, self.len() == 0)
+        let is_empty = self.len() == 0;
+        self.collection.store(s, is_empty)
     }
 }

@@ -3,7 +3,8 @@
 //! **The metadata** is the entry under the user's key. It is a [typed value](firn_engine::Value::is_typed), so a key
 //! has one type, and existence, expiry and key scans work as for any other key.
 //!
-//! **Small collections are inline** in the metadata, as an `InlineTable`: one read, one write, one condition.
+//! **Small collections are inline** in the metadata, as an `InlineTable`: one read, one write, one condition. Once
+//! a command changes a small part of a larger table, its unchanged rows move to `pages`.
 //!
 //! **Large collections are external**: each element is a subkey (a *row*) in a hidden namespace that belongs to the
 //! user's namespace. Every command that changes a subkey also writes the metadata. The metadata's version is therefore
@@ -13,6 +14,7 @@
 //! metadata := type u8 | 0 u8 | meta bytes | table                                 (inline)
 //!           | type u8 | 1 u8 | id u64 | owner | count varint | meta bytes         (external)
 //!           | type u8 | 2 u8 | the same fields | index                            (external, with a rank index)
+//!           | type u8 | 3 u8 | the same fields | layout                           (paged)
 //! owner    := 0 u8: the metadata's key | 1 u8, the key bytes under which the subkeys are stored
 //! subkey   := encoded owner key | id, big-endian | type-specific suffix -> type-specific value
 //! marker   := encoded owner key | id -> 0 u8 | 1 u8, the metadata's key bytes, if it differs from the owner
@@ -41,15 +43,19 @@
 
 pub(crate) mod chunks;
 pub(crate) mod cursor;
+mod external;
 mod format;
 pub mod hash;
 pub(crate) mod inline;
 pub(crate) mod list;
 mod long_members;
+mod paged;
+mod pages;
 mod position;
 pub mod rank_index;
 mod ranked;
 pub mod segments;
+pub mod short_bytes;
 pub(crate) mod stream;
 mod subkeys;
 mod tombstones;
@@ -58,17 +64,19 @@ pub mod ttl_index;
 pub mod unfinished;
 pub(crate) mod zset;
 
-use std::cell::{Cell, OnceCell};
+use std::cell::Cell;
 use std::ops::Bound;
 use std::sync::Arc;
 
+pub use external::{External, read_prefix};
 use firn_io::codec::{Reader, put_bytes, put_u8, put_u64, put_varint_u64};
 use firn_store::backend::ScopedNamespace;
 use firn_store::expiry::Expiry;
 use firn_store::range::Bounds;
-use firn_store::txn::write_set::Bytes;
+use firn_store::txn::write_set::{Bytes, ValueKind};
 pub(crate) use inline::InlineTable;
 use parking_lot::Mutex;
+pub(crate) use short_bytes::{from_ordered, ordered};
 
 use crate::context::{Context, KeyEntry};
 use crate::error::{CommandError, CommandResult, WRONG_TYPE, command_error, command_error_with};
@@ -76,14 +84,16 @@ use crate::event::notify;
 use crate::meter::cost;
 use crate::types::chunks::ChunkWriter;
 use crate::types::cursor::{Cursor, PAGE_BYTES};
+use crate::types::pages::{Layout, Pages};
 use crate::types::rank_index::RankIndex;
+use crate::types::short_bytes::ShortBytes;
 use crate::types::tombstones::Deletions;
 
 const DAMAGED: CommandError = command_error("ERR the collection cannot be read: verify the store");
 /// Maximum length of the subkey prefix. A longer one would leave no room for the suffix.
 const MAX_PREFIX_BYTES: usize = 60_000;
-/// The usual size of the metadata of an external collection, without an index.
-const EXTERNAL_METADATA_BYTES: usize = 64;
+/// Room for most metadata.
+const METADATA_BYTES: usize = 512;
 /// A collection with fewer elements is deleted subkey by subkey, because range tombstones slow down every scan.
 const MIN_RANGE_DELETE_ROWS: u64 = 64;
 /// A scan over more subkeys must run on the blocking pool.
@@ -94,6 +104,7 @@ const INLINE_FORM: u8 = 0;
 const EXTERNAL_FORM: u8 = 1;
 /// External, with a rank index.
 const INDEXED_FORM: u8 = 2;
+const PAGED_FORM: u8 = 3;
 
 /// The type of a collection. **Stored: never change these values.**
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -144,135 +155,44 @@ pub fn type_name(value: &[u8], is_typed: bool) -> &'static str {
     }
 }
 
-/// Where the subkeys of an external collection are.
-#[derive(Clone, Debug)]
-struct Location {
-    id: u64,
-    /// Common prefix of the subkeys.
-    prefix: Vec<u8>,
-}
-
-impl Location {
-    fn new(owner: &[u8], id: u64) -> Self {
-        let prefix = prefix_of(owner, id);
-        Self { id, prefix }
+/// How a stored value is written back.
+pub(crate) fn value_kind(value: &[u8], is_typed: bool) -> ValueKind {
+    if !is_typed {
+        ValueKind::Plain
+    } else if value.first() == Some(&(Type::String as u8)) {
+        ValueKind::SegmentedString
+    } else {
+        ValueKind::Collection
     }
-}
-
-/// Location and size of an external collection.
-#[derive(Clone, Debug)]
-pub struct External {
-    location: Location,
-    /// Replaces `location` once the command has moved the subkeys away from their [`tombstones`].
-    moved: OnceCell<Location>,
-    /// The key under which the subkeys are stored, if it differs from the metadata's key.
-    owner: Option<Vec<u8>>,
-    /// Number of elements.
-    pub count: u64,
-    /// The rank index of a sorted set or list.
-    index: Option<RankIndex>,
-    /// Number of elements that the command has added to a sorted set or list.
-    added: u64,
-}
-
-impl External {
-    fn new(key: &[u8], id: u64, owner: Option<Vec<u8>>, count: u64) -> Self {
-        Self {
-            location: Location::new(owner.as_deref().unwrap_or(key), id),
-            moved: OnceCell::new(),
-            owner,
-            count,
-            index: None,
-            added: 0,
-        }
-    }
-
-    fn id(&self) -> u64 {
-        self.moved.get().unwrap_or(&self.location).id
-    }
-
-    fn prefix(&self) -> &[u8] {
-        &self.moved.get().unwrap_or(&self.location).prefix
-    }
-
-    pub(crate) fn key(&self, row: &[u8]) -> Vec<u8> {
-        [self.prefix(), row].concat()
-    }
-}
-
-/// Encodes the common prefix of a collection's subkeys.
-fn prefix_of(owner: &[u8], id: u64) -> Vec<u8> {
-    let mut prefix = Vec::with_capacity(owner.len() + 32);
-    for &byte in owner {
-        prefix.push(byte);
-        if byte == 0 {
-            prefix.push(0xff);
-        }
-    }
-    prefix.extend_from_slice(&[0, 1]);
-    prefix.extend_from_slice(&ordered(id));
-    prefix
-}
-
-/// Decodes the prefix of a subkey into the owner key, the id and the prefix length.
-pub fn read_prefix(row: &[u8]) -> Option<(Vec<u8>, u64, usize)> {
-    let mut owner = Vec::new();
-    let mut at = 0;
-    loop {
-        let byte = *row.get(at)?;
-        if byte == 0 {
-            match row.get(at + 1)? {
-                1 => break,
-                0xff => at += 1,
-                _ => return None,
-            }
-        }
-        owner.push(byte);
-        at += 1;
-    }
-    let id = from_ordered(row.get(at + 2..)?)?;
-    Some((owner, id, at + 10))
-}
-
-/// Encodes a number as big-endian, so that byte order equals numeric order.
-#[allow(
-    clippy::big_endian_bytes,
-    reason = "byte order must equal numeric order"
-)]
-pub(crate) fn ordered(number: u64) -> [u8; 8] {
-    number.to_be_bytes()
-}
-
-/// Decodes the first eight bytes as a big-endian number.
-#[allow(
-    clippy::big_endian_bytes,
-    reason = "byte order must equal numeric order"
-)]
-pub(crate) fn from_ordered(bytes: &[u8]) -> Option<u64> {
-    let bytes = bytes.first_chunk()?;
-    Some(u64::from_be_bytes(*bytes))
 }
 
 /// Where the elements are stored: inline or in subkeys.
 #[derive(Clone, Debug)]
+#[allow(
+    clippy::large_enum_variant,
+    reason = "the collection is in a box already"
+)]
 pub enum Elements {
-    /// They are in the metadata.
+    /// They are in the metadata, or in pages that have been read.
     Inline(InlineTable),
     /// They are subkeys.
     External(External),
 }
 
-/// A collection that a command works on.
+/// A collection that a command works on. It is passed around in a box, because moving it would cost more than the rest
+/// of a small command.
 #[derive(Clone, Debug)]
 pub struct Collection {
     pub(crate) kind: Type,
     /// The user's key.
-    pub key: Vec<u8>,
+    pub key: ShortBytes,
     pub(crate) expiry: Option<Expiry>,
     /// Type-specific metadata.
-    pub(crate) meta: Vec<u8>,
+    pub(crate) meta: ShortBytes,
     /// Where the elements are stored.
     pub rows: Elements,
+    /// The pages in which the rows of an inline table are stored.
+    pages: Option<Box<Pages>>,
     /// Set by [`Collection::write_in_chunks`].
     chunks: Option<Arc<Mutex<ChunkWriter>>>,
     deletions: Cell<Deletions>,
@@ -280,16 +200,17 @@ pub struct Collection {
 
 impl Collection {
     /// Creates an empty collection that is not stored yet.
-    pub(crate) fn new(key: &[u8], kind: Type) -> Self {
-        Self {
+    pub(crate) fn new(key: &[u8], kind: Type) -> Box<Self> {
+        Box::new(Self {
             kind,
-            key: key.to_vec(),
+            key: ShortBytes::from_slice(key),
             expiry: None,
-            meta: Vec::new(),
+            meta: ShortBytes::new(),
             rows: Elements::Inline(InlineTable::default()),
+            pages: None,
             chunks: None,
             deletions: Cell::default(),
-        }
+        })
     }
 
     /// Lets a new collection of any size be written, in [`chunks`]. Until [`Collection::store`], each subkey may be
@@ -307,7 +228,7 @@ impl Collection {
         size_of::<Self>() + self.key.len() + self.meta.len() + rows
     }
 
-    fn decode(key: &[u8], found: &KeyEntry) -> Option<Self> {
+    fn decode(key: &[u8], found: &KeyEntry) -> Option<Box<Self>> {
         Self::decode_value(key, &found.value, found.expiry, found.version)
     }
 
@@ -316,71 +237,85 @@ impl Collection {
         value: &[u8],
         expiry: Option<Expiry>,
         version: u64,
-    ) -> Option<Self> {
+    ) -> Option<Box<Self>> {
         let mut r = Reader::new(value);
-        let kind = Type::from_u8(r.u8()?)?;
-        let (meta, rows) = match r.u8()? {
-            INLINE_FORM => (r.bytes()?, Elements::Inline(InlineTable::decode(&mut r)?)),
-            form @ (EXTERNAL_FORM | INDEXED_FORM) => {
-                let id = r.u64()?;
-                let owner = match r.u8()? {
-                    0 => None,
-                    _ => Some(r.bytes()?.to_vec()),
-                };
-                let mut external = External::new(key, id, owner, r.varint_u64()?);
-                let meta = r.bytes()?;
-                if form == INDEXED_FORM {
-                    external.index = Some(RankIndex::decode(&mut r)?);
-                }
-                (meta, Elements::External(external))
-            }
-            _ => return None,
+        let mut collection = Self::new(key, Type::from_u8(r.u8()?)?);
+        collection.expiry = expiry;
+        collection.deletions.set(Deletions::new(version));
+        let form = r.u8()?;
+        if form == INLINE_FORM {
+            collection.meta = ShortBytes::from_slice(r.bytes()?);
+            collection.rows = Elements::Inline(InlineTable::decode(&mut r)?);
+            return r.is_empty().then_some(collection);
+        }
+        let id = r.u64()?;
+        let owner = match r.u8()? {
+            0 => None,
+            _ => Some(r.bytes()?.to_vec()),
         };
-        r.is_empty().then(|| Self {
-            kind,
-            key: key.to_vec(),
-            expiry,
-            meta: meta.to_vec(),
-            rows,
-            chunks: None,
-            deletions: Cell::new(Deletions::new(version)),
-        })
+        let mut external = External::new(key, id, owner, r.varint_u64()?);
+        collection.meta = ShortBytes::from_slice(r.bytes()?);
+        match form {
+            EXTERNAL_FORM => {}
+            INDEXED_FORM => external.index = Some(Box::new(RankIndex::decode(&mut r)?)),
+            PAGED_FORM => external.layout = Some(Layout::decode(&mut r)?),
+            _ => return None,
+        }
+        collection.rows = Elements::External(external);
+        r.is_empty().then_some(collection)
     }
 
     fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(64);
-        put_u8(&mut out, self.kind as u8);
-        match &self.rows {
-            Elements::Inline(table) => {
-                put_u8(&mut out, INLINE_FORM);
-                put_bytes(&mut out, &self.meta);
-                table.encode(&mut out);
-            }
-            Elements::External(external) => {
-                out.reserve(EXTERNAL_METADATA_BYTES);
-                let form = if external.index.is_some() {
-                    INDEXED_FORM
-                } else {
-                    EXTERNAL_FORM
-                };
-                put_u8(&mut out, form);
-                put_u64(&mut out, external.id());
-                put_u8(&mut out, u8::from(external.owner.is_some()));
-                if let Some(owner) = &external.owner {
-                    put_bytes(&mut out, owner);
-                }
-                put_varint_u64(&mut out, external.count);
-                put_bytes(&mut out, &self.meta);
-                if let Some(index) = &external.index {
-                    index.encode(&mut out);
-                }
-            }
-        }
+        let mut out = Vec::new();
+        self.encode_to(&mut out);
         out
     }
 
-    /// Decodes the collection stored under `key`.
-    pub(crate) fn of(key: &[u8], found: &KeyEntry) -> Result<Self, CommandError> {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        put_u8(out, self.kind as u8);
+        match (&self.rows, &self.pages) {
+            (Elements::Inline(table), None) => {
+                put_u8(out, INLINE_FORM);
+                put_bytes(out, &self.meta);
+                table.encode(out);
+            }
+            (Elements::Inline(table), Some(pages)) => {
+                put_u8(out, PAGED_FORM);
+                self.encode_header(pages.location.id, None, table.len() as u64, out);
+                pages.encode(table, out);
+            }
+            (Elements::External(external), _) => {
+                let form = match (&external.index, &external.layout) {
+                    (Some(_), _) => INDEXED_FORM,
+                    (None, Some(_)) => PAGED_FORM,
+                    (None, None) => EXTERNAL_FORM,
+                };
+                put_u8(out, form);
+                let owner = external.owner.as_deref();
+                self.encode_header(external.id(), owner, external.count, out);
+                if let Some(index) = &external.index {
+                    index.encode(out);
+                } else if let Some(layout) = &external.layout {
+                    layout.encode(out);
+                }
+            }
+        }
+    }
+
+    /// Appends the fields that all forms with subkeys have.
+    fn encode_header(&self, id: u64, owner: Option<&[u8]>, count: u64, out: &mut Vec<u8>) {
+        put_u64(out, id);
+        put_u8(out, u8::from(owner.is_some()));
+        if let Some(owner) = owner {
+            put_bytes(out, owner);
+        }
+        put_varint_u64(out, count);
+        put_bytes(out, &self.meta);
+    }
+
+    /// Decodes the metadata stored under `key`. The result tells where the subkeys are and can delete them, but the
+    /// elements of a paged collection need [`Collection::load`].
+    pub(crate) fn of(key: &[u8], found: &KeyEntry) -> Result<Box<Self>, CommandError> {
         if found.is_typed {
             Self::decode(key, found).ok_or(DAMAGED)
         } else {
@@ -388,11 +323,17 @@ impl Collection {
         }
     }
 
-    fn expect(self, kind: Type) -> Result<Self, CommandError> {
-        if self.kind == kind {
-            Ok(self)
+    /// Loads the collection stored under `key` in the selected database, in a transaction or from a snapshot.
+    pub(crate) fn load(
+        s: &mut Context,
+        key: &[u8],
+        found: &KeyEntry,
+    ) -> Result<Box<Self>, CommandError> {
+        let mut collection = Self::of(key, found)?;
+        if collection.read_pages(s)? {
+            Ok(collection)
         } else {
-            Err(WRONG_TYPE)
+            Err(DAMAGED)
         }
     }
 
@@ -401,12 +342,13 @@ impl Collection {
         s: &mut Context,
         key: &[u8],
         kind: Type,
-    ) -> Result<Option<Self>, CommandError> {
+    ) -> Result<Option<Box<Self>>, CommandError> {
         s.spend(cost::ACCESS)?;
-        match s.fetch(key)? {
-            Some(found) => Self::of(key, &found)?.expect(kind).map(Some),
-            None => Ok(None),
-        }
+        let Some(found) = s.fetch(key)? else {
+            return Ok(None);
+        };
+        require_type(&found, kind)?;
+        Self::load(s, key, &found).map(Some)
     }
 
     /// Loads a collection to read it.
@@ -414,27 +356,47 @@ impl Collection {
         s: &mut Context,
         key: &[u8],
         kind: Type,
-    ) -> Result<Option<Self>, CommandError> {
-        match Self::view_any(s, key)? {
-            Some(found) => found.expect(kind).map(Some),
-            None => Ok(None),
-        }
+    ) -> Result<Option<Box<Self>>, CommandError> {
+        Self::view_as(s, key, Some(kind))
     }
 
     /// Loads a collection of any type to read it.
-    pub(crate) fn view_any(s: &mut Context, key: &[u8]) -> Result<Option<Self>, CommandError> {
+    pub(crate) fn view_any(s: &mut Context, key: &[u8]) -> Result<Option<Box<Self>>, CommandError> {
+        Self::view_as(s, key, None)
+    }
+
+    fn view_as(
+        s: &mut Context,
+        key: &[u8],
+        kind: Option<Type>,
+    ) -> Result<Option<Box<Self>>, CommandError> {
         s.spend(cost::ACCESS)?;
+        if s.expects_subkeys && s.need_acked().is_ok() {
+            s.check_size(key, 0)?;
+            s.take_snapshot()?;
+        }
         let Some(found) = s.view(key)? else {
+            s.expects_subkeys = false;
             return Ok(None);
         };
         s.record_read(Some(&found));
-        let one = Self::of(key, &found)?;
-        if one.external().is_none() || s.write_set.is_some() || s.snapshot.is_some() {
-            return Ok(Some(one));
+        if let Some(kind) = kind {
+            require_type(&found, kind)?;
         }
-        // Metadata and subkeys must come from one snapshot.
+        let is_external = matches!(*found.value, [_, EXTERNAL_FORM | INDEXED_FORM, ..]);
+        s.expects_subkeys = found.is_typed && is_external;
+        if s.write_set.is_some() || s.snapshot.is_some() {
+            return Self::load(s, key, &found).map(Some);
+        }
+        if !s.expects_subkeys {
+            let mut collection = Self::of(key, &found)?;
+            if collection.read_pages(s)? {
+                return Ok(Some(collection));
+            }
+        }
+        // Metadata and subkeys must come from one snapshot. So must pages that a write has just merged.
         s.take_snapshot()?;
-        Self::view_any(s, key)
+        Self::view_as(s, key, kind)
     }
 
     /// The id in the subkey prefix, or `None` for an inline collection.
@@ -480,6 +442,7 @@ impl Collection {
             Elements::Inline(table) if table.is_large() => {}
             _ => return Ok(None),
         }
+        self.drop_pages(s)?;
         let id = s.store().random();
         let external = External::new(&self.key, id, None, 0);
         if external.prefix().len() > MAX_PREFIX_BYTES {
@@ -498,15 +461,24 @@ impl Collection {
     }
 
     /// Writes the metadata, or deletes the collection if it is empty.
-    pub(crate) fn store(&self, s: &mut Context, is_empty: bool) -> CommandResult {
+    pub(crate) fn store(&mut self, s: &mut Context, is_empty: bool) -> CommandResult {
         if is_empty {
+            self.drop_pages(s)?;
             return self.delete(s);
         }
         if let Some(chunks) = &self.chunks {
             chunks.lock().finish(s)?;
         }
         self.move_if_due(s)?;
-        s.put_as(&self.key, self.encode(), self.expiry, true)
+        self.update_pages(s)?;
+        let mut metadata = std::mem::take(&mut s.metadata_buffer);
+        metadata.clear();
+        metadata.reserve(METADATA_BYTES);
+        self.encode_to(&mut metadata);
+        let kind = value_kind(&metadata, true);
+        let written = s.put_as(&self.key, &metadata, self.expiry, kind);
+        s.metadata_buffer = metadata;
+        written
     }
 
     /// Deletes the metadata and all subkeys.
@@ -516,6 +488,9 @@ impl Collection {
     }
 
     fn delete_subkeys(&self, s: &mut Context) -> CommandResult {
+        if let Some(pages) = self.pages.as_ref().or(self.unread_pages().as_ref()) {
+            return pages.delete(s);
+        }
         let Some(external) = self.external() else {
             return Ok(());
         };
@@ -523,8 +498,8 @@ impl Collection {
         let mut end = external.prefix().to_vec();
         if external.count < MIN_RANGE_DELETE_ROWS {
             let mut keys = Vec::new();
-            s.visit_subkeys(prefix_bounds(&start), false, true, |row| {
-                keys.push(row.key.to_vec());
+            s.visit_subkeys(prefix_bounds(&start), false, true, |key, _| {
+                keys.push(key.to_vec());
                 Ok(keys.len() as u64 <= 4 * MIN_RANGE_DELETE_ROWS)
             })?;
             if keys.len() as u64 <= 4 * MIN_RANGE_DELETE_ROWS {
@@ -582,7 +557,7 @@ impl Collection {
     pub(crate) fn delete_range(&self, s: &mut Context, start: &[u8], end: &[u8]) -> CommandResult {
         match self.external() {
             Some(external) if start < end => {
-                s.delete_subkeys(external.key(start), external.key(end))
+                s.delete_subkeys(external.key(start).to_vec(), external.key(end).to_vec())
             }
             _ => Ok(()),
         }
@@ -647,8 +622,8 @@ impl Collection {
             s.need_blocking_pool()?;
         }
         let with_prefix = |bound: Bound<Vec<u8>>| match bound {
-            Bound::Included(row) => Bound::Included(external.key(&row)),
-            Bound::Excluded(row) => Bound::Excluded(external.key(&row)),
+            Bound::Included(row) => Bound::Included(external.key(&row).to_vec()),
+            Bound::Excluded(row) => Bound::Excluded(external.key(&row).to_vec()),
             Bound::Unbounded => Bound::Unbounded,
         };
         s.spend(2 * cost::ACCESS)?;
@@ -659,23 +634,35 @@ impl Collection {
             (with_prefix(start), with_prefix(end)),
             reverse,
             keys_only,
-            |row| {
-                let value = row.value.unwrap_or_default();
-                let bytes = row.key.len() + value.len();
+            |key, value| {
+                let bytes = key.len() + value.len();
                 work.spend(cost::ELEMENT + cost::bytes(bytes), may_block)?;
-                visit(row.key.get(skip..).unwrap_or_default(), value)
+                visit(key.get(skip..).unwrap_or_default(), value)
             },
         );
         s.meter.work = work;
         done
     }
 
-    /// Returns the collection under the key `to`, and updates the marker subkey.
-    pub(crate) fn renamed(&self, s: &mut Context, to: &[u8]) -> Result<Self, CommandError> {
-        let mut other = self.clone();
-        other.key = to.to_vec();
+    /// The same collection under the key `to`. A small one is written whole there, so it has no pages.
+    fn with_key(&self, to: &[u8]) -> Box<Self> {
+        let mut other = Box::new(self.clone());
+        other.key = ShortBytes::from_slice(to);
+        other.pages = None;
+        if let Elements::Inline(table) = &mut other.rows {
+            table.mark_all_new();
+        }
+        other
+    }
+
+    /// Returns the loaded collection under the key `to`, and updates the marker subkey or deletes the pages.
+    pub(crate) fn renamed(&self, s: &mut Context, to: &[u8]) -> Result<Box<Self>, CommandError> {
+        if let Some(pages) = &self.pages {
+            pages.delete(s)?;
+        }
+        let mut other = self.with_key(to);
         if let Elements::External(external) = &mut other.rows {
-            let owner = external.owner.take().unwrap_or_else(|| self.key.clone());
+            let owner = external.owner.take().unwrap_or_else(|| self.key.to_vec());
             let mut marker = vec![0];
             if owner != to {
                 marker[0] = 1;
@@ -687,15 +674,14 @@ impl Collection {
         Ok(other)
     }
 
-    /// Copies the collection from the namespace `from` to the key `to` in the selected database.
+    /// Copies the loaded collection from the namespace `from` to the key `to` in the selected database.
     pub(crate) fn copied(
         &self,
         s: &mut Context,
         from: &ScopedNamespace,
         to: &[u8],
-    ) -> Result<Self, CommandError> {
-        let mut other = self.clone();
-        other.key = to.to_vec();
+    ) -> Result<Box<Self>, CommandError> {
+        let mut other = self.with_key(to);
         let Some(external) = self.external() else {
             return Ok(other);
         };
@@ -717,6 +703,16 @@ impl Collection {
         s.ns = target;
         copied?;
         Ok(other)
+    }
+}
+
+/// Fails if `found` is a string or a collection of another type. An unknown type is left to the decoder.
+fn require_type(found: &KeyEntry, kind: Type) -> CommandResult {
+    let stored = found.value.first().copied().and_then(Type::from_u8);
+    if found.is_typed && stored.is_none_or(|stored| stored == kind) {
+        Ok(())
+    } else {
+        Err(WRONG_TYPE)
     }
 }
 
@@ -753,41 +749,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn subkeys_sort_in_the_order_of_their_owner_keys() {
-        let mut last = Vec::new();
-        for owner in [
-            &b""[..],
-            b"\0",
-            b"\0\0",
-            b"\0\x01",
-            b"\0\xff",
-            b"a",
-            b"a\0",
-            b"a\x01",
-            b"b",
-        ] {
-            let prefix = prefix_of(owner, 7);
-            assert!(prefix > last, "{owner:?}");
-            let row = [&prefix[..], b"m..."].concat();
-            assert_eq!(read_prefix(&row), Some((owner.to_vec(), 7, prefix.len())));
-            last = row;
-        }
-        assert_eq!(read_prefix(b"a\0"), None);
-        assert_eq!(read_prefix(b"a\0\x01123"), None);
-    }
-
-    #[test]
     fn golden_metadata() {
         let mut inline = Collection::new(b"k", Type::Hash);
         if let Elements::Inline(table) = &mut inline.rows {
             table.push(b"f", b"\0v");
         }
         let mut external = Collection::new(b"k", Type::List);
-        external.meta = vec![9];
+        external.meta.push(9);
         external.rows = Elements::External(External::new(b"k", 0x0102, Some(b"o".to_vec()), 300));
         let mut indexed = Collection::new(b"k", Type::SortedSet);
         indexed.rows = Elements::External(External::new(b"k", 0x0102, None, 300));
-        indexed.replace_index(RankIndex::decode(&mut Reader::new(b"\x05\0\0\x01s")));
+        let index = RankIndex::decode(&mut Reader::new(b"\x05\0\0\x01s"));
+        indexed.replace_index(index);
         indexed.count_row(b"sa", 1);
         for (one, bytes) in [
             (

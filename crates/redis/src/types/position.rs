@@ -18,10 +18,15 @@ pub(super) const TAG: u8 = b'e';
 pub(super) const PLAIN_BYTES: usize = 9;
 
 /// The first row of a position.
-pub(super) fn row_at(position: u64) -> Vec<u8> {
-    let mut row = vec![TAG];
-    row.extend_from_slice(&ordered(position));
+pub(super) fn plain_row(position: u64) -> [u8; PLAIN_BYTES] {
+    let mut row = [TAG; PLAIN_BYTES];
+    row[1..].copy_from_slice(&ordered(position));
     row
+}
+
+/// Like [`plain_row`], for a bound or a row that may grow.
+pub(super) fn row_at(position: u64) -> Vec<u8> {
+    plain_row(position).to_vec()
 }
 
 /// The greatest position whose first row does not sort after `row`.

@@ -26,6 +26,15 @@ fn node_row(number: u32) -> [u8; 5] {
     [TAG, d, c, b, a]
 }
 
+/// The sizes for a command that is about to write nodes.
+fn limits_for_writing(s: &Context) -> Result<Limits, CommandError> {
+    if s.may_write_incremental()? {
+        Ok(LIMITS)
+    } else {
+        Ok(Limits::WITHOUT_DELTAS)
+    }
+}
+
 /// The elements and nodes of an external collection.
 pub(super) struct Subkeys<'a> {
     s: &'a mut Context,
@@ -95,14 +104,17 @@ impl Collection {
 
     /// The index, if the collection has one.
     pub(super) fn index(&self) -> Option<&RankIndex> {
-        self.external()?.index.as_ref()
+        self.external()?.index.as_deref()
     }
 
     /// Replaces the index, and returns the previous one.
     pub(super) fn replace_index(&mut self, index: Option<RankIndex>) -> Option<RankIndex> {
         match &mut self.rows {
             Elements::Inline(_) => None,
-            Elements::External(external) => std::mem::replace(&mut external.index, index),
+            Elements::External(external) => {
+                let previous = std::mem::replace(&mut external.index, index.map(Box::new));
+                previous.map(|index| *index)
+            }
         }
     }
 
@@ -135,17 +147,17 @@ impl Collection {
         if !RankIndex::is_useful(len, &LIMITS) || !s.may_write_indexed()? {
             return Ok(());
         }
-        let size = LIMITS.bucket_rows * 3 / 4;
-        let max_buckets = (LIMITS.split_bytes / row_at(0).len()) as u64;
+        let limits = limits_for_writing(s)?;
+        let size = limits.bucket_rows * 3 / 4;
+        let max_buckets = (limits.split_bytes / row_at(0).len()) as u64;
         let last = len.div_ceil(size).min(max_buckets) - 1;
-        let bucket = |at| Child {
-            start: row_at(at * size),
-            count: if at == last { len - at * size } else { size },
-            number: 0,
+        let bucket = |at| {
+            let count = if at == last { len - at * size } else { size };
+            Child::bucket(row_at(at * size), count)
         };
         s.spend(last as usize * cost::ELEMENT)?;
         let mut subkeys = self.subkeys(s, Extent::default());
-        let index = RankIndex::create(&mut subkeys, (0..=last).map(bucket).collect(), &LIMITS)?;
+        let index = RankIndex::create(&mut subkeys, (0..=last).map(bucket).collect(), &limits)?;
         self.replace_index(Some(index));
         Ok(())
     }
@@ -168,14 +180,17 @@ impl Collection {
         if !is_due {
             return Ok(());
         }
+        let limits = Limits {
+            split_bytes: max_request(s.store().limits()) / 4,
+            ..limits_for_writing(s)?
+        };
+        if self.index().is_some_and(|index| !index.is_due(&limits)) {
+            return Ok(());
+        }
         // Indexing reads the elements, so their last chunk must be written first.
         if let Some(chunks) = self.chunks.take() {
             chunks.lock().finish(s)?;
         }
-        let limits = Limits {
-            split_bytes: max_request(s.store().limits()) / 4,
-            ..LIMITS
-        };
         let index = self.replace_index(None);
         let mut subkeys = self.subkeys(s, extent(self));
         let index = match index {

@@ -17,13 +17,14 @@
 use std::ops::{Bound, Range};
 
 use firn_engine::{Scan, ScanOptions};
-use firn_io::codec::{Reader, put_u64, put_varint_u64};
+use firn_io::codec::Reader;
 use firn_store::expiry::Expiry;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult, command_error};
 use crate::meter::cost;
+use crate::types::short_bytes::push_varint;
 use crate::types::{Collection, Elements, External, Type};
 
 const SEGMENT_BYTES: usize = 1 << 10;
@@ -91,7 +92,7 @@ impl Assembly {
 /// A segmented string that a command works on.
 #[derive(Debug)]
 pub(crate) struct Segmented {
-    collection: Collection,
+    collection: Box<Collection>,
     len: usize,
     digest: u64,
 }
@@ -240,8 +241,9 @@ impl Segmented {
         let collection = &mut self.collection;
         collection.set_count(self.len.div_ceil(SEGMENT_BYTES) as u64);
         collection.meta.clear();
-        put_varint_u64(&mut collection.meta, self.len as u64);
-        put_u64(&mut collection.meta, self.digest);
+        push_varint(&mut collection.meta, self.len as u64);
+        let digest = self.digest.to_le_bytes();
+        collection.meta.extend_from_slice(&digest);
     }
 }
 

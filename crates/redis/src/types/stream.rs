@@ -10,7 +10,7 @@ use crate::types::{Collection, Elements};
 
 /// A collection ordered by row key. Each key starts with a tag letter that the caller chooses.
 #[derive(Clone, Debug)]
-pub(crate) struct Ordered(pub(crate) Collection);
+pub(crate) struct Ordered(pub(crate) Box<Collection>);
 
 impl Ordered {
     /// Binary search for `key` in the inline table.

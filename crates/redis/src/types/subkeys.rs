@@ -3,6 +3,7 @@
 use firn_engine::ScanOptions;
 use firn_engine::options::MAX_KEY_BYTES;
 use firn_store::backend::ScopedNamespace;
+use firn_store::error::Error;
 use firn_store::range::{Bounds, EntryRef, RangeIter, span_of};
 use firn_store::txn::write_set::{Bytes, PendingWrite};
 
@@ -22,24 +23,32 @@ impl Context {
         Ok(())
     }
 
+    /// Puts the hidden namespace with the subkeys of the selected database into `subkey_namespace_cache`, or `None` if
+    /// it does not exist.
+    #[inline]
+    fn cache_subkey_namespace(&mut self) -> CommandResult {
+        let id = self.ns.id();
+        if !matches!(self.subkey_namespace_cache, Some((cached, _)) if cached == id) {
+            let scoped = self.store().subkeys_of(&self.ns)?;
+            self.subkey_namespace_cache = scoped.map(|scoped| (id, scoped));
+        }
+        Ok(())
+    }
+
     /// The hidden namespace with the subkeys of the selected database, if it exists.
     fn subkey_namespace(&mut self) -> Result<Option<ScopedNamespace>, CommandError> {
-        let is_current = |(id, _): &&(u32, ScopedNamespace)| *id == self.ns.id();
-        if let Some((_, scoped)) = self.subkey_namespace_cache.as_ref().filter(is_current) {
-            return Ok(Some(scoped.clone()));
-        }
-        let scoped = self.store().subkeys_of(&self.ns)?;
-        self.subkey_namespace_cache = scoped.clone().map(|scoped| (self.ns.id(), scoped));
-        Ok(scoped)
+        self.cache_subkey_namespace()?;
+        let cached = self.subkey_namespace_cache.as_ref();
+        Ok(cached.map(|(_, scoped)| scoped.clone()))
     }
 
     pub(super) fn row(&mut self, key: &[u8]) -> Result<Option<Bytes>, CommandError> {
-        let subkeys = if self.write_set.is_some() || self.snapshot.is_none() {
-            self.subkey_namespace()?
-        } else {
-            None
-        };
-        if let Some((write_set, subkeys)) = self.write_set.as_ref().zip(subkeys.as_ref())
+        let mut subkeys = None;
+        if self.write_set.is_some() || self.snapshot.is_none() {
+            self.cache_subkey_namespace()?;
+            subkeys = self.subkey_namespace_cache.as_ref().map(|(_, it)| it);
+        }
+        if let Some((write_set, subkeys)) = self.write_set.as_ref().zip(subkeys)
             && let Some(pending_entry) = write_set.get(subkeys.id(), key, || 0)
         {
             return Ok(pending_entry.map(|found| found.value));
@@ -50,10 +59,21 @@ impl Context {
                 let id = read_prefix(key).map(|(_, id, _)| id);
                 return id.map_or(Ok(None), |id| read_subkey(&**reads, id, key));
             }
-            (None, None, Some(subkeys)) => self.store().get_newest(&subkeys, key)?,
+            (None, None, Some(subkeys)) => self.store().get_newest(subkeys, key)?,
             (None, None, None) => None,
         };
         Ok(entry.map(|entry| Bytes::Stored(entry.value)))
+    }
+
+    /// Adds a write to the cached subkey namespace, if it exists.
+    #[inline]
+    fn write_subkey(&mut self, key: &[u8], write: PendingWrite<'_>) -> CommandResult {
+        if let Some((_, subkeys)) = &self.subkey_namespace_cache {
+            let writes = self.write_set.as_mut();
+            let writes = writes.ok_or(CommandError::NeedsTransaction)?;
+            writes.insert(subkeys, key, write);
+        }
+        Ok(())
     }
 
     pub(super) fn put_subkey(&mut self, key: &[u8], value: &[u8]) -> CommandResult {
@@ -65,33 +85,19 @@ impl Context {
                 key.len()
             )));
         }
-        let scoped = match self.subkey_namespace()? {
-            Some(scoped) => scoped,
-            None => {
-                self.need_blocking_pool()?;
-                self.store().create_subkey_namespace(&self.ns)?
-            }
-        };
-        let write = PendingWrite {
-            value: Some(value.to_vec()),
-            ..PendingWrite::DELETED
-        };
-        self.write_set
-            .as_mut()
-            .ok_or(CommandError::NeedsTransaction)?
-            .insert(&scoped, key, write);
+        self.cache_subkey_namespace()?;
+        if self.subkey_namespace_cache.is_none() {
+            self.need_blocking_pool()?;
+            let created = self.store().create_subkey_namespace(&self.ns)?;
+            self.subkey_namespace_cache = Some((self.ns.id(), created));
+        }
+        self.write_subkey(key, PendingWrite::plain(value))?;
         self.check_write_set()
     }
 
     pub(super) fn delete_subkey(&mut self, key: &[u8]) -> CommandResult {
-        let Some(scoped) = self.subkey_namespace()? else {
-            return Ok(());
-        };
-        self.write_set
-            .as_mut()
-            .ok_or(CommandError::NeedsTransaction)?
-            .insert(&scoped, key, PendingWrite::DELETED);
-        Ok(())
+        self.cache_subkey_namespace()?;
+        self.write_subkey(key, PendingWrite::DELETED)
     }
 
     pub(super) fn delete_subkeys(&mut self, start: Vec<u8>, end: Vec<u8>) -> CommandResult {
@@ -101,12 +107,13 @@ impl Context {
         self.delete_range(&scoped, start, Some(end))
     }
 
+    /// Visits subkeys and their values until `visit` returns `false`. With `keys_only`, values may be empty.
     pub(super) fn visit_subkeys(
         &mut self,
         bounds: Bounds,
         reverse: bool,
         keys_only: bool,
-        mut visit: impl FnMut(EntryRef<'_>) -> Result<bool, CommandError>,
+        mut visit: impl FnMut(&[u8], &[u8]) -> Result<bool, CommandError>,
     ) -> CommandResult {
         if firn_store::range::is_empty(&bounds) {
             return Ok(());
@@ -117,6 +124,16 @@ impl Context {
             reverse,
             keys_only,
         };
+        if let Some(snapshot) = &self.snapshot
+            && self.write_set.is_none()
+        {
+            // There are no uncommitted writes to merge in.
+            if let Some(scan) = &mut snapshot.scan(options(bounds))? {
+                while scan.next().map_err(Error::from)? && visit(scan.key(), scan.value())? {}
+            }
+            return Ok(());
+        }
+        let mut visit = |row: EntryRef<'_>| visit(row.key, row.value.unwrap_or_default());
         let scoped = self.subkey_namespace()?;
         if let Some((reads, subkeys)) = self.shard_reads.as_deref().zip(scoped.as_ref()) {
             let start = span_of(&bounds).start;

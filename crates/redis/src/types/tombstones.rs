@@ -15,7 +15,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::context::Context;
 use crate::error::CommandResult;
-use crate::types::{Collection, Location, Type};
+use crate::types::external::Location;
+use crate::types::{Collection, Type};
 
 /// The average number of tombstones that a collection keeps for each element.
 const TOMBSTONES_PER_ELEMENT: u64 = 4;
@@ -96,7 +97,7 @@ impl Collection {
         let owner = external.owner.as_deref().unwrap_or(&self.key);
         external
             .moved
-            .get_or_init(|| Location::new(owner, s.store().random()));
+            .get_or_init(|| Box::new(Location::new(owner, s.store().random())));
         rows.iter()
             .try_for_each(|(row, value)| self.put_subkey(s, row, value))
     }

@@ -1,6 +1,10 @@
 //! What a move between shards needs to know about a collection, outside of any command.
 
-use crate::types::{Collection, Elements, External, Location, Type, ordered};
+use std::ops::Deref;
+
+use crate::types::external::Location;
+use crate::types::short_bytes::concat;
+use crate::types::{Collection, Elements, External, Type, ordered};
 
 /// Whether this metadata is all that its collection stores: it has neither subkeys nor TTL index entries.
 #[inline]
@@ -18,7 +22,20 @@ pub fn has_expiring_fields(metadata: &[u8]) -> bool {
 impl Collection {
     /// Decodes the metadata stored under `key`, without its expiry.
     pub fn from_metadata(key: &[u8], metadata: &[u8]) -> Option<Self> {
-        Self::decode_value(key, metadata, None, 0)
+        Self::decode_value(key, metadata, None, 0).map(|collection| *collection)
+    }
+
+    /// Makes a paged collection inline. `read` reads a subkey. Returns `false` if a page is missing or damaged.
+    ///
+    /// # Errors
+    /// Those of `read`.
+    pub fn inline_pages<B: Deref<Target = [u8]>, E>(
+        &mut self,
+        read: impl FnMut(&[u8]) -> Result<Option<B>, E>,
+    ) -> Result<bool, E> {
+        let is_read = self.read_pages_with(read)?;
+        self.pages = None;
+        Ok(is_read)
     }
 
     /// The encoded metadata.
@@ -35,7 +52,7 @@ impl Collection {
     pub fn change_id(&mut self, id: u64) {
         if let Elements::External(external) = &mut self.rows {
             let owner = &external.prefix()[..external.prefix().len() - size_of::<u64>()];
-            let prefix = [owner, &ordered(id)].concat();
+            let prefix = concat([owner, &ordered(id)]);
             external.location = Location { id, prefix };
         }
     }

@@ -72,10 +72,9 @@ pub(crate) fn entries(
     );
     let mut found = Vec::new();
     let memory = s.memory();
-    s.visit_subkeys(bounds, false, false, |row| {
-        let value = row.value.unwrap_or_default();
+    s.visit_subkeys(bounds, false, false, |subkey, value| {
         memory.add_element(value.len())?;
-        found.push((row.key.to_vec(), value.to_vec()));
+        found.push((subkey.to_vec(), value.to_vec()));
         Ok(found.len() < limit)
     })?;
     Ok(found)

@@ -29,6 +29,7 @@ use crate::types::long_members::{
 };
 use crate::types::rank_index::{END, RankIndex};
 use crate::types::ranked::Extent;
+use crate::types::short_bytes::{ShortBytes, concat};
 use crate::types::{Collection, Elements, Type, from_ordered, ordered};
 
 /// The members that a scan visits.
@@ -105,17 +106,13 @@ pub(crate) fn read_score(bytes: &[u8]) -> f64 {
     from_ordered(bytes).map_or(0.0, score_of)
 }
 
-fn scored_row(number: u64, member: &[u8]) -> Vec<u8> {
-    let mut row = vec![b's'];
-    row.extend_from_slice(&ordered(number));
-    match member.get(..MAX_MEMBER_IN_KEY_BYTES) {
-        Some(start) if member.len() > MAX_MEMBER_IN_KEY_BYTES => {
-            row.extend_from_slice(start);
-            row.extend_from_slice(&Sha256::digest(member));
-        }
-        _ => row.extend_from_slice(member),
+fn scored_row(number: u64, member: &[u8]) -> ShortBytes {
+    let score = ordered(number);
+    if member.len() <= MAX_MEMBER_IN_KEY_BYTES {
+        return concat([b"s", &score, member]);
     }
-    row
+    let start = &member[..MAX_MEMBER_IN_KEY_BYTES];
+    concat([b"s", &score, start, &Sha256::digest(member)])
 }
 
 /// The [sort key](super::long_members) of a member.
@@ -137,7 +134,7 @@ fn extent(set: &Collection) -> Extent {
 
 /// A sorted set.
 #[derive(Clone, Debug)]
-pub(crate) struct SortedSet(pub(crate) Collection);
+pub(crate) struct SortedSet(pub(crate) Box<Collection>);
 
 impl SortedSet {
     pub(crate) fn new(key: &[u8]) -> Self {
@@ -179,8 +176,8 @@ impl SortedSet {
 
     fn write(&mut self, s: &mut Context, member: &[u8], score: f64) -> CommandResult {
         let number = number_of(score);
-        let (row, mut value) = row_of(member);
-        value.extend_from_slice(&ordered(number));
+        let (row, head) = row_of(member);
+        let value = concat([&head, &ordered(number)]);
         self.0.put_subkey(s, &row, &value)?;
         let row = scored_row(number, member);
         if self.0.meta.as_slice() > row.as_slice() {
@@ -208,8 +205,7 @@ impl SortedSet {
                 table.remove(at);
             }
             let number = ordered(number_of(score));
-            let is_before = |(key, value): (&[u8], &[u8])| (value, key) < (&number[..], member);
-            let at = table.iter().take_while(|row| is_before(*row)).count();
+            let at = table.partition_point(|key, value| (value, key) < (&number[..], member));
             table.insert(at, member, &number);
             if let Some(table) = self.0.externalize_if_large(s)? {
                 for (member, score) in table.iter() {
@@ -262,7 +258,7 @@ impl SortedSet {
 
     /// The sort keys of `span`, as `start..end`. A side without a bound is empty or [`END`].
     fn sort_keys(&self, s: &mut Context, span: &MemberRange) -> Result<Extent, CommandError> {
-        let score_row = |number: u64| scored_row(number, b"");
+        let score_row = |number: u64| scored_row(number, b"").to_vec();
         Ok(match span {
             MemberRange::All => (Vec::new(), END.to_vec()),
             MemberRange::Elements(start, end) => (start.clone(), end.clone()),
@@ -481,7 +477,7 @@ impl SortedSet {
     /// Moves both bounds past the tombstones before the first member and after the last.
     fn update_bounds(&mut self, s: &mut Context) -> CommandResult {
         if let Some(first) = self.0.ranks(s, extent(&self.0)).row_at(0)? {
-            self.0.meta = first;
+            self.0.meta = first.into();
         }
         if self.0.index().is_some()
             && let Some(last) = self.0.ranks(s, extent(&self.0)).row_at(self.len() - 1)?
@@ -499,7 +495,8 @@ impl SortedSet {
             self.update_bounds(s)?;
         }
         self.0.update_index(s, extent)?;
-        self.0.store(s, self.len() == 0)
+        let is_empty = self.len() == 0;
+        self.0.store(s, is_empty)
     }
 }
 

@@ -720,7 +720,7 @@ async fn a_standalone_server_becomes_a_cluster_that_grows_and_shrinks() {
     };
     // A join request that merely claims the node's address does not replace the node.
     let body = format!("{{\"peer\":\"127.0.0.1:{}\"}}", lost + 1);
-    let level = [("firn-level", "6")];
+    let level = [("firn-level", "7")];
     let refused = cluster
         .send(
             leader,

@@ -221,7 +221,7 @@ async fn a_sorted_set_of_format_version_3_gains_its_index_over_several_writes() 
     assert_eq!(db.format_level(), formats::TYPED);
     t.run("DEL z".into()).await;
     let mut scores = t.fill("z", 3_000, &mut rng).await;
-    assert_eq!(db.format_level(), formats::INDEXED);
+    assert_eq!(db.format_level(), formats::INCREMENTAL);
     // Rewrite it as version 3 did: type, form, id, owner, a count of two bytes and an empty `meta`, and no nodes.
     let mut metadata = t.metadata("z")[..14].to_vec();
     metadata[1] = 1;

@@ -2,7 +2,7 @@
 //!
 //! A batch has the engine's format, with the namespace IDs [`KEYS`] and [`SUBKEYS`]. Expiry times are absolute, in
 //! the target's time. A collection keeps the key under which its subkeys are stored, so they keep their lengths, and
-//! only its ID changes.
+//! only its ID changes. A paged collection is small, and travels inline.
 //! The TTL index is ordered by time, so a hash's entries are not copied but derived from its fields.
 
 use std::ops::Bound;
@@ -112,7 +112,26 @@ impl Source {
             return Ok(None);
         };
         let collection = Collection::from_metadata(key, &entry.value);
-        collection.map(Some).ok_or_else(|| damaged(key))
+        let mut collection = collection.ok_or_else(|| damaged(key))?;
+        self.inline_pages(&mut collection)?;
+        Ok(Some(collection))
+    }
+
+    /// Reads the pages of a collection that has any, and makes it inline.
+    fn inline_pages(&self, collection: &mut Collection) -> Result<()> {
+        if !collection.has_unread_pages() {
+            return Ok(());
+        }
+        let subkeys = self.subkeys_of(&collection.key)?;
+        let read = |subkey: &[u8]| {
+            let entry = self.snapshot.get_entry(subkeys, subkey);
+            entry.map(|entry| Some(entry?.value)).map_err(read_error)
+        };
+        if collection.inline_pages(read)? {
+            Ok(())
+        } else {
+            Err(damaged(&collection.key))
+        }
     }
 
     /// Scans the marker and the other subkeys with this prefix.
@@ -128,8 +147,16 @@ impl Source {
 
     /// The size of the subkeys of the key at `keys`. Stops counting above `limit`.
     fn subkey_bytes(&self, keys: &Scan, limit: u64) -> Result<u64> {
-        let collection = collection_at(keys)?;
-        let Some(prefix) = collection.as_ref().and_then(Collection::subkey_prefix) else {
+        let Some(mut collection) = collection_at(keys)? else {
+            return Ok(0);
+        };
+        if collection.has_unread_pages() {
+            self.inline_pages(&mut collection)?;
+            // It moves as one entry, so it is never too large.
+            let bytes = collection.metadata().len() as u64;
+            return Ok(bytes.min(self.largest_move));
+        }
+        let Some(prefix) = collection.subkey_prefix() else {
             return Ok(0);
         };
         let mut subkeys = self.scan_subkeys(keys.key(), prefix)?;
@@ -338,6 +365,7 @@ impl PieceReader {
             }?;
             return Ok(());
         };
+        self.source.inline_pages(&mut collection)?;
         let Some(prefix) = collection.subkey_prefix() else {
             if let Elements::Inline(table) = &mut collection.rows {
                 for index in 0..table.len() {

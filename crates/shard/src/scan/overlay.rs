@@ -11,7 +11,7 @@ use firn_replica::shard::{ShardState, Span, SpanMap, TxnId};
 use firn_store::access::Caller;
 use firn_store::error::Result;
 use firn_store::range::{EntryRef, PendingWrites};
-use firn_store::txn::write_set::{PendingWrite, WriteSet};
+use firn_store::txn::write_set::{PendingWrite, ValueKind, WriteSet};
 
 use crate::scan::Scanner;
 use crate::scan::pins::Pin;
@@ -157,10 +157,16 @@ impl<'a> WrittenValues<'a> {
                 writes.remove_range(ns, span.start, span.end);
                 continue;
             }
+            // These writes are only read, so it does not matter which of the typed kinds they have.
+            let kind = if operation.kind.is_typed() {
+                ValueKind::Collection
+            } else {
+                ValueKind::Plain
+            };
             // The overlay has already judged expiry.
             let write = PendingWrite {
-                value: entry_of(operation, 0).and_then(|entry| Some(entry.value?.to_vec())),
-                is_typed: operation.kind.is_typed(),
+                value: entry_of(operation, 0).and_then(|entry| entry.value),
+                kind,
                 expiry: None,
             };
             writes.insert(ns, operation.key, write);

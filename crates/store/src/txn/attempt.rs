@@ -24,6 +24,8 @@ const MAX_CONDITIONS: usize = 4_096;
 const MAX_TIME: Duration = Duration::from_millis(5);
 /// An attempt takes no further step once its results have this many bytes.
 const MAX_RESULT_BYTES: usize = 8 << 20;
+/// Nor once it has written this many bytes, of which its batch may have few: a step can overwrite its own values.
+const MAX_WRITTEN_BYTES: usize = 4 << 20;
 /// Steps between two reads of the clock.
 const CLOCK_INTERVAL: usize = 4;
 
@@ -115,8 +117,9 @@ impl Attempt {
 
     fn is_full(&self) -> bool {
         let batch = &self.txn.batch;
-        let is_large =
-            batch.encoded_len() >= MAX_BYTES || batch.conditions().len() >= MAX_CONDITIONS;
+        let is_large = batch.encoded_len() >= MAX_BYTES
+            || batch.conditions().len() >= MAX_CONDITIONS
+            || self.txn.writes.value_bytes() >= MAX_WRITTEN_BYTES;
         self.steps > 0
             && (self.is_single_step
                 || self.is_late
@@ -136,11 +139,15 @@ impl Attempt {
         }
         let mut is_first = true;
         let earlier_writes = self.txn.batch.len();
+        // The number of steps after the job's last one. Blocked jobs may run between two of its steps.
+        let mut own_end = None;
         let outcome = loop {
+            self.txn.writes.begin_step(own_end == Some(self.steps));
             let step = member
                 .job
                 .step(&mut self.txn, std::mem::take(&mut is_first));
             self.steps += 1;
+            own_end = Some(self.steps);
             if self.steps.is_multiple_of(CLOCK_INTERVAL) {
                 self.is_late = clock.monotonic().saturating_sub(self.began) >= MAX_TIME;
             }

@@ -27,7 +27,8 @@
 //!    that saw an uncommitted write is in the same batch as that write, and fails with it.
 //! 3. **Nothing outlives an attempt.** The next one starts from the store, so there is no state to drop when
 //!    leadership is lost.
-//! 4. **Writes of different steps are not merged.** Each has its own version and its own change in the changefeed.
+//! 4. **Writes of different steps are not merged.** Each has its own version and its own change in the changefeed. The
+//!    exception is the metadata of a collection that consecutive steps of one job change, which is written once.
 //! 5. **A group waits only for older reservations,** and takes its latches all at once, so there is no deadlock.
 //! 6. **An attempt on an event loop does not wait for the disk.** It is abandoned instead. The next one runs on the
 //!    blocking pool, after the reads of all its jobs were started together.

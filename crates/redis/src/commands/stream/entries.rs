@@ -1,5 +1,7 @@
 //! Commands on the entries of streams.
 
+use smallvec::SmallVec;
+
 use crate::args::{ArgBuffer, Args};
 use crate::commands::stream::id::Id;
 use crate::commands::stream::trim::Trim;
@@ -69,7 +71,7 @@ pub(crate) fn xadd(s: &mut Context, args: Args<'_>) -> CommandResult {
         }
     }
     trim.validate(false)?;
-    let fields: Vec<&[u8]> = args.from(at + 1).iter().collect();
+    let fields: SmallVec<[&[u8]; 8]> = args.from(at + 1).iter().collect();
     if fields.is_empty() || fields.len() % 2 == 1 {
         return Err(command_error(
             "ERR wrong number of arguments for 'xadd' command",
@@ -81,11 +83,13 @@ pub(crate) fn xadd(s: &mut Context, args: Args<'_>) -> CommandResult {
             "ERR The ID specified in XADD must be greater than 0-0",
         ));
     }
-    let Some(mut stream) =
-        Stream::fetch(s, args.get(1))?.or(may_create.then(|| Stream::new(args.get(1))))
-    else {
-        s.out.null();
-        return Ok(());
+    let mut stream = match Stream::fetch(s, args.get(1))? {
+        Some(stream) => stream,
+        None if may_create => Stream::new(args.get(1)),
+        None => {
+            s.out.null();
+            return Ok(());
+        }
     };
     let id = new_id(s, id, stream.last)?;
     stream.add(s, id, &fields)?;
@@ -95,7 +99,7 @@ pub(crate) fn xadd(s: &mut Context, args: Args<'_>) -> CommandResult {
         s.event(notify::STREAM, "xtrim", args.get(1));
     }
     stream.store(s)?;
-    s.out.bulk(id.to_string().as_bytes());
+    s.out.bulk(&id.text());
     Ok(())
 }
 

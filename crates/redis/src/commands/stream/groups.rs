@@ -315,7 +315,7 @@ fn write_group_streams(s: &mut Context, found: &[(&[u8], Vec<Entry>)], is_v3: bo
         s.out.array(entries.len());
         for (id, fields) in entries {
             s.out.array(2);
-            s.out.bulk(id.to_string().as_bytes());
+            s.out.bulk(&id.text());
             if fields.is_empty() {
                 s.out.null_array()
             } else {
@@ -353,8 +353,8 @@ fn summary(s: &mut Context, stream: &Stream, group: &Group) -> CommandResult {
     let mut consumers = stream.consumers(s, group)?;
     consumers.retain(|_, consumer| consumer.pending > 0);
     s.out.number(consumers.values().map(|c| c.pending).sum());
-    s.out.bulk(first.to_string().as_bytes());
-    s.out.bulk(last.to_string().as_bytes());
+    s.out.bulk(&first.text());
+    s.out.bulk(&last.text());
     s.out.array(consumers.len());
     for (name, consumer) in &consumers {
         s.out.array(2);
@@ -401,7 +401,7 @@ pub(crate) fn xpending(s: &mut Context, args: Args<'_>) -> CommandResult {
                 left -= 1;
                 items.push(pending.consumer.len(), |out| {
                     out.array(4);
-                    out.bulk(id.to_string().as_bytes());
+                    out.bulk(&id.text());
                     out.bulk(&pending.consumer);
                     out.number(idle_ms);
                     out.number(pending.delivery_count);
@@ -507,9 +507,7 @@ fn write_claimed(s: &mut Context, found: &[Entry], only_ids: bool) {
         return write_entries(s, found);
     }
     s.out.array(found.len());
-    found
-        .iter()
-        .for_each(|(id, _)| s.out.bulk(id.to_string().as_bytes()));
+    found.iter().for_each(|(id, _)| s.out.bulk(&id.text()));
 }
 
 pub(crate) fn xautoclaim(s: &mut Context, args: Args<'_>) -> CommandResult {
@@ -587,8 +585,6 @@ pub(crate) fn xautoclaim(s: &mut Context, args: Args<'_>) -> CommandResult {
     s.out.bulk(next.unwrap_or(Id::ZERO).to_string().as_bytes());
     write_claimed(s, &found, only_ids);
     s.out.array(deleted.len());
-    deleted
-        .iter()
-        .for_each(|id| s.out.bulk(id.to_string().as_bytes()));
+    deleted.iter().for_each(|id| s.out.bulk(&id.text()));
     Ok(())
 }

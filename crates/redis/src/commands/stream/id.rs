@@ -4,6 +4,7 @@ use std::fmt;
 
 use crate::args::Args;
 use crate::error::{CommandError, command_error};
+use crate::types::short_bytes::{ShortBytes, concat};
 use crate::types::{from_ordered, ordered};
 
 const INVALID: CommandError =
@@ -37,6 +38,14 @@ impl Id {
         bytes[..8].copy_from_slice(&ordered(self.ms));
         bytes[8..].copy_from_slice(&ordered(self.seq));
         bytes
+    }
+
+    /// The ID as replies have it.
+    pub(crate) fn text(self) -> ShortBytes {
+        let mut ms = itoa::Buffer::new();
+        let mut seq = itoa::Buffer::new();
+        let ms = ms.format(self.ms).as_bytes();
+        concat([ms, b"-", seq.format(self.seq).as_bytes()])
     }
 
     pub(crate) fn read(bytes: &[u8]) -> Self {

@@ -22,7 +22,7 @@ fn write_head(s: &mut Context, stream: &Stream) {
     };
     let id = |s: &mut Context, name: &[u8], id: Id| {
         s.out.bulk(name);
-        s.out.bulk(id.to_string().as_bytes());
+        s.out.bulk(&id.text());
     };
     number(s, b"length", stream.len);
     // FirnDB has no radix tree. These two values are derived from the length, for compatibility.
@@ -110,7 +110,7 @@ fn write_group_in_full(s: &mut Context, stream: &Stream, group: &Group, max: u64
     s.out.bulk(b"name");
     s.out.bulk(&group.name);
     s.out.bulk(b"last-delivered-id");
-    s.out.bulk(group.last.to_string().as_bytes());
+    s.out.bulk(&group.last.text());
     s.out.bulk(b"entries-read");
     write_number_or_null(s, group.read);
     s.out.bulk(b"lag");
@@ -121,7 +121,7 @@ fn write_group_in_full(s: &mut Context, stream: &Stream, group: &Group, max: u64
     s.out.array(pending.len());
     for (id, one) in &pending {
         s.out.array(4);
-        s.out.bulk(id.to_string().as_bytes());
+        s.out.bulk(&id.text());
         s.out.bulk(&one.consumer);
         s.out.number(one.delivered_ms);
         s.out.number(one.delivery_count);
@@ -148,7 +148,7 @@ fn write_group_in_full(s: &mut Context, stream: &Stream, group: &Group, max: u64
         s.out.array(consumer_pending.len());
         for (id, one) in consumer_pending {
             s.out.array(3);
-            s.out.bulk(id.to_string().as_bytes());
+            s.out.bulk(&id.text());
             s.out.number(one.delivered_ms);
             s.out.number(one.delivery_count);
         }
@@ -171,7 +171,7 @@ pub(crate) fn groups(s: &mut Context, args: Args<'_>) -> CommandResult {
         s.out.bulk(b"pending");
         s.out.number(pending);
         s.out.bulk(b"last-delivered-id");
-        s.out.bulk(group.last.to_string().as_bytes());
+        s.out.bulk(&group.last.text());
         s.out.bulk(b"entries-read");
         write_number_or_null(s, group.read);
         s.out.bulk(b"lag");

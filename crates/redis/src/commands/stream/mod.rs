@@ -34,12 +34,13 @@ pub(crate) mod trim;
 
 use std::ops::Bound;
 
-use firn_io::codec::{Reader, put_bytes, put_varint_u64};
+use firn_io::codec::{MAX_VARINT_U32_LEN, Reader, put_bytes, put_varint_u64};
 
 use crate::commands::stream::id::Id;
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult};
 use crate::reply::ReplyBuffer;
+use crate::types::short_bytes::{ShortBytes, push_varint};
 use crate::types::stream::Ordered;
 use crate::types::{Collection, Type};
 
@@ -61,8 +62,10 @@ pub(crate) struct Stream {
     pub(crate) added: u64,
 }
 
-fn entry_row(id: Id) -> Vec<u8> {
-    [&b"x"[..], &id.bytes()].concat()
+fn entry_row(id: Id) -> [u8; 1 + Id::BYTES] {
+    let mut row = [b'x'; 1 + Id::BYTES];
+    row[1..].copy_from_slice(&id.bytes());
+    row
 }
 
 /// The fields and values of a stored entry.
@@ -77,7 +80,7 @@ fn read_fields(value: &[u8]) -> Vec<Vec<u8>> {
 }
 
 impl Stream {
-    pub(crate) fn of(c: Collection) -> Self {
+    pub(crate) fn of(c: Box<Collection>) -> Self {
         let mut r = Reader::new(&c.meta);
         let mut id = || r.take(Id::BYTES).map_or(Id::ZERO, Id::read);
         let last = id();
@@ -109,18 +112,17 @@ impl Stream {
 
     /// Writes the metadata. Unlike other collections, an empty stream is kept.
     pub(crate) fn store(&mut self, s: &mut Context) -> CommandResult {
+        let ids = [self.last, self.max_deleted, self.first].map(Id::bytes);
         let meta = &mut self.rows.0.meta;
-        meta.clear();
-        for id in [self.last, self.max_deleted, self.first] {
-            meta.extend_from_slice(&id.bytes());
-        }
-        put_varint_u64(meta, self.len);
-        put_varint_u64(meta, self.added);
+        *meta = ShortBytes::from_slice(ids.as_flattened());
+        push_varint(meta, self.len);
+        push_varint(meta, self.added);
         self.rows.0.store(s, false)
     }
 
     pub(crate) fn add(&mut self, s: &mut Context, id: Id, fields: &[&[u8]]) -> CommandResult {
-        let mut value = Vec::new();
+        let bytes = fields.iter().map(|field| MAX_VARINT_U32_LEN + field.len());
+        let mut value = Vec::with_capacity(MAX_VARINT_U32_LEN + bytes.sum::<usize>());
         put_varint_u64(&mut value, fields.len() as u64);
         fields.iter().for_each(|field| put_bytes(&mut value, field));
         self.rows.put(s, &entry_row(id), &value)?;
@@ -200,8 +202,8 @@ impl Stream {
             return Ok(());
         }
         let bounds = (
-            Bound::Included(entry_row(from)),
-            Bound::Included(entry_row(to)),
+            Bound::Included(entry_row(from).to_vec()),
+            Bound::Included(entry_row(to).to_vec()),
         );
         self.rows.walk(s, bounds, reverse, limit, |row, value| {
             visit(Id::read(&row[1..]), value)
@@ -256,7 +258,7 @@ impl Stream {
                 left -= 1;
                 items.push(value.len(), |out| {
                     out.array(2);
-                    out.bulk(id.to_string().as_bytes());
+                    out.bulk(&id.text());
                     out.array(fields_of(value).count());
                     fields_of(value).for_each(|field| out.bulk(field));
                 })?;
@@ -298,7 +300,7 @@ impl Stream {
         } else {
             // The greatest ID has no successor, so use the successor of its subkey.
             let start = entry_row(self.first);
-            let end = [entry_row(last), vec![0]].concat();
+            let end = [&entry_row(last)[..], &[0]].concat();
             self.rows.remove_range(s, &start, &end)?;
         }
         self.len = self.len.saturating_sub(found);
@@ -359,7 +361,7 @@ fn size_of_entries(entries: &[Entry]) -> usize {
 
 fn write_entry(s: &mut Context, (id, fields): &Entry) {
     s.out.array(2);
-    s.out.bulk(id.to_string().as_bytes());
+    s.out.bulk(&id.text());
     s.out.bulks(fields);
 }
 

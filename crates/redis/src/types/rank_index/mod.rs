@@ -1,25 +1,33 @@
 //! An order-statistic index over the ordered subkeys (*rows*) of a sorted set or a list. It finds the rank of a row,
 //! and the row at a rank, in O(log N).
 //!
-//! The rows are divided into *buckets*: key ranges of about 100 rows. The index is a B+ tree whose nodes store, for
-//! each child, the first key of its range and the number of rows in it. The children of level 0 are the buckets, which
-//! are not stored. A lookup reads one node per level, three for a million rows, and scans part of one bucket. Nodes are
+//! The rows are divided into *buckets*: key ranges of about 35 rows. The index is a B+ tree whose nodes store, for each
+//! child, the first key of its range and the number of rows in it. The children of level 0 are the buckets, which are
+//! not stored. A lookup reads one node per level, three for a million rows, and scans part of one bucket. Nodes are
 //! overwritten often, so they are addressed by number and never scanned. [`Node`] has their format.
 //!
-//! A write does not update the tree. It appends *changes* to the collection's metadata, which it writes anyway. Each
-//! change adds a number to the bucket that contains a key. When they exceed [`Limits::change_bytes`], all are applied
-//! together. So the upper levels are written once for about ten rows, and so is level 0 if the rows are close together.
+//! A write rarely writes a node, because its effect on the counts waits in buffers, as in a Bε-tree:
+//!
+//! 1. It appends *changes* to the collection's metadata, which it writes anyway. Each adds a number to the bucket that
+//!    contains a key.
+//! 2. When they exceed [`Limits::change_bytes`], their buckets are looked up, and they become *deltas* of a few bytes.
+//! 3. When the deltas in the metadata exceed [`Limits::metadata_delta_bytes`], all move to the root.
+//! 4. When a node has more than [`Limits::node_delta_bytes`], it passes on all those of the child that has the most.
+//!
+//! A delta of many rows goes to its bucket at once, which may have to be split or dropped.
 //!
 //! ```text
-//! index  := next node number varint | building u8 | change* as bytes | upper bound bytes        in the metadata
+//! index  := next node number varint | building u8 | change* as bytes | upper bound bytes | [delta* as bytes]
 //! change := number, zigzag varint | key bytes
 //! ```
 //!
 //! # Invariants
 //!
 //! 1. The children of a node divide its range without gaps. The root is node 0 and covers all keys.
-//! 2. A child's stored count, plus the changes whose keys are in its range, is the number of rows in that range.
-//! 3. Ranges move only while all changes are applied. So the key of a change may be any key in its bucket.
+//! 2. A child's stored count, plus the changes and deltas for its range in the metadata and in the nodes above its
+//!    parent, is the number of rows in that range.
+//! 3. A node's children change only while nothing above it has a change or a delta for its range. So the key of a
+//!    change may be any key in its bucket, and a delta may name its bucket by positions.
 //! 4. Sizes affect only speed. A collection without an index is one bucket of any size.
 //! 5. The upper bound is greater than every row, unless it is empty. It lets reverse scans skip tombstones.
 //!
@@ -31,21 +39,27 @@
 //! derived data: if a node is missing or contradicts its parent, lookups scan instead, and the write that meets the
 //! node builds a new index.
 
+mod delta;
 mod node;
 #[cfg(test)]
 mod tests;
 mod update;
 
+use std::borrow::Cow;
 use std::ops::Range;
 
 use firn_io::codec::{Reader, put_bytes, put_u8, put_varint_u64};
 pub(crate) use node::Child;
 pub use node::Node;
 
+use crate::types::short_bytes::{ShortBytes, concat};
+
 /// A key that is greater than every row.
 pub(crate) const END: &[u8] = &[0xff];
 /// The number of the root node.
 const ROOT: u32 = 0;
+/// Room for the changes of a command, which saves a reallocation.
+const SPARE_CHANGE_BYTES: usize = 96;
 
 /// The rows and the nodes of one collection.
 pub trait Storage {
@@ -73,14 +87,20 @@ pub trait Storage {
 /// Sizes of the parts of an index. They are not stored, and may change between releases.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// A bucket with more rows is split. A collection gets an index when it has more than twice as many.
+    /// A collection gets an index when it has more rows.
+    pub min_rows: u64,
+    /// A bucket with more rows is split.
     pub bucket_rows: u64,
-    /// A node with more children is split. At least 4.
+    /// A node with more children is split. From 4 to 256.
     pub node_children: usize,
     /// A node with more bytes of keys is split.
     pub node_bytes: usize,
-    /// The recorded changes are applied to the tree when they exceed this many bytes.
+    /// The recorded changes become deltas when they exceed this many bytes.
     pub change_bytes: usize,
+    /// Bytes of deltas that the metadata may have.
+    pub metadata_delta_bytes: usize,
+    /// Bytes of deltas that a node may have.
+    pub node_delta_bytes: usize,
     /// Rows that a write indexes while the index is being built, besides those that it wrote.
     pub build_rows: u64,
     /// Bytes of keys that splitting one bucket may add to the nodes.
@@ -90,12 +110,24 @@ pub struct Limits {
 impl Limits {
     /// The sizes that the server uses.
     pub const DEFAULT: Self = Self {
-        bucket_rows: 128,
+        min_rows: 256,
+        bucket_rows: 48,
         node_children: 96,
         node_bytes: 4 << 10,
-        change_bytes: 256,
+        change_bytes: 128,
+        metadata_delta_bytes: 160,
+        node_delta_bytes: 1_536,
         build_rows: 768,
         split_bytes: 512 << 10,
+    };
+
+    /// The sizes for a store whose format version has no deltas. Every change then reaches its bucket at once.
+    pub const WITHOUT_DELTAS: Self = Self {
+        bucket_rows: 128,
+        change_bytes: 256,
+        metadata_delta_bytes: 0,
+        node_delta_bytes: 0,
+        ..Self::DEFAULT
     };
 }
 
@@ -135,17 +167,27 @@ pub struct RankIndex {
     /// Encoded changes that the nodes do not include yet.
     changes: Vec<u8>,
     /// A key that is greater than every row, or empty.
-    upper_bound: Vec<u8>,
+    upper_bound: ShortBytes,
+    /// Encoded deltas for the root, which it does not include yet.
+    deltas: Vec<u8>,
 }
 
 impl RankIndex {
-    /// Decodes an index. Its changes are decoded only when they are used.
+    /// Decodes an index. It ends `r`. Its changes and deltas are decoded only when they are used.
     pub fn decode(r: &mut Reader<'_>) -> Option<Self> {
+        let next_node = r.varint_u32()?;
+        let is_building = r.u8().filter(|flag| *flag <= 1)? == 1;
+        let stored_changes = r.bytes()?;
+        let mut changes = Vec::with_capacity(stored_changes.len() + SPARE_CHANGE_BYTES);
+        changes.extend_from_slice(stored_changes);
+        let upper_bound = ShortBytes::from_slice(r.bytes()?);
+        let deltas = if r.is_empty() { &[] } else { r.bytes()? };
         Some(Self {
-            next_node: r.varint_u32()?,
-            is_building: r.u8().filter(|flag| *flag <= 1)? == 1,
-            changes: r.bytes()?.to_vec(),
-            upper_bound: r.bytes()?.to_vec(),
+            next_node,
+            is_building,
+            changes,
+            upper_bound,
+            deltas: deltas.to_vec(),
         })
     }
 
@@ -155,6 +197,9 @@ impl RankIndex {
         put_u8(out, self.is_building.into());
         put_bytes(out, &self.changes);
         put_bytes(out, &self.upper_bound);
+        if !self.deltas.is_empty() {
+            put_bytes(out, &self.deltas);
+        }
     }
 
     /// A key that is greater than every row, if one is known.
@@ -164,8 +209,7 @@ impl RankIndex {
 
     /// Records that no row is greater than `row`.
     pub fn set_last_row(&mut self, row: &[u8]) {
-        row.clone_into(&mut self.upper_bound);
-        self.upper_bound.push(0);
+        self.upper_bound = concat([row, &[0]]);
     }
 
     /// Records that the row `key` was added, or if `rows` is negative, that rows were removed from its bucket.
@@ -191,10 +235,23 @@ impl RankIndex {
 /// The rows with keys in `start..end`, which have the ranks `first..first + count`.
 #[derive(Debug)]
 struct Bucket {
-    start: Vec<u8>,
-    end: Vec<u8>,
+    start: ShortBytes,
+    end: ShortBytes,
     first: u64,
     count: u64,
+}
+
+impl Bucket {
+    /// Guesses whether fewer rows are before `key` than after it, as if the keys were evenly spread.
+    fn is_near_start(&self, key: &[u8]) -> bool {
+        let pairs = self.start.iter().zip(&self.end);
+        let common = pairs.take_while(|(a, b)| a == b).count();
+        let position = |key: &[u8]| {
+            let byte = |at| u64::from(key.get(common + at).copied().unwrap_or(0));
+            (0..size_of::<u64>()).fold(0, |position, at| position << u8::BITS | byte(at))
+        };
+        position(key) <= position(&self.start).midpoint(position(&self.end))
+    }
 }
 
 /// What a lookup searches for.
@@ -220,8 +277,8 @@ pub struct Ranks<'a, S> {
 impl<S: Storage> Ranks<'_, S> {
     fn whole(&self) -> Bucket {
         Bucket {
-            start: Vec::new(),
-            end: END.to_vec(),
+            start: ShortBytes::new(),
+            end: ShortBytes::from_slice(END),
             first: 0,
             count: self.len,
         }
@@ -229,7 +286,7 @@ impl<S: Storage> Ranks<'_, S> {
 
     /// Scanning over this many rows is cheaper than a lookup.
     fn near(&self) -> u64 {
-        self.limits.bucket_rows / 4
+        self.limits.bucket_rows / 2
     }
 
     fn bucket(&mut self, target: Target<'_>) -> Result<Bucket, S::Error> {
@@ -250,17 +307,20 @@ impl<S: Storage> Ranks<'_, S> {
         let mut range = self.whole();
         let mut number = ROOT;
         let mut level = None;
+        // The encoded deltas that the current node does not include.
+        let mut deltas = Cow::Borrowed(&index.deltas[..]);
         loop {
             let node = load(&mut self.storage, number, level)?;
-            let mut counts: Vec<u64> = node.counts().collect();
+            let mut counts = node.counts();
+            delta::add_encoded_to(&mut counts, &deltas, node.level()).ok_or(Fault::Inconsistent)?;
             for (child, (key, rows)) in &mut changes {
                 *child = node.child_of(key);
                 counts[*child] = counts[*child].wrapping_add_signed(*rows);
             }
-            let total = counts
-                .iter()
-                .try_fold(0, |sum: u64, count| sum.checked_add(*count));
-            if total != Some(range.count) {
+            let total = counts.iter().fold(0, |sum, count| count.wrapping_add(sum));
+            let all_bits = counts.iter().fold(0, |bits, count| bits | count);
+            // With counts this small, the sum cannot have overflowed.
+            if total != range.count || all_bits > u64::MAX / delta::MAX_CHILDREN as u64 {
                 return Err(Fault::Inconsistent);
             }
             let at = match target {
@@ -277,16 +337,21 @@ impl<S: Storage> Ranks<'_, S> {
             range.first += counts[..at].iter().sum::<u64>();
             range.count = counts[at];
             if at > 0 {
-                node.start(at).clone_into(&mut range.start);
+                range.start = ShortBytes::from_slice(node.start(at));
             }
             if at + 1 < node.children_len() {
-                node.start(at + 1).clone_into(&mut range.end);
+                range.end = ShortBytes::from_slice(node.start(at + 1));
             }
             level = node.level().checked_sub(1);
             if level.is_none() {
                 return Ok(range);
             }
             changes.retain(|(child, _)| *child == at);
+            let own = node.deltas_of(at);
+            let mut passed = Vec::with_capacity(deltas.len() + own.len());
+            delta::pass_encoded(&deltas, node.level(), at, &mut passed);
+            delta::pass_encoded(own, node.level(), at, &mut passed);
+            deltas = Cow::Owned(passed);
             number = node.number(at);
         }
     }
@@ -332,11 +397,23 @@ impl<S: Storage> Ranks<'_, S> {
     /// The number of rows before `row`, or after it if `reverse`.
     pub fn rank(&mut self, row: &[u8], reverse: bool) -> Result<u64, S::Error> {
         let bucket = self.bucket(Target::Key(row))?;
-        if !reverse {
-            return self.rank_in(&bucket, row);
+        // Without an index, the ranks that are asked for most are the cheapest.
+        let is_from_start = if bucket.count > self.limits.min_rows / 2 {
+            !reverse
+        } else {
+            bucket.is_near_start(row)
+        };
+        let before = if is_from_start {
+            self.rank_in(&bucket, row)?
+        } else {
+            let from_row = self.scan_count(&bucket, (row, &bucket.end))?;
+            (bucket.first + bucket.count).saturating_sub(from_row)
+        };
+        if reverse {
+            Ok(self.len.saturating_sub(before + 1))
+        } else {
+            Ok(before)
         }
-        let from_row = self.scan_count(&bucket, (row, &bucket.end))?;
-        Ok((self.len - bucket.first - bucket.count + from_row).saturating_sub(1))
     }
 
     /// The row that has `rank` others before it.

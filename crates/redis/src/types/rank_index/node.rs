@@ -2,21 +2,24 @@
 //!
 //! ```text
 //! node := level u8 | n u16 | three widths u8, of 0 to 8 bytes
-//!       | n * key length | n * count | n * node number | n * key
+//!       | n * key length | n * count | n * node number | n * key | delta*
 //! ```
 //!
 //! A child's range begins at its key. The first child's key is empty, because its range begins with that of the node.
 //! In level 0 the children are buckets, and the width of node numbers is 0.
+//!
+//! The [deltas](super::delta) are sorted. The node's own counts include them, and those of its children do not. So
+//! level 0 has none.
+
+use super::delta::{self, Delta, MAX_CHILDREN, MAX_LEVEL};
 
 const HEADER_BYTES: usize = 6;
-/// No tree is this high, because each level at least halves the number of nodes.
-const MAX_LEVEL: u8 = 64;
 /// Indexes of the columns that follow the key lengths.
 const COUNTS: usize = 1;
 const NUMBERS: usize = 2;
 
 /// A child of a node: another node, or in level 0 a bucket.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Child {
     /// The first key of its range.
     pub(crate) start: Vec<u8>,
@@ -24,6 +27,19 @@ pub(crate) struct Child {
     pub(crate) count: u64,
     /// Its node number; 0 for a bucket.
     pub(crate) number: u32,
+    /// What `count` includes and its node does not.
+    pub(crate) deltas: Vec<Delta>,
+}
+
+impl Child {
+    /// A bucket of `count` rows.
+    pub(crate) fn bucket(start: Vec<u8>, count: u64) -> Self {
+        Self {
+            start,
+            count,
+            ..Self::default()
+        }
+    }
 }
 
 /// An encoded node whose structure was checked. It has at least one child.
@@ -65,7 +81,9 @@ impl Node {
         });
         let [lengths, counts, numbers] = columns.map(|(_, width)| width);
         let is_too_wide = lengths > 4 || counts > 8 || numbers > 4;
-        if header[0] > MAX_LEVEL || len == 0 || is_too_wide || end > bytes.len() {
+        let level = header[0];
+        let has_children = (1..=MAX_CHILDREN).contains(&len);
+        if level > MAX_LEVEL || !has_children || is_too_wide || end > bytes.len() {
             return None;
         }
         let mut keys = Vec::with_capacity(len + 1);
@@ -81,14 +99,19 @@ impl Node {
                 (0..len).map(|at| next_end(read_number(&column[at * lengths..][..lengths]))),
             ),
         }
-        (end == bytes.len()).then_some(Self {
+        let delta_bytes = bytes.len().checked_sub(end)?;
+        let is_whole = match level {
+            0 => delta_bytes == 0,
+            _ => delta_bytes.is_multiple_of(delta::encoded_bytes(level)),
+        };
+        is_whole.then_some(Self {
             bytes,
             columns,
             keys,
         })
     }
 
-    /// Encodes a node with 1 to 65,535 children.
+    /// Encodes a node with 1 to [`MAX_CHILDREN`] children.
     pub(crate) fn encode(level: u8, children: &[Child]) -> Vec<u8> {
         let keys = || std::iter::once(&[][..]).chain(children[1..].iter().map(|c| &c.start[..]));
         let columns: [Vec<u64>; 3] = [
@@ -107,6 +130,12 @@ impl Node {
             }
         }
         keys().for_each(|key| out.extend_from_slice(key));
+        let mut deltas = Vec::new();
+        for (at, child) in children.iter().enumerate() {
+            deltas.extend(child.deltas.iter().map(|it| it.at_position(level, at)));
+        }
+        delta::combine(&mut deltas);
+        delta::encode(&deltas, level, &mut out);
         out
     }
 
@@ -138,19 +167,45 @@ impl Node {
         read_number(&self.bytes[self.cell(COUNTS, at)])
     }
 
-    pub(super) fn counts(&self) -> impl Iterator<Item = u64> {
-        (0..self.children_len()).map(|at| self.count(at))
+    pub(super) fn counts(&self) -> Vec<u64> {
+        let (offset, width) = self.columns[COUNTS];
+        let len = self.children_len();
+        let column = &self.bytes[offset..][..len * width];
+        // The two usual widths have loops that the compiler vectorizes.
+        match width {
+            1 => column.iter().map(|&count| count.into()).collect(),
+            2 => {
+                let (counts, _) = column.as_chunks();
+                let read = |&count| u64::from(u16::from_le_bytes(count));
+                counts.iter().map(read).collect()
+            }
+            _ => (0..len).map(|at| self.count(at)).collect(),
+        }
     }
 
     /// The sum of the counts. It cannot overflow unless the index is inconsistent.
     pub(super) fn total(&self) -> u64 {
-        match self.columns[COUNTS] {
-            (offset, 1) => self.bytes[offset..][..self.children_len()]
-                .iter()
-                .map(|&count| u64::from(count))
-                .sum(),
-            _ => self.counts().fold(0, u64::wrapping_add),
-        }
+        self.counts().into_iter().fold(0, u64::wrapping_add)
+    }
+
+    fn delta_bytes(&self) -> &[u8] {
+        &self.bytes[self.keys[self.children_len()]..]
+    }
+
+    pub(super) fn deltas(&self) -> impl Iterator<Item = Delta> {
+        delta::decode(self.delta_bytes(), self.level())
+    }
+
+    /// The encoded deltas of one child.
+    pub(super) fn deltas_of(&self, at: usize) -> &[u8] {
+        delta::encoded_of_child(self.delta_bytes(), self.level(), at)
+    }
+
+    /// Replaces the deltas with these sorted ones.
+    pub(super) fn set_deltas(&mut self, deltas: &[Delta]) {
+        let level = self.level();
+        self.bytes.truncate(self.keys[self.children_len()]);
+        delta::encode(deltas, level, &mut self.bytes);
     }
 
     pub(super) fn number(&self, at: usize) -> u32 {
@@ -185,10 +240,14 @@ impl Node {
 
     /// The children of a node whose range begins at `start`.
     pub(crate) fn children(&self, start: &[u8]) -> Vec<Child> {
+        let level = self.level();
         let child = |at| Child {
             start: if at == 0 { start } else { self.start(at) }.to_vec(),
             count: self.count(at),
             number: self.number(at),
+            deltas: delta::decode(self.deltas_of(at), level)
+                .map(|it| it.in_child(level))
+                .collect(),
         };
         (0..self.children_len()).map(child).collect()
     }

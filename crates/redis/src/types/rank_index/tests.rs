@@ -6,13 +6,17 @@ use std::ops::Bound;
 
 use firn_io::rng::Rng;
 
+use super::delta::Delta;
 use super::*;
 
 const TINY: Limits = Limits {
+    min_rows: 8,
     bucket_rows: 4,
     node_children: 4,
     node_bytes: 60,
     change_bytes: 24,
+    metadata_delta_bytes: 0,
+    node_delta_bytes: 0,
     build_rows: 10,
     split_bytes: 1_000,
 };
@@ -24,6 +28,7 @@ struct Memory {
     /// Rows visited and nodes read.
     reads: u64,
     node_writes: u64,
+    written_bytes: usize,
     rebuilds: u64,
 }
 
@@ -37,6 +42,7 @@ impl Storage for &mut Memory {
 
     fn put_node(&mut self, number: u32, bytes: &[u8]) -> Result<(), Infallible> {
         self.node_writes += 1;
+        self.written_bytes += bytes.len();
         self.nodes.insert(number, bytes.to_vec());
         Ok(())
     }
@@ -144,37 +150,53 @@ impl Model {
         }
     }
 
-    /// Checks the counts and sizes in a subtree. Returns its number of nodes.
-    fn check_node(&self, number: u32, start: &[u8], end: &[u8]) -> usize {
+    /// Checks the counts and sizes in a subtree, given the deltas that wait above it. Returns its number of nodes.
+    fn check_node(&self, number: u32, start: &[u8], end: &[u8], above: &[Delta]) -> usize {
         let index = self.index.as_ref().unwrap();
         let node = Node::decode(self.memory.nodes[&number].clone()).unwrap();
+        let level = node.level();
         let children = node.children(start);
+        let has_deltas = self.limits.node_delta_bytes > 0;
         let mut nodes = 1;
         assert!(children.len() <= self.limits.node_children);
+        assert!(has_deltas || above.is_empty());
         for (at, child) in children.iter().enumerate() {
             let end = children.get(at + 1).map_or(end, |next| &next.start);
             let range = child.start.clone()..end.to_vec();
             let changes = index.changes().unwrap().into_iter();
             let changes = changes.filter(|(key, _)| range.contains(&key.to_vec()));
-            let pending: i64 = changes.map(|(_, rows)| rows).sum();
+            let mut deltas = above.to_vec();
+            deltas.retain(|delta| delta.position(level) == at);
+            let pending = changes.map(|(_, rows)| rows).sum::<i64>() + delta::sum(&deltas);
             let rows = self.memory.rows.range(range).count() as i64;
             assert_eq!(child.count as i64 + pending, rows);
-            assert!(child.count > 0, "an empty child was kept");
-            match node.level() {
+            assert!(has_deltas || child.count > 0, "an empty child was kept");
+            deltas.extend(&child.deltas);
+            // The deltas of a neighbour are added to its buckets when two nodes merge.
+            let max_rows = self.limits.bucket_rows * if has_deltas { 2 } else { 1 };
+            match level {
                 0 if index.is_building && end == END => {}
-                0 => assert!(child.count <= self.limits.bucket_rows),
-                _ => nodes += self.check_node(child.number, &child.start, end),
+                0 => assert!(child.count <= max_rows),
+                _ => nodes += self.check_node(child.number, &child.start, end, &deltas),
             }
         }
         nodes
     }
 
     fn check_tree(&self) {
-        let reachable = self
-            .index
-            .as_ref()
-            .map_or(0, |_| self.check_node(ROOT, &[], END));
+        let reachable = self.index.as_ref().map_or(0, |index| {
+            let level = self.memory.nodes[&ROOT][0];
+            let deltas: Vec<_> = delta::decode(&index.deltas, level).collect();
+            self.check_node(ROOT, &[], END, &deltas)
+        });
         assert_eq!(reachable, self.memory.nodes.len(), "a node has leaked");
+    }
+
+    /// The highest level of a node that has deltas.
+    fn highest_buffer(&self) -> Option<u8> {
+        let nodes = self.memory.nodes.values().cloned().filter_map(Node::decode);
+        let buffers = nodes.filter(|node| node.deltas().next().is_some());
+        buffers.map(|node| node.level()).max()
     }
 
     fn check_lookups(&mut self, rng: &mut Rng) {
@@ -240,7 +262,8 @@ fn random_command(model: &mut Model, rng: &mut Rng, share_of_adds: f64) {
 #[test]
 fn the_index_agrees_with_the_rows_after_every_command() {
     let mut highest = 0;
-    for seed in 0..12 {
+    let mut highest_buffer = None;
+    for seed in 0..24 {
         let mut rng = Rng::new(seed);
         let limits = Limits {
             bucket_rows: rng.between(4, 9),
@@ -250,21 +273,33 @@ fn the_index_agrees_with_the_rows_after_every_command() {
         };
         let mut model = Model::unindexed((0..rng.below(KEYS)).map(row), limits);
         for step in 0..300 {
+            // Two in three collections get deltas, as if their store had been upgraded.
+            if step == 20 && seed % 3 > 0 {
+                model.limits.metadata_delta_bytes = rng.index(30);
+                model.limits.node_delta_bytes = 1 + rng.index(80);
+            }
             random_command(&mut model, &mut rng, [0.9, 0.1, 0.5][step / 50 % 3]);
             model.check_tree();
             model.check_lookups(&mut rng);
+            highest_buffer = highest_buffer.max(model.highest_buffer());
             highest = highest.max(model.memory.nodes.get(&ROOT).map_or(0, |root| root[0]));
         }
         assert_eq!(model.memory.rebuilds, 0, "seed {seed}");
     }
     assert!(highest >= 3);
+    assert!(highest_buffer >= Some(3));
 }
 
 #[test]
 fn a_missing_node_is_bypassed_and_the_index_is_rebuilt() {
     for seed in 0..8 {
         let mut rng = Rng::new(seed);
-        let mut model = Model::unindexed(std::iter::empty(), TINY);
+        let limits = Limits {
+            metadata_delta_bytes: [0, 12][seed as usize % 2],
+            node_delta_bytes: [0, 24][seed as usize % 2],
+            ..TINY
+        };
+        let mut model = Model::unindexed(std::iter::empty(), limits);
         (0..KEYS / 2).for_each(|n| model.set(&row(2 * n), true));
         model.end_command();
         let lost = rng.index(model.memory.nodes.len()) as u32;
@@ -305,11 +340,72 @@ fn building_writes_and_lookups_do_bounded_work() {
 }
 
 #[test]
+fn moving_a_random_row_writes_few_bytes() {
+    const MOVES: usize = 8_000;
+    let mut rng = Rng::new(1);
+    // As in a sorted set with many equal scores, which make the keys of the nodes long.
+    let mut random_row = |member: usize| {
+        let score = 1e5 + rng.below(100_000) as f64;
+        let member = format!("m:{member:012}");
+        let score = crate::types::ordered(score.to_bits());
+        [b"s", &score[..], member.as_bytes()].concat()
+    };
+    let mut rows: Vec<Vec<u8>> = (0..100_000).map(&mut random_row).collect();
+    let mut model = Model::unindexed(rows.iter().cloned(), Limits::DEFAULT);
+    model.added = model.len();
+    model.end_command();
+    model.memory.written_bytes = 0;
+    let mut metadata = Vec::new();
+    for (member, row) in rows.iter_mut().enumerate().take(MOVES) {
+        model.set(row, false);
+        *row = random_row(member);
+        model.set(row, true);
+        model.end_command();
+        model.index.as_ref().unwrap().encode(&mut metadata);
+    }
+    let bytes = (model.memory.written_bytes + metadata.len()) / MOVES;
+    assert!(bytes <= 350, "{bytes} bytes");
+    model.check_tree();
+}
+
+#[test]
+fn golden_bytes_with_deltas() {
+    let delta = |path, rows| Delta { path, rows };
+    let child = |start: &[u8], number, deltas| Child {
+        number,
+        deltas,
+        ..Child::bucket(start.to_vec(), 9)
+    };
+    let children = [
+        child(b"s", 2, vec![delta(3, -1), delta(4, 2)]),
+        child(b"sb", 1, vec![delta(0, 1)]),
+    ];
+    let bytes = b"\x01\x02\0\x01\x01\x01\0\x02\x09\x09\x02\x01sb\0\x03\xff\0\x04\x02\x01\0\x01";
+    assert_eq!(Node::encode(1, &children), bytes);
+    let node = Node::decode(bytes.to_vec()).unwrap();
+    assert_eq!(node.children(b"s"), children);
+    assert!(Node::decode(bytes[..bytes.len() - 1].to_vec()).is_none());
+
+    let bytes = b"\x03\0\0\0\x06\x01\x07\x7f\x01\x07\x03";
+    let index = RankIndex::decode(&mut Reader::new(bytes)).unwrap();
+    let mut deltas: Vec<_> = delta::decode(&index.deltas, 1).collect();
+    delta::combine(&mut deltas);
+    assert_eq!(deltas, [delta(0x0107, 130)]);
+    let mut encoded = Vec::new();
+    delta::encode(&deltas, 1, &mut encoded);
+    assert_eq!(encoded, index.deltas);
+    encoded.clear();
+    index.encode(&mut encoded);
+    assert_eq!(encoded, bytes);
+}
+
+#[test]
 fn golden_bytes() {
     let child = |start: &[u8], count, number| Child {
         start: start.to_vec(),
         count,
         number,
+        deltas: Vec::new(),
     };
     for (level, children, bytes) in [
         (

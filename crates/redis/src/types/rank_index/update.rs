@@ -1,11 +1,18 @@
-//! Applies the recorded changes to the tree, and splits and merges its buckets and nodes.
+//! Moves the recorded changes down the tree, and splits and merges its buckets and nodes.
 
+use std::cmp::Reverse;
+
+use super::delta::{self, Delta};
 use super::{Change, Child, END, Fault, Limits, Node, ROOT, RankIndex, Storage, load};
+use crate::types::short_bytes::ShortBytes;
+
+/// However long its keys are, a node is not split into nodes with fewer children. That limits the height of the tree.
+const MIN_CHILDREN: usize = 4;
 
 impl RankIndex {
     /// Whether a collection of `len` rows is large enough for an index.
     pub(crate) fn is_useful(len: u64, limits: &Limits) -> bool {
-        len > 2 * limits.bucket_rows
+        len > limits.min_rows
     }
 
     /// Creates the index of a collection whose rows are in `buckets`, of which there is at least one.
@@ -30,7 +37,8 @@ impl RankIndex {
             next_node: update.next_node,
             is_building,
             changes: Vec::new(),
-            upper_bound: Vec::new(),
+            upper_bound: ShortBytes::new(),
+            deltas: Vec::new(),
         })
     }
 
@@ -40,12 +48,7 @@ impl RankIndex {
         len: u64,
         limits: &Limits,
     ) -> Result<Self, S::Error> {
-        let all = Child {
-            start: Vec::new(),
-            count: len,
-            number: 0,
-        };
-        Self::create(storage, vec![all], limits)
+        Self::create(storage, vec![Child::bucket(Vec::new(), len)], limits)
     }
 
     /// Whether the command that recorded the last change must call [`RankIndex::update`].
@@ -70,12 +73,10 @@ impl RankIndex {
             is_building: self.is_building,
             build_rows: limits.build_rows.saturating_add(added),
         };
-        let changes = self.changes().ok_or(Fault::Inconsistent);
-        match changes.and_then(|changes| update.root(changes, len)) {
+        match update.run(&mut self, len) {
             Ok(has_root) => {
                 self.next_node = update.next_node;
                 self.is_building = update.is_building;
-                self.changes.clear();
                 Ok(has_root.then_some(self))
             }
             Err(Fault::Storage(error)) => Err(error),
@@ -102,11 +103,8 @@ struct Update<'a, S> {
 /// The children of a node whose structure has changed. It is not written yet, and its number is free.
 type Rebuilt = Option<Vec<Child>>;
 
-fn sum(changes: &[Change<'_>]) -> i64 {
-    changes
-        .iter()
-        .fold(0, |sum, (_, rows)| sum.wrapping_add(*rows))
-}
+/// A child that was updated: its position, and its children if they have changed.
+type Visited = (usize, Rebuilt);
 
 /// The shortest key that is greater than `before` and not greater than `row`.
 fn separator(before: &[u8], row: &[u8]) -> Vec<u8> {
@@ -115,15 +113,74 @@ fn separator(before: &[u8], row: &[u8]) -> Vec<u8> {
 }
 
 impl<S: Storage> Update<'_, S> {
-    /// Applies `changes` to the whole tree. Returns whether it still exists.
-    fn root(&mut self, mut changes: Vec<Change<'_>>, len: u64) -> Result<bool, Fault<S::Error>> {
-        changes.sort_unstable();
+    /// Turns the changes of `index` into deltas, and moves those to the root if that is due. Returns whether the tree
+    /// still exists.
+    fn run(&mut self, index: &mut RankIndex, len: u64) -> Result<bool, Fault<S::Error>> {
         let root = load(self.storage, ROOT, None)?;
-        if root.total().wrapping_add_signed(sum(&changes)) != len {
+        let level = root.level();
+        let mut changes = index.changes().ok_or(Fault::Inconsistent)?;
+        changes.sort_unstable();
+        let mut deltas = Vec::with_capacity(index.deltas.len() / 2 + changes.len());
+        deltas.extend(delta::decode(&index.deltas, level));
+        self.find_buckets(&root, 0, &changes, &mut deltas)?;
+        delta::combine(&mut deltas);
+        if root.total().wrapping_add_signed(delta::sum(&deltas)) != len {
             return Err(Fault::Inconsistent);
         }
+        index.changes.clear();
+        index.deltas.clear();
+        let is_due = self.is_building
+            || len <= self.limits.min_rows
+            || deltas.len() * delta::encoded_bytes(level) > self.limits.metadata_delta_bytes
+            || deltas.iter().any(|delta| self.is_urgent(delta));
+        if is_due {
+            return self.apply_to_root(root, &deltas, len);
+        }
+        delta::encode(&deltas, level, &mut index.deltas);
+        Ok(true)
+    }
+
+    /// Adds a delta for each bucket of the sorted `changes`, which are in the range of `node`. `path` leads to `node`.
+    fn find_buckets(
+        &mut self,
+        node: &Node,
+        path: u128,
+        mut changes: &[Change<'_>],
+        deltas: &mut Vec<Delta>,
+    ) -> Result<(), Fault<S::Error>> {
+        while let Some((first, _)) = changes.first() {
+            let at = node.child_of(first);
+            let is_last = at + 1 == node.children_len();
+            let is_inside = |(key, _): &Change<'_>| is_last || *key < node.start(at + 1);
+            let (own, rest) = changes.split_at(1 + changes[1..].partition_point(is_inside));
+            let path = path << u8::BITS | at as u128;
+            if let Some(level) = node.level().checked_sub(1) {
+                let child = load(self.storage, node.number(at), Some(level))?;
+                self.find_buckets(&child, path, own, deltas)?;
+            } else {
+                let rows = own.iter().map(|(_, rows)| *rows);
+                let rows = rows.fold(0, i64::wrapping_add);
+                deltas.push(Delta { path, rows });
+            }
+            changes = rest;
+        }
+        Ok(())
+    }
+
+    /// Whether a delta must not wait in a buffer, because its bucket may have become too large or empty.
+    fn is_urgent(&self, delta: &Delta) -> bool {
+        delta.rows.unsigned_abs() > self.limits.bucket_rows / 2
+    }
+
+    /// Applies `deltas` to the root. Returns whether the tree still exists.
+    fn apply_to_root(
+        &mut self,
+        root: Node,
+        deltas: &[Delta],
+        len: u64,
+    ) -> Result<bool, Fault<S::Error>> {
         let mut level = root.level();
-        let Some(mut children) = self.apply(ROOT, root, (&[], END), &changes)? else {
+        let Some(mut children) = self.apply(ROOT, root, (&[], END), deltas)? else {
             return Ok(true);
         };
         while let ([only], 1..) = (&children[..], level) {
@@ -151,78 +208,121 @@ impl<S: Storage> Update<'_, S> {
         self.storage.put_node(ROOT, &Node::encode(level, &children))
     }
 
-    /// Applies sorted `changes` to the subtree of a node that covers `start..end`.
+    /// Adds sorted `deltas` to a node that covers `start..end`, and updates those of its children that need it.
     fn apply(
         &mut self,
         number: u32,
         mut node: Node,
         (start, end): (&[u8], &[u8]),
-        mut changes: &[Change<'_>],
+        deltas: &[Delta],
     ) -> Result<Rebuilt, Fault<S::Error>> {
         let level = node.level();
-        let last = node.children_len() - 1;
+        let mut counts = node.counts();
+        delta::add_to(&mut counts, deltas, level).ok_or(Fault::Inconsistent)?;
+        let mut buffer: Vec<Delta> = node.deltas().chain(deltas.iter().copied()).collect();
+        delta::combine(&mut buffer);
+        let is_negative = |count: &u64| count.cast_signed() < 0;
+        let has_no_child = |delta: &Delta| delta.position(level) >= counts.len();
+        if counts.iter().any(is_negative) || buffer.last().is_some_and(has_no_child) {
+            return Err(Fault::Inconsistent);
+        }
         let must_build = self.is_building && end == END;
-        // Each visited child: its position, its new count, and its children if they have changed.
-        let mut visited: Vec<(usize, u64, Rebuilt)> = Vec::new();
-        loop {
-            let at = match changes.first() {
-                Some((key, _)) => node.child_of(key),
-                None if must_build && visited.last().is_none_or(|child| child.0 != last) => last,
-                None => break,
-            };
+        let is_chosen = self.choose_children(level, &counts, &buffer, must_build);
+        let mut visited: Vec<Visited> = Vec::new();
+        for at in (0..counts.len()).filter(|at| is_chosen[*at]) {
+            let is_last = at + 1 == counts.len();
             let range = (
                 if at == 0 { start } else { node.start(at) },
-                if at == last { end } else { node.start(at + 1) },
+                if is_last { end } else { node.start(at + 1) },
             );
-            let own;
-            (own, changes) = if at == last {
-                (changes, &[][..])
-            } else {
-                changes.split_at(changes.partition_point(|(key, _)| *key < range.1))
-            };
-            // Keys that are out of order could make this loop endless.
-            if range.0 >= range.1 || visited.last().is_some_and(|child| child.0 >= at) {
+            if range.0 >= range.1 {
                 return Err(Fault::Inconsistent);
             }
-            let count = node.count(at).checked_add_signed(sum(own));
-            let count = count.ok_or(Fault::Inconsistent)?;
             let rebuilt = match level {
-                0 => self.split(range, count)?,
+                0 => self.split(range, counts[at])?,
                 _ => {
+                    let own = delta::of_child(&buffer, level, at).iter();
+                    let own: Vec<Delta> = own.map(|delta| delta.in_child(level)).collect();
                     let child = load(self.storage, node.number(at), Some(level - 1))?;
-                    if child.total() != node.count(at) {
+                    if child.total().wrapping_add_signed(delta::sum(&own)) != counts[at] {
                         return Err(Fault::Inconsistent);
                     }
-                    self.apply(node.number(at), child, range, own)?
+                    self.apply(node.number(at), child, range, &own)?
                 }
             };
-            visited.push((at, count, rebuilt));
+            visited.push((at, rebuilt));
         }
-        let mut is_changed = false;
-        let mut is_in_place = true;
-        for (at, count, rebuilt) in &visited {
-            is_changed |= node.count(*at) != *count;
-            is_in_place &= rebuilt.is_none() && node.set_count(*at, *count);
-        }
-        let can_merge = |&(at, count, _): &(usize, u64, Rebuilt)| {
-            let neighbours = [at.checked_sub(1), (at < last).then_some(at + 1)];
-            let mut neighbours = neighbours.into_iter().flatten();
-            count == 0 || neighbours.any(|other| self.can_merge(count, node.count(other)))
-        };
-        if is_in_place && !(level == 0 && visited.iter().any(can_merge)) {
-            if is_changed {
+        let buffered = buffer.len();
+        buffer.retain(|delta| !is_chosen[delta.position(level)]);
+        node.set_deltas(&buffer);
+        let keeps_children = visited.iter().all(|(at, rebuilt)| {
+            rebuilt.is_none() && !(level == 0 && self.must_merge(&counts, *at))
+        });
+        let mut positions = deltas.iter().map(|delta| delta.position(level));
+        if keeps_children && positions.all(|at| node.set_count(at, counts[at])) {
+            if !deltas.is_empty() || buffer.len() < buffered {
                 self.storage.put_node(number, node.bytes())?;
             }
             return Ok(None);
         }
         self.free.extend((number != ROOT).then_some(number));
-        let mut children: Vec<_> = node
-            .children(start)
-            .into_iter()
-            .map(|c| (c, None))
-            .collect();
-        for (at, count, rebuilt) in visited {
-            children[at].0.count = count;
+        self.rebuild(&node, start, &counts, visited).map(Some)
+    }
+
+    /// Which children of a node get their deltas now. `buffer` has the deltas of all.
+    fn choose_children(
+        &self,
+        level: u8,
+        counts: &[u64],
+        buffer: &[Delta],
+        must_build: bool,
+    ) -> Vec<bool> {
+        let mut is_chosen: Vec<bool> = counts.iter().map(|count| *count == 0).collect();
+        is_chosen[counts.len() - 1] |= must_build;
+        let mut lens = vec![0; counts.len()];
+        for delta in buffer {
+            let at = delta.position(level);
+            lens[at] += 1;
+            is_chosen[at] |= level == 0 || self.is_urgent(delta);
+        }
+        let mut others: Vec<usize> = (0..counts.len()).filter(|at| !is_chosen[*at]).collect();
+        let mut kept: usize = others.iter().map(|at| lens[*at]).sum();
+        let max_kept = self.limits.node_delta_bytes / delta::encoded_bytes(level);
+        if kept > max_kept {
+            others.sort_unstable_by_key(|at| (Reverse(lens[*at]), *at));
+        }
+        for at in others {
+            if kept <= max_kept {
+                break;
+            }
+            is_chosen[at] = true;
+            kept -= lens[at];
+        }
+        is_chosen
+    }
+
+    /// Whether the bucket at a position is empty, or fits into a neighbour.
+    fn must_merge(&self, counts: &[u64], at: usize) -> bool {
+        let before = at.checked_sub(1).map(|before| counts[before]);
+        let after = counts.get(at + 1).copied();
+        let mut neighbours = before.into_iter().chain(after);
+        counts[at] == 0 || neighbours.any(|other| self.can_merge(counts[at], other))
+    }
+
+    /// The children of a node whose structure changes. Its range begins at `start`, and `counts` replace its own.
+    fn rebuild(
+        &mut self,
+        node: &Node,
+        start: &[u8],
+        counts: &[u64],
+        visited: Vec<Visited>,
+    ) -> Result<Vec<Child>, Fault<S::Error>> {
+        let level = node.level();
+        let mut children: Vec<(Child, Rebuilt)> = Vec::with_capacity(counts.len());
+        for (child, &count) in node.children(start).into_iter().zip(counts) {
+            children.push((Child { count, ..child }, None));
+        }
+        for (at, rebuilt) in visited {
             children[at].1 = rebuilt;
         }
         let mut children = match level {
@@ -236,7 +336,7 @@ impl<S: Storage> Update<'_, S> {
         if let Some(first) = children.first_mut() {
             start.clone_into(&mut first.start);
         }
-        Ok(Some(children))
+        Ok(children)
     }
 
     /// Divides a bucket of `count` rows if it is too large.
@@ -249,11 +349,6 @@ impl<S: Storage> Update<'_, S> {
         }
         let size = count.div_ceil(count.div_ceil(limits.bucket_rows * 3 / 4));
         let max_rows = if is_last { self.build_rows } else { count };
-        let bucket = |start, count| Child {
-            start,
-            count,
-            number: 0,
-        };
         let mut parts = Vec::new();
         let mut start = range.0.to_vec();
         let mut seen = 0;
@@ -266,7 +361,7 @@ impl<S: Storage> Update<'_, S> {
             if seen > 0 && seen % size == 0 {
                 let next = separator(&before, row);
                 bytes += next.len();
-                parts.push(bucket(std::mem::replace(&mut start, next), size));
+                parts.push(Child::bucket(std::mem::replace(&mut start, next), size));
                 rest -= size;
                 is_stopped = rest <= size || seen + size > max_rows || bytes > limits.split_bytes;
             }
@@ -278,7 +373,7 @@ impl<S: Storage> Update<'_, S> {
         })?;
         // If the scan ran out of rows, the collection's count is wrong, and another attempt would not help.
         self.is_building |= is_last && is_stopped && rest > limits.bucket_rows;
-        parts.push(bucket(start, rest));
+        parts.push(Child::bucket(start, rest));
         Ok(Some(parts))
     }
 
@@ -328,9 +423,18 @@ impl<S: Storage> Update<'_, S> {
         Ok(written)
     }
 
-    /// Reads the children of a node, and frees its number.
+    /// Reads the children of a node, adds its deltas to them, and frees its number.
     fn take(&mut self, node: &Child, level: u8) -> Result<Vec<Child>, Fault<S::Error>> {
-        let children = load(self.storage, node.number, Some(level))?.children(&node.start);
+        let mut children = load(self.storage, node.number, Some(level))?.children(&node.start);
+        for delta in &node.deltas {
+            let child = children.get_mut(delta.position(level));
+            let child = child.ok_or(Fault::Inconsistent)?;
+            let count = child.count.checked_add_signed(delta.rows);
+            child.count = count.ok_or(Fault::Inconsistent)?;
+            if level > 0 {
+                child.deltas.push(delta.in_child(level));
+            }
+        }
         self.free.push(node.number);
         Ok(children)
     }
@@ -339,9 +443,8 @@ impl<S: Storage> Update<'_, S> {
     fn fill(&self, children: &[Child], parts: usize) -> usize {
         let bytes: usize = children.iter().map(|child| child.start.len()).sum();
         let by_count = (parts * children.len()).div_ceil(self.limits.node_children);
-        // Even with long keys, a node has at least two children.
         let by_bytes = (parts * bytes).div_ceil(self.limits.node_bytes);
-        by_count.max(by_bytes.min(parts * children.len() / 2))
+        by_count.max(by_bytes.min(parts * children.len() / MIN_CHILDREN))
     }
 
     fn is_too_large(&self, children: &[Child]) -> bool {
@@ -371,6 +474,7 @@ impl<S: Storage> Update<'_, S> {
                     .iter()
                     .fold(0, |sum, child| child.count.wrapping_add(sum)),
                 number,
+                deltas: Vec::new(),
             });
         }
         Ok(written)

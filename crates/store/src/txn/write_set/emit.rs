@@ -1,0 +1,132 @@
+//! Moves the writes of a step to the batch.
+//!
+//! Every change of a collection writes its metadata. If consecutive steps of one job change the same collection and no
+//! other key of a user, each takes the metadata of the one before off the end of the batch. So a pipeline of 16 pushes
+//! logs 16 elements and one metadata entry. Nothing can read the entries that are left out: a batch is atomic.
+
+use firn_engine::batch::Savepoint;
+use firn_replica::planted::{
+    Bug, {self},
+};
+
+use super::{State, ValueKind, WriteSet};
+use crate::backend::batch::Batch;
+use crate::error::Result;
+
+/// A step replaces metadata only while it and the batch are smaller than this. The batch then accepts its writes for
+/// certain, which it must: a rollback could not bring the replaced entry back.
+const MAX_REPLACING_BYTES: usize = 2 << 20;
+
+/// The metadata of a collection that a step has left at the end of the batch.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LastMetadata {
+    slot: usize,
+    /// The batch before that entry, and its length with it.
+    before: Savepoint,
+    batch_len: usize,
+    /// Whether the running step may replace it.
+    is_replaceable: bool,
+}
+
+impl WriteSet {
+    /// Announces a step. It `is_continuation` if the step before it belongs to the same job.
+    #[inline]
+    pub(in crate::txn) fn begin_step(&mut self, is_continuation: bool) {
+        match &mut self.last_metadata {
+            Some(last) if is_continuation => last.is_replaceable = true,
+            _ => self.last_metadata = None,
+        }
+    }
+
+    /// Ends a step: appends its writes to `batch`. After an error, roll back both to before the step.
+    pub fn emit(&mut self, batch: &mut Batch) -> Result<()> {
+        if let Some(last) = self.last_metadata.take()
+            && self.replaces(&last, batch)
+        {
+            batch.rollback_to(last.before);
+        }
+        for space in &mut self.namespaces {
+            for (start, end) in space.deleted.unemitted() {
+                batch.delete_range(&space.namespace, start, end.as_deref())?;
+            }
+            space.deleted.mark_emitted();
+        }
+        // Subkeys go first: a reader that sees the metadata before the batch is published must also see the subkeys.
+        self.emit_keys(batch, true)?;
+        self.emit_keys(batch, false)?;
+        self.dirty.clear();
+        self.bytes = 0;
+        Ok(())
+    }
+
+    /// Whether the running step has written a new value of `last`, and otherwise only single subkeys.
+    fn replaces(&self, last: &LastMetadata, batch: &Batch) -> bool {
+        let is_overwritten = matches!(
+            &self.slots[last.slot].state,
+            State::Dirty(write) if write.kind == ValueKind::Collection
+        );
+        let is_subkey = |slot: usize| self.namespaces[self.slots[slot].space].is_system;
+        let mut spaces = self.namespaces.iter();
+        last.is_replaceable
+            && is_overwritten
+            && batch.len() == last.batch_len
+            && batch.encoded_len() + self.bytes < MAX_REPLACING_BYTES
+            && self
+                .dirty
+                .iter()
+                .all(|&at| at == last.slot || is_subkey(at))
+            && spaces.all(|space| space.deleted.unemitted().is_empty())
+    }
+
+    /// Appends the step's writes in the system's namespaces, or those in the users'.
+    fn emit_keys(&mut self, batch: &mut Batch, is_system: bool) -> Result<()> {
+        for &index in &self.dirty {
+            let slot = &mut self.slots[index];
+            let space = &self.namespaces[slot.space];
+            let State::Dirty(write) = &slot.state else {
+                continue;
+            };
+            if space.is_system != is_system {
+                continue;
+            }
+            let namespace = &space.namespace;
+            let key = &self.keys[slot.key.clone()];
+            let before = batch.savepoint();
+            match write.value.clone().map(|value| &self.values[value]) {
+                Some(value) if write.is_typed() => {
+                    batch.put_typed(namespace, key, value, write.expiry)?
+                }
+                Some(value) => batch.put(namespace, key, value, write.expiry)?,
+                None => batch.delete(namespace, key)?,
+            }
+            if write.kind == ValueKind::Collection {
+                self.last_metadata = Some(LastMetadata {
+                    slot: index,
+                    before,
+                    batch_len: batch.len(),
+                    is_replaceable: false,
+                });
+            }
+            slot.state = State::Clean(write.clone());
+            if !is_system {
+                self.changed.push(index);
+                if planted::is(Bug::HalfTransaction) {
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes the namespace names and keys that were emitted since the last call.
+    pub(in crate::txn) fn take_changed(&mut self) -> impl Iterator<Item = (&str, &[u8])> {
+        let slots = &self.slots;
+        let keys = &self.keys;
+        let namespaces = &self.namespaces;
+        self.changed.drain(..).map(|slot| {
+            let slot = &slots[slot];
+            let name = namespaces[slot.space].namespace.name();
+            (name, &keys[slot.key.clone()])
+        })
+    }
+}
