@@ -26,14 +26,7 @@ impl Client {
 
     /// Sends commands, whose words are separated by spaces, as one pipeline. Fails if a reply is an error.
     pub(crate) fn pipeline(&mut self, commands: &[String]) -> Result {
-        let mut request = Vec::new();
-        for command in commands {
-            write!(request, "*{}\r\n", command.split(' ').count())?;
-            for word in command.split(' ') {
-                write!(request, "${}\r\n{word}\r\n", word.len())?;
-            }
-        }
-        self.send(&request)?;
+        self.send(&encode(commands)?)?;
         for command in commands {
             self.skip_reply()
                 .map_err(|error| format!("{command:.60}: {error}"))?;
@@ -46,7 +39,8 @@ impl Client {
         Ok(self.0.get_mut().write_all(request)?)
     }
 
-    fn skip_reply(&mut self) -> Result {
+    /// Reads the next reply, and fails if it is an error.
+    pub(crate) fn skip_reply(&mut self) -> Result {
         match self.reply()? {
             Reply::Error(error) => Err(error.into()),
             _ => Ok(()),
@@ -74,6 +68,18 @@ impl Client {
             _ => Ok(Reply::Value),
         }
     }
+}
+
+/// Encodes commands, whose words are separated by spaces.
+pub(crate) fn encode(commands: &[String]) -> Result<Vec<u8>> {
+    let mut request = Vec::new();
+    for command in commands {
+        write!(request, "*{}\r\n", command.split(' ').count())?;
+        for word in command.split(' ') {
+            write!(request, "${}\r\n{word}\r\n", word.len())?;
+        }
+    }
+    Ok(request)
 }
 
 /// A number below `limit` that looks random and depends only on `seed`.

@@ -11,8 +11,9 @@
 )]
 
 mod client;
+mod collections;
 mod growth;
-mod leaderboard;
+mod http;
 mod outgrow;
 mod server;
 mod shards;
@@ -25,7 +26,7 @@ use std::time::Duration;
 const HELP: &str = "\
 Usage: cargo xtask workloads growth FIRN [NAME...]
        cargo xtask workloads soak FIRN [MINUTES]
-       cargo xtask workloads leaderboard FIRN REDIS OLD
+       cargo xtask workloads collections FIRN[,FIRN...] REDIS [ROW...]
        cargo xtask workloads shards FIRN OLD [PART...]
        cargo xtask workloads balance FIRN [MIB [SECONDS]]
        cargo xtask workloads outgrow FIRN [ROW...] [FLAG...]
@@ -36,9 +37,9 @@ FIRN is the binary to measure, usually target/release/firn.
           than 2.5 times. NAME selects scenarios
   soak    Run five workloads on three nodes for MINUTES (default 30). Fails if CPU time per
           operation, memory or disk in the last third exceed those of the middle third by 25 %
-  leaderboard
-          Compare CPU time on a sorted set of a million members with the redis-server REDIS, and
-          with OLD, a firn without the rank index
+  collections
+          Compare the CPU time of pipelined commands with the redis-server REDIS, and measure their
+          log bytes. The row cold reads small collections from disk. Several builds take turns
   shards  Measure shards of three nodes, and compare an unsharded cluster with one of OLD, a firn
           without shards. PART is unsharded, requests, moves or scale. scale compares one, two
           and three shards whose nodes have equal CPU quotas, which needs root
@@ -65,8 +66,9 @@ fn main() -> ExitCode {
             Ok(minutes @ 1..) => soak::run(Path::new(firn), minutes),
             _ => Err(format!("MINUTES must be a positive number, not {minutes:?}").into()),
         },
-        ["leaderboard", firn, redis, old] => {
-            leaderboard::run(firn.as_ref(), redis.as_ref(), old.as_ref()).map(|()| true)
+        ["collections", builds, redis, ref rows @ ..] => {
+            let builds: Vec<&Path> = builds.split(',').map(Path::new).collect();
+            collections::run(&builds, redis.as_ref(), rows).map(|()| true)
         }
         ["shards", firn, old, ref parts @ ..] => {
             shards::run(firn.as_ref(), old.as_ref(), parts).map(|()| true)

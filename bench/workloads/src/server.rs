@@ -151,6 +151,22 @@ impl Server {
     }
 }
 
+/// Drops a file, or all files below a directory, from the page cache.
+pub(crate) fn evict(path: &Path) -> Result {
+    if path.is_dir() {
+        return fs::read_dir(path)?.try_for_each(|entry| evict(&entry?.path()));
+    }
+    let file = fs::File::open(path)?;
+    // Only pages that are on disk can be dropped.
+    file.sync_all()?;
+    let mut dd = Command::new("dd");
+    dd.args(["iflag=nocache", "count=0", "status=none"]);
+    if !dd.stdin(file).status()?.success() {
+        return Err(format!("dd cannot drop {} from the page cache", path.display()).into());
+    }
+    Ok(())
+}
+
 /// The total size of the files below `dir`. Ignores files that disappear meanwhile.
 fn bytes_below(dir: &Path) -> u64 {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();

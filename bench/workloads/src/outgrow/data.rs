@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::Result;
 use crate::client::{Client, Reply, scatter};
 use crate::outgrow::options::Options;
-use crate::server::Server;
+use crate::server::{Server, evict};
 
 pub(super) const KEY_BYTES: u64 = 16;
 /// The size of one `MSET` of the load, and the number of them in flight.
@@ -231,16 +231,7 @@ impl Data {
 
     /// Drops the data from the page cache, where it would not count against a new cgroup. No server may run.
     pub(super) fn evict(&self) -> Result {
-        for file in self.files()? {
-            let mut dd = Command::new("dd");
-            dd.args(["iflag=nocache", "count=0", "status=none"]);
-            if !dd.stdin(fs::File::open(&file)?).status()?.success() {
-                return Err(
-                    format!("dd cannot drop {} from the page cache", file.display()).into(),
-                );
-            }
-        }
-        Ok(())
+        self.files()?.iter().try_for_each(|file| evict(file))
     }
 }
 

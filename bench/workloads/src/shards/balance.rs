@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use crate::Result;
-use crate::shards::http::{Connection, Request};
+use crate::http::{Connection, Request};
 use crate::shards::load::{Clients, Sample, during_all};
 use crate::shards::store::Cluster;
 use crate::shards::{batch, key, value};

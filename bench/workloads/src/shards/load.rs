@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::Result;
 use crate::client::scatter;
-use crate::shards::http::{Connection, Request};
+use crate::http::{Connection, Request};
 
 /// Clients of one node that send the same kind of request.
 pub(super) struct Clients<'a> {

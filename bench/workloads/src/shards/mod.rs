@@ -1,7 +1,6 @@
 //! What shards cost and what they gain. Cases that are compared run in turns, and each figure is a median.
 
 pub(crate) mod balance;
-mod http;
 mod load;
 pub(crate) mod store;
 
@@ -9,7 +8,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::Result;
-use http::{Connection, Request};
+use crate::http::{Connection, Request};
 use load::{Clients, Sample, during, during_all, for_seconds};
 use store::{Cluster, QUOTA_CORES, Quota};
 

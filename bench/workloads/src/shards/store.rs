@@ -9,8 +9,8 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::Result;
+use crate::http::Connection;
 use crate::server::Server;
-use crate::shards::http::Connection;
 
 pub(crate) struct Cluster {
     firn: PathBuf,

@@ -7,12 +7,12 @@ use std::time::Duration;
 use crate::Result;
 
 /// A request's method, target and body.
-pub(super) type Request = (&'static str, String, String);
+pub(crate) type Request = (&'static str, String, String);
 
-pub(super) struct Connection(BufReader<TcpStream>);
+pub(crate) struct Connection(BufReader<TcpStream>);
 
 impl Connection {
-    pub(super) fn open(address: &str) -> Result<Self> {
+    pub(crate) fn open(address: &str) -> Result<Self> {
         let stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(Duration::from_secs(60)))?;
@@ -20,7 +20,7 @@ impl Connection {
     }
 
     /// Returns the body of the reply. Fails unless its status is a success.
-    pub(super) fn send(&mut self, (method, target, body): &Request) -> Result<Vec<u8>> {
+    pub(crate) fn send(&mut self, (method, target, body): &Request) -> Result<Vec<u8>> {
         let length = body.len();
         let request = format!(
             "{method} {target} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {length}\r\n\r\n{body}"
