@@ -40,6 +40,7 @@ use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval, timeout, timeout_at};
+use tracing::Level;
 
 use crate::address_book::{AddressBook, PeerAddress};
 use crate::frame::{Frame, Kind, MAX_BODY_BYTES};
@@ -96,10 +97,43 @@ struct ChannelState {
     failures: u32,
     /// Consecutive failed connection attempts. Selects the next address to try.
     failed_connects: usize,
+    first_contact: FirstContact,
     queue: VecDeque<QueuedRequest>,
     queued_bytes: u64,
     /// Whether a channel with a newer address has replaced this one.
     is_retired: bool,
+}
+
+impl ChannelState {
+    /// Counts a failed connection attempt, and returns the level at which to log it.
+    fn record_failed_connect(&mut self, now: Instant) -> Level {
+        self.failed_connects += 1;
+        match self.first_contact {
+            FirstContact::Untried => {
+                self.first_contact = FirstContact::ExpectedBy(now + STARTUP_GRACE);
+                Level::INFO
+            }
+            FirstContact::ExpectedBy(deadline) if now >= deadline => {
+                self.first_contact = FirstContact::Over;
+                Level::WARN
+            }
+            FirstContact::Over if self.failures == 0 => Level::WARN,
+            _ => Level::DEBUG,
+        }
+    }
+}
+
+/// Time for which a channel that has never connected may fail without a warning. A joining node becomes a member
+/// before it accepts connections.
+const STARTUP_GRACE: Duration = Duration::from_secs(10);
+
+/// The progress of a channel toward its first connection.
+#[derive(Clone, Copy)]
+enum FirstContact {
+    Untried,
+    ExpectedBy(Instant),
+    /// The channel has connected, or has warned that it cannot.
+    Over,
 }
 
 /// The send queue and connection for one node and class.
@@ -208,6 +242,7 @@ impl ChannelPool {
                 },
                 failures: 0,
                 failed_connects: 0,
+                first_contact: FirstContact::Untried,
                 queue: VecDeque::new(),
                 queued_bytes: 0,
                 is_retired: false,
@@ -335,15 +370,17 @@ impl ChannelPool {
             let reason = match connected {
                 Err(reason) => {
                     add(&channel.counters.connect_failures, 1);
-                    let failures = {
-                        let state = &mut *channel.state.lock();
-                        state.failed_connects += 1;
-                        state.failures
-                    };
-                    if failures == 0 {
-                        tracing::warn!(shard, node = id, %address, ?class, "cannot connect: {reason}");
-                    } else {
-                        tracing::debug!(shard, node = id, %address, ?class, "cannot connect: {reason}");
+                    let level = channel.state.lock().record_failed_connect(Instant::now());
+                    match level {
+                        Level::WARN => {
+                            tracing::warn!(shard, node = id, %address, ?class, "cannot connect: {reason}")
+                        }
+                        Level::INFO => {
+                            tracing::info!(shard, node = id, %address, ?class, "no connection yet: {reason}")
+                        }
+                        _ => {
+                            tracing::debug!(shard, node = id, %address, ?class, "cannot connect: {reason}")
+                        }
                     }
                     reason
                 }
@@ -352,7 +389,9 @@ impl ChannelPool {
                     set(&channel.counters.connected, 1);
                     {
                         let state = &mut *channel.state.lock();
-                        (state.failures, state.failed_connects) = (0, 0);
+                        state.failures = 0;
+                        state.failed_connects = 0;
+                        state.first_contact = FirstContact::Over;
                     }
                     self.reset_backoff(id);
                     tracing::debug!(shard, node = id, %address, ?class, "connected");
@@ -411,6 +450,7 @@ impl ChannelPool {
                 phase: Phase::Running,
                 failures: 0,
                 failed_connects: 0,
+                first_contact: FirstContact::Untried,
                 queue: VecDeque::new(),
                 queued_bytes: 0,
                 is_retired: true,
@@ -869,5 +909,43 @@ impl<'a> Connection<'a> {
                 .reply
                 .send(Err(TransportError::Lost(reason.to_owned())));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn new_state(first_contact: FirstContact) -> ChannelState {
+        ChannelState {
+            phase: Phase::Running,
+            failures: 0,
+            failed_connects: 0,
+            first_contact,
+            queue: VecDeque::new(),
+            queued_bytes: 0,
+            is_retired: false,
+        }
+    }
+
+    #[test]
+    fn a_peer_that_never_answers_gets_one_warning_after_its_time_to_start() {
+        let mut state = new_state(FirstContact::Untried);
+        let start = Instant::now();
+        let levels = [0, 1, 2, 3].map(|step| {
+            let level = state.record_failed_connect(start + STARTUP_GRACE * step / 2);
+            state.failures += 1;
+            level
+        });
+        assert_eq!(
+            levels,
+            [Level::INFO, Level::DEBUG, Level::WARN, Level::DEBUG]
+        );
+    }
+
+    #[test]
+    fn a_peer_that_has_answered_gets_no_time_to_start() {
+        let mut state = new_state(FirstContact::Over);
+        assert_eq!(state.record_failed_connect(Instant::now()), Level::WARN);
     }
 }
