@@ -29,6 +29,9 @@ const DEFAULT_SERVER: &str = "127.0.0.1:8080";
 const DEFAULT_PORT: u16 = 8080;
 /// Environment variable with the server address.
 const SERVER: &str = "FIRN_SERVER";
+/// Advice for a `get` of a key that is not a string.
+const READ_COLLECTION: &str = "read it with a Redis client, such as redis-cli: HGETALL KEY (hash), LRANGE KEY 0 -1 \
+    (list), SMEMBERS KEY (set), ZRANGE KEY 0 -1 (zset) or XRANGE KEY - + (stream)";
 /// The timeout of a Redis command. One from a replication stream may process a large collection.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
 /// The default namespace.
@@ -268,6 +271,14 @@ pub(crate) fn open_db(dir: &Path, memory_bytes: Option<usize>, access: Access) -
     Ok(db)
 }
 
+/// The failure of a `get` from a server, with advice if the key is a collection.
+fn get_failure(error: firn_client::Error) -> Failure {
+    if error.code() == Some(firn_api::code::Code::WrongType) {
+        return Failure::from(error).advise(READ_COLLECTION);
+    }
+    error.into()
+}
+
 impl Store {
     /// Opens the store that the flags select.
     pub(crate) fn open(args: &StoreArgs, access: Access) -> Result<Self> {
@@ -310,8 +321,7 @@ impl Store {
                 };
                 if let Some((Some(kind), _)) = dumped {
                     let message = format!("the key holds a {kind}");
-                    let advice =
-                        "start a server on this directory and read the key with a Redis client";
+                    let advice = format!("start a server on this directory, and {READ_COLLECTION}");
                     return Err(Failure::new(Exit::NotFound, message).advise(advice));
                 }
                 Ok(entry.map(|entry| Item {
@@ -320,7 +330,7 @@ impl Store {
                     value: dumped.map_or_else(|| entry.value.into_vec(), |(_, value)| value),
                 }))
             }
-            Self::Remote(client) => Ok(client.get(key)?.map(|entry| Item {
+            Self::Remote(client) => Ok(client.get(key).map_err(get_failure)?.map(|entry| Item {
                 version: entry.version,
                 expires_at_ms: entry.expires_at_ms,
                 value: entry.value.into(),

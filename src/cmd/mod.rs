@@ -120,14 +120,33 @@ fn confirm(yes: bool, warning: &str) -> Result<()> {
     }
     if io::stdin().is_terminal() && io::stderr().is_terminal() {
         let mut err = io::stderr().lock();
-        write!(err, "{warning}. Type yes to continue: ")?;
+        write!(err, "{warning}. Continue? [y/N] ")?;
         err.flush()?;
         let mut answer = String::new();
         io::stdin().lock().read_line(&mut answer)?;
-        if answer.trim() == "yes" {
+        if is_yes(&answer) {
             return Ok(());
         }
         return Err(Failure::usage("cancelled; nothing was done"));
     }
     Err(Failure::usage(format!("{warning}: pass --yes to confirm")))
+}
+
+fn is_yes(answer: &str) -> bool {
+    matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_y_and_yes_confirm() {
+        for answer in ["y\n", "Y\n", "yes\n", " Yes\r\n"] {
+            assert!(is_yes(answer), "{answer:?}");
+        }
+        for answer in ["", "\n", "n\n", "no\n", "yesterday\n"] {
+            assert!(!is_yes(answer), "{answer:?}");
+        }
+    }
 }

@@ -77,6 +77,7 @@ await run(async () => {
   const column = (at) => pane.locator(`tbody td:nth-child(${at})`).allTextContents();
   const cells = (row) => row.locator('span').allTextContents();
   const focused = () => page.evaluate(() => document.activeElement.firstChild?.textContent);
+  const focusedLabel = () => page.evaluate(() => document.activeElement.ariaLabel);
   const saved = async () => {
     await press('Save');
     await page.locator('.editor').waitFor({ state: 'detached' });
@@ -192,6 +193,7 @@ await run(async () => {
   await step(page, 'edit a hash', async () => {
     await open('user:1:cart');
     await press('Edit', element('apples'));
+    await eventually(focusedLabel, 'Value');
     await type('Value', '4', pane);
     await redis('HSET', 'user:1:cart', 'apples', 'theirs');
     await press('Save');
@@ -241,6 +243,7 @@ await run(async () => {
   await step(page, 'edit a set', async () => {
     await open('user:1:tags');
     await press('Edit', element('new'));
+    await eventually(focusedLabel, 'Member');
     await type('Member', 'old');
     await saved();
     await press('Add');
@@ -273,6 +276,7 @@ await run(async () => {
     await remove(element('149-0'));
     await eventually(async () => (await column(1)).slice(0, 2), ['150-0', '148-0']);
     await press('Edit', element('150-0'));
+    await eventually(focusedLabel, 'Value');
     await pane.getByLabel('Value', { exact: true }).first().fill('logout');
     await type('ID', '200-0');
     await shoot('stream');

@@ -181,7 +181,7 @@ impl RequestHandler {
         coding::check_content(parts)?;
         let path = parts.uri.path();
         let Some(target) = Target::parse(path) else {
-            let detail = "no route matches this path; /openapi.json lists all routes";
+            let detail = "no route matches this path; the web console is at /ui, and /openapi.json lists all routes";
             return Err(Error::new(Code::RouteNotFound, detail));
         };
         let is_monitoring_route =

@@ -1,7 +1,7 @@
 // The elements of a collection: a paged table in which they are added, edited and removed.
 
 import { bytesOf, preview } from './bytes.js';
-import { focusFirst, form, formDialog } from './forms.js';
+import { focusFirst, focusValue, form, formDialog } from './forms.js';
 import { elementInputs } from './inputs.js';
 import { button, make, table } from './page.js';
 import { Pager } from './pager.js';
@@ -136,7 +136,7 @@ export class Elements {
     // Saving reads the page again, which would discard a second editor.
     const other = this.pager.body.querySelector('.editor');
     if (!other) row.replaceWith(editing);
-    focusFirst(other instanceof HTMLElement ? other : editor);
+    focusValue(other instanceof HTMLElement ? other : editor);
   }
 
   /**

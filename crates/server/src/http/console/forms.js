@@ -109,3 +109,13 @@ export function focusFirst(node) {
   const first = node.querySelector('textarea, input:not([type=checkbox])') ?? node.querySelector('.bar:last-child [type=button]');
   if (first instanceof HTMLElement) first.focus();
 }
+
+/**
+ * Focuses the first value of a hash field or stream entry. Other elements have no name before their value.
+ * @param {HTMLElement} node
+ */
+export function focusValue(node) {
+  const value = node.querySelector('textarea[aria-label=Value]');
+  if (value instanceof HTMLElement) value.focus();
+  else focusFirst(node);
+}

@@ -55,6 +55,6 @@ pub(crate) fn empty_array(s: &mut Session, _: Args<'_>) -> CommandResult {
 
 pub(crate) fn debug(_: &mut Session, _: Args<'_>) -> CommandResult {
     Err(command_error(
-        "ERR DEBUG command not allowed. If the enable-debug-command option is set to \"local\", you can run it from a local connection, otherwise you need to set this option in the configuration file, and then restart the server.",
+        "ERR DEBUG command not allowed. FirnDB has no DEBUG subcommands: use INFO or `firn inspect`.",
     ))
 }
