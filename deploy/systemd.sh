@@ -1,5 +1,5 @@
 #!/bin/sh
-# Runs what docs/operations.md says about systemd, word for word, under a systemd of its own: a Debian that is made in a
+# Runs what the guides say about systemd, word for word, under a systemd of its own: a Debian that is made in a
 # temporary directory, started in a container without a network, and thrown away.
 #
 #   deploy/systemd.sh [DIRECTORY]          what `cargo xtask package` made; default: target/package
@@ -34,11 +34,11 @@ cp -r "$here/systemd" "$root/clone/deploy/"
 tar -xzf "$packages"/firn-*.tar.gz -C "$scratch"
 cp "$scratch"/firn-*/bin/firn "$root/clone/target/release/"
 cp "$packages"/firn_*.deb "$root/test/firn.deb"
-block operations 'useradd --system' > "$root/test/install"
-block operations 'peer_addr = ' > "$root/test/node.toml"
-block operations '-keyout peer-ca.key' > "$root/test/node-certificates"
-block security '-keyout ca.key' > "$root/test/authority"
-block security '-keyout server.key' > "$root/test/server-certificate"
+block guides/systemd 'useradd --system' > "$root/test/install"
+block guides/deploy-cluster 'peer_addr = ' > "$root/test/node.toml"
+block guides/deploy-cluster '-keyout peer-ca.key' > "$root/test/node-certificates"
+block guides/secure '-keyout ca.key' > "$root/test/authority"
+block guides/secure '-keyout server.key' > "$root/test/server-certificate"
 
 cat > "$root/test/run" <<'EOS'
 set -eu

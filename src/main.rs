@@ -1,8 +1,8 @@
 //! The `firn` command: parses the arguments, runs a subcommand and sets the exit code.
 //!
 //! Each subcommand has a file under `cmd`, with its flags. Shared flags are in `flags`. The help, manual pages,
-//! completions and `docs/cli.md` are generated from them. Data goes to stdout and everything else to stderr. The exit
-//! code identifies the kind of failure (`exit`).
+//! completions and `docs/reference/cli.md` are generated from them. Data goes to stdout and everything else to stderr.
+//! The exit code identifies the kind of failure (`exit`).
 
 mod allocator;
 mod bench;

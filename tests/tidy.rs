@@ -755,6 +755,42 @@ fn links_in_documents_exist() {
     assert_no_problems(&problems);
 }
 
+/// The site has only the pages that `SUMMARY.md` lists.
+#[test]
+fn the_summary_lists_every_page() {
+    let docs = root().join("docs");
+    let summary_path = docs.join("SUMMARY.md");
+    let summary = fs::read_to_string(&summary_path).unwrap();
+    let listed: Vec<PathBuf> = links(&summary).iter().map(|page| docs.join(page)).collect();
+    let problems: Vec<String> = files(&docs, ".md")
+        .iter()
+        .filter(|path| **path != summary_path && !listed.contains(path))
+        .map(|path| format!("{}: not in docs/SUMMARY.md", shown(path)))
+        .collect();
+    assert_no_problems(&problems);
+}
+
+/// Messages, comments and alerts name pages by their path.
+#[test]
+fn pages_that_the_product_names_exist() {
+    let mut paths = files(&root().join("crates"), ".rs");
+    for dir in ["src", "proto", "deploy"] {
+        paths.extend(files(&root().join(dir), ""));
+    }
+    let mut problems = Vec::new();
+    for path in paths {
+        let bytes = fs::read(&path).unwrap();
+        let text = String::from_utf8_lossy(&bytes);
+        for word in text.split(|c: char| !c.is_ascii_alphanumeric() && !"/-.".contains(c)) {
+            let page = word.trim_end_matches('.');
+            if page.starts_with("docs/") && page.ends_with(".md") && !root().join(page).exists() {
+                problems.push(format!("{}: {page} does not exist", shown(&path)));
+            }
+        }
+    }
+    assert_no_problems(&problems);
+}
+
 /// If the text of a link is a function name, the linked file defines that function. Documents link to tests this way.
 #[test]
 fn documents_name_functions_that_exist() {

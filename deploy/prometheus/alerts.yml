@@ -103,7 +103,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ $value | humanizePercentage }} of requests fail with {{ $labels.code }}"
-          description: "See docs/api/errors.md for the cause of this error code and what to do."
+          description: "See docs/reference/errors.md for the cause of this error code and what to do."
 
       - alert: FirnSlowRequests
         expr: histogram_quantile(0.99, sum by (namespace, job, op, le) (rate(firn_request_duration_seconds_bucket[5m]))) > 1
@@ -185,7 +185,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ or $labels.pod $labels.instance }} found corrupt or unreadable data on its disk"
-          description: "Reads of the affected keys fail on this server; other keys are readable. A cluster node repairs corrupt SSTables from its peers. Run `firn verify --server ADDR` to see what is still corrupt. Only if corruption remains, remove the node and rejoin it with an empty disk. For a single server, see docs/operations.md."
+          description: "Reads of the affected keys fail on this server; other keys are readable. A cluster node repairs corrupt SSTables from its peers. Run `firn verify --server ADDR` to see what is still corrupt. Only if corruption remains, remove the node and rejoin it with an empty disk. For a single server, see docs/guides/troubleshoot.md."
 
       - alert: FirnBackupLate
         expr: max by (namespace, job, shard) (firn_backup_late) == 1
@@ -229,7 +229,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "Shard {{ $labels.shard }} is down: requests for its keys fail"
-          description: "Start a majority of its nodes. If their data is lost, see docs/sharding.md."
+          description: "Start a majority of its nodes. If their data is lost, see docs/guides/recover.md."
 
       - alert: FirnShardUnreachable
         expr: max by (namespace, job, shard, peer) (firn_shard_reachable) == 0

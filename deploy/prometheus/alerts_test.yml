@@ -148,7 +148,7 @@ tests:
           - exp_labels: {severity: page, job: firn, code: overloaded}
             exp_annotations:
               summary: "2% of requests fail with overloaded"
-              description: "See docs/api/errors.md for the cause of this error code and what to do."
+              description: "See docs/reference/errors.md for the cause of this error code and what to do."
       - {eval_time: 4m, alertname: FirnDiskFull}
       - eval_time: 10m
         alertname: FirnDiskFull
@@ -329,7 +329,7 @@ tests:
           - exp_labels: {severity: page, namespace: blog, job: db, code: no_leader}
             exp_annotations:
               summary: "100% of requests fail with no_leader"
-              description: "See docs/api/errors.md for the cause of this error code and what to do."
+              description: "See docs/reference/errors.md for the cause of this error code and what to do."
 
   # The only node of a store recovers for 20 minutes.
   - interval: 1m
@@ -432,4 +432,4 @@ tests:
           - exp_labels: {severity: page, job: firn, shard: "2"}
             exp_annotations:
               summary: "Shard 2 is down: requests for its keys fail"
-              description: "Start a majority of its nodes. If their data is lost, see docs/sharding.md."
+              description: "Start a majority of its nodes. If their data is lost, see docs/guides/recover.md."

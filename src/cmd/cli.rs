@@ -1,4 +1,4 @@
-//! The top-level command line. The help, manual pages, completions and `docs/cli.md` are generated from it.
+//! The top-level command line. The help, manual pages, completions and `docs/reference/cli.md` are generated from it.
 //!
 //! The flags of each subcommand are in its own file. Shared flags are in `flags`.
 

@@ -506,7 +506,7 @@ fn recover(dir: &Path, yes: bool) -> Result<()> {
         warn(format_args!(
             "this cluster is a shard, and may have lost steps of moves and of writes over shards. It serves nothing \
              until you start it, reattach it with `firn shards add` unless it is shard 0, and run `firn shards check \
-             --repair`; see docs/sharding.md"
+             --repair`; see docs/guides/recover.md"
         ));
     }
     Ok(())

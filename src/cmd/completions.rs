@@ -68,7 +68,7 @@ pub(crate) fn man(args: &ManArgs) -> Result<()> {
     Ok(())
 }
 
-/// `firn reference`: `docs/cli.md`, or `docs/configuration.md`.
+/// `firn reference`: `docs/reference/cli.md`, or `docs/reference/configuration.md`.
 pub(crate) fn reference(args: &ReferenceArgs) -> Result<()> {
     let text = match args.settings {
         true => settings(),
@@ -89,7 +89,7 @@ fn is_shown(subcommand: &&Command) -> bool {
 fn settings() -> std::result::Result<String, std::fmt::Error> {
     let mut out = String::from(
         "# Configuration\n\n\
-         Generated from the table of settings by `cargo xtask docs`; do not edit.\n\n\
+         <!-- Generated from the table of settings by `cargo xtask docs`; do not edit. -->\n\n\
          `firn serve` reads each setting from three sources. A later source overrides an earlier one:\n\n\
          1. a key in the TOML file given with `--config` or `FIRN_CONFIG`\n\
          2. an environment variable: `FIRN_` and the key in upper case, with `_` for a dot \
@@ -129,7 +129,7 @@ fn markdown() -> std::result::Result<String, std::fmt::Error> {
     writeln!(out, "# The command line\n")?;
     writeln!(
         out,
-        "Generated from the help texts by `cargo xtask docs`; do not edit.\n"
+        "<!-- Generated from the help texts by `cargo xtask docs`; do not edit. -->\n"
     )?;
     if let Some(about) = root.get_about() {
         writeln!(out, "{about}\n")?;

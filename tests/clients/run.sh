@@ -9,7 +9,7 @@
 # from PyPI, npm and crates.io into a scratch directory, CLIENTS_DIR (default:
 # target/clients). A client whose tools are not there is skipped, and said to be.
 #
-# Certificates are made, and nginx is set up, with the lines of docs/security.md.
+# Certificates are made, and nginx is set up, with the lines of docs/guides/secure.md and docs/reference/tls.md.
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
 root=$(cd "$here/../.." && pwd)
@@ -143,8 +143,9 @@ if ! has openssl; then
     skipped "everything with certificates" "no openssl"
     exit $failed
 fi
-docs=$root/docs/security.md
-(cd "$data" && awk '/^openssl /{on=1} on{print} on&&!/\\$/{on=0}' "$docs" | sh -e >log 2>&1) || { cat "$data/log"; exit 1; }
+guide=$root/docs/guides/secure.md
+docs=$root/docs/reference/tls.md
+(cd "$data" && awk '/^openssl /{on=1} on{print} on&&!/\\$/{on=0}' "$guide" "$docs" | sh -e >log 2>&1) || { cat "$data/log"; exit 1; }
 export CLIENT_CA="$data/ca.crt" FIRN_CA="$data/ca.crt"
 
 with=", through nginx"

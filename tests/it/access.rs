@@ -1,4 +1,4 @@
-//! Users and the join token with real processes, following the commands in docs/security.md.
+//! Users and the join token with real processes, following the commands in docs/reference/access-control.md.
 
 use firn_testkit::wait::until;
 

@@ -955,8 +955,11 @@ fn generated_pages() {
     test_dir.run(&["man", "--dir", "man"]).ok();
     assert!(test_dir.path("man/firn.1").exists() && test_dir.path("man/firn-serve.1").exists());
     for (page, args) in [
-        ("docs/cli.md", &["reference"][..]),
-        ("docs/configuration.md", &["reference", "--settings"]),
+        ("docs/reference/cli.md", &["reference"][..]),
+        (
+            "docs/reference/configuration.md",
+            &["reference", "--settings"],
+        ),
     ] {
         let printed = test_dir.run(args).ok();
         let stored = fs::read(std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(page)).unwrap();

@@ -6,14 +6,14 @@ use crate::backups::{now, wait_until_uploaded};
 use crate::child;
 use crate::process::{Server, TestDir};
 
-/// The commands of the section "When the store is lost".
+/// The commands of the section "Restore the whole store".
 fn recovery_steps() -> Vec<String> {
-    let page = include_str!("../../docs/operations.md");
+    let page = include_str!("../../docs/guides/restore.md");
     let section = page
-        .split("### When the store is lost")
+        .split("## Restore the whole store")
         .nth(1)
         .unwrap()
-        .split("\n### ")
+        .split("\n## ")
         .next()
         .unwrap();
     let blocks = section

@@ -262,11 +262,12 @@ mod compat {
     use super::*;
     use crate::releases::Release;
 
-    /// The command lines of `docs/sharding.md` under `heading` that begin with `firn shards` or `firn cluster`.
-    fn commands_of_the_manual(heading: &str) -> Vec<&'static str> {
-        let (_, rest) = include_str!("../../docs/sharding.md")
-            .split_once(heading)
-            .unwrap();
+    const ADD_SHARD_GUIDE: &str = include_str!("../../docs/guides/add-shard.md");
+    const UPGRADE_GUIDE: &str = include_str!("../../docs/guides/upgrade.md");
+
+    /// The command lines of `page` under `heading` that begin with `firn shards` or `firn cluster`.
+    fn commands_of_the_manual(page: &'static str, heading: &str) -> Vec<&'static str> {
+        let (_, rest) = page.split_once(heading).unwrap();
         let lines = rest.split("\n## ").next().unwrap().lines();
         let is_command =
             |line: &&str| line.starts_with("firn shards") || line.starts_with("firn cluster");
@@ -305,13 +306,12 @@ mod compat {
         });
         bank.failures.lock().unwrap().clear();
         bank.serve_during(|| {
-            let commands = commands_of_the_manual("## Grow from three nodes to six");
+            let commands =
+                commands_of_the_manual(ADD_SHARD_GUIDE, "## Grow from three nodes to six");
             assert!(commands.len() >= 5, "{commands:?}");
             for line in commands {
                 let line = line.replace("127.0.0.1:8084", &new.http[0]);
-                let mut args: Vec<&str> = line.split(' ').skip(1).collect();
-                // The commands that ask for confirmation have no terminal here.
-                args.extend(matches!(args[1], "enable" | "upgrade").then_some("--yes"));
+                let args: Vec<&str> = line.split(' ').skip(1).collect();
                 dir.run(&[&args[..], &["--server", &old.http[1]]].concat())
                     .ok();
                 bank.must_progress(&format!("after {line}"));
@@ -365,7 +365,7 @@ mod compat {
             shards(&nodes[0], &args).ok();
             assert_eq!(command(&nodes[0], r#"["ZRANK", "scores", "4000"]"#), 3999);
         }
-        for line in commands_of_the_manual("## Upgrade") {
+        for line in commands_of_the_manual(UPGRADE_GUIDE, "## A sharded store") {
             let line = line.replace("HOST-0:8080", &nodes[0]);
             let line = line.replace("HOST-1:8080", &nodes[3]);
             let mut args: Vec<&str> = line.split(' ').skip(1).collect();

@@ -20,6 +20,7 @@ pub(crate) fn run_all() -> Result {
     rustfmt(&["--check"])?;
     crate::javascript::check()?;
     crate::lint::check()?;
+    crate::package::build_site()?;
     c_sources()?;
     dependencies()?;
     let mut clippy = cargo_command("clippy --workspace --all-targets -- -D warnings");

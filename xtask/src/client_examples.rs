@@ -1,4 +1,4 @@
-//! `cargo xtask client-examples`: runs the examples of `docs/clients.md`, each against a new server.
+//! `cargo xtask client-examples`: runs the examples of `docs/guides/clients.md`, each against a new server.
 //!
 //! An example is the code block under the heading of its client. It runs as printed, except that its ports become
 //! those of the server. The command installs nothing, and fails unless every example has run.
@@ -10,7 +10,7 @@ use std::{env, fs};
 
 use crate::{Result, build_like_tests, file_error, redis, root, stdout, target};
 
-const PAGE: &str = "docs/clients.md";
+const PAGE: &str = "docs/guides/clients.md";
 const EXAMPLES_HEADING: &str = "\n## Examples\n";
 const FENCE: &str = "```";
 /// The ports and the credentials that the examples use.
@@ -43,6 +43,7 @@ enum Language {
     Go,
     Java,
     JavaScript,
+    Python,
 }
 
 struct Client {
@@ -53,29 +54,34 @@ struct Client {
     output: &'static str,
 }
 
-const CLIENTS: [Client; 5] = [
+const CLIENTS: [Client; 6] = [
     Client {
-        name: "go-redis",
+        name: "Python: redis-py",
+        language: Language::Python,
+        output: "1\n2\n3\n",
+    },
+    Client {
+        name: "Go: go-redis",
         language: Language::Go,
         output: "1\n2\n3\n",
     },
     Client {
-        name: "ioredis",
+        name: "Node.js: ioredis",
         language: Language::JavaScript,
         output: "1\n2\n3\n",
     },
     Client {
-        name: "Jedis",
+        name: "Java: Jedis",
         language: Language::Java,
         output: "1\n2\n3\n",
     },
     Client {
-        name: "Lettuce",
+        name: "Java: Lettuce",
         language: Language::Java,
         output: "1\n2\n3\n",
     },
     Client {
-        name: "StackExchange.Redis",
+        name: "C#: StackExchange.Redis",
         language: Language::CSharp,
         output: "1\n2\n",
     },
@@ -138,7 +144,8 @@ fn check(firn: &Path, client: &Client, code: &str) -> Result {
     let Some(location) = env::var_os(variable) else {
         return Err(format!("not run: set {variable} to {need}"));
     };
-    let dir = target("client-examples").join(client.name);
+    let dir =
+        target("client-examples").join(client.name.replace(|c: char| !c.is_alphanumeric(), ""));
     if dir.exists() {
         fs::remove_dir_all(&dir).map_err(file_error(&dir))?;
     }
@@ -176,6 +183,10 @@ impl Language {
                 "CLASSPATH",
                 "the absolute paths of Jedis, Lettuce and their dependencies",
             ),
+            Self::Python => (
+                "PYTHONPATH",
+                "the absolute path of a directory with the package redis",
+            ),
             Self::JavaScript => (
                 "NODE_PATH",
                 "the absolute path of a node_modules directory with ioredis",
@@ -190,6 +201,7 @@ impl Language {
             Self::Go => "example.go",
             Self::Java => "Example.java",
             Self::JavaScript => "example.cjs",
+            Self::Python => "example.py",
         });
         write(&source, code)?;
         let mut command = Command::new("timeout");
@@ -206,6 +218,7 @@ impl Language {
                 .current_dir(location),
             Self::Java => command.arg("java").arg(source),
             Self::JavaScript => command.arg("node").arg(source),
+            Self::Python => command.arg("python3").arg(source),
         };
         Ok(command)
     }

@@ -45,7 +45,8 @@ Checks:
 
 Generated files:
   fix             Apply clippy's fixes, format the code, and run `docs`
-  docs            Regenerate docs/cli.md and docs/configuration.md
+  docs            Regenerate docs/reference/cli.md and docs/reference/configuration.md
+  manual          Build the manual as a site in target/manual/site, and check its links (part of `ci`)
   proto           Regenerate the gRPC code from proto/
 
 Long test runs:
@@ -101,10 +102,11 @@ Third-party clients (need python3 and a package registry):
 
 Third-party clients that you install:
   client-examples [BINARY]
-                  Run the examples of docs/clients.md, and fail unless all of them ran. Needs node,
-                  go, a JDK and the .NET SDK. These variables locate the libraries: NODE_PATH
-                  (ioredis), GO_REDIS_PROJECT (a Go project that depends on go-redis), CLASSPATH
-                  (Jedis and Lettuce), STACKEXCHANGE_REDIS_DIR (the DLL and its dependencies)
+                  Run the examples of docs/guides/clients.md, and fail unless all of them ran. Needs
+                  python3, node, go, a JDK and the .NET SDK. These variables locate the libraries:
+                  PYTHONPATH (redis-py), NODE_PATH (ioredis), GO_REDIS_PROJECT (a Go project that
+                  depends on go-redis), CLASSPATH (Jedis and Lettuce), STACKEXCHANGE_REDIS_DIR (the
+                  DLL and its dependencies)
 
 Deployment (need root and python3; missing programs are installed with micromamba and apt-get):
   kubernetes [BINARY]
@@ -146,6 +148,7 @@ fn main() -> ExitCode {
         Some("compat") => compat::check(&words),
         Some("fix") => fix(),
         Some("docs") => docs(),
+        Some("manual") => package::build_site(),
         Some("proto") => proto(),
         Some("long") => long::run_all(&words),
         Some("crash") => long::CRASH.run(&words),
@@ -206,7 +209,7 @@ fn docs() -> Result {
     let firn = build_like_tests("firn")?;
     for (page, args) in [("cli.md", &[][..]), ("configuration.md", &["--settings"])] {
         let text = stdout(Command::new(&firn).arg("reference").args(args))?;
-        let path = root().join("docs").join(page);
+        let path = root().join("docs/reference").join(page);
         fs::write(&path, text).map_err(file_error(&path))?;
     }
     Ok(())

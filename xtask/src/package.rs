@@ -7,6 +7,7 @@ mod deb;
 mod docs;
 mod elf;
 mod links;
+mod site;
 mod stage;
 
 use std::env::consts::ARCH;
@@ -17,6 +18,7 @@ use std::process::Command;
 pub(crate) use self::deb::{deb_name, debian_arch};
 use self::docs::Docs;
 use self::elf::Requirements;
+pub(crate) use self::site::build_site;
 use self::stage::{Stage, list_files, set_mode, stdout_of};
 use crate::{Result, VERSION, root, run, target};
 
@@ -170,7 +172,7 @@ systemctl enable --now firn
 ```
 
 `completions/` has the completions for bash, zsh and fish, `prometheus/` the alerting rules, and `grafana/` the
-dashboard. The manual is in `docs/`; start with [operations.md](docs/operations.md). Other files that the manual
+dashboard. The manual is in `docs/`; start with [index.md](docs/index.md). Other files that the manual
 mentions, including `deploy/` and `proto/`, are in the source repository. The project's README follows; you can skip
 its build steps.
 
@@ -248,7 +250,11 @@ mod tests {
             panic!("{error}");
         }
         // Error messages of the server refer to these pages.
-        for page in ["docs/security.md", "docs/cluster.md", "docs/api/errors.md"] {
+        for page in [
+            "docs/guides/secure.md",
+            "docs/cluster.md",
+            "docs/reference/errors.md",
+        ] {
             assert!(stage.path(page).is_file(), "{page}");
         }
     }

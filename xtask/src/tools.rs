@@ -27,6 +27,12 @@ pub(crate) const CARGO_SEMVER_CHECKS: Tool = Tool {
     on_conda_forge: false,
 };
 
+pub(crate) const MDBOOK: Tool = Tool {
+    name: "mdbook",
+    version: "0.5.2",
+    on_conda_forge: true,
+};
+
 impl Tool {
     /// Prefers a copy that is installed, then a prebuilt one from conda-forge. Compiling it takes minutes.
     pub(crate) fn find_or_install(&self) -> Result<PathBuf> {

@@ -1,6 +1,6 @@
 //! The table of error codes, shared by all protocols. HTTP uses a code's status and name, RESP its prefix, gRPC its
-//! status, and the command line its exit code. `docs/api/errors.md` is generated from the table, and a test checks that
-//! it is up to date.
+//! status, and the command line its exit code. `docs/reference/errors.md` is generated from the table, and a test
+//! checks that it is up to date.
 //!
 //! Codes are public API: a name never changes its meaning, and a new code goes at the end of its group.
 
@@ -94,7 +94,7 @@ codes! {
         "Send as many bytes as Content-Length declares. Nothing was written.";
     Unauthenticated "unauthenticated" 401 "NOAUTH" Unauthenticated 2
         "Authentication required",
-        "Send a user name and password, or a token. See docs/security.md for each protocol.";
+        "Send a user name and password, or a token. See docs/reference/access-control.md for each protocol.";
     PermissionDenied "permission_denied" 403 "NOPERM" PermissionDenied 2
         "Permission denied",
         "Ask an administrator for the permission named in the detail.";
@@ -233,12 +233,11 @@ impl fmt::Display for Code {
     }
 }
 
-/// Generates the contents of `docs/api/errors.md`.
+/// Generates the contents of `docs/reference/errors.md`.
 pub fn errors_page() -> String {
     let mut page = String::from(
         "# Error codes\n\n\
-         Generated from `crates/api/src/code.rs`. To regenerate this page, run `UPDATE=1 cargo \
-         test --lib code::`.\n\n\
+         <!-- Generated from crates/api/src/code.rs. See CONTRIBUTING.md. -->\n\n\
          An HTTP error is `application/problem+json` (RFC 9457) with the fields `type`, `title`, \
          `status`, `detail`, `instance`, and `code` from the table below. Where they apply, it \
          also has `limit` and `actual` (the limit and the value that exceeded it), `version` (the \
@@ -287,14 +286,17 @@ mod tests {
 
     #[test]
     fn the_error_page_is_fresh() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/api/errors.md");
+        let path = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../docs/reference/errors.md"
+        );
         if std::env::var_os("UPDATE").is_some() {
             std::fs::write(path, errors_page()).unwrap();
         }
         let page = std::fs::read_to_string(path).unwrap_or_default();
         assert!(
             page == errors_page(),
-            "docs/api/errors.md is stale: UPDATE=1 rewrites it"
+            "docs/reference/errors.md is stale: UPDATE=1 rewrites it"
         );
     }
 }

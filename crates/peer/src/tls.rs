@@ -364,7 +364,7 @@ impl LoadedFiles {
                         let cert = files.cert_and_key().0.display();
                         tracing::warn!(
                             "{cert}: this is a CA certificate (CA:TRUE), which some clients \
-                             reject as a server certificate; see docs/security.md to create a \
+                             reject as a server certificate; see docs/guides/secure.md to create a \
                              server certificate"
                         );
                         Ok(())

@@ -1,8 +1,8 @@
-# The guide is docs/kubernetes.md in FirnDB's manual.
+# The guide is docs/guides/kubernetes.md in FirnDB's manual.
 
 # Nodes in each shard: 1, 3, 5 or 7. Lowering it removes the members before their pods stop.
 replicas: 3
-# Shards, up to 32. Each is a cluster with its own StatefulSet. More than 1 changes some guarantees (docs/sharding.md).
+# Shards, up to 32. Each is a cluster with its own StatefulSet. More than 1 changes some guarantees (docs/concepts/shards.md).
 # Lowering it first moves the keys of the last shards to the others.
 shards: 1
 
@@ -55,7 +55,7 @@ backup:
   # A Secret whose key `key` encrypts the backups. Keep a copy outside of Kubernetes.
   keySecret: ""
 
-# Settings of docs/configuration.md, such as {cluster: {election_timeout: 1s}}. A change restarts the pods.
+# Settings of docs/reference/configuration.md, such as {cluster: {election_timeout: 1s}}. A change restarts the pods.
 config:
   # Time for the Service to stop sending new connections to a pod that is stopping.
   drain_delay: 5s

@@ -66,6 +66,32 @@ impl Docs {
         })
     }
 
+    /// Writes the sources of the site: the contents of `docs/`, with the changelog among them.
+    pub(super) fn install_for_site(&self, stage: &Stage) -> Result {
+        for (name, contents) in &self.0 {
+            let text = String::from_utf8_lossy(contents);
+            if name == "CHANGELOG.md" {
+                stage.write(name, text.replace("](docs/", "]("), 0o644)?;
+            }
+            let Some(site_name) = name.strip_prefix("docs/") else {
+                continue;
+            };
+            if name.ends_with(".md") {
+                let page = unlink(&text, |target| {
+                    resolve(name, target).as_deref() == Some("README.md")
+                });
+                stage.write(
+                    site_name,
+                    page.replace("../CHANGELOG.md", "CHANGELOG.md"),
+                    0o644,
+                )?;
+            } else {
+                stage.write(site_name, contents, 0o644)?;
+            }
+        }
+        Ok(())
+    }
+
     /// The name and text of each Markdown file.
     fn pages(&self) -> BTreeMap<String, String> {
         let pages = self.0.iter().filter(|(name, _)| name.ends_with(".md"));
@@ -117,7 +143,7 @@ fn is_image(path: &str) -> bool {
 }
 
 /// Whether `target` starts with a scheme such as `https:` or `mailto:`.
-fn is_url(target: &str) -> bool {
+pub(super) fn is_url(target: &str) -> bool {
     target
         .split(['/', '#'])
         .next()
@@ -126,7 +152,7 @@ fn is_url(target: &str) -> bool {
 
 /// The path, relative to the repository, of the file that a link in `page` points to. `None` for a URL, an absolute
 /// path, or a path that leaves the repository.
-fn resolve(page: &str, target: &str) -> Option<String> {
+pub(super) fn resolve(page: &str, target: &str) -> Option<String> {
     if is_url(target) || target.starts_with('/') {
         return None;
     }

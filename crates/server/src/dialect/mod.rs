@@ -13,8 +13,8 @@
 //! | `kv-verbs` | `004` | `POST /kv/put` with `{"key":"k","value":"x"}` | `kv_verbs` |
 //! | `auto` | | all five on one port, told apart by route and body | `auto` |
 //!
-//! `docs/dialects.md`, which a test generates, lists each dialect's behaviour case by case. FirnDB does not imitate
-//! cases in which the original store lost data, hung or returned wrong results.
+//! `tests/dialect-cases.md`, which a test generates, lists each dialect's behaviour case by case. FirnDB does not
+//! imitate cases in which the original store lost data, hung or returned wrong results.
 
 mod auto;
 mod dispatch;

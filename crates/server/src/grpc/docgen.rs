@@ -1,4 +1,4 @@
-//! Generates the table of methods in `docs/api/grpc.md`.
+//! Generates the table of methods in `docs/reference/grpc.md`.
 
 use std::fmt::Write as _;
 
@@ -21,6 +21,7 @@ pub fn table() -> String {
     let mut table = format!("{HEAD}|---|---|---|---|---|\n");
     for method in METHODS {
         let size = match method.size {
+            _ if method.requirement == Requirement::Open => "4 KiB",
             Size::Small => "256 KiB",
             Size::Value => "`limits.value_bytes` plus the key",
             Size::Body => "`limits.body_bytes`",
@@ -47,7 +48,7 @@ mod tests {
 
     #[test]
     fn the_page_is_fresh_and_complete() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/api/grpc.md");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/grpc.md");
         let stored = std::fs::read_to_string(path).unwrap();
         let (before, rest) = stored.split_once(HEAD).expect("the head of the table");
         let (_, after) = rest.split_once("\n\n").expect("the end of the table");
@@ -58,7 +59,7 @@ mod tests {
         let stored = std::fs::read_to_string(path).unwrap();
         assert!(
             stored == page,
-            "docs/api/grpc.md is stale: UPDATE=1 rewrites its table"
+            "docs/reference/grpc.md is stale: UPDATE=1 rewrites its table"
         );
     }
 }

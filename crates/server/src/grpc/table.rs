@@ -1,4 +1,4 @@
-//! The table of gRPC methods, which drives dispatch and the table in `docs/api/grpc.md`.
+//! The table of gRPC methods, which drives dispatch and the table in `docs/reference/grpc.md`.
 
 use std::future::Future;
 use std::pin::Pin;

@@ -18,7 +18,8 @@ use firn_api::code::Code;
 
 fn cluster(frontend: &RequestHandler) -> Result<&Cluster> {
     frontend.cluster.as_deref().ok_or_else(|| {
-        let detail = "this server is not a cluster node; see docs/cluster.md to set up a cluster";
+        let detail =
+            "this server is not a cluster node; see docs/start/three-nodes.md to set up a cluster";
         Error::new(Code::Unsupported, detail)
     })
 }

@@ -1,5 +1,5 @@
-//! Generates `/openapi.json` (OpenAPI 3.1) and `docs/api/http.md` from [`OPERATIONS`] and [`PARAMETERS`]. Tests check
-//! that the router knows each operation and that the page is up to date.
+//! Generates `/openapi.json` (OpenAPI 3.1) and `docs/reference/http.md` from [`OPERATIONS`] and [`PARAMETERS`]. Tests
+//! check that the router knows each operation and that the page is up to date.
 
 mod json;
 mod operations;
@@ -23,14 +23,14 @@ mod tests {
 
     #[test]
     fn the_page_is_fresh() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/api/http.md");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/http.md");
         if std::env::var_os("UPDATE").is_some() {
             std::fs::write(path, http_page()).unwrap();
         }
         let page = std::fs::read_to_string(path).unwrap_or_default();
         assert!(
             page == http_page(),
-            "docs/api/http.md is stale: UPDATE=1 rewrites it"
+            "docs/reference/http.md is stale: UPDATE=1 rewrites it"
         );
     }
 

@@ -1,5 +1,5 @@
-//! Generates `docs/api/resp.md` from `page.md`, the command table, the parameters of `CONFIG SET`, and the commands
-//! of a real Redis in `redis-commands.txt`.
+//! Generates `docs/reference/redis-commands.md` from `page.md`, the command table, the parameters of `CONFIG SET`, and
+//! the commands of a real Redis in `redis-commands.txt`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -116,14 +116,17 @@ mod tests {
                 command.name
             );
         }
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/api/resp.md");
+        let path = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../docs/reference/redis-commands.md"
+        );
         if std::env::var_os("UPDATE").is_some() {
             std::fs::write(path, page()).unwrap();
         }
         let stored = std::fs::read_to_string(path).unwrap_or_default();
         assert!(
             stored == page(),
-            "docs/api/resp.md is stale: UPDATE=1 rewrites it"
+            "docs/reference/redis-commands.md is stale: UPDATE=1 rewrites it"
         );
     }
 }

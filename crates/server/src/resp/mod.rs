@@ -20,7 +20,7 @@
 //! | [`queue`] | the commands queued by `MULTI` |
 //! | `txn`, [`client`], `pubsub`, `commands`, `topology`, `acl` | connection and server commands |
 //! | `watchdog` | detects stuck threads |
-//! | [`docgen`] | generates `docs/api/resp.md` |
+//! | [`docgen`] | generates `docs/reference/redis-commands.md` |
 //!
 //! The data commands are implemented in [`firn_service::redis`].
 //!

@@ -1,5 +1,5 @@
 //! The RESP command table: the data commands ([`firn_service::redis::table`]), plus the connection and server commands
-//! defined here. Dispatch, arity and permission checks, `COMMAND` and `docs/api/resp.md` all use it.
+//! defined here. Dispatch, arity and permission checks, `COMMAND` and `docs/reference/redis-commands.md` all use it.
 //!
 //! In a row, the execution mode is optionally followed by which arguments are channels ([`Channels`]).
 

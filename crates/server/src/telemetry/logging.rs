@@ -5,7 +5,7 @@
 //! dropped and counted, and a notice reports their number once writing works again. The `ready ...` line on standard
 //! output, panics and the server's final error message do not block either.
 //!
-//! A line's level depends on what the operator has to do. `docs/operations.md` gives the rule.
+//! A line's level depends on what the operator has to do. `docs/guides/monitor.md` gives the rule.
 
 mod text;
 

@@ -1,4 +1,5 @@
-//! Inputs of the kinds that have harmed Redis. `docs/security.md` names these tests. Those of scripts are in `sandbox`.
+//! Inputs of the kinds that have harmed Redis. `docs/internals/advisories.md` names these tests. Those of scripts are
+//! in `sandbox`.
 
 use firn_testkit::resp::{Reply, Resp, bulk, ok};
 use firn_testkit::server::Running;

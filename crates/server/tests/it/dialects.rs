@@ -2,8 +2,9 @@
 //!
 //! Each line of `dialects/*.jsonl` holds a request and the response that the dialect's clients expect (`expect`). Where
 //! FirnDB differs, `ours` is its response and `why` the reason. A case with `skip` needs more than a single HTTP
-//! listener. The cases of a file run in order against one server, those with `alone` last. `docs/dialects.md` lists all
-//! cases: a test fails if that page is stale, and `UPDATE=1 cargo test --test server dialects::` regenerates it.
+//! listener. The cases of a file run in order against one server, those with `alone` last. `tests/dialect-cases.md`
+//! lists all cases: a test fails if that page is stale, and `UPDATE=1 cargo test --test server dialects::` regenerates
+//! it.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -800,7 +801,7 @@ const BEGIN: &str = "<!-- A test generates the tables below from the cases. -->\
 #[test]
 #[allow(clippy::disallowed_methods, reason = "reads and writes the docs page")]
 fn the_page_lists_every_case() {
-    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../docs/dialects.md");
+    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/dialect-cases.md");
     let page = std::fs::read_to_string(&path).unwrap();
     let (text, _) = page
         .split_once(BEGIN)
@@ -842,6 +843,6 @@ fn the_page_lists_every_case() {
     let fresh = std::fs::read_to_string(&path).unwrap() == out;
     assert!(
         fresh,
-        "docs/dialects.md is stale: UPDATE=1 cargo test --test server dialects::"
+        "tests/dialect-cases.md is stale: UPDATE=1 cargo test --test server dialects::"
     );
 }

@@ -1,4 +1,5 @@
-//! A script cannot crash, hang or starve the server. `docs/security.md` names these tests for Redis's advisories.
+//! A script cannot crash, hang or starve the server. `docs/internals/advisories.md` names these tests for Redis's
+//! advisories.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -13,7 +13,7 @@ pub const WRITE: &[Right] = &[Right::Write];
 /// The `read` and `write` permissions.
 pub const READ_AND_WRITE: &[Right] = &[Right::Read, Right::Write];
 
-/// The permission that a request requires. It is displayed in the terms of `docs/security.md`.
+/// The permission that a request requires. It is displayed in the terms of `docs/reference/access-control.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Requirement {
     /// No authentication.

@@ -90,7 +90,7 @@
   {{- $class := $claim.storageClassName | default "" -}}
   {{- $isResized := ne (include "firn.bytes" $size) (include "firn.bytes" $.Values.persistence.size) -}}
   {{- if or $isResized (ne $class $.Values.persistence.storageClass) -}}
-    {{- fail (printf "a StatefulSet cannot change its volumes, which have persistence.size=%s and persistence.storageClass=%q: keep those values, or see \"Grow the volumes\" in docs/kubernetes.md" $size $class) -}}
+    {{- fail (printf "a StatefulSet cannot change its volumes, which have persistence.size=%s and persistence.storageClass=%q: keep those values, or see \"Grow the volumes\" in docs/reference/helm-chart.md" $size $class) -}}
   {{- end -}}
 {{- end -}}
 {{- end }}

@@ -65,7 +65,7 @@ fn describe(operation: &Operation, path: &str) -> Value {
     }
     replies.insert(
         "default".into(),
-        reply("See docs/api/errors.md.", "Problem"),
+        reply("See docs/reference/errors.md.", "Problem"),
     );
     let id = path
         .replace("/v1/", "")

@@ -1,15 +1,18 @@
-//! Generates `docs/api/http.md`.
+//! Generates `docs/reference/http.md`.
+
+use serde_json::Value;
 
 use crate::http::openapi::operations::{OPERATIONS, has_namespaced_route, need};
 use crate::http::openapi::parameters::PARAMETERS;
+use crate::http::openapi::schemas::schemas;
 
-/// The page `docs/api/http.md`.
+/// The page `docs/reference/http.md`.
 pub fn http_page() -> String {
     let mut page = String::from(
         "# HTTP\n\n\
-         Generated from `crates/server/src/http/openapi.rs`; a test keeps this page up to date \
-         (`UPDATE=1 cargo test --lib page_is_fresh` rewrites it). `/openapi.json` describes the same API in \
-         OpenAPI 3.1, with the fields of every body. Errors are listed in [errors.md](errors.md).\n\n\
+         <!-- Generated from crates/server/src/http/openapi. See CONTRIBUTING.md. -->\n\n\
+         `/openapi.json` describes this API in OpenAPI 3.1. See also the [error codes](errors.md) and the \
+         [limits](limits.md).\n\n\
          ```\n\
          curl -T photo.jpg http://127.0.0.1:8080/v1/keys/photos/1\n\
          curl http://127.0.0.1:8080/v1/keys/photos/1 -o copy.jpg\n\
@@ -19,12 +22,10 @@ pub fn http_page() -> String {
          curl http://127.0.0.1:8080/v1/mget -d '{\"keys\":[\"a\",{\"b64\":\"/w==\"}]}'\n\
          ```\n\n\
          - A value is the raw body. A key is any bytes, percent-encoded in the path, where `/` needs \
-         no escaping. A request target is limited to 65,534 bytes. Use `/v1/batch` and `/v1/mget` for \
-         longer keys, up to 64 KiB.\n\
+         no escaping.\n\
          - A value is written whole and stored without headers. A request with `Content-Range` is \
          therefore rejected (400), as is one with a `Content-Encoding` that transforms the body (415).\n\
-         - A version is the sequence number of a write, and is sent as the `ETag`. Versions increase \
-         across the whole store and are never reused.\n\
+         - The `ETag` is the key's [version](../concepts/data-model.md#versions).\n\
          - In JSON, `\"key\"` holds text and `\"key_b64\"` any bytes in base64. The same applies to \
          `value`, `start`, `end` and `prefix`. In a query, `+` is a space.\n\
          - Unknown parameters are an error. `OPTIONS` lists the methods of a path.\n\
@@ -39,12 +40,8 @@ pub fn http_page() -> String {
          `{\"op\":\"check\",\"key\":..}`; `\"if_absent\":true`, `\"if_exists\":true` or \
          `\"if_version\":7` may be added to those with a key, `ns` to all.\n\
          - Each page is read from its own snapshot. A stream uses one snapshot throughout.\n\
-         - A client that is too slow to send its headers or body, or to read the reply, is \
-         disconnected. See the `limits.*_timeout` settings.\n\
          - The same port serves HTTP/2 with prior knowledge (`curl --http2-prior-knowledge`) and \
-         [gRPC](grpc.md).\n\
-         - A client that exceeds `limits.rate` gets 429 with `Retry-After`. `RateLimit` and \
-         `RateLimit-Policy` report its remaining quota ([details](grpc.md#rate-limits)).\n\n\
+         [gRPC](grpc.md).\n\n\
          ## Routes\n\n",
     );
     for operation in OPERATIONS {
@@ -92,7 +89,62 @@ pub fn http_page() -> String {
             p.name, p.location, p.kind, p.help
         ));
     }
+    page.push_str(&bodies());
     page
+}
+
+/// The section that lists the fields of each JSON body.
+fn bodies() -> String {
+    let mut section = String::from("\n## Bodies\n");
+    for (name, schema) in schemas().as_object().into_iter().flatten() {
+        section.push_str(&format!("\n### {name}\n\n"));
+        let Some(fields) = schema["properties"].as_object() else {
+            section.push_str(&format!("Type: {}.\n", type_name(schema)));
+            continue;
+        };
+        section.push_str("| Field | Type | Required |\n|---|---|---|\n");
+        for (field, kind) in fields {
+            let mut required_fields = schema["required"].as_array().into_iter().flatten();
+            let is_required = required_fields.any(|required| required == field);
+            let required = if is_required { "yes" } else { "" };
+            section.push_str(&format!(
+                "| `{field}` | {} | {required} |\n",
+                type_name(kind)
+            ));
+        }
+    }
+    section
+}
+
+/// Describes a JSON Schema in a few words.
+fn type_name(schema: &Value) -> String {
+    if let Some(path) = schema["$ref"].as_str() {
+        return body_name(path.trim_start_matches("#/components/schemas/"));
+    }
+    if let Some(values) = schema["enum"].as_array() {
+        let values: Vec<_> = values.iter().map(|value| format!("`{value}`")).collect();
+        return values.join(", ");
+    }
+    if let Some(choices) = schema["anyOf"].as_array() {
+        let choices: Vec<_> = choices.iter().map(type_name).collect();
+        return format!("({})", choices.join(" or "));
+    }
+    if let Some(items) = schema.get("items") {
+        return format!("array of {}", type_name(items));
+    }
+    let kind = match &schema["type"] {
+        Value::String(kind) => kind.clone(),
+        Value::Array(kinds) => {
+            let kinds: Vec<_> = kinds.iter().filter_map(Value::as_str).collect();
+            kinds.join(" or ")
+        }
+        _ => "any".to_owned(),
+    };
+    let Some(fields) = schema["properties"].as_object() else {
+        return kind;
+    };
+    let fields: Vec<_> = fields.keys().map(|field| format!("`{field}`")).collect();
+    format!("{kind} with {}", fields.join(", "))
 }
 
 fn body_name(body: &str) -> String {
@@ -102,6 +154,6 @@ fn body_name(body: &str) -> String {
         "file" => "binary data".into(),
         "page" => "HTML".into(),
         "any" => "JSON".into(),
-        _ => format!("`{body}`"),
+        _ => format!("[`{body}`](#{})", body.to_lowercase()),
     }
 }

@@ -1,0 +1,98 @@
+//! Runs the commands of the tutorial and the guides. Each page has its own directory, ports and servers.
+//!
+//! "Write a guide" in `CONTRIBUTING.md` describes the blocks and their markers.
+
+pub(crate) mod page;
+pub(crate) mod redis_cli;
+pub(crate) mod shell;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use self::page::{Block, blocks};
+use self::shell::{RedisCli, Shell};
+
+/// The page that needs a real Redis.
+const FROM_REDIS: &str = "guides/from-redis.md";
+/// Its examples are Rust programs, which are doctests.
+const EMBED: &str = "start/embed.md";
+
+fn docs() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("docs")
+}
+
+fn runnable_blocks(page: &str) -> Vec<Block> {
+    let mut blocks = blocks(&fs::read_to_string(docs().join(page)).unwrap());
+    blocks.retain(Block::is_runnable);
+    blocks
+}
+
+fn run_page(page: &str, redis_cli: RedisCli) {
+    let mut shell = Shell::new(redis_cli);
+    let mut commands = 0;
+    for block in runnable_blocks(page) {
+        commands += shell.run_block(&block);
+    }
+    assert!(commands > 0, "{page} has no commands");
+}
+
+macro_rules! pages {
+    ($($test:ident $page:literal,)*) => {
+        const PAGES: &[&str] = &[$($page),*];
+        $(
+            #[test]
+            fn $test() {
+                run_page($page, RedisCli::BuiltIn);
+            }
+        )*
+    };
+}
+
+pages! {
+    first_keys "start/first-keys.md",
+    redis_commands "start/redis.md",
+    three_nodes "start/three-nodes.md",
+    add_shard "guides/add-shard.md",
+    back_up "guides/back-up.md",
+    clients "guides/clients.md",
+    deploy_cluster "guides/deploy-cluster.md",
+    import "guides/import.md",
+    lock "guides/lock.md",
+    monitor "guides/monitor.md",
+    queue "guides/queue.md",
+    recover "guides/recover.md",
+    replace_node "guides/replace-node.md",
+    restore "guides/restore.md",
+    secure "guides/secure.md",
+    size "guides/size.md",
+    troubleshoot "guides/troubleshoot.md",
+    upgrade "guides/upgrade.md",
+    watch "guides/watch.md",
+}
+
+#[test]
+#[ignore = "needs redis-server and redis-cli: cargo xtask redis"]
+fn the_pages_work_with_the_programs_of_redis() {
+    for page in PAGES.iter().chain([&FROM_REDIS]) {
+        if runnable_blocks(page)
+            .iter()
+            .any(|block| block.text.contains("redis-cli"))
+        {
+            run_page(page, RedisCli::Installed);
+        }
+    }
+}
+
+#[test]
+fn every_command_is_run_or_says_why_not() {
+    for dir in ["start", "guides"] {
+        for entry in fs::read_dir(docs().join(dir)).unwrap() {
+            let page = format!("{dir}/{}", entry.unwrap().file_name().display());
+            let has_test = PAGES.contains(&page.as_str()) || page == FROM_REDIS || page == EMBED;
+            assert!(
+                has_test || runnable_blocks(&page).is_empty(),
+                "add {page} to `pages!`"
+            );
+        }
+    }
+}
