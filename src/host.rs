@@ -1,12 +1,12 @@
 //! Direct operating system access for the command: the user's files, the benchmark clock, `/proc` and `/sys`. The
-//! database uses `firn_io` instead; the only database file that this module touches is the lock file.
+//! database uses `firn_io` instead.
 #![allow(
     clippy::disallowed_methods,
     reason = "the user's files and the benchmark clock are outside the database's I/O layer"
 )]
 
 use std::ffi::OsStr;
-use std::fs::{File, OpenOptions, TryLockError};
+use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
@@ -21,24 +21,6 @@ use crate::exit::{Failure, Result};
 fn error_for(path: &Path) -> impl Fn(io::Error) -> Failure {
     let path = path.to_path_buf();
     move |error| Failure::usage(format!("{}: {error}", path.display()))
-}
-
-/// Takes a shared lock on a database until the process exits, which allows other readers but no writer. Returns `false`
-/// if a writer holds the lock. Returns `true` if the lock file cannot be opened, as in a copy on a read-only disk,
-/// where no other process can write either.
-pub(crate) fn share_lock(path: &Path) -> bool {
-    static OPEN_LOCKS: Mutex<Vec<File>> = Mutex::new(Vec::new());
-    let Ok(file) = File::open(path) else {
-        return true;
-    };
-    if matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)) {
-        return false;
-    }
-    OPEN_LOCKS
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .push(file);
-    true
 }
 
 /// Reads a whole input file; `-` is stdin. Fails if the file is longer than `limit` bytes.

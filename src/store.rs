@@ -235,10 +235,6 @@ pub(crate) enum Access {
 
 /// Opens the database in `dir`.
 pub(crate) fn open_db(dir: &Path, memory_bytes: Option<usize>, access: Access) -> Result<Db> {
-    // A read-only engine takes no lock, and files deleted by a running server would look like corruption.
-    if access == Access::Read && !host::share_lock(&dir.join(firn_engine::filenames::LOCK)) {
-        return Err(firn_engine::Error::Locked(dir.to_path_buf()).into());
-    }
     let mut options = Options {
         create_if_missing: access == Access::Create,
         read_only: access == Access::Read,

@@ -157,8 +157,8 @@ impl Db {
     /// itself is moved, removed or replaced, calls that need to open or create a file fail. Nothing is written to a
     /// directory that takes its place.
     ///
-    /// Errors: another process has it open; it does not exist and `create_if_missing` is off; it is damaged (nothing is
-    /// changed); its format is newer than this build.
+    /// Errors: it is [open elsewhere](Error::Locked); it does not exist and `create_if_missing` is off; it is damaged
+    /// (nothing is changed); its format is newer than this build.
     pub fn open(dir: impl AsRef<Path>, options: Options) -> Result<Self> {
         let mut env = Env::os(options.background_threads.max(1));
         let dir = env.fs.resolve(dir.as_ref())?;
@@ -1147,6 +1147,7 @@ fn close_in_background(core: Arc<Core>, timeout: Option<Duration>) {
 fn close(core: &Arc<Core>, timeout: Option<Duration>) -> Result<()> {
     if core.log.is_none() && core.external.is_none() {
         core.closed.store(true, Ordering::Release);
+        *core.lock.lock() = None;
         return Ok(());
     }
     if core.closed.load(Ordering::Acquire) {

@@ -97,7 +97,8 @@ pub enum Error {
         /// The oldest version that a watch can begin at.
         oldest: u64,
     },
-    /// Another process holds the directory open.
+    /// The directory is open elsewhere, in this process or another. It can have one writer or any number of read-only
+    /// opens, because a writer removes files that a reader would need. Close the other one, or read a checkpoint.
     Locked(PathBuf),
     /// The database was closed, or was opened for reading only.
     Closed(&'static str),
@@ -266,7 +267,12 @@ impl fmt::Display for Error {
                 "the changefeed no longer has version {wanted}; the oldest available version is \
                  {oldest}"
             ),
-            Self::Locked(path) => write!(f, "{} is held open by another process", path.display()),
+            Self::Locked(path) => write!(
+                f,
+                "{} is held open by another process or handle, and a writer cannot share it, even \
+                 with a reader: close the other one first",
+                path.display()
+            ),
             Self::Closed(detail) => write!(f, "{detail}"),
             Self::WouldWait => {
                 f.write_str("the data is not in memory, and this thread must not wait")

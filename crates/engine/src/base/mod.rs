@@ -2,6 +2,7 @@
 
 pub mod batch;
 pub(crate) mod callback;
+pub(crate) mod dir_lock;
 pub mod directory;
 pub mod error;
 pub mod event;

@@ -134,7 +134,11 @@ pub struct Options {
     pub ballast_bytes: u64,
     /// Longest backpressure delay before a write is rejected as overloaded. Default: `None`, no limit.
     pub max_write_delay: Option<Duration>,
-    /// Open for reading only: no lock, no recovery writes, no background work. Default: false.
+    /// Open for reading only: nothing is written, and there is no background work. Default: false.
+    ///
+    /// Any number of readers can have a directory open, but not beside a writer: whichever comes second gets
+    /// [`Error::Locked`](crate::Error::Locked). To read beside a writer, clone its [`Db`](crate::Db), or open a
+    /// [checkpoint](crate::Db::checkpoint_to).
     pub read_only: bool,
 }
 

@@ -1,6 +1,7 @@
 //! Opens a database and recovers it from the manifest and the WAL.
 //!
-//! 1. Check that the directory does not belong to another program (see `directory`), and lock it.
+//! 1. Check that the directory does not belong to another program (see `directory`), and lock it. Read-only opens
+//!    share their lock, but never with a writer, which would remove and reuse the files that they read.
 //! 2. Read the manifest named in CURRENT: the namespaces, their files, and each one's flushed sequence number. Start a
 //!    new manifest, so that nothing is appended after a possibly torn write.
 //! 3. Check the name and length of every file in the manifest.
@@ -31,6 +32,7 @@ use firn_io::wal::{self, Log, LogOptions};
 use parking_lot::{Condvar, Mutex};
 
 use crate::base::batch::BatchReader;
+use crate::base::dir_lock;
 use crate::base::directory;
 use crate::base::error::{Error, Result};
 use crate::base::event::{Event, Observer};
@@ -98,16 +100,18 @@ fn open_as(
         let detail = format!("there is no database in {}", dir.display());
         return Err(Error::InvalidArgument(detail));
     }
+    let mut lock = None;
+    if read_only {
+        lock = dir_lock::shared(&env, dir)?;
+    }
     // A cluster node has already checked that it owns its directory. A file there without a magic number is damaged,
     // and does not indicate another program's data.
     if external.is_none() {
         directory::check_owner(&*env.fs, dir)?;
     }
-    let mut lock = if read_only {
-        None
-    } else {
-        Some(lock(&env, dir)?)
-    };
+    if !read_only {
+        lock = Some(create_and_lock(&env, dir)?);
+    }
     let open = |lock: &mut Option<_>, is_full| {
         let environment = (env.clone(), external.clone());
         open_locked(environment, dir, settings.clone(), started, lock, is_full)
@@ -354,18 +358,12 @@ fn open_locked(
 }
 
 /// Locks the directory, creating it if necessary.
-fn lock(env: &Env, dir: &Path) -> Result<Box<dyn firn_io::fs::FileLock>> {
+fn create_and_lock(env: &Env, dir: &Path) -> Result<Box<dyn firn_io::fs::FileLock>> {
     // If CURRENT exists, the directory's entry in its parent is already durable.
     if !env.fs.exists(&dir.join(filenames::CURRENT))? {
         env.fs.create_private_dir_durable(dir)?;
     }
-    match env.fs.lock(&dir.join(filenames::LOCK)) {
-        Ok(lock) => Ok(lock),
-        Err(error) if error.source.kind() == std::io::ErrorKind::WouldBlock => {
-            Err(Error::Locked(dir.to_path_buf()))
-        }
-        Err(error) => Err(error.into()),
-    }
+    dir_lock::exclusive(env, dir)
 }
 
 /// Returns a purger, which removes files in the background once their last reader is gone.

@@ -37,6 +37,7 @@ use firn_io::fs::{DirEntry, Fs, OpenMode};
 use firn_io::wal::{self, Lsn};
 
 use crate::base::batch::BatchReader;
+use crate::base::dir_lock;
 use crate::base::directory;
 use crate::base::error::{Error, Result};
 use crate::base::filenames::{self, FileKind};
@@ -126,7 +127,7 @@ pub fn repair_dir(
     }
     verify::check_is_database(&env.fs.list(dir)?, dir)?;
     directory::check_owner(&*env.fs, dir)?;
-    let _lock = verify::lock(env, dir)?;
+    let _lock = dir_lock::exclusive(env, dir)?;
     let mut findings = verify::check_dir(env, dir, None, progress)?;
     let mut repair = Repair::new(env, dir, settings)?;
     if findings.report.is_clean() {

@@ -31,6 +31,7 @@ use firn_io::Env;
 use firn_io::fs::OpenMode;
 use firn_io::wal::Lsn;
 
+use crate::base::dir_lock;
 use crate::base::error::{Error, Result};
 use crate::base::filenames::{self, FileKind};
 use crate::base::key::{FileId, NamespaceId, SeqNo};
@@ -164,40 +165,19 @@ pub fn verify_open(core: &Arc<Core>) -> Result<VerifyReport> {
 /// Verifies the files in `dir`, which no process may have open for writing. `progress` is called
 /// after every few hundred kilobytes.
 ///
-/// Errors: there is no database in `dir`, or another process has it open.
+/// Errors: there is no database in `dir`, or it is open for writing.
 pub fn verify_dir(
     env: &Env,
     dir: &Path,
     progress: &mut dyn FnMut(&VerifyProgress),
 ) -> Result<VerifyReport> {
     let dir = &env.fs.resolve(dir)?;
-    let _lock = lock_if_present(env, dir)?;
+    let _lock = match dir_lock::shared(env, dir) {
+        // The check itself reports what is missing or unreadable.
+        Err(Error::Io(_)) => None,
+        locked => locked?,
+    };
     Ok(check_dir(env, dir, None, progress)?.report)
-}
-
-/// Locks the database if it has a lock file. Never creates one.
-fn lock_if_present(env: &Env, dir: &Path) -> Result<Option<Box<dyn firn_io::fs::FileLock>>> {
-    let path = dir.join(filenames::LOCK);
-    if !env.fs.exists(&path)? {
-        return Ok(None);
-    }
-    match lock(env, dir) {
-        Ok(lock) => Ok(Some(lock)),
-        // Read-only media cannot be locked and need no lock.
-        Err(Error::Io(_)) => Ok(None),
-        Err(error) => Err(error),
-    }
-}
-
-/// Takes the lock of a database.
-pub(crate) fn lock(env: &Env, dir: &Path) -> Result<Box<dyn firn_io::fs::FileLock>> {
-    env.fs.lock(&dir.join(filenames::LOCK)).map_err(|error| {
-        if error.source.kind() == std::io::ErrorKind::WouldBlock {
-            Error::Locked(dir.to_path_buf())
-        } else {
-            error.into()
-        }
-    })
 }
 
 /// The verification report, plus the details that repair needs.

@@ -14,6 +14,7 @@ mod namespaces;
 mod order;
 mod paging;
 mod paths;
+mod read_only;
 mod read_sets;
 mod reclaim;
 mod repair;

@@ -540,6 +540,12 @@ impl Fs for FaultFs {
         })
     }
 
+    fn lock_shared(&self, path: &Path) -> Result<Option<Box<dyn FileLock>>> {
+        self.shared.run(&plain(OpKind::Lock, path), "lock", || {
+            self.shared.inner.lock_shared(path)
+        })
+    }
+
     fn resolve(&self, path: &Path) -> Result<PathBuf> {
         self.shared.inner.resolve(path)
     }

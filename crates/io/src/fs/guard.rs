@@ -129,6 +129,10 @@ impl Fs for GuardedFs {
         self.checked(path)?.lock(path)
     }
 
+    fn lock_shared(&self, path: &Path) -> Result<Option<Box<dyn FileLock>>> {
+        self.checked(path)?.lock_shared(path)
+    }
+
     fn space(&self, path: &Path) -> Result<Space> {
         self.inner.space(path)
     }

@@ -113,6 +113,8 @@ struct State {
     used_pages: u64,
     capacity_pages: u64,
     locked: BTreeSet<NodeId>,
+    /// The directory and the file name of each shared lock.
+    shared_locks: Vec<(NodeId, String)>,
     /// The node count that triggers the next garbage collection of unreachable nodes.
     gc_threshold: usize,
 }
@@ -174,6 +176,7 @@ impl State {
             used_pages: 0,
             capacity_pages: u64::MAX,
             locked: BTreeSet::new(),
+            shared_locks: Vec::new(),
             gc_threshold: 64,
         };
         state.add(Node::Dir(DirNode {
@@ -462,6 +465,7 @@ impl State {
             used_pages,
             capacity_pages: self.capacity_pages,
             locked: BTreeSet::new(),
+            shared_locks: Vec::new(),
         }
     }
 
@@ -469,6 +473,7 @@ impl State {
     fn forked(&self) -> Self {
         let mut state = self.clone();
         state.locked.clear();
+        state.shared_locks.clear();
         state.used_pages = 0;
         for node in state.nodes.values_mut() {
             if let Node::File(file) = node {
@@ -901,6 +906,9 @@ impl Fs for MemFs {
     fn lock(&self, path: &Path) -> Result<Box<dyn FileLock>> {
         let id = self.run("lock", path, |state| {
             let (dir, name) = state.resolve_parent(path)?;
+            if state.shared_locks.contains(&(dir, name.to_owned())) {
+                return err(ErrorKind::WouldBlock);
+            }
             let id = match state.child(dir, name)? {
                 Some(id) => id,
                 None => state.create(dir, name),
@@ -918,6 +926,23 @@ impl Fs for MemFs {
                 id,
             },
         }))
+    }
+
+    fn lock_shared(&self, path: &Path) -> Result<Option<Box<dyn FileLock>>> {
+        let name = self.run("lock", path, |state| {
+            let (dir, name) = state.resolve_parent(path)?;
+            if state
+                .child(dir, name)?
+                .is_some_and(|id| state.locked.contains(&id))
+            {
+                return err(ErrorKind::WouldBlock);
+            }
+            let name = (dir, name.to_owned());
+            state.shared_locks.push(name.clone());
+            Ok(name)
+        })?;
+        let fs = self.clone();
+        Ok(Some(Box::new(SharedMemLock { fs, name })))
     }
 
     fn space(&self, path: &Path) -> Result<Space> {
@@ -1127,6 +1152,23 @@ impl FileLock for MemLock {}
 impl Drop for MemLock {
     fn drop(&mut self) {
         self.handle.fs.state.lock().locked.remove(&self.handle.id);
+    }
+}
+
+#[derive(Debug)]
+struct SharedMemLock {
+    fs: MemFs,
+    name: (NodeId, String),
+}
+
+impl FileLock for SharedMemLock {}
+
+impl Drop for SharedMemLock {
+    fn drop(&mut self) {
+        let locks = &mut self.fs.state.lock().shared_locks;
+        if let Some(index) = locks.iter().position(|name| *name == self.name) {
+            locks.swap_remove(index);
+        }
     }
 }
 

@@ -194,6 +194,20 @@ pub trait Fs: Send + Sync + Debug {
     /// Takes an advisory lock on `path`, creating the file if necessary, until the guard is dropped. Fails with
     /// `WouldBlock` if the lock is already held.
     fn lock(&self, path: &Path) -> Result<Box<dyn FileLock>>;
+    /// Keeps [`lock`](Fs::lock) from succeeding on `path` until the guard is dropped. Fails with `WouldBlock` if that
+    /// lock is held. Any number of shared locks can coexist. Nothing is written, and the file need not exist.
+    ///
+    /// Returns `None` if the file system cannot lock the path. The default is for one without shared locks: it takes
+    /// the exclusive lock if the file exists. A wrapper asks the file system that it wraps.
+    fn lock_shared(&self, path: &Path) -> Result<Option<Box<dyn FileLock>>> {
+        if !self.exists(path)? {
+            return Ok(None);
+        }
+        match self.lock(path) {
+            Err(error) if error.source.kind() == ErrorKind::WouldBlock => Err(error),
+            locked => Ok(locked.ok()),
+        }
+    }
     /// The free and total space of the file system that holds `path`.
     fn space(&self, path: &Path) -> Result<Space>;
     /// A form of `path` that keeps its meaning when the working directory or a symbolic link changes. The path need not

@@ -19,20 +19,19 @@
 //! instead of killing the process (see `mapping`). A few file descriptors are reserved for essential writes
 //! ([`descriptors`]).
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use parking_lot::Mutex;
-
 use crate::error::{Error, Result};
 use crate::exec::give_way;
+use crate::fs::os::lock::OsLock;
 use crate::fs::{Advice, DirEntry, File, FileLock, Fs, MappedFile, MappedReads, OpenMode, Space};
 
 pub mod descriptors;
+mod lock;
 #[cfg(target_os = "linux")]
 mod mapping;
 
@@ -159,6 +158,10 @@ impl Fs for OsFs {
 
     fn lock(&self, path: &Path) -> Result<Box<dyn FileLock>> {
         Ok(Box::new(OsLock::acquire(path)?))
+    }
+
+    fn lock_shared(&self, path: &Path) -> Result<Option<Box<dyn FileLock>>> {
+        Ok(OsLock::acquire_shared(path)?.map(|lock| Box::new(lock) as _))
     }
 
     fn space(&self, path: &Path) -> Result<Space> {
@@ -289,61 +292,6 @@ impl File for OsFile {
         sys::map_to_read(&self.file)
     }
 }
-
-/// The files locked by this process, by device and inode number.
-///
-/// On a local disk, `flock` also conflicts between two handles of one process. Network file systems emulate it with
-/// per-process locks, which closing any handle of the file releases. A second attempt is therefore rejected before the
-/// file is opened.
-static LOCKED: Mutex<BTreeSet<(u64, u64)>> = Mutex::new(BTreeSet::new());
-
-#[derive(Debug)]
-struct OsLock {
-    /// `None` only while the lock is dropped.
-    file: Option<fs::File>,
-    id: (u64, u64),
-}
-
-impl OsLock {
-    fn acquire(path: &Path) -> Result<Self> {
-        let busy = || Error::new("lock", path, io::Error::from(ErrorKind::WouldBlock));
-        let id_of = |metadata: &fs::Metadata| (metadata.dev(), metadata.ino());
-        let mut locked = LOCKED.lock();
-        if let Ok(metadata) = fs::metadata(path)
-            && locked.contains(&id_of(&metadata))
-        {
-            return Err(busy());
-        }
-        let mut options = fs::OpenOptions::new();
-        options.read(true).write(true).create(true).truncate(false);
-        let file = on("lock", path, descriptors::open(|| options.open(path)))?;
-        let id = id_of(&on("lock", path, file.metadata())?);
-        match file.try_lock() {
-            Ok(()) => {}
-            Err(fs::TryLockError::WouldBlock) => return Err(busy()),
-            Err(fs::TryLockError::Error(error)) => return Err(Error::new("lock", path, error)),
-        }
-        locked.insert(id);
-        Ok(Self {
-            file: Some(file),
-            id,
-        })
-    }
-}
-
-impl Drop for OsLock {
-    fn drop(&mut self) {
-        let mut locked = LOCKED.lock();
-        if let Some(file) = self.file.take() {
-            // Closing alone is not enough: a child process shares the descriptor, and with it the lock, from its fork
-            // until its exec. If unlocking fails, closing is all that is left to do.
-            let _ = file.unlock();
-        }
-        locked.remove(&self.id);
-    }
-}
-
-impl FileLock for OsLock {}
 
 #[cfg(target_os = "linux")]
 mod sys {
@@ -677,40 +625,5 @@ mod tests {
             .unwrap();
         file.allocate(4096).unwrap();
         file.map(4096).unwrap().unwrap().write(4095, b"ab");
-    }
-
-    #[test]
-    fn a_lock_has_one_holder_until_it_is_dropped() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("LOCK");
-        let lock = OsFs.lock(&path).unwrap();
-        let refused = OsFs.lock(&path).unwrap_err();
-        assert_eq!(refused.source.kind(), ErrorKind::WouldBlock);
-        // A hard link shares the lock.
-        let link = dir.path().join("LINK");
-        fs::hard_link(&path, &link).unwrap();
-        assert!(OsFs.lock(&link).is_err());
-        // Another file has its own lock.
-        drop(OsFs.lock(&dir.path().join("OTHER")).unwrap());
-        // Another open of the file finds the kernel's lock, as another process would.
-        let file = fs::File::open(&path).unwrap();
-        assert!(matches!(file.try_lock(), Err(fs::TryLockError::WouldBlock)));
-        drop(lock);
-        file.try_lock().unwrap();
-        let refused = OsFs.lock(&path).unwrap_err();
-        assert_eq!(refused.source.kind(), ErrorKind::WouldBlock);
-        drop(file);
-        drop(OsFs.lock(&path).unwrap());
-    }
-
-    #[test]
-    fn a_dropped_lock_is_free_although_a_child_process_inherited_its_descriptor() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("LOCK");
-        let lock = OsLock::acquire(&path).unwrap();
-        // A duplicate shares the lock in the same way as a descriptor that was inherited through a fork.
-        let _inherited = lock.file.as_ref().unwrap().try_clone().unwrap();
-        drop(lock);
-        drop(OsFs.lock(&path).unwrap());
     }
 }

@@ -178,6 +178,10 @@ impl Fs for SlowFs {
         self.0.inner.lock(path)
     }
 
+    fn lock_shared(&self, path: &Path) -> Result<Option<Box<dyn FileLock>>> {
+        self.0.inner.lock_shared(path)
+    }
+
     fn resolve(&self, path: &Path) -> Result<PathBuf> {
         self.0.inner.resolve(path)
     }

@@ -256,6 +256,13 @@ impl Fs for TraceFs {
         })
     }
 
+    fn lock_shared(&self, path: &Path) -> Result<Option<Box<dyn FileLock>>> {
+        let shared = &self.shared;
+        shared.record_call(shared.inner.lock_shared(path), || {
+            format!("lock shared {}", shared.show(path))
+        })
+    }
+
     fn resolve(&self, path: &Path) -> Result<PathBuf> {
         self.shared.inner.resolve(path)
     }
