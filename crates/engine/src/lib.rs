@@ -103,6 +103,7 @@ pub use crate::commit::{Ticket, WriteOptions};
 pub use crate::db::{DEFAULT_NAMESPACE, Db, Namespace, Snapshot};
 pub use crate::integrity::repair::{RepairReport, repair_dir};
 pub use crate::integrity::verify::{Problem, VerifyProgress, VerifyReport, verify_dir};
+pub use crate::read::key_bounds::KeyBounds;
 pub use crate::read::value::{Entry, Value};
 pub use crate::read::watch::{Change, Watch, WatchBatch, WatchEvent, WatchOptions};
 pub use crate::read::{Scan, ScanOptions};

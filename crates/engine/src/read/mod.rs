@@ -12,7 +12,10 @@
 //! A read loads the tree state first and the published sequence number second. The state then holds everything that the
 //! read needs at that sequence number, and none of it can be freed during the read (see `snapshot`).
 
+pub(crate) mod both_ends;
+pub(crate) mod key_bounds;
 pub mod multi_get;
+mod pairs;
 pub(crate) mod part;
 mod scan_blobs;
 mod skip_deleted;
@@ -30,6 +33,7 @@ use crate::base::error::{Error, Result};
 use crate::base::key::{Kind, SeqNo, Trailer, prefix_end};
 use crate::base::options::LEVELS;
 use crate::core::{Core, Now};
+pub use crate::read::pairs::Pairs;
 use crate::read::skip_deleted::{PAUSE_INTERVAL, SkipState};
 use crate::read::value::{Entry, Value};
 use crate::table::blob::BlobPointer;
@@ -1071,46 +1075,6 @@ impl std::fmt::Debug for Scan {
         f.debug_struct("Scan")
             .field("namespace", &self.tree.name)
             .finish_non_exhaustive()
-    }
-}
-
-impl IntoIterator for Scan {
-    type Item = Result<(Vec<u8>, Vec<u8>)>;
-    type IntoIter = Pairs;
-
-    fn into_iter(self) -> Pairs {
-        Pairs {
-            scan: self,
-            ended: false,
-        }
-    }
-}
-
-/// Adapts a scan to an iterator of owned key/value pairs. Ends after the first error.
-#[derive(Debug)]
-pub struct Pairs {
-    scan: Scan,
-    ended: bool,
-}
-
-impl Iterator for Pairs {
-    type Item = Result<(Vec<u8>, Vec<u8>)>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        if self.ended {
-            return None;
-        }
-        match self.scan.next() {
-            Ok(true) => Some(Ok((self.scan.key().to_vec(), self.scan.value().to_vec()))),
-            Ok(false) => {
-                self.ended = true;
-                None
-            }
-            Err(error) => {
-                self.ended = true;
-                Some(Err(error))
-            }
-        }
     }
 }
 

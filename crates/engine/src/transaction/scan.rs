@@ -1,12 +1,14 @@
 //! A transaction's scan: merges its own writes into a scan of its snapshot, and records how far it has got.
 
 use std::cmp::Ordering;
+use std::iter::{FusedIterator, Map, Rev};
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::base::error::{Error, Result};
 use crate::base::key::NamespaceId;
+use crate::read::both_ends::{BothEnds, Cursor, Pair};
 use crate::read::{Scan, ScanOptions};
 use crate::transaction::state::{OwnEntry, State};
 
@@ -168,29 +170,81 @@ impl std::fmt::Debug for TransactionScan {
     }
 }
 
-impl IntoIterator for TransactionScan {
-    type Item = Result<(Vec<u8>, Vec<u8>)>;
-    type IntoIter = TransactionPairs;
+impl TransactionScan {
+    /// Short for `into_iter().map(convert)`.
+    pub fn map<T, F>(self, convert: F) -> Map<TransactionPairs, F>
+    where
+        F: FnMut(Result<Pair>) -> T,
+    {
+        self.into_iter().map(convert)
+    }
 
-    fn into_iter(self) -> TransactionPairs {
-        TransactionPairs(self)
+    /// Short for `into_iter().rev()`: the remaining entries, last first.
+    pub fn rev(self) -> Rev<TransactionPairs> {
+        self.into_iter().rev()
     }
 }
 
-/// Adapts a transaction's scan to an iterator of owned key/value pairs. Ends after the first error.
+impl IntoIterator for TransactionScan {
+    type Item = Result<Pair>;
+    type IntoIter = TransactionPairs;
+
+    fn into_iter(self) -> TransactionPairs {
+        TransactionPairs::new(Ok(self))
+    }
+}
+
+/// A transaction's scan as a double-ended iterator of owned key/value pairs. Ends after the first error.
 #[derive(Debug)]
-pub struct TransactionPairs(TransactionScan);
+pub struct TransactionPairs(BothEnds<TransactionScan>);
+
+impl TransactionPairs {
+    pub(crate) fn new(opened: Result<TransactionScan>) -> Self {
+        Self(BothEnds::new(opened))
+    }
+}
 
 impl Iterator for TransactionPairs {
-    type Item = Result<(Vec<u8>, Vec<u8>)>;
+    type Item = Result<Pair>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let scan = &mut self.0;
-        if matches!(scan.current, Current::Failed(_)) {
-            return None;
-        }
-        let has_entry = scan.next();
-        let pair = || (scan.key().to_vec(), scan.value().to_vec());
-        has_entry.map(|has_entry| has_entry.then(pair)).transpose()
+        self.0.next()
+    }
+}
+
+impl DoubleEndedIterator for TransactionPairs {
+    fn next_back(&mut self) -> Option<Self::Item> {
+        self.0.next_back()
+    }
+}
+
+impl FusedIterator for TransactionPairs {}
+
+impl Cursor for TransactionScan {
+    fn advance(&mut self) -> Result<bool> {
+        self.next()
+    }
+
+    fn entry(&self) -> (&[u8], &[u8]) {
+        (self.key(), self.value())
+    }
+
+    fn is_at_start(&self) -> bool {
+        self.stored_at == Stored::Used && matches!(self.current, Current::None)
+    }
+
+    fn opposite(&self) -> Result<Self> {
+        let stored = self.stored.opposite()?;
+        let mut state = self.lock()?;
+        let number = state.open_opposite_scan(self.number);
+        Ok(Self {
+            state: Arc::clone(&self.state),
+            number,
+            reverse: !self.reverse,
+            stored,
+            stored_at: Stored::Used,
+            next_own: state.next_own(number, None),
+            current: Current::None,
+        })
     }
 }

@@ -184,6 +184,20 @@ impl State {
         self.scans.len() - 1
     }
 
+    /// Registers a scan of the same range and the same own writes as `scan`, in the other direction.
+    pub(super) fn open_opposite_scan(&mut self, scan: usize) -> usize {
+        let scan = &self.scans[scan];
+        let opposite = ScanRecord {
+            start: scan.start.clone(),
+            end: scan.end.clone(),
+            reverse: !scan.reverse,
+            progress: Progress::Unstarted,
+            ..*scan
+        };
+        self.scans.push(opposite);
+        self.scans.len() - 1
+    }
+
     /// Records that a scan returns `key`, or reports its end.
     pub(super) fn note_progress(&mut self, scan: usize, key: Option<&[u8]>) {
         match (&mut self.scans[scan].progress, key) {

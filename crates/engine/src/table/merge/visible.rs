@@ -118,6 +118,11 @@ impl<I: InternalIterator> VisibleIter<I> {
         }
     }
 
+    /// Whether the next move goes to the first entry of the view.
+    pub(crate) fn is_at_start(&self) -> bool {
+        matches!(self.state, State::New)
+    }
+
     /// The view that this iterator reads.
     pub fn view(&self) -> &View {
         &self.view
