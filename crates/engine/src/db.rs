@@ -3,12 +3,13 @@
 pub mod key_sample;
 mod stats;
 mod versions;
+mod write_async;
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use firn_io::Env;
@@ -132,6 +133,8 @@ pub struct Db {
 struct Handle {
     core: Arc<Core>,
     default: Namespace,
+    /// Submits the batches of [`Db::write_async`]. Started on first use.
+    write_thread: OnceLock<Arc<ThreadPool>>,
 }
 
 impl Handle {
@@ -197,6 +200,7 @@ impl Db {
             handle: Arc::new(Handle {
                 core,
                 default: Namespace(default),
+                write_thread: OnceLock::new(),
             }),
         })
     }
@@ -423,8 +427,8 @@ impl Db {
         self.core().write(batch, options)
     }
 
-    /// Assigns a batch its position in the write order without waiting for the acknowledgement. Errors as
-    /// [`Db::write`].
+    /// Assigns a batch its position in the write order without waiting for the acknowledgement. The call can still
+    /// block, for example in a write stall; [`Db::write_async`] cannot. Errors as [`Db::write`].
     pub fn submit(&self, mut batch: WriteBatch, options: &WriteOptions) -> Result<Ticket> {
         self.core().submit(&mut batch, options)
     }

@@ -99,6 +99,7 @@ pub use crate::base::options::{
     MAX_BATCH_BYTES, MAX_KEY_BYTES, MAX_NAMESPACE_BYTES, MAX_VALUE_BYTES,
 };
 pub use crate::base::read_set::ReadSet;
+pub use crate::commit::pending::PendingWrite;
 pub use crate::commit::{Ticket, WriteOptions};
 pub use crate::db::{DEFAULT_NAMESPACE, Db, Namespace, Snapshot};
 pub use crate::integrity::repair::{RepairReport, repair_dir};

@@ -31,6 +31,7 @@
 mod conditions;
 mod durable;
 mod insert;
+pub(crate) mod pending;
 mod plan;
 mod validate;
 mod write_stall;

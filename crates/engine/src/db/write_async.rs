@@ -1,0 +1,43 @@
+//! Writes for async programs.
+//!
+//! Submitting a batch can block: in a write stall, on the commit lock, or while a condition is read from the disk. So
+//! one thread submits for all tasks, in the order of their calls. It does not wait for acknowledgements, so their
+//! writes share fsyncs. It is not one of the background threads, because a stalled write waits for those.
+
+use std::sync::Arc;
+
+use firn_io::exec::{Executor, Priority, ThreadPool};
+
+use crate::base::batch::WriteBatch;
+use crate::commit::WriteOptions;
+use crate::commit::pending::PendingWrite;
+use crate::db::Db;
+
+impl Db {
+    /// Like [`Db::write`], for async code on any runtime. Neither the call nor the future blocks, even in a stall.
+    ///
+    /// The write starts with the call, and such writes are applied in the order of their calls. Each batch stays in
+    /// memory until its turn, so limit the number that you have not awaited. [`WriteOptions::max_delay`] counts from
+    /// that turn. Await a write before a call that must come after it, such as [`Db::sync`] or [`Db::close`].
+    pub fn write_async(&self, mut batch: WriteBatch, options: &WriteOptions) -> PendingWrite {
+        let (pending, completion) = PendingWrite::new(Some(Arc::clone(&self.handle) as _));
+        let core = Arc::clone(self.core());
+        let options = *options;
+        let submit = move || completion.follow(core.submit(&mut batch, &options));
+        if self.core().env.exec.is_stepped() {
+            // A thread would make a deterministic test random.
+            submit();
+            return pending;
+        }
+        let start = || Arc::new(ThreadPool::named("firn-write", 1));
+        let thread = self.handle.write_thread.get_or_init(start);
+        // The last owner of the pool waits for its thread. That must not be a callback for which this job waits.
+        let own_thread = Arc::clone(thread);
+        let job = move || {
+            submit();
+            drop(own_thread);
+        };
+        thread.submit(Priority::High, Box::new(job));
+        pending
+    }
+}
