@@ -1,6 +1,8 @@
 //! The database handle for embedders.
 
 pub mod key_sample;
+mod map_like;
+mod namespace;
 mod stats;
 mod versions;
 mod write_async;
@@ -49,6 +51,9 @@ pub const DEFAULT_NAMESPACE: &str = "default";
 ///
 /// A handle stands for an ID and a name. It works with any database whose namespace of that ID has that name, such as
 /// the same database after a reopen, or a checkpoint of it. Other databases refuse it.
+///
+/// Its own methods, such as [`Namespace::put`], use the database that returned it. The handle does not keep that
+/// database open: once the last [`Db`] is gone, they return [`Error::Closed`].
 #[derive(Clone, Debug)]
 pub struct Namespace(Arc<Tree>);
 
@@ -138,6 +143,12 @@ struct Handle {
 }
 
 impl Handle {
+    /// Makes a namespace handle that can reach this database.
+    fn namespace(self: &Arc<Self>, tree: Arc<Tree>) -> Namespace {
+        tree.owner.get_or_init(|| Arc::downgrade(self) as _);
+        Namespace(tree)
+    }
+
     /// Lets a scan keep the database open.
     fn holds(self: &Arc<Self>, pin: Option<SeqNo>) -> Holds {
         let owner = Some(Arc::clone(self) as _);
@@ -250,14 +261,14 @@ impl Db {
 
     /// The namespace named "default", which always exists.
     pub fn default_namespace(&self) -> Namespace {
-        self.handle.default.clone()
+        self.handle.namespace(Arc::clone(&self.handle.default.0))
     }
 
     /// Looks up a namespace by name. Errors: it does not exist.
     pub fn namespace(&self, name: &str) -> Result<Namespace> {
         self.core().check_open()?;
         let tree = self.core().trees.load().by_name(name).cloned();
-        tree.map(Namespace)
+        tree.map(|tree| self.handle.namespace(tree))
             .ok_or_else(|| Error::NamespaceNotFound(name.into()))
     }
 
@@ -268,7 +279,7 @@ impl Db {
             .load()
             .iter()
             .cloned()
-            .map(Namespace)
+            .map(|tree| self.handle.namespace(tree))
             .collect()
     }
 
@@ -312,7 +323,7 @@ impl Db {
         let mut trees = (**core.trees.load()).clone();
         trees.insert(Arc::clone(&tree));
         core.trees.store(Arc::new(trees));
-        Ok(Namespace(tree))
+        Ok(self.handle.namespace(tree))
     }
 
     /// Returns the namespace with this name, creating it if necessary.
@@ -398,7 +409,7 @@ impl Db {
 
     // ---- writes ---------------------------------------------------------------------------------
 
-    /// Sets a key in the default namespace; durable on return. Returns its version.
+    /// Sets a key in the default namespace; durable on return. Returns its version. [`Db::insert`] takes strings.
     pub fn put(&self, key: &[u8], value: &[u8]) -> Result<SeqNo> {
         let mut batch = WriteBatch::with_capacity(key.len() + value.len() + 16);
         batch.put(&self.handle.default, key, value)?;
@@ -406,7 +417,7 @@ impl Db {
     }
 
     /// Removes a key from the default namespace; durable on return. Returns the version of the
-    /// removal.
+    /// removal. [`Db::remove`] takes a string.
     pub fn delete(&self, key: &[u8]) -> Result<SeqNo> {
         let mut batch = WriteBatch::with_capacity(key.len() + 16);
         batch.delete(&self.handle.default, key)?;
@@ -492,7 +503,7 @@ impl Db {
 
     // ---- reads ----------------------------------------------------------------------------------
 
-    /// The value of a key in the default namespace.
+    /// The value of a key in the default namespace. [`Db::fetch`] takes a string.
     pub fn get(&self, key: &[u8]) -> Result<Option<Value>> {
         Ok(self
             .core()

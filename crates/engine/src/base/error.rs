@@ -1,6 +1,7 @@
 //! The engine's errors, and how callers should respond to each.
 
 use std::fmt;
+use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 
 /// The result of an operation on the engine.
@@ -302,5 +303,29 @@ impl From<firn_io::Error> for Error {
         } else {
             Self::Io(e)
         }
+    }
+}
+
+/// Picks the nearest kind. [`io::Error::downcast`] returns the original.
+impl From<Error> for io::Error {
+    fn from(error: Error) -> Self {
+        let kind = match &error {
+            Error::Io(cause) => cause.source.kind(),
+            Error::InvalidArgument(_) | Error::LimitExceeded { .. } => ErrorKind::InvalidInput,
+            Error::NamespaceNotFound(_) => ErrorKind::NotFound,
+            Error::NamespaceExists(_) => ErrorKind::AlreadyExists,
+            Error::Corruption { .. } => ErrorKind::InvalidData,
+            Error::UnsupportedFormat(_) | Error::FormatLevel { .. } => ErrorKind::Unsupported,
+            Error::DiskFull(_) => ErrorKind::StorageFull,
+            Error::Locked(_) | Error::Overloaded { .. } => ErrorKind::ResourceBusy,
+            Error::WouldWait => ErrorKind::WouldBlock,
+            Error::ConditionFailed { .. }
+            | Error::Conflict
+            | Error::TooManyConflicts { .. }
+            | Error::Poisoned(_)
+            | Error::WatchTooOld { .. }
+            | Error::Closed(_) => ErrorKind::Other,
+        };
+        Self::new(kind, error)
     }
 }

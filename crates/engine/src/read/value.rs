@@ -81,6 +81,20 @@ impl From<Vec<u8>> for Value {
     }
 }
 
+impl From<Value> for Vec<u8> {
+    fn from(value: Value) -> Self {
+        value.into_vec()
+    }
+}
+
+impl TryFrom<Value> for String {
+    type Error = std::string::FromUtf8Error;
+
+    fn try_from(value: Value) -> Result<Self, Self::Error> {
+        Self::from_utf8(value.into_vec())
+    }
+}
+
 impl From<TableValue> for Value {
     #[inline]
     fn from(value: TableValue) -> Self {

@@ -27,6 +27,7 @@ use crate::base::error::Result;
 use crate::commit::WriteOptions;
 use crate::db::{Db, Namespace, Snapshot};
 use crate::read::ScanOptions;
+use crate::read::key_bounds::KeyBounds;
 use crate::read::value::Value;
 pub use crate::transaction::retry::TransactOptions;
 pub use crate::transaction::scan::{TransactionPairs, TransactionScan};
@@ -163,6 +164,36 @@ impl Transaction {
     /// Removes a key, whether it exists or not. Errors: as for [`Transaction::put`].
     pub fn delete(&mut self, namespace: &Namespace, key: &[u8]) -> Result<()> {
         self.write(namespace, key, None, None)
+    }
+
+    /// Like [`Transaction::get`], for a key that is a string or any bytes.
+    pub fn fetch(&self, namespace: &Namespace, key: impl AsRef<[u8]>) -> Result<Option<Value>> {
+        self.get(namespace, key.as_ref())
+    }
+
+    /// Like [`Transaction::scan`], as an iterator over the entries in `range`.
+    pub fn range(&self, namespace: &Namespace, range: impl KeyBounds) -> TransactionPairs {
+        TransactionPairs::new(self.scan(namespace, ScanOptions::within(range)))
+    }
+
+    /// Like [`Transaction::range`], for the keys that start with `prefix`.
+    pub fn prefix(&self, namespace: &Namespace, prefix: impl AsRef<[u8]>) -> TransactionPairs {
+        TransactionPairs::new(self.scan(namespace, ScanOptions::prefix(prefix.as_ref())))
+    }
+
+    /// Like [`Transaction::put`], for strings or any bytes.
+    pub fn insert(
+        &mut self,
+        namespace: &Namespace,
+        key: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+    ) -> Result<()> {
+        self.put(namespace, key.as_ref(), value.as_ref())
+    }
+
+    /// Like [`Transaction::delete`], for a key that is a string or any bytes.
+    pub fn remove(&mut self, namespace: &Namespace, key: impl AsRef<[u8]>) -> Result<()> {
+        self.delete(namespace, key.as_ref())
     }
 
     fn write(

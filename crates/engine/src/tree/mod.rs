@@ -19,9 +19,10 @@ pub use self::deleted_ranges as voids;
 #[doc(hidden)]
 pub use self::schedule_state as overview;
 
+use std::any::Any;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use firn_io::wal::Lsn;
@@ -213,6 +214,9 @@ pub struct Tree {
     pub voids: DeletedRanges,
     /// The state of the search for obsolete data.
     pub(crate) survey: SurveyState,
+    /// The public handle of the database, for calls on a namespace. It is here so that a namespace handle stays one
+    /// pointer, and untyped because its module is a higher one.
+    pub(crate) owner: OnceLock<Weak<dyn Any + Send + Sync>>,
     chunks: Arc<ChunkPool>,
 }
 
@@ -244,6 +248,7 @@ impl Tree {
             skipped_keys: AtomicU64::new(0),
             voids: DeletedRanges::default(),
             survey: SurveyState::default(),
+            owner: OnceLock::new(),
             chunks,
         }
     }

@@ -1,0 +1,99 @@
+//! Reads and writes through a namespace handle. Keys and values are strings or bytes.
+
+use std::sync::Weak;
+
+use crate::base::batch::WriteBatch;
+use crate::base::error::{Error, Result};
+use crate::base::key::SeqNo;
+use crate::commit::WriteOptions;
+use crate::commit::pending::PendingWrite;
+use crate::db::{Db, Namespace};
+use crate::read::key_bounds::KeyBounds;
+use crate::read::value::Value;
+use crate::read::{Pairs, ScanOptions};
+
+impl Namespace {
+    /// The value of a key.
+    #[doc(alias = "fetch")]
+    pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Value>> {
+        self.db()?.get_in(self, key.as_ref())
+    }
+
+    /// Sets a key; durable on return. Returns its version. Errors: as for [`Db::write`].
+    #[doc(alias = "insert")]
+    pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<SeqNo> {
+        self.write(self.put_batch(key.as_ref(), value.as_ref())?)
+    }
+
+    /// Removes a key, whether it exists or not; durable on return. Returns the version of the removal.
+    #[doc(alias = "remove")]
+    pub fn delete(&self, key: impl AsRef<[u8]>) -> Result<SeqNo> {
+        self.write(self.delete_batch(key.as_ref())?)
+    }
+
+    /// Like [`Namespace::put`], for async code. See [`Db::write_async`].
+    pub fn put_async(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> PendingWrite {
+        self.write_async(self.put_batch(key.as_ref(), value.as_ref()))
+    }
+
+    /// Like [`Namespace::delete`], for async code. See [`Db::write_async`].
+    pub fn delete_async(&self, key: impl AsRef<[u8]>) -> PendingWrite {
+        self.write_async(self.delete_batch(key.as_ref()))
+    }
+
+    /// The entries in `range` as of this call, in key order. Each is copied, which [`Db::scan`] avoids.
+    pub fn range(&self, range: impl KeyBounds) -> Pairs {
+        self.pairs(ScanOptions::within(range))
+    }
+
+    /// Like [`Namespace::range`], for the keys that start with `prefix`.
+    pub fn prefix(&self, prefix: impl AsRef<[u8]>) -> Pairs {
+        self.pairs(ScanOptions::prefix(prefix.as_ref()))
+    }
+
+    /// Like [`Namespace::range`], for all keys.
+    pub fn iter(&self) -> Pairs {
+        self.range(..)
+    }
+
+    fn pairs(&self, options: ScanOptions) -> Pairs {
+        Pairs::new(self.db().and_then(|db| db.scan(self, options)))
+    }
+
+    fn put_batch(&self, key: &[u8], value: &[u8]) -> Result<WriteBatch> {
+        let mut batch = WriteBatch::new();
+        batch.put(self, key, value)?;
+        Ok(batch)
+    }
+
+    fn delete_batch(&self, key: &[u8]) -> Result<WriteBatch> {
+        let mut batch = WriteBatch::new();
+        batch.delete(self, key)?;
+        Ok(batch)
+    }
+
+    fn write(&self, batch: WriteBatch) -> Result<SeqNo> {
+        Ok(self.db()?.write(batch, &WriteOptions::sync())?.last)
+    }
+
+    fn write_async(&self, batch: Result<WriteBatch>) -> PendingWrite {
+        match (self.db(), batch) {
+            (Ok(db), Ok(batch)) => db.write_async(batch, &WriteOptions::sync()),
+            (Err(error), _) | (_, Err(error)) => PendingWrite::of(Err(error)),
+        }
+    }
+
+    /// The database that returned this handle. Fails if it is closed or has dropped the namespace.
+    fn db(&self) -> Result<Db> {
+        let owner = self.0.owner.get().and_then(Weak::upgrade);
+        let Some(handle) = owner.and_then(|owner| owner.downcast().ok()) else {
+            return Err(Error::Closed(
+                "the database of this namespace handle was dropped, which closed it: keep the `Db` \
+                 for as long as you use its namespaces, and get new handles after a reopen",
+            ));
+        };
+        let db = Db { handle };
+        db.core().check_tree(&self.0)?;
+        Ok(db)
+    }
+}
