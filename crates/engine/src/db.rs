@@ -1,5 +1,6 @@
 //! The database handle for embedders.
 
+pub(crate) mod builder;
 pub mod key_sample;
 mod map_like;
 mod namespace;
@@ -138,8 +139,18 @@ pub struct Db {
 struct Handle {
     core: Arc<Core>,
     default: Namespace,
+    medium: Medium,
     /// Submits the batches of [`Db::write_async`]. Started on first use.
     write_thread: OnceLock<Arc<ThreadPool>>,
+}
+
+/// Where the files of a database are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Medium {
+    /// In a file system that the caller can reach.
+    Directory,
+    /// In memory that only this database can reach.
+    Memory,
 }
 
 impl Handle {
@@ -185,7 +196,8 @@ impl Db {
     /// Like [`Db::open`], with the caller's file system, clock and executor. To notice a replaced directory, wrap the
     /// file system in a [`GuardedFs`].
     pub fn open_with(env: Env, dir: impl AsRef<Path>, options: Options) -> Result<Self> {
-        Self::of(recovery::open(env, dir.as_ref(), options)?)
+        let core = recovery::open(env, dir.as_ref(), options)?;
+        Self::of(core, Medium::Directory)
     }
 
     /// Opens the database in `dir` as the state machine of a replicated log, without a WAL. Read through the [`Db`] and
@@ -201,16 +213,17 @@ impl Db {
     ) -> Result<(Self, Applier)> {
         let core = recovery::open_external(env, dir.as_ref(), options, log)?;
         let applier = Applier::new(Arc::clone(&core));
-        Ok((Self::of(core)?, applier))
+        Ok((Self::of(core, Medium::Directory)?, applier))
     }
 
-    fn of(core: Arc<Core>) -> Result<Self> {
+    fn of(core: Arc<Core>, medium: Medium) -> Result<Self> {
         let tree = core.trees.load().get(NamespaceId::default()).cloned();
         let default = tree.ok_or_else(|| Error::NamespaceNotFound(DEFAULT_NAMESPACE.into()))?;
         Ok(Self {
             handle: Arc::new(Handle {
                 core,
                 default: Namespace(default),
+                medium,
                 write_thread: OnceLock::new(),
             }),
         })
@@ -741,7 +754,7 @@ impl Db {
     }
 
     /// Creates a consistent copy of all namespaces in `dir`, using hard links where the file system allows. The copy is
-    /// a standalone database. Errors: `dir` exists.
+    /// a standalone database. Errors: `dir` exists; the database is in memory.
     ///
     /// ```
     /// # let dir = tempfile::tempdir().unwrap();
@@ -759,10 +772,24 @@ impl Db {
         self.checkpoint_version(dir).map(|_| ())
     }
 
+    /// Like [`Db::checkpoint`], for a path of any type, such as `&str`.
+    pub fn checkpoint_to(&self, dir: impl AsRef<Path>) -> Result<()> {
+        self.checkpoint(dir.as_ref())
+    }
+
+    fn check_can_checkpoint(&self) -> Result<()> {
+        if self.handle.medium == Medium::Memory {
+            let detail = "a database in memory cannot make a checkpoint on disk: open it in a \
+                          directory instead, or copy its entries with a scan";
+            return Err(Error::InvalidArgument(detail.into()));
+        }
+        self.core().check_open()
+    }
+
     /// Like [`Db::checkpoint`], but returns the version of the newest write in the copy.
     #[doc(hidden)]
     pub fn checkpoint_version(&self, dir: &Path) -> Result<SeqNo> {
-        self.core().check_open()?;
+        self.check_can_checkpoint()?;
         checkpoint::copy(self.core(), dir)
     }
 
@@ -771,7 +798,7 @@ impl Db {
     /// also returns that state's time in Unix milliseconds.
     #[doc(hidden)]
     pub fn checkpoint_since(&self, dir: &Path, since: SeqNo) -> Result<(SeqNo, Option<u64>)> {
-        self.core().check_open()?;
+        self.check_can_checkpoint()?;
         checkpoint::copy_since(self.core(), dir, since)
     }
 

@@ -53,7 +53,7 @@ pub enum Compression {
     Zstd = 2,
 }
 
-/// Options for opening a database.
+/// Options for opening a database. [`Db::builder`](crate::Db::builder) sets them by method calls.
 ///
 /// ```
 /// # let dir = tempfile::tempdir().unwrap();

@@ -87,6 +87,13 @@ impl WriteOptions {
             max_delay: None,
         }
     }
+
+    /// Sets the longest backpressure delay.
+    #[must_use]
+    pub fn with_max_delay(mut self, max_delay: Duration) -> Self {
+        self.max_delay = Some(max_delay);
+        self
+    }
 }
 
 /// How the caller of a write handles a failed condition.

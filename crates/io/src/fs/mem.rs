@@ -117,6 +117,8 @@ struct State {
     shared_locks: Vec<(NodeId, String)>,
     /// The node count that triggers the next garbage collection of unreachable nodes.
     gc_threshold: usize,
+    /// See [`MemFs::volatile`].
+    is_volatile: bool,
 }
 
 /// An in-memory file system. Clones share one disk.
@@ -177,6 +179,7 @@ impl State {
             capacity_pages: u64::MAX,
             locked: BTreeSet::new(),
             shared_locks: Vec::new(),
+            is_volatile: false,
             gc_threshold: 64,
         };
         state.add(Node::Dir(DirNode {
@@ -277,17 +280,27 @@ impl State {
     fn count_link(&mut self, id: NodeId, change: i32) {
         if let Some(Node::File(file)) = self.nodes.get_mut(&id) {
             file.links = file.links.saturating_add_signed(change);
-            if file.links == 0 && file.opens == 0 {
-                self.used_pages -= file.visible.pages();
-            }
+            self.release_if_unused(id);
         }
     }
 
     fn close(&mut self, id: NodeId) {
         if let Some(Node::File(file)) = self.nodes.get_mut(&id) {
             file.opens -= 1;
-            if file.links == 0 && file.opens == 0 {
-                self.used_pages -= file.visible.pages();
+            self.release_if_unused(id);
+        }
+    }
+
+    /// Frees the space of a file that has neither a name nor a handle.
+    fn release_if_unused(&mut self, id: NodeId) {
+        if let Some(Node::File(file)) = self.nodes.get_mut(&id)
+            && file.links == 0
+            && file.opens == 0
+        {
+            self.used_pages -= file.visible.pages();
+            if self.is_volatile {
+                file.visible = Arc::default();
+                file.durable = Arc::default();
             }
         }
     }
@@ -466,6 +479,7 @@ impl State {
             capacity_pages: self.capacity_pages,
             locked: BTreeSet::new(),
             shared_locks: Vec::new(),
+            is_volatile: false,
         }
     }
 
@@ -666,6 +680,14 @@ impl Default for MemFs {
 }
 
 impl MemFs {
+    /// An empty disk that frees the memory of a removed file at once. It is not for simulating a power loss, which
+    /// could bring that file back.
+    pub fn volatile() -> Self {
+        let fs = Self::new();
+        fs.state.lock().is_volatile = true;
+        fs
+    }
+
     /// Creates an empty disk with unlimited capacity.
     pub fn new() -> Self {
         Self::from_state(State::new())

@@ -741,3 +741,18 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_volatile_disk_frees_a_removed_file_with_its_last_handle() {
+    let fs = MemFs::volatile();
+    let has_pages = |node: &Node| match node {
+        Node::File(file) => file.visible.pages() + file.durable.pages() > 0,
+        Node::Dir(_) => false,
+    };
+    fs.write_whole(p("/a"), b"data").unwrap();
+    let file = fs.open(p("/a"), OpenMode::Read).unwrap();
+    fs.remove_file(p("/a")).unwrap();
+    assert_eq!(file.len().unwrap(), 4);
+    drop(file);
+    assert!(!fs.state.lock().nodes.values().any(has_pages));
+}
