@@ -1,18 +1,13 @@
 //! The asynchronous client and its requests.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use firn_api::checkpoint::CopyReply;
 use firn_api::code::Code;
 use firn_api::http::{
-    CheckpointBody, CheckpointReply, ClusterReply, CommandArg, CommandBody, KV_DURABILITY,
-    KV_EXPIRES_AT, KV_VERSION, KeyRef, MgetBody, MgetReply, NamespaceBody, NamespacesReply,
-    NodeBody, RoleBody, RolesReply, StatsReply, TokenReply, UpgradeReply, UserBody, UserReply,
-    UsersReply, VerifyReply, bytes_member,
+    CommandArg, CommandBody, KV_DURABILITY, KV_EXPIRES_AT, KV_VERSION, KeyRef, MgetBody, MgetReply,
+    NamespaceBody, NamespacesReply, bytes_member,
 };
-use firn_api::status::StatusReply;
 use firn_api::{duration, text};
 use http::Method;
 use http::header::{ETAG, HeaderMap};
@@ -517,258 +512,6 @@ impl Client {
             .map(drop)
     }
 
-    /// Succeeds if the server is ready to serve requests. Needs no credentials.
-    ///
-    /// # Errors
-    /// The server is not ready (the error gives the reason) or could not be reached.
-    pub async fn ready(&self) -> Result<()> {
-        self.transport
-            .call(ApiRequest::new(Method::GET, "/readyz".into()))
-            .await
-            .map(drop)
-    }
-
-    /// Lists the users, without their secrets.
-    ///
-    /// # Errors
-    /// Fails like [`Client::get`].
-    pub async fn users(&self) -> Result<Vec<UserReply>> {
-        let reply: UsersReply = self
-            .json(ApiRequest::new(Method::GET, "/v1/users".into()))
-            .await?;
-        Ok(reply.users)
-    }
-
-    /// Creates or updates a user. Fields omitted from `change` keep their values. Returns the new token if `change`
-    /// requests one.
-    ///
-    /// # Errors
-    /// Fails like [`Client::put`].
-    pub async fn set_user(&self, name: &str, change: &UserBody) -> Result<Option<String>> {
-        let mut call = ApiRequest::new(Method::PUT, access_target("users", name));
-        call.body = encode(change)?;
-        let answer = self.transport.call(call).await?;
-        if answer.status == http::StatusCode::NO_CONTENT {
-            return Ok(None);
-        }
-        let reply = serde_json::from_slice::<TokenReply>(&answer.body);
-        let reply = reply.map_err(|error| Error::new(ErrorKind::Protocol, error))?;
-        Ok(Some(reply.token))
-    }
-
-    /// Deletes a user. Succeeds if the user does not exist.
-    ///
-    /// # Errors
-    /// Fails like [`Client::put`].
-    pub async fn delete_user(&self, name: &str) -> Result<()> {
-        let mut call = ApiRequest::new(Method::DELETE, access_target("users", name));
-        call.idempotent = true;
-        self.transport.call(call).await.map(drop)
-    }
-
-    /// Lists the permissions of each role.
-    ///
-    /// # Errors
-    /// Fails like [`Client::get`].
-    pub async fn roles(&self) -> Result<BTreeMap<String, Vec<String>>> {
-        let reply: RolesReply = self
-            .json(ApiRequest::new(Method::GET, "/v1/roles".into()))
-            .await?;
-        Ok(reply.roles)
-    }
-
-    /// Creates or replaces a role.
-    ///
-    /// # Errors
-    /// Fails like [`Client::put`].
-    pub async fn set_role(&self, name: &str, grants: &[String]) -> Result<()> {
-        let mut call = ApiRequest::new(Method::PUT, access_target("roles", name));
-        call.idempotent = true;
-        let grants = grants.to_vec();
-        call.body = encode(&RoleBody { grants })?;
-        self.transport.call(call).await.map(drop)
-    }
-
-    /// Deletes a role. Succeeds if the role does not exist.
-    ///
-    /// # Errors
-    /// Fails like [`Client::put`].
-    pub async fn delete_role(&self, name: &str) -> Result<()> {
-        let mut call = ApiRequest::new(Method::DELETE, access_target("roles", name));
-        call.idempotent = true;
-        self.transport.call(call).await.map(drop)
-    }
-
-    /// Returns the engine's gauges and counters.
-    ///
-    /// # Errors
-    /// Fails like [`Client::get`].
-    pub async fn stats(&self) -> Result<StatsReply> {
-        self.json(ApiRequest::new(Method::GET, "/v1/admin/stats".into()))
-            .await
-    }
-
-    /// Flushes memtables to SSTables.
-    ///
-    /// # Errors
-    /// Fails like [`Client::get`].
-    pub async fn flush(&self) -> Result<()> {
-        self.transport
-            .call(ApiRequest::new(Method::POST, "/v1/admin/flush".into()))
-            .await
-            .map(drop)
-    }
-
-    /// Compacts a range of this client's namespace. A bound of `None` leaves that side unbounded.
-    ///
-    /// # Errors
-    /// Fails like [`Client::get`].
-    pub async fn compact(&self, start: Option<&[u8]>, end: Option<&[u8]>) -> Result<()> {
-        let mut query = Query::default();
-        query.add("ns", Some(self.namespace.clone()));
-        query.add_bytes("start", start);
-        query.add_bytes("end", end);
-        let call = ApiRequest::new(Method::POST, query.append_to("/v1/admin/compact".into()));
-        self.transport.call(call).await.map(drop)
-    }
-
-    /// Creates a checkpoint on the server's disk and returns its path on the server.
-    ///
-    /// # Errors
-    /// A checkpoint with this name exists. Otherwise fails like [`Client::get`].
-    pub async fn checkpoint(&self, name: Option<&str>) -> Result<String> {
-        let mut call = ApiRequest::new(Method::POST, "/v1/admin/checkpoint".into());
-        call.body = encode(&CheckpointBody {
-            name: name.map(str::to_owned),
-        })?;
-        let reply: CheckpointReply = self.json(call).await?;
-        Ok(reply.path)
-    }
-
-    /// Creates a temporary checkpoint on the server, whose files [`Client::copied`] downloads.
-    ///
-    /// # Errors
-    /// Fails like [`Client::get`].
-    pub async fn copy(&self) -> Result<CopyReply> {
-        self.json(ApiRequest::new(Method::POST, "/v1/admin/copies".into()))
-            .await
-    }
-
-    /// Reads a byte range of at most 16 MiB from one file of a temporary checkpoint.
-    ///
-    /// # Errors
-    /// The checkpoint no longer exists. Otherwise fails like [`Client::get`].
-    pub async fn copied(&self, copy: &str, file: &str, offset: u64, bytes: u64) -> Result<Bytes> {
-        let path = format!("/v1/admin/copies/{copy}/{file}?offset={offset}&bytes={bytes}");
-        let reply = self
-            .transport
-            .call(ApiRequest::new(Method::GET, path))
-            .await?;
-        Ok(reply.body)
-    }
-
-    /// Deletes a temporary checkpoint. The server also deletes it after ten minutes without a request.
-    ///
-    /// # Errors
-    /// The checkpoint no longer exists. Otherwise fails like [`Client::get`].
-    pub async fn forget_copy(&self, copy: &str) -> Result<()> {
-        let path = format!("/v1/admin/copies/{copy}");
-        let call = ApiRequest::new(Method::DELETE, path);
-        self.transport.call(call).await.map(drop)
-    }
-
-    /// Makes the server verify every checksum and invariant.
-    ///
-    /// # Errors
-    /// Fails like [`Client::get`]. Corruption is reported in the reply, not as an error.
-    pub async fn verify(&self) -> Result<VerifyReply> {
-        self.json(ApiRequest::new(Method::POST, "/v1/admin/verify".into()))
-            .await
-    }
-
-    /// Returns the cluster status as seen by the server.
-    ///
-    /// # Errors
-    /// The server is not a cluster node. Otherwise fails like [`Client::get`].
-    pub async fn cluster(&self) -> Result<ClusterReply> {
-        self.json(ApiRequest::new(Method::GET, "/v1/cluster".into()))
-            .await
-    }
-
-    /// Returns the health of the cluster's members, as seen by the server, and of the server's background tasks.
-    ///
-    /// # Errors
-    /// The server runs a release without this route. Otherwise fails like [`Client::get`].
-    pub async fn status(&self) -> Result<StatusReply> {
-        self.json(ApiRequest::new(Method::GET, "/v1/status".into()))
-            .await
-    }
-
-    async fn change_cluster(&self, action: &str, body: NodeBody) -> Result<ApiResponse> {
-        let mut call = ApiRequest::new(Method::POST, format!("/v1/cluster/{action}"));
-        call.body = encode(&body)?;
-        self.transport.call(call).await
-    }
-
-    /// Promotes a learner that has caught up to a voter.
-    ///
-    /// # Errors
-    /// The server is not the leader (the error names the leader). Otherwise fails like [`Client::get`].
-    pub async fn promote(&self, node: u64) -> Result<()> {
-        let body = NodeBody {
-            node: Some(node),
-            force: false,
-        };
-        self.change_cluster("promote", body).await.map(drop)
-    }
-
-    /// Demotes a voter to a learner.
-    ///
-    /// # Errors
-    /// Fails like [`Client::promote`].
-    pub async fn demote(&self, node: u64) -> Result<()> {
-        let body = NodeBody {
-            node: Some(node),
-            force: false,
-        };
-        self.change_cluster("demote", body).await.map(drop)
-    }
-
-    /// Removes a node. With `force`, does so even if the remaining reachable voters are not a quorum.
-    ///
-    /// # Errors
-    /// Fails like [`Client::promote`].
-    pub async fn remove(&self, node: u64, force: bool) -> Result<()> {
-        let body = NodeBody {
-            node: Some(node),
-            force,
-        };
-        self.change_cluster("remove", body).await.map(drop)
-    }
-
-    /// Transfers leadership and returns the id of the new leader.
-    ///
-    /// # Errors
-    /// Fails like [`Client::promote`].
-    pub async fn transfer(&self, node: Option<u64>) -> Result<u64> {
-        let body = NodeBody { node, force: false };
-        let answer = self.change_cluster("transfer", body).await?;
-        let reply: NodeBody =
-            serde_json::from_slice(&answer.body).map_err(|e| Error::new(ErrorKind::Protocol, e))?;
-        Ok(reply.node.unwrap_or_default())
-    }
-
-    /// Raises the cluster to the latest format version that its leader supports, and returns that version. This cannot
-    /// be undone.
-    ///
-    /// # Errors
-    /// A member is unreachable or does not support the version. Otherwise fails like [`Client::promote`].
-    pub async fn upgrade(&self) -> Result<u16> {
-        let call = ApiRequest::new(Method::POST, "/v1/cluster/upgrade".into());
-        let reply: UpgradeReply = self.json(call).await?;
-        Ok(reply.level)
-    }
-
     pub(crate) fn target(&self, action: &str) -> String {
         if self.namespace == "default" {
             return format!("/v1/{action}");
@@ -802,18 +545,11 @@ impl Client {
     }
 }
 
-fn access_target(kind: &str, name: &str) -> String {
-    format!(
-        "/v1/{kind}/{}",
-        text::percent_encode(name.as_bytes(), false)
-    )
-}
-
 fn namespace_target(name: &str) -> String {
     format!("/v1/ns/{}", text::percent_encode(name.as_bytes(), false))
 }
 
-fn encode(body: &impl serde::Serialize) -> Result<Bytes> {
+pub(crate) fn encode(body: &impl serde::Serialize) -> Result<Bytes> {
     serde_json::to_vec(body)
         .map(Bytes::from)
         .map_err(|e| Error::new(ErrorKind::Usage, e))

@@ -29,6 +29,7 @@
 //! | [`batch`] | atomic write batches |
 //! | [`scan`] | range scans, paginated or from one snapshot |
 //! | [`watch`] | the changefeed, with automatic reconnection |
+//! | `management` | the client's requests that administer a server or a cluster |
 //! | `shards` | the client's requests that administer a sharded store |
 //! | [`error`] | error types |
 //! | `tls` | trusted CAs and the client certificate |
@@ -44,6 +45,7 @@ pub mod blocking;
 pub mod client;
 pub mod error;
 mod lines;
+mod management;
 mod routes;
 pub mod scan;
 mod shards;
