@@ -1,6 +1,7 @@
 //! Integration tests of the engine's public API, with injected disk faults.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests")]
 
+mod async_writes;
 mod backpressure;
 mod crash;
 mod embedding;
@@ -9,8 +10,11 @@ mod fixture;
 mod formats;
 mod golden_db;
 mod inspect;
+mod iterators;
+mod map_like;
 mod model;
 mod namespaces;
+mod old_forms;
 mod order;
 mod paging;
 mod paths;
