@@ -46,6 +46,16 @@ macro_rules! blocking_methods {
 impl Client {
     /// Blocking version of [`client::Client::connect`].
     ///
+    /// ```
+    /// # use firn_client::blocking::Client;
+    /// # let example = firn_testkit::example::server();
+    /// # let address = example.address(0);
+    /// # example.run_blocking(|_| {
+    /// let client = Client::connect(address)?; // such as "127.0.0.1:8080"
+    /// client.ready()?;
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// The address is invalid, or the runtime cannot be started.
     pub fn connect(address: &str) -> Result<Self> {
@@ -53,6 +63,16 @@ impl Client {
     }
 
     /// Creates a blocking client from a builder.
+    ///
+    /// ```
+    /// # use firn_client::blocking::Client;
+    /// # let example = firn_testkit::example::server_with_login();
+    /// # let address = example.address(0);
+    /// # example.run_blocking(|_| {
+    /// let client = Client::build(firn_client::Client::builder(address).user("ada", "secret"))?;
+    /// assert!(client.get("a")?.is_none());
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// The address or the TLS settings are invalid, or the runtime cannot be started.
@@ -71,6 +91,14 @@ impl Client {
     }
 
     /// Returns a client for another namespace that shares this client's connections.
+    ///
+    /// ```
+    /// # firn_testkit::example::server().run_blocking(|client| {
+    /// client.create_namespace("users")?;
+    /// client.namespace("users").put("1", "Ada")?;
+    /// assert!(client.get("1")?.is_none());
+    /// # Ok(()) });
+    /// ```
     #[must_use]
     pub fn namespace(&self, name: &str) -> Self {
         Self {
@@ -80,6 +108,14 @@ impl Client {
     }
 
     /// Returns a client with another timeout for each call, like [`client::Client::deadline`].
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # firn_testkit::example::server().run_blocking(|client| {
+    /// let report = client.deadline(Duration::from_secs(600)).verify()?;
+    /// assert!(report.clean);
+    /// # Ok(()) });
+    /// ```
     #[must_use]
     pub fn deadline(&self, deadline: Duration) -> Self {
         Self {
@@ -90,6 +126,12 @@ impl Client {
 
     /// Blocking version of [`client::Client::command`].
     ///
+    /// ```
+    /// # firn_testkit::example::server().run_blocking(|client| {
+    /// assert_eq!(client.command(&["HINCRBY", "visits", "home", "2"])?, 2);
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Fails like the asynchronous method.
     pub fn command<W: AsRef<[u8]>>(&self, words: &[W]) -> Result<serde_json::Value> {
@@ -98,106 +140,479 @@ impl Client {
 
     blocking_methods! {
         /// Reads a key.
+        ///
+        /// ```
+        /// # firn_testkit::example::server().run_blocking(|client| {
+        /// client.put("a", "1")?;
+        /// assert_eq!(client.get("a")?.unwrap().value, "1");
+        /// # Ok(()) });
+        /// ```
         get(key: impl AsRef<[u8]>) -> Option<Entry>;
         /// Reads several keys from one snapshot.
+        ///
+        /// ```
+        /// # firn_testkit::example::server().run_blocking(|client| {
+        /// client.put("a", "1")?;
+        /// let entries = client.multi_get(&["a", "b"])?;
+        /// assert!(matches!(entries[..], [Some(_), None]));
+        /// # Ok(()) });
+        /// ```
         multi_get(keys: &[impl AsRef<[u8]>]) -> Vec<Option<Entry>>;
         /// Writes a key.
+        ///
+        /// ```
+        /// # firn_testkit::example::server().run_blocking(|client| {
+        /// let written = client.put("a", "1")?;
+        /// assert_eq!(client.get("a")?.unwrap().version, written.version);
+        /// # Ok(()) });
+        /// ```
         put(key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Written;
         /// Writes a key with options.
+        ///
+        /// ```
+        /// # use std::time::Duration;
+        /// # use firn_client::{Condition, PutOptions};
+        /// # firn_testkit::example::server().run_blocking(|client| {
+        /// let lease = PutOptions::default().with_condition(Condition::Absent).with_ttl(Duration::from_secs(600));
+        /// client.put_with("lock", "Ada", &lease)?;
+        /// assert!(client.put_with("lock", "Grace", &lease).is_err());
+        /// # Ok(()) });
+        /// ```
         put_with(key: impl AsRef<[u8]>, value: impl Into<Bytes>, options: &PutOptions) -> Written;
         /// Deletes a key.
+        ///
+        /// ```
+        /// # firn_testkit::example::server().run_blocking(|client| {
+        /// client.put("a", "1")?;
+        /// client.delete("a")?;
+        /// assert!(client.get("a")?.is_none());
+        /// # Ok(()) });
+        /// ```
         delete(key: impl AsRef<[u8]>) -> Written;
         /// Deletes a key with options.
+        ///
+        /// ```
+        /// # use firn_client::{Condition, DeleteOptions};
+        /// # firn_testkit::example::server().run_blocking(|client| {
+        /// let written = client.put("lock", "Ada")?;
+        /// let if_mine = DeleteOptions::default().with_condition(Condition::Version(written.version));
+        /// client.delete_with("lock", &if_mine)?;
+        /// assert!(client.get("lock")?.is_none());
+        /// # Ok(()) });
+        /// ```
         delete_with(key: impl AsRef<[u8]>, options: &DeleteOptions) -> Written;
         /// Deletes a range.
+        ///
+        /// ```
+        /// # firn_testkit::example::server().run_blocking(|client| {
+        /// client.put("b", "1")?;
+        /// client.delete_range("a", "c")?;
+        /// assert!(client.get("b")?.is_none());
+        /// # Ok(()) });
+        /// ```
         delete_range(start: impl AsRef<[u8]>, end: impl AsRef<[u8]>) -> Written;
         /// Deletes every key with a prefix.
+        ///
+        /// ```
+        /// # firn_testkit::example::server().run_blocking(|client| {
+        /// client.put("user/1", "Ada")?;
+        /// client.delete_prefix("user/")?;
+        /// assert!(client.get("user/1")?.is_none());
+        /// # Ok(()) });
+        /// ```
         delete_prefix(prefix: impl AsRef<[u8]>) -> Written;
         /// Writes a batch.
+        ///
+        /// ```
+        /// # use firn_client::Batch;
+        /// # firn_testkit::example::server().run_blocking(|client| {
+        /// let reply = client.batch(Batch::new().put("a", "1").delete("b"))?;
+        /// assert_eq!(reply.versions.len(), 2);
+        /// # Ok(()) });
+        /// ```
         batch(batch: Batch) -> BatchReply;
         /// Writes a batch with the given durability.
+        ///
+        /// ```
+        /// # use firn_client::{Batch, Durability};
+        /// # firn_testkit::example::server().run_blocking(|client| {
+        /// let reply = client.batch_with(Batch::new().put("a", "1"), Some(Durability::Buffered))?;
+        /// assert_eq!(reply.durability, "buffered");
+        /// # Ok(()) });
+        /// ```
         batch_with(batch: Batch, durability: Option<Durability>) -> BatchReply;
         /// Lists namespaces.
+        ///
+        /// ```
+        /// # firn_testkit::example::server().run_blocking(|client| {
+        /// assert_eq!(client.namespaces()?[0].name, "default");
+        /// # Ok(()) });
+        /// ```
         namespaces() -> Vec<NamespaceBody>;
         /// Creates a namespace. Returns `false` if it already existed.
+        ///
+        /// ```
+        /// # firn_testkit::example::server().run_blocking(|client| {
+        /// assert!(client.create_namespace("users")?);
+        /// assert!(!client.create_namespace("users")?);
+        /// # Ok(()) });
+        /// ```
         create_namespace(name: &str) -> bool;
         /// Drops a namespace.
+        ///
+        /// ```
+        /// # firn_testkit::example::server().run_blocking(|client| {
+        /// client.create_namespace("users")?;
+        /// client.drop_namespace("users")?;
+        /// assert_eq!(client.namespaces()?.len(), 1);
+        /// # Ok(()) });
+        /// ```
         drop_namespace(name: &str) -> ();
         /// Succeeds if the server is ready to serve requests.
+        ///
+        /// ```
+        /// # firn_testkit::example::server().run_blocking(|client| {
+        /// assert!(client.ready().is_ok());
+        /// # Ok(()) });
+        /// ```
         ready() -> ();
         /// Lists the users, without their secrets.
+        ///
+        /// ```
+        /// # firn_testkit::example::server_with_login().run_blocking(|client| {
+        /// assert!(client.users()?.iter().any(|user| user.name == "ada"));
+        /// # Ok(()) });
+        /// ```
         users() -> Vec<UserReply>;
         /// Creates or updates a user. Returns the new token if `change` requests one.
+        ///
+        /// ```
+        /// # firn_testkit::example::server_with_login().run_blocking(|client| {
+        /// let reader = firn_client::api::http::UserBody {
+        ///     grants: Some(vec!["read".into()]),
+        ///     new_token: Some("laptop".into()),
+        ///     ..Default::default()
+        /// };
+        /// let token = client.set_user("grace", &reader)?;
+        /// assert!(token.is_some());
+        /// # Ok(()) });
+        /// ```
         set_user(name: &str, change: &UserBody) -> Option<String>;
         /// Deletes a user.
+        ///
+        /// ```
+        /// # firn_testkit::example::server_with_login().run_blocking(|client| {
+        /// # client.set_user("grace", &Default::default())?;
+        /// client.delete_user("grace")?;
+        /// assert!(client.users()?.iter().all(|user| user.name != "grace"));
+        /// # Ok(()) });
+        /// ```
         delete_user(name: &str) -> ();
         /// Lists the permissions of each role.
+        ///
+        /// ```
+        /// # firn_testkit::example::server_with_login().run_blocking(|client| {
+        /// client.set_role("auditor", &["read".into()])?;
+        /// assert!(client.roles()?.contains_key("auditor"));
+        /// # Ok(()) });
+        /// ```
         roles() -> BTreeMap<String, Vec<String>>;
         /// Creates or replaces a role.
+        ///
+        /// ```
+        /// # firn_testkit::example::server_with_login().run_blocking(|client| {
+        /// client.set_role("editor", &["read".into(), "write".into()])?;
+        /// assert_eq!(client.roles()?["editor"].len(), 2);
+        /// # Ok(()) });
+        /// ```
         set_role(name: &str, grants: &[String]) -> ();
         /// Deletes a role.
+        ///
+        /// ```
+        /// # firn_testkit::example::server_with_login().run_blocking(|client| {
+        /// # client.set_role("auditor", &["read".into()])?;
+        /// client.delete_role("auditor")?;
+        /// assert!(!client.roles()?.contains_key("auditor"));
+        /// # Ok(()) });
+        /// ```
         delete_role(name: &str) -> ();
         /// Returns the engine's gauges and counters.
+        ///
+        /// ```
+        /// # firn_testkit::example::server().run_blocking(|client| {
+        /// assert!(!client.stats()?.disk_full);
+        /// # Ok(()) });
+        /// ```
         stats() -> StatsReply;
         /// Flushes memtables to SSTables.
+        ///
+        /// ```
+        /// # firn_testkit::example::server().run_blocking(|client| {
+        /// client.put("a", "1")?;
+        /// client.flush()?;
+        /// assert!(client.stats()?.disk_bytes > 0);
+        /// # Ok(()) });
+        /// ```
         flush() -> ();
         /// Compacts a range.
+        ///
+        /// ```
+        /// # firn_testkit::example::server().run_blocking(|client| {
+        /// # client.put("log/1", "started")?;
+        /// # client.flush()?;
+        /// client.delete("log/1")?;
+        /// client.compact(None, None)?;
+        /// assert_eq!(client.namespaces()?[0].disk_bytes, 0);
+        /// # Ok(()) });
+        /// ```
         compact(start: Option<&[u8]>, end: Option<&[u8]>) -> ();
         /// Creates a checkpoint on the server and returns its path.
+        ///
+        /// ```
+        /// # firn_testkit::example::server().run_blocking(|client| {
+        /// let path = client.checkpoint(Some("monday"))?;
+        /// assert!(path.ends_with("monday"));
+        /// # Ok(()) });
+        /// ```
         checkpoint(name: Option<&str>) -> String;
         /// Creates a temporary checkpoint on the server for download.
+        ///
+        /// ```
+        /// # firn_testkit::example::server().run_blocking(|client| {
+        /// let checkpoint = client.copy()?;
+        /// assert!(checkpoint.files.iter().any(|file| file.name == "CURRENT"));
+        /// # Ok(()) });
+        /// ```
         copy() -> CopyReply;
         /// Reads a byte range of one file of a temporary checkpoint.
+        ///
+        /// ```
+        /// # firn_testkit::example::server().run_blocking(|client| {
+        /// let checkpoint = client.copy()?;
+        /// let file = &checkpoint.files[0];
+        /// let start = client.copied(&checkpoint.copy, &file.name, 0, 8)?;
+        /// assert_eq!(start.len(), 8);
+        /// # Ok(()) });
+        /// ```
         copied(copy: &str, file: &str, offset: u64, bytes: u64) -> Bytes;
         /// Deletes a temporary checkpoint.
+        ///
+        /// ```
+        /// # firn_testkit::example::server().run_blocking(|client| {
+        /// let checkpoint = client.copy()?;
+        /// client.forget_copy(&checkpoint.copy)?;
+        /// assert!(client.copied(&checkpoint.copy, "CURRENT", 0, 8).is_err());
+        /// # Ok(()) });
+        /// ```
         forget_copy(copy: &str) -> ();
         /// Verifies every checksum.
+        ///
+        /// ```
+        /// # firn_testkit::example::server().run_blocking(|client| {
+        /// let report = client.verify()?;
+        /// assert!(report.clean, "{:?}", report.problems);
+        /// # Ok(()) });
+        /// ```
         verify() -> VerifyReply;
         /// Returns the cluster status as seen by the server.
+        ///
+        /// ```
+        /// # firn_testkit::example::one_node().run_blocking(|client| {
+        /// let cluster = client.cluster()?;
+        /// assert_eq!(cluster.leader, Some(cluster.node));
+        /// # Ok(()) });
+        /// ```
         cluster() -> ClusterReply;
         /// Returns the health of the cluster's members and of the server's background tasks.
+        ///
+        /// ```
+        /// # firn_testkit::example::one_node().run_blocking(|client| {
+        /// let health = client.status()?.cluster.unwrap();
+        /// assert_eq!(health.failures_tolerated, 0); // it has one node
+        /// # Ok(()) });
+        /// ```
         status() -> StatusReply;
         /// Promotes a learner to a voter.
+        ///
+        /// ```
+        /// # firn_testkit::example::two_nodes().run_blocking(|client| {
+        /// # client.demote(2)?;
+        /// client.promote(2)?;
+        /// assert!(client.cluster()?.members.iter().all(|member| member.role != "learner"));
+        /// # Ok(()) });
+        /// ```
         promote(node: u64) -> ();
         /// Demotes a voter to a learner.
+        ///
+        /// ```
+        /// # firn_testkit::example::two_nodes().run_blocking(|client| {
+        /// client.demote(2)?;
+        /// assert!(client.cluster()?.members.iter().any(|member| member.role == "learner"));
+        /// # Ok(()) });
+        /// ```
         demote(node: u64) -> ();
         /// Removes a node.
+        ///
+        /// ```
+        /// # firn_testkit::example::two_nodes().run_blocking(|client| {
+        /// client.remove(2, false)?;
+        /// assert!(client.cluster()?.members.iter().all(|member| member.node != 2));
+        /// # Ok(()) });
+        /// ```
         remove(node: u64, force: bool) -> ();
         /// Transfers leadership and returns the id of the new leader.
+        ///
+        /// ```
+        /// # firn_testkit::example::two_nodes().run_blocking(|client| {
+        /// assert_eq!(client.transfer(Some(2))?, 2);
+        /// # Ok(()) });
+        /// ```
         transfer(node: Option<u64>) -> u64;
         /// Raises the cluster's format version and returns the new version.
+        ///
+        /// ```
+        /// # firn_testkit::example::one_node().run_blocking(|client| {
+        /// let format_version = client.upgrade()?;
+        /// assert_eq!(client.cluster()?.level, format_version);
+        /// # Ok(()) });
+        /// ```
         upgrade() -> u16;
         /// Returns the shards with their ranges, and the move jobs.
+        ///
+        /// ```
+        /// # firn_testkit::example::one_shard().run_blocking(|client| {
+        /// assert_eq!(client.shards()?.shards[0].state, "active");
+        /// # Ok(()) });
+        /// ```
         shards() -> ShardStatus;
         /// Returns the shard that owns a key.
+        ///
+        /// ```
+        /// # firn_testkit::example::one_shard().run_blocking(|client| {
+        /// assert_eq!(client.key_owner("user/1")?, 0);
+        /// # Ok(()) });
+        /// ```
         key_owner(key: impl AsRef<[u8]>) -> u16;
         /// Makes the server's cluster shard 0 of a sharded store.
+        ///
+        /// ```
+        /// # firn_testkit::example::one_node().run_blocking(|client| {
+        /// assert_eq!(client.enable_shards()?.shards.len(), 1);
+        /// # Ok(()) });
+        /// ```
         enable_shards() -> ShardStatus;
         /// Makes a store that has only shard 0 an ordinary cluster again.
+        ///
+        /// ```
+        /// # firn_testkit::example::one_shard().run_blocking(|client| {
+        /// client.disable_shards()?;
+        /// assert!(client.shards().is_err());
+        /// # Ok(()) });
+        /// ```
         disable_shards() -> ();
         /// Switches the balancer on or off.
+        ///
+        /// ```
+        /// # firn_testkit::example::one_shard().run_blocking(|client| {
+        /// assert!(!client.set_balancing(false)?.enabled);
+        /// # Ok(()) });
+        /// ```
         set_balancing(enabled: bool) -> Balancer;
         /// Removes a shard that is lost for good, and repairs the store.
+        ///
+        /// ```
+        /// # firn_testkit::example::two_shards().run_blocking(|client| {
+        /// // Even a dry run is refused for a shard that is not lost.
+        /// let refusal = client.force_remove_shard(1, true).unwrap_err();
+        /// assert!(refusal.detail.contains("shard 1 answers"));
+        /// # Ok(()) });
+        /// ```
         force_remove_shard(shard: u16, dry_run: bool) -> ShardCheck;
         /// Gives every key one owner after a recovery.
+        ///
+        /// ```
+        /// # firn_testkit::example::one_shard().run_blocking(|client| {
+        /// let check = client.repair_shards()?;
+        /// assert!(check.problems.is_empty(), "{:?}", check.problems);
+        /// # Ok(()) });
+        /// ```
         repair_shards() -> ShardCheck;
         /// Adds an empty cluster as a shard.
+        ///
+        /// ```
+        /// # let example = firn_testkit::example::shard_and_spare_cluster();
+        /// # let address = example.address(1);
+        /// # example.run_blocking(|client| {
+        /// assert_eq!(client.add_shard(address)?.shard, 1);
+        /// # Ok(()) });
+        /// ```
         add_shard(address: &str) -> ShardSummary;
         /// Removes a shard that owns no keys.
+        ///
+        /// ```
+        /// # firn_testkit::example::two_shards().run_blocking(|client| {
+        /// let status = client.remove_shard(1)?;
+        /// assert!(status.shards.iter().all(|summary| summary.shard != 1));
+        /// # Ok(()) });
+        /// ```
         remove_shard(shard: u16) -> ShardStatus;
         /// Starts jobs that move all ranges of a shard to other shards.
+        ///
+        /// ```
+        /// # firn_testkit::example::two_shards().run_blocking(|client| {
+        /// let jobs = client.drain_shard(0)?;
+        /// assert_eq!(jobs[0].to, 1);
+        /// # Ok(()) });
+        /// ```
         drain_shard(shard: u16) -> Vec<MoveJob>;
         /// Starts a job that moves a key range to a shard.
+        ///
+        /// ```
+        /// # firn_testkit::example::two_shards().run_blocking(|client| {
+        /// let job = client.start_move(b"m", None, 1)?;
+        /// assert_eq!(job.to, 1);
+        /// # Ok(()) });
+        /// ```
         start_move(start: &[u8], end: Option<&[u8]>, to: u16) -> MoveJob;
         /// Lists the unfinished move jobs and the most recent finished ones.
+        ///
+        /// ```
+        /// # firn_testkit::example::two_shards().run_blocking(|client| {
+        /// let started = client.start_move(b"m", None, 1)?;
+        /// assert!(client.move_jobs()?.iter().any(|job| job.id == started.id));
+        /// # Ok(()) });
+        /// ```
         move_jobs() -> Vec<MoveJob>;
         /// Stops a move job after its current piece.
+        ///
+        /// ```
+        /// # firn_testkit::example::two_shards().run_blocking(|client| {
+        /// let job = client.start_move(b"m", None, 1)?;
+        /// assert_eq!(client.cancel_move(job.id)?.id, job.id);
+        /// # Ok(()) });
+        /// ```
         cancel_move(job: u64) -> MoveJob;
         /// Verifies the ownership of all keys and the copies of the catalog.
+        ///
+        /// ```
+        /// # firn_testkit::example::one_shard().run_blocking(|client| {
+        /// let check = client.check_shards()?;
+        /// assert!(check.problems.is_empty(), "{:?}", check.problems);
+        /// # Ok(()) });
+        /// ```
         check_shards() -> ShardCheck;
     }
 
     /// Scans a range.
+    ///
+    /// ```
+    /// # use firn_client::ScanOptions;
+    /// # firn_testkit::example::server().run_blocking(|client| {
+    /// client.put("user/1", "Ada")?;
+    /// let mut scan = client.scan(ScanOptions::prefix("user/"));
+    /// assert_eq!(scan.next().unwrap()?.value, "Ada");
+    /// # Ok(()) });
+    /// ```
     pub fn scan(&self, options: ScanOptions) -> Scan {
         Scan {
             inner: self.inner.scan(options),
@@ -206,6 +621,16 @@ impl Client {
     }
 
     /// Subscribes to the changefeed.
+    ///
+    /// ```
+    /// # use firn_client::WatchOptions;
+    /// # firn_testkit::example::server().run_blocking(|client| {
+    /// let mut watch = client.watch(WatchOptions::default().prefix("user/"));
+    /// watch.begin()?;
+    /// let written = client.put("user/1", "Ada")?;
+    /// assert_eq!(watch.next().unwrap()?.version, written.version);
+    /// # Ok(()) });
+    /// ```
     pub fn watch(&self, options: WatchOptions) -> Watch {
         Watch {
             inner: self.inner.watch(options),

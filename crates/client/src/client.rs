@@ -74,6 +74,36 @@ pub struct PutOptions {
     pub durability: Option<Durability>,
 }
 
+impl PutOptions {
+    /// Sets the time to live.
+    #[must_use]
+    pub fn with_ttl(mut self, ttl: Duration) -> Self {
+        self.ttl = Some(ttl);
+        self
+    }
+
+    /// Sets the expiry time, in Unix milliseconds.
+    #[must_use]
+    pub fn with_expires_at_ms(mut self, expires_at_ms: u64) -> Self {
+        self.expires_at_ms = Some(expires_at_ms);
+        self
+    }
+
+    /// Sets the precondition.
+    #[must_use]
+    pub fn with_condition(mut self, condition: Condition) -> Self {
+        self.condition = Some(condition);
+        self
+    }
+
+    /// Sets the durability.
+    #[must_use]
+    pub fn with_durability(mut self, durability: Durability) -> Self {
+        self.durability = Some(durability);
+        self
+    }
+}
+
 /// Options of [`Client::delete_with`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeleteOptions {
@@ -81,6 +111,22 @@ pub struct DeleteOptions {
     pub condition: Option<Condition>,
     /// Durability of the delete. `None` uses the server's default.
     pub durability: Option<Durability>,
+}
+
+impl DeleteOptions {
+    /// Sets the precondition.
+    #[must_use]
+    pub fn with_condition(mut self, condition: Condition) -> Self {
+        self.condition = Some(condition);
+        self
+    }
+
+    /// Sets the durability.
+    #[must_use]
+    pub fn with_durability(mut self, durability: Durability) -> Self {
+        self.durability = Some(durability);
+        self
+    }
 }
 
 /// An acknowledged write.
@@ -213,6 +259,16 @@ impl Client {
     /// Creates a client for the default namespace at `host:port`, `http://host:port` or `https://host:port`. The first
     /// request opens the connection.
     ///
+    /// ```
+    /// # use firn_client::Client;
+    /// # let example = firn_testkit::example::server();
+    /// # let address = example.address(0);
+    /// # example.run(async |_| {
+    /// let client = Client::connect(address)?; // such as "127.0.0.1:8080"
+    /// client.ready().await?;
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// The address is invalid.
     pub fn connect(address: &str) -> Result<Self> {
@@ -220,6 +276,16 @@ impl Client {
     }
 
     /// Returns a builder for setting timeouts, retries, TLS and credentials.
+    ///
+    /// ```
+    /// # use firn_client::Client;
+    /// # let example = firn_testkit::example::server_with_login();
+    /// # let address = example.address(0);
+    /// # example.run(async |_| {
+    /// let client = Client::builder(address).user("ada", "secret").retries(2).build()?;
+    /// assert!(client.get("a").await?.is_none());
+    /// # Ok(()) });
+    /// ```
     pub fn builder(address: &str) -> Builder {
         Builder {
             address: address.into(),
@@ -233,6 +299,14 @@ impl Client {
     }
 
     /// Returns a client for another namespace that shares this client's connections.
+    ///
+    /// ```
+    /// # firn_testkit::example::server().run(async |client| {
+    /// client.create_namespace("users").await?;
+    /// client.namespace("users").put("1", "Ada").await?;
+    /// assert!(client.get("1").await?.is_none());
+    /// # Ok(()) });
+    /// ```
     #[must_use]
     pub fn namespace(&self, name: &str) -> Self {
         Self {
@@ -242,6 +316,14 @@ impl Client {
     }
 
     /// Returns a client that shares this client's connections but has a different per-call timeout.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # firn_testkit::example::server().run(async |client| {
+    /// let report = client.deadline(Duration::from_secs(600)).verify().await?;
+    /// assert!(report.clean);
+    /// # Ok(()) });
+    /// ```
     #[must_use]
     pub fn deadline(&self, deadline: Duration) -> Self {
         Self {
@@ -251,6 +333,13 @@ impl Client {
     }
 
     /// Reads a key. Returns `None` if the key does not exist.
+    ///
+    /// ```
+    /// # firn_testkit::example::server().run(async |client| {
+    /// client.put("a", "1").await?;
+    /// assert_eq!(client.get("a").await?.unwrap().value, "1");
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// The server returned an error or could not be reached.
@@ -269,6 +358,14 @@ impl Client {
     }
 
     /// Reads several keys from one snapshot. Results are in the order of `keys`.
+    ///
+    /// ```
+    /// # firn_testkit::example::server().run(async |client| {
+    /// client.put("a", "1").await?;
+    /// let entries = client.multi_get(&["a", "b"]).await?;
+    /// assert!(matches!(entries[..], [Some(_), None]));
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// Fails like [`Client::get`].
@@ -304,6 +401,12 @@ impl Client {
     /// Runs a Redis data command, for example on a hash or a list. Returns the JSON reply of `POST /v1/command`:
     /// strings, numbers, arrays or objects, with non-UTF-8 bytes as `{"b64":..}`.
     ///
+    /// ```
+    /// # firn_testkit::example::server().run(async |client| {
+    /// assert_eq!(client.command(&["HINCRBY", "visits", "home", "2"]).await?, 2);
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// The command is unknown or the key has the wrong type. Otherwise fails like [`Client::put`].
     pub async fn command<W: AsRef<[u8]>>(&self, words: &[W]) -> Result<serde_json::Value> {
@@ -321,6 +424,13 @@ impl Client {
 
     /// Writes a key.
     ///
+    /// ```
+    /// # firn_testkit::example::server().run(async |client| {
+    /// let written = client.put("a", "1").await?;
+    /// assert_eq!(client.get("a").await?.unwrap().version, written.version);
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// The server returned an error or could not be reached. [`ErrorKind`] tells whether the write may have been
     /// applied.
@@ -329,6 +439,16 @@ impl Client {
     }
 
     /// Writes a key with a TTL, a condition or a non-default durability.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use firn_client::{Condition, PutOptions};
+    /// # firn_testkit::example::server().run(async |client| {
+    /// let lease = PutOptions::default().with_condition(Condition::Absent).with_ttl(Duration::from_secs(600));
+    /// client.put_with("lock", "Ada", &lease).await?;
+    /// assert!(client.put_with("lock", "Grace", &lease).await.is_err());
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// Fails like [`Client::put`].
@@ -361,6 +481,14 @@ impl Client {
 
     /// Deletes a key. Succeeds if the key does not exist.
     ///
+    /// ```
+    /// # firn_testkit::example::server().run(async |client| {
+    /// client.put("a", "1").await?;
+    /// client.delete("a").await?;
+    /// assert!(client.get("a").await?.is_none());
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Fails like [`Client::put`].
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<Written> {
@@ -368,6 +496,16 @@ impl Client {
     }
 
     /// Deletes a key with a condition or a non-default durability.
+    ///
+    /// ```
+    /// # use firn_client::{Condition, DeleteOptions};
+    /// # firn_testkit::example::server().run(async |client| {
+    /// let written = client.put("lock", "Ada").await?;
+    /// let if_mine = DeleteOptions::default().with_condition(Condition::Version(written.version));
+    /// client.delete_with("lock", &if_mine).await?;
+    /// assert!(client.get("lock").await?.is_none());
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// Fails like [`Client::put`].
@@ -394,6 +532,14 @@ impl Client {
 
     /// Atomically deletes every key from `start` (inclusive) to `end` (exclusive).
     ///
+    /// ```
+    /// # firn_testkit::example::server().run(async |client| {
+    /// client.put("b", "1").await?;
+    /// client.delete_range("a", "c").await?;
+    /// assert!(client.get("b").await?.is_none());
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Fails like [`Client::put`].
     pub async fn delete_range(
@@ -407,6 +553,14 @@ impl Client {
 
     /// Atomically deletes every key with a prefix. An empty prefix matches every key.
     ///
+    /// ```
+    /// # firn_testkit::example::server().run(async |client| {
+    /// client.put("user/1", "Ada").await?;
+    /// client.delete_prefix("user/").await?;
+    /// assert!(client.get("user/1").await?.is_none());
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Fails like [`Client::put`].
     pub async fn delete_prefix(&self, prefix: impl AsRef<[u8]>) -> Result<Written> {
@@ -416,6 +570,14 @@ impl Client {
 
     /// Writes a batch atomically.
     ///
+    /// ```
+    /// # use firn_client::Batch;
+    /// # firn_testkit::example::server().run(async |client| {
+    /// let reply = client.batch(Batch::new().put("a", "1").delete("b")).await?;
+    /// assert_eq!(reply.versions.len(), 2);
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Fails like [`Client::put`].
     pub async fn batch(&self, batch: Batch) -> Result<firn_api::http::BatchReply> {
@@ -423,6 +585,14 @@ impl Client {
     }
 
     /// Writes a batch atomically with the given durability. `None` uses the server's default.
+    ///
+    /// ```
+    /// # use firn_client::{Batch, Durability};
+    /// # firn_testkit::example::server().run(async |client| {
+    /// let reply = client.batch_with(Batch::new().put("a", "1"), Some(Durability::Buffered)).await?;
+    /// assert_eq!(reply.durability, "buffered");
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// Fails like [`Client::put`].
@@ -457,12 +627,31 @@ impl Client {
     }
 
     /// Scans a range. Nothing is sent until the first [`Scan::next`].
+    ///
+    /// ```
+    /// # use firn_client::ScanOptions;
+    /// # firn_testkit::example::server().run(async |client| {
+    /// client.put("user/1", "Ada").await?;
+    /// let mut scan = client.scan(ScanOptions::prefix("user/"));
+    /// assert_eq!(scan.next().await?.unwrap().value, "Ada");
+    /// # Ok(()) });
+    /// ```
     pub fn scan(&self, options: ScanOptions) -> Scan {
         Scan::new(self.clone(), options)
     }
 
     /// Subscribes to every durable change from a given version on, in order. Nothing is sent until the first
     /// [`Watch::next`] or [`Watch::begin`].
+    ///
+    /// ```
+    /// # use firn_client::WatchOptions;
+    /// # firn_testkit::example::server().run(async |client| {
+    /// let mut watch = client.watch(WatchOptions::default().prefix("user/"));
+    /// watch.begin().await?;
+    /// let written = client.put("user/1", "Ada").await?;
+    /// assert_eq!(watch.next().await?.version, written.version);
+    /// # Ok(()) });
+    /// ```
     pub fn watch(&self, options: WatchOptions) -> Watch {
         Watch::new(self.clone(), options)
     }
@@ -482,6 +671,12 @@ impl Client {
 
     /// Lists all namespaces, sorted by name.
     ///
+    /// ```
+    /// # firn_testkit::example::server().run(async |client| {
+    /// assert_eq!(client.namespaces().await?[0].name, "default");
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Fails like [`Client::get`].
     pub async fn namespaces(&self) -> Result<Vec<NamespaceBody>> {
@@ -493,6 +688,13 @@ impl Client {
 
     /// Creates a namespace. Returns `false` if it already existed.
     ///
+    /// ```
+    /// # firn_testkit::example::server().run(async |client| {
+    /// assert!(client.create_namespace("users").await?);
+    /// assert!(!client.create_namespace("users").await?);
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Fails like [`Client::put`].
     pub async fn create_namespace(&self, name: &str) -> Result<bool> {
@@ -502,6 +704,14 @@ impl Client {
     }
 
     /// Drops a namespace with everything in it.
+    ///
+    /// ```
+    /// # firn_testkit::example::server().run(async |client| {
+    /// client.create_namespace("users").await?;
+    /// client.drop_namespace("users").await?;
+    /// assert_eq!(client.namespaces().await?.len(), 1);
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// Fails like [`Client::put`].

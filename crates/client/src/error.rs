@@ -1,6 +1,6 @@
 //! Client errors, and whether a failed write may have been applied.
 
-use std::fmt;
+use std::{fmt, io};
 
 use firn_api::code::Code;
 use firn_api::http::Problem;
@@ -101,3 +101,23 @@ impl fmt::Display for Error {
 }
 
 impl std::error::Error for Error {}
+
+/// Picks the nearest kind. [`io::Error::downcast`] returns the original.
+///
+/// ```
+/// let error = std::io::Error::from(firn_client::Client::connect("not an address").unwrap_err());
+/// assert_eq!(error.kind(), std::io::ErrorKind::InvalidInput);
+/// ```
+impl From<Error> for io::Error {
+    fn from(error: Error) -> Self {
+        let kind = match error.kind {
+            ErrorKind::Unreachable => io::ErrorKind::NotConnected,
+            ErrorKind::Deadline => io::ErrorKind::TimedOut,
+            ErrorKind::Unknown => io::ErrorKind::ConnectionAborted,
+            ErrorKind::Protocol => io::ErrorKind::InvalidData,
+            ErrorKind::Usage => io::ErrorKind::InvalidInput,
+            ErrorKind::Api(_) | ErrorKind::Tls => io::ErrorKind::Other,
+        };
+        Self::new(kind, error)
+    }
+}

@@ -1,15 +1,17 @@
 //! HTTP client for FirnDB, with connection pooling, a timeout on every call, and safe retries.
 //!
-//! ```no_run
-//! # async fn example() -> Result<(), firn_client::Error> {
-//! let client = firn_client::Client::connect("127.0.0.1:8080")?;
+//! ```
+//! # let example = firn_testkit::example::server();
+//! # let address = example.address(0);
+//! # example.run(async |_| {
+//! let client = firn_client::Client::connect(address)?; // such as "127.0.0.1:8080"
 //! client.put("greeting", "hello").await?;
-//! let entry = client.get("greeting").await?;
+//! assert_eq!(client.get("greeting").await?.unwrap().value, "hello");
 //! let mut scan = client.scan(firn_client::ScanOptions::prefix("gre"));
 //! while let Some(entry) = scan.next().await? {
 //!     println!("{:?} {:?}", entry.key, entry.value);
 //! }
-//! # Ok(()) }
+//! # Ok(()) });
 //! ```
 //!
 //! **TLS.** Use `https://host:port` for a server with certificates. The client trusts the system's CAs, or those passed
@@ -61,3 +63,5 @@ pub use crate::client::{
 pub use crate::error::{Error, ErrorKind};
 pub use crate::scan::{Scan, ScanEntry, ScanOptions};
 pub use crate::watch::{Change, TypedEvent, Watch, WatchEvent, WatchOptions};
+/// Error codes, and the bodies of requests and replies.
+pub use firn_api as api;

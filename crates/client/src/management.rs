@@ -19,6 +19,12 @@ use crate::transport::{ApiRequest, ApiResponse};
 impl Client {
     /// Succeeds if the server is ready to serve requests. Needs no credentials.
     ///
+    /// ```
+    /// # firn_testkit::example::server().run(async |client| {
+    /// assert!(client.ready().await.is_ok());
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// The server is not ready (the error gives the reason) or could not be reached.
     pub async fn ready(&self) -> Result<()> {
@@ -29,6 +35,12 @@ impl Client {
     }
 
     /// Lists the users, without their secrets.
+    ///
+    /// ```
+    /// # firn_testkit::example::server_with_login().run(async |client| {
+    /// assert!(client.users().await?.iter().any(|user| user.name == "ada"));
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// Fails like [`Client::get`].
@@ -41,6 +53,18 @@ impl Client {
 
     /// Creates or updates a user. Fields omitted from `change` keep their values. Returns the new token if `change`
     /// requests one.
+    ///
+    /// ```
+    /// # firn_testkit::example::server_with_login().run(async |client| {
+    /// let reader = firn_client::api::http::UserBody {
+    ///     grants: Some(vec!["read".into()]),
+    ///     new_token: Some("laptop".into()),
+    ///     ..Default::default()
+    /// };
+    /// let token = client.set_user("grace", &reader).await?;
+    /// assert!(token.is_some());
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// Fails like [`Client::put`].
@@ -58,6 +82,14 @@ impl Client {
 
     /// Deletes a user. Succeeds if the user does not exist.
     ///
+    /// ```
+    /// # firn_testkit::example::server_with_login().run(async |client| {
+    /// # client.set_user("grace", &Default::default()).await?;
+    /// client.delete_user("grace").await?;
+    /// assert!(client.users().await?.iter().all(|user| user.name != "grace"));
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Fails like [`Client::put`].
     pub async fn delete_user(&self, name: &str) -> Result<()> {
@@ -67,6 +99,13 @@ impl Client {
     }
 
     /// Lists the permissions of each role.
+    ///
+    /// ```
+    /// # firn_testkit::example::server_with_login().run(async |client| {
+    /// client.set_role("auditor", &["read".into()]).await?;
+    /// assert!(client.roles().await?.contains_key("auditor"));
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// Fails like [`Client::get`].
@@ -78,6 +117,13 @@ impl Client {
     }
 
     /// Creates or replaces a role.
+    ///
+    /// ```
+    /// # firn_testkit::example::server_with_login().run(async |client| {
+    /// client.set_role("editor", &["read".into(), "write".into()]).await?;
+    /// assert_eq!(client.roles().await?["editor"].len(), 2);
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// Fails like [`Client::put`].
@@ -91,6 +137,14 @@ impl Client {
 
     /// Deletes a role. Succeeds if the role does not exist.
     ///
+    /// ```
+    /// # firn_testkit::example::server_with_login().run(async |client| {
+    /// # client.set_role("auditor", &["read".into()]).await?;
+    /// client.delete_role("auditor").await?;
+    /// assert!(!client.roles().await?.contains_key("auditor"));
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Fails like [`Client::put`].
     pub async fn delete_role(&self, name: &str) -> Result<()> {
@@ -101,6 +155,12 @@ impl Client {
 
     /// Returns the engine's gauges and counters.
     ///
+    /// ```
+    /// # firn_testkit::example::server().run(async |client| {
+    /// assert!(!client.stats().await?.disk_full);
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Fails like [`Client::get`].
     pub async fn stats(&self) -> Result<StatsReply> {
@@ -109,6 +169,14 @@ impl Client {
     }
 
     /// Flushes memtables to SSTables.
+    ///
+    /// ```
+    /// # firn_testkit::example::server().run(async |client| {
+    /// client.put("a", "1").await?;
+    /// client.flush().await?;
+    /// assert!(client.stats().await?.disk_bytes > 0);
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// Fails like [`Client::get`].
@@ -120,6 +188,16 @@ impl Client {
     }
 
     /// Compacts a range of this client's namespace. A bound of `None` leaves that side unbounded.
+    ///
+    /// ```
+    /// # firn_testkit::example::server().run(async |client| {
+    /// # client.put("log/1", "started").await?;
+    /// # client.flush().await?;
+    /// client.delete("log/1").await?;
+    /// client.compact(None, None).await?;
+    /// assert_eq!(client.namespaces().await?[0].disk_bytes, 0);
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// Fails like [`Client::get`].
@@ -134,6 +212,13 @@ impl Client {
 
     /// Creates a checkpoint on the server's disk and returns its path on the server.
     ///
+    /// ```
+    /// # firn_testkit::example::server().run(async |client| {
+    /// let path = client.checkpoint(Some("monday")).await?;
+    /// assert!(path.ends_with("monday"));
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// A checkpoint with this name exists. Otherwise fails like [`Client::get`].
     pub async fn checkpoint(&self, name: Option<&str>) -> Result<String> {
@@ -147,6 +232,13 @@ impl Client {
 
     /// Creates a temporary checkpoint on the server, whose files [`Client::copied`] downloads.
     ///
+    /// ```
+    /// # firn_testkit::example::server().run(async |client| {
+    /// let checkpoint = client.copy().await?;
+    /// assert!(checkpoint.files.iter().any(|file| file.name == "CURRENT"));
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Fails like [`Client::get`].
     pub async fn copy(&self) -> Result<CopyReply> {
@@ -155,6 +247,15 @@ impl Client {
     }
 
     /// Reads a byte range of at most 16 MiB from one file of a temporary checkpoint.
+    ///
+    /// ```
+    /// # firn_testkit::example::server().run(async |client| {
+    /// let checkpoint = client.copy().await?;
+    /// let file = &checkpoint.files[0];
+    /// let start = client.copied(&checkpoint.copy, &file.name, 0, 8).await?;
+    /// assert_eq!(start.len(), 8);
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// The checkpoint no longer exists. Otherwise fails like [`Client::get`].
@@ -169,6 +270,14 @@ impl Client {
 
     /// Deletes a temporary checkpoint. The server also deletes it after ten minutes without a request.
     ///
+    /// ```
+    /// # firn_testkit::example::server().run(async |client| {
+    /// let checkpoint = client.copy().await?;
+    /// client.forget_copy(&checkpoint.copy).await?;
+    /// assert!(client.copied(&checkpoint.copy, "CURRENT", 0, 8).await.is_err());
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// The checkpoint no longer exists. Otherwise fails like [`Client::get`].
     pub async fn forget_copy(&self, copy: &str) -> Result<()> {
@@ -179,6 +288,13 @@ impl Client {
 
     /// Makes the server verify every checksum and invariant.
     ///
+    /// ```
+    /// # firn_testkit::example::server().run(async |client| {
+    /// let report = client.verify().await?;
+    /// assert!(report.clean, "{:?}", report.problems);
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Fails like [`Client::get`]. Corruption is reported in the reply, not as an error.
     pub async fn verify(&self) -> Result<VerifyReply> {
@@ -188,6 +304,13 @@ impl Client {
 
     /// Returns the cluster status as seen by the server.
     ///
+    /// ```
+    /// # firn_testkit::example::one_node().run(async |client| {
+    /// let cluster = client.cluster().await?;
+    /// assert_eq!(cluster.leader, Some(cluster.node));
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// The server is not a cluster node. Otherwise fails like [`Client::get`].
     pub async fn cluster(&self) -> Result<ClusterReply> {
@@ -196,6 +319,13 @@ impl Client {
     }
 
     /// Returns the health of the cluster's members, as seen by the server, and of the server's background tasks.
+    ///
+    /// ```
+    /// # firn_testkit::example::one_node().run(async |client| {
+    /// let health = client.status().await?.cluster.unwrap();
+    /// assert_eq!(health.failures_tolerated, 0); // it has one node
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// The server runs a release without this route. Otherwise fails like [`Client::get`].
@@ -212,6 +342,14 @@ impl Client {
 
     /// Promotes a learner that has caught up to a voter.
     ///
+    /// ```
+    /// # firn_testkit::example::two_nodes().run(async |client| {
+    /// # client.demote(2).await?;
+    /// client.promote(2).await?;
+    /// assert!(client.cluster().await?.members.iter().all(|member| member.role != "learner"));
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// The server is not the leader (the error names the leader). Otherwise fails like [`Client::get`].
     pub async fn promote(&self, node: u64) -> Result<()> {
@@ -223,6 +361,13 @@ impl Client {
     }
 
     /// Demotes a voter to a learner.
+    ///
+    /// ```
+    /// # firn_testkit::example::two_nodes().run(async |client| {
+    /// client.demote(2).await?;
+    /// assert!(client.cluster().await?.members.iter().any(|member| member.role == "learner"));
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// Fails like [`Client::promote`].
@@ -236,6 +381,13 @@ impl Client {
 
     /// Removes a node. With `force`, does so even if the remaining reachable voters are not a quorum.
     ///
+    /// ```
+    /// # firn_testkit::example::two_nodes().run(async |client| {
+    /// client.remove(2, false).await?;
+    /// assert!(client.cluster().await?.members.iter().all(|member| member.node != 2));
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Fails like [`Client::promote`].
     pub async fn remove(&self, node: u64, force: bool) -> Result<()> {
@@ -247,6 +399,12 @@ impl Client {
     }
 
     /// Transfers leadership and returns the id of the new leader.
+    ///
+    /// ```
+    /// # firn_testkit::example::two_nodes().run(async |client| {
+    /// assert_eq!(client.transfer(Some(2)).await?, 2);
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// Fails like [`Client::promote`].
@@ -260,6 +418,13 @@ impl Client {
 
     /// Raises the cluster to the latest format version that its leader supports, and returns that version. This cannot
     /// be undone.
+    ///
+    /// ```
+    /// # firn_testkit::example::one_node().run(async |client| {
+    /// let format_version = client.upgrade().await?;
+    /// assert_eq!(client.cluster().await?.level, format_version);
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// A member is unreachable or does not support the version. Otherwise fails like [`Client::promote`].

@@ -29,6 +29,12 @@ fn repeatable(action: &str, body: &Value) -> ApiRequest {
 impl Client {
     /// Returns the shards with their ranges, and the move jobs.
     ///
+    /// ```
+    /// # firn_testkit::example::one_shard().run(async |client| {
+    /// assert_eq!(client.shards().await?.shards[0].state, "active");
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// The store is not sharded. Otherwise fails like [`Client::get`].
     pub async fn shards(&self) -> Result<ShardStatus> {
@@ -37,6 +43,12 @@ impl Client {
     }
 
     /// Returns the shard that owns a key of this client's namespace.
+    ///
+    /// ```
+    /// # firn_testkit::example::one_shard().run(async |client| {
+    /// assert_eq!(client.key_owner("user/1").await?, 0);
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// Fails like [`Client::shards`].
@@ -50,6 +62,12 @@ impl Client {
 
     /// Makes the server's cluster shard 0 of a sharded store. This changes some guarantees.
     ///
+    /// ```
+    /// # firn_testkit::example::one_node().run(async |client| {
+    /// assert_eq!(client.enable_shards().await?.shards.len(), 1);
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// The server is not a cluster node. Otherwise fails like [`Client::get`].
     pub async fn enable_shards(&self) -> Result<ShardStatus> {
@@ -57,6 +75,13 @@ impl Client {
     }
 
     /// Makes a store that has only shard 0 an ordinary cluster again.
+    ///
+    /// ```
+    /// # firn_testkit::example::one_shard().run(async |client| {
+    /// client.disable_shards().await?;
+    /// assert!(client.shards().await.is_err());
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// The store has other shards, or needs a repair. Otherwise fails like [`Client::shards`].
@@ -67,6 +92,12 @@ impl Client {
 
     /// Switches the balancer on or off, and returns its state.
     ///
+    /// ```
+    /// # firn_testkit::example::one_shard().run(async |client| {
+    /// assert!(!client.set_balancing(false).await?.enabled);
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Fails like [`Client::shards`].
     pub async fn set_balancing(&self, enabled: bool) -> Result<Balancer> {
@@ -76,6 +107,14 @@ impl Client {
 
     /// Removes a shard that is lost for good, and repairs the store. Its keys are lost. The reply lists the changes.
     /// With `dry_run`, none is made.
+    ///
+    /// ```
+    /// # firn_testkit::example::two_shards().run(async |client| {
+    /// // Even a dry run is refused for a shard that is not lost.
+    /// let refusal = client.force_remove_shard(1, true).await.unwrap_err();
+    /// assert!(refusal.detail.contains("shard 1 answers"));
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// The shard answers, or is shard 0. Otherwise fails like [`Client::shards`].
@@ -92,6 +131,13 @@ impl Client {
     /// Gives every key one owner after a recovery, and resumes the suspended shards. The reply lists the changes, and
     /// the problems that are left.
     ///
+    /// ```
+    /// # firn_testkit::example::one_shard().run(async |client| {
+    /// let check = client.repair_shards().await?;
+    /// assert!(check.problems.is_empty(), "{:?}", check.problems);
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Fails like [`Client::shards`].
     pub async fn repair_shards(&self) -> Result<ShardCheck> {
@@ -101,6 +147,14 @@ impl Client {
 
     /// Adds the empty cluster that has a node with the HTTP address `address`, and returns the new shard. For a cluster
     /// that is a shard already, records its current addresses.
+    ///
+    /// ```
+    /// # let example = firn_testkit::example::shard_and_spare_cluster();
+    /// # let address = example.address(1);
+    /// # example.run(async |client| {
+    /// assert_eq!(client.add_shard(address).await?.shard, 1);
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// The server cannot reach that cluster, or the cluster cannot become a shard. Otherwise fails like
@@ -112,6 +166,13 @@ impl Client {
 
     /// Removes a shard that owns no keys.
     ///
+    /// ```
+    /// # firn_testkit::example::two_shards().run(async |client| {
+    /// let status = client.remove_shard(1).await?;
+    /// assert!(status.shards.iter().all(|summary| summary.shard != 1));
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// The shard is shard 0 or is still in use. Otherwise fails like [`Client::shards`].
     pub async fn remove_shard(&self, shard: u16) -> Result<ShardStatus> {
@@ -120,6 +181,13 @@ impl Client {
     }
 
     /// Starts jobs that move all ranges of a shard to other shards, and returns them.
+    ///
+    /// ```
+    /// # firn_testkit::example::two_shards().run(async |client| {
+    /// let jobs = client.drain_shard(0).await?;
+    /// assert_eq!(jobs[0].to, 1);
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// There is no other shard. Otherwise fails like [`Client::shards`].
@@ -130,6 +198,13 @@ impl Client {
 
     /// Starts a job that moves the keys of this client's namespace from `start` (inclusive) to `end` (exclusive) to
     /// shard `to`. An `end` of `None` is unbounded.
+    ///
+    /// ```
+    /// # firn_testkit::example::two_shards().run(async |client| {
+    /// let job = client.start_move(b"m", None, 1).await?;
+    /// assert_eq!(job.to, 1);
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// The range is empty, or the shard cannot receive ranges. Otherwise fails like [`Client::shards`].
@@ -145,6 +220,13 @@ impl Client {
 
     /// Lists the unfinished move jobs and the most recent finished ones, oldest first.
     ///
+    /// ```
+    /// # firn_testkit::example::two_shards().run(async |client| {
+    /// let started = client.start_move(b"m", None, 1).await?;
+    /// assert!(client.move_jobs().await?.iter().any(|job| job.id == started.id));
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Fails like [`Client::shards`].
     pub async fn move_jobs(&self) -> Result<Vec<MoveJob>> {
@@ -154,6 +236,13 @@ impl Client {
 
     /// Stops a move job after its current piece. The keys that it has moved stay with their new owner.
     ///
+    /// ```
+    /// # firn_testkit::example::two_shards().run(async |client| {
+    /// let job = client.start_move(b"m", None, 1).await?;
+    /// assert_eq!(client.cancel_move(job.id).await?.id, job.id);
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// There is no such job. Otherwise fails like [`Client::shards`].
     pub async fn cancel_move(&self, job: u64) -> Result<MoveJob> {
@@ -162,6 +251,13 @@ impl Client {
     }
 
     /// Verifies that each key has exactly one owner, that no shard has keys of others, and that the catalogs are equal.
+    ///
+    /// ```
+    /// # firn_testkit::example::one_shard().run(async |client| {
+    /// let check = client.check_shards().await?;
+    /// assert!(check.problems.is_empty(), "{:?}", check.problems);
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// Fails like [`Client::shards`]. Problems are reported in the reply, not as an error.

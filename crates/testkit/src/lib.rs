@@ -19,6 +19,8 @@ pub mod certificates;
 #[cfg(feature = "server")]
 pub mod checks;
 #[cfg(feature = "server")]
+pub mod example;
+#[cfg(feature = "server")]
 pub mod grpc;
 pub mod http;
 pub mod range_mover;
