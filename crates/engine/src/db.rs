@@ -183,6 +183,17 @@ impl Db {
     ///
     /// Errors: it is [open elsewhere](Error::Locked); it does not exist and `create_if_missing` is off; it is damaged
     /// (nothing is changed); its format is newer than this build.
+    ///
+    /// ```
+    /// # use firn_engine::{Db, Options};
+    /// # let root = tempfile::tempdir().unwrap();
+    /// # let dir = root.path().join("db");
+    /// let db = Db::open(&dir, Options::default())?;
+    /// db.insert("a", "1")?;
+    /// db.close()?;
+    /// assert_eq!(Db::open(&dir, Options::default())?.fetch("a")?.unwrap(), "1");
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn open(dir: impl AsRef<Path>, options: Options) -> Result<Self> {
         let mut env = Env::os(options.background_threads.max(1));
         let dir = env.fs.resolve(dir.as_ref())?;
@@ -195,6 +206,17 @@ impl Db {
 
     /// Like [`Db::open`], with the caller's file system, clock and executor. To notice a replaced directory, wrap the
     /// file system in a [`GuardedFs`].
+    ///
+    /// ```
+    /// # use firn_engine::{Db, Env, Options};
+    /// # let root = tempfile::tempdir().unwrap();
+    /// # let dir = root.path().join("db");
+    /// let env = Env::os(4); // both databases share these background threads
+    /// let db = Db::open_with(env.clone(), dir.join("one"), Options::default())?;
+    /// let other = Db::open_with(env, dir.join("two"), Options::default())?;
+    /// assert_ne!(db.dir(), other.dir());
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn open_with(env: Env, dir: impl AsRef<Path>, options: Options) -> Result<Self> {
         let core = recovery::open(env, dir.as_ref(), options)?;
         Self::of(core, Medium::Directory)
@@ -234,6 +256,14 @@ impl Db {
     }
 
     /// The database directory, as [resolved](firn_io::fs::Fs::resolve) when it was opened.
+    ///
+    /// ```
+    /// # let root = tempfile::tempdir().unwrap();
+    /// # let dir = root.path().join("db");
+    /// # let db = firn_engine::Db::builder().open(&dir)?;
+    /// assert!(db.dir().is_absolute());
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn dir(&self) -> &Path {
         &self.core().dir
     }
@@ -273,11 +303,27 @@ impl Db {
     // ---- namespaces -----------------------------------------------------------------------------
 
     /// The namespace named "default", which always exists.
+    ///
+    /// ```
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// db.insert("a", "1")?;
+    /// assert_eq!(db.default_namespace().get("a")?.unwrap(), "1");
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn default_namespace(&self) -> Namespace {
         self.handle.namespace(Arc::clone(&self.handle.default.0))
     }
 
     /// Looks up a namespace by name. Errors: it does not exist.
+    ///
+    /// ```
+    /// # use firn_engine::Error;
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// db.create_namespace("users")?;
+    /// assert_eq!(db.namespace("users")?.name(), "users");
+    /// assert!(matches!(db.namespace("orders"), Err(Error::NamespaceNotFound(_))));
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn namespace(&self, name: &str) -> Result<Namespace> {
         self.core().check_open()?;
         let tree = self.core().trees.load().by_name(name).cloned();
@@ -286,6 +332,13 @@ impl Db {
     }
 
     /// All namespaces, in creation order.
+    ///
+    /// ```
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// db.create_namespace("users")?;
+    /// assert!(db.namespaces().iter().map(|namespace| namespace.name()).eq(["default", "users"]));
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn namespaces(&self) -> Vec<Namespace> {
         self.core()
             .trees
@@ -297,6 +350,14 @@ impl Db {
     }
 
     /// Creates a namespace, durably. Errors: the name is taken, empty or too long.
+    ///
+    /// ```
+    /// # use firn_engine::Error;
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// db.create_namespace("users")?;
+    /// assert!(matches!(db.create_namespace("users"), Err(Error::NamespaceExists(_))));
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn create_namespace(&self, name: &str) -> Result<Namespace> {
         self.create(name, None)
     }
@@ -369,6 +430,15 @@ impl Db {
     ///
     /// Errors: the namespace does not exist or is the default one. After an I/O error it is inaccessible until the drop
     /// is retried or the next open determines the outcome.
+    ///
+    /// ```
+    /// # use firn_engine::Error;
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// let users = db.create_namespace("users")?;
+    /// db.drop_namespace("users")?;
+    /// assert!(matches!(users.get("1"), Err(Error::NamespaceNotFound(_))));
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn drop_namespace(&self, name: &str) -> Result<()> {
         let core = self.core();
         core.check_open()?;
@@ -423,6 +493,13 @@ impl Db {
     // ---- writes ---------------------------------------------------------------------------------
 
     /// Sets a key in the default namespace; durable on return. Returns its version. [`Db::insert`] takes strings.
+    ///
+    /// ```
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// let first = db.put(b"a", b"1")?;
+    /// assert!(db.put(b"a", b"2")? > first);
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn put(&self, key: &[u8], value: &[u8]) -> Result<SeqNo> {
         let mut batch = WriteBatch::with_capacity(key.len() + value.len() + 16);
         batch.put(&self.handle.default, key, value)?;
@@ -431,6 +508,14 @@ impl Db {
 
     /// Removes a key from the default namespace; durable on return. Returns the version of the
     /// removal. [`Db::remove`] takes a string.
+    ///
+    /// ```
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// db.put(b"a", b"1")?;
+    /// db.delete(b"a")?;
+    /// assert!(db.get(b"a")?.is_none());
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn delete(&self, key: &[u8]) -> Result<SeqNo> {
         let mut batch = WriteBatch::with_capacity(key.len() + 16);
         batch.delete(&self.handle.default, key)?;
@@ -442,22 +527,73 @@ impl Db {
     /// Errors: nothing is written if a condition fails, a namespace does not exist, the disk is full or a write stall
     /// rejects the batch. After a WAL failure the database accepts no more writes, and the batch may have been written
     /// if [`Error::is_outcome_unknown`] is true.
+    ///
+    /// ```
+    /// # use firn_engine::{WriteBatch, WriteOptions};
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// # let users = db.namespace_or_create("users")?;
+    /// let mut batch = WriteBatch::new();
+    /// batch.insert(&users, "1", "Ada")?.remove(&users, "2")?;
+    /// db.write(batch, &WriteOptions::sync())?;
+    /// assert_eq!(users.get("1")?.unwrap(), "Ada");
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn write(&self, mut batch: WriteBatch, options: &WriteOptions) -> Result<Commit> {
         self.core().write(&mut batch, options)
     }
 
     /// Like [`Db::write`], but borrows the batch, so that it can be reused or written again.
+    ///
+    /// ```
+    /// # use firn_engine::{WriteBatch, WriteOptions};
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// # let users = db.namespace_or_create("users")?;
+    /// let mut batch = WriteBatch::new();
+    /// for name in ["Ada", "Grace"] {
+    ///     batch.clear();
+    ///     db.write_reusing(batch.insert(&users, name, "")?, &WriteOptions::buffered())?;
+    /// }
+    /// assert_eq!(users.iter().count(), 2);
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn write_reusing(&self, batch: &mut WriteBatch, options: &WriteOptions) -> Result<Commit> {
         self.core().write(batch, options)
     }
 
     /// Assigns a batch its position in the write order without waiting for the acknowledgement. The call can still
     /// block, for example in a write stall; [`Db::write_async`] cannot. Errors as [`Db::write`].
+    ///
+    /// ```
+    /// # use firn_engine::{WriteBatch, WriteOptions};
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// # let users = db.namespace_or_create("users")?;
+    /// # pollster::block_on(async {
+    /// let mut batch = WriteBatch::new();
+    /// batch.insert(&users, "1", "Ada")?;
+    /// let ticket = db.submit(batch, &WriteOptions::sync())?;
+    /// ticket.wait()?; // or `ticket.await?`
+    /// assert_eq!(users.get("1")?.unwrap(), "Ada");
+    /// # Ok::<(), firn_engine::Error>(()) })?;
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn submit(&self, mut batch: WriteBatch, options: &WriteOptions) -> Result<Ticket> {
         self.core().submit(&mut batch, options)
     }
 
     /// Like [`Db::submit`], but borrows the batch, so that it can be reused or submitted again.
+    ///
+    /// ```
+    /// # use firn_engine::{WriteBatch, WriteOptions};
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// # let users = db.namespace_or_create("users")?;
+    /// let mut batch = WriteBatch::new();
+    /// let first = db.submit_reusing(batch.insert(&users, "1", "Ada")?, &WriteOptions::sync())?;
+    /// batch.clear();
+    /// let second = db.submit_reusing(batch.insert(&users, "2", "Grace")?, &WriteOptions::sync())?;
+    /// second.wait()?; // one fsync serves both
+    /// assert!(first.is_acked());
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn submit_reusing(&self, batch: &mut WriteBatch, options: &WriteOptions) -> Result<Ticket> {
         self.core().submit(batch, options)
     }
@@ -508,6 +644,18 @@ impl Db {
     }
 
     /// Makes everything written so far durable, buffered writes too.
+    ///
+    /// ```
+    /// # use firn_engine::{WriteBatch, WriteOptions};
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// # let users = db.namespace_or_create("users")?;
+    /// let mut batch = WriteBatch::new();
+    /// batch.insert(&users, "1", "Ada")?;
+    /// db.write(batch, &WriteOptions::buffered())?;
+    /// db.sync()?;
+    /// assert_eq!(db.stats().log.unsynced_bytes, 0);
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn sync(&self) -> Result<()> {
         self.core().check_open()?;
         let log = self.core().log()?;
@@ -517,6 +665,13 @@ impl Db {
     // ---- reads ----------------------------------------------------------------------------------
 
     /// The value of a key in the default namespace. [`Db::fetch`] takes a string.
+    ///
+    /// ```
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// db.put(b"a", b"1")?;
+    /// assert_eq!(db.get(b"a")?.unwrap(), b"1");
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn get(&self, key: &[u8]) -> Result<Option<Value>> {
         Ok(self
             .core()
@@ -525,11 +680,27 @@ impl Db {
     }
 
     /// The value of a key.
+    ///
+    /// ```
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// # let users = db.namespace_or_create("users")?;
+    /// users.put("1", "Ada")?;
+    /// assert_eq!(db.get_in(&users, b"1")?.unwrap(), "Ada");
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn get_in(&self, namespace: &Namespace, key: &[u8]) -> Result<Option<Value>> {
         Ok(self.get_entry(namespace, key)?.map(|entry| entry.value))
     }
 
     /// The value of a key with its version and expiry.
+    ///
+    /// ```
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// # let users = db.namespace_or_create("users")?;
+    /// let version = users.put("1", "Ada")?;
+    /// assert_eq!(db.get_entry(&users, b"1")?.unwrap().version, version);
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn get_entry(&self, namespace: &Namespace, key: &[u8]) -> Result<Option<Entry>> {
         let tree = namespace.unchecked_tree_in(self.core())?;
         self.core().get_now(&tree, key)
@@ -568,6 +739,15 @@ impl Db {
     }
 
     /// Reads several keys from one snapshot. The results are in the order of `keys`.
+    ///
+    /// ```
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// # let users = db.namespace_or_create("users")?;
+    /// users.put("1", "Ada")?;
+    /// let entries = db.multi_get(&users, &[b"1", b"2"])?;
+    /// assert!(matches!(entries[..], [Some(_), None]));
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn multi_get(&self, namespace: &Namespace, keys: &[&[u8]]) -> Result<Vec<Option<Entry>>> {
         let core = self.core();
         let tree = namespace.tree_in(core)?;
@@ -578,6 +758,16 @@ impl Db {
 
     /// Reads what later reads of `keys` need from the disk, with all reads under way at once. The data is then in the
     /// block cache or the page cache.
+    ///
+    /// ```
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// # let users = db.namespace_or_create("users")?;
+    /// # users.put("1", "Ada")?;
+    /// # db.flush()?;
+    /// db.prefetch(&users, &[b"1", b"2"])?;
+    /// assert_eq!(users.get("1")?.unwrap(), "Ada");
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn prefetch(&self, namespace: &Namespace, keys: &[&[u8]]) -> Result<()> {
         let tree = namespace.tree_in(self.core())?;
         self.core().prefetch(&tree, keys)
@@ -609,6 +799,18 @@ impl Db {
     }
 
     /// Opens a scan over a snapshot of the current state.
+    ///
+    /// ```
+    /// # use firn_engine::ScanOptions;
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// # let users = db.namespace_or_create("users")?;
+    /// users.put("1", "Ada")?;
+    /// let mut scan = db.scan(&users, ScanOptions::within("1".."5"))?;
+    /// assert!(scan.next()?);
+    /// assert_eq!(scan.value(), b"Ada"); // borrowed, not copied
+    /// assert!(!scan.next()?);
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn scan(&self, namespace: &Namespace, options: ScanOptions) -> Result<Scan> {
         let core = self.core();
         let tree = namespace.tree_in(core)?;
@@ -664,6 +866,19 @@ impl Db {
     /// The answer is exact while a [`Snapshot`] at or before the oldest read is held. Without one, it is also false if
     /// a compaction may have removed the traces of a newer write, or if the database was reopened after such a write.
     /// Do not keep a set across a crash, after which the versions of lost writes are used again.
+    ///
+    /// ```
+    /// # use firn_engine::ReadSet;
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// # let users = db.namespace_or_create("users")?;
+    /// let snapshot = db.snapshot();
+    /// let mut reads = ReadSet::new();
+    /// reads.add_key(&users, b"1", snapshot.seqno());
+    /// assert!(db.is_unchanged(&reads)?);
+    /// users.put("1", "Ada")?;
+    /// assert!(!db.is_unchanged(&reads)?);
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn is_unchanged(&self, reads: &ReadSet) -> Result<bool> {
         self.core().check_open()?;
         self.core().is_unchanged(reads)
@@ -675,6 +890,15 @@ impl Db {
     ///
     /// Errors: [`Error::WatchTooOld`]; the version is in the future; the filter is invalid or names an unknown
     /// namespace.
+    ///
+    /// ```
+    /// # use firn_engine::WatchOptions;
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// let mut watch = db.watch(WatchOptions::default())?;
+    /// let version = db.insert("a", "1")?;
+    /// assert_eq!(watch.next().unwrap()?.version(), version);
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn watch(&self, options: WatchOptions) -> Result<Watch> {
         Watch::open(self.core(), options)
     }
@@ -696,6 +920,15 @@ impl Db {
     }
 
     /// The oldest version that a watch can begin at now.
+    ///
+    /// ```
+    /// # use firn_engine::WatchOptions;
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// let version = db.insert("a", "1")?;
+    /// let mut history = db.watch(WatchOptions::from(db.oldest_watchable()?))?;
+    /// assert_eq!(history.next().unwrap()?.version(), version);
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn oldest_watchable(&self) -> Result<SeqNo> {
         self.core().oldest_watchable()
     }
@@ -721,6 +954,14 @@ impl Db {
     // ---- maintenance ----------------------------------------------------------------------------
 
     /// Writes all memtables to SSTables and waits for it.
+    ///
+    /// ```
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// db.insert("a", "1")?;
+    /// db.flush()?;
+    /// assert!(db.stats().disk_bytes > 0);
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn flush(&self) -> Result<()> {
         let core = self.core();
         core.check_open()?;
@@ -734,6 +975,13 @@ impl Db {
     }
 
     /// Waits until no flush or compaction is running or due.
+    ///
+    /// ```
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// db.wait_idle()?;
+    /// assert_eq!(db.stats().compaction_debt_bytes, 0);
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn wait_idle(&self) -> Result<()> {
         self.core().check_open()?;
         scheduler::wait_idle(self.core())
@@ -741,6 +989,17 @@ impl Db {
 
     /// Compacts the keys from `start` (inclusive) to `end` (exclusive) into the last level with data, and waits for
     /// completion. This is optional: it only frees space sooner than background compaction would.
+    ///
+    /// ```
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// # let users = db.namespace_or_create("users")?;
+    /// users.put("1", "Ada")?;
+    /// db.flush()?;
+    /// users.delete("1")?;
+    /// db.compact_range(&users, None, None)?;
+    /// assert_eq!(db.approximate_size(&users, None, None)?, 0);
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn compact_range(
         &self,
         namespace: &Namespace,
@@ -773,6 +1032,19 @@ impl Db {
     }
 
     /// Like [`Db::checkpoint`], for a path of any type, such as `&str`.
+    ///
+    /// ```
+    /// # use firn_engine::Db;
+    /// # let root = tempfile::tempdir().unwrap();
+    /// # let dir = root.path().join("db");
+    /// # let db = firn_engine::Db::builder().open(&dir)?;
+    /// # let backups = root.path().display();
+    /// db.insert("a", "1")?;
+    /// db.checkpoint_to(format!("{backups}/monday"))?;
+    /// let copy = Db::builder().read_only(true).open(format!("{backups}/monday"))?;
+    /// assert_eq!(copy.fetch("a")?.unwrap(), "1");
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn checkpoint_to(&self, dir: impl AsRef<Path>) -> Result<()> {
         self.checkpoint(dir.as_ref())
     }
@@ -804,6 +1076,13 @@ impl Db {
 
     /// Checks all checksums and invariants while the database is in use. Corruption is listed in the report, and
     /// the listener is told of each damaged file. An error means that the check itself could not run.
+    ///
+    /// ```
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// let report = db.verify()?;
+    /// assert!(report.is_clean(), "{:?}", report.problems);
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn verify(&self) -> Result<VerifyReport> {
         self.core().check_open()?;
         let report = verify::verify_open(self.core())?;
@@ -904,6 +1183,17 @@ impl Db {
     /// Enables memory-mapped reads of uncached blocks, which saves a system call per block in the page cache. Mapped
     /// pages count toward the process's memory, on top of [`Options::memory_bytes`], until the kernel reclaims them. A
     /// `SIGBUS` handler turns failed reads into errors, so the program must not replace that handler while it reads.
+    ///
+    /// ```
+    /// # let root = tempfile::tempdir().unwrap();
+    /// # let dir = root.path().join("db");
+    /// # let db = firn_engine::Db::builder().open(&dir)?;
+    /// db.map_tables();
+    /// db.insert("a", "1")?;
+    /// db.flush()?;
+    /// assert_eq!(db.fetch("a")?.unwrap(), "1");
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn map_tables(&self) {
         self.core().map_tables();
     }
@@ -914,11 +1204,27 @@ impl Db {
     ///
     /// Errors: the WAL fsync failed. The directory is unlocked anyway. Inside a listener or a callback, the call cannot
     /// wait: it returns [`Error::Closed`], and the database closes in the background.
+    ///
+    /// ```
+    /// # use firn_engine::Error;
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// db.close()?;
+    /// assert!(matches!(db.fetch("a"), Err(Error::Closed(_))));
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn close(&self) -> Result<()> {
         close(self.core(), None)
     }
 
     /// Like [`Db::close`], but limits the time spent flushing. Unflushed data stays in the WAL and slows the next open.
+    ///
+    /// ```
+    /// # use firn_engine::Error;
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// db.close_within(std::time::Duration::from_secs(5))?;
+    /// assert!(matches!(db.fetch("a"), Err(Error::Closed(_))));
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn close_within(&self, timeout: Duration) -> Result<()> {
         close(self.core(), Some(timeout))
     }

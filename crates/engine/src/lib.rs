@@ -3,22 +3,22 @@
 //! ```
 //! # let dir = tempfile::tempdir().unwrap();
 //! # let dir = dir.path().join("db");
-//! use firn_engine::{Db, Options, ScanOptions, WriteBatch, WriteOptions};
+//! use firn_engine::{Db, WriteBatch, WriteOptions};
 //!
-//! let db = Db::open(&dir, Options::default())?; // creates the directory if it is missing
-//! db.put(b"greeting", b"hello")?; // durable on return
-//! assert_eq!(db.get(b"greeting")?.unwrap(), b"hello");
-//!
-//! // An atomic batch in a separate namespace.
+//! let db = Db::builder().open(&dir)?; // creates the directory if it is missing
 //! let users = db.namespace_or_create("users")?;
+//! users.put("1", "Ada")?; // durable on return
+//! assert_eq!(users.get("1")?.unwrap(), "Ada");
+//!
+//! // A batch is atomic.
 //! let mut batch = WriteBatch::new();
-//! batch.put(&users, b"1", b"Ada")?.put(&users, b"2", b"Grace")?;
+//! batch.insert(&users, "2", "Grace")?.insert(&users, "3", "Edsger")?;
 //! db.write(batch, &WriteOptions::sync())?;
 //!
-//! // Scans are in key order, forwards or backwards.
-//! let mut scan = db.scan(&users, ScanOptions::all().reverse())?;
-//! while scan.next()? {
-//!     println!("{:?} = {:?}", scan.key(), scan.value());
+//! // A range is an iterator in key order.
+//! for pair in users.range("1".."3").rev() {
+//!     let (key, value) = pair?;
+//!     println!("{} = {}", key.escape_ascii(), value.escape_ascii());
 //! }
 //! db.close()?;
 //! # Ok::<(), firn_engine::Error>(())
@@ -26,34 +26,59 @@
 //!
 //! # Where to look
 //!
-//! Most of these have an example.
+//! A [`Namespace`] takes strings and any kind of bytes. On the other types, `put`, `get` and `delete` take `&[u8]`, and
+//! `insert`, `fetch` and `remove` do the same for strings and other bytes.
 //!
 //! | To | Use |
 //! |---|---|
-//! | open a database, and tune it | [`Db::open`], [`Options`] |
-//! | read one key, or several at once | [`Db::get`], [`Db::get_in`], [`Db::multi_get`] |
-//! | write one key, or several as one | [`Db::put`], [`Db::delete`], [`WriteBatch`] |
+//! | open a database, and tune it | [`Db::builder`], [`Options`] |
+//! | test without a directory | [`Db::in_memory`] |
+//! | read one key, or several at once | [`Namespace::get`], [`Db::fetch`], [`Db::multi_get`] |
+//! | write one key, or several as one | [`Namespace::put`], [`Db::insert`], [`WriteBatch`] |
+//! | await a write | [`Namespace::put_async`], [`Db::write_async`] |
 //! | read and write in a serializable transaction | [`Db::transact`], [`Transaction`] |
 //! | write conditionally (compare-and-set) | [`Condition`], [`Db::get_entry`], [`ReadSet`] |
 //! | let a key expire | [`WriteBatch::put_expiring`] |
 //! | trade durability for speed | [`Durability`], [`WriteOptions`] |
-//! | read a range of keys in order | [`Db::scan`], [`ScanOptions`] |
+//! | read a range of keys in order | [`Namespace::range`]; without copies, [`Db::scan`] |
 //! | read many keys as of one instant | [`Db::snapshot`] |
 //! | keep sets of keys apart | [`Db::namespace_or_create`], [`Namespace`] |
 //! | follow changes as they happen | [`Db::watch`] |
-//! | make a backup while in use | [`Db::checkpoint`] |
-//! | detect and repair corruption | [`Db::verify`], [`verify_dir`], [`repair_dir`] |
+//! | make a backup while in use | [`Db::checkpoint_to`] |
+//! | detect and repair corruption | [`Db::verify`], [`DbBuilder::verify`], [`DbBuilder::repair`] |
 //! | handle errors | [`Error`] |
 //! | monitor the database | [`Db::stats`], [`Db::set_listener`] |
 //!
 //! # Guarantees and limits
 //!
-//! * Only one process can open a directory. Any number of its threads can share a [`Db`].
-//! * Calls block until they complete. [`Db::submit`] does not wait for the disk and supports a callback.
+//! * A directory has one writer, or any number of [read-only](Options::read_only) opens. Threads can share a [`Db`].
+//! * Calls block until they complete, except those that end in `_async`. In async code, use your runtime's blocking
+//!   pool for transactions, for reads that may need the disk, and to open, close or drop the database.
 //! * Keys and values are arbitrary bytes, up to [`MAX_KEY_BYTES`] and [`MAX_VALUE_BYTES`].
 //! * [`Durability`] sets which failures an acknowledged write survives. A batch is atomic, also across namespaces.
 //! * Corruption on disk is detected and reported, never returned as data.
 //! * The feature `zstd` adds [`Compression::Zstd`], and needs a C compiler.
+//!
+//! # What the engine needs
+//!
+//! **Platforms.** 64-bit Linux. The tests run on x86-64. ARM and the fallbacks for other Unix systems, such as macOS,
+//! are untested. The crate does not compile for Windows or WebAssembly.
+//!
+//! **Threads.** By default, a database starts two `firn-flush-N` and two `firn-compact-N` threads. Each further
+//! [background job](Options::background_threads) adds one. `firn-wal-sync`, `firn-wal-prep` and, for async writes,
+//! `firn-write` start on first use. With one background job, `firn-background` replaces all but `firn-write`. The
+//! threads end when the database and its namespace handles are dropped.
+//!
+//! **Memory.** A budget of [512 MiB](Options::memory_bytes) by default, which is used as the data grows.
+//!
+//! **Disk reserve.** Even an empty database allocates a file `BALLAST` of up to [64 MiB](Options::ballast_bytes),
+//! besides its preallocated WAL segments. On a full disk it is released, so that deletes and compactions still work.
+//! The process also keeps eight file descriptors in reserve.
+//!
+//! **Signal handler.** The first memory mapping installs a handler of `SIGBUS` for the whole process, which stays. It
+//! turns a failed access to a mapped file into an error, and passes other faults to the previous handler. Install your
+//! own handler before you open a database. There is no handler if you turn [`Options::log_mapped`] off and do not call
+//! [`Db::map_tables`].
 
 // Module order, lowest layer first (a module uses only modules earlier in this list): `base::sync`, `base::prefetch`,
 // `base::planted`, `base::callback`, `base::error`, `base::formats`, `base::key`, `base::target`, `base::options`,
@@ -168,3 +193,8 @@ pub use crate::{
 #[cfg(doctest)]
 #[doc = include_str!("../../../README.md")]
 pub struct Readme;
+
+/// Runs the tutorial's examples as doctests.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/start/embed.md")]
+pub struct Tutorial;

@@ -31,12 +31,29 @@ pub struct DbBuilder {
 
 impl Db {
     /// Starts with the default options.
+    ///
+    /// ```
+    /// # use firn_engine::Db;
+    /// # let root = tempfile::tempdir().unwrap();
+    /// # let dir = root.path().join("db");
+    /// let db = Db::builder().memory_bytes(64 << 20).open(&dir)?;
+    /// assert_eq!(db.stats().memory.budget, 64 << 20);
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn builder() -> DbBuilder {
         DbBuilder::default()
     }
 
     /// Opens an empty database in memory, with a [budget](Options::memory_bytes) of 32 MiB besides its data. See
     /// [`DbBuilder::in_memory`].
+    ///
+    /// ```
+    /// # use firn_engine::Db;
+    /// let db = Db::in_memory()?;
+    /// db.insert("a", "1")?;
+    /// assert!(Db::in_memory()?.fetch("a")?.is_none()); // each one is separate
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn in_memory() -> Result<Self> {
         Self::builder()
             .memory_bytes(IN_MEMORY_BUDGET_BYTES)

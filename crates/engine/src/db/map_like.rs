@@ -12,31 +12,80 @@ use crate::read::{Pairs, ScanOptions};
 
 impl Db {
     /// Like [`Db::put`], for strings or any bytes.
+    ///
+    /// ```
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// db.insert("name", String::from("Ada"))?;
+    /// db.insert(7_u64.to_be_bytes(), vec![1, 2, 3])?;
+    /// assert_eq!(db.iter().count(), 2);
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn insert(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<SeqNo> {
         self.put(key.as_ref(), value.as_ref())
     }
 
     /// Like [`Db::get`], for a key that is a string or any bytes.
+    ///
+    /// ```
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// db.insert("name", "Ada")?;
+    /// assert_eq!(db.fetch("name")?.map(Vec::from), Some(b"Ada".to_vec()));
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn fetch(&self, key: impl AsRef<[u8]>) -> Result<Option<Value>> {
         self.get(key.as_ref())
     }
 
     /// Like [`Db::delete`], for a key that is a string or any bytes.
+    ///
+    /// ```
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// db.insert("a", "1")?;
+    /// db.remove("a")?;
+    /// assert!(db.fetch("a")?.is_none());
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn remove(&self, key: impl AsRef<[u8]>) -> Result<SeqNo> {
         self.delete(key.as_ref())
     }
 
     /// [`Namespace::range`] of the default namespace.
+    ///
+    /// ```
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// db.insert("a", "1")?;
+    /// db.insert("b", "2")?;
+    /// assert_eq!(db.range("a".."b").count(), 1);
+    /// assert_eq!(db.range("a"..="b").count(), 2);
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn range(&self, range: impl KeyBounds) -> Pairs {
         self.default_namespace().range(range)
     }
 
     /// [`Namespace::prefix`] of the default namespace.
+    ///
+    /// ```
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// db.insert("user/1", "Ada")?;
+    /// db.insert("visits", "1")?;
+    /// assert_eq!(db.prefix("user/").count(), 1);
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn prefix(&self, prefix: impl AsRef<[u8]>) -> Pairs {
         self.default_namespace().prefix(prefix)
     }
 
     /// [`Namespace::iter`] of the default namespace.
+    ///
+    /// ```
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// db.insert("a", "1")?;
+    /// db.insert("b", "2")?;
+    /// let (last_key, _) = db.iter().next_back().unwrap()?;
+    /// assert_eq!(last_key, b"b");
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn iter(&self) -> Pairs {
         self.range(..)
     }

@@ -20,6 +20,14 @@ impl Namespace {
     }
 
     /// Sets a key; durable on return. Returns its version. Errors: as for [`Db::write`].
+    ///
+    /// ```
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// # let users = db.namespace_or_create("users")?;
+    /// users.put("1", "Ada")?;
+    /// assert_eq!(users.get("1")?.unwrap(), "Ada");
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     #[doc(alias = "insert")]
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<SeqNo> {
         self.write(self.put_batch(key.as_ref(), value.as_ref())?)
@@ -32,6 +40,16 @@ impl Namespace {
     }
 
     /// Like [`Namespace::put`], for async code. See [`Db::write_async`].
+    ///
+    /// ```
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// # let users = db.namespace_or_create("users")?;
+    /// # pollster::block_on(async {
+    /// users.put_async("1", "Ada").await?;
+    /// assert_eq!(users.get("1")?.unwrap(), "Ada");
+    /// # Ok::<(), firn_engine::Error>(()) })?;
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn put_async(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> PendingWrite {
         self.write_async(self.put_batch(key.as_ref(), value.as_ref()))
     }
@@ -42,6 +60,16 @@ impl Namespace {
     }
 
     /// The entries in `range` as of this call, in key order. Each is copied, which [`Db::scan`] avoids.
+    ///
+    /// ```
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// # let users = db.namespace_or_create("users")?;
+    /// users.put("1", "Ada")?;
+    /// users.put("2", "Grace")?;
+    /// let keys = users.range("1".."5").rev().map(|pair| pair.map(|(key, _)| key));
+    /// assert_eq!(keys.collect::<Result<Vec<_>, _>>()?, [b"2", b"1"]);
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn range(&self, range: impl KeyBounds) -> Pairs {
         self.pairs(ScanOptions::within(range))
     }

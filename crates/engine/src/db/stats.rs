@@ -14,6 +14,15 @@ use crate::tree::version::KeyRange;
 impl Db {
     /// Bytes on disk of the keys from `start` (inclusive) to `end` (exclusive), estimated from
     /// indexes without reading data. Memtables are not counted.
+    ///
+    /// ```
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// # let users = db.namespace_or_create("users")?;
+    /// users.put("1", "Ada")?;
+    /// db.flush()?;
+    /// assert!(db.approximate_size(&users, None, None)? > 0);
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn approximate_size(
         &self,
         namespace: &Namespace,
@@ -39,23 +48,57 @@ impl Db {
     }
 
     /// Estimates the number of keys as the entries minus twice the tombstones. 0 for a handle that is refused.
+    ///
+    /// ```
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// # let users = db.namespace_or_create("users")?;
+    /// users.put("1", "Ada")?;
+    /// assert_eq!(db.approximate_count(&users), 1);
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn approximate_count(&self, namespace: &Namespace) -> u64 {
         let tree = namespace.unchecked_tree_in(self.core());
         tree.map_or(0, |tree| approximate_keys(&tree))
     }
 
     /// The levels of a namespace, from L0 down. None for a handle that is refused.
+    ///
+    /// ```
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// # let users = db.namespace_or_create("users")?;
+    /// users.put("1", "Ada")?;
+    /// db.flush()?;
+    /// assert!(db.levels(&users).iter().any(|level| level.files == 1));
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn levels(&self, namespace: &Namespace) -> Vec<LevelStats> {
         let tree = namespace.unchecked_tree_in(self.core());
         tree.map(|tree| levels_of(&tree)).unwrap_or_default()
     }
 
     /// Returns the current statistics.
+    ///
+    /// ```
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// let version = db.insert("a", "1")?;
+    /// assert_eq!(db.stats().last_seqno, version);
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn stats(&self) -> Stats {
         stats(self.core())
     }
 
     /// Returns the hit counts of data, indexes and filters, and the memory of indexes and filters.
+    ///
+    /// ```
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// db.insert("a", "1")?;
+    /// db.flush()?;
+    /// db.fetch("a")?;
+    /// let blocks = db.cache_stats().data;
+    /// assert!(blocks.hits + blocks.misses > 0);
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn cache_stats(&self) -> CacheUse {
         self.core().cache_use()
     }

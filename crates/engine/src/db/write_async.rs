@@ -19,6 +19,19 @@ impl Db {
     /// The write starts with the call, and such writes are applied in the order of their calls. Each batch stays in
     /// memory until its turn, so limit the number that you have not awaited. [`WriteOptions::max_delay`] counts from
     /// that turn. Await a write before a call that must come after it, such as [`Db::sync`] or [`Db::close`].
+    ///
+    /// ```
+    /// # use firn_engine::{WriteBatch, WriteOptions};
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// # let users = db.namespace_or_create("users")?;
+    /// # pollster::block_on(async {
+    /// let mut batch = WriteBatch::new();
+    /// batch.insert(&users, "1", "Ada")?;
+    /// db.write_async(batch, &WriteOptions::sync()).await?;
+    /// assert_eq!(users.get("1")?.unwrap(), "Ada");
+    /// # Ok::<(), firn_engine::Error>(()) })?;
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn write_async(&self, mut batch: WriteBatch, options: &WriteOptions) -> PendingWrite {
         let (pending, completion) = PendingWrite::new(Some(Arc::clone(&self.handle) as _));
         let core = Arc::clone(self.core());

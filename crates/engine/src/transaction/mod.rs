@@ -42,7 +42,12 @@ use crate::transaction::state::State;
 /// writes, never conflicts. [`Db::transact`] retries after conflicts.
 ///
 /// Dropping a transaction discards its writes. Its writes are held in memory, within the limits of a [`WriteBatch`].
-/// While it is open, data that is overwritten, deleted or expires keeps its disk space.
+/// While it is open, data that is overwritten, deleted or expires keeps its disk space. It cannot delete a range in one
+/// operation.
+///
+/// Transactions are serializable, also against plain writes, so there are no phantoms and no write skew. Dropping a
+/// namespace that was read is a conflict too. A value that expires meanwhile stays readable. Expiry follows the clock
+/// and not the commit order: a reader can find a key expired before it sees a concurrent commit that still read it.
 ///
 /// ```
 /// # let dir = tempfile::tempdir().unwrap();
@@ -74,6 +79,17 @@ pub struct Transaction {
 
 impl Db {
     /// Begins a [`Transaction`]. See also [`Db::transact`].
+    ///
+    /// ```
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// # let users = db.namespace_or_create("users")?;
+    /// let mut transaction = db.begin();
+    /// transaction.insert(&users, "1", "Ada")?;
+    /// assert!(users.get("1")?.is_none());
+    /// transaction.commit()?;
+    /// assert_eq!(users.get("1")?.unwrap(), "Ada");
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
     pub fn begin(&self) -> Transaction {
         let core = self.core();
         let snapshot = self.snapshot();

@@ -44,7 +44,8 @@ impl Db {
     ///
     /// The transaction finishes even beside a steady writer. After three conflicts, other threads' writes to what it
     /// has read wait until it is done. Each such write waits for at most one second, or its
-    /// [`max_delay`](WriteOptions::max_delay), and then goes ahead. A slower `body` can therefore keep conflicting.
+    /// [`max_delay`](WriteOptions::max_delay), and then goes ahead. A slower `body` can therefore keep conflicting,
+    /// and so can one that reads other keys each time.
     ///
     /// Errors: those of `body`; [`Error::TooManyConflicts`] after 32 attempts; those of [`Db::write`].
     ///
