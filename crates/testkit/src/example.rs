@@ -14,6 +14,7 @@ use crate::wait::until;
 
 const USER: &str = "ada";
 const PASSWORD: &str = "secret";
+const FOLLOWER: u64 = 2;
 
 /// The servers of one example. Its client talks to the first.
 #[derive(Debug)]
@@ -51,16 +52,19 @@ pub fn one_node() -> Example {
     example
 }
 
-/// A cluster of the voters 1 and 2, which node 1 leads.
+/// A cluster of two voters. The follower is node 2.
 pub fn two_nodes() -> Example {
     let mut example = one_node();
     let leader = example.address(0).to_owned();
     example.start(|config| {
         config.peer_addr = Some(free_address());
         config.join = vec![leader];
+        config.node_id = FOLLOWER;
     });
     let client = example.client();
-    until("the change of members ends", || client.promote(2).ok());
+    until("the change of members ends", || {
+        client.promote(FOLLOWER).ok()
+    });
     example
 }
 
