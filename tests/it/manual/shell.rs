@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::ops::RangeInclusive;
-use std::os::unix::fs::PermissionsExt;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -64,10 +63,11 @@ struct Outcome {
 impl Shell {
     pub(crate) fn new(redis_cli: RedisCli) -> Self {
         let test_dir = TestDir::new();
-        let script = test_dir.path("bin/firn");
-        fs::create_dir(test_dir.path("bin")).unwrap();
+        let script = test_dir.path("firn.sh");
         fs::write(&script, FIRN_SCRIPT).unwrap();
-        fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
+        // A file that this process wrote cannot run while the child of another test still has its descriptor.
+        let mut install = Command::new("install");
+        child::succeed(install.arg("-D").arg(script).arg(test_dir.path("bin/firn")));
         // curl shows a progress meter unless it prints to a terminal.
         fs::write(test_dir.path(".curlrc"), "silent\nshow-error\n").unwrap();
         Self {
