@@ -26,7 +26,7 @@ use std::sync::Arc;
 
 use firn_api::code::Code;
 use firn_engine::types::NamespaceId;
-use firn_engine::{Condition, Durability, Scan, SeqNo, Snapshot};
+use firn_engine::{Condition, Durability, Scan, ScanOptions, SeqNo, Snapshot};
 use firn_io::codec::Reader;
 use firn_replica::planted::{
     Bug, {self},
@@ -42,10 +42,12 @@ use firn_store::txn::write_set::KeyEntry;
 
 use crate::gc::tracker::{Ledger, Tracker};
 use crate::state::Redis;
-use crate::types::{Collection, chunks, read_prefix, ttl_index, unfinished};
+use crate::types::{Collection, chunks, page_prefix, read_prefix, ttl_index, unfinished};
 
 /// Maximum collections, or TTL index entries, deleted per batch.
 const BATCH_SIZE: usize = 1_000;
+/// A batch with this many writes takes no further collection. Each page needs one.
+const MAX_BATCH_WRITES: usize = 4 * BATCH_SIZE;
 /// The subkeys of collections start here, after the TTL index, whose keys begin with `00 00`.
 const FIRST_SUBKEY: [u8; 2] = [0, 1];
 
@@ -363,7 +365,7 @@ impl Pass {
                 Verdict::Garbage
             };
             if verdict == Verdict::Garbage {
-                batch.delete_range(&self.subkeys, start, Some(&end))?;
+                self.delete_subkeys(snapshot, start, &end, batch)?;
                 garbage.collections += 1;
             } else if let Some(ledger) = &mut self.ledger {
                 ledger.collections += u64::from(self.is_full);
@@ -378,12 +380,35 @@ impl Pass {
                     _ => {}
                 }
             }
-            if garbage.collections == BATCH_SIZE {
+            if garbage.collections == BATCH_SIZE || garbage.batch.len() >= MAX_BATCH_WRITES {
                 return Ok(Some(end));
             }
             scan.seek(&end)?;
         }
         Ok(None)
+    }
+
+    /// Deletes the subkeys of one collection, which are `marker..end`. Pages are deleted one by one: small collections
+    /// can expire by the million, and as many range tombstones would slow down every scan.
+    fn delete_subkeys(
+        &self,
+        snapshot: &Snapshot,
+        marker: &[u8],
+        end: &[u8],
+        batch: &mut Batch,
+    ) -> Result<()> {
+        let options = ScanOptions::prefix(&page_prefix(marker));
+        let mut pages = snapshot.scan(&self.subkeys.namespace, options)?;
+        let mut is_paged = false;
+        while pages.next()? {
+            batch.delete(&self.subkeys, pages.key())?;
+            is_paged = true;
+        }
+        if is_paged {
+            batch.delete(&self.subkeys, marker)
+        } else {
+            batch.delete_range(&self.subkeys, marker, Some(end))
+        }
     }
 
     /// Decides about the collection with this key and id. If it has no metadata, adds to `batch` what keeps that true.

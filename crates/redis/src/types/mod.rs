@@ -75,6 +75,7 @@ use firn_store::expiry::Expiry;
 use firn_store::range::Bounds;
 use firn_store::txn::write_set::{Bytes, ValueKind};
 pub(crate) use inline::InlineTable;
+pub(crate) use pages::page_prefix;
 use parking_lot::Mutex;
 pub(crate) use short_bytes::{from_ordered, ordered};
 

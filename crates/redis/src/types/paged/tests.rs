@@ -187,8 +187,11 @@ async fn pages_that_a_blind_write_has_orphaned_are_collected() {
     assert_eq!(run(&redis, "hgetall k").await, fields);
     let db = redis.store.engine();
     db.put(b"k", b"string").unwrap();
+    let before = db.stats().counters.write_ops;
     assert_eq!(redis.collect_garbage_async().await.unwrap(), 1);
     assert_eq!(subkeys(&redis), [[0; 0]; 0]);
+    let deletes = db.stats().counters.write_ops - before;
+    assert_eq!(deletes, 2, "the marker and the page, not their range");
 }
 
 #[tokio::test]
