@@ -74,12 +74,12 @@ async fn a_foreign_node_is_refused_with_a_reason() {
     let text = refused(Hello { to: 9, ..hello() }).await;
     assert!(text.contains("this is node 2, not node 9"), "{text}");
     let text = refused(Hello {
-        min: 7,
-        max: 8,
+        min: 98,
+        max: 99,
         ..hello()
     })
     .await;
-    assert!(text.contains("7 to 8"), "{text}");
+    assert!(text.contains("98 to 99"), "{text}");
     let text = refused(Hello {
         from: 2,
         incarnation: 9,
