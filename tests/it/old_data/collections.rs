@@ -18,7 +18,7 @@ use crate::process::{Server, TestDir, command_of, spawn_through};
 use crate::releases::Release;
 
 const SMALL: u64 = 100;
-const BOARD: u64 = 3_000;
+const BOARD: u64 = 15_000;
 const QUEUE: u64 = 600;
 
 /// What the collections hold.
