@@ -6,6 +6,8 @@
 //!   form no cycle, the oldest reservation waits for nobody, and no writer is overtaken for ever.
 //! * A write waits before the commit lock, and for a limited time. Then it goes ahead. Only progress depends on
 //!   reservations, never isolation.
+//! * Once a write has waited that long, no other waits for the same attempt. So the waits of queued writes do not
+//!   add up.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, ThreadId};
@@ -24,6 +26,15 @@ struct Reserved {
     number: u64,
     thread: ThreadId,
     reads: ReadSet,
+    /// A write has given up waiting for the running attempt.
+    is_overdue: bool,
+}
+
+impl Reserved {
+    /// Whether a write of `batch` with this place in the queue must wait.
+    fn blocks(&self, batch: &WriteBatch, place: u64) -> bool {
+        self.number < place && !self.is_overdue && batch.touches(&self.reads)
+    }
 }
 
 #[derive(Debug, Default)]
@@ -59,6 +70,7 @@ impl Reservations {
             number,
             thread: thread::current().id(),
             reads: ReadSet::new(),
+            is_overdue: false,
         });
         self.has_any.store(true, Ordering::Relaxed);
         Reservation { all: self, number }
@@ -81,20 +93,26 @@ impl Reservations {
         let own = queue.reserved.iter().find(|own| own.thread == thread);
         let place = own.map_or(queue.next_number, |own| own.number);
         let must_wait = |queue: &mut Queue| {
-            let mut earlier = queue.reserved.iter().filter(|other| other.number < place);
-            earlier.any(|other| batch.touches(&other.reads))
+            let mut reserved = queue.reserved.iter();
+            reserved.any(|other| other.blocks(batch, place))
         };
-        self.released.wait_while_for(&mut queue, must_wait, limit);
+        let wait = self.released.wait_while_for(&mut queue, must_wait, limit);
+        if wait.timed_out() && limit == MAX_WAIT {
+            for other in &mut queue.reserved {
+                other.is_overdue |= other.blocks(batch, place);
+            }
+        }
     }
 }
 
 impl Reservation<'_> {
-    /// Reserves `reads` too.
+    /// Reserves `reads` too, for the next attempt.
     pub(crate) fn extend(&self, reads: ReadSet) {
         let mut queue = self.all.queue.lock();
         let mut reserved = queue.reserved.iter_mut();
         if let Some(own) = reserved.find(|own| own.number == self.number) {
             own.reads.extend(reads);
+            own.is_overdue = false;
         }
     }
 }
@@ -106,5 +124,33 @@ impl Drop for Reservation<'_> {
         let has_any = !queue.reserved.is_empty();
         self.all.has_any.store(has_any, Ordering::Relaxed);
         self.all.released.notify_all();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::key::{NamespaceId, SeqNo};
+
+    #[test]
+    fn only_one_write_waits_in_full_for_an_attempt() {
+        let all = Reservations::default();
+        let mut reads = ReadSet::new();
+        reads.add_key(NamespaceId(0), b"key", SeqNo::ZERO);
+        let reservation = all.enter();
+        reservation.extend(reads.clone());
+        let mut batch = WriteBatch::new();
+        batch.put(NamespaceId(0), b"key", b"").unwrap();
+        let blocks_after_waiting = |max_delay| {
+            thread::scope(|scope| {
+                scope.spawn(|| all.wait_for_turn(&batch, max_delay));
+            });
+            all.queue.lock().reserved[0].blocks(&batch, u64::MAX)
+        };
+        let briefly = Some(Duration::from_millis(1));
+        assert!(blocks_after_waiting(briefly));
+        assert!(!blocks_after_waiting(None));
+        reservation.extend(reads);
+        assert!(blocks_after_waiting(briefly));
     }
 }
