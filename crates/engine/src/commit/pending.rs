@@ -14,6 +14,7 @@ use crate::commit::Ticket;
 /// A write that is under way. Await it for the result. Polling never blocks.
 ///
 /// Dropping the future does not cancel the write, but the write may be lost if the database closes first.
+/// A future from a [`Db`](crate::Db) keeps it open and locked until the future is dropped, also after it has completed.
 #[must_use = "the write is not acknowledged until it is awaited"]
 pub struct PendingWrite {
     slot: Arc<Mutex<Slot>>,

@@ -17,7 +17,7 @@ impl Db {
     /// # let db = firn_engine::Db::in_memory()?;
     /// db.insert("name", String::from("Ada"))?;
     /// db.insert(7_u64.to_be_bytes(), vec![1, 2, 3])?;
-    /// assert_eq!(db.iter().count(), 2);
+    /// assert_eq!(db.iter().collect::<Result<Vec<_>, _>>()?.len(), 2);
     /// # Ok::<(), firn_engine::Error>(())
     /// ```
     pub fn insert(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<SeqNo> {
@@ -55,8 +55,8 @@ impl Db {
     /// # let db = firn_engine::Db::in_memory()?;
     /// db.insert("a", "1")?;
     /// db.insert("b", "2")?;
-    /// assert_eq!(db.range("a".."b").count(), 1);
-    /// assert_eq!(db.range("a"..="b").count(), 2);
+    /// assert_eq!(db.range("a".."b").collect::<Result<Vec<_>, _>>()?.len(), 1);
+    /// assert_eq!(db.range("a"..="b").collect::<Result<Vec<_>, _>>()?.len(), 2);
     /// # Ok::<(), firn_engine::Error>(())
     /// ```
     pub fn range(&self, range: impl KeyBounds) -> Pairs {
@@ -69,7 +69,7 @@ impl Db {
     /// # let db = firn_engine::Db::in_memory()?;
     /// db.insert("user/1", "Ada")?;
     /// db.insert("visits", "1")?;
-    /// assert_eq!(db.prefix("user/").count(), 1);
+    /// assert_eq!(db.prefix("user/").collect::<Result<Vec<_>, _>>()?.len(), 1);
     /// # Ok::<(), firn_engine::Error>(())
     /// ```
     pub fn prefix(&self, prefix: impl AsRef<[u8]>) -> Pairs {

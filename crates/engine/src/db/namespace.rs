@@ -60,6 +60,7 @@ impl Namespace {
     }
 
     /// The entries in `range` as of this call, in key order. Each is copied, which [`Db::scan`] avoids.
+    /// An error, such as a closed database, is the last item. [`Iterator::count`] would count it as an entry.
     ///
     /// ```
     /// # let db = firn_engine::Db::in_memory()?;

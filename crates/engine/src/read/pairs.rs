@@ -49,6 +49,10 @@ impl Iterator for Pairs {
     fn next(&mut self) -> Option<Self::Item> {
         self.0.next()
     }
+
+    fn last(mut self) -> Option<Self::Item> {
+        self.next_back()
+    }
 }
 
 impl DoubleEndedIterator for Pairs {

@@ -210,6 +210,10 @@ impl Iterator for TransactionPairs {
     fn next(&mut self) -> Option<Self::Item> {
         self.0.next()
     }
+
+    fn last(mut self) -> Option<Self::Item> {
+        self.next_back()
+    }
 }
 
 impl DoubleEndedIterator for TransactionPairs {

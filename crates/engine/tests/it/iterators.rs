@@ -154,3 +154,14 @@ fn a_transaction_has_read_only_what_its_far_end_went_through() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn last_reads_only_the_end_of_the_range() {
+    let db = firn_engine::Db::in_memory().unwrap();
+    for key in 0..100_u8 {
+        db.put(&[key], b"").unwrap();
+    }
+    let before = db.stats().counters.scan_entries;
+    assert_eq!(db.iter().last().unwrap().unwrap().0, [99]);
+    assert_eq!(db.stats().counters.scan_entries - before, 1);
+}
