@@ -19,6 +19,11 @@ use crate::progress::Progress;
 use crate::store::{Access, DEFAULT_NAMESPACE, Range, Store, Visit};
 
 pub(crate) fn run(args: &ExportArgs) -> Result<()> {
+    run_with_advice(args, "export each with --ns NAME")
+}
+
+/// `advice` says how to get the namespaces that are left out.
+pub(crate) fn run_with_advice(args: &ExportArgs, advice: &str) -> Result<()> {
     let range = Range {
         snapshot: true,
         ..super::range_of(&args.range, args.keys)?
@@ -46,13 +51,13 @@ pub(crate) fn run(args: &ExportArgs) -> Result<()> {
         }
     }
     progress.finish();
-    report_other_namespaces(&store, args);
+    report_other_namespaces(&store, args, advice);
     output::note(format_args!("exported {}", progress.rates()));
     store.close()
 }
 
 /// Names the namespaces that have keys and are not in the export.
-fn report_other_namespaces(store: &Store, args: &ExportArgs) {
+fn report_other_namespaces(store: &Store, args: &ExportArgs, advice: &str) {
     let Ok(mut others) = store.namespaces() else {
         return output::warn(format_args!(
             "the namespaces cannot be listed, so it is unknown whether the export leaves out any"
@@ -72,7 +77,7 @@ fn report_other_namespaces(store: &Store, args: &ExportArgs) {
     let advice = if args.format == ExportFormat::Rdb && has_databases {
         "pass --db all for the numbered databases, and export any other with --ns NAME"
     } else {
-        "export each with --ns NAME"
+        advice
     };
     // Whoever names a namespace expects that the others are left out, so `--quiet` hides this.
     let print = if args.store.ns == DEFAULT_NAMESPACE {

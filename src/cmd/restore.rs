@@ -232,7 +232,7 @@ fn copy_entries(
     let keys = KeyArgs {
         key_encoding: KeyEncoding::Text,
     };
-    export::run(&ExportArgs {
+    let export = ExportArgs {
         range: RangeArgs {
             prefix: args.prefix.clone(),
             start: None,
@@ -250,7 +250,8 @@ fn copy_entries(
             no_direct_routing: true,
             tls: TlsArgs::default(),
         },
-    })?;
+    };
+    export::run_with_advice(&export, "restore each with --from-ns NAME")?;
     import::run(&ImportArgs {
         from: Some(ImportFormat::Dump),
         path: dump.to_owned(),

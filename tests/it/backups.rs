@@ -441,6 +441,7 @@ fn a_restore_asks_on_a_terminal_before_it_writes_one_namespace_over_another() {
     }
     // Scripts are not asked.
     let told = run("restore there --from-ns shop");
+    assert!(told.stderr.contains("each with --from-ns"), "{told:?}");
     assert!(
         told.stderr
             .contains("namespace \"shop\" of the backup into namespace \"default\""),
