@@ -47,7 +47,7 @@ pub enum ValueKind {
     Plain,
     /// The metadata of a segmented string, whose every value a watch reports.
     SegmentedString,
-    /// The metadata of a collection. The next step of the same job may [replace](WriteSet::begin_step) it in the batch.
+    /// The metadata of a collection. The next step of the same job may replace it in the batch.
     Collection,
 }
 
