@@ -89,7 +89,8 @@ impl Scan {
         let rotate = move || {
             let Some(core) = core.upgrade() else { return };
             {
-                let (commit, state) = (core.commit_lock(), tree.state());
+                let commit = core.commit_lock();
+                let state = tree.state();
                 // Another flush may have started since the scan began.
                 let is_due =
                     state.immutables.is_empty() && state.active.tombstone_count() >= MIN_TOMBSTONES;
