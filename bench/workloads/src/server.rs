@@ -1,15 +1,30 @@
 //! A server process on loopback, and the resources that it uses.
 
+use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 
 use crate::Result;
 
 /// Length of a tick in `/proc/PID/stat`, in microseconds.
 const TICK_MICROS: u64 = 10_000;
+
+/// Nanoseconds of CPU time, by thread ID.
+pub(crate) struct ThreadTimes(BTreeMap<OsString, u64>);
+
+impl ThreadTimes {
+    /// The time that was used since `earlier`. Leaves out threads that have ended, which they do after seconds of
+    /// idleness.
+    pub(crate) fn since(&self, earlier: &Self) -> Duration {
+        let used = |(id, now): (_, &u64)| now.saturating_sub(*earlier.0.get(id).unwrap_or(&0));
+        Duration::from_nanos(self.0.iter().map(used).sum())
+    }
+}
 
 /// Killed when dropped.
 pub(crate) struct Server {
@@ -134,6 +149,23 @@ impl Server {
         let ticks: std::result::Result<u64, _> =
             fields.skip(11).take(2).map(str::parse::<u64>).sum();
         Ok(ticks? * TICK_MICROS)
+    }
+
+    /// The CPU time of each thread. Unlike [`Server::cpu_micros`], it is not rounded to ticks.
+    pub(crate) fn thread_times(&self) -> Result<ThreadTimes> {
+        let mut nanos = BTreeMap::new();
+        for thread in fs::read_dir(format!("/proc/{}/task", self.pid()))? {
+            let thread = thread?;
+            // The thread may have ended.
+            if let Ok(counters) = fs::read_to_string(thread.path().join("schedstat")) {
+                let running = counters.split(' ').next().unwrap_or_default();
+                nanos.insert(thread.file_name(), running.parse()?);
+            }
+        }
+        if nanos.is_empty() {
+            return Err("this kernel has no /proc/PID/schedstat".into());
+        }
+        Ok(ThreadTimes(nanos))
     }
 
     /// Resident memory that is not backed by files, in bytes.

@@ -35,7 +35,7 @@ fn fill(firn: &Path, dir: &Path) -> Result {
     load(&server, &changes.collect::<Vec<_>>())?;
     let flush = ("POST", "/v1/admin/flush".to_owned(), String::new());
     Connection::open(&server.http)?.send(&flush)?;
-    super::settled_cpu_micros(&server)?;
+    super::settle(&server)?;
     server.stop()
 }
 
@@ -43,7 +43,7 @@ fn fill(firn: &Path, dir: &Path) -> Result {
 fn read(firn: &Path, dir: &Path, commands: &[String]) -> Result<(f64, f64)> {
     evict(dir)?;
     let server = start(firn, dir)?;
-    super::settled_cpu_micros(&server)?;
+    super::settle(&server)?;
     // The start has read data too, such as the first pass of garbage collection.
     evict(dir)?;
     let mut client = Client::connect(&server.resp)?;

@@ -14,15 +14,16 @@ use rows::{ROWS, Row};
 use crate::Result;
 use crate::client::{Client, encode};
 use crate::http::Connection;
-use crate::server::Server;
+use crate::server::{Server, ThreadTimes};
 
 const CONNECTIONS: usize = 50;
 const PIPELINE: usize = 16;
 const ROUNDS: u64 = 11;
 /// Commands whose log bytes are measured. They are sent one at a time, because a pipeline logs less.
 const LOGGED_COMMANDS: u64 = 4_000;
-/// A server is idle when it has used no CPU time for this long.
+/// A server is idle when it has used less than [`IDLE_CPU_TIME`] in this interval.
 const IDLE_TIME: Duration = Duration::from_millis(60);
+const IDLE_CPU_TIME: Duration = Duration::from_millis(1);
 /// The numbers of the measured commands begin here, after those that the rows use to load their data.
 const FIRST_COMMAND: u64 = 1 << 24;
 
@@ -34,12 +35,12 @@ fn load(server: &Server, commands: &[String]) -> Result {
     Ok(())
 }
 
-/// The server's CPU time once it is idle, in microseconds.
-fn settled_cpu_micros(server: &Server) -> Result<u64> {
+/// Waits until the server is idle. Returns its CPU times at the start of the idle interval.
+fn settle(server: &Server) -> Result<ThreadTimes> {
     loop {
-        let before = server.cpu_micros()?;
+        let before = server.thread_times()?;
         std::thread::sleep(IDLE_TIME);
-        if server.cpu_micros()? == before {
+        if server.thread_times()?.since(&before) < IDLE_CPU_TIME {
             return Ok(before);
         }
     }
@@ -49,7 +50,7 @@ fn settled_cpu_micros(server: &Server) -> Result<u64> {
 fn round(server: &Server, pipelines: &[Vec<u8>]) -> Result<f64> {
     let clients = (0..CONNECTIONS).map(|_| Client::connect(&server.resp));
     let mut clients = clients.collect::<Result<Vec<_>>>()?;
-    let before = server.cpu_micros()?;
+    let before = server.thread_times()?;
     for wave in pipelines.chunks(CONNECTIONS) {
         for (client, pipeline) in clients.iter_mut().zip(wave) {
             client.send(pipeline)?;
@@ -58,8 +59,8 @@ fn round(server: &Server, pipelines: &[Vec<u8>]) -> Result<f64> {
             (0..PIPELINE).try_for_each(|_| client.skip_reply())?;
         }
     }
-    let micros = settled_cpu_micros(server)? - before;
-    Ok(micros as f64 / (pipelines.len() * PIPELINE) as f64)
+    let micros = settle(server)?.since(&before).as_secs_f64() * 1e6;
+    Ok(micros / (pipelines.len() * PIPELINE) as f64)
 }
 
 fn log_bytes(server: &Server) -> Result<f64> {
@@ -97,7 +98,7 @@ fn measure(builds: &[&Path], redis: &Path, row: &Row) -> Result {
     let data = (row.load)();
     for server in &servers {
         load(server, &data)?;
-        settled_cpu_micros(server)?;
+        settle(server)?;
     }
     let mut micros = vec![Vec::new(); servers.len()];
     for number in 0..ROUNDS {
@@ -114,11 +115,13 @@ fn measure(builds: &[&Path], redis: &Path, row: &Row) -> Result {
         let own = &micros[1 + at];
         let ratios = own.iter().zip(&micros[0]).map(|(own, redis)| own / redis);
         println!(
-            "{:14} {} {} us, {} times Redis, {:.0} log bytes",
+            "{:14} {} {} us, {} times Redis, {:.2} in sum, {:.0} log bytes",
             "",
             build.display(),
             summary(own.clone()),
             summary(ratios.collect()),
+            // The median leaves out the rounds with a flush or a compaction.
+            own.iter().sum::<f64>() / micros[0].iter().sum::<f64>(),
             log_bytes_per_command(&servers[1 + at], row)?,
         );
     }
