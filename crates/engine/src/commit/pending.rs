@@ -11,15 +11,16 @@ use crate::base::callback;
 use crate::base::error::{Error, Result};
 use crate::commit::Ticket;
 
-/// A write that is under way. Await it for the result. Polling never blocks.
+/// A write that is under way. Await it for the result. Polling does not wait for the write.
 ///
 /// Dropping the future does not cancel the write, but the write may be lost if the database closes first.
-/// A future from a [`Db`](crate::Db) keeps it open and locked until the future is dropped, also after it has completed.
+/// A future from a [`Db`](crate::Db) keeps it open and locked until the future completes or is dropped. If it is the
+/// last handle, that closes the database, which blocks.
 #[must_use = "the write is not acknowledged until it is awaited"]
 pub struct PendingWrite {
     slot: Arc<Mutex<Slot>>,
     /// Keeps the database open.
-    _owner: Option<Arc<dyn Send + Sync>>,
+    owner: Option<Arc<dyn Send + Sync>>,
 }
 
 #[derive(Default)]
@@ -41,10 +42,7 @@ impl PendingWrite {
             slot: Arc::clone(&slot),
             result: None,
         };
-        let pending = Self {
-            slot,
-            _owner: owner,
-        };
+        let pending = Self { slot, owner };
         (pending, completion)
     }
 
@@ -89,9 +87,11 @@ impl Drop for Completion {
 impl Future for PendingWrite {
     type Output = Result<Commit>;
 
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let mut slot = self.slot.lock();
         if let Some(result) = slot.result.take() {
+            drop(slot);
+            self.owner = None;
             return Poll::Ready(result);
         }
         slot.waker = Some(context.waker().clone());

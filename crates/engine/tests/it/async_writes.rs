@@ -62,6 +62,17 @@ fn a_ticket_can_be_awaited() -> Result<()> {
 }
 
 #[test]
+fn a_completed_write_does_not_keep_the_database_locked() -> Result<()> {
+    let disk = Arc::new(MemFs::new());
+    let db = open(disk.clone())?;
+    let mut write = db.default_namespace().put_async("a", "1");
+    block_on(&mut write)?;
+    drop(db);
+    assert_eq!(open(disk)?.fetch("a")?.unwrap(), "1");
+    Ok(())
+}
+
+#[test]
 fn a_write_keeps_the_database_open_until_it_is_awaited() -> Result<()> {
     let disk = Arc::new(MemFs::new());
     for round in 0..20 {
