@@ -1,20 +1,35 @@
 //! CPU prefetch hints. Each cache line costs one instruction, which never waits for memory. No-ops except on x86-64.
+//!
+//! A CPU may drop a hint, and some drop most of a burst. Memory that is needed for certain is therefore *touched*: read
+//! in a tight loop that does not use the results, so that the cache misses overlap.
 #![allow(unsafe_code, reason = "there is no safe prefetch")]
+
+pub(crate) const CACHE_LINE_BYTES: usize = 64;
+
+/// Reads every cache line of `bytes`.
+#[inline]
+pub(crate) fn touch(bytes: &[u8]) {
+    let mut sum = bytes.last().copied().unwrap_or(0);
+    for byte in bytes.iter().step_by(CACHE_LINE_BYTES) {
+        sum ^= byte;
+    }
+    std::hint::black_box(sum);
+}
 
 /// Prefetches every `step`th cache line among the first eight of `value`.
 #[inline]
 pub(crate) fn prefetch_lines<T>(value: &T, step: usize) {
     let at = std::ptr::from_ref(value).cast::<u8>();
-    for line in (0..size_of::<T>().div_ceil(64).min(8)).step_by(step) {
-        prefetch(at.wrapping_add(64 * line));
+    for line in (0..size_of::<T>().div_ceil(CACHE_LINE_BYTES).min(8)).step_by(step) {
+        prefetch(at.wrapping_add(CACHE_LINE_BYTES * line));
     }
 }
 
 /// Prefetches the cache lines of `len` bytes starting at `at`. The address need not be valid.
 #[inline]
 pub(crate) fn prefetch_span(at: *const u8, len: usize) {
-    let before = at.addr() % 64;
-    for offset in (0..before + len).step_by(64) {
+    let before = at.addr() % CACHE_LINE_BYTES;
+    for offset in (0..before + len).step_by(CACHE_LINE_BYTES) {
         prefetch(at.wrapping_sub(before).wrapping_add(offset));
     }
 }

@@ -141,7 +141,12 @@ pub(crate) fn write(core: &Arc<Core>, tree: &Tree, immutable: &Immutable) -> Res
             }
             Decision::Drop(_) => {}
         }
-        entries.next()?;
+        // No reader sees the older versions, and visiting each would be a CPU cache miss.
+        if trailer.seqno() <= visible_at.oldest() {
+            entries.next_key()?;
+        } else {
+            entries.next()?;
+        }
     }
     let written = outputs.finish()?;
     core.observer

@@ -24,8 +24,11 @@
 //! The versions of a key form a list, newest first. The first version inserted has no links. Each version added on top
 //! of another has `next`, the next older version, and `jump`, a much older one. An old snapshot therefore finds its
 //! version in a logarithmic number of steps, however hot the key is (E. W. Myers, "An applicative random-access stack",
-//! 1983; `depth` determines the target of `jump`). If an older version must go below an entry without links, that entry
-//! is replaced by a *twin*: an entry with links that points to the same key and value bytes.
+//! 1983; `depth` determines the target of `jump`). Finding that target reads old versions, which are rarely in the CPU
+//! cache. So only *anchors*, one in [`ANCHOR_INTERVAL`] versions, form that stack. The others jump to the last anchor.
+//!
+//! If an older version must go below an entry without links, that entry is replaced by a *twin*: an entry with links
+//! that points to the same key and value bytes.
 //!
 //! Invariants: `next` and `jump` lead to strictly smaller sequence numbers of the same key. `jump` leads only to
 //! entries with links, or to the entry itself, which means that there is no jump.
@@ -37,6 +40,7 @@
 use std::alloc::{Layout, alloc, dealloc, handle_alloc_error};
 use std::cmp::Ordering as Order;
 use std::fmt;
+use std::hint::black_box;
 use std::marker::PhantomData;
 use std::mem::{align_of, size_of};
 use std::ptr::{self, NonNull};
@@ -60,6 +64,8 @@ const MIN_NODE_CHUNK: usize = 256;
 const PAGES_CHUNK: usize = MIN_POOLED_BYTES;
 /// Keys up to this length are copied into each version; longer keys are shared by pointer.
 const MAX_INLINE_KEY_BYTES: usize = 32;
+/// A version is an anchor if its depth is a multiple of this.
+const ANCHOR_INTERVAL: u64 = 8;
 
 /// The version has `Links` before its header.
 const LINKED: u64 = 0x80;
@@ -399,24 +405,18 @@ unsafe fn link(entry: NonNull<u8>, next: Entry<'_>) -> NonNull<Header> {
             // The first entry with links has no jump target.
             None => (0, header.as_ptr().cast_const()),
             Some(below) => {
-                // Combine two consecutive jumps of equal length into one; otherwise jump to `next`.
-                let near = Entry::from_raw(NonNull::new_unchecked(below.jump.cast_mut()));
-                let (near_depth, far) = near
-                    .links()
-                    .map_or((0, below.jump), |links| (links.depth, links.jump));
-                let far_depth = Entry::from_raw(NonNull::new_unchecked(far.cast_mut()))
-                    .links()
-                    .map_or(0, |links| links.depth);
-                let equal =
-                    below.depth.wrapping_sub(near_depth) == near_depth.wrapping_sub(far_depth);
-                (
-                    below.depth + 1,
-                    if equal {
-                        far
-                    } else {
-                        next.raw().as_ptr().cast_const()
-                    },
-                )
+                let depth = below.depth + 1;
+                let anchor = if below.depth.is_multiple_of(ANCHOR_INTERVAL) {
+                    next
+                } else {
+                    next.jump()
+                };
+                let jump = if depth.is_multiple_of(ANCHOR_INTERVAL) {
+                    jump_of_anchor_above(anchor)
+                } else {
+                    anchor
+                };
+                (depth, jump.raw().as_ptr().cast_const())
             }
         };
         links.write(Links {
@@ -425,6 +425,18 @@ unsafe fn link(entry: NonNull<u8>, next: Entry<'_>) -> NonNull<Header> {
             next: AtomicPtr::new(next.raw().as_ptr()),
         });
         header
+    }
+}
+
+/// Combines two consecutive jumps of equal length into one. Otherwise the jump leads to `previous`.
+fn jump_of_anchor_above(previous: Entry<'_>) -> Entry<'_> {
+    let depth = |entry: Entry<'_>| entry.links().map_or(0, |links| links.depth);
+    let near = previous.jump();
+    let far = near.jump();
+    if depth(previous).wrapping_sub(depth(near)) == depth(near).wrapping_sub(depth(far)) {
+        far
+    } else {
+        previous
     }
 }
 
@@ -525,6 +537,34 @@ impl<'a> Entry<'a> {
         Some(unsafe { Self::from_raw(next) })
     }
 
+    /// A much older version of the key, or the entry itself if it has no jump.
+    #[inline]
+    fn jump(self) -> Self {
+        let Some(links) = self.links() else {
+            return self;
+        };
+        // SAFETY: `jump` is of the same arena, not null, and was written before this entry was published.
+        unsafe { Self::from_raw(NonNull::new_unchecked(links.jump.cast_mut())) }
+    }
+
+    /// Loads the header into the CPU cache.
+    #[inline]
+    pub(super) fn touch_header(self) {
+        black_box(self.header().value_len);
+    }
+
+    /// Loads the end of the key into the CPU cache. Waits for the header.
+    #[inline]
+    pub(super) fn touch_key(self) {
+        black_box(self.key().last().copied());
+    }
+
+    /// Loads what the next version of the key will read into the CPU cache. Waits for the header.
+    #[inline]
+    pub(super) fn touch_links(self) {
+        black_box(self.links().map(|links| links.depth));
+    }
+
     /// Sets the next older version.
     ///
     /// REQUIRES: the entry has links; one writer at a time.
@@ -544,10 +584,7 @@ impl<'a> Entry<'a> {
     pub(super) fn visible(self, snapshot: SeqNo) -> Option<Self> {
         let mut entry = self;
         while entry.seqno() > snapshot {
-            let links = entry.links()?;
-            // SAFETY: `jump` is of the same arena, not null, and was written before this entry was
-            // published.
-            let jump = unsafe { Self::from_raw(NonNull::new_unchecked(links.jump.cast_mut())) };
+            let jump = entry.jump();
             entry = if jump.header != entry.header && jump.seqno() > snapshot {
                 jump
             } else {

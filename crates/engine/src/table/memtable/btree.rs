@@ -13,7 +13,7 @@
 //! range.
 //!
 //! **Split.** The writer builds the new leaves and a copy of their parent (and of further ancestors that split), then
-//! publishes them all with a single store to a child pointer or the root. Replaced nodes are left unchanged, so a
+//! publishes them all with a single store to a child pointer or the root. Replaced nodes keep their contents, so a
 //! reader inside one can continue.
 //!
 //! **Reuse.** Replaced nodes are recycled as new nodes of the same type. Each reuse increments the node's *generation*,
@@ -38,6 +38,9 @@ pub(crate) mod batch;
 pub(super) mod cursor;
 pub(super) mod insert;
 pub(crate) mod position;
+#[cfg(test)]
+#[cfg(not(loom))]
+mod tests;
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -71,6 +74,8 @@ const LAST_GENERATION: u32 = 127;
 const RECYCLE_DELAY: usize = if cfg!(all(test, loom)) { 0 } else { 4 };
 /// Flag in an inner node's `skip`: a search must first compare the skipped bytes.
 const VERIFY: u32 = 1 << 31;
+/// Flag in a leaf's `skip`: the leaf is no longer in the tree.
+const REPLACED: u32 = 1 << 31;
 
 #[repr(C, align(256))]
 struct Leaf<const L: usize> {
@@ -173,6 +178,24 @@ impl<const L: usize> Leaf<L> {
         }
     }
 
+    /// The offset of the windows in the keys.
+    #[inline]
+    fn skip(&self) -> usize {
+        (self.skip.load(Ordering::Relaxed) & !REPLACED) as usize
+    }
+
+    #[inline]
+    fn is_replaced(&self) -> bool {
+        self.skip.load(Ordering::Relaxed) & REPLACED != 0
+    }
+
+    /// Whether two keys have the same window, so that a search must read them.
+    fn has_equal_windows(&self) -> bool {
+        let order = self.order.load(Ordering::Relaxed);
+        let window = |rank| self.window[order_slot(order, rank)].load(Ordering::Relaxed);
+        (1..order_len(order)).any(|rank| window(rank - 1) == window(rank))
+    }
+
     /// Returns the newest version of the key in a slot. `None` only if the node is being recycled or the slot was never
     /// used.
     #[inline]
@@ -192,7 +215,7 @@ impl<const L: usize> Leaf<L> {
     #[inline]
     fn find(&self, order: u64, key: &[u8]) -> Option<LeafPosition<'_>> {
         let len = order_len(order).min(L);
-        let wanted = window(key, self.skip.load(Ordering::Relaxed) as usize);
+        let wanted = window(key, self.skip());
         let mut low = 0;
         for window in &self.window[..len] {
             low += usize::from(window.load(Ordering::Relaxed) < wanted);
@@ -229,7 +252,7 @@ impl<const L: usize> Leaf<L> {
 
     /// Fills the next free slot and publishes it at `rank`. REQUIRES: the writer lock is held and the leaf is not full.
     fn push(&self, order: u64, rank: usize, key: &[u8], entry: NonNull<Header>) {
-        let window = window(key, self.skip.load(Ordering::Relaxed) as usize);
+        let window = window(key, self.skip());
         self.push_window(order, rank, window, entry);
     }
 
@@ -274,6 +297,25 @@ impl<const I: usize> Inner<I> {
         Some(unsafe { Entry::from_raw(entry) })
     }
 
+    /// The last child whose window `is_before` a position. Counts over every eighth window, then within the selected
+    /// group of eight. The comparisons of a pass are independent and branch-free.
+    #[inline]
+    fn last_child(&self, is_before: impl Fn(u64) -> bool) -> usize {
+        let count = |i: usize| {
+            let window = self.window.get(i);
+            usize::from(window.is_some_and(|window| is_before(window.load(Ordering::Relaxed))))
+        };
+        let mut groups = 0;
+        for group in 1..I.div_ceil(8) {
+            groups += count(8 * group);
+        }
+        let mut last = 8 * groups;
+        for i in 1..8 {
+            last += count(8 * groups + i);
+        }
+        last
+    }
+
     /// Returns the index of the child whose range contains `key`. The result is arbitrary if the node is being
     /// recycled.
     #[inline]
@@ -297,26 +339,12 @@ impl<const I: usize> Inner<I> {
             }
         }
         let wanted = window(key, (skip & !VERIFY) as usize);
-        // Find the last child whose separator has a smaller window, in two passes: count over every eighth window, then
-        // within the selected group of eight. The comparisons of a pass are independent and branch-free.
-        let smaller = |i: usize| {
-            let window = self.window.get(i);
-            usize::from(window.is_some_and(|window| window.load(Ordering::Relaxed) < wanted))
-        };
-        let mut groups = 0;
-        for group in 1..I.div_ceil(8) {
-            groups += smaller(8 * group);
-        }
-        let mut base = 8 * groups;
-        for i in 1..8 {
-            base += smaller(8 * groups + i);
-        }
-        let mut ties = base + 1;
-        while ties < len && self.window[ties].load(Ordering::Relaxed) == wanted {
-            ties += 1;
+        let mut low = self.last_child(|window| window < wanted);
+        if low + 1 >= len || self.window[low + 1].load(Ordering::Relaxed) != wanted {
+            return low;
         }
         // Among separators with the same window: the last that is not greater than the key.
-        let (mut low, mut high) = (base, ties - 1);
+        let mut high = self.last_child(|window| window <= wanted).min(len - 1);
         while low < high {
             let middle = (low + high).div_ceil(2);
             let Some(separator) = self.separator(middle) else {
@@ -907,14 +935,16 @@ impl<const L: usize, const I: usize> Tree<L, I> {
                 || order_slot(order, L - 1) == L - 1 && order_slot(order, L - 2) == L - 2);
         let descending =
             rank == 0 && order_slot(order, 0) == L - 1 && order_slot(order, 1) == L - 2;
-        let (left, separator, right, replaced) = if ascending {
+        let (left, separator, right) = if ascending {
             let shared = Bounds {
                 low: Some(new),
                 high: bounds.high,
             }
             .shared();
             let right = self.new_leaf(writer, shared, &[entry]);
-            (leaf_link, entry, link_to_leaf(right), false)
+            let high = Some(new);
+            let left = self.narrow_leaf(writer, leaf_link, &Bounds { high, ..bounds });
+            (left, entry, link_to_leaf(right))
         } else if descending && let Some(first) = leaf.at(order, 0) {
             let shared = Bounds {
                 low: bounds.low,
@@ -922,7 +952,9 @@ impl<const L: usize, const I: usize> Tree<L, I> {
             }
             .shared();
             let left = self.new_leaf(writer, shared, &[entry]);
-            (link_to_leaf(left), first.raw(), leaf_link, false)
+            let low = Some(first);
+            let right = self.narrow_leaf(writer, leaf_link, &Bounds { low, ..bounds });
+            (link_to_leaf(left), first.raw(), right)
         } else {
             let mut all = [entry; MAX_LEAF + 1];
             for position in (0..L).filter_map(|i| Some((i, leaf.at(order, i)?))) {
@@ -942,12 +974,7 @@ impl<const L: usize, const I: usize> Tree<L, I> {
             }
             .shared();
             let right = self.new_leaf(writer, shared, &all[middle..=L]);
-            (
-                link_to_leaf(left),
-                separator.raw(),
-                link_to_leaf(right),
-                true,
-            )
+            (link_to_leaf(left), separator.raw(), link_to_leaf(right))
         };
         if bounds.high.is_none() {
             // The rightmost leaf was split, so its right half is the new rightmost leaf.
@@ -959,8 +986,12 @@ impl<const L: usize, const I: usize> Tree<L, I> {
         }
         let replaced_inners = self.publish(writer, path, left, separator, right);
         // Recycle only after publishing: a node must not be reused while it is reachable from the root.
-        if replaced && leaf.generation.load(Ordering::Relaxed) < LAST_GENERATION {
-            writer.free_leaves.push_back(NonNull::from(leaf));
+        if left != leaf_link && right != leaf_link {
+            leaf.skip
+                .store(leaf.skip() as u32 | REPLACED, Ordering::Relaxed);
+            if leaf.generation.load(Ordering::Relaxed) < LAST_GENERATION {
+                writer.free_leaves.push_back(NonNull::from(leaf));
+            }
         }
         for (depth, step) in path.iter().enumerate().rev() {
             if replaced_inners & (1 << depth) == 0 {
@@ -971,6 +1002,29 @@ impl<const L: usize, const I: usize> Tree<L, I> {
                 writer.free_inners.push_back(NonNull::from(inner));
             }
         }
+    }
+
+    /// The leaf for the keys of a full one whose range shrinks to `bounds`. It is an unpublished copy if later windows
+    /// tell the keys apart better. A leaf at an end of the tree skips nothing, so its windows are often all equal.
+    fn narrow_leaf(&self, writer: &mut Writer<L, I>, link: Link, bounds: &Bounds<'_>) -> Link {
+        let leaf = self.leaf(link);
+        if !leaf.has_equal_windows() {
+            return link;
+        }
+        let shared = bounds.shared();
+        if shared <= leaf.skip() {
+            return link;
+        }
+        let order = leaf.order.load(Ordering::Relaxed);
+        let mut entries = [NonNull::dangling(); L];
+        for (rank, raw) in entries.iter_mut().enumerate() {
+            let Some(entry) = leaf.at(order, rank) else {
+                // Not reached: the leaf is full.
+                return link;
+            };
+            *raw = entry.raw();
+        }
+        link_to_leaf(self.new_leaf(writer, shared, &entries))
     }
 
     /// Publishes `new` in place of the node that `path` leads to.
@@ -996,18 +1050,7 @@ impl<const L: usize, const I: usize> Tree<L, I> {
             path = above;
             let inner = self.inner(step.inner);
             let (len, index) = (inner.len(), step.index);
-            let old_child = inner.child[index].load(Ordering::Relaxed);
             let bounds = self.bounds(above);
-            if len == I && index == len - 1 && left == old_child && bounds.high.is_none() {
-                // Ascending inserts: keep the full node and start a new one.
-                let bounds = Bounds {
-                    low: Some(self.entry(separator)),
-                    high: None,
-                };
-                let new = self.new_inner(writer, &bounds, &[(ptr::null_mut(), right)]);
-                (left, right) = (step.inner, link_to_inner(new));
-                continue;
-            }
             replaced |= 1 << above.len();
             let halves = Halves {
                 left,
@@ -1037,7 +1080,9 @@ impl<const L: usize, const I: usize> Tree<L, I> {
                 self.replace(above, new);
                 return replaced;
             }
-            let middle = len.div_ceil(2);
+            // Ascending inserts leave a full node behind.
+            let is_at_end = index == len - 1 && bounds.high.is_none();
+            let middle = if is_at_end { len } else { len.div_ceil(2) };
             let Some(up) = NonNull::new(children[middle].0) else {
                 // Not reached: only the first child has no separator, and `middle` is not 0.
                 return 0;

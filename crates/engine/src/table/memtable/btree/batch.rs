@@ -1,13 +1,14 @@
 //! Batched B+-tree lookups.
 
 use std::cmp::Ordering as Order;
+use std::hint::black_box;
 use std::ptr;
 
 use crate::base::key::window;
-use crate::base::prefetch::{prefetch_lines, prefetch_span};
+use crate::base::prefetch::{CACHE_LINE_BYTES, touch};
 use crate::base::sync::Ordering;
 use crate::table::memtable::arena::Entry;
-use crate::table::memtable::btree::{ENTRY_BYTES, Leaf, Link, Tree, is_leaf, order_len};
+use crate::table::memtable::btree::{Leaf, Link, Tree, is_leaf, order_len};
 
 /// State of one search: the current node and the index of the next child. A null link means that the search must
 /// restart.
@@ -36,16 +37,10 @@ impl<const L: usize, const I: usize> Tree<L, I> {
     pub(super) fn descend_all(&self, keys: &[&[u8]], descents: &mut [Descent]) {
         let link = self.root.load(Ordering::Acquire);
         descents.fill(Descent { link, index: 0 });
-        let mut descending = true;
-        while descending {
-            descending = false;
+        while descents.iter().any(Descent::is_at_inner) {
             for (descent, key) in descents.iter_mut().zip(keys) {
                 if descent.is_at_inner() {
-                    let inner = self.inner(descent.link);
-                    descent.index = inner.find(key);
-                    if let Some(child) = inner.child.get(descent.index) {
-                        prefetch_lines(child, 1);
-                    }
+                    descent.index = self.inner(descent.link).find(key);
                 }
             }
             for descent in descents.iter_mut().filter(|descent| descent.is_at_inner()) {
@@ -53,13 +48,30 @@ impl<const L: usize, const I: usize> Tree<L, I> {
                 descent.link = self
                     .child(descent.link, descent.index)
                     .unwrap_or(ptr::null_mut());
-                if descent.is_at_inner() {
-                    // Prefetch the inner node: the search reads all cache lines of its windows.
-                    prefetch_lines(self.inner(descent.link), 1);
-                    descending = true;
-                } else if !descent.link.is_null() {
-                    prefetch_lines(self.leaf(descent.link), 1);
-                }
+            }
+            for descent in descents.iter().filter(|it| !it.link.is_null()) {
+                self.touch_node(descent.link);
+            }
+        }
+    }
+
+    /// Loads what a search reads of a node into the CPU cache.
+    #[inline]
+    fn touch_node(&self, link: Link) {
+        const WORDS_PER_LINE: usize = CACHE_LINE_BYTES / size_of::<u64>();
+        if cfg!(loom) {
+            // Each load would add states to the model check.
+            return;
+        }
+        if is_leaf(link) {
+            let leaf = self.leaf(link);
+            for slot in (0..L).step_by(WORDS_PER_LINE) {
+                black_box(leaf.window[slot].load(Ordering::Relaxed));
+                black_box(leaf.entry[slot].load(Ordering::Relaxed));
+            }
+        } else {
+            for window in self.inner(link).window.iter().step_by(WORDS_PER_LINE) {
+                black_box(window.load(Ordering::Relaxed));
             }
         }
     }
@@ -84,9 +96,13 @@ impl<const L: usize, const I: usize> Tree<L, I> {
                 if !descent.link.is_null() {
                     *seen = self.leaf(descent.link).match_window(key);
                 }
-                if let WindowMatch::One(entry) = seen {
-                    prefetch_span(entry.raw().as_ptr().cast(), ENTRY_BYTES);
-                }
+            }
+            let entries = seen[..keys.len()].iter().filter_map(WindowMatch::entry);
+            entries.clone().for_each(Entry::touch_header);
+            for entry in entries {
+                entry.touch_links();
+                let value = entry.value();
+                touch(&value[..value.len().min(TOUCHED_VALUE_BYTES)]);
             }
             for (at, ((descent, key), seen)) in descents.iter().zip(keys).zip(seen).enumerate() {
                 let head = match seen {
@@ -105,6 +121,8 @@ impl<const L: usize, const I: usize> Tree<L, I> {
 
 /// Number of keys whose entries are prefetched together: few enough to stay in the L1 cache until they are read.
 const PREFETCH_BATCH_SIZE: usize = 32;
+/// This much of a value is loaded with its entry.
+const TOUCHED_VALUE_BYTES: usize = 512;
 
 /// The result of matching a key's window against a leaf.
 #[derive(Clone, Copy)]
@@ -115,12 +133,22 @@ enum WindowMatch<'a> {
     Unsure,
 }
 
+impl<'a> WindowMatch<'a> {
+    #[inline]
+    fn entry(&self) -> Option<Entry<'a>> {
+        match *self {
+            Self::One(entry) => Some(entry),
+            Self::None | Self::Unsure => None,
+        }
+    }
+}
+
 impl<const L: usize> Leaf<L> {
     /// Matches `key` by window only. The result is valid only if the leaf's generation is unchanged afterwards.
     #[inline]
     fn match_window(&self, key: &[u8]) -> WindowMatch<'_> {
         let len = order_len(self.order.load(Ordering::Acquire)).min(L);
-        let wanted = window(key, self.skip.load(Ordering::Relaxed) as usize);
+        let wanted = window(key, self.skip());
         let mut equal = 0_u32;
         for (slot, window) in self.window[..len].iter().enumerate() {
             equal |= u32::from(window.load(Ordering::Relaxed) == wanted) << slot;

@@ -39,6 +39,8 @@ pub(in crate::table::memtable) struct Cursor<const L: usize, const I: usize> {
     /// be null or come from a replaced leaf.
     ahead: [*const Header; L],
     is_ahead: bool,
+    /// Whether the rest of `heads` was loaded into the CPU cache.
+    is_touched: bool,
 }
 
 // SAFETY: its raw pointers are into the tree, which it keeps alive and which may be shared between
@@ -76,6 +78,7 @@ impl<const L: usize, const I: usize> Cursor<L, I> {
             newer_known: false,
             ahead: [ptr::null(); L],
             is_ahead: false,
+            is_touched: false,
         }
     }
 
@@ -114,6 +117,7 @@ impl<const L: usize, const I: usize> Cursor<L, I> {
             return None;
         }
         (self.len, self.position) = (len, position);
+        self.is_touched = false;
         Some(())
     }
 
@@ -193,7 +197,10 @@ impl<const L: usize, const I: usize> Cursor<L, I> {
     /// so a full scan such as a flush would otherwise take a CPU cache miss on each.
     fn prefetch_next_leaf(&mut self) {
         self.ahead = [ptr::null(); L];
-        self.is_ahead = true;
+        // A short scan ends in the first leaf that it steps to.
+        if !std::mem::replace(&mut self.is_ahead, true) {
+            return;
+        }
         let Some(above) = self.height.checked_sub(1) else {
             return;
         };
@@ -342,6 +349,18 @@ impl<const L: usize, const I: usize> Cursor<L, I> {
         } else {
             self.next_leaf();
         }
+        if !self.is_touched {
+            self.touch_rest();
+        }
+    }
+
+    /// Loads the keys that a forward scan will read in this leaf into the CPU cache.
+    fn touch_rest(&mut self) {
+        self.is_touched = true;
+        let rest = self.heads.get(self.position..self.len).unwrap_or_default();
+        let entries = rest.iter().flatten().map(|&raw| self.tree.entry(raw));
+        entries.clone().for_each(Entry::touch_header);
+        entries.for_each(Entry::touch_key);
     }
 
     pub(in crate::table::memtable) fn prev(&mut self) {

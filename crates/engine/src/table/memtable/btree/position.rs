@@ -4,13 +4,13 @@
 //!
 //! Invariant: only a full leaf is split or replaced, and it then stays full until it is recycled. So a leaf that has
 //! the position's generation and is not full is still in the tree, and covers the same keys as when it was found. If
-//! its order word is unchanged too, so is the rank. In any other case the position is ignored.
+//! its order word is unchanged too, so is the rank. A full leaf may have lost a part of its range, but has all its keys
+//! unless it is marked as replaced. In any other case the position is ignored.
 #![allow(unsafe_code, reason = "follows links to the nodes in the tree's arena")]
 
 use std::ptr;
 use std::sync::atomic::AtomicU64;
 
-use crate::base::prefetch::prefetch_span;
 use crate::base::sync::Ordering;
 use crate::table::memtable::arena::Entry;
 use crate::table::memtable::btree::batch::Descent;
@@ -18,8 +18,6 @@ use crate::table::memtable::btree::{LeafPosition, Link, Tree, order_len, order_s
 
 /// The most keys that [`Tree::locate`] takes at once.
 pub(crate) const LOCATE_KEYS: usize = 16;
-/// Bytes of an entry that hold its header and a short key.
-const KEY_BYTES: usize = 48;
 
 /// Where a key was, or would have been inserted, in one memtable.
 #[derive(Clone, Copy, Debug)]
@@ -91,9 +89,8 @@ impl<const L: usize, const I: usize> Tree<L, I> {
         let at = leaf.find(order, key)?;
         if order_len(order) >= L && at.found.is_none() {
             // The insert will split the leaf, which reads all its keys.
-            for entry in &leaf.entry {
-                prefetch_span(entry.load(Ordering::Relaxed).cast(), KEY_BYTES);
-            }
+            let entries = (0..L).filter_map(|slot| leaf.entry(slot));
+            entries.for_each(Entry::touch_header);
         }
         self.leaf_unchanged(link).then_some(Position {
             tree: self.id,
@@ -112,7 +109,7 @@ impl<const L: usize, const I: usize> Tree<L, I> {
         }
         let leaf = self.leaf(position.leaf);
         let order = leaf.order.load(Ordering::Acquire);
-        if order_len(order) >= L {
+        if order_len(order) >= L && (!position.is_found || leaf.is_replaced()) {
             return None;
         }
         let rank = usize::from(position.rank);
