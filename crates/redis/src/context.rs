@@ -194,7 +194,9 @@ pub struct Context {
     /// Durability that a write must reach before it is acknowledged.
     pub durability: Durability,
     /// The write set. `Some` only inside a transaction.
-    pub write_set: Option<WriteSet>,
+    pub write_set: Option<Box<WriteSet>>,
+    /// The empty write set that an attempt holds while this context has borrowed its own.
+    spare_write_set: Option<Box<WriteSet>>,
     /// Keys that the next transaction depends on.
     pub watched: Vec<Watched>,
     /// Indexes in `watched` of the keys that the running command was the first to write.
@@ -282,6 +284,7 @@ impl Context {
             out: ReplyBuffer::new(),
             db: 0,
             write_set: None,
+            spare_write_set: None,
             watched: Vec::new(),
             newly_touched: Vec::new(),
             notify_flags: 0,

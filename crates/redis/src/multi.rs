@@ -132,10 +132,9 @@ impl CommandList {
 
     /// The keys that the commands declare.
     pub fn keys(&self) -> impl Iterator<Item = &[u8]> {
-        self.commands().flat_map(|(command, args)| {
-            let positions = command.map(|command| command.key_positions(args));
-            positions.into_iter().flatten().map(move |at| args.get(at))
-        })
+        self.commands()
+            .filter_map(|(command, args)| Some((command?, args)))
+            .flat_map(|(command, args)| command.key_positions(args).map(move |at| args.get(at)))
     }
 
     /// Whether a command scans or deletes keys or databases that its arguments do not name. The read set cannot

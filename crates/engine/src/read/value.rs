@@ -17,8 +17,13 @@ pub struct Value {
     is_typed: bool,
 }
 
+/// A copy of up to this many bytes needs no allocation.
+const SHORT_BYTES: usize = 30;
+
 #[derive(Clone)]
 enum Repr {
+    /// The length, and the bytes.
+    Short(u8, [u8; SHORT_BYTES]),
     Owned(Box<[u8]>),
     Block(BlockSlice),
     Blob(Arc<BlobValue>),
@@ -27,7 +32,12 @@ enum Repr {
 impl Value {
     /// A copy of `bytes`.
     pub(crate) fn copied(bytes: &[u8]) -> Self {
-        Repr::Owned(bytes.into()).into()
+        if bytes.len() > SHORT_BYTES {
+            return Repr::Owned(bytes.into()).into();
+        }
+        let mut short = [0; SHORT_BYTES];
+        short[..bytes.len()].copy_from_slice(bytes);
+        Repr::Short(bytes.len() as u8, short).into()
     }
 
     /// Sets whether the value is typed.
@@ -57,6 +67,7 @@ impl Value {
     /// Converts into a vector. Copies the bytes unless this value is their only owner.
     pub fn into_vec(self) -> Vec<u8> {
         match self.repr {
+            Repr::Short(..) => self.to_vec(),
             Repr::Owned(bytes) => bytes.into_vec(),
             Repr::Block(slice) => slice.to_vec(),
             Repr::Blob(value) => match Arc::try_unwrap(value) {
@@ -118,6 +129,7 @@ impl Deref for Value {
     #[inline]
     fn deref(&self) -> &[u8] {
         match &self.repr {
+            Repr::Short(len, bytes) => &bytes[..usize::from(*len)],
             Repr::Owned(bytes) => bytes,
             Repr::Block(slice) => slice,
             Repr::Blob(value) => value,

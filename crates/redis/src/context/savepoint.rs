@@ -30,7 +30,7 @@ impl Context {
         // Only writes outside a transaction touch watched keys, and savepoints nest only inside one.
         self.newly_touched.clear();
         Savepoint {
-            write_set: self.write_set.as_mut().map(write_set::WriteSet::savepoint),
+            write_set: self.write_set.as_mut().map(|writes| writes.savepoint()),
             batch: self.batch.savepoint(),
             plain: self.plain.batch.savepoint(),
             plain_commands: self.plain.commands,

@@ -18,7 +18,8 @@ impl Context {
     pub(crate) fn enter(&mut self, txn: &mut Txn) {
         std::mem::swap(&mut self.batch, &mut txn.batch);
         std::mem::swap(self.scans.get_mut(), &mut txn.scans);
-        self.write_set = Some(std::mem::take(&mut txn.writes));
+        let spare = self.spare_write_set.take().unwrap_or_default();
+        self.write_set = Some(std::mem::replace(&mut txn.writes, spare));
         self.may_block = txn.may_block;
         self.is_latched = txn.is_latched;
         self.load_fence();
@@ -29,7 +30,8 @@ impl Context {
     pub(crate) fn leave(&mut self, txn: &mut Txn) {
         std::mem::swap(&mut self.batch, &mut txn.batch);
         std::mem::swap(self.scans.get_mut(), &mut txn.scans);
-        txn.writes = self.write_set.take().unwrap_or_default();
+        let writes = self.write_set.take().unwrap_or_default();
+        self.spare_write_set = Some(std::mem::replace(&mut txn.writes, writes));
         txn.needs_fresh_state |= std::mem::take(self.needs_fresh_state.get_mut());
     }
 

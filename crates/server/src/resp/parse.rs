@@ -152,6 +152,23 @@ fn peek_get_key(buffer: &[u8]) -> Option<(&[u8], &[u8])> {
     Some((key, rest.strip_prefix(b"\r\n")?))
 }
 
+/// Reads a line with `kind` and a number of up to three digits. Returns the number and the bytes after the line.
+#[inline]
+fn short_number(kind: u8, bytes: &[u8]) -> Option<(usize, &[u8])> {
+    let digit = |byte: &u8| usize::from(byte - b'0');
+    match bytes.strip_prefix(&[kind])? {
+        [a @ b'0'..=b'9', b'\r', b'\n', rest @ ..] => Some((digit(a), rest)),
+        [a @ b'1'..=b'9', b @ b'0'..=b'9', b'\r', b'\n', rest @ ..] => {
+            Some((10 * digit(a) + digit(b), rest))
+        }
+        [a @ b'1'..=b'9', b @ b'0'..=b'9', c @ b'0'..=b'9', rest @ ..] => {
+            let number = 100 * digit(a) + 10 * digit(b) + digit(c);
+            Some((number, rest.strip_prefix(b"\r\n")?))
+        }
+        _ => None,
+    }
+}
+
 impl Parser {
     /// Creates a parser for a new stream. `max_bulk` limits the bytes of an argument, and `max_request` those of a
     /// whole request (capped at 2 GiB).
@@ -214,6 +231,11 @@ impl Parser {
     /// A protocol error, from which the stream cannot recover.
     pub fn next(&mut self, buffer: &[u8]) -> Result<ParseStatus, ProtocolError> {
         if self.missing.is_none() {
+            if let Some(end) = self.whole_request(buffer) {
+                self.start = end;
+                self.at = end;
+                return Ok(ParseStatus::Request);
+            }
             // Skip empty requests, which get no reply.
             loop {
                 self.is_unquoted = false;
@@ -257,6 +279,25 @@ impl Parser {
         self.missing = None;
         self.start = self.at;
         Ok(ParseStatus::Request)
+    }
+
+    /// The fast path, for a complete request in the usual encoding that is far from the limits. Returns its end.
+    #[inline]
+    fn whole_request(&mut self, buffer: &[u8]) -> Option<usize> {
+        let (count, mut rest) = short_number(b'*', buffer.get(self.start..)?)?;
+        if count == 0 || self.is_unauthenticated {
+            return None;
+        }
+        self.is_unquoted = false;
+        self.spans.clear();
+        for _ in 0..count {
+            let (length, argument) = short_number(b'$', rest)?;
+            rest = argument.get(length + 2..)?;
+            let at = buffer.len() - argument.len();
+            self.spans.push((at as u32, (at + length) as u32));
+        }
+        let end = buffer.len() - rest.len();
+        (end - self.start <= self.max_bulk.min(self.max_request)).then_some(end)
     }
 
     fn argument(&mut self, buffer: &[u8]) -> Result<bool, ProtocolError> {
@@ -574,6 +615,22 @@ mod tests {
             ("99999999999999999999", None),
         ] {
             assert_eq!(integer(text.as_bytes()), value, "{text}");
+        }
+    }
+
+    #[test]
+    fn the_fast_path_agrees_with_the_incremental_one() {
+        for length in ["0", "9", "10", "99", "100", "999", "1000", "01", "010"] {
+            let argument = "x".repeat(length.parse().unwrap());
+            for count in [1, 10, 100] {
+                let arguments = format!("${length}\r\n{argument}\r\n").repeat(count);
+                let bytes = format!("*{count}\r\n{arguments}PING\r\n").into_bytes();
+                assert_eq!(
+                    feed([&bytes[..]]),
+                    feed(bytes.chunks(1)),
+                    "{count} of {length}"
+                );
+            }
         }
     }
 

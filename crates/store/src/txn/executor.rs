@@ -166,7 +166,13 @@ impl Executor {
 
     /// The latches for these keys.
     pub fn latches_of<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) -> Vec<u64> {
-        keys.map(|key| xxh3_64_with_seed(key, self.seed)).collect()
+        /// Room for the keys of a usual pipeline.
+        const USUAL_KEYS: usize = 32;
+        let mut latches = Vec::with_capacity(USUAL_KEYS);
+        // Unlike `collect`, this turns nested iterators into plain loops.
+        keys.for_each(|key| latches.push(xxh3_64_with_seed(key, self.seed)));
+        latches.dedup();
+        latches
     }
 
     /// Starts a job that is expected to use the keys of `latches`. It may use others.

@@ -19,7 +19,7 @@ pub struct Txn {
     /// The writes of finished steps, and the read set as conditions.
     pub batch: Batch,
     /// The writes so far, which later steps see.
-    pub writes: WriteSet,
+    pub writes: Box<WriteSet>,
     /// The ranges scanned so far.
     pub scans: Scans,
     /// Whether the attempt runs on the blocking pool.

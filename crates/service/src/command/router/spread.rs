@@ -83,7 +83,7 @@ fn run_handler(context: &mut Context, request: &CommandRequest, reads: &Reads) -
     let (Some(command), args) = request.commands.get(0) else {
         return Ok(());
     };
-    let writes = context.write_set.insert(WriteSet::default());
+    let writes = context.write_set.insert(Box::<WriteSet>::default());
     for (key, found) in reads {
         writes.record_read(&context.ns, key, found);
     }
