@@ -57,7 +57,19 @@ pub(crate) fn fetch(s: &mut Context, key: &[u8]) -> Result<Option<Fields>, Comma
 
 /// Loads a hash to add fields to it, or creates one.
 pub(crate) fn fetch_or_new(s: &mut Context, key: &[u8]) -> Result<Fields, CommandError> {
-    let found = match fetch(s, key)? {
+    let found = Collection::fetch_without_pages(s, key, Type::Hash)?;
+    load_or_new(s, key, found)
+}
+
+/// The rest of [`fetch_or_new`], after the metadata was `found`.
+#[inline]
+fn load_or_new(
+    s: &mut Context,
+    key: &[u8],
+    found: Option<Box<Collection>>,
+) -> Result<Fields, CommandError> {
+    let found = found.map(|found| found.with_pages(s)).transpose()?;
+    let found = match found.map(Fields) {
         // If all fields have expired, the hash counts as deleted, and new fields must not inherit the key's expiry.
         Some(hash) if hash.0.expiry.is_some() => delete_if_all_expired(s, hash)?,
         found => found,
@@ -256,7 +268,15 @@ fn set_all(s: &mut Context, args: Args<'_>, command: &str) -> Result<i64, Comman
             "ERR wrong number of arguments for '{command}' command"
         )));
     }
-    let mut hash = fetch_or_new(s, args.get(1))?;
+    let mut found = Collection::fetch_without_pages(s, args.get(1), Type::Hash)?;
+    if let Some(hash) = &mut found
+        && overwrite_one(s, hash, pairs)?
+    {
+        hash.store(s, false)?;
+        s.event(notify::HASH, "hset", args.get(1));
+        return Ok(0);
+    }
+    let mut hash = load_or_new(s, args.get(1), found)?;
     let mut new = 0;
     for at in (0..pairs.len()).step_by(2) {
         s.check_size(&[], pairs.get(at + 1).len())?;
@@ -265,6 +285,21 @@ fn set_all(s: &mut Context, args: Args<'_>, command: &str) -> Result<i64, Comman
     hash.store(s)?;
     s.event(notify::HASH, "hset", args.get(1));
     Ok(new)
+}
+
+/// The fast path for one existing field of a paged hash. Returns whether it has written the field.
+#[inline]
+fn overwrite_one(
+    s: &mut Context,
+    hash: &mut Collection,
+    pairs: Args<'_>,
+) -> Result<bool, CommandError> {
+    let has_expiring_fields = !hash.meta.is_empty();
+    if pairs.len() != 2 || !hash.has_unread_pages() || has_expiring_fields {
+        return Ok(false);
+    }
+    s.check_size(&[], pairs.get(1).len())?;
+    hash.overwrite_in_pages(s, (pairs.get(0), &stored(pairs.get(1), None)))
 }
 
 pub(crate) fn hset(s: &mut Context, args: Args<'_>) -> CommandResult {

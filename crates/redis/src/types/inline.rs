@@ -64,7 +64,7 @@ pub(super) struct Row {
 
 /// The parts of the encoded row at the start of `bytes`: its lengths, its key and its value.
 #[inline]
-fn split_row(bytes: &[u8]) -> Option<[&[u8]; 3]> {
+pub(super) fn split_row(bytes: &[u8]) -> Option<[&[u8]; 3]> {
     let (key, value, lengths) = match *bytes {
         [key @ ..0x80, value @ ..0x80, ..] => (key.into(), value.into(), LENGTHS_BYTES),
         _ => read_long_lengths(bytes)?,
@@ -75,11 +75,37 @@ fn split_row(bytes: &[u8]) -> Option<[&[u8]; 3]> {
 }
 
 /// The lengths of a row's key and value, and how many bytes those take.
+#[inline(never)]
 fn read_long_lengths(row: &[u8]) -> Option<(usize, usize, usize)> {
     let mut r = Reader::new(row);
     let key = r.varint_u32()? as usize;
     let value = r.varint_u32()? as usize;
     Some((key, value, r.position()))
+}
+
+/// Whether the encoded row at a position of `bytes` has this key.
+#[inline(always)]
+pub(super) fn has_key(bytes: &[u8], at: usize, key: &[u8]) -> bool {
+    match bytes.get(at..at + LENGTHS_BYTES + key.len()) {
+        Some([len @ ..0x80, ..0x80, other @ ..]) => {
+            // Names in one collection often have the same length and the same beginning, so compare their ends first.
+            other.last_chunk::<2>() == key.last_chunk()
+                && usize::from(*len) == key.len()
+                && other == key
+        }
+        Some(_) => split_row(&bytes[at..]).is_some_and(|[_, other, _]| other == key),
+        None => false,
+    }
+}
+
+/// Appends an encoded row.
+#[inline]
+pub(super) fn put_row(out: &mut Vec<u8>, key: &[u8], value: &[u8]) {
+    out.reserve(2 * MAX_VARINT_U32_LEN + key.len() + value.len());
+    put_varint_u64(out, key.len() as u64);
+    put_varint_u64(out, value.len() as u64);
+    out.extend_from_slice(key);
+    out.extend_from_slice(value);
 }
 
 /// The size of the encoded row at the start of `bytes`.
@@ -207,10 +233,8 @@ impl InlineTable {
 
     /// Index of the row with this key.
     pub(crate) fn find(&self, key: &[u8]) -> Option<usize> {
-        // Names in one collection often have the same length and the same beginning, so compare their ends first.
-        let last = key.last();
-        self.iter()
-            .position(|(other, _)| other.last() == last && other == key)
+        let is_it = |row: &Row| has_key(&self.bytes, row.at as usize, key);
+        self.rows.iter().position(is_it)
     }
 
     /// Index of the first row that is not before a position. The rows before it must come first.
@@ -272,12 +296,7 @@ impl InlineTable {
             self.compact();
         }
         let at = self.bytes.len();
-        self.bytes
-            .reserve(2 * MAX_VARINT_U32_LEN + key.len() + value.len());
-        put_varint_u64(&mut self.bytes, key.len() as u64);
-        put_varint_u64(&mut self.bytes, value.len() as u64);
-        self.bytes.extend_from_slice(key);
-        self.bytes.extend_from_slice(value);
+        put_row(&mut self.bytes, key, value);
         self.encoded_bytes += self.bytes.len() - at;
         Row {
             at: at as u32,

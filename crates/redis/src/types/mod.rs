@@ -330,9 +330,17 @@ impl Collection {
         key: &[u8],
         found: &KeyEntry,
     ) -> Result<Box<Self>, CommandError> {
-        let mut collection = Self::of(key, found)?;
-        if collection.read_pages(s)? {
-            Ok(collection)
+        Self::of(key, found)?.with_pages(s)
+    }
+
+    /// Reads the pages, if there are any.
+    #[inline]
+    pub(crate) fn with_pages(
+        mut self: Box<Self>,
+        s: &mut Context,
+    ) -> Result<Box<Self>, CommandError> {
+        if self.read_pages(s)? {
+            Ok(self)
         } else {
             Err(DAMAGED)
         }
@@ -344,12 +352,23 @@ impl Collection {
         key: &[u8],
         kind: Type,
     ) -> Result<Option<Box<Self>>, CommandError> {
+        let found = Self::fetch_without_pages(s, key, kind)?;
+        found.map(|found| found.with_pages(s)).transpose()
+    }
+
+    /// Like [`Collection::fetch`], but the elements need [`Collection::with_pages`].
+    #[inline]
+    pub(crate) fn fetch_without_pages(
+        s: &mut Context,
+        key: &[u8],
+        kind: Type,
+    ) -> Result<Option<Box<Self>>, CommandError> {
         s.spend(cost::ACCESS)?;
         let Some(found) = s.fetch(key)? else {
             return Ok(None);
         };
         require_type(&found, kind)?;
-        Self::load(s, key, &found).map(Some)
+        Self::of(key, &found).map(Some)
     }
 
     /// Loads a collection to read it.

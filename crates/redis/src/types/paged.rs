@@ -74,6 +74,24 @@ impl Collection {
         })
     }
 
+    /// Overwrites a field of a hash whose pages have not been read. Returns `false` if that needs the whole hash.
+    pub(crate) fn overwrite_in_pages(
+        &mut self,
+        s: &mut Context,
+        row: (&[u8], &[u8]),
+    ) -> Result<bool, CommandError> {
+        let Elements::External(external) = &mut self.rows else {
+            return Ok(false);
+        };
+        let Some(layout) = &mut external.layout else {
+            return Ok(false);
+        };
+        layout.overwrite(&external.location, row, |subkey| {
+            s.spend(2 * cost::ACCESS)?;
+            s.row(subkey)
+        })
+    }
+
     /// Deletes the pages, if there are any. The rows are then stored with the metadata again.
     pub(super) fn drop_pages(&mut self, s: &mut Context) -> CommandResult {
         let Some(pages) = self.pages.take() else {

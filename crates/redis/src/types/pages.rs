@@ -3,7 +3,7 @@
 //! An inline collection is rewritten whole, up to 4 KiB for one changed element. So when a command changes a small part
 //! of a larger table, the table becomes a page: a subkey that is never changed. The metadata then lists the table's
 //! rows as *pieces*: runs of rows in a page, and the rows that have changed since. Commands do not see this. They work
-//! on the same table, in the same order, which takes a point read for each page.
+//! on the same table, in the same order, which takes a point read for each page. Only [`overwrite`] needs no table.
 //!
 //! ```text
 //! layout := first page number varint | pages u8 | writes since the last merge u8 | piece*       in the metadata
@@ -29,6 +29,8 @@
 //!
 //! **After a crash** or a rollback, pages and metadata agree, because they are written in one batch. Orphaned pages are
 //! garbage like the subkeys of an external collection.
+
+mod overwrite;
 
 use std::ops::{Deref, Range};
 
@@ -162,6 +164,14 @@ impl Layout {
     }
 }
 
+/// The offsets of a page's rows, and that of its end.
+#[inline]
+fn offsets_of(page: &[u8]) -> Option<&[[u8; OFFSET_BYTES]]> {
+    // The first row follows the offsets.
+    let offsets = page.get(..get_u16(page, 0)?.into())?;
+    Some(offsets.as_chunks().0)
+}
+
 /// Adds the row at `r`, which reads the pieces. The bytes of `table` begin with them.
 #[inline]
 fn add_row(table: &mut InlineTable, r: &mut Reader<'_>) -> Option<()> {
@@ -184,9 +194,7 @@ fn add_run(
     let first = usize::from(r.u8()?);
     let len = usize::from(r.u8()?);
     let bytes = &table.bytes[position.clone()];
-    // The first row follows the offsets.
-    let offsets = bytes.get(..get_u16(bytes, 0)?.into())?;
-    let (offsets, _) = offsets.as_chunks::<OFFSET_BYTES>();
+    let offsets = offsets_of(bytes)?;
     let (end, starts) = offsets.get(first..=first + len)?.split_last()?;
     let end = usize::from(u16::from_le_bytes(*end));
     let run = bytes.get(u16::from_le_bytes(*starts.first()?).into()..end)?;

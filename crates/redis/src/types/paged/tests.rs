@@ -101,6 +101,52 @@ async fn a_hash_keeps_its_order_and_leaves_no_pages_behind() {
 }
 
 #[tokio::test]
+async fn overwriting_one_field_agrees_with_the_general_path() {
+    let redis = redis();
+    let mut rng = Rng::new(7);
+    // Some names are short, and some need two bytes for their length.
+    let name = |n: usize| format!("{n:0width$}", width = [1, 2, 9, 9, 9, 9, 130][n % 7]);
+    for step in 0..1_500 {
+        let field = name(rng.index(50));
+        let value = format!(
+            "{:0width$}",
+            rng.below(3),
+            width = [1, 8, 8, 8, 20, 140][rng.index(6)]
+        );
+        let (one, general) = if rng.chance(0.1) {
+            (format!("hdel k {field}"), format!("hdel g {field}"))
+        } else {
+            // Two pairs never take the fast path.
+            let pair = format!("{field} {value}");
+            (format!("hset k {pair}"), format!("hset g {pair} {pair}"))
+        };
+        assert_eq!(
+            run(&redis, &one).await,
+            run(&redis, &general).await,
+            "{step}"
+        );
+        assert_eq!(
+            run(&redis, "hgetall k").await,
+            run(&redis, "hgetall g").await,
+            "{step}"
+        );
+    }
+    assert_eq!(metadata(&redis, "k").unwrap()[1], PAGED_FORM);
+}
+
+#[tokio::test]
+async fn overwriting_a_field_keeps_the_expiry_of_the_key_and_ends_its_own() {
+    let redis = redis();
+    paged_hash(&redis).await;
+    run(&redis, "expire k 1000").await;
+    run(&redis, "hset k f1 new").await;
+    assert_eq!(run(&redis, "persist k").await, ":1");
+    run(&redis, "hexpire k 1000 fields 1 f2").await;
+    run(&redis, "hset k f2 new").await;
+    assert_eq!(check_subkeys(&redis), 1, "the TTL index is empty");
+}
+
+#[tokio::test]
 async fn a_list_that_is_its_own_source_and_target_keeps_its_elements() {
     let redis = redis();
     let mut model: VecDeque<String> = (0..60).map(|n| format!("{n:040}")).collect();
