@@ -5,6 +5,9 @@
 //! `@dangerous`, and may write if they allow all of `@write` except `@dangerous`. A user who may run every command on
 //! all keys has every permission. Administrative commands require the `admin` permission as well as a rule that allows
 //! them.
+//!
+//! The grants and roles of `firn user` name namespaces, which a key pattern cannot. They have rules of their own, so
+//! that `ACL LIST` shows all that a user may do, and `ACL SETUSER` accepts what it shows.
 
 use std::collections::BTreeMap;
 
@@ -21,6 +24,10 @@ use crate::resp::session::{
 };
 
 type CommandResult = Result<(), CommandError>;
+
+/// The beginnings of the rules that add a grant and a role.
+const GRANT_RULE: &str = "grant=";
+const ROLE_RULE: &str = "role=";
 
 /// The permissions of a pattern like `~app:*` or `%R~app:*`.
 fn grants_of(pattern: &str) -> Result<Vec<(Right, Vec<u8>)>, String> {
@@ -108,7 +115,11 @@ fn apply(
             user.passwords.clear();
         }
         "allkeys" => user.keys = vec!["~*".into()],
-        "resetkeys" => user.keys.clear(),
+        "resetkeys" => {
+            user.keys.clear();
+            user.grants.retain(|grant| grant.right == Right::Admin);
+            user.roles.clear();
+        }
         "allchannels" => user.channels = vec!["*".into()],
         "resetchannels" => user.channels.clear(),
         "allcommands" => user.commands = vec!["+@all".into()],
@@ -116,6 +127,20 @@ fn apply(
         "reset" => *user = new_user(),
         "sanitize-payload" | "skip-sanitize-payload" => {}
         "clearselectors" => {}
+        lower if lower.starts_with(GRANT_RULE) => {
+            let Ok(grant) = Grant::parse(&rule[GRANT_RULE.len()..]) else {
+                return rule_error("expected a permission such as grant=read:NAMESPACE/PREFIX");
+            };
+            if !user.grants.contains(&grant) {
+                user.grants.push(grant);
+            }
+        }
+        lower if lower.starts_with(ROLE_RULE) => {
+            let role = rule[ROLE_RULE.len()..].to_owned();
+            if !user.roles.contains(&role) {
+                user.roles.push(role);
+            }
+        }
         lower => match rule.chars().next() {
             Some('>') => {
                 let existing = [old_hashes, &user.passwords].concat();
@@ -262,6 +287,14 @@ pub(crate) fn deluser(s: &mut Session, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
+/// The rules that give a user access to keys.
+fn key_rules(user: &User) -> Vec<String> {
+    let grants = user.grants.iter().map(|it| format!("{GRANT_RULE}{it}"));
+    let roles = user.roles.iter().map(|it| format!("{ROLE_RULE}{it}"));
+    let patterns = user.keys.iter().cloned();
+    patterns.chain(grants).chain(roles).collect()
+}
+
 /// The `ACL SETUSER` rules that describe a user.
 fn rules(user: &User) -> Vec<String> {
     let mut rules = vec![if user.enabled { "on" } else { "off" }.to_owned()];
@@ -274,10 +307,10 @@ fn rules(user: &User) -> Vec<String> {
         .iter()
         .filter_map(|stored_hash| stored_hash.strip_prefix("sha256:"));
     rules.extend(digests.map(|digest| format!("#{digest}")));
-    rules.extend(user.keys.iter().cloned());
     if user.keys.is_empty() {
         rules.push("resetkeys".into());
     }
+    rules.extend(key_rules(user));
     rules.extend(user.channels.iter().map(|channel| format!("&{channel}")));
     if user.channels.is_empty() {
         rules.push("resetchannels".into());
@@ -303,6 +336,8 @@ fn all_users(s: &mut Session) -> Result<BTreeMap<String, User>, CommandError> {
     let is_configured = service.access().configured().default_password.is_some();
     if is_configured && let Some(user) = users.get_mut("default") {
         user.commands = vec!["+@all".into()];
+        // `~* +@all` includes them.
+        user.grants.clear();
     }
     Ok(users)
 }
@@ -357,7 +392,7 @@ pub(crate) fn getuser(s: &mut Session, args: Args<'_>) -> CommandResult {
     }
     for (field, value) in [
         ("commands", user.commands.join(" ")),
-        ("keys", user.keys.join(" ")),
+        ("keys", key_rules(user).join(" ")),
         (
             "channels",
             user.channels

@@ -246,6 +246,49 @@ async fn permissions_hold_for_keys_ranges_and_batches() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn acl_commands_show_and_remove_grants_and_roles() {
+    let (server, admin) = start_with_access_control(|_| {}).await;
+    let role = br#"{"grants":["read"]}"#;
+    let created = send(&server, &admin, "PUT", "/v1/roles/reader", role).await;
+    assert_eq!(created.status, 204);
+    create_user(&server, &admin, "root", &["admin"]).await;
+    let login = create_user(&server, &admin, "app", &["write:default/a%20"]).await;
+    let roles = br#"{"roles":["reader"]}"#;
+    let changed = send(&server, &admin, "PUT", "/v1/users/app", roles).await;
+    assert_eq!(changed.status, 204);
+    let statuses = async || {
+        let put = send(&server, &login, "PUT", "/v1/keys/a%201", b"1").await;
+        let get = send(&server, &login, "GET", "/v1/keys/a%201", b"").await;
+        (put.status, get.status)
+    };
+    assert_eq!(statuses().await, (204, 200));
+
+    let mut root = resp(&server, "root").await;
+    let keys = "grant=write:default/a%20 role=reader";
+    let rules = format!("app on resetkeys {keys} resetchannels");
+    for (command, shown) in [
+        ("ACL LIST", &*format!("user {rules}")),
+        ("ACL GETUSER app", keys),
+    ] {
+        let reply = root.line(command).await;
+        let is_shown = matches!(&reply, Reply::Array(items) if items.contains(&bulk(shown)));
+        assert!(is_shown, "{command}: {reply:?}");
+    }
+    assert_eq!(root.line("ACL SETUSER app resetkeys").await, ok());
+    assert_eq!(statuses().await, (403, 403));
+    for bad in ["grant=all", "role=missing"] {
+        let command = format!("ACL SETUSER app grant=read {bad}");
+        assert_ne!(root.line(&command).await, ok());
+    }
+    assert_eq!(statuses().await, (403, 403));
+    // An administrator stays one.
+    assert_eq!(root.line("ACL SETUSER root resetkeys").await, ok());
+    assert_eq!(root.line(&format!("ACL SETUSER {rules}")).await, ok());
+    assert_eq!(statuses().await, (204, 200));
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn permissions_hold_over_resp_and_grpc() {
     let (server, admin) = start_with_access_control(|_| {}).await;
     create_user(
