@@ -1,6 +1,7 @@
 //! Generates `/openapi.json` (OpenAPI 3.1) and `docs/reference/http.md` from [`OPERATIONS`] and [`PARAMETERS`]. Tests
 //! check that the router knows each operation and that the page is up to date.
 
+mod examples;
 mod json;
 mod operations;
 mod page;

@@ -88,6 +88,28 @@ async fn the_openapi_document_is_served() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_examples_of_the_reference_get_the_replies_that_it_shows() {
+    let page = firn_server::http::openapi::http_page();
+    let example = |name: &str| {
+        let (_, rest) = page
+            .split_once(&format!("### {name}\n\n```json\n"))
+            .unwrap();
+        rest.lines().next().unwrap()
+    };
+    let server = Running::start().await;
+    for (method, path, body, shown) in [
+        ("POST", "/v1/batch", example("Batch"), "BatchReply"),
+        ("POST", "/v1/mget", example("Mget"), "MgetReply"),
+        ("GET", "/v1/range", "", "Page"),
+        ("POST", "/v1/command", example("Command"), "CommandReply"),
+    ] {
+        let reply = server.send(method, path, &[], body.as_bytes()).await;
+        assert_eq!(reply.text(), example(shown));
+    }
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn administration_works() {
     let server = Running::start().await;
     for i in 0..100 {

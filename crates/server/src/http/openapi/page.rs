@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 
+use crate::http::openapi::examples::example_of;
 use crate::http::openapi::operations::{OPERATIONS, has_namespaced_route, need};
 use crate::http::openapi::parameters::PARAMETERS;
 use crate::http::openapi::schemas::schemas;
@@ -98,6 +99,9 @@ fn bodies() -> String {
     let mut section = String::from("\n## Bodies\n");
     for (name, schema) in schemas().as_object().into_iter().flatten() {
         section.push_str(&format!("\n### {name}\n\n"));
+        if let Some(example) = example_of(name) {
+            section.push_str(&format!("```json\n{example}\n```\n\n"));
+        }
         let Some(fields) = schema["properties"].as_object() else {
             section.push_str(&format!("Type: {}.\n", type_name(schema)));
             continue;
