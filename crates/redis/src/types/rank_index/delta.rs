@@ -53,12 +53,8 @@ pub(super) fn decode(bytes: &[u8], level: u8) -> impl Iterator<Item = Delta> {
     deltas.filter_map(|delta| {
         let (rows, positions) = delta.split_last()?;
         let append = |path, position: &u8| path << u8::BITS | u128::from(*position);
-        let path = match *positions {
-            [high, low] => u16::from_le_bytes([low, high]).into(),
-            _ => positions.iter().fold(0, append),
-        };
         Some(Delta {
-            path,
+            path: positions.iter().fold(0, append),
             rows: rows.cast_signed().into(),
         })
     })
@@ -72,15 +68,10 @@ pub(super) fn encode(deltas: &[Delta], level: u8, out: &mut Vec<u8>) {
         while rest != 0 {
             let rows = rest.clamp(i8::MIN.into(), i8::MAX.into());
             let path = delta.path.to_le_bytes();
-            // The two usual levels need no loop.
-            match level {
-                1 => out.extend([path[1], path[0], rows as u8]),
-                2 => out.extend([path[2], path[1], path[0], rows as u8]),
-                _ => {
-                    out.extend(path[..=level.into()].iter().rev());
-                    out.push(rows as u8);
-                }
+            for position in path[..=level.into()].iter().rev() {
+                out.push(*position);
             }
+            out.push(rows as u8);
             rest -= rows;
         }
     }

@@ -12,7 +12,6 @@
 //! level 0 has none.
 
 use super::delta::{self, Delta, MAX_CHILDREN, MAX_LEVEL};
-use crate::types::from_ordered;
 
 const HEADER_BYTES: usize = 6;
 /// Indexes of the columns that follow the key lengths.
@@ -65,14 +64,6 @@ fn read_number(bytes: &[u8]) -> u64 {
     }
 }
 
-/// The first eight bytes of the key `bytes[..len]`, padded with zeros. Keys whose windows differ sort like them.
-#[inline]
-fn window(bytes: &[u8], len: usize) -> u64 {
-    let first = from_ordered(bytes).unwrap_or_else(|| read_number(bytes).swap_bytes());
-    let bits = u8::BITS * len.min(size_of::<u64>()) as u32;
-    first & !u64::MAX.unbounded_shr(bits)
-}
-
 fn width_of(number: u64) -> usize {
     (u64::BITS - number.leading_zeros()).div_ceil(8) as usize
 }
@@ -95,18 +86,18 @@ impl Node {
         if level > MAX_LEVEL || !has_children || is_too_wide || end > bytes.len() {
             return None;
         }
-        let mut keys = vec![end; len + 1];
+        let mut keys = Vec::with_capacity(len + 1);
+        keys.push(end);
+        let mut next_end = |key_bytes: u64| {
+            end += key_bytes as usize;
+            end
+        };
         let column = &bytes[HEADER_BYTES..][..len * lengths];
-        if lengths == 1 {
-            for (key_end, length) in keys[1..].iter_mut().zip(column) {
-                end += usize::from(*length);
-                *key_end = end;
-            }
-        } else {
-            for (at, key_end) in keys[1..].iter_mut().enumerate() {
-                end += read_number(&column[at * lengths..][..lengths]) as usize;
-                *key_end = end;
-            }
+        match lengths {
+            1 => keys.extend(column.iter().map(|&byte| next_end(byte.into()))),
+            _ => keys.extend(
+                (0..len).map(|at| next_end(read_number(&column[at * lengths..][..lengths]))),
+            ),
         }
         let delta_bytes = bytes.len().checked_sub(end)?;
         let is_whole = match level {
@@ -167,7 +158,6 @@ impl Node {
         offset + at * width..offset + (at + 1) * width
     }
 
-    #[inline]
     pub(super) fn start(&self, at: usize) -> &[u8] {
         &self.bytes[self.keys[at]..self.keys[at + 1]]
     }
@@ -235,20 +225,15 @@ impl Node {
 
     /// The position of the child whose range contains `key`.
     pub(super) fn child_of(&self, key: &[u8]) -> usize {
-        let wanted = window(key, key.len());
         let mut low = 0;
-        let mut len = self.children_len();
-        while len > 1 {
-            let middle = low + len / 2;
-            let start = self.start(middle);
-            let other = window(&self.bytes[self.keys[middle]..], start.len());
-            let is_before = if other == wanted {
-                start <= key
+        let mut high = self.children_len();
+        while high - low > 1 {
+            let middle = low.midpoint(high);
+            if self.start(middle) <= key {
+                low = middle;
             } else {
-                other < wanted
-            };
-            low = std::hint::select_unpredictable(is_before, middle, low);
-            len -= len / 2;
+                high = middle;
+            }
         }
         low
     }
