@@ -142,7 +142,7 @@ fn expire_with(s: &mut Context, args: Args<'_>, unit: Unit, command: &str) -> Co
                 s.delete_found(key, &found)?;
                 s.event(notify::GENERIC, "del", key);
             } else {
-                s.set_expiry(key, Some(expiry))?;
+                s.set_or_renew_expiry(key, &found, expiry)?;
                 s.event(notify::GENERIC, "expire", key);
             }
             true

@@ -2,17 +2,41 @@
 
 use std::ops::Deref;
 
-use crate::context::Context;
+use firn_store::expiry::Expiry;
+
+use crate::context::{Context, KeyEntry};
 use crate::error::{CommandError, CommandResult};
 use crate::meter::cost;
 use crate::types::pages::{Pages, Usage};
 use crate::types::short_bytes::ShortBytes;
-use crate::types::{Collection, Elements};
+use crate::types::{Collection, Elements, INLINE_FORM};
 
 /// An inline table becomes a page when a command would rewrite more than this many bytes that it has not changed.
 const MAX_INLINE_UNCHANGED_BYTES: usize = 384;
 /// A paged table becomes inline when a command leaves no more than this many bytes unchanged.
 const MIN_PAGED_UNCHANGED_BYTES: usize = 192;
+
+impl Context {
+    /// Like [`Context::set_expiry`], for the key that `found` describes. An expiry that is renewed once is usually
+    /// renewed often, so a renewal gives an inline table pages. Most first expiries follow a write of the whole key.
+    pub(crate) fn set_or_renew_expiry(
+        &mut self,
+        key: &[u8],
+        found: &KeyEntry,
+        expiry: Expiry,
+    ) -> CommandResult {
+        let is_inline = found.is_typed && matches!(*found.value, [_, INLINE_FORM, ..]);
+        if is_inline
+            && found.expiry.is_some()
+            && found.value.len() > MAX_INLINE_UNCHANGED_BYTES
+            && let Some(mut collection) = Collection::decode(key, found)
+        {
+            collection.expiry = Some(expiry);
+            return collection.store(self, false);
+        }
+        self.set_expiry(key, Some(expiry))
+    }
+}
 
 impl Collection {
     /// The pages that must be read before the elements can be used.

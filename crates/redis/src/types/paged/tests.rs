@@ -198,6 +198,33 @@ async fn one_changed_element_logs_few_bytes_in_every_type() {
 }
 
 #[tokio::test]
+async fn renewing_an_expiry_logs_few_bytes_in_every_type() {
+    let elements: String = (0..80).map(|n| format!(" 1{n:012}")).collect();
+    let commands = [
+        ("hset k", "hgetall k"),
+        ("sadd k", "smembers k"),
+        ("zadd k", "zrange k 0 -1 withscores"),
+        ("rpush k", "lrange k 0 -1"),
+        ("xadd k *", "xrange k - +"),
+    ];
+    for (create, read) in commands {
+        let redis = redis();
+        run(&redis, &format!("{create}{elements}")).await;
+        let expected = run(&redis, read).await;
+        run(&redis, "expire k 1000").await;
+        assert_eq!(check_subkeys(&redis), 0, "a first expiry keeps it inline");
+        run(&redis, "expireat k 9000000000").await;
+        assert_eq!(run(&redis, "expiretime k").await, ":9000000000");
+        let before = logged_bytes(&redis);
+        assert_eq!(run(&redis, "expire k 3000").await, ":1");
+        let bytes = logged_bytes(&redis) - before;
+        assert!(bytes <= 200, "{create}: {bytes} bytes");
+        assert_eq!(check_subkeys(&redis), 1);
+        assert_eq!(run(&redis, read).await, expected);
+    }
+}
+
+#[tokio::test]
 async fn commands_on_keys_carry_the_elements_and_delete_the_pages() {
     for (command, target) in [("rename k r", "r"), ("copy k c", "c"), ("del k", "")] {
         let redis = redis();
@@ -211,6 +238,20 @@ async fn commands_on_keys_carry_the_elements_and_delete_the_pages() {
         if !target.is_empty() {
             assert_eq!(run(&redis, &format!("hgetall {target}")).await, fields);
         }
+    }
+}
+
+#[tokio::test]
+async fn a_value_that_grows_past_the_limit_makes_the_hash_external() {
+    // The field is in the metadata, or in the page.
+    for field in ["f00", "f01"] {
+        let redis = redis();
+        let fields: String = (0..100).map(|n| format!(" f{n:02} {n:036}")).collect();
+        run(&redis, &format!("hset k{fields}")).await;
+        run(&redis, &format!("hset k f00 {:036}", 1)).await;
+        assert_eq!(check_subkeys(&redis), 1);
+        run(&redis, &format!("hset k {field} {:0150}", 1)).await;
+        assert_eq!(subkeys(&redis).len(), 1 + 100, "{field}");
     }
 }
 

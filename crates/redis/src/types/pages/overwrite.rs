@@ -1,8 +1,7 @@
 //! Overwrites one value by editing the pieces, without putting the table together.
 //!
-//! This handles the usual case: the row is in the metadata or in the first page, and no page is due. Any other change
-//! takes the general path, which also enforces the size limit of a table. So a table can exceed that limit by the rows
-//! in its metadata.
+//! This handles the usual case: the row is in the metadata or in the first page, its value does not grow, and no page
+//! is due. Any other change takes the general path, which enforces the size limit of a table.
 
 use std::ops::{Deref, Range};
 
@@ -88,6 +87,10 @@ impl Layout {
             return Ok(false);
         }
         if let Some(piece) = survey.own_piece {
+            let row = split_row(&self.pieces[piece.start + 1..]);
+            if row.is_none_or(|[_, _, old]| value.len() > old.len()) {
+                return Ok(false);
+            }
             self.replace_piece(piece, 0..0, (key, value), 0..0);
             return Ok(true);
         }
@@ -95,6 +98,9 @@ impl Layout {
         let Some((index, old)) = page.as_deref().and_then(|page| find_in_page(page, key)) else {
             return Ok(false);
         };
+        if value.len() > old.len() {
+            return Ok(false);
+        }
         // A row that is in no run was deleted, or has a newer version in another page.
         let mut runs = survey.first_page_runs.iter();
         let Some(&(at, first, end)) = runs.find(|(_, first, end)| (*first..*end).contains(&index))
