@@ -449,6 +449,17 @@ async fn keys_that_a_script_reads_without_declaring_them_are_tracked() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_broadcast_without_a_prefix_widens_an_earlier_one() {
+    let (server, mut client, mut other) = start().await;
+    let track = "CLIENT TRACKING on BCAST PREFIX a";
+    client.pipeline(&["HELLO 3", track]).await;
+    assert_eq!(client.line("CLIENT TRACKING on BCAST").await, ok());
+    other.line("MSET a 1 b 1").await;
+    assert_eq!(next_invalidation(&mut client).await, keys(&["a", "b"]));
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn each_broadcast_prefix_has_its_own_message() {
     let (server, mut client, mut other) = start().await;
     let track = "CLIENT TRACKING on BCAST PREFIX a: PREFIX b:";

@@ -115,7 +115,9 @@ fn merge_options(s: &Session, options: Options) -> Result<TrackingOptions, Comma
                 Some(TrackingMode::Broadcast(old)) => old.clone(),
                 _ => Vec::new(),
             };
-            if prefixes.is_empty() && all.is_empty() {
+            if prefixes.is_empty() {
+                // The empty prefix covers the earlier ones.
+                all.clear();
                 prefixes.push(Vec::new());
             }
             check_prefixes(&all, &prefixes)?;
