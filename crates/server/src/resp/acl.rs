@@ -90,12 +90,13 @@ fn derive_grants(table: &Table, user: &mut User) -> Result<(), String> {
 }
 
 /// Changes a user by a rule of `ACL SETUSER`. `position` counts the rules from 1; `old_hashes` are the user's
-/// passwords before the command.
+/// passwords before the command. `keyless_roles` give no access to keys.
 fn apply(
     user: &mut User,
     rule: &str,
     position: usize,
     old_hashes: &[String],
+    keyless_roles: &[String],
 ) -> Result<(), String> {
     // Errors give the rule's position instead of its text, which may be a password, with or without its `>`.
     let rule_error = |detail: &str| {
@@ -118,7 +119,7 @@ fn apply(
         "resetkeys" => {
             user.keys.clear();
             user.grants.retain(|grant| grant.right == Right::Admin);
-            user.roles.clear();
+            user.roles.retain(|role| keyless_roles.contains(role));
         }
         "allchannels" => user.channels = vec!["*".into()],
         "resetchannels" => user.channels.clear(),
@@ -240,6 +241,12 @@ pub(crate) fn setuser(s: &mut Session, args: Args<'_>) -> CommandResult {
         .map(|rule| text(rule).map(str::to_owned));
     let rules: Vec<_> = rules.collect::<Result<_, _>>()?;
     let service = s.service().clone();
+    let mut keyless_roles = Vec::new();
+    if rules.iter().any(|it| it.eq_ignore_ascii_case("resetkeys")) {
+        let mut roles = wait(s, service.users())?.role;
+        roles.retain(|_, role| role.grants.iter().all(|it| it.right == Right::Admin));
+        keyless_roles.extend(roles.into_keys());
+    }
     let table = s.table;
     let is_password = name.starts_with('>');
     let (error_sender, error_receiver) = std::sync::mpsc::channel();
@@ -255,7 +262,7 @@ pub(crate) fn setuser(s: &mut Session, args: Args<'_>) -> CommandResult {
         let old_hashes = user.passwords.clone();
         let done = (1..)
             .zip(&rules)
-            .try_for_each(|(at, rule)| apply(&mut user, rule, at, &old_hashes));
+            .try_for_each(|(at, rule)| apply(&mut user, rule, at, &old_hashes, &keyless_roles));
         match done.and_then(|()| derive_grants(table, &mut user)) {
             Ok(()) => Ok(Some(user)),
             Err(detail) => {
@@ -333,6 +340,12 @@ fn all_users(s: &mut Session) -> Result<BTreeMap<String, User>, CommandError> {
         });
     }
     // In Redis's notation, a user without command rules can run nothing.
+    for user in users.values_mut() {
+        // Beside key patterns, this rule could stand for more than the user has.
+        if user.commands.is_empty() && user.keys.is_empty() {
+            user.commands = vec!["+@all".into()];
+        }
+    }
     let is_configured = service.access().configured().default_password.is_some();
     if is_configured && let Some(user) = users.get_mut("default") {
         user.commands = vec!["+@all".into()];
@@ -523,7 +536,7 @@ mod tests {
         let mut user = new_user();
         rules
             .split(' ')
-            .try_for_each(|rule| apply(&mut user, rule, 1, &[]))?;
+            .try_for_each(|rule| apply(&mut user, rule, 1, &[], &[]))?;
         derive_grants(&COMMANDS, &mut user)?;
         Ok(user)
     }
@@ -595,12 +608,12 @@ mod tests {
     fn passwords_are_added_and_removed() {
         let mut user = user("on >one >two").unwrap();
         assert_eq!(user.passwords.len(), 2);
-        apply(&mut user, "<one", 1, &[]).unwrap();
-        assert!(apply(&mut user, "<one", 1, &[]).is_err());
+        apply(&mut user, "<one", 1, &[], &[]).unwrap();
+        assert!(apply(&mut user, "<one", 1, &[], &[]).is_err());
         let digest = secret::Digest::of(b"x").to_string();
-        apply(&mut user, &format!("#{digest}"), 1, &[]).unwrap();
+        apply(&mut user, &format!("#{digest}"), 1, &[], &[]).unwrap();
         assert!(rules(&user).contains(&format!("#{digest}")));
-        apply(&mut user, &format!("!{digest}"), 1, &[]).unwrap();
+        apply(&mut user, &format!("!{digest}"), 1, &[], &[]).unwrap();
         assert_eq!(user.passwords.len(), 1);
     }
 }

@@ -265,7 +265,7 @@ async fn acl_commands_show_and_remove_grants_and_roles() {
 
     let mut root = resp(&server, "root").await;
     let keys = "grant=write:default/a%20 role=reader";
-    let rules = format!("app on resetkeys {keys} resetchannels");
+    let rules = format!("app on resetkeys {keys} resetchannels +@all");
     for (command, shown) in [
         ("ACL LIST", &*format!("user {rules}")),
         ("ACL GETUSER app", keys),
@@ -283,8 +283,26 @@ async fn acl_commands_show_and_remove_grants_and_roles() {
     assert_eq!(statuses().await, (403, 403));
     // An administrator stays one.
     assert_eq!(root.line("ACL SETUSER root resetkeys").await, ok());
-    assert_eq!(root.line(&format!("ACL SETUSER {rules}")).await, ok());
+    assert_eq!(root.line("ACL DELUSER app").await, Reply::Int(1));
+    assert_eq!(root.line(&format!("ACL SETUSER {rules} >app")).await, ok());
     assert_eq!(statuses().await, (204, 200));
+    assert_eq!(resp(&server, "app").await.line("GET b").await, Reply::Null);
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn resetkeys_keeps_a_role_without_access_to_keys() {
+    let (server, admin) = start_with_access_control(|_| {}).await;
+    let role = br#"{"grants":["admin"]}"#;
+    let created = send(&server, &admin, "PUT", "/v1/roles/ops", role).await;
+    assert_eq!(created.status, 204);
+    create_user(&server, &admin, "root", &["admin"]).await;
+    let login = create_user(&server, &admin, "ada", &["read"]).await;
+    let mut root = resp(&server, "root").await;
+    assert_eq!(root.line("ACL SETUSER ada role=ops RESETKEYS").await, ok());
+    for (path, status) in [("/v1/users", 200), ("/v1/keys/a", 403)] {
+        assert_eq!(send(&server, &login, "GET", path, b"").await.status, status);
+    }
     server.stop().await;
 }
 
