@@ -6,7 +6,7 @@ use firn_io::codec::Reader;
 
 use crate::Input;
 
-use firn_redis::types::rank_index::{Limits, Node, RankIndex, Ranks, Storage};
+use firn_redis::types::rank_index::{CachedNodes, Limits, Node, RankIndex, Ranks, Storage};
 
 const LIMITS: Limits = Limits {
     bucket_rows: 4,
@@ -85,7 +85,12 @@ pub fn rank_index(data: &[u8]) {
         ranks.skip(&[n], reverse, 5).expect("no storage error");
     }
     ranks.without(3..30).expect("no storage error");
-    let updated = index.update(&mut &mut nodes, (len, 0), &LIMITS);
+    let updated = index.update(
+        &mut &mut nodes,
+        &mut CachedNodes::default(),
+        (len, 0),
+        &LIMITS,
+    );
     updated.expect("no storage error");
 }
 
@@ -94,7 +99,7 @@ pub(crate) fn seed() -> Vec<u8> {
     let (mut nodes, len) = (Nodes(BTreeMap::new()), ROWS.into());
     let storage = &mut &mut nodes;
     let index = RankIndex::unbuilt(storage, len, &LIMITS).expect("no storage error");
-    let index = index.update(storage, (len, len), &LIMITS);
+    let index = index.update(storage, &mut CachedNodes::default(), (len, len), &LIMITS);
     let mut index = index.expect("no storage error").expect("an index");
     index.record(&[7], -1);
     index.record(&[7], 1);

@@ -21,6 +21,7 @@ use crate::key_counts::summary::Summaries;
 use crate::maxmemory::MaxMemory;
 use crate::message::Subscribers;
 use crate::scripts::Scripts;
+use crate::types::rank_index::NodeCache;
 
 /// Creates a namespace in a store that may have other shards. `SELECT` and `MOVE` create databases on first use.
 pub trait CreateNamespace: Send + Sync {
@@ -35,6 +36,7 @@ pub struct Redis {
     cursors: Cursors,
     pub(crate) key_counts: KeyCounts,
     pub(crate) key_summaries: Summaries,
+    pub(crate) rank_nodes: NodeCache,
     /// How many keys the read-only commands of jobs have found, and not found.
     pub(crate) job_lookups: [AtomicU64; 2],
     /// The number of this server's clients that wait in a blocking command.
@@ -65,6 +67,7 @@ impl Redis {
             cursors: Cursors::default(),
             key_counts: KeyCounts::default(),
             key_summaries: Summaries::default(),
+            rank_nodes: NodeCache::default(),
             job_lookups: Default::default(),
             blocked_clients: AtomicUsize::new(0),
             database_count: AtomicUsize::new(DATABASES),

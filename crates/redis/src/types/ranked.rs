@@ -197,7 +197,14 @@ impl Collection {
             Some(index) => index,
             None => RankIndex::unbuilt(&mut subkeys, len, &limits)?,
         };
-        let index = index.update(&mut subkeys, (len, added), &limits)?;
+        let mut cached = subkeys.s.redis().rank_nodes.take(&index);
+        let mut index = index.update(&mut subkeys, &mut cached, (len, added), &limits)?;
+        // Without deltas, each update reads its nodes anyway, to change their counts.
+        if let Some(index) = &mut index
+            && limits.metadata_delta_bytes > 0
+        {
+            s.redis().rank_nodes.keep(index, cached, s.store().random());
+        }
         self.replace_index(index);
         Ok(())
     }

@@ -11,6 +11,7 @@
 //! 1. It appends *changes* to the collection's metadata, which it writes anyway. Each adds a number to the bucket that
 //!    contains a key.
 //! 2. When they exceed [`Limits::change_bytes`], their buckets are looked up, and they become *deltas* of a few bytes.
+//!    The nodes for this lookup are usually [cached](CachedNodes).
 //! 3. When the deltas in the metadata exceed [`Limits::metadata_delta_bytes`], all move to the root.
 //! 4. When a node has more than [`Limits::node_delta_bytes`], it passes on all those of the child that has the most.
 //!
@@ -39,6 +40,7 @@
 //! derived data: if a node is missing or contradicts its parent, lookups scan instead, and the write that meets the
 //! node builds a new index.
 
+mod cache;
 mod delta;
 mod node;
 #[cfg(test)]
@@ -48,6 +50,8 @@ mod update;
 use std::borrow::Cow;
 use std::ops::Range;
 
+pub use cache::CachedNodes;
+pub(crate) use cache::NodeCache;
 use firn_io::codec::{Reader, put_bytes, put_u8, put_varint_u64};
 pub(crate) use node::Child;
 pub use node::Node;
@@ -226,7 +230,11 @@ impl RankIndex {
         let mut changes = Vec::with_capacity(16);
         while !r.is_empty() {
             let zigzag = r.varint_u64()?;
-            changes.push((r.bytes()?, (zigzag >> 1) as i64 ^ -((zigzag & 1) as i64)));
+            let key = r.bytes()?;
+            // The stamp of the node cache adds nothing.
+            if zigzag != 0 {
+                changes.push((key, (zigzag >> 1) as i64 ^ -((zigzag & 1) as i64)));
+            }
         }
         Some(changes)
     }

@@ -143,6 +143,10 @@ impl Node {
         &self.bytes
     }
 
+    pub(super) fn memory_bytes(&self) -> usize {
+        size_of::<Self>() + self.bytes.capacity() + size_of_val(&self.keys[..])
+    }
+
     /// 0 if the children are buckets, otherwise one more than their level.
     pub(crate) fn level(&self) -> u8 {
         self.bytes[0]

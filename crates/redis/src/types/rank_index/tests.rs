@@ -21,12 +21,13 @@ const TINY: Limits = Limits {
     split_bytes: 1_000,
 };
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct Memory {
     rows: BTreeSet<Vec<u8>>,
     nodes: BTreeMap<u32, Vec<u8>>,
     /// Rows visited and nodes read.
     reads: u64,
+    node_reads: usize,
     node_writes: u64,
     written_bytes: usize,
     rebuilds: u64,
@@ -37,6 +38,7 @@ impl Storage for &mut Memory {
 
     fn node(&mut self, number: u32) -> Result<Option<Vec<u8>>, Infallible> {
         self.reads += 1;
+        self.node_reads += 1;
         Ok(self.nodes.get(&number).cloned())
     }
 
@@ -87,6 +89,8 @@ struct Model {
     index: Option<RankIndex>,
     limits: Limits,
     added: u64,
+    cache: NodeCache,
+    stamps: Rng,
 }
 
 impl Model {
@@ -101,6 +105,8 @@ impl Model {
             index: None,
             limits,
             added: 0,
+            cache: NodeCache::default(),
+            stamps: Rng::new(0),
         }
     }
 
@@ -146,7 +152,12 @@ impl Model {
             self.index = Some(RankIndex::unbuilt(storage, len, limits).unwrap());
         }
         if let Some(index) = self.index.take_if(|index| index.is_due(limits)) {
-            self.index = index.update(storage, (len, added), limits).unwrap();
+            let mut cached = self.cache.take(&index);
+            let updated = index.update(storage, &mut cached, (len, added), limits);
+            self.index = updated.unwrap();
+            if let Some(index) = &mut self.index {
+                self.cache.keep(index, cached, self.stamps.next_u64());
+            }
         }
     }
 
@@ -291,6 +302,32 @@ fn the_index_agrees_with_the_rows_after_every_command() {
 }
 
 #[test]
+fn cached_nodes_are_not_used_after_a_rollback_or_an_update_by_another_server() {
+    let limits = Limits {
+        metadata_delta_bytes: 20,
+        node_delta_bytes: 40,
+        ..TINY
+    };
+    for seed in 0..8 {
+        let mut rng = Rng::new(seed);
+        let mut model = Model::unindexed((0..KEYS / 2).map(row), limits);
+        let mut other_cache = NodeCache::default();
+        let mut saved = (model.memory.clone(), model.index.clone());
+        for _ in 0..300 {
+            match rng.below(12) {
+                0 => saved = (model.memory.clone(), model.index.clone()),
+                1 => (model.memory, model.index) = saved.clone(),
+                2 => std::mem::swap(&mut model.cache, &mut other_cache),
+                _ => {}
+            }
+            random_command(&mut model, &mut rng, 0.6);
+            model.check_tree();
+            assert_eq!(model.memory.rebuilds, 0, "seed {seed}");
+        }
+    }
+}
+
+#[test]
 fn a_missing_node_is_bypassed_and_the_index_is_rebuilt() {
     for seed in 0..8 {
         let mut rng = Rng::new(seed);
@@ -340,7 +377,7 @@ fn building_writes_and_lookups_do_bounded_work() {
 }
 
 #[test]
-fn moving_a_random_row_writes_few_bytes() {
+fn moving_a_random_row_writes_few_bytes_and_reads_few_nodes() {
     const MOVES: usize = 8_000;
     let mut rng = Rng::new(1);
     // As in a sorted set with many equal scores, which make the keys of the nodes long.
@@ -365,6 +402,8 @@ fn moving_a_random_row_writes_few_bytes() {
     }
     let bytes = (model.memory.written_bytes + metadata.len()) / MOVES;
     assert!(bytes <= 350, "{bytes} bytes");
+    let reads = model.memory.node_reads;
+    assert!(reads < MOVES / 4, "{reads} reads");
     model.check_tree();
 }
 

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use super::delta::{self, Delta};
-use super::{Change, Child, END, Fault, Limits, Node, ROOT, RankIndex, Storage, load};
+use super::{CachedNodes, Change, Child, END, Fault, Limits, Node, ROOT, RankIndex, Storage, load};
 use crate::types::short_bytes::ShortBytes;
 
 /// However long its keys are, a node is not split into nodes with fewer children. That limits the height of the tree.
@@ -26,6 +26,7 @@ impl RankIndex {
             .is_some_and(|last| last.count > limits.bucket_rows);
         let mut update = Update {
             storage,
+            cached: &mut CachedNodes::default(),
             limits,
             next_node: ROOT + 1,
             free: Vec::new(),
@@ -58,15 +59,17 @@ impl RankIndex {
 
     /// Updates the index at the end of a command that added `added` rows, for a total of `len`. All its changes must be
     /// recorded and its rows written. Returns the index to store, or `None` if the collection has become too small for
-    /// one.
+    /// one. `cached` is empty, or as the last update of this index has left it.
     pub fn update<S: Storage>(
         mut self,
         storage: &mut S,
+        cached: &mut CachedNodes,
         (len, added): (u64, u64),
         limits: &Limits,
     ) -> Result<Option<Self>, S::Error> {
         let mut update = Update {
             storage,
+            cached,
             limits,
             next_node: self.next_node,
             free: Vec::new(),
@@ -81,6 +84,7 @@ impl RankIndex {
             }
             Err(Fault::Storage(error)) => Err(error),
             Err(Fault::Inconsistent) => {
+                *cached = CachedNodes::default();
                 storage.delete_nodes()?;
                 Self::unbuilt(storage, len, limits).map(Some)
             }
@@ -91,6 +95,7 @@ impl RankIndex {
 /// One pass over the nodes that the changes affect.
 struct Update<'a, S> {
     storage: &'a mut S,
+    cached: &'a mut CachedNodes,
     limits: &'a Limits,
     next_node: u32,
     /// Numbers of nodes whose children were taken out. They are reused, or deleted at the end.
@@ -116,7 +121,7 @@ impl<S: Storage> Update<'_, S> {
     /// Turns the changes of `index` into deltas, and moves those to the root if that is due. Returns whether the tree
     /// still exists.
     fn run(&mut self, index: &mut RankIndex, len: u64) -> Result<bool, Fault<S::Error>> {
-        let root = load(self.storage, ROOT, None)?;
+        let root = self.cached.load(self.storage, ROOT, None)?;
         let level = root.level();
         let mut changes = index.changes().ok_or(Fault::Inconsistent)?;
         changes.sort_unstable();
@@ -124,9 +129,6 @@ impl<S: Storage> Update<'_, S> {
         deltas.extend(delta::decode(&index.deltas, level));
         self.find_buckets(&root, 0, &changes, &mut deltas)?;
         delta::combine(&mut deltas);
-        if root.total().wrapping_add_signed(delta::sum(&deltas)) != len {
-            return Err(Fault::Inconsistent);
-        }
         index.changes.clear();
         index.deltas.clear();
         let is_due = self.is_building
@@ -134,7 +136,7 @@ impl<S: Storage> Update<'_, S> {
             || deltas.len() * delta::encoded_bytes(level) > self.limits.metadata_delta_bytes
             || deltas.iter().any(|delta| self.is_urgent(delta));
         if is_due {
-            return self.apply_to_root(root, &deltas, len);
+            return self.apply_to_root(level, &deltas, len);
         }
         delta::encode(&deltas, level, &mut index.deltas);
         Ok(true)
@@ -155,7 +157,9 @@ impl<S: Storage> Update<'_, S> {
             let (own, rest) = changes.split_at(1 + changes[1..].partition_point(is_inside));
             let path = path << u8::BITS | at as u128;
             if let Some(level) = node.level().checked_sub(1) {
-                let child = load(self.storage, node.number(at), Some(level))?;
+                let child = self
+                    .cached
+                    .load(self.storage, node.number(at), Some(level))?;
                 self.find_buckets(&child, path, own, deltas)?;
             } else {
                 let rows = own.iter().map(|(_, rows)| *rows);
@@ -172,14 +176,17 @@ impl<S: Storage> Update<'_, S> {
         delta.rows.unsigned_abs() > self.limits.bucket_rows / 2
     }
 
-    /// Applies `deltas` to the root. Returns whether the tree still exists.
+    /// Applies `deltas` to the root, which has `level`. Returns whether the tree still exists.
     fn apply_to_root(
         &mut self,
-        root: Node,
+        mut level: u8,
         deltas: &[Delta],
         len: u64,
     ) -> Result<bool, Fault<S::Error>> {
-        let mut level = root.level();
+        let root = load(self.storage, ROOT, Some(level))?;
+        if root.total().wrapping_add_signed(delta::sum(deltas)) != len {
+            return Err(Fault::Inconsistent);
+        }
         let Some(mut children) = self.apply(ROOT, root, (&[], END), deltas)? else {
             return Ok(true);
         };
@@ -194,6 +201,7 @@ impl<S: Storage> Update<'_, S> {
             self.free.push(ROOT);
         }
         for number in &self.free {
+            self.cached.remove(*number);
             self.storage.delete_node(*number)?;
         }
         Ok(has_root)
@@ -205,6 +213,7 @@ impl<S: Storage> Update<'_, S> {
             children = self.write_nodes(level, &children)?;
             level += 1;
         }
+        self.cached.remove(ROOT);
         self.storage.put_node(ROOT, &Node::encode(level, &children))
     }
 
@@ -467,6 +476,7 @@ impl<S: Storage> Update<'_, S> {
                 self.next_node = number.wrapping_add(1).max(ROOT + 1);
                 number
             });
+            self.cached.remove(number);
             self.storage.put_node(number, &Node::encode(level, part))?;
             written.push(Child {
                 start: part[0].start.clone(),
