@@ -810,14 +810,24 @@ pub(crate) fn zrandmember(s: &mut Context, args: Args<'_>) -> CommandResult {
 
 // ---- several sets -------------------------------------------------------------------------------
 
+/// Redis treats NaN, such as the sum of opposite infinities, as 0.
+fn zero_if_nan(score: f64) -> f64 {
+    if score.is_nan() { 0.0 } else { score }
+}
+
+/// Of equal scores, such as 0 and -0, the minimum and the maximum are `a`.
 fn aggregate(function: &[u8], a: f64, b: f64) -> f64 {
-    let joined = match function {
-        b"min" => a.min(b),
-        b"max" => a.max(b),
-        _ => a + b,
-    };
-    // The sum of opposite infinities is NaN, which Redis treats as 0.
-    if joined.is_nan() { 0.0 } else { joined }
+    match function {
+        b"min" if b < a => b,
+        b"max" if b > a => b,
+        b"min" | b"max" => a,
+        _ => zero_if_nan(a + b),
+    }
+}
+
+/// Turns -0 into 0, which is the same score.
+fn without_negative_zero(score: f64) -> f64 {
+    score + 0.0
 }
 
 /// The options of a union, intersection or difference.
@@ -840,7 +850,7 @@ impl JoinOptions {
         // Infinity times 0 is NaN. Redis counts it as 0, except in the later inputs of an intersection.
         let weigh = |(nth, (at, score)): (usize, &(usize, f64))| match score * self.weights[*at] {
             weighed if nth > 0 && self.join == Join::Inter => weighed,
-            weighed => aggregate(b"sum", weighed, 0.0),
+            weighed => zero_if_nan(weighed),
         };
         let weighed = scores.iter().enumerate().map(weigh);
         let score = weighed.reduce(|a, b| aggregate(&self.aggregate, a, b));
@@ -916,7 +926,10 @@ fn join(s: &mut Context, args: Args<'_>, join: Join, command: &str) -> CommandRe
         found.push((member.to_vec(), options.score(scores)));
         Ok(true)
     })?;
-    found.sort_unstable_by(|a, b| a.1.total_cmp(&b.1).then_with(|| a.0.cmp(&b.0)));
+    found.sort_unstable_by(|a, b| {
+        let by_score = without_negative_zero(a.1).total_cmp(&without_negative_zero(b.1));
+        by_score.then_with(|| a.0.cmp(&b.0))
+    });
     write_members(s, &found, options.with_scores)
 }
 
@@ -924,7 +937,7 @@ fn join_store(s: &mut Context, args: Args<'_>, join: Join, command: &'static str
     let (joined, options) = joined(s, args, 2, join, command, true)?;
     replace(s, args.get(1), command, |s, result| {
         joined.each(s, |s, member, scores| {
-            let score = options.score(scores);
+            let score = without_negative_zero(options.score(scores));
             result.put(s, member, score, None).map(|()| true)
         })
     })
