@@ -209,6 +209,17 @@ fn apply(
     Ok(())
 }
 
+/// Keeps the other commands of a user who had no command rules, and so all commands, and whose first rules only remove
+/// some. Rules that add commands remain a list of all that is allowed.
+fn keep_other_commands(user: &mut User) {
+    let removes_some = |rule: &String| rule.starts_with('-') && rule != "-@all";
+    let only_removes = !user.commands.is_empty() && user.commands.iter().all(removes_some);
+    // Beside key patterns, `+@all` could give new permissions.
+    if only_removes && user.keys.is_empty() {
+        user.commands.insert(0, "+@all".into());
+    }
+}
+
 /// The initial state of a user that `ACL SETUSER` creates.
 fn new_user() -> User {
     User {
@@ -260,9 +271,13 @@ pub(crate) fn setuser(s: &mut Session, args: Args<'_>) -> CommandResult {
         }
         let mut user = before.unwrap_or_else(new_user);
         let old_hashes = user.passwords.clone();
+        let had_all_commands = user.commands.is_empty();
         let done = (1..)
             .zip(&rules)
             .try_for_each(|(at, rule)| apply(&mut user, rule, at, &old_hashes, &keyless_roles));
+        if had_all_commands {
+            keep_other_commands(&mut user);
+        }
         match done.and_then(|()| derive_grants(table, &mut user)) {
             Ok(()) => Ok(Some(user)),
             Err(detail) => {

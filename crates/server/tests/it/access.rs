@@ -281,12 +281,34 @@ async fn acl_commands_show_and_remove_grants_and_roles() {
         assert_ne!(root.line(&command).await, ok());
     }
     assert_eq!(statuses().await, (403, 403));
-    // An administrator stays one.
+    // The grant `admin` stays.
     assert_eq!(root.line("ACL SETUSER root resetkeys").await, ok());
     assert_eq!(root.line("ACL DELUSER app").await, Reply::Int(1));
     assert_eq!(root.line(&format!("ACL SETUSER {rules} >app")).await, ok());
     assert_eq!(statuses().await, (204, 200));
     assert_eq!(resp(&server, "app").await.line("GET b").await, Reply::Null);
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_first_rule_that_removes_a_command_keeps_the_others() {
+    let (server, admin) = start_with_access_control(|_| {}).await;
+    create_user(&server, &admin, "root", &["admin"]).await;
+    let mut root = resp(&server, "root").await;
+    for (name, rules, may_get) in [
+        ("a", "-del", true),
+        ("b", "-del +set", false),
+        ("c", "-@all", false),
+    ] {
+        create_user(&server, &admin, name, &["read", "write"]).await;
+        assert_eq!(
+            root.line(&format!("ACL SETUSER {name} {rules}")).await,
+            ok()
+        );
+        let mut user = resp(&server, name).await;
+        assert_eq!(user.line("GET k").await == Reply::Null, may_get, "{rules}");
+        assert!(matches!(user.line("DEL k").await, Reply::Error(_)));
+    }
     server.stop().await;
 }
 
