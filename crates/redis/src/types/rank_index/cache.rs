@@ -1,12 +1,12 @@
 //! Keeps decoded nodes from one update of an index to the next, so that most updates read no node.
 //!
-//! Each update leaves a new random *stamp* in the metadata, and its nodes in the cache under that stamp. The next update
-//! takes them out.
+//! Each update leaves a new random *stamp* in the metadata, and its nodes in the cache under that stamp. The next
+//! update takes them out.
 //!
 //! # Invariants
 //!
-//! 1. The nodes under a stamp have the keys and node numbers of the tree whose metadata has that stamp. Their counts and
-//!    deltas may be outdated, and are never used.
+//! 1. The nodes under a stamp have the keys and node numbers of the tree whose metadata has that stamp. Their counts
+//!    and deltas may be outdated, and are never used.
 //! 2. Every update removes the stamp, because it is stored as a change that adds nothing.
 //!
 //! So nothing has to invalidate the cache. After a rollback, a restart or an update by another server, the metadata has
