@@ -21,7 +21,7 @@ use super::{Fault, Node, RankIndex, Storage, load};
 
 /// The memory for all indexes of a server.
 const MAX_CACHE_BYTES: usize = 2 << 20;
-/// The memory for one index. That is about all nodes of a million rows.
+/// The memory for one index. Nodes that do not fit are read each time.
 const MAX_INDEX_BYTES: usize = MAX_CACHE_BYTES / 2;
 /// About the memory that the maps take for an index.
 const ENTRY_BYTES: usize = 256;
