@@ -34,9 +34,10 @@ pub(crate) fn note(message: fmt::Arguments<'_>) {
 fn escape_controls(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
-        match c.is_control() && !matches!(c, '\n' | '\t') {
-            true => out.extend(c.escape_default()),
-            false => out.push(c),
+        if c.is_control() && !matches!(c, '\n' | '\t') {
+            out.extend(c.escape_default())
+        } else {
+            out.push(c)
         }
     }
     out

@@ -144,9 +144,10 @@ pub(crate) fn named_server(flag: Option<&String>) -> Option<String> {
     };
     // Leave a bare number unchanged, so that the client reports the missing host.
     let is_number = address.bytes().all(|byte| byte.is_ascii_digit());
-    Some(match has_port || is_number {
-        true => address,
-        false => format!("{address}:{DEFAULT_PORT}"),
+    Some(if has_port || is_number {
+        address
+    } else {
+        format!("{address}:{DEFAULT_PORT}")
     })
 }
 
@@ -419,13 +420,14 @@ impl Store {
                 };
                 let (mut scan, mut dumper) = (db.scan(ns, options)?, None);
                 while left > 0 && scan.next()? {
-                    let dumped = match scan.is_typed() && !range.keys_only {
-                        true => match &mut dumper {
+                    let dumped = if scan.is_typed() && !range.keys_only {
+                        match &mut dumper {
                             Some(dumper) => dumper,
                             none => none.insert(embedded::Dumper::new(db, ns)?),
                         }
-                        .dump(scan.key())?,
-                        false => None,
+                        .dump(scan.key())?
+                    } else {
+                        None
                     };
                     let (kind, value) = match &dumped {
                         Some((kind, value)) => (*kind, &value[..]),

@@ -68,11 +68,16 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
             }
             if ns != store::DEFAULT_NAMESPACE {
                 let created = client.create_namespace(&ns).map_err(Failure::from);
-                created.map_err(|failure| match uses_temp_namespace {
-                    true => failure.advise_if_unset(|| {
-                        "without --ns, the benchmark creates a namespace, which requires the permission admin".into()
-                    }),
-                    false => failure,
+                created.map_err(|failure| {
+                    if uses_temp_namespace {
+                        failure.advise_if_unset(|| {
+                            "without --ns, the benchmark creates a namespace, which requires the \
+                             permission admin"
+                                .into()
+                        })
+                    } else {
+                        failure
+                    }
                 })?;
             }
             Target(Store::Remote(Box::new(client.namespace(&ns))))

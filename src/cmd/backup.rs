@@ -138,11 +138,12 @@ impl BackupLocationArgs {
     pub(crate) fn open(&self, env: &Env, create: bool) -> Result<Repository> {
         let named = self.location()?;
         storage::check_location(&named)?;
-        let named = match named.contains("://") {
-            true => named,
-            false => host::absolute(&host::expand_home(named.into()))
+        let named = if named.contains("://") {
+            named
+        } else {
+            host::absolute(&host::expand_home(named.into()))
                 .display()
-                .to_string(),
+                .to_string()
         };
         let key = self
             .key_file
@@ -504,9 +505,10 @@ fn list(repository: &Repository, format: ReportFormat) -> Result<()> {
     let mut table = Table::new(&columns[..width]);
     for (chain, time_ms, bytes, _) in rows {
         // Both times are rounded so that `firn restore --at` accepts them.
-        let until = match chain.has_log {
-            true => utc(chain.until_ms.max(time_ms + 999)),
-            false => "-".into(),
+        let until = if chain.has_log {
+            utc(chain.until_ms.max(time_ms + 999))
+        } else {
+            "-".into()
         };
         let bytes = bytes.map_or_else(String::from, text::size);
         let shard = chain.shard.map_or_else(
@@ -543,9 +545,10 @@ fn check(env: &Env, destination: &BackupLocationArgs) -> Result<()> {
         );
     }
     let mut out = output::stdout();
-    let summary = match report.problems.is_empty() {
-        true => "clean",
-        false => "DAMAGED",
+    let summary = if report.problems.is_empty() {
+        "clean"
+    } else {
+        "DAMAGED"
     };
     writeln!(
         out,
@@ -567,8 +570,9 @@ fn check(env: &Env, destination: &BackupLocationArgs) -> Result<()> {
         writeln!(out, "{advice}")?;
     }
     out.flush()?;
-    match report.problems.is_empty() {
-        true => Ok(()),
-        false => Err(Failure::silent(Exit::Corruption)),
+    if report.problems.is_empty() {
+        Ok(())
+    } else {
+        Err(Failure::silent(Exit::Corruption))
     }
 }

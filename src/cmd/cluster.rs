@@ -252,9 +252,10 @@ fn prepare(config: &firn_server::config::Config, state: &str) -> Result<()> {
 
 /// Returns the address `http` with the scheme `https://` if the user's address `server_address` has it.
 fn with_scheme_of(server_address: &str, http: &str) -> String {
-    match server_address.starts_with("https://") {
-        true => format!("https://{http}"),
-        false => http.to_owned(),
+    if server_address.starts_with("https://") {
+        format!("https://{http}")
+    } else {
+        http.to_owned()
     }
 }
 

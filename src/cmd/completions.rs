@@ -70,9 +70,10 @@ pub(crate) fn man(args: &ManArgs) -> Result<()> {
 
 /// `firn reference`: `docs/reference/cli.md`, or `docs/reference/configuration.md`.
 pub(crate) fn reference(args: &ReferenceArgs) -> Result<()> {
-    let text = match args.settings {
-        true => settings(),
-        false => markdown(),
+    let text = if args.settings {
+        settings()
+    } else {
+        markdown()
     };
     let text = text.map_err(|_| Failure::new(Exit::Refused, "out of memory"))?;
     let mut out = output::stdout();

@@ -575,13 +575,13 @@ impl<'a> Importer<'a> {
             first.report();
         }
         if let Err(failure) = written.and(read) {
-            match self.args.dry_run {
-                true => note(format_args!(
+            if self.args.dry_run {
+                note(format_args!(
                     "the import would stop after {} entries; nothing was stored",
                     count(self.processed)
-                )),
-                false if self.processed > 0 => self.resume_point.print_note(),
-                false => {}
+                ));
+            } else if self.processed > 0 {
+                self.resume_point.print_note();
             }
             return Err(failure);
         }

@@ -177,11 +177,10 @@ impl State {
                     let written = is_batch.then(|| self.write_together(&store, &work.entries));
                     (store, work, written)
                 };
-                match may_overlap {
-                    true => {
-                        running.push_back(std::thread::Builder::new().spawn_scoped(scope, attempt)?)
-                    }
-                    false => self.complete(attempt(), &mut skips_parts)?,
+                if may_overlap {
+                    running.push_back(std::thread::Builder::new().spawn_scoped(scope, attempt)?)
+                } else {
+                    self.complete(attempt(), &mut skips_parts)?
                 }
             }
         })
@@ -231,9 +230,10 @@ impl State {
     fn write_together(&self, store: &Store, entries: &[(u64, Entry)]) -> Written {
         let entries = entries.iter().map(|(_, entry)| entry);
         let complete = entries.clone().filter(|entry| entry.kind.is_last()).count();
-        match entries.clone().all(|entry| entry.kind == Kind::String) {
-            true => self.write_plain(store, entries.cloned().map(op_of).collect())?,
-            false => self.apply(store, entries)?,
+        if entries.clone().all(|entry| entry.kind == Kind::String) {
+            self.write_plain(store, entries.cloned().map(op_of).collect())?
+        } else {
+            self.apply(store, entries)?
         }
         self.point
             .stored
@@ -343,8 +343,9 @@ fn op_of(
         ..
     }: Entry,
 ) -> Op {
-    match deleted {
-        true => Op::Delete { key },
-        false => Op::Put { key, value, expiry },
+    if deleted {
+        Op::Delete { key }
+    } else {
+        Op::Put { key, value, expiry }
     }
 }

@@ -185,9 +185,10 @@ pub(crate) fn run(mut args: RestoreArgs) -> Result<()> {
             "this writes the keys of {from:?} over those of {to:?}, although the backup has its own {to:?}. To \
              restore a namespace to itself, pass its name to both --from-ns and --ns"
         );
-        match io::stdin().is_terminal() && io::stderr().is_terminal() {
-            true => confirm(args.yes, &warning)?,
-            false => output::note(format_args!("{warning}")),
+        if io::stdin().is_terminal() && io::stderr().is_terminal() {
+            confirm(args.yes, &warning)?
+        } else {
+            output::note(format_args!("{warning}"))
         }
     }
     for dir in sources {
@@ -412,15 +413,15 @@ fn parse_time(text: &str, now_ms: u64) -> std::result::Result<u64, String> {
         None => (text, false),
     };
     let now = i64::try_from(now_ms).unwrap_or(i64::MAX);
-    let today = match is_utc {
-        true => Utc
+    let today = if is_utc {
+        Utc.timestamp_millis_opt(now)
+            .single()
+            .map(|now| now.date_naive())
+    } else {
+        Local
             .timestamp_millis_opt(now)
             .single()
-            .map(|now| now.date_naive()),
-        false => Local
-            .timestamp_millis_opt(now)
-            .single()
-            .map(|now| now.date_naive()),
+            .map(|now| now.date_naive())
     };
     let times = ["%H:%M:%S%.f", "%H:%M"];
     let time = |text: &str| {
@@ -439,9 +440,10 @@ fn parse_time(text: &str, now_ms: u64) -> std::result::Result<u64, String> {
         },
     };
     if let Some(at) = at {
-        return match is_utc {
-            true => ms(at.and_utc().timestamp_millis()),
-            false => match Local.from_local_datetime(&at) {
+        return if is_utc {
+            ms(at.and_utc().timestamp_millis())
+        } else {
+            match Local.from_local_datetime(&at) {
                 LocalResult::Single(at) => ms(at.timestamp_millis()),
                 LocalResult::Ambiguous(one, other) => {
                     let [first, second] = [one.min(other), one.max(other)]
@@ -454,7 +456,7 @@ fn parse_time(text: &str, now_ms: u64) -> std::result::Result<u64, String> {
                 LocalResult::None => Err(format!(
                     "{text} does not exist in the local time zone: the clock was put forward"
                 )),
-            },
+            }
         };
     }
     let ago = bare.trim_end_matches("ago").trim_end();

@@ -355,10 +355,7 @@ fn started(client: &Client, jobs: &[MoveJob], wait: bool) -> Result<()> {
             job.id, job.namespace, job.to
         ));
     }
-    match wait {
-        true => follow(client, jobs),
-        false => Ok(()),
-    }
+    if wait { follow(client, jobs) } else { Ok(()) }
 }
 
 /// Reports the changes of jobs until all have ended. Fails unless all are done.
@@ -421,9 +418,10 @@ fn status(member: &MemberArgs, format: ReportFormat) -> Result<()> {
         print_status(&mut out, &status)?;
         out.flush()?;
     }
-    match status.shards.iter().any(|shard| shard.error.is_some()) {
-        true => Err(Failure::silent(Exit::Unreachable)),
-        false => Ok(()),
+    if status.shards.iter().any(|shard| shard.error.is_some()) {
+        Err(Failure::silent(Exit::Unreachable))
+    } else {
+        Ok(())
     }
 }
 
@@ -450,10 +448,12 @@ fn print_status(out: &mut dyn Write, status: &ShardStatus) -> io::Result<()> {
         let reported = reported.map(|cell| shard.error.as_ref().map_or(cell, |_| "-".into()));
         let known = [
             shard.shard.to_string(),
-            match shard.drained && shard.state == "active" {
-                true if shard.error.is_none() && shard.ranges.is_empty() => "drained".to_owned(),
-                true => "draining".to_owned(),
-                false => shard.state.clone(),
+            if !shard.drained || shard.state != "active" {
+                shard.state.clone()
+            } else if shard.error.is_none() && shard.ranges.is_empty() {
+                "drained".to_owned()
+            } else {
+                "draining".to_owned()
             },
             shard.members.len().to_string(),
         ];
@@ -551,8 +551,9 @@ fn print_check(report: &ShardCheck, format: ReportFormat) -> Result<()> {
             report.problems.len()
         ))?;
     }
-    match report.problems.is_empty() {
-        true => Ok(()),
-        false => Err(Failure::silent(Exit::NotFound)),
+    if report.problems.is_empty() {
+        Ok(())
+    } else {
+        Err(Failure::silent(Exit::NotFound))
     }
 }

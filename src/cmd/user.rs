@@ -191,15 +191,16 @@ pub(crate) fn run(args: UserArgs) -> Result<()> {
             access,
         } => {
             let label = Some(label);
-            let change = match delete {
-                true => UserBody {
+            let change = if delete {
+                UserBody {
                     delete_token: label,
                     ..UserBody::default()
-                },
-                false => UserBody {
+                }
+            } else {
+                UserBody {
                     new_token: label,
                     ..UserBody::default()
-                },
+                }
             };
             let token = connect(&access)?.set_user(&name, &change)?;
             let mut out = output::stdout();

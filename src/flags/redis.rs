@@ -71,10 +71,11 @@ impl SourceArgs {
 
 /// Refuses to put several databases into one namespace.
 pub(crate) fn check_databases(databases: Databases, store: &StoreArgs) -> Result<()> {
-    match databases == Databases::All && store.ns != firn_service::DEFAULT_NAMESPACE {
-        true => Err(Failure::usage(
+    if databases == Databases::All && store.ns != firn_service::DEFAULT_NAMESPACE {
+        Err(Failure::usage(
             "--ns requires one database, as in --db 0: with all databases, database N has the namespace dbN",
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }

@@ -85,9 +85,10 @@ fn an_outage_with_restarts_of_all_nodes_leaves_no_gap() {
             assert!(node.request("POST", "/v1/admin/flush", b"").status < 300);
         }
         for node in &mut nodes {
-            match is_killed {
-                true => node.kill(),
-                false => assert_eq!(node.stop(), 0),
+            if is_killed {
+                node.kill()
+            } else {
+                assert_eq!(node.stop(), 0)
             }
         }
         nodes.iter_mut().for_each(Node::start);

@@ -28,9 +28,10 @@ fn run(http: &mut Connection, commands: &str) -> std::io::Result<Value> {
 fn moves(mut http: Connection, random: &mut Rng) -> u64 {
     let mut done = 0;
     loop {
-        let (from, to) = match random.one_in(2) {
-            true => ("a", "b"),
-            false => ("b", "a"),
+        let (from, to) = if random.one_in(2) {
+            ("a", "b")
+        } else {
+            ("b", "a")
         };
         // In one transaction, a script moves an element and records its location, and `INCR` counts the attempt.
         let script = "local it = redis.call('lmove', KEYS[1], KEYS[2], 'LEFT', 'RIGHT') \

@@ -23,9 +23,10 @@ pub(crate) fn suites(args: &[&str]) -> Result {
     let mut script = script("tests/redis/run.sh", is_sharded)?;
     script.args(is_short.then_some("--short"));
     for arg in args {
-        match arg.starts_with("unit/") {
-            true => script.arg(arg),
-            false => script.arg(binary(arg)?),
+        if arg.starts_with("unit/") {
+            script.arg(arg)
+        } else {
+            script.arg(binary(arg)?)
         };
     }
     run("redis-suites", &mut script)

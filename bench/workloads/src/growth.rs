@@ -71,9 +71,10 @@ fn open_watch(server: &Server, i: u64) -> Result<TcpStream> {
     stream.write_all(request.as_bytes())?;
     let mut status = [0; 12];
     stream.read_exact(&mut status)?;
-    match status.ends_with(b"200") {
-        true => Ok(stream),
-        false => Err(format!("watch {i} was refused").into()),
+    if status.ends_with(b"200") {
+        Ok(stream)
+    } else {
+        Err(format!("watch {i} was refused").into())
     }
 }
 

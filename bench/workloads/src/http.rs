@@ -37,12 +37,11 @@ impl Connection {
         }
         let mut reply = vec![0; length];
         self.0.read_exact(&mut reply)?;
-        match status.starts_with("HTTP/1.1 2") {
-            true => Ok(reply),
-            false => {
-                let (status, reply) = (status.trim_end(), String::from_utf8_lossy(&reply));
-                Err(format!("{method} {target}: {status} {reply}").into())
-            }
+        if status.starts_with("HTTP/1.1 2") {
+            Ok(reply)
+        } else {
+            let (status, reply) = (status.trim_end(), String::from_utf8_lossy(&reply));
+            Err(format!("{method} {target}: {status} {reply}").into())
         }
     }
 }

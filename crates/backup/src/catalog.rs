@@ -170,12 +170,11 @@ pub(crate) fn summarize(
     }
     bases.retain(|_| has_own_base);
     let is_manual = matches!(info.map(|info| info.kind), Some(ChainKind::Manual { .. }));
-    let (segments, intervals) = match is_manual {
-        true => Default::default(),
-        false => {
-            let from = bases.last().map_or(SeqNo::ZERO, |base| base.log_from);
-            (log(repository, chain, from)?, intervals(repository, chain)?)
-        }
+    let (segments, intervals) = if is_manual {
+        Default::default()
+    } else {
+        let from = bases.last().map_or(SeqNo::ZERO, |base| base.log_from);
+        (log(repository, chain, from)?, intervals(repository, chain)?)
     };
     let body = segments
         .last()
@@ -204,13 +203,15 @@ pub(crate) fn summarize(
     let intervals = intervals.into_iter().map(|(interval, _)| interval);
     let intervals: BTreeSet<_> = intervals.chain(in_head.into_iter().flatten()).collect();
     // Read the tag last: it is written before the first segment that needs it.
-    let shard = match is_manual {
-        true => None,
-        false => ShardTag::load(repository, chain)?,
+    let shard = if is_manual {
+        None
+    } else {
+        ShardTag::load(repository, chain)?
     };
-    let removed_shards = match shard.is_some_and(|tag| tag.is_catalog_shard()) {
-        true => shard_tag::removed_shards(repository, chain)?,
-        false => BTreeMap::new(),
+    let removed_shards = if shard.is_some_and(|tag| tag.is_catalog_shard()) {
+        shard_tag::removed_shards(repository, chain)?
+    } else {
+        BTreeMap::new()
     };
     let summary = Summary {
         shard,

@@ -120,9 +120,10 @@ impl SegmentBuilder {
         let all = listed.into_iter().flat_map(|(_, namespaces)| namespaces);
         names.extend(all.map(|(id, name)| (*id, (&**name, true))));
         let mut out = Vec::with_capacity(self.records.len() + 64);
-        let version = match self.has_span {
-            true => VERSION_WITH_SPANS,
-            false => VERSION,
+        let version = if self.has_span {
+            VERSION_WITH_SPANS
+        } else {
+            VERSION
         };
         put_u8(&mut out, version);
         put_varint_u64(&mut out, format_version.into());

@@ -200,10 +200,11 @@ fn needed_chunks(
             .filter(|base| !expired.contains(base))
         {
             let name = base.object();
-            let body = match is_listed(base) {
-                true => repository.get(&name)?,
+            let body = if is_listed(base) {
+                repository.get(&name)?
+            } else {
                 // The base is foreign, or newer than the survey.
-                false => repository.get_authentic(&name)?,
+                repository.get_authentic(&name)?
             };
             if let Some(body) = body {
                 let list = Base::decode(&body)
@@ -224,9 +225,10 @@ struct Remover<'a> {
 
 impl Remover<'_> {
     fn remove(&self, names: &[String]) -> Result<()> {
-        match self.dry_run || names.is_empty() {
-            true => Ok(()),
-            false => self.repository.storage().remove(names),
+        if self.dry_run || names.is_empty() {
+            Ok(())
+        } else {
+            self.repository.storage().remove(names)
         }
     }
 

@@ -93,9 +93,10 @@ impl RateLimiter {
     /// # Errors
     /// The operation was cancelled.
     pub fn check(&self) -> Result<()> {
-        match self.stopped.load(Ordering::Relaxed) {
-            true => Err(Error::Cancelled),
-            false => Ok(()),
+        if self.stopped.load(Ordering::Relaxed) {
+            Err(Error::Cancelled)
+        } else {
+            Ok(())
         }
     }
 }

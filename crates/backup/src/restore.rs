@@ -127,12 +127,13 @@ fn assemble_database(downloads: &Downloads<'_>, list: &Base, store: &Path) -> Re
     fs.create_private_dir_durable(store)?;
     for file in &list.files {
         let (from, to) = (downloads.path_of(file), store.join(&file.file.name));
-        match [".sst", ".blob"]
+        if [".sst", ".blob"]
             .iter()
             .any(|end| file.file.name.ends_with(end))
         {
-            true => link_or_copy(&**fs, &from, &to)?,
-            false => copy((&**fs, &from), (&**fs, &to))?,
+            link_or_copy(&**fs, &from, &to)?
+        } else {
+            copy((&**fs, &from), (&**fs, &to))?
         }
     }
     Ok(fs.sync_dir(store)?)
@@ -288,9 +289,10 @@ pub fn restore(
         },
         dir.join("store"),
     );
-    let advice = match plan.allow_older {
-        true => "No backup is intact: run `firn backup verify` for details",
-        false => "To try the older backups of other chains, pass --allow-older",
+    let advice = if plan.allow_older {
+        "No backup is intact: run `firn backup verify` for details"
+    } else {
+        "To try the older backups of other chains, pass --allow-older"
     };
     let (candidate, skipped) = fetch_database(&downloads, &plan.candidates, &store, advice)?;
     let point = with_database(env, &store, options, |db, clock| {

@@ -69,17 +69,19 @@ pub(crate) fn compare(
             Read::CaughtUp | Read::Missing => break,
         }
     }
-    let is_proven = match from < next && reader.next_version() == next {
-        true => true,
-        false => match segment.matches_store(db)? {
+    let is_proven = if from < next && reader.next_version() == next {
+        true
+    } else {
+        match segment.matches_store(db)? {
             Some(false) => return Ok((summary, Relation::Diverged)),
             matches => matches.is_some(),
-        },
+        }
     };
     let has_next = !matches!(ChangeReader::new(next).read(log, db, env)?, Read::Missing);
-    let relation = match is_proven && has_next {
-        true => Relation::Continues,
-        false => Relation::Lacks { next, is_proven },
+    let relation = if is_proven && has_next {
+        Relation::Continues
+    } else {
+        Relation::Lacks { next, is_proven }
     };
     Ok((summary, relation))
 }

@@ -180,9 +180,10 @@ pub fn choose_restore(repository: &Repository, request: &Request<'_>) -> Result<
             .shards)
             .values()
             .all(|shard| shard.version >= since);
-    match is_sharded {
-        true => chooser.choose().map(Choice::Sharded),
-        false => Ok(Choice::Whole(plan.clone())),
+    if is_sharded {
+        chooser.choose().map(Choice::Sharded)
+    } else {
+        Ok(Choice::Whole(plan.clone()))
     }
 }
 

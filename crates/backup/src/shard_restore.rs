@@ -255,16 +255,17 @@ fn check_cut(plan: &ShardedPlan, store: &StoreAtCut, left_out: &BTreeSet<ShardId
         return Ok(());
     };
     let numbers: Vec<_> = left_out.iter().map(ShardId::to_string).collect();
-    Err(Error::Usage(match numbers.is_empty() {
-        true => format!(
+    Err(Error::Usage(if numbers.is_empty() {
+        format!(
             "the backups of the shards do not fit together: {defect}. Choose another time with --at; `firn backup \
              list` shows what each shard's backups cover"
-        ),
-        false => format!(
+        )
+    } else {
+        format!(
             "the destination has no backup of shard {} from that time, and {defect}. All shards need the same \
              backup.to; `firn backup list` shows what each shard's backups cover",
             numbers.join(" or ")
-        ),
+        )
     }))
 }
 

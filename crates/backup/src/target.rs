@@ -87,9 +87,10 @@ impl Target {
                 return Err(not_empty());
             }
             for entry in leftovers {
-                match entry.is_dir {
-                    true => fs.remove_dir_all(&path.join(entry.name))?,
-                    false => fs.remove_file(&path.join(entry.name))?,
+                if entry.is_dir {
+                    fs.remove_dir_all(&path.join(entry.name))?
+                } else {
+                    fs.remove_file(&path.join(entry.name))?
                 }
             }
             // The list must not vouch for files that appear later.

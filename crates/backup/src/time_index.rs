@@ -136,9 +136,10 @@ impl TimeIndex {
             return Self::default();
         }
         let read = || -> firn_io::error::Result<(Arc<dyn File>, Vec<u8>)> {
-            let mode = match fs.exists(path)? {
-                true => OpenMode::ReadWrite,
-                false => OpenMode::CreateNew,
+            let mode = if fs.exists(path)? {
+                OpenMode::ReadWrite
+            } else {
+                OpenMode::CreateNew
             };
             let file = fs.open(path, mode)?;
             let max_bytes = (4 * MAX_SAMPLES * RECORD_BYTES) as u64;

@@ -387,9 +387,10 @@ fn address(base: &str) -> Result<Uri> {
             "{base:?} has no host: for a local server, use 127.0.0.1:{base}"
         )));
     }
-    let with_scheme = match base.contains("://") {
-        true => base.to_owned(),
-        false => format!("http://{base}"),
+    let with_scheme = if base.contains("://") {
+        base.to_owned()
+    } else {
+        format!("http://{base}")
     };
     let uri: Uri = with_scheme
         .parse()

@@ -115,12 +115,12 @@ impl Columns {
             return Err(BAD_QUOTE.into());
         }
         let mut extra_cells = row.cells().skip(self.names.len());
-        let advice = match row.len < self.names.len() {
-            true => "quote cells that contain line breaks, and keep the separators of empty cells",
-            false if extra_cells.any(|cell| !cell.is_empty()) => {
-                "remove any lines above the header"
-            }
-            false => "",
+        let advice = if row.len < self.names.len() {
+            "quote cells that contain line breaks, and keep the separators of empty cells"
+        } else if extra_cells.any(|cell| !cell.is_empty()) {
+            "remove any lines above the header"
+        } else {
+            ""
         };
         if !advice.is_empty() {
             let (columns, cells) = (self.names.len(), row.len);
@@ -239,9 +239,10 @@ impl Row {
                             .iter()
                             .any(|byte| b"\r\n".contains(byte))
                     };
-                    return match self.has_valid_quotes || !has_lines() {
-                        true => Ok(true),
-                        false => row_error(BAD_QUOTE),
+                    return if self.has_valid_quotes || !has_lines() {
+                        Ok(true)
+                    } else {
+                        row_error(BAD_QUOTE)
                     };
                 }
                 ReadRecordResult::End => return Ok(false),

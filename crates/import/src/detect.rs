@@ -297,18 +297,22 @@ fn detect_from_head(head: &[u8], requested: Option<ImportFormat>) -> Option<Dete
         let is_truncated = serde_json::from_str::<Object<IgnoredAny>>(line).is_err();
         // A single object without a `key` field is a map of keys to values.
         let is_single_line = requested.is_none() && text.trim_end().lines().count() == 1;
-        return match is_truncated || is_single_line {
-            _ if is_requested(ImportFormat::Json) => None,
-            true => Some(Detected::Kind(
+        if is_requested(ImportFormat::Json) {
+            return None;
+        }
+        if is_truncated || is_single_line {
+            return Some(Detected::Kind(
                 ImportFormat::Json,
                 "this is one JSON document",
-            )),
-            false if is_requested(ImportFormat::Ndjson) => None,
-            false => Some(Detected::Kind(
-                ImportFormat::Ndjson,
-                "this is NDJSON (one JSON object per line)",
-            )),
-        };
+            ));
+        }
+        if is_requested(ImportFormat::Ndjson) {
+            return None;
+        }
+        return Some(Detected::Kind(
+            ImportFormat::Ndjson,
+            "this is NDJSON (one JSON object per line)",
+        ));
     }
     let separator = csv::separator(line.as_bytes());
     let is_csv = separator.is_some() && is_requested(ImportFormat::Csv);

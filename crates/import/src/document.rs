@@ -141,9 +141,10 @@ pub(crate) fn read(
                 let pair = stored_bytes(&name).and_then(|key| Ok((key, stored_bytes(&value)?)));
                 buffered.push(pair.map(|(key, value)| Entry::of(key, value, read)));
                 bytes += read;
-                match bytes > LINE_BYTES {
-                    true => buffered.drain(..).try_for_each(&mut on_entry),
-                    false => Ok(()),
+                if bytes > LINE_BYTES {
+                    buffered.drain(..).try_for_each(&mut on_entry)
+                } else {
+                    Ok(())
                 }
             })?;
             if bytes <= LINE_BYTES && tokenizer.try_peek()? == Some(b'{') {

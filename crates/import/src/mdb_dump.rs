@@ -46,9 +46,10 @@ pub(crate) fn read(mut input: Input, on_entry: &mut OnEntry<'_>) -> Result<()> {
                 let digits = text
                     .strip_prefix(b" ")
                     .ok_or_else(|| line_error("expected a space before the data"))?;
-                let bytes = match is_print {
-                    true => decode_print_format(digits),
-                    false => hex_decode(digits),
+                let bytes = if is_print {
+                    decode_print_format(digits)
+                } else {
+                    hex_decode(digits)
                 };
                 let bytes = bytes.ok_or_else(|| {
                     line_error("the data does not match the format in the header")

@@ -83,15 +83,21 @@ impl Model for Case {
             }),
             Property::always(property::NO_WRITE_LOST, no_write_is_lost),
             Property::always(property::ATOMIC_BATCHES, |_, world: &World| {
-                world.txns.iter().all(|txn| match txn.committed {
-                    true => !txn.dropped,
-                    false => txn.written == 0,
+                world.txns.iter().all(|txn| {
+                    if txn.committed {
+                        !txn.dropped
+                    } else {
+                        txn.written == 0
+                    }
                 })
             }),
             Property::always(property::TRUE_ANSWERS, |_, world: &World| {
-                world.txns.iter().all(|txn| match txn.committed {
-                    true => txn.coordinator != Coordinator::Failed,
-                    false => txn.coordinator != Coordinator::Succeeded,
+                world.txns.iter().all(|txn| {
+                    if txn.committed {
+                        txn.coordinator != Coordinator::Failed
+                    } else {
+                        txn.coordinator != Coordinator::Succeeded
+                    }
                 })
             }),
             Property::always(property::CALLS_RUN_ONCE, |_, world: &World| {

@@ -129,9 +129,10 @@ impl World {
 
     /// Answers the client at the earliest moment, which is before Finish if a participant fails.
     fn conclude(&mut self, case: &Case, txn: usize, commit: bool) {
-        self.txns[txn].coordinator = match commit {
-            true => Coordinator::Succeeded,
-            false => Coordinator::Failed,
+        self.txns[txn].coordinator = if commit {
+            Coordinator::Succeeded
+        } else {
+            Coordinator::Failed
         };
         self.send_finish(case, txn, commit);
     }

@@ -404,10 +404,13 @@ impl ChannelPool {
                     };
                     set(&channel.counters.connected, 0);
                     match result {
-                        Ok(()) => match channel.try_set_idle() {
-                            true => return,
-                            false => continue,
-                        },
+                        Ok(()) => {
+                            if channel.try_set_idle() {
+                                return;
+                            } else {
+                                continue;
+                            }
+                        }
                         Err(error) => {
                             add(&channel.counters.losses, 1);
                             let reason = format!("peer connection closed: {error}");

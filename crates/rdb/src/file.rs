@@ -190,14 +190,15 @@ impl<'a> Reader<'a> {
         body.push(key.kind);
         put_string(&mut body, &packed);
         let version = self.version;
-        match packed.len() <= max_bytes {
-            true => Ok(Value::Packed(body)),
-            false => Payload {
+        if packed.len() <= max_bytes {
+            Ok(Value::Packed(body))
+        } else {
+            Payload {
                 body: &body,
                 version,
             }
             .value(sink)
-            .map(Value::Decoded),
+            .map(Value::Decoded)
         }
     }
 
@@ -249,9 +250,10 @@ pub fn put_key(
 
 /// Writes a file: the header, the `records` of the `put_` functions, and the checksum.
 pub fn write(out: &mut dyn Write, version: Version, records: &mut dyn BufRead) -> io::Result<()> {
-    let mut head = match version.is_valkey() {
-        true => format!("VALKEY{:03}", version.0).into_bytes(),
-        false => format!("REDIS{:04}", version.0).into_bytes(),
+    let mut head = if version.is_valkey() {
+        format!("VALKEY{:03}", version.0).into_bytes()
+    } else {
+        format!("REDIS{:04}", version.0).into_bytes()
     };
     head.extend_from_slice(WRITER_PROPERTY);
     let mut crc = 0;

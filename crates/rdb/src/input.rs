@@ -110,9 +110,10 @@ impl<'a> Input<'a> {
                     return self.skip(stored).map(|()| Err(len));
                 }
                 // Literals of one byte are the longest way to store a string.
-                let bytes = match stored <= len.saturating_mul(2) {
-                    true => lzf::decompress(&self.bytes(stored)?, len as usize),
-                    false => None,
+                let bytes = if stored <= len.saturating_mul(2) {
+                    lzf::decompress(&self.bytes(stored)?, len as usize)
+                } else {
+                    None
                 };
                 return (bytes.map(Ok)).ok_or_else(|| self.damaged("invalid compressed string"));
             }

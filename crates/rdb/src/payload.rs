@@ -108,9 +108,10 @@ impl<'a> Payload<'a> {
             kind = input.byte()?;
         }
         let decoded = decode::value(&mut input, kind, self.version, sink)?;
-        match input.offset == len {
-            true => Ok(decoded),
-            false => Err(input.damaged("data after the value")),
+        if input.offset == len {
+            Ok(decoded)
+        } else {
+            Err(input.damaged("data after the value"))
         }
     }
 

@@ -36,7 +36,6 @@
 //! | `job`, `local` | a request as a job of the executor; running it on this server |
 //! | `detached` | an attempt of a job on the data of all shards |
 #![deny(missing_docs)]
-#![warn(clippy::match_bool)]
 
 pub mod args;
 pub mod blocking;

@@ -213,9 +213,10 @@ mod tests {
                 queue.push(at);
             }
             let queued = queue.len();
-            let limit = match batching_enabled && !batcher.allows_pipelining(queued) {
-                true => 1,
-                false => IN_FLIGHT,
+            let limit = if batching_enabled && !batcher.allows_pipelining(queued) {
+                1
+            } else {
+                IN_FLIGHT
             };
             if queued == 0 || in_flight.len() >= limit {
                 continue;

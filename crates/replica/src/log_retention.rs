@@ -120,9 +120,10 @@ impl LogRetention {
         {
             upto = upto.max(beyond.min(snapshot));
         }
-        match log.used_bytes > self.bytes.saturating_mul(HARD_LIMIT_FACTOR) {
-            true => upto,
-            false => upto.min(needed_after),
+        if log.used_bytes > self.bytes.saturating_mul(HARD_LIMIT_FACTOR) {
+            upto
+        } else {
+            upto.min(needed_after)
         }
     }
 }

@@ -605,9 +605,10 @@ impl LogStore {
             let slot = inner.index.slot(index);
             slot.is_some_and(|slot| slot.lsn == Lsn::ZERO)
         };
-        match is_unwritten {
-            true => self.sync(),
-            false => self.shared.log.sync_to(self.shared.log.appended()),
+        if is_unwritten {
+            self.sync()
+        } else {
+            self.shared.log.sync_to(self.shared.log.appended())
         }
     }
 

@@ -520,9 +520,10 @@ impl StateMachine {
             let has_applied = std::mem::replace(&mut opened.has_applied, true);
             let apply_twice = planted::is(Bug::DoubleApply) && !has_applied;
             let is_change = matches!(entry.payload, Payload::Membership(_));
-            let metadata = match is_change {
-                true => opened.metadata.clone(),
-                false => RaftMetadata::default(),
+            let metadata = if is_change {
+                opened.metadata.clone()
+            } else {
+                RaftMetadata::default()
             };
             (Arc::clone(&opened.applier), metadata, apply_twice)
         };
@@ -574,9 +575,12 @@ impl StateMachine {
         let raised = opened.data_dir.upgrade(format_version);
         let raised = raised.and_then(|()| Ok(opened.applier.raise_format_level(format_version)?));
         let should_retry = self.shared.retry_on_full_disk.load(Ordering::Relaxed);
-        raised.map_err(|error| match should_retry && error.is_out_of_space() {
-            true => Error::DiskFull,
-            false => error,
+        raised.map_err(|error| {
+            if should_retry && error.is_out_of_space() {
+                Error::DiskFull
+            } else {
+                error
+            }
         })
     }
 
@@ -870,9 +874,10 @@ impl StateMachine {
         if let Some(listener) = &*engine_listener {
             state.db.set_listener(Arc::clone(listener));
         }
-        let shard = match planted::is(Bug::FenceNotRebuilt) {
-            true => shared.fence.state().or(state.shard),
-            false => state.shard,
+        let shard = if planted::is(Bug::FenceNotRebuilt) {
+            shared.fence.state().or(state.shard)
+        } else {
+            state.shard
         };
         let publishing = shared.fence.publish(shard);
         shared.db.store(Arc::new(state.db));

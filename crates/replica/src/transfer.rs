@@ -629,9 +629,10 @@ impl SnapshotReceiver {
             .iter_mut()
             .filter(|local| local.bytes == file.bytes)
         {
-            let is_candidate = match is_blob(&file.name) {
-                true => candidate.name == file.name,
-                false => is_table(&file.name) && is_table(&candidate.name),
+            let is_candidate = if is_blob(&file.name) {
+                candidate.name == file.name
+            } else {
+                is_table(&file.name) && is_table(&candidate.name)
             };
             if !is_candidate {
                 continue;
@@ -823,9 +824,10 @@ impl SnapshotReceiver {
             }
             fs.create_dir_durable(&to)?;
             for (from, to) in links {
-                match has_duplicates {
-                    true => link_or_copy(&*fs, &from, &to)?,
-                    false => fs.rename(&from, &to)?,
+                if has_duplicates {
+                    link_or_copy(&*fs, &from, &to)?
+                } else {
+                    fs.rename(&from, &to)?
                 }
             }
             Ok(fs.sync_dir(&to)?)
@@ -874,9 +876,10 @@ impl SnapshotReceiver {
                 return Ok(());
             }
             for entry in fs.list(&dir)?.into_iter().filter(is_from_transfer) {
-                match entry.is_dir {
-                    true => fs.remove_dir_all(&dir.join(entry.name))?,
-                    false => fs.remove_file(&dir.join(entry.name))?,
+                if entry.is_dir {
+                    fs.remove_dir_all(&dir.join(entry.name))?
+                } else {
+                    fs.remove_file(&dir.join(entry.name))?
                 }
             }
             // This fails harmlessly if the directory holds foreign files.

@@ -239,9 +239,10 @@ impl<T: Wire> Wire for Option<T> {
     }
 
     fn get(r: &mut Reader<'_>) -> Option<Self> {
-        match bool::get(r)? {
-            true => T::get(r).map(Some),
-            false => Some(None),
+        if bool::get(r)? {
+            T::get(r).map(Some)
+        } else {
+            Some(None)
         }
     }
 }
@@ -256,9 +257,10 @@ impl<T: Wire, E: Wire> Wire for Result<T, E> {
     }
 
     fn get(r: &mut Reader<'_>) -> Option<Self> {
-        match bool::get(r)? {
-            true => E::get(r).map(Err),
-            false => T::get(r).map(Ok),
+        if bool::get(r)? {
+            E::get(r).map(Err)
+        } else {
+            T::get(r).map(Ok)
         }
     }
 }

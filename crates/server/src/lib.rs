@@ -25,7 +25,6 @@
 //! `tasks`, `serve`.
 #![recursion_limit = "256"]
 #![deny(missing_docs)]
-#![warn(clippy::match_bool)]
 
 pub mod backup;
 mod blocking;

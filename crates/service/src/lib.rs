@@ -20,7 +20,6 @@
 //! `range_scan`, `command::forward`, `command::publish`, `command::counts`, `command::coordinator`, `command::router`,
 //! `command::blocking`, `service`, `request`, `redis`, `shard`.
 #![deny(missing_docs)]
-#![warn(clippy::match_bool)]
 
 mod command;
 mod namespaces;

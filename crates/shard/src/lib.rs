@@ -35,7 +35,6 @@
 //! 4. **Every step carries its causes:** the highest version that its author has seen of each shard.
 //! 5. **Any node may do any background work.** Leaders do it only to avoid duplicate effort.
 #![deny(missing_docs)]
-#![warn(clippy::match_bool)]
 
 pub mod admin;
 pub mod agreement;

@@ -282,15 +282,13 @@ impl Client {
 
     async fn read(&mut self, object: Object, parts: u8) -> Option<(u64, u64, ReadResult)> {
         let is_lease = self.rng.below(10) < self.settings.leases_in_ten;
-        let level = match is_lease {
-            true => ReadLevel::Lease,
-            false => ReadLevel::Linearizable,
+        let level = if is_lease {
+            ReadLevel::Lease
+        } else {
+            ReadLevel::Linearizable
         };
         let is_scan = parts > 1;
-        let part = match is_scan {
-            true => parts,
-            false => 1,
-        };
+        let part = if is_scan { parts } else { 1 };
         // Leave a gap between the read barrier and the read, in which the node may be paused.
         let gap_us = self.rng.below(300);
         let begin = self.history.lock().tick();
@@ -491,9 +489,10 @@ impl Client {
         let other = self.rng.below(u64::from(MAP_KEYS)) as u8;
         let mut writes = vec![(one, self.history.lock().fresh())];
         if other != one {
-            let value = match self.rng.one_in(4) {
-                true => 0,
-                false => self.history.lock().fresh(),
+            let value = if self.rng.one_in(4) {
+                0
+            } else {
+                self.history.lock().fresh()
             };
             writes.push((other, value));
         }

@@ -358,11 +358,12 @@ impl Cluster {
         }
         let data_dir = DataDir::open(Arc::new(disk), Path::new(ROOT), id, &SeededEntropy::new(id))?;
         // Builds that predate format versions support the oldest one.
-        match data_dir.format_version() > version.max(formats::OLDEST) {
-            true => Err(Error::InvalidArgument(
+        if data_dir.format_version() > version.max(formats::OLDEST) {
+            Err(Error::InvalidArgument(
                 "HOME: its format is not known to this build".into(),
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 

@@ -48,10 +48,7 @@ impl Model for Lists {
 
     fn step(state: &Self::State, op: &Self) -> Option<Self::State> {
         let mut state = state.clone();
-        let take = |list: &mut Vec<Value>| match list.is_empty() {
-            true => 0,
-            false => list.remove(0),
-        };
+        let take = |list: &mut Vec<Value>| if list.is_empty() { 0 } else { list.remove(0) };
         let holds = match op {
             Self::Push(list, value, len) => {
                 state[*list].push(*value);
@@ -289,9 +286,10 @@ impl Client {
                 continue;
             }
             let epoch = (self.started.elapsed().as_millis() / EPOCH.as_millis()) as u64;
-            match self.rng.one_in(2) {
-                true => self.lists(&endpoint, epoch).await,
-                false => self.scores(&endpoint, epoch).await,
+            if self.rng.one_in(2) {
+                self.lists(&endpoint, epoch).await
+            } else {
+                self.scores(&endpoint, epoch).await
             }
         }
     }

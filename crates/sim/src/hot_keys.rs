@@ -61,9 +61,12 @@ impl Call {
     /// the length that it left. `None`: the outcome shows no length.
     fn lengths(&self, final_value: &str) -> Result<Option<(usize, usize)>, &'static str> {
         let number = |text: &str| text.parse::<usize>().map_err(|_| "not a number");
-        let read = |length| match length <= final_value.len() {
-            true => Ok(Some((length, length))),
-            false => Err("a read saw a write that is lost"),
+        let read = |length| {
+            if length <= final_value.len() {
+                Ok(Some((length, length)))
+            } else {
+                Err("a read saw a write that is lost")
+            }
         };
         match (&self.op, &self.outcome) {
             (_, Outcome::Error(text)) if text.contains("UNBALANCED") => Err("money was lost"),
@@ -83,10 +86,13 @@ impl Call {
                     _ => Err("a refused write took effect"),
                 }
             }
-            (Op::Get, Outcome::Reply(reply)) => match final_value.starts_with(&reply.concat()) {
-                true => read(reply.concat().len()),
-                false => Err("a read saw a write that is lost"),
-            },
+            (Op::Get, Outcome::Reply(reply)) => {
+                if final_value.starts_with(&reply.concat()) {
+                    read(reply.concat().len())
+                } else {
+                    Err("a read saw a write that is lost")
+                }
+            }
             (Op::Audit, Outcome::Reply(_)) => Err("a script did not raise its error"),
             (Op::Audit, Outcome::Error(text)) => match text.split_once("LENGTH=") {
                 Some((_, rest)) => read(number(rest.split(';').next().unwrap_or(rest))?),
@@ -123,9 +129,10 @@ fn check(calls: &[Call], final_value: &str) -> Result<(), String> {
             |call: &Call| matches!(&call.op, Op::Append(token) if token.as_bytes() == found);
         calls.iter().any(is_match)
     };
-    match final_value.as_bytes().chunks(TOKEN_BYTES).all(is_sent) {
-        true => Ok(()),
-        false => Err(format!("no client wrote a part of {final_value}")),
+    if final_value.as_bytes().chunks(TOKEN_BYTES).all(is_sent) {
+        Ok(())
+    } else {
+        Err(format!("no client wrote a part of {final_value}"))
     }
 }
 

@@ -286,9 +286,10 @@ impl LockClient {
             let is_read = self.rng.one_in(3);
             let begin = Instant::now();
             let wanted = (!is_read).then_some(ttl);
-            let reported = match self.uses_service {
-                true => process.spawn(ask_service(core.serve(Caller::UNRESTRICTED), name, wanted)),
-                false => process.spawn(ask_node(node, name, wanted)),
+            let reported = if self.uses_service {
+                process.spawn(ask_service(core.serve(Caller::UNRESTRICTED), name, wanted))
+            } else {
+                process.spawn(ask_node(node, name, wanted))
             };
             let reported = timeout(Duration::from_secs(3), reported).await;
             let Ok(Ok(Some((version, is_taken)))) = reported else {

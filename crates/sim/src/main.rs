@@ -151,9 +151,10 @@ impl Args {
     }
 
     fn layout_of(&self, seed: u64) -> Layout {
-        match self.is_sharded {
-            true => Layout::Shards,
-            false => Layout::Cluster(self.nodes.unwrap_or([3, 5][(seed % 2) as usize])),
+        if self.is_sharded {
+            Layout::Shards
+        } else {
+            Layout::Cluster(self.nodes.unwrap_or([3, 5][(seed % 2) as usize]))
         }
     }
 

@@ -448,12 +448,13 @@ impl Transport for Link {
     }
 
     fn probe(&self, at: &Peer) -> BoxFuture<'static, Result<(), TransportError>> {
-        let found = match self.net.is_at(at) {
-            true => Ok(()),
-            false => Err(TransportError::Unreachable(format!(
+        let found = if self.net.is_at(at) {
+            Ok(())
+        } else {
+            Err(TransportError::Unreachable(format!(
                 "no node is listening at {}",
                 at.address
-            ))),
+            )))
         };
         Box::pin(std::future::ready(found))
     }

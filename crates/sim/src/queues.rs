@@ -56,12 +56,13 @@ impl QueueHistory {
             .filter(|(element, push)| matches!(push, Outcome::Reply(_)) && !found.contains(element))
             .map(|(element, _)| element)
             .collect();
-        match lost.len() <= self.unknown_pops {
-            true => Ok(()),
-            false => Err(format!(
+        if lost.len() <= self.unknown_pops {
+            Ok(())
+        } else {
+            Err(format!(
                 "elements {lost:?} are lost, but only {} pops have an unknown outcome",
                 self.unknown_pops
-            )),
+            ))
         }
     }
 }
@@ -125,9 +126,10 @@ impl Client {
                 continue;
             };
             let epoch = begin.elapsed().as_millis() / EPOCH_MS;
-            match is_producer {
-                true => self.produce(&node, epoch).await,
-                false => self.consume(&node, epoch).await,
+            if is_producer {
+                self.produce(&node, epoch).await
+            } else {
+                self.consume(&node, epoch).await
             }
         }
     }

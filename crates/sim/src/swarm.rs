@@ -223,9 +223,10 @@ impl Plan {
             // Uses a separate generator, so that the other parameters of existing seeds do not change.
             counter_clients: [0, 3][Rng::new(seed ^ 0xca11).index(2)],
             // Collection clients raise the format version, which the operator who swaps builds would not know about.
-            collection_clients: match faults.contains(&Fault::Builds) {
-                true => 0,
-                false => [0, 3][Rng::new(seed ^ 0xc011).index(2)],
+            collection_clients: if faults.contains(&Fault::Builds) {
+                0
+            } else {
+                [0, 3][Rng::new(seed ^ 0xc011).index(2)]
             },
             ..LoadSettings::default()
         };
@@ -550,9 +551,10 @@ impl Run {
                 self.cluster.net.set_network_faults(network_faults);
             }
             Fault::SlowLog => {
-                let slow = match self.rng.one_in(5) {
-                    true => self.rng.between(200, 2000),
-                    false => self.rng.between(1, 80),
+                let slow = if self.rng.one_in(5) {
+                    self.rng.between(200, 2000)
+                } else {
+                    self.rng.between(1, 80)
                 };
                 let machine = &self.cluster.machines[&any];
                 machine.log_ms.store(slow, Ordering::Relaxed);

@@ -23,7 +23,6 @@
 //! `budget`, `pool`, `backpressure`, `dedup`, `access`, `expiry`, `range`, `permit`, `backend`, `watch`, `txn`,
 //! `agreement`, `standing`, `store`, `testing`.
 #![deny(missing_docs)]
-#![warn(clippy::match_bool)]
 
 pub mod access;
 pub mod agreement;

@@ -63,8 +63,9 @@ pub(crate) fn run(args: &DemoArgs) -> Result<()> {
         servers::kill_all();
         host::remove_all(&cleanup_dir);
     })?;
-    match args.shards {
-        true => growth::run(args, dir.path()),
-        false => failover::run(args, dir.path()),
+    if args.shards {
+        growth::run(args, dir.path())
+    } else {
+        failover::run(args, dir.path())
     }
 }

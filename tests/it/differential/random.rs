@@ -307,9 +307,10 @@ impl Choice {
 
     fn command(&mut self) -> Vec<String> {
         let at = self.below(self.templates.len());
-        let template = match self.names > 100 && self.below(3) == 0 {
-            true => BULK_COMMANDS[self.below(BULK_COMMANDS.len())],
-            false => self.templates[at],
+        let template = if self.names > 100 && self.below(3) == 0 {
+            BULK_COMMANDS[self.below(BULK_COMMANDS.len())]
+        } else {
+            self.templates[at]
         };
         let mut words: Vec<_> = template.split(' ').collect();
         if let Some(star) = words.iter().position(|word| *word == "*") {

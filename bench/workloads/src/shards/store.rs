@@ -63,9 +63,10 @@ impl Cluster {
         let mut command = Command::new(&self.firn);
         command.arg("shards").args(args);
         let output = command.args(["--server", &self.nodes[0].http]).output()?;
-        match output.status.success() {
-            true => Ok(()),
-            false => Err(String::from_utf8_lossy(&output.stderr).into()),
+        if output.status.success() {
+            Ok(())
+        } else {
+            Err(String::from_utf8_lossy(&output.stderr).into())
         }
     }
 

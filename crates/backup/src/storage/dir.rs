@@ -220,11 +220,14 @@ impl Storage for Directory {
             if is_dir {
                 let entries = self.entries(&name)?.into_iter().rev();
                 stack.extend(entries.filter_map(|entry| {
-                    let inner = match name.is_empty() {
-                        // Skip entries such as `lost+found`, which are often readable only by root.
-                        true if is_system_entry(&entry.name) => return None,
-                        true => entry.name,
-                        false => format!("{name}/{}", entry.name),
+                    // Skip entries such as `lost+found`, which are often readable only by root.
+                    if name.is_empty() && is_system_entry(&entry.name) {
+                        return None;
+                    }
+                    let inner = if name.is_empty() {
+                        entry.name
+                    } else {
+                        format!("{name}/{}", entry.name)
                     };
                     Some((inner, entry.is_dir, entry.len))
                 }));

@@ -26,9 +26,10 @@ pub(crate) const OBJECT_MAGIC: &[u8; 8] = b"FIRNOBJ\0";
 /// The address is invalid, or credentials are missing.
 pub fn open(env: &Env, location: &str, variables: &[(String, String)]) -> Result<Arc<dyn Storage>> {
     check_location(location)?;
-    match location.contains("://") {
-        true => cloud::open(location, variables),
-        false => Ok(dir::Directory::at(env, Path::new(location))),
+    if location.contains("://") {
+        cloud::open(location, variables)
+    } else {
+        Ok(dir::Directory::at(env, Path::new(location)))
     }
 }
 

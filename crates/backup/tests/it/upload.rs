@@ -181,9 +181,10 @@ fn backups_work_in_a_bucket_that_forbids_deleting_and_replacing() {
         use firn_backup::storage::Storage as _;
         let is_mutable =
             name.ends_with("/head") || name.ends_with("/part") || name.starts_with("data/");
-        match kind == "remove" || kind == "put" && is_mutable && other.get(name)?.is_some() {
-            true => Err(Error::Usage("access denied".into())),
-            false => Ok(()),
+        if kind == "remove" || kind == "put" && is_mutable && other.get(name)?.is_some() {
+            Err(Error::Usage("access denied".into()))
+        } else {
+            Ok(())
         }
     }));
     for key in ["a", "b", "c"] {
@@ -219,9 +220,10 @@ fn a_full_destination_is_pruned() {
     let is_full = Arc::new(AtomicBool::new(true));
     let shared = Arc::clone(&is_full);
     *harness.storage.rule.lock() = Some(Arc::new(move |kind, _| {
-        match kind == "put" && shared.load(Ordering::Relaxed) {
-            true => Err(Error::Storage("quota exceeded".into())),
-            false => Ok(()),
+        if kind == "put" && shared.load(Ordering::Relaxed) {
+            Err(Error::Storage("quota exceeded".into()))
+        } else {
+            Ok(())
         }
     }));
     put(&harness, "d");

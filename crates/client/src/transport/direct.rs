@@ -167,9 +167,10 @@ impl Transport {
             _ => return Err(failed),
         };
         avoid_node();
-        match is_unapplied || call.idempotent {
-            true => self.send_to_given(call).await,
-            false => Err(failed),
+        if is_unapplied || call.idempotent {
+            self.send_to_given(call).await
+        } else {
+            Err(failed)
         }
     }
 

@@ -56,17 +56,19 @@ impl FileId {
 
     /// The lowest counter value that does not collide with this number; 1 for a content-derived number.
     pub fn next_counted(self) -> Self {
-        match self.0 < FROM_CONTENTS {
-            true => Self(self.0 + 1),
-            false => Self(1),
+        if self.0 < FROM_CONTENTS {
+            Self(self.0 + 1)
+        } else {
+            Self(1)
         }
     }
 
     /// Sanitizes a stored counter value: returns 1 if an older build continued counting from a content-derived number.
     pub fn if_counted(self) -> Self {
-        match self.0 <= FROM_CONTENTS {
-            true => self,
-            false => Self(1),
+        if self.0 <= FROM_CONTENTS {
+            self
+        } else {
+            Self(1)
         }
     }
 }

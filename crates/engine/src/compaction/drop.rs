@@ -180,8 +180,8 @@ impl<'a, B: FnMut(&[u8]) -> bool> DropFilter<'a, B> {
                 ));
             }
         };
-        let expires_at_ms = match kind.is_expiring() {
-            true => match expiry(value) {
+        let expires_at_ms = if kind.is_expiring() {
+            match expiry(value) {
                 Some(expires_at_ms) => expires_at_ms,
                 None => {
                     return Err(damaged(
@@ -190,8 +190,9 @@ impl<'a, B: FnMut(&[u8]) -> bool> DropFilter<'a, B> {
                         &format!("{kind:?} without an expiry"),
                     ));
                 }
-            },
-            false => u64::MAX,
+            }
+        } else {
+            u64::MAX
         };
         let is_expired = kind.is_expiring() && expires_at_ms <= self.now_ms;
 
@@ -205,9 +206,10 @@ impl<'a, B: FnMut(&[u8]) -> bool> DropFilter<'a, B> {
                 return Ok(Decision::Drop(DropReason::RangeDeleted));
             }
             if stripe == 0 && (kind == Kind::Delete || is_expired) && (self.is_base_for)(key) {
-                return Ok(Decision::Drop(match is_expired {
-                    true => DropReason::Expired,
-                    false => DropReason::Tombstone,
+                return Ok(Decision::Drop(if is_expired {
+                    DropReason::Expired
+                } else {
+                    DropReason::Tombstone
                 }));
             }
         }

@@ -224,10 +224,11 @@ impl<T> Plan<T> {
 
     /// The read debt that remains after this plan has run.
     pub fn debt_after(&self, debt: u64) -> u64 {
-        match self.output_level == self.level {
+        if self.output_level == self.level {
             // The output stays in its level, so reads still search one extra run.
-            true => debt.saturating_sub(self.cost_bytes()),
-            false => 0,
+            debt.saturating_sub(self.cost_bytes())
+        } else {
+            0
         }
     }
 }
@@ -354,9 +355,10 @@ pub fn pick_range<T, B>(
     } else {
         level + 1
     };
-    let lower = match output_level == level {
-        true => Vec::new(),
-        false => version.overlapping(output_level, &hull),
+    let lower = if output_level == level {
+        Vec::new()
+    } else {
+        version.overlapping(output_level, &hull)
     };
     if upper
         .iter()
@@ -830,10 +832,11 @@ impl<'a, T, B> Picker<'a, T, B> {
     /// Whether the read debt covers the cost of a plan that starts in the uppermost level.
     fn spares_reads(&self, plan: &Plan<T>) -> bool {
         let debt = self.options.read_debt;
-        let remaining_debt = match plan.output_level == plan.level {
+        let remaining_debt = if plan.output_level == plan.level {
             // Reads must still search the output run, so one file's share of the debt remains.
-            true => debt / plan.files().count().max(1) as u64,
-            false => 0,
+            debt / plan.files().count().max(1) as u64
+        } else {
+            0
         };
         debt - remaining_debt >= plan.cost_bytes()
     }

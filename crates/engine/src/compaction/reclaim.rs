@@ -166,9 +166,10 @@ fn covered_bytes(levels: &Levels, tombstones: &RangeTombstones, count_covered_fi
     for fragment in tombstones.fragments() {
         let range = KeyRange::of_user(Some(&fragment.start), Some(&fragment.end));
         for level in levels.levels() {
-            let files = match level.is_sorted() {
-                true => &level.files()[level.overlapping(&range)],
-                false => level.files(),
+            let files = if level.is_sorted() {
+                &level.files()[level.overlapping(&range)]
+            } else {
+                level.files()
             };
             let counts = |file: &&Arc<TableFile>| {
                 range.overlaps_file(&file.meta)

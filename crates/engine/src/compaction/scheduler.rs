@@ -64,9 +64,10 @@ pub fn schedule(core: &Arc<Core>) {
         work.compactions += 1;
         let core = Arc::clone(core);
         let exec = Arc::clone(&core.env.exec);
-        let priority = match job.spares_reads() || is_behind {
-            true => Priority::Medium,
-            false => Priority::Low,
+        let priority = if job.spares_reads() || is_behind {
+            Priority::Medium
+        } else {
+            Priority::Low
         };
         work.prompt_compactions += usize::from(priority == Priority::Medium);
         exec.submit(
@@ -110,10 +111,11 @@ fn submit_flush(core: &Arc<Core>, work: &mut WorkState, tree: &Arc<Tree>) -> boo
 }
 
 fn run_flush(core: &Arc<Core>, tree: &Arc<Tree>) {
-    let result = match core.closed.load(Ordering::Acquire) {
+    let result = if core.closed.load(Ordering::Acquire) {
         // Skip the flush during close: the data is safe in the WAL.
-        true => Ok(()),
-        false => core.run_job(|| core.flush_urgency.run(|| flush::flush_oldest(core, tree))),
+        Ok(())
+    } else {
+        core.run_job(|| core.flush_urgency.run(|| flush::flush_oldest(core, tree)))
     };
     core.trim_after_job();
     let mut work = core.work.lock();

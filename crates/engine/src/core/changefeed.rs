@@ -188,9 +188,10 @@ impl RecordBuffer {
 
     /// The record that holds `seqno`.
     pub fn get(&self, seqno: SeqNo) -> Option<Arc<Committed>> {
-        let records = match self.older.back().is_some_and(|it| seqno <= it.last) {
-            true => &self.older,
-            false => &self.records,
+        let records = if self.older.back().is_some_and(|it| seqno <= it.last) {
+            &self.older
+        } else {
+            &self.records
         };
         let index = records.partition_point(|record| record.last < seqno);
         records.get(index).cloned()
@@ -571,9 +572,10 @@ mod tests {
             });
             plain.push(Arc::clone(&record), LIMIT, 1);
             spans.push(if is_copy { span } else { Arc::clone(&record) }, LIMIT, 1);
-            match is_copy {
-                true => buffer.push_copy(record, LIMIT, 1),
-                false => buffer.push(record, LIMIT, 1),
+            if is_copy {
+                buffer.push_copy(record, LIMIT, 1)
+            } else {
+                buffer.push(record, LIMIT, 1)
             }
             assert_eq!(buffer.first(), plain.first());
             assert_eq!(plain.memory_bytes(), plain.bytes);

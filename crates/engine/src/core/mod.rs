@@ -523,12 +523,11 @@ impl Core {
         };
         let is_full = self.disk_full.load(Ordering::Acquire);
         log.set_scarce(is_full)?;
-        let bytes = match is_full {
-            true => {
-                self.feed.hold(None);
-                0
-            }
-            false => self.settings.given.changefeed_bytes,
+        let bytes = if is_full {
+            self.feed.hold(None);
+            0
+        } else {
+            self.settings.given.changefeed_bytes
         };
         let limits = (bytes, self.settings.given.changefeed_age);
         let now = self.env.clock.monotonic();

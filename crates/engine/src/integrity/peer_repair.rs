@@ -689,9 +689,10 @@ fn compare(
                 let (kind, value) = match peer_entry.expires_at_ms {
                     Some(at) => {
                         let value = [&at.to_le_bytes()[..], &peer_entry.value].concat();
-                        let kind = match peer_entry.is_typed {
-                            true => Kind::PutTypedExpiring,
-                            false => Kind::PutExpiring,
+                        let kind = if peer_entry.is_typed {
+                            Kind::PutTypedExpiring
+                        } else {
+                            Kind::PutExpiring
                         };
                         (kind, value)
                     }

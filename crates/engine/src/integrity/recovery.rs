@@ -228,9 +228,10 @@ fn open_locked(
         if trees.get(id).is_none() {
             continue;
         }
-        let dropped = match read_only {
-            true => Ok(()),
-            false => versions.drop_namespace(id, last_seqno),
+        let dropped = if read_only {
+            Ok(())
+        } else {
+            versions.drop_namespace(id, last_seqno)
         };
         match dropped {
             Err(error) if is_full && error.is_out_of_space() => {

@@ -554,9 +554,10 @@ impl Core {
                 tombstones.extend(sets.into_iter().map(|set| (sources.len(), set)));
             }
             if has_tombstones || !memtable.is_empty() {
-                sources.push(Source::Memtable(match options.reverse {
-                    true => memtable.iter().reverse_at(snapshot),
-                    false => memtable.iter(),
+                sources.push(Source::Memtable(if options.reverse {
+                    memtable.iter().reverse_at(snapshot)
+                } else {
+                    memtable.iter()
                 }));
             }
         }

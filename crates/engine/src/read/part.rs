@@ -88,9 +88,10 @@ impl Core {
                 entry,
             }));
         }
-        let (expires_at_ms, stored) = match kind.is_expiring() {
-            true => split_expiry(&self.dir, found.raw()).map(|(at, rest)| (Some(at), rest))?,
-            false => (None, found.raw()),
+        let (expires_at_ms, stored) = if kind.is_expiring() {
+            split_expiry(&self.dir, found.raw()).map(|(at, rest)| (Some(at), rest))?
+        } else {
+            (None, found.raw())
         };
         if expires_at_ms.is_some_and(|at| at <= now.unix_ms()) {
             return Ok(None);

@@ -634,16 +634,18 @@ impl Watch {
         core.check_open()?;
         if let Some(external) = &core.external {
             let history = external.history.lock();
-            let oldest = match self.skips_copies {
-                true => history.first_without_copies(),
-                false => history.first(),
+            let oldest = if self.skips_copies {
+                history.first_without_copies()
+            } else {
+                history.first()
             };
-            return match self.next < oldest {
-                true => Err(Error::WatchTooOld {
+            return if self.next < oldest {
+                Err(Error::WatchTooOld {
                     wanted: self.next.0,
                     oldest: oldest.0,
-                }),
-                false => Ok(history.get(self.next)),
+                })
+            } else {
+                Ok(history.get(self.next))
             };
         }
         let log = core.log()?;

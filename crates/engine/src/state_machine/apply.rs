@@ -322,9 +322,10 @@ impl Applier {
             let mut history = external.history.lock();
             for mut committed in feed_batches {
                 committed.time_ms = time_ms;
-                match copies.contains(&committed.first) {
-                    true => history.push_copy(Arc::new(committed), limit, min_records),
-                    false => history.push(Arc::new(committed), limit, min_records),
+                if copies.contains(&committed.first) {
+                    history.push_copy(Arc::new(committed), limit, min_records)
+                } else {
+                    history.push(Arc::new(committed), limit, min_records)
                 }
             }
         }

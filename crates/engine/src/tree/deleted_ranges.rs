@@ -108,9 +108,10 @@ impl DeletedRanges {
         if inner.discovering.is_some() {
             return None;
         }
-        let range = match reverse {
-            false => (start.to_vec(), None),
-            true => (Vec::new(), Some(after(start))),
+        let range = if reverse {
+            (Vec::new(), Some(after(start)))
+        } else {
+            (start.to_vec(), None)
         };
         let seqno = last;
         inner.discovering = Some(DeletedRange {
@@ -260,9 +261,10 @@ impl Inner {
             && deleted_range.contains(key)
         {
             // Keep the part between the start of the discovery and this key.
-            match deleted_range.reverse {
-                false => deleted_range.range.1 = Some(key.to_vec()),
-                true => deleted_range.range.0 = after(key),
+            if deleted_range.reverse {
+                deleted_range.range.0 = after(key);
+            } else {
+                deleted_range.range.1 = Some(key.to_vec());
             }
         }
         // Several ranges, recorded at different sequence numbers, may contain the key.
@@ -277,9 +279,10 @@ impl Inner {
             after_key.range.0 = after(key);
             // Most tombstones are in the part where the discovery began. Keep the far part only if a scan has used it
             // since the last split; otherwise a writer of sequential keys would split it on every put.
-            let (near, mut far) = match before.reverse {
-                false => (before, after_key),
-                true => (after_key, before),
+            let (near, mut far) = if before.reverse {
+                (after_key, before)
+            } else {
+                (before, after_key)
             };
             let is_used = std::mem::take(&mut far.used) > 0;
             if near.is_range() {
@@ -402,12 +405,11 @@ mod tests {
                         let discovering = deleted.begin(&key(at), reverse, seqno, 0);
                         prop_assert_eq!(discovering.is_some(), in_progress.is_none());
                         if let Some(discovering) = discovering {
-                            let range = match reverse {
-                                false => (key(at), keys.range(at..).next().map(|&at| key(at))),
-                                true => {
-                                    let last = keys.range(..=at).next_back();
-                                    (last.map_or(vec![], |&at| after(&key(at))), Some(after(&key(at))))
-                                }
+                            let range = if reverse {
+                                let last = keys.range(..=at).next_back();
+                                (last.map_or(vec![], |&at| after(&key(at))), Some(after(&key(at))))
+                            } else {
+                                (key(at), keys.range(at..).next().map(|&at| key(at)))
                             };
                             in_progress = Some((discovering, range));
                         }

@@ -377,9 +377,10 @@ impl Tree {
     pub fn set_dropped(&self) -> usize {
         // Under this lock, a concurrent flush either releases its memtable's bytes itself or sees the flag.
         let _no_change = self.change.lock();
-        match self.dropped.swap(true, Ordering::AcqRel) {
-            true => 0,
-            false => self.memtable_bytes(),
+        if self.dropped.swap(true, Ordering::AcqRel) {
+            0
+        } else {
+            self.memtable_bytes()
         }
     }
 

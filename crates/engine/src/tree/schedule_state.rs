@@ -79,9 +79,10 @@ impl Inner {
     }
 
     fn set_backlog(&mut self, id: NamespaceId, backlog: CompactionBacklog) {
-        let before = match backlog == CompactionBacklog::default() {
-            true => self.backlogs.remove(&id),
-            false => self.backlogs.insert(id, backlog),
+        let before = if backlog == CompactionBacklog::default() {
+            self.backlogs.remove(&id)
+        } else {
+            self.backlogs.insert(id, backlog)
         };
         let before = before.unwrap_or_default();
         self.debt_bytes = self.debt_bytes - before.debt_bytes + backlog.debt_bytes;
@@ -103,14 +104,13 @@ impl Inner {
             .iter()
             .map(|i| i.memtable.memory_bytes() as u64);
         let bytes: u64 = bytes.sum();
-        let before = match state.immutables.is_empty() || tree.is_dropped() {
-            true => self.with_immutables.remove(&tree.id),
-            false => {
-                self.due.push(Arc::clone(tree));
-                self.immutable_bytes += bytes;
-                self.with_immutables
-                    .insert(tree.id, (Arc::clone(tree), bytes))
-            }
+        let before = if state.immutables.is_empty() || tree.is_dropped() {
+            self.with_immutables.remove(&tree.id)
+        } else {
+            self.due.push(Arc::clone(tree));
+            self.immutable_bytes += bytes;
+            self.with_immutables
+                .insert(tree.id, (Arc::clone(tree), bytes))
         };
         self.immutable_bytes -= before.map_or(0, |(_, bytes)| bytes);
     }

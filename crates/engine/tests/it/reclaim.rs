@@ -355,11 +355,12 @@ fn expired_data_in_one_of_many_namespaces_is_reclaimed() {
     for number in 0..NAMESPACES {
         let namespace = db.create_namespace(&format!("{number}")).unwrap();
         let mut batch = WriteBatch::new();
-        match number + 1 == NAMESPACES {
-            false => batch.put(&namespace, b"key", b"value").unwrap(),
-            true => batch
+        if number + 1 == NAMESPACES {
+            batch
                 .put_expiring(&namespace, b"key", &[7; 400], START_MS + 1000)
-                .unwrap(),
+                .unwrap()
+        } else {
+            batch.put(&namespace, b"key", b"value").unwrap()
         };
         db.write(batch, &WriteOptions::buffered()).unwrap();
     }
@@ -601,9 +602,10 @@ proptest! {
                         let mut live = model.iter().filter(|(_, expires)| **expires > now);
                         let mut upwards = live.clone().filter(|(n, _)| **n >= at);
                         for _ in 0..3 {
-                            let want = match reverse {
-                                false => upwards.next(),
-                                true => live.rfind(|(n, _)| **n <= at),
+                            let want = if reverse {
+                                live.rfind(|(n, _)| **n <= at)
+                            } else {
+                                upwards.next()
                             };
                             let found = scan.next().unwrap().then(|| scan.key().to_vec());
                             assert_eq!(found, want.map(|(n, _)| key(*n)));
@@ -613,9 +615,10 @@ proptest! {
                         }
                     };
                     let bound = Bound::Included(key(at));
-                    let options = match reverse {
-                        false => ScanOptions { start: bound, ..ScanOptions::all() },
-                        true => ScanOptions { end: bound, ..ScanOptions::all() }.reverse(),
+                    let options = if reverse {
+                        ScanOptions { end: bound, ..ScanOptions::all() }.reverse()
+                    } else {
+                        ScanOptions { start: bound, ..ScanOptions::all() }
                     };
                     check(&mut db.scan(&namespace, options.clone()).unwrap(), &model);
                     let all = ScanOptions { reverse, ..ScanOptions::all() };

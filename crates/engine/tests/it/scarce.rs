@@ -188,9 +188,10 @@ fn too_many_open_files_poison_nothing() {
                 info.kind,
                 OpKind::Open | OpKind::Create | OpKind::List | OpKind::SyncDir
             );
-            match opens && (from..from + 60).contains(&number) {
-                true => Verdict::Fail(Fault::NoFiles),
-                false => Verdict::Proceed,
+            if opens && (from..from + 60).contains(&number) {
+                Verdict::Fail(Fault::NoFiles)
+            } else {
+                Verdict::Proceed
             }
         }));
         let context = format!("no descriptor from operation {from}");

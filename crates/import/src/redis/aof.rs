@@ -86,9 +86,10 @@ pub fn listed_files(manifest: &Path) -> Result<Vec<PathBuf>> {
             _ => return Err(invalid()),
         }
     }
-    match found.is_empty() {
-        true => Err(invalid()),
-        false => Ok(found),
+    if found.is_empty() {
+        Err(invalid())
+    } else {
+        Ok(found)
     }
 }
 

@@ -81,13 +81,10 @@ impl Writer {
         let version = match &object {
             Object::Stream(stream) => {
                 if stream.depends_on_listpack_form() {
-                    let what = match self.has_old_listpacks {
-                        true => {
-                            "Redis 8.8 and Valkey 9.1 misread a stream in this file; omit --old-listpacks for them"
-                        }
-                        false => {
-                            "servers before Redis 8.8 and Valkey 9.1 misread a stream; pass --old-listpacks for them"
-                        }
+                    let what = if self.has_old_listpacks {
+                        "Redis 8.8 and Valkey 9.1 misread a stream in this file; omit --old-listpacks for them"
+                    } else {
+                        "servers before Redis 8.8 and Valkey 9.1 misread a stream; pass --old-listpacks for them"
                     };
                     self.omissions.add(what, key);
                 }

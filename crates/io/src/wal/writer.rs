@@ -818,9 +818,10 @@ impl Shared {
             .iter()
             .map(|entry| frame_bytes(len_of(entry) as u64))
             .sum();
-        let coalesce_limit = match segment.is_mapped() {
-            true => COALESCE_BYTES,
-            false => COALESCE_SYSCALL_BYTES,
+        let coalesce_limit = if segment.is_mapped() {
+            COALESCE_BYTES
+        } else {
+            COALESCE_SYSCALL_BYTES
         };
         if total <= coalesce_limit {
             let scratch = &mut inner.scratch;

@@ -99,9 +99,10 @@ impl Decoder<'_, '_> {
     }
 
     fn charge(&mut self, bytes: usize) -> Result<()> {
-        match self.sink.add_element(bytes) {
-            true => Ok(()),
-            false => Err(Error::Stopped),
+        if self.sink.add_element(bytes) {
+            Ok(())
+        } else {
+            Err(Error::Stopped)
         }
     }
 
@@ -125,9 +126,10 @@ impl Decoder<'_, '_> {
     }
 
     fn hand_over(&mut self, part: Object) -> Result<()> {
-        match self.problem.is_some() || self.sink.part(part) {
-            true => Ok(()),
-            false => Err(Error::Stopped),
+        if self.problem.is_some() || self.sink.part(part) {
+            Ok(())
+        } else {
+            Err(Error::Stopped)
         }
     }
 

@@ -180,9 +180,10 @@ impl Decoder<'_, '_> {
         }
         for _ in 0..self.input.length()? {
             let (name, seen_ms) = (self.element()?, self.input.u64()?);
-            let active_ms = match kind >= kind::STREAM_3 {
-                true => self.input.u64()?,
-                false => seen_ms,
+            let active_ms = if kind >= kind::STREAM_3 {
+                self.input.u64()?
+            } else {
+                seen_ms
             };
             // Negative: never.
             let active_ms = (active_ms as i64 >= 0).then_some(active_ms);

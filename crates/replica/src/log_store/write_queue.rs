@@ -326,9 +326,10 @@ impl Shared {
                 shared.schedule_drain(RETRY_INTERVAL);
             }
         });
-        match delay.is_zero() {
-            true => self.env.exec.submit(Priority::High, job),
-            false => self.env.exec.submit_after(delay, Priority::High, job),
+        if delay.is_zero() {
+            self.env.exec.submit(Priority::High, job)
+        } else {
+            self.env.exec.submit_after(delay, Priority::High, job)
         }
     }
 }

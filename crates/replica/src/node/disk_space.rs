@@ -146,9 +146,10 @@ impl Inner {
                 .was_full
                 .fetch_or(is_full, Ordering::Relaxed);
             let is_full = is_full || was_full && planted::is(Bug::StuckDiskFull);
-            let local_limit = match is_full {
-                true => 0,
-                false => free_bytes / SAFETY_FACTOR,
+            let local_limit = if is_full {
+                0
+            } else {
+                free_bytes / SAFETY_FACTOR
             };
             inner.disk_space.local_limit.set(local_limit);
             // On failure the next poll retries.
@@ -233,9 +234,10 @@ impl Inner {
         if self.log.is_out_of_space() {
             return Some(false);
         }
-        match self.is_log_space_low() {
-            true => self.log.fits(reserved_bytes + bytes),
-            false => Some(true),
+        if self.is_log_space_low() {
+            self.log.fits(reserved_bytes + bytes)
+        } else {
+            Some(true)
         }
     }
 

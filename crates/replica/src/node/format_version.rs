@@ -47,9 +47,10 @@ impl Node {
 
 impl Inner {
     pub(super) fn member_version(&self, id: NodeId) -> Option<u16> {
-        match id == self.id {
-            true => Some(formats::NEWEST),
-            false => self.node_env.transport.negotiated_version(id),
+        if id == self.id {
+            Some(formats::NEWEST)
+        } else {
+            self.node_env.transport.negotiated_version(id)
         }
     }
 

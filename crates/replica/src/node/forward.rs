@@ -67,13 +67,14 @@ impl Node {
         };
         let request = Request::Forward(call).encode().into();
         let (transport, limit) = (&self.inner.node_env.transport, self.request_timeout());
-        let answer = match may_be_slow {
-            false => transport.call(&leader, Class::Call, request, limit).await,
-            true => tokio::select! {
+        let answer = if may_be_slow {
+            tokio::select! {
                 biased;
                 answer = transport.call(&leader, Class::Call, request, limit.max(SLOW_CALL_TIMEOUT)) => answer,
                 () = self.inner.leader_lost_after(&leader, limit) => Err(TransportError::Timeout),
-            },
+            }
+        } else {
+            transport.call(&leader, Class::Call, request, limit).await
         };
         let answer = match answer {
             Ok(answer) => answer,

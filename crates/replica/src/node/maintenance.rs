@@ -45,9 +45,10 @@ pub(super) async fn silence_isolated_leader(inner: Arc<Inner>, is_silenced: Arc<
     let mut rounds_without_quorum = 0_u32;
     while !inner.is_closed.load(Ordering::Acquire) {
         sleep(inner.options.timing.election_max / 2).await;
-        rounds_without_quorum = match inner.has_lost_quorum() {
-            true => rounds_without_quorum.saturating_add(1),
-            false => 0,
+        rounds_without_quorum = if inner.has_lost_quorum() {
+            rounds_without_quorum.saturating_add(1)
+        } else {
+            0
         };
         // Allow a few rounds, since a new leader may not have any responses yet.
         let is_isolated = rounds_without_quorum >= ISOLATED_ROUNDS;
@@ -98,9 +99,10 @@ pub(super) async fn run_maintenance(inner: Arc<Inner>, snapshot_transfers: Arc<S
         // An unapplied entry may be an upgrade, so lower the minimum protocol version only if the whole log is applied.
         // An upgrade entry that was truncated then no longer counts.
         let (applied, transport) = (inner.machine.applied(), &inner.node_env.transport);
-        match applied == inner.log.bounds().1 {
-            true => transport.set_min_version(inner.machine.format_version()),
-            false => transport.raise_min_version(inner.machine.format_version()),
+        if applied == inner.log.bounds().1 {
+            transport.set_min_version(inner.machine.format_version())
+        } else {
+            transport.raise_min_version(inner.machine.format_version())
         }
         let removed = inner.snapshot_receiver.remove_abandoned().await;
         let removed = removed.map_err(|error| format!("cannot remove a partial snapshot: {error}"));
@@ -133,9 +135,10 @@ pub(super) async fn run_maintenance(inner: Arc<Inner>, snapshot_transfers: Arc<S
         let progress = inner.status().progress;
         let needed_after = retention.needed_after(&progress, &snapshot_transfers.all(), purged);
         let retention_boundary = |bytes, after| inner.log.retention_boundary(bytes, after);
-        let upto = match is_full {
-            true => snapshot.min(needed_after),
-            false => retention.purge_upto(&log, snapshot, needed_after, retention_boundary),
+        let upto = if is_full {
+            snapshot.min(needed_after)
+        } else {
+            retention.purge_upto(&log, snapshot, needed_after, retention_boundary)
         };
         if upto > purged {
             let _ = inner.raft.trigger().purge_log(upto).await;

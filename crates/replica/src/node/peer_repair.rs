@@ -58,9 +58,10 @@ pub(super) async fn repair_tables(inner: Arc<Inner>) {
         sleep(CHECK_INTERVAL).await;
         let db = inner.machine.db();
         let damaged = db.damaged_files();
-        let event = match damaged.is_empty() {
-            true => TaskEvent::Succeeded,
-            false => TaskEvent::Started,
+        let event = if damaged.is_empty() {
+            TaskEvent::Succeeded
+        } else {
+            TaskEvent::Started
         };
         inner.tasks.report(PEER_REPAIR, event);
         if !backoff.is_due(damaged) {
@@ -103,9 +104,10 @@ impl RepairBackoff {
     }
 
     fn record_result(&mut self, all_repaired: bool) {
-        self.delay = match all_repaired {
-            true => CHECK_INTERVAL,
-            false => (self.delay * 2).clamp(CHECK_INTERVAL, MAX_BACKOFF),
+        self.delay = if all_repaired {
+            CHECK_INTERVAL
+        } else {
+            (self.delay * 2).clamp(CHECK_INTERVAL, MAX_BACKOFF)
         };
     }
 }

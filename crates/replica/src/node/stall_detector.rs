@@ -46,13 +46,12 @@ impl StallDetector {
     }
 
     fn tick(&self, is_late: bool) {
-        match is_late {
-            true => self.timely_ticks.store(0, Ordering::Relaxed),
-            false => {
-                let timely_ticks = self.timely_ticks.load(Ordering::Relaxed);
-                self.timely_ticks
-                    .store(timely_ticks.saturating_add(1), Ordering::Relaxed);
-            }
+        if is_late {
+            self.timely_ticks.store(0, Ordering::Relaxed)
+        } else {
+            let timely_ticks = self.timely_ticks.load(Ordering::Relaxed);
+            self.timely_ticks
+                .store(timely_ticks.saturating_add(1), Ordering::Relaxed);
         }
     }
 

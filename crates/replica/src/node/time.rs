@@ -105,10 +105,12 @@ impl Inner {
         }
         let has_majority = |answers: usize| answers > voters.len() / 2;
         loop {
-            let max_wait = match has_majority(answers) {
-                true if wait_for_more => self.options.timing.heartbeat,
-                true => break,
-                false => time_limit,
+            let max_wait = if !has_majority(answers) {
+                time_limit
+            } else if wait_for_more {
+                self.options.timing.heartbeat
+            } else {
+                break;
             };
             let Ok(Some(answer)) = timeout(max_wait, calls.next()).await else {
                 break;

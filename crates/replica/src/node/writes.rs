@@ -242,9 +242,10 @@ impl Inner {
     async fn wait_for_slot(&self) {
         let has_slot = || {
             let batcher = self.writes.batcher.lock();
-            let limit = match batcher.allows_pipelining(self.writes.count()) {
-                true => ENTRIES_IN_FLIGHT,
-                false => 1,
+            let limit = if batcher.allows_pipelining(self.writes.count()) {
+                ENTRIES_IN_FLIGHT
+            } else {
+                1
             };
             self.writes.in_flight.load(Ordering::Acquire) < limit
         };
@@ -543,9 +544,10 @@ impl Inner {
                         // The leader reports full disks as `Overloaded`, which older builds understand.
                         let is_disk_full = refusal == Refusal::Overloaded
                             && inner.disk_space.is_too_large(pending.bytes);
-                        let outcome = match is_disk_full {
-                            true => Error::DiskFull,
-                            false => refused(refusal.clone()),
+                        let outcome = if is_disk_full {
+                            Error::DiskFull
+                        } else {
+                            refused(refusal.clone())
                         };
                         let _ = pending.answer.send(Err(outcome));
                     }

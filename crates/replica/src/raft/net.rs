@@ -286,17 +286,16 @@ impl RaftPeer {
             });
             request.encode().into()
         };
-        let request = match bytes <= INLINE_BYTES {
-            true => Some(encode()),
-            false => {
-                let (sender, receiver) = oneshot::channel();
-                let job = move || {
-                    // The receiver is gone if the node has stopped.
-                    let _ = sender.send(encode());
-                };
-                self.env.exec.submit(Priority::High, Box::new(job));
-                receiver.await.ok()
-            }
+        let request = if bytes <= INLINE_BYTES {
+            Some(encode())
+        } else {
+            let (sender, receiver) = oneshot::channel();
+            let job = move || {
+                // The receiver is gone if the node has stopped.
+                let _ = sender.send(encode());
+            };
+            self.env.exec.submit(Priority::High, Box::new(job));
+            receiver.await.ok()
         };
         Prepared {
             previous,

@@ -16,12 +16,11 @@ pub fn append(batch: &mut WriteBatch, operation: Operation<'_>, ttl_ms: Option<u
         value,
     } = operation;
     let invalid = || Error::InvalidArgument(format!("invalid operation of kind {kind:?}"));
-    let (expiry, value) = match kind.is_expiring() {
-        true => {
-            let (at_ms, value) = value.split_first_chunk::<8>().ok_or_else(invalid)?;
-            (Some((ttl_ms, u64::from_le_bytes(*at_ms))), value)
-        }
-        false => (None, value),
+    let (expiry, value) = if kind.is_expiring() {
+        let (at_ms, value) = value.split_first_chunk::<8>().ok_or_else(invalid)?;
+        (Some((ttl_ms, u64::from_le_bytes(*at_ms))), value)
+    } else {
+        (None, value)
     };
     match (kind, expiry) {
         (Kind::Delete, _) => batch.delete(namespace, key),

@@ -56,13 +56,12 @@ async fn exchange(
     tokio::spawn(connection);
     let reply = sender.send_request(request).await;
     let reply = reply.map_err(|error| {
-        std::io::Error::other(if error.is_parse() || error.is_incomplete_message() {
-format!(
-                "no HTTP response ({error}): check that this is the node's --http address, not its --peer-addr"
-            )
-} else {
-error.to_string()
-})
+        if error.is_parse() || error.is_incomplete_message() {
+            let advice = "check that this is the node's --http address, not its --peer-addr";
+            std::io::Error::other(format!("no HTTP response ({error}): {advice}"))
+        } else {
+            std::io::Error::other(error.to_string())
+        }
     })?;
     let status = reply.status();
     let response_body = read(&mut reply.into_body(), MAX_RESPONSE_BYTES).await?;

@@ -282,13 +282,12 @@ impl Target<'_> {
         let (mut sent, spans_shards) = (Vec::new(), self.name == "shards");
         for command in commands.iter().filter(|words| !words.is_empty()) {
             let words: Vec<_> = command.iter().map(Vec::as_slice).collect();
-            match multi {
-                true => {
-                    sent.extend([encode(&[b"MULTI"]), encode(&words)]);
-                    sent.extend(spans_shards.then(|| encode(&[b"EXISTS", b"~"])));
-                    sent.push(encode(&[b"EXEC"]));
-                }
-                false => sent.push(encode(&words)),
+            if multi {
+                sent.extend([encode(&[b"MULTI"]), encode(&words)]);
+                sent.extend(spans_shards.then(|| encode(&[b"EXISTS", b"~"])));
+                sent.push(encode(&[b"EXEC"]));
+            } else {
+                sent.push(encode(&words))
             }
         }
         connection.send(&sent.concat()).await;

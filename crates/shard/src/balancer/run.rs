@@ -154,11 +154,13 @@ fn rest(shards: &[Shard<'_>], thresholds: Thresholds, obstacle: Option<String>) 
     let detail = match (obstacle, large, busy) {
         _ if shards.len() < 2 => "the store has one shard; `firn shards add` adds another".to_owned(),
         (Some(obstacle), ..) => return verdict(Activity::Blocked, obstacle),
-        (_, Some(Shard { id, segments, .. }), _) => if segments.iter().any(|s| s.is_stuck) {
-format!("shard {id} stays larger: it has a collection above shards.largest_move, or a damaged one")
-} else {
-format!("shard {id} stays larger: its single keys are too large to even out the sizes")
-},
+        (_, Some(Shard { id, segments, .. }), _) => {
+            if segments.iter().any(|s| s.is_stuck) {
+                format!("shard {id} stays larger: it has a collection above shards.largest_move, or a damaged one")
+            } else {
+                format!("shard {id} stays larger: its single keys are too large to even out the sizes")
+            }
+        }
         (.., Some(Shard { id, .. })) => format!(
             "shard {id} takes over twice the writes of another; if that lasts, and the writes go to enough different \
              keys, some of those will move"

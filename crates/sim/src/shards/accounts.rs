@@ -25,11 +25,12 @@ fn range() -> Range {
 /// Checks that these are the balances of all accounts at one instant.
 pub(super) fn check_sum(balances: &[u64]) -> Result<(), String> {
     let sum = COUNT * BALANCE;
-    match balances.len() as u64 == COUNT && balances.iter().sum::<u64>() == sum {
-        true => Ok(()),
-        false => Err(format!(
+    if balances.len() as u64 == COUNT && balances.iter().sum::<u64>() == sum {
+        Ok(())
+    } else {
+        Err(format!(
             "{COUNT} accounts should hold {sum}, but hold {balances:?}"
-        )),
+        ))
     }
 }
 

@@ -159,9 +159,12 @@ pub fn check(
         .map(|batch| batch.time_ms.max(enabled.time_ms))
         .collect();
     for _ in 0..count {
-        let mut any_time = || match rng.one_in(3) {
-            true => times[rng.index(times.len())],
-            false => u64::MAX,
+        let mut any_time = || {
+            if rng.one_in(3) {
+                times[rng.index(times.len())]
+            } else {
+                u64::MAX
+            }
         };
         let at_ms = any_time();
         let ends: BTreeMap<ShardId, u64> = logs.keys().map(|shard| (*shard, any_time())).collect();

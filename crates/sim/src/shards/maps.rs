@@ -117,9 +117,10 @@ impl Group {
             let mut parts: Vec<u8> = (0..self.size).collect();
             rng.shuffle(&mut parts);
             parts.truncate(rng.between(2, 4) as usize);
-            let (start, end) = match rng.one_in(2) {
-                true => (0, size),
-                false => (rng.below(size - 2), size - rng.below(2)),
+            let (start, end) = if rng.one_in(2) {
+                (0, size)
+            } else {
+                (rng.below(size - 2), size - rng.below(2))
             };
             let (start, end) = (start as u8, end as u8);
             match rng.below(22) {
@@ -245,12 +246,11 @@ impl Group {
     ) {
         let (mut writes, mut ops) = (Vec::new(), Vec::<Op>::new());
         for &part in parts {
-            let (value, action) = match client.rng.one_in(8) {
-                true => (0, Action::Delete),
-                false => {
-                    let value = client.shared.tick();
-                    (value, put(value))
-                }
+            let (value, action) = if client.rng.one_in(8) {
+                (0, Action::Delete)
+            } else {
+                let value = client.shared.tick();
+                (value, put(value))
             };
             writes.push((part, value));
             ops.push(op(&self.key(part), action, None));

@@ -167,9 +167,10 @@ impl ShardNet {
     async fn carry(&self, from: Address, to: Address, message: &[u8]) -> bool {
         let (delay, is_lost) = {
             let State { rng, faults, .. } = &mut *self.state.lock();
-            let max_ms = match rng.chance(faults.late) {
-                true => MAX_LATE_MS,
-                false => faults.max_delay_ms,
+            let max_ms = if rng.chance(faults.late) {
+                MAX_LATE_MS
+            } else {
+                faults.max_delay_ms
             };
             (rng.between(0, max_ms * 1000), rng.chance(faults.loss))
         };

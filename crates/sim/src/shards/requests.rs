@@ -138,9 +138,10 @@ impl Client {
             // The node's shard was removed during the request.
             Err(_) if cluster.is_some_and(has_left) => {}
             Err(error) => {
-                match is_write && is_unknown(error) {
-                    true => counts.unknown += 1,
-                    false => counts.refused += 1,
+                if is_write && is_unknown(error) {
+                    counts.unknown += 1;
+                } else {
+                    counts.refused += 1;
                 }
                 let text = format!("{}: {error}", error.code.name());
                 if !is_excusable(error) {
@@ -154,9 +155,10 @@ impl Client {
     }
 
     fn consistency(&mut self) -> Consistency {
-        match self.shared.has_leases && self.rng.one_in(2) {
-            true => Consistency::Lease,
-            false => Consistency::Linearizable,
+        if self.shared.has_leases && self.rng.one_in(2) {
+            Consistency::Lease
+        } else {
+            Consistency::Linearizable
         }
     }
 

@@ -447,18 +447,20 @@ impl Store {
             if job.state == "paused" && says(job, "clocks") {
                 let (id, is_ordered) = (job.id, job.reason == "operator");
                 let cancel = |service: Service| async move {
-                    match is_ordered {
-                        true => service.cancel_move(id).await.map(drop),
-                        false => service.set_balancing(false).await.map(drop),
+                    if is_ordered {
+                        service.cancel_move(id).await.map(drop)
+                    } else {
+                        service.set_balancing(false).await.map(drop)
                     }
                 };
                 // The next check tries again.
                 let _ = ask(self.access.any_node(&mut self.rng), cancel).await;
             }
         }
-        match jobs.is_empty() {
-            true => Ok(()),
-            false => Err(format!("jobs are unfinished: {jobs:?}")),
+        if jobs.is_empty() {
+            Ok(())
+        } else {
+            Err(format!("jobs are unfinished: {jobs:?}"))
         }
     }
 }

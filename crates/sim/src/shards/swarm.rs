@@ -82,9 +82,10 @@ impl ShardPlan {
         let nodes = (0..count).map(|_| [1, 3][rng.index(2)]).collect();
         // A short run whose clients hardly pause finds the races that last only milliseconds.
         let is_hurried = rng.one_in(4);
-        let length = Duration::from_millis(match is_hurried {
-            true => rng.between(800, 1_500),
-            false => rng.between(2_000, 4_000),
+        let length = Duration::from_millis(if is_hurried {
+            rng.between(800, 1_500)
+        } else {
+            rng.between(2_000, 4_000)
         });
         let mut extras = vec![
             [

@@ -169,12 +169,13 @@ impl Goods {
             }
         };
         let short = values.iter().map(|text| text.trim_start_matches('0'));
-        match is_complete && numbers.len() == values.len() {
-            true => Ok(()),
-            false => Err(format!(
+        if is_complete && numbers.len() == values.len() {
+            Ok(())
+        } else {
+            Err(format!(
                 "the keys with {self:?} hold {:?}",
                 Vec::from_iter(short)
-            )),
+            ))
         }
     }
 
@@ -196,9 +197,10 @@ impl Goods {
             most: 0,
         };
         while trader.client.think(2).await {
-            let checked = match trader.client.rng.one_in(2) {
-                true => trader.audit().await,
-                false => trader.trade().await,
+            let checked = if trader.client.rng.one_in(2) {
+                trader.audit().await
+            } else {
+                trader.trade().await
             };
             if let Err(text) = checked {
                 trader.client.shared.access.checker.violation(text);
@@ -303,12 +305,13 @@ impl Trader {
         self.most += 1;
         let expected = self.last + 1..=self.most;
         self.last = values[0].parse().expect("a count");
-        match expected.contains(&self.last) {
-            true => Ok(()),
-            false => Err(format!(
+        if expected.contains(&self.last) {
+            Ok(())
+        } else {
+            Err(format!(
                 "{} is {}, but should be in {expected:?}",
                 self.counter, self.last
-            )),
+            ))
         }
     }
 }

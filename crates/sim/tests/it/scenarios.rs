@@ -767,9 +767,10 @@ fn a_restarted_node_votes_only_after_any_lease_has_expired() {
                     last: Some(LogId { term, index: 1000 }),
                     transfer,
                 };
-                let request = match is_real_vote {
-                    true => Request::Vote(vote_request),
-                    false => Request::PreVote(vote_request),
+                let request = if is_real_vote {
+                    Request::Vote(vote_request)
+                } else {
+                    Request::PreVote(vote_request)
                 };
                 match Response::decode(&node.handle(request.encode().into()).await) {
                     Ok(Response::Vote(answer)) => answer.granted,

@@ -52,9 +52,10 @@ fn an_idle_cluster_reclaims_space() {
                     .map(|i| ((i + n).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8)
                     .collect();
                 let key = format!("{n:08}").into_bytes();
-                match expires {
-                    true => batch.put_expiring(namespace, &key, &value, EPOCH_MS + 40_000),
-                    false => batch.put(namespace, &key, &value),
+                if expires {
+                    batch.put_expiring(namespace, &key, &value, EPOCH_MS + 40_000)
+                } else {
+                    batch.put(namespace, &key, &value)
                 }
                 .unwrap();
                 node.propose(Write::batch(&mut batch)).await.unwrap();

@@ -62,9 +62,10 @@ impl TransportError {
     /// Marks the failure as retryable, which is safe for all our requests (see [`Attempts`]). TLS trust failures are
     /// permanent.
     fn into_http(self) -> HttpError {
-        let kind = match self.is_tls_error {
-            true => HttpErrorKind::Unknown,
-            false => HttpErrorKind::Request,
+        let kind = if self.is_tls_error {
+            HttpErrorKind::Unknown
+        } else {
+            HttpErrorKind::Request
         };
         HttpError::new(kind, self)
     }

@@ -256,9 +256,10 @@ fn cannot_read(fs: &FaultFs, path: &Path, at: u64, fault: Fault) {
     let path = path.to_path_buf();
     fs.set_hook(Box::new(move |_, op| {
         let overlaps = op.offset <= at && at < op.offset + op.len;
-        match op.kind == OpKind::Read && op.path == path && overlaps {
-            true => Verdict::Fail(fault),
-            false => Verdict::Proceed,
+        if op.kind == OpKind::Read && op.path == path && overlaps {
+            Verdict::Fail(fault)
+        } else {
+            Verdict::Proceed
         }
     }));
 }

@@ -411,9 +411,12 @@ impl<I: InternalIterator> MergingIter<I> {
         while !self.order.is_empty() && self.budget > 0 {
             let coverage = self.coverage(self.top);
             let child = &mut self.children[self.top];
-            let is_beyond = |last: &Vec<u8>| match self.reverse {
-                false => child.key() > &last[..],
-                true => child.key() < &last[..],
+            let is_beyond = |last: &Vec<u8>| {
+                if self.reverse {
+                    child.key() < &last[..]
+                } else {
+                    child.key() > &last[..]
+                }
             };
             match coverage {
                 Coverage::Live => break,

@@ -453,9 +453,10 @@ impl Layout {
     /// The entry `i` of a decoded block; `bytes` are the block and its index.
     #[inline]
     pub(crate) fn entry(&self, bytes: &[u8], i: usize) -> Entry {
-        let end = match i + 1 < self.count() {
-            true => self.offset(bytes, i + 1),
-            false => self.len as usize,
+        let end = if i + 1 < self.count() {
+            self.offset(bytes, i + 1)
+        } else {
+            self.len as usize
         };
         self.entry_between(bytes, i, self.offset(bytes, i), end)
     }

@@ -84,9 +84,10 @@ impl Table {
             self.prefetch_filter(w.hash);
         }
         for w in wanted.iter_mut() {
-            w.index_result = match self.may_contain(w.hash) {
-                true => index.descend(w.key),
-                false => Err(NONE),
+            w.index_result = if self.may_contain(w.hash) {
+                index.descend(w.key)
+            } else {
+                Err(NONE)
             };
         }
         let mut cache_lookups = Vec::with_capacity(wanted.len());

@@ -89,9 +89,10 @@ impl Properties {
             Kind::PutTypedExpiring,
         ];
         let has_none = expiring.iter().all(|&kind| self.kinds[kind as usize] == 0);
-        match has_none {
-            true => Some(ExpiryHistogram::default()),
-            false => self.expiry.clone(),
+        if has_none {
+            Some(ExpiryHistogram::default())
+        } else {
+            self.expiry.clone()
         }
     }
 
@@ -107,9 +108,10 @@ impl Properties {
             put_bytes(out, list);
         };
         let (first, later) = self.kinds.split_at(FIRST_KINDS);
-        let kinds = match later.iter().all(|&count| count == 0) {
-            true => first,
-            false => &self.kinds,
+        let kinds = if later.iter().all(|&count| count == 0) {
+            first
+        } else {
+            &self.kinds
         };
         numbers(&mut out, &mut list, 1, kinds);
         numbers(&mut out, &mut list, 2, &[self.raw_key_bytes]);

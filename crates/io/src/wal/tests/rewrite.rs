@@ -89,9 +89,10 @@ fn unsynced_data_is_rewritten_during_replay() {
         trace_of_replay.push_str(&trace.take());
         let written = writes_of(&trace_of_replay);
         for (number, &end) in ends.range(recorded_sync.segment()..) {
-            let mut at = match *number == recorded_sync.segment() {
-                true => u64::from(recorded_sync.offset()),
-                false => SEGMENT_HEADER_BYTES,
+            let mut at = if *number == recorded_sync.segment() {
+                u64::from(recorded_sync.offset())
+            } else {
+                SEGMENT_HEADER_BYTES
             };
             let mut ranges = written[number].clone();
             ranges.sort_unstable();

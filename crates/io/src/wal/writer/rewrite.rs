@@ -100,9 +100,10 @@ impl Rewrites {
                 }
             }
         };
-        let begin = match synced.segment() == number {
-            true => position.max(u64::from(synced.offset())),
-            false => position,
+        let begin = if synced.segment() == number {
+            position.max(u64::from(synced.offset()))
+        } else {
+            position
         };
         let mut buffer = vec![0; end.saturating_sub(begin).min(BUFFER_BYTES) as usize];
         let mut at = begin;

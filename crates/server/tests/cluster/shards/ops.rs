@@ -221,9 +221,10 @@ async fn every_node_serves_every_key_through_every_protocol() {
                 let leader = store.leader(shard).await;
                 let reply = store.send(at, "PUT", &target, &[], b"v").await;
                 let location = format!("http://{}{target}", http(&store, leader));
-                match at == leader {
-                    true => reply.status == 204,
-                    false => reply.status == 307 && reply.header("location") == Some(&*location),
+                if at == leader {
+                    reply.status == 204
+                } else {
+                    reply.status == 307 && reply.header("location") == Some(&*location)
                 }
             })
             .await;

@@ -190,9 +190,12 @@ async fn reads_equal_a_model_over_interleaved_ranges() {
     load(&store.service((0, 0)), &Vec::from_iter(model.clone())).await;
     for _ in 0..80 {
         let service = store.service((rng.index(3), 0));
-        let mut bound = || match rng.one_in(3) {
-            true => String::new(),
-            false => key(rng.below(110)),
+        let mut bound = || {
+            if rng.one_in(3) {
+                String::new()
+            } else {
+                key(rng.below(110))
+            }
         };
         let (start, end) = (bound(), bound());
         let mut query = RangeQuery {
@@ -213,9 +216,10 @@ async fn reads_equal_a_model_over_interleaved_ranges() {
         }
         let mut rest = &all[..];
         loop {
-            let scan = match rng.one_in(2) {
-                true => page(&service, query.clone()).await,
-                false => stream(&service, query.clone()).await,
+            let scan = if rng.one_in(2) {
+                page(&service, query.clone()).await
+            } else {
+                stream(&service, query.clone()).await
             };
             let (expected, has_cursor) = limited(rest, &query);
             assert_eq!(scan.sink.pairs, expected, "{query:?}");
@@ -386,9 +390,12 @@ async fn an_intent_is_judged_by_its_home() {
             ..query("", "")
         };
         assert_eq!(page(&store.service((1, 0)), stale).await.sink.pairs, before);
-        store.filter_calls(|_, _, call| match call.starts_with(PREPARE) {
-            true => Fate::LoseReply,
-            false => Fate::Deliver,
+        store.filter_calls(|_, _, call| {
+            if call.starts_with(PREPARE) {
+                Fate::LoseReply
+            } else {
+                Fate::Deliver
+            }
         });
         eventually("the intents are resolved", async || {
             !has_intent(0) && !has_intent(1)
@@ -483,9 +490,10 @@ async fn a_stream_that_loses_its_leader_fails_with_a_cursor_and_a_page_starts_ag
     store.filter_calls(move |_, _, call| {
         let take_one =
             || left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
-        match call.starts_with(READ) && take_one().is_ok() {
-            true => Fate::Refuse,
-            false => Fate::Deliver,
+        if call.starts_with(READ) && take_one().is_ok() {
+            Fate::Refuse
+        } else {
+            Fate::Deliver
         }
     });
     refusals.store(1, Ordering::Relaxed);

@@ -227,9 +227,10 @@ async fn scans_read_the_collections_of_a_committed_intent() {
     // Deliver `Prepare`, and no `Finish`. Shard 1 cannot ask for the decision either.
     let steps = Arc::new(AtomicUsize::new(0));
     store.filter_calls(move |_, _, call| {
-        match call[1] == STEP_CALL && steps.fetch_add(1, Ordering::Relaxed) > 0 {
-            true => Fate::Refuse,
-            false => Fate::Deliver,
+        if call[1] == STEP_CALL && steps.fetch_add(1, Ordering::Relaxed) > 0 {
+            Fate::Refuse
+        } else {
+            Fate::Deliver
         }
     });
     let lines = [

@@ -53,16 +53,18 @@ impl Model {
     }
 
     fn put(&mut self, key: usize, is_left: bool, element: String) {
-        match is_left {
-            true => self.lists[key].push_front(element),
-            false => self.lists[key].push_back(element),
+        if is_left {
+            self.lists[key].push_front(element)
+        } else {
+            self.lists[key].push_back(element)
         }
     }
 
     fn take(&mut self, key: usize, is_left: bool) -> Option<String> {
-        match is_left {
-            true => self.lists[key].pop_front(),
-            false => self.lists[key].pop_back(),
+        if is_left {
+            self.lists[key].pop_front()
+        } else {
+            self.lists[key].pop_back()
         }
     }
 
@@ -193,12 +195,11 @@ impl Model {
             }
             13 if !self.lists[key].is_empty() => {
                 self.lists[1 - key] = self.lists[key].clone();
-                self.steps.push(match is_left {
-                    true => (format!("COPY {key} {} REPLACE", 1 - key), Reply::Int(1)),
-                    false => {
-                        self.lists[key].clear();
-                        (format!("RENAME {key} {}", 1 - key), ok())
-                    }
+                self.steps.push(if is_left {
+                    (format!("COPY {key} {} REPLACE", 1 - key), Reply::Int(1))
+                } else {
+                    self.lists[key].clear();
+                    (format!("RENAME {key} {}", 1 - key), ok())
                 });
             }
             14 => {
@@ -237,9 +238,10 @@ async fn lists_behave_like_a_deque() {
             }
             let steps = std::mem::take(&mut model.steps);
             let commands: Vec<CommandLine> = steps.iter().map(|(line, _)| words(line)).collect();
-            let replies = match model.rng.one_in(2) {
-                true => multi(&mut client, &commands).await,
-                false => run_all(&mut client, &commands).await,
+            let replies = if model.rng.one_in(2) {
+                multi(&mut client, &commands).await
+            } else {
+                run_all(&mut client, &commands).await
             };
             for ((line, expected), reply) in steps.iter().zip(&replies) {
                 assert!(reply == expected, "seed {seed}, round {round}: {line:.60}");

@@ -120,9 +120,10 @@ fn rejections_are_reported() {
         };
         assert!(detail.contains("no such bucket"), "{detail}");
     }
-    let wrong = match bucket.starts_with("s3:") {
-        true => &["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"][..],
-        false => &["AZURE_STORAGE_KEY"],
+    let wrong = if bucket.starts_with("s3:") {
+        &["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"][..]
+    } else {
+        &["AZURE_STORAGE_KEY"]
     };
     for wrong in wrong {
         let mut env = env.clone();
