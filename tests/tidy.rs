@@ -115,10 +115,12 @@ const CRATES: &[(&str, &[&str])] = &[
     (
         "firn-testkit",
         &[
+            "firn-api",
             "firn-client",
             "firn-server",
             "firn-service",
             "firn-peer",
+            "firn-replica",
             "firn-io",
         ],
     ),

@@ -1,9 +1,7 @@
 //! Users and the join token with real processes, following the commands in docs/reference/access-control.md.
 
+use firn_testkit::process::{Node, Server, TestDir};
 use firn_testkit::wait::until;
-
-use crate::nodes::Node;
-use crate::process::{Server, TestDir};
 
 fn read(path: &std::path::Path) -> String {
     std::fs::read_to_string(path).unwrap()

@@ -8,11 +8,10 @@ use std::time::{Duration, Instant};
 
 use firn_testkit::address::free_address;
 use firn_testkit::http::Connection;
+use firn_testkit::process::{Node, TestDir, wait_until_all_ready};
 use firn_testkit::wait::until;
 
 use crate::backups::{metric, wait_until_uploaded};
-use crate::nodes::{Node, wait_until_all_ready};
-use crate::process::TestDir;
 
 fn start_cluster(test_dir: &TestDir, name: &str, flags: &[&str]) -> Vec<Node> {
     let mut nodes: Vec<_> = (1..4)
@@ -298,7 +297,7 @@ fn start_seaweedfs(test_dir: &TestDir, endpoint: &str) -> Running {
             "x-amz-content-sha256: UNSIGNED-PAYLOAD",
             &format!("http://{endpoint}/firn"),
         ]);
-        crate::child::output(&mut curl)
+        firn_testkit::process::child::output(&mut curl)
             .status
             .success()
             .then_some(())

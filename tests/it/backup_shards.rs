@@ -1,11 +1,10 @@
 //! Continuous backups of two real shards: restores of a store with transfers and moves, and starting what they give.
 
+use firn_testkit::process::{Node, ProcessOutput, TestDir};
 use firn_testkit::wait::until;
 use serde_json::{Value, json};
 
 use crate::backups::{now, wait_until_uploaded};
-use crate::nodes::Node;
-use crate::process::{ProcessOutput, TestDir};
 
 const ACCOUNTS: [&str; 6] = ["a", "e", "k", "p", "t", "y"];
 const TOTAL: u64 = 600;

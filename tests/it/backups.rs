@@ -7,10 +7,9 @@ use std::process::Stdio;
 use std::time::Instant;
 
 use firn_testkit::http::Connection;
+use firn_testkit::process::child::ChildExt as _;
+use firn_testkit::process::{Server, TestDir, child};
 use firn_testkit::wait::until;
-
-use crate::child::{self, ChildExt as _};
-use crate::process::{Server, TestDir};
 
 /// The value of a metric that has one series. `None` if the server does not answer or does not have it.
 pub(crate) fn metric(address: &str, name: &str) -> Option<f64> {
@@ -307,7 +306,7 @@ fn restore_times_are_unambiguous() {
     test_dir
         .run(&["backup", "there", "--data-dir", "data"])
         .ok();
-    let mut twice = crate::process::command();
+    let mut twice = firn_testkit::process::command();
     twice
         .args(["restore", "there", "new", "--at", "2025-10-26 02:30"])
         .current_dir(test_dir.dir.path());
@@ -424,7 +423,7 @@ fn a_restore_asks_on_a_terminal_before_it_writes_one_namespace_over_another() {
     ] {
         let (mut user, program) = open_terminal();
         writeln!(user, "{answer}").unwrap();
-        let mut command = crate::process::command();
+        let mut command = firn_testkit::process::command();
         command
             .args(format!("restore there --data-dir data {flags}").split(' '))
             .current_dir(test_dir.dir.path());

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::nodes::{Node, wait_until_all_ready};
-use crate::process::TestDir;
+use firn_testkit::process::{Node, TestDir, wait_until_all_ready};
 
 /// Three nodes with identical flags, so each node's `--join` list includes itself.
 fn nodes_with_same_flags(test_dir: &TestDir) -> Vec<Node> {
@@ -85,7 +84,7 @@ fn a_node_that_waits_for_others_can_be_stopped() {
 #[test]
 fn a_removed_node_reports_its_removal() {
     let test_dir = TestDir::new();
-    let mut nodes = crate::nodes::start_three_nodes(&test_dir);
+    let mut nodes = firn_testkit::process::start_three_nodes(&test_dir);
     let id = nodes[2].json("/v1/cluster")["node"].to_string();
     nodes[2].kill();
     let remove = [

@@ -3,9 +3,8 @@
 use std::fs;
 
 use firn_testkit::address::free_address;
-
-use crate::child::{self, ChildExt};
-use crate::process::{TestDir, command};
+use firn_testkit::process::child::ChildExt;
+use firn_testkit::process::{TestDir, child, command};
 
 /// Keys and values that break code that is not binary-safe.
 fn odd_values() -> Vec<(Vec<u8>, Vec<u8>)> {
@@ -191,7 +190,7 @@ fn a_closed_pipe_is_not_an_error() {
             lines.as_bytes(),
         )
         .ok();
-    let mut child = crate::process::command()
+    let mut child = firn_testkit::process::command()
         .args(["scan", "--data-dir"])
         .arg(test_dir.path("d"))
         .stdout(std::process::Stdio::piped())
@@ -579,10 +578,11 @@ fn a_failed_import_explains_how_to_resume() {
         let all = [&["import", "--data-dir", dir, "--from", kind], args].concat();
         test_dir.run_with(&all, input)
     };
-    let assert_resume_hint = |output: crate::process::ProcessOutput, stored: u64, skip: u64| {
-        let message = format!("{stored} entries are stored; to resume, pass --skip {skip}\n");
-        assert!(output.stderr.contains(&message), "{}", output.stderr);
-    };
+    let assert_resume_hint =
+        |output: firn_testkit::process::ProcessOutput, stored: u64, skip: u64| {
+            let message = format!("{stored} entries are stored; to resume, pass --skip {skip}\n");
+            assert!(output.stderr.contains(&message), "{}", output.stderr);
+        };
     assert_resume_hint(
         import("a", "lines", &[], b"a\t1\nbad\nc\t3\n").fails(2),
         1,
@@ -901,7 +901,7 @@ fn flags_override_the_environment_which_overrides_the_file() {
     .unwrap();
     let print = |args: &[&str], env: &[(&str, &str)]| {
         let output = child::output(
-            crate::process::command()
+            firn_testkit::process::command()
                 .args(["config", "print", "--effective"])
                 .args(args)
                 .envs(env.iter().copied())

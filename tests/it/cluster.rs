@@ -17,20 +17,15 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use firn_io::rng::Rng;
-use firn_testkit::address::free_address;
 use firn_testkit::http::{Connection, Reply};
+use firn_testkit::process::{Cluster, TestDir, TestNetwork};
 use firn_testkit::wait::until;
 use serde_json::Value;
-
-use crate::child;
-use crate::network::TestNetwork;
-use crate::process::{Server, TestDir, command_of};
 
 const WRITERS: usize = 4;
 const REGISTERS: usize = 6;
@@ -42,207 +37,6 @@ static HEAVY_TEST: Mutex<()> = Mutex::new(());
 
 pub(crate) fn run_alone() -> MutexGuard<'static, ()> {
     HEAVY_TEST.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-fn run(program: &str, args: &[&str]) {
-    child::succeed(Command::new(program).args(args));
-}
-
-pub(crate) struct Cluster {
-    pub(crate) test_dir: TestDir,
-    pub(crate) http: Vec<String>,
-    pub(crate) peer: Vec<String>,
-    pub(crate) resp: Vec<String>,
-    pub(crate) servers: Vec<Option<Server>>,
-    network: Option<Arc<TestNetwork>>,
-    /// The index of the first node in that network.
-    first_host: usize,
-    /// Flags for every start of a node.
-    pub(crate) flags: Vec<String>,
-    /// Mount points of the nodes' separate file systems.
-    mounts: Vec<PathBuf>,
-    /// The binary of each node. `None` is this build.
-    pub(crate) builds: [Option<PathBuf>; 3],
-}
-
-/// Fetches a server's `/v1/cluster` status.
-fn fetch_status(http: &str) -> Option<Value> {
-    let mut connection = Connection::open(http).ok()?;
-    let reply = connection.request("GET", "/v1/cluster", b"").ok()?;
-    serde_json::from_slice(&reply.body).ok()
-}
-
-impl Cluster {
-    /// Three nodes on loopback addresses, not yet started.
-    pub(crate) fn on_loopback() -> Self {
-        Self::new(None, 0)
-    }
-
-    pub(crate) fn new(network: Option<Arc<TestNetwork>>, first_host: usize) -> Self {
-        let address = |at: usize, port: u16| match &network {
-            Some(network) => format!("{}:{port}", network.host(first_host + at)),
-            None => free_address(),
-        };
-        Self {
-            test_dir: TestDir::new(),
-            http: (0..3).map(|at| address(at, 8080)).collect(),
-            peer: (0..3).map(|at| address(at, 7000)).collect(),
-            resp: (0..3).map(|at| address(at, 6379)).collect(),
-            servers: (0..3).map(|_| None).collect(),
-            network,
-            first_host,
-            flags: Vec::new(),
-            mounts: Vec::new(),
-            builds: Default::default(),
-        }
-    }
-
-    pub(crate) fn start_all(&mut self) {
-        self.start(0, &["--init-cluster"]);
-        let first = self.http[0].clone();
-        for at in 1..3 {
-            self.start(at, &["--join", &first]);
-        }
-        self.wait_until_all_ready();
-    }
-
-    pub(crate) fn dir(&self, at: usize) -> PathBuf {
-        self.test_dir.path(&format!("node{at}"))
-    }
-
-    pub(crate) fn start(&mut self, at: usize, extra: &[&str]) {
-        let program = command_of(self.builds[at].as_deref());
-        let mut command = match &self.network {
-            Some(network) => {
-                let mut command = Command::new("ip");
-                let ns = network.ns(self.first_host + at);
-                command
-                    .args(["netns", "exec", &ns])
-                    .arg(program.get_program());
-                for (name, _) in program.get_envs().filter(|(_, value)| value.is_none()) {
-                    command.env_remove(name);
-                }
-                command
-            }
-            None => program,
-        };
-        command.arg("serve").arg("--data-dir").arg(self.dir(at));
-        command.args(["--http", &self.http[at], "--resp", &self.resp[at]]);
-        command.args(["--peer-addr", &self.peer[at]]);
-        command.args(["--memory", "32MiB", "--log-level", "warn"]);
-        command.args(["--cluster-request-timeout", "5s"]);
-        // A small log fits on small disks, and makes lagging nodes need snapshots.
-        command.args(["--cluster-log-bytes", "16MiB"]);
-        if self.network.is_some() {
-            command.arg("--insecure");
-        }
-        command.args(&self.flags).args(extra);
-        let pipes = command
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped());
-        let started = Server::of(pipes.spawn().unwrap());
-        self.servers[at] = Some(started.unwrap_or_else(|output| panic!("{output:?}")));
-    }
-
-    pub(crate) fn kill(&mut self, at: usize) {
-        self.servers[at].take().unwrap().kill();
-    }
-
-    /// Stops a node with SIGTERM and expects exit code 0.
-    pub(crate) fn stop(&mut self, at: usize) {
-        let mut server = self.servers[at].take().unwrap();
-        server.signal("TERM");
-        assert_eq!(server.wait(), 0);
-    }
-
-    /// Restarts a node with another build, as in a rolling upgrade.
-    pub(crate) fn change_build(&mut self, at: usize, build: Option<PathBuf>) {
-        self.stop(at);
-        self.builds[at] = build;
-        self.start(at, &[]);
-        self.wait_until_all_ready();
-    }
-
-    /// Transfers leadership to a node.
-    pub(crate) fn transfer_lead_to(&self, at: usize) {
-        let started_at = Instant::now();
-        while self.leader() != at {
-            let node = self.cluster_status(at).unwrap()["node"].to_string();
-            let server = &self.http[self.leader()];
-            // Leadership may have moved in the meantime, so a failure is retried.
-            let args = ["cluster", "transfer", &node, "--server", server];
-            self.test_dir.run(&args);
-            assert!(
-                started_at.elapsed() < CLUSTER_TIMEOUT,
-                "node {at} is not the leader"
-            );
-        }
-    }
-
-    pub(crate) fn cluster_status(&self, at: usize) -> Option<Value> {
-        fetch_status(&self.http[at])
-    }
-
-    fn running(&self) -> Vec<usize> {
-        (0..3).filter(|&at| self.servers[at].is_some()).collect()
-    }
-
-    /// Waits until all running nodes are ready and see three voters.
-    pub(crate) fn wait_until_all_ready(&self) {
-        for at in self.running() {
-            let (started_at, mut membership_index) = (Instant::now(), None);
-            loop {
-                let status = self.cluster_status(at).unwrap_or_default();
-                let members = status["members"].as_array().cloned().unwrap_or_default();
-                let voters = members.iter().filter(|m| m["role"] != "learner").count();
-                if status["trouble"].is_null() && voters == 3 {
-                    // Until the last promotion is committed, a quorum of the earlier voters is needed too.
-                    let index = status["last_index"].as_u64();
-                    if status["committed_index"].as_u64() >= *membership_index.get_or_insert(index)
-                    {
-                        break;
-                    }
-                }
-                assert!(
-                    started_at.elapsed() < CLUSTER_TIMEOUT,
-                    "node {at} is not ready: {status}"
-                );
-                std::thread::sleep(Duration::from_millis(50));
-            }
-        }
-    }
-
-    pub(crate) fn leader(&self) -> usize {
-        self.leader_other_than(usize::MAX)
-    }
-
-    /// Waits for a leader other than node `not`, which may be a stale leader.
-    fn leader_other_than(&self, not: usize) -> usize {
-        let started_at = Instant::now();
-        loop {
-            for at in self.running().into_iter().filter(|&at| at != not) {
-                let status = self.cluster_status(at).unwrap_or_default();
-                if status["role"] == "leader" && status["trouble"].is_null() {
-                    return at;
-                }
-            }
-            assert!(
-                started_at.elapsed() < CLUSTER_TIMEOUT,
-                "no leader was elected"
-            );
-            std::thread::sleep(Duration::from_millis(20));
-        }
-    }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        self.servers.clear();
-        for mount in &self.mounts {
-            child::output(Command::new("umount").arg(mount));
-        }
-    }
 }
 
 /// A key with one writer.
@@ -268,6 +62,13 @@ struct Load {
     /// When writes were acknowledged.
     times: Mutex<Vec<Instant>>,
     violations: Mutex<Vec<String>>,
+}
+
+/// Fetches a server's `/v1/cluster` status.
+fn fetch_status(http: &str) -> Option<Value> {
+    let mut connection = Connection::open(http).ok()?;
+    let reply = connection.request("GET", "/v1/cluster", b"").ok()?;
+    serde_json::from_slice(&reply.body).ok()
 }
 
 fn key(register: usize) -> String {
@@ -300,8 +101,8 @@ fn version(reply: &Reply) -> Option<String> {
 impl Load {
     fn new(cluster: &Cluster) -> Self {
         Self {
-            http: cluster.http.clone(),
-            resp: cluster.resp.clone(),
+            http: cluster.http_addresses(),
+            resp: cluster.nodes.iter().map(|node| node.resp.clone()).collect(),
             registers: (0..WRITERS * REGISTERS)
                 .map(|_| Register::default())
                 .collect(),
@@ -609,7 +410,7 @@ fn transfer_leadership(cluster: &mut Cluster, load: &Load, phase: Duration) {
     };
     let (before, started_at) = (failed(), Instant::now());
     while started_at.elapsed() < phase {
-        let server = cluster.http[cluster.leader()].clone();
+        let server = cluster.nodes[cluster.leader()].http.clone();
         let args = ["cluster", "transfer", "--server", &server];
         cluster.test_dir.run(&args).ok();
         load.must_progress("the leader has changed");
@@ -645,10 +446,10 @@ fn change_builds(cluster: &mut Cluster, load: &Load, phase: Duration, builds: &[
 
 fn freeze_leader(cluster: &mut Cluster, load: &Load, phase: Duration) {
     let leader = cluster.leader();
-    cluster.servers[leader].as_ref().unwrap().signal("STOP");
+    cluster.nodes[leader].signal("STOP");
     load.must_progress("the leader is paused");
     std::thread::sleep(phase);
-    cluster.servers[leader].as_ref().unwrap().signal("CONT");
+    cluster.nodes[leader].signal("CONT");
 }
 
 fn kill_all_nodes(cluster: &mut Cluster, _: &Load, phase: Duration) {
@@ -669,7 +470,7 @@ fn lose_disk(cluster: &mut Cluster, load: &Load, phase: Duration) {
     std::fs::remove_dir_all(cluster.dir(lost)).unwrap();
     load.must_progress("a disk is lost");
     std::thread::sleep(phase);
-    let server = cluster.http[leader].clone();
+    let server = cluster.nodes[leader].http.clone();
     let args = ["cluster", "remove", &node, "--yes", "--server", &server];
     cluster.test_dir.run(&args).ok();
     cluster.start(lost, &["--join", &server]);
@@ -703,17 +504,17 @@ fn isolate(cluster: &mut Cluster, load: &Load, phase: Duration, leader: bool) {
     let at = (cluster.leader() + usize::from(!leader)) % 3;
     let others = [(at + 1) % 3, (at + 2) % 3];
     for other in others {
-        cluster.network.as_ref().unwrap().set_link(at, other, false);
+        cluster.network().set_link(at, other, false);
     }
-    cluster.leader_other_than(at);
+    cluster.leader_among(&others);
     load.must_progress("one node is isolated");
     std::thread::sleep(phase);
     // The isolated node refuses reads, because its data may be stale.
-    let mut connection = Connection::open(&cluster.http[at]).unwrap();
+    let mut connection = Connection::open(&cluster.nodes[at].http).unwrap();
     let reply = connection.request("GET", "/v1/keys/r0", b"").unwrap();
     assert_eq!(reply.status, 503, "{reply:?}");
     for other in others {
-        cluster.network.as_ref().unwrap().set_link(at, other, true);
+        cluster.network().set_link(at, other, true);
     }
 }
 
@@ -722,20 +523,12 @@ fn one_way(cluster: &mut Cluster, load: &Load, phase: Duration) {
     let others = [(at + 1) % 3, (at + 2) % 3];
     // One-way partition: the node receives but cannot send.
     for other in others {
-        cluster
-            .network
-            .as_ref()
-            .unwrap()
-            .set_direction(at, other, false);
+        cluster.network().set_direction(at, other, false);
     }
     load.must_progress("one node cannot send");
     std::thread::sleep(phase);
     for other in others {
-        cluster
-            .network
-            .as_ref()
-            .unwrap()
-            .set_direction(at, other, true);
+        cluster.network().set_direction(at, other, true);
     }
 }
 
@@ -745,9 +538,9 @@ fn flap(cluster: &mut Cluster, load: &Load, phase: Duration) {
     let mut other = 1;
     while started_at.elapsed() < phase {
         let to = (at + other) % 3;
-        cluster.network.as_ref().unwrap().set_link(at, to, false);
+        cluster.network().set_link(at, to, false);
         std::thread::sleep(Duration::from_millis(300));
-        cluster.network.as_ref().unwrap().set_link(at, to, true);
+        cluster.network().set_link(at, to, true);
         std::thread::sleep(Duration::from_millis(100));
         other = 3 - other;
     }
@@ -785,7 +578,7 @@ fn a_rolling_restart_loses_nothing() {
 fn a_surviving_node_recovers_the_cluster() {
     let mut cluster = Cluster::on_loopback();
     cluster.start_all();
-    let mut connection = Connection::open(&cluster.http[1]).unwrap();
+    let mut connection = Connection::open(&cluster.nodes[1].http).unwrap();
     let put = connection.request("PUT", "/v1/keys/kept", b"yes").unwrap();
     assert_eq!(put.status, 204);
     drop(connection);
@@ -802,7 +595,7 @@ fn a_surviving_node_recovers_the_cluster() {
     cluster.start(2, &[]);
     let started_at = Instant::now();
     loop {
-        let mut connection = Connection::open(&cluster.http[2]).unwrap();
+        let mut connection = Connection::open(&cluster.nodes[2].http).unwrap();
         let got = connection.request("GET", "/v1/keys/kept", b"").unwrap();
         if got.status == 200 {
             assert_eq!(got.body, b"yes");
@@ -811,14 +604,14 @@ fn a_surviving_node_recovers_the_cluster() {
         assert!(started_at.elapsed() < CLUSTER_TIMEOUT, "{got:?}");
     }
     std::fs::remove_dir_all(cluster.dir(1)).unwrap();
-    let first = cluster.http[2].clone();
+    let first = cluster.nodes[2].http.clone();
     cluster.start(1, &["--join", &first]);
-    let mut connection = Connection::open(&cluster.http[1]).unwrap();
+    let mut connection = Connection::open(&cluster.nodes[1].http).unwrap();
     let got = connection.request("GET", "/v1/keys/kept", b"").unwrap();
     assert_eq!(got.body, b"yes");
     // A node of the old membership is not readmitted.
     cluster.start(0, &[]);
-    let mut connection = Connection::open(&cluster.http[0]).unwrap();
+    let mut connection = Connection::open(&cluster.nodes[0].http).unwrap();
     let refused = connection.request("GET", "/v1/keys/kept", b"").unwrap();
     assert_eq!(refused.status, 503, "{refused:?}");
     until("the excluded node reports no problem", || {
@@ -833,8 +626,9 @@ fn a_surviving_node_recovers_the_cluster() {
 fn a_watch_resumes_on_another_node() {
     let mut cluster = Cluster::on_loopback();
     cluster.start_all();
+    let http = cluster.http_addresses();
     let put = |at: usize, from: u64| {
-        let mut connection = Connection::open(&cluster.http[at]).unwrap();
+        let mut connection = Connection::open(&http[at]).unwrap();
         for n in from..from + 10 {
             let started_at = Instant::now();
             let path = format!("/v1/keys/k{n}");
@@ -848,7 +642,7 @@ fn a_watch_resumes_on_another_node() {
     };
     let watch = |at: usize, from: u64, count: u64| {
         let (from, count) = (from.to_string(), count.to_string());
-        let server = &cluster.http[at];
+        let server = &http[at];
         let flags = ["--from", &from, "--limit", &count, "--format", "ndjson"];
         let reported = cluster
             .test_dir
@@ -860,19 +654,13 @@ fn a_watch_resumes_on_another_node() {
     put(other, 0);
     let first = watch(leader, 1, 10);
     assert_eq!(first, watch(follower, 1, 10));
-    let ahead = [
-        "watch",
-        "--server",
-        &cluster.http[follower],
-        "--from",
-        "1000",
-    ];
+    let ahead = ["watch", "--server", &http[follower], "--from", "1000"];
     let output = cluster.test_dir.run(&ahead).fails(2);
     assert!(
         output.stderr.contains("beyond the next version"),
         "{output:?}"
     );
-    cluster.servers[leader].take().unwrap().kill();
+    cluster.nodes[leader].kill();
     put(follower, 10);
     let both = first + &watch(other, 11, 10);
     assert_eq!(both, watch(follower, 1, 20));
@@ -1032,7 +820,7 @@ mod faults {
         let term = cluster.cluster_status(cluster.leader()).unwrap()["term"].clone();
         for (number, mebibytes) in [16, 24, 64, 32].into_iter().enumerate() {
             let value = vec![number as u8 + 1; mebibytes << 20];
-            let http = &cluster.http[number % 3];
+            let http = &cluster.nodes[number % 3].http;
             let mut connection = Connection::open(http).unwrap();
             let path = format!("/v1/keys/large{number}");
             let reply = connection.request("PUT", &path, &value).unwrap();
@@ -1051,20 +839,14 @@ mod privileged {
     use super::*;
 
     fn in_namespaces() -> Cluster {
-        Cluster::new(Some(Arc::new(TestNetwork::new(3))), 0)
+        Cluster::in_network(Arc::new(TestNetwork::new(3)), 0)
     }
 
     #[test]
     #[ignore = "needs root: cargo xtask cluster --privileged"]
     fn full_disk() {
         let mut cluster = Cluster::on_loopback();
-        for at in 0..3 {
-            let dir = cluster.dir(at);
-            std::fs::create_dir_all(&dir).unwrap();
-            let path = dir.to_str().unwrap().to_owned();
-            run("mount", &["-t", "tmpfs", "-o", "size=256m", "tmpfs", &path]);
-            cluster.mounts.push(dir);
-        }
+        cluster.mount_disks("256m");
         start_and_run("full disk", cluster, fill_disk);
     }
 
@@ -1107,7 +889,7 @@ mod compat {
     fn upgrade_and_roll_back(release: Release) {
         let old = Some(release.binary());
         let mut cluster = Cluster::on_loopback();
-        cluster.builds = [old.clone(), old.clone(), old.clone()];
+        cluster.set_builds([old.clone(), old.clone(), old.clone()]);
         start_and_run("rolling upgrade", cluster, |cluster, load, phase| {
             change_builds(cluster, load, phase, &[None, old, None]);
         });
@@ -1137,13 +919,13 @@ mod compat {
     fn redis_commands_run_through_every_node_of_a_mixed_cluster() {
         let old = Some(Release::Previous.binary());
         let mut cluster = Cluster::on_loopback();
-        cluster.builds = [old.clone(), None, old];
+        cluster.set_builds([old.clone(), None, old]);
         cluster.start_all();
         let mut count = 0;
         for leader in [0, 1] {
             cluster.transfer_lead_to(leader);
             cluster.wait_until_all_ready();
-            for http in &cluster.http {
+            for http in &cluster.http_addresses() {
                 let mut connection = Connection::open(http).unwrap();
                 let mut run = |command: Value| -> Value {
                     let body = command.to_string();

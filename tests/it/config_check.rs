@@ -2,9 +2,7 @@
 
 use firn_testkit::address::free_address;
 use firn_testkit::certificates::{authority, issue};
-
-use crate::nodes::Node;
-use crate::process::{Server, TestDir};
+use firn_testkit::process::{Node, Server, TestDir};
 
 /// The mistakes, as flags, and a part of the message of each. `PORT` stands for a free address.
 const MISTAKES: [(&str, &str); 19] = [

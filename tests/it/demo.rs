@@ -1,8 +1,7 @@
 //! `firn demo --shards`.
 
+use firn_testkit::process::TestDir;
 use serde_json::Value;
-
-use crate::process::TestDir;
 
 #[test]
 fn a_store_grows_to_three_shards_without_a_failed_request() {

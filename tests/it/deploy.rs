@@ -7,10 +7,8 @@ use std::path::PathBuf;
 
 use firn_testkit::certificates::{authority, issue};
 use firn_testkit::http::Connection;
+use firn_testkit::process::{Server, TestDir, child, command};
 use serde_json::Value;
-
-use crate::child;
-use crate::process::{Server, TestDir, command};
 
 fn deploy(name: &str) -> String {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"))

@@ -5,16 +5,13 @@
 mod random;
 
 use std::path::PathBuf;
-use std::process::Stdio;
 use std::sync::Arc;
 
 use firn_testkit::address::free_address;
 use firn_testkit::http::Connection;
+use firn_testkit::process::{Cluster, Node, TestDir};
 use firn_testkit::range_mover::{RangeMover, cross_shard_writes};
 use firn_testkit::wait::until;
-
-use crate::cluster::Cluster;
-use crate::process::{Server, TestDir, command_of};
 
 fn binary() -> Option<PathBuf> {
     std::env::var_os("RESP_BINARY").map(PathBuf::from)
@@ -32,42 +29,32 @@ fn compact(http: &str) {
 #[tokio::test]
 #[ignore = "needs redis-server: cargo xtask redis"]
 async fn a_single_server_matches_redis() {
-    let (dir, resp) = (TestDir::new(), free_address());
-    let start = || {
-        let mut command = command_of(binary().as_deref());
-        command.arg("serve").arg("--data-dir").arg(dir.path("data"));
-        // A buffered write survives the end of the process.
-        command.args([
-            "--http",
-            "127.0.0.1:0",
-            "--resp",
-            &resp,
-            "--durability",
-            "buffered",
-        ]);
-        let piped = Stdio::piped;
-        let child = command.stdout(piped()).stderr(piped()).spawn().unwrap();
-        Server::of(child).unwrap()
-    };
-    let mut server = Some(start());
-    let interrupt = |round: u64| match server.take() {
-        Some(running) if round.is_multiple_of(2) => {
-            running.kill();
-            server = Some(start());
+    let dir = TestDir::new();
+    let mut server = Node::standalone(&dir, "data");
+    server.build = binary();
+    // A buffered write survives the end of the process.
+    server.flags(&["--durability", "buffered"]);
+    server.start_listening(&[]);
+    let resp = server.resp.parse().unwrap();
+    let interrupt = |round: u64| {
+        if round.is_multiple_of(2) {
+            server.kill();
+            server.start_listening(&[]);
+        } else {
+            compact(&server.http);
         }
-        running => server = running.inspect(|running| compact(&running.address)),
     };
-    random::compare(resp.parse().unwrap(), 1, interrupt).await;
+    random::compare(resp, 1, interrupt).await;
 }
 
 #[tokio::test]
 #[ignore = "needs redis-server: cargo xtask redis"]
 async fn a_follower_matches_redis() {
     let mut cluster = Cluster::on_loopback();
-    cluster.builds = [binary(), binary(), binary()];
+    cluster.set_builds([binary(), binary(), binary()]);
     cluster.start_all();
     cluster.transfer_lead_to(0);
-    let follower = cluster.resp[1].parse().unwrap();
+    let follower = cluster.nodes[1].resp.parse().unwrap();
     let interrupt = |round: u64| {
         if round.is_multiple_of(2) {
             // The leader and the client's node are killed in turn.
@@ -77,7 +64,7 @@ async fn a_follower_matches_redis() {
             cluster.wait_until_all_ready();
             cluster.transfer_lead_to(0);
         } else {
-            cluster.http.iter().for_each(|http| compact(http));
+            cluster.nodes.iter().for_each(|node| compact(&node.http));
         }
     };
     // Each write waits for the logs to be synced, so a run is shorter than on a single server.
@@ -89,16 +76,16 @@ async fn a_follower_matches_redis() {
 #[ignore = "needs redis-server: cargo xtask redis --shards"]
 async fn two_shards_give_the_same_replies_while_ranges_move() {
     let dir = TestDir::new();
-    let [http, resp, peer] = [(); 3].map(|()| [free_address(), free_address()]);
-    let start = |shard: usize| {
-        let (mut command, data) = (command_of(binary().as_deref()), format!("shard-{shard}"));
-        command.arg("serve").arg("--data-dir").arg(dir.path(&data));
-        command.args(["--http", &http[shard], "--resp", &resp[shard]]);
-        command.args(["--peer-addr", &peer[shard], "--init-cluster"]);
-        let piped = command.stdout(Stdio::piped()).stderr(Stdio::piped());
-        Server::of(piped.spawn().unwrap()).unwrap()
-    };
-    let mut servers = [0, 1].map(|shard| Some(start(shard)));
+    let mut servers = ["shard-0", "shard-1"].map(|name| {
+        let mut node = Node::new(&dir, name);
+        node.build = binary();
+        node.resp = free_address();
+        node.flags(&["--init-cluster"]);
+        node.start_listening(&[]);
+        node
+    });
+    let http = servers.each_ref().map(|node| node.http.clone());
+    let resp = servers[1].resp.parse().unwrap();
     // The same key begins in different shards in the two databases, because the second has one more cell.
     let names = ["k0", "k1", "k2", "k3", "k4", "k5", "p", "q"];
     let mut keys = vec![("db3", "a")];
@@ -117,8 +104,8 @@ async fn two_shards_give_the_same_replies_while_ranges_move() {
         if round.is_multiple_of(2) {
             let shard = (round / 2 % 2) as usize;
             earlier_writes += cross_shard_writes(&http[shard]).unwrap();
-            servers[shard].take().unwrap().kill();
-            servers[shard] = Some(start(shard));
+            servers[shard].kill();
+            servers[shard].start_listening(&[]);
             for http in &http {
                 until("the shards reach each other", || {
                     let reply = Connection::open(http)
@@ -131,7 +118,7 @@ async fn two_shards_give_the_same_replies_while_ranges_move() {
             http.iter().for_each(|http| compact(http));
         }
     };
-    random::compare(resp[1].parse().unwrap(), 4, interrupt).await;
+    random::compare(resp, 4, interrupt).await;
     drop(running);
     let mut totals = mover.join().unwrap().unwrap();
     totals.cross_shard_writes += earlier_writes;

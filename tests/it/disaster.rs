@@ -2,9 +2,9 @@
 
 use std::process::{Command, Stdio};
 
+use firn_testkit::process::{Server, TestDir, child};
+
 use crate::backups::{now, wait_until_uploaded};
-use crate::child;
-use crate::process::{Server, TestDir};
 
 /// The commands of the section "Restore the whole store".
 fn recovery_steps() -> Vec<String> {

@@ -4,8 +4,7 @@ use std::net::TcpStream;
 use std::process::Command;
 
 use firn_testkit::http::Connection;
-
-use crate::process::{Server, TestDir, command, spawn_through};
+use firn_testkit::process::{Server, TestDir, command, spawn_through};
 
 /// Starts a server under these limits of `ulimit`.
 fn start_with_limits(limits: &str, test_dir: &TestDir) -> Server {

@@ -1,10 +1,9 @@
 //! What the server and the command tell a new user who takes a wrong turn.
 
 use firn_testkit::http::Connection;
+use firn_testkit::process::{Node, Server, TestDir, wait_until_all_ready};
 
 use crate::manual::redis_cli;
-use crate::nodes::{Node, wait_until_all_ready};
-use crate::process::{Server, TestDir};
 
 fn redis(server: &Server, words: &[&str]) -> String {
     let mut listeners = server.ready_line.split_whitespace();

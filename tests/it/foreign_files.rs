@@ -7,12 +7,10 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
+use firn_testkit::process::{Node, ProcessOutput, Server, TestDir, child, command, spawn_through};
 use firn_testkit::wait::until;
 
 use crate::bucket::Bucket;
-use crate::child;
-use crate::nodes::Node;
-use crate::process::{ProcessOutput, Server, TestDir, command, spawn_through};
 
 /// File contents by relative path.
 pub(crate) type Files = BTreeMap<String, Vec<u8>>;

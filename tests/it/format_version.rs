@@ -9,17 +9,15 @@ use std::time::{Duration, Instant};
 
 use firn_testkit::address::free_address;
 use firn_testkit::http::Connection;
+use firn_testkit::process::{Cluster, ProcessOutput, Server, TestDir, child, command_of};
 use firn_testkit::wait::{TIMEOUT, until};
 
-use crate::child;
-use crate::cluster::Cluster;
-use crate::process::{ProcessOutput, Server, TestDir, command_of};
 use crate::releases::Release;
 
 fn put_and_get(cluster: &Cluster, key: &str) {
     let path = format!("/v1/keys/{key}");
     for at in 0..3 {
-        let mut connection = Connection::open(&cluster.http[at]).unwrap();
+        let mut connection = Connection::open(&cluster.nodes[at].http).unwrap();
         let started_at = Instant::now();
         // A node that just restarted may not know the leader yet.
         while connection.request("PUT", &path, b"v").unwrap().status != 204 {
@@ -33,7 +31,7 @@ fn put_and_get(cluster: &Cluster, key: &str) {
 }
 
 fn upgrade(cluster: &Cluster, at: usize) -> ProcessOutput {
-    let server = &cluster.http[at];
+    let server = &cluster.nodes[at].http;
     cluster
         .test_dir
         .run(&["cluster", "upgrade", "--yes", "--server", server])
@@ -80,7 +78,7 @@ fn cluster_at_format_version_1() -> Cluster {
     cluster.start(0, &["--init-cluster"]);
     cluster.stop(0);
     cluster.start(0, &[]);
-    let first = cluster.http[0].clone();
+    let first = cluster.nodes[0].http.clone();
     for at in 1..3 {
         cluster.start(at, &["--join", &first]);
     }
@@ -106,7 +104,7 @@ fn a_cluster_is_raised_when_all_nodes_support_the_next_version() {
 fn collections_and_large_strings_raise_a_cluster_only_to_version_3() {
     let cluster = cluster_at_format_version_1();
     let leader = cluster.leader();
-    let mut connection = Connection::open(&cluster.http[leader]).unwrap();
+    let mut connection = Connection::open(&cluster.nodes[leader].http).unwrap();
     let fill = r#"["EVAL", "for i = 1, 300 do redis.call('ZADD', 'z', i, i) end", 0]"#;
     for command in [
         fill,
@@ -189,7 +187,7 @@ mod compat {
         let old = Release::First.binary();
         let mut cluster = Cluster::on_loopback();
         // The old build bootstraps the cluster, and both builds join it.
-        cluster.builds = [Some(old.clone()), None, Some(old.clone())];
+        cluster.set_builds([Some(old.clone()), None, Some(old.clone())]);
         cluster.start_all();
         put_and_get(&cluster, "a");
         cluster.transfer_lead_to(1);
@@ -198,7 +196,7 @@ mod compat {
         for part in [
             "stays at format version 1",
             "supports only format version 1",
-            &cluster.peer[2],
+            &cluster.nodes[2].peer,
         ] {
             assert!(output.stderr.contains(part), "{output:?}");
         }
@@ -206,7 +204,7 @@ mod compat {
             cluster.change_build(at, None);
         }
         put_and_get(&cluster, "c");
-        let status = ["cluster", "status", "--server", &cluster.http[1]];
+        let status = ["cluster", "status", "--server", &cluster.nodes[1].http];
         let status = cluster.test_dir.run(&status);
         assert!(status.text().contains("format     version 1"), "{status:?}");
         raise(&cluster);
@@ -214,7 +212,7 @@ mod compat {
         // The old build now refuses the node's directory and leaves it unchanged.
         cluster.stop(2);
         let home_file = std::fs::read(cluster.dir(2).join("HOME")).unwrap();
-        let peer = cluster.peer[2].clone();
+        let peer = cluster.nodes[2].peer.clone();
         let output = expect_startup_failure(&old, &cluster.dir(2), &["--peer-addr", &peer]);
         let reason = "HOME at offset 0: its format is not known to this build";
         assert!(output.stderr.contains(reason), "{output:?}");
@@ -223,7 +221,7 @@ mod compat {
             home_file
         );
         // It cannot join as a new node either.
-        let flags = ["--peer-addr", &peer, "--join", &cluster.http[0]];
+        let flags = ["--peer-addr", &peer, "--join", &cluster.nodes[0].http];
         let output = expect_startup_failure(&old, &cluster.test_dir.path("new"), &flags);
         let advice = "start it with the same build";
         assert!(output.stderr.contains(advice), "{output:?}");
@@ -236,7 +234,7 @@ mod compat {
         cluster.stop(1);
         cluster.start(1, &["--compression", "zstd"]);
         put_and_get(cluster, "ready");
-        let mut connection = Connection::open(&cluster.http[1]).unwrap();
+        let mut connection = Connection::open(&cluster.nodes[1].http).unwrap();
         let path = format!("/v1/keys/{key}");
         assert_eq!(
             connection
@@ -257,7 +255,7 @@ mod compat {
     fn the_previous_release_reads_a_nodes_tables_until_the_cluster_is_upgraded() {
         let old = Release::Previous.binary();
         let mut cluster = Cluster::on_loopback();
-        cluster.builds = [Some(old.clone()), None, None];
+        cluster.set_builds([Some(old.clone()), None, None]);
         cluster.start_all();
         compact_with_zstd(&mut cluster, "before");
         // The leader decides, and an old one knows no newer version to refuse.
@@ -265,7 +263,7 @@ mod compat {
         upgrade(&cluster, 1).fails(2);
         cluster.change_build(1, Some(old.clone()));
         put_and_get(&cluster, "rolled-back");
-        let mut connection = Connection::open(&cluster.http[1]).unwrap();
+        let mut connection = Connection::open(&cluster.nodes[1].http).unwrap();
         let read = connection.request("GET", "/v1/keys/before", b"").unwrap();
         assert_eq!(read.body, [b'z'; 2000]);
 
@@ -276,7 +274,7 @@ mod compat {
         raise(&cluster);
         compact_with_zstd(&mut cluster, "after");
         cluster.stop(1);
-        let peer = cluster.peer[1].clone();
+        let peer = cluster.nodes[1].peer.clone();
         let output = expect_startup_failure(&old, &cluster.dir(1), &["--peer-addr", &peer]);
         assert!(output.stderr.contains("format version 7"), "{output:?}");
     }

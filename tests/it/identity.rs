@@ -4,12 +4,9 @@ use std::net::TcpListener;
 use std::process::Command;
 
 use firn_testkit::address::free_address;
+use firn_testkit::process::{Node, TestDir, child, start_three_nodes, wait_until_all_ready};
 use firn_testkit::wait::until;
 use serde_json::Value;
-
-use crate::child;
-use crate::nodes::{Node, start_three_nodes, wait_until_all_ready};
-use crate::process::TestDir;
 
 #[track_caller]
 fn assert_contains(text: &str, part: &str) {

@@ -2,10 +2,9 @@
 
 use std::io::Write as _;
 
+use firn_testkit::process::{ProcessOutput, TestDir};
 use flate2::Compression;
 use flate2::write::GzEncoder;
-
-use crate::process::{ProcessOutput, TestDir};
 
 /// Imports into a new store. Returns the command's result and the output of `firn scan`.
 fn import(kind: &str, more: &[&str], input: &[u8]) -> (ProcessOutput, String) {

@@ -17,10 +17,9 @@ use std::time::{Duration, Instant};
 
 use firn_io::rng::Rng;
 use firn_testkit::http::Connection;
+use firn_testkit::process::child::ChildExt;
+use firn_testkit::process::{Server, TestDir, spawn};
 use serde_json::{Value, json};
-
-use crate::child::ChildExt;
-use crate::process::{Server, TestDir, spawn};
 
 const WRITERS: usize = 6;
 /// Keys per writer and namespace. The number is small, so that most keys are overwritten and deleted.

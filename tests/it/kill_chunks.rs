@@ -3,10 +3,9 @@
 use std::sync::mpsc;
 
 use firn_testkit::http::Connection;
+use firn_testkit::process::{Server, TestDir};
 use firn_testkit::wait::TIMEOUT;
 use serde_json::{Value, json};
-
-use crate::process::{Server, TestDir};
 
 const ELEMENTS: usize = 200;
 

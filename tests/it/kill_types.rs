@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use firn_io::rng::Rng;
 use firn_testkit::http::Connection;
+use firn_testkit::process::{Server, TestDir};
 use serde_json::Value;
-
-use crate::process::{Server, TestDir};
 
 /// Enough elements that the lists, the set and the sorted set use subkeys, and can shrink below the inline limit again.
 const ELEMENTS: usize = 200;

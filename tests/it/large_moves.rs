@@ -1,11 +1,10 @@
 //! The copy of a large collection between real shards: cut by a kill of either shard, and by restores.
 
+use firn_testkit::process::{Node, TestDir};
 use firn_testkit::wait::until;
 use serde_json::{Value, json};
 
 use crate::backups::{now, wait_until_uploaded};
-use crate::nodes::Node;
-use crate::process::TestDir;
 
 const ELEMENTS: usize = 300;
 

@@ -1,10 +1,8 @@
 //! `firn cluster status` shows which nodes are live, on whichever node it is asked.
 
+use firn_testkit::process::{TestDir, start_three_nodes};
 use firn_testkit::wait::until;
 use serde_json::Value;
-
-use crate::nodes::start_three_nodes;
-use crate::process::TestDir;
 
 #[test]
 fn cluster_status_shows_failed_nodes() {

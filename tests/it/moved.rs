@@ -4,11 +4,8 @@ use std::process::Command;
 
 use firn_io::checksum;
 use firn_testkit::address::free_address;
+use firn_testkit::process::{Node, TestDir, child, start_three_nodes, wait_until_all_ready};
 use firn_testkit::wait::until;
-
-use crate::child;
-use crate::nodes::{Node, start_three_nodes, wait_until_all_ready};
-use crate::process::TestDir;
 
 /// Waits until the membership on `observer` has the current addresses of all nodes.
 #[track_caller]

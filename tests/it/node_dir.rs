@@ -1,7 +1,6 @@
 //! Commands that are given a cluster node's directory as if it were a standalone database.
 
-use crate::nodes::{Node, start_three_nodes, wait_until_all_ready};
-use crate::process::TestDir;
+use firn_testkit::process::{Node, TestDir, start_three_nodes, wait_until_all_ready};
 
 /// Every command that opens a data directory.
 fn commands(dir: &str) -> Vec<Vec<&str>> {

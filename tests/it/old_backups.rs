@@ -3,8 +3,9 @@
 
 use std::path::Path;
 
+use firn_testkit::process::TestDir;
+
 use crate::foreign_files::{plant, read_tree, run};
-use crate::process::TestDir;
 
 fn with_fixtures() -> TestDir {
     let test_dir = TestDir::new();

@@ -18,11 +18,10 @@ use firn_api::text::base64_encode;
 use firn_io::rng::Rng;
 use firn_testkit::address::free_address;
 use firn_testkit::http::{Connection, Reply};
+use firn_testkit::process::{Server, TestDir, child, command_of, spawn_through};
 use firn_testkit::wait::until;
 use serde_json::{Value, json};
 
-use crate::child;
-use crate::process::{Server, TestDir, command_of, spawn_through};
 use crate::releases::Release;
 
 /// The start of the year 2100, in Unix seconds.

@@ -5,8 +5,7 @@ use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 
 use firn_testkit::http::Connection;
-
-use crate::process::{Server, TestDir, command, spawn};
+use firn_testkit::process::{Server, TestDir, command, spawn};
 
 /// The number of dropped log lines, from the server's metrics.
 fn dropped_log_lines(http: &mut Connection) -> u64 {

@@ -1,8 +1,9 @@
 //! Runs the README's commands and parses its configuration. Its Rust example is compiled as a doctest of the engine.
 
+use firn_testkit::process::TestDir;
+
 use crate::manual::page::{Block, blocks};
 use crate::manual::shell::{RedisCli, Shell};
-use crate::process::TestDir;
 
 const README: &str = include_str!("../../README.md");
 

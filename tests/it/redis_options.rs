@@ -1,9 +1,7 @@
 //! Starting `firn` the way that one starts `redis-server`.
 
+use firn_testkit::process::{Node, TestDir, command};
 use firn_testkit::wait::until;
-
-use crate::nodes::Node;
-use crate::process::{TestDir, command};
 
 #[test]
 fn options_of_redis_server_get_their_equivalents() {

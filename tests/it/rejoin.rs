@@ -1,9 +1,7 @@
 //! Removed nodes that join again with `--cluster-rejoin`.
 
+use firn_testkit::process::{Node, TestDir, start_three_nodes, wait_until_all_ready};
 use firn_testkit::wait::until;
-
-use crate::nodes::{Node, start_three_nodes, wait_until_all_ready};
-use crate::process::TestDir;
 
 fn id_of(node: &Node) -> u64 {
     until("the node has no ID", || {

@@ -1,10 +1,10 @@
 //! `firn cluster` names members by address, and resizes a store on numbered hosts.
 
 use firn_testkit::address::free_address;
+use firn_testkit::process::{
+    Node, ProcessOutput, TestDir, start_three_nodes, wait_until_all_ready,
+};
 use firn_testkit::wait::until;
-
-use crate::nodes::{Node, start_three_nodes, wait_until_all_ready};
-use crate::process::{ProcessOutput, TestDir};
 
 #[track_caller]
 fn assert_says(output: ProcessOutput, code: i32, part: &str) {

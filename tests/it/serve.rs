@@ -6,9 +6,8 @@ use std::net::{TcpListener, TcpStream};
 
 use firn_testkit::address::free_address;
 use firn_testkit::http::Connection;
-
-use crate::child::ChildExt;
-use crate::process::{Server, TestDir, spawn};
+use firn_testkit::process::child::ChildExt;
+use firn_testkit::process::{Server, TestDir, spawn};
 
 #[test]
 fn the_server_prints_ready_serves_and_drains() {
@@ -317,7 +316,7 @@ fn oversized_entries_can_be_skipped() {
 #[test]
 fn a_server_takes_its_settings_from_the_environment() {
     let test_dir = TestDir::new();
-    let mut child = crate::process::command()
+    let mut child = firn_testkit::process::command()
         .arg("serve")
         .env("FIRN_DATA_DIR", test_dir.path("env"))
         .env("FIRN_HTTP", "not an address")

@@ -5,14 +5,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use firn_io::rng::Rng;
+use firn_testkit::process::{Cluster, Node, ProcessOutput, TestDir, TestNetwork};
 use firn_testkit::wait::until;
 use serde_json::Value;
 
 use crate::bank::{ACCOUNTS, Bank, account};
-use crate::cluster::{Cluster, run_alone};
-use crate::network::TestNetwork;
-use crate::nodes::Node;
-use crate::process::{ProcessOutput, TestDir};
+use crate::cluster::run_alone;
 
 /// Runs `firn shards` through a node.
 fn shards(server: &str, args: &[&str]) -> ProcessOutput {
@@ -47,7 +45,10 @@ impl Store {
     fn start(network: Option<TestNetwork>, backup_every: &str) -> Self {
         let (network, backups) = (network.map(Arc::new), TestDir::new());
         let shards = [0, 3].map(|first_host| {
-            let mut cluster = Cluster::new(network.clone(), first_host);
+            let mut cluster = match &network {
+                Some(network) => Cluster::in_network(Arc::clone(network), first_host),
+                None => Cluster::on_loopback(),
+            };
             let to = backups.path("backups").display().to_string();
             let flags = [
                 "--backup-to",
@@ -57,7 +58,7 @@ impl Store {
                 "--backup-every",
                 backup_every,
             ];
-            cluster.flags = flags.map(str::to_owned).to_vec();
+            cluster.add_flags(&flags);
             cluster
         });
         let mut store = Self {
@@ -66,15 +67,18 @@ impl Store {
             backups,
         };
         store.shards[0].start_all();
-        let first = store.shards[0].http[0].clone();
+        let first = store.shards[0].nodes[0].http.clone();
         shards_enable(&first);
         store.shards[1].start_all();
-        self::shards(&first, &["add", &store.shards[1].http[0]]).ok();
+        self::shards(&first, &["add", &store.shards[1].nodes[0].http]).ok();
         store
     }
 
     fn nodes(&self) -> Vec<String> {
-        [&self.shards[0].http[..], &self.shards[1].http[..]].concat()
+        self.shards
+            .iter()
+            .flat_map(Cluster::http_addresses)
+            .collect()
     }
 
     /// Cuts or repairs the links between two groups of nodes. Nodes 3 to 5 are those of shard 1.
@@ -129,7 +133,7 @@ impl Store {
                 "the shards are cut off from each other"
             }
             _ => {
-                let server = self.shards[shard].servers[at].as_ref().unwrap();
+                let server = &self.shards[shard].nodes[at];
                 server.signal("STOP");
                 std::thread::sleep(pause);
                 server.signal("CONT");
@@ -279,9 +283,9 @@ mod compat {
     fn a_cluster_of_the_previous_release_gains_a_shard_by_the_manual() {
         let _alone = run_alone();
         let (mut old, mut new) = (Cluster::on_loopback(), Cluster::on_loopback());
-        old.builds = std::array::from_fn(|_| Some(Release::Second.binary()));
+        old.set_builds(std::array::from_fn(|_| Some(Release::Second.binary())));
         old.start_all();
-        let (bank, dir) = (Bank::open(&old.http), TestDir::new());
+        let (bank, dir) = (Bank::open(&old.http_addresses()), TestDir::new());
         // A collection of the previous release, in the half that moves.
         let fill = r#"["EVAL", "for i = 1, 3000 do redis.call('ZADD', 'scores', i, i) end", 0]"#;
         let command = |node: &str, body: &str| {
@@ -296,7 +300,7 @@ mod compat {
             );
             serde_json::from_slice::<Value>(&reply.body).unwrap()["reply"].take()
         };
-        command(&old.http[0], fill);
+        command(&old.nodes[0].http, fill);
         bank.serve_during(|| {
             for at in 0..3 {
                 bank.must_progress("during the upgrade");
@@ -310,21 +314,21 @@ mod compat {
                 commands_of_the_manual(ADD_SHARD_GUIDE, "## Grow from three nodes to six");
             assert!(commands.len() >= 5, "{commands:?}");
             for line in commands {
-                let line = line.replace("127.0.0.1:8084", &new.http[0]);
+                let line = line.replace("127.0.0.1:8084", &new.nodes[0].http);
                 let args: Vec<&str> = line.split(' ').skip(1).collect();
-                dir.run(&[&args[..], &["--server", &old.http[1]]].concat())
+                dir.run(&[&args[..], &["--server", &old.nodes[1].http]].concat())
                     .ok();
                 bank.must_progress(&format!("after {line}"));
             }
         });
         assert_eq!(*bank.failures.lock().unwrap(), Vec::<String>::new());
-        bank.check_complete(&new.http);
+        bank.check_complete(&new.http_addresses());
         assert_eq!(
-            command(&old.http[0], r#"["ZRANK", "scores", "2000"]"#),
+            command(&old.nodes[0].http, r#"["ZRANK", "scores", "2000"]"#),
             1999
         );
         for (key, owner) in [("account/000", "0"), ("receipt/", "1"), ("scores", "1")] {
-            let status = shards(&new.http[2], &["status", "--key", key]);
+            let status = shards(&new.nodes[2].http, &["status", "--key", key]);
             assert!(status.text().contains(owner), "{key}: {status:?}");
         }
     }
@@ -335,13 +339,15 @@ mod compat {
         let _alone = run_alone();
         let mut clusters = [(); 2].map(|()| {
             let mut cluster = Cluster::on_loopback();
-            cluster.builds = std::array::from_fn(|_| Some(Release::Previous.binary()));
-            let flags = "--shards-largest-move 64KiB --cluster-election-timeout 2s";
-            cluster.flags = flags.split(' ').map(str::to_owned).collect();
+            cluster.set_builds(std::array::from_fn(|_| Some(Release::Previous.binary())));
+            cluster.add_flags(&[
+                "--shards-largest-move=64KiB",
+                "--cluster-election-timeout=2s",
+            ]);
             cluster.start_all();
             cluster
         });
-        let nodes = [&clusters[0].http[..], &clusters[1].http[..]].concat();
+        let nodes: Vec<_> = clusters.iter().flat_map(Cluster::http_addresses).collect();
         shards_enable(&nodes[0]);
         shards(&nodes[0], &["add", &nodes[3]]).ok();
         shards(&nodes[0], &["move", "--start", "m", "--to", "1", "--wait"]).ok();

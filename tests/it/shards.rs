@@ -1,10 +1,8 @@
 //! `firn shards` with real processes: a store gains a shard and loses it again.
 
+use firn_testkit::process::{Node, ProcessOutput, Server, TestDir};
 use firn_testkit::wait::until;
 use serde_json::Value;
-
-use crate::nodes::Node;
-use crate::process::{ProcessOutput, Server, TestDir};
 
 #[track_caller]
 fn text(output: ProcessOutput) -> String {

@@ -4,11 +4,9 @@ use std::process::{Command, Stdio};
 
 use firn_testkit::address::free_address;
 use firn_testkit::http::Connection;
+use firn_testkit::process::child::ChildExt;
+use firn_testkit::process::{Node, TestDir, child, command};
 use firn_testkit::wait::until;
-
-use crate::child::{self, ChildExt};
-use crate::nodes::Node;
-use crate::process::{TestDir, command};
 
 fn text(body: Vec<u8>) -> String {
     String::from_utf8(body).unwrap()

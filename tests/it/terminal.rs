@@ -3,10 +3,9 @@
 use std::fs;
 use std::process::Command;
 
+use firn_testkit::process::child::ChildExt;
+use firn_testkit::process::{ProcessOutput, Server, TestDir, child, command};
 use firn_testkit::wait::until;
-
-use crate::child::{self, ChildExt};
-use crate::process::{ProcessOutput, Server, TestDir, command};
 
 fn run(mut command: Command) -> ProcessOutput {
     let output = child::output(&mut command);

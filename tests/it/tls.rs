@@ -4,10 +4,8 @@ use std::path::Path;
 
 use firn_testkit::address::free_address;
 use firn_testkit::certificates::{authority, issue};
+use firn_testkit::process::{Server, TestDir, child, command};
 use firn_testkit::wait::until;
-
-use crate::child;
-use crate::process::{Server, TestDir, command};
 
 /// A server whose certificate is in `dir`.
 fn start(dir: &Path, extra: &[&str]) -> Server {

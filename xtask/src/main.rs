@@ -217,7 +217,7 @@ fn docs() -> Result {
 
 /// With `UPDATE` set, the test that checks the generated code rewrites it.
 fn proto() -> Result {
-    let mut test = cargo_command("test --test server proto::");
+    let mut test = cargo_command("test --package xtask --test proto");
     run("proto", test.env("UPDATE", "1"))
 }
 

@@ -8,8 +8,7 @@ use firn_client::{Builder, Client, blocking};
 use firn_server::config::Config;
 use tokio::runtime::Runtime;
 
-use crate::address::free_address;
-use crate::server::Running;
+use crate::server::{At, Store};
 use crate::wait::until;
 
 const USER: &str = "ada";
@@ -19,17 +18,17 @@ const FOLLOWER: u64 = 2;
 /// The servers of one example. Its client talks to the first.
 #[derive(Debug)]
 pub struct Example {
-    /// Each with its HTTP address.
-    servers: Vec<(Running, String)>,
+    store: Store,
     has_login: bool,
     runtime: Runtime,
 }
 
 /// A single server.
 pub fn server() -> Example {
-    let mut example = Example::new();
-    example.start(|_| {});
-    example
+    Example::start(&[1], |_, config| {
+        config.peer_addr = None;
+        config.init_cluster = false;
+    })
 }
 
 /// A single server with the administrator `ada`, whose password is `secret`.
@@ -47,20 +46,12 @@ pub fn server_with_login() -> Example {
 
 /// A cluster of one node.
 pub fn one_node() -> Example {
-    let mut example = Example::new();
-    example.start_cluster();
-    example
+    Example::clusters(&[1])
 }
 
 /// A cluster of two voters. The follower is node 2.
 pub fn two_nodes() -> Example {
-    let mut example = one_node();
-    let leader = example.address(0).to_owned();
-    example.start(|config| {
-        config.peer_addr = Some(free_address());
-        config.join = vec![leader];
-        config.node_id = FOLLOWER;
-    });
+    let example = Example::clusters(&[2]);
     let client = example.client();
     until("the change of members ends", || {
         client.promote(FOLLOWER).ok()
@@ -77,8 +68,8 @@ pub fn one_shard() -> Example {
 
 /// Like [`one_shard`], with an empty cluster as the second server.
 pub fn shard_and_spare_cluster() -> Example {
-    let mut example = one_shard();
-    example.start_cluster();
+    let example = Example::clusters(&[1, 1]);
+    example.client().enable_shards().unwrap();
     example
 }
 
@@ -92,7 +83,8 @@ pub fn two_shards() -> Example {
 impl Example {
     /// The HTTP address of a server, counted from 0.
     pub fn address(&self, server: usize) -> &str {
-        &self.servers[server].1
+        let node = self.store.shards.iter().flatten().nth(server);
+        &node.expect("the example has no such server").config.http
     }
 
     /// Runs an example of the asynchronous client, which must succeed.
@@ -111,13 +103,28 @@ impl Example {
         example(self.client()).unwrap();
     }
 
-    fn new() -> Self {
+    fn start(layout: &[usize], configure: fn(At, &mut Config)) -> Self {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
+        let runtime = runtime.worker_threads(2).enable_all().build().unwrap();
+        let store = runtime.block_on(Store::clusters(layout, |at, config| {
+            config.resp = None;
+            config.join_token_file = None;
+            configure(at, config);
+        }));
         Self {
-            servers: Vec::new(),
+            store,
             has_login: false,
-            runtime: runtime.worker_threads(2).enable_all().build().unwrap(),
+            runtime,
         }
+    }
+
+    /// Clusters with the given numbers of nodes, at the newest format version.
+    fn clusters(layout: &[usize]) -> Self {
+        let example = Self::start(layout, |_, _| {});
+        for cluster in 0..layout.len() {
+            example.runtime.block_on(example.store.upgrade(cluster));
+        }
+        example
     }
 
     fn builder(&self) -> Builder {
@@ -132,35 +139,13 @@ impl Example {
     fn client(&self) -> blocking::Client {
         blocking::Client::build(self.builder()).unwrap()
     }
-
-    /// Starts a server, and returns a client once it is ready.
-    fn start(&mut self, change: impl FnOnce(&mut Config)) -> blocking::Client {
-        let address = free_address();
-        let server = self.runtime.block_on(Running::start_with(|config| {
-            config.http = address.clone();
-            config.resp = None;
-            change(config);
-        }));
-        let client = blocking::Client::connect(&address).unwrap();
-        until("the server is ready", || client.ready().ok());
-        self.servers.push((server, address));
-        client
-    }
-
-    fn start_cluster(&mut self) {
-        let client = self.start(|config| {
-            config.peer_addr = Some(free_address());
-            config.init_cluster = true;
-        });
-        until("the cluster is upgraded", || client.upgrade().ok());
-    }
 }
 
 impl Drop for Example {
     fn drop(&mut self) {
         // Last first, while its leader still answers.
-        while let Some((server, _)) = self.servers.pop() {
-            self.runtime.block_on(server.stop());
+        for at in self.store.running_nodes().into_iter().rev() {
+            self.runtime.block_on(self.store.stop_node(at));
         }
     }
 }

@@ -1,13 +1,21 @@
 //! A generic gRPC client that calls methods by path, independent of FirnDB's client.
 
+use std::task::{Context, Poll};
+
 use bytes::{Buf as _, Bytes};
 use firn_server::grpc::proto::{
     Entry, GetRequest, GetResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
 };
-use http::uri::PathAndQuery;
+use http::uri::{PathAndQuery, Uri};
+use hyper::body::Incoming;
+use hyper::client::conn::http2::{self, SendRequest};
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Message;
+use tokio::net::TcpStream;
+use tonic::body::Body;
+use tonic::client::Grpc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
-use tonic::transport::{Channel, Endpoint};
+use tonic::codegen::{BoxFuture, Service};
 use tonic::{Request, Status, Streaming};
 
 use crate::server::Running;
@@ -46,9 +54,33 @@ impl Decoder for Raw {
     }
 }
 
+const MAX_REPLY_BYTES: usize = 1 << 30;
+
+/// An HTTP/2 connection. tonic's own needs a feature with which tests could not share the crates of `cargo build`.
+#[derive(Clone, Debug)]
+pub struct Channel(SendRequest<Body>);
+
+impl Service<http::Request<Body>> for Channel {
+    type Response = http::Response<Incoming>;
+    type Error = hyper::Error;
+    type Future = BoxFuture<Self::Response, Self::Error>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        self.0.poll_ready(context)
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        Box::pin(self.0.send_request(request))
+    }
+}
+
 /// A gRPC connection.
 #[derive(Clone, Debug)]
-pub struct Rpc(pub Channel);
+pub struct Rpc {
+    channel: Channel,
+    /// The scheme and the host that each request names.
+    pub origin: Uri,
+}
 
 impl Rpc {
     pub async fn to(server: &Running) -> Self {
@@ -56,13 +88,28 @@ impl Rpc {
     }
 
     pub async fn at(uri: &str) -> Self {
-        let endpoint = Endpoint::from_shared(uri.to_owned()).unwrap();
-        Self(endpoint.connect().await.unwrap())
+        let origin: Uri = uri.parse().unwrap();
+        let stream = TcpStream::connect(origin.authority().unwrap().as_str())
+            .await
+            .unwrap();
+        stream.set_nodelay(true).unwrap();
+        let handshake = http2::handshake(TokioExecutor::new(), TokioIo::new(stream));
+        let (sender, connection) = handshake.await.unwrap();
+        tokio::spawn(connection);
+        Self {
+            channel: Channel(sender),
+            origin,
+        }
+    }
+
+    /// A client for one call.
+    pub fn client(&self) -> Grpc<Channel> {
+        Grpc::with_origin(self.channel.clone(), self.origin.clone())
+            .max_decoding_message_size(MAX_REPLY_BYTES)
     }
 
     pub async fn raw(&self, path: &str, request: Request<Bytes>) -> Result<Bytes, Status> {
-        let mut grpc = tonic::client::Grpc::new(self.0.clone()).max_decoding_message_size(1 << 30);
-        grpc.ready().await.unwrap();
+        let mut grpc = self.client();
         let path = PathAndQuery::try_from(path).unwrap();
         Ok(grpc.unary(request, path, Raw).await?.into_inner())
     }
@@ -82,8 +129,7 @@ impl Rpc {
         path: &str,
         request: Request<Bytes>,
     ) -> Result<Streaming<Bytes>, Status> {
-        let mut grpc = tonic::client::Grpc::new(self.0.clone()).max_decoding_message_size(1 << 30);
-        grpc.ready().await.unwrap();
+        let mut grpc = self.client();
         let path = PathAndQuery::try_from(path.to_owned()).unwrap();
         Ok(grpc
             .server_streaming(request, path, Raw)

@@ -23,6 +23,8 @@ pub mod example;
 #[cfg(feature = "server")]
 pub mod grpc;
 pub mod http;
+#[cfg(feature = "net")]
+pub mod process;
 pub mod range_mover;
 #[cfg(feature = "net")]
 pub mod redis;

@@ -7,12 +7,12 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use firn_testkit::address::free_address;
+use firn_testkit::process::child::ChildExt;
+use firn_testkit::process::{TestDir, child};
 use firn_testkit::wait::{TIMEOUT, until};
 
 use super::page::{Block, Step, blocks, matches};
 use super::redis_cli;
-use crate::child::{self, ChildExt};
-use crate::process::TestDir;
 
 /// Numbers that are ports in the manual. Each is replaced by a reserved one.
 const PORTS: [RangeInclusive<u16>; 4] = [6379..=6389, 7001..=7009, 8080..=8099, 26379..=26379];

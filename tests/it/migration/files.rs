@@ -197,7 +197,10 @@ fn held_expiry_times_are_reported_and_activated_without_the_followers_state() {
     firn.run("export --format rdb")
         .says(0, "--cut-over (the key h)");
     // `--offline` does not contact the source.
-    let offline = format!("import --follow redis://{} --cut-over --offline", firn.resp);
+    let offline = format!(
+        "import --follow redis://{} --cut-over --offline",
+        firn.node.resp
+    );
     firn.run(&offline).says(0, "activated 2 expiry times");
     assert_eq!(client.run("PEXPIRETIME k"), Reply::Int(at));
     firn.run(&offline).says(4, "no complete snapshot");
@@ -217,7 +220,7 @@ fn large_collections_are_written_in_parts_and_a_refused_one_leaves_nothing() {
         ("good", elements(1)),
         ("z", small()),
     ]);
-    let secret = fs::read_to_string(firn.data_dir().join("admin-secret")).unwrap();
+    let secret = fs::read_to_string(firn.node.dir.join("admin-secret")).unwrap();
     let mut client = firn.client();
     client.run(&format!("AUTH admin {}", secret.trim()));
     fs::write(firn.dir.path("password"), "correct-horse").unwrap();

@@ -9,14 +9,13 @@ use std::time::{Duration, Instant};
 use firn_io::rng::Rng;
 use firn_testkit::address::free_address;
 use firn_testkit::certificates::{authority, issue};
+use firn_testkit::process::child::ChildExt as _;
+use firn_testkit::process::{Cluster, TestDir, command};
 use firn_testkit::resp::{Reply, bulk};
 use firn_testkit::wait::until;
 
 use super::scale;
 use super::servers::{Client, Detail, Firn, Redis, assert_same};
-use crate::child::ChildExt as _;
-use crate::cluster::Cluster;
-use crate::process::{TestDir, command};
 
 /// A running `firn import --follow`. Killed with SIGKILL when dropped.
 pub(super) struct Follower {
@@ -60,7 +59,7 @@ impl Follower {
     }
 
     pub(super) fn of(firn: &Firn, line: &str) -> Self {
-        Self::start(&firn.dir, &firn.http, line)
+        Self::start(&firn.dir, &firn.node.http, line)
     }
 
     pub(super) fn log(&self) -> String {
@@ -225,7 +224,12 @@ fn a_follower_of_redis_applies_each_write_once_across_kills() {
             .catch_up(&mut source);
     });
     drop(follower);
-    cut_over_and_compare(&mut source, &firn.dir, (&firn.http, &firn.resp), &url);
+    cut_over_and_compare(
+        &mut source,
+        &firn.dir,
+        (&firn.node.http, &firn.node.resp),
+        &url,
+    );
     let stats = source.run("INFO stats").text();
     println!(
         "{:?}",
@@ -250,11 +254,11 @@ fn a_cluster_follows_redis_through_any_node() {
     cluster.start_all();
     cluster.transfer_lead_to(0);
     under_load(&redis, || {
-        let mut first = Follower::start(&dir, &cluster.http[1], &url);
+        let mut first = Follower::start(&dir, &cluster.nodes[1].http, &url);
         first.catch_up(&mut source);
         cluster.kill(0);
         first.catch_up(&mut source);
-        let mut second = Follower::start(&dir, &cluster.http[2], &url);
+        let mut second = Follower::start(&dir, &cluster.nodes[2].http, &url);
         first.ends(4, "another follower has taken over");
         second.catch_up(&mut source);
         // A new snapshot finds that all keys are the follower's own.
@@ -265,7 +269,7 @@ fn a_cluster_follows_redis_through_any_node() {
     cut_over_and_compare(
         &mut source,
         &dir,
-        (&cluster.http[1], &cluster.resp[1]),
+        (&cluster.nodes[1].http, &cluster.nodes[1].resp),
         &url,
     );
 }
@@ -298,7 +302,12 @@ fn two_shards_follow_redis_across_kills_and_moves() {
     Follower::of(&shards[1], &url).ends(4, "pass --replace");
     Follower::of(&shards[1], &format!("{url} --replace")).catch_up(&mut source);
     let last = &shards[1];
-    cut_over_and_compare(&mut source, &last.dir, (&last.http, &last.resp), &url);
+    cut_over_and_compare(
+        &mut source,
+        &last.dir,
+        (&last.node.http, &last.node.resp),
+        &url,
+    );
 }
 
 #[test]
@@ -335,7 +344,12 @@ fn keys_of_redis_do_not_expire_while_the_follower_is_down() {
     until("the key expires", || {
         (source.run("EXISTS gone") == Reply::Int(0)).then_some(())
     });
-    cut_over_and_compare(&mut source, &firn.dir, (&firn.http, &firn.resp), &url);
+    cut_over_and_compare(
+        &mut source,
+        &firn.dir,
+        (&firn.node.http, &firn.node.resp),
+        &url,
+    );
     assert_eq!(
         target.run("MGET kept extended gone").items(),
         [bulk("2"), bulk("2"), Reply::Null]

@@ -316,7 +316,8 @@ fn a_cluster_is_copied_into_two_shards_although_a_slot_moves() {
         });
     }
     firn.run("shards enable --yes").ok();
-    firn.run(&format!("shards add {}", shards[1].http)).ok();
+    firn.run(&format!("shards add {}", shards[1].node.http))
+        .ok();
     firn.run("shards move --start m --to 1 --wait").ok();
 
     // The nodes are scanned in the order of their IDs. Keys leave the last one for the first.

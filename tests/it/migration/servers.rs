@@ -3,14 +3,12 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
-use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
 use firn_testkit::address::free_address;
+use firn_testkit::process::{Node, ProcessOutput, TestDir};
 use firn_testkit::resp::{Reply, encode};
 use firn_testkit::wait::{TIMEOUT, until};
-
-use crate::process::{ProcessOutput, Server, TestDir, command};
 
 pub(super) const LIBRARY: &str =
     "#!lua name=shop\nredis.register_function('one', function() return 1 end)";
@@ -331,7 +329,7 @@ impl Redis {
 
     fn end_with(&mut self, mut client: Client, words: &[&[u8]]) {
         client.0.get_mut().write_all(&encode(words)).unwrap();
-        crate::child::ChildExt::wait_or_kill(&mut self.child.take().unwrap());
+        firn_testkit::process::child::ChildExt::wait_or_kill(&mut self.child.take().unwrap());
     }
 
     pub(super) fn kill(&mut self) {
@@ -360,26 +358,20 @@ impl Drop for Redis {
     }
 }
 
-/// A FirnDB server that keeps its addresses across a restart.
+/// The target of a migration, with a directory for its commands.
 pub(super) struct Firn {
-    pub(super) server: Option<Server>,
+    pub(super) node: Node,
     pub(super) dir: TestDir,
-    pub(super) http: String,
-    pub(super) resp: String,
-    flags: String,
 }
 
 impl Firn {
+    /// Starts a single server. The flags are separated by spaces.
     pub(super) fn start(flags: &str) -> Self {
-        let mut firn = Self {
-            server: None,
-            dir: TestDir::new(),
-            http: free_address(),
-            resp: free_address(),
-            flags: flags.into(),
-        };
-        firn.restart();
-        firn
+        let dir = TestDir::new();
+        let mut node = Node::standalone(&dir, "data");
+        node.flags = flags.split_whitespace().map(str::to_owned).collect();
+        node.start_listening(&[]);
+        Self { node, dir }
     }
 
     /// Two shards of one node each. The second owns the keys of database 0 from `m` on.
@@ -392,44 +384,32 @@ impl Firn {
         };
         let shards = [0, 1].map(start);
         for shard in &shards {
-            until("the node is ready", || {
-                let mut http = firn_testkit::http::Connection::open(&shard.http).ok()?;
-                (http.request("GET", "/readyz", b"").ok()?.status == 200).then_some(())
-            });
+            shard.node.wait_until_ready();
         }
         shards[0].run("shards enable --yes").ok();
         shards[0]
-            .run(&format!("shards add {}", shards[1].http))
+            .run(&format!("shards add {}", shards[1].node.http))
             .ok();
         shards[0].run("shards move --start m --to 1 --wait").ok();
         shards
     }
 
-    /// Kills the server if it runs, and starts it.
+    /// Kills the server, and starts it.
     pub(super) fn restart(&mut self) {
-        self.server = None;
-        let mut serve = command();
-        serve.arg("serve").arg("--data-dir").arg(self.data_dir());
-        serve.args(["--http", &self.http, "--resp", &self.resp]);
-        serve.args(self.flags.split_whitespace());
-        let child = serve.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
-        self.server = Some(Server::of(child.unwrap()).unwrap());
-    }
-
-    pub(super) fn data_dir(&self) -> PathBuf {
-        self.dir.path("data")
+        self.node.kill();
+        self.node.start_listening(&[]);
     }
 
     pub(super) fn client(&self) -> Client {
-        Client::connect(&self.resp)
+        Client::connect(&self.node.resp)
     }
 
     /// How often the server has synced its WAL.
     pub(super) fn fsyncs(&self) -> u32 {
-        let mut http = firn_testkit::http::Connection::open(&self.http).unwrap();
-        let metrics =
-            String::from_utf8(http.request("GET", "/metrics", b"").unwrap().body).unwrap();
-        let count = (metrics.lines())
+        let reply = self.node.request("GET", "/metrics", b"");
+        let metrics = reply.text();
+        let count = metrics
+            .lines()
             .find_map(|line| line.strip_prefix("firn_wal_fsync_duration_seconds_count "));
         count.unwrap().parse().unwrap()
     }
@@ -442,17 +422,8 @@ impl Firn {
     pub(super) fn run_with(&self, line: &str, input: &[u8]) -> ProcessOutput {
         let args: Vec<_> = line
             .split_whitespace()
-            .chain(["--server", &self.http])
+            .chain(["--server", &self.node.http])
             .collect();
         self.dir.run_with(&args, input)
-    }
-}
-
-impl ProcessOutput {
-    /// Checks the exit code and a part of the messages.
-    #[track_caller]
-    pub(super) fn says(self, code: i32, text: &str) -> Self {
-        assert!(self.stderr.contains(text), "{self:?}");
-        self.fails(code)
     }
 }

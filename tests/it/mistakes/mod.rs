@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 
 use firn_io::rng::Rng;
 use firn_testkit::address::free_address;
+use firn_testkit::process::Node;
 use firn_testkit::wait::until;
 
 use self::store::{Form, LONE, Store, VOTERS};
-use crate::nodes::Node;
 
 /// Makes a seed listen for as long as it can before it bootstraps, so that it misses no call on a busy machine.
 const PATIENT: &str = "--cluster-election-timeout=2s";

@@ -6,13 +6,11 @@ use std::process::Command;
 use std::sync::Arc;
 
 use firn_io::rng::Rng;
+use firn_testkit::process::{Node, ProcessOutput, TestDir, child, wait_until_all_ready};
 use firn_testkit::wait::{TIMEOUT, until};
 use serde_json::Value;
 
 use super::writers::{Ledger, PREFIXES, Writer};
-use crate::child;
-use crate::nodes::{Node, wait_until_all_ready};
-use crate::process::{ProcessOutput, TestDir};
 
 /// The size of the cluster that the first nodes of every store form.
 pub(super) const VOTERS: usize = 3;

@@ -10,11 +10,10 @@ use std::process::Command;
 
 use firn_engine::formats;
 use firn_io::rng::Rng;
+use firn_testkit::process::{Server, TestDir, child, command_of, spawn_through};
 use serde_json::json;
 
 use super::{Client, start};
-use crate::child;
-use crate::process::{Server, TestDir, command_of, spawn_through};
 use crate::releases::Release;
 
 const SMALL: u64 = 100;

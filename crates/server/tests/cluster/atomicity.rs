@@ -3,13 +3,12 @@
 use firn_testkit::checks::atomicity::failures::{Mode, dumps, fail_at_each_limit, prepare};
 use firn_testkit::checks::atomicity::{self, damaged, run_all, samples};
 use firn_testkit::resp::{Resp, ok};
-
-use crate::nodes::Cluster;
+use firn_testkit::server::Store;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failed_command_changes_nothing_on_any_node() {
-    let cluster = Cluster::configured(atomicity::set_limits, |_| {}).await;
-    let leader = cluster.leader().await;
+    let cluster = Store::three_nodes_with(atomicity::set_limits).await;
+    let leader = cluster.leader_index().await;
     let mut client = cluster.resp((leader + 1) % 3).await;
     let mut witness = cluster.resp((leader + 2) % 3).await;
     prepare(&mut client).await;
@@ -32,8 +31,10 @@ async fn a_failed_command_changes_nothing_on_any_node() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn damaged_lists_are_readable_and_writable_through_a_follower() {
-    let cluster = Cluster::configured(|_| {}, damaged::install).await;
-    let mut client = cluster.resp((cluster.leader().await + 1) % 3).await;
+    let mut cluster = Store::three_stopped_nodes(|_| {});
+    damaged::install(&cluster.config(0).data_dir);
+    cluster.start_shard(0).await;
+    let mut client = cluster.resp((cluster.leader_index().await + 1) % 3).await;
     damaged::check_reads(&mut client).await;
     assert_eq!(client.line("READONLY").await, ok());
     damaged::check_reads(&mut client).await;

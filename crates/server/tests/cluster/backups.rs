@@ -9,9 +9,8 @@ use firn_backup::restore::{Transfer, restore};
 use firn_backup::{Repository, catalog, storage};
 use firn_engine::{Db, Options};
 use firn_io::Env;
+use firn_testkit::server::Store;
 use tokio::time::{Instant, sleep, timeout};
-
-use crate::nodes::Cluster;
 
 fn repository(env: &Env, to: &Path) -> Option<Repository> {
     let destination = storage::open(env, to.to_str().unwrap(), &[]).unwrap();
@@ -22,9 +21,13 @@ fn repository(env: &Env, to: &Path) -> Option<Repository> {
 async fn a_new_leader_continues_the_backups() {
     let scratch = tempfile::tempdir().unwrap();
     let to = scratch.path().join("backups");
-    let mut cluster = Cluster::backed_up(&to).await;
+    let mut cluster = Store::three_nodes_with(|config| {
+        config.backup.to = Some(to.display().to_string());
+        config.backup.lag = Duration::from_millis(400);
+    })
+    .await;
     let env = Env::os(2);
-    let put = async |cluster: &Cluster, at: usize, key: &str| {
+    let put = async |cluster: &Store, at: usize, key: &str| {
         let path = format!("/v1/keys/{key}");
         let reply = cluster.send(at, "PUT", &path, &[], key.as_bytes()).await;
         assert!(reply.status < 300, "{key}: {}", reply.status);
@@ -41,16 +44,16 @@ async fn a_new_leader_continues_the_backups() {
     };
     timeout(Duration::from_secs(30), waiting).await.unwrap();
     for round in 0..3 {
-        let leader = cluster.leader().await;
+        let leader = cluster.leader_index().await;
         put(&cluster, leader, &format!("before{round}")).await;
-        cluster.stop(leader).await;
-        let next = cluster.leader().await;
+        cluster.stop_node(leader).await;
+        let next = cluster.leader_index().await;
         put(&cluster, next, &format!("after{round}")).await;
-        cluster.start(leader).await;
-        cluster.ready(&[0, 1, 2]).await;
+        cluster.try_start(leader).await.unwrap();
+        cluster.all_ready(&[0, 1, 2]).await;
     }
     // Wait until the last write is in the backup.
-    let leader = cluster.leader().await;
+    let leader = cluster.leader_index().await;
     let written = Instant::now();
     let shipped = async {
         loop {

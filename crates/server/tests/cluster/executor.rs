@@ -9,10 +9,9 @@ use firn_engine::{Change, WatchOptions};
 use firn_service::Caller;
 use firn_service::redis::{CommandList, CommandRequest, Form};
 use firn_testkit::resp::{Reply, Resp, bulk, encode, ok};
+use firn_testkit::server::Store;
 use firn_testkit::wait::eventually;
 use tokio::task::{JoinHandle, JoinSet};
-
-use crate::nodes::Cluster;
 
 fn request(form: Form, commands: &[&[&str]]) -> Arc<CommandRequest> {
     let mut list = CommandList::default();
@@ -40,8 +39,8 @@ fn repeat(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_of_a_hot_key_share_entries_and_keep_their_own_changes() {
-    let cluster = Cluster::three_nodes().await;
-    let leader = cluster.leader().await;
+    let cluster = Store::three_nodes().await;
+    let leader = cluster.leader_index().await;
     let mut watch = cluster
         .core(leader)
         .engine()
@@ -95,8 +94,8 @@ async fn writes_of_a_hot_key_share_entries_and_keep_their_own_changes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pipeline_keeps_its_order_its_errors_and_its_versions() {
-    let cluster = Cluster::three_nodes().await;
-    let mut client = cluster.resp((cluster.leader().await + 1) % 3).await;
+    let cluster = Store::three_nodes().await;
+    let mut client = cluster.resp((cluster.leader_index().await + 1) % 3).await;
     let lines = [
         "INCR n",
         "LPUSH n x",
@@ -146,8 +145,8 @@ async fn a_slow_script_sees_one_state_and_finishes_beside_writers_on_all_nodes()
     ];
     const AUDIT: &str = "redis.call('GET', 'plain') local a = redis.call('GET', 'a') for i = 1, 3e6 do end \
                          assert(a + redis.call('GET', 'b') == 100, 'torn') return redis.call('INCR', 'audits')";
-    let cluster = Cluster::three_nodes().await;
-    let follower = (cluster.leader().await + 1) % 3;
+    let cluster = Store::three_nodes().await;
+    let follower = (cluster.leader_index().await + 1) % 3;
     let mut client = cluster.resp(follower).await;
     assert_eq!(client.line("MSET a 100 b 0").await, ok());
     let (stop, mut writers) = (Arc::new(AtomicBool::new(false)), Vec::new());
@@ -170,8 +169,8 @@ async fn a_slow_script_sees_one_state_and_finishes_beside_writers_on_all_nodes()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_push_serves_blocked_clients_in_order_before_the_next_command() {
-    let cluster = Cluster::three_nodes().await;
-    let leader = cluster.leader().await;
+    let cluster = Store::three_nodes().await;
+    let leader = cluster.leader_index().await;
     let mut pusher = cluster.resp((leader + 1) % 3).await;
     assert_eq!(pusher.line("RPUSH first-collection x").await, Reply::Int(1));
     let mut waiters = Vec::new();
@@ -217,8 +216,8 @@ async fn a_push_serves_blocked_clients_in_order_before_the_next_command() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_blocked_client_of_a_follower_outlives_the_leader() {
-    let mut cluster = Cluster::three_nodes().await;
-    let leader = cluster.leader().await;
+    let mut cluster = Store::three_nodes().await;
+    let leader = cluster.leader_index().await;
     let mut waiter = cluster.resp((leader + 1) % 3).await;
     assert_eq!(waiter.line("RPUSH first-collection x").await, Reply::Int(1));
     waiter.send(&encode(&[b"BLPOP", b"k", b"0"])).await;
@@ -226,8 +225,10 @@ async fn a_blocked_client_of_a_follower_outlives_the_leader() {
         cluster.core(leader).waiting_commands() == 1
     })
     .await;
-    cluster.stop(leader).await;
-    cluster.ready(&[(leader + 1) % 3, (leader + 2) % 3]).await;
+    cluster.stop_node(leader).await;
+    cluster
+        .all_ready(&[(leader + 1) % 3, (leader + 2) % 3])
+        .await;
     let mut pusher = cluster.resp((leader + 2) % 3).await;
     assert_eq!(pusher.line("RPUSH k x").await, Reply::Int(1));
     assert_eq!(waiter.reply().await.items(), [bulk("k"), bulk("x")]);
@@ -235,8 +236,8 @@ async fn a_blocked_client_of_a_follower_outlives_the_leader() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transaction_that_reads_too_many_keys_is_refused_and_harms_no_node() {
-    let cluster = Cluster::three_nodes().await;
-    let mut client = cluster.resp(cluster.leader().await).await;
+    let cluster = Store::three_nodes().await;
+    let mut client = cluster.resp(cluster.leader_index().await).await;
     assert_eq!(client.line("SET 0 v").await, ok());
     let keys: Vec<String> = (0..70_000).map(|n| n.to_string()).collect();
     let words: Vec<&str> = ["DEL"]

@@ -1,53 +1,32 @@
 //! TTLs through every protocol, on nodes with skewed wall clocks.
 
-use std::sync::atomic::{AtomicI64, Ordering};
-use std::time::Duration;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
-use firn_io::clock::{Clock, SystemClock};
 use firn_testkit::resp::{Reply, ok};
-
-use crate::nodes::Cluster;
-
-/// The system clock, with wall time shifted forward by `ahead_ms` milliseconds.
-#[derive(Debug, Default)]
-pub(crate) struct Skewed {
-    system: SystemClock,
-    pub(crate) ahead_ms: AtomicI64,
-}
-
-impl Clock for Skewed {
-    fn unix_ms(&self) -> u64 {
-        let ahead = self.ahead_ms.load(Ordering::Relaxed);
-        self.system.unix_ms().saturating_add_signed(ahead)
-    }
-
-    fn monotonic(&self) -> Duration {
-        self.system.monotonic()
-    }
-
-    fn sleep(&self, duration: Duration) {
-        self.system.sleep(duration);
-    }
-}
+use firn_testkit::server::{Skewed, Store};
 
 /// TTL of the test keys, in seconds. The clock skew is larger.
 const TTL: i64 = 1000;
 
-async fn check_ttl(cluster: &Cluster, reader: usize, key: &str) {
+async fn check_ttl(cluster: &Store, reader: usize, key: &str) {
     let left = cluster.resp(reader).await.run(&["TTL", key]).await.int();
     assert!((TTL - 300..=TTL).contains(&left), "{key}: {left} s");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ttls_do_not_depend_on_the_clocks_of_nodes() {
-    let cluster = Cluster::three_nodes().await;
-    let leader = cluster.leader().await;
+    let mut cluster = Store::three_stopped_nodes(|_| {});
+    let clocks: [Arc<Skewed>; 3] = Default::default();
+    for (node, clock) in cluster.shards[0].iter_mut().zip(&clocks) {
+        node.env.clock = Arc::clone(clock) as _;
+    }
+    cluster.start_shard(0).await;
+    let leader = cluster.leader_index().await;
     let (skewed_node, reader) = ((leader + 1) % 3, (leader + 2) % 3);
     for hours in [-1, 1] {
         let ahead = hours * 3_600_000;
-        cluster.clocks[skewed_node]
-            .ahead_ms
-            .store(ahead, Ordering::Relaxed);
+        clocks[skewed_node].ahead_ms.store(ahead, Ordering::Relaxed);
         let mut client = cluster.resp(skewed_node).await;
         for (key, command) in [
             ("set", "SET set v EX 1000"),

@@ -2,14 +2,13 @@
 
 use firn_service::access::secret::Digest;
 use firn_testkit::resp::{Reply, Resp, bulk, ok};
+use firn_testkit::server::Store;
 use firn_testkit::wait::eventually;
 
-use crate::nodes::Cluster;
-
 /// A cluster with users, the index of a follower, and an administrator's connection to the leader.
-async fn secured() -> (Cluster, usize, Resp) {
-    let cluster = Cluster::three_nodes().await;
-    let leader = cluster.leader().await;
+async fn secured() -> (Store, usize, Resp) {
+    let cluster = Store::three_nodes().await;
+    let leader = cluster.leader_index().await;
     let upgraded = cluster
         .send(leader, "POST", "/v1/cluster/upgrade", &[], b"")
         .await;
@@ -24,7 +23,7 @@ async fn secured() -> (Cluster, usize, Resp) {
 }
 
 /// Logs in as soon as the node knows the user.
-async fn log_in(cluster: &Cluster, node: usize, user: &str) -> Resp {
+async fn log_in(cluster: &Store, node: usize, user: &str) -> Resp {
     let mut resp = cluster.resp(node).await;
     eventually("the node knows the user", async || {
         resp.run(&["AUTH", user, "pw"]).await == ok()
@@ -63,7 +62,10 @@ async fn a_script_may_use_the_same_channels_on_every_node() {
     let (cluster, follower, _admin) = secured().await;
     let boss = format!("Basic {}", firn_api::text::base64_encode(b"boss:any"));
     let user = br#"{"password":"pw","grants":["read","write"],"channels":["news"]}"#;
-    let (leader, head) = (cluster.leader().await, [("authorization", boss.as_str())]);
+    let (leader, head) = (
+        cluster.leader_index().await,
+        [("authorization", boss.as_str())],
+    );
     assert_eq!(
         cluster
             .send(leader, "PUT", "/v1/users/app", &head, user)
@@ -86,8 +88,8 @@ async fn a_script_may_use_the_same_channels_on_every_node() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_disconnected_blocked_client_of_a_follower_consumes_nothing() {
-    let cluster = Cluster::three_nodes().await;
-    let follower = (cluster.leader().await + 1) % 3;
+    let cluster = Store::three_nodes().await;
+    let follower = (cluster.leader_index().await + 1) % 3;
     let (mut producer, mut worker) = (cluster.resp(follower).await, cluster.resp(follower).await);
     worker.send(b"BLPOP jobs 0\r\n").await;
     eventually("the worker is blocked", async || {

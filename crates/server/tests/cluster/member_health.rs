@@ -2,13 +2,13 @@
 //! "Alerts:".
 
 use firn_replica::Replicator as _;
+use firn_testkit::server::Store;
 use firn_testkit::wait::eventually;
 use serde_json::Value;
 
 use crate::alerts::{corrupt_tables, sum};
-use crate::nodes::Cluster;
 
-async fn metric(cluster: &Cluster, at: usize, series: &str) -> f64 {
+async fn metric(cluster: &Store, at: usize, series: &str) -> f64 {
     sum(
         cluster.send(at, "GET", "/metrics", &[], b"").await.text(),
         series,
@@ -16,13 +16,7 @@ async fn metric(cluster: &Cluster, at: usize, series: &str) -> f64 {
 }
 
 /// Waits until the given nodes report this state, this tolerance and these states of the members.
-async fn expect(
-    cluster: &Cluster,
-    nodes: &[usize],
-    state: &str,
-    tolerated: u64,
-    members: [&str; 3],
-) {
+async fn expect(cluster: &Store, nodes: &[usize], state: &str, tolerated: u64, members: [&str; 3]) {
     for &at in nodes {
         let what = format!("node at {at} reports {state}, {tolerated} and {members:?}");
         eventually(&what, async || {
@@ -45,9 +39,9 @@ async fn expect(
 const DOWN: &str = "suspect dead";
 
 /// Moves leadership to the node at `to`.
-async fn lead(cluster: &Cluster, to: usize) {
+async fn lead(cluster: &Store, to: usize) {
     eventually("the leadership is transferred", async || {
-        let leader = cluster.node(cluster.leader().await);
+        let leader = cluster.node(cluster.leader_index().await);
         leader
             .transfer(Some(cluster.node(to).identity().node))
             .await
@@ -59,7 +53,7 @@ async fn lead(cluster: &Cluster, to: usize) {
 /// Alerts: FirnMemberDown, FirnOneMoreFailureStops, FirnNodeNotReady, FirnNodeBehind, FirnNoLeader
 #[tokio::test(flavor = "multi_thread")]
 async fn every_node_reports_the_loss_of_members() {
-    let cluster = Cluster::three_nodes().await;
+    let cluster = Store::three_nodes().await;
     expect(&cluster, &[0, 1, 2], "healthy", 1, ["live"; 3]).await;
     let status = cluster.send(1, "GET", "/v1/status", &[], b"").await.json();
     assert_eq!(
@@ -78,7 +72,7 @@ async fn every_node_reports_the_loss_of_members() {
     })
     .await;
 
-    let third = cluster.unplug(2);
+    cluster.unplug(2);
     for _ in 0..5 {
         cluster.send(0, "PUT", "/v1/keys/k", &[], b"v").await;
     }
@@ -101,7 +95,7 @@ async fn every_node_reports_the_loss_of_members() {
     lead(&cluster, 0).await;
     assert_eq!(metric(&cluster, 0, "firn_raft_is_leader").await, 1.0);
 
-    let second = cluster.unplug(1);
+    cluster.unplug(1);
     expect(&cluster, &[0], "no_quorum", 0, ["live", DOWN, "dead"]).await;
     for at in 0..3 {
         eventually("no node leads", async || {
@@ -110,8 +104,8 @@ async fn every_node_reports_the_loss_of_members() {
         .await;
     }
 
-    cluster.plug(1, second);
-    cluster.plug(2, third);
+    cluster.plug(1);
+    cluster.plug(2);
     expect(&cluster, &[0, 1, 2], "healthy", 1, ["live"; 3]).await;
     for at in 0..3 {
         let failures = metric(&cluster, at, "firn_task_failures_total").await;
@@ -124,22 +118,22 @@ async fn every_node_reports_the_loss_of_members() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_learner_does_not_count_toward_the_quorum() {
-    let cluster = Cluster::three_nodes().await;
+    let cluster = Store::three_nodes().await;
     lead(&cluster, 0).await;
     let learner = cluster.node(2).identity().node;
     eventually("the node is demoted", async || {
         // The node asks for promotion until it has seen itself as a voter.
-        let leader = cluster.node(cluster.leader().await);
+        let leader = cluster.node(cluster.leader_index().await);
         let is_demoted = leader.demote(learner).await.is_ok();
         tokio::time::sleep(std::time::Duration::from_secs(1)).await;
         is_demoted && !leader.node().status().membership.is_voter(learner)
     })
     .await;
     expect(&cluster, &[0, 1, 2], "healthy", 0, ["live"; 3]).await;
-    let unplugged = cluster.unplug(2);
+    cluster.unplug(2);
     expect(&cluster, &[0, 1], "degraded", 0, ["live", "live", DOWN]).await;
     assert_eq!(metric(&cluster, 0, "firn_raft_voters_down").await, 0.0);
-    cluster.plug(2, unplugged);
+    cluster.plug(2);
     cluster.unplug(1);
     expect(&cluster, &[0, 2], "no_quorum", 0, ["live", DOWN, "live"]).await;
 }
@@ -147,10 +141,10 @@ async fn a_learner_does_not_count_toward_the_quorum() {
 /// Alerts: FirnLeaderChangesOften
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_changes_are_counted() {
-    let cluster = Cluster::three_nodes().await;
+    let cluster = Store::three_nodes().await;
     let changes = async || metric(&cluster, 0, "firn_raft_leader_changes_total").await;
     for _ in 0..6 {
-        let (before, leader) = (changes().await, cluster.leader().await);
+        let (before, leader) = (changes().await, cluster.leader_index().await);
         lead(&cluster, (leader + 1) % 3).await;
         eventually("the change is counted", async || changes().await > before).await;
     }
@@ -158,10 +152,11 @@ async fn leader_changes_are_counted() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_snapshots_and_engine_errors_after_a_snapshot_are_reported() {
-    let cluster = Cluster::configured(|config| config.cluster_log_bytes = 1 << 20, |_| {}).await;
+    let mut cluster = Store::three_nodes_with(|config| config.cluster_log_bytes = 1 << 20).await;
     lead(&cluster, 0).await;
-    let (unplugged, dir) = (cluster.unplug(2), cluster.config(2).data_dir);
-    let last_index = unplugged.status().last_index;
+    cluster.unplug(2);
+    let dir = cluster.config(2).data_dir.clone();
+    let last_index = cluster.node(2).node().status().last_index;
     eventually("the log is purged", async || {
         cluster
             .send(0, "PUT", "/v1/keys/k", &[], &[7; 100_000])
@@ -173,10 +168,10 @@ async fn failed_snapshots_and_engine_errors_after_a_snapshot_are_reported() {
     .await;
     // A file in the place of the directory that receives snapshots.
     std::fs::write(dir.join("incoming"), "").unwrap();
-    cluster.plug(2, unplugged);
+    cluster.plug(2);
     let failing = r#"firn_task_failing_seconds task="snapshot_send""#;
     eventually("the transfer fails", async || {
-        metric(&cluster, cluster.leader().await, failing).await > 0.0
+        metric(&cluster, cluster.leader_index().await, failing).await > 0.0
     })
     .await;
     expect(
@@ -190,7 +185,7 @@ async fn failed_snapshots_and_engine_errors_after_a_snapshot_are_reported() {
     std::fs::remove_file(dir.join("incoming")).unwrap();
     expect(&cluster, &[0, 1, 2], "healthy", 1, ["live"; 3]).await;
     eventually("the task recovers", async || {
-        metric(&cluster, cluster.leader().await, failing).await == 0.0
+        metric(&cluster, cluster.leader_index().await, failing).await == 0.0
     })
     .await;
 

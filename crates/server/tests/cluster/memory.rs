@@ -4,14 +4,13 @@ use std::time::Duration;
 
 use firn_server::config::Config;
 use firn_testkit::checks::memory;
+use firn_testkit::server::Store;
 use firn_testkit::wait::eventually;
-
-use crate::nodes::Cluster;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn large_copies_are_complete_through_a_follower() {
-    let cluster = Cluster::configured(memory::set_limits, |_| {}).await;
-    let mut client = cluster.resp((cluster.leader().await + 1) % 3).await;
+    let cluster = Store::three_nodes_with(memory::set_limits).await;
+    let mut client = cluster.resp((cluster.leader_index().await + 1) % 3).await;
     memory::check_copies_are_complete(&mut client).await;
 }
 
@@ -24,8 +23,8 @@ async fn a_follower_disconnects_a_stalled_client_whose_reply_exceeds_the_budget(
         config.election_timeout = Duration::from_secs(20);
         config.request_timeout = Duration::from_secs(20);
     };
-    let cluster = Cluster::configured(configure, |_| {}).await;
-    let leader = cluster.leader().await;
+    let cluster = Store::three_nodes_with(configure).await;
+    let leader = cluster.leader_index().await;
     let follower = (leader + 1) % 3;
     let mut client = cluster.resp(follower).await;
     let value = "x".repeat(13_000_001);

@@ -2,14 +2,13 @@
 
 use firn_api::text::base64_encode;
 use firn_testkit::checks::protocols::{OTHER, User, UserSelection};
+use firn_testkit::server::Store;
 use firn_testkit::wait::eventually;
-
-use crate::nodes::Cluster;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_enforces_the_same_permissions_as_the_leader() {
-    let cluster = Cluster::three_nodes().await;
-    let leader = cluster.leader().await;
+    let cluster = Store::three_nodes().await;
+    let leader = cluster.leader_index().await;
     let follower = (leader + 1) % 3;
     let raised = cluster
         .send(leader, "POST", "/v1/cluster/upgrade", &[], b"")
@@ -50,5 +49,5 @@ async fn a_follower_enforces_the_same_permissions_as_the_leader() {
     protocols.check(&users, UserSelection::Refused).await;
     protocols.check_transactions(&users).await;
     protocols.check_rewritten(&split).await;
-    assert_eq!(cluster.leader().await, leader);
+    assert_eq!(cluster.leader_index().await, leader);
 }

@@ -4,13 +4,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use firn_testkit::resp::{Reply, Resp, bulk, ok};
+use firn_testkit::server::Store;
 use firn_testkit::wait::eventually;
 use parking_lot::Mutex;
 
-use crate::nodes::Cluster;
-
 /// A connection to each node that has run `command`, once all nodes are in contact.
-async fn on_every_node(cluster: &Cluster, command: &str) -> Vec<Resp> {
+async fn on_every_node(cluster: &Store, command: &str) -> Vec<Resp> {
     let mut clients = Vec::new();
     for at in 0..3 {
         let mut client = cluster.resp(at).await;
@@ -38,7 +37,7 @@ async fn dropped_messages(client: &mut Resp) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_burst_reaches_every_node_in_order_and_a_lost_node_is_counted() {
-    let cluster = Cluster::three_nodes().await;
+    let cluster = Store::three_nodes().await;
     let mut listeners = on_every_node(&cluster, "SUBSCRIBE news").await;
     let mut client = cluster.resp(1).await;
     let lines: Vec<_> = (0..5_000).map(|n| format!("PUBLISH news {n}")).collect();
@@ -70,13 +69,13 @@ async fn a_burst_reaches_every_node_in_order_and_a_lost_node_is_counted() {
     }
     assert_eq!(dropped_messages(&mut client).await, 0);
 
-    let node = cluster.unplug(2);
+    cluster.unplug(2);
     assert_eq!(client.line("PUBLISH news lost").await, Reply::Int(2));
     eventually("the message is counted", async || {
         dropped_messages(&mut client).await == 1
     })
     .await;
-    cluster.plug(2, node);
+    cluster.plug(2);
     eventually("the node is back", async || {
         client.line("PUBSUB NUMSUB news").await.items()[1] == Reply::Int(3)
     })
@@ -87,18 +86,20 @@ async fn a_burst_reaches_every_node_in_order_and_a_lost_node_is_counted() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_of_an_earlier_release_gets_every_message_in_order() {
-    let cluster = Cluster::three_nodes().await;
+    let cluster = Store::three_nodes().await;
     let mut clients = on_every_node(&cluster, "PING").await;
     // Such a node takes single messages, and refuses calls that it does not know with an error of version 1.
     let received = Arc::new(Mutex::new(Vec::new()));
-    let (old, calls) = (cluster.unplug(2), Arc::clone(&received));
-    old.set_call_handler(Arc::new(move |call: Bytes| {
-        let is_message = call[0] == 0xff;
-        calls.lock().extend(is_message.then_some(call));
-        let answer: &[u8] = if is_message { b"" } else { b"\x01\x03" };
-        Box::pin(std::future::ready(Some(Bytes::from_static(answer))))
-    }));
-    cluster.plug(2, old);
+    let calls = Arc::clone(&received);
+    cluster
+        .node(2)
+        .node()
+        .set_call_handler(Arc::new(move |call: Bytes| {
+            let is_message = call[0] == 0xff;
+            calls.lock().extend(is_message.then_some(call));
+            let answer: &[u8] = if is_message { b"" } else { b"\x01\x03" };
+            Box::pin(std::future::ready(Some(Bytes::from_static(answer))))
+        }));
     drop(on_every_node(&cluster, "PING").await);
     let lines: Vec<_> = (1_000..3_000).map(|n| format!("PUBLISH c {n}")).collect();
     let lines: Vec<_> = lines.iter().map(String::as_str).collect();
@@ -111,17 +112,19 @@ async fn a_node_of_an_earlier_release_gets_every_message_in_order() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_messages_of_a_transaction_share_calls() {
-    let cluster = Cluster::three_nodes().await;
+    let cluster = Store::three_nodes().await;
     let mut listeners = on_every_node(&cluster, "SUBSCRIBE news").await;
     // This node refuses calls like one of an earlier release. It counts those that have messages.
     let calls = Arc::new(Mutex::new(0));
-    let (node, counted) = (cluster.unplug(2), Arc::clone(&calls));
-    node.set_call_handler(Arc::new(move |call: Bytes| {
-        let has_messages = call[0] == 0xfd && call.windows(4).any(|part| part == b"news");
-        *counted.lock() += usize::from(has_messages);
-        Box::pin(std::future::ready(Some(Bytes::from_static(b"\x01\x03"))))
-    }));
-    cluster.plug(2, node);
+    let counted = Arc::clone(&calls);
+    cluster
+        .node(2)
+        .node()
+        .set_call_handler(Arc::new(move |call: Bytes| {
+            let has_messages = call[0] == 0xfd && call.windows(4).any(|part| part == b"news");
+            *counted.lock() += usize::from(has_messages);
+            Box::pin(std::future::ready(Some(Bytes::from_static(b"\x01\x03"))))
+        }));
     let mut client = on_every_node(&cluster, "PING").await.remove(0);
     let (mut lines, mut expected) = (vec!["MULTI".to_owned()], Vec::new());
     for n in 0..100 {
@@ -156,7 +159,7 @@ async fn the_messages_of_a_transaction_share_calls() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn subscribers_of_all_nodes_are_listed_and_counted() {
-    let cluster = Cluster::three_nodes().await;
+    let cluster = Store::three_nodes().await;
     let mut listeners = on_every_node(&cluster, "SUBSCRIBE all").await;
     for (at, listener) in listeners.iter_mut().enumerate() {
         let (own, shard) = (
@@ -189,7 +192,7 @@ async fn subscribers_of_all_nodes_are_listed_and_counted() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_node_sends_each_keyspace_notification_once() {
-    let mut cluster = Cluster::three_nodes().await;
+    let mut cluster = Store::three_nodes().await;
     let mut listeners = on_every_node(&cluster, "PSUBSCRIBE __keyspace@0__:*").await;
     let mut writers = on_every_node(&cluster, "PING").await;
     let enable = "CONFIG SET notify-keyspace-events KA";
@@ -236,8 +239,8 @@ async fn every_node_sends_each_keyspace_notification_once() {
     }
     // A node that restarts gets the setting from the others.
     drop((writers, listeners));
-    cluster.stop(1).await;
-    cluster.start(1).await;
+    cluster.stop_node(1).await;
+    cluster.try_start(1).await.unwrap();
     let mut client = cluster.resp(1).await;
     eventually("the setting is back", async || {
         client
@@ -251,7 +254,7 @@ async fn every_node_sends_each_keyspace_notification_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_invalidation_precedes_every_reply_that_could_show_the_write() {
-    let cluster = Cluster::three_nodes().await;
+    let cluster = Store::three_nodes().await;
     let mut writers = on_every_node(&cluster, "PING").await;
     for (at, mut client) in on_every_node(&cluster, "HELLO 3")
         .await
@@ -282,7 +285,7 @@ async fn an_invalidation_precedes_every_reply_that_could_show_the_write() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_refused_channel_name_reaches_no_node_and_spares_its_pipeline() {
-    let cluster = Cluster::three_nodes().await;
+    let cluster = Store::three_nodes().await;
     let mut listeners = on_every_node(&cluster, "PSUBSCRIBE a*").await;
     let mut costly = cluster.resp(0).await;
     costly

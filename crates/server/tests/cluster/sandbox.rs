@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use firn_testkit::resp::{Reply, bulk, encode, ok};
+use firn_testkit::server::Store;
 use tokio::time::{sleep, timeout};
-
-use crate::nodes::Cluster;
 
 /// Spins for a while if it has an argument, then counts its run.
 const SCRIPT: &str = "if ARGV[1] then \
@@ -13,8 +12,8 @@ const SCRIPT: &str = "if ARGV[1] then \
 
 /// Sends the script through a follower and cuts the leader off while it runs. Returns the reply and the counter.
 async fn lose_the_leader(has_completed_before: bool) -> (Option<Reply>, Reply) {
-    let cluster = Cluster::three_nodes().await;
-    let leader = cluster.leader().await;
+    let cluster = Store::three_nodes().await;
+    let leader = cluster.leader_index().await;
     let mut resp = cluster.resp((leader + 1) % 3).await;
     // A hash raises the format version to one that deduplicates forwarded commands.
     assert_eq!(resp.line("HSET h a 1").await, Reply::Int(1));
@@ -32,7 +31,7 @@ async fn lose_the_leader(has_completed_before: bool) -> (Option<Reply>, Reply) {
     timeout(Duration::from_secs(30), running)
         .await
         .expect("the script does not start");
-    let _node = cluster.unplug(leader);
+    cluster.unplug(leader);
     let reply = resp.next().await;
     (
         reply,

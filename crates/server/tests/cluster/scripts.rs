@@ -37,9 +37,7 @@ use firn_server::resp::parse::Parser;
 use firn_service::redis::table::COMMANDS;
 use firn_testkit::redis::Redis;
 use firn_testkit::resp::{Reply, Resp, encode, ok};
-use firn_testkit::server::Running;
-
-use crate::nodes::Cluster;
+use firn_testkit::server::{Running, Store};
 
 /// A target that skips a step.
 #[derive(Clone, Debug)]
@@ -75,7 +73,7 @@ struct Target<'a> {
     name: &'static str,
     /// Addresses for ordinary connections and for the connection named `other`.
     nodes: Vec<SocketAddr>,
-    cluster: Option<&'a Cluster>,
+    cluster: Option<&'a Store>,
     /// The version, if the target is a `redis-server`.
     version: Option<Version>,
 }
@@ -427,9 +425,9 @@ async fn scripts_pass_on_a_single_server() {
 }
 
 async fn check_followers(multi: bool) {
-    let cluster = Cluster::three_nodes().await;
-    let leader = cluster.leader().await;
-    let followers = [1, 2].map(|after| cluster.resp[(leader + after) % 3]);
+    let cluster = Store::three_nodes().await;
+    let leader = cluster.leader_index().await;
+    let followers = [1, 2].map(|after| cluster.protocols((leader + after) % 3).resp);
     let target = Target {
         name: "cluster",
         nodes: followers.into(),

@@ -4,12 +4,11 @@ use std::time::Duration;
 
 use firn_server::config::Config;
 use firn_testkit::resp::{Reply, Resp, bulk, ok};
+use firn_testkit::server::Store;
 use firn_testkit::wait::eventually;
 
-use crate::nodes::Cluster;
-
 /// The index of the node that a Sentinel names as the master.
-async fn master(cluster: &Cluster, sentinel: &mut Resp) -> Option<usize> {
+async fn master(cluster: &Store, sentinel: &mut Resp) -> Option<usize> {
     let found = sentinel
         .line("SENTINEL get-master-addr-by-name mymaster")
         .await;
@@ -17,7 +16,7 @@ async fn master(cluster: &Cluster, sentinel: &mut Resp) -> Option<usize> {
         return None;
     };
     let address = format!("{}:{}", found[0].text(), found[1].text());
-    cluster.resp.iter().position(|a| a.to_string() == address)
+    (0..3).find(|&at| cluster.protocols(at).resp.to_string() == address)
 }
 
 /// The value of one field in each description of a list.
@@ -32,26 +31,29 @@ fn column(list: &Reply, field: &str) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_node_names_the_leader_and_announces_the_next() {
-    let cluster = Cluster::three_nodes().await;
+    let cluster = Store::three_nodes().await;
     for at in 0..3 {
         let mut sentinel = cluster.resp(at).await;
         eventually("the node names the leader", async || {
             let replicas = sentinel.line("SENTINEL REPLICAS mymaster").await;
             column(&replicas, "flags") == ["slave"; 2]
-                && master(&cluster, &mut sentinel).await == Some(cluster.leader().await)
+                && master(&cluster, &mut sentinel).await == Some(cluster.leader_index().await)
         })
         .await;
         let others = sentinel.line("SENTINEL SENTINELS mymaster").await;
-        let (ports, own) = (column(&others, "port"), cluster.resp[at].port().to_string());
+        let (ports, own) = (
+            column(&others, "port"),
+            cluster.protocols(at).resp.port().to_string(),
+        );
         assert!(ports.len() == 2 && !ports.contains(&own), "{ports:?}");
     }
-    let old = cluster.leader().await;
+    let old = cluster.leader_index().await;
     let (mut at_old, mut sentinel) = (cluster.resp(old).await, cluster.resp((old + 1) % 3).await);
     let mut listener = cluster.resp((old + 1) % 3).await;
     listener.line("SUBSCRIBE +switch-master").await;
     // The announcer must have seen the old master.
     tokio::time::sleep(Duration::from_millis(500)).await;
-    let node = cluster.unplug(old);
+    cluster.unplug(old);
     eventually(
         "another node is named, and the isolated node names none",
         async || {
@@ -61,7 +63,10 @@ async fn every_node_names_the_leader_and_announces_the_next() {
     )
     .await;
     let announced = listener.reply().await.items()[2].text();
-    let from = format!("mymaster 127.0.0.1 {} 127.0.0.1 ", cluster.resp[old].port());
+    let from = format!(
+        "mymaster 127.0.0.1 {} 127.0.0.1 ",
+        cluster.protocols(old).resp.port()
+    );
     assert!(announced.starts_with(&from), "{announced}");
     let replicas = sentinel.line("SENTINEL SLAVES mymaster").await;
     assert_eq!(column(&replicas, "flags"), ["s_down,slave", "slave"]);
@@ -70,28 +75,28 @@ async fn every_node_names_the_leader_and_announces_the_next() {
     let quorum = at_old.line("SENTINEL CKQUORUM mymaster").await;
     assert!(quorum.error().starts_with("NOQUORUM"), "{quorum:?}");
 
-    cluster.plug(old, node);
-    cluster.ready(&[0, 1, 2]).await;
-    let leader = cluster.leader().await;
+    cluster.plug(old);
+    cluster.all_ready(&[0, 1, 2]).await;
+    let leader = cluster.leader_index().await;
     let mut follower = cluster.resp((leader + 1) % 3).await;
     eventually("the failover starts", async || {
         follower.line("SENTINEL FAILOVER mymaster").await == ok()
     })
     .await;
     eventually("leadership has moved", async || {
-        cluster.leader().await != leader
+        cluster.leader_index().await != leader
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn followers_can_report_the_role_of_a_replica() {
-    let cluster = Cluster::configured(|config| config.resp_replica_role = true, |_| {}).await;
-    let leader = cluster.leader().await;
+    let cluster = Store::three_nodes_with(|config| config.resp_replica_role = true).await;
+    let leader = cluster.leader_index().await;
     let role = cluster.resp(leader).await.line("ROLE").await;
     assert_eq!(role.items()[0], bulk("master"));
     let mut follower = cluster.resp((leader + 1) % 3).await;
-    let port = Reply::Int(cluster.resp[leader].port().into());
+    let port = Reply::Int(cluster.protocols(leader).resp.port().into());
     eventually("the follower is a replica", async || {
         let role = follower.line("ROLE").await;
         role.items()[..3] == [bulk("slave"), bulk("127.0.0.1"), port.clone()]
@@ -104,7 +109,7 @@ async fn followers_can_report_the_role_of_a_replica() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn several_masters_are_opt_in_and_only_for_a_client_that_does_not_name_its_library() {
-    let cluster = Cluster::three_nodes().await;
+    let cluster = Store::three_nodes().await;
     let mut client = cluster.resp(0).await;
     let ranges = async |client: &mut Resp| -> Vec<_> {
         let slots = client.line("CLUSTER SLOTS").await;
@@ -134,12 +139,12 @@ async fn several_masters_are_opt_in_and_only_for_a_client_that_does_not_name_its
 #[tokio::test(flavor = "multi_thread")]
 async fn sentinel_listeners_name_each_other_and_announce_the_next_leader() {
     let configure = |config: &mut Config| config.sentinel_addr = Some("127.0.0.1:0".into());
-    let cluster = Cluster::configured(configure, |_| {}).await;
-    let old = cluster.leader().await;
+    let cluster = Store::three_nodes_with(configure).await;
+    let old = cluster.leader_index().await;
     let follower = (old + 1) % 3;
-    let mut sentinel = Resp::connect(cluster.sentinel_address(follower)).await;
+    let mut sentinel = Resp::connect(cluster.running(follower).sentinel.unwrap()).await;
     let mut other_ports =
-        [old, (old + 2) % 3].map(|at| cluster.sentinel_address(at).port().to_string());
+        [old, (old + 2) % 3].map(|at| cluster.running(at).sentinel.unwrap().port().to_string());
     other_ports.sort();
     eventually("the Sentinel knows the others and the leader", async || {
         let others = sentinel.line("SENTINEL SENTINELS mymaster").await;
@@ -147,7 +152,7 @@ async fn sentinel_listeners_name_each_other_and_announce_the_next_leader() {
     })
     .await;
 
-    let mut listener = Resp::connect(cluster.sentinel_address(follower)).await;
+    let mut listener = Resp::connect(cluster.running(follower).sentinel.unwrap()).await;
     listener.line("PSUBSCRIBE *").await;
     let published = cluster.resp(old).await.line("PUBLISH news x").await;
     assert_eq!(published, Reply::Int(0));
@@ -161,13 +166,13 @@ async fn sentinel_listeners_name_each_other_and_announce_the_next_leader() {
     assert_eq!(announced.items()[2], bulk("+switch-master"));
     let new_port = announced.items()[3].text();
     let new_port = new_port.rsplit(' ').next().unwrap();
-    let mut data_ports = cluster.resp.iter().map(|it| it.port().to_string());
+    let mut data_ports = (0..3).map(|at| cluster.protocols(at).resp.port().to_string());
     assert!(data_ports.any(|port| port == new_port), "{announced:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_scan_continues_on_another_node() {
-    let cluster = Cluster::three_nodes().await;
+    let cluster = Store::three_nodes().await;
     let mut first = cluster.resp(0).await;
     assert_eq!(first.line("MSET a 1 b 1 c 1 d 1 e 1").await, ok());
     let mut cursor = "0".to_owned();

@@ -6,10 +6,8 @@ use std::path::Path;
 use firn_engine::{Db, Options, ScanOptions, WriteBatch, WriteOptions};
 use firn_io::rng::Rng;
 use firn_testkit::resp::{Reply, Resp, bulk, encode, ok};
-use firn_testkit::server::Running;
+use firn_testkit::server::{Running, Store};
 use firn_testkit::wait::eventually;
-
-use crate::nodes::Cluster;
 
 const ENTRIES: u64 = 3_500;
 /// Size of a stored group without counters, if it has read between 128 and 16,382 entries.
@@ -177,8 +175,8 @@ async fn a_waiting_consumer_learns_that_its_stream_is_gone() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_consumer_that_waits_on_a_follower_learns_that_its_stream_is_gone() {
-    let cluster = Cluster::three_nodes().await;
-    let leader = cluster.leader().await;
+    let cluster = Store::three_nodes().await;
+    let leader = cluster.leader_index().await;
     let mut writer = cluster.resp(leader).await;
     check_lost_streams(&mut writer, async || cluster.resp((leader + 1) % 3).await).await;
 }

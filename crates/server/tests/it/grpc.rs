@@ -11,7 +11,6 @@ use firn_testkit::server::Running;
 use http::uri::PathAndQuery;
 use prost::Message;
 use tonic::codegen::tokio_stream;
-use tonic::transport::Endpoint;
 use tonic::{Code, Request, Status};
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
@@ -580,8 +579,7 @@ async fn deadlines_apply_before_and_during_a_reply() {
     let server = Running::start().await;
     let rpc = Rpc::to(&server).await;
     // The request message never arrives.
-    let mut grpc = tonic::client::Grpc::new(rpc.0.clone());
-    grpc.ready().await.unwrap();
+    let mut grpc = rpc.client();
     let mut request = Request::new(tokio_stream::pending::<Bytes>());
     request
         .metadata_mut()
@@ -625,9 +623,8 @@ async fn deadlines_apply_before_and_during_a_reply() {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_loopback_host_names_are_served_without_authentication() {
     let server = Running::start().await;
-    let endpoint = Endpoint::from_shared(format!("http://{}", server.address)).unwrap();
-    let foreign = endpoint.origin("http://evil.example".parse().unwrap());
-    let rpc = Rpc(foreign.connect().await.unwrap());
+    let mut rpc = Rpc::to(&server).await;
+    rpc.origin = "http://evil.example".parse().unwrap();
     refused(
         rpc.get(b"a").await,
         Code::PermissionDenied,
@@ -707,8 +704,7 @@ async fn reflection_lists_the_services() {
             )),
         ];
         let message = message.map(|request| Bytes::from(request.encode_to_vec()));
-        let mut grpc = tonic::client::Grpc::new(rpc.0.clone());
-        grpc.ready().await.unwrap();
+        let mut grpc = rpc.client();
         let path = format!("/grpc.reflection.{version}.ServerReflection/ServerReflectionInfo");
         let path = PathAndQuery::try_from(path).unwrap();
         let requests = Request::new(tokio_stream::iter(message));

@@ -27,7 +27,6 @@ mod login;
 mod memory;
 mod notifications;
 mod permissions;
-mod proto;
 mod range;
 mod ranks;
 mod rate;

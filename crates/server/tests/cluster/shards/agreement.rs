@@ -6,11 +6,11 @@ use std::time::Duration;
 use firn_api::code::Code;
 use firn_io::fs::mem::MemFs;
 use firn_server::config::Config;
+use firn_testkit::server::{At, Fate, Store, basic, retry};
 use firn_testkit::wait::eventually;
 use serde_json::json;
 
 use crate::shards::redis::assert_error;
-use crate::shards::{At, Fate, Store, basic, retry};
 
 const FIRST: At = (0, 0);
 const SECOND: At = (1, 0);

@@ -6,11 +6,10 @@ use std::time::Duration;
 use firn_api::code::Code;
 use firn_api::shards::ShardStatus;
 use firn_testkit::resp::{bulk, ok};
+use firn_testkit::server::{Store, retry};
 use firn_testkit::wait::eventually;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
-
-use crate::shards::{Store, retry};
 
 /// The keys of each kind, and the size of each with its value.
 const KEYS: u64 = 600;

@@ -16,13 +16,11 @@ use firn_service::{Caller, Consistency};
 use firn_testkit::address::free_address;
 use firn_testkit::http::raw;
 use firn_testkit::resp::{bulk, ok};
-use firn_testkit::server::Running;
+use firn_testkit::server::{ADMIN, At, Fate, Running, Store, basic, retry};
 use firn_testkit::wait::eventually;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use serde_json::json;
-
-use crate::shards::{ADMIN, At, Fate, Store, basic, retry};
 
 const USERS: &str = "\u{1}access";
 const SCRIPTS: &str = "\u{1}scripts";

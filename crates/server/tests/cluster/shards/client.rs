@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use firn_client::{Batch, Client, ScanOptions};
 use firn_testkit::certificates::{authority, issue};
-use firn_testkit::server::Running;
+use firn_testkit::server::{ADMIN, At, Running, Store, basic};
 use firn_testkit::wait::eventually;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -14,7 +14,6 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::alerts::sum;
-use crate::shards::{ADMIN, At, Store, basic};
 
 const FIRST: At = (0, 0);
 const SECOND: At = (1, 0);
@@ -51,18 +50,13 @@ async fn served(store: &Store, at: At) -> u64 {
     ops.map(count).iter().sum::<f64>() as u64
 }
 
-/// The number of calls between shards for clients' keys. Those of background tasks would grow with a test's duration.
-fn forwarded(store: &Store) -> u64 {
-    store.faults.data_calls.load(Ordering::Relaxed)
-}
-
 /// Uses a key until all its requests reach the leader of `shard`, and the store does not forward them.
 async fn until_direct(store: &Store, client: &Client, key: &str, shard: usize) {
     eventually(&format!("{key} is sent to shard {shard}"), async || {
         let leader = store.leader(shard).await;
-        let before = (served(store, leader).await, forwarded(store));
+        let before = (served(store, leader).await, store.data_calls());
         use_key(client, key).await;
-        forwarded(store) == before.1 && served(store, leader).await - before.0 == REQUESTS
+        store.data_calls() == before.1 && served(store, leader).await - before.0 == REQUESTS
     })
     .await;
 }
@@ -75,9 +69,9 @@ async fn requests_follow_moves_leaders_and_dead_nodes() {
     until_direct(&store, &client, "a", 0).await;
 
     let builder = Client::builder(&address(&store, FIRST)).direct_routing(false);
-    let (plain, before) = (builder.build().unwrap(), forwarded(&store));
+    let (plain, before) = (builder.build().unwrap(), store.data_calls());
     use_key(&plain, "z").await;
-    assert!(forwarded(&store) - before >= REQUESTS);
+    assert!(store.data_calls() - before >= REQUESTS);
 
     store.move_range("default", "a", "b", 1).await;
     until_direct(&store, &client, "a", 1).await;
@@ -256,9 +250,9 @@ async fn an_owner_is_used_only_with_a_valid_certificate() {
     let builder = Client::builder(&format!("https://{}", address(&store, FIRST)));
     let client = builder.ca(ca.pem()).build().unwrap();
     let forwarded_for = async |key| {
-        let before = forwarded(&store);
+        let before = store.data_calls();
         use_key(&client, key).await;
-        forwarded(&store) - before
+        store.data_calls() - before
     };
     eventually("shard 1 is asked directly", async || {
         forwarded_for("n").await == 0

@@ -4,12 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use firn_testkit::resp::{Reply, Resp, bulk, ok};
+use firn_testkit::server::{At, Skewed, Store, retry};
 use firn_testkit::wait::eventually;
 use serde_json::json;
 
-use crate::expiry::Skewed;
 use crate::shards::redis::{assert_error, multi};
-use crate::shards::{At, Store, retry};
 
 const FIRST: At = (0, 0);
 const SECOND: At = (1, 0);

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use firn_testkit::server::{At, Store};
 use firn_testkit::wait::eventually;
 use serde_json::{Value, json};
 
 use crate::alerts::sum;
-use crate::shards::{At, Store};
 
 const FIRST: At = (0, 0);
 

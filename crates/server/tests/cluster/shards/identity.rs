@@ -11,11 +11,11 @@ use firn_testkit::address::free_address;
 use firn_testkit::grpc::Rpc;
 use firn_testkit::http::raw::request;
 use firn_testkit::resp::Reply;
+use firn_testkit::server::{At, Fate, Store, TestNode, retry};
 use firn_testkit::wait::eventually;
 use serde_json::json;
 
 use crate::shards::repair::copy_dir;
-use crate::shards::{At, Fate, Store, TestNode, retry};
 
 const FIRST: At = (0, 0);
 const SECOND: At = (1, 0);

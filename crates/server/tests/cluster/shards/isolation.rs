@@ -4,11 +4,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use firn_testkit::resp::{Reply, Resp, bulk, encode, ok};
+use firn_testkit::server::{Fate, Store};
 use firn_testkit::wait::eventually;
 use futures_util::future::join_all;
 
 use crate::shards::redis::{assert_error, multi};
-use crate::shards::{Fate, Store};
 
 const CLIENTS: usize = 4;
 const ROUNDS: usize = 10;

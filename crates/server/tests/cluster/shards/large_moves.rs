@@ -9,12 +9,12 @@ use firn_engine::{Durability, Namespace, ScanOptions};
 use firn_io::rng::Rng;
 use firn_service::store::batch::Batch;
 use firn_testkit::resp::{Reply, Resp};
+use firn_testkit::server::{Fate, Store, retry};
 use firn_testkit::wait::eventually;
 
 use crate::shards::mover::{
     assert_consistent, collect_garbage, fill, move_every_type, run, stored, subkeys,
 };
-use crate::shards::{Fate, Store, retry};
 
 /// The kinds of the calls that carry a piece, and a chunk ahead of one.
 const COPY: u8 = 44;

@@ -12,11 +12,9 @@ use firn_engine::{Durability, ScanOptions};
 use firn_service::range::Range;
 use firn_service::request::batch::{Action, Op};
 use firn_testkit::resp::{Reply, Resp};
+use firn_testkit::server::{Fate, Skewed, Store, retry};
 use firn_testkit::wait::eventually;
 use tokio::time::sleep;
-
-use crate::expiry::Skewed;
-use crate::shards::{Fate, Store, retry};
 
 /// The size of the values that [`fill`] writes.
 const VALUE_BYTES: usize = 1_000;

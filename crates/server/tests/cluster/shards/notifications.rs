@@ -1,10 +1,9 @@
 //! Keyspace notifications for HTTP writes over shards.
 
 use firn_testkit::resp::{Reply, ok};
+use firn_testkit::server::Store;
 use firn_testkit::wait::eventually;
 use serde_json::json;
-
-use crate::shards::Store;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn http_writes_are_announced_once_in_every_shard() {

@@ -17,12 +17,12 @@ use firn_testkit::certificates::{authority, issue};
 use firn_testkit::grpc::Rpc;
 use firn_testkit::http::Reply;
 use firn_testkit::http::raw::request;
+use firn_testkit::server::{At, Fate, Store, basic};
 use firn_testkit::wait::eventually;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::alerts::sum;
-use crate::shards::{At, Fate, Store, basic};
 
 const FIRST: At = (0, 0);
 const SECOND: At = (1, 0);

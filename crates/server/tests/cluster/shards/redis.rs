@@ -9,11 +9,11 @@ use firn_engine::Durability;
 use firn_service::redis::{database_name, import};
 use firn_service::store::batch::Batch;
 use firn_testkit::resp::{Reply, Resp, bulk, encode, ok};
+use firn_testkit::server::{Fate, Store};
 use firn_testkit::wait::eventually;
 use serde_json::json;
 
 use crate::scripts::check_shards;
-use crate::shards::{Fate, Store};
 
 /// The kind of the call between shards that runs commands.
 const COMMAND_CALL: u8 = 20;

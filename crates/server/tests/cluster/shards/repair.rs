@@ -11,10 +11,9 @@ use firn_replica::shard::{Causes, Piece, ShardId, Span, Step, TxnId};
 use firn_replica::{Outcome, Replicator, Write};
 use firn_server::config::Config;
 use firn_testkit::resp::bulk;
+use firn_testkit::server::{At, Fate, Store, retry};
 use firn_testkit::wait::eventually;
 use tokio::time::sleep;
-
-use crate::shards::{At, Fate, Store, retry};
 
 /// The kind of the call with which a shard copies the catalog.
 const FETCH_CATALOG: u8 = 30;

@@ -23,12 +23,11 @@ use firn_service::request::scan::{RangeQuery, RangeScan, Sink};
 use firn_service::{Consistency, Service};
 use firn_testkit::grpc::Rpc;
 use firn_testkit::http::raw;
+use firn_testkit::server::{At, Fate, Store, basic, retry};
 use firn_testkit::wait::eventually;
 use futures_util::future::join_all;
 use prost::Message as _;
 use serde_json::{Value, json};
-
-use crate::shards::{At, Fate, Store, basic, retry};
 
 /// The first bytes of calls between shards: the version, the kind, and the tag of a step.
 const STEP: &[u8] = &[1, 4];

@@ -5,9 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use firn_testkit::resp::{Reply, Resp, bulk, ok};
+use firn_testkit::server::{Fate, Store};
 use firn_testkit::wait::eventually;
-
-use crate::shards::{Fate, Store};
 
 /// The second bytes of the calls with which a shard fetches the catalog, and is told to.
 const FETCH: u8 = 30;

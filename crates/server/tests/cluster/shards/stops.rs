@@ -8,10 +8,9 @@ use firn_api::code::Code;
 use firn_client::{Client, ScanOptions};
 use firn_testkit::grpc::Rpc;
 use firn_testkit::resp::{Reply, Resp, bulk, ok};
+use firn_testkit::server::{At, Fate, Store};
 use firn_testkit::wait::eventually;
 use tokio::task::JoinHandle;
-
-use crate::shards::{At, Fate, Store};
 
 /// The pause between a client's rounds, which leaves the nodes time for their heartbeats.
 const PAUSE: Duration = Duration::from_millis(10);

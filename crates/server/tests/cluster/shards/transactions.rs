@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_testkit::resp::{Reply, Resp, bulk, ok};
+use firn_testkit::server::{Fate, Store};
 use firn_testkit::wait::eventually;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use crate::shards::redis::{assert_error, multi, texts};
-use crate::shards::{Fate, Store};
 
 /// The kind of the call between shards that proposes a step.
 const STEP_CALL: u8 = 4;

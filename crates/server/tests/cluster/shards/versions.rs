@@ -1,9 +1,8 @@
 //! The versions of a key grow, also when its namespace is dropped and created again.
 
 use firn_api::code::Code;
+use firn_testkit::server::{At, Store, retry};
 use serde_json::{Value, json};
-
-use crate::shards::{At, Store, retry};
 
 const KEY: &str = "/v1/ns/shop/keys/k";
 

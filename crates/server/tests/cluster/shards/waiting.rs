@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use firn_server::config::Config;
 use firn_testkit::resp::{Reply, Resp, bulk, encode, ok};
+use firn_testkit::server::{At, Fate, Store};
 use firn_testkit::wait::eventually;
 
-use crate::shards::{At, Fate, Store};
 use crate::stream_groups::check_lost_streams;
 
 /// The texts and numbers of a reply, with nested lists flattened.

@@ -10,14 +10,13 @@ use firn_client::{Change, Client, WatchOptions};
 use firn_server::grpc::proto::{WatchRequest, WatchResponse};
 use firn_testkit::grpc::Rpc;
 use firn_testkit::resp::Reply;
+use firn_testkit::server::{At, Fate, Store, basic, retry};
 use firn_testkit::wait::eventually;
 use prost::Message as _;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-
-use crate::shards::{At, Fate, Store, basic, retry};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The kind of the call between shards that reads a changefeed.

@@ -11,7 +11,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Replaces the waiting methods of [`Child`]. After the timeout they kill the process and fail the test.
-pub(crate) trait ChildExt {
+pub trait ChildExt {
     fn wait_or_kill(&mut self) -> ExitStatus;
 
     /// Also collects the piped output.
@@ -42,7 +42,7 @@ impl ChildExt for Child {
 
 /// Runs a command with empty stdin, and collects its output.
 #[track_caller]
-pub(crate) fn output(command: &mut Command) -> Output {
+pub fn output(command: &mut Command) -> Output {
     command.stdin(Stdio::null());
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     match command.spawn() {
@@ -53,7 +53,7 @@ pub(crate) fn output(command: &mut Command) -> Output {
 
 /// Runs a command that must succeed, and returns its stdout.
 #[track_caller]
-pub(crate) fn succeed(command: &mut Command) -> Vec<u8> {
+pub fn succeed(command: &mut Command) -> Vec<u8> {
     let output = output(command);
     assert!(output.status.success(), "{command:?}: {output:?}");
     output.stdout
@@ -61,7 +61,7 @@ pub(crate) fn succeed(command: &mut Command) -> Vec<u8> {
 
 /// Sends a signal, named as for `kill`: `TERM`, `INT`.
 #[track_caller]
-pub(crate) fn signal(child: &Child, name: &str) {
+pub fn signal(child: &Child, name: &str) {
     succeed(Command::new("kill").args([format!("-{name}"), child.id().to_string()]));
 }
 
@@ -69,7 +69,7 @@ pub(crate) fn signal(child: &Child, name: &str) {
 ///
 /// A background job starts with SIGINT ignored, and `nohup` ignores SIGHUP. `firn` leaves an ignored signal ignored, so
 /// a test that sends one of them calls this before it starts the process.
-pub(crate) fn stop_ignoring_signals() {
+pub fn stop_ignoring_signals() {
     for signal in [libc::SIGINT, libc::SIGHUP] {
         // SAFETY: the default action runs no code of this process, and no test installs a handler for these signals.
         unsafe { libc::signal(signal, libc::SIG_DFL) };
@@ -105,9 +105,14 @@ fn collect(pipe: Option<impl Read + Send + 'static>) -> mpsc::Receiver<Vec<u8>> 
     receiver
 }
 
-#[test]
-fn a_child_that_does_not_exit_is_killed() {
-    let mut child = Command::new("sleep").arg("600").spawn().unwrap();
-    assert_eq!(wait_at_most(&mut child, Duration::from_millis(10)), None);
-    assert!(!child.wait_or_kill().success());
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_child_that_does_not_exit_is_killed() {
+        let mut child = Command::new("sleep").arg("600").spawn().unwrap();
+        assert_eq!(wait_at_most(&mut child, Duration::from_millis(10)), None);
+        assert!(!child.wait_or_kill().success());
+    }
 }

@@ -1,5 +1,5 @@
 //! Checks that the generated code matches the files in `proto/`. `UPDATE=1` regenerates it.
-
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 #![allow(
     clippy::disallowed_methods,
     reason = "the test reads and writes generated code"
@@ -9,7 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 fn generate(into: &Path) {
-    let proto = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../../proto"));
+    let proto = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../proto"));
     let files = ["firn/v1/kv.proto", "firn/v1/admin.proto"];
     let descriptors = protox::compile(files, [&proto]).unwrap();
     let descriptor_file = into.join("firn.v1.bin");
@@ -29,7 +29,10 @@ fn generate(into: &Path) {
 
 #[test]
 fn the_generated_code_is_fresh() {
-    let generated_dir = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/src/grpc/generated"));
+    let generated_dir = PathBuf::from(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../crates/server/src/grpc/generated"
+    ));
     let fresh = tempfile::tempdir().unwrap();
     generate(fresh.path());
     let names = |dir: &Path| {

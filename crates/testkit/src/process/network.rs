@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::child;
+use super::child;
 
 fn run(program: &str, args: &[&str]) {
     child::succeed(Command::new(program).args(args));
@@ -11,14 +11,15 @@ fn run(program: &str, args: &[&str]) {
 
 /// Network namespaces for several nodes, with a link between each pair and from the test process to each node. There is
 /// no bridge, because the host's firewall may drop bridged traffic.
-pub(crate) struct TestNetwork {
+#[derive(Debug)]
+pub struct TestNetwork {
     nodes: usize,
     tag: String,
     net: u32,
 }
 
 impl TestNetwork {
-    pub(crate) fn new(nodes: usize) -> Self {
+    pub fn new(nodes: usize) -> Self {
         // Each instance gets new names, because the kernel removes the old ones asynchronously.
         static NEXT_ID: AtomicU64 = AtomicU64::new(0);
         let number = NEXT_ID.fetch_add(1, Ordering::Relaxed) as u32;
@@ -73,16 +74,16 @@ impl TestNetwork {
         }
     }
 
-    pub(crate) fn ns(&self, at: usize) -> String {
+    pub fn ns(&self, at: usize) -> String {
         format!("{}n{at}", self.tag)
     }
 
-    pub(crate) fn host(&self, at: usize) -> String {
+    pub fn host(&self, at: usize) -> String {
         format!("10.213.{}.{}", self.net, at + 1)
     }
 
     /// Blocks or unblocks traffic from `from` to `to`, in that direction only.
-    pub(crate) fn set_direction(&self, from: usize, to: usize, open: bool) {
+    pub fn set_direction(&self, from: usize, to: usize, open: bool) {
         let (verb, host) = (if open { "del" } else { "add" }, self.host(to));
         run(
             "ip",
@@ -90,7 +91,7 @@ impl TestNetwork {
         );
     }
 
-    pub(crate) fn set_link(&self, one: usize, other: usize, open: bool) {
+    pub fn set_link(&self, one: usize, other: usize, open: bool) {
         self.set_direction(one, other, open);
         self.set_direction(other, one, open);
     }

@@ -1,17 +1,18 @@
 //! The real peer network on loopback, with faults that a test controls.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use firn_io::Env;
 use firn_peer::ShardHandler;
-use firn_replica::Node;
 use firn_replica::shard::types::{Identity, ShardId};
-use firn_replica::transport::{BoxFuture, Transport, TransportError};
+use firn_replica::transport::{BoxFuture, Class, Peer, Transport, TransportError};
+use firn_replica::{Node, NodeId};
 use firn_server::cluster::network::TcpNetworkBuilder;
 use firn_server::cluster::{Network, NetworkBuilder, identity};
 use firn_server::config::Config;
@@ -19,6 +20,7 @@ use firn_service::shard::transport::{ShardPeer, ShardTransport};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::runtime::{Handle, Runtime};
+use tokio::sync::watch;
 
 type Call = BoxFuture<'static, Result<Bytes, TransportError>>;
 
@@ -27,7 +29,7 @@ const DATA_CALLS: [u8; 6] = [2, 3, 14, 15, 16, 20];
 
 /// What happens to a call between shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fate {
+pub enum Fate {
     Deliver,
     /// The call is not delivered, and the caller knows that.
     Refuse,
@@ -38,14 +40,32 @@ pub(crate) enum Fate {
 }
 
 /// Decides on a call by the sending shard, the receiving shard and the request.
-pub(crate) type CallFilter = Arc<dyn Fn(ShardId, ShardId, &[u8]) -> Fate + Send + Sync>;
+pub(super) type CallFilter = Arc<dyn Fn(ShardId, ShardId, &[u8]) -> Fate + Send + Sync>;
+
+/// The nodes, by peer address, whose calls within their cluster fail.
+#[derive(Debug, Default)]
+pub(super) struct Cuts {
+    /// These neither send nor receive calls.
+    pub(super) unplugged: BTreeSet<String>,
+    /// These can call the others, but get no calls.
+    pub(super) deaf: BTreeSet<String>,
+}
+
+impl Cuts {
+    fn separate(&self, from: &str, to: &str) -> bool {
+        self.unplugged.contains(from) || self.unplugged.contains(to) || self.deaf.contains(to)
+    }
+}
 
 /// The faults of a store's network.
 #[derive(Default)]
-pub(crate) struct Faults {
+pub(super) struct Faults {
     pub(super) filter: Mutex<Option<CallFilter>>,
     /// The number of calls of the kinds in [`DATA_CALLS`].
     pub(super) data_calls: AtomicU64,
+    pub(super) cuts: watch::Sender<Cuts>,
+    /// Makes the nodes see each other as older builds.
+    pub(super) appear_as_old_builds: AtomicBool,
 }
 
 impl fmt::Debug for Faults {
@@ -58,6 +78,8 @@ impl fmt::Debug for Faults {
 #[derive(Debug)]
 pub(super) struct Faulty<T> {
     inner: T,
+    /// The peer address of the node.
+    address: String,
     faults: Arc<Faults>,
 }
 
@@ -70,6 +92,7 @@ impl Faulty<TcpNetworkBuilder> {
         };
         Self {
             inner: TcpNetworkBuilder::new(&patient),
+            address: config.peer_addr.clone().unwrap_or_default(),
             faults: Arc::clone(faults),
         }
     }
@@ -79,6 +102,7 @@ impl<T> Faulty<T> {
     fn wrap<U>(&self, inner: U) -> Arc<Faulty<U>> {
         Arc::new(Faulty {
             inner,
+            address: self.address.clone(),
             faults: Arc::clone(&self.faults),
         })
     }
@@ -101,7 +125,7 @@ impl NetworkBuilder for Faulty<TcpNetworkBuilder> {
 
 impl Network for Faulty<Arc<dyn Network>> {
     fn transport(&self) -> Arc<dyn Transport> {
-        self.inner.transport()
+        self.wrap(self.inner.transport())
     }
 
     fn take_runtime(&self) -> Option<Runtime> {
@@ -126,6 +150,52 @@ impl Network for Faulty<Arc<dyn Network>> {
 
     fn detach(&self) {
         self.inner.detach();
+    }
+}
+
+impl Transport for Faulty<Arc<dyn Transport>> {
+    fn call(&self, to: &Peer, class: Class, request: Bytes, timeout: Duration) -> Call {
+        let mut cuts = self.faults.cuts.subscribe();
+        let from = self.address.clone();
+        let address = to.address.clone();
+        if cuts.borrow().separate(&from, &address) {
+            return Box::pin(std::future::ready(Err(TransportError::Unreachable(
+                address,
+            ))));
+        }
+        let call = self.inner.call(to, class, request, timeout);
+        Box::pin(async move {
+            tokio::select! {
+                biased;
+                // The request may have been delivered, so a cut connection must not look like `Unreachable`.
+                Ok(_) = cuts.wait_for(|cuts| cuts.separate(&from, &address)) => {}
+                answer = call => return answer,
+            }
+            Err(TransportError::Lost(address))
+        })
+    }
+
+    fn negotiated_version(&self, node: NodeId) -> Option<u16> {
+        if self.faults.appear_as_old_builds.load(Ordering::Relaxed) {
+            return None;
+        }
+        self.inner.negotiated_version(node)
+    }
+
+    fn add_address(&self, node: NodeId, address: &str) {
+        self.inner.add_address(node, address);
+    }
+
+    fn probe(&self, at: &Peer) -> BoxFuture<'static, Result<(), TransportError>> {
+        self.inner.probe(at)
+    }
+
+    fn raise_min_version(&self, version: u16) {
+        self.inner.raise_min_version(version);
+    }
+
+    fn set_min_version(&self, version: u16) {
+        self.inner.set_min_version(version);
     }
 }
 

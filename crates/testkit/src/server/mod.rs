@@ -1,0 +1,30 @@
+//! The harness for servers in the test's process. [`crate::process`] is that for the `firn` binary.
+//!
+//! Clients and nodes connect over real sockets.
+//!
+//! | Type | Runs |
+//! |---|---|
+//! | [`Running`] | a single server |
+//! | [`Store`] | one cluster, or several as shards, on a network whose faults the test controls |
+
+mod clock;
+mod faults;
+mod network;
+mod requests;
+mod shards;
+mod single;
+mod store;
+mod task;
+
+use std::time::Duration;
+
+pub use clock::Skewed;
+pub use network::Fate;
+pub use requests::{ADMIN, basic};
+pub use shards::retry;
+pub use single::Running;
+pub use store::{At, Position, Store, TestNode};
+pub use task::ServerTask;
+
+/// A server timeout that a test waits for, but that must not end the test's ordinary requests on a busy machine.
+pub const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
