@@ -68,6 +68,7 @@ impl Supervisor {
 }
 
 #[cfg(test)]
+#[cfg(feature = "paused-time")]
 mod tests {
     use tokio::time::timeout;
 

@@ -651,32 +651,8 @@ impl RaftNetworkV2<Types> for RaftPeer {
 
 #[cfg(test)]
 mod tests {
-    use tokio::sync::mpsc;
-
     use super::*;
-    use crate::raft::config::raft_entry;
-    use crate::types::{Entry, LogId, Payload, Vote};
-
-    /// Builds a request with the entries after `previous` up to `last`, and the commit index `committed`.
-    fn request(previous: u64, last: u64, committed: u64) -> AppendEntriesRequest<Types> {
-        let id = |index| LogId { term: 1, index };
-        let entries = (previous + 1..=last).map(|index| {
-            raft_entry(Entry {
-                id: id(index),
-                payload: Payload::Blank,
-            })
-        });
-        AppendEntriesRequest {
-            vote: raft_vote(Vote {
-                term: 1,
-                node: 1,
-                committed: true,
-            }),
-            prev_log_id: Some(raft_log_id(id(previous))),
-            leader_commit: Some(raft_log_id(id(committed))),
-            entries: entries.collect::<Result<_, _>>().unwrap(),
-        }
-    }
+    use crate::types::LogId;
 
     #[test]
     fn a_conflict_with_accepted_entries_is_treated_as_reordering() {
@@ -719,6 +695,37 @@ mod tests {
         assert_eq!(snapshot_transfers.all(), [(2, 20)].into());
         drop(next);
         assert!(snapshot_transfers.all().is_empty());
+    }
+}
+
+#[cfg(test)]
+#[cfg(feature = "paused-time")]
+mod linger_tests {
+    use tokio::sync::mpsc;
+
+    use super::*;
+    use crate::raft::config::raft_entry;
+    use crate::types::{Entry, LogId, Payload, Vote};
+
+    /// Builds a request with the entries after `previous` up to `last`, and the commit index `committed`.
+    fn request(previous: u64, last: u64, committed: u64) -> AppendEntriesRequest<Types> {
+        let id = |index| LogId { term: 1, index };
+        let entries = (previous + 1..=last).map(|index| {
+            raft_entry(Entry {
+                id: id(index),
+                payload: Payload::Blank,
+            })
+        });
+        AppendEntriesRequest {
+            vote: raft_vote(Vote {
+                term: 1,
+                node: 1,
+                committed: true,
+            }),
+            prev_log_id: Some(raft_log_id(id(previous))),
+            leader_commit: Some(raft_log_id(id(committed))),
+            entries: entries.collect::<Result<_, _>>().unwrap(),
+        }
     }
 
     #[tokio::test(start_paused = true)]

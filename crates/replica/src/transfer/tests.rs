@@ -426,6 +426,7 @@ async fn invalid_requests_are_refused() {
     );
 }
 
+#[cfg(feature = "paused-time")]
 #[tokio::test(start_paused = true)]
 async fn an_abandoned_transfer_is_removed() {
     let disk = MemFs::new();

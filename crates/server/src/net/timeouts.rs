@@ -357,8 +357,8 @@ impl TimeoutStream {
         if self.activity.is_disconnected.load(Ordering::Acquire) {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
-        let is_trusted =
-            self.activity.is_authenticated.load(Ordering::Relaxed) || !self.core.access().is_on();
+        let is_trusted = self.activity.is_authenticated.load(Ordering::Relaxed)
+            || !self.core.store().access().is_on();
         loop {
             let is_stuck = self.activity.is_stuck.load(Ordering::Relaxed);
             if is_stuck
@@ -519,6 +519,7 @@ mod tests {
         assert!(serde_json::from_str::<firn_api::http::Problem>(body).is_ok());
     }
 
+    #[cfg(feature = "paused-time")]
     #[tokio::test(start_paused = true)]
     async fn the_read_timeout_restarts_with_each_phase() {
         let second = Duration::from_secs(1);

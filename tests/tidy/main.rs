@@ -217,7 +217,8 @@ const MAX_LINE_COLUMNS: usize = 120;
 const MAX_FILE_LINES: usize = 1400;
 
 fn root() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR"))
+    let package = Path::new(env!("CARGO_MANIFEST_DIR"));
+    package.ancestors().nth(2).unwrap().to_owned()
 }
 
 /// Every file below `dir` that ends with `suffix`; build directories are left out.

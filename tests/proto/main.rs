@@ -9,7 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 fn generate(into: &Path) {
-    let proto = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../proto"));
+    let proto = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../../proto"));
     let files = ["firn/v1/kv.proto", "firn/v1/admin.proto"];
     let descriptors = protox::compile(files, [&proto]).unwrap();
     let descriptor_file = into.join("firn.v1.bin");
@@ -31,7 +31,7 @@ fn generate(into: &Path) {
 fn the_generated_code_is_fresh() {
     let generated_dir = PathBuf::from(concat!(
         env!("CARGO_MANIFEST_DIR"),
-        "/../crates/server/src/grpc/generated"
+        "/../../crates/server/src/grpc/generated"
     ));
     let fresh = tempfile::tempdir().unwrap();
     generate(fresh.path());
