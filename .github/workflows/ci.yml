@@ -17,12 +17,12 @@ concurrency:
 jobs:
   ci:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      # xtask installs its linters with micromamba.
+      # xtask installs its linters and nextest with micromamba.
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none

@@ -1,79 +1,78 @@
-//! `cargo xtask ci`: the checks that `.ci/run` runs after `cargo test`. None of them changes the source.
+//! `cargo xtask ci`, which `.ci/run` runs: the checks, and then every test that is not a long run.
 //!
-//! Steps select `--workspace`, which has the same features as `cargo test` and reuses its build. `--package` would
-//! compile the dependencies again with other features. So would `firn-model`, which enables more features of serde: it
-//! is excluded from builds of the workspace, and tested on its own.
+//! nextest runs the tests of `cargo test` and the ignored ones in one pool. `.config/nextest.toml` has its settings.
 
+use std::fs;
 use std::process::Command;
 
-use crate::{Result, cargo_command, fuzz, long, run, tools};
+use crate::steps::Steps;
+use crate::{
+    Result, check, file_error, fuzz, long, root, run, stdout, test_times, tools, variable,
+    workspace_command,
+};
 
-/// Crates with their own dependencies, some of which (RocksDB) take longer to compile than all of FirnDB.
-const SEPARATE_CRATES: [&str; 4] = [
-    "bench/compare",
-    "bench/http",
-    "bench/micro",
-    "tests/clients/rust",
+/// Where nextest reports the time of each test.
+const REPORT: &str = "target/nextest/default/junit.xml";
+
+/// The sizes of the randomized tests that `cargo xtask long` runs at length.
+const SIZES: [(&str, &str); 3] = [
+    ("FIRN_CLUSTER_SECONDS", "1"),
+    ("MIGRATION_SCALE", "1"),
+    ("RESP_COMMANDS", "4000"),
 ];
 
+/// The seed of the simulator's runs that differ from commit to commit.
+const COMMIT_SEED: &str = "FIRN_SIM_SEED";
+
 pub(crate) fn run_all() -> Result {
-    rustfmt(&["--check"])?;
-    crate::javascript::check()?;
-    crate::lint::check()?;
-    crate::package::build_site()?;
-    c_sources()?;
-    dependencies()?;
-    let mut clippy = cargo_command("clippy --workspace --all-targets -- -D warnings");
-    run("clippy", &mut clippy)?;
-    let mut rustdoc = cargo_command("doc --workspace --no-deps");
-    run("rustdoc", rustdoc.env("RUSTDOCFLAGS", "-D warnings"))?;
-    long::REDIS.run(&["--commands", "4000", "--scale", "1"])?;
-    long::cluster(&["--seconds", "1"])?;
-    let mut xtask = cargo_command("test --workspace --exclude firn-model --bin xtask");
-    run("xtask", &mut xtask)?;
-    let mut model = cargo_command("test --package firn-model");
-    run("shard model", &mut model)?;
-    simulator()?;
-    fuzz::fuzz(&["--seconds", "10"])?;
-    long::loom(&["--preemptions", "1"])?;
-    println!("== all checks passed");
-    Ok(())
-}
-
-pub(crate) fn rustfmt(args: &[&str]) -> Result {
-    run("rustfmt", cargo_command("fmt --all --").args(args))?;
-    for dir in SEPARATE_CRATES {
-        let mut format = cargo_command(&format!("fmt --manifest-path {dir}/Cargo.toml --"));
-        run(&format!("rustfmt {dir}"), format.args(args))?;
+    let mut steps = Steps::default();
+    check::run_steps(&mut steps);
+    if steps.have_passed() && steps.run("build the tests", build) {
+        steps.run("tests", || pool(&[]));
+        steps.run("examples in documentation", doc_tests);
+        steps.run("fuzz", || fuzz::fuzz(&["--seconds", "10"]));
+        steps.run("loom", || long::loom(&["--preemptions", "1"]));
+        steps.run("slowest tests", print_slowest_tests);
     }
+    steps.finish()
+}
+
+fn build() -> Result {
+    run("build", &mut workspace_command("test --no-run"))
+}
+
+/// `cargo xtask test`. `args` go to nextest, and may select tests.
+pub(crate) fn pool(args: &[&str]) -> Result {
+    let mut nextest = Command::new(tools::CARGO_NEXTEST.find_or_install()?);
+    nextest.args(workspace_command("nextest run --run-ignored all").get_args());
+    crate::remove_package_variables(&mut nextest);
+    for (name, size) in SIZES {
+        nextest.env(name, variable(name).as_deref().unwrap_or(size));
+    }
+    if let Some(seed) = variable(COMMIT_SEED).or_else(seed_of_commit) {
+        println!("{COMMIT_SEED}={seed}");
+        nextest.env(COMMIT_SEED, seed);
+    }
+    run("tests", nextest.args(args))
+}
+
+/// The first digits of the commit's hash. `None` outside a git repository.
+fn seed_of_commit() -> Option<String> {
+    let hash = stdout(Command::new("git").args(["rev-parse", "HEAD"])).ok()?;
+    let seed = u32::from_str_radix(hash.get(..8)?, 16).ok()?;
+    Some(seed.to_string())
+}
+
+/// nextest cannot run these.
+fn doc_tests() -> Result {
+    let mut test = workspace_command("test --doc --no-fail-fast");
+    run("examples in documentation", test.args(["--", "--quiet"]))
+}
+
+fn print_slowest_tests() -> Result {
+    let path = root().join(REPORT);
+    let report = fs::read_to_string(&path).map_err(file_error(&path))?;
+    print!("{}", test_times::summary(&report));
+    println!("{REPORT} has the time of each test");
     Ok(())
-}
-
-/// Checks the C source with the compiler and with cppcheck.
-fn c_sources() -> Result {
-    const SOURCE: &str = "bench/workloads/src/outgrow/slow_disk.c";
-    let mut compiler = Command::new("cc");
-    compiler.args(["-fsyntax-only", "-Wall", "-Wextra", "-Werror", SOURCE]);
-    run("cc", &mut compiler)?;
-    let mut cppcheck = Command::new("cppcheck");
-    cppcheck.args([
-        "--quiet",
-        "--enable=warning,portability",
-        "--error-exitcode=1",
-    ]);
-    run("cppcheck", cppcheck.arg(SOURCE))
-}
-
-/// Checks deny.toml. Leaves out security advisories, because their database needs access to GitHub.
-fn dependencies() -> Result {
-    let mut deny = Command::new(tools::CARGO_DENY.find_or_install()?);
-    deny.args(["check", "--hide-inclusion-graph"]);
-    run("cargo-deny", deny.args(["bans", "licenses", "sources"]))
-}
-
-/// Uses `--package` and the optimized `sim` profile, unlike the other steps: an unoptimized seed takes seconds, and the
-/// tests run about 300 seeds.
-fn simulator() -> Result {
-    let mut test = cargo_command("test --profile sim --package firn-sim");
-    run("simulator", &mut test)
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::{env, fs};
 
-use crate::{Result, build_like_tests, file_error, redis, root, stdout, target};
+use crate::{Result, build_firn, file_error, redis, root, stdout, target};
 
 const PAGE: &str = "docs/guides/clients.md";
 const EXAMPLES_HEADING: &str = "\n## Examples\n";
@@ -89,7 +89,7 @@ const CLIENTS: [Client; 6] = [
 
 pub(crate) fn run_all(args: &[&str]) -> Result {
     let firn = match *args {
-        [] => build_like_tests("firn")?,
+        [] => build_firn()?,
         [path] => redis::binary(path)?,
         _ => return Err("client-examples takes one binary".into()),
     };

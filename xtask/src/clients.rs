@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::{Result, build_like_tests, file_error, run, target};
+use crate::{Result, build_firn, file_error, run, target};
 
 /// Runs `tests/clients/run.sh`, which builds the server unless `args` names a binary.
 pub(crate) fn clients(args: &[&str]) -> Result {
@@ -17,7 +17,7 @@ pub(crate) fn grpc() -> Result {
     let packages = ["grpcio", "grpcio-reflection", "grpcio-health-checking"];
     let mut script = Command::new(virtualenv("grpc-client", &packages)?);
     script.arg("tests/clients/grpc_check.py");
-    run("grpc-client", script.arg(build_like_tests("firn")?))
+    run("grpc-client", script.arg(build_firn()?))
 }
 
 pub(crate) fn http_fuzz(args: &[&str]) -> Result {
@@ -28,10 +28,7 @@ pub(crate) fn http_fuzz(args: &[&str]) -> Result {
     };
     let mut script = Command::new(virtualenv("http-fuzz", &["schemathesis"])?);
     script.arg("tests/clients/http_fuzz.py");
-    run(
-        "http-fuzz",
-        script.arg(build_like_tests("firn")?).arg(examples),
-    )
+    run("http-fuzz", script.arg(build_firn()?).arg(examples))
 }
 
 /// Creates a Python virtual environment with `packages` on first use, and returns its interpreter.

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use crate::tools::{self, Toolset};
-use crate::{Result, build_like_tests, chart, clients, redis, run};
+use crate::{Result, build_firn, chart, clients, redis, run};
 
 const KUBERNETES: Toolset = Toolset {
     name: "kubernetes",
@@ -46,7 +46,7 @@ pub(crate) fn alerts(args: &[&str]) -> Result {
 /// The `firn` that `args` names, or else a debug build.
 fn binary(command: &str, args: &[&str]) -> Result<PathBuf> {
     match *args {
-        [] => build_like_tests("firn"),
+        [] => build_firn(),
         [path] => redis::binary(path),
         _ => Err(format!("{command} takes one binary")),
     }

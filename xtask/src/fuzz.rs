@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::{env, fs};
 
-use crate::{Result, build_like_tests, cargo_command, file_error, root, run, take_flag, target};
+use crate::{Result, cargo_command, file_error, root, run, take_flag, target, workspace_command};
 
 /// The compiler flags that cargo-fuzz uses.
 const LIBFUZZER_FLAGS: &str = "--cfg fuzzing -Ccodegen-units=1 -Zsanitizer=address -Cpasses=sancov-module \
@@ -21,7 +21,10 @@ pub(crate) fn fuzz(args: &[&str]) -> Result {
     let mut fuzzer = if release {
         cargo_command("run --quiet --release --package firn-fuzz --bin firn-fuzz --")
     } else {
-        Command::new(build_like_tests("firn-fuzz")?)
+        // Naming a test makes cargo resolve features as for CI's tests, whose build this then reuses.
+        let mut build = workspace_command("build --test tidy --bin firn-fuzz");
+        run("build", &mut build)?;
+        Command::new(target("debug").join("firn-fuzz"))
     };
     run("fuzz", fuzzer.args(args))
 }

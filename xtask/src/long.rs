@@ -1,8 +1,9 @@
-//! Tests that are too slow for `cargo test`, and longer runs of its randomized tests.
+//! Long runs of the randomized tests, and the tests that are too slow for CI.
 
 use std::env;
 use std::process::Command;
 
+use crate::steps::Steps;
 use crate::{Result, cargo_command, fuzz, redis, run, take_flag, target};
 
 /// Time limit of a long run in seconds, unless `TEST_TIMEOUT_SECS` sets another. See `.cargo/config.toml`.
@@ -105,11 +106,11 @@ pub(crate) const SHARDED_REDIS: LongTest = LongTest {
     ],
 };
 
-/// The ignored unit tests, except those that need an object store.
-const SLOW_UNIT_TESTS: LongTest = LongTest {
-    name: "slow unit tests",
-    binaries: "--lib",
-    filter: "--ignored --skip cloud::tests::server::",
+/// The tests of the product that are in a module named `long`.
+const LONG_MODULES: LongTest = LongTest {
+    name: "long tests",
+    binaries: "--tests --no-fail-fast",
+    filter: "--ignored long::",
     settings: &[],
 };
 
@@ -158,6 +159,7 @@ pub(crate) fn run_all(args: &[&str]) -> Result {
     if !matches!(args, [] | ["--release"]) {
         return Err("long takes only --release".into());
     }
+    let mut steps = Steps::default();
     for test in [
         CRASH,
         MODEL,
@@ -166,17 +168,32 @@ pub(crate) fn run_all(args: &[&str]) -> Result {
         CLUSTER,
         REDIS,
         SHARDED_REDIS,
-        SLOW_UNIT_TESTS,
+        LONG_MODULES,
     ] {
-        test.run(args)?;
+        steps.run(test.name, || test.run(args));
     }
-    let mut model = long_command("test --package firn-model -- --ignored --nocapture");
-    run("shard model", &mut model)?;
-    sim(&["--from", "1000", "--seeds", "1000", "--nodes", "mix"])?;
-    sim(&["--from", "1000", "--seeds", "1000", "--shards"])?;
-    sim(&["--planted"])?;
-    loom(&[])?;
-    fuzz::fuzz(&[args, &["--seconds", "300"]].concat())
+    steps.run("shard model", || long_tests_of("--package firn-model"));
+    steps.run("simulator's long tests", || {
+        long_tests_of("--profile sim --package firn-sim")
+    });
+    steps.run("sim", || {
+        sim(&["--from", "1000", "--seeds", "1000", "--nodes", "mix"])
+    });
+    steps.run("sim --shards", || {
+        sim(&["--from", "1000", "--seeds", "1000", "--shards"])
+    });
+    steps.run("sim --planted", || sim(&["--planted"]));
+    steps.run("loom", || loom(&[]));
+    steps.run("fuzz", || {
+        fuzz::fuzz(&[args, &["--seconds", "300"]].concat())
+    });
+    steps.finish()
+}
+
+/// Runs the tests in modules named `long` of a package that `cargo test` leaves out.
+fn long_tests_of(package: &str) -> Result {
+    let mut test = long_command(&format!("test {package} -- --ignored --nocapture long::"));
+    run(package, &mut test)
 }
 
 pub(crate) fn cluster(args: &[&str]) -> Result {

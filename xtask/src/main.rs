@@ -10,11 +10,13 @@
 )]
 
 mod chart;
+mod check;
 mod ci;
 mod client_examples;
 mod clients;
 mod compat;
 mod deployment;
+mod features;
 mod fuzz;
 mod javascript;
 mod lint;
@@ -22,6 +24,8 @@ mod long;
 mod package;
 mod redis;
 mod release;
+mod steps;
+mod test_times;
 mod tools;
 
 use std::env;
@@ -36,8 +40,12 @@ const HELP: &str = "\
 Usage: cargo xtask COMMAND
 
 Checks:
-  ci              Run the checks that follow `cargo test` in .ci/run
-  lint            Check the workflows, the chart, and the Python and shell files (part of `ci`)
+  check           Run rustfmt, tidy, the linters, clippy and rustdoc
+  ci              Run `check`, and then every test that is not a long run (what .ci/run runs)
+  test [ARGS]     Run only the pool of tests of `ci`, with the time of each. ARGS go to nextest:
+                  `test mistakes::` selects the tests with that in their name
+  lint            Check the workflows, the chart, and the Python and shell files (part of `check`)
+  advisories      Check the dependencies for security advisories (needs access to GitHub)
   compat [--old FILE] [--second FILE] [--first FILE] [--only cluster|api]
                   Test upgrades from earlier releases, and compare the public Rust API with the
                   previous release. Builds the previous (--old), the second and the first release
@@ -46,12 +54,12 @@ Checks:
 Generated files:
   fix             Apply clippy's fixes, format the code, and run `docs`
   docs            Regenerate docs/reference/cli.md and docs/reference/configuration.md
-  manual          Build the manual as a site in target/manual/site, and check its links (part of `ci`)
+  manual          Build the manual as a site in target/manual/site, and check its links (part of `check`)
   proto           Regenerate the gRPC code from proto/
 
 Long test runs:
   long            Run crash, model, faults, kill, cluster, redis, sim, sim --planted, loom and fuzz
-                  with their defaults, the slow unit tests, and the largest case of the shard model
+                  with their defaults, and the tests in modules named `long`
   crash [--points N] [--seed S]
                   Simulate power loss at N file operations
   model [--seeds N] [--seed S]
@@ -114,7 +122,6 @@ Deployment (need root and python3; missing programs are installed with micromamb
   alerts [BINARY] Run the alerts and the dashboard's queries in a real Prometheus
 
 Other:
-  test [ARGS]     Run `cargo test`
   bench [ARGS]    Run `firn bench` in a release build
   workloads growth|outgrow|soak|collections|shards|balance FIRN ...
                   Measure how the cost of Redis commands grows with the data and with time, what
@@ -143,6 +150,8 @@ fn main() -> ExitCode {
     let rest = args.get(1..).unwrap_or_default();
     let words: Vec<&str> = rest.iter().map(String::as_str).collect();
     let result = match args.first().map(String::as_str) {
+        Some("check") => check::run_all(),
+        Some("advisories") => check::deny(&["advisories"]),
         Some("ci") => ci::run_all(),
         Some("lint") => lint::check(),
         Some("compat") => compat::check(&words),
@@ -171,7 +180,7 @@ fn main() -> ExitCode {
         Some("http-fuzz") => clients::http_fuzz(&words),
         Some("kubernetes") => deployment::kubernetes(&words),
         Some("alerts") => deployment::alerts(&words),
-        Some("test") => cargo("test", &["test"], rest),
+        Some("test") => ci::pool(&words),
         Some("bench") => cargo("bench", &["run", "--release", "--", "bench"], rest),
         Some("workloads") => cargo(
             "workloads",
@@ -199,14 +208,14 @@ fn main() -> ExitCode {
 }
 
 fn fix() -> Result {
-    let mut clippy = cargo_command("clippy --workspace --all-targets --fix --allow-dirty");
+    let mut clippy = workspace_command("clippy --all-targets --fix --allow-dirty");
     run("clippy", &mut clippy)?;
-    ci::rustfmt(&[])?;
+    check::rustfmt(&[])?;
     docs()
 }
 
 fn docs() -> Result {
-    let firn = build_like_tests("firn")?;
+    let firn = build_firn()?;
     for (page, args) in [("cli.md", &[][..]), ("configuration.md", &["--settings"])] {
         let text = stdout(Command::new(&firn).arg("reference").args(args))?;
         let path = root().join("docs/reference").join(page);
@@ -217,17 +226,14 @@ fn docs() -> Result {
 
 /// With `UPDATE` set, the test that checks the generated code rewrites it.
 fn proto() -> Result {
-    let mut test = cargo_command("test --package xtask --test proto");
+    let mut test = cargo_command("test --package firn-proto");
     run("proto", test.env("UPDATE", "1"))
 }
 
-/// Builds a binary of the workspace, and returns its path.
-///
-/// `--test tidy` makes cargo resolve features as for `cargo test`, so the dependencies are not compiled a second time.
-fn build_like_tests(binary: &str) -> Result<PathBuf> {
-    let mut build = cargo_command("build --workspace --exclude firn-model --test tidy --bin");
-    run("build", build.arg(binary))?;
-    Ok(target("debug").join(binary))
+/// Builds `firn` as `cargo build` does, and returns its path.
+fn build_firn() -> Result<PathBuf> {
+    run("build", &mut cargo_command("build"))?;
+    Ok(target("debug").join("firn"))
 }
 
 /// Runs cargo as one step, with the user's arguments `rest` at the end.
@@ -239,14 +245,23 @@ fn cargo(step_name: &str, args: &[&str], rest: &[String]) -> Result {
 fn cargo_command(args: &str) -> Command {
     let mut command = Command::new("cargo");
     command.args(args.split_whitespace());
-    // `cargo run` set these for xtask. Build scripts that watch them would run again, and their crates be rebuilt.
+    remove_package_variables(&mut command);
+    command
+}
+
+/// A cargo command for all packages. These share one build, whose features include those that the simulator needs.
+fn workspace_command(args: &str) -> Command {
+    cargo_command(&format!("{args} --workspace --features paused-time"))
+}
+
+/// `cargo run` set these for xtask. Build scripts that watch them would run again, and their crates be rebuilt.
+fn remove_package_variables(command: &mut Command) {
     for (name, _) in env::vars_os() {
         let text = name.to_string_lossy();
         if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
             command.env_remove(name);
         }
     }
-    command
 }
 
 /// Runs one step in the root of the repository, and prints how long it took.

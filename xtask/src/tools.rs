@@ -21,6 +21,12 @@ pub(crate) const CARGO_DENY: Tool = Tool {
     on_conda_forge: true,
 };
 
+pub(crate) const CARGO_NEXTEST: Tool = Tool {
+    name: "cargo-nextest",
+    version: "0.9.143",
+    on_conda_forge: true,
+};
+
 pub(crate) const CARGO_SEMVER_CHECKS: Tool = Tool {
     name: "cargo-semver-checks",
     version: "0.51.0",

@@ -209,10 +209,14 @@ verified! {
     a_collection_moves_beside_garbage_collection: CollectionCase::default();
 }
 
-#[test]
-#[ignore = "slow: cargo xtask long"]
-fn two_batches_conflict_during_a_move_there_and_back() {
-    verify(LARGE);
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "slow: cargo xtask long"]
+    fn two_batches_conflict_during_a_move_there_and_back() {
+        verify(LARGE);
+    }
 }
 
 /// Each bug is planted in a case that is verified without it.

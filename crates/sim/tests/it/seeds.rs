@@ -36,52 +36,91 @@ fn run_with_faults(faults: &[Fault], seeds: std::ops::Range<u64>) -> u64 {
     happened
 }
 
-#[test]
-fn regression_seeds_pass() {
+/// Runs the lines of `regressions.txt` whose second word is `nodes`.
+fn run_regression_seeds(nodes: &str) {
     let list = include_str!("../regressions.txt");
     let lines = list.lines().filter(|line| !line.starts_with('#'));
     for line in lines.filter(|line| !line.trim().is_empty()) {
         let words: Vec<&str> = line.split_whitespace().collect();
         let seed = words[0].parse().expect("a seed");
-        match words[1] {
+        assert!(
+            ["3", "5", "shards"].contains(&words[1]),
+            "no test runs {line}"
+        );
+        if words[1] != nodes {
+            continue;
+        }
+        match nodes {
             "shards" => crate::shards::run_checked(ShardPlan::new(seed)),
             nodes => run_checked(Plan::new(seed, nodes.parse().expect("nodes"))),
         };
     }
 }
 
-/// Runs seeds, alternating between 3 and 5 nodes.
-fn run_seeds(seeds: std::ops::Range<u64>) {
-    let (mut counts, mut undecided) = (Counts::default(), 0);
-    for seed in seeds {
-        let report = run_checked(Plan::new(seed, [3, 5][seed as usize % 2]));
-        counts += report.counts;
-        undecided += report.undecided;
+#[test]
+fn regression_seeds_of_three_nodes_pass() {
+    run_regression_seeds("3");
+}
+
+#[test]
+fn regression_seeds_of_five_nodes_pass() {
+    run_regression_seeds("5");
+}
+
+#[test]
+fn regression_seeds_of_shards_pass() {
+    run_regression_seeds("shards");
+}
+
+/// CI takes `FIRN_SIM_SEED` from the commit's hash, so that each commit tries other histories.
+#[test]
+fn the_seeds_of_this_commit_pass() {
+    let first = std::env::var("FIRN_SIM_SEED").map_or(0, |text| text.parse().expect("a seed"));
+    run_checked(Plan::new(first, 3));
+    run_checked(Plan::new(first + 1, 5));
+    crate::shards::run_checked(ShardPlan::new(first));
+    crate::shards::run_checked(ShardPlan::new(first + 1));
+}
+
+mod long {
+    use super::*;
+
+    /// Runs seeds, alternating between 3 and 5 nodes.
+    fn run_seeds(seeds: std::ops::Range<u64>) {
+        let (mut counts, mut undecided) = (Counts::default(), 0);
+        for seed in seeds {
+            let report = run_checked(Plan::new(seed, [3, 5][seed as usize % 2]));
+            counts += report.counts;
+            undecided += report.undecided;
+        }
+        assert!(counts.writes.min(counts.hot_commands) > 500, "{counts:?}");
+        assert!(counts.blocking_pops > 100, "{counts:?}");
+        assert!(
+            counts.scanning_scripts.min(counts.read_sets) > 100,
+            "{counts:?}"
+        );
+        assert!(undecided <= 1, "{undecided} histories too hard to decide");
     }
-    assert!(counts.writes.min(counts.hot_commands) > 500, "{counts:?}");
-    assert!(counts.blocking_pops > 100, "{counts:?}");
-    assert!(
-        counts.scanning_scripts.min(counts.read_sets) > 100,
-        "{counts:?}"
-    );
-    assert!(undecided <= 1, "{undecided} histories too hard to decide");
-}
 
-// Split into three tests so that they run in parallel.
+    // Split into three tests so that they run in parallel.
 
-#[test]
-fn seeds_1000_to_1080_pass() {
-    run_seeds(1000..1080);
-}
+    #[test]
+    #[ignore = "many seeds: cargo xtask long"]
+    fn seeds_1000_to_1080_pass() {
+        run_seeds(1000..1080);
+    }
 
-#[test]
-fn seeds_1080_to_1160_pass() {
-    run_seeds(1080..1160);
-}
+    #[test]
+    #[ignore = "many seeds: cargo xtask long"]
+    fn seeds_1080_to_1160_pass() {
+        run_seeds(1080..1160);
+    }
 
-#[test]
-fn seeds_1160_to_1240_pass() {
-    run_seeds(1160..1240);
+    #[test]
+    #[ignore = "many seeds: cargo xtask long"]
+    fn seeds_1160_to_1240_pass() {
+        run_seeds(1160..1240);
+    }
 }
 
 #[test]
