@@ -21,7 +21,6 @@ mod memory;
 mod nodes;
 mod permissions;
 mod pubsub;
-mod sandbox;
 mod scripts;
 mod sentinel;
 mod shards;

@@ -7,6 +7,7 @@ mod format_versions;
 mod log;
 mod moved;
 mod peer_repair;
+mod routing;
 mod scenarios;
 mod seeds;
 mod shards;

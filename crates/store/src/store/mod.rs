@@ -54,7 +54,7 @@ use crate::watch::memory::WatchMemory;
 const READ_GATE_DIVISOR: u64 = 2;
 
 /// The dependencies and settings of a service.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Parts {
     /// The clock.
     pub clock: Arc<dyn Clock>,

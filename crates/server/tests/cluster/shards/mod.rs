@@ -18,6 +18,5 @@ mod scans;
 mod script_load;
 mod stops;
 mod transactions;
-mod versions;
 mod waiting;
 mod watch;

@@ -4,10 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use firn_api::code::Code;
-use firn_engine::Durability;
 use firn_service::redis::{database_name, import};
-use firn_service::store::batch::Batch;
 use firn_testkit::resp::{Reply, Resp, bulk, encode, ok};
 use firn_testkit::server::{Fate, Store};
 use firn_testkit::wait::eventually;
@@ -133,48 +130,6 @@ async fn commands_on_keys_and_ranges_work_over_shards() {
         assert_eq!(texts(&resp.line("MGET d w").await), ["5", "6"]);
         assert_eq!(resp.line(["FLUSHDB", "FLUSHALL"][at.0]).await, ok());
         assert_eq!(resp.line("DBSIZE").await, Reply::Int(0));
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn pages_continue_after_a_key_of_the_greatest_length() {
-    let store = Store::split_at_m([1, 1]).await;
-    let (mut resp, long) = (store.resp((0, 0)).await, "a".repeat(64 << 10));
-    assert_eq!(resp.line(&format!("MSET {long} 1 z 2")).await, ok());
-    let cursor = resp.line("SCAN 0 COUNT 1").await.items()[0].text();
-    let page = resp.line(&format!("SCAN {cursor}")).await;
-    assert_eq!(texts(&page.items()[1]), ["z"]);
-    let page = resp.line(&format!("FIRN.RANGE ({long} + KEYSONLY")).await;
-    assert_eq!(texts(&page.items()[1]), ["z"]);
-    let page = resp.line(&format!("FIRN.RANGE - [{long} KEYSONLY")).await;
-    assert_eq!(texts(&page.items()[1]), [long.as_str()]);
-}
-
-/// A large collection is written in chunks. A chunk is submitted again after backpressure, and then awaited by its log
-/// index. Garbage collection relies on the fence.
-#[tokio::test(flavor = "multi_thread")]
-async fn an_internal_batch_stays_in_its_shard_and_can_be_submitted_again() {
-    let store = Store::split_at_m([1, 1]).await;
-    let service = store.service((0, 0));
-    for (key, refusal) in [("a", None), ("z", Some(Code::WrongShard))] {
-        let (mut batch, ns) = (Batch::default(), service.default_namespace());
-        batch.put(&ns, key.as_bytes(), b"1", None).unwrap();
-        let ticket = service.submit(&mut batch, Durability::Sync).unwrap();
-        let outcome = ticket.acked().await.unwrap();
-        assert_eq!(batch.len(), 1);
-        assert_ne!(outcome.index, 0);
-        assert_eq!(outcome.commit.err().map(|error| error.code), refusal);
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn concurrent_deletes_over_shards_count_each_key_once() {
-    let store = Store::split_at_m([1, 1]).await;
-    let (mut first, mut second) = (store.resp((0, 0)).await, store.resp((1, 0)).await);
-    for _ in 0..20 {
-        assert_eq!(first.line("MSET a 1 b 1 z 1").await, ok());
-        let (one, other) = tokio::join!(first.line("DEL a z"), second.line("DEL b z a"));
-        assert_eq!(one.int() + other.int(), 3);
     }
 }
 

@@ -307,3 +307,67 @@ fn fail_run(
         ..CommandResponse::default()
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use firn_redis::CommandList;
+
+    use super::*;
+
+    fn request(form: Form, commands: &[&[&str]]) -> CommandRequest {
+        let mut list = CommandList::default();
+        for words in commands {
+            list.add(words).unwrap();
+        }
+        CommandRequest {
+            form,
+            ..CommandRequest::of(list)
+        }
+    }
+
+    fn three_gets(form: Form) -> CommandRequest {
+        request(form, &[&["GET", "a"], &["GET", "b"], &["GET", "z"]])
+    }
+
+    #[test]
+    fn a_shard_that_is_down_fails_only_its_own_commands_of_a_pipeline() {
+        let error = unavailable(1, "no node answers");
+        let response = fail_run(&three_gets(Form::Pipeline), 2, error.into()).unwrap();
+        let [first_end, second_end] = response.ends[..] else {
+            panic!("{response:?}");
+        };
+        let (first, second) = response.reply.split_at(first_end);
+        assert_eq!(second_end, response.reply.len());
+        assert_eq!(first, second);
+        let text = String::from_utf8_lossy(first);
+        assert!(text.starts_with('-') && text.contains("shard 1"), "{text}");
+    }
+
+    #[test]
+    fn a_transaction_fails_as_a_whole() {
+        let error = unavailable(1, "no node answers");
+        assert!(fail_run(&three_gets(Form::Transaction), 3, error.into()).is_err());
+    }
+
+    /// An error reply would tell the client that nothing was written.
+    #[test]
+    fn an_unknown_outcome_is_never_a_reply() {
+        let error = Error::new(Code::OutcomeUnknown, "the reply was lost");
+        let failed = fail_run(&three_gets(Form::Pipeline), 2, error.into());
+        assert!(
+            matches!(failed, Err(CommandError::Failed(error)) if error.code == Code::OutcomeUnknown)
+        );
+    }
+
+    /// Spreading a command of a transaction would commit it apart from the others.
+    #[test]
+    fn only_commands_outside_transactions_are_spread_over_shards() {
+        let mset: &[&str] = &["MSET", "a", "1", "z", "2"];
+        let keys: &[&str] = &["KEYS", "*"];
+        assert!(Spread::of_keys(&request(Form::Pipeline, &[mset, keys])).is_some());
+        assert!(Spread::always(&request(Form::Pipeline, &[mset, keys])).is_none());
+        assert!(Spread::always(&request(Form::Single, &[keys])).is_some());
+        assert!(Spread::of_keys(&request(Form::Transaction, &[mset, keys])).is_none());
+        assert!(Spread::always(&request(Form::Transaction, &[keys, mset])).is_none());
+    }
+}

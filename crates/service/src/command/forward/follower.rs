@@ -1,0 +1,237 @@
+//! A follower for unit tests. It has no peers: the test says what becomes of each request that it forwards.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::future::ready;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use firn_engine::Db;
+use firn_redis::request::{AttemptResult, CommandRequest, Delivery};
+use firn_redis::wire;
+use firn_replica::node::{CallHandler, WriteGate, WriteHold};
+use firn_replica::shard::{Fence, ShardView};
+use firn_replica::transport::BoxFuture;
+use firn_replica::{
+    Error, MemberChange, Membership, NodeId, ReadLevel, ReadPoint, Replicator, Result, Role,
+    Status, Write, Written,
+};
+use firn_store::backend::Node;
+use firn_store::testing::{START_MS, database};
+use firn_store::{Store, dedup};
+use parking_lot::Mutex;
+
+const ID: NodeId = 1;
+const FIRST_LEADER: NodeId = 2;
+
+/// What becomes of a forwarded request.
+#[derive(Debug)]
+pub(super) enum Fate {
+    /// The leader answers.
+    Answered(AttemptResult),
+    /// A leader that knows only version 1 of the wire format answers.
+    AnsweredByOldBuild(AttemptResult),
+    /// The leader answers with bytes that are no answer.
+    Garbled,
+    /// No leader gets the request.
+    Undelivered,
+    /// The leader fails before it applies the request, and another takes over.
+    LostBeforeCommit,
+    /// The leader commits the request with this answer, and fails before it replies. Another takes over.
+    LostAfterCommit(AttemptResult),
+}
+
+#[derive(Debug)]
+struct State {
+    fates: VecDeque<Fate>,
+    sent: Vec<(CommandRequest, Delivery)>,
+    leader: NodeId,
+    /// The next read barrier finds a new leader.
+    has_leader_failed: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Follower {
+    db: Db,
+    /// A standalone store on the same database, through which a test plays the replicated log.
+    pub(super) log: Arc<Store>,
+    fence: Fence,
+    state: Mutex<State>,
+}
+
+impl Follower {
+    /// Returns the follower and its store. The cluster has this format version.
+    pub(super) fn start(format_version: u16, fates: Vec<Fate>) -> (Arc<Self>, Arc<Store>) {
+        let (db, parts) = database().unwrap();
+        db.need_format_level(format_version).unwrap();
+        let follower = Arc::new(Self {
+            log: Store::standalone(db.clone(), parts.clone()),
+            db,
+            fence: Fence::default(),
+            state: Mutex::new(State {
+                fates: fates.into(),
+                sent: Vec::new(),
+                leader: FIRST_LEADER,
+                has_leader_failed: false,
+            }),
+        });
+        let store = Store::on_node(Arc::clone(&follower) as _, parts);
+        (follower, store)
+    }
+
+    /// The requests that were forwarded. Fails the test if a fate is left over.
+    #[track_caller]
+    pub(super) fn sent(&self) -> Vec<(CommandRequest, Delivery)> {
+        let state = self.state.lock();
+        assert!(state.fates.is_empty(), "never sent: {:?}", state.fates);
+        state.sent.clone()
+    }
+
+    fn receive(&self, message: &[u8]) -> Result<Option<Bytes>> {
+        let (_, request, delivery) = wire::decode_request(&self.log, message).unwrap();
+        let mut state = self.state.lock();
+        state.sent.push((request.unwrap(), delivery));
+        let encode = |answer, is_version_1| wire::encode_answer(&answer, is_version_1, 0);
+        match state.fates.pop_front().expect("one request too many") {
+            Fate::Answered(answer) => return Ok(Some(encode(answer, false).into())),
+            Fate::AnsweredByOldBuild(answer) => return Ok(Some(encode(answer, true).into())),
+            Fate::Garbled => return Ok(Some(Bytes::from_static(b"garbled"))),
+            Fate::Undelivered => return Ok(None),
+            Fate::LostBeforeCommit => {}
+            Fate::LostAfterCommit(answer) => {
+                let id = delivery.id.unwrap();
+                let value = id.value(&encode(answer, false));
+                let entry = (&id.key()[..], &value[..]);
+                let stored = self
+                    .log
+                    .write_system_entry(dedup::REPLY_NAMESPACE, entry, false);
+                stored.unwrap();
+            }
+        }
+        state.has_leader_failed = true;
+        Err(Error::Unknown("the connection was lost".into()))
+    }
+}
+
+impl Replicator for Follower {
+    fn read_barrier(&self, _: ReadLevel) -> BoxFuture<'_, Result<ReadPoint>> {
+        let mut state = self.state.lock();
+        if std::mem::take(&mut state.has_leader_failed) {
+            state.leader += 1;
+        }
+        Box::pin(ready(Ok(ReadPoint {
+            db: self.db.clone(),
+            index: Some(0),
+            lease_term: None,
+        })))
+    }
+
+    fn confirm_lease(&self, _: &ReadPoint) -> BoxFuture<'_, Result<()>> {
+        Box::pin(ready(Ok(())))
+    }
+
+    fn status(&self) -> Status {
+        Status {
+            node: ID,
+            role: Role::Follower,
+            failure: None,
+            term: 1,
+            leader: self.leader_id(),
+            last_index: None,
+            committed: None,
+            applied: None,
+            purged: None,
+            membership: Membership::default(),
+            progress: BTreeMap::new(),
+            last_contact: BTreeMap::new(),
+        }
+    }
+
+    fn propose(&self, _: Write) -> BoxFuture<'_, Result<Written>> {
+        panic!("the follower ran a write itself")
+    }
+
+    fn change_members(&self, _: MemberChange) -> BoxFuture<'_, Result<()>> {
+        panic!("only a leader changes members")
+    }
+
+    fn transfer_leadership(&self, _: NodeId) -> BoxFuture<'_, Result<()>> {
+        panic!("only a leader transfers leadership")
+    }
+}
+
+impl Node for Follower {
+    fn forward(&self, message: Bytes, _: bool) -> BoxFuture<'_, Result<Option<Bytes>>> {
+        Box::pin(ready(self.receive(&message)))
+    }
+
+    fn db(&self) -> Db {
+        self.db.clone()
+    }
+
+    fn id(&self) -> NodeId {
+        ID
+    }
+
+    fn leader_id(&self) -> Option<NodeId> {
+        Some(self.state.lock().leader)
+    }
+
+    fn is_leader(&self) -> bool {
+        false
+    }
+
+    fn can_forward(&self) -> bool {
+        true
+    }
+
+    fn request_timeout(&self) -> Duration {
+        Duration::from_secs(60)
+    }
+
+    fn time_ms(&self) -> u64 {
+        START_MS
+    }
+
+    fn applied_time_ms(&self) -> u64 {
+        START_MS
+    }
+
+    fn is_applied(&self, _: u64) -> bool {
+        true
+    }
+
+    fn wait_applied(&self, _: u64) -> BoxFuture<'_, Result<()>> {
+        Box::pin(ready(Ok(())))
+    }
+
+    fn sync_log(&self) -> Result<()> {
+        Ok(())
+    }
+
+    fn fence(&self) -> &Fence {
+        &self.fence
+    }
+
+    fn shard_view(&self) -> Option<ShardView> {
+        None
+    }
+
+    fn broadcast(&self, _: &Bytes) {}
+
+    fn register_call_handler(&self, _: CallHandler) {}
+
+    fn set_write_gate(&self, _: WriteGate) {}
+
+    fn upgrade(&self, _: u16) -> BoxFuture<'_, Result<u16>> {
+        panic!("only a leader raises the format version")
+    }
+
+    fn hold_writes(&self) -> BoxFuture<'_, Result<WriteHold>> {
+        panic!("only a leader holds writes")
+    }
+
+    fn confirm_applied(&self) -> BoxFuture<'_, Result<()>> {
+        panic!("only a leader confirms its lead")
+    }
+}
