@@ -55,13 +55,15 @@ pub(crate) struct Dumper(Service, ScopedNamespace);
 impl Dumper {
     pub(crate) fn new(db: &Db, ns: &Namespace) -> Result<Self> {
         let service = service(db);
-        let scoped = service.scoped_namespace(ns.name())?;
+        let scoped = service
+            .store()
+            .scoped_namespace(service.caller(), ns.name())?;
         Ok(Self(service, scoped))
     }
 
     /// A collection's type name and `DUMP` payload, or `None` and the bytes of a segmented string.
     pub(crate) fn dump(&self, key: &[u8]) -> Result<Option<Dumped>> {
-        Ok(self.0.dumped(&self.1, key)?)
+        Ok(self.0.redis().dumped(self.0.caller(), &self.1, key)?)
     }
 }
 

@@ -517,7 +517,12 @@ impl Store {
                     .iter()
                     // Hide the system namespaces, such as the one for users.
                     .filter(|ns| !ns.name().starts_with(char::is_control))
-                    .map(|ns| (ns.name().to_owned(), core.count_or_estimate_keys(ns).ok()))
+                    .map(|ns| {
+                        (
+                            ns.name().to_owned(),
+                            core.redis().count_or_estimate_keys(ns).ok(),
+                        )
+                    })
                     .collect())
             }
             Self::Remote(client) => remote_namespaces(client),

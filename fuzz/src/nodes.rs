@@ -27,7 +27,7 @@ static CORE: LazyLock<Core> = LazyLock::new(|| {
 /// Decodes the input as every call between shards, as every reply, and as the entries of a scan. Whatever decodes must
 /// survive a round trip.
 pub fn shard_calls(data: &[u8]) {
-    CORE.shard_rpc().check_decoders(data);
+    CORE.shards().rpc.check_decoders(data);
     if let Some(chunk) = Chunk::get(&mut Reader::new(data)) {
         let mut offset = 0;
         while let Ok(Some(_)) = chunk.read(&mut offset) {}
@@ -37,7 +37,7 @@ pub fn shard_calls(data: &[u8]) {
 /// In this encoding, ones stand for present options and collections of one element, and zeros for the opposite.
 pub(crate) fn shard_call_seeds() -> Vec<Seed> {
     let seeds = vec![("zeros", vec![0; 64]), ("ones", vec![1; 128])];
-    let rpc = CORE.shard_rpc();
+    let rpc = &CORE.shards().rpc;
     for (name, bytes) in &seeds {
         assert!(
             rpc.check_decoders(bytes) > rpc.served_kinds().len(),

@@ -27,7 +27,7 @@ impl Finisher for ShardFinisher {
     }
 
     fn listed_shards(&self, db: &Db) -> firn_backup::Result<BTreeSet<ShardId>> {
-        let listed = embedded::core_of(db).listed_shards();
+        let listed = embedded::core_of(db).shards().members.listed_shards();
         let listed = listed.map_err(|error| BackupError::Damaged(error.detail))?;
         Ok(&listed.joining | &listed.serving)
     }
@@ -38,7 +38,10 @@ impl Finisher for ShardFinisher {
         time: &RestoreTime,
         restored: &BTreeSet<ShardId>,
     ) -> firn_backup::Result<()> {
-        let detached = embedded::core_of(db).detach_restored_shard(restored);
+        let detached = embedded::core_of(db)
+            .shards()
+            .members
+            .detach_restored_shard(restored);
         detached.map_err(|error| BackupError::Usage(error.detail))?;
         let had_users = embedded::post_restore(db, time, self.with_users);
         self.had_users |= had_users.map_err(BackupError::Usage)?;

@@ -219,8 +219,9 @@ impl Server {
             };
             let frontend = Arc::clone(&self.frontend);
             // A connection that opens later is told why with each request.
-            let may_be_dismissed = self.cluster.is_some() && !self.core.is_outcast();
-            let standing = may_be_dismissed.then(|| Arc::clone(self.core.standing()));
+            let may_be_dismissed =
+                self.cluster.is_some() && !self.core.shards().members.is_outcast();
+            let standing = may_be_dismissed.then(|| Arc::clone(self.core.store().standing()));
             let connection = serve_connection(
                 builders.clone(),
                 (stream, peer, slot),
@@ -250,7 +251,7 @@ impl Server {
             ..
         } = self;
         tracing::info!("draining");
-        core.begin_drain();
+        core.store().begin_drain();
         if let Some(cluster) = &cluster
             && cluster.is_leader()
         {
@@ -278,7 +279,7 @@ impl Server {
             .is_err()
         {
             tracing::warn!("aborting requests that are still running after drain_timeout");
-            core.scripts().disable();
+            core.redis().scripts().disable();
             let _ = stop.send(Phase::Aborting);
             if tokio::time::timeout(ABORT_TIMEOUT, all_closed.recv())
                 .await
@@ -287,7 +288,9 @@ impl Server {
                 tracing::error!("a thread that serves connections is stuck; stopping without it");
             }
         }
-        core.finish_shard_calls(config.drain_timeout / 2).await;
+        core.shards()
+            .finish_shard_calls(config.drain_timeout / 2)
+            .await;
         if let Some(backups) = &backups {
             Arc::clone(backups).finish(FINAL_UPLOAD_TIMEOUT).await;
         }
@@ -304,8 +307,8 @@ impl Server {
             cluster.close(remaining).await.map_err(ServeError::from)
         } else {
             let closing = tokio::task::spawn_blocking(move || {
-                let synced = core.engine().sync();
-                core.engine().close_within(remaining).and(synced)
+                let synced = core.store().engine().sync();
+                core.store().engine().close_within(remaining).and(synced)
             });
             closing
                 .await
@@ -367,9 +370,9 @@ async fn run_with(
         server = Box::pin(starting) => server?,
     };
     let config = &server.config;
-    let auth = if !server.core.access().is_loaded() {
+    let auth = if !server.core.store().access().is_loaded() {
         "pending (waiting for the cluster's users)"
-    } else if server.core.access().is_on() {
+    } else if server.core.store().access().is_on() {
         "on"
     } else if config.insecure || config.no_access_control {
         "off"

@@ -56,7 +56,7 @@ pub(crate) fn observe_lower_crates(
     for name in Core::TASKS {
         tasks.register(name);
     }
-    tasks.observe(core.tasks());
+    tasks.observe(core.store().tasks());
     let Some(cluster) = cluster else { return };
     for name in Node::PERIODIC_TASKS {
         let task = tasks.register(name).periodic();
@@ -76,7 +76,7 @@ pub(crate) fn record_run<T>(task: &Task, core: &Core, result: &Result<T>) {
         Err(Code::ShuttingDown | Code::NoLeader | Code::NotLeader | Code::NamespaceNotFound) => {
             task.skip()
         }
-        Err(Code::OutcomeUnknown) if core.is_node() => task.skip(),
+        Err(Code::OutcomeUnknown) if core.store().is_node() => task.skip(),
         _ => task.record(result),
     }
 }
@@ -135,11 +135,15 @@ async fn record_history(
                 resident_bytes: process::stats().map(|usage| usage.resident_bytes),
                 disk_free_bytes: sampled.metrics.disk.free_bytes(),
             };
-            let cache = sampled.core.engine().cache_stats();
+            let cache = sampled.core.store().engine().cache_stats();
             sampled.metrics.history.sample(&stats, cache, resources);
             Ok(())
         };
-        record_run(&task, &frontend.core, &frontend.core.blocking(sample).await);
+        record_run(
+            &task,
+            &frontend.core,
+            &frontend.core.store().blocking(sample).await,
+        );
         let Some(cluster) = &frontend.cluster else {
             continue;
         };
@@ -197,7 +201,8 @@ async fn collect_garbage(core: Core, mut phase: watch::Receiver<Phase>, task: Ta
         let began = tokio::time::Instant::now();
         task.start();
         let collected = core
-            .blocking(move || gc_core.collect_new_garbage(tracker))
+            .store()
+            .blocking(move || gc_core.redis().collect_new_garbage(tracker))
             .await;
         record_run(&task, &core, &collected);
         tracker = collected.ok().map(|(_, tracker)| tracker);
@@ -218,6 +223,6 @@ async fn remove_checkpoints(core: Core, mut phase: watch::Receiver<Phase>, task:
                 Ok(())
             }
         };
-        record_run(&task, &core, &core.blocking(remove).await);
+        record_run(&task, &core, &core.store().blocking(remove).await);
     }
 }

@@ -252,7 +252,7 @@ async fn ask_service(service: Service, name: u8, ttl: Option<Duration>) -> Repor
     let write = kv::Write {
         key,
         value: Some("held".into()),
-        expiry: service.expiry_of(ttl).ok(),
+        expiry: service.store().expiry_of(ttl).ok(),
         condition: Some(kv::Condition::Absent),
         durability: Durability::Sync,
     };

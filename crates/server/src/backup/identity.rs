@@ -31,8 +31,8 @@ pub(super) fn install(env: &Env, config: &Config, core: &Core, home: Home) {
     };
     // A node cannot write before it has a leader, so it is checked at its first checkpoint.
     if !has_shipper
-        && !core.is_node()
-        && let Err(error) = records::separate_copy(&*core.engine(), &env, &home)
+        && !core.store().is_node()
+        && let Err(error) = records::separate_copy(&*core.store().engine(), &env, &home)
     {
         tracing::warn!(%error, "cannot give this copy of a store its own ID");
     }

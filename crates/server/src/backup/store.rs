@@ -24,20 +24,21 @@ pub(super) struct ServerStore {
 impl ServerStore {
     /// The shards in the catalog. Empty if the store is not sharded.
     pub(super) fn listed_shards(&self) -> Result<ListedShards, Error> {
-        let listed = self.core.listed_shards();
+        let listed = self.core.shards().members.listed_shards();
         listed.map_err(|error| Error::Storage(format!("the store: {}", error.detail)))
     }
 }
 
 impl RecordStore for ServerStore {
     fn db(&self) -> Db {
-        self.core.engine().clone()
+        self.core.store().engine().clone()
     }
 
     fn write_record(&self, key: &[u8], value: &[u8], if_absent: bool) -> Result<(), Error> {
-        let written = self
-            .core
-            .write_system_entry(records::NAMESPACE, (key, value), if_absent);
+        let written =
+            self.core
+                .store()
+                .write_system_entry(records::NAMESPACE, (key, value), if_absent);
         written.map_err(|error| Error::Storage(format!("the store: {}", error.detail)))
     }
 }
@@ -76,7 +77,7 @@ impl Store for ServerStore {
     fn expiry_time_ms(&self) -> Option<u64> {
         match &self.cluster {
             Some(cluster) => cluster.node().known_time_ms(),
-            None => Some(self.core.time_ms()),
+            None => Some(self.core.store().time_ms()),
         }
     }
 

@@ -42,12 +42,12 @@ impl Cluster {
             let detail = format!("address: {address:?} is not an address: write host:port");
             return Err(Error::invalid(detail));
         }
-        service.read_barrier(false, None).await?;
-        let Some(own) = service.shard_identity() else {
+        service.store().read_barrier(false, None).await?;
+        let Some(own) = service.shards().members.shard_identity() else {
             let detail = "this store is not sharded: run `firn shards enable` first";
             return Err(Error::new(Code::Unsupported, detail));
         };
-        let own_settings = settings::to_header(&service.node_settings());
+        let own_settings = settings::to_header(&service.store().node_settings());
         let client = self.client.with_header(SETTINGS_HEADER, &own_settings);
         let client = client.with_header(TIME_HEADER, &candidate_time::to_header(service));
         let reply = ask(&client, address, "/v1/shards/candidate", &()).await?;
@@ -67,7 +67,8 @@ impl Cluster {
             detail: format!("cannot add {address}: {}", error.detail),
             ..error
         };
-        let invitation = service.invite_shard(candidate).await;
+        let admin = &service.shards().admin;
+        let invitation = admin.invite_shard(service.caller(), candidate).await;
         let invitation = invitation.map_err(about_address)?;
         let shard = invitation.shard;
         let unfinished = |mut error: Error| {
@@ -84,7 +85,11 @@ impl Cluster {
         };
         let joined = ask(&client, address, "/v1/shards/join", &invitation).await;
         joined.map_err(unfinished)?;
-        let status = service.activate_shard(shard).await.map_err(unfinished)?;
+        let admin = &service.shards().admin;
+        let status = admin
+            .activate_shard(service.caller(), shard)
+            .await
+            .map_err(unfinished)?;
         let added = status.shards.into_iter().find(|it| it.shard == shard);
         added.ok_or_else(|| Error::invalid(format!("shard {shard} was removed meanwhile")))
     }
@@ -99,7 +104,7 @@ impl Cluster {
         // Before anything that may wait.
         let time_check = candidate_time::check(core, headers);
         self.is_lone_founder.store(false, Ordering::SeqCst);
-        let mut candidate = core.shard_candidate().await?;
+        let mut candidate = core.shards().admin.shard_candidate().await?;
         // A shard that has data must be reached whatever its settings are.
         if candidate.shard.is_none() {
             self.check_store_settings(core, &settings::from_headers(headers))?;
@@ -118,7 +123,7 @@ impl Cluster {
                 invitation.cluster
             )));
         }
-        core.join_store(invitation).await
+        core.shards().admin.join_store(invitation).await
     }
 }
 

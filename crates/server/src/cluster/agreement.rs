@@ -23,7 +23,7 @@ impl Cluster {
     pub(crate) fn check_joiner_settings(&self, core: &Core, joiner: &NodeSettings) -> Result<()> {
         // Only the leader decides.
         self.require_leader()?;
-        let own = core.node_settings();
+        let own = core.store().node_settings();
         let losses = own.losses(joiner);
         if losses.is_empty() {
             return Ok(());
@@ -37,7 +37,7 @@ impl Cluster {
     /// Refuses to become a shard of a store with the settings `store`, if a node of this cluster lacks a protection.
     pub(crate) fn check_store_settings(&self, core: &Core, store: &NodeSettings) -> Result<()> {
         let mut nodes = self.member_monitor.reported_settings();
-        nodes.insert(self.identity.node, core.node_settings());
+        nodes.insert(self.identity.node, core.store().node_settings());
         for (node, mut settings) in nodes {
             // The store's users replace those of this cluster.
             settings.forget_stored_users();
@@ -58,8 +58,8 @@ impl Cluster {
 pub(crate) async fn run(weak: Weak<Cluster>, core: Core, mut login_guard: LoginGuard, task: Task) {
     let mut between_shards = Vec::new();
     let mut next_survey = Instant::now();
-    while let Some(cluster) = weak.upgrade().filter(|_| !core.is_draining()) {
-        let own = core.node_settings();
+    while let Some(cluster) = weak.upgrade().filter(|_| !core.store().is_draining()) {
+        let own = core.store().node_settings();
         let own_name = format!("node {}", cluster.identity.node);
         let mut differences = Vec::new();
         for (node, other) in cluster.member_monitor.reported_settings() {
@@ -68,6 +68,8 @@ pub(crate) async fn run(weak: Weak<Cluster>, core: Core, mut login_guard: LoginG
         *cluster.member_monitor.settings.lock() = own;
         let guarded = login_guard.update(&cluster, &core).await;
         let is_first = core
+            .shards()
+            .members
             .shard_identity()
             .is_some_and(|it| it.shard == CATALOG_SHARD);
         let surveys = is_first && cluster.is_leader();
@@ -76,7 +78,12 @@ pub(crate) async fn run(weak: Weak<Cluster>, core: Core, mut login_guard: LoginG
             between_shards.clear();
         } else if Instant::now() >= next_survey {
             // Other tasks report a catalog that cannot be read.
-            between_shards = core.shard_setting_differences().await.unwrap_or_default();
+            between_shards = core
+                .shards()
+                .agreement
+                .shard_setting_differences()
+                .await
+                .unwrap_or_default();
             next_survey = Instant::now() + SHARD_INTERVAL;
         }
         if differences.is_empty() {
@@ -96,7 +103,7 @@ pub(crate) async fn run(weak: Weak<Cluster>, core: Core, mut login_guard: LoginG
         }
         tokio::select! {
             () = sleep(INTERVAL) => {}
-            () = core.draining() => {}
+            () = core.store().draining() => {}
         }
     }
 }

@@ -54,7 +54,10 @@ pub(crate) fn copy_refusal(reason: &str) -> String {
 
 /// The text of [`Note::Positions`]: a line with the number and the version of each shard. `None` without shards.
 fn positions_text(core: &Core) -> Option<String> {
-    let positions = core.is_sharded().then(|| core.seen_positions())?;
+    let positions = core
+        .store()
+        .is_sharded()
+        .then(|| core.shards().agreement.seen_positions())?;
     Some(notes::pairs_text(&positions))
 }
 
@@ -84,7 +87,7 @@ impl Belonging {
         config: &Config,
         notes: Notes,
     ) -> Result<Self, String> {
-        let standing = core.standing();
+        let standing = core.store().standing();
         let _ = cluster.standing.set(Arc::clone(standing));
         let removed = notes.read(Note::Removed)?;
         cluster.set_removed(removed.clone());
@@ -99,9 +102,11 @@ impl Belonging {
         // A directory belongs to one store for good, and a restore or a checkpoint has no notes.
         let positions = notes.read(Note::Positions)?;
         if let Some(text) = &positions {
-            core.restore_positions(&notes::parse_pairs(text));
+            core.shards()
+                .agreement
+                .restore_positions(&notes::parse_pairs(text));
         }
-        if positions.is_some() || core.is_sharded() {
+        if positions.is_some() || core.store().is_sharded() {
             standing.set(Exclusion::Unconfirmed, Some(UNCONFIRMED.into()));
         }
         let is_new = cluster.is_new.load(Ordering::Relaxed);
@@ -146,7 +151,7 @@ impl Belonging {
         for address in recorded {
             look_for_original(cluster, &self.core, &address).await;
         }
-        let is_unconfirmed = self.core.standing().reason(Exclusion::Unconfirmed);
+        let is_unconfirmed = self.core.store().standing().reason(Exclusion::Unconfirmed);
         if is_unconfirmed.is_some() && status.membership.nodes.len() == 1 {
             let _ = timeout(START_TIMEOUT, check_position(&self.core, &mut self.check)).await;
         }
@@ -155,7 +160,7 @@ impl Belonging {
 
     /// If the directory has turned out to be a copy, saves that and returns the explanation.
     async fn record_copy(&self) -> Option<String> {
-        let reason = self.core.standing().reason(Exclusion::Copy)?;
+        let reason = self.core.store().standing().reason(Exclusion::Copy)?;
         if let Err(error) = self.notes.save(Note::Copy, Some(reason.clone())).await {
             tracing::warn!("cannot record that the data directory is a copy: {error}");
         }
@@ -193,7 +198,7 @@ impl Belonging {
             std::future::pending().await
         };
         tokio::select! {
-            () = core.draining() => {}
+            () = core.store().draining() => {}
             () = self.run_rounds(&task) => {}
             () = checks => {}
         }
@@ -202,7 +207,7 @@ impl Belonging {
     async fn run_rounds(&mut self, task: &Task) {
         let mut next_save = Instant::now();
         let mut excluded_since = None;
-        let mut is_dismissed = self.core.is_outcast();
+        let mut is_dismissed = self.core.shards().members.is_outcast();
         while let Some(cluster) = self.cluster.upgrade() {
             if let Some(refusal) = self.record_copy().await {
                 cluster.failure.send_replace(Some(refusal));
@@ -223,6 +228,7 @@ impl Belonging {
                 let mut positions = positions_text(&self.core);
                 if self
                     .core
+                    .store()
                     .standing()
                     .reason(Exclusion::Unconfirmed)
                     .is_some()
@@ -242,14 +248,14 @@ impl Belonging {
                 }
             }
             drop(cluster);
-            self.core.call_missing_shards();
-            if !self.core.is_outcast() {
+            self.core.shards().agreement.call_missing_shards();
+            if !self.core.shards().members.is_outcast() {
                 excluded_since = None;
                 is_dismissed = false;
             } else if !is_dismissed
                 && excluded_since.get_or_insert_with(Instant::now).elapsed() >= DISMISSAL_DELAY
             {
-                self.core.standing().dismiss_clients();
+                self.core.store().standing().dismiss_clients();
                 is_dismissed = true;
             }
             task.record(&result);
@@ -266,7 +272,7 @@ impl Belonging {
             return Ok(());
         }
         // Other shards call a node that is a shard, or was one until sharding was disabled.
-        let is_shard = self.core.shard_peer_identity().is_some();
+        let is_shard = self.core.shards().members.shard_peer_identity().is_some();
         if is_shard || cluster.node.status().membership.nodes.len() > 1 {
             cluster.is_lone_founder.store(false, Ordering::SeqCst);
         }
@@ -285,6 +291,7 @@ impl Belonging {
         };
         let reason = second_cluster(&found, &self.notes);
         self.core
+            .store()
             .standing()
             .set(Exclusion::SecondCluster, Some(reason));
         self.notes.save(Note::ClusterExists, Some(found)).await?;
@@ -337,7 +344,7 @@ async fn look_for_original(cluster: &Cluster, core: &Core, address: &str) {
             "node {} of cluster {} is already running at {address}",
             cluster.identity.node, cluster.identity.cluster
         );
-        core.standing().set(Exclusion::Copy, Some(reason));
+        core.store().standing().set(Exclusion::Copy, Some(reason));
     }
 }
 
@@ -346,10 +353,10 @@ async fn check_position(core: &Core, check: &mut Option<PositionCheck>) -> bool 
     let Some(progress) = check else {
         return true;
     };
-    let Ok(is_complete) = core.check_position(progress).await else {
+    let Ok(is_complete) = core.shards().agreement.check_position(progress).await else {
         return false;
     };
-    core.standing().set(Exclusion::Unconfirmed, None);
+    core.store().standing().set(Exclusion::Unconfirmed, None);
     if is_complete {
         *check = None;
     }

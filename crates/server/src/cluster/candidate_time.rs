@@ -12,7 +12,11 @@ const MAX_DIFFERENCE_MS: u64 = 10_000;
 
 /// The value of [`TIME_HEADER`].
 pub(super) fn to_header(core: &Core) -> String {
-    format!("{} {}", core.time_ms(), core.clock().unix_ms())
+    format!(
+        "{} {}",
+        core.store().time_ms(),
+        core.store().clock().unix_ms()
+    )
 }
 
 /// Fails if this cluster's time is far from both clocks of the store. An earlier release sends none.
@@ -22,8 +26,9 @@ pub(super) fn check(core: &Core, headers: &HeaderMap) -> Result<()> {
         .and_then(|value| value.to_str().ok());
     let store_clocks = header.unwrap_or_default().split(' ');
     let own_ms = core
+        .store()
         .known_time_ms()
-        .unwrap_or_else(|| core.clock().unix_ms());
+        .unwrap_or_else(|| core.store().clock().unix_ms());
     let differences = store_clocks.filter_map(|text| Some(own_ms.abs_diff(text.parse().ok()?)));
     match differences.min() {
         Some(difference_ms) if difference_ms > MAX_DIFFERENCE_MS => Err(Error::invalid(format!(

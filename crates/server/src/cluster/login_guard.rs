@@ -28,21 +28,23 @@ impl LoginGuard {
     /// Excludes the node if it has lost its login settings. Call it before the node serves clients. Blocks.
     pub(crate) fn load(core: &Core, notes: Notes) -> Result<Self, String> {
         let is_noted = notes.read(Note::Login)?.is_some();
-        if is_noted && !core.node_settings().configures_login() {
+        if is_noted && !core.store().node_settings().configures_login() {
             let reason = format!(
                 "this node has required a login before and now has no setting for one, so it serves nothing: restart \
                  it with password_file, users_file or access_control as before. To let anyone use the \
                  store, restart all its nodes without those settings, or stop this one and delete {}",
                 notes.path(Note::Login).display()
             );
-            core.standing().set(Exclusion::LoginLost, Some(reason));
+            core.store()
+                .standing()
+                .set(Exclusion::LoginLost, Some(reason));
         }
         Ok(Self { notes, is_noted })
     }
 
     /// Writes or removes the note, and ends the exclusion when that is safe.
     pub(crate) async fn update(&mut self, cluster: &Cluster, core: &Core) -> Result<(), String> {
-        let own = core.node_settings();
+        let own = core.store().node_settings();
         if own.configures_login() {
             if !self.is_noted {
                 self.notes.save(Note::Login, Some(NOTE_TEXT.into())).await?;
@@ -50,7 +52,7 @@ impl LoginGuard {
             }
         } else if self.is_noted && (own.has_stored_users() || are_others_open(cluster, core).await)
         {
-            core.standing().set(Exclusion::LoginLost, None);
+            core.store().standing().set(Exclusion::LoginLost, None);
             self.notes.save(Note::Login, None).await?;
             self.is_noted = false;
         }
@@ -61,15 +63,20 @@ impl LoginGuard {
 /// Whether every other node of the store has said that it admits anyone.
 async fn are_others_open(cluster: &Cluster, core: &Core) -> bool {
     // Until then the node may not know that it is a shard.
-    if core.standing().reason(Exclusion::Unconfirmed).is_some() {
+    if core
+        .store()
+        .standing()
+        .reason(Exclusion::Unconfirmed)
+        .is_some()
+    {
         return false;
     }
-    if core.is_sharded() {
-        return core.are_all_shards_open().await;
+    if core.store().is_sharded() {
+        return core.shards().agreement.are_all_shards_open().await;
     }
     let members = cluster.node.status().membership.nodes;
     let mut reported = cluster.member_monitor.reported_settings();
-    reported.insert(cluster.identity.node, core.node_settings());
+    reported.insert(cluster.identity.node, core.store().node_settings());
     let is_open = |node| {
         reported
             .get(node)

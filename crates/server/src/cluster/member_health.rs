@@ -371,6 +371,7 @@ fn summary(health: &ClusterHealth) -> String {
 }
 
 #[cfg(test)]
+#[cfg(feature = "paused-time")]
 mod tests {
     use firn_replica::{Member, Membership, Role};
 

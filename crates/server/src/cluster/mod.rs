@@ -414,9 +414,11 @@ impl Cluster {
             },
             ..ShardOptions::default()
         };
-        core.set_cluster_id(self.identity.cluster.to_string());
+        core.shards()
+            .catalog
+            .set_cluster_id(self.identity.cluster.to_string());
         if let Some(transport) = self.network.attach_shards(Arc::new(incoming)) {
-            core.start_shards(transport, options);
+            core.shards().start_shards(transport, options);
         }
     }
 

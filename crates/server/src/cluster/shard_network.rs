@@ -42,7 +42,7 @@ pub(crate) struct IncomingCalls {
 
 impl ShardHandler for IncomingCalls {
     fn identity(&self) -> Option<Identity> {
-        self.core.shard_peer_identity()
+        self.core.shards().members.shard_peer_identity()
     }
 
     fn handle(&self, request: Bytes) -> BoxFuture<'static, Option<Bytes>> {
@@ -54,7 +54,7 @@ impl ShardHandler for IncomingCalls {
         };
         let core = self.core.clone();
         // A task of its own, so that a lost connection does not cancel the call between two of its steps.
-        let call = async move { core.handle_shard_call(request).await };
+        let call = async move { core.shards().rpc.handle_shard_call(request).await };
         let call = runtime.spawn(call);
         Box::pin(async move { call.await.ok().flatten() })
     }

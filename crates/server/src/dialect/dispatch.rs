@@ -84,7 +84,7 @@ impl DialectHandler {
             .and(identified)
             .and_then(|()| match parts.uri.path() {
                 "/metrics" if self.dialect.is_health("/metrics") => Ok(()),
-                _ => frontend.core.require_belonging(),
+                _ => frontend.core.shards().members.require_belonging(),
             })
             .and_then(|()| coding::check(&parts))
             .and_then(|()| coding::check_content(&parts));
@@ -138,7 +138,7 @@ impl Call<'_> {
                     requests: dialect_limits.rate_requests,
                     window: dialect_limits.rate_window,
                 };
-                let now = self.frontend.service.clock().monotonic();
+                let now = self.frontend.service.store().clock().monotonic();
                 if !session.0.take(rate, now) {
                     return kv_json::too_many();
                 }

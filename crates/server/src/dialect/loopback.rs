@@ -58,13 +58,13 @@ impl Loopback {
         };
         let core = Core::new(db, parts);
         // A new database has no users.
-        let _ = core.refresh_access();
+        let _ = core.store().refresh_access();
         let frontend = Arc::new(HttpFrontend {
             metrics: Metrics::new(
                 core.clone(),
                 None,
                 None,
-                TaskHealth::new(core.shared_clock()),
+                TaskHealth::new(core.store().shared_clock()),
                 DataDisk::new(Arc::clone(&env.fs), "/".into()),
                 None,
             ),

@@ -157,7 +157,7 @@ impl<'a> Call<'a> {
     /// Reads the body, up to the smaller of `limit` and `limits.body_bytes`.
     async fn body(&mut self, name: &str, limit: u64) -> Result<Bytes> {
         let frontend = self.frontend;
-        let max_bytes = frontend.service.limits().body_bytes;
+        let max_bytes = frontend.service.store().limits().body_bytes;
         let code = Code::BodyTooLarge;
         let (name, limit) = if max_bytes < limit {
             ("limits.body_bytes", max_bytes)
@@ -194,7 +194,11 @@ impl<'a> Call<'a> {
             0x80.. => 3,
             _ => 1,
         });
-        self.frontend.service.budget().reserve_reply(bytes.sum())
+        self.frontend
+            .service
+            .store()
+            .budget()
+            .reserve_reply(bytes.sum())
     }
 
     /// Frees the raw body after parsing. Its memory reservation now covers the parsed form.
@@ -259,7 +263,7 @@ impl<'a> Call<'a> {
             value,
             expiry: None,
             condition,
-            durability: service.default_durability(),
+            durability: service.store().default_durability(),
         };
         service.write(ns, write).await.map(drop)
     }
@@ -287,14 +291,14 @@ impl<'a> Call<'a> {
             .collect();
         let service = &self.frontend.service;
         let ns = &self.dialect_handler.namespace;
-        let durability = service.default_durability();
+        let durability = service.store().default_durability();
         service.batch(ns, ops, durability).await.map(drop)
     }
 
     /// Returns whether to keep collecting entries after `count`. An oversized batch is rejected anyway, and its parsed
     /// entries would take many times the memory of the body.
     fn fits_batch(&self, count: usize) -> bool {
-        (count as u64) <= self.frontend.service.limits().batch_ops
+        (count as u64) <= self.frontend.service.store().limits().batch_ops
     }
 
     /// The keys from `start` to `end`, both inclusive.
@@ -310,7 +314,7 @@ impl<'a> Call<'a> {
         }
         let query = RangeQuery {
             namespace: self.dialect_handler.namespace.clone(),
-            range: inclusive(start, end, self.frontend.service.limits().key_bytes),
+            range: inclusive(start, end, self.frontend.service.store().limits().key_bytes),
             ..RangeQuery::default()
         };
         render::range(&self.frontend.service, query, shape).await

@@ -88,9 +88,9 @@ async fn route(call: &mut Call<'_>) -> DialectReply {
         }
         path => match key_of(path) {
             Ok(Some(key)) => {
-                let begin = call.frontend.service.clock().monotonic();
+                let begin = call.frontend.service.store().clock().monotonic();
                 let answer = handle_key(call, key).await;
-                let end = call.frontend.service.clock().monotonic();
+                let end = call.frontend.service.store().clock().monotonic();
                 let elapsed = end.saturating_sub(begin);
                 let counters = &call.dialect_handler.counters;
                 counters.record_request(call.op, call.method(), &answer, elapsed);
@@ -203,7 +203,7 @@ fn escape(path: &[u8]) -> String {
 async fn metrics_page(call: &Call<'_>) -> DialectReply {
     let metrics = std::sync::Arc::clone(&call.frontend.metrics);
     let dialect_metrics = call.dialect_handler.counters.page();
-    let page = call.frontend.service.blocking(move || {
+    let page = call.frontend.service.store().blocking(move || {
         let internal =
             |e: std::fmt::Error| firn_service::error::Error::new(Code::Internal, e.to_string());
         Ok(dialect_metrics.map_err(internal)? + &metrics.prometheus_page().map_err(internal)?)

@@ -68,7 +68,7 @@ impl GrpcFrontend {
             let frontend = identified.as_ref().unwrap_or(frontend);
             method.requirement.check(frontend.service.caller())?;
             if method.requirement != Requirement::Open && !matches!(method.op, "stats" | "verify") {
-                frontend.core.require_belonging()?;
+                frontend.core.shards().members.require_belonging()?;
             }
             let work = self.dispatch(frontend, parts, body, method, &running);
             match deadline {
@@ -108,7 +108,7 @@ impl GrpcFrontend {
             running.set_code("ok");
             return Ok(reply.map_or_else(Status::into_http, |reply| reply.map(CallBody::Stream)));
         }
-        let limits = frontend.core.limits();
+        let limits = frontend.core.store().limits();
         let (code, name, limit) = match method.size {
             _ if method.requirement == Requirement::Open => (
                 Code::BodyTooLarge,

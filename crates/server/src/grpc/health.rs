@@ -58,7 +58,7 @@ async fn status(frontend: &HttpFrontend) -> ServingStatus {
     let core = frontend.core.clone();
     let cluster = frontend.cluster.clone();
     let probe = move || Ok(health::ready(&core, cluster.as_deref()));
-    let checks = frontend.core.blocking(probe).await;
+    let checks = frontend.core.store().blocking(probe).await;
     match checks {
         Ok(checks) if checks.iter().all(|check| check.failure.is_none()) => ServingStatus::Serving,
         _ => ServingStatus::NotServing,
@@ -110,7 +110,7 @@ impl Health for Probe {
                 }
                 tokio::select! {
                     () = sender.closed() => return,
-                    () = frontend.core.draining() => {}
+                    () = frontend.core.store().draining() => {}
                     () = tokio::time::sleep(INTERVAL) => {}
                 }
             }

@@ -50,7 +50,7 @@ pub(crate) fn consistency(number: i32) -> Result<Consistency> {
 
 fn durability(service: &Service, number: i32) -> Result<EngineDurability> {
     Ok(match Durability::try_from(number) {
-        Ok(Durability::Unspecified) => service.default_durability(),
+        Ok(Durability::Unspecified) => service.store().default_durability(),
         Ok(Durability::Sync) => EngineDurability::Sync,
         Ok(Durability::Buffered) => EngineDurability::Buffered,
         Err(_) => {
@@ -93,6 +93,7 @@ fn expiry(service: &Service, requested: Option<Expiry>) -> Result<Option<Service
         None => None,
         Some(Expiry::TtlMs(ms)) => Some(
             service
+                .store()
                 .expiry_of(Duration::from_millis(ms))
                 .map_err(|e| e.about("ttl_ms"))?,
         ),
@@ -215,7 +216,7 @@ pub(crate) async fn batch(
 ) -> Result<BatchResponse> {
     let service = &frontend.service;
     let durability = durability(service, request.durability)?;
-    let max_ops = service.limits().batch_ops;
+    let max_ops = service.store().limits().batch_ops;
     let name = "limits.batch_ops";
     firn_service::limits::within(Code::LimitExceeded, name, max_ops, request.ops.len() as u64)?;
     let mut ops = Vec::with_capacity(request.ops.len());

@@ -164,12 +164,13 @@ pub(crate) async fn status(frontend: &RequestHandler, query: Option<&str>) -> Re
     let mut status = StatusReply::default();
     status.cluster = frontend.cluster.as_ref().map(|cluster| cluster.health());
     if let Some(cluster) = &mut status.cluster
-        && frontend.service.is_sharded()
+        && frontend.service.store().is_sharded()
     {
         let core = frontend.core.clone();
         status.shards_down = frontend
             .core
-            .blocking(move || Ok(core.shards_down()))
+            .store()
+            .blocking(move || Ok(core.shards().admin.shards_down()))
             .await?;
         shard_health::include_shards_down(cluster, &status.shards_down);
     }

@@ -70,11 +70,11 @@ fn translate(service: &Core, op: BatchOp) -> Result<Op> {
             return Err(Error::invalid("ttl and expires_at_ms exclude each other"));
         }
         (Some(Ttl::Seconds(seconds)), None) => {
-            Some(service.expiry_of(Duration::from_secs(*seconds))?)
+            Some(service.store().expiry_of(Duration::from_secs(*seconds))?)
         }
         (Some(Ttl::Text(ttl)), None) => {
             let ttl = duration::parse(ttl).map_err(|e| Error::invalid(format!("ttl: {e}")))?;
-            Some(service.expiry_of(ttl)?)
+            Some(service.store().expiry_of(ttl)?)
         }
         (None, Some(ms)) => Some(checked_expiry(ms)?),
         (None, None) => None,

@@ -95,11 +95,11 @@ pub(crate) async fn receive(
     name: &str,
     limit: u64,
 ) -> Result<Received> {
-    let begin = service.clock().monotonic();
+    let begin = service.store().clock().monotonic();
     let received = receive_all(service, body, idle_timeout, code, name, limit).await;
-    body.client_wait += service.clock().monotonic().saturating_sub(begin);
+    body.client_wait += service.store().clock().monotonic().saturating_sub(begin);
     let received = received?;
-    match service.access().renewed(service.caller())? {
+    match service.store().access().renewed(service.caller())? {
         Some(now) if !now.covers(service.caller()) => Err(Error::denied(format!(
             "the permissions of {} changed while the request was received; nothing was done: send it again",
             now.name()
@@ -146,7 +146,7 @@ async fn receive_all(
         if total > limit {
             return Err(Error::limit(code, name, limit, total));
         }
-        match service.budget().reserve_body(data.len()) {
+        match service.store().budget().reserve_body(data.len()) {
             Ok(permit) => match received.permits.last_mut() {
                 Some(first) => first.merge(permit),
                 None => received.permits.push(permit),
@@ -247,7 +247,7 @@ impl ReplyBody {
             Kind::Chunks(chunks) => chunks.ready_bytes(),
             Kind::Stream(_) | Kind::Task(_) => 0,
         };
-        self.reservation = service.budget().reserve_reply(bytes)?;
+        self.reservation = service.store().budget().reserve_reply(bytes)?;
         Ok(())
     }
 

@@ -52,13 +52,14 @@ impl RequestHandler {
     /// The service for Redis commands, with the permissions that the caller has on the RESP port.
     pub(crate) fn for_commands(&self) -> Service {
         let caller = self.service.caller().clone();
-        self.core.serve(self.core.access().for_commands(caller))
+        self.core
+            .serve(self.core.store().access().for_commands(caller))
     }
 
     /// Returns the caller for a request without credentials: the user named in the client certificate, or else the
     /// listener's user.
     fn caller_without_credentials(&self) -> Option<Caller> {
-        let access = self.core.access();
+        let access = self.core.store().access();
         let by_certificate = self
             .certificate_name
             .as_deref()
@@ -76,9 +77,9 @@ impl RequestHandler {
         headers: &HeaderMap,
         from: &Client,
     ) -> Result<Option<Arc<Self>>> {
-        let access = self.core.access();
+        let access = self.core.store().access();
         if !access.is_loaded() {
-            self.core.wait_for_users().await?;
+            self.core.store().wait_for_users().await?;
         }
         if !access.is_on() {
             // A connection opened before access control was known to be off still has an unauthenticated caller.

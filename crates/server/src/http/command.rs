@@ -43,7 +43,7 @@ pub(crate) async fn command(
         out.push(b'}');
         Ok(out)
     };
-    let out = frontend.service.blocking(render).await?;
+    let out = frontend.service.store().blocking(render).await?;
     Ok(json_bytes(StatusCode::OK, out))
 }
 

@@ -70,7 +70,7 @@ impl RequestHandler {
         let client = activity.client();
         let running = Request::begin(core, metrics, activity, "http", slow, parts.uri.clone());
         let (admitted, bucket) = rate::admit(&self.service, parts.uri.path(), &client);
-        let store = self.core.store_name();
+        let store = self.core.shards().router.store_name();
         let mut is_misrouted = false;
         let admitted = routing::check_store(&parts.headers, store.as_deref()).and(admitted);
         let answer = match admitted {
@@ -118,7 +118,7 @@ impl RequestHandler {
         self.allowed_origins
             .add_headers(&parts, reply.headers_mut());
         if let Some(bucket) = bucket {
-            rate::describe(bucket, self.service.limits(), reply.headers_mut());
+            rate::describe(bucket, self.service.store().limits(), reply.headers_mut());
         }
         if let Some(store) = store {
             routing::describe(store, is_misrouted, reply.headers_mut());
@@ -157,7 +157,9 @@ impl RequestHandler {
         let is_open = match need {
             Some(Requirement::Open) => true,
             // Operators need metrics while a node is catching up and has not loaded its users yet.
-            Some(Requirement::Metrics) => self.has_open_metrics || !self.core.access().is_loaded(),
+            Some(Requirement::Metrics) => {
+                self.has_open_metrics || !self.core.store().access().is_loaded()
+            }
             _ => false,
         };
         if is_open {
@@ -205,7 +207,7 @@ impl RequestHandler {
         }
         running.set_op(target.op(&parts.method));
         if !is_for_operators(target) {
-            self.core.require_belonging()?;
+            self.core.shards().members.require_belonging()?;
         }
         if let Some(reply) = redirect(self, parts, target)? {
             return Ok(reply);
@@ -286,6 +288,7 @@ impl RequestHandler {
         let cluster = self.cluster.clone();
         let mut checks = self
             .service
+            .store()
             .blocking(move || Ok(health::ready(&core, cluster.as_deref())))
             .await?;
         checks.retain(|check| {
@@ -315,6 +318,7 @@ impl RequestHandler {
         let is_openmetrics = kv::accepts(parts, "application/openmetrics-text");
         let page = self
             .service
+            .store()
             .blocking(move || {
                 let page = if is_openmetrics {
                     metrics.page()
@@ -369,10 +373,12 @@ fn redirect(frontend: &HttpFrontend, parts: &Parts, target: Target<'_>) -> Resul
         return Ok(None);
     };
     let location = match target {
-        Target::Key { ns, key } if frontend.core.shard_identity().is_some() => {
+        Target::Key { ns, key } if frontend.core.shards().members.shard_identity().is_some() => {
             let is_base64 = pairs.any(|pair| pair == "key_enc=base64url");
             frontend
                 .core
+                .shards()
+                .router
                 .locate_key(&namespace(ns)?, &key_of(key, is_base64)?)
         }
         _ => KeyLocation::OwnCluster,

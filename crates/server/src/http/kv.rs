@@ -79,14 +79,14 @@ pub(crate) async fn put(
     let durability = params.durability(&frontend.service)?;
     let expiry = match (params.ttl()?, params.parsed("expires_at", unix_seconds)?) {
         (Some(_), Some(_)) => return Err(Error::invalid("ttl and expires_at exclude each other")),
-        (Some(ttl), None) => Some(frontend.service.expiry_of(ttl)?),
+        (Some(ttl), None) => Some(frontend.service.store().expiry_of(ttl)?),
         (None, Some(ms)) => Some(checked_expiry(ms)?),
         (None, None) => None,
     };
     let condition = condition(parts)?;
     let key = key_of(raw, params.keys_are_base64()?)?;
-    firn_service::limits::key(frontend.service.limits(), &key)?;
-    let limit = frontend.service.limits().value_bytes;
+    firn_service::limits::key(frontend.service.store().limits(), &key)?;
+    let limit = frontend.service.store().limits().value_bytes;
     let code = Code::ValueTooLarge;
     let name = "limits.value_bytes";
     let mut value = receive(

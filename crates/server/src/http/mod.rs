@@ -113,7 +113,7 @@ impl HttpFrontend {
 
     /// Returns whether the `Host` header must name this machine. See [`origin`].
     pub(crate) fn is_local(&self) -> bool {
-        self.local && !self.core.access().is_on()
+        self.local && !self.core.store().access().is_on()
     }
 }
 
@@ -135,7 +135,7 @@ impl RequestHandler {
         user: Option<Arc<str>>,
     ) -> Self {
         // Without access control, every client has all permissions.
-        let caller = if frontend.core.access().is_on() {
+        let caller = if frontend.core.store().access().is_on() {
             Caller::unauthenticated()
         } else {
             Caller::UNRESTRICTED
@@ -155,13 +155,14 @@ impl RequestHandler {
     /// log are those of the Raft log.
     pub(crate) async fn stats(&self) -> Result<StatsReply> {
         let mut stats = self.service.stats().await?;
-        let uptime = self.service.clock().monotonic();
+        let uptime = self.service.store().clock().monotonic();
         let uptime = uptime.saturating_sub(self.started);
         stats.uptime_ms = u64::try_from(uptime.as_millis()).unwrap_or(u64::MAX);
         stats.connections = u64::try_from(self.metrics.connections.get()).unwrap_or(0);
         if let Some(cluster) = self.cluster.clone() {
             let log = self
                 .service
+                .store()
                 .blocking(move || Ok(cluster.node().stats().log))
                 .await?;
             let figures = [
@@ -193,7 +194,7 @@ impl RequestHandler {
         body: &mut Upload,
         handle: impl FnOnce(&Core, T) -> Result<U> + Send + 'static,
     ) -> Result<(U, Received)> {
-        let limit = self.service.limits().body_bytes;
+        let limit = self.service.store().limits().body_bytes;
         let code = Code::BodyTooLarge;
         let name = "limits.body_bytes";
         let body_timeout = self.body_timeout;

@@ -23,7 +23,7 @@ pub(crate) async fn answer(frontend: &RequestHandler) -> Result<Reply> {
         "admin": caller.is_admin(),
         "grants": grants.collect::<Vec<_>>(),
         "denied_commands": denied.map(|command| command.name).collect::<Vec<_>>(),
-        "users_in_file": caller.is_admin() && frontend.core.access().is_from_file(),
+        "users_in_file": caller.is_admin() && frontend.core.store().access().is_from_file(),
     });
     Ok(crate::http::json(StatusCode::OK, &body))
 }

@@ -133,7 +133,7 @@ impl<'a> Params<'a> {
             "buffered" => Ok(Durability::Buffered),
             _ => Err(format!("{text:?} is neither sync nor buffered")),
         });
-        Ok(requested?.unwrap_or_else(|| service.default_durability()))
+        Ok(requested?.unwrap_or_else(|| service.store().default_durability()))
     }
 
     pub(crate) fn consistency(&self) -> Result<Consistency> {

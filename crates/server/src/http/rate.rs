@@ -32,7 +32,7 @@ pub(crate) fn admit(
     match service.admit(client) {
         Ok(bucket) => (Ok(()), bucket),
         Err(refused) => {
-            let empty_bucket = empty_bucket(&refused, service.limits());
+            let empty_bucket = empty_bucket(&refused, service.store().limits());
             (Err(refused), Some(empty_bucket))
         }
     }

@@ -49,7 +49,7 @@ impl Request {
     ) -> Arc<Self> {
         activity.busy();
         metrics.in_flight.inc();
-        let begin = service.clock().monotonic();
+        let begin = service.store().clock().monotonic();
         // A request that is dropped before it has a reply was cancelled by the client.
         let outcome = Outcome {
             op: "other",
@@ -121,7 +121,7 @@ impl Request {
     }
 
     fn now(&self) -> Duration {
-        self.service.clock().monotonic()
+        self.service.store().clock().monotonic()
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Outcome> {

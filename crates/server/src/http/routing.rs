@@ -28,7 +28,11 @@ pub(crate) fn is_misrouted(service: &Service, request: &HeaderMap) -> bool {
     let judge = || {
         let (namespace, key) = request.get(ROUTE)?.to_str().ok()?.split_once('/')?;
         let namespace = String::from_utf8(percent_decode(namespace).ok()?).ok()?;
-        Some(service.is_misrouted(&namespace, &percent_decode(key).ok()?))
+        Some(service.shards().router.is_misrouted(
+            service.caller(),
+            &namespace,
+            &percent_decode(key).ok()?,
+        ))
     };
     judge().unwrap_or(false)
 }

@@ -70,45 +70,57 @@ pub(crate) async fn answer(
     let service = &frontend.service;
     let ok = StatusCode::OK;
     let namespace = params.text("ns")?.unwrap_or(DEFAULT_NAMESPACE);
+    let shards = service.shards();
+    let caller = service.caller();
     Ok(match route {
         ShardRoute::Status => {
-            let mut status = service.shard_status().await?;
+            let mut status = shards.admin.shard_status(caller).await?;
             shard_health::add_to(&frontend.core, &mut status.shards).await;
             json(ok, &status)
         }
         ShardRoute::Map => {
-            let caller = service.clone();
-            json(ok, &service.blocking(move || caller.shard_map()).await?)
+            let service = service.clone();
+            let map = move || service.shards().router.shard_map(service.caller());
+            json(ok, &frontend.core.store().blocking(map).await?)
         }
         ShardRoute::Owner => {
-            let shard = service.key_owner(namespace, &key(&params)?).await?;
+            let shard = shards
+                .admin
+                .key_owner(caller, namespace, &key(&params)?)
+                .await?;
             json(ok, &serde_json::json!({ "shard": shard }))
         }
-        ShardRoute::Enable => json(ok, &service.enable_shards().await?),
+        ShardRoute::Enable => json(ok, &shards.admin.enable_shards(caller).await?),
         ShardRoute::Disable => {
-            service.disable_shards().await?;
+            shards.admin.disable_shards(caller).await?;
             empty(StatusCode::NO_CONTENT)
         }
         ShardRoute::Balance => {
             let BalanceBody { enabled } = read(frontend, body).await?;
-            json(ok, &service.set_balancing(enabled).await?)
+            json(ok, &shards.balancer.set_balancing(caller, enabled).await?)
         }
         ShardRoute::ForceRemove => {
             let ForceRemoveBody { shard, dry_run } = read(frontend, body).await?;
-            json(ok, &service.force_remove_shard(shard, dry_run).await?)
+            json(
+                ok,
+                &shards
+                    .repairer
+                    .force_remove_shard(caller, shard, dry_run)
+                    .await?,
+            )
         }
-        ShardRoute::Repair => json(ok, &service.repair_shards().await?),
+        ShardRoute::Repair => json(ok, &shards.repairer.repair_shards(caller).await?),
         ShardRoute::Add => {
             let AddBody { address } = read(frontend, body).await?;
             json(ok, &cluster.add_shard(service, &address).await?)
         }
         ShardRoute::Remove => {
             let ShardBody { shard } = read(frontend, body).await?;
-            json(ok, &service.remove_shard(shard).await?)
+            json(ok, &shards.admin.remove_shard(caller, shard).await?)
         }
         ShardRoute::Drain => {
             let ShardBody { shard } = read(frontend, body).await?;
-            let jobs = service.drain_shard(shard).await?;
+            let jobs = shards.mover.drain_shard(caller, shard).await?;
             json(ok, &serde_json::json!({ "jobs": jobs }))
         }
         ShardRoute::Moves if starts_move => {
@@ -117,18 +129,21 @@ pub(crate) async fn answer(
                 text.parse().map_err(wrong)
             })?;
             let to = to.ok_or_else(|| Error::invalid("to: the target shard is required"))?;
-            let job = service.start_move(namespace, params.range()?, to).await?;
+            let job = shards
+                .mover
+                .start_move(caller, namespace, params.range()?, to)
+                .await?;
             json(StatusCode::CREATED, &job)
         }
         ShardRoute::Moves => {
-            let jobs = service.move_jobs().await?;
+            let jobs = shards.mover.move_jobs(caller).await?;
             json(ok, &serde_json::json!({ "jobs": jobs }))
         }
         ShardRoute::Cancel => {
             let JobBody { job } = read(frontend, body).await?;
-            json(ok, &service.cancel_move(job).await?)
+            json(ok, &shards.mover.cancel_move(caller, job).await?)
         }
-        ShardRoute::Check => json(ok, &service.check_shards().await?),
+        ShardRoute::Check => json(ok, &shards.admin.check_shards(caller).await?),
         ShardRoute::Candidate => json(ok, &cluster.shard_candidate(service, &parts.headers).await?),
         ShardRoute::Join => {
             let invitation: Invitation = read(frontend, body).await?;

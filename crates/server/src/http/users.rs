@@ -146,7 +146,7 @@ async fn put(frontend: &RequestHandler, name: &str, body: &mut Upload) -> Result
             let user = frontend.service.users().await?.user.remove(name);
             let existing = user.map(|user| user.passwords).unwrap_or_default();
             let hash = move || secret::reuse_or_hash(password.as_bytes(), &existing);
-            Some(frontend.core.blocking(hash).await?)
+            Some(frontend.core.store().blocking(hash).await?)
         }
         None => None,
     };

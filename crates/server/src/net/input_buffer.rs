@@ -109,7 +109,8 @@ impl InputBuffer {
     fn writable_chunk(&mut self) -> Option<&mut Chunk> {
         let has_capacity = |chunk: &Chunk| chunk.bytes.len() < chunk.bytes.capacity();
         if !self.chunks.back().is_some_and(has_capacity) {
-            let max_bytes = usize::try_from(self.service.limits().body_bytes).unwrap_or(usize::MAX);
+            let max_bytes =
+                usize::try_from(self.service.store().limits().body_bytes).unwrap_or(usize::MAX);
             let (bytes, reservation) = match self.chunks.front() {
                 None => (FIRST_CHUNK_BYTES, None),
                 Some(first) => {
@@ -119,7 +120,13 @@ impl InputBuffer {
                     }
                     (
                         CHUNK_BYTES,
-                        Some(self.service.budget().reserve_body(CHUNK_BYTES).ok()?),
+                        Some(
+                            self.service
+                                .store()
+                                .budget()
+                                .reserve_body(CHUNK_BYTES)
+                                .ok()?,
+                        ),
                     )
                 }
             };

@@ -345,7 +345,7 @@ fn rules(user: &User) -> Vec<String> {
 fn all_users(s: &mut Session) -> Result<BTreeMap<String, User>, CommandError> {
     let service = s.service().clone();
     let mut users = wait(s, service.users())?.user.clone();
-    if !s.shared.core.access().is_on() {
+    if !s.shared.core.store().access().is_on() {
         users.entry("default".into()).or_insert_with(|| User {
             nopass: true,
             keys: vec!["~*".into()],
@@ -361,7 +361,12 @@ fn all_users(s: &mut Session) -> Result<BTreeMap<String, User>, CommandError> {
             user.commands = vec!["+@all".into()];
         }
     }
-    let is_configured = service.access().configured().default_password.is_some();
+    let is_configured = service
+        .store()
+        .access()
+        .configured()
+        .default_password
+        .is_some();
     if is_configured && let Some(user) = users.get_mut("default") {
         user.commands = vec!["+@all".into()];
         // `~* +@all` includes them.
@@ -494,7 +499,7 @@ pub(crate) fn genpass(s: &mut Session, args: Args<'_>) -> CommandResult {
 
 pub(crate) fn dryrun(s: &mut Session, args: Args<'_>) -> CommandResult {
     let name = text(args.get(2))?;
-    let Some(caller) = s.shared.core.access().for_dry_run(name) else {
+    let Some(caller) = s.shared.core.store().access().for_dry_run(name) else {
         return Err(command_error_with(format!("ERR User '{name}' not found")));
     };
     let inner = args.from(3);
@@ -533,11 +538,13 @@ pub(crate) fn dryrun(s: &mut Session, args: Args<'_>) -> CommandResult {
 }
 
 pub(crate) fn reload(s: &mut Session, _: Args<'_>) -> CommandResult {
-    Err(command_error(if s.shared.core.access().is_from_file() {
-        "ERR the server never writes the users file; edit it, then send SIGHUP to reload it"
-    } else {
-        "ERR This Redis instance is not configured to use an ACL file. You may want to specify users via the ACL SETUSER command and then issue a CONFIG REWRITE (assuming you have a Redis configuration file set) in order to store users in the Redis configuration."
-    }))
+    Err(command_error(
+        if s.shared.core.store().access().is_from_file() {
+            "ERR the server never writes the users file; edit it, then send SIGHUP to reload it"
+        } else {
+            "ERR This Redis instance is not configured to use an ACL file. You may want to specify users via the ACL SETUSER command and then issue a CONFIG REWRITE (assuming you have a Redis configuration file set) in order to store users in the Redis configuration."
+        },
+    ))
 }
 
 #[cfg(test)]

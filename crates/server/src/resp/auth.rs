@@ -12,6 +12,7 @@ use crate::resp::shared::Shared;
 pub(crate) fn log_in_by_certificate(shared: &Shared, client: &Client) -> Option<Caller> {
     shared
         .core
+        .store()
         .access()
         .log_in_by_name(client.certificate_name.as_deref()?)
 }

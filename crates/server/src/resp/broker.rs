@@ -70,9 +70,9 @@ impl Subscriptions {
 impl Broker {
     /// A broker whose lagging subscribers leave a quarter of the server's budget to requests.
     pub(crate) fn within_budget(core: &Core) -> Self {
-        let max_used_bytes = core.limits().inflight_bytes / 4 * 3;
+        let max_used_bytes = core.store().limits().inflight_bytes / 4 * 3;
         Self {
-            budget: Some((core.budget().clone(), max_used_bytes)),
+            budget: Some((core.store().budget().clone(), max_used_bytes)),
             ..Self::default()
         }
     }

@@ -79,7 +79,7 @@ pub(crate) fn reset(s: &mut Session, _: Args<'_>) -> CommandResult {
     stop_listening(s);
     s.reset_caller();
     s.select(0);
-    s.durability = s.service().default_durability();
+    s.durability = s.service().store().default_durability();
     s.consistency.stale = false;
     s.reply_mode = ReplyMode::On;
     s.client.names.lock().name.clear();
@@ -104,7 +104,7 @@ fn set_proto(s: &mut Session, proto: Proto) {
 
 /// Authenticates the client. With access control off, only `default` exists, as in Redis without a password.
 fn log_in(s: &mut Session, user: &[u8], password: &[u8]) -> SessionResult {
-    if s.shared.core.access().is_on() {
+    if s.shared.core.store().access().is_on() {
         return s.log_in(Credentials::Password {
             user: text(user),
             password: password.to_vec(),
@@ -118,7 +118,7 @@ fn log_in(s: &mut Session, user: &[u8], password: &[u8]) -> SessionResult {
 
 pub(crate) fn auth(s: &mut Session, args: Args<'_>) -> SessionResult {
     match args.len() {
-        2 if !s.shared.core.access().is_on() => Err(command_error(
+        2 if !s.shared.core.store().access().is_on() => Err(command_error(
             "ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?",
         ).into()),
         2 | 3 => {
@@ -164,7 +164,7 @@ pub(crate) fn hello(s: &mut Session, args: Args<'_>) -> SessionResult {
             }
             _ => {
                 // With access control on, do not echo the argument: it may be a misplaced password.
-                let option = if s.shared.core.access().is_on() {
+                let option = if s.shared.core.store().access().is_on() {
                     format!("(argument {at})")
                 } else {
                     text(args.get(at))
@@ -257,7 +257,7 @@ pub(crate) fn setinfo(s: &mut Session, args: Args<'_>) -> CommandResult {
 pub(crate) fn info(s: &mut Session, _: Args<'_>) -> CommandResult {
     let line = s
         .client
-        .line(s.service().clock().monotonic(), &s.shared.names);
+        .line(s.service().store().clock().monotonic(), &s.shared.names);
     s.out.verbatim(&line);
     Ok(())
 }
@@ -286,7 +286,7 @@ pub(crate) fn list(s: &mut Session, args: Args<'_>) -> CommandResult {
         }
         _ => return Err(SYNTAX),
     }
-    let now = s.service().clock().monotonic();
+    let now = s.service().store().clock().monotonic();
     let mut page = String::new();
     for client in s.shared.clients.lock().values() {
         let wanted = kind.as_deref().is_none_or(|kind| kind == client.kind())
@@ -340,7 +340,9 @@ pub(crate) fn kill(s: &mut Session, args: Args<'_>) -> CommandResult {
                 let kind = client_type(&value)?;
                 chosen.retain(|c| c.kind() == kind);
             }
-            b"user" if s.shared.core.access().is_on() => chosen.retain(|c| c.user() == value),
+            b"user" if s.shared.core.store().access().is_on() => {
+                chosen.retain(|c| c.user() == value)
+            }
             b"user" if value == DEFAULT_USER => {}
             b"user" => return Err(command_error_with(format!("ERR No such user '{value}'"))),
             b"maxage" => {
@@ -348,7 +350,7 @@ pub(crate) fn kill(s: &mut Session, args: Args<'_>) -> CommandResult {
                 if age <= 0 {
                     return Err(command_error("ERR maxage should be greater than 0"));
                 }
-                let now = s.service().clock().monotonic();
+                let now = s.service().store().clock().monotonic();
                 chosen.retain(|c| now.saturating_sub(c.since).as_secs() as i64 >= age);
             }
             b"skipme" => match value.to_lowercase().as_str() {
@@ -416,7 +418,7 @@ pub(crate) fn pause(s: &mut Session, args: Args<'_>) -> CommandResult {
         b"write" => false,
         _ => return Err(command_error("ERR CLIENT PAUSE mode must be WRITE or ALL")),
     };
-    let time = s.service().clock().monotonic().saturating_add(time);
+    let time = s.service().store().clock().monotonic().saturating_add(time);
     s.shared.pause.set(Some(Until { time, pauses_reads }));
     // Wake blocked clients, so that they leave their queues.
     s.shared

@@ -239,7 +239,13 @@ impl Connection {
             let capacity = self.buffer.capacity();
             if capacity > FREE_BYTES {
                 self.permit = None;
-                self.permit = Some(self.session.service().budget().reserve_body(capacity)?);
+                self.permit = Some(
+                    self.session
+                        .service()
+                        .store()
+                        .budget()
+                        .reserve_body(capacity)?,
+                );
             }
         }
         Ok(())
@@ -276,7 +282,7 @@ pub(crate) async fn serve_connection(
     let socket = stream.socket();
     let addresses = (name(socket.peer_addr()), name(socket.local_addr()));
     let (mailbox, inbox) = mpsc::unbounded_channel();
-    let now = shared.core.clock().monotonic();
+    let now = shared.core.store().clock().monotonic();
     let id = shared.next_client();
     let certificate_name = stream.certificate_name();
     let client = Arc::new(Client::new(id, addresses, certificate_name, now, mailbox));
@@ -286,14 +292,14 @@ pub(crate) async fn serve_connection(
         client: Arc::clone(&client),
         _slot: slot,
     };
-    if shared.core.is_draining() {
+    if shared.core.store().is_draining() {
         client.send(ClientMessage::Drain);
     }
     let parser = Parser::new(shared.max_bulk, shared.max_request);
     let input_buffer = InputBuffer::new(shared.core.clone());
-    if !shared.core.access().is_loaded() {
+    if !shared.core.store().access().is_loaded() {
         // After a timeout the client is unauthenticated, and its commands get `NOAUTH`.
-        let _ = shared.core.wait_for_users().await;
+        let _ = shared.core.store().wait_for_users().await;
     }
     let table: &Table = match shared.sentinel() {
         Some(_) => &sentinel_table::COMMANDS,
@@ -367,7 +373,7 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
                     connection.session.settle().await;
                     let (stale, at_least) = connection.session.read_point();
                     let service = connection.session.service().clone();
-                    let point = service.read_barrier(stale, at_least).await;
+                    let point = service.store().read_barrier(stale, at_least).await;
                     let session = &mut connection.session;
                     session.barrier_done(point);
                     if session.caching.tracking.is_some() && session.multi.executed.is_none() {

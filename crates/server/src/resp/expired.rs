@@ -48,7 +48,7 @@ struct Expiries {
 impl Expiries {
     fn of(service: &Service) -> Self {
         Self {
-            databases: service.database_count(),
+            databases: service.redis().database_count(),
             ..Self::default()
         }
     }
@@ -150,7 +150,7 @@ async fn begin(shared: &Shared) -> Result<Feed<Expiries>> {
 }
 
 async fn add_existing_keys(service: &Service, all: &mut Expiries) -> Result<()> {
-    for db in 0..service.database_count() {
+    for db in 0..service.redis().database_count() {
         let query = RangeQuery {
             namespace: database_name(db),
             keys_only: true,
@@ -194,21 +194,21 @@ async fn follow(shared: &Shared, mut feed: Feed<Expiries>, task: &Task) -> Resul
             .notifications
             .expired_from
             .store(0, Ordering::Relaxed);
-        let now_ms = core.time_ms();
+        let now_ms = core.store().time_ms();
         let mut is_due = feed.sink.due.first().is_some_and(|(at, _)| *at <= now_ms);
         // A node that lags must not report a key whose expiry was postponed.
-        if is_due && core.read_barrier(false, None).await.is_err() {
+        if is_due && core.store().read_barrier(false, None).await.is_err() {
             is_due = false;
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        let newest = core.engine().last_seqno().0;
+        let newest = core.store().engine().last_seqno().0;
         feed.sink.bytes = 0;
         let fill = move || {
             feed.fill(CHUNK_BYTES)
                 .map(|is_caught_up| (feed, is_caught_up))
         };
         let is_caught_up;
-        (feed, is_caught_up) = core.blocking(fill).await?;
+        (feed, is_caught_up) = core.store().blocking(fill).await?;
         if is_due && (is_caught_up || feed.progress() >= newest) {
             feed.sink
                 .take(now_ms)
@@ -220,7 +220,7 @@ async fn follow(shared: &Shared, mut feed: Feed<Expiries>, task: &Task) -> Resul
         }
         let next = feed.sink.due.first().map_or(u64::MAX, |(at, _)| *at);
         task.skip();
-        let delay = Duration::from_millis(next.saturating_sub(core.time_ms()).max(1));
+        let delay = Duration::from_millis(next.saturating_sub(core.store().time_ms()).max(1));
         tokio::select! {
             () = feed.changed() => {}
             () = tokio::time::sleep(delay.min(POLL_INTERVAL)) => {}
@@ -242,11 +242,13 @@ async fn follow_shards(shared: &Shared, task: &Task) -> Result<()> {
     let mut checked_at = None;
     // The keys of an unreachable shard stay due, and are not checked again before this time.
     let mut next_check_ms = 0;
-    while is_wanted(shared) && core.is_sharded() {
+    while is_wanted(shared) && core.store().is_sharded() {
         notifications.expired_from.store(0, Ordering::Relaxed);
         let first_due = |expiries: &Expiries| expiries.due.first().map_or(u64::MAX, |(at, _)| *at);
-        if checked_at.is_none() && first_due(&feed.sink).max(next_check_ms) <= core.time_ms() {
-            checked_at = Some(core.time_ms());
+        if checked_at.is_none()
+            && first_due(&feed.sink).max(next_check_ms) <= core.store().time_ms()
+        {
+            checked_at = Some(core.store().time_ms());
             feed.begin_catching_up(false);
         }
         feed.sink.bytes = 0;
@@ -267,7 +269,7 @@ async fn follow_shards(shared: &Shared, task: &Task) -> Result<()> {
         task.skip();
         let next = first_due(&feed.sink).max(next_check_ms);
         let delay = match checked_at {
-            None => Duration::from_millis(next.saturating_sub(core.time_ms()).max(1)),
+            None => Duration::from_millis(next.saturating_sub(core.store().time_ms()).max(1)),
             Some(_) => POLL_INTERVAL,
         };
         tokio::select! {
@@ -289,7 +291,7 @@ pub(crate) async fn run(shared: Arc<Shared>, mut phase: Receiver<Phase>, task: T
                 task.skip();
                 continue;
             }
-            let followed = if shared.core.is_sharded() {
+            let followed = if shared.core.store().is_sharded() {
                 follow_shards(&shared, &task).await
             } else {
                 async { follow(&shared, begin(&shared).await?, &task).await }.await

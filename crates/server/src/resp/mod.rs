@@ -122,7 +122,7 @@ impl RespFrontend {
             names,
         ));
         let receiver = relayed::Receiver(Arc::downgrade(&shared));
-        shared.core.set_subscribers(receiver);
+        shared.core.redis().set_subscribers(receiver);
         Self {
             listener,
             shared,
@@ -244,14 +244,14 @@ fn spawn_sentinel_tasks(shared: &Arc<Shared>, phase: &watch::Receiver<Phase>) {
 /// Wakes all connections when users change. A subscriber runs no commands, so it would not notice otherwise. Closes
 /// them when the node stops belonging to its store.
 async fn watch_user_changes(shared: Arc<Shared>, mut phase: watch::Receiver<Phase>) {
-    let mut generation = shared.core.access().generation();
+    let mut generation = shared.core.store().access().generation();
     loop {
         tokio::select! {
             () = reached(&mut phase, Phase::Draining) => return,
-            () = shared.core.access().changed_since(generation) => {}
-            () = shared.core.standing().dismissed() => drain_all(&shared, true),
+            () = shared.core.store().access().changed_since(generation) => {}
+            () = shared.core.store().standing().dismissed() => drain_all(&shared, true),
         }
-        let now = shared.core.access().generation();
+        let now = shared.core.store().access().generation();
         if std::mem::replace(&mut generation, now) != now {
             pubsub::recheck_logins(&shared);
         }

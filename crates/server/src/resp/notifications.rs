@@ -78,7 +78,7 @@ impl Notifications {
     /// The mask of enabled notifications.
     #[inline]
     pub(crate) fn enabled(&self) -> u32 {
-        self.core.notify_flags()
+        self.core.redis().notify_flags()
     }
 
     /// The current value.
@@ -92,7 +92,7 @@ impl Notifications {
             .setting()
             .stamp
             .saturating_add(1)
-            .max(self.core.clock().unix_ms());
+            .max(self.core.store().clock().unix_ms());
         self.adopt(Setting { stamp, flags });
     }
 
@@ -110,7 +110,7 @@ impl Notifications {
         if enabled & !self.enabled() & notify::EXPIRED != 0 {
             self.collect_expiries();
         }
-        self.core.set_notify_flags(enabled);
+        self.core.redis().set_notify_flags(enabled);
         self.changed.notify_one();
     }
 
@@ -118,7 +118,7 @@ impl Notifications {
     /// the task where to start in the other shards.
     pub(crate) async fn wait_for_collection(&self) {
         for _ in 0..COLLECTION_CHECKS {
-            if !self.core.is_sharded() || self.expired_from.load(Ordering::Relaxed) == 0 {
+            if !self.core.store().is_sharded() || self.expired_from.load(Ordering::Relaxed) == 0 {
                 return;
             }
             self.changed.notify_one();
@@ -129,7 +129,7 @@ impl Notifications {
 
     /// Notes that the expiry of keys written from now on is needed. The task that collects it starts a little later.
     pub(crate) fn collect_expiries(&self) {
-        let next = self.core.engine().last_seqno().0 + 1;
+        let next = self.core.store().engine().last_seqno().0 + 1;
         self.expired_from.store(next, Ordering::Relaxed);
     }
 

@@ -50,7 +50,7 @@ impl Queue {
             .map_or(0, |permit| permit.num_permits());
         let required = total_bytes.next_multiple_of(FREE_BYTES) - FREE_BYTES;
         if required > reserved {
-            let permit = core.budget().reserve_body(required - reserved);
+            let permit = core.store().budget().reserve_body(required - reserved);
             let permit =
                 permit.map_err(|error| command_error_with(format!("OOM {}", error.detail)))?;
             match &mut self.permit {

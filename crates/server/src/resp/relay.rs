@@ -127,7 +127,7 @@ impl Relay {
     /// The links to other shards, after they have been adjusted to the catalog.
     fn distant(&self) -> MutexGuard<'_, Vec<(ShardPeer, Running)>> {
         let mut links = self.distant.lock();
-        let nodes = self.core.nodes_of_other_shards();
+        let nodes = self.core.publisher().nodes_of_other_shards();
         if !links.iter().map(|(node, _)| node).eq(nodes.iter()) {
             let mut old = std::mem::take(&mut *links);
             for node in nodes.iter() {

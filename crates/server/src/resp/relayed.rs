@@ -46,7 +46,7 @@ fn answer_item(shared: &Shared, body: &[u8]) -> Vec<u8> {
             wire::encode_sentinel_address(node, address)
         }
         Some(Query::Cursor(cursor)) => {
-            let after = shared.core.cursors().get(cursor);
+            let after = shared.core.redis().cursors().get(cursor);
             wire::encode_names(Vec::new(), after.as_deref().into_iter())
         }
     }

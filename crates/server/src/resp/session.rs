@@ -243,7 +243,7 @@ impl Session {
             .map(|address| rate_limit::Client::at(address.ip()));
         let mut session = Self {
             stats: CommandStats {
-                clock: service.clock().monotonic(),
+                clock: service.store().clock().monotonic(),
                 counts: Vec::new(),
                 faults: Vec::new(),
                 excluded: Duration::ZERO,
@@ -274,12 +274,12 @@ impl Session {
 
     /// The wall-clock time, in Unix milliseconds.
     pub fn now_ms(&self) -> u64 {
-        self.service().clock().unix_ms()
+        self.service().store().clock().unix_ms()
     }
 
     /// Restarts the command timer, and returns the current monotonic time.
     pub fn start_clock(&mut self) -> Duration {
-        self.stats.clock = self.service().clock().monotonic();
+        self.stats.clock = self.service().store().clock().monotonic();
         self.stats.clock
     }
 
@@ -552,7 +552,7 @@ impl Session {
     ) -> SessionResult {
         let Some(mut command) = self.table.rows.get(usize::from(*row)) else {
             self.fail_queue();
-            return Err(unknown_command(args, self.shared.core.access().is_on()).into());
+            return Err(unknown_command(args, self.shared.core.store().access().is_on()).into());
         };
         if !command.accepts_arity(args.len()) {
             if command.name == "exec" {
@@ -588,7 +588,7 @@ impl Session {
             self.fail_queue();
             return Err(refused.into());
         }
-        if let Err(excluded) = self.shared.core.require_belonging()
+        if let Err(excluded) = self.shared.core.shards().members.require_belonging()
             && !is_for_operators(command)
         {
             self.fail_queue();
@@ -609,7 +609,7 @@ impl Session {
         if self.login.has_refused_select {
             self.require_selected_database(command)?;
         }
-        if self.shared.core.is_full() {
+        if self.shared.core.redis().is_full() {
             self.check_maxmemory(command)?;
         }
         if self.multi.queue.is_some() && !runs_in_multi(command) {
@@ -656,9 +656,9 @@ impl Session {
         let command = &self.table.rows[usize::from(row)];
         self.notify_flags = self.notify_flags_now();
         self.current.has_begun = true;
-        if self.service().needs_read_barrier() {
+        if self.service().store().needs_read_barrier() {
             self.look_up_namespace();
-            if self.caching.tracking.is_some() && self.service().is_sharded() {
+            if self.caching.tracking.is_some() && self.service().store().is_sharded() {
                 self.record_reads(command, args)?;
             }
             let reads = matches!(command.exec_mode, ExecMode::Read | ExecMode::BlockingPool);
@@ -770,7 +770,7 @@ impl Session {
             commit
         });
         let keys = std::mem::take(&mut self.caching.writes.plain_keys);
-        let keys = self.service().is_sharded().then_some(keys);
+        let keys = self.service().store().is_sharded().then_some(keys);
         match commit {
             // Record the write for `NOLOOP`. A local write was already recorded when it was submitted.
             Ok(commit) => drop(
@@ -794,7 +794,7 @@ impl Session {
     /// Whether the outcome of a write is unknown because the leader failed. The connection then closes without a reply:
     /// Redis clients take an error reply as a definite failure, but treat a lost connection as an unknown outcome.
     fn is_outcome_unknown(&self, error: &Error) -> bool {
-        error.code == Code::OutcomeUnknown && self.service().needs_read_barrier()
+        error.code == Code::OutcomeUnknown && self.service().store().needs_read_barrier()
     }
 
     fn close_without_reply(&mut self, error: &Error) {
@@ -833,7 +833,7 @@ impl Session {
 
     /// Requires a read barrier, unless this node has passed one and has applied the connection's writes.
     pub fn require_barrier(&mut self) -> CommandResult {
-        if !self.service().needs_read_barrier() {
+        if !self.service().store().needs_read_barrier() {
             return Ok(());
         }
         if let Some(error) = self.consistency.barrier_error.take() {
@@ -843,7 +843,7 @@ impl Session {
         let sees_own_writes = self
             .consistency
             .written
-            .is_none_or(|at| self.service().has_applied(at));
+            .is_none_or(|at| self.service().store().has_applied(at));
         if self.consistency.has_read_barrier && sees_own_writes {
             return Ok(());
         }
@@ -866,7 +866,7 @@ impl Session {
     pub fn prefetch_gets(&mut self, args: Args<'_>, rest: &[u8]) -> Result<(), Wait> {
         let is_plain = self.multi.queue.is_none()
             && self.pipeline.is_empty()
-            && !self.service().needs_read_barrier()
+            && !self.service().store().needs_read_barrier()
             // Tracking must register a key before it is read.
             && self.caching.tracking.is_none()
             && self.can_prefetch();
@@ -884,7 +884,7 @@ impl Session {
     fn enqueue(&mut self, row: u16, args: Args<'_>) -> Result<(), CommandError> {
         let max = self.shared.max_request;
         let command = &self.table.rows[usize::from(row)];
-        if command.flags.is_open && args.len() > 2 && self.shared.core.access().is_on() {
+        if command.flags.is_open && args.len() > 2 && self.shared.core.store().access().is_on() {
             self.fail_queue();
             return Err(command_error(
                 "ERR cannot authenticate inside a transaction",

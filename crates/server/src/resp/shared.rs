@@ -159,11 +159,11 @@ impl Shared {
         port: u16,
         names: Vec<&'static str>,
     ) -> Self {
-        let limits = core.limits();
+        let limits = core.store().limits();
         let max_bulk = max_bulk(limits);
         let max_request = max_request(limits);
-        let monotonic = core.clock().monotonic();
-        let unix_ms = core.clock().unix_ms();
+        let monotonic = core.store().clock().monotonic();
+        let unix_ms = core.store().clock().unix_ms();
         let last_saved_version = core.engine_stats().last_seqno.0;
         let run_id: String = (0..5)
             .map(|_| format!("{:08x}", entropy.next_u64() as u32))
@@ -179,7 +179,7 @@ impl Shared {
             has_replica_role: config.resp_replica_role,
             has_fallback_masters: AtomicBool::new(config.resp_fallback_masters),
             advertised: config.advertise_resp.clone(),
-            dir: core.engine().dir().display().to_string(),
+            dir: core.store().engine().dir().display().to_string(),
             core,
             cluster: None,
             metrics,
@@ -303,7 +303,7 @@ impl Shared {
 
     /// The current values of the counters of `INFO` that other parts of the server keep.
     pub fn external_counters(&self) -> External {
-        let (hits, misses) = self.core.job_lookups();
+        let (hits, misses) = self.core.redis().job_lookups();
         External {
             rejected_connections: self.metrics.refused_connections.get(),
             expired: self.core.engine_stats().counters.expired_dropped,
@@ -319,7 +319,7 @@ impl Shared {
         if !is_ok {
             return;
         }
-        let now = self.core.clock().unix_ms() / 1_000;
+        let now = self.core.store().clock().unix_ms() / 1_000;
         self.last_save.store(now, Ordering::Relaxed);
         let newest = self.core.engine_stats().last_seqno.0;
         self.last_saved_version.store(newest, Ordering::Relaxed);
@@ -351,7 +351,7 @@ impl Shared {
         let mut relayed = wire::Messages::default();
         for event in events {
             if let Some(args) = event.command() {
-                let now = self.core.clock().unix_ms();
+                let now = self.core.store().clock().unix_ms();
                 let args: ArgBuffer = args.collect();
                 self.monitors
                     .broadcast(now, event.db, "lua", redact::script_args(args.args()));
@@ -464,7 +464,7 @@ impl SlowLog {
         entries.0 += 1;
         entries.1.push_front(SlowCommand {
             id,
-            at: shared.core.clock().unix_ms() / 1_000,
+            at: shared.core.store().clock().unix_ms() / 1_000,
             micros: u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX),
             args: logged_args,
             address: client.address.clone(),

@@ -71,8 +71,8 @@ pub(crate) fn watch(s: &mut Session, args: Args<'_>) -> SessionResult {
 
 /// Notes the state of a key in a store without shards.
 fn watch_here(s: &Session, key: &[u8]) -> Result<Watched, CommandError> {
-    let before = s.service().version_for_watch();
-    let read = || Ok(s.service().read_metadata(&s.ns, key)?);
+    let before = s.service().store().version_for_watch();
+    let read = || Ok(s.service().store().read_metadata(&s.ns, key)?);
     let version = read_or_stop(s.may_block, read)?.map(|entry| entry.version);
     Ok(Watched {
         absent_at: before.filter(|_| version.is_none()),

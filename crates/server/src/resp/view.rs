@@ -94,7 +94,12 @@ impl View {
         let live = relay.live_nodes();
         let is_up = |m: &MemberReply| m.node == status.node || live.contains(&m.node);
         // Clients must not take the nodes of two shards for the same.
-        let shard = shared.core.shard_identity().map_or(0, |it| it.shard);
+        let shard = shared
+            .core
+            .shards()
+            .members
+            .shard_identity()
+            .map_or(0, |it| it.shard);
         let id_of = |node| format!("{shard:024x}{node:016x}");
         let last = status.last_index.unwrap_or(0);
         for member in &status.members {

@@ -60,7 +60,7 @@ impl Targets {
                         path.display()
                     ));
                 }
-                self.core.access().set(users);
+                self.core.store().access().set(users);
                 Ok(())
             }
             Subject::ClientCertificates => match self.client_tls.upgrade() {
@@ -186,7 +186,7 @@ impl Reloader {
     /// Runs until the server shuts down.
     pub(super) async fn run(mut self, targets: Targets, task: Task) {
         let targets = Arc::new(targets);
-        while !targets.core.is_draining() {
+        while !targets.core.store().is_draining() {
             let is_requested = timeout(POLL_INTERVAL, self.hangups.recv()).await.is_ok();
             task.start();
             let mut groups = std::mem::take(&mut self.groups);

@@ -255,7 +255,7 @@ async fn open_store(
         let node = Arc::new(cluster.node().clone());
         let core = Core::on_node(node, parts);
         configure(&core, config, configured_access);
-        core.set_node_settings(settings);
+        core.store().set_node_settings(settings);
         core.serve_forwarded();
         (core, Some(cluster))
     } else {
@@ -287,7 +287,7 @@ async fn open_store(
     let events = Arc::new(LogEvents(Arc::clone(&metrics.history)));
     match &cluster {
         Some(cluster) => cluster.node().set_engine_listener(events),
-        None => core.engine().set_listener(events),
+        None => core.store().engine().set_listener(events),
     }
     tasks::observe_lower_crates(&tasks, &core, cluster.as_deref());
     if core.engine_stats().disk_full {
@@ -297,14 +297,14 @@ async fn open_store(
     }
     let task_core = core.clone();
     let remove = move || task_core.remove_abandoned_checkpoints();
-    let removed = core.blocking(remove).await;
+    let removed = core.store().blocking(remove).await;
     tasks.register(tasks::CHECKPOINT_CLEANUP).record(&removed);
     load_users(&core, config, &tasks).await?;
     if let Some(cluster) = &cluster {
         if let Some(backups) = backups.as_ref().map(Arc::downgrade) {
             // Moved keys would push unsent changes out of the changefeed.
             let allowed = config.backup.lag.max(Duration::from_secs(5));
-            core.set_move_gate(move || {
+            core.shards().mover.set_move_gate(move || {
                 let status = backups.upgrade()?.status();
                 let reason = "its backup is behind by more than backup.lag; check backup.to";
                 (status.sends && status.lag > allowed).then(|| reason.to_owned())
@@ -329,14 +329,19 @@ async fn open_store(
 
 /// Applies the settings that must be in effect before the first request, which may come from another node.
 fn configure(core: &Core, config: &Config, access: Configured) {
-    core.access().configure(access);
-    core.set_database_count(config.databases as usize);
-    core.maxmemory().configure(config.store_bytes);
+    core.store().access().configure(access);
+    core.redis().set_database_count(config.databases as usize);
+    core.redis().maxmemory().configure(config.store_bytes);
     if config.no_scripts {
-        core.scripts().disable();
+        core.redis().scripts().disable();
     }
-    let is_hidden = |index: &usize| core.engine().namespace(&database_name(*index)).is_ok();
-    if let Some(last) = (core.database_count()..MAX_DATABASES).rfind(is_hidden) {
+    let is_hidden = |index: &usize| {
+        core.store()
+            .engine()
+            .namespace(&database_name(*index))
+            .is_ok()
+    };
+    if let Some(last) = (core.redis().database_count()..MAX_DATABASES).rfind(is_hidden) {
         tracing::warn!(
             "Redis clients cannot select the namespace db{last}: to let them, set databases to at least {}",
             last + 1
@@ -359,7 +364,7 @@ async fn start_node_tasks(
     let runtime = connection_runtime(Some(cluster), ConnectionThreads::default());
     cluster.start_shards(core, config, runtime);
     if let Err(refusal) = Box::pin(belonging.confirm(cluster)).await {
-        core.begin_drain();
+        core.store().begin_drain();
         if let Err(error) = cluster.close(config.drain_timeout).await {
             tracing::warn!(%error, "cannot close the node");
         }
@@ -403,32 +408,36 @@ async fn load_users(core: &Core, config: &Config, tasks: &TaskHealth) -> Result<
     const POLL_INTERVAL: Duration = Duration::from_millis(500);
     async fn refresh_users(core: &Core) -> firn_service::error::Result<bool> {
         let users = core.clone();
-        core.blocking(move || users.refresh_access()).await
+        core.store()
+            .blocking(move || users.store().refresh_access())
+            .await
     }
     let mut needs_administrator = config.needs_admin_secret();
     // A restarted node uses its stored users until it has caught up. A new node has none yet.
-    if core.has_state()
+    if core.store().has_state()
         && let Err(error) = refresh_users(core).await
-        && !core.is_node()
+        && !core.store().is_node()
     {
         tracing::error!("the users cannot be read, so only the administrator can log in: {error}");
-        core.access().fail_closed();
+        core.store().access().fail_closed();
         needs_administrator = true;
     }
-    let access = core.access();
+    let access = core.store().access();
     if needs_administrator && access.is_loaded() && access.is_on() && !access.has_administrator() {
         let secret = credentials::administrator(&config.data_dir);
         let secret = secret.map_err(|detail| misconfigured("data_dir", detail))?;
-        core.access().set_administrator(secret);
+        core.store().access().set_administrator(secret);
     }
-    if !core.is_node() {
+    if !core.store().is_node() {
         return Ok(());
     }
     let core = core.clone();
     let task = tasks.register("user_refresh").periodic();
     task.spawn(|task| async move {
-        while !core.is_draining() {
-            if !core.access().is_loaded() && core.read_barrier(false, None).await.is_err() {
+        while !core.store().is_draining() {
+            if !core.store().access().is_loaded()
+                && core.store().read_barrier(false, None).await.is_err()
+            {
                 task.skip();
                 tokio::time::sleep(POLL_INTERVAL / 10).await;
                 continue;
@@ -452,7 +461,7 @@ async fn dialect_handler(
     };
     let service = frontend.core.serve(Caller::UNRESTRICTED);
     let namespace = listener_api.namespace;
-    if service.is_node() {
+    if service.store().is_node() {
         // Creating the namespace requires a leader, so retry in the background.
         let name = namespace.clone();
         let task = frontend.metrics.tasks.register("dialect_namespace");

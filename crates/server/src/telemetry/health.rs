@@ -35,7 +35,9 @@ pub fn ready(core: &Core, cluster: Option<&Cluster>) -> Vec<Check> {
             "a thread that serves RESP connections is stuck; restart the server if this lasts"
                 .to_owned()
         }),
-        core.shard_removal()
+        core.shards()
+            .members
+            .shard_removal()
             .or_else(|| cluster.and_then(Cluster::unready_reason)),
     ];
     CHECKS

@@ -136,7 +136,7 @@ impl Metrics {
             help,
             crate::telemetry::logging::dropped_lines(),
         );
-        let history = Arc::new(History::new(core.shared_clock()));
+        let history = Arc::new(History::new(core.store().shared_clock()));
         registry.register_collector(Box::new(EngineCollector {
             core: core.clone(),
             cluster,
@@ -248,7 +248,7 @@ impl Metrics {
         let mut page = String::with_capacity(16 << 10);
         text::encode_registry(&mut page, &self.process)?;
         text::encode(&mut page, &self.registry)?;
-        match self.core.shard_identity() {
+        match self.core.shards().members.shard_identity() {
             Some(identity) => with_shard_label(&page, identity.shard),
             None => Ok(page),
         }
@@ -782,7 +782,7 @@ impl Collector for EngineCollector {
             to.encode_descriptor("disk_capacity_bytes", help, None, MetricType::Gauge)?
                 .encode_gauge(&space.total)?;
         }
-        let inflight = self.core.budget().used_bytes();
+        let inflight = self.core.store().budget().used_bytes();
         let help = "Bytes of limits.inflight_bytes in use";
         to.encode_descriptor("request_body_bytes", help, None, MetricType::Gauge)?
             .encode_gauge(&inflight)?;
@@ -793,7 +793,7 @@ impl Collector for EngineCollector {
 
         // The engine keeps only sums and counts, so these histograms have a single bucket.
         let c = &stats.counters;
-        let (mut stalls, mut stall_micros) = self.core.stalls();
+        let (mut stalls, mut stall_micros) = self.core.store().stalls();
         if let Some(cluster) = &self.cluster {
             // A node stalls when it applies entries, not when it accepts writes.
             let node = cluster.node().stats();
@@ -859,7 +859,7 @@ impl Collector for EngineCollector {
                 .encode_family(&[("part", part)])?
                 .encode_gauge(&bytes)?;
         }
-        cache::encode(&mut to, &self.core.engine().cache_stats())?;
+        cache::encode(&mut to, &self.core.store().engine().cache_stats())?;
         if let Some(cluster) = &self.cluster {
             encode_raft(&mut to, cluster)?;
         }

@@ -20,14 +20,16 @@ pub(crate) fn publish(core: &Core, cluster: ClusterHealth, backups: Option<&Back
     health.failures_tolerated = cluster.failures_tolerated;
     health.backup = backups.map(|backups| backups.status().body());
     // Serializing a plain struct cannot fail.
-    core.set_health_report(serde_json::to_vec(&health).unwrap_or_default().into());
+    core.shards()
+        .admin
+        .set_health_report(serde_json::to_vec(&health).unwrap_or_default().into());
 }
 
 /// Asks the shards that are reachable for their health.
 pub(crate) async fn add_to(core: &Core, shards: &mut [ShardSummary]) {
     let reachable = shards.iter_mut().filter(|shard| shard.error.is_none());
     let asked = reachable.map(|shard| async move {
-        let report = core.health_report(shard.shard).await;
+        let report = core.shards().admin.health_report(shard.shard).await;
         shard.health = report.and_then(|report| serde_json::from_slice(&report).ok());
     });
     join_all(asked).await;

@@ -43,6 +43,7 @@ async fn writes_of_a_hot_key_share_entries_and_keep_their_own_changes() {
     let leader = cluster.leader_index().await;
     let mut watch = cluster
         .core(leader)
+        .store()
         .engine()
         .watch(WatchOptions::default())
         .unwrap();
@@ -74,6 +75,7 @@ async fn writes_of_a_hot_key_share_entries_and_keep_their_own_changes() {
     assert!(entries.len() < 120, "each write had an entry of its own");
     cluster
         .core(leader)
+        .store()
         .read_barrier(false, None)
         .await
         .unwrap();

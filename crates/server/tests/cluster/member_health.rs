@@ -53,7 +53,9 @@ async fn lead(cluster: &Store, to: usize) {
 /// Alerts: FirnMemberDown, FirnOneMoreFailureStops, FirnNodeNotReady, FirnNodeBehind, FirnNoLeader
 #[tokio::test(flavor = "multi_thread")]
 async fn every_node_reports_the_loss_of_members() {
-    let cluster = Store::three_nodes().await;
+    // A member counts as dead after twenty election timeouts.
+    let timeout = std::time::Duration::from_millis(500);
+    let cluster = Store::three_nodes_with(|config| config.election_timeout = timeout).await;
     expect(&cluster, &[0, 1, 2], "healthy", 1, ["live"; 3]).await;
     let status = cluster.send(1, "GET", "/v1/status", &[], b"").await.json();
     assert_eq!(

@@ -671,8 +671,13 @@ async fn large_replies_are_counted_until_they_are_sent() {
     let value = vec![b'v'; 100_000];
     assert_eq!(server.put("/v1/keys/large", &value).await.status, 204);
     assert_eq!(server.put("/v1/keys/small", b"x").await.status, 204);
-    let all = usize::try_from(server.service.limits().inflight_bytes).unwrap();
-    let taken = server.service.budget().reserve_body(all - 99_999).unwrap();
+    let all = usize::try_from(server.service.store().limits().inflight_bytes).unwrap();
+    let taken = server
+        .service
+        .store()
+        .budget()
+        .reserve_body(all - 99_999)
+        .unwrap();
     let refused = server.get("/v1/keys/large").await;
     let problem = refused.problem(503, "overloaded");
     let detail = problem["detail"].as_str().unwrap();
@@ -704,13 +709,16 @@ async fn an_unread_reply_counts_against_the_budget() {
     let mut first = [0; 12];
     idle.read_exact(&mut first).await.unwrap();
     assert_eq!(&first, b"HTTP/1.1 200");
-    assert_eq!(server.service.budget().used_bytes(), value.len() as u64);
+    assert_eq!(
+        server.service.store().budget().used_bytes(),
+        value.len() as u64
+    );
     let refused = server.get("/v1/keys/large").await;
     refused.problem(503, "overloaded");
     let mut rest = Vec::new();
     idle.read_to_end(&mut rest).await.unwrap();
     assert!(rest.ends_with(&value));
-    while server.service.budget().used_bytes() > 0 {
+    while server.service.store().budget().used_bytes() > 0 {
         tokio::task::yield_now().await;
     }
     assert_eq!(server.get("/v1/keys/large").await.body, value);
@@ -729,7 +737,7 @@ async fn slow_clients_are_not_logged_as_slow_requests() {
     let mut stream = server.connect().await;
     let head = b"PUT /v1/keys/k HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\ncontent-length: 4\r\n\r\nab";
     stream.write_all(head).await.unwrap();
-    while server.service.budget().used_bytes() < 2 {
+    while server.service.store().budget().used_bytes() < 2 {
         tokio::task::yield_now().await;
     }
     clock.advance(Duration::from_secs(100));

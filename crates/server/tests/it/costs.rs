@@ -15,7 +15,7 @@ async fn start(script: &str) -> (Running, Resp) {
 /// Runs a command, and returns its reply and the number of entries that its scans returned or skipped.
 async fn scanned(server: &Running, client: &mut Resp, line: &str) -> (Reply, u64) {
     let count = || {
-        let counters = server.service.engine().stats().counters;
+        let counters = server.service.store().engine().stats().counters;
         counters.scan_entries + counters.scan_skipped
     };
     let before = count();

@@ -330,9 +330,10 @@ async fn unchanged_values_are_not_sent_again() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_overload_is_reported_in_the_dialect() {
     let server = Running::start_with(use_dialect("kv-verbs")).await;
-    let max_bytes = server.service.limits().inflight_bytes;
+    let max_bytes = server.service.store().limits().inflight_bytes;
     let all = server
         .service
+        .store()
         .budget()
         .reserve_body(usize::try_from(max_bytes).unwrap())
         .unwrap();

@@ -370,7 +370,7 @@ async fn a_large_change_counts_against_the_budget_until_it_is_read() {
     for _ in 0..8 {
         server.client.put("k", vec![7; 2 << 20]).await.unwrap();
     }
-    let budget = server.service.budget();
+    let budget = server.service.store().budget();
     let mut watch = Watch::open(&rpc, from(1)).await.unwrap();
     eventually("a change counts", async || budget.used_bytes() >= 4 << 20).await;
     watch.events(8).await;

@@ -37,12 +37,12 @@ async fn with_segmented_string() -> (Running, Resp, String) {
 }
 
 fn is_segmented(server: &Running, key: &str) -> bool {
-    let value = server.service.engine().get(key.as_bytes()).unwrap();
+    let value = server.service.store().engine().get(key.as_bytes()).unwrap();
     value.unwrap().is_typed()
 }
 
 fn subkeys(server: &Running) -> Vec<Vec<u8>> {
-    let db = server.service.engine();
+    let db = server.service.store().engine();
     let scan = db.scan(
         &db.namespace("\u{1}rows/0").unwrap(),
         firn_engine::ScanOptions::all(),
@@ -56,7 +56,7 @@ fn subkeys(server: &Running) -> Vec<Vec<u8>> {
 #[tokio::test(flavor = "multi_thread")]
 async fn small_changes_write_little() {
     let (server, mut client, _) = with_segmented_string().await;
-    let written = || server.service.engine().stats().counters.write_bytes;
+    let written = || server.service.store().engine().stats().counters.write_bytes;
     for line in [
         "SETBIT s 77 1",
         "SETBIT s 400000000 1",
@@ -81,7 +81,7 @@ async fn small_changes_write_little() {
 async fn metadata_and_cached_parts_do_not_read_the_blob() {
     let value = text(2, LEN);
     let (server, mut client) = with_string(&value).await;
-    server.service.engine().flush().unwrap();
+    server.service.store().engine().flush().unwrap();
     assert_eq!(client.line("GETRANGE s 5 7").await, bulk(&value[5..8]));
     // From here on, any read of the blob fails its checksum.
     #[allow(clippy::disallowed_methods, reason = "damages a file of the server")]
@@ -166,7 +166,7 @@ async fn a_watch_gets_the_value_of_each_version() {
         assert!(change["value"] == **expected && change.get("type").is_none());
     }
     // A flush drops the overwritten segments. The watch then reports no value, never a wrong one.
-    server.service.engine().flush().unwrap();
+    server.service.store().engine().flush().unwrap();
     let [first, second, last] = changes().await;
     for change in [first, second] {
         assert!(change["type"] == "string" && change.get("value").is_none());
@@ -193,7 +193,7 @@ async fn a_failed_script_leaves_the_string_unchanged() {
     }
     assert_eq!(client.line("SET s short").await, ok());
     let core = server.service.clone();
-    let collect = tokio::task::spawn_blocking(move || core.collect_garbage());
+    let collect = tokio::task::spawn_blocking(move || core.redis().collect_garbage());
     collect.await.unwrap().unwrap();
     assert_eq!(subkeys(&server).len(), 0);
 }
@@ -201,7 +201,7 @@ async fn a_failed_script_leaves_the_string_unchanged() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_segment_is_an_error_and_not_zeros() {
     let (server, mut client, _) = with_segmented_string().await;
-    let (db, mut batch) = (server.service.engine().clone(), WriteBatch::new());
+    let (db, mut batch) = (server.service.store().engine().clone(), WriteBatch::new());
     let namespace = db.namespace("\u{1}rows/0").unwrap();
     batch.delete(&namespace, &subkeys(&server)[9]).unwrap();
     db.write(batch, &WriteOptions::sync()).unwrap();
@@ -253,7 +253,7 @@ impl Sink for Counter {
 async fn a_watch_replays_lost_versions_one_at_a_time_without_reading_segments() {
     let (server, mut client, _) = with_segmented_string().await;
     client.pipeline(&["SETRANGE s 0 1", "SETRANGE s 0 2"]).await;
-    let db = server.service.engine().clone();
+    let db = server.service.store().engine().clone();
     db.flush().unwrap();
     let query = WatchQuery {
         from: Some(2),

@@ -17,7 +17,7 @@ async fn start() -> (Running, Resp) {
 }
 
 fn collect_garbage(server: &Running) -> usize {
-    tokio::task::block_in_place(|| server.service.collect_garbage()).unwrap()
+    tokio::task::block_in_place(|| server.service.redis().collect_garbage()).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -67,7 +67,7 @@ async fn oversized_buffered_replies_name_the_limit() {
     let body = br#"["LRANGE", "list", 0, -1]"#;
     let reply = server.send("POST", "/v1/command", &[], body).await;
     reply.problem(400, "invalid_argument");
-    assert_eq!(server.service.budget().used_bytes(), 0);
+    assert_eq!(server.service.store().budget().used_bytes(), 0);
     server.stop().await;
 }
 
@@ -83,6 +83,7 @@ async fn start_with_large_value() -> (Running, Resp) {
     let client = Resp::connect(server.resp.unwrap()).await;
     server
         .service
+        .store()
         .engine()
         .put(b"large", &vec![b'x'; 20_000_001])
         .unwrap();
@@ -92,7 +93,7 @@ async fn start_with_large_value() -> (Running, Resp) {
 #[tokio::test(flavor = "multi_thread")]
 async fn replies_that_clients_do_not_read_count_against_the_budget() {
     let (server, mut client) = start_with_large_value().await;
-    let used = || server.service.budget().used_bytes();
+    let used = || server.service.store().budget().used_bytes();
     let mut stalled = Vec::new();
     for bytes in [16 << 20, 22 << 20] {
         let mut reader = Resp::connect(server.resp.unwrap()).await;

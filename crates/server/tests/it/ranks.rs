@@ -32,7 +32,7 @@ impl Session {
     /// Runs a command that must not scan much.
     async fn look_up(&mut self, line: String) -> Reply {
         let service = self.server.service.clone();
-        let db = service.engine();
+        let db = service.store().engine();
         let before = db.stats().counters.scan_entries;
         let reply = self.run(line.clone()).await;
         let scanned = db.stats().counters.scan_entries - before;
@@ -46,7 +46,7 @@ impl Session {
     }
 
     fn metadata(&self, key: &str) -> Vec<u8> {
-        let db = self.server.service.engine();
+        let db = self.server.service.store().engine();
         db.get_entry(&db.default_namespace(), key.as_bytes())
             .unwrap()
             .unwrap()
@@ -55,7 +55,7 @@ impl Session {
     }
 
     fn subkeys(&self) -> Vec<Vec<u8>> {
-        let db = self.server.service.engine();
+        let db = self.server.service.store().engine();
         let scan = db.scan(&db.namespace("\u{1}rows/0").unwrap(), ScanOptions::all());
         let pairs = scan.unwrap().into_iter();
         pairs.map(|pair| pair.unwrap().0).collect()
@@ -216,7 +216,7 @@ async fn a_failed_command_leaves_the_index_unchanged() {
 async fn a_sorted_set_of_format_version_3_gains_its_index_over_several_writes() {
     let (mut t, mut rng) = (Session::of(Running::start().await).await, Rng::new(5));
     let service = t.server.service.clone();
-    let db = service.engine();
+    let db = service.store().engine();
     t.fill("z", 200, &mut rng).await;
     assert_eq!(db.format_level(), formats::TYPED);
     t.run("DEL z".into()).await;
@@ -318,7 +318,7 @@ async fn small_collections_leave_their_tombstones_behind() {
             t.run(format!("{remove} k {}", names(round, ""))).await;
             round += 1;
         }
-        assert_eq!(t.server.service.collect_garbage().unwrap(), 0);
+        assert_eq!(t.server.service.redis().collect_garbage().unwrap(), 0);
         let mut found = t.names(read.into()).await;
         found.sort();
         assert_eq!(found.join(" "), names(round, ""));

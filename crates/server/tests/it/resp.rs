@@ -829,12 +829,17 @@ async fn transactions_are_bounded() {
     assert_eq!(replies[14], Reply::Int(0));
     // Queuing a command fails when other requests hold the in-flight memory budget.
     let all_free = async || {
-        while server.service.budget().used_bytes() > 0 {
+        while server.service.store().budget().used_bytes() > 0 {
             tokio::task::yield_now().await;
         }
     };
     all_free().await;
-    let taken = server.service.budget().reserve_body(3 << 20).unwrap();
+    let taken = server
+        .service
+        .store()
+        .budget()
+        .reserve_body(3 << 20)
+        .unwrap();
     let replies = client.pipeline(&["MULTI", &set, "EXEC"]).await;
     let text = replies[1].error();
     assert!(

@@ -687,7 +687,7 @@ async fn script_load_cannot_fill_the_disk() {
         admin.run(&["SCRIPT", "LOAD", &script(20)]).await,
         Reply::Bulk(_)
     ));
-    server.service.engine().flush().unwrap();
+    server.service.store().engine().flush().unwrap();
     assert_eq!(admin.line("CONFIG SET maxmemory 1").await, ok());
     assert!(
         admin

@@ -79,9 +79,10 @@ async fn a_stalled_connection_resumes_when_memory_is_released() {
     let value = vec![b'v'; CHUNK_BYTES];
     assert_eq!(server.put("/v1/keys/a", &value).await.status, 204);
     // Reserve all of the budget except 1 MiB, which is left for one more request.
-    let reserved = server.service.limits().inflight_bytes - (1 << 20);
+    let reserved = server.service.store().limits().inflight_bytes - (1 << 20);
     let taken = server
         .service
+        .store()
         .budget()
         .reserve_body(usize::try_from(reserved).unwrap());
     let request = format!(
@@ -98,8 +99,8 @@ async fn a_stalled_connection_resumes_when_memory_is_released() {
     });
     // The server buffers input in chunks of 256 KiB, and stalls when it cannot reserve another.
     let (budget, limit) = (
-        server.service.budget(),
-        server.service.limits().inflight_bytes,
+        server.service.store().budget(),
+        server.service.store().limits().inflight_bytes,
     );
     eventually("the budget is used up", async || {
         budget.used_bytes() + (256 << 10) > limit
@@ -141,7 +142,7 @@ async fn replies_to_slow_readers_count_against_the_budget() {
             .unwrap();
         readers.push(reader);
     }
-    let budget = server.service.budget();
+    let budget = server.service.store().budget();
     eventually("the unread replies are counted", async || {
         budget.used_bytes() > BUDGET_BYTES / 3
     })
@@ -182,9 +183,9 @@ async fn a_streamed_range_reserves_memory_for_a_large_value() {
         let reply = request(server.address, "GET", "/v1/range", &lines, b"").await;
         reply.text().lines().last().unwrap().to_owned()
     };
-    let budget = server.service.budget();
+    let budget = server.service.store().budget();
     eventually("the budget is free", async || budget.used_bytes() == 0).await;
-    let all = usize::try_from(server.service.limits().inflight_bytes).unwrap();
+    let all = usize::try_from(server.service.store().limits().inflight_bytes).unwrap();
     let taken = budget.reserve_body(all - VALUE_BYTES / 2).unwrap();
     let refused = last_line().await;
     assert!(
@@ -212,7 +213,7 @@ async fn a_subscriber_that_would_exhaust_the_budget_is_closed() {
     // Less than one subscriber may queue, and more than the budget and the socket's buffers hold.
     for _ in 0..BYTES / text.len() {
         publisher.run(&["PUBLISH", "news", &text]).await;
-        assert!(server.service.budget().used_bytes() <= BUDGET_BYTES * 7 / 8);
+        assert!(server.service.store().budget().used_bytes() <= BUDGET_BYTES * 7 / 8);
     }
     let nobody = publisher.run(&["PUBLISH", "other", "x"]).await;
     eventually("the subscriber is closed", async || {
@@ -233,7 +234,7 @@ async fn prefetched_values_count_against_the_budget() {
     let mut reader = TcpStream::connect(server.resp.unwrap()).await.unwrap();
     let request = b"*2\r\n$3\r\nGET\r\n$4\r\npage\r\n".repeat(GETS);
     reader.write_all(&request).await.unwrap();
-    let budget = server.service.budget();
+    let budget = server.service.store().budget();
     eventually("the prefetched values are counted", async || {
         budget.used_bytes() > (GETS / 2 * VALUE_BYTES) as u64
     })

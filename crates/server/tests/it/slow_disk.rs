@@ -93,7 +93,7 @@ impl SlowServer {
     /// Moves what was written since the last call to new files, of which nothing is in the page cache.
     async fn cool(&self) {
         let core = self.server.service.clone();
-        let flush = tokio::task::spawn_blocking(move || core.engine().flush());
+        let flush = tokio::task::spawn_blocking(move || core.store().engine().flush());
         flush.await.unwrap().unwrap();
         self.disk().evict();
     }

@@ -118,7 +118,7 @@ async fn blocked_clients_are_served_by_writes_over_any_protocol() {
     const BLOCK: &[u8] = b"*3\r\n$5\r\nBLPOP\r\n$1\r\nq\r\n$1\r\n0\r\n";
     let blocked = async |count: usize| {
         eventually("the clients are blocked", async || {
-            server.service.waiting_clients() == count
+            server.service.redis().waiting_clients() == count
         })
         .await;
     };
@@ -205,7 +205,7 @@ async fn replaced_field_ttls_leave_no_index_entries() {
     let server = Running::start().await;
     let mut client = Resp::connect(server.resp.unwrap()).await;
     let index_entries = || {
-        let db = server.service.engine();
+        let db = server.service.store().engine();
         let all = db.namespaces().into_iter();
         let all = all.filter(|ns| ns.name().starts_with("\u{1}rows/"));
         let mut count = 0;

@@ -26,7 +26,7 @@ async fn a_brief_clock_jump_expires_no_keys() {
     assert_eq!(client.line("SET lock you NX EX 1800").await, Reply::Null);
     assert_eq!(client.line("SET new v EX 100").await, ok());
     // Compaction drops expired keys, but must keep `lock`, which has not really expired.
-    let db = server.service.engine().clone();
+    let db = server.service.store().engine().clone();
     db.flush().unwrap();
     db.compact_range(&db.default_namespace(), None, None)
         .unwrap();

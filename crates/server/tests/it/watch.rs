@@ -317,7 +317,7 @@ async fn stalled_watches_take_at_most_half_of_the_budget_and_miss_nothing() {
         let target = format!("/v1/watch?from={from}");
         watches.push((from, Lines::open(&server, &target, "").await));
     }
-    let budget = server.service.budget();
+    let budget = server.service.store().budget();
     eventually("the watches count", async || {
         budget.used_bytes() > BUDGET_BYTES / 4
     })
@@ -377,7 +377,7 @@ pub(crate) async fn server_with_a_huge_change() -> Running {
 
 /// Checks that a third watch gets that change beside the two stalled ones.
 pub(crate) async fn check_stalled_watches_give_way(server: &Running) {
-    let budget = server.service.budget();
+    let budget = server.service.store().budget();
     eventually("two watches count", async || {
         budget.used_bytes() == 12 << 20
     })
@@ -423,9 +423,10 @@ async fn a_watch_pauses_before_a_segmented_string_until_there_is_memory() {
     let mut client = Resp::connect(server.resp.unwrap()).await;
     client.pipeline(&["SETRANGE s 1000000 v"]).await;
     let mut lines = Lines::open(&server, "/v1/watch?heartbeat=100ms", "").await;
-    let all = usize::try_from(server.service.limits().inflight_bytes).unwrap();
+    let all = usize::try_from(server.service.store().limits().inflight_bytes).unwrap();
     let taken = server
         .service
+        .store()
         .budget()
         .reserve_body(all - (1 << 20))
         .unwrap();

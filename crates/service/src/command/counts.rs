@@ -148,7 +148,7 @@ fn count_in(view: &ShardView, name: &str, span: &Span) -> Result<u64> {
 
 /// Counts and samples the keys of all shards.
 #[derive(Debug)]
-pub(crate) struct KeyCounter {
+pub struct KeyCounter {
     store: Arc<Store>,
     redis: Arc<Redis>,
     members: Arc<Members>,
@@ -297,7 +297,7 @@ impl KeyCounter {
     }
 
     /// Like [`Redis::keyspace`], for all shards. Also returns how many shards did not answer. Blocks.
-    pub(crate) fn keyspace_of_store(&self, caller: &Caller) -> (Vec<(usize, KeySummary)>, usize) {
+    pub fn keyspace_of_store(&self, caller: &Caller) -> (Vec<(usize, KeySummary)>, usize) {
         let own = self.redis.keyspace(caller);
         let Ok(others) = self.members.other_shards() else {
             return (own, 0);

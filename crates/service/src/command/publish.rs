@@ -49,7 +49,7 @@ impl Serve for PublishCall {
 
 /// Carries pub/sub messages to the other nodes of the store.
 #[derive(Debug)]
-pub(crate) struct Publisher {
+pub struct Publisher {
     store: Arc<Store>,
     redis: Arc<Redis>,
     members: Arc<Members>,
@@ -70,7 +70,7 @@ impl Publisher {
     }
 
     /// The nodes of the other shards, as far as this node's catalog lists them.
-    pub(crate) fn nodes_of_other_shards(&self) -> Arc<[ShardPeer]> {
+    pub fn nodes_of_other_shards(&self) -> Arc<[ShardPeer]> {
         let state = self.members.shard_state().ok();
         let Some(state) = state.filter(|state| self.store.is_sharded() && !state.is_retired) else {
             return Arc::default();
@@ -90,11 +90,7 @@ impl Publisher {
     ///
     /// # Errors
     /// The node does not answer.
-    pub(crate) async fn call_front_end(
-        &self,
-        peer: &ShardPeer,
-        body: Bytes,
-    ) -> Result<Option<Vec<u8>>> {
+    pub async fn call_front_end(&self, peer: &ShardPeer, body: Bytes) -> Result<Option<Vec<u8>>> {
         self.rpc.call_node(peer, &PublishCall { body }).await
     }
 

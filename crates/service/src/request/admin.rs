@@ -22,7 +22,7 @@ impl Core {
     pub(crate) fn check_can_checkpoint(&self) -> Result<()> {
         let detail = "a sharded store has no checkpoints, because one node holds only a part of the keys; use `firn \
                       export`, or set backup.to for continuous backups";
-        if self.is_sharded() {
+        if self.store().is_sharded() {
             Err(Error::new(Code::Unsupported, detail))
         } else {
             Ok(())
@@ -38,7 +38,9 @@ impl Service {
     pub async fn flush(&self) -> Result<()> {
         self.caller().require_global(Right::Admin)?;
         let service = self.clone();
-        self.blocking(move || Ok(service.engine().flush()?)).await
+        self.store()
+            .blocking(move || Ok(service.store().engine().flush()?))
+            .await
     }
 
     /// Writes all memtables to SSTables, on this thread.
@@ -47,7 +49,7 @@ impl Service {
     /// Permission denied, I/O.
     pub fn flush_now(&self) -> Result<()> {
         self.caller().require_global(Right::Admin)?;
-        Ok(self.engine().flush()?)
+        Ok(self.store().engine().flush()?)
     }
 
     /// Blocks until all writes on this server are synced to its disk.
@@ -67,15 +69,17 @@ impl Service {
             .scope_of(self.caller(), namespace)?
             .need_admin()?;
         let service = self.clone();
-        let scoped = self.scoped_namespace(namespace)?;
-        self.blocking(move || {
-            let start = range.start.as_deref();
-            let end = range.end.as_deref();
-            Ok(service
-                .engine()
-                .compact_range(&scoped.namespace, start, end)?)
-        })
-        .await
+        let scoped = self.store().scoped_namespace(self.caller(), namespace)?;
+        self.store()
+            .blocking(move || {
+                let start = range.start.as_deref();
+                let end = range.end.as_deref();
+                Ok(service
+                    .store()
+                    .engine()
+                    .compact_range(&scoped.namespace, start, end)?)
+            })
+            .await
     }
 
     /// Creates a checkpoint called `name` in the checkpoint directory and returns its path.
@@ -85,7 +89,7 @@ impl Service {
     pub async fn checkpoint(&self, name: Option<String>) -> Result<String> {
         self.caller().require_global(Right::Admin)?;
         self.check_can_checkpoint()?;
-        let name = name.unwrap_or_else(|| format!("checkpoint-{}", self.clock().unix_ms()));
+        let name = name.unwrap_or_else(|| format!("checkpoint-{}", self.store().clock().unix_ms()));
         let plain = |b: u8| b.is_ascii_alphanumeric() || b"-_.".contains(&b);
         if name.is_empty()
             || name.len() > MAX_CHECKPOINT_NAME_BYTES
@@ -98,22 +102,23 @@ impl Service {
             )));
         }
         let service = self.clone();
-        self.blocking(move || {
-            let parts = &service.store().parts;
-            let path = parts.checkpoint_dir.join(&name);
-            parts
-                .fs
-                .create_dir_all(&parts.checkpoint_dir)
-                .map_err(firn_engine::Error::from)?;
-            if parts.fs.exists(&path).map_err(firn_engine::Error::from)? {
-                let detail = format!("{} already exists", path.display());
-                return Err(Error::new(Code::CheckpointExists, detail));
-            }
-            service.run_checkpoint_hook();
-            service.engine().checkpoint(&path)?;
-            Ok(path.display().to_string())
-        })
-        .await
+        self.store()
+            .blocking(move || {
+                let parts = &service.store().parts;
+                let path = parts.checkpoint_dir.join(&name);
+                parts
+                    .fs
+                    .create_dir_all(&parts.checkpoint_dir)
+                    .map_err(firn_engine::Error::from)?;
+                if parts.fs.exists(&path).map_err(firn_engine::Error::from)? {
+                    let detail = format!("{} already exists", path.display());
+                    return Err(Error::new(Code::CheckpointExists, detail));
+                }
+                service.run_checkpoint_hook();
+                service.store().engine().checkpoint(&path)?;
+                Ok(path.display().to_string())
+            })
+            .await
     }
 
     /// Reads the whole store and verifies every checksum and invariant, while the server keeps serving.
@@ -123,33 +128,34 @@ impl Service {
     pub async fn verify(&self) -> Result<VerifyReply> {
         self.caller().require_global(Right::Admin)?;
         let service = self.clone();
-        self.blocking(move || {
-            let report = service.engine().verify()?;
-            let problems: Vec<_> = report
-                .problems
-                .into_iter()
-                .map(|p| VerifyProblem {
-                    path: p.path.display().to_string(),
-                    offset: p.offset,
-                    detail: p.detail,
+        self.store()
+            .blocking(move || {
+                let report = service.store().engine().verify()?;
+                let problems: Vec<_> = report
+                    .problems
+                    .into_iter()
+                    .map(|p| VerifyProblem {
+                        path: p.path.display().to_string(),
+                        offset: p.offset,
+                        detail: p.detail,
+                    })
+                    .collect();
+                let counter = &service.inner.verify_problems;
+                counter.fetch_add(problems.len() as u64, Ordering::Relaxed);
+                let clean = problems.is_empty();
+                let files = report.files;
+                let bytes = report.bytes;
+                let entries = report.entries;
+                Ok(VerifyReply {
+                    clean,
+                    files,
+                    bytes,
+                    entries,
+                    log_operations: report.log_operations,
+                    problems,
                 })
-                .collect();
-            let counter = &service.inner.verify_problems;
-            counter.fetch_add(problems.len() as u64, Ordering::Relaxed);
-            let clean = problems.is_empty();
-            let files = report.files;
-            let bytes = report.bytes;
-            let entries = report.entries;
-            Ok(VerifyReply {
-                clean,
-                files,
-                bytes,
-                entries,
-                log_operations: report.log_operations,
-                problems,
             })
-        })
-        .await
+            .await
     }
 
     /// The engine's gauges and counters. The front end fills in uptime and connections.
@@ -159,7 +165,7 @@ impl Service {
     pub async fn stats(&self) -> Result<StatsReply> {
         self.caller().require_global(Right::Admin)?;
         let service = self.clone();
-        self.blocking(move || Ok(service.stats_now())).await
+        self.store().blocking(move || Ok(service.stats_now())).await
     }
 
     /// The LSM levels of every namespace, including system namespaces.
@@ -169,21 +175,22 @@ impl Service {
     pub async fn trees(&self) -> Result<Vec<TreeBody>> {
         self.caller().require_global(Right::Admin)?;
         let service = self.clone();
-        self.blocking(move || {
-            let db = service.engine();
-            let level = |level: &LevelStats| LevelBody {
-                level: level.level as u64,
-                files: level.files,
-                bytes: level.bytes,
-            };
-            let tree = |namespace: &Namespace| TreeBody {
-                id: namespace.id().0,
-                name: namespace.name().to_owned(),
-                levels: db.levels(namespace).iter().map(level).collect(),
-            };
-            Ok(db.namespaces().iter().map(tree).collect())
-        })
-        .await
+        self.store()
+            .blocking(move || {
+                let db = service.store().engine();
+                let level = |level: &LevelStats| LevelBody {
+                    level: level.level as u64,
+                    files: level.files,
+                    bytes: level.bytes,
+                };
+                let tree = |namespace: &Namespace| TreeBody {
+                    id: namespace.id().0,
+                    name: namespace.name().to_owned(),
+                    levels: db.levels(namespace).iter().map(level).collect(),
+                };
+                Ok(db.namespaces().iter().map(tree).collect())
+            })
+            .await
     }
 
     fn stats_now(&self) -> StatsReply {

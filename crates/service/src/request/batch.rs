@@ -68,7 +68,7 @@ impl Service {
         ops: Vec<Op>,
         durability: Durability,
     ) -> Result<BatchWritten> {
-        let max = self.limits().batch_ops;
+        let max = self.store().limits().batch_ops;
         limits::within(
             Code::LimitExceeded,
             "limits.batch_ops",
@@ -81,7 +81,7 @@ impl Service {
         if ops.iter().any(|op| matches!(op.action, Action::Put { .. })) {
             self.redis().require_room()?;
         }
-        if self.notify_flags() != 0 {
+        if self.redis().notify_flags() != 0 {
             return Box::pin(self.apply_and_notify(namespace, ops, durability)).await;
         }
         self.apply(namespace, ops, durability).await
@@ -94,7 +94,7 @@ impl Service {
         ops: Vec<Op>,
         durability: Durability,
     ) -> Result<BatchWritten> {
-        let durability = self.effective_durability(durability);
+        let durability = self.store().effective_durability(durability);
         let mut resolved: Vec<(Op, ScopedNamespace)> = Vec::with_capacity(ops.len());
         let mut bytes = 0;
         for (index, op) in ops.into_iter().enumerate() {
@@ -106,8 +106,8 @@ impl Service {
                 self.require_range_deletes(range).map_err(|e| e.at(index))?;
             }
             bytes += op.key.len() + value;
-            limits::key(self.limits(), &op.key)
-                .and_then(|()| limits::value(self.limits(), value as u64))
+            limits::key(self.store().limits(), &op.key)
+                .and_then(|()| limits::value(self.store().limits(), value as u64))
                 .map_err(|e| e.at(index))?;
             let found = match resolved.last() {
                 // Most batches use one namespace, so avoid a lookup per operation.
@@ -235,9 +235,9 @@ impl Service {
         let mut batch = Some(if bytes <= INLINE_WRITE_BYTES {
             build()?
         } else {
-            self.blocking(build).await?
+            self.store().blocking(build).await?
         });
-        if !self.is_sharded()
+        if !self.store().is_sharded()
             || batch
                 .as_mut()
                 .is_some_and(|batch| self.shards().committer.passes_fence(batch))

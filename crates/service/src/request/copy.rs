@@ -34,49 +34,50 @@ impl Service {
         self.caller().require_global(Right::Admin)?;
         self.check_can_checkpoint()?;
         let service = self.clone();
-        self.blocking(move || {
-            let extra_file = service.run_checkpoint_hook();
-            let parts = &service.store().parts;
-            let fs = &parts.fs;
-            let dir = &parts.checkpoint_dir;
-            fs.create_dir_all(dir).map_err(io_error)?;
-            let name = format!("{:016x}", parts.entropy.next_u64());
-            let scratch = ScratchDir::create(fs, &dir_of(dir, &name)).map_err(io_error)?;
-            let dir = scratch.path().join("db");
-            let db = service.engine().clone();
-            let version = db.checkpoint_version(&dir).inspect_err(|_| {
-                // The first error is the one to report.
-                let _ = scratch.remove();
-            })?;
-            if let Some((name, content)) = extra_file {
-                fs.write_whole(&dir.join(name), &content)
-                    .map_err(io_error)?;
-            }
-            let mut files = Vec::new();
-            for entry in fs.list(&dir).map_err(io_error)? {
-                let modified = fs.modified_ns(&dir.join(&entry.name)).map_err(io_error)?;
-                files.push(CopyFile {
-                    name: entry.name,
-                    bytes: entry.len,
-                    modified_ns: modified.unwrap_or_default(),
+        self.store()
+            .blocking(move || {
+                let extra_file = service.run_checkpoint_hook();
+                let parts = &service.store().parts;
+                let fs = &parts.fs;
+                let dir = &parts.checkpoint_dir;
+                fs.create_dir_all(dir).map_err(io_error)?;
+                let name = format!("{:016x}", parts.entropy.next_u64());
+                let scratch = ScratchDir::create(fs, &dir_of(dir, &name)).map_err(io_error)?;
+                let dir = scratch.path().join("db");
+                let db = service.store().engine().clone();
+                let version = db.checkpoint_version(&dir).inspect_err(|_| {
+                    // The first error is the one to report.
+                    let _ = scratch.remove();
+                })?;
+                if let Some((name, content)) = extra_file {
+                    fs.write_whole(&dir.join(name), &content)
+                        .map_err(io_error)?;
+                }
+                let mut files = Vec::new();
+                for entry in fs.list(&dir).map_err(io_error)? {
+                    let modified = fs.modified_ns(&dir.join(&entry.name)).map_err(io_error)?;
+                    files.push(CopyFile {
+                        name: entry.name,
+                        bytes: entry.len,
+                        modified_ns: modified.unwrap_or_default(),
+                    });
+                }
+                let reply = CopyReply {
+                    copy: name,
+                    version: version.0,
+                    time_ms: service.store().time_ms(),
+                    level: db.format_level(),
+                    files,
+                };
+                service.inner.temp_checkpoints.add(TempCheckpoint {
+                    dir,
+                    scratch: Arc::new(scratch),
+                    reply: reply.clone(),
+                    last_used: service.store().clock().monotonic(),
                 });
-            }
-            let reply = CopyReply {
-                copy: name,
-                version: version.0,
-                time_ms: service.time_ms(),
-                level: db.format_level(),
-                files,
-            };
-            service.inner.temp_checkpoints.add(TempCheckpoint {
-                dir,
-                scratch: Arc::new(scratch),
-                reply: reply.clone(),
-                last_used: service.clock().monotonic(),
-            });
-            Ok(reply)
-        })
-        .await
+                Ok(reply)
+            })
+            .await
     }
 
     /// Reads `bytes` bytes at offset `from` of a file in a temporary checkpoint.
@@ -93,7 +94,7 @@ impl Service {
         let checkpoint = self
             .inner
             .temp_checkpoints
-            .get(name, self.clock().monotonic());
+            .get(name, self.store().clock().monotonic());
         let checkpoint = checkpoint.ok_or_else(|| missing(name))?;
         // Accept only listed names, so that no other file can be read.
         let found = checkpoint
@@ -115,14 +116,15 @@ impl Service {
         }
         let path = checkpoint.dir.join(file);
         let service = self.clone();
-        self.blocking(move || {
-            let file = service.store().parts.fs.open(&path, OpenMode::Read);
-            let mut part = vec![0; bytes as usize];
-            file.and_then(|file| file.read_exact_at(&mut part, from))
-                .map_err(io_error)?;
-            Ok(part)
-        })
-        .await
+        self.store()
+            .blocking(move || {
+                let file = service.store().parts.fs.open(&path, OpenMode::Read);
+                let mut part = vec![0; bytes as usize];
+                file.and_then(|file| file.read_exact_at(&mut part, from))
+                    .map_err(io_error)?;
+                Ok(part)
+            })
+            .await
     }
 
     /// Removes a temporary checkpoint.
@@ -136,7 +138,8 @@ impl Service {
             .temp_checkpoints
             .take(name)
             .ok_or_else(|| missing(name))?;
-        self.blocking(move || checkpoint.scratch.remove().map_err(io_error))
+        self.store()
+            .blocking(move || checkpoint.scratch.remove().map_err(io_error))
             .await
     }
 }
@@ -168,7 +171,7 @@ impl Core {
         remove(
             self.inner
                 .temp_checkpoints
-                .take_idle(self.clock().monotonic()),
+                .take_idle(self.store().clock().monotonic()),
         )
     }
 

@@ -19,7 +19,7 @@ impl Service {
     ) -> Result<Vec<(u64, Option<u64>)>> {
         for key in keys {
             ns.need(Right::Read, key)?;
-            self.check_size(key, 0)?;
+            self.store().check_size(key, 0)?;
         }
         let keys: Vec<Bytes> = keys.iter().map(|key| Bytes::copy_from_slice(key)).collect();
         let found = self.shards().scanner.read_metadata_over_shards(

@@ -76,16 +76,16 @@ impl Service {
         key: Bytes,
         consistency: Consistency,
     ) -> Result<Option<Entry>> {
-        limits::key(self.limits(), &key)?;
+        limits::key(self.store().limits(), &key)?;
         self.store()
             .scope_of(self.caller(), namespace)?
             .need(Right::Read, &key)?;
-        if !self.is_sharded() {
+        if !self.store().is_sharded() {
             let key = key.clone();
             let work = move |_: &Core, db: &Db, ns: &Namespace| get_string(db, ns, &key);
             let read = self.read_consistently(namespace, consistency, true, work);
             let entry = read.await;
-            if !self.is_sharded() {
+            if !self.store().is_sharded() {
                 return entry;
             }
         } else if self.shards().scanner.owns_key(namespace, &key) {
@@ -118,17 +118,17 @@ impl Service {
         consistency: Consistency,
     ) -> Result<Vec<(Vec<u8>, Option<Entry>)>> {
         let code = Code::LimitExceeded;
-        let max = self.limits().mget_keys;
+        let max = self.store().limits().mget_keys;
         limits::within(code, "limits.mget_keys", max, keys.len() as u64)?;
         let scope = self.store().scope_of(self.caller(), namespace)?;
         for (index, key) in keys.iter().enumerate() {
             let allowed =
-                limits::key(self.limits(), key).and_then(|()| scope.need(Right::Read, key));
+                limits::key(self.store().limits(), key).and_then(|()| scope.need(Right::Read, key));
             allowed.map_err(|e| e.at(index))?;
         }
         let keys = Arc::new(keys);
         let entries = 'read: {
-            if !self.is_sharded() {
+            if !self.store().is_sharded() {
                 let read = Arc::clone(&keys);
                 let work = move |core: &Core, db: &Db, ns: &Namespace| {
                     read_overlapped(db, ns, &read, Depth::Value, || {
@@ -137,12 +137,17 @@ impl Service {
                 };
                 let read = self.read_consistently(namespace, consistency, false, work);
                 let entries = read.await;
-                if !self.is_sharded() {
+                if !self.store().is_sharded() {
                     break 'read entries?;
                 }
             }
             let keys = keys.iter().map(|key| Bytes::copy_from_slice(key)).collect();
-            let found = Box::pin(self.read_keys_over_shards(namespace, keys, consistency)).await?;
+            let found = Box::pin(self.shards().scanner.read_keys_over_shards(
+                namespace,
+                keys,
+                consistency,
+            ))
+            .await?;
             let entries = found.into_iter().enumerate().map(|(index, found)| {
                 let entry = found.map(string_entry).transpose();
                 entry.map_err(|error| error.at(index))
@@ -158,7 +163,7 @@ impl Service {
     /// Whether each key exists, with a value of any type. Checks no permission.
     pub(super) async fn keys_exist(&self, namespace: &str, keys: &[Bytes]) -> Result<Vec<bool>> {
         let consistency = Consistency::Linearizable;
-        if !self.is_sharded() {
+        if !self.store().is_sharded() {
             let is_point_read = keys.len() == 1;
             let keys: Arc<[Bytes]> = keys.into();
             let work = move |_: &Core, db: &Db, ns: &Namespace| {
@@ -167,7 +172,7 @@ impl Service {
             };
             let read = self.read_consistently(namespace, consistency, is_point_read, work);
             let found = read.await;
-            if !self.is_sharded() {
+            if !self.store().is_sharded() {
                 return found;
             }
         }
@@ -205,7 +210,9 @@ impl Service {
                 let db = Db::clone(&point.db);
                 let namespace = point.namespace.clone();
                 let work = work.clone();
-                self.blocking(move || work(&core, &db, &namespace)).await
+                self.store()
+                    .blocking(move || work(&core, &db, &namespace))
+                    .await
             };
             let value = value.map_err(|error| self.store().explain_closed(error))?;
             if store.confirm_read(&point).await? {
@@ -221,9 +228,9 @@ impl Service {
     /// Permission denied, limit exceeded, condition failed, namespace not found, or a write failure such as overload, a
     /// full disk or a poisoned log.
     pub async fn write(&self, namespace: &str, write: Write) -> Result<Written> {
-        limits::key(self.limits(), &write.key)?;
+        limits::key(self.store().limits(), &write.key)?;
         limits::value(
-            self.limits(),
+            self.store().limits(),
             write.value.as_ref().map_or(0, Bytes::len) as u64,
         )?;
         let scoped = self
@@ -234,12 +241,12 @@ impl Service {
         if write.value.is_some() {
             self.redis().require_room()?;
         }
-        if self.notify_flags() != 0 {
+        if self.redis().notify_flags() != 0 {
             return Box::pin(self.write_and_notify(namespace, write)).await;
         }
         let bytes = write.key.len() + write.value.as_ref().map_or(0, Bytes::len);
         let has_condition = write.condition.is_some();
-        let durability = self.effective_durability(write.durability);
+        let durability = self.store().effective_durability(write.durability);
         let commit = self
             .commit(bytes, has_condition, durability, move || {
                 let mut batch = Batch::with_capacity(bytes + OPERATION_BYTES);
@@ -312,7 +319,7 @@ impl Core {
             let entry = get_assembled(db, &snapshot, namespace, key)?;
             require_string(entry.as_ref()).map_err(|e| e.at(found.len()))?;
             bytes += entry.as_ref().map_or(0, |e| key.len() + e.value.len()) as u64;
-            check_reply_bytes(self.limits(), bytes)?;
+            check_reply_bytes(self.store().limits(), bytes)?;
             found.push(entry);
         }
         Ok(found)

@@ -84,7 +84,7 @@ impl Core {
             }
             return Ok(caller);
         }
-        let started_at = self.clock().monotonic();
+        let started_at = self.store().clock().monotonic();
         self.refresh_for_login().await;
         let caller = match (without_hashing(), &attempt) {
             (None, Some(attempt)) => self.by_password(attempt).await?,
@@ -94,8 +94,8 @@ impl Core {
             tracing::info!(target: "audit", %from, user = caller.name(), "login");
             return Ok(caller);
         }
-        let access = self.access();
-        let now = self.clock().monotonic();
+        let access = self.store().access();
+        let now = self.store().clock().monotonic();
         let pause = access.failures.backoff(&[from], now);
         access.failures.record(&[from], now);
         // Do not log an unknown name: it may be a password or a token in the wrong field.
@@ -114,29 +114,29 @@ impl Core {
 
     /// Picks up a user that was just created on another node. All logins together use one blocking thread for this.
     async fn refresh_for_login(&self) {
-        let permit = self.access().refresh_queue.enter(()).await;
+        let permit = self.store().access().refresh_queue.enter(()).await;
         let core = self.clone();
         let refresh = move || {
             let _permit = permit;
-            core.refresh_access()
+            core.store().refresh_access()
         };
         // After an error the users that were loaded last stay in force.
-        let _ = self.blocking(refresh).await;
+        let _ = self.store().blocking(refresh).await;
     }
 
     /// A token may also be given as the password of its user, or of `default`.
     fn by_token(&self, credentials: &Credentials) -> Option<Caller> {
         match credentials {
-            Credentials::Token(token) => self.access().by_token(token),
+            Credentials::Token(token) => self.store().access().by_token(token),
             Credentials::Password { user, password } => {
-                let owner = self.access().by_token(password);
+                let owner = self.store().access().by_token(password);
                 owner.filter(|owner| owner.name() == user || user == DEFAULT_USER)
             }
         }
     }
 
     fn by_cached_password(&self, attempt: &Attempt) -> Option<Caller> {
-        let access = self.access();
+        let access = self.store().access();
         let user = &attempt.user;
         let directory = access.directory();
         let mut hashes = directory.user_set.user.get(user)?.passwords.iter();
@@ -149,7 +149,7 @@ impl Core {
 
     /// The stored password hashes of an enabled user.
     fn hashes_of(&self, user: &str) -> Vec<String> {
-        let directory = self.access().directory();
+        let directory = self.store().access().directory();
         let user = directory
             .user_set
             .user
@@ -159,7 +159,7 @@ impl Core {
     }
 
     async fn by_password(&self, attempt: &Attempt) -> Result<Option<Caller>> {
-        let access = self.access();
+        let access = self.store().access();
         let user = &attempt.user;
         if let Some(caller) = access.directory().log_in(user, Credential::NoPassword) {
             return Ok(Some(caller));
@@ -192,18 +192,21 @@ impl Core {
     }
 
     fn backoff_for_user(&self, attempt: &Attempt) -> Duration {
-        let now = self.clock().monotonic();
-        self.access().failures.backoff(&[&attempt.identity()], now)
+        let now = self.store().clock().monotonic();
+        self.store()
+            .access()
+            .failures
+            .backoff(&[&attempt.identity()], now)
     }
 
     async fn enter_name_queue(&self, attempt: &Attempt) -> Result<QueuePermit<(Client, String)>> {
         let key = (attempt.from.clone(), attempt.user.clone());
-        let mut permit = pin!(self.access().name_queues.enter(key));
+        let mut permit = pin!(self.store().access().name_queues.enter(key));
         loop {
             tokio::select! {
                 biased;
                 permit = &mut permit => return Ok(permit),
-                () = self.draining() => return Err(Error::shutting_down()),
+                () = self.store().draining() => return Err(Error::shutting_down()),
                 () = tokio::time::sleep(QUEUE_TIMEOUT) => {}
             }
             // Give up only if failed attempts cause the wait. Otherwise the server is just busy, so keep waiting.
@@ -220,7 +223,7 @@ impl Core {
 
     /// Compares the password with the stored hashes, and records the outcome.
     async fn check_password(&self, attempt: &Attempt) -> Result<Option<Caller>> {
-        let access = self.access();
+        let access = self.store().access();
         let password = &attempt.password;
         let hashes = self.hashes_of(&attempt.user);
         let cached = hashes
@@ -233,7 +236,7 @@ impl Core {
         let Some(hash) = matching else {
             let key = attempt.cache_key(&hashes.join(" "));
             access.rejected.insert(&key, password);
-            let now = self.clock().monotonic();
+            let now = self.store().clock().monotonic();
             access.failures.record(&[&attempt.identity()], now);
             return Ok(None);
         };
@@ -247,7 +250,7 @@ impl Core {
     /// The hash that the password matches. Without hashes it takes as long as one comparison, so that the time does
     /// not show whether the user exists.
     async fn find_hash(&self, attempt: &Attempt, hashes: Vec<String>) -> Result<Option<String>> {
-        let access = self.access();
+        let access = self.store().access();
         let simulated_micros = || {
             let micros = access.hashing_micros.load(Ordering::Relaxed);
             (hashes.is_empty() && micros > 0).then_some(micros)
@@ -265,6 +268,7 @@ impl Core {
                 let core = self.clone();
                 let password = attempt.password.clone();
                 return self
+                    .store()
                     .blocking(move || Ok(core.compare(&password, hashes)))
                     .await;
             }
@@ -280,12 +284,12 @@ impl Core {
             hashes.push(UNMATCHABLE_HASH.to_owned());
         }
         hashes.into_iter().find(|hash| {
-            let started_at = self.clock().monotonic();
+            let started_at = self.store().clock().monotonic();
             let matches = secret::matches(password, hash);
             if hash.starts_with("$argon2") {
-                let elapsed = self.clock().monotonic().saturating_sub(started_at);
+                let elapsed = self.store().clock().monotonic().saturating_sub(started_at);
                 let micros = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
-                let measured = &self.access().hashing_micros;
+                let measured = &self.store().access().hashing_micros;
                 measured.store(micros.max(1), Ordering::Relaxed);
             }
             matches

@@ -187,7 +187,7 @@ impl Service {
         let batch = NotifyingBatch {
             namespace: namespace.to_owned(),
             ops,
-            flags: self.notify_flags(),
+            flags: self.redis().notify_flags(),
             database_count: self.redis().database_count(),
         };
         let service = self.clone();
@@ -241,7 +241,8 @@ impl Service {
                 Err(_) => continue,
             };
             let may_write = |key: &&Bytes| {
-                limits::key(self.limits(), key).is_ok() && scoped.need(Right::Write, key).is_ok()
+                limits::key(self.store().limits(), key).is_ok()
+                    && scoped.need(Right::Write, key).is_ok()
             };
             let keys: Vec<Bytes> = keys.iter().filter(may_write).cloned().collect();
             let found = self.keys_exist(&name, &keys).await?;

@@ -25,9 +25,10 @@ impl Service {
             .await?;
         let service = self.clone();
         let mut list = self
+            .store()
             .blocking(move || Ok(service.namespaces_now(COUNT_TIMEOUT)))
             .await?;
-        if self.is_sharded() {
+        if self.store().is_sharded() {
             Box::pin(self.shards().admin.add_sizes_of_shards(&mut list)).await?;
         }
         Ok(list)
@@ -35,7 +36,7 @@ impl Service {
 
     /// The namespaces of this node. Waits up to `timeout` for counts of their keys. Blocks.
     pub(crate) fn namespaces_now(&self, timeout: Duration) -> Vec<NamespaceBody> {
-        let deadline = self.clock().monotonic() + timeout;
+        let deadline = self.store().clock().monotonic() + timeout;
         let mut list: Vec<_> = self
             .engine_stats()
             .namespaces
@@ -97,7 +98,7 @@ impl Service {
         self.store().check_name(name)?;
         self.caller().scope(name).need_admin()?;
         self.require_command("flushdb")?;
-        if !self.is_sharded() {
+        if !self.store().is_sharded() {
             match self
                 .store()
                 .backend
@@ -105,7 +106,7 @@ impl Service {
                 .await
             {
                 Err(error) if error.is_fenced() => {}
-                Ok(()) => return Box::pin(self.publish_catalog()).await,
+                Ok(()) => return Box::pin(self.shards().catalog.publish()).await,
                 failed => return failed,
             }
         }

@@ -1,10 +1,10 @@
 //! Storage of users and roles.
 //!
 //! A system namespace holds the entries `user/NAME` and `role/NAME`, and the entry `changed`, which every change
-//! rewrites. Each server polls the version of `changed` twice a second ([`Core::refresh_access`]). A change therefore
-//! takes effect soon on every node, and immediately on the node that received it. A change is one batch, conditional on
-//! no concurrent change of users or roles. The batch also updates the markers of the user's credentials
-//! (`access::credential`).
+//! rewrites. Each server polls the version of `changed` twice a second ([`firn_store::Store::refresh_access`]). A
+//! change therefore takes effect soon on every node, and immediately on the node that received it. A change is one
+//! batch, conditional on no concurrent change of users or roles. The batch also updates the markers of the
+//! user's credentials (`access::credential`).
 //!
 //! In a sharded store the namespace is part of the catalog. Its copies have versions of their own, and take only rows
 //! whose values differ. So each change writes a new random value to `changed` and to the markers that it adds.
@@ -37,7 +37,7 @@ impl Service {
     /// Permission denied, I/O; on a node of a cluster: no leader.
     pub async fn users(&self) -> Result<UserSet> {
         self.caller().require_global(Right::Admin)?;
-        let access = self.access();
+        let access = self.store().access();
         if access.is_from_file() {
             return Ok(access.directory().user_set.clone());
         }
@@ -45,11 +45,13 @@ impl Service {
             .backend
             .scan_barrier(Consistency::Linearizable)
             .await?;
-        if self.is_sharded() {
+        if self.store().is_sharded() {
             self.shards().members.require_membership()?;
         }
         let core = Core::clone(self);
-        let stored = self.blocking(move || Ok(core.store().stored_users()?.1));
+        let stored = self
+            .store()
+            .blocking(move || Ok(core.store().stored_users()?.1));
         let mut user_set = stored.await?;
         if let Some(user) = access.configured().default_user() {
             user_set.user.insert(DEFAULT_USER.into(), user);
@@ -73,7 +75,14 @@ impl Service {
                           another name";
             return Err(Error::invalid(detail));
         }
-        if name == DEFAULT_USER && self.access().configured().default_password.is_some() {
+        if name == DEFAULT_USER
+            && self
+                .store()
+                .access()
+                .configured()
+                .default_password
+                .is_some()
+        {
             self.caller().require_global(Right::Admin)?;
             let detail = "the user default is defined by password_file or FIRN_REQUIREPASS; change the password \
                           there and restart, or create a user with another name";
@@ -137,7 +146,7 @@ impl Service {
 
     /// Rejects a set of users in which none could manage users.
     fn require_admin_in(&self, user_set: &UserSet) -> Result<()> {
-        let access = self.access();
+        let access = self.store().access();
         let has_password = access.configured().default_password.is_some();
         if user_set.user.is_empty()
             || has_password
@@ -166,14 +175,20 @@ impl Service {
         mut change: impl FnMut(Option<T>, UserSet) -> Result<Option<T>> + Send + 'static,
     ) -> Result<bool> {
         self.caller().require_global(Right::Admin)?;
-        if self.access().is_from_file() {
+        if self.store().access().is_from_file() {
             let detail = "users are loaded from users_file; edit that file, then send SIGHUP";
             return Err(Error::new(Code::Unsupported, detail));
         }
         let core = Core::clone(self);
-        self.blocking(move || Ok(core.engine().need_format_level(USERS_FORMAT_VERSION)?))
+        self.store()
+            .blocking(move || {
+                Ok(core
+                    .store()
+                    .engine()
+                    .need_format_level(USERS_FORMAT_VERSION)?)
+            })
             .await?;
-        self.read_barrier(false, None).await?;
+        self.store().read_barrier(false, None).await?;
         let core = Core::clone(self);
         let owned_key = key.to_owned();
         let prepare = move || {
@@ -208,7 +223,7 @@ impl Service {
         let service = self.clone();
         let key = key.to_owned();
         let apply = tokio::spawn(async move {
-            let existed = if service.is_sharded() {
+            let existed = if service.store().is_sharded() {
                 service
                     .shards()
                     .catalog
@@ -218,9 +233,12 @@ impl Service {
                 service.change_users_here(prepare).await?
             };
             tracing::warn!(target: "audit", by = service.caller().name(), "changed {key}");
-            let published = service.publish_catalog().await;
+            let published = service.shards().catalog.publish().await;
             let core = Core::clone(&service);
-            let refreshed = service.blocking(move || core.refresh_access()).await;
+            let refreshed = service
+                .store()
+                .blocking(move || core.store().refresh_access())
+                .await;
             refreshed.map_err(Error::after_commit)?;
             published.map(|()| existed)
         });

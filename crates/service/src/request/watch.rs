@@ -7,9 +7,9 @@
 //! `firn_store::watch::memory`). A client that falls behind the retained log gets `version_too_old`.
 //!
 //! `stream_changes` is the loop that every front end uses. It calls [`Feed::fill`] and sends the result. Once caught
-//! up, it waits for [`Feed::changed`], [`Core::draining`] or the next heartbeat. The front end's [`StreamEncoder`]
-//! encodes the progress, end and error events. It also subscribes the feed to the watch index, so that
-//! the feed costs nothing while other keys change. At most `limits.watches` feeds are open.
+//! up, it waits for [`Feed::changed`], [`firn_store::Store::draining`] or the next heartbeat. The front end's
+//! [`StreamEncoder`] encodes the progress, end and error events. It also subscribes the feed to the watch index, so
+//! that the feed costs nothing while other keys change. At most `limits.watches` feeds are open.
 //!
 //! A feed reads one server's changefeed, so it ends when the store becomes sharded. Front ends open and stream watches
 //! through `watch_stream`, which then continues over all shards.
@@ -220,7 +220,8 @@ impl<S: Sink> Feed<S> {
             {
                 let has_values = self.sink.wants_values();
                 has_read_string = has_values && is_segmented(value, true);
-                (string, kind) = typed_value(&self.core.engine(), &event, key, value, has_values)?;
+                (string, kind) =
+                    typed_value(&self.core.store().engine(), &event, key, value, has_values)?;
                 *value = &string;
                 if self.must_reserve(string.len()) {
                     let Some(reservation) = self.try_reserve(string.len()) else {
@@ -387,14 +388,14 @@ pub(crate) async fn stream_changes<S: StreamEncoder>(
         drop(permit);
         feed = back;
         let (caught_up, has_ended) = match outcome {
-            Ok(caught_up) if core.is_draining() && !caught_up => {
+            Ok(caught_up) if core.store().is_draining() && !caught_up => {
                 feed.sink.end(feed.progress.into());
                 (false, true)
             }
             Ok(caught_up) => (caught_up, false),
             Err(error) if error.code == Code::WrongShard => return Some(feed),
             // During shutdown, report the shutdown instead of the read error.
-            Err(error) if error.code == Code::ShuttingDown || core.is_draining() => {
+            Err(error) if error.code == Code::ShuttingDown || core.store().is_draining() => {
                 feed.sink.end(feed.progress.into());
                 (false, true)
             }
@@ -403,8 +404,8 @@ pub(crate) async fn stream_changes<S: StreamEncoder>(
                 (false, true)
             }
         };
-        let generation = core.access().generation();
-        if let Err(refused) = feed.permit.renew(core.access()) {
+        let generation = core.store().access().generation();
+        if let Err(refused) = feed.permit.renew(core.store().access()) {
             while feed.sink.take().is_some() {}
             feed.sink.failed(refused);
             send(&mut feed, chunks).await;
@@ -427,7 +428,7 @@ pub(crate) async fn stream_changes<S: StreamEncoder>(
             tokio::select! {
                 () = core.store().watch_memory.sent(&change) => {}
                 () = chunks.closed() => return None,
-                () = core.draining() => {}
+                () = core.store().draining() => {}
             }
         }
         if let Memory::Wanted(bytes) = feed.memory {
@@ -436,9 +437,9 @@ pub(crate) async fn stream_changes<S: StreamEncoder>(
                 reservation = core.store().watch_memory.reserve(bytes, &client) => {
                     feed.memory = Memory::Granted(reservation);
                 }
-                () = core.access().changed_since(generation) => {}
+                () = core.store().access().changed_since(generation) => {}
                 () = chunks.closed() => return None,
-                () = core.draining() => {}
+                () = core.store().draining() => {}
                 () = tokio::time::sleep_until(last_sent + heartbeat) => {}
             }
         }
@@ -449,9 +450,9 @@ pub(crate) async fn stream_changes<S: StreamEncoder>(
         feed.watch.set_idle(true);
         tokio::select! {
             () = feed.changed() => {}
-            () = core.access().changed_since(generation) => {}
+            () = core.store().access().changed_since(generation) => {}
             () = chunks.closed() => return None,
-            () = core.draining() => {
+            () = core.store().draining() => {
                 let progress = feed.latest_progress();
                 feed.sink.end(progress.into());
                 send(&mut feed, chunks).await;
@@ -488,7 +489,7 @@ async fn send<S: StreamEncoder>(
 
 impl Core {
     fn check_unsharded(&self) -> Result<()> {
-        if self.is_sharded() {
+        if self.store().is_sharded() {
             Err(Error::wrong_shard())
         } else {
             Ok(())
@@ -514,7 +515,7 @@ impl Service {
         query: &WatchQuery,
     ) -> Result<(Permit, OwnedSemaphorePermit)> {
         for bound in [&query.range.start, &query.range.end].into_iter().flatten() {
-            limits::key(self.limits(), bound)?;
+            limits::key(self.store().limits(), bound)?;
         }
         if let Some(name) = &query.namespace {
             self.store().check_name(name)?;
@@ -526,7 +527,7 @@ impl Service {
         };
         permit.check()?;
         let Ok(slot) = Arc::clone(&self.store().watches.permits).try_acquire_owned() else {
-            let max = self.limits().watches;
+            let max = self.store().limits().watches;
             let detail = format!("too many open watches: limits.watches is {max}");
             return Err(Error {
                 limit: Some(max),
@@ -548,27 +549,28 @@ impl Service {
         sink: S,
     ) -> Result<Feed<S>> {
         let service = self.clone();
-        self.blocking(move || {
-            let watch = service.engine().watch(WatchOptions {
-                from: query.from.map(SeqNo),
-                namespace: query.namespace,
-                start: query.range.start,
-                end: query.range.end,
-            });
-            let watch = watch.map_err(|error| service.store().explain_closed(error.into()))?;
-            Ok(Feed {
-                sink,
-                core: Core::clone(&service),
-                subscription: None,
-                progress: watch.next_version().0 - 1,
-                watch,
-                batch: None,
-                memory: Memory::Uncounted,
-                huge_change: None,
-                permit,
-                slot,
+        self.store()
+            .blocking(move || {
+                let watch = service.store().engine().watch(WatchOptions {
+                    from: query.from.map(SeqNo),
+                    namespace: query.namespace,
+                    start: query.range.start,
+                    end: query.range.end,
+                });
+                let watch = watch.map_err(|error| service.store().explain_closed(error.into()))?;
+                Ok(Feed {
+                    sink,
+                    core: Core::clone(&service),
+                    subscription: None,
+                    progress: watch.next_version().0 - 1,
+                    watch,
+                    batch: None,
+                    memory: Memory::Uncounted,
+                    huge_change: None,
+                    permit,
+                    slot,
+                })
             })
-        })
-        .await
+            .await
     }
 }

@@ -37,7 +37,7 @@ impl Service {
         sink: S,
     ) -> Result<OpenWatch<S>> {
         let admitted = self.admit_watch(&query).await?;
-        Ok(if token.is_some() || self.is_sharded() {
+        Ok(if token.is_some() || self.store().is_sharded() {
             let feed = self.open_shard_feed(query.from, token, admitted, sink);
             OpenWatch::Sharded(Box::new(Box::pin(feed).await?))
         } else {
@@ -126,7 +126,12 @@ pub async fn stream_watch<S: StreamEncoder>(
                 return;
             };
             let (next, admitted, mut sink) = feed.into_parts();
-            match core.shard_identity().filter(|it| it.shard == CATALOG_SHARD) {
+            match core
+                .shards()
+                .members
+                .shard_identity()
+                .filter(|it| it.shard == CATALOG_SHARD)
+            {
                 Some(identity) => ShardFeed::new(
                     &core.shards().watcher,
                     Token::of_version(identity.store, next),
@@ -158,8 +163,8 @@ async fn stream_shards<S: StreamEncoder>(
     send(&mut feed.sink, chunks).await?;
     let mut last_sent = Instant::now();
     let failure = loop {
-        let generation = core.access().generation();
-        let filled = feed.permit.renew(core.access());
+        let generation = core.store().access().generation();
+        let filled = feed.permit.renew(core.store().access());
         let is_waiting = match filled.and_then(|()| feed.fill(CHUNK_BYTES)) {
             Ok(is_waiting) => is_waiting,
             Err(error) => break Some(error),
@@ -172,7 +177,7 @@ async fn stream_shards<S: StreamEncoder>(
         }
         tokio::select! {
             biased;
-            () = core.draining() => {
+            () = core.store().draining() => {
                 // The token remains valid if this fails.
                 let _ = timeout(LAST_READ, read_own_shard(&mut feed)).await;
                 break None;
@@ -182,12 +187,12 @@ async fn stream_shards<S: StreamEncoder>(
             changed = feed.changed(), if is_waiting => if let Err(error) = changed {
                 break Some(error);
             },
-            () = core.access().changed_since(generation) => {}
+            () = core.store().access().changed_since(generation) => {}
             () = sleep_until(last_sent + heartbeat) => {}
         }
     };
     // A client of a node that leaves the store resumes on another one.
-    match failure.filter(|_| !core.is_draining() && !core.store().is_retired()) {
+    match failure.filter(|_| !core.store().is_draining() && !core.store().is_retired()) {
         Some(error) => feed.sink.failed(core.store().explain_closed(error)),
         None => report(&mut feed, S::end),
     }

@@ -1,9 +1,7 @@
 //! [`Core`] is the state that all callers share. [`Service`] binds it to one caller, and its methods are the requests.
-
-pub(crate) mod commands;
-pub(crate) mod redis;
-pub(crate) mod shards;
-pub(crate) mod store;
+//!
+//! For anything else, callers name the component: `core.store().limits()`. A component that checks permissions takes
+//! the caller as an argument.
 
 use std::fmt;
 use std::ops::Deref;
@@ -37,7 +35,7 @@ use crate::namespaces::Namespaces;
 use crate::range_scan::RangeReader;
 use crate::temp_checkpoints::TempCheckpoints;
 
-/// The service without a caller. It offers limits, clocks and stats, but no requests for data. Cheap to clone.
+/// The service without a caller: its components, but no requests. Cheap to clone.
 #[derive(Clone)]
 pub struct Core {
     pub(crate) inner: Arc<Inner>,
@@ -170,19 +168,37 @@ impl Core {
         }
     }
 
+    /// This server's own data, with its limits, clocks and users.
     #[inline]
-    pub(crate) fn store(&self) -> &Arc<Store> {
+    pub fn store(&self) -> &Arc<Store> {
         &self.inner.store
     }
 
+    /// The Redis commands on that data.
     #[inline]
-    pub(crate) fn redis(&self) -> &Arc<Redis> {
+    pub fn redis(&self) -> &Arc<Redis> {
         &self.inner.redis
     }
 
+    /// The components of a sharded store.
     #[inline]
-    pub(crate) fn shards(&self) -> &Arc<Shards> {
+    pub fn shards(&self) -> &Arc<Shards> {
         &self.inner.shards
+    }
+
+    /// Runs transactions over shards, and reads what `WATCH` records from the owners of the keys.
+    pub fn coordinator(&self) -> &Coordinator {
+        &self.inner.coordinator
+    }
+
+    /// Counts the keys of all shards.
+    pub fn key_counter(&self) -> &KeyCounter {
+        &self.inner.key_counter
+    }
+
+    /// Reaches the front ends of the nodes of other shards.
+    pub fn publisher(&self) -> &Publisher {
+        &self.inner.publisher
     }
 
     /// The service for this caller.
@@ -193,7 +209,7 @@ impl Core {
 
     /// The engine's stats.
     pub fn engine_stats(&self) -> Stats {
-        let mut stats = self.engine().stats();
+        let mut stats = self.store().engine().stats();
         self.shards().watcher.add_to_stats(&mut stats);
         stats
     }
@@ -205,7 +221,7 @@ impl Core {
 
     /// Whether traffic should move to other servers.
     pub fn is_leaving(&self) -> bool {
-        self.inner.is_leaving.load(Ordering::Relaxed) || self.is_draining()
+        self.inner.is_leaving.load(Ordering::Relaxed) || self.store().is_draining()
     }
 
     /// Records whether a thread that serves RESP connections is stuck.
@@ -253,7 +269,7 @@ impl Core {
             return work(self);
         }
         let core = self.clone();
-        self.blocking(move || work(&core)).await
+        self.store().blocking(move || work(&core)).await
     }
 
     /// Runs `read` inline if its data is in memory, and on the blocking pool otherwise. It may run twice.
@@ -268,7 +284,7 @@ impl Core {
             return result;
         }
         let core = self.clone();
-        self.blocking(move || read(&core)).await
+        self.store().blocking(move || read(&core)).await
     }
 }
 

@@ -19,7 +19,7 @@ fn every_kind_of_call_is_served() {
         150..=154,
     ];
     let expected: Vec<u8> = kinds.into_iter().flatten().collect();
-    assert_eq!(core().shard_rpc().served_kinds(), expected);
+    assert_eq!(core().shards().rpc.served_kinds(), expected);
 }
 
 /// A cycle of references would keep the database open, and its directory locked.

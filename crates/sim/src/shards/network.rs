@@ -155,7 +155,7 @@ impl ShardNet {
     /// The node that would accept a connection.
     fn connect(&self, from: Address, store: Identity, to: &ShardPeer) -> Option<Endpoint> {
         let target = self.state.lock().nodes.get(&to.address)?.clone();
-        let identity = target.core.shard_peer_identity()?;
+        let identity = target.core.shards().members.shard_peer_identity()?;
         let is_meant = (identity.store, identity.shard) == (store.store, to.shard)
             && target.node.id() == to.node;
         // A sender may or may not have noticed that a link is down.
@@ -191,7 +191,7 @@ impl ShardNet {
         if self.carry(from, to, &request).await {
             self.remember(from, &request);
             let core = target.core;
-            let serve = async move { core.handle_shard_call(request).await };
+            let serve = async move { core.shards().rpc.handle_shard_call(request).await };
             reply = target.process.spawn(serve).await.ok().flatten();
         } else if self.state.lock().rng.one_in(2) {
             return None;

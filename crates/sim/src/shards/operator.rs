@@ -42,7 +42,12 @@ pub async fn start_move(
     to: ShardId,
 ) -> Result<u64> {
     let namespace = namespace.to_owned();
-    let start = |service: Service| async move { service.start_move(&namespace, range, to).await };
+    let start = |service: Service| async move {
+        let mover = &service.shards().mover;
+        mover
+            .start_move(service.caller(), &namespace, range, to)
+            .await
+    };
     Ok(ask(access.any_node(rng), start).await?.id)
 }
 
@@ -66,7 +71,10 @@ impl State {
         }
         let (serving, last) = (access.serving(), access.cluster_count() - 1);
         if self.plan.disables && serving.len() == 1 && !rng.one_in(3) {
-            let disable = |service: Service| async move { service.disable_shards().await };
+            let disable = |service: Service| async move {
+                let admin = &service.shards().admin;
+                admin.disable_shards(service.caller()).await
+            };
             // It is refused while a shard is joining or leaving.
             if ask(access.any_node(rng), disable).await.is_ok() {
                 return Ok(());
@@ -88,12 +96,17 @@ impl State {
         if self.leaving.is_some() && !is_retired && rng.one_in(2) {
             return self.remove(last).await;
         }
-        let list = |service: Service| async move { service.move_jobs().await };
+        let list = |service: Service| async move {
+            service.shards().mover.move_jobs(service.caller()).await
+        };
         let mut jobs = ask(access.any_node(rng), list).await?;
         jobs.retain(|job| !job.is_finished());
         if !jobs.is_empty() && rng.one_in(10) {
             let id = jobs[rng.index(jobs.len())].id;
-            let cancel = |service: Service| async move { service.cancel_move(id).await };
+            let cancel = |service: Service| async move {
+                let mover = &service.shards().mover;
+                mover.cancel_move(service.caller(), id).await
+            };
             return ask(access.any_node(rng), cancel).await.map(drop);
         }
         let staying = serving
@@ -130,7 +143,10 @@ impl State {
     }
 
     async fn drain(&mut self, shard: ShardId) -> Result<()> {
-        let drain = |service: Service| async move { service.drain_shard(shard).await };
+        let drain = |service: Service| async move {
+            let mover = &service.shards().mover;
+            mover.drain_shard(service.caller(), shard).await
+        };
         ask(self.access.any_node(&mut self.rng), drain)
             .await
             .map(drop)
@@ -138,7 +154,10 @@ impl State {
 
     async fn remove(&mut self, cluster: usize) -> Result<()> {
         let shard = self.access.shard_of(cluster).expect("it was added");
-        let remove = |service: Service| async move { service.remove_shard(shard).await };
+        let remove = |service: Service| async move {
+            let admin = &service.shards().admin;
+            admin.remove_shard(service.caller(), shard).await
+        };
         let removal = ask(self.access.any_node(&mut self.rng), remove);
         match timeout(REMOVAL_TIMEOUT, removal).await {
             // The shard is empty, and retires once clients stop making it the home of transactions.
@@ -162,7 +181,11 @@ impl State {
         let create = |service: Service| async move {
             service.create_namespace(&name).await?;
             let range = Range::new(Some(b"m".to_vec()), None, None);
-            service.start_move(&name, range, to).await.map(drop)
+            let mover = &service.shards().mover;
+            mover
+                .start_move(service.caller(), &name, range, to)
+                .await
+                .map(drop)
         };
         ask(node, create).await
     }

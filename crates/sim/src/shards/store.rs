@@ -142,21 +142,31 @@ impl Access {
 
     /// Does what `firn shards enable` does, once.
     pub async fn enable(&self, rng: &mut Rng) -> ServiceResult<()> {
-        let enable = |service: Service| async move { service.enable_shards().await };
+        let enable = |service: Service| async move {
+            service.shards().admin.enable_shards(service.caller()).await
+        };
         ask(self.any_node(rng), enable).await.map(drop)
     }
 
     /// Does what `firn shards add` does, once. If it succeeds, clients begin to use the cluster.
     pub async fn add(&self, cluster: usize, rng: &mut Rng) -> ServiceResult<()> {
-        let describe = |service: Service| async move { service.shard_candidate().await };
+        let describe =
+            |service: Service| async move { service.shards().admin.shard_candidate().await };
         let mut candidate = ask(self.node_of(cluster, rng), describe).await?;
         candidate.cluster = format!("{cluster:016x}");
-        let invite = |service: Service| async move { service.invite_shard(candidate).await };
+        let invite = |service: Service| async move {
+            let admin = &service.shards().admin;
+            admin.invite_shard(service.caller(), candidate).await
+        };
         let invitation = ask(self.any_node(rng), invite).await?;
         let shard = invitation.shard;
-        let join = |service: Service| async move { service.join_store(invitation).await };
+        let join =
+            |service: Service| async move { service.shards().admin.join_store(invitation).await };
         ask(self.node_of(cluster, rng), join).await?;
-        let activate = |service: Service| async move { service.activate_shard(shard).await };
+        let activate = |service: Service| async move {
+            let admin = &service.shards().admin;
+            admin.activate_shard(service.caller(), shard).await
+        };
         ask(self.any_node(rng), activate).await?;
         self.serving.lock().insert(cluster);
         let (running, mut nodes) = (self.clusters[cluster].lock(), self.nodes.lock());
@@ -185,13 +195,14 @@ impl NodeObserver for Host {
         // The node has applied some entries while it started.
         self.applied(&endpoint.node);
         let (access, core) = (&self.access, endpoint.core.clone());
-        core.start_shards(access.net.join(endpoint), self.options);
+        core.shards()
+            .start_shards(access.net.join(endpoint), self.options);
         let interval = self.sweep_interval;
         endpoint.process.spawn(async move {
             loop {
                 sleep(interval).await;
                 // The next pass makes up for one that fails.
-                let _ = core.collect_garbage_async().await;
+                let _ = core.redis().collect_garbage_async().await;
             }
         });
         if access.serving.lock().contains(&self.cluster) {
@@ -213,7 +224,7 @@ impl NodeObserver for Host {
         self.access.net.leave(endpoint);
         self.access.nodes.lock().remove(&key_of(endpoint));
         // This ends the service's own tasks, which can no longer reach the disk or the network.
-        endpoint.core.begin_drain();
+        endpoint.core.store().begin_drain();
     }
 }
 
@@ -388,7 +399,9 @@ impl Store {
         self.check_jobs().await?;
         self.check_balancer().await?;
         self.check_nothing_held()?;
-        let check = |service: Service| async move { service.check_shards().await };
+        let check = |service: Service| async move {
+            service.shards().admin.check_shards(service.caller()).await
+        };
         match ask(self.access.any_node(&mut self.rng), check).await {
             Ok(check) if check.problems.is_empty() => Ok(()),
             found => Err(format!("the check of the store returns {found:?}")),
@@ -404,7 +417,9 @@ impl Store {
             2
         } {
             sleep(look * (self.balance.load_window + 2 * self.balance.interval)).await;
-            let status = |service: Service| async move { service.shard_status().await };
+            let status = |service: Service| async move {
+                service.shards().admin.shard_status(service.caller()).await
+            };
             let status = ask(self.access.any_node(&mut self.rng), status).await;
             let status = status.map_err(|error| format!("the status is unknown: {error}"))?;
             last_jobs.push(status.jobs.last().map(|job| job.id));
@@ -434,7 +449,9 @@ impl Store {
 
     /// Fails if a job is unfinished. Stops a job that waits for the shards' clocks to agree, which may take long.
     async fn check_jobs(&mut self) -> Result<(), String> {
-        let list = |service: Service| async move { service.move_jobs().await };
+        let list = |service: Service| async move {
+            service.shards().mover.move_jobs(service.caller()).await
+        };
         let jobs = ask(self.access.any_node(&mut self.rng), list).await;
         let mut jobs = jobs.map_err(|error| format!("the jobs cannot be listed: {error}"))?;
         let says = |job: &MoveJob, word| job.detail.iter().any(|text| text.contains(word));
@@ -448,9 +465,14 @@ impl Store {
                 let (id, is_ordered) = (job.id, job.reason == "operator");
                 let cancel = |service: Service| async move {
                     if is_ordered {
-                        service.cancel_move(id).await.map(drop)
+                        let mover = &service.shards().mover;
+                        mover.cancel_move(service.caller(), id).await.map(drop)
                     } else {
-                        service.set_balancing(false).await.map(drop)
+                        let balancer = &service.shards().balancer;
+                        balancer
+                            .set_balancing(service.caller(), false)
+                            .await
+                            .map(drop)
                     }
                 };
                 // The next check tries again.

@@ -233,7 +233,8 @@ async fn phases(plan: &ShardPlan, store: &mut Store, report: &mut Report) -> Res
         &mut store.rng,
     )?;
     report.events.extend(cuts);
-    let list = |service: Service| async move { service.move_jobs().await };
+    let list =
+        |service: Service| async move { service.shards().mover.move_jobs(service.caller()).await };
     for job in (ask(access.any_node(&mut store.rng), list).await).unwrap_or_default() {
         let event = match &*job.reason {
             "size" => "jobs by size",

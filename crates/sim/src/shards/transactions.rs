@@ -89,11 +89,18 @@ async fn watch(
     service: &Service,
     keys: [String; 2],
 ) -> ServiceResult<(Vec<Watched>, Vec<Command>)> {
-    let ns = service.scoped_namespace("default")?;
+    let ns = service
+        .store()
+        .scoped_namespace(service.caller(), "default")?;
     let mut noted = None;
-    if service.shard_identity().is_some() {
+    if service.shards().members.shard_identity().is_some() {
         let keys = keys.iter().map(|key| key.clone().into()).collect();
-        noted = Some(service.versions_over_shards(&ns, keys).await?);
+        noted = Some(
+            service
+                .coordinator()
+                .versions_over_shards(&ns, keys)
+                .await?,
+        );
     }
     let (mut watched, mut writes) = (Vec::new(), Vec::new());
     for (at, (key, amount)) in keys.into_iter().zip([-7, 7]).enumerate() {

@@ -49,24 +49,29 @@ fn run_plans(plans: impl Iterator<Item = ShardPlan>, least: &[(&str, u64)]) {
     assert!(undecided <= 1, "{undecided} histories too hard to decide");
 }
 
-const UNDER_FAULTS: [(&str, u64); 12] = [
-    ("watched changes", 3_000),
-    ("jobs by size", 10),
-    ("disable", 2),
-    ("commit", 300),
-    ("abort", 5),
-    ("accept", 300),
-    ("copy", 30),
-    ("thaw", 5),
-    ("discard", 2),
-    ("retire", 1),
-    ("intents in cuts", 30),
-    ("pieces in cuts", 30),
-];
+mod long {
+    use super::*;
 
-#[test]
-fn sharded_seeds_1000_to_1060_pass() {
-    run_plans((1000..1060).map(ShardPlan::new), &UNDER_FAULTS);
+    const UNDER_FAULTS: [(&str, u64); 12] = [
+        ("watched changes", 3_000),
+        ("jobs by size", 10),
+        ("disable", 2),
+        ("commit", 300),
+        ("abort", 5),
+        ("accept", 300),
+        ("copy", 30),
+        ("thaw", 5),
+        ("discard", 2),
+        ("retire", 1),
+        ("intents in cuts", 30),
+        ("pieces in cuts", 30),
+    ];
+
+    #[test]
+    #[ignore = "many seeds: cargo xtask long"]
+    fn sharded_seeds_1000_to_1060_pass() {
+        run_plans((1000..1060).map(ShardPlan::new), &UNDER_FAULTS);
+    }
 }
 
 #[test]
@@ -181,8 +186,12 @@ async fn move_until(store: &mut Store, step: &'static str) -> String {
 async fn assert_moved(store: &mut Store, elements: &str, what: &str) {
     finish(store).await;
     for key in ["b", "b.list"] {
-        let owner =
-            |service: Service| async move { service.key_owner("default", key.as_bytes()).await };
+        let owner = |service: Service| async move {
+            let admin = &service.shards().admin;
+            admin
+                .key_owner(service.caller(), "default", key.as_bytes())
+                .await
+        };
         let owner = ask(store.access.any_node(&mut store.rng), owner).await;
         assert_eq!(owner, Ok(TARGET as u16), "{what}");
     }
@@ -320,7 +329,9 @@ fn a_shard_finds_a_leader_that_its_catalog_lacks() {
         assert_eq!(leader(&mut store, FIRST), new);
         store.access.net.heal();
         finish(&mut store).await;
-        let list = |service: Service| async move { service.move_jobs().await };
+        let list = |service: Service| async move {
+            service.shards().mover.move_jobs(service.caller()).await
+        };
         let via = store.access.node_of(SOURCE, &mut store.rng);
         assert_eq!(ask(via, list).await.unwrap().len(), 2);
     });
@@ -345,7 +356,9 @@ fn the_balancer_spreads_hot_keys_and_then_rests() {
                 write(node, &keys, "value").await.unwrap();
                 sleep(Duration::from_millis(50)).await;
             }
-            let status = |service: Service| async move { service.shard_status().await };
+            let status = |service: Service| async move {
+                service.shards().admin.shard_status(service.caller()).await
+            };
             statuses.push(
                 ask(store.access.any_node(&mut store.rng), status)
                     .await
@@ -408,7 +421,10 @@ fn keys_move_to_a_shard_that_has_been_idle_since_its_restart() {
         let started = start_move(&store.access, &mut store.rng, prefix("b"), 1);
         started.await.unwrap();
         finish(&mut store).await;
-        let owner = |service: Service| async move { service.key_owner("default", b"b").await };
+        let owner = |service: Service| async move {
+            let admin = &service.shards().admin;
+            admin.key_owner(service.caller(), "default", b"b").await
+        };
         let owner = ask(store.access.any_node(&mut store.rng), owner).await;
         assert_eq!(owner, Ok(1));
     });
@@ -443,7 +459,9 @@ fn a_job_pauses_while_the_leader_of_its_source_has_a_damaged_file() {
         started.await.unwrap();
         let job = loop {
             sleep(Duration::from_millis(20)).await;
-            let list = |service: Service| async move { service.move_jobs().await };
+            let list = |service: Service| async move {
+                service.shards().mover.move_jobs(service.caller()).await
+            };
             let jobs = ask(store.access.any_node(&mut store.rng), list).await;
             let job = jobs.unwrap().remove(0);
             if job.state == "paused" || job.is_finished() {

@@ -96,9 +96,10 @@ impl Store {
         assert_eq!(created.status, 204, "{}", created.text());
         for at in self.running_nodes() {
             let core = self.core(at);
-            if at.0 == first.0 || core.shard_identity().is_some() {
+            if at.0 == first.0 || core.shards().members.shard_identity().is_some() {
                 eventually(&format!("node {at:?} knows {name}"), async || {
-                    core.access().is_on() && core.access().log_in_by_name(name).is_some()
+                    core.store().access().is_on()
+                        && core.store().access().log_in_by_name(name).is_some()
                 })
                 .await;
             }

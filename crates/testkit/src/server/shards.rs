@@ -65,7 +65,10 @@ impl Store {
     pub async fn enable(&self) {
         self.upgrade(0).await;
         let service = self.service(self.leader(0).await);
-        retry("enable", async || service.enable_shards().await).await;
+        retry("enable", async || {
+            service.shards().admin.enable_shards(service.caller()).await
+        })
+        .await;
         self.wait_for_identity(0).await;
     }
 
@@ -74,12 +77,14 @@ impl Store {
         self.upgrade(shard).await;
         let (store, new) = (self.service(self.leader(0).await), self.leader(shard).await);
         retry("add", async || {
-            let mut candidate = self.core(new).shard_candidate().await?;
+            let mut candidate = self.core(new).shards().admin.shard_candidate().await?;
             candidate.cluster = self.node(new).identity().cluster.to_string();
-            let invitation = store.invite_shard(candidate).await?;
+            let admin = &store.shards().admin;
+            let invitation = admin.invite_shard(store.caller(), candidate).await?;
             assert_eq!(usize::from(invitation.shard), shard);
-            self.core(new).join_store(invitation).await?;
-            store.activate_shard(shard as ShardId).await
+            self.core(new).shards().admin.join_store(invitation).await?;
+            let admin = &store.shards().admin;
+            admin.activate_shard(store.caller(), shard as ShardId).await
         })
         .await;
         self.wait_for_identity(shard).await;
@@ -88,7 +93,10 @@ impl Store {
     async fn wait_for_identity(&self, shard: usize) {
         for at in self.running_nodes().into_iter().filter(|at| at.0 == shard) {
             let what = format!("node {at:?} belongs to the store");
-            eventually(&what, async || self.core(at).shard_identity().is_some()).await;
+            eventually(&what, async || {
+                self.core(at).shards().members.shard_identity().is_some()
+            })
+            .await;
         }
     }
 
@@ -97,7 +105,12 @@ impl Store {
         let bound = |key: &str| (!key.is_empty()).then(|| key.as_bytes().to_vec());
         let range = Range::new(bound(start), bound(end), None);
         let service = self.service(self.leader(0).await);
-        let start = async || service.start_move(ns, range.clone(), to as ShardId).await;
+        let start = async || {
+            let mover = &service.shards().mover;
+            mover
+                .start_move(service.caller(), ns, range.clone(), to as ShardId)
+                .await
+        };
         retry("start a move", start).await
     }
 
@@ -106,7 +119,10 @@ impl Store {
         let deadline = Instant::now() + Duration::from_secs(120);
         loop {
             let service = self.service(self.leader(0).await);
-            let jobs = retry("list the jobs", async || service.move_jobs().await).await;
+            let jobs = retry("list the jobs", async || {
+                service.shards().mover.move_jobs(service.caller()).await
+            })
+            .await;
             let job = jobs.into_iter().find(|job| job.id == id).unwrap();
             if condition(&job) {
                 return job;

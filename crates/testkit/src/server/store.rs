@@ -21,8 +21,9 @@ use crate::address::free_address;
 use crate::checks::protocols::Protocols;
 use crate::wait::eventually;
 
-/// The election timeout of [`Store::three_nodes`], whose tests often wait for a failover.
-const SHORT_ELECTION_TIMEOUT: Duration = Duration::from_millis(400);
+/// The election timeout of a cluster of several nodes. With the default, a busy machine delays heartbeats enough to
+/// cause elections that no test expects.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A node: its shard, and its index within the shard.
 pub type At = (usize, usize);
@@ -88,6 +89,9 @@ impl Store {
                     move_rate: 0,
                     ..Config::default()
                 };
+                if nodes > 1 {
+                    config.election_timeout = ELECTION_TIMEOUT;
+                }
                 configure((shard, index), &mut config);
                 TestNode {
                     config,
@@ -128,7 +132,6 @@ impl Store {
     /// Like [`Store::three_nodes_with`], but starts nothing.
     pub fn three_stopped_nodes(configure: impl Fn(&mut Config)) -> Self {
         Self::stopped(&[3], |_, config| {
-            config.election_timeout = SHORT_ELECTION_TIMEOUT;
             config.memory_bytes = 64 << 20;
             config.join_token_file = None;
             configure(config);

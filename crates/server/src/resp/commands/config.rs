@@ -17,11 +17,16 @@ use crate::resp::wait::SessionResult;
 fn parameters(s: &Session) -> Vec<(&'static str, String)> {
     let shared = &s.shared;
     let budget = || shared.core.engine_stats().memory.budget;
-    let max = shared.core.maxmemory().bytes().unwrap_or_else(budget);
+    let max = shared
+        .core
+        .redis()
+        .maxmemory()
+        .bytes()
+        .unwrap_or_else(budget);
     vec![
         (
             "appendfsync",
-            match shared.core.default_durability() {
+            match shared.core.store().default_durability() {
                 firn_engine::Durability::Sync => "always".into(),
                 firn_engine::Durability::Buffered => "everysec".into(),
             },
@@ -36,7 +41,10 @@ fn parameters(s: &Session) -> Vec<(&'static str, String)> {
             "cluster-fallback-masters",
             yes_or_no(shared.has_fallback_masters.load(Ordering::Relaxed)).into(),
         ),
-        ("databases", shared.core.database_count().to_string()),
+        (
+            "databases",
+            shared.core.redis().database_count().to_string(),
+        ),
         ("dbfilename", String::new()),
         ("dir", shared.dir.clone()),
         ("hz", "10".into()),
@@ -87,7 +95,7 @@ fn percentiles_text(s: &Session) -> String {
 
 /// Whether `name` is one of the service's `Encodings` parameters.
 fn is_encoding_parameter(s: &Session, name: &str) -> bool {
-    let mut all = s.service().encodings().all();
+    let mut all = s.service().redis().encodings().all();
     all.any(|(known, _)| known == name)
 }
 
@@ -100,7 +108,7 @@ pub(crate) fn config_get(s: &mut Session, args: Args<'_>) -> CommandResult {
     let mut found = parameters(s);
     let ignored = s.shared.ignored_parameters.lock().clone();
     found.extend(ignored);
-    let limits = s.service().encodings().all();
+    let limits = s.service().redis().encodings().all();
     found.extend(limits.map(|(name, value)| (name, value.to_string())));
     let mut matching = Vec::new();
     for (name, value) in found {
@@ -199,7 +207,7 @@ fn set_maxmemory(value: &[u8]) -> Checked {
         // `CONFIG GET` reports the memory budget if there is no limit, so that value removes the limit.
         let budget = s.shared.core.engine_stats().memory.budget;
         let bytes = if bytes == budget { 0 } else { bytes };
-        s.shared.core.maxmemory().set(bytes);
+        s.shared.core.redis().maxmemory().set(bytes);
     }))
 }
 
@@ -234,7 +242,7 @@ fn set_numeric(name: &str, value: &[u8]) -> Checked {
     };
     let name = name.to_owned();
     Ok(Box::new(move |s| {
-        let encodings = s.service().encodings();
+        let encodings = s.service().redis().encodings();
         encodings.set(&name, value);
         s.shared.trackers.set_max_keys(encodings.max_tracked_keys());
     }))
@@ -258,7 +266,13 @@ fn check(s: &Session, name: &str, value: &[u8]) -> Option<Checked> {
     if is_encoding_parameter(s, name) {
         return Some(set_numeric(name, value));
     }
-    let has_password = s.service().access().configured().default_password.is_some();
+    let has_password = s
+        .service()
+        .store()
+        .access()
+        .configured()
+        .default_password
+        .is_some();
     if name == "requirepass" && (has_password || !value.is_empty()) {
         return Some(Err(
             "can't set immutable config: the setting password_file has the password, and takes effect at a restart",

@@ -51,6 +51,7 @@ const SECTIONS: &[(&str, &str, Section)] = &[
 fn uptime(shared: &Shared) -> Duration {
     shared
         .core
+        .store()
         .clock()
         .monotonic()
         .saturating_sub(shared.started.0)
@@ -76,7 +77,7 @@ fn info_server(shared: &Shared, page: &mut String) {
         "process_id": std::process::id(),
         "run_id": shared.run_id,
         "tcp_port": shared.port,
-        "server_time_usec": shared.core.clock().unix_ms() * 1_000,
+        "server_time_usec": shared.core.store().clock().unix_ms() * 1_000,
         "uptime_in_seconds": up,
         "uptime_in_days": up / 86_400,
     }
@@ -93,7 +94,7 @@ fn info_clients(shared: &Shared, page: &mut String) {
     lines! { page,
         "connected_clients": connected,
         "maxclients": shared.max_clients,
-        "blocked_clients": shared.core.waiting_clients() + paused,
+        "blocked_clients": shared.core.redis().waiting_clients() + paused,
         "tracking_clients": shared.trackers.client_count(),
         "pubsub_clients": subscribed,
         "watching_clients": watching,
@@ -104,7 +105,12 @@ fn info_memory(shared: &Shared, page: &mut String) {
     let memory = memory::measure(shared);
     let used = memory.used;
     let peak = memory.peak;
-    let max = shared.core.maxmemory().bytes().unwrap_or(memory.budget);
+    let max = shared
+        .core
+        .redis()
+        .maxmemory()
+        .bytes()
+        .unwrap_or(memory.budget);
     lines! { page,
         "used_memory": used,
         "used_memory_human": human(used),
@@ -116,7 +122,7 @@ fn info_memory(shared: &Shared, page: &mut String) {
         "maxmemory": max,
         "maxmemory_human": human(max),
         "maxmemory_policy": "noeviction",
-        "number_of_cached_scripts": shared.core.scripts().len(),
+        "number_of_cached_scripts": shared.core.redis().scripts().len(),
     }
     if let Some(rss) = process::stats().map(|process| process.resident_bytes) {
         lines! { page,
@@ -237,7 +243,10 @@ fn info_latencystats(shared: &Shared, page: &mut String) {
 }
 
 fn info_keyspace(s: &Session, page: &mut String) {
-    let (databases, silent_shards) = s.service().keyspace_of_store();
+    let (databases, silent_shards) = s
+        .service()
+        .key_counter()
+        .keyspace_of_store(s.service().caller());
     if silent_shards > 0 {
         let _ = write!(page, "shards_not_counted:{silent_shards}\r\n");
     }

@@ -27,7 +27,7 @@ pub(crate) struct Memory {
 pub(crate) fn measure(shared: &Shared) -> Memory {
     let stats = shared.core.engine_stats();
     let dataset = stats.memory.memtables + stats.memory.block_cache;
-    let buffers = stats.watch.memory_bytes + shared.core.budget().used_bytes();
+    let buffers = stats.watch.memory_bytes + shared.core.store().budget().used_bytes();
     let of_client = |client: &Arc<Client>| (size_of::<Session>() + client.memory_bytes()) as u64;
     let clients: u64 = shared.clients.lock().values().map(of_client).sum();
     let used = dataset + stats.memory.tables + buffers + clients;
@@ -46,7 +46,13 @@ pub(crate) fn ratio(part: u64, whole: u64) -> f64 {
 pub(crate) fn memory_stats(s: &mut Session, _: Args<'_>) -> CommandResult {
     s.need_acked()?;
     s.need_blocking_pool()?;
-    let keys = s.service().keyspace().iter().map(|(_, db)| db.keys).sum();
+    let keys = s
+        .service()
+        .redis()
+        .keyspace(s.service().caller())
+        .iter()
+        .map(|(_, db)| db.keys)
+        .sum();
     let Memory {
         used,
         dataset,

@@ -70,8 +70,8 @@ fn append_messages(session: &mut Session, socket: &mut Socket) -> io::Result<()>
 
 /// Puts the invalidations for all changes so far before the next reply of a tracking client.
 pub(super) async fn before_commands(session: &mut Session, socket: &mut Socket) -> io::Result<()> {
-    if !session.shared.core.is_sharded() {
-        let target = session.shared.core.durable_version();
+    if !session.shared.core.store().is_sharded() {
+        let target = session.shared.core.store().durable_version();
         catch_up(session, socket, target).await?;
     } else if session.caching.reads.has_caught_up {
         // The current command may have registered its keys.
@@ -116,7 +116,7 @@ pub(super) async fn after_blocking(
     }
     wait_until_applied(&session.shared.core, response.index).await;
     session.settle().await;
-    if session.shared.core.is_sharded() {
+    if session.shared.core.store().is_sharded() {
         catch_up_with_shards(session, socket).await?;
         return append_messages(session, socket);
     }
@@ -124,8 +124,8 @@ pub(super) async fn after_blocking(
 }
 
 async fn wait_until_applied(core: &Core, index: Option<u64>) {
-    if index.is_some_and(|index| !core.has_applied(index)) {
-        let _ = timeout(MAX_WAIT, core.read_barrier(true, index)).await;
+    if index.is_some_and(|index| !core.store().has_applied(index)) {
+        let _ = timeout(MAX_WAIT, core.store().read_barrier(true, index)).await;
     }
 }
 
@@ -136,15 +136,21 @@ pub(super) async fn after_writes(session: &mut Session, socket: &mut Socket) -> 
     let core = &shared.core;
     let trackers = &shared.trackers;
     session.record_script_reads().await;
-    if writes.any && core.is_sharded() {
+    if writes.any && core.store().is_sharded() {
         catch_up_with_shards(session, socket).await?;
     } else if writes.any && trackers.any() {
         wait_until_applied(core, session.written()).await;
-        let newest = core.engine().last_seqno().0;
-        let mut target = core.durable_version();
+        let newest = core.store().engine().last_seqno().0;
+        let mut target = core.store().durable_version();
         if writes.has_unknown_buffered_keys || trackers.concern(&writes.buffered_keys) {
             let service = session.service().clone();
-            if target < newest && core.blocking(move || service.sync_now()).await.is_ok() {
+            if target < newest
+                && core
+                    .store()
+                    .blocking(move || service.sync_now())
+                    .await
+                    .is_ok()
+            {
                 target = newest;
             }
         }

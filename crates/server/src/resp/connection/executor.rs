@@ -48,7 +48,9 @@ pub(super) async fn run(session: &mut Session, socket: &mut Socket) -> io::Resul
                 }
                 outcome
             }
-            Poll::Pending if service.is_sharded() => wait_over_shards(socket, call, &unblock).await,
+            Poll::Pending if service.store().is_sharded() => {
+                wait_over_shards(socket, call, &unblock).await
+            }
             Poll::Pending => call.await,
         }
     };
@@ -105,7 +107,7 @@ async fn wait_blocked<T>(
             // Ignore a `CLIENT UNBLOCK` that arrived too late for the previous command.
             socket.poll_mailbox(&mut Context::from_waker(std::task::Waker::noop()))?;
             socket.unblock = None;
-            blocked.blocked_guard = Some(core.count_blocked());
+            blocked.blocked_guard = Some(core.redis().count_blocked());
             socket.client.record_blocked(true);
         }
     }

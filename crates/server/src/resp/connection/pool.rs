@@ -77,7 +77,7 @@ pub(super) async fn run(
         connection.session.may_block = true;
         // Do not count the thread switch as command time.
         connection.session.start_clock();
-        let gate = connection.session.service().read_gate().clone();
+        let gate = connection.session.service().store().read_gate().clone();
         let next = gate.scope(|| {
             if reason == Wait::Disk {
                 read_ahead(&connection);

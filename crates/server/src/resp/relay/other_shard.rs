@@ -30,7 +30,7 @@ impl Transport for OtherShard {
             let Ok(Request::Forward(body)) = Request::decode(&request) else {
                 return Err(TransportError::Unreachable("not a call".into()));
             };
-            let answer = core.call_front_end(&node, body).await;
+            let answer = core.publisher().call_front_end(&node, body).await;
             // A node that does not serve RESP has no subscribers.
             let answer = answer
                 .map_err(|_| TransportError::Timeout)?

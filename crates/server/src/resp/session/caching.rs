@@ -29,7 +29,7 @@ fn track(
     }
     (1..=MAX_ATTEMPTS).find_map(|attempt| {
         // The command itself reports a denied permission. No key has this version.
-        let Ok(entry) = service.read_metadata(ns, key) else {
+        let Ok(entry) = service.store().read_metadata(ns, key) else {
             return Some(u64::MAX - 1);
         };
         let version = entry.as_ref().map_or(0, |entry| entry.version.0);
@@ -81,10 +81,10 @@ impl Session {
     pub(crate) fn record_reads(&mut self, command: &Command, args: Args<'_>) -> SessionResult {
         // A script reports what it has read, unless it runs on a leader of an earlier release.
         let may_read = match command.group {
-            "scripting" => self.service().is_node(),
+            "scripting" => self.service().store().is_node(),
             _ => command.is("readonly"),
         };
-        if may_read && self.service().is_sharded() {
+        if may_read && self.service().store().is_sharded() {
             return self.require_registration(command, args);
         }
         if !self.tracks_reads() || !may_read {
@@ -143,7 +143,7 @@ impl Session {
         if reads.is_empty() || self.caching.tracking.is_none() {
             return;
         }
-        if service.is_sharded() {
+        if service.store().is_sharded() {
             for group in reads.chunk_by(|a, b| a.db == b.db) {
                 let db = group[0].db;
                 let trackers = &shared.trackers;
@@ -151,7 +151,9 @@ impl Session {
                     .iter()
                     .map(|it| it.read().map(|(key, seen)| (key.to_vec(), seen)));
                 let read: Option<(Vec<_>, Vec<_>)> = read.collect();
-                let ns = service.scoped_namespace(&database_name(db));
+                let ns = service
+                    .store()
+                    .scoped_namespace(service.caller(), &database_name(db));
                 let (Some((keys, seen)), Ok(ns)) = (read, ns) else {
                     return trackers.invalidate_for(id, None);
                 };
@@ -167,7 +169,9 @@ impl Session {
         let register = move || {
             let trackers = &shared.trackers;
             for event in reads {
-                let ns = service.scoped_namespace(&database_name(event.db));
+                let ns = service
+                    .store()
+                    .scoped_namespace(service.caller(), &database_name(event.db));
                 let (Some((key, seen)), Ok(ns)) = (event.read(), ns) else {
                     return Ok(false);
                 };
@@ -178,7 +182,7 @@ impl Session {
             }
             Ok(true)
         };
-        if !matches!(self.shared.core.blocking(register).await, Ok(true)) {
+        if !matches!(self.shared.core.store().blocking(register).await, Ok(true)) {
             self.shared.trackers.invalidate_for(id, None);
         }
     }

@@ -63,7 +63,7 @@ impl Session {
 
     /// Resets the caller to its state before `AUTH`: the certificate's user, `default`, or unauthenticated.
     pub fn reset_caller(&mut self) {
-        let access = self.shared.core.access();
+        let access = self.shared.core.store().access();
         self.login.generation = access.generation();
         let by_certificate = log_in_by_certificate(&self.shared, &self.client);
         self.login.is_anonymous = by_certificate.is_none();
@@ -73,7 +73,7 @@ impl Session {
 
     /// Sets the connection's caller.
     fn set_caller(&mut self, caller: Caller) {
-        let caller = self.shared.core.access().for_commands(caller);
+        let caller = self.shared.core.store().access().for_commands(caller);
         self.login.allowed = match self.shared.sentinel() {
             None => allowed_for(self.table, &caller),
             Some(sentinel) => Some(allowed_on_sentinel(self.table, &caller, sentinel.is_open)),
@@ -93,7 +93,7 @@ impl Session {
     /// Whether users have changed since the login was checked.
     #[inline]
     pub fn have_users_changed(&self) -> bool {
-        self.login.generation != self.shared.core.access().generation()
+        self.login.generation != self.shared.core.store().access().generation()
     }
 
     /// Applies changes of users. Returns `false` if the connection must close. No plain writes may be pending.
@@ -117,7 +117,7 @@ impl Session {
     /// Reloads the user's permissions, or revokes the connection.
     #[cold]
     pub(super) fn refresh_caller(&mut self) {
-        let access = self.shared.core.access();
+        let access = self.shared.core.store().access();
         let before = self.context.service().caller();
         self.login.generation = access.generation();
         let current = access.current_caller(before);

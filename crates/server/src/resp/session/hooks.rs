@@ -55,7 +55,7 @@ impl Session {
         if has_begun || name == "client" || is_refused() {
             return None;
         }
-        let now = self.service().clock().monotonic();
+        let now = self.service().store().clock().monotonic();
         let is_held = |command: &Command, args: Args<'_>| self.is_paused_write(command, args);
         self.shared
             .pause

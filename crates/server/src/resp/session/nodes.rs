@@ -77,14 +77,14 @@ impl Session {
     pub(super) fn fetch_cursor(&mut self, args: Args<'_>) -> SessionResult {
         let cursor = str::from_utf8(args.get(1)).ok();
         let cursor = cursor.and_then(|text| text.parse().ok()).unwrap_or(0);
-        if cursor == 0 || self.shared.core.cursors().get(cursor).is_some() {
+        if cursor == 0 || self.shared.core.redis().cursors().get(cursor).is_some() {
             return Ok(());
         }
         let answers = self.answers_to(|| Item::cursor(cursor), Some(CURSOR_TIMEOUT))?;
         let mut answers = answers.iter();
         let after = answers.find_map(|answer| wire::decode_names(answer)?.pop());
         let after = after.ok_or(command_error("ERR invalid cursor"))?;
-        self.shared.core.cursors().adopt(cursor, after);
+        self.shared.core.redis().cursors().adopt(cursor, after);
         Ok(())
     }
 

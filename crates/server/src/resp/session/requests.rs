@@ -61,7 +61,7 @@ impl Session {
             && self.may_run(row)
             && !self.is_login_outdated()
             && !self.shared.pause.is_on()
-            && !self.shared.core.is_full()
+            && !self.shared.core.redis().is_full()
             && self
                 .login
                 .rate_limit_key
@@ -161,6 +161,7 @@ impl Session {
             // Another node ran the commands, so each gets its share of the round trip.
             let took = self
                 .service()
+                .store()
                 .clock()
                 .monotonic()
                 .saturating_sub(self.stats.clock);
@@ -168,7 +169,7 @@ impl Session {
             response.durations = vec![took / commands as u32; commands];
         }
         if matches!(&outcome, Ok(response) if response.index.is_none())
-            && self.service().is_sharded()
+            && self.service().store().is_sharded()
             && request.commands.writes()
         {
             self.record_unindexed_write();
@@ -251,7 +252,7 @@ impl Session {
             self.wait_for_ticket(ticket);
         }
         if let (Some(recent_writes), Some(commit)) = (&self.recent_writes, response.commit)
-            && !self.service().is_sharded()
+            && !self.service().store().is_sharded()
         {
             recent_writes.record(commit);
         }
@@ -282,7 +283,7 @@ impl Session {
             }
             let reader = service.clone();
             let key = watched.clone();
-            let read = move |_: &Core| reader.read(&key.ns, &key.key, SeqNo::MAX);
+            let read = move |_: &Core| reader.store().read(&key.ns, &key.key, SeqNo::MAX);
             let found = service.read_inline_or_blocking(read).await;
             watched.touched = found.is_ok_and(|entry| entry.is_some());
         }

@@ -21,7 +21,7 @@ impl Session {
         }
         // A lagging node learns during the barrier that the store is sharded, and is then called again.
         self.load_fence();
-        if self.service().is_sharded() && matches!(command.run, CommandHandler::Data(_)) {
+        if self.service().store().is_sharded() && matches!(command.run, CommandHandler::Data(_)) {
             // Another shard's keys need no barrier here. `Context::run` checks the keys again.
             let is_routed = match command.exec_mode {
                 ExecMode::BlockingPool => command.group != "scripting",
@@ -49,7 +49,7 @@ impl Session {
         &mut self,
         keys: Args<'_>,
     ) -> Result<Option<Vec<Watched>>, Stop> {
-        if !self.service().is_sharded() {
+        if !self.service().store().is_sharded() {
             self.require_barrier()?;
             return Ok(None);
         }
@@ -64,7 +64,7 @@ impl Session {
     pub(crate) async fn ask_for_versions(&mut self, keys: Vec<Vec<u8>>) {
         let service = self.service().clone();
         let ns = self.ns.clone();
-        let versions = service.watch_over_shards(&ns, keys).await;
+        let versions = service.coordinator().watch_over_shards(&ns, keys).await;
         // The transaction must not see an older state than these versions.
         self.consistency.has_read_barrier = false;
         self.current.wait_result = Some(WaitResult::Versions(versions));

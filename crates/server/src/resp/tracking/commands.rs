@@ -184,7 +184,7 @@ pub(crate) fn tracking(s: &mut Session, args: Args<'_>) -> CommandResult {
     s.client.record_tracking(Some(opts.redirect.unwrap_or(0)));
     s.caching.tracking = Some(opts);
     // Over shards, the reply must wait until the changes are followed.
-    s.caching.writes.any |= s.service().is_sharded();
+    s.caching.writes.any |= s.service().store().is_sharded();
     s.out.ok();
     Ok(())
 }

@@ -40,7 +40,7 @@ struct Changes {
 impl Changes {
     fn of(shared: &Shared) -> Self {
         Self {
-            databases: shared.core.database_count(),
+            databases: shared.core.redis().database_count(),
             ..Self::default()
         }
     }
@@ -94,7 +94,7 @@ async fn invalidate(shared: &Shared, changes: Changes) {
     } else {
         Vec::new()
     };
-    let now_ms = shared.core.time_ms();
+    let now_ms = shared.core.store().time_ms();
     clients.extend(shared.trackers.changed(&changes.keys, now_ms));
     wait_until_sent(clients).await;
 }
@@ -109,7 +109,7 @@ async fn follow_shards(shared: &Shared, task: &Task) -> Result<()> {
     let mut is_gathering = false;
     let mut unreachable = 0;
     while shared.trackers.from().is_some() {
-        if !shared.core.is_sharded() {
+        if !shared.core.store().is_sharded() {
             return Err(Error::new(Code::WrongShard, "sharding was disabled"));
         }
         let is_waiting = feed.fill(CHUNK_BYTES)?;
@@ -159,6 +159,7 @@ async fn follow(shared: &Shared, from: u64, task: &Task) -> Result<()> {
     let progress = &shared.trackers.progress;
     loop {
         let (returned_feed, is_caught_up) = service
+            .store()
             .blocking(move || {
                 let is_caught_up = feed.fill(CHUNK_BYTES)?;
                 Ok((feed, is_caught_up))
@@ -191,7 +192,7 @@ pub(crate) async fn run(shared: Arc<Shared>, mut phase: Receiver<Phase>, task: T
                 shared.trackers.tracking_enabled.notified().await;
                 continue;
             };
-            let followed = if shared.core.is_sharded() {
+            let followed = if shared.core.store().is_sharded() {
                 follow_shards(&shared, &task).await
             } else {
                 follow(&shared, from, &task).await
@@ -210,7 +211,7 @@ pub(crate) async fn run(shared: Arc<Shared>, mut phase: Receiver<Phase>, task: T
                 ));
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
-            let newest = shared.core.engine().last_seqno().0;
+            let newest = shared.core.store().engine().last_seqno().0;
             wait_until_sent(shared.trackers.invalidate_all(Some(newest + 1))).await;
             progress.advance(newest);
         }

@@ -13,7 +13,7 @@ pub(super) struct ShardCollector(pub(super) Core);
 
 impl Collector for ShardCollector {
     fn encode(&self, mut to: DescriptorEncoder<'_>) -> fmt::Result {
-        let Some(metrics) = self.0.shard_metrics() else {
+        let Some(metrics) = self.0.shards().shard_metrics() else {
             return Ok(());
         };
         for (name, help, value) in [

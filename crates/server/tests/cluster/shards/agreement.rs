@@ -6,6 +6,7 @@ use std::time::Duration;
 use firn_api::code::Code;
 use firn_io::fs::mem::MemFs;
 use firn_server::config::Config;
+use firn_service::Caller;
 use firn_testkit::server::{At, Fate, Store, basic, retry};
 use firn_testkit::wait::eventually;
 use serde_json::json;
@@ -84,9 +85,13 @@ async fn a_node_or_a_shard_that_lacks_a_protection_is_refused() {
     .await;
     let service = store.service(FIRST);
     assert_eq!(
-        retry("check", async || service.check_shards().await)
-            .await
-            .problems,
+        retry("check", async || service
+            .shards()
+            .admin
+            .check_shards(service.caller())
+            .await)
+        .await
+        .problems,
         [""; 0]
     );
 }
@@ -106,9 +111,11 @@ async fn a_shard_that_restarts_without_backups_is_reported_and_gets_no_keys() {
     let service = store.service(FIRST);
     let mut problems = Vec::new();
     eventually("the check reaches the shard", async || {
-        problems = retry("check", async || service.check_shards().await)
-            .await
-            .problems;
+        problems = retry("check", async || {
+            service.shards().admin.check_shards(service.caller()).await
+        })
+        .await
+        .problems;
         problems
             .iter()
             .any(|problem| problem.contains("node 1 of shard 1"))
@@ -197,8 +204,9 @@ async fn a_revocation_reaches_a_shard_whose_disk_is_full() {
     disk.set_capacity(u64::MAX / 2);
     let service = store.service(FIRST);
     eventually("the shard has the whole catalog", async || {
-        service
-            .check_shards()
+        let admin = &service.shards().admin;
+        admin
+            .check_shards(service.caller())
             .await
             .is_ok_and(|check| check.problems.is_empty())
     })
@@ -298,9 +306,9 @@ async fn an_operators_change_whose_replies_are_lost_has_an_unknown_outcome() {
             Fate::Deliver
         }
     });
-    let failed = store
-        .service(SECOND)
-        .set_balancing(false)
+    let balancer = &store.core(SECOND).shards().balancer;
+    let failed = balancer
+        .set_balancing(&Caller::UNRESTRICTED, false)
         .await
         .unwrap_err();
     assert_eq!(failed.code, Code::OutcomeUnknown, "{failed}");

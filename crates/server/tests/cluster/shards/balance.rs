@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_api::shards::ShardStatus;
+use firn_service::Caller;
 use firn_testkit::resp::{bulk, ok};
 use firn_testkit::server::{Store, retry};
 use firn_testkit::wait::eventually;
@@ -17,7 +18,10 @@ const ENTRY_BYTES: u64 = 500;
 
 async fn status(store: &Store) -> ShardStatus {
     let service = store.service((0, 0));
-    retry("status", async || service.shard_status().await).await
+    retry("status", async || {
+        service.shards().admin.shard_status(service.caller()).await
+    })
+    .await
 }
 
 /// Waits until the balancer has this state, and this text in its reason.
@@ -105,20 +109,37 @@ async fn data_spreads_by_itself_and_operators_have_the_last_word() {
 
     // A drained shard gets nothing back, until an operator moves keys to it.
     let service = store.service((1, 0));
-    for job in retry("drain", async || service.drain_shard(2).await).await {
+    for job in retry("drain", async || {
+        let mover = &service.shards().mover;
+        mover.drain_shard(service.caller(), 2).await
+    })
+    .await
+    {
         store.wait_for_job(job.id, |job| job.state == "done").await;
     }
     let drained = wait_for(&store, "resting", "").await;
     assert!(drained.shards[2].drained && drained.shards[2].ranges.is_empty());
     assert_even(&sizes(&drained)[..2]);
-    assert!(!service.set_balancing(false).await.unwrap().enabled);
+    assert!(
+        !service
+            .shards()
+            .balancer
+            .set_balancing(service.caller(), false)
+            .await
+            .unwrap()
+            .enabled
+    );
     let job = store.move_range("default", "a0000", "a0001", 2).await;
     store.stop_shard(2).await;
     assert_eq!(
         wait_for(&store, "off", "").await.jobs.last().unwrap().id,
         job.id
     );
-    service.set_balancing(true).await.unwrap();
+    let balancer = &service.shards().balancer;
+    balancer
+        .set_balancing(service.caller(), true)
+        .await
+        .unwrap();
     wait_for(&store, "waiting", "the size of shard 2 is unknown").await;
     assert_eq!(metric(&store, "firn_balancer_blocked").await, 1);
     store.start_shard(2).await;
@@ -126,7 +147,16 @@ async fn data_spreads_by_itself_and_operators_have_the_last_word() {
     assert_even(&last);
     assert_eq!(metric(&store, "firn_balancer_blocked").await, 0);
     assert_eq!(metric(&store, "firn_shard_bytes").await, last[0]);
-    assert_eq!(service.check_shards().await.unwrap().problems, [""; 0]);
+    assert_eq!(
+        service
+            .shards()
+            .admin
+            .check_shards(service.caller())
+            .await
+            .unwrap()
+            .problems,
+        [""; 0]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -136,7 +166,11 @@ async fn a_huge_collection_stays_and_small_namespaces_leave_few_jobs() {
     })
     .await;
     let service = store.service((0, 0));
-    service.set_balancing(false).await.unwrap();
+    let balancer = &service.shards().balancer;
+    balancer
+        .set_balancing(service.caller(), false)
+        .await
+        .unwrap();
     add_list(&store, "huge", 300).await;
     for number in 0..14 {
         let name = format!("small{number}");
@@ -148,7 +182,11 @@ async fn a_huge_collection_stays_and_small_namespaces_leave_few_jobs() {
         assert_eq!(put.status, 204, "{}", put.text());
     }
     let ordered = store.move_range("default", "x", "y", 1).await;
-    service.set_balancing(true).await.unwrap();
+    let balancer = &service.shards().balancer;
+    balancer
+        .set_balancing(service.caller(), true)
+        .await
+        .unwrap();
     let rested = wait_for(&store, "resting", "shards.largest_move").await;
     assert_eq!(rested.shards[1].approximate_keys, 14);
     assert!(
@@ -176,7 +214,11 @@ async fn an_operators_job_cancels_that_of_the_balancer() {
     assert!(cancelled.detail.unwrap().contains("goes first"));
     // The next job follows by itself, but not at once after a cancellation.
     let next = wait_for(&store, "moving", "").await.jobs.pop().unwrap().id;
-    store.service((0, 0)).cancel_move(next).await.unwrap();
+    let mover = &store.core((0, 0)).shards().mover;
+    mover
+        .cancel_move(&Caller::UNRESTRICTED, next)
+        .await
+        .unwrap();
     wait_for(&store, "waiting", "balance off").await;
 }
 
@@ -184,17 +226,26 @@ async fn an_operators_job_cancels_that_of_the_balancer() {
 async fn disable_gives_an_ordinary_cluster_while_clients_keep_working() {
     let store = Store::clusters(&[2, 1, 1], |_, _| {}).await;
     let (service, at) = (store.service((0, 0)), store.follower(0).await);
-    let code = service.disable_shards().await.unwrap_err().code;
+    let admin = &service.shards().admin;
+    let code = admin
+        .disable_shards(service.caller())
+        .await
+        .unwrap_err()
+        .code;
     assert_eq!(code, Code::Unsupported);
     store.enable().await;
     store.add(1).await;
     let id = status(&store).await.store;
-    let refused = service.disable_shards().await.unwrap_err();
+    let refused = admin.disable_shards(service.caller()).await.unwrap_err();
     assert!(refused.detail.contains("firn shards drain 1"), "{refused}");
     store.move_range("default", "m", "", 1).await;
     store.put(at, "z", "moved twice").await;
     store.move_range("default", "m", "", 0).await;
-    retry("remove", async || service.remove_shard(1).await).await;
+    retry("remove", async || {
+        let admin = &service.shards().admin;
+        admin.remove_shard(service.caller(), 1).await
+    })
+    .await;
 
     let (mut resp, rounds, is_done) = (store.resp(at).await, Cell::new(0), Cell::new(false));
     let client = async {
@@ -224,7 +275,9 @@ async fn disable_gives_an_ordinary_cluster_while_clients_keep_working() {
     };
     tokio::join!(client, operator);
 
-    assert!(!store.core(at).is_sharded() && store.core(at).shard_metrics().is_none());
+    assert!(
+        !store.core(at).store().is_sharded() && store.core(at).shards().shard_metrics().is_none()
+    );
     let reply = store.send(at, "GET", "/v1/shards", &[], b"").await;
     reply.problem(409, "unsupported");
     let checkpoint = store.send(at, "POST", "/v1/admin/copies", &[], b"").await;
@@ -233,7 +286,8 @@ async fn disable_gives_an_ordinary_cluster_while_clients_keep_working() {
     assert_eq!(store.put(at, "x", "second").await, version + 1);
     let removed = store.send((1, 0), "PUT", "/v1/keys/z", &[], b"").await;
     assert!(removed.text().contains("was removed"), "{}", removed.text());
-    let candidate = store.core(at).shard_candidate().await.unwrap_err();
+    let admin = &store.core(at).shards().admin;
+    let candidate = admin.shard_candidate().await.unwrap_err();
     assert!(candidate.detail.contains("was shard 0"), "{candidate}");
 
     // The store keeps its ID, and uses no number twice.
@@ -244,5 +298,14 @@ async fn disable_gives_an_ordinary_cluster_while_clients_keep_working() {
     store.move_range("default", "m", "", 2).await;
     store.move_range("meanwhile", "", "", 2).await;
     assert_eq!(store.get((2, 0), "z").await.unwrap(), "moved twice");
-    assert_eq!(service.check_shards().await.unwrap().problems, [""; 0]);
+    assert_eq!(
+        service
+            .shards()
+            .admin
+            .check_shards(service.caller())
+            .await
+            .unwrap()
+            .problems,
+        [""; 0]
+    );
 }

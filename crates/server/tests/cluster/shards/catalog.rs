@@ -38,16 +38,26 @@ fn states(status: &ShardStatus) -> Vec<(u16, &str)> {
 }
 
 async fn status(store: &Store, at: At) -> ShardStatus {
-    retry("status", async || store.service(at).shard_status().await).await
+    retry("status", async || {
+        let admin = &store.core(at).shards().admin;
+        admin.shard_status(&Caller::UNRESTRICTED).await
+    })
+    .await
 }
 
 async fn problems(store: &Store, at: At) -> Vec<String> {
-    let check = retry("check", async || store.service(at).check_shards().await);
+    let check = retry("check", async || {
+        let admin = &store.core(at).shards().admin;
+        admin.check_shards(&Caller::UNRESTRICTED).await
+    });
     check.await.problems
 }
 
 async fn candidate(store: &Store, at: At) -> Candidate {
-    let mut candidate = retry("candidate", async || store.core(at).shard_candidate().await).await;
+    let mut candidate = retry("candidate", async || {
+        store.core(at).shards().admin.shard_candidate().await
+    })
+    .await;
     candidate.cluster = store.node(at).identity().cluster.to_string();
     candidate
 }
@@ -56,9 +66,16 @@ async fn candidate(store: &Store, at: At) -> Candidate {
 async fn add_through(store: &Store, known: At, new: At) -> ShardStatus {
     let (service, candidate) = (store.service(known), candidate(store, new).await);
     retry("add", async || {
-        let invitation = service.invite_shard(candidate.clone()).await?;
-        store.core(new).join_store(invitation.clone()).await?;
-        service.activate_shard(invitation.shard).await
+        let admin = &service.shards().admin;
+        let invitation = admin
+            .invite_shard(service.caller(), candidate.clone())
+            .await?;
+        let admin = &store.core(new).shards().admin;
+        admin.join_store(invitation.clone()).await?;
+        let admin = &service.shards().admin;
+        admin
+            .activate_shard(service.caller(), invitation.shard)
+            .await
     })
     .await
 }
@@ -86,11 +103,17 @@ async fn step(store: &Store, shard: usize, step: Step, batch: &mut WriteBatch) {
 }
 
 fn namespace_id(store: &Store, at: At, name: &str) -> NamespaceId {
-    store.core(at).engine().namespace(name).unwrap().id()
+    store
+        .core(at)
+        .store()
+        .engine()
+        .namespace(name)
+        .unwrap()
+        .id()
 }
 
 fn rows(store: &Store, at: At, name: &str) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let (db, mut rows) = (store.core(at).engine(), Vec::new());
+    let (db, mut rows) = (store.core(at).store().engine(), Vec::new());
     let namespace = db.namespace(name).unwrap();
     let mut scan = db.scan(&namespace, ScanOptions::all()).unwrap();
     while scan.next().unwrap() {
@@ -105,12 +128,25 @@ async fn followers_enable_and_add_and_every_step_can_be_repeated() {
     store.put((0, 0), "k", "v").await;
     let (first, new) = (store.follower(0).await, store.follower(1).await);
     let service = store.service(first);
-    let error = service.shard_status().await.unwrap_err();
+    let admin = &service.shards().admin;
+    let error = admin.shard_status(service.caller()).await.unwrap_err();
     assert_error(error, Code::Unsupported, "firn shards enable");
 
-    let enabled = retry("enable", async || service.enable_shards().await).await;
+    let enabled = retry("enable", async || {
+        service.shards().admin.enable_shards(service.caller()).await
+    })
+    .await;
     assert_eq!(states(&enabled), [(0, "active")]);
-    assert_eq!(service.enable_shards().await.unwrap().store, enabled.store);
+    assert_eq!(
+        service
+            .shards()
+            .admin
+            .enable_shards(service.caller())
+            .await
+            .unwrap()
+            .store,
+        enabled.store
+    );
 
     for _ in 0..2 {
         let added = add_through(&store, first, new).await;
@@ -118,7 +154,15 @@ async fn followers_enable_and_add_and_every_step_can_be_repeated() {
     }
     for at in store.all_nodes() {
         assert_eq!(store.get(at, "k").await.unwrap(), "v");
-        assert_eq!(store.service(at).key_owner("default", b"k").await, Ok(0));
+        assert_eq!(
+            store
+                .service(at)
+                .shards()
+                .admin
+                .key_owner(&Caller::UNRESTRICTED, "default", b"k")
+                .await,
+            Ok(0)
+        );
     }
     let status = status(&store, new).await;
     let ranges = status.shards.iter().map(|shard| shard.ranges.len());
@@ -133,11 +177,15 @@ async fn only_an_empty_cluster_of_no_other_store_is_added() {
     store.enable().await;
     let (service, new) = (store.service((0, 0)), store.core((1, 0)));
     let refusal = async |at| {
-        let invited = service.invite_shard(candidate(&store, at).await).await;
+        let admin = &service.shards().admin;
+        let invited = admin
+            .invite_shard(service.caller(), candidate(&store, at).await)
+            .await;
         invited.unwrap_err()
     };
     assert_error(refusal((0, 0)).await, Code::InvalidArgument, "shard 0");
-    store.service((2, 0)).enable_shards().await.unwrap();
+    let admin = &store.core((2, 0)).shards().admin;
+    admin.enable_shards(&Caller::UNRESTRICTED).await.unwrap();
     assert_error(
         refusal((2, 0)).await,
         Code::InvalidArgument,
@@ -145,19 +193,30 @@ async fn only_an_empty_cluster_of_no_other_store_is_added() {
     );
 
     // The cluster takes a write after it was invited.
-    let invited = service.invite_shard(candidate(&store, (1, 0)).await).await;
+    let invited = service
+        .shards()
+        .admin
+        .invite_shard(service.caller(), candidate(&store, (1, 0)).await)
+        .await;
     let invitation = invited.unwrap();
     store.put((1, 0), "mine", "v").await;
-    let error = new.join_store(invitation.clone()).await.unwrap_err();
+    let admin = &new.shards().admin;
+    let error = admin.join_store(invitation.clone()).await.unwrap_err();
     assert_error(error, Code::InvalidArgument, "has keys");
-    let error = new.shard_candidate().await.unwrap_err();
+    let error = new.shards().admin.shard_candidate().await.unwrap_err();
     assert_error(error, Code::InvalidArgument, "has keys");
     assert_eq!(store.get((1, 0), "mine").await.unwrap(), "v");
-    let joined = store.core((2, 0)).join_store(invitation).await;
+    let admin = &store.core((2, 0)).shards().admin;
+    let joined = admin.join_store(invitation).await;
     assert_error(joined.unwrap_err(), Code::InvalidArgument, "another store");
 
     // The reservation is given up, and its number is not used again.
-    let removed = service.remove_shard(1).await.unwrap();
+    let removed = service
+        .shards()
+        .admin
+        .remove_shard(service.caller(), 1)
+        .await
+        .unwrap();
     assert_eq!(states(&removed), [(0, "active")]);
     let path = "/v1/keys/mine";
     assert_eq!(
@@ -169,7 +228,8 @@ async fn only_an_empty_cluster_of_no_other_store_is_added() {
 
     let server = Running::start().await;
     let alone = server.service.serve(Caller::UNRESTRICTED);
-    let error = alone.enable_shards().await.unwrap_err();
+    let admin = &alone.shards().admin;
+    let error = admin.enable_shards(alone.caller()).await.unwrap_err();
     assert_error(error, Code::Unsupported, "standalone");
 }
 
@@ -192,10 +252,15 @@ async fn a_joining_shard_serves_nobody_and_ends_with_the_users_of_the_store() {
     });
     for (at, user) in [((1, 0), None), ((2, 0), Some("own"))] {
         let (service, candidate) = (store.service((0, 0)), candidate(&store, at).await);
-        let invitation = service.invite_shard(candidate).await.unwrap();
-        store.core(at).join_store(invitation).await.unwrap();
+        let admin = &service.shards().admin;
+        let invitation = admin
+            .invite_shard(service.caller(), candidate)
+            .await
+            .unwrap();
+        let admin = &store.core(at).shards().admin;
+        admin.join_store(invitation).await.unwrap();
         eventually("the new shard has the routes", async || {
-            let metrics = store.core(at).shard_metrics().unwrap();
+            let metrics = store.core(at).shards().shard_metrics().unwrap();
             metrics.reachable.contains(&(0, true))
         })
         .await;
@@ -206,7 +271,7 @@ async fn a_joining_shard_serves_nobody_and_ends_with_the_users_of_the_store() {
         let new = store.service(at);
         let changed = new.change_role("r", |_| Ok(Some(Role::default()))).await;
         assert_error(changed.unwrap_err(), Code::NoLeader, "joining");
-        let removed = new.remove_shard(1).await;
+        let removed = new.shards().admin.remove_shard(new.caller(), 1).await;
         assert_error(removed.unwrap_err(), Code::NoLeader, "joining");
     }
 
@@ -259,7 +324,15 @@ async fn namespaces_change_through_every_node_and_their_sizes_add_up() {
             info.approximate_keys == 5
         })
         .await;
-        assert_eq!(store.service(at).key_owner("default", b"x").await, Ok(1));
+        assert_eq!(
+            store
+                .service(at)
+                .shards()
+                .admin
+                .key_owner(&Caller::UNRESTRICTED, "default", b"x")
+                .await,
+            Ok(1)
+        );
     }
     eventually("the dropped names are forgotten", async || {
         let rows = rows(&store, (1, 0), CATALOG_NAMESPACE);
@@ -284,7 +357,10 @@ async fn a_dropped_name_stays_unused_while_a_shard_is_down() {
     );
     assert_error(dropped.unwrap_err(), Code::OutcomeUnknown, "shard 1");
     assert_error(created.unwrap_err(), Code::OutcomeUnknown, "shard 1");
-    let (again, check) = tokio::join!(service.create_namespace("old"), service.check_shards());
+    let (again, check) = tokio::join!(
+        service.create_namespace("old"),
+        service.shards().admin.check_shards(service.caller())
+    );
     assert_error(again.unwrap_err(), Code::NoLeader, "was dropped");
     let found = check.unwrap().problems;
     assert!(
@@ -300,7 +376,7 @@ async fn a_dropped_name_stays_unused_while_a_shard_is_down() {
     // The shard catches up without being told to.
     store.start_shard(1).await;
     eventually("shard 1 has both changes", async || {
-        let db = store.core((1, 0)).engine();
+        let db = store.core((1, 0)).store().engine();
         db.namespace("new").is_ok() && db.namespace("old").is_err()
     })
     .await;
@@ -328,16 +404,33 @@ async fn permissions_and_revocations_hold_on_every_shard() {
         assert_eq!(ask(Some("ada"), "PUT", "y").await, 403);
         assert_eq!(ask(Some("ada"), "PUT", "a").await, 403);
         assert_eq!(ask(None, "GET", "x1").await, 401);
-        let ada = store.core(at).access().log_in_by_name("ada").unwrap();
+        let ada = store
+            .core(at)
+            .store()
+            .access()
+            .log_in_by_name("ada")
+            .unwrap();
         let ada = store.core(at).serve(ada);
         let errors = [
-            ada.enable_shards().await.err(),
-            ada.shard_status().await.err(),
-            ada.invite_shard(Candidate::default()).await.err(),
-            ada.activate_shard(1).await.err(),
-            ada.remove_shard(1).await.err(),
-            ada.check_shards().await.err(),
-            ada.key_owner("default", b"a").await.err(),
+            ada.shards().admin.enable_shards(ada.caller()).await.err(),
+            ada.shards().admin.shard_status(ada.caller()).await.err(),
+            ada.shards()
+                .admin
+                .invite_shard(ada.caller(), Candidate::default())
+                .await
+                .err(),
+            ada.shards()
+                .admin
+                .activate_shard(ada.caller(), 1)
+                .await
+                .err(),
+            ada.shards().admin.remove_shard(ada.caller(), 1).await.err(),
+            ada.shards().admin.check_shards(ada.caller()).await.err(),
+            ada.shards()
+                .admin
+                .key_owner(ada.caller(), "default", b"a")
+                .await
+                .err(),
             ada.create_namespace("hers").await.err(),
             ada.change_user("eve", |_| Ok(None)).await.err(),
         ];
@@ -381,7 +474,7 @@ async fn a_revocation_that_a_shard_has_missed_still_ends_its_logins() {
     let mut store = Store::start(&[1, 1]).await;
     store.require_login().await;
     store.create_user("ada", &["read"]).await;
-    let (service, access) = (store.service((0, 0)), store.core((1, 0)).access());
+    let (service, access) = (store.service((0, 0)), store.core((1, 0)).store().access());
     let [ada, boss] = ["ada", ADMIN].map(|name| access.log_in_by_name(name).unwrap());
     store.filter_calls(|_, _, _| Fate::Refuse);
     for enabled in [false, true] {
@@ -419,7 +512,7 @@ async fn a_restarted_shard_serves_and_authenticates_while_shard_0_is_down() {
     let (created, deleted, status) = tokio::join!(
         service.create_namespace("new"),
         service.change_user("ada", |_| Ok(None)),
-        service.shard_status()
+        service.shards().admin.shard_status(service.caller())
     );
     assert_error(created.unwrap_err(), Code::NoLeader, "shard 0");
     assert_error(deleted.unwrap_err(), Code::NoLeader, "shard 0");
@@ -504,6 +597,7 @@ async fn a_large_catalog_is_copied_once() {
     assert!(
         store
             .core((1, 0))
+            .store()
             .access()
             .log_in_by_name("u9999")
             .is_some()
@@ -516,22 +610,30 @@ async fn a_large_catalog_is_copied_once() {
             .extend((request[1] == FETCH).then(|| request.to_vec()));
         Fate::Deliver
     });
-    let version = || store.core((1, 0)).engine().last_seqno().0;
+    let version = || store.core((1, 0)).store().engine().last_seqno().0;
     let (before, service) = (version(), store.service((1, 0)));
     retry("delete", async || {
         service.change_user("u7", |_| Ok(None)).await
     })
     .await;
-    assert!(store.core((1, 0)).access().log_in_by_name("u7").is_none());
+    assert!(
+        store
+            .core((1, 0))
+            .store()
+            .access()
+            .log_in_by_name("u7")
+            .is_none()
+    );
     assert!(version() - before < 50, "{} writes", version() - before);
     let fetch = fetches.lock().remove(0);
-    let reply = first.handle_shard_call(fetch.clone().into()).await.unwrap();
+    let rpc = &first.shards().rpc;
+    let reply = rpc.handle_shard_call(fetch.clone().into()).await.unwrap();
     assert!(fetch.len() + reply.len() < 100_000, "{} bytes", reply.len());
 
     let mut batch = WriteBatch::new();
     batch.delete_range(scripts, b"", b"z").unwrap();
     step(&store, 0, Step::WriteCatalog, &mut batch).await;
-    retry("publish", async || first.publish_catalog().await).await;
+    retry("publish", async || first.shards().catalog.publish().await).await;
     assert!(rows(&store, (1, 0), SCRIPTS).is_empty());
 }
 
@@ -609,14 +711,27 @@ async fn only_a_drained_shard_is_removed_and_then_serves_nothing() {
         (1, Code::InvalidArgument, "firn shards drain 1"),
         (7, Code::NotFound, "no shard 7"),
     ] {
-        assert_error(service.remove_shard(shard).await.unwrap_err(), code, text);
+        assert_error(
+            service
+                .shards()
+                .admin
+                .remove_shard(service.caller(), shard)
+                .await
+                .unwrap_err(),
+            code,
+            text,
+        );
     }
     assert_eq!(status(&store, (0, 0)).await.shards[1].state, "active");
     // The shard is the home of a transaction, and is removed through its own node.
     let mut resp = store.resp((1, 0)).await;
     assert_eq!(resp.line("MSET a 1 x 2").await, ok());
     store.move_range("default", "m", "", 0).await;
-    let removed = retry("remove", async || service.remove_shard(1).await).await;
+    let removed = retry("remove", async || {
+        let admin = &service.shards().admin;
+        admin.remove_shard(service.caller(), 1).await
+    })
+    .await;
     assert_eq!(states(&removed), [(0, "active"), (2, "active")]);
     for method in ["GET", "PUT"] {
         let reply = store.send((1, 0), method, "/v1/keys/x", &[], b"").await;
@@ -626,7 +741,8 @@ async fn only_a_drained_shard_is_removed_and_then_serves_nothing() {
     let ready = store.send((1, 0), "GET", "/readyz", &[], b"").await;
     assert_eq!(ready.status, 503);
     assert!(ready.text().contains("was removed"), "{}", ready.text());
-    let error = store.core((1, 0)).shard_candidate().await.unwrap_err();
+    let admin = &store.core((1, 0)).shards().admin;
+    let error = admin.shard_candidate().await.unwrap_err();
     assert_error(error, Code::InvalidArgument, "was removed");
     drop((service, resp));
     store.stop_shard(1).await;
@@ -635,7 +751,11 @@ async fn only_a_drained_shard_is_removed_and_then_serves_nothing() {
     store.require_login().await;
     assert_eq!(store.get((2, 0), "x").await.unwrap(), "2");
     store.filter_calls(|_, _, _| Fate::Refuse);
-    let error = store.service((0, 0)).remove_shard(2).await.unwrap_err();
+    let admin = &store.core((0, 0)).shards().admin;
+    let error = admin
+        .remove_shard(&Caller::UNRESTRICTED, 2)
+        .await
+        .unwrap_err();
     assert_error(error, Code::DeadlineExceeded, "shard 2 is unavailable");
     store.stop_shard(0).await;
     store.heal();
@@ -656,7 +776,11 @@ async fn a_shard_is_not_removed_while_a_job_moves_keys_to_it() {
     let store = Store::start(&[1, 1]).await;
     store.filter_calls(|_, _, _| Fate::Refuse);
     let job = store.start_move("default", "m", "", 1).await;
-    let error = store.service((0, 0)).remove_shard(1).await.unwrap_err();
+    let admin = &store.core((0, 0)).shards().admin;
+    let error = admin
+        .remove_shard(&Caller::UNRESTRICTED, 1)
+        .await
+        .unwrap_err();
     assert_error(error, Code::InvalidArgument, "firn shards cancel");
     store.heal();
     store.wait_for_job(job.id, |job| job.state == "done").await;
@@ -698,7 +822,10 @@ async fn check_finds_stray_keys_overlaps_gaps_and_changed_copies() {
     store.enable().await;
     store.upgrade(1).await;
     let (service, new) = (store.service((0, 0)), store.node((1, 0)).node());
-    let invited = service.invite_shard(candidate(&store, (1, 0)).await).await;
+    let admin = &service.shards().admin;
+    let invited = admin
+        .invite_shard(service.caller(), candidate(&store, (1, 0)).await)
+        .await;
     // The cluster joins with a key.
     store.put((1, 0), "stray", "v").await;
     let create = new.propose(Write::create_namespace(CATALOG_NAMESPACE));
@@ -710,7 +837,7 @@ async fn check_finds_stray_keys_overlaps_gaps_and_changed_copies() {
     for (key, value) in rows(&store, (0, 0), CATALOG_NAMESPACE) {
         batch.put(catalog, &key, &value).unwrap();
     }
-    let mut identity = service.shard_identity().unwrap();
+    let mut identity = service.shards().members.shard_identity().unwrap();
     identity.shard = invited.unwrap().shard;
     let at_version = new.db().last_seqno();
     let join = Step::Join {
@@ -718,7 +845,10 @@ async fn check_finds_stray_keys_overlaps_gaps_and_changed_copies() {
         at_version,
     };
     step(&store, 1, join, &mut batch).await;
-    retry("activate", async || service.activate_shard(1).await).await;
+    retry("activate", async || {
+        admin.activate_shard(service.caller(), 1).await
+    })
+    .await;
 
     // No mover may undo these steps before the last one is applied.
     store.filter_calls(|_, _, _| Fate::Refuse);
@@ -764,7 +894,8 @@ async fn check_finds_stray_keys_overlaps_gaps_and_changed_copies() {
             "the catalog of shard 1 differs from that of shard 0",
         ]
     );
-    let repaired = service.repair_shards().await.unwrap();
+    let repairer = &service.shards().repairer;
+    let repaired = repairer.repair_shards(service.caller()).await.unwrap();
     assert_eq!((repaired.repairs.len(), repaired.problems), (3, Vec::new()));
     assert!(repaired.repairs[2].contains("outside of its ranges"));
 }

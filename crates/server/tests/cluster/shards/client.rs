@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use firn_client::{Batch, Client, ScanOptions};
 use firn_testkit::certificates::{authority, issue};

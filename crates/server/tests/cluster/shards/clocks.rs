@@ -59,7 +59,14 @@ async fn a_cluster_with_a_wrong_time_is_not_added() {
         "{}",
         refused.text()
     );
-    assert!(store.core(SECOND).shard_identity().is_none());
+    assert!(
+        store
+            .core(SECOND)
+            .shards()
+            .members
+            .shard_identity()
+            .is_none()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -99,7 +106,10 @@ async fn keys_and_fields_move_with_their_lifetimes_once_the_wall_clocks_agree() 
     }
     let service = store.service(FIRST);
     eventually("the check names the difference", async || {
-        let check = retry("check", async || service.check_shards().await).await;
+        let check = retry("check", async || {
+            service.shards().admin.check_shards(service.caller()).await
+        })
+        .await;
         let names_it = |problem: &String| problem.starts_with("the times of shards 0 and 1 differ");
         check.problems.iter().any(names_it)
     })

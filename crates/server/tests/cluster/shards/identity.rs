@@ -46,7 +46,7 @@ fn another_machine(store: &mut Store, at: At, dir: PathBuf) -> At {
 }
 
 async fn wait_for_exclusion(store: &Store, at: At, cause: Exclusion) -> String {
-    let standing = store.core(at).standing();
+    let standing = store.core(at).store().standing();
     eventually("the node is excluded", async || {
         standing.reason(cause).is_some()
     })
@@ -218,7 +218,11 @@ async fn a_removed_node_serves_nothing() {
 async fn a_shard_that_was_removed_or_replaced_serves_nothing() {
     let mut store = Store::configured(&[1, 1, 1], with_dialect).await;
     let service = store.service(FIRST);
-    retry("remove", async || service.remove_shard(2).await).await;
+    retry("remove", async || {
+        let admin = &service.shards().admin;
+        admin.remove_shard(service.caller(), 2).await
+    })
+    .await;
     assert_serves_nothing(&store, (2, 0), "shard 2 was removed").await;
 
     let survivor = stop_and_copy(&mut store, SECOND, "survivor").await;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use firn_api::shards::MoveJob;
 use firn_engine::{Durability, Namespace, ScanOptions};
 use firn_io::rng::Rng;
+use firn_service::Caller;
 use firn_service::store::batch::Batch;
 use firn_testkit::resp::{Reply, Resp};
 use firn_testkit::server::{Fate, Store, retry};
@@ -204,16 +205,20 @@ async fn a_copy_starts_again_when_the_target_has_lost_chunks_but_not_the_marker(
     let job = store.start_move("default", "m/list", "m/m", 1).await;
     store.wait_for_job(job.id, |job| job.moved_bytes > 0).await;
     let core = store.core((1, 0));
-    let all = core.engine().namespaces();
+    let all = core.store().engine().namespaces();
     let is_for_subkeys = |namespace: &&Namespace| namespace.name().starts_with("\u{1}rows/");
     let subkeys = all.iter().find(is_for_subkeys).unwrap();
-    let mut scan = core.engine().scan(subkeys, ScanOptions::all()).unwrap();
+    let mut scan = core
+        .store()
+        .engine()
+        .scan(subkeys, ScanOptions::all())
+        .unwrap();
     assert!(scan.next().unwrap());
     let after_marker = [scan.key(), &[0]].concat();
     let mut batch = Batch::default();
     let deleted = batch.0.delete_range(subkeys, &after_marker, b"m/m");
     deleted.unwrap();
-    let ticket = core.submit(&mut batch, Durability::Sync).unwrap();
+    let ticket = core.store().submit(&mut batch, Durability::Sync).unwrap();
     ticket.acked().await.unwrap().commit.unwrap();
     store.heal();
     store.wait_for_job(job.id, |job| job.state == "done").await;
@@ -249,7 +254,8 @@ async fn a_drain_moves_all_other_keys_before_it_fails_for_a_collection_that_cann
         fields.join(" ")
     );
     run(&mut resp, &expire).await;
-    let jobs = store.service((0, 0)).drain_shard(0).await.unwrap();
+    let mover = &store.core((0, 0)).shards().mover;
+    let jobs = mover.drain_shard(&Caller::UNRESTRICTED, 0).await.unwrap();
     let job = store.wait_for_job(jobs[0].id, MoveJob::is_finished).await;
     assert_eq!((&*job.state, job.moved_keys), ("failed", 2));
     let detail = job.detail.unwrap();
@@ -277,11 +283,18 @@ async fn a_drain_fills_the_smallest_shard_that_is_up_and_turns_to_another_when_t
     store.move_range("default", "k0090", "", 1).await;
     store.stop_shard(2).await;
     eventually("the sizes are counted", async || {
-        let status = retry("status", async || service.shard_status().await).await;
+        let status = retry("status", async || {
+            service.shards().admin.shard_status(service.caller()).await
+        })
+        .await;
         status.shards[0].bytes > 80_000
     })
     .await;
-    let jobs = retry("drain", async || service.drain_shard(1).await).await;
+    let jobs = retry("drain", async || {
+        let mover = &service.shards().mover;
+        mover.drain_shard(service.caller(), 1).await
+    })
+    .await;
     assert_eq!(jobs.iter().map(|job| job.to).collect::<Vec<_>>(), [3]);
     let id = jobs[0].id;
     store.wait_for_job(id, |job| job.moved_keys == 1).await;

@@ -48,7 +48,11 @@ pub(super) async fn fill(store: &Store, ns: &str, count: usize) {
 
 /// The keys that a shard's leader stores in the namespaces whose names start with `prefix`, owned or not.
 pub(super) async fn stored(store: &Store, shard: usize, prefix: &str) -> usize {
-    let db = store.core(store.leader(shard).await).engine().clone();
+    let db = store
+        .core(store.leader(shard).await)
+        .store()
+        .engine()
+        .clone();
     let mut count = 0;
     for namespace in db.namespaces() {
         if namespace.name().starts_with(prefix) {
@@ -67,12 +71,18 @@ pub(super) async fn subkeys(store: &Store, shard: usize) -> usize {
 
 pub(super) async fn collect_garbage(store: &Store, shard: usize) {
     let core = store.core(store.leader(shard).await);
-    retry("collect", async || core.collect_garbage_async().await).await;
+    retry("collect", async || {
+        core.redis().collect_garbage_async().await
+    })
+    .await;
 }
 
 pub(super) async fn assert_consistent(store: &Store) {
     let service = store.service(store.leader(0).await);
-    let check = retry("check", async || service.check_shards().await).await;
+    let check = retry("check", async || {
+        service.shards().admin.check_shards(service.caller()).await
+    })
+    .await;
     assert_eq!(check.problems, Vec::<String>::new());
 }
 
@@ -202,9 +212,9 @@ async fn fields_expire_in_hashes_that_keep_moving() {
         run(&mut resp, &format!("HSET {name} {}", pairs.join(" "))).await;
         run(&mut resp, &format!("HPEXPIRE {name} 500 FIELDS 2 f0 f1")).await;
     }
-    let due_ms = store.core((0, 0)).time_ms() + 2_000;
+    let due_ms = store.core((0, 0)).store().time_ms() + 2_000;
     let mut owner = 0;
-    while owner == 0 || store.core((0, 0)).time_ms() < due_ms {
+    while owner == 0 || store.core((0, 0)).store().time_ms() < due_ms {
         owner = 1 - owner;
         store.move_range("default", "", "", owner).await;
         collect_garbage(&store, 1 - owner).await;
@@ -329,19 +339,33 @@ async fn jobs_queue_and_end_when_cancelled_or_their_namespace_is_dropped() {
     let second = store.start_move("other", "", "", 1).await;
     store.wait_for_job(first.id, |job| job.moved_keys > 0).await;
     let states = |jobs: Vec<MoveJob>| jobs.into_iter().map(|job| job.state).collect::<Vec<_>>();
-    let status = service.shard_status().await.unwrap();
+    let admin = &service.shards().admin;
+    let status = admin.shard_status(service.caller()).await.unwrap();
     assert_eq!(states(status.jobs), ["running", "queued"]);
-    let unfinished = || store.core((0, 0)).shard_metrics().unwrap().unfinished_jobs;
+    let unfinished = || {
+        store
+            .core((0, 0))
+            .shards()
+            .shard_metrics()
+            .unwrap()
+            .unfinished_jobs
+    };
     assert_eq!(unfinished(), 2);
 
-    let cancelled = service.cancel_move(first.id).await.unwrap();
+    let cancelled = service
+        .shards()
+        .mover
+        .cancel_move(service.caller(), first.id)
+        .await
+        .unwrap();
     assert_eq!(cancelled.state, "cancelled");
     store
         .wait_for_job(second.id, |job| job.moved_keys > 0)
         .await;
     let moved = stored(&store, 1, "default").await;
     assert_eq!(moved + stored(&store, 0, "default").await, 500);
-    let repeated = service.cancel_move(first.id).await.unwrap();
+    let mover = &service.shards().mover;
+    let repeated = mover.cancel_move(service.caller(), first.id).await.unwrap();
     // A job that was interrupted may not have counted its last pieces.
     assert!((1..=moved as u64).contains(&repeated.moved_keys));
 
@@ -362,14 +386,33 @@ async fn a_drain_spreads_all_namespaces_and_a_move_gathers_from_several_owners()
     fill(&store, "default", 30).await;
     fill(&store, "other", 30).await;
     store.move_range("default", "k0010", "k0020", 2).await;
-    let jobs = service.drain_shard(0).await.unwrap();
+    let mover = &service.shards().mover;
+    let jobs = mover.drain_shard(service.caller(), 0).await.unwrap();
     let is_target = |shard| jobs.iter().any(|job| job.to == shard);
     assert!(is_target(1) && is_target(2), "{jobs:?}");
     for job in jobs {
         store.wait_for_job(job.id, |job| job.state == "done").await;
     }
-    assert_eq!(service.shard_status().await.unwrap().shards[0].ranges, []);
-    assert_eq!(service.drain_shard(0).await.unwrap(), []);
+    assert_eq!(
+        service
+            .shards()
+            .admin
+            .shard_status(service.caller())
+            .await
+            .unwrap()
+            .shards[0]
+            .ranges,
+        []
+    );
+    assert_eq!(
+        service
+            .shards()
+            .mover
+            .drain_shard(service.caller(), 0)
+            .await
+            .unwrap(),
+        []
+    );
     let others = stored(&store, 1, "other").await + stored(&store, 2, "other").await;
     assert_eq!(others, 30);
 
@@ -401,7 +444,7 @@ async fn a_job_pauses_with_a_reason_and_resumes() {
     let is_closed = Arc::new(AtomicBool::new(true));
     let gate = Arc::clone(&is_closed);
     let gate = move || gate.load(Ordering::Relaxed).then(|| "of a test".to_owned());
-    store.core((1, 0)).set_move_gate(gate);
+    store.core((1, 0)).shards().mover.set_move_gate(gate);
     let (id, detail) = reason(&store, "a", "b").await;
     assert_eq!(detail, "shard 1 takes no keys because of a test");
     is_closed.store(false, Ordering::Relaxed);
@@ -420,7 +463,7 @@ async fn a_job_pauses_with_a_reason_and_resumes() {
         clocks[1].ahead_ms.store(ms, Ordering::Relaxed);
     };
     skew(250);
-    let time_ms = |shard| store.core((shard, 0)).time_ms();
+    let time_ms = |shard| store.core((shard, 0)).store().time_ms();
     eventually("the times differ", async || time_ms(1) > time_ms(0) + 400).await;
     let (id, detail) = reason(&store, "c", "d").await;
     assert!(
@@ -435,10 +478,18 @@ async fn a_job_pauses_with_a_reason_and_resumes() {
 async fn bad_requests_start_no_job_and_finished_jobs_are_bounded() {
     let mut store = Store::clusters(&[1, 1], |_, _| {}).await;
     let service = store.service((0, 0));
-    let code = async |ns, range, to| service.start_move(ns, range, to).await.unwrap_err().code;
+    let code = async |ns, range, to| {
+        let mover = &service.shards().mover;
+        mover
+            .start_move(service.caller(), ns, range, to)
+            .await
+            .unwrap_err()
+            .code
+    };
     assert_eq!(code("default", range("", ""), 0).await, Code::Unsupported);
     store.enable().await;
-    let alone = service.drain_shard(0).await.unwrap_err();
+    let mover = &service.shards().mover;
+    let alone = mover.drain_shard(service.caller(), 0).await.unwrap_err();
     assert!(alone.detail.contains("no other shard"), "{alone}");
     store.add(1).await;
     let long = "k".repeat(70_000);
@@ -451,34 +502,77 @@ async fn bad_requests_start_no_job_and_finished_jobs_are_bounded() {
     ] {
         assert_eq!(code(ns, range, to).await, expected, "{ns:?} to {to}");
     }
-    let unknown = service.drain_shard(2).await.unwrap_err();
+    let unknown = service
+        .shards()
+        .mover
+        .drain_shard(service.caller(), 2)
+        .await
+        .unwrap_err();
     assert_eq!(unknown.code, Code::NotFound);
     assert_eq!(
-        service.cancel_move(1).await.unwrap_err().code,
+        service
+            .shards()
+            .mover
+            .cancel_move(service.caller(), 1)
+            .await
+            .unwrap_err()
+            .code,
         Code::NotFound
     );
 
     store.require_login().await;
     store.create_user("writer", &["read", "write"]).await;
     let core = store.core((1, 0));
-    let writer = core.serve(core.access().log_in_by_name("writer").unwrap());
+    let writer = core.serve(core.store().access().log_in_by_name("writer").unwrap());
     for denied in [
-        writer.start_move("default", range("", ""), 1).await.err(),
-        writer.drain_shard(0).await.err(),
-        writer.cancel_move(1).await.err(),
-        writer.move_jobs().await.err(),
+        writer
+            .shards()
+            .mover
+            .start_move(writer.caller(), "default", range("", ""), 1)
+            .await
+            .err(),
+        writer
+            .shards()
+            .mover
+            .drain_shard(writer.caller(), 0)
+            .await
+            .err(),
+        writer
+            .shards()
+            .mover
+            .cancel_move(writer.caller(), 1)
+            .await
+            .err(),
+        writer.shards().mover.move_jobs(writer.caller()).await.err(),
     ] {
         assert_eq!(denied.unwrap().code, Code::PermissionDenied);
     }
-    assert_eq!(service.move_jobs().await.unwrap(), []);
+    assert_eq!(
+        service
+            .shards()
+            .mover
+            .move_jobs(service.caller())
+            .await
+            .unwrap(),
+        []
+    );
 
     // Overlapping jobs run in order, so the last one decides.
     for number in 1..=55 {
         store.start_move("default", "", "", number % 2).await;
     }
     store.wait_for_job(55, |job| job.state == "done").await;
-    assert_eq!(service.key_owner("default", b"k").await.unwrap(), 1);
+    assert_eq!(
+        service
+            .shards()
+            .admin
+            .key_owner(service.caller(), "default", b"k")
+            .await
+            .unwrap(),
+        1
+    );
     store.move_range("default", "", "", 1).await;
-    let jobs = service.move_jobs().await.unwrap();
+    let mover = &service.shards().mover;
+    let jobs = mover.move_jobs(service.caller()).await.unwrap();
     assert_eq!((jobs.len(), jobs[0].id), (51, 6));
 }

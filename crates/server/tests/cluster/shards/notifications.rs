@@ -26,7 +26,7 @@ async fn http_writes_are_announced_once_in_every_shard() {
     );
     for at in store.all_nodes() {
         eventually("the node has the setting", async || {
-            store.core(at).notify_flags() != 0
+            store.core(at).redis().notify_flags() != 0
         })
         .await;
         store.put(at, "z", "1").await;

@@ -12,6 +12,7 @@ use firn_server::grpc::proto::{
     BatchRequest, BatchResponse, Condition, GetRequest, GetResponse, PutRequest, PutResponse,
     condition,
 };
+use firn_service::Caller;
 use firn_service::Core;
 use firn_testkit::certificates::{authority, issue};
 use firn_testkit::grpc::Rpc;
@@ -289,12 +290,28 @@ async fn a_shard_that_is_down_fails_only_its_own_keys() {
         reply.problem(503, "no_leader");
         assert_refused(&reply, 503, "shard 1");
     }
-    let refused = store.service(FIRST).drain_shard(1).await.unwrap_err();
+    let refused = store
+        .service(FIRST)
+        .shards()
+        .mover
+        .drain_shard(&Caller::UNRESTRICTED, 1)
+        .await
+        .unwrap_err();
     assert!(
         refused.detail.starts_with("shard 1 is unavailable"),
         "{refused}"
     );
-    assert!(!store.service(FIRST).shard_status().await.unwrap().shards[1].drained);
+    assert!(
+        !store
+            .service(FIRST)
+            .shards()
+            .admin
+            .shard_status(&Caller::UNRESTRICTED)
+            .await
+            .unwrap()
+            .shards[1]
+            .drained
+    );
     assert_eq!(store.get(FIRST, "a").await, None);
     store.put(FIRST, "a", "new").await;
     let ready = store.send(FIRST, "GET", "/readyz", &[], b"").await;
@@ -471,11 +488,15 @@ async fn add_continues_after_any_step_and_finds_a_shard_that_has_moved() {
     // Shard 1 is only invited, and shard 2 has joined. Shard 1 then serves the request for shard 2.
     for (shard, through) in [(1, FIRST), (2, SECOND)] {
         let (new, core) = ((shard, 0), store.core((shard, 0)));
-        let mut candidate = core.shard_candidate().await.unwrap();
+        let mut candidate = core.shards().admin.shard_candidate().await.unwrap();
         candidate.cluster = store.node(new).identity().cluster.to_string();
-        let invitation = store.service(FIRST).invite_shard(candidate).await.unwrap();
+        let admin = &store.core(FIRST).shards().admin;
+        let invitation = admin
+            .invite_shard(&Caller::UNRESTRICTED, candidate)
+            .await
+            .unwrap();
         if shard == 2 {
-            core.join_store(invitation).await.unwrap();
+            core.shards().admin.join_store(invitation).await.unwrap();
         }
         // The second time, the new shard has users and accepts only the join token.
         for _ in 0..2 {

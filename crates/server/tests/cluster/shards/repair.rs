@@ -27,9 +27,9 @@ pub(super) fn copy_dir(from: &Path, to: &Path) {
     for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
         let to = to.join(entry.file_name());
         if entry.file_type().unwrap().is_dir() {
-            copy_dir(&entry.path(), &to)
+            copy_dir(&entry.path(), &to);
         } else {
-            drop(fs::copy(entry.path(), to).unwrap())
+            fs::copy(entry.path(), to).unwrap();
         }
     }
 }
@@ -121,19 +121,31 @@ async fn a_recovered_shard_serves_nothing_until_its_lost_moves_are_repaired() {
     }
     let refused = store.resp((1, 0)).await.line("GET x").await;
     assert!(refused.error().contains("--repair"), "{refused:?}");
-    store.core((1, 0)).collect_garbage_async().await.unwrap();
+    store
+        .core((1, 0))
+        .redis()
+        .collect_garbage_async()
+        .await
+        .unwrap();
     // Neither shard decides an intent by itself.
     let service = store.service((1, 0));
-    let problems = retry("check", async || service.check_shards().await)
-        .await
-        .problems;
+    let problems = retry("check", async || {
+        service.shards().admin.check_shards(service.caller()).await
+    })
+    .await
+    .problems;
     assert_lists(
         &problems,
         &["shard 1 was recovered", "no shard owns", "both own"],
     );
     sleep(Duration::from_secs(1)).await;
 
-    let repaired = service.repair_shards().await.unwrap();
+    let repaired = service
+        .shards()
+        .repairer
+        .repair_shards(service.caller())
+        .await
+        .unwrap();
     let changes = [
         r#"It would have written "a" in "default""#,
         r#"It would have written "y" in "default""#,
@@ -155,7 +167,16 @@ async fn a_recovered_shard_serves_nothing_until_its_lost_moves_are_repaired() {
     }
     assert_eq!(resp.line("HGET yh f").await, bulk(&field));
     assert!(store.put((0, 0), "x", "again").await > lost_version);
-    assert_eq!(service.repair_shards().await.unwrap().repairs, [""; 0]);
+    assert_eq!(
+        service
+            .shards()
+            .repairer
+            .repair_shards(service.caller())
+            .await
+            .unwrap()
+            .repairs,
+        [""; 0]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -180,7 +201,8 @@ async fn a_recovered_shard_0_takes_the_newest_catalog_and_no_namespace_is_droppe
 
     let refused = service.create_namespace("early").await.unwrap_err();
     assert!(refused.detail.contains("--repair"), "{refused}");
-    let repaired = service.repair_shards().await.unwrap();
+    let repairer = &service.shards().repairer;
+    let repaired = repairer.repair_shards(service.caller()).await.unwrap();
     let changes = [
         "the newer catalog of shard",
         "to shard 2",
@@ -207,13 +229,15 @@ async fn a_recovered_shard_0_finds_the_only_other_shard_again() {
 
     let service = store.service((0, 0));
     eventually("shard 0 lists shard 1", async || {
-        let status = service.shard_status().await;
+        let status = service.shards().admin.shard_status(service.caller()).await;
         status.is_ok_and(|status| status.shards.len() == 2)
     })
     .await;
-    let balancer = service.shard_status().await.unwrap().balancer;
+    let admin = &service.shards().admin;
+    let balancer = admin.shard_status(service.caller()).await.unwrap().balancer;
     assert!(balancer.detail.contains("--repair"), "{balancer:?}");
-    let repaired = service.repair_shards().await.unwrap();
+    let repairer = &service.shards().repairer;
+    let repaired = repairer.repair_shards(service.caller()).await.unwrap();
     let changes = ["the newer catalog", "to shard 1", "shard 0 serves again"];
     assert_lists(&repaired.repairs, &changes);
     assert_eq!((repaired.shards, repaired.problems), (2, Vec::new()));
@@ -239,7 +263,11 @@ async fn an_intact_shard_keeps_its_keys_of_a_namespace_that_was_created_again() 
     store.stop_shard(0).await;
     recover(&mut store, 0).await;
 
-    let repaired = retry("repair", async || service.repair_shards().await).await;
+    let repaired = retry("repair", async || {
+        let repairer = &service.shards().repairer;
+        repairer.repair_shards(service.caller()).await
+    })
+    .await;
     let changes = ["the newer catalog", "to shard 1", "shard 0 serves again"];
     assert_lists(&repaired.repairs, &changes);
     assert_eq!(repaired.problems, [""; 0]);
@@ -255,13 +283,17 @@ async fn a_lost_shard_is_given_up_and_cannot_interfere_when_it_returns() {
     store.put((0, 0), "x", "lost").await;
     let service = store.service((0, 0));
     for (shard, text) in [(0, "holds the catalog"), (1, "answers")] {
-        let refused = service.force_remove_shard(shard, false).await.unwrap_err();
+        let repairer = &service.shards().repairer;
+        let refused = repairer
+            .force_remove_shard(service.caller(), shard, false)
+            .await
+            .unwrap_err();
         assert!(refused.detail.contains(text), "{refused}");
     }
     store.stop_shard(1).await;
     let piece = Piece {
         id: 7,
-        namespace: store.core((0, 0)).engine().default_namespace().id(),
+        namespace: store.core((0, 0)).store().engine().default_namespace().id(),
         span: Span::new(b"m", Some(b"p")),
         peer: 1,
         epoch: 2,
@@ -279,7 +311,12 @@ async fn a_lost_shard_is_given_up_and_cannot_interfere_when_it_returns() {
     .await;
     step(&store, 0, prepare(1), &["a"]).await;
 
-    let removed = service.force_remove_shard(1, false).await.unwrap();
+    let removed = service
+        .shards()
+        .repairer
+        .force_remove_shard(service.caller(), 1, false)
+        .await
+        .unwrap();
     let changes = [
         r#"It would have written "a""#,
         r#""m" to "p" in the namespace "default": it has 1 key of them"#,
@@ -290,7 +327,8 @@ async fn a_lost_shard_is_given_up_and_cannot_interfere_when_it_returns() {
     assert_eq!(removed.problems, [""; 0]);
     assert_eq!(store.get((0, 0), "n").await.unwrap(), "by a step");
     store.put((0, 0), "x", "new").await;
-    service.disable_shards().await.unwrap();
+    let admin = &service.shards().admin;
+    admin.disable_shards(service.caller()).await.unwrap();
 
     // Before it has copied its removal, the store tells it, and refuses its writes.
     store.filter_calls(|_, _, request| match request[1] {

@@ -147,7 +147,7 @@ fn patient(_: At, config: &mut Config) {
 fn marks(store: &Store) -> u64 {
     let nodes = store.running_nodes().into_iter();
     nodes
-        .map(|at| store.core(at).shard_metrics().unwrap().marks)
+        .map(|at| store.core(at).shards().shard_metrics().unwrap().marks)
         .sum()
 }
 
@@ -328,7 +328,7 @@ async fn an_intent_is_judged_by_its_home() {
         put("bb", "2"),
         op("", Action::DeleteRange(range("b", "o"))),
         put("c", "2"),
-        expiring("p", store.core((0, 0)).time_ms() + 3_600_000),
+        expiring("p", store.core((0, 0)).store().time_ms() + 3_600_000),
         expiring("q", 1_000),
         op("z", Action::Delete),
     ];
@@ -709,7 +709,11 @@ async fn every_protocol_reads_collections_and_large_strings_of_other_shards() {
     let kinds = [None, None, Some("hash"), Some("list"), None];
     assert_eq!(page(&service, keys_only).await.sink.kinds, kinds);
     let keys = ["a", "ohash", "qlarge", "zz"].map(Bytes::from).to_vec();
-    let found = service.read_keys_over_shards("default", keys, Consistency::default());
+    let found =
+        service
+            .shards()
+            .scanner
+            .read_keys_over_shards("default", keys, Consistency::default());
     let found = found.await.unwrap().into_iter();
     let found: Vec<_> = found.map(|e| e.map(|e| (e.kind, e.value.len()))).collect();
     let hash = Some((Some("hash".into()), 0));
@@ -797,7 +801,7 @@ async fn a_restricted_user_reads_only_its_prefix() {
 
     // A stream ends when its user loses the permission.
     let core = store.core((0, 0));
-    let user = core.serve(core.access().log_in_by_name("app").unwrap());
+    let user = core.serve(core.store().access().log_in_by_name("app").unwrap());
     let open = async || {
         user.stream(query("app:", "app;"), Collected::default())
             .await

@@ -171,7 +171,11 @@ async fn requests_for_a_shard_that_stays_down_fail_unsent_and_work_again_when_it
         assert!(is_explained(reply.error()), "{line}: {reply:?}");
     }
     let service = store.service((0, 0));
-    let refused = service.key_owner("default", b"z").await.unwrap_err();
+    let admin = &service.shards().admin;
+    let refused = admin
+        .key_owner(service.caller(), "default", b"z")
+        .await
+        .unwrap_err();
     assert_eq!(refused.code, Code::NoLeader);
     assert!(is_explained(&refused.detail), "{refused}");
     let has_sent = |kind| kinds.lock().unwrap().contains(&kind);

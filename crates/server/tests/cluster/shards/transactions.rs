@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_service::Caller;
 use firn_testkit::resp::{Reply, Resp, bulk, ok};
 use firn_testkit::server::{Fate, Store};
 use firn_testkit::wait::eventually;
@@ -30,7 +31,8 @@ async fn fill(resp: &mut Resp, head: &str, count: usize, element: impl Fn(usize)
 }
 
 async fn assert_no_problems(store: &Store) {
-    let check = store.service((0, 0)).check_shards().await.unwrap();
+    let admin = &store.core((0, 0)).shards().admin;
+    let check = admin.check_shards(&Caller::UNRESTRICTED).await.unwrap();
     assert!(check.problems.is_empty(), "{check:?}");
 }
 

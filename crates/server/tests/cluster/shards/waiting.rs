@@ -25,10 +25,13 @@ fn flat(reply: &Reply) -> String {
 
 /// Sends a command on a new connection, and waits until the client counts as blocked.
 async fn block(store: &Store, at: At, line: &str) -> Resp {
-    let (mut resp, before) = (store.resp(at).await, store.core(at).waiting_clients());
+    let (mut resp, before) = (
+        store.resp(at).await,
+        store.core(at).redis().waiting_clients(),
+    );
     let words: Vec<_> = line.split(' ').map(str::as_bytes).collect();
     resp.send(&encode(&words)).await;
-    let is_blocked = async || store.core(at).waiting_clients() > before;
+    let is_blocked = async || store.core(at).redis().waiting_clients() > before;
     eventually("the client is blocked", is_blocked).await;
     resp
 }

@@ -121,7 +121,11 @@ async fn a_watch_follows_a_store_from_enable_to_disable() {
     assert_eq!(resumed.changes(2).await, ["put z 3", "put z 4"]);
 
     let service = store.service((0, 0));
-    retry("remove", async || service.remove_shard(1).await).await;
+    retry("remove", async || {
+        let admin = &service.shards().admin;
+        admin.remove_shard(service.caller(), 1).await
+    })
+    .await;
     while resumed.line().await["end"] != true {}
     store.stop_shard(1).await;
     store.put((0, 0), "z", "5").await;
@@ -139,7 +143,11 @@ async fn a_watch_follows_a_store_from_enable_to_disable() {
     cache
         .pipeline(&["HELLO 3", "CLIENT TRACKING ON", "GET z"])
         .await;
-    retry("disable", async || service.disable_shards().await).await;
+    retry("disable", async || {
+        let admin = &service.shards().admin;
+        admin.disable_shards(service.caller()).await
+    })
+    .await;
     assert_eq!(cache.reply().await.items()[1], Reply::Null);
     store.put((0, 0), "z", "7").await;
     assert_eq!(open.changes(2).await, ["put z 6", "put z 7"]);
@@ -190,7 +198,11 @@ async fn a_removed_shard_that_lacks_the_changes_is_not_asked_again() {
     store.stop_shard(1).await;
     store.start_shard(1).await;
     let service = store.service((0, 0));
-    retry("remove", async || service.remove_shard(1).await).await;
+    retry("remove", async || {
+        let admin = &service.shards().admin;
+        admin.remove_shard(service.caller(), 1).await
+    })
+    .await;
     let calls = Arc::new(AtomicU32::new(0));
     let counted = Arc::clone(&calls);
     store.filter_calls(move |_, to, call| {
@@ -241,8 +253,8 @@ async fn a_watch_pauses_before_a_large_value_of_another_shard_until_there_is_mem
     store.move_range("default", "m", "", 1).await;
     let mut lines = Lines::open(&store, (0, 0), "heartbeat=100ms", "").await;
     let core = store.core((0, 0));
-    let all = usize::try_from(core.limits().inflight_bytes).unwrap();
-    let taken = core.budget().reserve_body(all - (1 << 20)).unwrap();
+    let all = usize::try_from(core.store().limits().inflight_bytes).unwrap();
+    let taken = core.store().budget().reserve_body(all - (1 << 20)).unwrap();
     let large = "v".repeat(1 << 20);
     store.put((1, 0), "x", &large).await;
     // The own shard's changes go on.
@@ -254,7 +266,7 @@ async fn a_watch_pauses_before_a_large_value_of_another_shard_until_there_is_mem
     drop(taken);
     assert!(lines.changes(1).await == [format!("put x {large}")]);
     eventually("the memory is released", async || {
-        core.budget().used_bytes() == 0
+        core.store().budget().used_bytes() == 0
     })
     .await;
 }
@@ -265,8 +277,8 @@ async fn a_shard_is_not_unreachable_while_its_watch_waits_for_memory() {
     store.move_range("default", "m", "", 1).await;
     let start = Lines::open(&store, (0, 0), "", "").await.line().await;
     let core = store.core((0, 0));
-    let all = usize::try_from(core.limits().inflight_bytes).unwrap();
-    let taken = core.budget().reserve_body(all - (1 << 20)).unwrap();
+    let all = usize::try_from(core.store().limits().inflight_bytes).unwrap();
+    let taken = core.store().budget().reserve_body(all - (1 << 20)).unwrap();
     let large = "v".repeat(1 << 20);
     store.put((1, 0), "x", &large).await;
     let query = format!("heartbeat=100ms&{}", token_of(&start));

@@ -20,7 +20,7 @@ async fn start() -> (Running, Resp) {
 
 /// The stored metadata of a collection.
 fn metadata(server: &Running, key: &str) -> Vec<u8> {
-    let db = server.service.engine();
+    let db = server.service.store().engine();
     let metadata = db.get_in(&db.default_namespace(), key.as_bytes());
     metadata.unwrap().unwrap().to_vec()
 }

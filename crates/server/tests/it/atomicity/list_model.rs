@@ -268,7 +268,7 @@ async fn inserts_into_one_gap_keep_row_keys_short() {
     let all = texts(&client.line("LRANGE list 1 -1").await);
     assert!(all.iter().eq(inserted.iter().rev().chain(&tail)));
     {
-        let db = server.service.engine();
+        let db = server.service.store().engine();
         for namespace in db.namespaces() {
             let mut scan = db.scan(&namespace, ScanOptions::all()).unwrap();
             while scan.next().unwrap() {

@@ -22,7 +22,7 @@ use super::start;
 /// A checksum of the key and version of every stored entry, including the rows of large collections.
 fn stored(server: &Running) -> u64 {
     use std::hash::{DefaultHasher, Hash as _, Hasher as _};
-    let (db, mut hasher) = (server.service.engine(), DefaultHasher::new());
+    let (db, mut hasher) = (server.service.store().engine(), DefaultHasher::new());
     for namespace in db.namespaces() {
         let mut scan = db.scan(&namespace, ScanOptions::all()).unwrap();
         while scan.next().unwrap() {
@@ -66,7 +66,7 @@ async fn fail_all_samples(mode: Mode) {
         .filter(|line| mode == Mode::Multi || !blocks(line))
     {
         // Otherwise garbage collection could remove the rows of an overwritten key between two checksums.
-        tokio::task::block_in_place(|| server.service.collect_garbage()).unwrap();
+        tokio::task::block_in_place(|| server.service.redis().collect_garbage()).unwrap();
         let failures = fail_at_each_limit(&mut client, mode, line, async |_| stored(&server)).await;
         // The size limit does not apply to a command that only deletes keys.
         let deletes = [

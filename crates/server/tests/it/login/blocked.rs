@@ -29,7 +29,7 @@ const COMMANDS: [(&str, &str, &str); 9] = [
 ];
 
 async fn until_blocked(server: &Running, clients: usize) {
-    let has_expected_count = async || server.service.waiting_clients() == clients;
+    let has_expected_count = async || server.service.redis().waiting_clients() == clients;
     eventually(
         &format!("{clients} clients are blocked"),
         has_expected_count,

@@ -41,7 +41,7 @@ async fn open_all(s: &Secured, user: &str, password: &str) -> Vec<(&'static str,
         all.push((state, resp));
     }
     eventually("BLPOP blocks", async || {
-        s.server.service.waiting_clients() == 1
+        s.server.service.redis().waiting_clients() == 1
     })
     .await;
     all

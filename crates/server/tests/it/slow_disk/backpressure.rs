@@ -30,7 +30,7 @@ async fn start(write_delay: Duration) -> SlowServer {
 #[tokio::test]
 async fn throttled_writers_of_all_protocols_are_admitted_in_order() {
     let slow = start(Duration::from_secs(600)).await;
-    let stalls = || slow.server.service.stalls();
+    let stalls = || slow.server.service.store().stalls();
     let mut filler = slow.resp().await;
     let is_full = Arc::new(AtomicBool::new(false));
     let must_end = Arc::clone(&is_full);

@@ -134,7 +134,7 @@ impl Coordinator {
     ///
     /// # Errors
     /// Permission denied, key too large, or a shard is unavailable.
-    pub(crate) async fn watch_over_shards(
+    pub async fn watch_over_shards(
         &self,
         ns: &ScopedNamespace,
         keys: Vec<Vec<u8>>,
@@ -236,7 +236,7 @@ impl Coordinator {
     ///
     /// # Errors
     /// Permission denied, key too large, or a shard is unavailable.
-    pub(crate) async fn versions_over_shards(
+    pub async fn versions_over_shards(
         &self,
         ns: &ScopedNamespace,
         keys: Vec<Vec<u8>>,

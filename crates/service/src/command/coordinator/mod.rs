@@ -57,7 +57,7 @@ use crate::command::counts::KeyCounter;
 
 /// Runs transactions whose keys are in several shards.
 #[derive(Debug)]
-pub(crate) struct Coordinator {
+pub struct Coordinator {
     store: Arc<Store>,
     redis: Arc<Redis>,
     members: Arc<Members>,

@@ -108,7 +108,7 @@ impl Service {
     /// command fails; or the store cannot read or write.
     pub async fn command(&self, namespace: &str, commands: &[Vec<Vec<u8>>]) -> Result<Vec<Reply>> {
         // Only numbered databases have keyspace notifications.
-        let notify_flags = self.notify_flags();
+        let notify_flags = self.redis().notify_flags();
         if notify_flags == 0 || self.redis().database_of(namespace).is_none() {
             return self
                 .command_without_notifications(namespace, commands)
