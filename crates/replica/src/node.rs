@@ -131,6 +131,9 @@ const MIN_BACKOFF: Duration = Duration::from_millis(10);
 
 const MAX_BACKOFF: Duration = Duration::from_millis(200);
 
+/// A term that no node reaches.
+const NOT_ISOLATED: u64 = u64::MAX;
+
 struct Queue<T> {
     items: Mutex<VecDeque<T>>,
     notify: Notify,
@@ -225,8 +228,9 @@ struct Inner {
     /// Until this instant, a leader may hold a lease that this node granted before it restarted.
     restart_lease_until: Option<LocalInstant>,
     is_closed: AtomicBool,
-    /// Whether this node is the leader but has lost contact with its quorum.
-    is_isolated: AtomicBool,
+    /// The term in which this node leads but has lost contact with its quorum, or else [`NOT_ISOLATED`]. A later term
+    /// ends the isolation at once, although this is updated only at intervals.
+    isolated_term: AtomicU64,
     stall_detector: StallDetector,
     disk_space: DiskSpace,
     counters: Counters,
@@ -320,8 +324,8 @@ impl Node {
 
     /// The current leader, if it is known and has contact with its quorum.
     pub fn leader_id(&self) -> Option<NodeId> {
-        let (_, leader) = self.inner.term_and_leader();
-        leader.filter(|_| !self.inner.is_isolated.load(Ordering::Relaxed))
+        let (term, leader) = self.inner.term_and_leader();
+        leader.filter(|_| !self.inner.is_isolated_in(term))
     }
 
     /// Whether this node has applied the entry at `index`.
@@ -453,7 +457,8 @@ impl Node {
                     Err(error @ (Error::NotLeader { .. } | Error::NoQuorum))
                         if !self.inner.is_closed.load(Ordering::Acquire) =>
                     {
-                        if self.inner.is_isolated.load(Ordering::Relaxed) {
+                        let (term, _) = self.inner.term_and_leader();
+                        if self.inner.is_isolated_in(term) {
                             // This node is partitioned, and the other side may already have a leader. Fail fast.
                             return Err(error);
                         }
@@ -480,11 +485,15 @@ impl Inner {
         sim_control::spawn(&self.runtime, self.process.as_ref(), task)
     }
 
+    fn is_isolated_in(&self, term: u64) -> bool {
+        self.isolated_term.load(Ordering::Relaxed) == term
+    }
+
     fn leader(&self) -> Leader {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         match metrics.current_leader {
-            Some(id) if id == self.id && self.is_isolated.load(Ordering::Relaxed) => {
+            Some(id) if id == self.id && self.is_isolated_in(metrics.current_term) => {
                 Leader::Isolated
             }
             Some(id) if id == self.id => Leader::Me,
@@ -705,7 +714,7 @@ impl Replicator for Node {
 
     fn status(&self) -> Status {
         let mut status = self.inner.status();
-        if status.role == Role::Leader && self.inner.is_isolated.load(Ordering::Relaxed) {
+        if status.role == Role::Leader && self.inner.is_isolated_in(status.term) {
             (status.role, status.leader) = (Role::Candidate, None);
         }
         status

@@ -45,6 +45,7 @@ pub(super) async fn silence_isolated_leader(inner: Arc<Inner>, is_silenced: Arc<
     let mut rounds_without_quorum = 0_u32;
     while !inner.is_closed.load(Ordering::Acquire) {
         sleep(inner.options.timing.election_max / 2).await;
+        let (term, _) = inner.term_and_leader();
         rounds_without_quorum = if inner.has_lost_quorum() {
             rounds_without_quorum.saturating_add(1)
         } else {
@@ -52,7 +53,12 @@ pub(super) async fn silence_isolated_leader(inner: Arc<Inner>, is_silenced: Arc<
         };
         // Allow a few rounds, since a new leader may not have any responses yet.
         let is_isolated = rounds_without_quorum >= ISOLATED_ROUNDS;
-        if inner.is_isolated.swap(is_isolated, Ordering::Relaxed) != is_isolated {
+        let isolated_term = if is_isolated {
+            term
+        } else {
+            super::NOT_ISOLATED
+        };
+        if inner.isolated_term.swap(isolated_term, Ordering::Relaxed) != isolated_term {
             // Wake queued writes and reads so that they see the change.
             inner.writes.wake();
             inner.reads.notify.notify_one();

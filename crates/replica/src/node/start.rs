@@ -159,7 +159,7 @@ impl Node {
                 time_entry_backoff_until: Mutex::default(),
                 restart_lease_until: lease_until,
                 is_closed: AtomicBool::new(false),
-                is_isolated: AtomicBool::new(false),
+                isolated_term: AtomicU64::new(super::NOT_ISOLATED),
                 stall_detector: StallDetector::default(),
                 disk_space: DiskSpace::default(),
                 counters: Counters::default(),

@@ -465,6 +465,28 @@ fn s16_a_leader_without_a_quorum_reports_it_and_rejects_writes() {
     });
 }
 
+/// A node notices its isolation at intervals, and the partition may end at any point of one.
+#[test]
+fn s16_a_leader_that_was_isolated_serves_as_soon_as_it_has_rejoined() {
+    for partition_ms in (2_000..2_400).step_by(100) {
+        simulate(async {
+            let (cluster, leader) = booted(22, 3).await;
+            let node = cluster.node(leader);
+            cluster.partition(&[leader].into());
+            sleep(Duration::from_millis(partition_ms)).await;
+            cluster.net.unblock_all();
+            while node.status().leader.is_none() {
+                sleep(Duration::from_millis(1)).await;
+            }
+            node.read_barrier(ReadLevel::Linearizable).await.unwrap();
+            let successor = cluster.node(node.status().leader.unwrap());
+            successor.transfer_leadership(leader).await.unwrap();
+            let written = node.propose(put(b"k", b"1", None)).await;
+            assert!(written.is_ok(), "after {partition_ms} ms: {written:?}");
+        });
+    }
+}
+
 #[test]
 fn s17_bridge() {
     simulate(async {
