@@ -135,10 +135,8 @@ fn alert_tests(source: &str) -> Vec<(&str, &str)> {
         let (names, rest) = marked.split_once('\n').unwrap();
         let (test, _) = rest.split_once("\n}\n").unwrap();
         let is_test = test.contains("#[test]") || test.contains("#[tokio::test");
-        assert!(
-            is_test && !test.contains("#[ignore"),
-            "{names}: not a test that runs"
-        );
+        let runs_in_ci = !test.contains("#[ignore") || test.contains("#[ignore = \"slow: in CI");
+        assert!(is_test && runs_in_ci, "{names}: not a test that runs");
         found.extend(names.split(", ").map(|name| (name, test)));
     }
     found

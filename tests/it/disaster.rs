@@ -2,7 +2,7 @@
 
 use std::process::{Command, Stdio};
 
-use firn_testkit::process::{Server, TestDir, child};
+use firn_testkit::process::{Server, TestDir, child, remove_settings};
 
 use crate::backups::{now, wait_until_uploaded};
 
@@ -64,6 +64,7 @@ fn the_recovery_steps_undo_a_mistake() {
             .replace("2026-12-20 14:05", &before)
             .replace("127.0.0.1:8099", address);
         let mut shell = Command::new("sh");
+        remove_settings(&mut shell);
         let program = format!("exec {} ", env!("CARGO_BIN_EXE_firn"));
         shell.arg("-c").arg(
             step.strip_prefix("firn ")

@@ -4,24 +4,19 @@ use std::net::TcpStream;
 use std::process::Command;
 
 use firn_testkit::http::Connection;
-use firn_testkit::process::{Server, TestDir, command, spawn_through};
+use firn_testkit::process::{Server, TestDir, remove_settings, spawn_through, this_build};
 
 /// Starts a server under these limits of `ulimit`.
 fn start_with_limits(limits: &str, test_dir: &TestDir) -> Server {
-    let firn = command();
     let mut shell = Command::new("sh");
-    for (name, value) in firn.get_envs() {
-        match value {
-            Some(value) => shell.env(name, value),
-            None => shell.env_remove(name),
-        };
-    }
+    remove_settings(&mut shell);
     let script = format!("{limits}; exec \"$0\" \"$@\"");
-    shell.args(["-c", &script]).arg(firn.get_program());
+    shell.args(["-c", &script]).arg(this_build());
     Server::of(spawn_through(shell, &test_dir.path("d"), &[])).unwrap()
 }
 
 #[test]
+#[ignore = "slow: in CI, or with --ignored"]
 fn a_server_runs_with_a_low_file_limit() {
     const TABLES: usize = 150;
     let test_dir = TestDir::new();

@@ -31,6 +31,7 @@ fn reload_certificates(node: &Node) -> String {
 
 /// Alerts: FirnCertificateExpiring, FirnCertificateNearlyExpired
 #[test]
+#[ignore = "slow: in CI, or with --ignored"]
 fn certificates_change_without_a_restart() {
     let test_dir = TestDir::new();
     let dirs = ["a", "b", "c"].map(|name| test_dir.path(name));
@@ -78,6 +79,7 @@ fn certificates_change_without_a_restart() {
 }
 
 #[test]
+#[ignore = "slow: in CI, or with --ignored"]
 fn an_emptied_users_file_locks_nobody_out() {
     let test_dir = TestDir::new();
     let hash = test_dir

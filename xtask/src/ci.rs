@@ -15,11 +15,7 @@ use crate::{
 const REPORT: &str = "target/nextest/default/junit.xml";
 
 /// The sizes of the randomized tests that `cargo xtask long` runs at length.
-const SIZES: [(&str, &str); 3] = [
-    ("FIRN_CLUSTER_SECONDS", "1"),
-    ("MIGRATION_SCALE", "1"),
-    ("RESP_COMMANDS", "4000"),
-];
+const SIZES: [(&str, &str); 2] = [("MIGRATION_SCALE", "1"), ("RESP_COMMANDS", "4000")];
 
 /// The seed of the simulator's runs that differ from commit to commit.
 const COMMIT_SEED: &str = "FIRN_SIM_SEED";

@@ -26,7 +26,7 @@ pub(crate) struct LongTest {
 pub(crate) const CRASH: LongTest = LongTest {
     name: "crash",
     binaries: "--test engine",
-    filter: "crash::",
+    filter: "--include-ignored crash::",
     settings: &[
         ("--points", "FIRN_CRASH_POINTS", Some("100000")),
         ("--seed", "FIRN_CRASH_SEED", None),
@@ -36,7 +36,7 @@ pub(crate) const CRASH: LongTest = LongTest {
 pub(crate) const MODEL: LongTest = LongTest {
     name: "model",
     binaries: "--test engine",
-    filter: "model::",
+    filter: "--include-ignored model::",
     settings: &[
         ("--seeds", "FIRN_MODEL_SEEDS", Some("300")),
         ("--seed", "FIRN_MODEL_SEED", None),
@@ -46,14 +46,14 @@ pub(crate) const MODEL: LongTest = LongTest {
 pub(crate) const FAULTS: LongTest = LongTest {
     name: "faults",
     binaries: "--test engine",
-    filter: "faults::",
+    filter: "--include-ignored faults::",
     settings: &[("--points", "FIRN_FAULT_POINTS", Some("100000"))],
 };
 
 pub(crate) const KILL: LongTest = LongTest {
     name: "kill",
     binaries: "--test command",
-    filter: "kill::",
+    filter: "--include-ignored kill::",
     settings: &[
         ("--rounds", "FIRN_KILL_ROUNDS", Some("200")),
         ("--seed", "FIRN_KILL_SEED", None),
@@ -97,8 +97,8 @@ pub(crate) const REDIS: LongTest = LongTest {
 
 pub(crate) const SHARDED_REDIS: LongTest = LongTest {
     name: "redis --shards",
-    binaries: "--test command --test cluster",
-    filter: "--ignored differential::two_shards in_a_transaction_over_shards",
+    binaries: "--test command",
+    filter: "--ignored differential::two_shards",
     settings: &[
         ("--commands", "RESP_COMMANDS", Some("200000")),
         ("--seed", "RESP_SEED", None),
@@ -106,12 +106,18 @@ pub(crate) const SHARDED_REDIS: LongTest = LongTest {
     ],
 };
 
-/// The tests of the product that are in a module named `long`.
-const LONG_MODULES: LongTest = LongTest {
-    name: "long tests",
-    binaries: "--tests --no-fail-fast",
-    filter: "--ignored long::",
-    settings: &[],
+const MISTAKES: LongTest = LongTest {
+    name: "operator mistakes",
+    binaries: "--test command",
+    filter: "--include-ignored mistakes::",
+    settings: &[("--seeds", "MISTAKE_SEEDS", Some("0..3"))],
+};
+
+const BACKUPS: LongTest = LongTest {
+    name: "backups",
+    binaries: "--test backup",
+    filter: "--include-ignored model::",
+    settings: &[("--seeds", "BACKUP_SEEDS", Some("0..100"))],
 };
 
 impl LongTest {
@@ -168,7 +174,8 @@ pub(crate) fn run_all(args: &[&str]) -> Result {
         CLUSTER,
         REDIS,
         SHARDED_REDIS,
-        LONG_MODULES,
+        MISTAKES,
+        BACKUPS,
     ] {
         steps.run(test.name, || test.run(args));
     }

@@ -59,7 +59,8 @@ Generated files:
 
 Long test runs:
   long            Run crash, model, faults, kill, cluster, redis, sim, sim --planted, loom and fuzz
-                  with their defaults, and the tests in modules named `long`
+                  with their defaults, more seeds of operator mistakes and of backups, and the long
+                  tests of the simulator and of the shard model
   crash [--points N] [--seed S]
                   Simulate power loss at N file operations
   model [--seeds N] [--seed S]

@@ -37,10 +37,11 @@ fn run_page(page: &str, redis_cli: RedisCli) {
 }
 
 macro_rules! pages {
-    ($($test:ident $page:literal,)*) => {
+    ($($(#[$attribute:meta])* $test:ident $page:literal,)*) => {
         const PAGES: &[&str] = &[$($page),*];
         $(
             #[test]
+            $(#[$attribute])*
             fn $test() {
                 run_page($page, RedisCli::BuiltIn);
             }
@@ -51,7 +52,9 @@ macro_rules! pages {
 pages! {
     first_keys "start/first-keys.md",
     redis_commands "start/redis.md",
+    #[ignore = "slow: in CI, or with --ignored"]
     three_nodes "start/three-nodes.md",
+    #[ignore = "slow: in CI, or with --ignored"]
     add_shard "guides/add-shard.md",
     back_up "guides/back-up.md",
     clients "guides/clients.md",
@@ -60,12 +63,16 @@ pages! {
     lock "guides/lock.md",
     monitor "guides/monitor.md",
     queue "guides/queue.md",
+    #[ignore = "slow: in CI, or with --ignored"]
     recover "guides/recover.md",
+    #[ignore = "slow: in CI, or with --ignored"]
     replace_node "guides/replace-node.md",
+    #[ignore = "slow: in CI, or with --ignored"]
     restore "guides/restore.md",
     secure "guides/secure.md",
     size "guides/size.md",
     troubleshoot "guides/troubleshoot.md",
+    #[ignore = "slow: in CI, or with --ignored"]
     upgrade "guides/upgrade.md",
     watch "guides/watch.md",
 }

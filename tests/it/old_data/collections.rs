@@ -167,11 +167,13 @@ fn fixture(release: Release) -> PathBuf {
 }
 
 #[test]
+#[ignore = "slow: in CI, or with --ignored"]
 fn collections_of_the_second_release_can_be_changed() {
     check(&fixture(Release::Second));
 }
 
 #[test]
+#[ignore = "slow: in CI, or with --ignored"]
 fn collections_of_the_previous_release_can_be_changed() {
     check(&fixture(Release::Previous));
 }

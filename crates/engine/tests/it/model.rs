@@ -545,6 +545,7 @@ fn seeds(default: u64) -> Vec<u64> {
 }
 
 #[test]
+#[ignore = "slow: in CI, or with --ignored"]
 fn random_histories_agree_with_an_ordered_map() {
     for seed in seeds(12) {
         for (name, options) in option_sets() {

@@ -399,6 +399,7 @@ fn files_under_a_range_delete_wait_for_snapshots() {
 /// A queue workload: each round scans for the first key, deletes it and puts a new key at the other end. Nothing is
 /// flushed.
 #[test]
+#[ignore = "slow: in CI, or with --ignored"]
 fn the_first_key_after_many_deleted_ones_costs_few_steps() {
     const KEYS: u64 = 20_000;
     for reverse in [false, true] {

@@ -193,6 +193,7 @@ fn a_lost_manifest_is_rebuilt_from_tables_and_wal() {
 }
 
 #[test]
+#[ignore = "slow: in CI, or with --ignored"]
 fn a_damaged_table_loses_only_the_damaged_block() {
     for (disk, written) in [sample(2, &tiny()), layered(2)] {
         damage_each_table(&disk, &written);

@@ -6,6 +6,7 @@ use firn_testkit::resp::{Resp, ok};
 use firn_testkit::server::Store;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: in CI, or with --ignored"]
 async fn a_failed_command_changes_nothing_on_any_node() {
     let cluster = Store::three_nodes_with(atomicity::set_limits).await;
     let leader = cluster.leader_index().await;

@@ -139,6 +139,7 @@ async fn a_pipeline_keeps_its_order_its_errors_and_its_versions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: in CI, or with --ignored"]
 async fn a_slow_script_sees_one_state_and_finishes_beside_writers_on_all_nodes() {
     const TRANSFER: &[&str] = &[
         "EVAL",

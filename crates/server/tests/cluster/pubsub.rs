@@ -85,6 +85,7 @@ async fn a_burst_reaches_every_node_in_order_and_a_lost_node_is_counted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: in CI, or with --ignored"]
 async fn a_node_of_an_earlier_release_gets_every_message_in_order() {
     let cluster = Store::three_nodes().await;
     let mut clients = on_every_node(&cluster, "PING").await;

@@ -582,6 +582,7 @@ async fn endless_scripts_block_no_other_client_and_can_be_stopped() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: in CI, or with --ignored"]
 async fn the_time_limit_ends_a_script_and_discards_its_writes() {
     let server = Running::start().await;
     let mut resp = connect(&server).await;
@@ -596,6 +597,7 @@ async fn the_time_limit_ends_a_script_and_discards_its_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: in CI, or with --ignored"]
 async fn a_library_that_never_ends_is_refused_and_large_ones_work() {
     let server = Running::start().await;
     let mut resp = connect(&server).await;

@@ -224,7 +224,7 @@ async fn invalid_watches_are_refused() {
         server.metric("firn_watches").await == 0
     })
     .await;
-    Lines::open(&server, "/v1/watch", "").await;
+    Lines::open(&server, "/v1/watch?heartbeat=100ms", "").await;
     // If the stream fails, its last line reports the error.
     eventually("the watch has ended", async || {
         server.metric("firn_watches").await == 0
@@ -298,6 +298,7 @@ async fn a_slow_client_misses_nothing() {
 
 /// Each watch starts at another version, so they share nothing.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: in CI, or with --ignored"]
 async fn stalled_watches_take_at_most_half_of_the_budget_and_miss_nothing() {
     const BUDGET_BYTES: u64 = 32 << 20;
     const VERSIONS: u64 = 8;

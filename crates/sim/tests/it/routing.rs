@@ -65,6 +65,7 @@ fn pages_continue_after_a_key_of_the_greatest_length() {
         let run = async |line: &str| run(first.clone(), line).await;
         let long = "a".repeat(64 << 10);
         let only_z = [Reply::Bytes("z".into())];
+        run("FLUSHDB").await;
         run(&format!("MSET {long} 1 z 2")).await;
         let (Reply::Bytes(cursor), _) = page(run("SCAN 0 COUNT 1").await) else {
             panic!("the cursor is no string");

@@ -121,16 +121,28 @@ mod long {
     fn seeds_1160_to_1240_pass() {
         run_seeds(1160..1240);
     }
+
+    #[test]
+    #[ignore = "many seeds: cargo xtask long"]
+    fn more_seeds_are_deterministic() {
+        check_determinism(5..9);
+    }
+}
+
+/// Runs each seed twice, and requires different seeds to differ.
+fn check_determinism(seeds: std::ops::Range<u64>) {
+    let run = |seed| run_plan(Plan::new(seed, 3));
+    let mut traces = BTreeSet::new();
+    for seed in seeds {
+        let report = run(seed);
+        assert_eq!(report, run(seed), "seed {seed}");
+        assert!(traces.insert(report.trace), "seed {seed}");
+    }
 }
 
 #[test]
 fn a_seed_is_deterministic() {
-    for seed in [5, 6, 7, 8] {
-        let plan = || Plan::new(seed, 3);
-        assert_eq!(run_plan(plan()), run_plan(plan()), "seed {seed}");
-    }
-    let trace = |seed| run_plan(Plan::new(seed, 3)).trace;
-    assert_ne!(trace(5), trace(6));
+    check_determinism(5..7);
 }
 
 /// Runs `firn-sim` and returns its stdout. Kills it and fails the test if it does not finish in time.

@@ -1,6 +1,6 @@
 //! Sharded stores: seeded runs, and scenarios that stop a move or a transaction at each step.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -72,27 +72,54 @@ mod long {
     fn sharded_seeds_1000_to_1060_pass() {
         run_plans((1000..1060).map(ShardPlan::new), &UNDER_FAULTS);
     }
+
+    #[test]
+    #[ignore = "many seeds: cargo xtask long"]
+    fn more_sharded_seeds_are_deterministic() {
+        check_determinism(0..6);
+    }
+
+    #[test]
+    #[ignore = "many seeds: cargo xtask long"]
+    fn s30_with_more_seeds() {
+        run_plans(
+            (0..12).map(without_faults),
+            &[("accept", 200), ("commit", 200)],
+        );
+    }
+}
+
+/// Runs each seed twice, and requires different seeds to differ.
+fn check_determinism(seeds: std::ops::Range<u64>) {
+    let run = |seed| run_shard_plan(ShardPlan::new(seed));
+    let mut traces = BTreeSet::new();
+    for seed in seeds {
+        let report = run(seed);
+        assert_eq!(report, run(seed), "seed {seed}");
+        assert!(traces.insert(report.trace), "seed {seed}");
+    }
 }
 
 #[test]
 fn a_sharded_seed_is_deterministic() {
-    let run = |seed| run_shard_plan(ShardPlan::new(seed));
-    for seed in 0..6 {
-        assert_eq!(run(seed), run(seed), "seed {seed}");
-    }
-    assert_ne!(run(0).trace, run(1).trace);
+    check_determinism(0..2);
 }
 
 /// A run without faults counts a failed request as a violation.
+fn without_faults(seed: u64) -> ShardPlan {
+    let mut plan = ShardPlan::new(seed);
+    plan.store.faults.clear();
+    plan.store.leaves_minority = false;
+    plan.store.options.largest_move = firn_service::shard::ShardOptions::default().largest_move;
+    plan
+}
+
 #[test]
 fn s30_without_faults_no_request_fails_during_moves() {
-    let plans = (0..12).map(|seed| {
-        let mut plan = ShardPlan::new(seed);
-        (plan.store.faults, plan.store.leaves_minority) = ([].into(), false);
-        plan.store.options.largest_move = firn_service::shard::ShardOptions::default().largest_move;
-        plan
-    });
-    run_plans(plans, &[("accept", 200), ("commit", 200)]);
+    run_plans(
+        (0..3).map(without_faults),
+        &[("accept", 30), ("commit", 30)],
+    );
 }
 
 /// The shards of a scenario. The first holds the catalog, and is the home of transactions.

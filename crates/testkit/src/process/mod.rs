@@ -17,5 +17,5 @@ mod server;
 pub use cluster::Cluster;
 pub use network::TestNetwork;
 pub use node::{Node, start_three_nodes, wait_until_all_ready};
-pub use run::{ProcessOutput, TestDir, command, command_of, this_build};
+pub use run::{ProcessOutput, TestDir, command, command_of, remove_settings, this_build};
 pub use server::{Server, spawn, spawn_through};

@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use serde_json::Value;
 
 use super::child::{self, ChildExt};
-use super::run::{TestDir, command_of};
+use super::run::{TestDir, command_of, remove_settings};
 use crate::address::free_address;
 use crate::http::{Connection, Reply};
 use crate::wait::until;
@@ -104,9 +104,7 @@ impl Node {
         command
             .args(["netns", "exec", namespace])
             .arg(firn.get_program());
-        for (name, _) in firn.get_envs().filter(|(_, value)| value.is_none()) {
-            command.env_remove(name);
-        }
+        remove_settings(&mut command);
         command
     }
 

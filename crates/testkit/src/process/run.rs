@@ -57,12 +57,17 @@ pub fn command() -> Command {
 /// Like [`command`], but runs `build` if one is given.
 pub fn command_of(build: Option<&Path>) -> Command {
     let mut command = Command::new(build.map_or_else(this_build, Path::to_owned));
-    for (name, _) in
-        std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("FIRN_"))
-    {
-        command.env_remove(name);
-    }
+    remove_settings(&mut command);
     command
+}
+
+/// Keeps the runner's `FIRN_` variables from a process. `firn` would take them for settings, or refuse them.
+pub fn remove_settings(command: &mut Command) {
+    for (name, _) in std::env::vars_os() {
+        if name.to_string_lossy().starts_with("FIRN_") {
+            command.env_remove(name);
+        }
+    }
 }
 
 /// A directory for one test.

@@ -283,6 +283,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "slow: in CI, or with --ignored"]
     fn a_table_is_the_sorted_list(
         items in items(),
         options in options(),

@@ -144,6 +144,7 @@ async fn a_shard_that_restarts_without_backups_is_reported_and_gets_no_keys() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: in CI, or with --ignored"]
 async fn members_with_other_limits_make_their_cluster_degraded() {
     let store = Store::clusters(&[2], |at, config| config.limits.key_bytes = 1024 << at.1).await;
     eventually("the difference is reported", async || {
@@ -252,6 +253,7 @@ async fn a_store_whose_disk_is_full_takes_a_revocation() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: in CI, or with --ignored"]
 async fn a_node_that_restarts_without_its_login_serves_nothing_until_all_have() {
     for (layout, other) in [(&[2][..], (0, 1)), (&[1, 1], SECOND)] {
         let mut store = Store::stopped(layout, |_, _| {});

@@ -75,6 +75,7 @@ fn assert_even(sizes: &[u64]) {
 
 /// Alerts: FirnBalancerBlocked
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: in CI, or with --ignored"]
 async fn data_spreads_by_itself_and_operators_have_the_last_word() {
     let mut store = Store::clusters(&[1, 1, 1], |_, config| {
         config.balance_difference = 32 << 10;

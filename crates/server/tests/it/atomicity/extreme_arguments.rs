@@ -271,11 +271,13 @@ async fn probe_all(lines: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: in CI, or with --ignored"]
 async fn writes_survive_extreme_arguments() {
     probe_all(WRITES).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: in CI, or with --ignored"]
 async fn reads_survive_extreme_arguments() {
     probe_all(OTHERS).await;
 }

@@ -117,6 +117,7 @@ async fn commands_on_cold_data() {
 }
 
 #[tokio::test]
+#[ignore = "slow: in CI, or with --ignored"]
 async fn transactions_on_cold_data() {
     compare_cold_with_warm(Mode::Multi, &SlowServer::start(|_| {}).await).await;
 }
