@@ -444,7 +444,7 @@ fn no_node_is_created_over_foreign_files() {
     for (at, name) in NODE_NAMES.iter().chain(&ENGINE_NAMES).enumerate() {
         let (dir, files) = (test_dir.path(&format!("d{at}")), foreign([name]));
         plant(&dir, &files);
-        let refused = Server::try_start(&dir, &flags).err().expect(name);
+        let refused = Server::try_start(&dir, &flags).expect_err(name);
         let top = name.split('/').next().unwrap();
         assert!(refused.stderr.contains(top), "{refused:?}");
         assert!(read_tree(&dir) == files, "{name}");
