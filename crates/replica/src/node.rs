@@ -132,7 +132,7 @@ const MIN_BACKOFF: Duration = Duration::from_millis(10);
 const MAX_BACKOFF: Duration = Duration::from_millis(200);
 
 /// A term that no node reaches.
-const NOT_ISOLATED: u64 = u64::MAX;
+const NO_TERM: u64 = u64::MAX;
 
 struct Queue<T> {
     items: Mutex<VecDeque<T>>,
@@ -228,7 +228,7 @@ struct Inner {
     /// Until this instant, a leader may hold a lease that this node granted before it restarted.
     restart_lease_until: Option<LocalInstant>,
     is_closed: AtomicBool,
-    /// The term in which this node leads but has lost contact with its quorum, or else [`NOT_ISOLATED`]. A later term
+    /// The term in which this node leads but has lost contact with its quorum, or else [`NO_TERM`]. A later term
     /// ends the isolation at once, although this is updated only at intervals.
     isolated_term: AtomicU64,
     stall_detector: StallDetector,

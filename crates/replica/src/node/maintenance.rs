@@ -1,13 +1,13 @@
 //! Background tasks: replication backoff, detection of an isolated leader, snapshots and log purging.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::time::{sleep, timeout};
 
 use crate::log_retention::LogRetention;
 use crate::node::monitoring::{MAINTENANCE, SNAPSHOT_SEND};
-use crate::node::{Inner, MAINTENANCE_INTERVAL};
+use crate::node::{Inner, MAINTENANCE_INTERVAL, NO_TERM};
 use crate::raft::net::{RecoveredPeers, SnapshotTransfers};
 use crate::task_report::TaskEvent;
 
@@ -41,23 +41,25 @@ pub(super) async fn reset_backoffs(inner: Arc<Inner>, recovered_peers: Arc<Recov
 
 /// Task that periodically silences a leader that has lost its quorum. Followers that still hear the leader would
 /// otherwise never elect a new one. openraft pauses only heartbeats, but replicated entries suppress elections too.
-pub(super) async fn silence_isolated_leader(inner: Arc<Inner>, is_silenced: Arc<AtomicBool>) {
+///
+/// Isolation and silence apply to one term, so they do not carry over if this node leads again.
+pub(super) async fn silence_isolated_leader(inner: Arc<Inner>, silenced_term: Arc<AtomicU64>) {
     let mut rounds_without_quorum = 0_u32;
+    let mut previous_term = NO_TERM;
     while !inner.is_closed.load(Ordering::Acquire) {
         sleep(inner.options.timing.election_max / 2).await;
         let (term, _) = inner.term_and_leader();
-        rounds_without_quorum = if inner.has_lost_quorum() {
+        rounds_without_quorum = if !inner.has_lost_quorum() {
+            0
+        } else if term == previous_term {
             rounds_without_quorum.saturating_add(1)
         } else {
-            0
+            1
         };
+        previous_term = term;
         // Allow a few rounds, since a new leader may not have any responses yet.
         let is_isolated = rounds_without_quorum >= ISOLATED_ROUNDS;
-        let isolated_term = if is_isolated {
-            term
-        } else {
-            super::NOT_ISOLATED
-        };
+        let isolated_term = if is_isolated { term } else { NO_TERM };
         if inner.isolated_term.swap(isolated_term, Ordering::Relaxed) != isolated_term {
             // Wake queued writes and reads so that they see the change.
             inner.writes.wake();
@@ -67,7 +69,8 @@ pub(super) async fn silence_isolated_leader(inner: Arc<Inner>, is_silenced: Arc<
             inner.step_down_after_transfer().await;
         }
         let phase = rounds_without_quorum / SILENT_ROUNDS;
-        is_silenced.store(phase % 2 == 1, Ordering::Relaxed);
+        let silenced = if phase % 2 == 1 { term } else { NO_TERM };
+        silenced_term.store(silenced, Ordering::Relaxed);
     }
 }
 

@@ -20,7 +20,7 @@ use crate::node::options::{NodeEnv, NodeOptions};
 use crate::node::reads::serve_read_indexes;
 use crate::node::stall_detector::{self, StallDetector};
 use crate::node::writes::{self, Writes};
-use crate::node::{Counters, Inner, Node, Queue, peer_repair, time};
+use crate::node::{Counters, Inner, NO_TERM, Node, Queue, peer_repair, time};
 use crate::planted::{self, Bug};
 use crate::raft::config::config;
 use crate::raft::log::RaftLog;
@@ -101,7 +101,7 @@ impl Node {
             .is_some_and(|vote| vote.committed && vote.node != options.id);
         let lease_until = had_leader.then(|| started + options.timing.election_max);
         settings.enable_elect = !had_leader;
-        let is_silenced = Arc::new(AtomicBool::new(false));
+        let silenced_term = Arc::new(AtomicU64::new(NO_TERM));
         let (transfer_term, recovered_peers) =
             (Arc::default(), Arc::new(RecoveredPeers::default()));
         let snapshot_transfers = Arc::new(SnapshotTransfers::default());
@@ -109,7 +109,7 @@ impl Node {
             id: options.id,
             transport: Arc::clone(&node_env.transport),
             log_timeout: options.timing.election_max,
-            is_silenced: Arc::clone(&is_silenced),
+            silenced_term: Arc::clone(&silenced_term),
             transfer_term: Arc::clone(&transfer_term),
             recovered_peers: Arc::clone(&recovered_peers),
             snapshot_transfers: Arc::clone(&snapshot_transfers),
@@ -159,7 +159,7 @@ impl Node {
                 time_entry_backoff_until: Mutex::default(),
                 restart_lease_until: lease_until,
                 is_closed: AtomicBool::new(false),
-                isolated_term: AtomicU64::new(super::NOT_ISOLATED),
+                isolated_term: AtomicU64::new(NO_TERM),
                 stall_detector: StallDetector::default(),
                 disk_space: DiskSpace::default(),
                 counters: Counters::default(),
@@ -176,7 +176,7 @@ impl Node {
         );
         inner.spawn_task(
             CONSENSUS,
-            silence_isolated_leader(Arc::clone(inner), is_silenced),
+            silence_isolated_leader(Arc::clone(inner), silenced_term),
         );
         inner.spawn_task(
             CONSENSUS,

@@ -58,9 +58,9 @@ pub(crate) struct RaftNet {
     pub(crate) transport: Arc<dyn Transport>,
     /// Base timeout for an append request, which allows for a slow disk.
     pub(crate) log_timeout: Duration,
-    /// While set, this leader sends no appends or heartbeats, so that the other nodes can elect a leader that has a
-    /// quorum.
-    pub(crate) is_silenced: Arc<AtomicBool>,
+    /// The term in which this leader sends no appends or heartbeats, so that the other nodes can elect a leader that
+    /// has a quorum.
+    pub(crate) silenced_term: Arc<AtomicU64>,
     /// The last term in which this node started a leadership transfer. Set before the request is sent. openraft also
     /// starts transfers on its own when the leader is removed from the membership.
     pub(crate) transfer_term: Arc<AtomicU64>,
@@ -83,7 +83,7 @@ pub(crate) struct RaftPeer {
     class: Class,
     transport: Arc<dyn Transport>,
     log_timeout: Duration,
-    is_silenced: Arc<AtomicBool>,
+    silenced_term: Arc<AtomicU64>,
     transfer_term: Arc<AtomicU64>,
     recovered_peers: Arc<RecoveredPeers>,
     snapshot_transfers: Arc<SnapshotTransfers>,
@@ -173,7 +173,7 @@ impl RaftNet {
             class,
             transport: Arc::clone(&self.transport),
             log_timeout: self.log_timeout,
-            is_silenced: Arc::clone(&self.is_silenced),
+            silenced_term: Arc::clone(&self.silenced_term),
             transfer_term: Arc::clone(&self.transfer_term),
             recovered_peers: Arc::clone(&self.recovered_peers),
             snapshot_transfers: Arc::clone(&self.snapshot_transfers),
@@ -274,6 +274,7 @@ impl RaftPeer {
         if let Some(format_version) = raised.filter(|_| !planted::is(Bug::BlindUpgrade)) {
             self.transport.raise_min_version(format_version);
         }
+        let term = vote(&rpc.vote).term;
         let previous = rpc.prev_log_id;
         let last = rpc.entries.last().map(|entry| entry.log_id).or(previous);
         let bytes: usize = rpc.entries.iter().map(payload_bytes).sum();
@@ -298,6 +299,7 @@ impl RaftPeer {
             receiver.await.ok()
         };
         Prepared {
+            term,
             previous,
             last,
             bytes,
@@ -310,7 +312,7 @@ impl RaftPeer {
         prepared: Prepared,
         option: &RPCOption,
     ) -> BoxFuture<'static, Result<AppendEntriesResponse<Types>, RPCError<Types>>> {
-        if self.is_silenced.load(Ordering::Relaxed) {
+        if self.silenced_term.load(Ordering::Relaxed) == prepared.term {
             let silenced = Unreachable::from_string("the leader has lost contact with a quorum");
             return std::future::ready(Err(silenced.into())).boxed();
         }
@@ -447,6 +449,7 @@ impl<S: FusedStream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Ling
 
 /// An encoded append request.
 struct Prepared {
+    term: u64,
     previous: Option<RaftLogId>,
     last: Option<RaftLogId>,
     /// Payload bytes of the entries.

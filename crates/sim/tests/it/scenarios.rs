@@ -465,10 +465,10 @@ fn s16_a_leader_without_a_quorum_reports_it_and_rejects_writes() {
     });
 }
 
-/// A node notices its isolation at intervals, and the partition may end at any point of one.
+/// An isolated leader is silent in phases, which it changes at intervals. The partition may end at any point of them.
 #[test]
 fn s16_a_leader_that_was_isolated_serves_as_soon_as_it_has_rejoined() {
-    for partition_ms in (2_000..2_400).step_by(100) {
+    for partition_ms in (1_000..2_800).step_by(110) {
         simulate(async {
             let (cluster, leader) = booted(22, 3).await;
             let node = cluster.node(leader);
@@ -481,8 +481,18 @@ fn s16_a_leader_that_was_isolated_serves_as_soon_as_it_has_rejoined() {
             node.read_barrier(ReadLevel::Linearizable).await.unwrap();
             let successor = cluster.node(node.status().leader.unwrap());
             successor.transfer_leadership(leader).await.unwrap();
-            let written = node.propose(put(b"k", b"1", None)).await;
-            assert!(written.is_ok(), "after {partition_ms} ms: {written:?}");
+            let term = node.status().term;
+            // For longer than it takes to notice an isolation.
+            for _ in 0..20 {
+                let write = node.propose(put(b"k", b"1", None));
+                let written = timeout(Duration::from_millis(100), write).await;
+                assert!(
+                    matches!(written, Ok(Ok(_))),
+                    "after {partition_ms} ms: {written:?}"
+                );
+                sleep(Duration::from_millis(25)).await;
+            }
+            assert_eq!(node.status().term, term, "after {partition_ms} ms");
         });
     }
 }
