@@ -13,12 +13,13 @@ env:
   CARGO_INCREMENTAL: "0"
 
 jobs:
-  xtask:
-    name: ${{ matrix.task }}
+  cargo:
+    name: cargo ${{ matrix.task }}
     strategy:
       fail-fast: false
       matrix:
-        task: [long, compat, advisories]
+        # CI runs the tests of `cargo test` too, but in a build with more features.
+        task: [test, xtask long, xtask compat, xtask advisories]
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     steps:
@@ -31,7 +32,7 @@ jobs:
         with:
           init-shell: none
       - run: sudo apt-get -qq update && sudo apt-get -qq install --yes --no-install-recommends redis-server
-      - run: cargo xtask ${{ matrix.task }}
+      - run: cargo ${{ matrix.task }}
 
   deployment:
     name: ${{ matrix.task }}

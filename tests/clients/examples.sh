@@ -24,10 +24,10 @@ cat >"$libraries/java/pom.xml" <<'POM'
   <version>1</version>
   <dependencies>
     <dependency>
-      <groupId>redis.clients</groupId><artifactId>jedis</artifactId><version>[7.5,7.6)</version>
+      <groupId>redis.clients</groupId><artifactId>jedis</artifactId><version>7.5.0</version>
     </dependency>
     <dependency>
-      <groupId>io.lettuce</groupId><artifactId>lettuce-core</artifactId><version>[6.8,6.9)</version>
+      <groupId>io.lettuce</groupId><artifactId>lettuce-core</artifactId><version>6.8.0.RELEASE</version>
     </dependency>
   </dependencies>
 </project>

@@ -62,7 +62,7 @@ fn the_command_creates_users_and_logs_in() {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn nodes_join_by_a_token_and_know_the_same_users() {
     let test_dir = TestDir::new();
     std::fs::write(test_dir.path("join"), "a secret that nobody guesses\n").unwrap();

@@ -59,7 +59,7 @@ fn chains(test_dir: &TestDir) -> usize {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn an_outage_with_restarts_of_all_nodes_leaves_no_gap() {
     let test_dir = TestDir::new();
     let (backups, away) = (test_dir.path("backups"), test_dir.path("away"));
@@ -124,7 +124,7 @@ fn an_outage_with_restarts_of_all_nodes_leaves_no_gap() {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn other_nodes_upload_what_the_leader_lacks_or_cannot_send() {
     let test_dir = TestDir::new();
     let (backups, away) = (test_dir.path("backups"), test_dir.path("away"));
@@ -177,7 +177,7 @@ fn other_nodes_upload_what_the_leader_lacks_or_cannot_send() {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn a_base_completes_while_the_spool_is_trimmed() {
     let test_dir = TestDir::new();
     let to = test_dir.path("backups");

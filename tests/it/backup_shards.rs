@@ -116,7 +116,7 @@ fn restore_and_start(test_dir: &TestDir, dir: &str, flags: &str) -> [Node; 2] {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn restores_of_a_sharded_store_keep_transfers_whole() {
     let test_dir = &TestDir::new();
     let nodes = start(test_dir, ["first", "second"], "backups");
@@ -197,7 +197,7 @@ fn restores_of_a_sharded_store_keep_transfers_whole() {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn every_time_around_disable_is_restored_in_its_own_form() {
     let test_dir = &TestDir::new();
     let nodes = start(test_dir, ["first", "second"], "backups");

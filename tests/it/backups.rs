@@ -219,7 +219,7 @@ fn users_are_restored_only_on_request() {
 
 /// Alerts: FirnBackupLate, FirnBackupUnusable
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn an_outage_and_a_damaged_backup_raise_alerts_and_a_stop_sends_the_backlog() {
     let test_dir = TestDir::new();
     let (backups, away) = (test_dir.path("backups"), test_dir.path("away"));

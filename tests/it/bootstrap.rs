@@ -22,7 +22,7 @@ fn clusters(nodes: &[Node]) -> BTreeSet<String> {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn nodes_that_are_started_together_are_one_cluster() {
     let test_dir = TestDir::new();
     let mut nodes = nodes_with_same_flags(&test_dir);
@@ -83,7 +83,7 @@ fn a_node_that_waits_for_others_can_be_stopped() {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn a_removed_node_reports_its_removal() {
     let test_dir = TestDir::new();
     let mut nodes = firn_testkit::process::start_three_nodes(&test_dir);

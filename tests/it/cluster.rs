@@ -561,7 +561,7 @@ fn the_leader_is_killed() {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn a_rolling_restart_loses_nothing() {
     let _alone = run_alone();
     let mut cluster = Cluster::on_loopback();
@@ -576,7 +576,7 @@ fn a_rolling_restart_loses_nothing() {
 
 /// After forced recovery, the last of three nodes runs alone with its own data, and new nodes can join it.
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn a_surviving_node_recovers_the_cluster() {
     let mut cluster = Cluster::on_loopback();
     cluster.start_all();
@@ -625,7 +625,7 @@ fn a_surviving_node_recovers_the_cluster() {
 
 /// Versions are the same on all nodes, so a client can resume a watch on another node.
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn a_watch_resumes_on_another_node() {
     let mut cluster = Cluster::on_loopback();
     cluster.start_all();
@@ -766,7 +766,7 @@ mod faults {
     use super::*;
 
     #[test]
-    #[ignore = "slow: in CI, or with --ignored"]
+    #[ignore = "slow: cargo xtask test"]
     fn leadership_transfer() {
         start_and_run(
             "leadership transfer",
@@ -776,19 +776,19 @@ mod faults {
     }
 
     #[test]
-    #[ignore = "slow: in CI, or with --ignored"]
+    #[ignore = "slow: cargo xtask test"]
     fn sigkill_of_the_leader() {
         start_and_run("SIGKILL of the leader", Cluster::on_loopback(), kill_leader);
     }
 
     #[test]
-    #[ignore = "slow: in CI, or with --ignored"]
+    #[ignore = "slow: cargo xtask test"]
     fn sigterm_of_the_leader() {
         start_and_run("SIGTERM of the leader", Cluster::on_loopback(), stop_leader);
     }
 
     #[test]
-    #[ignore = "slow: in CI, or with --ignored"]
+    #[ignore = "slow: cargo xtask test"]
     fn sigstop_of_the_leader() {
         start_and_run(
             "SIGSTOP of the leader",
@@ -798,7 +798,7 @@ mod faults {
     }
 
     #[test]
-    #[ignore = "slow: in CI, or with --ignored"]
+    #[ignore = "slow: cargo xtask test"]
     fn sigkill_of_all_nodes() {
         start_and_run(
             "SIGKILL of all nodes",
@@ -808,7 +808,7 @@ mod faults {
     }
 
     #[test]
-    #[ignore = "slow: in CI, or with --ignored"]
+    #[ignore = "slow: cargo xtask test"]
     fn loss_of_a_disk() {
         start_and_run("loss of a disk", Cluster::on_loopback(), lose_disk);
     }

@@ -43,7 +43,7 @@ const MISTAKES: [(&str, &str); 19] = [
 ];
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn the_check_finds_what_stops_the_server() {
     let test_dir = TestDir::new();
     let ca = authority(1);

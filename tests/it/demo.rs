@@ -4,7 +4,7 @@ use firn_testkit::process::TestDir;
 use serde_json::Value;
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn a_store_grows_to_three_shards_without_a_failed_request() {
     let flags = "demo --shards --nodes 1 --keys 1000 --clients 1 --time 1s --format json";
     let args: Vec<&str> = flags.split(' ').collect();

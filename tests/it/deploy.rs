@@ -135,7 +135,8 @@ fn alert_tests(source: &str) -> Vec<(&str, &str)> {
         let (names, rest) = marked.split_once('\n').unwrap();
         let (test, _) = rest.split_once("\n}\n").unwrap();
         let is_test = test.contains("#[test]") || test.contains("#[tokio::test");
-        let runs_in_ci = !test.contains("#[ignore") || test.contains("#[ignore = \"slow: in CI");
+        let runs_in_ci =
+            !test.contains("#[ignore") || test.contains("#[ignore = \"slow: cargo xtask test");
         assert!(is_test && runs_in_ci, "{names}: not a test that runs");
         found.extend(names.split(", ").map(|name| (name, test)));
     }

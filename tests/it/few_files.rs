@@ -16,7 +16,7 @@ fn start_with_limits(limits: &str, test_dir: &TestDir) -> Server {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn a_server_runs_with_a_low_file_limit() {
     const TABLES: usize = 150;
     let test_dir = TestDir::new();

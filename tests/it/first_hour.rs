@@ -52,7 +52,7 @@ fn debug_suggests_no_setting() {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn a_normal_join_logs_no_warning() {
     // A busy machine must cause neither an election nor a report of a slow request.
     const PATIENT: [&str; 4] = [

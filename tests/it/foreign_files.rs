@@ -269,19 +269,19 @@ fn check_destination(dest: &Destination, key: &str) {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn foreign_files_in_a_backup_directory_stay() {
     check_destination(&Destination::new(None), "");
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn foreign_objects_in_a_bucket_stay() {
     check_destination(&Destination::new(Some(Bucket::start())), " --key-file key");
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn foreign_directories_with_scratch_names_stay() {
     let test_dir = TestDir::new();
     let scratch_names = [
@@ -404,7 +404,7 @@ fn a_destination_may_be_beside_or_inside_the_data_directory() {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn no_database_is_created_over_foreign_files() {
     let test_dir = TestDir::new();
     let mut cases: Vec<Files> = ENGINE_NAMES.map(|name| foreign([name])).into();
@@ -579,7 +579,7 @@ fn an_export_replaces_only_an_earlier_export() {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn a_benchmark_changes_existing_keys_only_in_a_namespace_that_it_was_given() {
     const KEY: &str = "0000000000000001";
     let test_dir = TestDir::new();

@@ -87,7 +87,7 @@ fn cluster_at_format_version_1() -> Cluster {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn a_cluster_is_raised_when_all_nodes_support_the_next_version() {
     let mut cluster = cluster_at_format_version_1();
     put_and_get(&cluster, "a");
@@ -102,7 +102,7 @@ fn a_cluster_is_raised_when_all_nodes_support_the_next_version() {
 
 /// The previous release supports format version 3, and can still run on such a cluster.
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn collections_and_large_strings_raise_a_cluster_only_to_version_3() {
     let cluster = cluster_at_format_version_1();
     let leader = cluster.leader();
@@ -125,7 +125,7 @@ fn collections_and_large_strings_raise_a_cluster_only_to_version_3() {
 
 /// An existing cluster keeps its format version, so that it can be rolled back to an older build.
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn only_a_new_cluster_is_raised_automatically() {
     let existing = cluster_at_format_version_1();
     existing.transfer_lead_to(0);

@@ -29,7 +29,7 @@ fn start_alone(test_dir: &TestDir, name: &str, flags: &[&str]) -> Node {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn a_seed_that_has_lost_its_volume_rejoins_and_is_ready_only_as_a_voter() {
     let test_dir = TestDir::new();
     let mut nodes = start_three_nodes(&test_dir);
@@ -65,7 +65,7 @@ fn a_seed_that_has_lost_its_volume_rejoins_and_is_ready_only_as_a_voter() {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn a_seed_that_starts_before_the_others_stops_serving_when_they_call() {
     let test_dir = TestDir::new();
     let mut nodes = start_three_nodes(&test_dir);
@@ -108,7 +108,7 @@ fn a_seed_that_starts_before_the_others_stops_serving_when_they_call() {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn a_removed_seed_bootstraps_no_cluster_while_a_member_has_it_in_join() {
     let test_dir = TestDir::new();
     let mut nodes = [Node::new(&test_dir, "n1"), Node::new(&test_dir, "n2")];
@@ -140,7 +140,7 @@ fn a_removed_seed_bootstraps_no_cluster_while_a_member_has_it_in_join() {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn a_node_that_has_heard_of_a_cluster_bootstraps_none_after_a_restart() {
     let test_dir = TestDir::new();
     let first = start_alone(&test_dir, "n1", &[]);
@@ -175,7 +175,7 @@ fn a_node_that_has_heard_of_a_cluster_bootstraps_none_after_a_restart() {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn a_node_is_admitted_only_after_all_its_checks() {
     let test_dir = TestDir::new();
     let ours = start_alone(&test_dir, "ours", &["--cluster-id", "aaaaaaaaaaaaaaaa"]);
@@ -250,7 +250,7 @@ fn the_first_node_replaces_its_wildcard_address_when_a_node_joins() {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn a_copy_of_a_running_node_never_starts() {
     let test_dir = TestDir::new();
     let mut original = start_alone(&test_dir, "original", &[]);
@@ -296,7 +296,7 @@ fn wait_until_both_seen(witness: &Node) {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn a_node_keeps_its_writes_from_a_quorum_that_was_restored() {
     let test_dir = TestDir::new();
     let mut nodes = start_three_nodes(&test_dir);

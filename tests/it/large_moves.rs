@@ -44,7 +44,7 @@ fn wait_for_job(node: &Node, condition: impl Fn(&Value) -> bool) -> Value {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn a_large_collection_arrives_whole_after_kills_and_in_restores_that_cut_its_copy() {
     let test_dir = &TestDir::new();
     let backups = test_dir.path("backups").display().to_string();

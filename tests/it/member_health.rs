@@ -5,7 +5,7 @@ use firn_testkit::wait::until;
 use serde_json::Value;
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn cluster_status_shows_failed_nodes() {
     let test_dir = TestDir::new();
     let mut nodes = start_three_nodes(&test_dir);

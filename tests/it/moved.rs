@@ -23,7 +23,7 @@ fn wait_for_addresses(observer: &Node, nodes: &[Node]) {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn a_node_that_moved_is_found_again() {
     let test_dir = TestDir::new();
     let mut nodes = start_three_nodes(&test_dir);
@@ -62,7 +62,7 @@ fn a_node_that_moved_is_found_again() {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn another_node_cannot_take_over_a_node_id() {
     let test_dir = TestDir::new();
     let mut nodes = start_three_nodes(&test_dir);
@@ -108,7 +108,7 @@ fn another_node_cannot_take_over_a_node_id() {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn a_mistyped_advertised_address_can_be_corrected() {
     let test_dir = TestDir::new();
     let mut nodes: Vec<Node> = ["a", "b"].map(|name| Node::new(&test_dir, name)).into();

@@ -31,7 +31,7 @@ fn commands(dir: &str) -> Vec<Vec<&str>> {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn only_the_node_opens_its_directory() {
     let test_dir = TestDir::new();
     // The first node starts from a standalone database, whose files stay in place.

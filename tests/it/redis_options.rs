@@ -63,7 +63,7 @@ fn a_password_that_would_protect_nothing_is_refused() {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn one_password_secures_a_cluster() {
     let dir = TestDir::new();
     for name in ["right", "wrong"] {

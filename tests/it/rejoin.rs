@@ -46,7 +46,7 @@ fn start_until_ready(node: &mut Node) {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn a_removed_node_rejoins_at_its_next_start_and_a_member_keeps_its_data() {
     let test_dir = TestDir::new();
     let mut nodes = start_cluster(&test_dir);
@@ -70,7 +70,7 @@ fn a_removed_node_rejoins_at_its_next_start_and_a_member_keeps_its_data() {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn nothing_is_deleted_until_a_leader_confirms_the_removal() {
     let test_dir = TestDir::new();
     let mut nodes = start_cluster(&test_dir);
@@ -115,7 +115,7 @@ fn a_start_without_the_flag_completes_an_interrupted_deletion_and_bootstraps_not
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn a_leader_that_has_never_known_the_node_does_not_make_it_delete_its_data() {
     let test_dir = TestDir::new();
     let mut nodes: Vec<Node> = ["a", "b"].map(|name| Node::new(&test_dir, name)).into();

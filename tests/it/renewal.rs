@@ -31,7 +31,7 @@ fn reload_certificates(node: &Node) -> String {
 
 /// Alerts: FirnCertificateExpiring, FirnCertificateNearlyExpired
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn certificates_change_without_a_restart() {
     let test_dir = TestDir::new();
     let dirs = ["a", "b", "c"].map(|name| test_dir.path(name));
@@ -79,7 +79,7 @@ fn certificates_change_without_a_restart() {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn an_emptied_users_file_locks_nobody_out() {
     let test_dir = TestDir::new();
     let hash = test_dir

@@ -61,7 +61,7 @@ fn member_count(node: &Node) -> usize {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn members_are_named_by_address_or_host() {
     let test_dir = TestDir::new();
     let mut nodes = start_three_nodes(&test_dir);
@@ -138,7 +138,7 @@ fn resize_refuses_unusable_patterns() {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn resize_removes_members_only_while_the_others_are_live() {
     let test_dir = TestDir::new();
     let hosts = Hosts::new();
@@ -177,7 +177,7 @@ fn resize_removes_members_only_while_the_others_are_live() {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn resize_adds_shards_and_drains_them() {
     let test_dir = TestDir::new();
     let hosts = Hosts::new();
@@ -217,7 +217,7 @@ fn resize_adds_shards_and_drains_them() {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn resize_fails_for_a_surplus_shard_that_has_a_node_elsewhere() {
     let test_dir = TestDir::new();
     let hosts = Hosts::new();

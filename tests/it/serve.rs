@@ -154,7 +154,7 @@ fn a_bad_configuration_is_exit_code_two() {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn commands_work_against_a_server() {
     let test_dir = TestDir::new();
     let server = Server::start(&test_dir.path("d"), &[]);
@@ -216,7 +216,7 @@ fn commands_work_against_a_server() {
 
 /// A range read does not see concurrent writes.
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn an_export_is_a_consistent_snapshot() {
     use firn_client::ScanOptions;
     use firn_client::blocking::Client;
@@ -371,7 +371,7 @@ fn idle_connections() -> usize {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn idle_connections_and_slow_headers_block_no_client() {
     let test_dir = TestDir::new();
     let server = Server::start(&test_dir.path("d"), &[]);

@@ -245,7 +245,7 @@ fn run(mut store: Store, duration: Duration, restores: u32) {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn transfers_and_a_restore_keep_the_total_while_ranges_move_and_a_node_is_killed() {
     let _alone = run_alone();
     run(Store::start(None, "1h"), Duration::from_secs(3), 1);

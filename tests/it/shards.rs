@@ -234,7 +234,7 @@ fn an_export_with_collections_is_imported_into_several_shards() {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn only_add_gives_a_shard_to_a_cluster_with_another_id() {
     let test_dir = TestDir::new();
     let [first, mut lost] = ["first", "second"].map(|name| {

@@ -50,7 +50,7 @@ fn the_command_verifies_the_server_certificate() {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn nodes_join_each_other_under_tls() {
     let test_dir = TestDir::new();
     let ca = authority(1);

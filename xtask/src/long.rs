@@ -2,12 +2,17 @@
 
 use std::env;
 use std::process::Command;
+use std::time::SystemTime;
 
 use crate::steps::Steps;
 use crate::{Result, cargo_command, fuzz, redis, run, take_flag, target};
 
 /// Time limit of a long run in seconds, unless `TEST_TIMEOUT_SECS` sets another. See `.cargo/config.toml`.
 const TIMEOUT_SECS: &str = "86400";
+
+/// The seeds that `cargo xtask long` runs in the simulator, with and without shards.
+const SIM_SEEDS: u64 = 1_000;
+const SECONDS_PER_DAY: u64 = 86_400;
 
 /// The only flag whose value is not a number.
 const BINARY: &str = "--binary";
@@ -183,11 +188,13 @@ pub(crate) fn run_all(args: &[&str]) -> Result {
     steps.run("simulator's long tests", || {
         long_tests_of("--profile sim --package firn-sim")
     });
+    let from = first_seed_of_today().to_string();
+    let seeds = SIM_SEEDS.to_string();
     steps.run("sim", || {
-        sim(&["--from", "1000", "--seeds", "1000", "--nodes", "mix"])
+        sim(&["--from", &from, "--seeds", &seeds, "--nodes", "mix"])
     });
     steps.run("sim --shards", || {
-        sim(&["--from", "1000", "--seeds", "1000", "--shards"])
+        sim(&["--from", &from, "--seeds", &seeds, "--shards"])
     });
     steps.run("sim --planted", || sim(&["--planted"]));
     steps.run("loom", || loom(&[]));
@@ -195,6 +202,12 @@ pub(crate) fn run_all(args: &[&str]) -> Result {
         fuzz::fuzz(&[args, &["--seconds", "300"]].concat())
     });
     steps.finish()
+}
+
+/// Each day has seeds of its own, so that nightly runs do not repeat each other.
+fn first_seed_of_today() -> u64 {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    now.as_secs() / SECONDS_PER_DAY * SIM_SEEDS
 }
 
 /// Runs the tests in modules named `long` of a package that `cargo test` leaves out.

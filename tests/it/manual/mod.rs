@@ -52,9 +52,9 @@ macro_rules! pages {
 pages! {
     first_keys "start/first-keys.md",
     redis_commands "start/redis.md",
-    #[ignore = "slow: in CI, or with --ignored"]
+    #[ignore = "slow: cargo xtask test"]
     three_nodes "start/three-nodes.md",
-    #[ignore = "slow: in CI, or with --ignored"]
+    #[ignore = "slow: cargo xtask test"]
     add_shard "guides/add-shard.md",
     back_up "guides/back-up.md",
     clients "guides/clients.md",
@@ -63,16 +63,16 @@ pages! {
     lock "guides/lock.md",
     monitor "guides/monitor.md",
     queue "guides/queue.md",
-    #[ignore = "slow: in CI, or with --ignored"]
+    #[ignore = "slow: cargo xtask test"]
     recover "guides/recover.md",
-    #[ignore = "slow: in CI, or with --ignored"]
+    #[ignore = "slow: cargo xtask test"]
     replace_node "guides/replace-node.md",
-    #[ignore = "slow: in CI, or with --ignored"]
+    #[ignore = "slow: cargo xtask test"]
     restore "guides/restore.md",
     secure "guides/secure.md",
     size "guides/size.md",
     troubleshoot "guides/troubleshoot.md",
-    #[ignore = "slow: in CI, or with --ignored"]
+    #[ignore = "slow: cargo xtask test"]
     upgrade "guides/upgrade.md",
     watch "guides/watch.md",
 }

@@ -207,7 +207,7 @@ fn held_expiry_times_are_reported_and_activated_without_the_followers_state() {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn large_collections_are_written_in_parts_and_a_refused_one_leaves_nothing() {
     let firn = Firn::start("--access-control --limits-value-bytes 2MiB");
     let elements = |last: usize| {

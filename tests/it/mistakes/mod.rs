@@ -391,7 +391,7 @@ fn selected_seeds() -> Option<std::ops::Range<u64>> {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn no_mistake_splits_a_cluster_or_loses_a_write() {
     for seed in selected_seeds().unwrap_or(0..1) {
         run(seed, false, OF_A_MEMBER.len());
@@ -399,7 +399,7 @@ fn no_mistake_splits_a_cluster_or_loses_a_write() {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn no_mistake_splits_a_sharded_store_or_loses_a_write() {
     let Some(seeds) = selected_seeds() else {
         return run(0, true, DEFAULT_WITHIN_SHARD);

@@ -167,13 +167,13 @@ fn fixture(release: Release) -> PathBuf {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn collections_of_the_second_release_can_be_changed() {
     check(&fixture(Release::Second));
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn collections_of_the_previous_release_can_be_changed() {
     check(&fixture(Release::Previous));
 }

@@ -148,7 +148,7 @@ fn check(seed: u64) -> (usize, usize) {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn every_restore_point_has_the_data_of_its_time() {
     let (mut all, mut restored) = (0, 0);
     std::thread::scope(|scope| {

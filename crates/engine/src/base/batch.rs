@@ -817,6 +817,7 @@ mod tests {
         }
 
         #[test]
+        #[ignore = "slow: cargo xtask test"]
         fn round_trip(ops: Vec<(u8, u32, Vec<u8>, Vec<u8>)>) {
             let mut batch = WriteBatch::new();
             let mut expected = Vec::new();

@@ -343,7 +343,7 @@ mod tests {
 
         /// The history is cut into what lies below the output, the inputs, and what lies above.
         #[test]
-        #[ignore = "slow: in CI, or with --ignored"]
+        #[ignore = "slow: cargo xtask test"]
         fn dropping_entries_changes_no_snapshot_read(
             history in history(60, 15),
             (low, high) in (0u64..62, 0u64..62),

@@ -198,7 +198,7 @@ fn step_of(total: u64) -> u64 {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn an_error_at_any_operation_loses_nothing_that_was_acknowledged() {
     for (seed, mapped) in [(1, true), (2, false)] {
         let options = Options {
@@ -214,7 +214,7 @@ fn an_error_at_any_operation_loses_nothing_that_was_acknowledged() {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn short_and_flipped_reads_are_found() {
     let options = tiny();
     let total = operation_count(3, &options);
@@ -488,7 +488,7 @@ fn read_all(disk: MemFs, map: &Map, context: &str) {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn a_flipped_bit_in_any_byte_is_found() {
     let (disk, map) = small();
     let mut rng = Rng::new(1);

@@ -545,7 +545,7 @@ fn seeds(default: u64) -> Vec<u64> {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn random_histories_agree_with_an_ordered_map() {
     for seed in seeds(12) {
         for (name, options) in option_sets() {

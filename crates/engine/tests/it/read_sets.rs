@@ -106,6 +106,7 @@ fn write_random(rng: &mut Rng, fixture: &Fixture, db: &Db) -> std::ops::Range<u6
 }
 
 #[test]
+#[ignore = "slow: cargo xtask test"]
 fn unchanged_is_never_wrong_and_is_exact_under_a_snapshot() {
     let mut answers = [0; 2];
     for seed in 0..60 {

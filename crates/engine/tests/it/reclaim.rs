@@ -399,7 +399,7 @@ fn files_under_a_range_delete_wait_for_snapshots() {
 /// A queue workload: each round scans for the first key, deletes it and puts a new key at the other end. Nothing is
 /// flushed.
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn the_first_key_after_many_deleted_ones_costs_few_steps() {
     const KEYS: u64 = 20_000;
     for reverse in [false, true] {
@@ -562,6 +562,7 @@ proptest! {
 
     /// Skipping known deleted ranges never makes a scan miss a live key.
     #[test]
+    #[ignore = "slow: cargo xtask test"]
     fn scans_skip_no_live_key(steps in proptest::collection::vec(step(), 1..60)) {
         let fixture = Fixture::new(3);
         let options = Options { memtable_bytes: Some(1 << 20), ..tiny() };

@@ -151,6 +151,7 @@ fn a_lost_or_corrupt_current_file_loses_no_data() {
 }
 
 #[test]
+#[ignore = "slow: cargo xtask test"]
 fn a_lost_manifest_is_rebuilt_from_tables_and_wal() {
     let (mut kept, mut merged) = (0, 0);
     for seed in 0..8 {
@@ -193,7 +194,7 @@ fn a_lost_manifest_is_rebuilt_from_tables_and_wal() {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn a_damaged_table_loses_only_the_damaged_block() {
     for (disk, written) in [sample(2, &tiny()), layered(2)] {
         damage_each_table(&disk, &written);

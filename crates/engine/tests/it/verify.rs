@@ -244,7 +244,7 @@ fn is_found(disk: &MemFs, path: &Path, offset: u64, bit: u8) -> bool {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn a_flipped_bit_in_any_byte_is_found_and_its_file_named() {
     let options = Options {
         log_segment_bytes: Some(64 << 10),

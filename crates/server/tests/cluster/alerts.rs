@@ -163,7 +163,7 @@ async fn separate_clusters_and_stopped_servers_show_in_scrapes() {
 
 /// Alerts: FirnSlowLogSync, FirnSlowRequests
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_slow_disk_shows_in_latencies_and_in_the_history() {
     let check = async |is_node, seconds: &str, count: &str| {
         let faulty = Faulty::start(is_node).await;
@@ -264,7 +264,7 @@ async fn failed_flushes_are_reported() {
 
 /// Alerts: FirnLogFailed, FirnErrors
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_failed_log_fails_requests_and_tasks() {
     let (faulty, clock) = Faulty::with_manual_clock().await;
     let mut resp = Resp::connect(faulty.server.resp.unwrap()).await;
@@ -382,7 +382,7 @@ async fn a_wait_that_the_client_asks_for_is_not_latency() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_missing_key_is_no_failure_in_the_history() {
     let faulty = Faulty::start(false).await;
     let totals = async || {

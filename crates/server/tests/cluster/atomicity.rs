@@ -6,7 +6,7 @@ use firn_testkit::resp::{Resp, ok};
 use firn_testkit::server::Store;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_failed_command_changes_nothing_on_any_node() {
     let cluster = Store::three_nodes_with(atomicity::set_limits).await;
     let leader = cluster.leader_index().await;
@@ -31,6 +31,7 @@ async fn a_failed_command_changes_nothing_on_any_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
 async fn damaged_lists_are_readable_and_writable_through_a_follower() {
     let mut cluster = Store::three_stopped_nodes(|_| {});
     damaged::install(&cluster.config(0).data_dir);

@@ -139,7 +139,7 @@ async fn a_pipeline_keeps_its_order_its_errors_and_its_versions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_slow_script_sees_one_state_and_finishes_beside_writers_on_all_nodes() {
     const TRANSFER: &[&str] = &[
         "EVAL",
@@ -238,6 +238,7 @@ async fn a_blocked_client_of_a_follower_outlives_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
 async fn a_transaction_that_reads_too_many_keys_is_refused_and_harms_no_node() {
     let cluster = Store::three_nodes().await;
     let mut client = cluster.resp(cluster.leader_index().await).await;

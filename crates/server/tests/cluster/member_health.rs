@@ -52,7 +52,7 @@ async fn lead(cluster: &Store, to: usize) {
 
 /// Alerts: FirnMemberDown, FirnOneMoreFailureStops, FirnNodeNotReady, FirnNodeBehind, FirnNoLeader
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn every_node_reports_the_loss_of_members() {
     // A member counts as dead after twenty election timeouts.
     let timeout = std::time::Duration::from_millis(500);
@@ -120,7 +120,7 @@ async fn every_node_reports_the_loss_of_members() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_learner_does_not_count_toward_the_quorum() {
     let cluster = Store::three_nodes().await;
     lead(&cluster, 0).await;
@@ -144,7 +144,7 @@ async fn a_learner_does_not_count_toward_the_quorum() {
 
 /// Alerts: FirnLeaderChangesOften
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn leader_changes_are_counted() {
     let cluster = Store::three_nodes().await;
     let changes = async || metric(&cluster, 0, "firn_raft_leader_changes_total").await;
@@ -156,7 +156,7 @@ async fn leader_changes_are_counted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn failed_snapshots_and_engine_errors_after_a_snapshot_are_reported() {
     let mut cluster = Store::three_nodes_with(|config| config.cluster_log_bytes = 1 << 20).await;
     lead(&cluster, 0).await;

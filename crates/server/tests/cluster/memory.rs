@@ -8,7 +8,7 @@ use firn_testkit::server::Store;
 use firn_testkit::wait::eventually;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn large_copies_are_complete_through_a_follower() {
     let cluster = Store::three_nodes_with(memory::set_limits).await;
     let mut client = cluster.resp((cluster.leader_index().await + 1) % 3).await;
@@ -16,7 +16,7 @@ async fn large_copies_are_complete_through_a_follower() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_follower_disconnects_a_stalled_client_whose_reply_exceeds_the_budget() {
     let configure = |config: &mut Config| {
         (config.limits.value_bytes, config.limits.body_bytes) = (16 << 20, 16 << 20);

@@ -147,7 +147,7 @@ async fn check_writes_reach_all_nodes(connection_threads: ConnectionThreads) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn concurrent_redis_commands_are_correct_on_all_nodes() {
     let cluster = Store::three_nodes().await;
     let mut tasks = Vec::new();
@@ -319,7 +319,7 @@ async fn an_isolated_leader_serves_no_requests_and_loses_no_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_standalone_server_becomes_a_cluster_that_grows_and_shrinks() {
     let mut cluster = Store::three_stopped_nodes(|_| {});
     // Start as a standalone server.
@@ -457,7 +457,7 @@ async fn a_standalone_server_becomes_a_cluster_that_grows_and_shrinks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_committed_change_of_a_namespace_is_not_reported_as_not_written() {
     let configure = |config: &mut Config| {
         config.election_timeout = Duration::from_secs(5);

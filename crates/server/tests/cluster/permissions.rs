@@ -6,7 +6,7 @@ use firn_testkit::server::Store;
 use firn_testkit::wait::eventually;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_follower_enforces_the_same_permissions_as_the_leader() {
     let cluster = Store::three_nodes().await;
     let leader = cluster.leader_index().await;

@@ -36,6 +36,7 @@ async fn dropped_messages(client: &mut Resp) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
 async fn a_burst_reaches_every_node_in_order_and_a_lost_node_is_counted() {
     let cluster = Store::three_nodes().await;
     let mut listeners = on_every_node(&cluster, "SUBSCRIBE news").await;
@@ -85,7 +86,7 @@ async fn a_burst_reaches_every_node_in_order_and_a_lost_node_is_counted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_node_of_an_earlier_release_gets_every_message_in_order() {
     let cluster = Store::three_nodes().await;
     let mut clients = on_every_node(&cluster, "PING").await;

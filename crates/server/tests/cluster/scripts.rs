@@ -449,13 +449,13 @@ pub(crate) async fn check_shards(nodes: Vec<SocketAddr>, multi: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn scripts_pass_on_followers() {
     check_followers(false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn scripts_pass_on_followers_in_transactions() {
     check_followers(true).await;
 }

@@ -30,7 +30,7 @@ fn column(list: &Reply, field: &str) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn every_node_names_the_leader_and_announces_the_next() {
     let cluster = Store::three_nodes().await;
     for at in 0..3 {

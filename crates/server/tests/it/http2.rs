@@ -241,6 +241,7 @@ async fn an_idle_connection_gets_goaway() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
 async fn rapid_stream_resets_do_no_harm() {
     let server = Running::start_with(|config| config.streams = 10).await;
     assert_eq!(server.put("/v1/keys/a", b"1").await.status, 204);

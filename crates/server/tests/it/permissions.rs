@@ -81,7 +81,7 @@ async fn send(to: SocketAddr, authorization: &str, method: &str, target: &str, b
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn refusals_match_the_permission_tables() {
     let (server, admin, protocols) = start_with_two_databases().await;
     let mut users = User::for_all_permissions(protocols.http, &admin).await;
@@ -98,7 +98,7 @@ async fn refusals_match_the_permission_tables() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn transactions_have_the_permissions_of_their_commands() {
     let (server, admin, protocols) = start_with_two_databases().await;
     let users = User::for_all_permissions(protocols.http, &admin).await;

@@ -182,7 +182,7 @@ async fn fill(server: &Running, count: usize, value: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_stream_has_every_entry_and_a_trailer() {
     let server = Running::start().await;
     fill(&server, 100_000, "value").await;
@@ -223,7 +223,7 @@ async fn a_stream_has_every_entry_and_a_trailer() {
 /// A reader that stops must not make the server read ahead, hold threads, or keep the scan once the
 /// reader is gone.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_stalled_reader_does_not_hold_resources() {
     let server = Running::start().await;
     fill(&server, 100_000, &"x".repeat(500)).await;

@@ -176,6 +176,7 @@ async fn nesting_is_limited_whatever_a_script_sets() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
 async fn encoders_and_replies_have_a_size_limit() {
     // A hundred references to one string of 100 MB.
     let many = |call: &str| {
@@ -539,6 +540,7 @@ async fn a_stopped_library_does_not_change_what_functions_and_scripts_see() {
 
 /// The time limit and `SCRIPT KILL` stop a script in the same way; killing saves ten seconds for each.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
 async fn endless_scripts_block_no_other_client_and_can_be_stopped() {
     let server = Running::start().await;
     let (mut resp, mut other) = (connect(&server).await, connect(&server).await);
@@ -582,7 +584,7 @@ async fn endless_scripts_block_no_other_client_and_can_be_stopped() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn the_time_limit_ends_a_script_and_discards_its_writes() {
     let server = Running::start().await;
     let mut resp = connect(&server).await;
@@ -597,7 +599,7 @@ async fn the_time_limit_ends_a_script_and_discards_its_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_library_that_never_ends_is_refused_and_large_ones_work() {
     let server = Running::start().await;
     let mut resp = connect(&server).await;

@@ -298,7 +298,7 @@ async fn a_slow_client_misses_nothing() {
 
 /// Each watch starts at another version, so they share nothing.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn stalled_watches_take_at_most_half_of_the_budget_and_miss_nothing() {
     const BUDGET_BYTES: u64 = 32 << 20;
     const VERSIONS: u64 = 8;

@@ -843,7 +843,7 @@ proptest! {
 
     /// Flushes and up to three compactions at a time, in any order.
     #[test]
-    #[ignore = "slow: in CI, or with --ignored"]
+    #[ignore = "slow: cargo xtask test"]
     fn any_schedule_preserves_version_order_and_terminates(
         steps in proptest::collection::vec(step(), 1..250),
     ) {

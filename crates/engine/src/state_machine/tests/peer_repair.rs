@@ -204,7 +204,7 @@ fn run_repair(seed: u64, counts: &mut RepairCounts) {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn a_corrupt_table_is_repaired_from_another_replica() {
     let mut counts = RepairCounts::default();
     for seed in 0..200 {

@@ -745,6 +745,7 @@ mod tests {
         }
 
         #[test]
+        #[ignore = "slow: cargo xtask test"]
         fn iterates_like_the_list_of_live_entries(
             history in history(50, 30),
             cuts in proptest::collection::vec(0u64..52, 0..8),

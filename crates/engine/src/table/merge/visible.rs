@@ -635,6 +635,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(2000))]
 
         #[test]
+        #[ignore = "slow: cargo xtask test"]
         fn pages_with_a_small_step_budget_cover_all_entries(
             history in history(60, 15),
             cuts in proptest::collection::vec(0u64..62, 0..6),

@@ -499,6 +499,7 @@ mod tests {
         }
 
         #[test]
+        #[ignore = "slow: cargo xtask test"]
         fn find_returns_the_lower_bound(mut keys in proptest::collection::vec("(p/)?[ab]{0,11}", 0..400), probes in proptest::collection::vec("(p/)?[ab]{0,12}", 20)) {
             keys.sort();
             let keys: Vec<Vec<u8>> = keys.into_iter().map(String::into_bytes).collect();

@@ -283,7 +283,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
-    #[ignore = "slow: in CI, or with --ignored"]
+    #[ignore = "slow: cargo xtask test"]
     fn a_table_is_the_sorted_list(
         items in items(),
         options in options(),

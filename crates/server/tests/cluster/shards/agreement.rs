@@ -144,7 +144,7 @@ async fn a_shard_that_restarts_without_backups_is_reported_and_gets_no_keys() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn members_with_other_limits_make_their_cluster_degraded() {
     let store = Store::clusters(&[2], |at, config| config.limits.key_bytes = 1024 << at.1).await;
     eventually("the difference is reported", async || {
@@ -215,6 +215,7 @@ async fn a_revocation_reaches_a_shard_whose_disk_is_full() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
 async fn a_store_whose_disk_is_full_takes_a_revocation() {
     for kind in ["standalone", "cluster", "shard 0"] {
         let mut store = Store::stopped(&[1], |_, config| {
@@ -253,7 +254,7 @@ async fn a_store_whose_disk_is_full_takes_a_revocation() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_node_that_restarts_without_its_login_serves_nothing_until_all_have() {
     for (layout, other) in [(&[2][..], (0, 1)), (&[1, 1], SECOND)] {
         let mut store = Store::stopped(layout, |_, _| {});

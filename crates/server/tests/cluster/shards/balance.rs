@@ -75,7 +75,7 @@ fn assert_even(sizes: &[u64]) {
 
 /// Alerts: FirnBalancerBlocked
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn data_spreads_by_itself_and_operators_have_the_last_word() {
     let mut store = Store::clusters(&[1, 1, 1], |_, config| {
         config.balance_difference = 32 << 10;
@@ -224,6 +224,7 @@ async fn an_operators_job_cancels_that_of_the_balancer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
 async fn disable_gives_an_ordinary_cluster_while_clients_keep_working() {
     let store = Store::clusters(&[2, 1, 1], |_, _| {}).await;
     let (service, at) = (store.service((0, 0)), store.follower(0).await);

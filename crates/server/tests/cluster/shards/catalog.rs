@@ -123,6 +123,7 @@ fn rows(store: &Store, at: At, name: &str) -> Vec<(Vec<u8>, Vec<u8>)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
 async fn followers_enable_and_add_and_every_step_can_be_repeated() {
     let store = Store::clusters(&[3, 3], |_, _| {}).await;
     store.put((0, 0), "k", "v").await;
@@ -234,6 +235,7 @@ async fn only_an_empty_cluster_of_no_other_store_is_added() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
 async fn a_joining_shard_serves_nobody_and_ends_with_the_users_of_the_store() {
     let mut store = Store::clusters(&[1, 1, 1], |_, _| {}).await;
     store.put((0, 0), "secret", "v").await;
@@ -290,6 +292,7 @@ async fn a_joining_shard_serves_nobody_and_ends_with_the_users_of_the_store() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
 async fn namespaces_change_through_every_node_and_their_sizes_add_up() {
     let store = Store::start(&[2, 2]).await;
     for (index, at) in store.all_nodes().into_iter().enumerate() {
@@ -342,7 +345,7 @@ async fn namespaces_change_through_every_node_and_their_sizes_add_up() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_dropped_name_stays_unused_while_a_shard_is_down() {
     let mut store = Store::start(&[1, 1]).await;
     create(&store, (1, 0), "old").await;
@@ -393,7 +396,7 @@ async fn a_dropped_name_stays_unused_while_a_shard_is_down() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn permissions_and_revocations_hold_on_every_shard() {
     let mut store = Store::split_at_m([2, 2]).await;
     store.require_login().await;
@@ -472,7 +475,7 @@ async fn permissions_and_revocations_hold_on_every_shard() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_revocation_that_a_shard_has_missed_still_ends_its_logins() {
     let mut store = Store::start(&[1, 1]).await;
     store.require_login().await;
@@ -494,7 +497,7 @@ async fn a_revocation_that_a_shard_has_missed_still_ends_its_logins() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_restarted_shard_serves_and_authenticates_while_shard_0_is_down() {
     let mut store = Store::split_at_m([1, 1]).await;
     store.require_login().await;
@@ -526,7 +529,7 @@ async fn a_restarted_shard_serves_and_authenticates_while_shard_0_is_down() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_follower_gets_the_catalog_with_a_snapshot() {
     let mut store =
         Store::configured(&[1, 3], |_, config| config.cluster_log_bytes = 1 << 20).await;
@@ -572,7 +575,7 @@ async fn a_follower_gets_the_catalog_with_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_large_catalog_is_copied_once() {
     let mut store = Store::clusters(&[1, 1], |_, _| {}).await;
     store.require_login().await;
@@ -674,7 +677,7 @@ async fn assert_connected(store: &Store) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn shards_find_each_other_at_new_addresses() {
     let mut store = Store::split_at_m([1, 1]).await;
     for key in ["a", "x"] {
@@ -709,7 +712,7 @@ async fn shards_find_each_other_at_new_addresses() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn only_a_drained_shard_is_removed_and_then_serves_nothing() {
     let mut store = Store::start(&[1, 1, 1]).await;
     store.move_range("default", "m", "", 1).await;
@@ -796,7 +799,7 @@ async fn a_shard_is_not_removed_while_a_job_moves_keys_to_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn check_is_quiet_while_keys_move() {
     let store = Store::configured(&[1, 1], |_, config| config.move_rate = 2 << 20).await;
     let value = "v".repeat(50_000);

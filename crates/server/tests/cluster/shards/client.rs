@@ -61,7 +61,7 @@ async fn until_direct(store: &Store, client: &Client, key: &str, shard: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn requests_follow_moves_leaders_and_dead_nodes() {
     let mut store = Store::split_at_m([1, 3]).await;
     let client = Client::connect(&address(&store, FIRST)).unwrap();
@@ -154,7 +154,7 @@ impl Relay {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn an_advertised_address_that_leads_elsewhere_fails_no_request() {
     let ((relay, advertised), stranger) = (Relay::start().await, Running::start().await);
     let mut store = Store::configured(&[1, 1], |at, config| {

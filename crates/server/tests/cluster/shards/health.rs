@@ -30,7 +30,7 @@ async fn until_all_nodes_report(store: &Store, state: &str, shards_down: Value) 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn every_shard_reports_its_disk_its_backups_and_its_tolerance() {
     let backups = tempfile::tempdir().unwrap();
     let store = Store::configured(&[1, 3], |_, config| {
@@ -53,7 +53,7 @@ async fn every_shard_reports_its_disk_its_backups_and_its_tolerance() {
 
 /// Alerts: FirnShardDown
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_shard_that_is_down_shows_in_the_status_and_in_the_codes_of_commands() {
     let mut store = Store::configured(&[2, 1], |_, config| {
         config.request_timeout = Duration::from_secs(3);

@@ -77,7 +77,7 @@ async fn wait_for_value(store: &Store, at: At, key: &str, value: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn an_older_copy_of_either_shard_does_not_start() {
     let mut store = Store::split_at_m([1, 1]).await;
     for (at, other, key) in [(SECOND, FIRST, "z"), (FIRST, SECOND, "a")] {
@@ -195,7 +195,7 @@ fn with_dialect(_: At, config: &mut firn_server::config::Config) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_removed_node_serves_nothing() {
     let mut store = Store::clusters(&[3], with_dialect).await;
     let at = store.follower(0).await;

@@ -140,7 +140,7 @@ async fn scans_are_isolated_on_one_server() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn many_unrelated_writes_do_not_abort_a_watch() {
     const WRITES: usize = 11_000;
     let store = standalone().await;
@@ -160,7 +160,7 @@ async fn many_unrelated_writes_do_not_abort_a_watch() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn scans_are_isolated_in_a_cluster() {
     let store = cluster().await;
     check_watch(&store).await;
@@ -169,7 +169,7 @@ async fn scans_are_isolated_in_a_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn scans_are_isolated_over_shards() {
     let store = Store::start(&[1, 1]).await;
     for round in 0..ROUNDS / 2 {

@@ -148,7 +148,7 @@ async fn every_type_moves_in_chunks_while_the_target_collects_garbage() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn collections_take_writes_while_they_move_and_little_is_copied_while_they_wait() {
     let store = start(&[1, 1], 128 << 10).await;
     let mut resp = store.resp((0, 0)).await;
@@ -170,7 +170,7 @@ async fn collections_take_writes_while_they_move_and_little_is_copied_while_they
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_copy_starts_again_when_chunks_and_steps_are_lost() {
     let store = start(&[1, 1], 256 << 10).await;
     let mut resp = store.resp((0, 0)).await;
@@ -273,7 +273,7 @@ async fn a_drain_moves_all_other_keys_before_it_fails_for_a_collection_that_cann
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_drain_fills_the_smallest_shard_that_is_up_and_turns_to_another_when_that_stops() {
     let mut store = Store::configured(&[1, 1, 1, 1], |(shard, _), config| {
         config.request_timeout = Duration::from_secs(4);

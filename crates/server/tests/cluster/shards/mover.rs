@@ -156,7 +156,7 @@ async fn assert_reads(store: &Store, shard: usize, reads: &[String], expected: &
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn every_type_moves_there_and_back_and_leaves_nothing_behind() {
     move_every_type(Store::start(&[1, 1]).await, &[4, 301, 13_000]).await;
 }
@@ -204,7 +204,7 @@ pub(super) async fn move_every_type(store: Store, sizes: &[usize]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn fields_expire_in_hashes_that_keep_moving() {
     let store = Store::start(&[1, 1]).await;
     let mut resp = store.resp((0, 0)).await;
@@ -236,7 +236,7 @@ async fn fields_expire_in_hashes_that_keep_moving() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn writes_during_a_move_succeed_and_versions_only_grow() {
     let store = Store::configured(&[1, 1], |_, config| config.move_rate = 4 * SLOW_RATE).await;
     fill(&store, "default", 120).await;
@@ -285,7 +285,7 @@ async fn range_deletes_over_the_moving_boundary_succeed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_job_continues_when_leaders_stop() {
     let mut store = Store::configured(&[3, 3], |_, config| config.move_rate = 2 * SLOW_RATE).await;
     fill(&store, "default", 120).await;
@@ -428,7 +428,7 @@ async fn a_drain_spreads_all_namespaces_and_a_move_gathers_from_several_owners()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_job_pauses_with_a_reason_and_resumes() {
     let mut store = Store::stopped(&[1, 1], |_, _| {});
     let clocks = [Arc::<Skewed>::default(), Arc::default()];
@@ -480,6 +480,7 @@ async fn a_job_pauses_with_a_reason_and_resumes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
 async fn bad_requests_start_no_job_and_finished_jobs_are_bounded() {
     let mut store = Store::clusters(&[1, 1], |_, _| {}).await;
     let service = store.service((0, 0));

@@ -199,7 +199,7 @@ async fn check_dialects(store: &Store, at: At) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn every_node_serves_every_key_through_every_protocol() {
     let store = Store::configured(&[3, 1], |_, config| {
         let listener = |name| Listener {
@@ -268,7 +268,7 @@ async fn a_restricted_user_has_the_same_permissions_on_every_shard() {
 
 /// Alerts: FirnShardUnreachable, FirnMoveStalled
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_shard_that_is_down_fails_only_its_own_keys() {
     let mut store = Store::configured(&[1, 1], impatient).await;
     store.move_range("default", "m", "", 1).await;
@@ -483,7 +483,7 @@ async fn add_explains_what_is_wrong_with_the_address() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn add_continues_after_any_step_and_finds_a_shard_that_has_moved() {
     let mut store = Store::clusters(&[1, 1, 1], impatient).await;
     store.enable().await;

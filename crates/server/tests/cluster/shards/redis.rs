@@ -48,13 +48,13 @@ async fn check_every_command(multi: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn every_command_replies_through_another_shard_as_without_shards() {
     check_every_command(false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn every_command_replies_in_a_transaction_over_shards_as_without_shards() {
     check_every_command(true).await;
 }
@@ -135,7 +135,7 @@ async fn commands_on_keys_and_ranges_work_over_shards() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_connection_reads_its_own_writes_on_a_follower() {
     let store = Store::split_at_m([3, 1]).await;
     let mut resp = store.resp(store.follower(0).await).await;
@@ -185,7 +185,7 @@ async fn work(mut resp: Resp, name: String, stop: Arc<AtomicBool>, done: Arc<Ato
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn commands_run_exactly_once_while_keys_move_and_a_leader_stops() {
     let mut store = Store::split_at_m([3, 3]).await;
     let (stop, done) = (Arc::<AtomicBool>::default(), Arc::<AtomicUsize>::default());
@@ -284,7 +284,7 @@ async fn watch_notes_the_version_at_the_owner() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn scripts_and_functions_run_in_every_shard() {
     let mut store = Store::split_at_m([1, 1]).await;
     let (mut first, mut second) = (store.resp((0, 0)).await, store.resp((1, 0)).await);

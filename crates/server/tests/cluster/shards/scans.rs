@@ -168,7 +168,7 @@ fn limited<'a>(all: &'a [(String, String)], query: &RangeQuery) -> (&'a [(String
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn reads_equal_a_model_over_interleaved_ranges() {
     let store = Store::start(&[1, 1, 1]).await;
     let key = |number: u64| format!("k{number:03}");
@@ -237,7 +237,7 @@ async fn reads_equal_a_model_over_interleaved_ranges() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn totals_are_constant_during_transfers_and_moves() {
     let store = Store::configured(&[3, 1, 1], patient).await;
     store.move_range("default", "account4", "", 1).await;
@@ -419,7 +419,7 @@ fn many_entries(count: usize) -> Pairs {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_large_stream_keeps_its_instant_and_a_cursor_survives_a_move() {
     let store = Store::split_at_m([1, 1]).await;
     let (service, all) = (store.service((0, 0)), many_entries(100_000));
@@ -451,7 +451,7 @@ async fn a_large_stream_keeps_its_instant_and_a_cursor_survives_a_move() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_stream_that_loses_its_leader_fails_with_a_cursor_and_a_page_starts_again() {
     let mut store = Store::configured(&[1, 3], patient).await;
     store.move_range("default", "m", "", 1).await;
@@ -544,7 +544,7 @@ async fn a_stream_that_loses_its_leader_fails_with_a_cursor_and_a_page_starts_ag
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_shard_that_is_down_fails_only_the_reads_that_need_it() {
     let short = |at: At, config: &mut Config| {
         if at == (0, 0) {
@@ -618,7 +618,7 @@ async fn waiting_scans_share_a_round() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn pins_are_limited_and_released_with_their_streams() {
     let store = Store::split_at_m([1, 1]).await;
     learn_routes(&store, (0, 0)).await;

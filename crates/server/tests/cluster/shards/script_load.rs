@@ -51,7 +51,7 @@ async fn load_everywhere(store: &Store, source: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_known_script_is_loaded_without_other_shards() {
     let mut store = start().await;
     load_everywhere(&store, SOURCE).await;
@@ -71,7 +71,7 @@ async fn a_known_script_is_loaded_without_other_shards() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_copy_that_has_missed_a_flush_does_not_answer_a_load() {
     let store = start().await;
     load_everywhere(&store, SOURCE).await;

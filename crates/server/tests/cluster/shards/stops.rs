@@ -134,19 +134,19 @@ async fn restart_under_load(layout: [usize; 2], shard: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_node_that_stops_fails_no_request_through_another_shard() {
     restart_under_load([1, 3], 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_node_of_the_catalog_shard_that_stops_fails_no_request_through_another_shard() {
     restart_under_load([3, 1], 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn requests_for_a_shard_that_stays_down_fail_unsent_and_work_again_when_it_returns() {
     const WRITE: u8 = 3;
     const COMMAND: u8 = 20;

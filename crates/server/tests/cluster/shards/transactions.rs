@@ -120,7 +120,7 @@ async fn commands_transactions_and_scripts_use_keys_of_several_shards() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn large_collections_and_many_keys_cross_shards() {
     let store = Store::split_at_m([1, 1]).await;
     let mut resp = store.resp((0, 0)).await;
@@ -172,7 +172,7 @@ async fn large_collections_and_many_keys_cross_shards() {
 
 /// Clients on all nodes transfer between two keys, while others write them alone and the keys move.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn contended_transactions_all_commit_and_reads_see_no_half() {
     // On a busy machine, the queue for the keys can be longer than the default timeout.
     let store = Store::configured(&[3, 1], |_, config| {
@@ -281,7 +281,7 @@ async fn scans_read_the_collections_of_a_committed_intent() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_transaction_writes_nothing_without_permission_or_without_a_shard() {
     let mut store = Store::split_at_m([1, 1]).await;
     let mut resp = store.resp((0, 0)).await;
@@ -309,7 +309,7 @@ async fn a_transaction_writes_nothing_without_permission_or_without_a_shard() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn waits_for_undeclared_keys_do_not_use_up_the_time_limit_of_a_script() {
     let store = Store::split_at_m([1, 1]).await;
     let mut resp = store.resp((0, 0)).await;

@@ -167,7 +167,7 @@ async fn a_client_that_needs_a_shard_that_is_down_does_not_hold_up_the_others() 
 
 /// The owner's changefeed may wake the first move before the writer has its own answer.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_writer_sees_the_end_of_the_linked_moves_that_it_causes() {
     let store = Store::split_at_m([1, 1]).await;
     let mut writer = store.resp((0, 0)).await;
@@ -217,7 +217,7 @@ async fn invalidations(resp: &mut Resp) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn caches_are_invalidated_by_writes_of_any_shard_and_not_by_moves() {
     let store = Store::clusters(&[1, 1], |_, _| {}).await;
     let mut cache = tracking(&store, (0, 0), "NOLOOP").await;

@@ -293,7 +293,7 @@ async fn a_shard_is_not_unreachable_while_its_watch_waits_for_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn changes_keep_their_order_and_batches_over_all_protocols() {
     let mut store = Store::split_at_m([1, 1]).await;
     let mut live = Lines::open(&store, (1, 0), "all_ns&heartbeat=100ms", "").await;
@@ -431,7 +431,7 @@ async fn changes_keep_their_order_and_batches_over_all_protocols() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn the_client_gets_each_change_once_while_nodes_stop_and_ranges_move() {
     let small = |_, config: &mut firn_server::config::Config| config.changefeed_bytes = 1 << 20;
     let mut store = Store::configured(&[1, 3], small).await;

@@ -271,13 +271,13 @@ async fn probe_all(lines: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn writes_survive_extreme_arguments() {
     probe_all(WRITES).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn reads_survive_extreme_arguments() {
     probe_all(OTHERS).await;
 }

@@ -216,6 +216,7 @@ impl Model {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
 async fn lists_behave_like_a_deque() {
     let (server, mut client) = start().await;
     for seed in 0..8 {

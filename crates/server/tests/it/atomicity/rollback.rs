@@ -84,13 +84,13 @@ async fn fail_all_samples(mode: Mode) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_command_that_fails_inside_multi_changes_nothing() {
     fail_all_samples(Mode::Multi).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn a_command_that_fails_under_pcall_changes_nothing() {
     fail_all_samples(Mode::Pcall).await;
 }

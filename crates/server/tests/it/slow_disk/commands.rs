@@ -117,12 +117,13 @@ async fn commands_on_cold_data() {
 }
 
 #[tokio::test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 async fn transactions_on_cold_data() {
     compare_cold_with_warm(Mode::Multi, &SlowServer::start(|_| {}).await).await;
 }
 
 #[tokio::test]
+#[ignore = "slow: cargo xtask test"]
 async fn scripts_on_cold_data_where_no_read_can_be_tried() {
     let slow = SlowServer::start(|_| {}).await;
     slow.disk().refuse_nowait();

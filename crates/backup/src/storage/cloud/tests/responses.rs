@@ -439,7 +439,7 @@ fn storage_can_be_used_and_dropped_inside_a_runtime() {
 }
 
 #[test]
-#[ignore = "slow: in CI, or with --ignored"]
+#[ignore = "slow: cargo xtask test"]
 fn retries_of_an_unreachable_server_end() {
     let (_held, port) = closed_port();
     let clock = SystemClock::new();
