@@ -8,11 +8,12 @@ use std::time::Duration;
 use firn_engine::{Event, EventListener};
 use firn_io::fs::mem::CrashMode;
 use firn_replica::{NodeId, Replicator};
+use firn_sim::client::{Load, LoadSettings};
 use firn_sim::cluster::{Cluster, put};
 use firn_sim::corruption::{Target, files};
 use tokio::time::sleep;
 
-use crate::scenarios::{booted, fill, finish, load, simulate};
+use crate::scenarios::{booted, fill, finish, simulate};
 
 /// Corrupts a node's largest SSTable at `fifths`/5 of its length and makes the node detect that.
 fn damage(cluster: &Cluster, id: NodeId, fifths: u64) {
@@ -150,7 +151,12 @@ fn s39_two_builds() {
         for id in 1..=3 {
             damage(&cluster, id, id);
         }
-        let load = load(&mut cluster);
+        // The scenario lasts minutes, and needs few requests.
+        let settings = LoadSettings {
+            think_ms: 300,
+            ..LoadSettings::default()
+        };
+        let load = Load::start(&mut cluster, settings);
         sleep(Duration::from_secs(5)).await;
         let damaged = |cluster: &Cluster| -> Vec<NodeId> {
             (1..=3)

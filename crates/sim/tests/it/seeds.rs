@@ -127,6 +127,12 @@ mod long {
     fn more_seeds_are_deterministic() {
         check_determinism(5..9);
     }
+
+    #[test]
+    #[ignore = "many seeds: cargo xtask long"]
+    fn many_clients_with_more_seeds() {
+        run_many_clients(6);
+    }
 }
 
 /// Runs each seed twice, and requires different seeds to differ.
@@ -198,10 +204,9 @@ fn s19_flapping() {
 }
 
 /// Enough concurrent clients that the leader delays entries to batch their writes, under random faults.
-#[test]
-fn many_clients_under_faults() {
+fn run_many_clients(seeds: u64) {
     let mut writes = 0;
-    for seed in 0..6 {
+    for seed in 0..seeds {
         let mut plan = Plan::new(seed, [3, 5][seed as usize % 2]);
         plan.load.clients = 10;
         plan.load.think_ms = 3;
@@ -211,7 +216,12 @@ fn many_clients_under_faults() {
         plan.length = Duration::from_secs(3);
         writes += run_checked(plan).counts.writes;
     }
-    assert!(writes > 1500, "{writes} writes");
+    assert!(writes > 250 * seeds, "{writes} writes");
+}
+
+#[test]
+fn many_clients_under_faults() {
+    run_many_clients(2);
 }
 
 #[test]
