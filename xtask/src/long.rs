@@ -249,6 +249,8 @@ pub(crate) fn loom(args: &[&str]) -> Result {
     run(
         "loom",
         long_command("test --package firn-engine --lib loom_tests")
+            // The time goes to loom itself, so optimizing the engine would only lengthen the build.
+            .args(["--config", "profile.dev.package.firn-engine.opt-level=0"])
             .env("RUSTFLAGS", "--cfg loom")
             .env("CARGO_TARGET_DIR", target("loom"))
             .env("LOOM_MAX_PREEMPTIONS", preemptions),
