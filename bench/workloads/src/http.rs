@@ -40,7 +40,8 @@ impl Connection {
         if status.starts_with("HTTP/1.1 2") {
             Ok(reply)
         } else {
-            let (status, reply) = (status.trim_end(), String::from_utf8_lossy(&reply));
+            let status = status.trim_end();
+            let reply = String::from_utf8_lossy(&reply);
             Err(format!("{method} {target}: {status} {reply}").into())
         }
     }

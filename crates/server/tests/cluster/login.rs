@@ -62,10 +62,8 @@ async fn a_script_may_use_the_same_channels_on_every_node() {
     let (cluster, follower, _admin) = secured().await;
     let boss = format!("Basic {}", firn_api::text::base64_encode(b"boss:any"));
     let user = br#"{"password":"pw","grants":["read","write"],"channels":["news"]}"#;
-    let (leader, head) = (
-        cluster.leader_index().await,
-        [("authorization", boss.as_str())],
-    );
+    let leader = cluster.leader_index().await;
+    let head = [("authorization", boss.as_str())];
     assert_eq!(
         cluster
             .send(leader, "PUT", "/v1/users/app", &head, user)

@@ -149,7 +149,8 @@ async fn leader_changes_are_counted() {
     let cluster = Store::three_nodes().await;
     let changes = async || metric(&cluster, 0, "firn_raft_leader_changes_total").await;
     for _ in 0..6 {
-        let (before, leader) = (changes().await, cluster.leader_index().await);
+        let before = changes().await;
+        let leader = cluster.leader_index().await;
         lead(&cluster, (leader + 1) % 3).await;
         eventually("the change is counted", async || changes().await > before).await;
     }

@@ -31,7 +31,8 @@ async fn a_follower_disconnects_a_stalled_client_whose_reply_exceeds_the_budget(
     let mut client = cluster.resp(follower).await;
     let value = "x".repeat(13_000_001);
     assert_eq!(client.run(&["SET", "large", &value]).await.text(), "OK");
-    let (budget, mut stalled) = (cluster.core(follower).store().budget(), Vec::new());
+    let budget = cluster.core(follower).store().budget();
+    let mut stalled = Vec::new();
     let leader_budget = cluster.core(leader).store().budget();
     eventually("the SET is released", async || budget.used_bytes() == 0).await;
     // The first reply fits, the second overdraws the budget, and the third exceeds it.

@@ -42,10 +42,8 @@ async fn every_node_names_the_leader_and_announces_the_next() {
         })
         .await;
         let others = sentinel.line("SENTINEL SENTINELS mymaster").await;
-        let (ports, own) = (
-            column(&others, "port"),
-            cluster.protocols(at).resp.port().to_string(),
-        );
+        let ports = column(&others, "port");
+        let own = cluster.protocols(at).resp.port().to_string();
         assert!(ports.len() == 2 && !ports.contains(&own), "{ports:?}");
     }
     let old = cluster.leader_index().await;

@@ -113,7 +113,8 @@ fn namespace_id(store: &Store, at: At, name: &str) -> NamespaceId {
 }
 
 fn rows(store: &Store, at: At, name: &str) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let (db, mut rows) = (store.core(at).store().engine(), Vec::new());
+    let db = store.core(at).store().engine();
+    let mut rows = Vec::new();
     let namespace = db.namespace(name).unwrap();
     let mut scan = db.scan(&namespace, ScanOptions::all()).unwrap();
     while scan.next().unwrap() {
@@ -480,7 +481,8 @@ async fn a_revocation_that_a_shard_has_missed_still_ends_its_logins() {
     let mut store = Store::start(&[1, 1]).await;
     store.require_login().await;
     store.create_user("ada", &["read"]).await;
-    let (service, access) = (store.service((0, 0)), store.core((1, 0)).store().access());
+    let service = store.service((0, 0));
+    let access = store.core((1, 0)).store().access();
     let [ada, boss] = ["ada", ADMIN].map(|name| access.log_in_by_name(name).unwrap());
     store.filter_calls(|_, _, _| Fate::Refuse);
     for enabled in [false, true] {

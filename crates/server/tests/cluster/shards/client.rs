@@ -69,7 +69,8 @@ async fn requests_follow_moves_leaders_and_dead_nodes() {
     until_direct(&store, &client, "a", 0).await;
 
     let builder = Client::builder(&address(&store, FIRST)).direct_routing(false);
-    let (plain, before) = (builder.build().unwrap(), store.data_calls());
+    let plain = builder.build().unwrap();
+    let before = store.data_calls();
     use_key(&plain, "z").await;
     assert!(store.data_calls() - before >= REQUESTS);
 
