@@ -275,6 +275,9 @@ impl Node {
                 RaftError::APIError(InitializeError::NotInMembers(_)) => {
                     Error::InvalidArgument("the node is not among the members".into())
                 }
+                RaftError::APIError(InitializeError::InvalidMembership(error)) => {
+                    Error::InvalidArgument(error.to_string())
+                }
                 RaftError::Fatal(error) => Error::Failed(error.to_string()),
             })?;
             // openraft may return before the membership entry is synced.

@@ -21,8 +21,6 @@ pub enum Bug {
     DoubleApply,
     /// The state machine keeps the previous membership after a membership change.
     SkippedMembership,
-    /// A restarted leader resumes leadership without an election.
-    LeaderRestore,
     /// The node switches to a snapshot before all its files are in place.
     HalfInstall,
     /// A write is forwarded to the leader twice.
@@ -133,7 +131,7 @@ pub enum Bug {
 
 impl Bug {
     /// The bugs that need no shards.
-    pub const ALL: [Self; 31] = [
+    pub const ALL: [Self; 30] = [
         Self::EarlyAck,
         Self::LostVote,
         Self::FlushAhead,
@@ -142,7 +140,6 @@ impl Bug {
         Self::WrongTruncate,
         Self::DoubleApply,
         Self::SkippedMembership,
-        Self::LeaderRestore,
         Self::HalfInstall,
         Self::TwiceForwarded,
         Self::EagerPurge,

@@ -65,9 +65,6 @@ pub(super) async fn silence_isolated_leader(inner: Arc<Inner>, silenced_term: Ar
             inner.writes.wake();
             inner.reads.notify.notify_one();
         }
-        if is_isolated {
-            inner.step_down_after_transfer().await;
-        }
         let phase = rounds_without_quorum / SILENT_ROUNDS;
         let silenced = if phase % 2 == 1 { term } else { NO_TERM };
         silenced_term.store(silenced, Ordering::Relaxed);

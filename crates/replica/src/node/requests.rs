@@ -1,11 +1,10 @@
 //! Handlers for requests from other nodes: votes, appends, snapshots and leadership transfers.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, TransferLeaderError, TransferLeaderRequest,
 };
 use openraft_rt::WatchReceiver;
 use tokio::sync::oneshot;
@@ -14,7 +13,7 @@ use crate::error::{Error, Result};
 use crate::machine::Snapshot;
 use crate::message::{
     AppendRequest, AppendResponse, Refusal, Request, Response, TransferRequest, TransferResponse,
-    VoteRequest, VoteResponse,
+    VoteResponse,
 };
 use crate::node::Inner;
 use crate::node::reads::PendingRead;
@@ -23,7 +22,6 @@ use crate::raft::config::{self, RaftLogId, log_id, raft_log_id, raft_vote, vote}
 use crate::raft::errors::{raft_vote_request, refusal, vote_response};
 use crate::raft::machine::raft_snapshot;
 use crate::raft::rt::LocalInstant;
-use crate::replicator::Role;
 use crate::types::{Entry, Vote};
 
 impl Inner {
@@ -44,12 +42,16 @@ impl Inner {
                 Ok(answer) => Response::Append(answer),
                 Err(error) => failed(error.to_string()),
             },
-            Request::Vote(request) => match self.raft.vote(raft_vote_request(&request)).await {
-                Ok(answer) => vote_response(&answer),
-                Err(error) => failed(error.to_string()),
-            },
+            Request::Vote(request) => {
+                let rpc = raft_vote_request(&request, self.log.vote());
+                match self.raft.vote(rpc).await {
+                    Ok(answer) => vote_response(&answer),
+                    Err(error) => failed(error.to_string()),
+                }
+            }
             Request::PreVote(request) => {
-                match self.raft.pre_vote(raft_vote_request(&request)).await {
+                let rpc = raft_vote_request(&request, self.log.vote());
+                match self.raft.pre_vote(rpc).await {
                     Ok(answer) => vote_response(&answer),
                     Err(error) => failed(error.to_string()),
                 }
@@ -141,30 +143,6 @@ impl Inner {
         (current > raft_vote(offered)).then(|| vote(&current))
     }
 
-    /// Steps down after a failed leadership transfer. A leader stops sending heartbeats once it starts a transfer. If
-    /// the target is down or lacks an entry, no node takes over, and this one must become a follower before it can
-    /// campaign again.
-    pub(super) async fn step_down_after_transfer(&self) {
-        let status = self.status();
-        let has_transferred = self.transfer_term.load(Ordering::Acquire) >= status.term;
-        let other = status.voters().into_iter().find(|id| *id != self.id);
-        let (Role::Leader, true, Some(other)) = (status.role, has_transferred, other) else {
-            return;
-        };
-        let request = VoteRequest {
-            // Simulate a vote request from another voter in the next term.
-            vote: Vote {
-                term: status.term + 1,
-                node: other,
-                committed: false,
-            },
-            last: self.log.bounds().1,
-            transfer: true,
-        };
-        // If Raft has stopped, other requests report that.
-        let _ = self.raft.vote(raft_vote_request(&request)).await;
-    }
-
     /// Verifies a snapshot and installs it. Returns this node's resulting vote.
     pub(super) async fn install(&self, from: Vote, snapshot: Snapshot) -> Result<Vote> {
         self.machine.check_snapshot(snapshot.clone()).await?;
@@ -199,17 +177,14 @@ impl Inner {
         };
         let answer = self.raft.append_entries(rpc).await;
         let answer = answer.map_err(|error| Error::Failed(error.to_string()))?;
-        if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
+        if !matches!(answer, Err(AppendError::HigherVote(_))) {
             self.stall_detector
                 .record_leader_contact(LocalInstant::of(self.process.as_ref()));
         }
         Ok(match answer {
-            AppendEntriesResponse::Success => AppendResponse::Success,
-            AppendEntriesResponse::PartialSuccess(id) => {
-                AppendResponse::PartialSuccess(id.as_ref().map(log_id))
-            }
-            AppendEntriesResponse::Conflict => AppendResponse::Conflict,
-            AppendEntriesResponse::HigherVote(higher) => AppendResponse::HigherVote(vote(&higher)),
+            Ok(_) => AppendResponse::Success,
+            Err(AppendError::Conflict { .. }) => AppendResponse::Conflict,
+            Err(AppendError::HigherVote(higher)) => AppendResponse::HigherVote(vote(&higher)),
         })
     }
 

@@ -66,9 +66,6 @@ impl Node {
         process: Option<Arc<SimProcess>>,
     ) -> Result<Self> {
         let mut settings = config(&options.timing)?;
-        if planted::is(Bug::LeaderRestore) {
-            settings.enable_leader_restore = Some(true);
-        }
         if planted::is(Bug::IgnoredLogLoss) {
             settings.allow_log_reversion = Some(false);
         }

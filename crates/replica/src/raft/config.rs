@@ -2,13 +2,11 @@
 //!
 //! # Settings
 //!
-//! * `enable_leader_restore` **must be off, whatever its default**. It lets a restarted leader resume its old term
-//!   without an election. openraft replicates entries before they are durable on the leader, so a leader that lost its
-//!   unsynced tail in a power failure would reuse log IDs for different entries. Followers treat equal IDs as equal
-//!   entries, and committed data would silently diverge. A test covers both settings.
+//! * `enable_leader_restore` is off. It makes a restarted leader campaign at once, although elections are disabled
+//!   until the node knows that it may lead (see `stall_detector`).
 //! * Pre-vote is on, so a node that cannot win an election does not disrupt a working leader.
 //! * `quorum_loss_probe_interval` is twice the maximum election timeout. A leader without a quorum pauses its
-//!   heartbeats for that long, so that the followers it still reaches can elect a new one.
+//!   messages for that long, so that the followers it still reaches can elect a new one.
 //! * `allow_log_reversion` is on, because a follower can lose the end of its log through corruption that looks like an
 //!   unsynced tail. The leader detects this with its next heartbeat, which names the entry that the follower should
 //!   have. It then resets the follower's progress and searches for the last matching entry. Committed entries stay
@@ -59,12 +57,12 @@ pub(crate) type RaftLeaderId = leader_id_std::LeaderId<u64, NodeId>;
 pub(crate) type RaftVote = openraft::Vote<RaftLeaderId>;
 pub(crate) type CommittedLeaderId = <RaftLeaderId as openraft::vote::RaftLeaderId>::Committed;
 pub(crate) type RaftLogId = openraft::LogId<CommittedLeaderId>;
-pub(crate) type RaftPayload = openraft::EntryPayload<Data, NodeId, Member>;
+pub(crate) type RaftPayload = openraft::EntryPayload<Data, RaftMembership>;
 pub(crate) type RaftEntry = openraft::Entry<CommittedLeaderId, RaftPayload>;
 pub(crate) type RaftMembership = openraft::Membership<NodeId, Member>;
 pub(crate) type RaftStoredMembership =
-    openraft::StoredMembership<CommittedLeaderId, NodeId, Member>;
-pub(crate) type RaftSnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, NodeId, Member>;
+    openraft::StoredMembership<CommittedLeaderId, RaftMembership>;
+pub(crate) type RaftSnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, RaftMembership>;
 
 impl RaftTypeConfig for Types {
     type D = Data;
@@ -74,6 +72,8 @@ impl RaftTypeConfig for Types {
     type Term = u64;
     type LeaderId = RaftLeaderId;
     type Vote = RaftVote;
+    type Membership = RaftMembership;
+    type MembershipEdit = openraft::ChangeMembers<NodeId, Member>;
     type Payload = RaftPayload;
     type Entry = RaftEntry;
     type AsyncRuntime = Runtime;
@@ -128,25 +128,17 @@ pub(crate) fn config(timing: &Timing) -> Result<Config> {
         snapshot_policy: SnapshotPolicy::Never,
         // The node triggers purges itself (see `log_retention`).
         max_in_snapshot_log_to_keep: u64::MAX,
-        // Replicate from the log whenever it still has the entries, however far the follower lags. Send a snapshot only
-        // if they were purged.
-        replication_lag_threshold: u64::MAX / 4,
         // Effectively no timeout: a snapshot transfer can take arbitrarily long, and the transport detects dead
         // connections.
         install_snapshot_timeout: 24 * 60 * 60 * 1000,
         removed_leader_step_down: StepDownPolicy::After(ms(timing.election_min)),
         max_payload_entries: 1024,
-        backoff: RETRY.into(),
+        backoff: Some(RETRY.into()),
         ..Config::default()
     };
-    let config = config
+    config
         .validate()
-        .map_err(|error| Error::InvalidArgument(format!("timing: {error}")))?;
-    if config.enable_leader_restore != Some(false) {
-        let detail = "a restarted leader must win an election before it leads again";
-        return Err(Error::InvalidArgument(detail.into()));
-    }
-    Ok(config)
+        .map_err(|error| Error::InvalidArgument(format!("timing: {error}")))
 }
 
 pub(crate) fn log_id(id: &RaftLogId) -> LogId {

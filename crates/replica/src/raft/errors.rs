@@ -8,6 +8,7 @@ use openraft::raft::VoteRequest as RaftVoteRequest;
 use crate::error::Error;
 use crate::message::{Refusal, Response, VoteRequest, VoteResponse};
 use crate::raft::config::{Types, log_id, raft_log_id, raft_vote, vote};
+use crate::types::Vote;
 
 /// The text of the [`Refusal::Failed`] that stands for [`Error::Delayed`]. **Sent between nodes: never change it.**
 const DELAYED: &str = "delayed";
@@ -32,10 +33,10 @@ pub(crate) fn client_error(error: ClientWriteError<Types>) -> Error {
     match error {
         ClientWriteError::ForwardToLeader(forward) => not_leader(&forward),
         ClientWriteError::LogEntryDiscarded(_) => Error::Unknown("the leader changed".into()),
-        // Another membership change is in progress.
-        ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_)) => {
-            Error::Overloaded
-        }
+        // Another membership change is in progress, or the leader has not committed an entry yet.
+        ClientWriteError::ChangeMembershipError(
+            ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
+        ) => Error::Overloaded,
         ClientWriteError::ChangeMembershipError(error) => Error::InvalidArgument(error.to_string()),
         ClientWriteError::PreconditionFailed(error) => Error::InvalidArgument(error.to_string()),
     }
@@ -80,11 +81,19 @@ pub(crate) fn read_error(error: RaftError<Types, LinearizableReadError<Types>>) 
     }
 }
 
-/// Converts a vote request to openraft's type.
-pub(crate) fn raft_vote_request(request: &VoteRequest) -> RaftVoteRequest<Types> {
+/// Converts a vote request to openraft's type. `own` is the receiver's vote.
+///
+/// The wire form of a transfer does not name the leader that asked for it. That is the leader of the preceding term.
+pub(crate) fn raft_vote_request(
+    request: &VoteRequest,
+    own: Option<Vote>,
+) -> RaftVoteRequest<Types> {
     let last = request.last.map(raft_log_id);
     let mut rpc = RaftVoteRequest::new(raft_vote(request.vote), last);
-    rpc.leadership_transfer = request.transfer;
+    if request.transfer {
+        let leader = own.filter(|own| own.committed && own.term + 1 == request.vote.term);
+        rpc.leadership_transfer_from = leader.map(raft_vote);
+    }
     rpc
 }
 

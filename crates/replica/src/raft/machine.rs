@@ -11,14 +11,13 @@ use crate::machine::{Snapshot, StateMachine};
 use crate::message::SnapshotMeta;
 use crate::outcome::Outcome;
 use crate::raft::config::{
-    CommittedLeaderId, RaftLogId, RaftSnapshotMeta, RaftStoredMembership, Types, entry,
-    raft_log_id, raft_membership,
+    CommittedLeaderId, RaftLogId, RaftMembership, RaftSnapshotMeta, RaftStoredMembership, Types,
+    entry, raft_log_id, raft_membership,
 };
 use crate::raft::log::io_error;
-use crate::types::{Member, NodeId};
 
 pub(crate) type RaftSnapshot =
-    openraft::Snapshot<CommittedLeaderId, NodeId, Member, Option<Snapshot>>;
+    openraft::Snapshot<CommittedLeaderId, RaftMembership, Option<Snapshot>>;
 
 /// Poll interval while a write stall in the engine blocks applying.
 const STALL_POLL_INTERVAL: Duration = Duration::from_millis(1);

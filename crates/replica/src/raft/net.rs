@@ -18,9 +18,8 @@ use openraft::errors::{
 };
 use openraft::network::{RPCOption, RPCTypes};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
-    TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest as RaftVoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderError,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest as RaftVoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use parking_lot::Mutex;
@@ -36,9 +35,9 @@ use crate::message::{
 };
 use crate::planted::{self, Bug};
 use crate::raft::config::{
-    CommittedLeaderId, RaftEntry, RaftLogId, RaftPayload, RaftVote, Types, entry, log_id,
-    raft_log_id, raft_vote, vote,
+    RaftEntry, RaftLogId, RaftPayload, RaftVote, Types, entry, log_id, raft_log_id, raft_vote, vote,
 };
+use crate::raft::machine::RaftSnapshot;
 use crate::transfer::{Sender, TransferOptions};
 use crate::transport::{BoxFuture, Class, Peer, Transport, TransportError};
 use crate::types::{Member, NodeId};
@@ -311,7 +310,7 @@ impl RaftPeer {
         &self,
         prepared: Prepared,
         option: &RPCOption,
-    ) -> BoxFuture<'static, Result<AppendEntriesResponse<Types>, RPCError<Types>>> {
+    ) -> BoxFuture<'static, Result<AppendResult<Types>, RPCError<Types>>> {
         if self.silenced_term.load(Ordering::Relaxed) == prepared.term {
             let silenced = Unreachable::from_string("the leader has lost contact with a quorum");
             return std::future::ready(Err(silenced.into())).boxed();
@@ -321,12 +320,15 @@ impl RaftPeer {
             return std::future::ready(Err(closed.into())).boxed();
         };
         let timeout = match self.class {
-            Class::Urgent => option.soft_ttl(),
+            // A late response still proves contact. The next heartbeat waits for it, so the limit stays well below the
+            // election timeout.
+            Class::Urgent => option.soft_ttl().max(self.log_timeout / 4),
             Class::Log | Class::Bulk | Class::Call => {
                 self.log_timeout + transfer_time(prepared.bytes)
             }
         };
-        let had_previous = prepared.previous.is_some();
+        let previous = prepared.previous;
+        let last = prepared.last;
         let answer = self.call_encoded(self.class, request, timeout, RPCTypes::AppendEntries);
         let (is_unreachable, recovered_peers) = (
             Arc::clone(&self.is_unreachable),
@@ -339,19 +341,19 @@ impl RaftPeer {
                 recovered_peers.push(to);
             }
         };
-        let convert = move |answer: Result<Response, _>| match answer? {
-            Response::Append(AppendResponse::Success) => Ok(AppendEntriesResponse::Success),
-            Response::Append(AppendResponse::PartialSuccess(id)) => {
-                Ok(AppendEntriesResponse::PartialSuccess(id.map(raft_log_id)))
+        let convert = move |answer: Result<Response, _>| match (answer?, previous) {
+            (Response::Append(AppendResponse::Success), _) => Ok(Ok(last)),
+            (Response::Append(AppendResponse::PartialSuccess(id)), _) => {
+                Ok(Ok(id.map(raft_log_id)))
             }
             // A request without a previous entry cannot conflict.
-            Response::Append(AppendResponse::Conflict) if had_previous => {
-                Ok(AppendEntriesResponse::Conflict)
+            (Response::Append(AppendResponse::Conflict), Some(log_id)) => {
+                Ok(Err(AppendError::Conflict { log_id, hint: None }))
             }
-            Response::Append(AppendResponse::HigherVote(vote)) => {
-                Ok(AppendEntriesResponse::HigherVote(raft_vote(vote)))
+            (Response::Append(AppendResponse::HigherVote(vote)), _) => {
+                Ok(Err(AppendError::HigherVote(raft_vote(vote))))
             }
-            answer => Err(unexpected_response(&answer)),
+            (answer, _) => Err(unexpected_response(&answer)),
         };
         answer.inspect(track_reachability).map(convert).boxed()
     }
@@ -377,7 +379,7 @@ fn vote_request(rpc: &RaftVoteRequest<Types>) -> VoteRequest {
     VoteRequest {
         vote: vote(&rpc.vote),
         last: rpc.last_log_id.as_ref().map(log_id),
-        transfer: rpc.leadership_transfer,
+        transfer: rpc.leadership_transfer_from.is_some(),
     }
 }
 
@@ -462,7 +464,7 @@ struct Prepared {
 struct Appended {
     previous: Option<RaftLogId>,
     last: Option<RaftLogId>,
-    answer: Result<AppendEntriesResponse<Types>, RPCError<Types>>,
+    answer: Result<AppendResult<Types>, RPCError<Types>>,
 }
 
 impl Appended {
@@ -471,27 +473,25 @@ impl Appended {
     fn into_stream_item(
         self,
         accepted: &mut Option<RaftLogId>,
-    ) -> (Result<StreamAppendResult<Types>, RPCError<Types>>, bool) {
+    ) -> (Result<AppendResult<Types>, RPCError<Types>>, bool) {
         let answer = match self.answer {
             Ok(answer) => answer,
             Err(error) => return (Err(error), false),
         };
         let is_fully_accepted = match &answer {
-            AppendEntriesResponse::Success => true,
-            AppendEntriesResponse::PartialSuccess(upto) => *upto == self.last,
+            Ok(upto) => *upto == self.last,
             // A conflict at an acknowledged entry means that the requests arrived out of order. openraft would conclude
             // that the follower has lost entries.
-            AppendEntriesResponse::Conflict if self.previous <= *accepted => {
+            Err(AppendError::Conflict { .. }) if self.previous <= *accepted => {
                 let late = NetworkError::from_string("requests arrived out of order");
                 return (Err(late.into()), false);
             }
-            _ => false,
+            Err(_) => false,
         };
         if is_fully_accepted {
             *accepted = self.last.max(*accepted);
         }
-        let result = answer.into_stream_result(self.previous, self.last);
-        (Ok(result), is_fully_accepted)
+        (Ok(answer), is_fully_accepted)
     }
 }
 
@@ -502,7 +502,7 @@ impl RaftNetworkV2<Types> for RaftPeer {
         &mut self,
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
         let prepared = self.prepare(rpc).await;
         self.append(prepared, &option).await
     }
@@ -515,7 +515,7 @@ impl RaftNetworkV2<Types> for RaftPeer {
     ) -> openraft::base::BoxFuture<
         's,
         Result<
-            openraft::base::BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>,
+            openraft::base::BoxStream<'s, Result<AppendResult<Types>, RPCError<Types>>>,
             RPCError<Types>,
         >,
     >
@@ -573,7 +573,7 @@ impl RaftNetworkV2<Types> for RaftPeer {
     async fn full_snapshot(
         &mut self,
         leader: RaftVote,
-        snapshot: openraft::Snapshot<CommittedLeaderId, NodeId, Member, Option<Snapshot>>,
+        snapshot: RaftSnapshot,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
@@ -660,26 +660,29 @@ mod tests {
     #[test]
     fn a_conflict_with_accepted_entries_is_treated_as_reordering() {
         let id = |index| raft_log_id(LogId { term: 1, index });
-        let appended = |previous, last, answer| Appended {
+        let success = |previous, last| Appended {
             previous: Some(id(previous)),
             last: Some(id(last)),
-            answer: Ok(answer),
+            answer: Ok(Ok(Some(id(last)))),
+        };
+        let conflict = |previous, last| Appended {
+            answer: Ok(Err(AppendError::Conflict {
+                log_id: id(previous),
+                hint: None,
+            })),
+            ..success(previous, last)
         };
         let mut accepted = None;
-        let (item, should_continue) =
-            appended(4, 5, AppendEntriesResponse::Conflict).into_stream_item(&mut accepted);
+        let (item, should_continue) = conflict(4, 5).into_stream_item(&mut accepted);
         assert!(
             item.unwrap().is_err() && !should_continue,
             "the first conflict is trusted"
         );
-        let (item, should_continue) =
-            appended(4, 5, AppendEntriesResponse::Success).into_stream_item(&mut accepted);
+        let (item, should_continue) = success(4, 5).into_stream_item(&mut accepted);
         assert!(item.unwrap().is_ok() && should_continue);
-        let (item, should_continue) =
-            appended(5, 6, AppendEntriesResponse::Conflict).into_stream_item(&mut accepted);
+        let (item, should_continue) = conflict(5, 6).into_stream_item(&mut accepted);
         assert!(matches!(item, Err(RPCError::Network(_))) && !should_continue);
-        let (item, should_continue) =
-            appended(7, 8, AppendEntriesResponse::Conflict).into_stream_item(&mut accepted);
+        let (item, should_continue) = conflict(7, 8).into_stream_item(&mut accepted);
         assert!(
             item.unwrap().is_err() && !should_continue,
             "those entries were not accepted"

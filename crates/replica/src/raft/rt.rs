@@ -108,6 +108,14 @@ impl openraft_rt::Instant for LocalInstant {
     fn now() -> Self {
         Self(sim_control::now())
     }
+
+    fn checked_add(&self, duration: Duration) -> Option<Self> {
+        self.0.checked_add(duration).map(Self)
+    }
+
+    fn checked_sub(&self, duration: Duration) -> Option<Self> {
+        self.0.checked_sub(duration).map(Self)
+    }
 }
 
 /// The runtime adapter. Only openraft's test suite creates a value of this type; a node uses the runtime in which it is

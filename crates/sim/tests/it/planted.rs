@@ -37,7 +37,6 @@ fn s42_planted_bugs_are_found() {
         (Bug::WrongTruncate, &[], 60),
         (Bug::DoubleApply, &[], 40),
         (Bug::SkippedMembership, &[Members, Kill, PowerCut], 60),
-        (Bug::LeaderRestore, &[LeaderBlink, SlowLog, Kill], 60),
         (Bug::HalfInstall, &[DieAtIo, Members, Wipe, Snapshot], 300),
         (Bug::TwiceForwarded, &[], 40),
         (Bug::FlushAhead, &[SlowLog, PowerCut, Snapshot], 100),
