@@ -92,7 +92,8 @@ impl Error {
 }
 
 /// Whether `error` is `EMFILE` or `ENFILE`.
-pub(crate) fn is_out_of_files(error: &std::io::Error) -> bool {
+#[doc(hidden)]
+pub fn is_out_of_files(error: &std::io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE))
 }
 

@@ -17,6 +17,8 @@ pub mod env;
 pub mod error;
 pub mod exec;
 pub mod fs;
+#[doc(hidden)]
+pub mod hangup;
 pub mod nowait;
 pub mod pages;
 mod priority;

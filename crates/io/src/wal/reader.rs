@@ -20,6 +20,7 @@
 //! Corruption of the last synced batch looks like a torn tail until a later frame records that sync. The writer
 //! therefore appends a marker frame when it becomes idle and when it is closed.
 
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -33,6 +34,8 @@ use crate::wal::record::{
 use crate::wal::segment::{FileName, Listing, SEGMENT_HEADER_BYTES, SegmentHeader};
 
 const CHUNK_BYTES: usize = 1 << 20;
+/// The first read of [`scan_segment`], whose caller may need only the first records. Later reads double in size.
+const FIRST_CHUNK_BYTES: usize = 16 << 10;
 /// Bytes between two progress callbacks of [`read_log`].
 const PROGRESS_BYTES: u64 = 4 << 20;
 
@@ -95,6 +98,64 @@ pub fn verify<E: From<Error>>(
     Ok(read_log(fs, dir, from, true, |_, _, _| Ok(()), f)?.report)
 }
 
+/// Returns the number and the size in bytes of each segment file in `dir`, oldest first.
+///
+/// # Errors
+/// The directory cannot be listed.
+pub fn list_segments(fs: &dyn Fs, dir: &Path) -> Result<Vec<(u32, u64)>> {
+    Ok(Listing::read(fs, dir)?.segments)
+}
+
+/// How [`scan_segment`] ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SegmentScan {
+    /// The number of the segment before this one, or 0 if this was the log's first.
+    pub previous: u32,
+    /// The offset at which the scan found no valid frame: the end of the log, or corruption. `None` if it reached the
+    /// end of the segment or was stopped.
+    pub invalid_at: Option<u64>,
+}
+
+/// Passes the records of one segment to `f`, until it returns [`ControlFlow::Break`]. Reads little more than that.
+///
+/// # Errors
+/// The segment is missing or has a bad header, a read error, or an error from `f`.
+pub fn scan_segment<E: From<Error>>(
+    fs: &dyn Fs,
+    dir: &Path,
+    number: u32,
+    mut f: impl FnMut(Record<'_>) -> std::result::Result<ControlFlow<()>, E>,
+) -> std::result::Result<SegmentScan, E> {
+    let mut reader = SegmentReader::open_for_parts(fs, dir, number, Vec::new())?;
+    let mut scan = SegmentScan {
+        previous: reader.header.previous,
+        invalid_at: None,
+    };
+    let mut offset = SEGMENT_HEADER_BYTES;
+    while let Some(frame) = reader.frame_at(offset)? {
+        offset = frame.end();
+        let kind = frame.header.kind;
+        if kind == KIND_END {
+            return Ok(scan);
+        }
+        if matches!(kind, KIND_MARKER | KIND_FILLER) {
+            continue;
+        }
+        let record = Record {
+            start: Lsn::new(number, frame.offset as u32),
+            end: Lsn::new(number, offset as u32),
+            kind,
+            payload: reader.payload(&frame)?,
+        };
+        if f(record)?.is_break() {
+            return Ok(scan);
+        }
+    }
+    scan.invalid_at = Some(offset);
+    Ok(scan)
+}
+
 /// A segment that is part of the log's chain.
 #[derive(Debug)]
 pub(crate) struct ChainSegment {
@@ -139,14 +200,24 @@ struct SegmentReader {
     buf_offset: u64,
     /// The number of valid bytes in `buf`.
     buf_len: usize,
+    /// The size of the next read.
+    chunk_bytes: usize,
 }
 
 impl SegmentReader {
+    /// Opens a segment that will be read whole.
     fn open(fs: &dyn Fs, dir: &Path, number: u32, buf: Vec<u8>) -> Result<Self> {
+        let mut reader = Self::open_for_parts(fs, dir, number, buf)?;
+        reader.file.advise(0, 0, Advice::Sequential);
+        reader.chunk_bytes = CHUNK_BYTES;
+        Ok(reader)
+    }
+
+    fn open_for_parts(fs: &dyn Fs, dir: &Path, number: u32, buf: Vec<u8>) -> Result<Self> {
         let path = FileName::Segment(number).path(dir);
         let file = fs.open(&path, OpenMode::Read)?;
+        file.advise(0, 0, Advice::Random);
         let header = SegmentHeader::read(&*file, number)?;
-        file.advise(0, 0, Advice::Sequential);
         Ok(Self {
             key: header.key(),
             header,
@@ -154,6 +225,7 @@ impl SegmentReader {
             buf,
             buf_offset: 0,
             buf_len: 0,
+            chunk_bytes: FIRST_CHUNK_BYTES,
         })
     }
 
@@ -170,7 +242,8 @@ impl SegmentReader {
             Some(start) => start,
             None => {
                 let rest = self.header.capacity.saturating_sub(offset);
-                let wanted = (len.max(CHUNK_BYTES) as u64).min(rest) as usize;
+                let wanted = (len.max(self.chunk_bytes) as u64).min(rest) as usize;
+                self.chunk_bytes = (self.chunk_bytes * 2).min(CHUNK_BYTES);
                 if self.buf.len() < wanted {
                     self.buf.resize(wanted, 0);
                 }

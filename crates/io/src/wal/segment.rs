@@ -22,9 +22,10 @@
 //!
 //! A segment is created in this order: allocate the file, zero-fill it, write the header, sync the file, rename it to
 //! its number, sync the directory. Zero-filling applies to new files when syncs are frequent, because the first sync of
-//! a block that is only allocated must also write metadata. Frames are written only after the last step. A file with a
-//! segment's name therefore always has its full length and a valid header, and a power loss at any step leaves either
-//! no such file or an empty segment. Anything else is corruption.
+//! a block that is only allocated must also write metadata. It is only an optimization, so it ends early if the segment
+//! is needed or the disk is slow. Frames are written only after the last step. A file with a segment's name therefore
+//! always has its full length and a valid header, and a power loss at any step leaves either no such file or an empty
+//! segment. Anything else is corruption.
 //!
 //! A segment is retired by renaming it to a spare or removing it, then syncing the directory before the file is
 //! modified again. Numbers are never reused: a new number exceeds the numbers in all file names.
@@ -286,6 +287,19 @@ pub(crate) struct Segment {
     pub(crate) is_reserve: bool,
     /// All blocks are known to have been written before, at least with zeros, so a sync writes no metadata.
     pub(crate) is_written: bool,
+    /// Zero-filling ended early. Leaving the segment for a zero-filled one would gain nothing.
+    pub(crate) is_rushed: bool,
+}
+
+/// Asked after each chunk of a zero-fill, with the bytes filled so far. Returns whether to go on.
+pub(crate) type KeepFilling<'a> = &'a dyn Fn(u64) -> bool;
+
+/// How much of a new file was filled with zeros.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ZeroFill {
+    NotWanted,
+    EndedEarly,
+    Complete,
 }
 
 impl Segment {
@@ -311,6 +325,7 @@ impl Segment {
             map,
             is_reserve,
             is_written: false,
+            is_rushed: false,
         })
     }
 
@@ -547,6 +562,7 @@ impl Pool {
         required: u64,
         wanted: u64,
         use_reserve: bool,
+        keep_filling: KeepFilling<'_>,
     ) -> std::result::Result<Segment, PrepareError> {
         let fits =
             |spare: &SegmentFile| spare.bytes >= required && spare.bytes <= u64::from(u32::MAX);
@@ -568,7 +584,7 @@ impl Pool {
         {
             return self.prepare_spare(index, previous, false);
         }
-        match self.prepare_fresh(previous, required.max(wanted)) {
+        match self.prepare_fresh(previous, required.max(wanted), keep_filling) {
             Err(failed) if use_reserve && failed.error.is_out_of_space() => {
                 self.spare_stats.shortages.fetch_add(1, Ordering::Relaxed);
                 match largest(&self.spares, &|_| true) {
@@ -608,14 +624,18 @@ impl Pool {
         &mut self,
         previous: u32,
         capacity: u64,
+        keep_filling: KeepFilling<'_>,
     ) -> std::result::Result<Segment, PrepareError> {
         let path = FileName::Temp(self.next_number).path(&self.dir);
-        let created = self.make_file(&path, capacity).map_err(PrepareError::from);
-        let created = created.and_then(|(file, is_written)| {
-            let mut segment = self.finish(file, &path, previous, capacity, false)?;
-            segment.is_written = is_written;
-            Ok(segment)
-        });
+        let created = self.make_file(&path, capacity, keep_filling);
+        let created = created
+            .map_err(PrepareError::from)
+            .and_then(|(file, fill)| {
+                let mut segment = self.finish(file, &path, previous, capacity, false)?;
+                segment.is_written = fill == ZeroFill::Complete;
+                segment.is_rushed = fill == ZeroFill::EndedEarly;
+                Ok(segment)
+            });
         if created.is_err() {
             // Best effort, to free the space. The next open tries again.
             let _ = self.fs.remove_file(&path);
@@ -623,16 +643,27 @@ impl Pool {
         created
     }
 
-    /// Allocates a file and returns it with whether it was zero-filled. Zero-filling saves later syncs from writing
-    /// metadata. It is done if the log is synced often or the file is small.
-    fn make_file(&self, path: &Path, capacity: u64) -> Result<(Arc<dyn File>, bool)> {
+    /// Allocates a file, and fills it with zeros if the log is synced often or the file is small. That saves later
+    /// syncs from writing metadata.
+    fn make_file(
+        &self,
+        path: &Path,
+        capacity: u64,
+        keep_filling: KeepFilling<'_>,
+    ) -> Result<(Arc<dyn File>, ZeroFill)> {
         let file = self.fs.open(path, OpenMode::Create)?;
         file.allocate(capacity)?;
         // An oversized segment holds one huge record and is written once, so zero-filling would double the work.
         let is_small = capacity <= ALWAYS_ZERO_FILL_BYTES && capacity < self.segment_bytes;
-        let write = (self.usage.synced_often || is_small) && capacity <= self.segment_bytes;
+        let is_wanted = (self.usage.synced_often || is_small) && capacity <= self.segment_bytes;
+        if !is_wanted {
+            return Ok((file, ZeroFill::NotWanted));
+        }
         let mut offset = 0;
-        while write && offset < capacity {
+        while offset < capacity {
+            if offset > 0 && !keep_filling(offset) {
+                return Ok((file, ZeroFill::EndedEarly));
+            }
             let len = (capacity - offset).min(ZERO_FILL_CHUNK_BYTES);
             file.write_zeros(offset, len)?;
             offset += len;
@@ -642,7 +673,7 @@ impl Pool {
                 file.sync_data()?;
             }
         }
-        Ok((file, write))
+        Ok((file, ZeroFill::Complete))
     }
 
     fn finish(
@@ -722,7 +753,7 @@ impl Pool {
     }
 
     /// Creates the reserve if there is no spare. A full disk is not an error.
-    pub(crate) fn ensure_reserve(&mut self) -> Result<()> {
+    pub(crate) fn ensure_reserve(&mut self, keep_filling: KeepFilling<'_>) -> Result<()> {
         if !self.spares.is_empty() {
             return Ok(());
         }
@@ -730,13 +761,13 @@ impl Pool {
         let number = self.take_number()?;
         let temp = FileName::Temp(number).path(&self.dir);
         let created = self
-            .make_file(&temp, capacity)
-            .and_then(|(file, is_written)| {
+            .make_file(&temp, capacity, keep_filling)
+            .and_then(|(file, fill)| {
                 file.sync_data()?;
                 self.fs
                     .rename(&temp, &FileName::Spare(number).path(&self.dir))?;
                 self.fs.sync_dir(&self.dir)?;
-                Ok(is_written)
+                Ok(fill == ZeroFill::Complete)
             });
         match created {
             Ok(is_written) => {

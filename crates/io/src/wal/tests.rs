@@ -23,6 +23,7 @@ use crate::wal::writer::{Entry, Log, LogOptions};
 
 mod refused;
 mod rewrite;
+mod slow_disk;
 mod upkeep;
 
 const DIR: &str = "/db/wal";

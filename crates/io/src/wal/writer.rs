@@ -23,6 +23,7 @@
 mod next;
 mod recover;
 mod rewrite;
+mod stall;
 mod sync;
 mod upkeep;
 
@@ -49,6 +50,7 @@ use crate::wal::segment::{
 };
 use crate::wal::writer::next::{AfterNext, EarlySwitch, Next, Request, Room};
 use crate::wal::writer::rewrite::Rewrites;
+use crate::wal::writer::stall::{LOCK_PATIENCE, StallWatch};
 use crate::wal::writer::sync::SyncState;
 
 /// Appends up to this size are assembled in a buffer and written at once.
@@ -149,6 +151,8 @@ struct Inner {
     late_until: Duration,
     /// The segment that a refused [`Log::try_append_many`] has asked for.
     request: Request,
+    /// An append needs the next segment, which is not ready.
+    is_next_awaited: bool,
     /// The slowest segment preparation so far, in seconds per byte. 0 before the first one.
     max_prepare_secs_per_byte: f64,
     /// Monotonic time at which the current segment became current.
@@ -206,6 +210,9 @@ struct Shared {
     syncs: AtomicU64,
     sync_micros: AtomicU64,
     sync_max_micros: AtomicU64,
+    stall_watch: Mutex<StallWatch>,
+    /// What [`Log::stats`] returned last.
+    last_stats: Mutex<LogStats>,
 }
 
 /// An open log. A directory must have only one `Log`, which the caller ensures by locking the directory.
@@ -605,11 +612,13 @@ impl Log {
         &self.shared.dir
     }
 
-    /// Returns the log's statistics.
+    /// Returns the log's statistics. While an append waits for the disk, returns those of the previous call.
     pub fn stats(&self) -> LogStats {
         let shared = &*self.shared;
         let spare_bytes = shared.spares.bytes.load(Ordering::Relaxed);
-        let inner = shared.inner.lock();
+        let Some(inner) = shared.inner.try_lock_for(LOCK_PATIENCE) else {
+            return *shared.last_stats.lock();
+        };
         let older_bytes = inner.older.iter().map(|file| file.bytes).sum::<u64>();
         let mut disk_bytes = spare_bytes + older_bytes + inner.current.header.capacity;
         if let Next::Ready(next) = &inner.next {
@@ -619,7 +628,7 @@ impl Log {
             disk_bytes += after_next.header.capacity;
         }
         let synced_bytes = shared.synced_bytes.load(Ordering::Relaxed);
-        LogStats {
+        let stats = LogStats {
             segments: inner.older.len() as u64 + 1,
             disk_bytes,
             used_bytes: older_bytes + inner.position,
@@ -628,7 +637,9 @@ impl Log {
             syncs: shared.syncs.load(Ordering::Relaxed),
             sync_micros: shared.sync_micros.load(Ordering::Relaxed),
             sync_max_micros: shared.sync_max_micros.load(Ordering::Relaxed),
-        }
+        };
+        *shared.last_stats.lock() = stats;
+        stats
     }
 
     /// Appends a marker that records the synced position, and requests a sync. Corruption before that position can then

@@ -4,6 +4,9 @@
 //! syncs become frequent while the current segment's blocks are allocated but unwritten, the log prepares a zero-filled
 //! segment and switches to it early (*renewal*).
 //!
+//! Zero-filling must not hold up appends. It ends as soon as the segment is needed or soon will be, and on a disk that is
+//! too slow for it ([`Shared::keep_filling`]).
+//!
 //! Making a segment durable takes two syncs, which during a memtable flush can take longer than filling a segment. So
 //! when segments fill quickly or one was late, two are prepared ahead ([`AfterNext`]).
 
@@ -39,6 +42,13 @@ const PREPARE_SAFETY_FACTOR: f64 = 4.0;
 const FAST_FILL_TIME: Duration = Duration::from_millis(250);
 /// For this long after an append found no segment ready, two segments are prepared ahead.
 const LATE_MEMORY: Duration = Duration::from_secs(30);
+
+/// Zero-filling ends if it is slower than this, in bytes per second. It would take too much of the disk's time.
+const MIN_FILL_RATE: f64 = (16 << 20) as f64;
+/// The rate of zero-filling is judged only after this time.
+const MIN_FILL_TIME: Duration = Duration::from_millis(250);
+/// Zero-filling the next segment ends when only 1/`RUSH_DIVISOR` of the current one is left.
+const RUSH_DIVISOR: u64 = 8;
 
 /// What [`Shared::make_room`] does if the records do not fit into the current segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,8 +104,9 @@ pub(super) enum Next {
 /// Whether the log should switch early to a segment whose blocks are already written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum EarlySwitch {
-    /// Do not switch: the current segment's blocks are already written, or it was current at open. A segment that was
-    /// current at open is kept because a short-lived process would otherwise zero-fill a segment on every run.
+    /// Do not switch: the current segment's blocks are already written, there was no time to write them, or it was
+    /// current at open. A segment that was current at open is kept because a short-lived process would otherwise
+    /// zero-fill a segment on every run.
     No,
     /// The log entered the current segment while it was rarely synced, so it will switch if syncs become frequent.
     Possible,
@@ -193,6 +204,7 @@ impl Shared {
             if room == Room::Prepare && is_ready {
                 return Ok(None);
             }
+            inner.is_next_awaited = !is_ready;
             // The segment after the next one is chained to the next one, so wait until it is prepared before discarding
             // both.
             let is_busy = matches!(inner.after_next, AfterNext::Preparing) && !is_ready;
@@ -219,6 +231,7 @@ impl Shared {
             drop(inner);
             let result = self.prepare(previous, capacity, required, use_reserve, unusable);
             inner = self.inner.lock();
+            inner.is_next_awaited = false;
             match result {
                 Ok(segment) => {
                     inner.next = Next::Ready(segment);
@@ -248,6 +261,7 @@ impl Shared {
         use_reserve: bool,
     ) -> Result<()> {
         inner.late_until = self.env.clock.monotonic() + LATE_MEMORY;
+        inner.is_next_awaited = true;
         match std::mem::replace(&mut inner.request, Request::Pending) {
             Request::Pending => return Ok(()),
             Request::Failed {
@@ -269,7 +283,9 @@ impl Shared {
                 Ok(()) => Request::None,
                 Err(error) => Request::Failed { error, use_reserve },
             };
-            shared.inner.lock().request = request;
+            let mut inner = shared.inner.lock();
+            inner.request = request;
+            inner.is_next_awaited = false;
         });
         Ok(())
     }
@@ -302,7 +318,8 @@ impl Shared {
         let wanted = self.next_capacity(previous_capacity);
         let required = required.next_multiple_of(4096).min(u64::from(u32::MAX));
         let begin = self.env.clock.monotonic();
-        let prepared = pool.prepare(previous, required, wanted, use_reserve);
+        let keep_filling = self.keep_filling();
+        let prepared = pool.prepare(previous, required, wanted, use_reserve, &keep_filling);
         let segment = prepared.map_err(|failed| (failed.error, failed.is_fatal))?;
         let took = self.env.clock.monotonic().saturating_sub(begin);
         let secs_per_byte = took.as_secs_f64() / segment.header.capacity as f64;
@@ -310,6 +327,22 @@ impl Shared {
         inner.max_prepare_secs_per_byte = inner.max_prepare_secs_per_byte.max(secs_per_byte);
         drop(inner);
         Ok(segment)
+    }
+
+    /// Returns the test of whether a zero-fill that begins now may go on, given the bytes that it has filled.
+    pub(super) fn keep_filling(&self) -> impl Fn(u64) -> bool {
+        let began = self.env.clock.monotonic();
+        move |filled_bytes| {
+            let elapsed = self.env.clock.monotonic().saturating_sub(began);
+            let is_slow = elapsed > MIN_FILL_TIME
+                && (filled_bytes as f64) < MIN_FILL_RATE * elapsed.as_secs_f64();
+            let inner = self.inner.lock();
+            let is_nearly_full =
+                inner.remaining_bytes() * RUSH_DIVISOR < inner.current.header.capacity;
+            let has_next = matches!(inner.next, Next::Ready(_));
+            let is_needed = inner.is_next_awaited || (is_nearly_full && !has_next);
+            !is_slow && !is_needed
+        }
     }
 
     /// The size of the segment that follows one of `capacity` bytes.
@@ -431,7 +464,7 @@ impl Shared {
         let mut pool = self.pool.lock();
         if !self.inner.lock().closed {
             // Best effort: the log works without a reserve.
-            let _ = pool.ensure_reserve();
+            let _ = pool.ensure_reserve(&self.keep_filling());
         }
     }
 
@@ -460,10 +493,11 @@ impl Shared {
         if matches!(inner.request, Request::Failed { .. }) {
             inner.request = Request::None;
         }
+        inner.is_next_awaited = false;
         inner.segment_began_at = now;
         inner.older.push_back(old.to_segment_file(inner.position));
         inner.position = SEGMENT_HEADER_BYTES;
-        inner.early_switch = if inner.current.is_written {
+        inner.early_switch = if inner.current.is_written || inner.current.is_rushed {
             EarlySwitch::No
         } else {
             EarlySwitch::Possible

@@ -75,7 +75,7 @@ impl Log {
                 let bytes = FIRST_SEGMENT_BYTES.min(options.segment_bytes);
                 pool.set_usage(Workload::UNKNOWN);
                 let first = pool
-                    .prepare(0, bytes, bytes, true)
+                    .prepare(0, bytes, bytes, true, &|_| true)
                     .map_err(|failed| failed.error)?;
                 (first, SEGMENT_HEADER_BYTES)
             }
@@ -109,6 +109,7 @@ impl Log {
                 fills_fast: false,
                 late_until: Duration::ZERO,
                 request: Request::None,
+                is_next_awaited: false,
                 max_prepare_secs_per_byte: 0.0,
                 segment_began_at: began_at,
                 unsynced: VecDeque::new(),
@@ -138,12 +139,14 @@ impl Log {
             syncs: AtomicU64::new(0),
             sync_micros: AtomicU64::new(0),
             sync_max_micros: AtomicU64::new(0),
+            stall_watch: Mutex::default(),
+            last_stats: Mutex::default(),
         });
         shared.submit(Priority::Low, |shared| {
             let mut pool = shared.pool.lock();
             if !shared.inner.lock().closed {
                 // The log works without a reserve, and the next segment preparation tries again.
-                let _ = pool.ensure_reserve();
+                let _ = pool.ensure_reserve(&shared.keep_filling());
             }
         });
         Ok((Self { shared }, report))

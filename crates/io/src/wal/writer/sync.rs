@@ -86,8 +86,10 @@ impl Shared {
             }
         };
         let begin = self.env.clock.monotonic();
+        self.stall_watch.lock().sync_began = Some(begin);
         // `files` is empty if all filled segments were retired, in which case their data is durable elsewhere.
         let result = files.iter().try_for_each(|file| file.sync_data());
+        self.stall_watch.lock().sync_began = None;
         let micros = self.env.clock.monotonic().saturating_sub(begin).as_micros() as u64;
         let syncs = u64::from(!files.is_empty());
         self.syncs.fetch_add(syncs, Ordering::Relaxed);
