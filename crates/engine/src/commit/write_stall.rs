@@ -44,7 +44,8 @@ impl Core {
     #[cold]
     pub(super) fn wait_for_segment(&self, batch: &WriteBatch) -> Result<()> {
         let log = self.log()?;
-        let prepared = log.prepare_room(batch.encoded_len() as u64, batch.fits_full_disk());
+        let prepare = || log.prepare_room(batch.encoded_len() as u64, batch.fits_full_disk());
+        let prepared = self.counted_as_stall(prepare);
         let Err(error) = prepared else { return Ok(()) };
         // The database may have been closed meanwhile.
         self.check_open()?;
@@ -70,7 +71,21 @@ impl Core {
         if let Some(end) = log.append_if_ready(entries, use_reserve)? {
             return Ok(end);
         }
-        self.waiting_for_disk(|| log.append_many(entries, use_reserve))
+        let append = || log.append_many(entries, use_reserve);
+        self.counted_as_stall(|| self.waiting_for_disk(append))
+    }
+
+    /// Runs `wait`, and counts it as a write stall if it takes any time.
+    fn counted_as_stall<T>(&self, wait: impl FnOnce() -> T) -> T {
+        let started = self.env.clock.monotonic();
+        let result = wait();
+        let waited = self.env.clock.monotonic().saturating_sub(started);
+        if !waited.is_zero() {
+            let counters = &self.observer.counters;
+            counters.write_stalls.add(1);
+            counters.write_stall_micros.add(waited.as_micros() as u64);
+        }
+        result
     }
 
     /// The refusal of a write that would have to wait for the disk.
@@ -88,6 +103,9 @@ impl Core {
         batch: &WriteBatch,
         options: &WriteOptions,
     ) -> Result<()> {
+        if !self.set_aside.is_empty() {
+            self.check_not_blocked(batch)?;
+        }
         if self.pacer.rate() == 0 && !self.must_wait() {
             return Ok(());
         }
@@ -99,6 +117,23 @@ impl Core {
             Some(Duration::ZERO) => self.admit_or_refuse(bytes),
             max_delay => self.delay(bytes, max_delay),
         }
+    }
+
+    /// Fails if the batch adds to a tree that a damaged file has kept from being compacted for too long. Deletes pass.
+    #[cold]
+    fn check_not_blocked(&self, batch: &WriteBatch) -> Result<()> {
+        if batch.fits_full_disk() {
+            return Ok(());
+        }
+        let trees = self.trees.load();
+        for target in batch.namespaces() {
+            let tree = trees.get(target.id);
+            let error = tree.and_then(|tree| self.set_aside.write_error(&tree.state().levels));
+            if let Some(error) = error {
+                return Err(error);
+            }
+        }
+        Ok(())
     }
 
     /// Backpressure for a writer that must not wait. Only an admitted write is charged.

@@ -35,6 +35,8 @@ pub(super) struct Compaction {
     pub(super) levels: Arc<Levels>,
     /// Live values are moved out of blob files with a larger share of garbage. The plan was made with this limit.
     pub(super) blob_garbage_ratio: f64,
+    /// The files that the plan avoids. No value is moved out of the blob files among them.
+    pub(super) set_aside: Vec<FileId>,
 }
 
 /// The keys that one merge covers, and what it may use.
@@ -237,7 +239,8 @@ fn blobs_to_collect(job: &Compaction) -> Vec<FileId> {
         .blobs()
         .iter()
         .filter(|blob| blob.garbage_ratio() > ratio);
-    over_limit.map(|blob| blob.file.meta.id).collect()
+    let ids = over_limit.map(|blob| blob.file.meta.id);
+    ids.filter(|id| !job.set_aside.contains(id)).collect()
 }
 
 /// Whether older data of a key can exist below the output level.

@@ -13,6 +13,7 @@ pub mod pick;
 pub mod reclaim;
 pub mod run;
 pub mod scheduler;
+pub(crate) mod set_aside;
 mod split;
 pub(crate) mod survey;
 pub mod warm;

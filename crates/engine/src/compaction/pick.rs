@@ -29,7 +29,7 @@
 //! 6. *Hidden bytes.* Files whose entries overwrite or delete much older data are compacted downwards (see `hidden`).
 //!
 //! A file that overlaps nothing in the output level is moved without being rewritten, unless it enters a last level
-//! that has its own compression.
+//! that has its own compression. Files that cannot be read are planned around (see `damage`).
 //!
 //! # Termination
 //!
@@ -84,6 +84,7 @@
 //!
 //! Marks and plans exist only in memory, so a crash does not affect them.
 
+mod damage;
 mod hidden;
 mod obsolete;
 
@@ -265,21 +266,23 @@ pub fn pick<T, B>(
     options: &PickOptions,
     oldest_snapshot: SeqNo,
 ) -> Option<Plan<T>> {
-    pick_with(version, options, oldest_snapshot, false)
+    pick_with(version, options, oldest_snapshot, false, &[])
 }
 
-/// Like [`pick`]. If `rewrites_last` is set, no file enters the last level by a move.
+/// Like [`pick`]. If `rewrites_last` is set, no file enters the last level by a move. No plan reads the files in
+/// `set_aside`, which is in ascending order.
 pub(crate) fn pick_with<T, B>(
     version: &Version<T, B>,
     options: &PickOptions,
     oldest_snapshot: SeqNo,
     rewrites_last: bool,
+    set_aside: &[FileId],
 ) -> Option<Plan<T>> {
     let picker = Picker {
         rewrites_last,
-        ..Picker::new(version, options, oldest_snapshot)
+        ..Picker::new(version, options, oldest_snapshot).avoiding(set_aside)
     };
-    if let Some(plan) = picker.plan_drop() {
+    if let Some(plan) = picker.plan_drop().or_else(|| picker.plan_damaged_l0()) {
         return Some(plan);
     }
     // The base level, while a due L0 compaction waits for it. No other compaction may start from that level.
@@ -295,7 +298,7 @@ pub(crate) fn pick_with<T, B>(
             plan.spares_reads = level == 0 && picker.spares_reads(&plan);
             return Some(plan);
         }
-        if level == 0 {
+        if level == 0 && (set_aside.is_empty() || picker.is_any_marked()) {
             // L0 is blocked by compactions of the base level. Starting more of those would starve L0.
             reserved_level = Some(picker.base);
         }
@@ -499,6 +502,8 @@ struct Picker<'a, T, B> {
     garbage: Vec<FileId>,
     /// No file enters the last level by a move.
     rewrites_last: bool,
+    /// The files that cannot be read, ascending.
+    set_aside: &'a [FileId],
 }
 
 impl<'a, T, B> Picker<'a, T, B> {
@@ -541,7 +546,14 @@ impl<'a, T, B> Picker<'a, T, B> {
             targets,
             garbage,
             rewrites_last: false,
+            set_aside: &[],
         }
+    }
+
+    /// Whether a compaction of the tree is running.
+    fn is_any_marked(&self) -> bool {
+        let mut files = self.version.all_files();
+        files.any(|(_, file)| file.is_being_compacted())
     }
 
     /// The weighted number of runs in these L0 files.
@@ -614,7 +626,7 @@ impl<'a, T, B> Picker<'a, T, B> {
                 continue;
             };
             let lower = self.version.overlapping(self.base, &group.hull);
-            if lower.iter().any(|file| file.is_being_compacted()) {
+            if lower.iter().any(|file| self.is_unavailable(file)) {
                 continue;
             }
             let mut upper = group.files();
@@ -644,7 +656,12 @@ impl<'a, T, B> Picker<'a, T, B> {
         let files = self.version.files(0);
         let mut group = Group::new(files, (0..files.len()).map(|at| at == seed).collect())?;
         group.close();
-        if !is_free(&group.hull) {
+        let is_available = |group: &Group<'a, T>| {
+            let mut members = files.iter().zip(&group.chosen);
+            is_free(&group.hull)
+                && !members.any(|(file, chosen)| *chosen && self.is_set_aside(file))
+        };
+        if !is_available(&group) {
             return None;
         }
         let limit = self.options.sstable_bytes.saturating_mul(MAX_TABLES);
@@ -655,7 +672,7 @@ impl<'a, T, B> Picker<'a, T, B> {
             let mut larger = group.clone();
             larger.add(at);
             larger.close();
-            if !is_free(&larger.hull) || bytes_of(&larger.files()) > limit {
+            if !is_available(&larger) || bytes_of(&larger.files()) > limit {
                 break;
             }
             group = larger;
@@ -679,9 +696,9 @@ impl<'a, T, B> Picker<'a, T, B> {
             let lower = next[first..].iter();
             let mut lower = lower.take_while(|lower| !meta.ends_before(&lower.meta.smallest));
             let overlap = lower.try_fold(0u64, |sum, lower| {
-                (!lower.is_being_compacted()).then(|| sum.saturating_add(lower.meta.file_bytes))
+                (!self.is_unavailable(lower)).then(|| sum.saturating_add(lower.meta.file_bytes))
             });
-            let Some(overlap) = overlap.filter(|_| !file.is_being_compacted()) else {
+            let Some(overlap) = overlap.filter(|_| !self.is_unavailable(file)) else {
                 continue;
             };
             let tombstones = meta.tombstones() as f64 / meta.entry_count.max(1) as f64;
@@ -703,7 +720,7 @@ impl<'a, T, B> Picker<'a, T, B> {
         reason: Reason,
         score: f64,
     ) -> Option<Plan<T>> {
-        let is_marked = |files: &[Arc<LevelFile<T>>]| files.iter().any(|f| f.is_being_compacted());
+        let is_marked = |files: &[Arc<LevelFile<T>>]| files.iter().any(|f| self.is_unavailable(f));
         let mut upper = vec![Arc::clone(file)];
         let lower = self
             .version
@@ -737,7 +754,7 @@ impl<'a, T, B> Picker<'a, T, B> {
         }
         for level in (1..LEVELS).filter(|&level| reserved_level != Some(level)) {
             for file in self.version.files(level) {
-                if file.is_being_compacted() || !self.has_droppable_tombstones(&file.meta) {
+                if self.is_unavailable(file) || !self.has_droppable_tombstones(&file.meta) {
                     continue;
                 }
                 let (reason, score) = (Reason::Tombstones, TOMBSTONE_SCORE);
@@ -821,7 +838,7 @@ impl<'a, T, B> Picker<'a, T, B> {
         let bytes = files.iter().map(|file| bytes_with_blobs(&file.meta));
         if bytes.fold(0, u64::saturating_add) > self.options.base_bytes / 2
             || !files.iter().all(overlaps)
-            || files.iter().any(|file| file.is_being_compacted())
+            || files.iter().any(|file| self.is_unavailable(file))
         {
             return None;
         }
@@ -851,7 +868,7 @@ impl<'a, T, B> Picker<'a, T, B> {
             .filter(|&level| reserved_level != Some(level))
         {
             let mut files = self.version.files(level).iter();
-            let due = files.find(|f| !f.is_being_compacted() && self.refers_to_garbage(&f.meta));
+            let due = files.find(|f| !self.is_unavailable(f) && self.refers_to_garbage(&f.meta));
             if let Some(file) = due {
                 return Some(self.in_place(level, file, Reason::BlobGarbage, BLOB_SCORE));
             }

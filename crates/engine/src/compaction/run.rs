@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::base::error::Result;
+use crate::base::error::{Error, Result};
 use crate::base::event::Event;
 use crate::base::key::{FileId, NamespaceId, SeqNo};
 use crate::base::options::LEVELS;
@@ -17,6 +17,7 @@ use crate::compaction::merge::Compaction;
 pub(crate) use crate::compaction::merge::pointer_of;
 use crate::compaction::pick::{self, PickOptions, PlanKind, Reason};
 use crate::compaction::reclaim;
+use crate::compaction::set_aside;
 use crate::compaction::split;
 use crate::compaction::survey;
 use crate::compaction::warm::warm;
@@ -40,6 +41,12 @@ impl Job {
     /// The namespace being compacted.
     pub fn tree_id(&self) -> NamespaceId {
         self.0.tree.id
+    }
+
+    /// The tree being compacted, and its file that the job could not read, if that is what `error` says.
+    pub(super) fn unreadable_file(&self, error: &Error) -> Option<(Arc<Tree>, FileId)> {
+        let file = set_aside::unreadable_file(error, &self.0.levels)?;
+        Some((Arc::clone(&self.0.tree), file))
     }
 
     /// Whether the namespace has been dropped.
@@ -115,7 +122,15 @@ fn pick_among(
             ..*base_options
         };
         drop(state);
-        let Some(plan) = pick::pick_with(&levels, &options, oldest_snapshot, rewrites_last) else {
+        let set_aside = core.set_aside.files_of(id);
+        let plan = pick::pick_with(
+            &levels,
+            &options,
+            oldest_snapshot,
+            rewrites_last,
+            &set_aside,
+        );
+        let Some(plan) = plan else {
             let next_check = pick::later(&levels, options.now_ms, oldest_snapshot);
             core.overview.rest_until(id, next_check);
             continue;
@@ -131,6 +146,7 @@ fn pick_among(
                 plan,
                 levels,
                 blob_garbage_ratio,
+                set_aside,
             });
         }
     }
@@ -294,6 +310,7 @@ pub fn compact_range(
             plan,
             levels,
             blob_garbage_ratio: core.settings.given.blob_garbage_ratio,
+            set_aside: Vec::new(),
         });
         let result = run_counted(core, &job);
         job.release();
@@ -316,9 +333,13 @@ fn run_counted(core: &Arc<Core>, job: &Job) -> Result<()> {
 /// The current backlog of background work, for the pacer.
 pub fn load(core: &Core) -> crate::compaction::pacing::Load {
     let backlog = core.overview.shape();
+    let waiting_memtable_bytes = match &core.external {
+        Some(external) => external.waiting_bytes(),
+        None => core.overview.retired_bytes(),
+    };
     crate::compaction::pacing::Load {
         l0_files: backlog.l0_files,
-        waiting_memtable_bytes: core.overview.retired_bytes(),
+        waiting_memtable_bytes,
         debt_bytes: backlog.debt_bytes,
     }
 }

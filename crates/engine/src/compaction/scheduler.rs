@@ -5,10 +5,10 @@
 //! each other. Each one calls the scheduler when it ends.
 //!
 //! A failed job leaves the database unchanged, is reported to the listener, and is retried with exponential backoff of
-//! up to 30 s. Flushes and compactions back off independently, so a damaged SSTable that blocks compaction does not
-//! delay flushes. A failure does not block writes directly: writers stall only when memtables cannot be flushed. On a
-//! full disk the ballast is released and puts are rejected. While jobs are retried, a timer polls for free space and
-//! forces new deletes to be flushed and compacted, since only that frees space.
+//! up to 30 s. Flushes and compactions back off independently. If a compaction cannot read a file, only that file backs
+//! off (see `set_aside`). A failure does not block writes directly: writers stall only when memtables cannot be
+//! flushed. On a full disk the ballast is released and puts are rejected. While jobs are retried, a timer polls for
+//! free space and forces new deletes to be flushed and compacted, since only that frees space.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,12 +16,14 @@ use std::time::Duration;
 
 use firn_io::exec::Priority;
 
-use crate::base::error::Result;
+use crate::base::error::{Error, Result};
 use crate::base::event::Event;
 use crate::base::filenames;
+use crate::base::key::FileId;
 use crate::compaction::flush;
 use crate::compaction::reclaim;
 use crate::compaction::run::{self, Job};
+use crate::compaction::set_aside;
 use crate::compaction::split;
 use crate::core::{Core, RetryState, WorkState};
 use crate::state_machine::flush::flush_oldest;
@@ -75,9 +77,23 @@ pub fn schedule(core: &Arc<Core>) {
             Box::new(move || run_compaction(&core, job, priority)),
         );
     }
+    if !core.set_aside.is_empty() {
+        forget_settled_files(core, &work);
+    }
     core.note_jobs(&work);
     drop(work);
     reclaim::set_alarm(core);
+}
+
+/// Forgets the failures of files that are gone, or that no compaction wants to read any more.
+fn forget_settled_files(core: &Core, work: &WorkState) {
+    let may_compact = work.compaction_paused == 0 && !work.compaction.must_rest();
+    let is_idle = may_compact && work.compactions == 0;
+    let trees = core.trees.load();
+    core.set_aside.forget_settled(is_idle, |tree, file| {
+        let tree = trees.get(tree).filter(|tree| !tree.is_dropped());
+        tree.is_some_and(|tree| set_aside::has_file(&tree.state().levels, file))
+    });
 }
 
 /// How many compactions may run at once. A low-priority thread cannot regain normal priority, and other programs can
@@ -151,7 +167,14 @@ fn run_compaction(core: &Arc<Core>, job: Job, priority: Priority) {
     let result = match core.run_job(|| run::run(core, &job)) {
         // The namespace was dropped concurrently.
         Err(_) if job.is_obsolete() => Ok(()),
-        result => result,
+        Err(error) => match job.unreadable_file(&error) {
+            Some((tree, file)) => {
+                set_file_aside(core, &tree, file, &error);
+                Ok(())
+            }
+            None => Err(error),
+        },
+        Ok(()) => Ok(()),
     };
     core.trim_after_job();
     let mut work = core.work.lock();
@@ -164,6 +187,33 @@ fn run_compaction(core: &Arc<Core>, job: Job, priority: Priority) {
     finish(core, work, Task::Compaction, result);
     // Dropping the job released its input tables, so rebalance the table and block caches.
     core.shrink_tables();
+}
+
+/// Reports a file that a compaction could not read, and keeps compactions away from it for a while.
+fn set_file_aside(core: &Arc<Core>, tree: &Tree, file: FileId, error: &Error) {
+    let delay = core.set_aside.add(tree.id, file, error);
+    core.reshaped(tree);
+    report_failure(core, Task::Compaction, error, delay);
+    let (weak, tree_id) = (Arc::downgrade(core), tree.id);
+    let try_again = move || {
+        let Some(core) = weak.upgrade() else { return };
+        core.set_aside.try_again(file);
+        core.overview.look_at(tree_id);
+        schedule(&core);
+    };
+    let exec = &core.env.exec;
+    exec.submit_after(delay, Priority::High, Box::new(try_again));
+}
+
+/// Counts a failed job and tells the listener. The job is retried after `delay`.
+fn report_failure(core: &Core, task: Task, error: &Error, delay: Duration) {
+    core.observer.counters.background_failures.add(1);
+    core.note_error(error);
+    core.observer.emit(Event::BackgroundError {
+        task: task.name(),
+        error: error.to_string(),
+        retry_ms: delay.as_millis() as u64,
+    });
 }
 
 /// The type of a background job.
@@ -219,7 +269,6 @@ fn finish(
             core.work_done.notify_all();
         }
         Err(error) => {
-            core.observer.counters.background_failures.add(1);
             let full = error.is_out_of_space();
             let is_transient = full || error.is_out_of_files();
             core.note_jobs(&work);
@@ -235,12 +284,7 @@ fn finish(
             let armed = std::mem::replace(&mut retry_state.retry_armed, true);
             core.work_done.notify_all();
             drop(work);
-            core.note_error(&error);
-            core.observer.emit(Event::BackgroundError {
-                task: task.name(),
-                error: error.to_string(),
-                retry_ms: delay.as_millis() as u64,
-            });
+            report_failure(core, task, &error, delay);
             if full {
                 disk_full(core, &error.to_string());
             }
@@ -479,7 +523,8 @@ pub fn wait_for_flushes_until(core: &Arc<Core>, until: Option<Duration>) -> Resu
     })
 }
 
-/// Waits until no job is due or running and all obsolete files are removed. Fails if a job fails.
+/// Waits until no job is due or running and all obsolete files are removed. Fails if a job fails, or if a file
+/// is set aside.
 pub fn wait_idle(core: &Arc<Core>) -> Result<()> {
     loop {
         wait_for_flushes(core)?;
@@ -493,7 +538,7 @@ pub fn wait_idle(core: &Arc<Core>) -> Result<()> {
         schedule(core);
         let work = core.work.lock();
         if work.compactions == 0 && work.flushes == 0 {
-            return Ok(());
+            return core.set_aside.error().map_or(Ok(()), Err);
         }
     }
 }

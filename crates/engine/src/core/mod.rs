@@ -42,6 +42,7 @@ use crate::base::key::{FileId, NamespaceId, SeqNo};
 use crate::base::options::{Compression, Options};
 use crate::compaction::pacing::Pacer;
 use crate::compaction::pick::{self, PickOptions};
+use crate::compaction::set_aside::SetAside;
 use crate::core::changefeed::Feed;
 pub(crate) use crate::core::commit_lock::CommitGuard;
 pub(crate) use crate::core::gate::Gate;
@@ -316,9 +317,11 @@ pub struct Core {
     pub poisoned: Mutex<Option<String>>,
     /// A flush or a compaction has panicked (see [`Core::run_job`]).
     pub(crate) job_panicked: AtomicBool,
-    /// SSTables found to be damaged, which may since have become obsolete. Each has the last reported reason why its
-    /// repair from a peer failed.
+    /// SSTables and blob files found to be damaged, which may since have become obsolete. Each has the last reported
+    /// reason why its repair from a peer failed.
     pub damaged: Mutex<BTreeMap<FileId, String>>,
+    /// The files that compactions could not read.
+    pub(crate) set_aside: SetAside,
 }
 
 impl std::fmt::Debug for Core {
@@ -417,10 +420,17 @@ impl Core {
     /// Updates the scheduling statistics after the levels of a tree have changed.
     pub fn reshaped(&self, tree: &Tree) {
         let state = tree.state();
-        let backlog = CompactionBacklog {
+        let mut backlog = CompactionBacklog {
             l0_files: state.levels.files(0).len(),
             debt_bytes: pick::debt_bytes(&state.levels, &self.pick_options()),
         };
+        // Slowing the writers of all trees would not shrink a backlog that is due to a damaged file.
+        if self.set_aside.has_table_of(&state.levels) {
+            backlog.debt_bytes = 0;
+        }
+        if self.set_aside.obstacle_in(&state.levels).is_some() {
+            backlog.l0_files = 0;
+        }
         self.overview.reshaped(tree.id, backlog);
         if tree.is_dropped() {
             // A concurrent namespace drop may already have cleared the statistics, so undo the update.
@@ -609,18 +619,18 @@ impl Core {
         }
     }
 
-    /// Records that an SSTable is damaged. Returns false if `path` is not an SSTable.
+    /// Records that an SSTable or a blob file is damaged. Returns false if `path` is neither.
     pub fn note_damaged(&self, path: &Path) -> bool {
         let name = path.file_name().and_then(|name| name.to_str());
-        let Some(FileKind::Sstable(id)) = name.and_then(filenames::parse) else {
+        let kind = name.and_then(filenames::parse);
+        let Some(FileKind::Sstable(id) | FileKind::Blob(id)) = kind else {
             return false;
         };
         self.damaged.lock().entry(id).or_default();
         true
     }
 
-    /// Records and reports corruption, or a read error on an SSTable. Repair first checks whether the damage persists
-    /// (see `peer_repair`).
+    /// Records and reports corruption, or a read error on an SSTable or a blob file, for `peer_repair`.
     pub fn note_error(&self, error: &Error) {
         let (path, offset, detail) = match error {
             Error::Corruption {

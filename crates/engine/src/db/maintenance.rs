@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::base::error::{Error, Result};
 use crate::base::event::Event;
@@ -161,13 +162,29 @@ impl Db {
         Ok(report)
     }
 
-    /// The SSTables reported as damaged. Unlike [`Db::damages`], this does not reread them.
+    /// How long the WAL has been waiting for the disk. Call this regularly: see [`firn_io::wal::Log::stalled_for`].
+    /// Zero if the database has no WAL of its own.
+    #[doc(hidden)]
+    pub fn stalled_for(&self) -> Duration {
+        let log = self.core().log.as_ref();
+        log.map_or(Duration::ZERO, |log| log.stalled_for())
+    }
+
+    /// Whether flushes or compactions fail for a reason that is not confined to one file.
+    #[doc(hidden)]
+    pub fn is_background_work_failing(&self) -> bool {
+        let work = self.core().work.lock();
+        work.flush.last_error.is_some() || work.compaction.last_error.is_some()
+    }
+
+    /// The SSTables and blob files reported as damaged. Unlike [`Db::damages`], this does not reread them.
     #[doc(hidden)]
     pub fn damaged_files(&self) -> BTreeSet<FileId> {
         self.core().damaged.lock().keys().copied().collect()
     }
 
-    /// The live SSTables that reads, compactions or [`Db::verify`] found damaged. Rereads each of them in full.
+    /// The live SSTables that reads, compactions or [`Db::verify`] found damaged, or that point into a damaged blob
+    /// file. Rereads each of them in full.
     #[doc(hidden)]
     pub fn damages(&self) -> Result<Vec<Damage>> {
         self.core().check_open()?;

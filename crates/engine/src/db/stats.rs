@@ -200,7 +200,8 @@ fn stats(core: &Arc<Core>) -> Stats {
     let failed = work.flush.last_error.as_ref();
     stats.background_error = failed
         .or(work.compaction.last_error.as_ref())
-        .map(ToString::to_string);
+        .map(ToString::to_string)
+        .or_else(|| core.set_aside.error().map(|error| error.to_string()));
     drop(work);
     stats
 }

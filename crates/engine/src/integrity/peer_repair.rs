@@ -12,6 +12,9 @@
 //!   consecutive keys. It gets the table's highest sequence number: the lost tombstone was no newer, and all data above
 //!   the table is newer.
 //!
+//! A damaged blob file is repaired through the tables that point into it. Each such table counts as damaged: a value
+//! that cannot be read is a lost entry, and the others are copied. The blob file goes with its last reference.
+//!
 //! Nothing is salvaged from a file that holds a different table than the manifest describes.
 //!
 //! The table's other lost entries (older versions, and tombstones that cover nothing) are not restored, because no
@@ -33,12 +36,12 @@
 //!
 //! A crash before the manifest edit leaves the old table and an orphan file. A crash after it leaves the new table.
 
+mod salvage;
+
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::{Arc, atomic};
-
-use firn_io::fs::OpenMode;
 
 use crate::base::error::{Error, Result};
 use crate::base::event::Event;
@@ -49,18 +52,18 @@ use crate::compaction::output::{OutputOptions, Outputs, Written};
 use crate::compaction::run::pointer_of;
 use crate::compaction::scheduler::CompactionPause;
 use crate::core::{Core, closing, remove_quietly};
-use crate::integrity::verify::tables::is_foreign;
+use crate::integrity::peer_repair::salvage::{Salvage, damaged_blobs};
 use crate::read::ScanOptions;
 use crate::table::iterator::InternalIterator;
 use crate::table::merge::visible::StepResult;
 use crate::table::range_del::{RangeTombstone, RangeTombstones};
 use crate::table::sstable::ReadOptions;
-use crate::table::sstable::salvage::{SalvageIter, SalvagedTable, show_key};
+use crate::table::sstable::salvage::show_key;
 use crate::tree::version::edit::{Op, VersionEdit};
 use crate::tree::version::{FileMeta, KeyRange, VersionBuilder};
 use crate::tree::{Tree, TreeState};
 
-/// An SSTable that is partly or entirely unreadable.
+/// An SSTable that is partly or entirely unreadable, or that points into a damaged blob file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
     /// The table's namespace.
@@ -197,7 +200,8 @@ fn scan_options(range: &KeyRange) -> ScanOptions {
     }
 }
 
-/// Rereads each live SSTable that was reported as damaged, and returns those that still are.
+/// Rereads each live SSTable that was reported as damaged or points into such a blob file. Returns those that need a
+/// repair.
 pub fn damages(core: &Core) -> Result<Vec<Damage>> {
     let known_damaged = core.damaged.lock().clone();
     let mut damages = Vec::new();
@@ -209,11 +213,13 @@ pub fn damages(core: &Core) -> Result<Vec<Damage>> {
         .filter(|_| !known_damaged.is_empty())
     {
         let levels = Arc::clone(&tree.state().levels);
-        for (_, file) in levels
-            .all_files()
-            .filter(|(_, f)| known_damaged.contains_key(&f.meta.id))
-        {
-            let mut salvage = Salvage::open(core, &file.meta);
+        for (_, file) in levels.all_files() {
+            let blobs = damaged_blobs(core, &file.meta);
+            if blobs.is_empty() && !known_damaged.contains_key(&file.meta.id) {
+                continue;
+            }
+            still_damaged.extend(blobs);
+            let mut salvage = Salvage::open(core, &levels, &file.meta);
             if let Err(error) = salvage.for_each_entry(|_, _, _| Ok(())) {
                 still_damaged.insert(file.meta.id); // Unsupported format.
                 core.note_not_refilled(file.meta.id, &error.to_string());
@@ -222,6 +228,7 @@ pub fn damages(core: &Core) -> Result<Vec<Damage>> {
             // A read error may have been transient.
             if salvage.is_damaged {
                 still_damaged.insert(file.meta.id);
+                core.damaged.lock().entry(file.meta.id).or_default();
                 damages.push(Damage {
                     namespace: tree.id,
                     file: file.meta.id,
@@ -234,116 +241,6 @@ pub fn damages(core: &Core) -> Result<Vec<Damage>> {
     let mut damaged = core.damaged.lock();
     damaged.retain(|id, _| still_damaged.contains(id) || !known_damaged.contains_key(id));
     Ok(damages)
-}
-
-/// The readable parts of a damaged table.
-struct Salvage {
-    meta: FileMeta,
-    /// `None` if the file cannot be opened or holds a different table.
-    iter: Option<SalvageIter>,
-    tombstones: Arc<RangeTombstones>,
-    is_damaged: bool,
-    /// Entries may be missing anywhere.
-    all_suspect: bool,
-}
-
-impl Salvage {
-    fn open(core: &Core, meta: &FileMeta) -> Self {
-        let path = filenames::sstable_path(&core.dir, meta.id);
-        let file = core.env.fs.open(&path, OpenMode::Read).map_err(Error::from);
-        let mut salvage = Self {
-            meta: meta.clone(),
-            iter: None,
-            tombstones: Arc::default(),
-            is_damaged: true,
-            all_suspect: true,
-        };
-        if let Ok(mut parts) = file.and_then(|file| SalvagedTable::read(file, meta.id))
-            && !is_foreign(meta, &parts)
-        {
-            // Without the properties the table's identity cannot be confirmed, and without the footer they are only
-            // guessed. In that case its whole key range is compared with the peer, and its range tombstones, which
-            // cannot be checked that way, are ignored.
-            let is_identified = parts.footer.is_some()
-                && parts.properties.is_some()
-                && parts.range_tombstones.is_some();
-            let tombstones = parts.range_tombstones.take().filter(|_| is_identified);
-            salvage.tombstones = tombstones.unwrap_or_default();
-            salvage.is_damaged = !parts.errors.is_empty();
-            salvage.all_suspect = parts.index.is_none() || !is_identified;
-            salvage.iter = Some(SalvageIter::new(parts));
-        }
-        salvage
-    }
-
-    /// Visits the readable entries. Can be called only once.
-    fn for_each_entry(
-        &mut self,
-        mut each: impl FnMut(&[u8], Trailer, &[u8]) -> Result<()>,
-    ) -> Result<()> {
-        let Some(iter) = &mut self.iter else {
-            return Ok(());
-        };
-        let mut errors = 0;
-        let mut unsupported = None;
-        let mut record_error = |error| match error {
-            Error::UnsupportedFormat(_) => unsupported = Some(error),
-            _ => errors += 1,
-        };
-        let meta = &self.meta;
-        let mut out_of_bounds = false;
-        while iter.next(&mut record_error) {
-            let seqno = iter.trailer().seqno();
-            if seqno < meta.min_seqno || seqno > meta.max_seqno || !meta.covers(iter.key()) {
-                out_of_bounds = true;
-                continue;
-            }
-            each(iter.key(), iter.trailer(), iter.value())?;
-        }
-        if let Some(error) = unsupported {
-            return Err(error);
-        }
-        self.is_damaged |= errors > 0 || out_of_bounds;
-        // Any damage other than an unreadable block may affect the whole table.
-        self.all_suspect |= errors > iter.unreadable().len() || out_of_bounds;
-        Ok(())
-    }
-
-    /// The key ranges in which entries may be missing, according to the entries read so far.
-    fn ranges(&self) -> Vec<KeyRange> {
-        let file_range = KeyRange::of_file(&self.meta);
-        let Some(iter) = self.iter.as_ref().filter(|_| !self.all_suspect) else {
-            return vec![file_range];
-        };
-        let mut ranges: Vec<KeyRange> = Vec::new();
-        for &block in iter.unreadable() {
-            let Some((after, last)) = iter.parts().bounds_of_block(block) else {
-                return vec![file_range];
-            };
-            let range = clip(after.unwrap_or_default(), last, &file_range);
-            match ranges.last_mut() {
-                // Adjacent blocks share a boundary key, so merge their ranges.
-                Some(before) if before.overlaps(&range) => {
-                    (before.end, before.end_exclusive) = (range.end, range.end_exclusive);
-                }
-                _ => ranges.push(range),
-            }
-        }
-        ranges
-    }
-}
-
-/// Intersects the inclusive range from `first` to `last` with `file_range`.
-fn clip(first: Vec<u8>, last: Vec<u8>, file_range: &KeyRange) -> KeyRange {
-    let (end, end_exclusive) = match &file_range.end {
-        Some(end) if *end <= last => (end.clone(), file_range.end_exclusive),
-        _ => (last, false),
-    };
-    KeyRange {
-        start: first.max(file_range.start.clone()),
-        end: Some(end),
-        end_exclusive,
-    }
 }
 
 /// Temporary tables, removed on drop.
@@ -480,7 +377,7 @@ fn rewrite(
     };
 
     // Copy the readable entries into a temporary table.
-    let mut salvage = Salvage::open(core, &file.meta);
+    let mut salvage = Salvage::open(core, &levels, &file.meta);
     let tombstones = (*salvage.tombstones).clone();
     let mut outputs = Outputs::of(core, options.clone(), tombstones.clone())?;
     salvage.for_each_entry(|key, trailer, value| copy(core, &mut outputs, key, trailer, value))?;

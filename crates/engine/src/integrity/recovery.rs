@@ -43,6 +43,7 @@ use crate::base::planted::{self, Bug};
 use crate::compaction::pacing::Pacer;
 use crate::compaction::reclaim;
 use crate::compaction::scheduler;
+use crate::compaction::set_aside::SetAside;
 use crate::compaction::survey;
 use crate::core::changefeed::{DropRecord, Feed};
 use crate::core::group::Group;
@@ -294,6 +295,7 @@ fn open_locked(
         poisoned: Mutex::new(None),
         job_panicked: AtomicBool::new(false),
         damaged: Mutex::default(),
+        set_aside: SetAside::default(),
         settings,
     });
     core.tables.attach(&core);

@@ -530,6 +530,13 @@ impl Applier {
                 .is_ok_and(|external| external.waiting() > MAX_IMMUTABLES)
     }
 
+    /// The rate at which flushes and compactions can take writes, in bytes per second. `None` while they keep up. The
+    /// log's owner should admit no more, because applying does not wait.
+    pub fn sustainable_rate(&self) -> Option<u64> {
+        let rate = self.core.pacer.rate();
+        (rate > 0).then_some(rate)
+    }
+
     /// The error of the last flush. Cleared when a flush succeeds, and when free space returns and the flush is
     /// retried.
     pub fn flush_error(&self) -> Option<String> {

@@ -368,6 +368,14 @@ impl External {
         self.inner.lock().cuts.len()
     }
 
+    /// The memory of the cuts that wait for a flush, in bytes.
+    pub(crate) fn waiting_bytes(&self) -> u64 {
+        let inner = self.inner.lock();
+        let memtables = inner.cuts.iter().flat_map(|cut| &cut.memtables);
+        let bytes = memtables.map(|(_, immutable)| immutable.memtable.memory_bytes() as u64);
+        bytes.sum()
+    }
+
     /// Whether a cut at or before `cut_at` still waits for a flush.
     pub fn waits_for(&self, cut_at: Option<Applied>) -> bool {
         let inner = self.inner.lock();

@@ -4,6 +4,7 @@
 mod async_writes;
 mod backpressure;
 mod crash;
+mod damage;
 mod embedding;
 mod faults;
 mod fixture;

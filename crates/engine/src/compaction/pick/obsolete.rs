@@ -166,7 +166,7 @@ impl<T, B> Picker<'_, T, B> {
         {
             let mut files = self.version.files(level).iter();
             let is_due = |file: &&Arc<LevelFile<T>>| {
-                !file.is_being_compacted() && is_half_expired(std::iter::once(*file), now_ms)
+                !self.is_unavailable(file) && is_half_expired(std::iter::once(*file), now_ms)
             };
             if let Some(file) = files.find(is_due) {
                 return Some(self.in_place(level, file, Reason::Expired, EXPIRED_SCORE));
@@ -175,7 +175,7 @@ impl<T, B> Picker<'_, T, B> {
         let files = self.version.files(0);
         if reserved_level.is_some()
             || !is_half_expired(files.iter(), now_ms)
-            || files.iter().any(|file| file.is_being_compacted())
+            || files.iter().any(|file| self.is_unavailable(file))
         {
             return None;
         }

@@ -538,6 +538,8 @@ fn key(number: u16) -> Box<[u8]> {
 
 /// A model database: real versions, with files represented as lists of entries.
 struct TreeModel {
+    /// Files that cannot be read, ascending.
+    set_aside: Vec<FileId>,
     version: Arc<Version>,
     contents: BTreeMap<FileId, Vec<Entry>>,
     running: Vec<Plan>,
@@ -551,6 +553,7 @@ struct TreeModel {
 impl TreeModel {
     fn new() -> Self {
         Self {
+            set_aside: Vec::new(),
             version: Arc::new(Version::empty()),
             contents: BTreeMap::new(),
             running: Vec::new(),
@@ -749,11 +752,30 @@ impl TreeModel {
         // The picker must be correct and terminate for any read debt.
         let mut options = Self::options();
         options.read_debt = [0, 1000 * SCALE, 4000 * SCALE, u64::MAX][self.last_seqno as usize % 4];
-        pick(&self.version, &options, self.oldest())
+        let plan = pick_with(
+            &self.version,
+            &options,
+            self.oldest(),
+            false,
+            &self.set_aside,
+        )?;
+        let is_damaged = |file: &Arc<LevelFile>| self.set_aside.contains(&file.meta.id);
+        assert!(plan.kind != PlanKind::Merge || !plan.files().any(is_damaged));
+        Some(plan)
+    }
+
+    /// Sets aside one of the files that no plan is using.
+    fn damage(&mut self, at: usize) {
+        let files = self.version.all_files().map(|(_, file)| file);
+        let idle: Vec<_> = files.filter(|file| !file.is_being_compacted()).collect();
+        if let Some(file) = idle.get(at % idle.len().max(1)) {
+            self.set_aside.push(file.meta.id);
+            self.set_aside.sort_unstable();
+        }
     }
 
     /// Compacts until nothing is due. No plan may be running.
-    fn settle(&mut self) {
+    fn run_due_plans(&mut self) {
         let mut steps = 0;
         while let Some(plan) = self.pick() {
             steps += 1;
@@ -761,6 +783,13 @@ impl TreeModel {
             self.begin(plan);
             self.end(0);
         }
+    }
+
+    /// Compacts with and then without the damaged files, and checks that the tree has regained its shape.
+    fn settle(&mut self) {
+        self.run_due_plans();
+        self.set_aside.clear();
+        self.run_due_plans();
         let (version, options) = (&self.version, Self::options());
         let picker = Picker::new(version, &options, self.oldest());
         let runs = picker.runs(version.files(0).iter().map(|file| &file.meta));
@@ -809,6 +838,7 @@ enum Step {
     Snapshot,
     Release(usize),
     CompactRange(u16, u16),
+    Damage(usize),
     Settle,
 }
 
@@ -834,6 +864,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => Just(Step::Snapshot),
         1 => any::<usize>().prop_map(Step::Release),
         1 => (0u16..900, 1u16..900).prop_map(|(a, b)| Step::CompactRange(a, a + b)),
+        1 => any::<usize>().prop_map(Step::Damage),
         1 => Just(Step::Settle),
     ]
 }
@@ -877,6 +908,7 @@ proptest! {
                     }
                     model.compact_range(start, end);
                 }
+                Step::Damage(at) => model.damage(at),
                 Step::Settle => {
                     while !model.running.is_empty() {
                         model.end(0);

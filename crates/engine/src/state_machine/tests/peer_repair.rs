@@ -304,6 +304,48 @@ fn an_unreadable_sector_is_repaired() {
 }
 
 #[test]
+fn a_damaged_blob_file_is_repaired() {
+    // One flipped bit in a value, and then a file that cannot be opened.
+    for is_destroyed in [false, true] {
+        let options = || Options {
+            min_blob_bytes: 50,
+            ..many_blocks()
+        };
+        let node = Node::open_as(MemFs::new(), 1, options());
+        let other = Node::open_as(MemFs::new(), 2, options());
+        for node in [&node, &other] {
+            let mut batch = WriteBatch::new();
+            put_all(&mut batch, 0..100);
+            batch
+                .put_expiring(NamespaceId(0), b"lease", &[9; 60], 1 << 50)
+                .unwrap();
+            write(node, 1, batch);
+            node.applier.flush_soon().unwrap();
+            node.exec.run_all();
+        }
+        let is_blob = |path: &PathBuf| path.extension() == Some("blob".as_ref());
+        let path = node.disk.files().into_iter().find(is_blob).unwrap();
+        let len = node.disk.read_file(&path).unwrap().len() as u64;
+        let at = if is_destroyed { 0 } else { len / 2 };
+        node.disk.flip_bit(&path, at, 1).unwrap();
+        assert!(read_all(&node).unwrap_err().is_corruption());
+
+        let damages = node.db.damages().unwrap();
+        assert_eq!(damages.len(), 1);
+        let views = views(&other, &damages[0], 1000).unwrap();
+        let fetched = if is_destroyed { 101 } else { 1 };
+        let outcome = node.db.refill(&damages[0], &views).unwrap();
+        assert_eq!(outcome, RepairOutcome::Done(fetched));
+        node.exec.run_all();
+        assert_eq!(node.db.damages().unwrap(), []);
+        assert!(!has_damages(&node));
+        assert_eq!(node.contents(), other.contents());
+        assert!(node.db.verify().unwrap().is_clean());
+        assert!(!node.disk.files().contains(&path));
+    }
+}
+
+#[test]
 fn a_transient_read_error_does_no_harm() {
     // The fault is cleared after the first failed read (0), after the damage is assessed (1), or never (2).
     for reads in 0..3 {

@@ -1,0 +1,155 @@
+//! Files that a compaction could not read. They are *set aside*, so that the damage stays local.
+//!
+//! The picker plans around such a file (see `pick::damage`), so other key ranges and other trees are compacted as
+//! usual. A read error may be transient, so the file is tried again after a backoff of its own.
+//!
+//! Compaction cannot make up for the backlog behind a damaged file, so that backlog does not pace writers. If the
+//! picker finds no way around the file, L0 of its tree grows. At [`MAX_BLOCKED_L0_FILES`], writes to that tree fail
+//! with the file's error.
+//!
+//! All state is in memory. After a restart, the first compaction that reads the file sets it aside again.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use crate::base::error::Error;
+use crate::base::filenames::{self, FileKind};
+use crate::base::key::{FileId, NamespaceId};
+use crate::tree::Levels;
+
+/// The time for which a file is set aside at first, and at most.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(600);
+/// The number of L0 files at which a tree that cannot be compacted stops taking writes. Every read searches them all.
+const MAX_BLOCKED_L0_FILES: usize = 200;
+
+/// A file that a compaction failed to read.
+#[derive(Debug)]
+struct Failure {
+    tree: NamespaceId,
+    error: Error,
+    /// Failures in a row.
+    count: u32,
+    /// Whether its backoff is running.
+    is_set_aside: bool,
+}
+
+/// The files of a database that compactions failed to read. The lock is innermost in the lock order.
+#[derive(Debug, Default)]
+pub(crate) struct SetAside {
+    failures: Mutex<BTreeMap<FileId, Failure>>,
+    /// Whether `failures` has entries. Writers read it.
+    has_failures: AtomicBool,
+}
+
+/// The SSTable or blob file of `levels` that `error` names, if that error may last.
+pub(super) fn unreadable_file(error: &Error, levels: &Levels) -> Option<FileId> {
+    let path = match error {
+        Error::Corruption { path, .. } => path,
+        Error::Io(error) if !error.is_out_of_files() && !error.is_out_of_space() => &error.path,
+        _ => return None,
+    };
+    match filenames::parse(path.file_name()?.to_str()?)? {
+        FileKind::Sstable(id) | FileKind::Blob(id) => has_file(levels, id).then_some(id),
+        FileKind::Manifest(_) => None,
+    }
+}
+
+/// Whether `levels` has an SSTable or a blob file with this number.
+pub(super) fn has_file(levels: &Levels, id: FileId) -> bool {
+    levels.blob(id).is_some() || levels.all_files().any(|(_, file)| file.meta.id == id)
+}
+
+impl SetAside {
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
+        !self.has_failures.load(Ordering::Relaxed)
+    }
+
+    /// Sets a file aside, and returns for how long. The caller must then call [`Self::try_again`].
+    pub(super) fn add(&self, tree: NamespaceId, file: FileId, error: &Error) -> Duration {
+        let mut failures = self.failures.lock();
+        let before = failures.get(&file).map_or(0, |failure| failure.count);
+        let failure = Failure {
+            tree,
+            error: error.duplicate(),
+            count: before.saturating_add(1),
+            is_set_aside: true,
+        };
+        failures.insert(file, failure);
+        self.has_failures.store(true, Ordering::Relaxed);
+        let doubled = INITIAL_BACKOFF.saturating_mul(2u32.saturating_pow(before));
+        doubled.min(MAX_BACKOFF)
+    }
+
+    /// Ends the backoff of a file.
+    pub(super) fn try_again(&self, file: FileId) {
+        if let Some(failure) = self.failures.lock().get_mut(&file) {
+            failure.is_set_aside = false;
+        }
+    }
+
+    /// Forgets the files that are no longer in use. If `is_idle`, no compaction is running or due, so it also forgets
+    /// those whose backoff has ended.
+    pub(super) fn forget_settled(
+        &self,
+        is_idle: bool,
+        is_in_use: impl Fn(NamespaceId, FileId) -> bool,
+    ) {
+        let mut failures = self.failures.lock();
+        failures.retain(|file, failure| {
+            (failure.is_set_aside || !is_idle) && is_in_use(failure.tree, *file)
+        });
+        self.has_failures
+            .store(!failures.is_empty(), Ordering::Relaxed);
+    }
+
+    /// The files of a tree that compactions must not read now, in ascending order.
+    pub(super) fn files_of(&self, tree: NamespaceId) -> Vec<FileId> {
+        let failures = self.failures.lock();
+        let of_tree = failures
+            .iter()
+            .filter(|(_, failure)| failure.tree == tree && failure.is_set_aside);
+        of_tree.map(|(file, _)| *file).collect()
+    }
+
+    /// The error of one of the files.
+    pub(crate) fn error(&self) -> Option<Error> {
+        let failures = self.failures.lock();
+        let failure = failures.values().next()?;
+        Some(failure.error.duplicate())
+    }
+
+    /// Whether one of the SSTables of `levels` could not be read.
+    pub(crate) fn has_table_of(&self, levels: &Levels) -> bool {
+        if self.is_empty() {
+            return false;
+        }
+        let failures = self.failures.lock();
+        let mut files = levels.all_files();
+        files.any(|(_, file)| failures.contains_key(&file.meta.id))
+    }
+
+    /// The error of a file that may keep L0 from being compacted. That is a file in L0 or L1, because there is no level
+    /// above those that L0 could be compacted into.
+    pub(crate) fn obstacle_in(&self, levels: &Levels) -> Option<Error> {
+        if self.is_empty() {
+            return None;
+        }
+        let failures = self.failures.lock();
+        let mut files = levels.files(0).iter().chain(levels.files(1));
+        let failure = files.find_map(|file| failures.get(&file.meta.id))?;
+        Some(failure.error.duplicate())
+    }
+
+    /// The error for writes to a tree with these levels, if it cannot take more.
+    pub(crate) fn write_error(&self, levels: &Levels) -> Option<Error> {
+        if levels.files(0).len() < MAX_BLOCKED_L0_FILES {
+            return None;
+        }
+        self.obstacle_in(levels)
+    }
+}
