@@ -2,21 +2,18 @@
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
+use crate::accept::{AcceptBackoff, PendingConnections};
 use crate::callers::Caller;
 use crate::frame::Kind;
 use crate::handshake::{Reason, Refusal};
 use crate::incoming::{self, MAX_PENDING_HANDSHAKES};
 use crate::options::{PeerError, PeerOptions};
-
-/// The pause after a failed `accept`.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// The listener of a node without an ID. Dropping it frees the address.
 #[derive(Debug)]
@@ -43,16 +40,20 @@ impl Doorbell {
     pub async fn answer(self, text: &str, report: impl Fn(Caller) + Sync) -> Infallible {
         let refusal = Refusal::new(Reason::Cluster, text);
         let mut calls = FuturesUnordered::new();
+        let mut pending = PendingConnections::new(MAX_PENDING_HANDSHAKES);
+        let mut backoff = AcceptBackoff::default();
         loop {
             tokio::select! {
-                accepted = self.listener.accept(), if calls.len() < MAX_PENDING_HANDSHAKES => match accepted {
+                // Close the connections that have made way before accepting more.
+                biased;
+                Some(_) = calls.next() => {}
+                accepted = self.listener.accept() => match accepted {
                     Ok((stream, from)) => {
                         let call = self.refuse(stream, from, &refusal, &report);
-                        calls.push(timeout(self.options.handshake_timeout, call));
+                        calls.push(pending.admit(timeout(self.options.handshake_timeout, call)));
                     }
-                    Err(_) => sleep(ACCEPT_PAUSE).await,
+                    Err(error) => backoff.after(&error).await,
                 },
-                Some(_) = calls.next() => {}
             }
         }
     }

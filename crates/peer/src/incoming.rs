@@ -1,7 +1,8 @@
 //! Incoming peer connections.
 //!
 //! 1. A new connection must complete the TLS handshake and send its hello within [`PeerOptions::handshake_timeout`].
-//!    Pending handshakes have their own small limit, so silent clients cannot use up the connection limit.
+//!    Pending handshakes have their own small limit, at which the oldest is closed. So silent clients can neither use
+//!    up the connection limit nor keep a node out.
 //! 2. The hello must have this cluster's ID, this node as its target, the incarnation recorded for the caller, and a
 //!    common protocol version. Otherwise the node sends a refusal and closes the connection.
 //! 3. Requests are passed to the [`Handler`] in arrival order: each is polled once before the next one starts.
@@ -48,9 +49,10 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Notify, Semaphore, watch};
-use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep, timeout};
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval, timeout};
 
+use crate::accept::{AcceptBackoff, PendingConnections};
 use crate::callers::{self, Callers};
 use crate::frame::{Frame, Kind};
 use crate::handshake::{
@@ -190,7 +192,8 @@ impl Listener {
             last_refusal_warning: Mutex::default(),
             closed: self.closed.clone(),
         });
-        let handshake_permits = Arc::new(Semaphore::new(MAX_PENDING_HANDSHAKES));
+        let mut handshakes = PendingConnections::new(MAX_PENDING_HANDSHAKES);
+        let mut backoff = AcceptBackoff::default();
         let mut closed = self.closed;
         let mut last_warning: Option<Instant> = None;
         loop {
@@ -201,25 +204,27 @@ impl Listener {
             let (stream, from) = match accepted {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    // Most likely out of file descriptors. Retry until one is freed.
                     if last_warning.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
                         last_warning = Some(Instant::now());
                         tracing::warn!(%error, "cannot accept peer connections; retrying");
                     }
-                    sleep(Duration::from_millis(50)).await;
+                    backoff.after(&error).await;
                     continue;
                 }
             };
-            let Ok(permit) = Arc::clone(&handshake_permits).try_acquire_owned() else {
-                let why = format!("too many pending handshakes (limit {MAX_PENDING_HANDSHAKES})");
-                acceptor.log_refusal(from, &why);
-                continue;
+            let time_limit = acceptor.options.handshake_timeout;
+            let handshake = {
+                let acceptor = Arc::clone(&acceptor);
+                async move { timeout(time_limit, acceptor.handshake(stream, from)).await }
             };
+            let handshake = handshakes.admit(handshake);
             let acceptor = Arc::clone(&acceptor);
             tokio::spawn(async move {
-                let time_limit = acceptor.options.handshake_timeout;
-                let handshake = timeout(time_limit, acceptor.handshake(stream, from)).await;
-                drop(permit);
+                let Some(handshake) = handshake.await else {
+                    let why =
+                        format!("too many pending handshakes (limit {MAX_PENDING_HANDSHAKES})");
+                    return acceptor.log_refusal(from, &why);
+                };
                 let timed_out = |_| Err(format!("no hello within {} ms", time_limit.as_millis()));
                 match handshake.unwrap_or_else(timed_out) {
                     Ok(connection) => acceptor.serve_connection(connection, from).await,

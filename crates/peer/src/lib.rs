@@ -29,12 +29,13 @@
 //! The caller pings each connection and closes it after [`PeerOptions::read_timeout`] without traffic. This detects a
 //! peer that went away without closing its socket, for example after a power failure.
 //!
-//! Module order, bottom first (a module uses only modules before it in this list): `frame`, `handshake`,
+//! Module order, bottom first (a module uses only modules before it in this list): `accept`, `frame`, `handshake`,
 //! `shard_link`, `callers`, `stats`, `incarnations`, `address_book`, `resolver`, `versions`, `tls`, `options`, `wire`,
 //! `outgoing`, `incoming`, `votes`, `doorbell`, `peers`.
 
 #![deny(missing_docs)]
 
+mod accept;
 mod address_book;
 mod callers;
 mod doorbell;
@@ -53,6 +54,7 @@ mod versions;
 mod votes;
 mod wire;
 
+pub use crate::accept::{AcceptBackoff, PendingConnections};
 pub use crate::callers::{Caller, NO_NODE};
 pub use crate::doorbell::Doorbell;
 pub use crate::handshake::ClusterId;

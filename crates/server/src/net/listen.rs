@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use firn_peer::AcceptBackoff;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
@@ -21,8 +22,6 @@ use crate::telemetry::metrics::Metrics;
 const RESERVED_DESCRIPTORS: u64 = 32;
 /// Minimum interval between log lines about `accept` errors.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
-/// Delay after an `accept` error, during which descriptors may be freed.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// Idle time before TCP keepalive probes start, as in Redis.
 const KEEPALIVE: Duration = Duration::from_secs(300);
 /// Maximum number of clients being sent the "too many connections" error at once. Further ones are just closed.
@@ -49,6 +48,7 @@ pub(crate) struct AcceptErrors {
     /// Errors since the last log line.
     unlogged: u64,
     logged_at: Option<Instant>,
+    backoff: AcceptBackoff,
 }
 
 impl AcceptErrors {
@@ -63,13 +63,7 @@ impl AcceptErrors {
             let failures = std::mem::take(&mut self.unlogged);
             tracing::warn!(%error, failures, "cannot accept connections; trying again");
         }
-        // If only this client disconnected while queued, accept the next one at once.
-        if !matches!(
-            error.kind(),
-            io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset
-        ) {
-            tokio::time::sleep(ACCEPT_BACKOFF).await;
-        }
+        self.backoff.after(error).await;
     }
 }
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use firn_api::code::Code;
-use firn_peer::Tls;
+use firn_peer::{PendingConnections, Tls};
 use firn_service::error::{Error, Result};
 use futures_util::future::BoxFuture;
 use http::StatusCode;
@@ -24,7 +24,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
-use tokio::sync::{Notify, Semaphore, oneshot};
+use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep, timeout};
 
 use crate::config::Config;
@@ -41,7 +41,7 @@ use crate::telemetry::metrics;
 
 /// How long a start may take before the server listens.
 const QUICK_START: Duration = Duration::from_secs(1);
-/// Maximum number of concurrent connections.
+/// Maximum number of concurrent connections. The oldest makes way for a new one.
 const MAX_CONNECTIONS: usize = 64;
 /// Maximum lifetime of a connection.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -141,7 +141,7 @@ impl EarlyHttp {
 
     /// Serves connections for as long as the future is polled.
     pub(super) async fn serve(self: &Arc<Self>, listener: &TcpListener) -> Infallible {
-        let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+        let mut connections = PendingConnections::new(MAX_CONNECTIONS);
         let mut failures = AcceptErrors::default();
         loop {
             let stream = match listener.accept().await {
@@ -151,12 +151,9 @@ impl EarlyHttp {
                     continue;
                 }
             };
-            let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
-                continue;
-            };
             let this = Arc::clone(self);
             let handshake = Arc::clone(&self.handshake);
-            tokio::spawn(async move {
+            tokio::spawn(connections.admit(async move {
                 let answer = move |request| {
                     let this = Arc::clone(&this);
                     async move { Ok::<_, Infallible>(this.reply(request).await) }
@@ -172,8 +169,7 @@ impl EarlyHttp {
                 };
                 // A client that disconnected or timed out will retry.
                 let _ = timeout(CONNECTION_TIMEOUT, serve).await;
-                drop(permit);
-            });
+            }));
         }
     }
 
