@@ -149,6 +149,14 @@ groups:
           summary: "{{ or $labels.pod $labels.instance }} rejects writes: its disk is full"
           description: "Add disk space or delete data. Deletes still work and free space after compaction."
 
+      - alert: FirnDiskSlow
+        expr: firn_disk_slow == 1
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "The disk of {{ or $labels.pod $labels.instance }} has stalled or is far too slow"
+          description: "The server is not ready, and a cluster works without it. Check the volume and its limits. It recovers by itself."
+
       - alert: FirnLogFailed
         expr: firn_log_poisoned == 1
         labels: {severity: page}
@@ -163,7 +171,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ or $labels.pod $labels.instance }} cannot flush or compact"
-          description: "`/readyz?verbose` on the node shows the error. Writes will stall unless it is fixed."
+          description: "`/readyz?verbose` on the node shows the error, and writes will stall unless it is fixed. If the node is ready, one file is unreadable: run `firn verify`."
 
       - alert: FirnTaskFailing
         expr: firn_task_failing_seconds > 300 unless firn_task_stuck == 1

@@ -84,7 +84,7 @@ tests:
           - exp_labels: {severity: page, job: firn, instance: a}
             exp_annotations:
               summary: "a cannot flush or compact"
-              description: "`/readyz?verbose` on the node shows the error. Writes will stall unless it is fixed."
+              description: "`/readyz?verbose` on the node shows the error, and writes will stall unless it is fixed. If the node is ready, one file is unreadable: run `firn verify`."
 
   # All nodes fail after 1 minute. After 6 minutes the job has no targets.
   - interval: 5s
@@ -157,6 +157,20 @@ tests:
             exp_annotations:
               summary: "a rejects writes: its disk is full"
               description: "Add disk space or delete data. Deletes still work and free space after compaction."
+
+  # One disk is slow for half a minute, and later for five.
+  - interval: 15s
+    input_series:
+      - {series: 'firn_disk_slow{job="firn", instance="a"}', values: '0x4 1x1 0x9 1x20 0x4'}
+    alert_rule_test:
+      - {eval_time: 90s, alertname: FirnDiskSlow}
+      - eval_time: 7m
+        alertname: FirnDiskSlow
+        exp_alerts:
+          - exp_labels: {severity: page, job: firn, instance: a}
+            exp_annotations:
+              summary: "The disk of a has stalled or is far too slow"
+              description: "The server is not ready, and a cluster works without it. Check the volume and its limits. It recovers by itself."
 
   # The backup storage is unreachable for 10 minutes.
   - interval: 30s

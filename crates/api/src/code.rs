@@ -160,7 +160,8 @@ codes! {
         "Report a bug and include the server log from that time.";
     OutcomeUnknown "outcome_unknown" 500 "ERR" Unavailable 3
         "The server, its leader or its disk failed before the write was acknowledged",
-        "The write may or may not have been applied. Read the key, or retry with a condition.";
+        "The write may have been applied, or may still be: a read that does not show it proves nothing. Send it again \
+         with a condition on the version that it was based on.";
     IoError "io_error" 500 "ERR" Internal 4
         "Disk I/O error",
         "Check the server log and the disk.";
@@ -177,7 +178,7 @@ codes! {
         "The server is starting or shutting down",
         "Retry after the Retry-After delay, or on another node.";
     NoLeader "no_leader" 503 "CLUSTERDOWN" Unavailable 3
-        "The cluster has no leader with a quorum",
+        "The cluster has no leader with a quorum, or this node cannot keep up with it",
         "Retry after the Retry-After delay, or on another node. Nothing was written.";
     NotLeader "not_leader" 503 "TRYAGAIN" Unavailable 3
         "This node is not the leader",
@@ -195,7 +196,8 @@ codes! {
          acknowledged write is lost.";
     DeadlineExceeded "deadline_exceeded" 504 "ERR" DeadlineExceeded 3
         "The request deadline was exceeded",
-        "Increase the timeout. A write may still have been applied: read the key, or retry with a condition.";
+        "Increase the timeout. A write may have been applied, or may still be: a read that does not show it proves \
+         nothing. Send it again with a condition on the version that it was based on.";
     DiskFull "disk_full" 507 "OOM" ResourceExhausted 4
         "The disk is full",
         "Delete data or add disk space. Deletes are still accepted, and writes resume automatically.";

@@ -32,6 +32,8 @@ pub struct Origin {
     pub max_wait: Option<Duration>,
     /// Whether to forward the request instead, once another node is the leader.
     pub prefers_leader: bool,
+    /// Whether another node sent the request to this one as the leader.
+    pub is_from_other_node: bool,
     /// Whether a node of another shard sent the request.
     pub is_from_other_shard: bool,
     /// Whether the request is a retry that must not run, and only learns or prevents the effect of the earlier try.
@@ -72,6 +74,7 @@ impl Redis {
             is_fresh: request.is_fresh || request.is_stale,
             is_slow: false,
             waits_since_ms: job.since_ms,
+            is_forwarded: origin.is_from_other_node,
         };
         // A scan would otherwise run twice, before and after a read barrier.
         let needs_barrier =

@@ -30,6 +30,8 @@ pub enum Error {
     Delayed,
     /// Too many nodes have full disks. Nothing was written. Deletes are still accepted and free space.
     DiskFull,
+    /// The disk that the text names is slow or has stopped. Nothing was written. Retry through another node, or later.
+    SlowDisk(String),
     /// Another node sent an invalid response.
     Protocol(String),
     /// An I/O error or a corrupt file. If it occurs while opening, nothing was changed. If it occurs later, the node
@@ -59,6 +61,7 @@ impl fmt::Display for Error {
                 "the disks of too many nodes are full: puts are refused until space is freed; \
                  deletes are still accepted",
             ),
+            Self::SlowDisk(detail) => write!(f, "{detail}; nothing was written"),
             Self::Protocol(detail) => write!(f, "unexpected response from another node: {detail}"),
             Self::Io(error) => error.fmt(f),
             Self::Engine(error) => error.fmt(f),

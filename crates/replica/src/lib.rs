@@ -89,7 +89,7 @@ pub mod wire;
 
 pub use crate::command::Write;
 pub use crate::error::{Error, Result};
-pub use crate::node::{Node, NodeEnv, NodeOptions, NodeStats, NodeThread, Timing};
+pub use crate::node::{DiskHealth, Node, NodeEnv, NodeOptions, NodeStats, NodeThread, Timing};
 pub use crate::outcome::Outcome;
 pub use crate::replicator::{
     MemberChange, ReadLevel, ReadPoint, Replicator, Role, Status, Written,

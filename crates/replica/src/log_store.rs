@@ -19,10 +19,9 @@
 //!
 //! Votes and entries share one log, so the durable records are always a prefix of those appended. In particular, an
 //! entry never becomes durable before the vote that allowed it. [`LogStore::append`] and [`LogStore::save_vote`] return
-//! immediately, with the entries readable but not yet durable, and run their callbacks after a sync. One sync runs at a
-//! time, in the background, and covers everything appended during the previous one. Each group thus costs one write and
-//! at most one sync. Large appends, and appends that find no space, are also written in the background (see
-//! `write_queue`).
+//! immediately, with the entries readable but not yet durable, and run their callbacks after a sync. Records are
+//! written and synced in the background (see `write_queue`). One sync runs at a time, and covers everything appended
+//! during the previous one.
 //!
 //! # Purge
 //!
@@ -36,10 +35,11 @@
 //!
 //! # Recovery
 //!
-//! [`LogStore::open`] reads all remaining segments. It rejects a log that is corrupt anywhere but in a torn tail, has a
-//! gap, belongs to another node or group, or ends before the state machine's flushed position. Such a node must not
-//! vote, and has to rejoin with a new ID. If a corrupt record is found at run time, a marker is appended, so that
-//! recovery does not mistake a corrupt last record for a torn tail.
+//! [`LogStore::open`] reads the segments that the state machine needs, and little of the older ones (see `recovery`).
+//! It rejects a log in which it finds corruption other than a torn tail, or that has a gap, belongs to another node or
+//! group, or ends before the state machine's flushed position. Such a node must not vote, and has to rejoin with a new
+//! ID. If a corrupt record is found at run time, a marker is appended, so that recovery does not mistake a corrupt last
+//! record for a torn tail.
 //!
 //! # Memory
 //!
@@ -50,27 +50,28 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
-use bytes::Bytes;
 use firn_io::Env;
-use firn_io::codec::{Reader, put_u32, put_varint_u64};
+use firn_io::codec::{put_u32, put_varint_u64};
 use firn_io::exec::Priority;
-use firn_io::wal::{self, Log, LogOptions, Lookup, Lsn};
+use firn_io::wal::{self, Log, Lookup, Lsn};
 use parking_lot::Mutex;
 
-use crate::codec::{decode_all, get_option, put_option};
+use crate::codec::put_option;
 use crate::error::{Error, Result};
 use crate::log_store::index::{Index, Slot};
-use crate::log_store::write_queue::{AfterWrite, Record, RecordBatch, WriteQueue, fail_callbacks};
+use crate::log_store::recovery::{Recovered, recover};
+use crate::log_store::write_queue::{
+    AfterWrite, Record, RecordBatch, Waiter, WriteQueue, fail_callbacks,
+};
 use crate::planted::{self, Bug};
 use crate::types::{Entry, GROUP, LogId, NodeId, Vote};
 
 mod index;
+mod recovery;
 mod write_queue;
-
-/// Number of released segments to keep for reuse. A purge releases several at once.
-const SPARE_SEGMENTS: usize = 4;
 
 /// Record kinds. **Stored on disk: never change these values.**
 pub(crate) const RECORD_ENTRY: u8 = 16;
@@ -99,17 +100,17 @@ pub struct LogStoreOptions {
     pub mapped: bool,
     /// Size of the cache of the newest entries, in bytes.
     pub cache_bytes: usize,
-    /// Appends larger than this many bytes are written in the background, as are those that need a new segment.
-    pub inline_bytes: usize,
+    /// Number of released segments to keep for reuse. A purge releases several at once.
+    pub spare_segments: usize,
 }
 
 impl Default for LogStoreOptions {
     fn default() -> Self {
         Self {
-            segment_bytes: 64 << 20,
+            segment_bytes: 16 << 20,
             mapped: true,
             cache_bytes: 64 << 20,
-            inline_bytes: 256 << 10,
+            spare_segments: 4,
         }
     }
 }
@@ -119,7 +120,7 @@ struct Inner {
     /// Whether the commit mark in memory is newer than the one in the log.
     is_commit_mark_dirty: bool,
     /// Callbacks that wait for a sync, in log order.
-    waiting: VecDeque<(Lsn, SyncCallback)>,
+    waiting: VecDeque<Waiter>,
     /// Records that wait to be written.
     write_queue: WriteQueue,
 }
@@ -130,16 +131,14 @@ struct Shared {
     node: NodeId,
     log: Log,
     segment_bytes: u64,
-    /// Appends larger than this are written in the background.
-    inline_bytes: u64,
     /// Held while draining the write queue.
     writing: Mutex<()>,
     inner: Mutex<Inner>,
     /// Reads entries that are not cached.
     lookup: Mutex<Lookup>,
     committed: Committed,
-    /// Cached WAL statistics, returned while a background write is in progress.
-    stats: Mutex<wal::LogStats>,
+    /// The last value that [`LogStore::set_disk_full`] has passed on.
+    is_disk_full: AtomicBool,
 }
 
 /// The last committed entry, readable without taking the log's lock.
@@ -174,114 +173,6 @@ impl fmt::Debug for LogStore {
     }
 }
 
-/// Rebuilds the index from the records during recovery.
-struct Replay<'a> {
-    dir: &'a Path,
-    node: NodeId,
-    index: Index,
-    has_state: bool,
-}
-
-impl Replay<'_> {
-    fn damaged(&self, record: &wal::Record<'_>, detail: impl fmt::Display) -> Error {
-        let detail = format!("log record at {}: {detail}", record.start);
-        firn_io::Error::corruption(self.dir, u64::from(record.start.offset()), detail).into()
-    }
-
-    fn apply_record(&mut self, record: &wal::Record<'_>) -> Result<()> {
-        match record.kind {
-            RECORD_ENTRY => {
-                let bytes = Bytes::copy_from_slice(record.payload);
-                let entry = Entry::decode(&bytes).map_err(|e| self.damaged(record, e))?;
-                let index = entry.id.index;
-                // The first entry may have any index, because a purged log can start with already purged entries.
-                let wanted = self.index.next();
-                if !self.index.slots.is_empty() && wanted != Some(index) {
-                    let detail = format!("found entry {index}, expected entry {wanted:?}");
-                    return Err(self.damaged(record, detail));
-                }
-                let len = record.payload.len() as u32;
-                self.index.push(entry, record.start, len);
-            }
-            RECORD_STATE => {
-                let (node, vote, committed, purged) =
-                    decode_all("state record", record.payload, |r| {
-                        header(r)?;
-                        let node = r.varint_u64()?;
-                        let vote = get_option(r, Vote::get)?;
-                        let committed = get_option(r, LogId::get)?;
-                        Some((node, vote, committed, get_option(r, LogId::get)?))
-                    })
-                    .map_err(|e| self.damaged(record, e))?;
-                if node != self.node {
-                    let detail = format!(
-                        "{}: the log belongs to node {node}, not to node {}",
-                        self.dir.display(),
-                        self.node
-                    );
-                    return Err(Error::InvalidArgument(detail));
-                }
-                self.has_state = true;
-                self.index.vote = vote;
-                self.index.committed = committed;
-                if let Some(purged) = purged {
-                    self.index.purge(purged);
-                }
-            }
-            RECORD_TRUNCATE => {
-                let keep = decode_all("truncate record", record.payload, |r| {
-                    header(r)?;
-                    get_option(r, |r| r.varint_u64().filter(|&index| index < u64::MAX))
-                })
-                .map_err(|e| self.damaged(record, e))?;
-                self.index.truncate(keep);
-            }
-            kind => {
-                let detail = format!("record kind {kind} is not supported by this build");
-                return Err(self.damaged(record, detail));
-            }
-        }
-        Ok(())
-    }
-
-    /// Runs the checks that need the whole log.
-    fn finish(mut self, applied: Option<LogId>) -> Result<(Index, bool)> {
-        let damaged = |detail: String| Error::from(firn_io::Error::corruption(self.dir, 0, detail));
-        if let (Some(purged), false) = (self.index.purged, self.index.slots.is_empty())
-            && self.index.first > purged.index + 1
-        {
-            let first = self.index.first;
-            return Err(damaged(format!(
-                "the log starts at entry {first}, but was only purged up to {purged}"
-            )));
-        }
-        if self.index.purged.is_none() && !self.index.slots.is_empty() && !self.has_state {
-            return Err(damaged("the log has entries but no state record".into()));
-        }
-        let last = self.index.last();
-        if let Some(applied) = applied
-            && last.is_none_or(|last| last.index < applied.index)
-        {
-            return Err(damaged(match last {
-                Some(last) => format!(
-                    "the log ends at {last}, but entries up to {applied} are in the data files: \
-                     the log was lost or is an older copy"
-                ),
-                None => {
-                    format!("the log is empty, but entries up to {applied} are in the data files")
-                }
-            }));
-        }
-        self.index.committed = self.index.committed.min(last);
-        Ok((self.index, self.has_state))
-    }
-}
-
-/// Reads a record's version and group. Returns `None` if either is unknown.
-fn header(r: &mut Reader<'_>) -> Option<()> {
-    (r.u8()? == RECORD_VERSION && r.u32()? == GROUP).then_some(())
-}
-
 impl LogStore {
     /// Opens or creates the log of `node` in `dir`. `applied` is the state machine's flushed position. The executor of
     /// `env` runs the syncs, so give the log its own to keep other work from delaying them.
@@ -296,25 +187,12 @@ impl LogStore {
         applied: Option<LogId>,
         options: &LogStoreOptions,
     ) -> Result<Self> {
-        let mut replay = Replay {
-            dir,
-            node,
-            index: Index::new(options.cache_bytes),
-            has_state: false,
-        };
-        // Validate with a read-only scan before modifying anything on disk.
-        if env.fs.exists(dir)? {
-            wal::reader::scan(&*env.fs, dir, None, |record| replay.apply_record(&record))?;
-        }
-        let (index, has_state) = replay.finish(applied)?;
-        let log_options = LogOptions {
-            segment_bytes: options.segment_bytes,
-            mapped: options.mapped,
-            spare_segments_synced: SPARE_SEGMENTS,
-            ..LogOptions::default()
-        };
-        env.fs.create_dir_durable(dir)?;
-        let (log, _) = Log::open::<Error>(env.clone(), dir, log_options, |_| Ok(()))?;
+        let Recovered {
+            index,
+            has_state,
+            log,
+        } = recover(&env, dir, node, applied, options)?;
+        let (log, _) = log.open()?;
         if !has_state {
             // Record the node ID before any entry.
             let state = index.encode_state(node);
@@ -337,10 +215,9 @@ impl LogStore {
                 env,
                 dir: dir.to_path_buf(),
                 node,
-                stats: Mutex::new(log.stats()),
+                is_disk_full: AtomicBool::new(false),
                 log,
                 segment_bytes: options.segment_bytes,
-                inline_bytes: options.inline_bytes as u64,
                 writing: Mutex::default(),
             }),
         };
@@ -369,14 +246,24 @@ impl LogStore {
         (inner.index.purged, inner.index.last())
     }
 
-    /// Statistics of the underlying WAL. Does not block: returns the previous values during a background write.
+    /// Statistics of the underlying WAL. Does not wait for the disk.
     pub fn stats(&self) -> wal::LogStats {
-        let is_writing = self.shared.inner.lock().write_queue.is_writing();
-        let mut cached = self.shared.stats.lock();
-        if !is_writing {
-            *cached = self.shared.log.stats();
-        }
-        *cached
+        self.shared.log.stats()
+    }
+
+    /// How long the oldest record that is not durable has been waiting. A wait for disk space does not count.
+    pub fn waiting_time(&self) -> Duration {
+        let inner = self.shared.inner.lock();
+        let unsynced_since = inner.waiting.front().map(|waiter| waiter.since);
+        let Some(since) = unsynced_since.or(inner.write_queue.unwritten_since()) else {
+            return Duration::ZERO;
+        };
+        self.shared.env.clock.monotonic().saturating_sub(since)
+    }
+
+    /// The longest wait of a record that has become durable since the last call.
+    pub fn take_longest_wait(&self) -> Duration {
+        std::mem::take(&mut self.shared.inner.lock().write_queue.longest_wait)
     }
 
     /// Whether appended records are waiting for disk space.
@@ -394,7 +281,12 @@ impl LogStore {
 
     /// Tells the log whether the disk is full. See [`Log::set_scarce`].
     pub fn set_disk_full(&self, is_full: bool) -> firn_io::Result<()> {
-        self.shared.log.set_scarce(is_full)
+        // The call waits for a segment that is being prepared, so it is made only if it can change something.
+        let was_full = self.shared.is_disk_full.swap(is_full, Ordering::Relaxed);
+        if is_full || was_full {
+            self.shared.log.set_scarce(is_full)?;
+        }
+        Ok(())
     }
 
     /// How many times the log has found no space for a new segment.
@@ -536,7 +428,13 @@ impl LogStore {
     /// Returns the existing entries in `start..end`, in order. Stops at about `max_bytes`, but returns at least one
     /// entry if there is one.
     pub fn entries(&self, start: u64, end: u64, max_bytes: usize) -> Result<Vec<Entry>> {
-        let found = self.shared.inner.lock().find(start, end, max_bytes);
+        let found = loop {
+            let found = self.shared.inner.lock().find(start, end, max_bytes);
+            match found.iter().find_map(EntryLocation::unread_segment) {
+                Some(segment) => self.shared.locate_entries(segment)?,
+                None => break found,
+            }
+        };
         let mut entries = Vec::with_capacity(found.len());
         for found in found {
             match found {
@@ -559,21 +457,33 @@ impl LogStore {
         Ok(entries)
     }
 
-    /// The number of bytes that [`Self::entries`] would read from disk for these arguments.
-    pub fn bytes_to_read(&self, start: u64, end: u64, max_bytes: usize) -> u64 {
-        let index = &self.shared.inner.lock().index;
-        let (mut bytes, mut to_read) = (0, 0);
-        for at in start.max(index.first)..end {
-            let Some(slot) = index.slot(at) else { break };
-            if bytes > 0 && bytes + slot.len as usize > max_bytes {
-                break;
-            }
-            bytes += slot.len as usize;
-            if index.cached(at).is_none() {
-                to_read += u64::from(slot.len);
-            }
+    /// Like [`Self::entries`], but returns `None` if that would read from disk.
+    pub(crate) fn cached_entries(
+        &self,
+        start: u64,
+        end: u64,
+        max_bytes: usize,
+    ) -> Option<Vec<Entry>> {
+        let found = self.shared.inner.lock().find(start, end, max_bytes);
+        let cached = found.into_iter().map(|found| match found {
+            EntryLocation::Cached(entry) => Some(entry),
+            EntryLocation::At(..) => None,
+        });
+        cached.collect()
+    }
+
+    /// The last entry of each term between the indexes `first` and `last`.
+    pub(crate) fn term_ends(&self, first: u64, last: u64) -> Vec<LogId> {
+        let slots = &self.shared.inner.lock().index;
+        let mut ends: Vec<LogId> = Vec::new();
+        for index in first..=last {
+            let Some(term) = slots.slot(index).map(|slot| slot.term) else {
+                continue;
+            };
+            ends.pop_if(|end| end.term == term);
+            ends.push(LogId { term, index });
         }
-        to_read
+        ends
     }
 
     /// Whether the log contains this entry or has purged its index.
@@ -651,6 +561,15 @@ enum EntryLocation {
     At(LogId, Slot),
 }
 
+impl EntryLocation {
+    fn unread_segment(&self) -> Option<u32> {
+        match self {
+            Self::Cached(_) => None,
+            Self::At(_, slot) => slot.unread_segment(),
+        }
+    }
+}
+
 /// Returns `flushed` unchanged, unless [`Bug::EarlyAck`] is enabled, which runs it immediately.
 fn maybe_ack_early(flushed: SyncCallback) -> SyncCallback {
     if planted::is(Bug::EarlyAck) {
@@ -665,8 +584,11 @@ fn wal_entry<'a>(kind: u8, parts: &'a [&'a [u8]]) -> wal::Entry<'a> {
 }
 
 impl Inner {
-    fn take_until(&mut self, synced: Lsn) -> Vec<(Lsn, SyncCallback)> {
-        let ready = self.waiting.iter().take_while(|(lsn, _)| *lsn <= synced);
+    fn take_until(&mut self, synced: Lsn) -> Vec<Waiter> {
+        let ready = self
+            .waiting
+            .iter()
+            .take_while(|waiter| waiter.end <= synced);
         let count = ready.count();
         self.waiting.drain(..count).collect()
     }
@@ -771,12 +693,19 @@ impl Shared {
     fn synced(&self, result: firn_io::Result<Lsn>) {
         match result {
             Ok(synced) => {
-                let ready = {
-                    let mut inner = self.inner.lock();
-                    inner.write_queue.durable = synced;
-                    inner.take_until(synced)
-                };
-                ready.into_iter().for_each(|(_, flushed)| flushed(Ok(())));
+                let now = self.env.clock.monotonic();
+                let mut inner = self.inner.lock();
+                let ready = inner.take_until(synced);
+                let write_queue = &mut inner.write_queue;
+                write_queue.durable = synced;
+                if let Some(oldest) = ready.first() {
+                    let waited = now.saturating_sub(oldest.since);
+                    write_queue.longest_wait = write_queue.longest_wait.max(waited);
+                }
+                drop(inner);
+                for waiter in ready {
+                    (waiter.flushed)(Ok(()));
+                }
             }
             Err(error) => {
                 let waiting = self.inner.lock().fail(&error);

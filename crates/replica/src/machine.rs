@@ -43,7 +43,7 @@ use firn_engine::version::set::VersionSet;
 use firn_engine::{Applier, Db, ExternalLog, Options, ScanOptions, formats, verify_dir};
 use firn_io::Env;
 use firn_io::codec::put_u8;
-use firn_io::exec::Priority;
+use firn_io::exec::{Executor, Priority};
 use firn_io::fs::{Fs, copy};
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, oneshot};
@@ -584,10 +584,28 @@ impl StateMachine {
         })
     }
 
-    /// Like [`StateMachine::apply`], but uses a background thread for an entry that is large or needs the disk, and
-    /// retries an upgrade on a full disk.
-    pub(crate) async fn apply_async(&self, entry: Entry) -> Result<Vec<Outcome>> {
-        if self.is_slow(&entry) {
+    /// Like [`StateMachine::apply`], but applies a large entry on `compute`, and one that needs the disk on one of the
+    /// engine's threads. Retries an upgrade on a full disk.
+    pub(crate) async fn apply_async(
+        &self,
+        mut entry: Entry,
+        compute: &dyn Executor,
+    ) -> Result<Vec<Outcome>> {
+        let is_large =
+            matches!(&entry.payload, Payload::Command(bytes) if bytes.len() > INLINE_BYTES);
+        if is_large {
+            let apply = move |machine: &Self| {
+                if machine.needs_disk(&entry) {
+                    return Ok(Err(entry));
+                }
+                machine.apply(&entry).map(Ok)
+            };
+            entry = match self.run_on(compute, Priority::High, apply).await? {
+                Ok(outcomes) => return Ok(outcomes),
+                Err(entry) => entry,
+            };
+        }
+        if is_large || self.needs_disk(&entry) {
             let apply = move |machine: &Self| {
                 condition_keys::prefetch(&machine.db(), unobserved_conditions(&entry).iter());
                 machine.apply(&entry)
@@ -603,11 +621,8 @@ impl StateMachine {
         }
     }
 
-    /// Whether an entry is large, or has to read a key that is not in memory.
-    fn is_slow(&self, entry: &Entry) -> bool {
-        if matches!(&entry.payload, Payload::Command(bytes) if bytes.len() > INLINE_BYTES) {
-            return true;
-        }
+    /// Whether an entry has to read a key that is not in memory.
+    fn needs_disk(&self, entry: &Entry) -> bool {
         let db = self.shared.db.load();
         let conditions = unobserved_conditions(entry);
         conditions
@@ -620,7 +635,17 @@ impl StateMachine {
         self.shared.opened.lock().applier.must_wait()
     }
 
-    /// Counts time that applying has waited for a flush. `is_new` is set for the first part of a stall.
+    /// Whether the memtables are full, and a flush that has not failed will free them.
+    pub(crate) fn is_waiting_for_flush(&self) -> bool {
+        self.must_wait() && !self.is_out_of_space() && self.flush_error().is_none()
+    }
+
+    /// See [`Applier::sustainable_rate`].
+    pub(crate) fn sustainable_rate(&self) -> Option<u64> {
+        self.shared.opened.lock().applier.sustainable_rate()
+    }
+
+    /// Counts time that writes have waited for the disk. `is_new` is set for the first part of a stall.
     pub(crate) fn record_stall(&self, is_new: bool, waited: std::time::Duration) {
         let (count, micros) = &mut *self.shared.stalls.lock();
         *count += u64::from(is_new);
@@ -889,9 +914,18 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Runs `work` on a background thread and awaits its result.
+    /// Runs `work` on one of the engine's threads and awaits its result.
     async fn in_background<T: Send + 'static>(
         &self,
+        priority: Priority,
+        work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        self.run_on(&*self.shared.env.exec, priority, work).await
+    }
+
+    async fn run_on<T: Send + 'static>(
+        &self,
+        exec: &dyn Executor,
         priority: Priority,
         work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
     ) -> Result<T> {
@@ -901,7 +935,7 @@ impl StateMachine {
             // The caller may be gone if the node is shutting down.
             let _ = sender.send(work(&machine));
         };
-        self.shared.env.exec.submit(priority, Box::new(job));
+        exec.submit(priority, Box::new(job));
         receiver.await.unwrap_or(Err(Error::Closed))
     }
 

@@ -17,11 +17,16 @@
 //! sends each voter a *disk space* request, which announces the largest write that the cluster has disk space for and
 //! asks for the voter's own limit. Older builds refuse both requests as malformed, and are assumed to have space.
 //!
+//! The leader also asks each member how fast its disk is (*disk health*), and tells it how fast the others are. Older
+//! builds refuse that as malformed too, and are assumed to be well.
+//!
 //! A node announces its addresses to all peers at startup (*address update*), and repeats this until the membership has
 //! them.
 //!
 //! Time requests and forwarded writes with TTLs have their own kinds, which need protocol version 2. Older nodes are
 //! sent absolute expiry times instead of TTLs.
+
+use std::time::Duration;
 
 use bytes::Bytes;
 use firn_engine::batch::Ttl;
@@ -49,6 +54,29 @@ const KIND_ADDRESS_UPDATE: u8 = 11;
 const KIND_FORWARD: u8 = 15;
 /// The kind of [`Request::Ping`] and of its answer.
 const KIND_PING: u8 = 16;
+/// The kind of [`Request::DiskHealth`] and of its answer.
+const KIND_DISK_HEALTH: u8 = 17;
+
+/// What a node tells the leader about its disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DiskReport {
+    /// The longest recent wait for the disk. It is sent in whole microseconds.
+    pub delay: Duration,
+    /// Whether the disk is far slower than those of the other nodes.
+    pub is_sick: bool,
+    /// Whether the disk has stopped responding.
+    pub is_stalled: bool,
+    /// The rate of writes that the node can sustain, in bytes per second. `None` while it keeps up.
+    pub sustainable_rate: Option<u64>,
+}
+
+fn put_micros(out: &mut Vec<u8>, time: &Duration) {
+    put_varint_u64(out, u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
+}
+
+fn get_micros(r: &mut Reader<'_>) -> Option<Duration> {
+    r.varint_u64().map(Duration::from_micros)
+}
 
 /// Raft's `AppendEntries` request. Without entries it is a heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -177,6 +205,8 @@ pub enum Request {
     /// Announces the largest write, in bytes, that the cluster has disk space for, and asks for the receiver's own
     /// limit.
     DiskSpace(u64),
+    /// Asks for a [`DiskReport`]. Carries the delay that a quorum has without the receiver, if the leader knows it.
+    DiskHealth(Option<Duration>),
     /// A request of the service layer, usually forwarded to the leader. The bytes are opaque to this crate.
     Forward(Bytes),
     /// Asks whether the node is running. For monitoring only. Older builds refuse it, which shows the same.
@@ -283,6 +313,8 @@ pub enum Response {
     },
     /// Response to [`Request::DiskSpace`]: the largest write, in bytes, that the responder has disk space for.
     DiskSpace(u64),
+    /// Response to [`Request::DiskHealth`].
+    DiskHealth(DiskReport),
     /// Response to [`Request::Forward`]. The bytes are opaque to this crate.
     Forward(Bytes),
     /// Response to [`Request::Ping`]. The bytes are opaque to this crate.
@@ -510,6 +542,11 @@ impl Request {
             }
             Self::ReadIndex => begin(5),
             Self::Ping => begin(KIND_PING),
+            Self::DiskHealth(reference) => {
+                let mut out = begin(KIND_DISK_HEALTH);
+                put_option(&mut out, reference.as_ref(), put_micros);
+                out
+            }
             Self::Propose(writes) if writes.iter().any(|w| !w.ttls().is_empty()) => {
                 let mut out = begin(13);
                 put_writes_with_ttls(&mut out, writes);
@@ -668,6 +705,9 @@ impl Request {
             14 => decode_all(WHAT, body, |r| Some(Self::Time(get_time(r)?))),
             12 => decode_all(WHAT, body, |r| r.varint_u64().map(Self::DiskSpace)),
             KIND_PING => decode_all(WHAT, body, |_| Some(Self::Ping)),
+            KIND_DISK_HEALTH => decode_all(WHAT, body, |r| {
+                get_option(r, get_micros).map(Self::DiskHealth)
+            }),
             KIND_FORWARD => Ok(Self::Forward(bytes.slice_ref(body))),
             _ => Err(DecodeError {
                 what: WHAT,
@@ -831,6 +871,16 @@ impl Response {
                 put_varint_u64(&mut out, *bytes);
                 out
             }
+            Self::DiskHealth(report) => {
+                let mut out = begin(KIND_DISK_HEALTH);
+                put_micros(&mut out, &report.delay);
+                put_bool(&mut out, report.is_sick);
+                put_bool(&mut out, report.is_stalled);
+                put_option(&mut out, report.sustainable_rate.as_ref(), |out, &rate| {
+                    put_varint_u64(out, rate);
+                });
+                out
+            }
             Self::Ping(bytes) => {
                 let mut out = begin(KIND_PING);
                 out.extend_from_slice(bytes);
@@ -909,6 +959,12 @@ impl Response {
                     time_ms: get_time(r)?,
                 },
                 12 => Self::DiskSpace(r.varint_u64()?),
+                KIND_DISK_HEALTH => Self::DiskHealth(DiskReport {
+                    delay: get_micros(r)?,
+                    is_sick: get_bool(r)?,
+                    is_stalled: get_bool(r)?,
+                    sustainable_rate: get_option(r, |r| r.varint_u64())?,
+                }),
                 KIND_PING => Self::Ping(Bytes::copy_from_slice(r.take(r.remaining())?)),
                 KIND_FORWARD => Self::Forward(Bytes::copy_from_slice(r.take(r.remaining())?)),
                 _ => return None,
@@ -1013,6 +1069,7 @@ mod tests {
             of(any::<u64>()).prop_map(Request::Time),
             any::<u64>().prop_map(Request::DiskSpace),
             Just(Request::Ping),
+            any::<Option<u64>>().prop_map(|it| Request::DiskHealth(it.map(Duration::from_micros))),
             vec(any::<u8>(), 0..20).prop_map(|bytes| Request::Forward(bytes.into())),
         ]
     }
@@ -1088,6 +1145,16 @@ mod tests {
             (any::<u64>(), of(any::<u64>()))
                 .prop_map(|(wall_ms, time_ms)| Response::Time { wall_ms, time_ms }),
             any::<u64>().prop_map(Response::DiskSpace),
+            any::<(u64, bool, bool, Option<u64>)>().prop_map(
+                |(micros, is_sick, is_stalled, rate)| {
+                    Response::DiskHealth(DiskReport {
+                        delay: Duration::from_micros(micros),
+                        is_sick,
+                        is_stalled,
+                        sustainable_rate: rate,
+                    })
+                }
+            ),
             vec(any::<u8>(), 0..20).prop_map(|bytes| Response::Ping(bytes.into())),
             vec(any::<u8>(), 0..20).prop_map(|bytes| Response::Forward(bytes.into())),
         ]

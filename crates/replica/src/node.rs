@@ -18,6 +18,8 @@
 //!   completes any membership change that was left in a joint configuration.
 //! * *Time.* Expiry uses the timestamps in entries (see `time`). While values can expire, the leader advances that time
 //!   with empty entries, one per second while there are reads. After a longer gap, a read waits for such an entry.
+//! * *Overload.* While flushes and compactions are behind, writes wait in the leader's queue (see `admission`).
+//! * *Slow disks.* A leader whose disk is far slower than those of a quorum hands over (see `disk_health`).
 //! * *Large writes.* Above 256 KiB, batching, encoding, logging and applying run in the background, so they do not
 //!   delay heartbeats and votes on the node's thread.
 //!
@@ -43,7 +45,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::future::ready;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -64,10 +66,13 @@ use crate::error::{Error, Result};
 use crate::log_store::LogStore;
 use crate::machine::{Snapshot, StateMachine};
 use crate::message::{Refusal, Response};
+use crate::node::disk_health::DiskMonitor;
 use crate::node::disk_space::DiskSpace;
+use crate::node::handover::Handover;
 use crate::node::reads::PendingRead;
 use crate::node::stall_detector::StallDetector;
 use crate::node::writes::{Source, Writes};
+use crate::outcome::Outcome;
 use crate::raft::config::{Types, log_id, membership};
 use crate::raft::machine::RaftMachine;
 use crate::raft::rt::LocalInstant;
@@ -78,12 +83,15 @@ use crate::task_report::TaskReporter;
 use crate::time::ClusterTime;
 use crate::transfer::SnapshotReceiver;
 use crate::transport::{BoxFuture, Peer};
-use crate::types::{Member, NodeId, Vote};
+use crate::types::{LogId, Member, NodeId, Vote};
 
 mod address_update;
+mod admission;
+mod disk_health;
 mod disk_space;
 mod format_version;
 mod forward;
+mod handover;
 mod holds;
 mod maintenance;
 mod members;
@@ -99,6 +107,7 @@ mod time;
 mod validation;
 mod writes;
 
+pub use crate::node::disk_health::{DiskHealth, STALL_TIME};
 pub use crate::node::forward::{CallHandler, WriteGate};
 pub use crate::node::holds::{HoldCost, WriteHold};
 pub use crate::node::options::{NodeEnv, NodeOptions};
@@ -181,7 +190,7 @@ pub struct NodeStats {
     pub writes: u64,
     /// Writes forwarded to the leader.
     pub forwarded: u64,
-    /// Times that applying had to wait for a flush.
+    /// Times that writes had to wait for the disk: for a flush, for their turn under a rate limit, or for a slow log.
     pub stalls: u64,
     /// Total duration of those waits, in microseconds.
     pub stall_micros: u64,
@@ -213,6 +222,8 @@ struct Inner {
     time: ClusterTime,
     clock_offset: Arc<ClockOffset>,
     call_handler: Mutex<Option<CallHandler>>,
+    /// The number of writes and calls of other nodes that this node is serving.
+    forwarded_requests: AtomicUsize,
     /// The check that may delay forwarded writes.
     write_gate: Mutex<Option<WriteGate>>,
     /// Per-peer queues of the calls sent by [`Node::broadcast`].
@@ -233,6 +244,8 @@ struct Inner {
     isolated_term: AtomicU64,
     stall_detector: StallDetector,
     disk_space: DiskSpace,
+    disk_monitor: DiskMonitor,
+    handover: Handover,
     counters: Counters,
     tasks: TaskReporter,
     ping_reply: Mutex<Bytes>,
@@ -328,7 +341,8 @@ impl Node {
     /// The current leader, if it is known and has contact with its quorum.
     pub fn leader_id(&self) -> Option<NodeId> {
         let (term, leader) = self.inner.term_and_leader();
-        leader.filter(|_| !self.inner.is_isolated_in(term))
+        let has_resigned = leader == Some(self.inner.id) && self.inner.has_resigned(term);
+        leader.filter(|_| !self.inner.is_isolated_in(term) && !has_resigned)
     }
 
     /// Whether this node has applied the entry at `index`.
@@ -341,10 +355,9 @@ impl Node {
         match self.inner.machine.watch().wait(index) {
             Some(applied) => {
                 let time_limit = self.inner.options.request_timeout;
-                let waited = timeout(time_limit, applied).await;
-                waited
-                    .map_err(|_| Error::NoQuorum)?
-                    .map_err(|_| Error::Closed)
+                let applied = async { applied.await.map_err(|_| Error::Closed) };
+                let waited = timeout(time_limit, self.inner.unless_sick(applied)).await;
+                waited.unwrap_or_else(|_| Err(self.inner.disk_error().unwrap_or(Error::NoQuorum)))
             }
             None => Ok(()),
         }
@@ -455,6 +468,7 @@ impl Node {
             let mut pause = MIN_BACKOFF;
             loop {
                 *last_error.lock() = None;
+                self.inner.check_can_serve()?;
                 let before = self.inner.term_and_leader();
                 match attempt().await {
                     Err(error @ (Error::NotLeader { .. } | Error::NoQuorum))
@@ -475,11 +489,48 @@ impl Node {
             }
         };
         let result = timeout(self.inner.options.request_timeout, attempts).await;
-        result.unwrap_or_else(|_| Err(last_error.into_inner().unwrap_or(timeout_error)))
+        result.unwrap_or_else(|_| {
+            let error = last_error.into_inner().unwrap_or(timeout_error);
+            Err(match (error, self.inner.disk_error()) {
+                (Error::Unknown(_), Some(Error::SlowDisk(reason))) => Error::Unknown(reason),
+                (_, Some(disk_error)) => disk_error,
+                (error, None) => error,
+            })
+        })
+    }
+
+    /// Like [`Replicator::propose`], for a write that another node has asked this one to make as the leader. It is
+    /// never forwarded: that node may have given up on it by then, and told its client so.
+    pub async fn propose_as_leader(&self, write: Write) -> Result<Written> {
+        let proposed = self.inner.submit(vec![write], Source::Forwarded);
+        let proposed = timeout(self.inner.options.request_timeout, proposed).await;
+        written(proposed.unwrap_or_else(|_| Err(Error::Unknown("timed out".into())))?)
     }
 }
 
+/// The result of a single write.
+fn written((id, outcomes): (LogId, Vec<Outcome>)) -> Result<Written> {
+    let outcome = outcomes.into_iter().next();
+    let outcome = outcome.ok_or(Error::Protocol("the write returned no outcome".into()))?;
+    Ok(Written { id, outcome })
+}
+
 impl Inner {
+    fn monotonic(&self) -> Duration {
+        self.node_env.env.clock.monotonic()
+    }
+
+    /// Waits for `work`, which must write nothing, unless this node turns out to be too sick to finish it.
+    async fn unless_sick<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
+        let mut work = std::pin::pin!(work);
+        loop {
+            match timeout(self.options.timing.election_max, &mut work).await {
+                Ok(result) => return result,
+                Err(_) => self.check_can_serve()?,
+            }
+        }
+    }
+
     /// Runs a task on the node's thread.
     fn spawn<T: Send + 'static>(
         &self,
@@ -499,6 +550,8 @@ impl Inner {
             Some(id) if id == self.id && self.is_isolated_in(metrics.current_term) => {
                 Leader::Isolated
             }
+            // A node that cannot save the next leader's vote remains the leader in Raft's eyes.
+            Some(id) if id == self.id && self.has_resigned(metrics.current_term) => Leader::Unknown,
             Some(id) if id == self.id => Leader::Me,
             Some(id) => match metrics.membership_config.get_node(&id) {
                 Some(member) => Leader::Other(Peer {
@@ -557,6 +610,20 @@ impl Inner {
         // High priority, because closing the engine waits for compactions, which need the low-priority threads.
         self.node_env.env.exec.submit(Priority::High, Box::new(job));
         receiver.await.unwrap_or(Err(Error::Closed))
+    }
+
+    /// Runs work that needs no disk in the background. Returns `None` if the node is closing.
+    async fn compute<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        let (sender, receiver) = oneshot::channel();
+        let job = move || {
+            // The caller may have dropped the receiver.
+            let _ = sender.send(work());
+        };
+        self.node_env.compute.submit(Priority::High, Box::new(job));
+        receiver.await.ok()
     }
 
     fn fail_all(&self, error: &dyn Fn() -> Error) {
@@ -621,7 +688,7 @@ impl Replicator for Node {
     fn propose(&self, write: Write) -> BoxFuture<'_, Result<Written>> {
         Box::pin(async move {
             let mut source = Source::Local;
-            let (id, outcomes) = loop {
+            let proposed = loop {
                 let _permit = match source {
                     Source::Delayed => self.inner.writes.delayed.reserve(&write).await,
                     _ => None,
@@ -634,9 +701,7 @@ impl Replicator for Node {
                     outcome => break outcome?,
                 }
             };
-            let outcome = outcomes.into_iter().next();
-            let outcome = outcome.ok_or(Error::Protocol("the write returned no outcome".into()))?;
-            Ok(Written { id, outcome })
+            written(proposed)
         })
     }
 
@@ -652,7 +717,8 @@ impl Replicator for Node {
             let read = || async {
                 let (index, lease_term) = self.read_index(level).await?;
                 if let Some(applied) = self.inner.machine.watch().wait(index) {
-                    applied.await.map_err(|_| Error::Closed)?;
+                    let applied = async { applied.await.map_err(|_| Error::Closed) };
+                    self.inner.unless_sick(applied).await?;
                 }
                 Ok(ReadPoint {
                     db: self.db(),
@@ -683,41 +749,14 @@ impl Replicator for Node {
 
     fn transfer_leadership(&self, to: NodeId) -> BoxFuture<'_, Result<()>> {
         let inner = Arc::clone(&self.inner);
-        let work = async move {
-            let status = inner.status();
-            if status.leader != Some(inner.id) {
-                return Err(Error::NotLeader {
-                    leader: status.leader,
-                });
-            }
-            if !status.membership.is_voter(to) {
-                return Err(Error::InvalidArgument(format!("node {to} is not a voter")));
-            }
-            if to == inner.id {
-                return Ok(());
-            }
-            let triggered = inner.raft.trigger().transfer_leader(to).await;
-            triggered.map_err(|error| Error::Failed(error.to_string()))?;
-            let mut metrics = inner.raft.metrics();
-            let became_leader = async {
-                while metrics.borrow_watched().current_leader != Some(to) {
-                    if metrics.changed().await.is_err() {
-                        return Err(Error::Closed);
-                    }
-                }
-                Ok(())
-            };
-            let time_limit = inner.options.timing.election_max * 3;
-            timeout(time_limit, became_leader)
-                .await
-                .unwrap_or(Err(Error::NoQuorum))
-        };
-        Box::pin(self.on_runtime(work))
+        Box::pin(self.on_runtime(async move { inner.transfer(to).await }))
     }
 
     fn status(&self) -> Status {
         let mut status = self.inner.status();
-        if status.role == Role::Leader && self.inner.is_isolated_in(status.term) {
+        if status.role == Role::Leader && self.inner.has_resigned(status.term) {
+            (status.role, status.leader) = (Role::Follower, None);
+        } else if status.role == Role::Leader && self.inner.is_isolated_in(status.term) {
             (status.role, status.leader) = (Role::Candidate, None);
         }
         status

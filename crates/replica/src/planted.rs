@@ -65,6 +65,12 @@ pub enum Bug {
     DroppedTombstone,
     /// A restart forgets which tombstones have been dropped.
     HorizonLostInRestart,
+    /// A leader whose disk is slow or has stopped keeps the lead.
+    IgnoredSlowDisk,
+    /// A leader hands over because its disk is slow, although all disks are.
+    HandoverWithoutComparing,
+    /// A node that was frozen never forwards a write again.
+    NeverThaws,
     /// A shard checks a write's conditions before it checks that it owns the keys.
     FenceAfterConditions,
     /// A node keeps its shard's old state after it installs a snapshot.
@@ -131,7 +137,7 @@ pub enum Bug {
 
 impl Bug {
     /// The bugs that need no shards.
-    pub const ALL: [Self; 30] = [
+    pub const ALL: [Self; 33] = [
         Self::EarlyAck,
         Self::LostVote,
         Self::FlushAhead,
@@ -162,6 +168,9 @@ impl Bug {
         Self::MissedProposal,
         Self::DroppedTombstone,
         Self::HorizonLostInRestart,
+        Self::IgnoredSlowDisk,
+        Self::HandoverWithoutComparing,
+        Self::NeverThaws,
     ];
 
     /// The bugs of sharded stores.

@@ -45,6 +45,7 @@ fn a_node_runs_on_a_dedicated_thread() {
         let node_env = NodeEnv {
             env: Env::os(2),
             log_env: Env::os(1),
+            compute: Env::os(1).exec,
             transport: Arc::new(NoTransport),
         };
         let runtime = tokio::runtime::Builder::new_current_thread()

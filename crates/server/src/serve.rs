@@ -10,6 +10,7 @@
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::AsRawFd as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -218,6 +219,8 @@ impl Server {
                 }
             };
             let frontend = Arc::clone(&self.frontend);
+            let (departures, socket) =
+                (Arc::clone(&frontend.metrics.departures), stream.as_raw_fd());
             // A connection that opens later is told why with each request.
             let may_be_dismissed =
                 self.cluster.is_some() && !self.core.shards().members.is_outcast();
@@ -237,7 +240,8 @@ impl Server {
             match standing {
                 None => drop(runtime.spawn(connection)),
                 Some(standing) => {
-                    drop(runtime.spawn(until_dismissed(standing, Box::pin(connection))))
+                    let connection = departures.serve(socket, Box::pin(connection));
+                    drop(runtime.spawn(until_dismissed(standing, connection)))
                 }
             }
         }
@@ -260,7 +264,12 @@ impl Server {
             }
             // Requests continue during the transfer and are forwarded to the new leader.
             match cluster.transfer(None).await {
-                Ok(node) => tracing::info!(node, "transferred leadership"),
+                Ok(node) => {
+                    tracing::info!(node, "transferred leadership");
+                    let finished = cluster.node().finish_forwarded_requests();
+                    // After the limit, their senders learn the outcome from the new leader.
+                    let _ = tokio::time::timeout(config.drain_timeout / 4, finished).await;
+                }
                 Err(error) => tracing::warn!(%error, "cannot transfer leadership"),
             }
         }

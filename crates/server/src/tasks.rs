@@ -16,10 +16,13 @@ use crate::http::HttpFrontend;
 use crate::task_health::{Task, TaskHealth};
 use crate::telemetry::history::{self, Resources};
 use crate::telemetry::metrics::Metrics;
-use crate::telemetry::{process, shard_health};
+use crate::telemetry::{health, process, shard_health};
 
 /// The name of the task that removes temporary checkpoints.
 pub(crate) const CHECKPOINT_CLEANUP: &str = "checkpoint_cleanup";
+/// The name of the task that fails while the disk is slow or has stalled.
+const DISK_WATCH: &str = "disk_watch";
+const DISK_WATCH_INTERVAL: Duration = Duration::from_millis(500);
 /// The time limit of tasks whose runs grow with the amount of data.
 const LONG_TIME_LIMIT: Duration = Duration::from_secs(3600);
 const SECOND: Duration = Duration::from_secs(1);
@@ -38,6 +41,21 @@ pub(crate) fn spawn_all(frontend: &Arc<HttpFrontend>, phase: &watch::Receiver<Ph
     task.spawn(|task| remove_checkpoints(core.clone(), phase.clone(), task));
     let task = tasks.register("history_sampling").periodic();
     task.spawn(|task| record_history(Arc::clone(frontend), phase.clone(), task));
+    let task = tasks.register(DISK_WATCH).periodic();
+    task.spawn(|task| watch_disk(Arc::clone(frontend), phase.clone(), task));
+    if let Some(cluster) = &frontend.cluster {
+        let (departures, node) = (
+            Arc::clone(&frontend.metrics.departures),
+            cluster.node().clone(),
+        );
+        let mut phase = phase.clone();
+        tokio::spawn(async move {
+            tokio::select! {
+                () = departures.watch(&node) => {}
+                () = reached(&mut phase, Phase::Draining) => {}
+            }
+        });
+    }
     let tasks = Arc::clone(tasks);
     let mut phase = phase.clone();
     tokio::spawn(async move {
@@ -89,8 +107,20 @@ async fn pause(phase: &mut watch::Receiver<Phase>, duration: Duration) -> bool {
     }
 }
 
-/// What needs attention on this server, in words that any user may see.
-fn problems(metrics: &Metrics) -> Vec<String> {
+/// Measures the disk of a standalone server, and reports a disk that is slow or has stalled.
+async fn watch_disk(frontend: Arc<HttpFrontend>, mut phase: watch::Receiver<Phase>, task: Task) {
+    while pause(&mut phase, DISK_WATCH_INTERVAL).await {
+        frontend.core.store().backend.measure_stall();
+        let problem = health::disk(&frontend.core, frontend.cluster.as_deref()).problem();
+        match problem {
+            Some(problem) => task.fail(format!("the disk {problem}")),
+            None => task.skip(),
+        }
+    }
+}
+
+/// What needs attention on this node, in words that any user may see.
+fn problems(metrics: &Metrics, cluster: &Cluster) -> Vec<String> {
     let is_late = metrics
         .backups
         .as_ref()
@@ -99,11 +129,13 @@ fn problems(metrics: &Metrics) -> Vec<String> {
         .tasks
         .check()
         .into_iter()
-        .filter(|task| task.state != TaskState::Ok);
+        .filter(|task| task.state != TaskState::Ok && task.name != DISK_WATCH);
     let failing = failing.map(|task| format!("task {} is {}", task.name, task.state));
-    is_late
-        .then(|| "backups are late".to_owned())
+    let slow_disk = cluster.node().disk_health().problem();
+    slow_disk
+        .map(|problem| format!("the disk {problem}"))
         .into_iter()
+        .chain(is_late.then(|| "backups are late".to_owned()))
         .chain(failing)
         .collect()
 }
@@ -121,7 +153,7 @@ async fn record_history(
         let sample = move || {
             let mut stats = sampled.core.engine_stats();
             if let Some(cluster) = &sampled.cluster {
-                cluster.set_problems(problems(&sampled.metrics));
+                cluster.set_problems(problems(&sampled.metrics, cluster));
                 // The Raft log takes the place of the engine's WAL.
                 let log = cluster.node().stats().log;
                 stats.log.disk_bytes = log.disk_bytes;

@@ -34,7 +34,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::clock::{SimClock, WallOffset};
-use crate::exec::Workers;
+use crate::exec::{StoppedUntil, Workers};
 use crate::invariants::{InvariantChecker, NodeCell};
 use crate::net::{HEALTHY, Link, Net};
 
@@ -62,6 +62,7 @@ pub struct Machine {
     pub log_ms: Arc<AtomicU64>,
     /// Maximum delay of a background job of the engine, in milliseconds.
     pub work_ms: Arc<AtomicU64>,
+    stopped_until: StoppedUntil,
     /// The skew of the wall clock.
     pub wall: WallOffset,
     /// The rate of the monotonic clock, in parts per million of real time.
@@ -85,8 +86,8 @@ pub struct Settings {
     pub kept_entries: u64,
     /// Size in bytes of the in-memory cache of recent entries.
     pub log_cache_bytes: usize,
-    /// Entries larger than this many bytes are written to the log in the background.
-    pub log_inline_bytes: usize,
+    /// Number of released log segments that are kept for reuse.
+    pub spare_segments: usize,
     /// Whether the log is written through a mapping.
     pub mapped: bool,
     /// Timeout of a read or write.
@@ -112,7 +113,7 @@ impl Default for Settings {
             log_bytes: 48 << 10,
             kept_entries: 30,
             log_cache_bytes: 8 << 10,
-            log_inline_bytes: 8 << 10,
+            spare_segments: 4,
             mapped: true,
             request_timeout: Duration::from_millis(1500),
             queue_bytes: 64 << 20,
@@ -243,6 +244,7 @@ impl Cluster {
             disk: MemFs::new(),
             log_ms: Arc::new(AtomicU64::new(1)),
             work_ms: Arc::new(AtomicU64::new(3)),
+            stopped_until: StoppedUntil::default(),
             wall: WallOffset::default(),
             rate_ppm: 1_000_000,
             starts: 0,
@@ -320,7 +322,7 @@ impl Cluster {
                 segment_bytes: settings.segment_bytes,
                 mapped: settings.mapped,
                 cache_bytes: settings.log_cache_bytes,
-                inline_bytes: settings.log_inline_bytes,
+                spare_segments: settings.spare_segments,
             },
             timing: settings.timing,
             log_bytes: settings.log_bytes,
@@ -386,9 +388,13 @@ impl Cluster {
         let clock = SimClock::new(origin, machine.rate_ppm, Arc::clone(&machine.wall));
         let clock = Arc::new(clock);
         let process = SimProcess::new(machine.rate_ppm);
-        let env = |salt: u64, max: &Arc<AtomicU64>| {
+        let workers = |salt: u64, max: &Arc<AtomicU64>, stopped_until: &StoppedUntil| {
             let exec = Workers::new(seed ^ salt, clock.clone(), Arc::clone(max));
-            process.spawn(Arc::clone(&exec).work(seed ^ salt));
+            process.spawn(Arc::clone(&exec).work(seed ^ salt, Arc::clone(stopped_until)));
+            exec
+        };
+        let env = |salt: u64, max: &Arc<AtomicU64>| {
+            let exec = workers(salt, max, &machine.stopped_until);
             Env {
                 fs: Arc::new(fault.clone()),
                 clock: clock.clone(),
@@ -399,6 +405,7 @@ impl Cluster {
         let node_env = NodeEnv {
             env: env(1, &machine.work_ms),
             log_env: env(2, &machine.log_ms),
+            compute: workers(4, &Arc::default(), &StoppedUntil::default()),
             transport: Arc::new(Link {
                 net: Arc::clone(&self.net),
                 from: id,
@@ -495,6 +502,11 @@ impl Cluster {
         }
     }
 
+    /// Keeps the disk of a machine from running any job for `time`.
+    pub fn stop_disk(&self, id: NodeId, time: Duration) {
+        *self.machines[&id].stopped_until.lock() = Some(Instant::now() + time);
+    }
+
     /// Heals the network, restores disk speed and capacity, clears the fault rules and resumes paused nodes.
     pub fn heal(&self) {
         self.net.unblock_all();
@@ -502,6 +514,7 @@ impl Cluster {
         for machine in self.machines.values() {
             machine.log_ms.store(1, Ordering::Relaxed);
             machine.work_ms.store(3, Ordering::Relaxed);
+            *machine.stopped_until.lock() = None;
             machine.disk.set_capacity(u64::MAX);
             if let Some(running) = &machine.running {
                 running.fault.clear_rules();

@@ -8,8 +8,15 @@ use std::time::Duration;
 use firn_io::clock::Clock;
 use firn_io::exec::{Executor, Job, Priority, Stepper};
 use firn_io::rng::Rng;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
+
+/// Poll interval while the disk is stopped.
+const STOPPED_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The time until which a disk runs no job.
+pub type StoppedUntil = Arc<Mutex<Option<Instant>>>;
 
 /// A [`Stepper`] driven by a Tokio task, which is woken when a job is submitted.
 pub struct Workers {
@@ -37,8 +44,13 @@ impl Workers {
         })
     }
 
-    /// Runs jobs forever.
-    pub async fn work(self: Arc<Self>, seed: u64) {
+    /// Runs jobs forever, except while the disk is stopped.
+    pub async fn work(self: Arc<Self>, seed: u64, stopped_until: StoppedUntil) {
+        let is_stopped = || {
+            stopped_until
+                .lock()
+                .is_some_and(|until| Instant::now() < until)
+        };
         let mut rng = Rng::new(seed);
         loop {
             let Some(due) = self.stepper.next_due() else {
@@ -53,6 +65,9 @@ impl Workers {
             }
             let max = self.max_delay_ms.load(Ordering::Relaxed).max(1);
             sleep(Duration::from_micros(rng.between(100, max * 1000))).await;
+            while is_stopped() {
+                sleep(STOPPED_POLL_INTERVAL).await;
+            }
             for _ in 0..rng.between(1, 3) {
                 if !self.stepper.run_one() {
                     break;

@@ -6,6 +6,7 @@
 //!    ├── cluster ── machines: start, kill, cut the power, pause, verify
 //!    │     ├── net, exec, clock ── a node's simulated environment
 //!    │     └── invariants ── checks across all nodes
+//!    ├── progress ── the judge of progress beside a node that is slow or frozen
 //!    ├── corruption ── damage to files at rest
 //!    └── client ── key/value workload, recorded in a history and checked by lincheck
 //!          ├── locks ── keys with a TTL, and their checker
@@ -23,10 +24,10 @@
 //!
 //! Module order, bottom first (a module uses only modules before it in this list): `lincheck`, `clock`, `exec`,
 //! `invariants`, `net`, `cluster`, `builds`, `commands`, `counters`, `collections`, `hot_keys`, `queues`, `phantoms`,
-//! `read_sets`, `locks`, `history`, `client`, `corruption`, `recovery_checks`, `swarm`, `shards::committed`,
-//! `shards::network`, `shards::store`, `shards::requests`, `shards::maps`, `shards::accounts`, `shards::renames`,
-//! `shards::cuts`, `shards::transactions`, `shards::watches`, `shards::workload`, `shards::operator`, `shards::swarm`,
-//! `runtime`, `main`.
+//! `read_sets`, `locks`, `history`, `client`, `corruption`, `recovery_checks`, `progress`, `swarm`,
+//! `shards::committed`, `shards::network`, `shards::store`, `shards::requests`, `shards::maps`, `shards::accounts`,
+//! `shards::renames`, `shards::cuts`, `shards::transactions`, `shards::watches`, `shards::workload`,
+//! `shards::operator`, `shards::swarm`, `runtime`, `main`.
 
 #![deny(missing_docs)]
 #![allow(
@@ -51,6 +52,7 @@ pub mod lincheck;
 pub mod locks;
 pub mod net;
 pub mod phantoms;
+pub mod progress;
 pub mod queues;
 pub mod read_sets;
 pub mod recovery_checks;

@@ -87,7 +87,12 @@ fn names(faults: &BTreeSet<Fault>) -> String {
 }
 
 fn faults(text: &str) -> Result<BTreeSet<Fault>, String> {
-    let all = || Fault::ALL.into_iter().chain(Fault::SHARDED);
+    let all = || {
+        Fault::ALL
+            .into_iter()
+            .chain(Fault::PARTIAL)
+            .chain(Fault::SHARDED)
+    };
     let find = |name: &str| {
         let known = all().find(|fault| fault.name() == name);
         known.ok_or_else(|| {

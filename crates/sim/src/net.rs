@@ -57,6 +57,7 @@ fn introduced_in(request: &Request) -> u16 {
         Request::Time(_) => 2,
         Request::Propose(writes) if writes.iter().any(|w| !w.ttls().is_empty()) => 2,
         Request::DiskSpace(_) => 2,
+        Request::DiskHealth(_) => formats::NEWEST,
         _ => 0,
     }
 }

@@ -26,6 +26,7 @@ use crate::cluster::{Cluster, Settings, is_corruption, member_of, put};
 use crate::corruption::{self, Target};
 use crate::history::Counts;
 use crate::net::{HEALTHY, NetworkFaults};
+use crate::progress::{self, Ailment};
 use crate::recovery_checks;
 
 /// The kinds of fault that a run can inject.
@@ -92,6 +93,14 @@ pub enum Fault {
     ShortLog,
     /// Nodes switch between builds, and an operator tries to raise the format version.
     Builds,
+    /// A disk stops temporarily. After healing one stops again, for the judge of progress.
+    StoppedDisk,
+    /// After healing, one disk turns very slow, for the judge of progress.
+    SlowDisk,
+    /// After healing, all disks turn slow, for the judge of progress.
+    SlowDisks,
+    /// After healing, a process is frozen, for the judge of progress.
+    Freeze,
     /// Links between shards are cut.
     ShardPartition,
     /// Calls between shards are lost.
@@ -117,7 +126,15 @@ impl Fault {
         Self::LongPause,
     ];
 
-    /// The faults of one cluster.
+    /// The faults under which progress is judged.
+    pub const PARTIAL: [Self; 4] = [
+        Self::StoppedDisk,
+        Self::SlowDisk,
+        Self::SlowDisks,
+        Self::Freeze,
+    ];
+
+    /// The other faults of one cluster.
     pub const ALL: [Self; 30] = [
         Self::Kill,
         Self::PowerCut,
@@ -189,6 +206,10 @@ impl Plan {
         if faults.contains(&Fault::Builds) {
             // Builds before format version 2 do not report their free disk space.
             faults.remove(&Fault::FullDisks);
+        } else {
+            // Uses a separate generator, so that the other parameters of existing seeds do not change.
+            let rng = &mut Rng::new(seed ^ 0x51c4);
+            faults.extend(Fault::PARTIAL.into_iter().filter(|_| rng.one_in(8)));
         }
         faults.insert([Fault::Kill, Fault::PowerCut][rng.index(2)]);
         let settings = Settings {
@@ -197,7 +218,7 @@ impl Plan {
             log_bytes: [24, 48, 400][rng.index(3)] << 10,
             kept_entries: [5, 30, 300][rng.index(3)],
             log_cache_bytes: [0, 8, 256][rng.index(3)] << 10,
-            log_inline_bytes: [500, 2000, 256 << 10][rng.index(3)],
+            spare_segments: [2, 4, 12][rng.index(3)],
             mapped: rng.one_in(2),
             compare_every: [16, 50, 100][rng.index(3)],
             timing: Timing {
@@ -571,7 +592,17 @@ impl Run {
             Fault::FullDisk => self.fill(any),
             Fault::FullDisks => self.ids().into_iter().for_each(|id| self.fill(id)),
             // These are configured at the start or when a machine is added, or are injected after healing.
-            Fault::ClockRate | Fault::Leases | Fault::ShortLog => return Ok(false),
+            Fault::ClockRate
+            | Fault::Leases
+            | Fault::ShortLog
+            | Fault::SlowDisk
+            | Fault::SlowDisks
+            | Fault::Freeze => return Ok(false),
+            Fault::StoppedDisk => {
+                let chosen = self.cluster.leader().filter(|_| self.rng.one_in(2));
+                let time = Duration::from_millis(self.rng.between(100, 3000));
+                self.cluster.stop_disk(chosen.unwrap_or(any), time);
+            }
             Fault::WallJump => {
                 let hour = 3_600_000;
                 let jump = self.rng.below(2 * hour) as i64 - hour as i64;
@@ -959,7 +990,7 @@ impl Run {
     /// Runs the recovery checks that need a cluster without other faults.
     async fn run_recovery_checks(&mut self) -> Result<(), String> {
         let (cluster, rng) = (&mut self.cluster, &mut self.rng);
-        let mut tried = Vec::new();
+        let mut tried = judge_progress(cluster, &self.plan.faults, rng).await?;
         if self.plan.faults.contains(&Fault::ShortLog)
             && recovery_checks::shorten_a_log(cluster, rng).await?
         {
@@ -977,6 +1008,34 @@ impl Run {
         }
         Ok(())
     }
+}
+
+/// Runs the judge of progress for each of the [partial](Fault::PARTIAL) faults in `faults`. Returns those that it could
+/// inject.
+pub(crate) async fn judge_progress(
+    cluster: &mut Cluster,
+    faults: &BTreeSet<Fault>,
+    rng: &mut Rng,
+) -> Result<Vec<Fault>, String> {
+    let mut tried = Vec::new();
+    for fault in Fault::PARTIAL.into_iter().filter(|it| faults.contains(it)) {
+        progress::wait_until_well(cluster).await?;
+        let ailment = match fault {
+            Fault::StoppedDisk => Some(Ailment::StoppedDisk),
+            Fault::SlowDisk => Some(Ailment::SlowDisk),
+            Fault::Freeze => Some(Ailment::Frozen),
+            _ => None,
+        };
+        let was_injected = match ailment {
+            Some(ailment) => progress::with_one_ill(cluster, ailment, rng).await?,
+            None => progress::with_all_slow(cluster).await.map(|()| true)?,
+        };
+        if was_injected {
+            cluster.converge().await?;
+            tried.push(fault);
+        }
+    }
+    Ok(tried)
 }
 
 /// Performs the next step of a membership change. Returns `true` once the change is complete and committed.

@@ -62,6 +62,7 @@ impl Running {
             ..NodeOptions::new(id, root)
         };
         let node_env = NodeEnv {
+            compute: Arc::clone(&env.exec),
             env,
             log_env,
             transport: Arc::clone(&peers) as _,

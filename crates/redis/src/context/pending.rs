@@ -99,12 +99,8 @@ impl Context {
     /// Submits the plain writes of a standalone server behind the writers that already wait. If they fail, the error
     /// replaces their replies.
     pub async fn submit_plain_in_turn(&mut self) {
-        let mode = WriteMode {
-            durability: self.durability,
-            is_optimistic: false,
-            may_block: self.plain.batch.encoded_len() > INLINE_WRITE_BYTES,
-            holds_at: None,
-        };
+        let may_block = self.plain.batch.encoded_len() > INLINE_WRITE_BYTES;
+        let mode = WriteMode::plain(self.durability, may_block);
         let mut batch = Some(std::mem::take(&mut self.plain.batch));
         let written = self.redis.store.executor().write(&mut batch, mode).await;
         self.plain.batch = batch.unwrap_or_default();

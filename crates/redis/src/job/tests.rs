@@ -15,6 +15,7 @@ const OPTIONS: JobOptions = JobOptions {
     is_fresh: false,
     is_slow: false,
     waits_since_ms: None,
+    is_forwarded: false,
 };
 
 /// Runs a job, and lets another writer set `counter` to 1 between its first run and the commit.

@@ -18,10 +18,18 @@ const MAX_COPY_BYTES: usize = 32 << 10;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Slot {
     pub(super) term: u64,
-    /// Start of the record. [`Lsn::ZERO`], which is never a valid position, until the entry is written.
+    /// Start of the record. [`Lsn::ZERO`], which is never a valid position, until the entry is written. An *unread*
+    /// slot has offset 0 of its segment (see `recovery`).
     pub(super) lsn: Lsn,
-    /// Record length in bytes.
+    /// Record length in bytes. An estimate in an unread slot.
     pub(super) len: u32,
+}
+
+impl Slot {
+    /// The segment that must be read to locate the entry, if the slot is unread.
+    pub(super) fn unread_segment(&self) -> Option<u32> {
+        (self.lsn != Lsn::ZERO && self.lsn.offset() == 0).then(|| self.lsn.segment())
+    }
 }
 
 /// The log's metadata, entry locations and entry cache.
@@ -101,6 +109,48 @@ impl Index {
         self.evict();
     }
 
+    /// Adds unread slots for `count` entries of one term, from `first` on, in a segment of `segment_bytes`.
+    pub(super) fn push_unread(
+        &mut self,
+        first: LogId,
+        count: u64,
+        segment: u32,
+        segment_bytes: u64,
+    ) {
+        if self.slots.is_empty() {
+            self.first = first.index;
+        }
+        // The cache must hold a suffix of the log.
+        self.clear_cache();
+        let slot = Slot {
+            term: first.term,
+            lsn: Lsn::new(segment, 0),
+            len: (segment_bytes / count) as u32,
+        };
+        self.slots.extend(std::iter::repeat_n(slot, count as usize));
+    }
+
+    /// Records the position of an entry, if its slot is unread and names that segment.
+    pub(super) fn locate(&mut self, id: LogId, lsn: Lsn, len: u32) {
+        if let Some(slot) = self.slot_of_mut(id)
+            && slot.unread_segment() == Some(lsn.segment())
+        {
+            slot.lsn = lsn;
+            slot.len = len;
+        }
+    }
+
+    /// Whether an unread slot names this segment.
+    pub(super) fn has_unread_in(&self, segment: u32) -> bool {
+        let mut slots = self.slots.iter();
+        slots.any(|slot| slot.unread_segment() == Some(segment))
+    }
+
+    fn slot_of_mut(&mut self, id: LogId) -> Option<&mut Slot> {
+        let at = usize::try_from(id.index.checked_sub(self.first)?).ok()?;
+        self.slots.get_mut(at).filter(|slot| slot.term == id.term)
+    }
+
     /// Evicts the oldest entries until the cache is within its limit. Never evicts entries that are not written yet.
     fn evict(&mut self) {
         while self.cached_bytes > self.cache_capacity {
@@ -121,9 +171,7 @@ impl Index {
     /// Records the positions of written entries. Skips entries that have since been removed or replaced.
     pub(super) fn written(&mut self, entries: impl Iterator<Item = (LogId, Lsn)>) {
         for (id, lsn) in entries {
-            let at = id.index.checked_sub(self.first);
-            let slot = at.and_then(|at| self.slots.get_mut(usize::try_from(at).ok()?));
-            if let Some(slot) = slot.filter(|slot| slot.term == id.term) {
+            if let Some(slot) = self.slot_of_mut(id) {
                 slot.lsn = lsn;
             }
         }

@@ -1,5 +1,6 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use bytes::Bytes;
 use firn_io::clock::ManualClock;
 use firn_io::exec::{Executor, Stepper};
 use firn_io::fs::fault::{Fault, FaultFs, OpKind, Rule};
@@ -29,7 +30,7 @@ fn options() -> LogStoreOptions {
         segment_bytes: 4 << 10,
         mapped: true,
         cache_bytes: 2 << 10,
-        inline_bytes: 300,
+        spare_segments: 4,
     }
 }
 
@@ -304,6 +305,78 @@ fn a_purge_removes_only_the_requested_entries() {
     assert!(waited > 1);
 }
 
+/// Random histories with changes of term, truncations and purges. Skipping segments must not change what is recovered.
+#[test]
+fn a_start_that_skips_segments_finds_the_same_log() {
+    let mut skipped = 0;
+    for seed in 0..40 {
+        let mut rng = Rng::new(seed);
+        let disk = MemFs::new();
+        let (store, exec) = open(Arc::new(disk.clone()), seed);
+        let store = store.unwrap();
+        let (mut term, mut next, mut committed) = (1, 0, 0);
+        for _ in 0..300 {
+            match rng.below(60) {
+                0 => term += 1,
+                1 if next > committed + 1 => {
+                    next = rng.between(committed + 1, next - 1);
+                    store.truncate_after(Some(next - 1)).unwrap();
+                    term += 1;
+                }
+                2 if committed > 0 => {
+                    let upto = store.id_at(committed / 3);
+                    upto.into_iter().for_each(|upto| store.purge(upto).unwrap());
+                }
+                3..10 if next > 0 => {
+                    committed = rng.between(committed, next - 1);
+                    store.set_committed(store.id_at(committed));
+                }
+                _ => {
+                    let new = entry(term, next, rng.below(400) as usize);
+                    store.append(vec![new], ignore()).unwrap();
+                    next += 1;
+                }
+            }
+            exec.run_all();
+        }
+        let (wanted, applied) = (Model::of(&store), store.id_at(committed));
+        store.close().unwrap();
+        let (env, _) = test_env(Arc::new(disk), seed);
+        let store = LogStore::open(env, Path::new(DIR), 1, applied, &options()).unwrap();
+        let slots = store.shared.inner.lock().index.slots.clone();
+        let unread = slots.iter().filter(|slot| slot.unread_segment().is_some());
+        skipped += unread.count();
+        assert_eq!(Model::of(&store), wanted, "seed {seed}");
+    }
+    assert!(skipped > 1000, "{skipped}");
+}
+
+#[test]
+fn damage_in_a_skipped_segment_is_found_when_its_entries_are_read() {
+    let disk = MemFs::new();
+    let (store, exec) = open(Arc::new(disk.clone()), 1);
+    let store = store.unwrap();
+    for index in 0..100 {
+        store.set_committed(store.bounds().1);
+        store.append(vec![entry(1, index, 300)], ignore()).unwrap();
+        exec.run_all();
+    }
+    let lsn = store.shared.inner.lock().index.slot(5).unwrap().lsn;
+    store.close().unwrap();
+    let path = Path::new(DIR).join(format!("{:016x}.wal", lsn.segment()));
+    let at = u64::from(lsn.offset()) + 50;
+    disk.flip_bit(&path, at, 0).unwrap();
+    let (env, _) = test_env(Arc::new(disk), 2);
+    let applied = Some(LogId { term: 1, index: 90 });
+    let store = LogStore::open(env, Path::new(DIR), 1, applied, &options()).unwrap();
+    assert_eq!(store.entries(50, 100, usize::MAX).unwrap().len(), 50);
+    let error = store.entries(5, 6, usize::MAX).unwrap_err();
+    assert!(
+        matches!(&error, Error::Io(it) if it.is_corruption()),
+        "{error}"
+    );
+}
+
 #[test]
 fn a_gap_is_never_appended() {
     let (store, _) = open(Arc::new(MemFs::new()), 1);
@@ -419,7 +492,7 @@ fn a_failed_sync_fails_all_waiters_and_is_final() {
 
 #[test]
 fn small_entries_do_not_pin_their_receive_buffer() {
-    let (store, _exec) = open(Arc::new(MemFs::new()), 1);
+    let (store, exec) = open(Arc::new(MemFs::new()), 1);
     let store = store.unwrap();
     let received = Bytes::from(vec![7; 256 << 10]);
     let entry = Entry {
@@ -428,6 +501,7 @@ fn small_entries_do_not_pin_their_receive_buffer() {
     };
     store.append(vec![entry.clone()], ignore()).unwrap();
     assert_eq!(store.entries(1, 2, usize::MAX).unwrap(), [entry]);
+    exec.run_all();
     assert!(received.is_unique());
 }
 

@@ -1,9 +1,9 @@
 //! The log's write queue.
 //!
-//! Records are submitted in batches ([`RecordBatch`]) and written in submission order. The caller writes a small batch
-//! inline if it fits in the current segment. A batch that is large or needs a new segment is written in the background,
-//! and later batches queue behind it. The thread that handles heartbeats and votes therefore never blocks on the disk.
-//! Entries are readable as soon as they are submitted, and stay in memory until they are written.
+//! Records are submitted in batches ([`RecordBatch`]) and written in submission order. One background job writes what
+//! is queued, syncs it, and repeats that until nothing is left. Even a write to the page cache can wait for the disk, so
+//! the thread that handles heartbeats and votes makes none. Entries are readable as soon as they are submitted, and
+//! stay in memory until they are written.
 //!
 //! If the disk is full or file descriptors run out, batches stay queued in order and are retried. None of them has been
 //! acknowledged yet. Any other error is permanent. A vote queues behind earlier entries, and Raft blocks on the vote.
@@ -25,6 +25,18 @@ use crate::types::{ENTRY_HEADER_BYTES, Entry, LogId};
 
 /// Retry interval after running out of disk space or file descriptors.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A batch of this size is written while the previous sync is still running, by a job of its own.
+const OVERLAP_BYTES: u64 = 256 << 10;
+
+/// A callback that waits for a sync.
+pub(super) struct Waiter {
+    /// The end of its records.
+    pub(super) end: Lsn,
+    /// The monotonic time at which they were submitted.
+    pub(super) since: Duration,
+    pub(super) flushed: SyncCallback,
+}
 
 /// An encoded log record.
 pub(super) struct Record {
@@ -86,12 +98,15 @@ pub(super) struct RecordBatch {
 /// The queue of unwritten batches.
 #[derive(Default)]
 pub(super) struct WriteQueue {
-    batches: VecDeque<RecordBatch>,
-    /// Whether a thread has dequeued a batch and is writing it.
-    is_writing: bool,
+    /// Each with the monotonic time at which it was submitted.
+    batches: VecDeque<(RecordBatch, Duration)>,
+    /// That time of the batch that a thread has dequeued and is writing.
+    writing_since: Option<Duration>,
+    /// The longest time from submission to sync since it was last taken.
+    pub(super) longest_wait: Duration,
     /// The first index that was truncated during the current write.
     truncated_from: Option<u64>,
-    /// Whether a background job is scheduled to drain the queue.
+    /// Whether the background job is scheduled or running.
     is_submitted: bool,
     /// Whether the last write failed for lack of disk space.
     is_out_of_space: bool,
@@ -117,7 +132,10 @@ impl WriteQueue {
     /// Marks queued entries from index `first` on as truncated. Their positions must not be recorded, because new
     /// entries may reuse the indexes.
     pub(super) fn truncate_from(&mut self, first: u64) {
-        let entries = self.batches.iter_mut().flat_map(|batch| &mut batch.entries);
+        let entries = self
+            .batches
+            .iter_mut()
+            .flat_map(|(batch, _)| &mut batch.entries);
         for entry in entries {
             *entry = entry.filter(|id| id.index < first);
         }
@@ -129,7 +147,14 @@ impl WriteQueue {
 
     /// Whether a queued batch is being written, which may take a long time.
     pub(super) fn is_writing(&self) -> bool {
-        self.is_writing
+        self.writing_since.is_some()
+    }
+
+    /// When the oldest unwritten batch was submitted, unless it waits for disk space.
+    pub(super) fn unwritten_since(&self) -> Option<Duration> {
+        let queued_since = self.batches.front().map(|(_, since)| *since);
+        let oldest = self.writing_since.or(queued_since);
+        oldest.filter(|_| !self.is_out_of_space)
     }
 }
 
@@ -140,6 +165,7 @@ impl Inner {
         &mut self,
         shared: &Arc<Shared>,
         batch: RecordBatch,
+        since: Duration,
         end: Lsn,
     ) -> Option<SyncCallback> {
         let first = batch.records.len() - batch.entries.len();
@@ -166,7 +192,11 @@ impl Inner {
         if end <= self.write_queue.durable {
             return Some(flushed);
         }
-        self.waiting.push_back((end, flushed));
+        self.waiting.push_back(Waiter {
+            end,
+            since,
+            flushed,
+        });
         None
     }
 
@@ -177,11 +207,11 @@ impl Inner {
             .get_or_insert_with(|| error.duplicate());
         let waiting = std::mem::take(&mut self.waiting).into_iter();
         let batches = std::mem::take(&mut self.write_queue.batches).into_iter();
-        let queued = batches.filter_map(|batch| match batch.then {
+        let queued = batches.filter_map(|(batch, _)| match batch.then {
             AfterWrite::Notify(flushed) => Some(flushed),
             AfterWrite::Nothing | AfterWrite::ReleaseSegments { .. } => None,
         });
-        waiting.map(|(_, flushed)| flushed).chain(queued).collect()
+        waiting.map(|waiter| waiter.flushed).chain(queued).collect()
     }
 }
 
@@ -193,7 +223,7 @@ pub(super) fn fail_callbacks(waiting: Vec<SyncCallback>, error: &firn_io::Error)
 }
 
 impl Shared {
-    /// Writes a batch inline if that is quick, and queues it otherwise. After an error the log is unusable.
+    /// Queues a batch. Fails if the log has failed.
     pub(super) fn write(
         self: &Arc<Self>,
         mut inner: MutexGuard<'_, Inner>,
@@ -202,34 +232,18 @@ impl Shared {
         if let Some(error) = &inner.write_queue.failure {
             return Err(error.duplicate().into());
         }
-        let is_next = inner.write_queue.batches.is_empty() && !inner.write_queue.is_writing;
         let bytes: u64 = batch.records.iter().map(Record::len).sum();
-        let fits_inline = bytes <= self.inline_bytes
-            && is_next
-            && self.log.has_room(batch.records.iter().map(Record::len));
-        if fits_inline {
-            match self.append_batch(&batch) {
-                Ok(end) => {
-                    let needs_sync = !matches!(batch.then, AfterWrite::Nothing);
-                    let callbacks = inner.record_written(self, batch, end);
-                    drop(inner);
-                    if let Some(flushed) = callbacks {
-                        flushed(Ok(()));
-                    }
-                    if needs_sync {
-                        self.log.request_sync();
-                    }
-                    return Ok(());
-                }
-                Err(error) if self.is_transient(&error) => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
-        inner.write_queue.batches.push_back(batch);
+        let now = self.env.clock.monotonic();
+        inner.write_queue.batches.push_back((batch, now));
         let is_submitted = std::mem::replace(&mut inner.write_queue.is_submitted, true);
         drop(inner);
         if !is_submitted {
-            self.schedule_drain(Duration::ZERO);
+            self.schedule_writer(Duration::ZERO);
+        } else if bytes >= OVERLAP_BYTES {
+            let weak = Arc::downgrade(self);
+            // The writer job syncs the batch, and deals with any error.
+            let write = move || drop(weak.upgrade().map(|shared| shared.drain()));
+            self.env.exec.submit(Priority::High, Box::new(write));
         }
         Ok(())
     }
@@ -256,29 +270,28 @@ impl Shared {
         self.log.append_many(&records, true)
     }
 
-    /// Writes all queued batches. May block for a long time.
+    /// Writes all queued batches, without syncing them. May block for a long time.
     ///
     /// # Errors
     /// Disk space or file descriptors ran out, in which case the remaining batches stay queued, or the log has failed.
     pub(super) fn drain(self: &Arc<Self>) -> firn_io::Result<()> {
         let _exclusive = self.writing.lock();
         loop {
-            let mut batch = {
+            let (mut batch, since) = {
                 let write_queue = &mut self.inner.lock().write_queue;
                 if let Some(error) = &write_queue.failure {
                     return Err(error.duplicate());
                 }
-                let Some(batch) = write_queue.batches.pop_front() else {
+                let Some((batch, since)) = write_queue.batches.pop_front() else {
                     return Ok(());
                 };
-                write_queue.is_writing = true;
+                write_queue.writing_since = Some(since);
                 write_queue.truncated_from = None;
-                batch
+                (batch, since)
             };
             let appended = self.append_batch(&batch);
-            let needs_sync = !matches!(batch.then, AfterWrite::Nothing);
             let mut inner = self.inner.lock();
-            inner.write_queue.is_writing = false;
+            inner.write_queue.writing_since = None;
             if let Some(first) = inner.write_queue.truncated_from.take() {
                 let entries = batch.entries.iter_mut();
                 entries.for_each(|entry| *entry = entry.filter(|id| id.index < first));
@@ -286,22 +299,24 @@ impl Shared {
             match appended {
                 Ok(end) => {
                     inner.write_queue.is_out_of_space = false;
-                    let callbacks = inner.record_written(self, batch, end);
+                    let callbacks = inner.record_written(self, batch, since, end);
                     drop(inner);
                     if let Some(flushed) = callbacks {
                         flushed(Ok(()));
                     }
-                    if needs_sync {
-                        self.log.request_sync();
-                    }
                 }
                 Err(error) if self.is_transient(&error) => {
                     inner.write_queue.is_out_of_space = error.is_out_of_space();
-                    inner.write_queue.batches.push_front(batch);
+                    inner.write_queue.batches.push_front((batch, since));
+                    // The time that they have waited for space says nothing about the speed of the disk.
+                    let retry_at = self.env.clock.monotonic() + RETRY_INTERVAL;
+                    for (_, since) in &mut inner.write_queue.batches {
+                        *since = retry_at;
+                    }
                     return Err(error);
                 }
                 Err(error) => {
-                    inner.write_queue.batches.push_front(batch);
+                    inner.write_queue.batches.push_front((batch, since));
                     let waiting = inner.fail(&error);
                     drop(inner);
                     fail_callbacks(waiting, &error);
@@ -311,19 +326,40 @@ impl Shared {
         }
     }
 
-    /// Schedules a background job to drain the queue. The caller must have set `is_submitted`.
-    fn schedule_drain(self: &Arc<Self>, delay: Duration) {
+    /// Writes and syncs until nothing is left, and then clears `is_submitted`.
+    fn write_and_sync(self: &Arc<Self>) -> firn_io::Result<()> {
+        // A simulation must be able to crash between the write and the sync, so there the sync is a job of its own.
+        let syncs_here = !self.env.exec.is_stepped();
+        loop {
+            let drained = self.drain();
+            let needs_sync = !self.inner.lock().waiting.is_empty();
+            if needs_sync && syncs_here {
+                self.log.sync_to(self.log.appended())?;
+            } else if needs_sync {
+                self.log.request_sync();
+            }
+            drained?;
+            let mut inner = self.inner.lock();
+            let has_unsynced = syncs_here && !inner.waiting.is_empty();
+            let write_queue = &mut inner.write_queue;
+            if write_queue.batches.is_empty() && !write_queue.is_writing() && !has_unsynced {
+                write_queue.is_submitted = false;
+                return Ok(());
+            }
+        }
+    }
+
+    /// Schedules the writer job. The caller must have set `is_submitted`.
+    fn schedule_writer(self: &Arc<Self>, delay: Duration) {
         let weak = Arc::downgrade(self);
         let job = Box::new(move || {
             let Some(shared) = weak.upgrade() else { return };
-            shared.inner.lock().write_queue.is_submitted = false;
-            let should_retry = shared
-                .drain()
-                .is_err_and(|error| shared.is_transient(&error));
-            if should_retry
-                && !std::mem::replace(&mut shared.inner.lock().write_queue.is_submitted, true)
+            // Any other error has failed the log and its callbacks.
+            if shared
+                .write_and_sync()
+                .is_err_and(|error| shared.is_transient(&error))
             {
-                shared.schedule_drain(RETRY_INTERVAL);
+                shared.schedule_writer(RETRY_INTERVAL);
             }
         });
         if delay.is_zero() {

@@ -278,6 +278,7 @@ impl Inner {
         };
         let voters = status.voters().into_iter();
         let candidates = voters.filter(|id| *id != self.id && is_eligible(id));
+        let candidates = candidates.filter(|id| !self.has_bad_disk(*id));
         let candidates = candidates.filter(|id| limit_of(id).is_some_and(|limit| limit > 0));
         // A transfer helps only if a majority has space.
         let candidates = candidates.filter(|_| majority > 0);
@@ -292,7 +293,7 @@ impl Inner {
             sleep(LOG_POLL_INTERVAL).await;
         }
         if self.disk_space.write_budget.get() == 0 && self.disk_space.cluster_limit.get() > 0 {
-            // A timeout means that the disk is unresponsive, which is not handled here.
+            // A timeout means that the disk is unresponsive, which `disk_health` handles.
             let _ = timeout(POLL_INTERVAL * 2, self.disk_space.limit_updated.notified()).await;
         }
     }
@@ -355,7 +356,7 @@ pub(super) async fn monitor_disk_space(inner: Arc<Inner>) {
         if last_transfer.is_none_or(|at| at.elapsed() >= TRANSFER_INTERVAL) {
             last_transfer = Some(Instant::now());
             // If the transfer fails, a later poll retries.
-            let _ = inner.raft.trigger().transfer_leader(to).await;
+            let _ = inner.hand_over(to).await;
         }
     }
 }

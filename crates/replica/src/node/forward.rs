@@ -3,6 +3,7 @@
 //! The payload is opaque to this crate. A call that was delivered may have been executed even if its response is lost.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,6 +14,7 @@ use crate::command::Write;
 use crate::error::{Error, Result};
 use crate::message::{Refusal, Request, Response};
 use crate::node::{Inner, Leader, MAINTENANCE_INTERVAL, Node};
+use crate::raft::rt::LocalInstant;
 use crate::transport::{BoxFuture, Class, Peer, TransportError};
 use crate::types::NodeId;
 
@@ -35,14 +37,66 @@ const MAX_DELAY: Duration = Duration::from_millis(200);
 const MAX_SHARED_DELAY: Duration = Duration::from_millis(50);
 /// The timeout of a slow call while the leader stays the same.
 const SLOW_CALL_TIMEOUT: Duration = Duration::from_secs(240);
+/// Poll interval while a former leader waits for the requests of other nodes to end.
+const FINISH_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of queued broadcasts per peer, and the timeout for each.
 const BROADCAST_QUEUE_LEN: usize = 1 << 10;
 const BROADCAST_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Counts a forwarded request as running until it is dropped.
+pub(super) struct RunningRequest<'a>(&'a AtomicUsize);
+
+impl<'a> RunningRequest<'a> {
+    pub(super) fn begin(count: &'a AtomicUsize) -> Self {
+        count.fetch_add(1, Ordering::AcqRel);
+        Self(count)
+    }
+}
+
+impl Drop for RunningRequest<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::AcqRel);
+    }
+}
 
 impl Node {
     /// Whether this node is the leader.
     pub fn is_leader(&self) -> bool {
         matches!(self.inner.leader(), Leader::Me)
+    }
+
+    /// Whether requests may be waiting for longer than their clients do, because the node has no leader or has just
+    /// been frozen. A front end should then drop the requests of clients that have left.
+    pub fn is_interrupted(&self) -> bool {
+        let inner = &self.inner;
+        let has_leader = match inner.leader() {
+            Leader::Me => true,
+            Leader::Other(_) => {
+                let now = LocalInstant::of(inner.process.as_ref());
+                inner.stall_detector.silence(now) < inner.options.timing.election_max
+            }
+            Leader::Isolated | Leader::Unknown => false,
+        };
+        !has_leader || inner.is_thawing()
+    }
+
+    /// Whether the node has just been frozen. Requests that it passes on should wait until that is over.
+    pub fn is_thawing(&self) -> bool {
+        self.inner.is_thawing()
+    }
+
+    /// After a transfer, waits until the other nodes have stopped sending requests to this one, and have their
+    /// responses. A node that stopped at once would leave their outcomes unknown.
+    pub async fn finish_forwarded_requests(&self) {
+        let inner = &self.inner;
+        let heartbeat = inner.options.timing.heartbeat;
+        // The others learn of the new leader with its first heartbeat.
+        sleep(heartbeat * 2).await;
+        while inner.forwarded_requests.load(Ordering::Acquire) > 0 {
+            sleep(FINISH_POLL_INTERVAL).await;
+        }
+        // Let the last response leave.
+        sleep(FINISH_POLL_INTERVAL).await;
     }
 
     /// The timeout for a request to the cluster.
@@ -62,6 +116,7 @@ impl Node {
     /// # Errors
     /// The outcome of the call is unknown.
     pub async fn forward(&self, call: Bytes, may_be_slow: bool) -> Result<Option<Bytes>> {
+        self.inner.wait_thawed().await;
         let Some(leader) = self.inner.forward_target() else {
             return Ok(None);
         };
@@ -199,6 +254,7 @@ impl Inner {
         let Some(handler) = handler else {
             return Response::Refused(Refusal::NotLeader(None));
         };
+        let _running = RunningRequest::begin(&self.forwarded_requests);
         match handler(call).await {
             Some(answer) => Response::Forward(answer),
             None => Response::Refused(Refusal::Unknown(

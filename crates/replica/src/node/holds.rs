@@ -49,6 +49,11 @@ pub(super) struct Holds {
 }
 
 impl Holds {
+    /// Whether the proposer is building an entry that does not count as in flight yet.
+    pub(super) fn is_proposing(&self) -> bool {
+        self.state.lock().proposer == Proposer::Proposing
+    }
+
     /// Called when an entry in flight has completed.
     pub(super) fn entry_completed(&self) {
         self.changed.notify_waiters();
@@ -166,10 +171,6 @@ impl Node {
 }
 
 impl Inner {
-    fn monotonic(&self) -> Duration {
-        self.node_env.env.clock.monotonic()
-    }
-
     /// Waits until the proposer may propose an entry.
     pub(super) async fn wait_for_holds(&self) -> Turn<'_> {
         let holds = &self.writes.holds;

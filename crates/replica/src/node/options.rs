@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use firn_engine::Options;
 use firn_io::Env;
+use firn_io::exec::Executor;
 
 use crate::log_store::LogStoreOptions;
 use crate::machine::ApplyListener;
@@ -37,6 +38,9 @@ pub struct NodeOptions {
     pub request_timeout: Duration,
     /// Maximum bytes of queued writes. Further writes are rejected. Default: 64 MiB.
     pub queue_bytes: usize,
+    /// How long a write may be queued on an overloaded leader before it is rejected. At most half of `request_timeout`
+    /// is used. Default: 5 s.
+    pub write_delay: Duration,
     /// Snapshot transfer options.
     pub transfer: TransferOptions,
     /// Called for every applied entry.
@@ -56,6 +60,7 @@ impl NodeOptions {
             kept_entries: None,
             request_timeout: Duration::from_secs(10),
             queue_bytes: 64 << 20,
+            write_delay: Duration::from_secs(5),
             transfer: TransferOptions::default(),
             listener: None,
         }
@@ -78,6 +83,8 @@ pub struct NodeEnv {
     pub env: Env,
     /// The log's environment. Uses the same disk but its own executor, so that syncs never queue behind other work.
     pub log_env: Env,
+    /// Runs work that is too large for the node's thread and needs no disk, so that it goes on when the disk stops.
+    pub compute: Arc<dyn Executor>,
     /// The transport to the other nodes.
     pub transport: Arc<dyn Transport>,
 }

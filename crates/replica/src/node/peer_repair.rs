@@ -1,4 +1,4 @@
-//! Repairs corrupt SSTables with data from other nodes.
+//! Repairs corrupt SSTables and blob files with data from other nodes.
 //!
 //! Reads, compactions and verification record corruption, and a task checks for it every second. The task requests the
 //! unreadable key ranges from one peer after another, since a peer may lag or be corrupt in the same range. Once the
@@ -10,7 +10,6 @@
 //!
 //! * tables whose corruption is so poorly localized that more than [`MAX_FETCH_BYTES`] would have to be fetched. This
 //!   shows only while fetching, and is retried after [`OVERSIZED_SKIP_ATTEMPTS`] attempts;
-//! * blob files;
 //! * tables whose missing data is also missing from another corrupt table on the same node.
 
 use std::collections::{BTreeSet, VecDeque};

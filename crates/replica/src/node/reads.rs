@@ -1,7 +1,6 @@
 //! Read indexes, confirmed by a quorum or by the leader's lease.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use openraft::{ReadPolicy, ServerState};
 use openraft_rt::WatchReceiver;
@@ -72,7 +71,7 @@ impl Inner {
             return Ok((committed, term));
         }
         // The target of a leadership transfer does not wait for the lease to expire.
-        if self.transfer_term.load(Ordering::Acquire) >= term {
+        if self.has_resigned(term) {
             return Err(Error::NoQuorum);
         }
         // Followers wait for a full `election_max`, counted from when they received the leader's message, which is

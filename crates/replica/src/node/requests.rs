@@ -16,6 +16,7 @@ use crate::message::{
     VoteResponse,
 };
 use crate::node::Inner;
+use crate::node::forward::RunningRequest;
 use crate::node::reads::PendingRead;
 use crate::node::writes::Source;
 use crate::raft::config::{self, RaftLogId, log_id, raft_log_id, raft_vote, vote};
@@ -69,6 +70,7 @@ impl Inner {
                 }
             }
             Request::Propose(writes) => {
+                let _running = RunningRequest::begin(&self.forwarded_requests);
                 if let Err(error) = self.pass_write_gate(&writes).await {
                     return Response::Refused(refusal(error));
                 }
@@ -103,6 +105,7 @@ impl Inner {
             }
             Request::Time(leader_time) => self.handle_time_request(leader_time).await,
             Request::DiskSpace(cluster) => self.handle_space_request(cluster),
+            Request::DiskHealth(reference) => self.handle_disk_query(reference),
             Request::Ping => self.handle_ping(),
             Request::Forward(call) => self.handle_forwarded_call(call).await,
         }
@@ -163,7 +166,13 @@ impl Inner {
         let new = request.entries.iter().filter(is_new);
         let bytes = new.map(Entry::log_bytes).sum();
         let is_full = || self.machine.is_out_of_space() && self.machine.is_overfull();
-        if !is_heartbeat && (self.log_can_accept(bytes) != Some(true) || is_full()) {
+        if let Some(committed) = request.committed {
+            self.disk_monitor.note_commit(committed.index);
+        }
+        // Entries would pile up in memory, because the leader sends them again after each timeout.
+        let is_stalled = || self.log.waiting_time() >= self.options.timing.election_max * 2;
+        if !is_heartbeat && (self.log_can_accept(bytes) != Some(true) || is_full() || is_stalled())
+        {
             // The node keeps following and voting. The leader will retry.
             return Err(Error::Overloaded);
         }

@@ -3,6 +3,10 @@
 //! The thread can stall when the machine is overloaded or the node has a burst of work. Heartbeats then sit unread
 //! while the clock suggests that the leader has gone silent. After a stall, the node therefore neither campaigns nor
 //! votes until it has had time to read pending messages.
+//!
+//! A stall of an election timeout or more is a *freeze*, as when the process was stopped or its virtual machine paused.
+//! Clients may have given up meanwhile, and written newer values through other nodes. While the node is *thawing*, it
+//! forwards nothing, which gives its front ends time to drop the requests of clients that have left.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -10,12 +14,21 @@ use std::time::Duration;
 
 use openraft_rt::AsyncRuntime as _;
 use parking_lot::Mutex;
+use tokio::time::sleep;
 
 use crate::node::Inner;
+use crate::planted::{self, Bug};
 use crate::raft::rt::{self, LocalInstant};
 
 /// Consecutive on-time ticks that end a stall. Pending messages are read between them.
 const RECOVERY_TICKS: u32 = 2;
+
+/// How long a node is thawing. Front ends check for departed clients several times in this time.
+const THAW_TIME: Duration = Duration::from_millis(300);
+const THAW_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// A sick node campaigns only after this many election timeouts without a leader. It may have the only complete log.
+const SICK_SILENCE_TIMEOUTS: u32 = 6;
 
 /// State of the stall detector.
 pub(super) struct StallDetector {
@@ -23,6 +36,8 @@ pub(super) struct StallDetector {
     last_heard_at: Mutex<Option<LocalInstant>>,
     /// On-time ticks since the last late one.
     timely_ticks: AtomicU32,
+    /// The monotonic time of the last tick, and that at which the node is no longer thawing.
+    times: Mutex<(Option<Duration>, Duration)>,
 }
 
 impl Default for StallDetector {
@@ -30,6 +45,7 @@ impl Default for StallDetector {
         Self {
             last_heard_at: Mutex::default(),
             timely_ticks: AtomicU32::new(RECOVERY_TICKS),
+            times: Mutex::default(),
         }
     }
 }
@@ -63,8 +79,40 @@ impl StallDetector {
     }
 }
 
-/// Task that detects stalls. Enables elections only while the leader is silent, the node is not recovering from a
-/// stall, and no lease from before a restart can still hold.
+impl Inner {
+    /// Whether the node is frozen or has just been. Any thread may be the first to notice.
+    pub(super) fn is_thawing(&self) -> bool {
+        let now = self.monotonic();
+        let (last_tick, thawed_at) = *self.stall_detector.times.lock();
+        now < thawed_at || self.is_freeze(last_tick, now)
+    }
+
+    fn is_freeze(&self, last_tick: Option<Duration>, now: Duration) -> bool {
+        last_tick.is_some_and(|at| now.saturating_sub(at) >= self.options.timing.election_max)
+    }
+
+    fn record_tick(&self) {
+        let now = self.monotonic();
+        let (last_tick, thawed_at) = &mut *self.stall_detector.times.lock();
+        if self.is_freeze(last_tick.replace(now), now) {
+            *thawed_at = if planted::is(Bug::NeverThaws) {
+                Duration::MAX
+            } else {
+                now + THAW_TIME
+            };
+        }
+    }
+
+    /// Waits until the node is not thawing.
+    pub(super) async fn wait_thawed(&self) {
+        while self.is_thawing() && !self.is_closed.load(Ordering::Acquire) {
+            sleep(THAW_POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// Task that detects stalls. Enables elections only while the leader is silent, the node is neither sick nor recovering
+/// from a stall, and no lease from before a restart can still hold.
 pub(super) async fn detect_stalls(inner: Arc<Inner>) {
     let timing = inner.options.timing;
     let pause = timing.heartbeat / 4;
@@ -76,10 +124,16 @@ pub(super) async fn detect_stalls(inner: Arc<Inner>) {
         let now = now();
         let late = if now > due { now - due } else { Duration::ZERO };
         inner.stall_detector.tick(late > timing.heartbeat / 2);
+        inner.record_tick();
         let silence = inner.stall_detector.silence(now);
+        let required_silence = if inner.disk_monitor.health().is_sick {
+            timing.election_max * SICK_SILENCE_TIMEOUTS
+        } else {
+            timing.election_min / 2
+        };
         let is_allowed = inner.restart_lease().is_none()
             && inner.can_trust_silence()
-            && silence > timing.election_min / 2;
+            && silence > required_silence;
         if is_allowed != may_elect {
             may_elect = is_allowed;
             inner.raft.runtime_config().elect(is_allowed);

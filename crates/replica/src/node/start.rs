@@ -1,7 +1,7 @@
 //! Node startup, and the thread that a node runs on.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 
 use firn_io::exec::{Executor, Priority, ThreadPool};
 use openraft::Raft;
@@ -13,7 +13,9 @@ use crate::clock_offset::ClockOffset;
 use crate::data_dir::DataDir;
 use crate::error::{Error, Result};
 use crate::machine::{LogLink, StateMachine};
+use crate::node::disk_health::{DiskMonitor, monitor_disk_health};
 use crate::node::disk_space::{self, DiskSpace};
+use crate::node::handover::Handover;
 use crate::node::maintenance::{reset_backoffs, run_maintenance, silence_isolated_leader};
 use crate::node::monitoring::{CONSENSUS, DISK_SPACE, MAINTENANCE, PEER_REPAIR, TIME_SYNC};
 use crate::node::options::{NodeEnv, NodeOptions};
@@ -112,6 +114,7 @@ impl Node {
             snapshot_transfers: Arc::clone(&snapshot_transfers),
             machine: machine.clone(),
             env: node_env.env.clone(),
+            compute: Arc::clone(&node_env.compute),
             transfer: options.transfer,
         };
         let raft = Raft::new(
@@ -119,7 +122,7 @@ impl Node {
             Arc::new(settings),
             net,
             RaftLog::new(log.clone(), Arc::clone(&node_env.env.exec)),
-            RaftMachine(machine.clone()),
+            RaftMachine(machine.clone(), Arc::clone(&node_env.compute)),
         );
         let raft = raft
             .await
@@ -148,6 +151,7 @@ impl Node {
                 time,
                 clock_offset,
                 call_handler: Mutex::default(),
+                forwarded_requests: AtomicUsize::new(0),
                 write_gate: Mutex::default(),
                 broadcast_queues: Mutex::default(),
                 forward_backoff: Mutex::default(),
@@ -159,6 +163,8 @@ impl Node {
                 isolated_term: AtomicU64::new(NO_TERM),
                 stall_detector: StallDetector::default(),
                 disk_space: DiskSpace::default(),
+                disk_monitor: DiskMonitor::default(),
+                handover: Handover::default(),
                 counters: Counters::default(),
                 tasks: TaskReporter::default(),
                 ping_reply: Mutex::default(),
@@ -180,6 +186,7 @@ impl Node {
             reset_backoffs(Arc::clone(inner), recovered_peers),
         );
         inner.spawn_task(CONSENSUS, stall_detector::detect_stalls(Arc::clone(inner)));
+        inner.spawn_task(CONSENSUS, monitor_disk_health(Arc::clone(inner)));
         inner.spawn_task(
             DISK_SPACE,
             disk_space::monitor_disk_space(Arc::clone(inner)),

@@ -79,7 +79,8 @@ impl Inner {
         };
         let exec = &self.node_env.env.exec;
         exec.submit(Priority::High, Box::new(job));
-        let _ = receiver.await;
+        // Do not wait for a disk that has stopped.
+        let _ = timeout(self.options.timing.election_max, receiver).await;
     }
 
     /// Samples the clocks of all voters, and sends them cluster time if this node knows it. Returns `None` without a

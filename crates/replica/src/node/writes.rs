@@ -17,6 +17,7 @@ use crate::batching::Batcher;
 use crate::command::{self, CommandBuilder, Write};
 use crate::error::{Error, Result};
 use crate::message::{Refusal, Request, Response};
+use crate::node::admission::Admission;
 use crate::node::holds::Holds;
 use crate::node::validation::{Draft, Findings, Validated, Validation};
 use crate::node::{
@@ -49,7 +50,7 @@ pub(super) enum Source {
     /// A client of this node, retrying writes that the leader's write gate refused. They are forwarded in a request of
     /// their own, so that writes of other keys do not wait with them.
     Delayed,
-    /// Another node. These writes are not forwarded again.
+    /// Another node, or a request that another node forwarded. These writes are not forwarded again.
     Forwarded,
 }
 
@@ -58,6 +59,8 @@ pub(super) struct PendingWrite {
     writes: Vec<Write>,
     bytes: usize,
     source: Source,
+    /// The monotonic time at which they were first queued.
+    queued_at: Duration,
     /// Set if the writes were checked in the background.
     pub(super) findings: Option<Findings>,
     pub(super) answer: oneshot::Sender<Proposed>,
@@ -106,6 +109,7 @@ impl DelayedWindow {
 pub(super) struct Writes {
     queue: Queue<PendingWrite>,
     pub(super) delayed: DelayedWindow,
+    pub(super) admission: Admission,
     pub(super) holds: Holds,
     pub(super) validation: Validation,
     /// Bytes of queued writes.
@@ -142,6 +146,7 @@ impl Writes {
             writes: Vec::new(),
             bytes: 0,
             source: Source::Forwarded,
+            queued_at: Duration::MAX,
             findings: None,
             answer,
         });
@@ -151,6 +156,27 @@ impl Writes {
     pub(super) fn wake(&self) {
         self.queue.notify.notify_one();
         self.slot_freed.notify_one();
+    }
+
+    /// Whether the proposer has a reason to go on while writes must wait: there is an empty proposal, or no write.
+    pub(super) fn has_no_writes_to_hold(&self) -> bool {
+        let queue = self.queue.items.lock();
+        queue.is_empty() || queue.iter().any(|pending| pending.writes.is_empty())
+    }
+
+    /// Dequeues the groups that `is_taken` selects.
+    fn take_if(&self, is_taken: impl Fn(&PendingWrite) -> bool) -> Vec<PendingWrite> {
+        let mut queue = self.queue.items.lock();
+        if !queue.iter().any(&is_taken) {
+            return Vec::new();
+        }
+        let (taken, left): (Vec<_>, Vec<_>) = queue.drain(..).partition(is_taken);
+        queue.extend(left);
+        for pending in &taken {
+            self.bytes.fetch_sub(pending.bytes, Ordering::AcqRel);
+            self.count.fetch_sub(pending.writes.len(), Ordering::AcqRel);
+        }
+        taken
     }
 
     /// The number of queued writes.
@@ -172,6 +198,9 @@ impl Inner {
         if self.is_closed.load(Ordering::Acquire) {
             return Err(Error::Closed);
         }
+        if let Some(error) = self.writes.admission.stall_error() {
+            return Err(error);
+        }
         let bytes = writes.iter().map(|write| write.as_bytes().len() + 64).sum();
         // An empty queue accepts a write of any size.
         let before = self.writes.bytes.fetch_add(bytes, Ordering::AcqRel);
@@ -185,6 +214,7 @@ impl Inner {
             writes,
             bytes,
             source,
+            queued_at: self.monotonic(),
             findings: None,
             answer,
         });
@@ -214,6 +244,20 @@ impl Inner {
     /// Dequeues the writes for the next entry. Drops writes whose callers have stopped waiting: they were told that the
     /// outcome is unknown, and the writes should not take effect much later.
     pub(super) fn take_writes(&self) -> Vec<PendingWrite> {
+        self.take_writes_up_to(MAX_BATCH_BYTES)
+    }
+
+    /// Dequeues the writes that were queued more than `age` ago.
+    pub(super) fn take_writes_older_than(&self, age: Duration) -> Vec<PendingWrite> {
+        let limit = self.monotonic().saturating_sub(age);
+        self.writes.take_if(|pending| pending.queued_at < limit)
+    }
+
+    /// Like `take_writes`, for an entry that is full at `max_bytes`. If that is 0, takes only empty proposals.
+    fn take_writes_up_to(&self, max_bytes: usize) -> Vec<PendingWrite> {
+        if max_bytes == 0 {
+            return self.writes.take_if(|pending| pending.writes.is_empty());
+        }
         let mut queue = self.writes.queue.items.lock();
         let mut taken = Vec::new();
         let (mut bytes, mut count) = (0, 0);
@@ -227,7 +271,7 @@ impl Inner {
             }
             (bytes, count) = (bytes + next.bytes, count + next.writes.len());
             taken.push(next);
-            if is_batch_full(bytes, count) {
+            if bytes >= max_bytes || is_batch_full(bytes, count) {
                 break;
             }
         }
@@ -247,7 +291,7 @@ impl Inner {
             } else {
                 1
             };
-            self.writes.in_flight.load(Ordering::Acquire) < limit
+            self.writes.in_flight.load(Ordering::Acquire) < limit && !self.handover.is_running()
         };
         while !has_slot() && self.is_leader() {
             // Wake up periodically, because the entries of a partitioned leader never complete.
@@ -331,7 +375,7 @@ impl Inner {
         if bytes <= INLINE_BYTES {
             return Some(build());
         }
-        self.run_blocking(move |_| Ok(build())).await.ok()
+        self.compute(build).await
     }
 
     /// Proposes validated writes as one entry.
@@ -361,6 +405,7 @@ impl Inner {
             return;
         };
         let data = Data(builder.finish());
+        self.charge_admission(data.0.len());
         let reservation = self.reserve_log_bytes(data.0.len() as u64);
         let (sender, outcome) = oneshot::channel();
         let reply = Reply(Box::new(move |result| {
@@ -443,8 +488,8 @@ impl Inner {
     fn forward_large(self: &Arc<Self>, leader: &Peer, writes: Vec<Write>) -> ResponseFuture {
         let (inner, leader) = (Arc::clone(self), leader.clone());
         Box::pin(async move {
-            let encode = move |_: &Self| Ok(Bytes::from(Request::Propose(writes).encode()));
-            let Ok(request) = inner.run_blocking(encode).await else {
+            let encode = move || Bytes::from(Request::Propose(writes).encode());
+            let Some(request) = inner.compute(encode).await else {
                 let closing = "this node is shutting down".into();
                 return Err(TransportError::Unreachable(closing));
             };
@@ -582,14 +627,19 @@ pub(super) async fn propose(inner: Arc<Inner>) {
                 if !inner.establish_time().await {
                     continue;
                 }
+                let max_bytes = inner.wait_for_admission().await;
                 inner.wait_for_write_budget().await;
                 let _turn = inner.wait_for_holds().await;
+                if !inner.is_leader() || inner.handover.is_running() {
+                    continue;
+                }
                 inner.propose_rotation().await;
-                let pending = inner.reject_over_limit(inner.take_writes());
+                let pending = inner.reject_over_limit(inner.take_writes_up_to(max_bytes));
                 if let Some(draft) = inner.validate(pending) {
                     inner.propose_entry(draft).await;
                 }
             }
+            Leader::Other(_) if inner.is_thawing() => inner.wait_thawed().await,
             Leader::Other(peer) => {
                 let mut pending = inner.take_writes();
                 for delayed in pending.extract_if(.., |pending| pending.source == Source::Delayed) {

@@ -12,6 +12,8 @@ use crate::types::Vote;
 
 /// The text of the [`Refusal::Failed`] that stands for [`Error::Delayed`]. **Sent between nodes: never change it.**
 const DELAYED: &str = "delayed";
+/// The prefix of the [`Refusal::Failed`] that stands for [`Error::SlowDisk`]. **Sent between nodes: never change it.**
+const SLOW_DISK: &str = "slow disk: ";
 
 /// Converts a redirect to the leader.
 pub(crate) fn not_leader(forward: &ForwardToLeader<Types>) -> Error {
@@ -51,8 +53,11 @@ pub(crate) fn refused(refusal: Refusal) -> Error {
         Refusal::Overloaded => Error::Overloaded,
         Refusal::Malformed(detail) => Error::Protocol(detail),
         Refusal::Failed(detail) if detail == DELAYED => Error::Delayed,
-        // The failed node wrote nothing, and another node will become leader.
-        Refusal::Failed(_) => Error::NotLeader { leader: None },
+        Refusal::Failed(detail) => match detail.strip_prefix(SLOW_DISK) {
+            Some(reason) => Error::SlowDisk(reason.into()),
+            // The failed node wrote nothing, and another node will become leader.
+            None => Error::NotLeader { leader: None },
+        },
     }
 }
 
@@ -65,6 +70,7 @@ pub(crate) fn refusal(error: Error) -> Refusal {
         // Older builds know no disk-full refusal, so ask them to retry. The leader announces full disks separately.
         Error::Overloaded | Error::DiskFull => Refusal::Overloaded,
         Error::Delayed => Refusal::Failed(DELAYED.into()),
+        Error::SlowDisk(reason) => Refusal::Failed(format!("{SLOW_DISK}{reason}")),
         Error::InvalidArgument(detail) => Refusal::Malformed(detail),
         error => Refusal::Failed(error.to_string()),
     }
@@ -83,7 +89,8 @@ pub(crate) fn read_error(error: RaftError<Types, LinearizableReadError<Types>>) 
 
 /// Converts a vote request to openraft's type. `own` is the receiver's vote.
 ///
-/// The wire form of a transfer does not name the leader that asked for it. That is the leader of the preceding term.
+/// The wire form of a transfer does not name the leader that asked for it. That is the receiver's leader, or a later
+/// one, whose election has already ended the lease of the receiver's leader.
 pub(crate) fn raft_vote_request(
     request: &VoteRequest,
     own: Option<Vote>,
@@ -91,7 +98,7 @@ pub(crate) fn raft_vote_request(
     let last = request.last.map(raft_log_id);
     let mut rpc = RaftVoteRequest::new(raft_vote(request.vote), last);
     if request.transfer {
-        let leader = own.filter(|own| own.committed && own.term + 1 == request.vote.term);
+        let leader = own.filter(|own| own.committed && own.term < request.vote.term);
         rpc.leadership_transfer_from = leader.map(raft_vote);
     }
     rpc

@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 use std::io;
-use std::ops::{Bound, RangeBounds};
+use std::ops::{Bound, RangeBounds, RangeInclusive};
 use std::sync::Arc;
 
 use firn_io::exec::{Executor, Priority};
@@ -19,8 +19,6 @@ use crate::raft::config::{
 
 /// Approximate size of one batch of entries that is read for replication or applying.
 const READ_BYTES: usize = 2 << 20;
-/// Disk reads larger than this run in the background.
-const INLINE_BYTES: u64 = 256 << 10;
 
 /// Converts an error to the `io::Error` that openraft expects, keeping only the message.
 pub(crate) fn io_error(error: Error) -> io::Error {
@@ -30,7 +28,7 @@ pub(crate) fn io_error(error: Error) -> io::Error {
 #[derive(Clone, Debug)]
 pub(crate) struct RaftLog {
     log: LogStore,
-    /// Runs large reads.
+    /// Runs the reads that need the disk.
     exec: Arc<dyn Executor>,
 }
 
@@ -40,8 +38,8 @@ impl RaftLog {
     }
 
     async fn read(&self, start: u64, end: u64, max_bytes: usize) -> io::Result<Vec<RaftEntry>> {
-        let entries = if self.log.bytes_to_read(start, end, max_bytes) <= INLINE_BYTES {
-            self.log.entries(start, end, max_bytes)
+        let entries = if let Some(cached) = self.log.cached_entries(start, end, max_bytes) {
+            Ok(cached)
         } else {
             let (sender, receiver) = oneshot::channel();
             let log = self.log.clone();
@@ -115,6 +113,15 @@ impl RaftLogReader<Types> for RaftLog {
         end: u64,
     ) -> Result<Vec<RaftEntry>, io::Error> {
         self.read(start, end, READ_BYTES).await
+    }
+
+    /// Answers from the index. The default would read entries all over the log at each start.
+    async fn get_key_log_ids(
+        &mut self,
+        range: RangeInclusive<RaftLogId>,
+    ) -> Result<Vec<RaftLogId>, io::Error> {
+        let ends = self.log.term_ends(range.start().index, range.end().index);
+        Ok(ends.into_iter().map(raft_log_id).collect())
     }
 }
 

@@ -1,12 +1,15 @@
 //! openraft's state machine traits, implemented on [`StateMachine`].
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
+use firn_io::exec::Executor;
 use futures_util::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
 
+use crate::command;
 use crate::machine::{Snapshot, StateMachine};
 use crate::message::SnapshotMeta;
 use crate::outcome::Outcome;
@@ -15,6 +18,7 @@ use crate::raft::config::{
     entry, raft_log_id, raft_membership,
 };
 use crate::raft::log::io_error;
+use crate::types::{Entry, Payload};
 
 pub(crate) type RaftSnapshot =
     openraft::Snapshot<CommittedLeaderId, RaftMembership, Option<Snapshot>>;
@@ -22,14 +26,19 @@ pub(crate) type RaftSnapshot =
 /// Poll interval while a write stall in the engine blocks applying.
 const STALL_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The node stops if a flush still fails this many polls after it first failed, unless the cause is a full disk. A
-/// leader that cannot apply would keep sending heartbeats without answering writes, and a follower's Raft task blocks
-/// once too many entries are unapplied. Stopping lets another node lead, and leaves the log intact for a restart.
+/// leader that cannot apply would keep sending heartbeats without answering writes, and a follower would fall ever
+/// further behind. Stopping lets another node lead, and leaves the log intact for a restart.
 const MAX_FAILED_FLUSH_POLLS: u32 = 5000;
 /// Entries to apply between two yields to other tasks.
 const ENTRIES_PER_YIELD: usize = 64;
 
+/// The state machine, and the executor that applies large entries.
 #[derive(Clone, Debug)]
-pub(crate) struct RaftMachine(pub(crate) StateMachine);
+pub(crate) struct RaftMachine(pub(crate) StateMachine, pub(crate) Arc<dyn Executor>);
+
+fn is_flush_marker(entry: &Entry) -> bool {
+    matches!(&entry.payload, Payload::Command(bytes) if *bytes == command::flush_marker())
+}
 
 fn stored_membership(meta: &SnapshotMeta) -> io::Result<RaftStoredMembership> {
     let members = raft_membership(&meta.membership).map_err(io_error)?;
@@ -84,12 +93,19 @@ impl RaftStateMachine<Types> for RaftMachine {
         let mut applied = 0;
         while let Some(item) = entries.next().await {
             let (raft_entry, responder) = item?;
+            let entry = entry(&raft_entry);
+            // The leader has made its own entries wait before it proposed them (see `node::admission`).
+            let is_awaited = responder.is_some();
+            let is_admitted = || is_awaited || is_flush_marker(&entry);
             let (mut failed_polls, mut is_new_stall) = (0, true);
             // Do not stall on a full disk: the deletes that would free space come after these entries.
             while self.0.must_wait() && !self.0.is_out_of_space() {
                 let error = self.0.flush_error();
                 // Once a flush has failed, count every poll, because the error is cleared during each retry.
                 failed_polls += u32::from(failed_polls > 0 || error.is_some());
+                if failed_polls == 0 && is_admitted() {
+                    break;
+                }
                 if failed_polls > MAX_FAILED_FLUSH_POLLS
                     && let Some(error) = error
                 {
@@ -101,7 +117,7 @@ impl RaftStateMachine<Types> for RaftMachine {
                 self.0.record_stall(is_new_stall, began.elapsed());
                 is_new_stall = false;
             }
-            let outcomes: Result<Vec<Outcome>, _> = self.0.apply_async(entry(&raft_entry)).await;
+            let outcomes: Result<Vec<Outcome>, _> = self.0.apply_async(entry, &*self.1).await;
             let outcomes = outcomes.map_err(io_error)?;
             if let Some(responder) = responder {
                 responder.send(outcomes);

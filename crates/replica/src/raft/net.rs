@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_io::Env;
-use firn_io::exec::Priority;
+use firn_io::exec::{Executor, Priority};
 use futures_util::stream::{self, FusedStream, StreamExt};
 use futures_util::{FutureExt, Stream};
 use openraft::errors::{
@@ -71,6 +71,8 @@ pub(crate) struct RaftNet {
     pub(crate) machine: StateMachine,
     /// Environment for reading snapshot files and for background encoding.
     pub(crate) env: Env,
+    /// Encodes large requests.
+    pub(crate) compute: Arc<dyn Executor>,
     pub(crate) transfer: TransferOptions,
 }
 
@@ -90,6 +92,7 @@ pub(crate) struct RaftPeer {
     is_unreachable: Arc<AtomicBool>,
     machine: StateMachine,
     env: Env,
+    compute: Arc<dyn Executor>,
     transfer: TransferOptions,
 }
 
@@ -179,6 +182,7 @@ impl RaftNet {
             is_unreachable: Arc::default(),
             machine: self.machine.clone(),
             env: self.env.clone(),
+            compute: Arc::clone(&self.compute),
             transfer: self.transfer,
         }
     }
@@ -294,7 +298,7 @@ impl RaftPeer {
                 // The receiver is gone if the node has stopped.
                 let _ = sender.send(encode());
             };
-            self.env.exec.submit(Priority::High, Box::new(job));
+            self.compute.submit(Priority::High, Box::new(job));
             receiver.await.ok()
         };
         Prepared {

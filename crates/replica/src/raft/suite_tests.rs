@@ -117,8 +117,8 @@ impl StoreBuilder<Types, RaftLog, WithFiles> for Builder {
         let exec = Arc::clone(&env.exec);
         let log = LogStore::open(env, &log_dir, 1, None, &log_options).expect("a fresh log");
         link.set_log(log.clone());
-        let log = RaftLog::new(log, exec);
-        Ok(((), log, WithFiles(RaftMachine(machine))))
+        let log = RaftLog::new(log, Arc::clone(&exec));
+        Ok(((), log, WithFiles(RaftMachine(machine, exec))))
     }
 }
 

@@ -59,6 +59,7 @@ use firn_api::http::{ClusterReply, FORMAT_VERSION_HEADER, MemberReply};
 use firn_api::status::{ClusterHealth, ClusterState};
 use firn_engine::Options;
 use firn_io::Env;
+use firn_io::exec::ThreadPool;
 use firn_peer::{Caller, Doorbell, Expiry, ShardHandler, Voting};
 use firn_replica::adopt::Recovered;
 use firn_replica::transport::{BoxFuture, Transport};
@@ -301,6 +302,7 @@ pub fn start(
     let node_env = NodeEnv {
         env,
         log_env,
+        compute: Arc::new(ThreadPool::named("firn-raft-cpu", 2)),
         transport: network.transport(),
     };
     let runtime = match network.take_runtime() {
@@ -497,9 +499,11 @@ impl Cluster {
         !is_voter
     }
 
-    /// Returns why the node cannot serve reads now.
+    /// Returns why the node cannot serve reads now, or should not be relied on to.
     fn lag_reason(&self) -> Option<String> {
-        let unready_reason = self.unready_reason.lock().clone()?;
+        let slow_disk = self.node.disk_health().problem();
+        let slow_disk = slow_disk.map(|problem| format!("its disk {problem}"));
+        let unready_reason = slow_disk.or_else(|| self.unready_reason.lock().clone())?;
         let removed = self.removed.lock().clone();
         let cause = removed.or_else(|| self.rolled_back.lock().clone());
         Some(cause.unwrap_or(unready_reason))
@@ -774,24 +778,15 @@ impl Cluster {
         .await
     }
 
-    /// Transfers leadership to `to`, or else to the reachable voter with the longest log. Returns the new leader.
+    /// Transfers leadership to `to`, or else to the best [successor](Node::successor). Returns the new leader.
     ///
     /// # Errors
     /// This node is not the leader, no other voter is available, or the target did not become leader.
     pub async fn transfer(&self, to: Option<u64>) -> Result<u64> {
-        let status = self.require_leader()?;
-        let to = match to {
-            Some(to) => to,
-            None => {
-                let others = status.membership.nodes.keys().copied();
-                let contact = |id: &u64| status.last_contact.get(id).copied().flatten();
-                let best = others
-                    .filter(|&id| id != status.node && status.membership.is_voter(id))
-                    .filter(|id| contact(id).is_some_and(|ago| ago < PROBE_TIMEOUT))
-                    .max_by_key(|id| (status.progress.get(id).copied().flatten(), u64::MAX - id));
-                best.ok_or_else(|| Error::invalid("no other voter can be reached"))?
-            }
-        };
+        self.require_leader()?;
+        let to = to.or_else(|| self.node.successor());
+        let to =
+            to.ok_or_else(|| Error::invalid("no other voter can be reached and has a sound disk"))?;
         let transferred = self.node.transfer_leadership(to).await;
         transferred.map_err(|error| match error {
             firn_replica::Error::NotLeader { leader } => self.not_leader(leader),

@@ -66,6 +66,8 @@ mod view;
 pub mod wait;
 mod watchdog;
 
+use std::os::fd::AsRawFd as _;
+use std::pin::pin;
 use std::sync::Arc;
 
 use firn_io::rng::Entropy;
@@ -302,9 +304,18 @@ fn start_worker(
                             handshake_result = begin => handshake_result,
                             () = reached(&mut phase, Phase::Draining) => return,
                         };
-                        match handshake_result {
-                            Ok(stream) => serve_connection(stream, (shared, counters), timeouts, slot, alive).await,
-                            Err(error) => shared.metrics.handshake_failed(&error),
+                        let stream = match handshake_result {
+                            Ok(stream) => stream,
+                            Err(error) => return shared.metrics.handshake_failed(&error),
+                        };
+                        let socket = stream.socket().as_raw_fd();
+                        let is_node = shared.core.store().is_node();
+                        let departures = Arc::clone(&shared.metrics.departures);
+                        let connection = pin!(serve_connection(stream, (shared, counters), timeouts, slot, alive));
+                        if is_node {
+                            departures.serve(socket, connection).await;
+                        } else {
+                            connection.await;
                         }
                     });
                 }

@@ -340,20 +340,25 @@ async fn identify_and_start(
         network.set_voting(Voting::Suspended);
     }
     let cache = usize::try_from(config.memory_bytes / 8).unwrap_or(usize::MAX);
+    // A start reads the last segments whole, so they are small.
+    let segment_bytes = (config.cluster_log_bytes / 4).clamp(1 << 20, 16 << 20);
     let options = NodeOptions {
         engine,
         timing: config.timing(),
         log_bytes: config.cluster_log_bytes,
         request_timeout: config.request_timeout,
+        write_delay: config.write_delay,
         log: LogStoreOptions {
-            segment_bytes: (config.cluster_log_bytes / 4).clamp(1 << 20, 64 << 20),
+            segment_bytes,
+            // A purge releases many at once, and a reused one needs no zero-filling.
+            spare_segments: (config.cluster_log_bytes / segment_bytes).clamp(4, 12) as usize,
             cache_bytes: cache.min(64 << 20),
             ..LogStoreOptions::default()
         },
         ..NodeOptions::new(identity.node, dir)
     };
     let log_env = Env {
-        // One thread fsyncs while the other prepares the next segment.
+        // One thread writes and fsyncs while the other prepares the next segment.
         exec: Arc::new(ThreadPool::named("firn-raft-log", 2)),
         ..env.clone()
     };

@@ -4,6 +4,7 @@
 //! requests: it is not shutting down and can write, and a cluster node has a leader with a quorum and is up to date.
 //! Checks are named, so that an operator can skip one (`?exclude=disk`) or list all (`?verbose`).
 
+use firn_replica::DiskHealth;
 use firn_service::Core;
 
 use crate::cluster::Cluster;
@@ -20,17 +21,29 @@ pub struct Check {
 /// The names of all checks of [`ready`].
 pub const CHECKS: [&str; 6] = ["shutdown", "log", "disk", "background", "resp", "cluster"];
 
+/// How the server's disk is doing.
+pub(crate) fn disk(core: &Core, cluster: Option<&Cluster>) -> DiskHealth {
+    match cluster {
+        Some(cluster) => cluster.node().disk_health(),
+        None => DiskHealth::waiting_for(core.store().backend.stalled_for()),
+    }
+}
+
 /// Runs all readiness checks.
 pub fn ready(core: &Core, cluster: Option<&Cluster>) -> Vec<Check> {
     let stats = core.engine_stats();
+    let slow_disk = disk(core, cluster).problem();
+    // A damaged file affects only its own keys, so the server stays in service for the others.
+    let is_failing = core.store().engine().is_background_work_failing();
     let failures = [
         core.is_leaving()
             .then(|| "the server is about to stop".to_owned()),
         stats.poisoned,
         stats
             .disk_full
-            .then(|| "the disk is full: writes are refused, but deletes still work".to_owned()),
-        stats.background_error,
+            .then(|| "the disk is full: writes are refused, but deletes still work".to_owned())
+            .or(slow_disk.map(|problem| format!("the disk {problem}"))),
+        stats.background_error.filter(|_| is_failing),
         core.is_stuck().then(|| {
             "a thread that serves RESP connections is stuck; restart the server if this lasts"
                 .to_owned()

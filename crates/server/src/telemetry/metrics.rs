@@ -23,7 +23,9 @@ use prometheus_client::registry::{Registry, Unit};
 
 use crate::backup::Backups;
 use crate::cluster::Cluster;
+use crate::net::departures::Departures;
 use crate::task_health::TaskHealth;
+use crate::telemetry::health;
 use crate::telemetry::history::History;
 use crate::telemetry::metrics::certificates::CertificateCollector;
 use crate::telemetry::metrics::shards::{ShardCollector, with_shard_label};
@@ -76,6 +78,8 @@ pub struct Metrics {
     /// The registry of background tasks.
     pub tasks: Arc<TaskHealth>,
     pub(crate) disk: DataDisk,
+    /// The connections that `connections` counts.
+    pub(crate) departures: Arc<Departures>,
 }
 
 const BUCKETS: [f64; 17] = [
@@ -166,6 +170,7 @@ impl Metrics {
             backups,
             tasks,
             disk,
+            departures: Arc::default(),
         })
     }
 
@@ -782,6 +787,13 @@ impl Collector for EngineCollector {
             to.encode_descriptor("disk_capacity_bytes", help, None, MetricType::Gauge)?
                 .encode_gauge(&space.total)?;
         }
+        let disk = health::disk(&self.core, self.cluster.as_deref());
+        let help = "The longest recent wait of the log for its disk";
+        to.encode_descriptor("disk_delay", help, Some(&Unit::Seconds), MetricType::Gauge)?
+            .encode_gauge(&disk.delay.as_secs_f64())?;
+        let help = "1 while the disk has stalled, or is far slower than those of the other nodes";
+        to.encode_descriptor("disk_slow", help, None, MetricType::Gauge)?
+            .encode_gauge(&u64::from(disk.problem().is_some()))?;
         let inflight = self.core.store().budget().used_bytes();
         let help = "Bytes of limits.inflight_bytes in use";
         to.encode_descriptor("request_body_bytes", help, None, MetricType::Gauge)?
@@ -795,7 +807,7 @@ impl Collector for EngineCollector {
         let c = &stats.counters;
         let (mut stalls, mut stall_micros) = self.core.store().stalls();
         if let Some(cluster) = &self.cluster {
-            // A node stalls when it applies entries, not when it accepts writes.
+            // On a node, writes wait in the leader's queue and not in the engine.
             let node = cluster.node().stats();
             stalls += node.stalls;
             stall_micros += node.stall_micros;
@@ -809,7 +821,7 @@ impl Collector for EngineCollector {
             ),
             (
                 "write_stall",
-                "Time that writes waited for flushes and compactions",
+                "Time that writes waited for flushes, compactions or a slow log",
                 c.write_stall_micros + stall_micros,
                 stalls,
             ),

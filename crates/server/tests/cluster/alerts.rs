@@ -209,6 +209,44 @@ async fn a_slow_disk_shows_in_latencies_and_in_the_history() {
     );
 }
 
+/// Alerts: FirnDiskSlow
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
+async fn a_stalled_disk_is_named_until_it_works_again() {
+    let check = async |is_node| {
+        let faulty = Faulty::start(is_node).await;
+        let server = &faulty.server;
+        let (obstacle, _) = faulty.delay(Duration::MAX, |op| op.kind == OpKind::Sync);
+        let stuck = tokio::spawn(request(server.address, "PUT", "/v1/keys/stuck", &[], b"v"));
+        faulty.until_positive("firn_disk_slow").await;
+        assert!(faulty.metric("firn_disk_delay_seconds").await >= 5.0);
+        let readyz = server.get("/readyz").await;
+        assert_eq!(readyz.status, 503);
+        assert!(
+            readyz.text().contains("disk has stalled"),
+            "{}",
+            readyz.text()
+        );
+        let refused = server.put("/v1/keys/refused", b"v").await;
+        assert_eq!(refused.status, 503);
+        assert!(refused.text().contains("has stalled"), "{}", refused.text());
+        assert_eq!(server.get("/v1/keys/k").await.status, 200);
+        eventually("the status names the disk", async || {
+            faulty.task("disk_watch").await["state"] == "failing"
+        })
+        .await;
+
+        drop(obstacle);
+        stuck.await.unwrap();
+        eventually("writes resume", async || {
+            server.put("/v1/keys/k", b"v").await.status == 204
+        })
+        .await;
+        assert_eq!(server.get("/v1/keys/refused").await.status, 404);
+    };
+    tokio::join!(check(false), check(true));
+}
+
 /// Alerts: FirnWritesStall
 #[tokio::test(flavor = "multi_thread")]
 async fn blocked_flushes_stall_writes() {

@@ -7,7 +7,7 @@ use firn_engine::key::prefix_end;
 use firn_redis::table::COMMANDS;
 use firn_store::backend::ScopedNamespace;
 use firn_store::backend::batch::{Batch, OPERATION_BYTES};
-use firn_store::backend::write::INLINE_WRITE_BYTES;
+use firn_store::backend::write::{INLINE_WRITE_BYTES, WriteMode};
 use firn_store::error::{Error, Result};
 use firn_store::expiry::Expiry;
 use firn_store::limits;
@@ -245,7 +245,7 @@ impl Service {
             let may_block = bytes > INLINE_WRITE_BYTES || has_conditions;
             match self
                 .store()
-                .write_here(&mut batch, durability, may_block)
+                .write_here(&mut batch, WriteMode::plain(durability, may_block))
                 .await
             {
                 // The store has become sharded, or a key was moved or locked, since the test above.

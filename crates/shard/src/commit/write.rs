@@ -13,10 +13,9 @@ use firn_replica::planted::{
 use firn_replica::shard::{Blocker, ShardId};
 use firn_store::backend::batch::Batch;
 use firn_store::backend::ticket::{Ticket, WriteOutcome};
-use firn_store::backend::write::INLINE_WRITE_BYTES;
+use firn_store::backend::write::{INLINE_WRITE_BYTES, WriteMode};
 use firn_store::error::{Error, Result, unacknowledged};
 use firn_store::store::write::Versions;
-use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 use crate::commit::Committer;
@@ -42,9 +41,18 @@ impl Serve for WriteCall {
     type Server = Committer;
 
     async fn serve(self, committer: &Arc<Committer>) -> Result<Self::Reply> {
+        let backend = &committer.store.backend;
+        if backend.is_thawing() {
+            let detail = "this node was frozen, so the sender may have given up on the write";
+            return Err(Error::new(Code::NoLeader, detail));
+        }
+        // A leader that loses the lead leaves it to the sender to try again.
+        let is_leader_only = backend.is_leader();
         let mut batch = Some(committer.router.batch_of(&self.part).await?);
         let deadline = committer.members.receiver_deadline();
-        committer.write_owned(&mut batch, deadline).await
+        committer
+            .write_owned(&mut batch, deadline, is_leader_only)
+            .await
     }
 }
 
@@ -52,25 +60,20 @@ impl Committer {
     /// Starts [`Committer::write_to_shards`] in the background. The ticket's versions are meaningful only if one shard
     /// writes the batch.
     pub fn submit_to_shards(self: &Arc<Self>, batch: Batch) -> Ticket {
-        let (sender, receiver) = oneshot::channel();
         let committer = Arc::clone(self);
-        tokio::spawn(async move {
-            let first = SeqNo::ZERO;
-            let last = SeqNo::ZERO;
-            let outcome = committer
-                .write_to_shards(batch)
-                .await
-                .map(|versions| WriteOutcome {
-                    index: 0,
-                    commit: Ok(match versions {
-                        Versions::Consecutive(commit) => commit,
-                        Versions::ByOperation(_) => Commit { first, last },
-                    }),
-                });
-            // The receiver is gone if the connection has closed.
-            let _ = sender.send(outcome);
-        });
-        Ticket::Node(receiver)
+        Ticket::spawn(async move {
+            let commit = match committer.write_to_shards(batch).await? {
+                Versions::Consecutive(commit) => commit,
+                Versions::ByOperation(_) => Commit {
+                    first: SeqNo::ZERO,
+                    last: SeqNo::ZERO,
+                },
+            };
+            Ok(WriteOutcome {
+                index: 0,
+                commit: Ok(commit),
+            })
+        })
     }
 
     /// Whether this shard owns the keys of a batch and none is locked, so that it can be written as without shards.
@@ -116,7 +119,7 @@ impl Committer {
         let committer = Arc::clone(self);
         tokio::spawn(async move {
             sleep(Duration::from_millis(30)).await;
-            committer.submit_to_shards(batch)
+            committer.submit_to_shards(batch).acked().await
         });
     }
 
@@ -128,7 +131,7 @@ impl Committer {
     ) -> Result<Versions> {
         let batch = slot.as_mut().ok_or_else(|| self.store.pool().lost_job())?;
         if !matches!(self.blocker_of(batch)?, Some(Blocker::WrongShard)) {
-            let written = self.write_owned(slot, retry.deadline).await;
+            let written = self.write_owned(slot, retry.deadline, false).await;
             return written.map(Versions::Consecutive);
         }
         let operations = batch.len();
@@ -166,6 +169,7 @@ impl Committer {
         self: &Arc<Self>,
         slot: &mut Option<Batch>,
         deadline: Duration,
+        is_leader_only: bool,
     ) -> Result<Commit> {
         loop {
             let batch = slot.as_mut().ok_or_else(|| self.store.pool().lost_job())?;
@@ -178,11 +182,11 @@ impl Committer {
                     continue;
                 }
             }
-            match self
-                .store
-                .write_here(slot, Durability::Sync, is_large)
-                .await
-            {
+            let mode = WriteMode {
+                is_leader_only,
+                ..WriteMode::plain(Durability::Sync, is_large)
+            };
+            match self.store.write_here(slot, mode).await {
                 Err(Error {
                     code: Code::KeyLocked,
                     ..

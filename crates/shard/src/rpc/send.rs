@@ -169,6 +169,7 @@ impl Rpc {
         let Some(transport) = self.transport.get() else {
             return Err(not_served("this node is still starting".into()));
         };
+        self.store.backend.wait_thawed().await;
         // Wait longer than the receiver, whose own timeout yields a more exact error.
         let request = encode_request(identity.shard, call).into();
         let timeout = self.members.request_timeout() * 3 / 2;

@@ -25,7 +25,7 @@ use crate::shards::store::{EAGER_BALANCER, Store, StorePlan, ask};
 use crate::shards::transactions::Goods;
 use crate::shards::watches::Watcher;
 use crate::shards::workload::{Extra, Workload, WorkloadPlan};
-use crate::swarm::{Fault, Plan, Report};
+use crate::swarm::{Fault, Plan, Report, judge_progress};
 
 /// The steps after which [`Fault::AfterStep`] strikes.
 const TRAPPED_STEPS: [&str; 9] = [
@@ -244,6 +244,16 @@ async fn phases(plan: &ShardPlan, store: &mut Store, report: &mut Report) -> Res
         *report.events.entry(event).or_default() += 1;
     }
     report.events.extend(watcher.check().await?);
+    if Fault::PARTIAL
+        .iter()
+        .any(|it| plan.store.faults.contains(it))
+    {
+        let chosen = store.rng.index(store.runs.len());
+        let cluster = &mut store.runs[chosen].cluster;
+        for fault in judge_progress(cluster, &plan.store.faults, &mut store.rng).await? {
+            *report.happened.entry(fault).or_default() += 1;
+        }
+    }
     if plan.store.faults.contains(&Fault::ShortLog) {
         let chosen = store.rng.index(store.runs.len());
         let cluster = &mut store.runs[chosen].cluster;

@@ -11,6 +11,7 @@ mod routing;
 mod scenarios;
 mod seeds;
 mod shards;
+mod slow_disks;
 mod space;
 mod states;
 mod writes;

@@ -50,6 +50,17 @@ fn s42_planted_bugs_are_found() {
 }
 
 #[test]
+fn s42_planted_progress_bugs_are_found() {
+    use Fault::*;
+    assert_found(&[
+        (Bug::IgnoredSlowDisk, &[StoppedDisk], 10),
+        (Bug::IgnoredSlowDisk, &[SlowDisk], 20),
+        (Bug::HandoverWithoutComparing, &[SlowDisks], 20),
+        (Bug::NeverThaws, &[Freeze], 10),
+    ]);
+}
+
+#[test]
 fn s42_planted_executor_bugs_are_found() {
     use Fault::*;
     assert_found(&[

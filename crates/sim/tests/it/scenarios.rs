@@ -17,7 +17,7 @@ use firn_io::fs::mem::{CrashMode, MemFs};
 use firn_replica::message::{Refusal, Request, Response, VoteRequest};
 use firn_replica::types::Vote;
 use firn_replica::{
-    Error, LogId, MemberChange, NodeId, Outcome, ReadLevel, Replicator, Role, Write,
+    Error, LogId, MemberChange, NodeId, Outcome, ReadLevel, Replicator, Role, Status, Write,
 };
 use firn_sim::client::{Load, LoadSettings};
 use firn_sim::clock::EPOCH_MS;
@@ -40,6 +40,11 @@ pub(crate) async fn booted(seed: u64, nodes: u64) -> (Cluster, NodeId) {
 pub(crate) async fn booted_with(seed: u64, nodes: u64, settings: Settings) -> (Cluster, NodeId) {
     let mut cluster = Cluster::new(seed, nodes, settings);
     cluster.bootstrap().await;
+    // A node that has not heard of the cluster yet could take no part in an election.
+    let has_joined = |status: &Status| status.leader.is_some() && status.applied.is_some();
+    while !cluster.statuses().iter().all(has_joined) {
+        sleep(Duration::from_millis(1)).await;
+    }
     let leader = cluster.wait_for_leader().await.unwrap();
     (cluster, leader)
 }
@@ -173,8 +178,11 @@ fn s05_bitrot_log_middle() {
     simulate(async {
         let (mut cluster, leader) = booted(5, 3).await;
         let load = load(&mut cluster);
-        fill(&cluster, leader, 150).await;
         let damaged_node = follower_of(&cluster, leader);
+        // A start reads the entries that have not been flushed.
+        let work_ms = &cluster.machines[&damaged_node].work_ms;
+        work_ms.store(3_600_000, Ordering::Relaxed);
+        fill(&cluster, leader, 150).await;
         cluster.kill(damaged_node, None);
         let disk = cluster.machines[&damaged_node].disk.clone();
         let old = files(&disk, Target::Log)[1].clone();

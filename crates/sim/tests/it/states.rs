@@ -12,32 +12,25 @@ use tokio::time::sleep;
 
 use crate::scenarios::{booted_with, fill, follower_of, simulate};
 
-/// The leader's engine stalls on a flush, so committed entries remain unapplied there. Reads must wait for those
-/// entries.
+/// A follower's engine stalls on a flush, so committed entries remain unapplied there. When it takes the lead, reads
+/// must wait for those entries.
 #[test]
 fn a_read_waits_until_committed_entries_are_applied() {
     simulate(async {
-        let settings = Settings {
+        let mut settings = Settings {
             request_timeout: Duration::from_secs(600),
             ..Settings::default()
         };
-        let (mut cluster, leader) = booted_with(51, 3, settings).await;
-        let (node, other) = (
-            cluster.node(leader),
-            cluster.node(follower_of(&cluster, leader)),
-        );
-        let work_ms = &cluster.machines[&leader].work_ms;
+        // The flush ends before the node counts as sick.
+        settings.timing.election_min = Duration::from_secs(20);
+        settings.timing.election_max = Duration::from_secs(40);
+        let (mut cluster, first_leader) = booted_with(51, 3, settings).await;
+        let slow = follower_of(&cluster, first_leader);
+        let (node, other) = (cluster.node(slow), cluster.node(first_leader));
+        let work_ms = &cluster.machines[&slow].work_ms;
         work_ms.store(60_000, Ordering::Relaxed);
-        let mut writes = Vec::new();
-        for n in 0..200_u32 {
-            let node = node.clone();
-            writes.push(tokio::spawn(async move {
-                let key = format!("key{n:05}").into_bytes();
-                node.propose(put(&key, &[b'v'; 1000], None)).await
-            }));
-            // Spread the writes over several entries.
-            sleep(Duration::from_millis(5)).await;
-        }
+        fill(&cluster, first_leader, 200).await;
+        other.transfer_leadership(slow).await.unwrap();
         sleep(Duration::from_millis(200)).await;
         let status = node.status();
         let applied = status.applied.unwrap().index;
@@ -77,9 +70,6 @@ fn a_read_waits_until_committed_entries_are_applied() {
             let point = read.await.unwrap().unwrap();
             assert!(point.index.unwrap() >= committed, "{point:?}");
             assert!(point.db.get(key.as_bytes()).unwrap().is_some());
-        }
-        for write in writes {
-            write.await.unwrap().unwrap();
         }
         cluster.settle().await.unwrap();
         assert_eq!(cluster.invariant_checker.violations(), Vec::<String>::new());

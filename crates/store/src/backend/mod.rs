@@ -24,7 +24,7 @@ pub mod write;
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -37,10 +37,13 @@ use firn_replica::node::{CallHandler, WriteGate, WriteHold};
 use firn_replica::shard::{Fence, ShardView};
 use firn_replica::transport::BoxFuture;
 use firn_replica::wire::{Reader, Wire};
-use firn_replica::{Error as ReplicaError, NodeId, Outcome, ReadLevel, Replicator};
+use firn_replica::{Error as ReplicaError, NodeId, Outcome, ReadLevel, Replicator, Write, Written};
 
 use crate::access::{Right, Scope};
 use crate::error::{Error, RETRY_LATER_MS, RETRY_SOON_MS, Result};
+
+/// Poll interval while a node is thawing.
+const THAW_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The consistency level of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -104,6 +107,10 @@ pub trait Node: Replicator + fmt::Debug {
     fn sync_log(&self) -> firn_replica::Result<()>;
     /// Whether this node is the leader.
     fn is_leader(&self) -> bool;
+    /// Like [`Replicator::propose`], but fails instead of forwarding the write if this node is not the leader.
+    fn propose_as_leader(&self, write: Write) -> BoxFuture<'_, firn_replica::Result<Written>>;
+    /// Whether the node has just been frozen, so that the clients of its requests may have left.
+    fn is_thawing(&self) -> bool;
     /// The timeout of requests to the cluster.
     fn request_timeout(&self) -> Duration;
     /// Upgrades the cluster to the format version `needed`, if this node is the leader and all members support it.
@@ -166,6 +173,14 @@ impl Node for firn_replica::Node {
 
     fn is_leader(&self) -> bool {
         self.is_leader()
+    }
+
+    fn propose_as_leader(&self, write: Write) -> BoxFuture<'_, firn_replica::Result<Written>> {
+        Box::pin(self.propose_as_leader(write))
+    }
+
+    fn is_thawing(&self) -> bool {
+        self.is_thawing()
     }
 
     fn request_timeout(&self) -> Duration {
@@ -240,6 +255,8 @@ pub enum Backend {
         default: Namespace,
         /// The last version of the newest batch that was submitted with `sync` durability.
         last_sync: Arc<AtomicU64>,
+        /// The last result of [`Backend::measure_stall`], in milliseconds.
+        stalled_ms: Arc<AtomicU64>,
     },
     /// A node of a cluster.
     Node(Arc<dyn Node>),
@@ -447,6 +464,37 @@ impl Backend {
         self.node().is_none_or(|node| node.is_leader())
     }
 
+    /// Whether this is a node that has just been frozen.
+    #[inline]
+    pub fn is_thawing(&self) -> bool {
+        self.node().is_some_and(|node| node.is_thawing())
+    }
+
+    /// Waits until the front ends have had time to drop the requests of clients that left during a freeze.
+    pub async fn wait_thawed(&self) {
+        while self.is_thawing() {
+            tokio::time::sleep(THAW_POLL_INTERVAL).await;
+        }
+    }
+
+    /// On a standalone server, measures how long the WAL has been waiting for the disk. Call this regularly.
+    pub fn measure_stall(&self) {
+        if let Self::Local { db, stalled_ms, .. } = self {
+            stalled_ms.store(db.stalled_for().as_millis() as u64, Ordering::Relaxed);
+        }
+    }
+
+    /// The last result of [`Backend::measure_stall`]. Zero on a node, which watches its disk itself.
+    #[inline]
+    pub fn stalled_for(&self) -> Duration {
+        match self {
+            Self::Local { stalled_ms, .. } => {
+                Duration::from_millis(stalled_ms.load(Ordering::Relaxed))
+            }
+            Self::Node(_) => Duration::ZERO,
+        }
+    }
+
     /// This node, if another node is the leader and accepts forwarded requests.
     #[inline]
     pub fn follower(&self) -> Option<&Arc<dyn Node>> {
@@ -493,7 +541,7 @@ impl From<ReplicaError> for Error {
         };
         match error {
             ReplicaError::InvalidArgument(_) => Self::invalid(detail),
-            ReplicaError::NotLeader { .. } | ReplicaError::NoQuorum => {
+            ReplicaError::NotLeader { .. } | ReplicaError::NoQuorum | ReplicaError::SlowDisk(_) => {
                 later(Code::NoLeader, detail)
             }
             ReplicaError::Unknown(_) => Self::new(Code::OutcomeUnknown, detail),

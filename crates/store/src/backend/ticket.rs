@@ -14,7 +14,7 @@ pub struct WriteOutcome {
     pub commit: Result<Commit>,
 }
 
-/// A handle to a write in flight. Dropping it does not cancel the write.
+/// A handle to a write in flight. Dropping it cancels a write that still waits on this node of a cluster.
 #[derive(Debug)]
 pub enum Ticket {
     /// A write to the local WAL.
@@ -24,6 +24,21 @@ pub enum Ticket {
 }
 
 impl Ticket {
+    /// Runs a write to the cluster in a task of its own, which ends if the ticket is dropped.
+    pub fn spawn(write: impl Future<Output = Result<WriteOutcome>> + Send + 'static) -> Self {
+        let (mut sender, receiver) = oneshot::channel();
+        tokio::spawn(async move {
+            let outcome = tokio::select! {
+                biased;
+                outcome = write => outcome,
+                () = sender.closed() => return,
+            };
+            // The receiver is gone if the connection has closed.
+            let _ = sender.send(outcome);
+        });
+        Self::Node(receiver)
+    }
+
     /// The versions of the write, if they are known before the acknowledgement.
     #[inline]
     pub fn commit(&self) -> Option<Commit> {

@@ -8,10 +8,9 @@ use std::time::Duration;
 use firn_api::code::Code;
 use firn_engine::{Commit, Db, Durability, SeqNo, WriteOptions};
 use firn_io::nowait::NoWait;
-use firn_replica::Write;
 use firn_replica::command::MAX_REQUIREMENTS;
 use firn_replica::shard::{Blocker, Span};
-use tokio::sync::oneshot;
+use firn_replica::{DiskHealth, Write};
 
 use super::batch::Batch;
 use super::cold::{Depth, ReadPlan};
@@ -36,6 +35,21 @@ pub struct WriteMode {
     /// A result of `Backend::version` at which all conditions of an optimistic batch are known to hold, regardless of
     /// the clock.
     pub holds_at: Option<SeqNo>,
+    /// If this node is not the leader, the write fails as [`Code::NoLeader`] and is not forwarded.
+    pub is_leader_only: bool,
+}
+
+impl WriteMode {
+    /// The mode of a batch that is not part of a transaction.
+    pub fn plain(durability: Durability, may_block: bool) -> Self {
+        Self {
+            durability,
+            is_optimistic: false,
+            may_block,
+            holds_at: None,
+            is_leader_only: false,
+        }
+    }
 }
 
 /// A write between its two steps.
@@ -56,8 +70,22 @@ pub struct Receipt {
 }
 
 impl Backend {
+    /// Refuses a write that would have to wait for the stalled disk of a standalone server.
+    #[inline]
+    fn check_disk(&self, batch: &Batch, durability: Durability) -> Result<()> {
+        let disk = DiskHealth::waiting_for(self.stalled_for());
+        if !disk.is_stalled() || durability != Durability::Sync || batch.is_empty() {
+            return Ok(());
+        }
+        let problem = disk.problem().unwrap_or_default();
+        let detail = format!("the server's disk {problem}; nothing was written");
+        // It names no delay, so that it is not retried under backpressure.
+        Err(Error::new(Code::Overloaded, detail))
+    }
+
     /// Submits a batch without waiting for its outcome.
     pub fn submit(&self, batch: &mut Batch, durability: Durability) -> Result<Ticket> {
+        self.check_disk(batch, durability)?;
         let node = match self {
             Self::Local { db, last_sync, .. } => {
                 let is_synced = durability == Durability::Sync && !batch.is_empty();
@@ -70,17 +98,13 @@ impl Backend {
             Self::Node(node) => Arc::clone(node),
         };
         let write = encode(batch)?;
-        let (sender, receiver) = oneshot::channel();
-        tokio::spawn(async move {
-            let written = node.propose(write).await;
-            let outcome = written.map_err(Error::from).map(|written| WriteOutcome {
+        Ok(Ticket::spawn(async move {
+            let written = node.propose(write).await?;
+            Ok(WriteOutcome {
                 index: written.id.index,
                 commit: commit_of(written.outcome),
-            });
-            // The receiver is gone if the connection has closed.
-            let _ = sender.send(outcome);
-        });
-        Ok(Ticket::Node(receiver))
+            })
+        }))
     }
 
     /// The latest version, which can let the engine skip the condition checks of an optimistic batch. `None` on a
@@ -97,9 +121,10 @@ impl Backend {
     #[inline]
     pub(crate) fn write_now(&self, batch: &mut Batch, mode: WriteMode) -> Option<Result<Receipt>> {
         match self {
-            Self::Local { db, last_sync, .. } if !mode.may_block => {
-                try_write(|| append(db, last_sync, batch, mode))
-            }
+            Self::Local { db, last_sync, .. } if !mode.may_block => try_write(|| {
+                self.check_disk(batch, mode.durability)?;
+                append(db, last_sync, batch, mode)
+            }),
             _ => None,
         }
     }
@@ -107,6 +132,7 @@ impl Backend {
     /// Appends a batch to the local WAL, or encodes it for the cluster. Never waits for backpressure: it fails as
     /// overloaded, with a delay after which to retry.
     pub(crate) fn begin_write(&self, batch: &mut Batch, mode: WriteMode) -> Result<PendingCommit> {
+        self.check_disk(batch, mode.durability)?;
         let receipt = match self {
             Self::Local { db, last_sync, .. } => append(db, last_sync, batch, mode)?,
             Self::Node(node) if mode.is_optimistic && batch.is_empty() => Receipt {
@@ -159,7 +185,11 @@ impl Backend {
             PendingCommit::Done(receipt) => return Ok(receipt),
             PendingCommit::Proposal(node, write) => (node, write),
         };
-        let written = node.propose(write).await?;
+        let written = if mode.is_leader_only {
+            node.propose_as_leader(write).await?
+        } else {
+            node.propose(write).await?
+        };
         let index = written.id.index;
         let commit = commit_of(written.outcome);
         // Catch up, so that the next attempt sees this write, the conflicting one, the dropped namespace, or the state

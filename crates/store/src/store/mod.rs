@@ -114,6 +114,7 @@ impl Store {
             default: db.default_namespace(),
             db,
             last_sync: Arc::default(),
+            stalled_ms: Arc::default(),
         };
         Self::new(backend, parts)
     }

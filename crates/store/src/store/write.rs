@@ -56,22 +56,11 @@ impl Store {
 
     /// Writes a batch to this server's own store, with retries under backpressure, and waits for the acknowledgement.
     /// The batch is `None` afterwards only if the blocking pool lost it.
-    pub async fn write_here(
-        &self,
-        batch: &mut Option<Batch>,
-        durability: Durability,
-        may_block: bool,
-    ) -> Result<Commit> {
+    pub async fn write_here(&self, batch: &mut Option<Batch>, mode: WriteMode) -> Result<Commit> {
         let executor = self.executor();
         if let Some(batch) = batch {
             executor.reservations.admit(batch, None).await;
         }
-        let mode = WriteMode {
-            holds_at: None,
-            durability,
-            is_optimistic: false,
-            may_block,
-        };
         let receipt = executor.write(batch, mode).await?;
         match receipt.ack {
             Some(ticket) => Ticket::Local(ticket).acked().await?.commit,

@@ -49,6 +49,7 @@ pub async fn run<T: Send + 'static>(
         is_fresh: false,
         is_slow: false,
         waits_since_ms: None,
+        is_forwarded: false,
     };
     let job = Box::new(Closure { body, result: None });
     let latches = executor.latches_of(std::iter::once(latch));

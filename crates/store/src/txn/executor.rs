@@ -304,6 +304,7 @@ impl Executor {
                     is_fresh: true,
                     is_slow: false,
                     waits_since_ms: None,
+                    is_forwarded: false,
                 },
                 reply: None,
                 runtime: None,

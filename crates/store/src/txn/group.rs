@@ -144,6 +144,7 @@ impl Group {
             is_optimistic: true,
             may_block: txn.may_block || txn.batch.encoded_len() > INLINE_WRITE_BYTES,
             holds_at: txn.holds_at(),
+            is_leader_only: done.iter().any(|member| member.options.is_forwarded),
         }
     }
 
@@ -152,10 +153,17 @@ impl Group {
         let executor = Arc::clone(&self.executor);
         let mut reservation = None;
         let mut conflicts = 0;
+        // A leader that loses the lead makes a new attempt, which leaves out the jobs that nobody waits for.
+        let mut began_as_leader = executor.store.node().is_some_and(|node| node.is_leader());
         loop {
             self.attempt(conflicts).await?;
+            if executor.store.is_thawing() {
+                executor.store.wait_thawed().await;
+                continue;
+            }
             let needs_barrier = self.needs_barrier();
-            let mode = self.write_mode();
+            let mut mode = self.write_mode();
+            mode.is_leader_only |= began_as_leader;
             let Attempt {
                 txn,
                 done,
@@ -202,6 +210,17 @@ impl Group {
                     conflicts += 1;
                     if conflicts > 1 {
                         tokio::task::yield_now().await;
+                    }
+                }
+                Err(error) if error.code == Code::NoLeader && mode.is_leader_only => {
+                    began_as_leader = false;
+                    conflicts += 1;
+                    let done = &mut self.attempt.done;
+                    if done.iter().all(|member| member.options.is_forwarded) {
+                        return Err(error);
+                    }
+                    for member in done.extract_if(.., |member| member.options.is_forwarded) {
+                        member.complete(Err(error.clone()));
                     }
                 }
                 Err(error) if error.is_fenced() && self.refusals < MAX_REFUSALS => {

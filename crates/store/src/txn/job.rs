@@ -138,6 +138,9 @@ pub struct JobOptions {
     pub is_slow: bool,
     /// Set if the job may block: when its client began to wait, in Unix milliseconds.
     pub waits_since_ms: Option<u64>,
+    /// Another node has sent the job to this one as the leader. It fails if this node loses the lead, because its
+    /// sender may have told the client by then that nothing was written.
+    pub is_forwarded: bool,
 }
 
 /// A job's position among blocked jobs: the time since which it waits, and a number that breaks ties.

@@ -6,15 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use firn_engine::Db;
+use firn_engine::{Db, SeqNo};
 use firn_redis::request::{AttemptResult, CommandRequest, Delivery};
 use firn_redis::wire;
 use firn_replica::node::{CallHandler, WriteGate, WriteHold};
 use firn_replica::shard::{Fence, ShardView};
 use firn_replica::transport::BoxFuture;
 use firn_replica::{
-    Error, MemberChange, Membership, NodeId, ReadLevel, ReadPoint, Replicator, Result, Role,
-    Status, Write, Written,
+    Error, LogId, MemberChange, Membership, NodeId, Outcome, ReadLevel, ReadPoint, Replicator,
+    Result, Role, Status, Write, Written,
 };
 use firn_store::backend::Node;
 use firn_store::testing::{START_MS, database};
@@ -48,6 +48,8 @@ struct State {
     leader: NodeId,
     /// The next read barrier finds a new leader.
     has_leader_failed: bool,
+    /// The number of writes that the follower has proposed itself. They have no effect.
+    proposals: usize,
 }
 
 #[derive(Debug)]
@@ -73,6 +75,7 @@ impl Follower {
                 sent: Vec::new(),
                 leader: FIRST_LEADER,
                 has_leader_failed: false,
+                proposals: 0,
             }),
         });
         let store = Store::on_node(Arc::clone(&follower) as _, parts);
@@ -85,6 +88,10 @@ impl Follower {
         let state = self.state.lock();
         assert!(state.fates.is_empty(), "never sent: {:?}", state.fates);
         state.sent.clone()
+    }
+
+    pub(super) fn proposals(&self) -> usize {
+        self.state.lock().proposals
     }
 
     fn receive(&self, message: &[u8]) -> Result<Option<Bytes>> {
@@ -148,7 +155,12 @@ impl Replicator for Follower {
     }
 
     fn propose(&self, _: Write) -> BoxFuture<'_, Result<Written>> {
-        panic!("the follower ran a write itself")
+        self.state.lock().proposals += 1;
+        let (first, last) = (SeqNo(1), SeqNo(1));
+        Box::pin(ready(Ok(Written {
+            id: LogId::default(),
+            outcome: Outcome::Written { first, last },
+        })))
     }
 
     fn change_members(&self, _: MemberChange) -> BoxFuture<'_, Result<()>> {
@@ -178,6 +190,14 @@ impl Node for Follower {
     }
 
     fn is_leader(&self) -> bool {
+        false
+    }
+
+    fn propose_as_leader(&self, _: Write) -> BoxFuture<'_, Result<Written>> {
+        Box::pin(ready(Err(Error::NotLeader { leader: None })))
+    }
+
+    fn is_thawing(&self) -> bool {
         false
     }
 

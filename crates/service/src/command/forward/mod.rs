@@ -360,9 +360,41 @@ impl Forwarder {
             };
             match found {
                 Some(Recovered::Applied(answer)) => return Ok(Some(answer)),
-                Some(Recovered::NotApplied) => self.require_safe_retry(request)?,
+                Some(Recovered::NotApplied) => {
+                    if let Err(refusal) = self.require_safe_retry(request) {
+                        let answer = self.call_off(caller, request, tries.delivery).await?;
+                        return answer.map(Some).ok_or(refusal);
+                    }
+                }
                 None => return Ok(called?),
             }
+        }
+    }
+
+    /// Records a request as done without running it, so that a failed leader cannot apply it when it comes back.
+    /// Returns the request's encoded answer if that has happened already.
+    async fn call_off(
+        &self,
+        caller: &Caller,
+        request: &CommandRequest,
+        delivery: Delivery,
+    ) -> Result<Option<Bytes>, Error> {
+        let origin = Origin {
+            delivery: Some(delivery),
+            only_resolves: true,
+            ..Origin::default()
+        };
+        let (request, unblock) = (Arc::new(request.clone()), Unblock::default());
+        let resolving = self.redis.execute_here(caller, &request, origin, &unblock);
+        match Box::pin(resolving).await {
+            Ok(Some(response)) if response.blocked.is_some() && response.reply.is_empty() => {
+                Ok(None)
+            }
+            Ok(None) | Err(CommandError::Failed(_) | CommandError::Fenced(_)) => {
+                let detail = "the leader failed while it ran this script, and may still apply it";
+                Err(Error::new(Code::OutcomeUnknown, detail))
+            }
+            answer => Ok(Some(wire::encode_answer(&answer, false, 0).into())),
         }
     }
 

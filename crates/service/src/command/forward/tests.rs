@@ -124,10 +124,32 @@ async fn without_deduplication_a_lost_command_has_an_unknown_outcome() {
 #[tokio::test]
 async fn a_new_script_is_not_retried_after_its_leader_failed() {
     let (follower, forwarder) = forwarder(vec![Fate::LostBeforeCommit]);
+    let replies = follower.log.create_system_namespace(dedup::REPLY_NAMESPACE);
+    replies.unwrap();
     let failure = failure_of(run(&forwarder, &[SCRIPT]).await);
     assert_eq!(failure.code, Code::NoLeader);
     assert!(failure.detail.contains("was not retried"), "{failure:?}");
     assert_eq!(follower.sent().len(), 1);
+    assert_eq!(follower.proposals(), 1, "it is recorded as done");
+}
+
+#[tokio::test]
+async fn a_node_that_has_lost_the_lead_does_not_pass_on_the_command_of_another_node() {
+    let (follower, forwarder) = forwarder(Vec::new());
+    let mut list = CommandList::default();
+    list.add(INCR).unwrap();
+    let request = Arc::new(CommandRequest::of(list));
+    let origin = Origin {
+        is_from_other_node: true,
+        ..Origin::default()
+    };
+    let (caller, unblock) = (Caller::UNRESTRICTED, Unblock::default());
+    let answer = forwarder
+        .redis
+        .execute_here(&caller, &request, origin, &unblock);
+    let failure = failure_of(answer.await.map(Option::unwrap));
+    assert_eq!(failure.code, Code::NoLeader);
+    assert_eq!(follower.proposals(), 0);
 }
 
 #[tokio::test]

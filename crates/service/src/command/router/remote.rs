@@ -155,6 +155,7 @@ impl CommandCall {
             delivery: Some(delivery),
             max_wait: Some(max_wait),
             prefers_leader: true,
+            is_from_other_node: true,
             is_from_other_shard: true,
             only_resolves: self.only_resolves,
         };

@@ -164,6 +164,7 @@ impl Core {
                 timeout / 2
             }),
             prefers_leader: true,
+            is_from_other_node: true,
             ..Origin::default()
         };
         self.redis()

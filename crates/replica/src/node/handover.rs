@@ -1,0 +1,167 @@
+//! Passes the lead to another voter without failing a write, and without the old leader's disk.
+//!
+//! 1. The leader stops proposing. Writes stay in its queue.
+//! 2. It waits until the entries in flight are applied and the target has its whole log. Their clients have their
+//!    results then. The wait is bounded, because a transfer with unknown outcomes is better than none.
+//! 3. It tells the target to campaign. From then on it counts as a node that knows no leader, even if it cannot save
+//!    the new leader's vote, and the queued writes are retried like any others.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use openraft_rt::WatchReceiver;
+use tokio::time::{sleep, timeout};
+
+use crate::error::{Error, Result};
+use crate::node::{Inner, Node};
+use crate::planted::{self, Bug};
+use crate::raft::rt::LocalInstant;
+use crate::types::NodeId;
+
+/// Poll interval while a handover waits for its own steps.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// Keeps the leader from proposing until it is dropped.
+struct Pause<'a>(&'a Inner);
+
+impl Drop for Pause<'_> {
+    fn drop(&mut self) {
+        self.0.handover.is_running.store(false, Ordering::Release);
+        self.0.writes.wake();
+    }
+}
+
+/// The state of a node's handover.
+#[derive(Debug, Default)]
+pub(super) struct Handover {
+    is_running: AtomicBool,
+}
+
+impl Handover {
+    /// Whether the leader must not propose.
+    pub(super) fn is_running(&self) -> bool {
+        self.is_running.load(Ordering::Acquire)
+    }
+}
+
+impl Node {
+    /// On the leader, the voter that is best placed to take over: one that responds, has a sound disk, and has the most
+    /// of the log.
+    pub fn successor(&self) -> Option<NodeId> {
+        self.inner.successor()
+    }
+}
+
+impl Inner {
+    /// Whether this node has begun to transfer the lead that it had in `term`.
+    pub(super) fn has_resigned(&self, term: u64) -> bool {
+        self.transfer_term.load(Ordering::Acquire) >= term
+    }
+
+    /// Whether the leader knows that this voter's disk is slow or has stopped.
+    pub(super) fn has_bad_disk(&self, node: NodeId) -> bool {
+        let report = self.disk_reports().remove(&node);
+        report.is_some_and(|report| report.is_sick || report.is_stalled)
+            && !planted::is(Bug::HandoverWithoutComparing)
+    }
+
+    fn successor(&self) -> Option<NodeId> {
+        let status = self.status();
+        let responds = |id: &NodeId| {
+            let last_contact = status.last_contact.get(id).copied().flatten();
+            last_contact.is_some_and(|age| age < self.options.timing.election_max * 2)
+        };
+        let others = status.voters().into_iter().filter(|id| *id != self.id);
+        let candidates = others.filter(|id| responds(id) && !self.has_bad_disk(*id));
+        // A voter that has just gone down may have as much of the log as any.
+        let is_in_touch = |id: &NodeId| {
+            let last_contact = status.last_contact.get(id).copied().flatten();
+            last_contact.is_some_and(|age| age < self.options.timing.heartbeat * 2)
+        };
+        candidates.max_by_key(|id| {
+            let matched = status.progress.get(id).copied().flatten();
+            (is_in_touch(id), matched, Reverse(*id))
+        })
+    }
+
+    /// Starts a handover to the best successor, unless one is running or there is none.
+    pub(super) fn hand_over_soon(self: &Arc<Self>) {
+        if let Some(to) = self.successor().filter(|_| !self.handover.is_running()) {
+            let inner = Arc::clone(self);
+            // The caller tries again for as long as its reason holds.
+            self.spawn(async move { drop(inner.hand_over(to).await) });
+        }
+    }
+
+    /// Transfers the lead at an operator's request, and waits until `to` has it.
+    pub(super) async fn transfer(&self, to: NodeId) -> Result<()> {
+        let status = self.status();
+        if status.leader != Some(self.id) {
+            return Err(Error::NotLeader {
+                leader: status.leader,
+            });
+        }
+        if !status.membership.is_voter(to) {
+            return Err(Error::InvalidArgument(format!("node {to} is not a voter")));
+        }
+        if to == self.id {
+            return Ok(());
+        }
+        if self.has_bad_disk(to) {
+            return Err(Error::InvalidArgument(format!(
+                "the disk of node {to} is slow or has stalled: choose another node, or wait until it is ready"
+            )));
+        }
+        self.hand_over(to).await?;
+        let mut metrics = self.raft.metrics();
+        let became_leader = async {
+            while metrics.borrow_watched().current_leader != Some(to) {
+                if metrics.changed().await.is_err() {
+                    return Err(Error::Closed);
+                }
+            }
+            Ok(())
+        };
+        let time_limit = self.options.timing.election_max * 3;
+        timeout(time_limit, became_leader)
+            .await
+            .unwrap_or(Err(Error::NoQuorum))
+    }
+
+    /// Runs the steps in the [module documentation](self). Returns when the target has been told.
+    pub(super) async fn hand_over(&self, to: NodeId) -> Result<()> {
+        while self.handover.is_running.swap(true, Ordering::AcqRel) {
+            sleep(POLL_INTERVAL).await;
+        }
+        let _pause = Pause(self);
+        let (term, _) = self.term_and_leader();
+        let time_limit = self.options.timing.election_min;
+        let is_ready = || {
+            let status = self.status();
+            let matched = status.progress.get(&to).copied().flatten();
+            let is_idle = self.writes.is_idle() && !self.writes.holds.is_proposing();
+            is_idle && matched >= status.last_index
+        };
+        poll_until(time_limit, || is_ready() || !self.is_leader()).await;
+        // A sick node campaigns only after a long silence, which begins now.
+        self.stall_detector
+            .record_leader_contact(LocalInstant::of(self.process.as_ref()));
+        let triggered = self.raft.trigger().transfer_leader(to).await;
+        triggered.map_err(|error| Error::Failed(error.to_string()))?;
+        poll_until(time_limit, || self.has_resigned(term) || !self.is_leader()).await;
+        Ok(())
+    }
+}
+
+/// Waits until `is_done` holds, or for `time_limit`.
+async fn poll_until(time_limit: Duration, is_done: impl Fn() -> bool) {
+    let polling = async {
+        while !is_done() {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    // The caller goes on in either case.
+    let _ = timeout(time_limit, polling).await;
+}
