@@ -32,6 +32,7 @@
 //!
 //! The last spare is the reserve. It is used only when the disk is full, and only by appends that request it.
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -40,6 +41,7 @@ use crate::checksum;
 use crate::codec;
 use crate::error::{Error, Result};
 use crate::fs::{Advice, File, Fs, MappedFile, OpenMode};
+use crate::pages::PAGE_BYTES;
 use crate::rng::Entropy;
 use crate::wal::record::FrameKey;
 
@@ -354,6 +356,19 @@ impl Segment {
         }
     }
 
+    /// Where a write of `range` should end. A system call that fills only a part of an uncached page reads the page
+    /// first, and would wait behind all other reads of a busy disk. So it fills each page that it enters with zeros.
+    pub(crate) fn padded_end(&self, range: Range<u64>) -> u64 {
+        let page_end = range.end.next_multiple_of(PAGE_BYTES as u64);
+        let enters_page = page_end > range.start.next_multiple_of(PAGE_BYTES as u64);
+        let is_syscall = !self.is_mapped() || range.end - range.start >= MIN_SYSCALL_BYTES as u64;
+        if enters_page && is_syscall {
+            page_end.min(self.header.capacity)
+        } else {
+            range.end
+        }
+    }
+
     pub(crate) fn write(&self, offset: u64, bytes: &[u8]) -> Result<()> {
         match &self.map {
             Some(map) if bytes.len() < MIN_SYSCALL_BYTES && map.try_write(offset, bytes) => Ok(()),
@@ -605,8 +620,10 @@ impl Pool {
         let spare = self.spares[index];
         let path = FileName::Spare(spare.number).path(&self.dir);
         let file = self.fs.open(&path, OpenMode::ReadWrite)?;
-        // The old pages will be overwritten piecemeal, so read them ahead into the page cache.
-        file.advise(0, spare.bytes, Advice::WillNeed);
+        if self.mapped && self.usage.maps {
+            // A store to an uncached page has to read it first.
+            file.advise(0, spare.bytes, Advice::WillNeed);
+        }
         let segment = self.finish(file, &path, previous, spare.bytes, is_reserve);
         let is_kept = segment.as_ref().is_err_and(|failed| !failed.is_fatal)
             && self.fs.exists(&path).unwrap_or(false);

@@ -846,6 +846,8 @@ impl Shared {
                 position += frame_bytes(len as u64);
                 scratch.resize((position - start) as usize, 0);
             }
+            let padded_end = segment.padded_end(start..position);
+            scratch.resize((padded_end - start) as usize, 0);
             segment.write(start, scratch)?;
             if scratch.capacity() > MAX_SCRATCH_BYTES {
                 *scratch = Vec::new();

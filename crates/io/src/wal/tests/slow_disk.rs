@@ -55,6 +55,30 @@ fn only_a_fast_disk_gets_zero_filled_segments() {
 }
 
 #[test]
+fn an_append_fills_each_page_that_it_enters_so_that_the_page_is_not_read() {
+    let trace = TraceFs::new(Arc::new(mem()), DIR, Detail::Full);
+    let fixture = fixture(trace.clone(), 1);
+    let options = LogOptions {
+        segment_bytes: SEGMENT_BYTES,
+        ..small(false)
+    };
+    let (log, _) = open(&fixture.env, options).unwrap();
+    let end_of_write = |payload_bytes: usize| {
+        trace.take();
+        let end = log.append(1, &[&vec![7; payload_bytes]]).unwrap();
+        let line = trace.take();
+        let numbers = line
+            .split([' ', '+', '\n'])
+            .filter_map(|word| word.parse::<u32>().ok());
+        (end.offset(), numbers.sum::<u32>())
+    };
+    assert_eq!(end_of_write(5000).1, 8192);
+    let (end_of_record, end) = end_of_write(100);
+    assert_eq!(end, end_of_record);
+    assert_eq!(end_of_write(10_000).1, 16_384);
+}
+
+#[test]
 fn a_sync_that_waits_for_the_disk_is_reported() {
     let disk = SlowFs::new(Arc::new(mem()));
     let fixture = fixture(disk.clone(), 1);
