@@ -54,8 +54,8 @@
 //! Module order, bottom first (a module uses only modules before it in this list): `planted`, `sim_control`,
 //! `task_report`, `batching`, `time`, `clock_offset`, `codec`, `wire`, `types`, `log_retention`, `outcome`,
 //! `observation`, `condition_keys`, `shard`, `command`, `message`, `error`, `log_store`, `data_dir`, `check`,
-//! `machine`, `adopt`, `transport`, `transfer`, `raft::watch`, `raft::rt`, `raft::config`, `raft::errors`, `raft::log`,
-//! `raft::machine`, `raft::net`, `replicator`, `node`.
+//! `machine`, `adopt`, `transport`, `transfer`, `raft::watch`, `raft::rt`, `raft::config`, `raft::errors`,
+//! `raft::patience`, `raft::log`, `raft::machine`, `raft::net`, `replicator`, `node`.
 
 #![deny(missing_docs)]
 

@@ -75,6 +75,7 @@ use crate::node::writes::{Source, Writes};
 use crate::outcome::Outcome;
 use crate::raft::config::{Types, log_id, membership};
 use crate::raft::machine::RaftMachine;
+use crate::raft::patience::Patience;
 use crate::raft::rt::LocalInstant;
 use crate::replicator::{MemberChange, ReadLevel, ReadPoint, Replicator, Role, Status, Written};
 use crate::shard::{Fence, ShardView};
@@ -243,6 +244,7 @@ struct Inner {
     /// ends the isolation at once, although this is updated only at intervals.
     isolated_term: AtomicU64,
     stall_detector: StallDetector,
+    patience: Arc<Patience>,
     disk_space: DiskSpace,
     disk_monitor: DiskMonitor,
     handover: Handover,
@@ -477,7 +479,7 @@ impl Node {
                         let (term, _) = self.inner.term_and_leader();
                         if self.inner.is_isolated_in(term) {
                             // This node is partitioned, and the other side may already have a leader. Fail fast.
-                            return Err(error);
+                            return Err(self.inner.disk_error().unwrap_or(error));
                         }
                         *last_error.lock() = Some(error);
                         // A new leader ends the backoff early.

@@ -112,7 +112,7 @@ impl Inner {
 }
 
 /// Task that detects stalls. Enables elections only while the leader is silent, the node is neither sick nor recovering
-/// from a stall, and no lease from before a restart can still hold.
+/// from a stall, no election needs more time, and no lease from before a restart can still hold.
 pub(super) async fn detect_stalls(inner: Arc<Inner>) {
     let timing = inner.options.timing;
     let pause = timing.heartbeat / 4;
@@ -133,6 +133,7 @@ pub(super) async fn detect_stalls(inner: Arc<Inner>) {
         };
         let is_allowed = inner.restart_lease().is_none()
             && inner.can_trust_silence()
+            && inner.patience.is_over()
             && silence > required_silence;
         if is_allowed != may_elect {
             may_elect = is_allowed;

@@ -28,6 +28,7 @@ use crate::raft::config::config;
 use crate::raft::log::RaftLog;
 use crate::raft::machine::RaftMachine;
 use crate::raft::net::{RaftNet, RecoveredPeers, SnapshotTransfers};
+use crate::raft::patience::Patience;
 use crate::raft::rt::{self, LocalInstant};
 use crate::sim_control::SimProcess;
 use crate::task_report::TaskReporter;
@@ -117,11 +118,17 @@ impl Node {
             compute: Arc::clone(&node_env.compute),
             transfer: options.transfer,
         };
+        let patience = Patience::new(node_env.env.clone(), options.timing.election_max);
+        let patience = Arc::new(patience);
         let raft = Raft::new(
             options.id,
             Arc::new(settings),
             net,
-            RaftLog::new(log.clone(), Arc::clone(&node_env.env.exec)),
+            RaftLog::new(
+                log.clone(),
+                Arc::clone(&node_env.env.exec),
+                Arc::clone(&patience),
+            ),
             RaftMachine(machine.clone(), Arc::clone(&node_env.compute)),
         );
         let raft = raft
@@ -162,6 +169,7 @@ impl Node {
                 is_closed: AtomicBool::new(false),
                 isolated_term: AtomicU64::new(NO_TERM),
                 stall_detector: StallDetector::default(),
+                patience,
                 disk_space: DiskSpace::default(),
                 disk_monitor: DiskMonitor::default(),
                 handover: Handover::default(),

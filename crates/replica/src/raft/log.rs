@@ -16,6 +16,7 @@ use crate::log_store::LogStore;
 use crate::raft::config::{
     RaftEntry, RaftLogId, RaftVote, Types, entry, log_id, raft_entry, raft_log_id, raft_vote, vote,
 };
+use crate::raft::patience::Patience;
 
 /// Approximate size of one batch of entries that is read for replication or applying.
 const READ_BYTES: usize = 2 << 20;
@@ -30,11 +31,16 @@ pub(crate) struct RaftLog {
     log: LogStore,
     /// Runs the reads that need the disk.
     exec: Arc<dyn Executor>,
+    patience: Arc<Patience>,
 }
 
 impl RaftLog {
-    pub(crate) fn new(log: LogStore, exec: Arc<dyn Executor>) -> Self {
-        Self { log, exec }
+    pub(crate) fn new(log: LogStore, exec: Arc<dyn Executor>, patience: Arc<Patience>) -> Self {
+        Self {
+            log,
+            exec,
+            patience,
+        }
     }
 
     async fn read(&self, start: u64, end: u64, max_bytes: usize) -> io::Result<Vec<RaftEntry>> {
@@ -148,7 +154,8 @@ impl RaftLogStorage<Types> for RaftLog {
         });
         self.log.save_vote(vote(new), flushed).map_err(io_error)?;
         let closed_error = |_| Err(io::Error::other("the log was closed"));
-        durable.await.unwrap_or_else(closed_error)
+        let saved = self.patience.while_saving(durable).await;
+        saved.unwrap_or_else(closed_error)
     }
 
     async fn save_committed(&mut self, committed: Option<RaftLogId>) -> Result<(), io::Error> {

@@ -4,6 +4,7 @@
 //! * [`watch`], [`rt`]: the async runtime that openraft runs on.
 //! * [`config`]: its type configuration, and its settings with their rationale.
 //! * [`log`], [`machine`]: its storage traits, implemented on [`crate::log_store`] and [`crate::machine`].
+//! * [`patience`]: the pause that lets an election finish on slow disks.
 //! * [`net`]: its network traits, implemented on [`crate::transport`].
 
 pub(crate) mod config;
@@ -11,6 +12,7 @@ pub(crate) mod errors;
 pub(crate) mod log;
 pub(crate) mod machine;
 pub(crate) mod net;
+pub(crate) mod patience;
 pub(crate) mod rt;
 pub(crate) mod watch;
 

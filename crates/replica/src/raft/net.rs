@@ -46,6 +46,9 @@ use crate::types::{Member, NodeId};
 const PIPELINE: usize = 32;
 /// Append requests with more entry bytes than this are encoded in the background.
 const INLINE_BYTES: usize = 256 << 10;
+/// The time limit of a request for a vote, in election timeouts. The response waits for the voter's disk, and counts
+/// for as long as the election runs.
+const VOTE_TIMEOUTS: u32 = 12;
 /// How long a commit notification for an up-to-date follower is delayed. If new entries arrive in that time they carry
 /// the commit index, which saves a round trip.
 const LINGER: Duration = Duration::from_millis(1);
@@ -362,12 +365,9 @@ impl RaftPeer {
         answer.inspect(track_reachability).map(convert).boxed()
     }
 
-    async fn request_vote(
-        &self,
-        request: Request,
-        option: &RPCOption,
-    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let answer = self.call(Class::Urgent, &request, option.soft_ttl(), RPCTypes::Vote);
+    async fn request_vote(&self, request: Request) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        let timeout = self.log_timeout * VOTE_TIMEOUTS;
+        let answer = self.call(Class::Urgent, &request, timeout, RPCTypes::Vote);
         match answer.await? {
             Response::Vote(answer) => Ok(VoteResponse::new(
                 raft_vote(answer.vote),
@@ -559,19 +559,19 @@ impl RaftNetworkV2<Types> for RaftPeer {
     async fn vote(
         &mut self,
         rpc: RaftVoteRequest<Types>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let request = Request::Vote(vote_request(&rpc));
-        self.request_vote(request, &option).await
+        self.request_vote(request).await
     }
 
     async fn pre_vote(
         &mut self,
         rpc: RaftVoteRequest<Types>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let request = Request::PreVote(vote_request(&rpc));
-        self.request_vote(request, &option).await
+        self.request_vote(request).await
     }
 
     async fn full_snapshot(

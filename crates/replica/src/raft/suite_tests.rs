@@ -21,6 +21,7 @@ use crate::machine::{LogLink, Snapshot, StateMachine};
 use crate::raft::config::{RaftLogId, RaftSnapshotMeta, RaftStoredMembership, Types};
 use crate::raft::log::{RaftLog, io_error};
 use crate::raft::machine::{RaftMachine, RaftSnapshot, raft_snapshot};
+use crate::raft::patience::Patience;
 
 struct Builder;
 
@@ -115,9 +116,10 @@ impl StoreBuilder<Types, RaftLog, WithFiles> for Builder {
             ..LogStoreOptions::default()
         };
         let exec = Arc::clone(&env.exec);
+        let patience = Arc::new(Patience::new(env.clone(), std::time::Duration::ZERO));
         let log = LogStore::open(env, &log_dir, 1, None, &log_options).expect("a fresh log");
         link.set_log(log.clone());
-        let log = RaftLog::new(log, Arc::clone(&exec));
+        let log = RaftLog::new(log, Arc::clone(&exec), patience);
         Ok(((), log, WithFiles(RaftMachine(machine, exec))))
     }
 }
