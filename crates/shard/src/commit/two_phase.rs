@@ -21,7 +21,7 @@
 //!    transactions wait for each other in a cycle.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use firn_api::code::Code;
 use firn_engine::Commit;
@@ -52,7 +52,7 @@ const BYTES_PER_MS: u64 = 4 << 10;
 pub(super) type Commits = BTreeMap<ShardId, Commit>;
 
 /// One try to commit.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct CommitTry {
     /// The number of earlier tries.
     pub number: u32,
@@ -62,6 +62,8 @@ pub struct CommitTry {
     pub at_commit: Part,
     /// Ranges that must be unchanged once all parts are prepared.
     pub ranges: ScannedRanges,
+    /// Lives for as long as the client waits. The try is aborted if the client leaves before the decision.
+    pub client: Weak<()>,
 }
 
 /// The error of a try that wrote nothing and is worth repeating.
@@ -134,6 +136,10 @@ impl Committer {
             self.prepare_all((txn, ticket), parts, is_ordered, &mut prepared)
                 .await?;
             self.check_ranges(&this_try.ranges, Some(txn.id)).await?;
+            self.store.backend.wait_thawed().await;
+            if this_try.client.strong_count() == 0 {
+                return Err(aborted("its client has left"));
+            }
             self.decide(txn, ticket, own, this_try.at_commit, &participants)
                 .await
         };

@@ -19,6 +19,7 @@ use firn_store::store::write::Versions;
 use tokio::time::sleep;
 
 use crate::commit::Committer;
+use crate::commit::ranges::ScannedRanges;
 use crate::commit::two_phase::{CommitTry, Commits, FIRST_ORDERED_TRY};
 use crate::routing::owners::Retry;
 use crate::routing::part::{Part, Share};
@@ -153,11 +154,15 @@ impl Committer {
             });
         }
         let committer = Arc::clone(self);
+        let client = Arc::new(());
+        let this_try = CommitTry {
+            number: try_number,
+            ticket: None,
+            at_commit: Part::default(),
+            ranges: ScannedRanges::new(),
+            client: Arc::downgrade(&client),
+        };
         let committed = tokio::spawn(async move {
-            let this_try = CommitTry {
-                number: try_number,
-                ..CommitTry::default()
-            };
             let commits = committer.commit_shares(&shares, this_try).await?;
             Ok(versions_of(operations, &shares, &commits))
         });

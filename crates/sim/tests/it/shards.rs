@@ -135,7 +135,7 @@ fn prefix(prefix: &str) -> (&'static str, Range) {
     ("default", Range::new(None, None, Some(prefix.into())))
 }
 
-async fn write(node: Option<Endpoint>, keys: &[&str], value: &str) -> Result<()> {
+fn puts(keys: &[&str], value: &str) -> Vec<Op> {
     let put = |key: &&str| Op {
         namespace: None,
         key: key.to_string().into(),
@@ -145,7 +145,11 @@ async fn write(node: Option<Endpoint>, keys: &[&str], value: &str) -> Result<()>
         },
         condition: None,
     };
-    let ops = keys.iter().map(put).collect();
+    keys.iter().map(put).collect()
+}
+
+async fn write(node: Option<Endpoint>, keys: &[&str], value: &str) -> Result<()> {
+    let ops = puts(keys, value);
     let write =
         |service: Service| async move { service.batch("default", ops, Durability::Sync).await };
     ask(node, write).await.map(drop)
@@ -537,6 +541,26 @@ fn s33_a_transaction_is_decided_after_its_coordinator_dies_at_any_step() {
             }
         });
     }
+}
+
+#[test]
+fn a_transaction_is_aborted_if_its_client_leaves_before_the_decision() {
+    simulate(async {
+        let mut store = three_shards(1).await;
+        let prepared = store.access.committed.next_step("prepare");
+        let write_and_leave = |service: Service| async move {
+            tokio::select! {
+                _ = prepared => Ok(()),
+                _ = service.batch("default", puts(&KEYS, "new"), Durability::Sync) => unreachable!(),
+            }
+        };
+        let node = store.access.node_of(FIRST, &mut store.rng);
+        ask(node, write_and_leave).await.unwrap();
+        finish(&mut store).await;
+        for key in KEYS {
+            assert_eq!(read(&mut store, SOURCE, key).await.unwrap(), "old", "{key}");
+        }
+    });
 }
 
 #[test]

@@ -265,11 +265,13 @@ impl Coordinator {
         reads.convert_written(&mut shares).await?;
         let coordinator = Arc::clone(self);
         let ticket = reads.ticket.clone();
+        let client = Arc::new(());
         let commit = CommitTry {
             number: history.refusals,
             ticket: ticket.as_ref().map(|(ticket, _)| ticket.number),
             at_commit,
             ranges,
+            client: Arc::downgrade(&client),
         };
         let committed = tokio::spawn(async move {
             let _keeps_reservations = ticket;
