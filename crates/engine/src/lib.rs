@@ -86,13 +86,13 @@
 // `table::range_del`, `table::iterator`, `table::lookup_counts`, `table::cache`, `table::memtable`,
 // `table::file_writer`, `table::file_reader`, `table::sstable`, `table::blob`, `table::merge`, `tree::version`,
 // `tree::read_debt`, `tree::deleted_ranges`, `compaction::pick`, `compaction::pacing`, `compaction::drop`, `tree`,
-// `tree::trees`, `tree::schedule_state`, `core::publish`, `core::snapshot`, `core::watched_reads`,
-// `core::reservations`, `core::group`, `core::gate`, `core::changefeed`, `state_machine::state`, `core`, `read::value`,
-// `read`, `read::multi_get`, `read::unchanged`, `read::watch`, `compaction::reclaim`, `compaction::bisect`,
-// `compaction::survey`, `compaction::output`, `compaction::flush`, `state_machine::flush`, `state_machine::wal_check`,
-// `compaction::warm`, `compaction::merge`, `compaction::split`, `compaction::run`, `compaction::scheduler`, `commit`,
-// `integrity::verify`, `integrity::peer_repair`, `integrity::checkpoint`, `state_machine::apply`, `integrity::repair`,
-// `integrity::inspect`, `integrity::recovery`, `db`, `transaction`.
+// `tree::trees`, `tree::schedule_state`, `compaction::set_aside`, `core::publish`, `core::snapshot`,
+// `core::watched_reads`, `core::reservations`, `core::group`, `core::gate`, `core::changefeed`, `state_machine::state`,
+// `core`, `read::value`, `read`, `read::multi_get`, `read::unchanged`, `read::watch`, `compaction::reclaim`,
+// `compaction::bisect`, `compaction::survey`, `compaction::output`, `compaction::flush`, `state_machine::flush`,
+// `state_machine::wal_check`, `compaction::warm`, `compaction::merge`, `compaction::split`, `compaction::run`,
+// `compaction::scheduler`, `commit`, `integrity::verify`, `integrity::peer_repair`, `integrity::checkpoint`,
+// `state_machine::apply`, `integrity::repair`, `integrity::inspect`, `integrity::recovery`, `db`, `transaction`.
 
 #![deny(missing_docs)]
 

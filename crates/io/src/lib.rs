@@ -7,7 +7,7 @@
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `error`,
 //! `codec`, `checksum`, `clock`, `stable_clock`, `rng`, `pages`, `priority`, `nowait`, `read_gate`, `exec`, `fs`,
-//! `env`, `wal`.
+//! `env`, `wal`, `hangup`.
 #![deny(missing_docs)]
 
 pub mod checksum;

@@ -5,6 +5,8 @@
 //!
 //! A connection does not read while its request is running, so it cannot notice that by itself. At other times a client
 //! that has closed only its sending half gets its replies.
+//!
+//! A client's close arrives behind its data, so it is not seen if that data overflows the socket's receive buffer.
 
 use std::collections::BTreeMap;
 use std::os::fd::RawFd;

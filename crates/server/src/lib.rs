@@ -21,8 +21,8 @@
 //! independent of each other.
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `blocking`, `drain`, `config`,
-//! `credentials`, `task_health`, `cluster`, `backup`, `telemetry`, `net`, `http`, `dialect`, `grpc`, `http2`, `resp`,
-//! `tasks`, `serve`.
+//! `credentials`, `task_health`, `departures`, `cluster`, `backup`, `telemetry`, `net`, `http`, `dialect`, `grpc`,
+//! `http2`, `resp`, `tasks`, `serve`.
 #![recursion_limit = "256"]
 #![deny(missing_docs)]
 
@@ -31,6 +31,7 @@ mod blocking;
 pub mod cluster;
 pub mod config;
 pub mod credentials;
+mod departures;
 pub mod dialect;
 mod drain;
 pub mod grpc;

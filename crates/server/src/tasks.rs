@@ -110,7 +110,7 @@ async fn pause(phase: &mut watch::Receiver<Phase>, duration: Duration) -> bool {
 /// Measures the disk of a standalone server, and reports a disk that is slow or has stalled.
 async fn watch_disk(frontend: Arc<HttpFrontend>, mut phase: watch::Receiver<Phase>, task: Task) {
     while pause(&mut phase, DISK_WATCH_INTERVAL).await {
-        frontend.core.store().backend.measure_stall();
+        frontend.core.store().measure_stall(DISK_WATCH_INTERVAL);
         let problem = health::disk(&frontend.core, frontend.cluster.as_deref()).problem();
         match problem {
             Some(problem) => task.fail(format!("the disk {problem}")),

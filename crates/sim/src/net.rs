@@ -223,7 +223,7 @@ impl Net {
     }
 
     /// Whether a node's build supports this request.
-    fn supports(&self, id: NodeId, request: &Bytes) -> bool {
+    pub(crate) fn supports(&self, id: NodeId, request: &Bytes) -> bool {
         let version = self.version(id);
         version >= formats::NEWEST
             || Request::decode(request).map_or(true, |r| version >= introduced_in(&r))

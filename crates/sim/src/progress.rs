@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use firn_io::rng::Rng;
+use firn_replica::message::Request;
 use firn_replica::{NodeId, Replicator, Write};
 use tokio::time::{Instant, sleep};
 
@@ -93,7 +94,7 @@ fn slow_down(cluster: &Cluster, id: NodeId, max_delay: Duration) {
     machine.work_ms.store(max_delay_ms, Ordering::Relaxed);
 }
 
-/// Gives one node the ailment, usually the leader. Returns `false` if the other nodes are no quorum.
+/// Gives one node the ailment, usually the leader. Returns `false` if the others could not take over.
 pub async fn with_one_ill(
     cluster: &Cluster,
     ailment: Ailment,
@@ -109,7 +110,10 @@ pub async fn with_one_ill(
         leader
     };
     well.retain(|id| *id != ill);
-    if well.len() <= voters.len() / 2 {
+    // The disks of earlier releases cannot be compared.
+    let query = Request::DiskHealth(None).encode().into();
+    let can_compare = well.iter().all(|id| cluster.net.supports(*id, &query));
+    if well.len() <= voters.len() / 2 || !can_compare && ailment != Ailment::Frozen {
         return Ok(false);
     }
     let election_timeout = cluster.settings.timing.election_max;

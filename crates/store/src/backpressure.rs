@@ -76,6 +76,12 @@ impl Backpressure {
         (stalls, self.stall_micros.load(Ordering::Relaxed))
     }
 
+    /// Counts a part of a wait for the disk. `is_new` is set for the first part.
+    pub(crate) fn record_stall(&self, is_new: bool, time: Duration) {
+        self.stalls.fetch_add(u64::from(is_new), Ordering::Relaxed);
+        self.record_wait(time);
+    }
+
     fn record_wait(&self, time: Duration) {
         let micros = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         self.stall_micros.fetch_add(micros, Ordering::Relaxed);

@@ -170,10 +170,17 @@ impl Db {
         log.map_or(Duration::ZERO, |log| log.stalled_for())
     }
 
-    /// Whether flushes or compactions fail for a reason that is not confined to one file.
+    /// Whether flushes or compactions fail for a reason that is not confined to one file, or a damaged file has
+    /// blocked them for so long that writes fail.
     #[doc(hidden)]
     pub fn is_background_work_failing(&self) -> bool {
-        let work = self.core().work.lock();
+        let core = self.core();
+        let trees = core.trees.load();
+        let mut states = trees.iter().map(|tree| tree.state());
+        if states.any(|state| core.set_aside.write_error(&state.levels).is_some()) {
+            return true;
+        }
+        let work = core.work.lock();
         work.flush.last_error.is_some() || work.compaction.last_error.is_some()
     }
 

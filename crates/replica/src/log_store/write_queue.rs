@@ -1,8 +1,8 @@
 //! The log's write queue.
 //!
 //! Records are submitted in batches ([`RecordBatch`]) and written in submission order. One background job writes what
-//! is queued, syncs it, and repeats that until nothing is left. Even a write to the page cache can wait for the disk, so
-//! the thread that handles heartbeats and votes makes none. Entries are readable as soon as they are submitted, and
+//! is queued, syncs it, and repeats that until nothing is left. Even a write to the page cache can wait for the disk,
+//! so the thread that handles heartbeats and votes makes none. Entries are readable as soon as they are submitted, and
 //! stay in memory until they are written.
 //!
 //! If the disk is full or file descriptors run out, batches stay queued in order and are retried. None of them has been

@@ -38,6 +38,8 @@ const WELL_RATIO: u32 = 4;
 const HALF_LIFE_TIMEOUTS: f64 = 5.0;
 /// A past delay counts as at most this many election timeouts, which bounds the time to recover.
 const MAX_PAST_TIMEOUTS: u32 = 16;
+/// A reference is valid for this many election timeouts. It outlasts a change of the leader.
+const REFERENCE_TIMEOUTS: u32 = 8;
 /// A record that waits for longer than this counts as a write stall in the metrics.
 const NOTABLE_WAIT: Duration = Duration::from_millis(100);
 
@@ -135,8 +137,8 @@ impl Diagnosis {
 #[derive(Debug, Default)]
 struct State {
     diagnosis: Diagnosis,
-    /// The last reference that the leader sent, or that this node computed as the leader.
-    reference: Option<Duration>,
+    /// The last reference that the leader sent, or that this node computed as the leader, and its monotonic time.
+    reference: Option<(Duration, Duration)>,
     /// On the leader, the last report of each other member, with the monotonic time of its arrival.
     reports: BTreeMap<NodeId, (DiskReport, Duration)>,
     /// Whether this node has not applied what the leader had committed an election timeout ago.
@@ -205,17 +207,27 @@ impl Inner {
     pub(super) fn stalled_quorum(&self, status: &Status) -> Option<String> {
         let reports = self.disk_reports();
         let voters = status.voters();
-        let stalled = reports
-            .iter()
-            .filter(|(id, report)| report.is_stalled && voters.contains(id));
-        let stalled: Vec<String> = stalled.map(|(id, _)| id.to_string()).collect();
-        if stalled.is_empty() || voters.len() - stalled.len() > voters.len() / 2 {
+        let is_stalled = |id: &&NodeId| reports.get(id).is_some_and(|report| report.is_stalled);
+        let sound = voters.iter().filter(|id| !is_stalled(id));
+        let able = sound.filter(|id| self.responds(status, **id));
+        if able.count() > voters.len() / 2 {
             return None;
         }
-        Some(match &stalled[..] {
-            [id] => format!("the disk of node {id} has stalled"),
-            ids => format!("the disks of nodes {} have stalled", ids.join(", ")),
-        })
+        let stalled = voters.iter().filter(is_stalled).map(ToString::to_string);
+        match &stalled.collect::<Vec<_>>()[..] {
+            [] => None,
+            [id] => Some(format!("the disk of node {id} has stalled")),
+            ids => Some(format!(
+                "the disks of nodes {} have stalled",
+                ids.join(", ")
+            )),
+        }
+    }
+
+    /// On the leader, whether a member is this node or has responded to it recently.
+    pub(super) fn responds(&self, status: &Status, id: NodeId) -> bool {
+        let last_contact = status.last_contact.get(&id).copied().flatten();
+        id == self.id || last_contact.is_some_and(|age| age < self.options.timing.election_max * 2)
     }
 
     fn own_report(&self) -> DiskReport {
@@ -246,9 +258,14 @@ impl Inner {
         }
         // A new leader has no reports yet, which says nothing about this node.
         if reference.is_some() && !self.is_leader() {
-            self.disk_monitor.state.lock().reference = reference;
+            self.set_reference(reference);
         }
         Response::DiskHealth(self.own_report())
+    }
+
+    fn set_reference(&self, reference: Option<Duration>) {
+        let now = self.monotonic();
+        self.disk_monitor.state.lock().reference = reference.map(|delay| (delay, now));
     }
 
     /// Asks all other members for their reports, without waiting for them.
@@ -267,11 +284,9 @@ impl Inner {
             let inner = Arc::clone(self);
             self.spawn(async move {
                 let Ok(answer) = call.await else { return };
-                let report = match Response::decode(&answer) {
-                    Ok(Response::DiskHealth(report)) => report,
-                    // An earlier release does not know the request. Its disk counts as well.
-                    Ok(Response::Refused(Refusal::Malformed(_))) => DiskReport::default(),
-                    _ => return,
+                // An earlier release refuses the request. Its disk may be as slow as any, so it is no reference.
+                let Ok(Response::DiskHealth(report)) = Response::decode(&answer) else {
+                    return;
                 };
                 let reports = &mut inner.disk_monitor.state.lock().reports;
                 reports.insert(id, (report, inner.monotonic()));
@@ -352,7 +367,11 @@ impl Sampler {
         }
         let mut state = monitor.state.lock();
         state.is_behind = !is_applied && now >= due_at;
-        sample.reference = state.reference;
+        let max_age = election_timeout * REFERENCE_TIMEOUTS;
+        let recent = state
+            .reference
+            .filter(|(_, at)| now.saturating_sub(*at) <= max_age);
+        sample.reference = recent.map(|(delay, _)| delay);
         state.diagnosis.update(sample, election_timeout);
     }
 }
@@ -371,7 +390,7 @@ pub(super) async fn monitor_disk_health(inner: Arc<Inner>) {
             continue;
         }
         let (status, reports) = (inner.status(), inner.disk_reports());
-        inner.disk_monitor.state.lock().reference = reference_for(inner.id, &status, &reports);
+        inner.set_reference(reference_for(inner.id, &status, &reports));
         sampler.sample(&inner);
         let is_paced = inner.update_admission(&status, &reports);
         if is_paced || inner.monotonic() >= next_query {

@@ -69,12 +69,8 @@ impl Inner {
 
     fn successor(&self) -> Option<NodeId> {
         let status = self.status();
-        let responds = |id: &NodeId| {
-            let last_contact = status.last_contact.get(id).copied().flatten();
-            last_contact.is_some_and(|age| age < self.options.timing.election_max * 2)
-        };
         let others = status.voters().into_iter().filter(|id| *id != self.id);
-        let candidates = others.filter(|id| responds(id) && !self.has_bad_disk(*id));
+        let candidates = others.filter(|id| self.responds(&status, *id) && !self.has_bad_disk(*id));
         // A voter that has just gone down may have as much of the log as any.
         let is_in_touch = |id: &NodeId| {
             let last_contact = status.last_contact.get(id).copied().flatten();

@@ -30,6 +30,8 @@ const SUSPECT_AFTER: u32 = 4;
 const DEAD_AFTER: u32 = 20;
 /// Lower bound of the interval, for very short election timeouts.
 const MIN_INTERVAL: Duration = Duration::from_millis(250);
+/// How the reason begins for which a node with a slow or stalled disk is not ready.
+pub(super) const SLOW_DISK: &str = "its disk ";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// How far a node has got, and what it knows of the others (see `rollback`).
@@ -249,9 +251,11 @@ impl MemberMonitor {
                 member.version = version.or(member.version.take());
             }
         }
-        // A leader that is ready has just been confirmed by a quorum.
-        let is_leader_ready = leader.is_some_and(|id| unready(id).is_none());
-        let is_confirmed = is_leader_ready && unready_reason.is_none();
+        // A leader that is ready has just been confirmed by a quorum. One with a stalled disk still leads.
+        let leads = |id| unready(id).is_none_or(|reason| reason.starts_with(SLOW_DISK));
+        let is_leader_ready = leader.is_some_and(leads);
+        let is_confirmed =
+            leader.is_some_and(|id| unready(id).is_none()) && unready_reason.is_none();
         let has_quorum = spare_voters(&members).is_some()
             || is_confirmed && members.iter().all(|it| it.state != MemberState::Dead);
         for member in members.iter_mut().filter(|_| is_leader_ready) {
@@ -434,6 +438,16 @@ mod tests {
             let found = (health.state, health.failures_tolerated);
             assert_eq!(found, (state, tolerated), "{voters:?} without {dead:?}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_leader_with_a_stalled_disk_is_suspect_but_still_the_leader() {
+        let status = status(&[&[1, 2, 3]], Some(1));
+        let health = monitor(&[])
+            .await
+            .assess(&status, Some("its disk has stalled"));
+        assert_eq!(health.state, ClusterState::Degraded);
+        assert_eq!(health.members[0].state, MemberState::Suspect);
     }
 
     #[tokio::test(start_paused = true)]

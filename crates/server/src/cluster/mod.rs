@@ -502,7 +502,7 @@ impl Cluster {
     /// Returns why the node cannot serve reads now, or should not be relied on to.
     fn lag_reason(&self) -> Option<String> {
         let slow_disk = self.node.disk_health().problem();
-        let slow_disk = slow_disk.map(|problem| format!("its disk {problem}"));
+        let slow_disk = slow_disk.map(|problem| format!("{}{problem}", member_health::SLOW_DISK));
         let unready_reason = slow_disk.or_else(|| self.unready_reason.lock().clone())?;
         let removed = self.removed.lock().clone();
         let cause = removed.or_else(|| self.rolled_back.lock().clone());

@@ -7,13 +7,11 @@
 //! | [`stream`] | a plaintext or TLS connection |
 //! | `handshake` | the TLS handshake |
 //! | `listen` | the connection limit and `accept` errors |
-//! | `departures` | dropping the requests of clients that left during an outage |
 //! | [`timeouts`] | timeouts for slow HTTP clients |
 //! | `reserved_bytes` | output that counts against the memory budget |
 //! | `input_buffer` | input buffering for clients that pipeline requests without reading replies |
 
 pub(crate) mod bind_policy;
-pub(crate) mod departures;
 pub(crate) mod handshake;
 pub(crate) mod input_buffer;
 pub(crate) mod listen;

@@ -23,7 +23,7 @@ use prometheus_client::registry::{Registry, Unit};
 
 use crate::backup::Backups;
 use crate::cluster::Cluster;
-use crate::net::departures::Departures;
+use crate::departures::Departures;
 use crate::task_health::TaskHealth;
 use crate::telemetry::health;
 use crate::telemetry::history::History;

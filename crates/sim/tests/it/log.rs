@@ -63,7 +63,9 @@ fn entries_cost_one_write_and_one_sync_each_at_most() {
                 match kind {
                     OpKind::Write => {
                         writes += 1;
-                        assert!(at.is_none_or(|at| at == *offset), "{trace:?}");
+                        // A write that enters a page fills the rest of it with zeros.
+                        let follows = |at| at == *offset || at == offset.next_multiple_of(4096);
+                        assert!(at.is_none_or(follows), "{trace:?}");
                         at = Some(offset + len);
                     }
                     OpKind::Sync => syncs += 1,

@@ -86,6 +86,51 @@ fn if_all_disks_stop_the_leader_stays_and_says_why_writes_fail() {
 }
 
 #[test]
+fn an_election_ends_although_syncs_take_longer_than_its_timeout() {
+    for seed in 0..4 {
+        simulate(async {
+            let settings = Settings {
+                request_timeout: Duration::from_secs(30),
+                ..Settings::default()
+            };
+            let (mut cluster, old) = booted_with(seed, 3, settings).await;
+            let via = cluster.node(follower_of(&cluster, old));
+            for machine in cluster.machines.values() {
+                machine.log_ms.store(1500, Ordering::Relaxed);
+            }
+            let term = via.status().term;
+            cluster.kill(old, None);
+            sleep(Duration::from_secs(20)).await;
+            via.propose(put(b"k", b"v", None)).await.unwrap();
+            assert!(via.status().term <= term + 5, "{:?}", via.status());
+        });
+    }
+}
+
+#[test]
+fn beside_a_dead_node_a_stalled_one_is_named_and_still_serves_reads() {
+    simulate(async {
+        let (mut cluster, leader) = booted(6, 3).await;
+        fill(&cluster, leader, 1).await;
+        sleep(Duration::from_millis(500)).await;
+        let stalled = follower_of(&cluster, leader);
+        let dead = (1..=3).find(|id| ![leader, stalled].contains(id)).unwrap();
+        cluster.kill(dead, None);
+        cluster.stop_disk(stalled, FOR_GOOD);
+        let write = || put(b"k", b"v", None);
+        cluster.node(leader).propose(write()).await.unwrap_err();
+        sleep(Duration::from_secs(5)).await;
+        // No quorum is faster, so the node is not sick.
+        assert!(!cluster.node(stalled).disk_health().is_sick);
+        for id in [leader, stalled] {
+            let node = cluster.node(id);
+            assert_names_the_disk(node.propose(write()).await, stalled);
+            node.read_barrier(ReadLevel::Linearizable).await.unwrap();
+        }
+    });
+}
+
+#[test]
 fn slow_flushes_hold_up_writes_but_no_read() {
     simulate(async {
         let settings = Settings {

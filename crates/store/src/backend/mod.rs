@@ -255,7 +255,7 @@ pub enum Backend {
         default: Namespace,
         /// The last version of the newest batch that was submitted with `sync` durability.
         last_sync: Arc<AtomicU64>,
-        /// The last result of [`Backend::measure_stall`], in milliseconds.
+        /// The last result of `measure_stall`, in milliseconds.
         stalled_ms: Arc<AtomicU64>,
     },
     /// A node of a cluster.
@@ -477,14 +477,18 @@ impl Backend {
         }
     }
 
-    /// On a standalone server, measures how long the WAL has been waiting for the disk. Call this regularly.
-    pub fn measure_stall(&self) {
+    /// On a standalone server, measures how long the WAL has been waiting for the disk. Call this once in each
+    /// `interval`.
+    pub(crate) fn measure_stall(&self, interval: Duration) {
         if let Self::Local { db, stalled_ms, .. } = self {
-            stalled_ms.store(db.stalled_for().as_millis() as u64, Ordering::Relaxed);
+            // If this call comes late, the process was frozen. That is no fault of the disk.
+            let stalled_for = db.stalled_for().min(self.stalled_for() + interval * 2);
+            stalled_ms.store(stalled_for.as_millis() as u64, Ordering::Relaxed);
         }
     }
 
-    /// The last result of [`Backend::measure_stall`]. Zero on a node, which watches its disk itself.
+    /// How long the WAL had been waiting for the disk when that was last measured. Zero on a node, which watches its
+    /// disk itself.
     #[inline]
     pub fn stalled_for(&self) -> Duration {
         match self {

@@ -356,6 +356,17 @@ impl Store {
         self.executor.backpressure.stalls()
     }
 
+    /// On a standalone server, measures how long the WAL has been waiting for the disk, and counts a wait of `interval`
+    /// or more as a write stall. Call this once in each `interval`.
+    pub fn measure_stall(&self, interval: Duration) {
+        let was_stalled = self.backend.stalled_for() >= interval;
+        self.backend.measure_stall(interval);
+        if self.backend.stalled_for() >= interval {
+            let backpressure = &self.executor.backpressure;
+            backpressure.record_stall(!was_stalled, interval);
+        }
+    }
+
     /// Runs `read` inline if its data is in memory, and on the blocking pool otherwise. It may run twice.
     ///
     /// # Errors

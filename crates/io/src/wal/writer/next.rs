@@ -4,8 +4,8 @@
 //! syncs become frequent while the current segment's blocks are allocated but unwritten, the log prepares a zero-filled
 //! segment and switches to it early (*renewal*).
 //!
-//! Zero-filling must not hold up appends. It ends as soon as the segment is needed or soon will be, and on a disk that is
-//! too slow for it ([`Shared::keep_filling`]).
+//! Zero-filling must not hold up appends. It ends as soon as the segment is needed or soon will be, and on a disk that
+//! is too slow for it ([`Shared::keep_filling`]).
 //!
 //! Making a segment durable takes two syncs, which during a memtable flush can take longer than filling a segment. So
 //! when segments fill quickly or one was late, two are prepared ahead ([`AfterNext`]).
