@@ -85,7 +85,7 @@ class Node:
         cleanup.callback(image.unlink)
         subprocess.run(["mkfs.ext4", "-q", "-E", "lazy_itable_init=0,lazy_journal_init=0", image], check=True)
         subprocess.run(["mount", "-o", "loop", image, self.disk], check=True)
-        cleanup.callback(subprocess.run, ["umount", self.disk])
+        cleanup.callback(lambda: subprocess.run(["umount", self.disk], check=True))
         self.is_cgroup_v2 = (CGROUPS / "cgroup.controllers").exists()
         self.cgroup = (CGROUPS if self.is_cgroup_v2 else CGROUPS / "blkio") / f"firn-disks-{self.disk.name}"
         self.cgroup.mkdir()

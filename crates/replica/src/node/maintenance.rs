@@ -40,7 +40,7 @@ pub(super) async fn reset_backoffs(inner: Arc<Inner>, recovered_peers: Arc<Recov
 }
 
 /// Task that periodically silences a leader that has lost its quorum. Followers that still hear the leader would
-/// otherwise never elect a new one. openraft pauses only heartbeats, but replicated entries suppress elections too.
+/// otherwise never elect a new one.
 ///
 /// Isolation and silence apply to one term, so they do not carry over if this node leads again.
 pub(super) async fn silence_isolated_leader(inner: Arc<Inner>, silenced_term: Arc<AtomicU64>) {
