@@ -23,6 +23,7 @@ use std::time::Duration;
 use firn_service::error::Error;
 use firn_service::redis::error::fault_of;
 use firn_service::redis::read_ahead;
+use firn_service::store::cold::ColdRetries;
 use tokio::io::{AsyncReadExt as _, AsyncWrite as _};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::mpsc::{self, UnboundedReceiver};
@@ -400,6 +401,7 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
         let started_at = connection.session.start_clock();
         connection.session.client.record_active(started_at);
         let mut next = connection.run();
+        let mut cold_retries = ColdRetries::default();
         loop {
             match next {
                 Next::Input | Next::Flush | Next::Close => {
@@ -450,8 +452,12 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
                     Box::pin(connection.session.submit_plain_in_turn()).await
                 }
                 Next::Wait(wait @ (Wait::BlockingPool | Wait::Disk)) => {
-                    (connection, next) = pool::run(connection, socket, wait).await?;
-                    continue;
+                    let may_retry = wait == Wait::Disk && pool::has_few_reads(&connection);
+                    let clock = connection.session.shared.core.store().clock();
+                    if !may_retry || !cold_retries.wait_for_turn(clock).await {
+                        (connection, next) = pool::run(connection, socket, wait).await?;
+                        continue;
+                    }
                 }
             }
             let blocked = connection.session.current.blocked.as_ref();

@@ -1,17 +1,25 @@
 //! Reads of data that may not be in memory.
 //!
 //! An event loop only [tries](try_read) a read. If the read would wait for the disk, the work moves to the blocking
-//! pool. There the reads of all its keys are started together, and the work then finds them in memory.
+//! pool. There the reads of all its keys are started together, and the work then finds them in memory. Small work
+//! on a busy event loop is first [tried again](ColdRetries) there.
 //!
 //! Prefetching is advice. It returns no data and no error: the work reads each key again, and reports what fails.
 
+use std::time::Duration;
+
 use firn_engine::{Db, Namespace};
+use firn_io::clock::Clock;
 use firn_io::nowait::NoWait;
 
 use super::Backend;
 
 /// A larger value is not prefetched. Its transfer takes longer than the disk's latency, and it may never be used.
 const MAX_PREFETCHED_VALUE_BYTES: usize = 1 << 20;
+/// An element of a collection needs up to four reads: an index page and a block, for its metadata and for its subkey.
+const MAX_COLD_RETRIES: u32 = 4;
+/// Hardly any disk completes a read in less time.
+const MIN_DISK_LATENCY: Duration = Duration::from_micros(100);
 
 /// Runs `read` without waiting for the disk. Returns `None` if it would have waited, even if it has caught that error.
 #[inline]
@@ -22,6 +30,29 @@ pub fn try_read<T>(read: impl FnOnce() -> T) -> Option<T> {
         return None;
     }
     Some(result)
+}
+
+/// Decides whether work that [`try_read`] has stopped is tried again on its event loop.
+///
+/// A refused read has usually started the transfer. By the time that a busy event loop has served its other
+/// connections, the data is there. That saves the two thread switches of the blocking pool, which cost more CPU time
+/// than the read. Work with many reads should not use this, because only the pool starts them together.
+#[derive(Debug, Default)]
+pub struct ColdRetries {
+    count: u32,
+}
+
+impl ColdRetries {
+    /// Lets the other tasks of the event loop run. Returns false if the work should move to the blocking pool.
+    pub async fn wait_for_turn(&mut self, clock: &dyn Clock) -> bool {
+        if self.count == MAX_COLD_RETRIES {
+            return false;
+        }
+        self.count += 1;
+        let began = clock.monotonic();
+        tokio::task::yield_now().await;
+        clock.monotonic().saturating_sub(began) >= MIN_DISK_LATENCY
+    }
 }
 
 /// How much of an entry a read needs.
@@ -117,6 +148,26 @@ impl Backend {
             let mut reads = ReadPlan::default();
             plan(stage, &mut reads);
             reads.load(self);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use firn_io::clock::ManualClock;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_busy_event_loop_retries_and_only_a_few_times() {
+        let clock = ManualClock::new(0);
+        assert!(!ColdRetries::default().wait_for_turn(&clock).await);
+
+        let mut retries = ColdRetries::default();
+        for turn in 0..=MAX_COLD_RETRIES {
+            let other_work = async { clock.advance(MIN_DISK_LATENCY) };
+            let (is_retried, ()) = tokio::join!(retries.wait_for_turn(&clock), other_work);
+            assert_eq!(is_retried, turn < MAX_COLD_RETRIES);
         }
     }
 }

@@ -12,6 +12,7 @@ use firn_replica::planted::{
 };
 use tokio::time::{sleep, timeout};
 
+use crate::backend::cold::ColdRetries;
 use crate::backend::expiry::RETRY_LIMIT;
 use crate::backend::write::{INLINE_WRITE_BYTES, Receipt, WriteMode};
 use crate::error::{Error, RETRY_LATER_MS, Result};
@@ -332,6 +333,7 @@ impl Group {
     async fn attempt(&mut self, conflicts: u32) -> Result<()> {
         let mut may_block = self.is_slow;
         let mut is_cold = false;
+        let mut cold_retries = ColdRetries::default();
         loop {
             let mut ran = match self.first.take() {
                 Some(ran) => ran,
@@ -353,6 +355,10 @@ impl Group {
                 Ok(()) => return Ok(()),
                 Err(Abort::NeedsPool) if !may_block => may_block = true,
                 Err(Abort::NeedsDisk) if !may_block => {
+                    let is_small = self.attempt.steps == 1 && self.attempt.pending.is_empty();
+                    if is_small && cold_retries.wait_for_turn(&*self.executor.clock).await {
+                        continue;
+                    }
                     may_block = true;
                     is_cold = true;
                 }

@@ -30,7 +30,7 @@
 //! 4. **Writes of different steps are not merged.** Each has its own version and its own change in the changefeed. The
 //!    exception is the metadata of a collection that consecutive steps of one job change, which is written once.
 //! 5. **A group waits only for older reservations,** and takes its latches all at once, so there is no deadlock.
-//! 6. **An attempt on an event loop does not wait for the disk.** It is abandoned instead. The next one runs on the
+//! 6. **An attempt on an event loop does not wait for the disk.** It is abandoned instead. A later one runs on the
 //!    blocking pool, after the reads of all its jobs were started together.
 //! 7. **A step happens at one instant.** Its reads judge expiry by one time, and its attempt commits only if nothing
 //!    that it read has expired since. After such a conflict, the group

@@ -16,6 +16,14 @@ const _: () = assert!(OUT_BYTES <= FLUSH_BYTES);
 
 /// Requests behind this many bytes of input are not read ahead.
 const MAX_READ_AHEAD_BYTES: usize = 256 << 10;
+/// A command with a key, an element and one more argument.
+const MAX_ARGS_WITH_FEW_READS: usize = 4;
+
+/// Whether [`read_ahead`] would find little to read together: the current command is short, and no other follows it.
+pub(super) fn has_few_reads(connection: &Connection) -> bool {
+    let Connection { parser, buffer, .. } = connection;
+    parser.consumed() == buffer.len() && parser.args(buffer).len() <= MAX_ARGS_WITH_FEW_READS
+}
 
 /// Prefetches what the current command and those received after it will read. Blocks.
 fn read_ahead(connection: &Connection) {

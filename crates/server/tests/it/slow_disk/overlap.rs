@@ -1,5 +1,10 @@
 //! Cold reads are under way together.
 
+use std::sync::Arc;
+use std::time::Duration;
+
+use firn_io::Env;
+use firn_io::clock::{Clock, ManualClock};
 use firn_io::fs::slow::DiskWait;
 use firn_testkit::checks::atomicity::is_error;
 use firn_testkit::resp::{Resp, encode};
@@ -100,6 +105,49 @@ async fn the_reads_of_one_http_request_overlap() {
         };
         assert_overlaps(&slow, target, request).await;
     }
+}
+
+/// Time passes whenever it is read, so every event loop appears to be busy.
+#[derive(Debug)]
+struct BusyClock(ManualClock);
+
+impl Clock for BusyClock {
+    fn unix_ms(&self) -> u64 {
+        self.0.unix_ms()
+    }
+
+    fn monotonic(&self) -> Duration {
+        self.0.advance(Duration::from_micros(200));
+        self.0.monotonic()
+    }
+
+    fn sleep(&self, duration: Duration) {
+        self.0.sleep(duration);
+    }
+}
+
+/// This disk starts no transfer for a refused read, so every retry fails.
+#[tokio::test]
+async fn a_command_that_is_retried_on_a_busy_event_loop_takes_effect_once() {
+    let env = Env {
+        clock: Arc::new(BusyClock(ManualClock::new(1_800_000_000_000))),
+        ..Env::os(2)
+    };
+    let slow = SlowServer::start_with_env(env, |_| {}).await;
+    let mut client = slow.resp().await;
+    load(&slow, &mut client, &["MSET"], VALUE_BYTES).await;
+    let value = noise(0, VALUE_BYTES);
+    let waits = slow.disk().read_waits();
+    assert_eq!(client.line("GET k0100").await.text(), value);
+    assert!(slow.disk().read_waits() > waits);
+    let stats = client.line("INFO stats commandstats").await.text();
+    assert!(stats.contains("keyspace_hits:1\r"), "{stats}");
+    assert!(stats.contains("cmdstat_get:calls=1,"), "{stats}");
+    let waits = slow.disk().read_waits();
+    client.line("APPEND k0200 x").await;
+    assert!(slow.disk().read_waits() > waits);
+    assert_eq!(client.line("GET k0200").await.text(), value + "x");
+    slow.assert_never_blocked("a busy event loop");
 }
 
 #[tokio::test]
