@@ -81,16 +81,22 @@ pub(super) fn cpu(options: &Options) -> Result {
         random_gets(&server, &data, options.read_time, DEPTHS[1], "")?;
         settle(&server)?;
         for depth in DEPTHS {
+            // Some machines drop idle pages from the page cache within seconds.
+            data.warm()?;
             let cpu = server.cpu_micros()?;
             let read = server.io_counter("rchar")?;
+            let disk = server.io_counter("read_bytes")?;
             let began = Instant::now();
             let gets = random_gets(&server, &data, options.read_time, depth, "")?;
             let rate = gets / began.elapsed().as_secs_f64();
             let cpu = (server.cpu_micros()? - cpu) as f64 / gets;
             let kib = (server.io_counter("rchar")? - read) as f64 / gets / 1024.0;
+            let disk_mib = (server.io_counter("read_bytes")? - disk) >> 20;
             print_row(
                 &format!("Default settings, {size}, pipelines of {depth}: CPU time per `GET`"),
-                &format!("{cpu:.1} \u{b5}s ({rate:.0} per second; {kib:.1} KiB of files each)"),
+                &format!(
+                    "{cpu:.1} \u{b5}s ({rate:.0} per second; {kib:.1} KiB of files each; {disk_mib} MiB from the disk)"
+                ),
             );
             micros.push(cpu);
         }

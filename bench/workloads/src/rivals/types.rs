@@ -15,6 +15,9 @@ use crate::server::{Server, bytes_below, evict};
 const CLIENTS: u32 = 50;
 const ROUNDS: usize = 3;
 const ROUND_TIME: Duration = Duration::from_millis(700);
+/// A compaction that waits for the disk uses no CPU time for much of a second, but has not ended.
+const QUIET_TIME: Duration = Duration::from_secs(1);
+const QUIET_CPU_MICROS: u64 = 30_000;
 const ELEMENT_BYTES: usize = 100;
 /// The elements of each collection. One command of the load writes as many strings.
 const ELEMENTS: u64 = 20;
@@ -154,14 +157,30 @@ impl<'a> Contender<'a> {
             let commands = numbers.flat_map(|number| create(number * LOAD_STEP % keys));
             client.pipeline(&Vec::from_iter(commands))?;
         }
-        server.wait_until_idle()?;
+        settle(&server, self.size)?;
         server.stop()?;
         Ok(bytes_below(self.dir.path()) >> 20)
     }
 }
 
+/// Waits for the end of the server's background work, which would otherwise run during the other server's round.
+fn settle(server: &Server, size: Size) -> Result {
+    server.wait_until_idle()?;
+    if !size.exceeds_memory() {
+        return Ok(());
+    }
+    loop {
+        let before = server.cpu_micros()?;
+        std::thread::sleep(QUIET_TIME);
+        if server.cpu_micros()? - before < QUIET_CPU_MICROS {
+            return Ok(());
+        }
+    }
+}
+
 /// Thousand commands per second, and the CPU time of each in microseconds, with the background work that they cause.
-fn round(server: &Server, keys: u64, row: Row, depth: usize) -> Result<[f64; 2]> {
+fn round(server: &Server, size: Size, row: Row, depth: usize) -> Result<[f64; 2]> {
+    let keys = size.collections();
     let command = |turns: &mut Turns| {
         row(
             turns.random(keys),
@@ -181,7 +200,7 @@ fn round(server: &Server, keys: u64, row: Row, depth: usize) -> Result<[f64; 2]>
     })?;
     let count = counts.iter().sum::<usize>() as f64;
     let thousands = count / began.elapsed().as_secs_f64() / 1e3;
-    server.wait_until_idle()?;
+    settle(server, size)?;
     Ok([thousands, (server.cpu_micros()? - cpu) as f64 / count])
 }
 
@@ -192,7 +211,7 @@ fn compare(servers: &[Server; 2], size: Size, row: Row, remark: &str) -> Result 
         let mut results = [Vec::new(), Vec::new()];
         for _ in 0..ROUNDS {
             for (server, results) in servers.iter().zip(&mut results) {
-                results.push(round(server, size.collections(), row, depth)?);
+                results.push(round(server, size, row, depth)?);
             }
         }
         let [[own_rate, own_cpu], [rate, cpu]] =
@@ -222,12 +241,7 @@ pub(super) fn run(firn: &Path, kvrocks: &Path, size: Size) -> Result {
         ];
         for server in &servers {
             for row in READS {
-                round(
-                    server,
-                    size.collections(),
-                    row,
-                    size.depths[size.depths.len() - 1],
-                )?;
+                round(server, size, row, size.depths[size.depths.len() - 1])?;
             }
         }
         if is_synced {
