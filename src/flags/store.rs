@@ -33,7 +33,7 @@ pub(crate) struct TlsArgs {
 /// Flags that select a store and a namespace.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct StoreArgs {
-    /// Server address; use https://ADDR for TLS [env: FIRN_SERVER] [default: 127.0.0.1:8080]
+    /// Address of a server, or of any node; use https://ADDR for TLS [env: FIRN_SERVER] [default: 127.0.0.1:8080]
     #[arg(
         long,
         value_name = "ADDR",

@@ -281,7 +281,7 @@ mod compat {
 
     #[test]
     #[ignore = "needs an older release: cargo xtask compat"]
-    fn a_cluster_of_the_third_release_gains_a_shard_by_the_manual() {
+    fn a_cluster_of_the_second_release_gains_a_shard_by_the_manual() {
         let _alone = run_alone();
         let (mut old, mut new) = (Cluster::on_loopback(), Cluster::on_loopback());
         old.set_builds(std::array::from_fn(|_| Some(Release::Second.binary())));

@@ -402,7 +402,7 @@ pub const OPERATIONS: &[Operation] = &[
         method: "post",
         path: "/v1/cluster/upgrade",
         summary: "Upgrade the cluster, or all shards, to the newest format version. Older builds are \
-            rejected afterwards, and only restoring a backup can undo this.",
+            rejected afterwards. Going back then needs an earlier copy, or an export.",
         parameters: &[],
         body: None,
         replies: &[
