@@ -259,7 +259,8 @@ impl Connection {
             self.read_size = SMALL_BUFFER;
         }
         let missing = self.parser.missing_bytes(&self.buffer).min(MAX_READ_BYTES);
-        let read_size = self.read_size.max(missing);
+        // The read goes beyond a large argument, and so shows whether other commands follow.
+        let read_size = self.read_size.max(missing + SMALL_BUFFER);
         let min_spare = (self.read_size / 2).max(SMALL_BUFFER).max(missing);
         if self.buffer.capacity() - self.buffer.len() < min_spare {
             self.buffer.reserve(read_size);
@@ -296,7 +297,7 @@ impl Connection {
     }
 
     /// Called after a read that has filled the buffer: reads more next time, or now if that saves commits.
-    fn read_more(&mut self, socket: &mut Socket) {
+    async fn read_more(&mut self, socket: &mut Socket) {
         self.read_size = (self.read_size * 2).min(MAX_SHORT_READ_BYTES);
         let is_short = (MAX_SHORT_READ_BYTES / 2..LONG_READ_BYTES / 2).contains(&self.buffer.len());
         if !self.wants_long_reads || !is_short {
@@ -307,7 +308,17 @@ impl Connection {
         if self.long_read.is_some() {
             self.buffer
                 .reserve_exact(LONG_READ_BYTES - self.buffer.len());
+            // The socket's buffer may be far smaller than a long read. The client refills it once it is empty, which
+            // the runtime only notices between two turns.
             socket.read_waiting_input(&mut self.buffer);
+            while self.buffer.len() < self.buffer.capacity() {
+                let before = self.buffer.len();
+                tokio::task::yield_now().await;
+                socket.read_waiting_input(&mut self.buffer);
+                if self.buffer.len() == before {
+                    break;
+                }
+            }
         }
     }
 }
@@ -504,7 +515,7 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
         }
         connection.is_input_waiting = read == spare_capacity;
         if connection.is_input_waiting {
-            connection.read_more(socket);
+            connection.read_more(socket).await;
         }
         connection.session.received();
         if connection.session.caching.tracking.is_some() {

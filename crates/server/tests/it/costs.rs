@@ -122,3 +122,21 @@ async fn a_long_pipeline_shares_its_commits() {
     assert_eq!(client.line("DBSIZE").await.int() as u64, WRITES + 1);
     assert_eq!(client.line("GET string:1999").await.text(), value);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pipeline_of_large_values_shares_its_commits() {
+    const WRITES: u64 = 100;
+    let server = Running::start().await;
+    let store = server.service.store();
+    let mut client = Resp::connect(server.resp.unwrap()).await;
+    let value = "v".repeat(100_000);
+    let lines: Vec<_> = (0..WRITES).map(|n| format!("SET {n} {value}")).collect();
+    let lines: Vec<_> = lines.iter().map(String::as_str).collect();
+    let syncs = || store.engine().stats().counters.log_syncs;
+    let before = syncs();
+    client.pipeline(&lines).await;
+    let used = syncs() - before;
+    assert!(used < WRITES / 2, "{used} syncs");
+    assert_eq!(client.line("DBSIZE").await.int() as u64, WRITES);
+    assert_eq!(client.line("GET 99").await.text(), value);
+}
