@@ -82,18 +82,19 @@ fn unhidden_copy() -> Result<PathBuf> {
         "--others",
         "--exclude-standard",
     ]))?;
-    for name in files
-        .split('\0')
-        .filter(|name| name.ends_with(".rs") || name.ends_with(".toml"))
-    {
+    for name in files.split('\0') {
         let (from, to) = (root().join(name), dir.join(name));
-        if !from.exists() {
+        if !from.is_file() {
             continue;
         }
-        let text = fs::read_to_string(&from).map_err(file_error(&from))?;
         let parent = to.parent().unwrap_or(&dir);
         fs::create_dir_all(parent).map_err(file_error(parent))?;
-        fs::write(&to, text.replace("#[doc(hidden)]", "")).map_err(file_error(&to))?;
+        if name.ends_with(".rs") {
+            let text = fs::read_to_string(&from).map_err(file_error(&from))?;
+            fs::write(&to, text.replace("#[doc(hidden)]", "")).map_err(file_error(&to))?;
+        } else {
+            fs::copy(&from, &to).map_err(file_error(&to))?;
+        }
     }
     Ok(dir)
 }
