@@ -85,6 +85,8 @@ pub struct Connection {
     pub(super) last_unacked: SeqNo,
     /// Buffer offset of the first reply that waits for the ticket, and the number of replies before it.
     pub(super) unacked: (usize, u64),
+    /// The number of replies when the last batch of plain writes was submitted.
+    pub(super) submitted_replies: u64,
     /// The number of events of writes that were acknowledged before the ticket was taken.
     pub(super) acked_events: usize,
     /// See [`Context::take_failed_writes`].

@@ -122,6 +122,7 @@ impl Context {
             recent_writes.record(commit);
         }
         let (from, replies) = self.connection.plain.from;
+        self.connection.submitted_replies = self.replies;
         self.record_ticket(ticket, (from, replies), self.connection.plain.events);
         self.clear_plain();
     }
@@ -233,12 +234,18 @@ impl Context {
         !self.events.is_empty()
     }
 
+    /// Whether a command has run since the last batch of plain writes was submitted.
+    pub fn has_run_since_submit(&self) -> bool {
+        self.replies != self.connection.submitted_replies || self.connection.plain.commands > 0
+    }
+
     /// Drops the events and the replies that depend on writes whose outcome is unknown.
     #[inline]
     pub fn forget_unacked(&mut self) {
         let commands = self.replies.saturating_sub(self.connection.unacked.1);
         self.record_failed_writes(Some(Code::OutcomeUnknown), commands);
         self.out.bytes.truncate(self.connection.unacked.0);
+        self.clear_plain();
         self.events.truncate(self.connection.acked_events);
     }
 

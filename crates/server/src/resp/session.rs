@@ -796,7 +796,11 @@ impl Session {
                     .filter(|_| !is_local)
                     .inspect(|recent_writes| recent_writes.record_keys(commit, keys)),
             ),
-            Err(error) if !is_local && self.is_outcome_unknown(&error) => {
+            // The error is not true of later commands, so they must not get it as their reply.
+            Err(error)
+                if !is_local
+                    && (self.is_outcome_unknown(&error) || self.has_run_since_submit()) =>
+            {
                 self.forget_unacked();
                 self.close_without_reply(&error);
             }
